@@ -102,7 +102,7 @@ export async function readPasswords(path: string): Promise<Uint8Array> {
 }
 
 /** What operators can see and do by PCP, HTTP and the console. */
-export function deskOf(parts: PcpParts): PcpServices {
+export function pcpServicesOf(parts: PcpParts): PcpServices {
   const { clients, cluster, recovery, process: own, watchdog, world, log } = parts;
   const history = new EventHistory(cluster.state);
   cluster.subscribe((state) => history.note(state, Date.now()));

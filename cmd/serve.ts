@@ -43,7 +43,7 @@ import { loadParser } from "./load_parser.ts";
 import { type LogDestination, openLogDestination } from "./log_destination.ts";
 import { findServers, membersOf } from "./member_source.ts";
 import { remarksOnOpenFiles } from "./open_files.ts";
-import { deskOf, openPcpSockets, type PcpParts, servePcp } from "./pcp_service.ts";
+import { openPcpSockets, type PcpParts, pcpServicesOf, servePcp } from "./pcp_service.ts";
 import { removePidFile, writePidFile } from "./pid_file.ts";
 import type { Predecessor } from "./predecessor.ts";
 import { ServerControl } from "./process_control.ts";
@@ -359,7 +359,7 @@ class Server {
       world,
       log,
     };
-    const services = deskOf(parts);
+    const services = pcpServicesOf(parts);
     const pcp = servePcp(pcpSockets, services, parts);
     http.services = services;
     let isGivenUp = false;

@@ -19,7 +19,7 @@ import { type FailoverFunction, type FailoverResult, NO_SECRETS } from "../watch
 import { requesterAction } from "../watchdog/consensus.ts";
 import { checkInterfaceCommands } from "../watchdog/delegate_ip.ts";
 import { EtcdService } from "../watchdog/etcd/service.ts";
-import type { ClusterService, MovedPlace, WatchdogDesk } from "../watchdog/host_side.ts";
+import type { ClusterService, LocalPgpool, MovedPlace } from "../watchdog/host_side.ts";
 import { checkMonitored } from "../watchdog/interfaces.ts";
 import { type IpcCommand, ipcSocketPath, jsonText, nodeListBody } from "../watchdog/ipc.ts";
 import type { Notice, WatchdogRules } from "../watchdog/node.ts";
@@ -120,7 +120,7 @@ export class Watchdog implements OtherPgpools {
     const host = {
       escalation: options.config,
       ipcPath: ipcSocketPath(config.wd_ipc_socket_dir, rules.self.wdPort),
-      desk: this.#desk,
+      pgpool: this.#pgpool,
       log: this.#log,
       now: () => performance.now(),
       sharedKey: randomInt(1, 2 ** 31),
@@ -154,7 +154,7 @@ export class Watchdog implements OtherPgpools {
   }
 
   /** What the watchdog calls in this server. */
-  get #desk(): WatchdogDesk {
+  get #pgpool(): LocalPgpool {
     return {
       notify: (notice) => this.#notice(notice),
       failover: (decided) => this.#decided(decided.name, decided.nodes, decided.flags),

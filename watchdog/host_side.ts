@@ -12,7 +12,7 @@ import type { Answer, BackendView, HostEffect, Notice } from "./node.ts";
 import type { QuorumStatus } from "./states.ts";
 
 /** The functions of this pgpool that the watchdog calls. They must not throw. */
-export interface WatchdogDesk {
+export interface LocalPgpool {
   notify(notice: Notice): void;
   /** Carries out a failover on which the cluster has decided. */
   failover(decided: Extract<HostEffect, { readonly kind: "failover" }>): void;
@@ -31,7 +31,7 @@ export interface WatchdogDesk {
 export type HostSideOptions = {
   readonly escalation: () => EscalationSettings;
   readonly ipcPath: string;
-  readonly desk: WatchdogDesk;
+  readonly pgpool: LocalPgpool;
   readonly log: Log;
   /** The key for local programs that this process starts. It is not 0. */
   readonly sharedKey: number;
@@ -162,16 +162,16 @@ export class HostSide {
   }
 
   countClients(): void {
-    this.#asking.countClients(this.#options.desk.clientCount());
+    this.#asking.countClients(this.#options.pgpool.clientCount());
   }
 
   // ---------------------------------------------------------------- effects
 
   act(effect: HostEffect): void {
-    const { desk, log } = this.#options;
+    const { pgpool, log } = this.#options;
     switch (effect.kind) {
       case "escalate":
-        desk.escalated();
+        pgpool.escalated();
         this.delegateIp.escalate();
         return;
       case "de_escalate":
@@ -182,36 +182,36 @@ export class HostSide {
         return;
       case "notify":
         if (effect.notice === "state_changed") this.#joined("joined");
-        desk.notify(effect.notice);
+        pgpool.notify(effect.notice);
         return;
       case "failover":
-        desk.failover(effect);
+        pgpool.failover(effect);
         return;
       case "answer":
         this.answer(effect.client, effect.answer);
         return;
       case "stop_pgpool":
-        desk.stopPgpool(effect.mode);
+        pgpool.stopPgpool(effect.mode);
         return;
       case "reload":
-        desk.reload();
+        pgpool.reload();
         return;
       case "rotate_log":
-        desk.rotateLog();
+        pgpool.rotateLog();
         return;
       case "enter_recovery":
-        desk.enterRecovery();
+        pgpool.enterRecovery();
         this.countClients();
         return;
       case "leave_recovery":
-        desk.leaveRecovery();
+        pgpool.leaveRecovery();
         return;
       case "log":
         log.write(effect.severity, effect.message, { detail: effect.detail });
         return;
       case "fatal":
         this.#joined("over");
-        desk.giveUp(effect.why);
+        pgpool.giveUp(effect.why);
     }
   }
 }

@@ -111,7 +111,7 @@ export class WatchdogService implements ClusterService {
    * @throws ConfigError when the configuration is that of another node
    */
   async goOn(moved: MovedPlace): Promise<void> {
-    const { rules, now, desk } = this.#options;
+    const { rules, now, pgpool } = this.#options;
     checkIdentity<Watchdog>(rules(), moved);
     await this.#links.listen();
     await this.#host.ipc.listen();
@@ -125,7 +125,7 @@ export class WatchdogService implements ClusterService {
     const haveAnswered = () => this.#node.remotes.every(({ outbound }) => outbound !== "dialling");
     await within(haveAnswered, CALL_LIMIT_MS);
     this.#host.joined("joined");
-    desk.notify("state_changed");
+    pgpool.notify("state_changed");
   }
 
   /** Why the node cannot move to another process now; undefined when it can. */

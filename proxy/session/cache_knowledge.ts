@@ -52,7 +52,7 @@ const QUESTIONS_MAX = 500;
 export class CacheKnowledge {
   readonly #cache: QueryCache;
   readonly #database: CachedDatabase;
-  readonly #desk: CachedSession;
+  readonly #session: CachedSession;
   readonly #ask: Asker;
   /** The place for the results of each node. */
   readonly spaces: (
@@ -60,10 +60,10 @@ export class CacheKnowledge {
     | undefined
   )[] = [];
 
-  constructor(cache: QueryCache, database: CachedDatabase, desk: CachedSession, ask: Asker) {
+  constructor(cache: QueryCache, database: CachedDatabase, session: CachedSession, ask: Asker) {
     this.#cache = cache;
     this.#database = database;
-    this.#desk = desk;
+    this.#session = session;
     this.#ask = ask;
   }
 
@@ -79,7 +79,7 @@ export class CacheKnowledge {
    * name.
    */
   isShadowed(facts: StatementFacts, protocol: Protocol): false | "pass" | "stall" {
-    const { catalog } = this.#desk.router;
+    const { catalog } = this.#session.router;
     if (!catalog.temporariesPossible) return false;
     let unknown: CatalogQuestion[] | undefined;
     for (const { name } of facts.cache.reads) {
@@ -95,7 +95,7 @@ export class CacheKnowledge {
 
   /** The same without asking a server. */
   mayBeShadowed({ cache }: StatementFacts): boolean {
-    const { catalog } = this.#desk.router;
+    const { catalog } = this.#session.router;
     if (!catalog.temporariesPossible) return false;
     return cache.reads.some(({ name }) => catalog.temporary(name) !== false);
   }
@@ -169,7 +169,7 @@ export class CacheKnowledge {
   askAll(
     questions: readonly CacheQuestion[],
     protocol: Protocol,
-    link = this.#desk.primaryLink,
+    link = this.#session.primaryLink,
   ): "stall" {
     const { generation } = this.#database;
     const version = this.#cache.versions.now;
@@ -208,7 +208,7 @@ export class CacheKnowledge {
         if (database.generation !== generation) return;
         database.catalog?.functions.set(
           question.function.key,
-          functionNature(answer, (sql) => this.#desk.router.facts(sql)),
+          functionNature(answer, (sql) => this.#session.router.facts(sql)),
         );
         return;
       case "position":

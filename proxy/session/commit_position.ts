@@ -35,7 +35,7 @@ type Asked = {
 
 export class CommitPosition {
   readonly #cache: QueryCache;
-  readonly #desk: CachedSession;
+  readonly #session: CachedSession;
   readonly #changes: SessionChanges;
   readonly #questions: BackgroundQuestions;
   #asked: Asked | undefined;
@@ -46,12 +46,12 @@ export class CommitPosition {
 
   constructor(
     cache: QueryCache,
-    desk: CachedSession,
+    session: CachedSession,
     changes: SessionChanges,
     questions: BackgroundQuestions,
   ) {
     this.#cache = cache;
-    this.#desk = desk;
+    this.#session = session;
     this.#changes = changes;
     this.#questions = questions;
   }
@@ -71,7 +71,7 @@ export class CommitPosition {
 
   /** The client's message that ends at `end` of its chunk was sent to `links`. */
   ask(links: readonly NodeLink[], end: number): void {
-    const { primaryLink } = this.#desk;
+    const { primaryLink } = this.#session;
     if (!links.includes(primaryLink) || primaryLink.lost) return;
     this.#cache.standbys.askedWithCommit();
     const asked: Asked = {
@@ -102,7 +102,7 @@ export class CommitPosition {
     // Other sessions may have committed changes meanwhile that are behind the position.
     const isLast = versions.committed <= asked.version;
     this.#changes.drained(isOver);
-    if (asked.link !== this.#desk.primaryLink) return;
+    if (asked.link !== this.#session.primaryLink) return;
     if (asked.position === undefined) {
       this.#questions.left(asked.link);
       return;

@@ -98,11 +98,11 @@ export class DueOrder {
    * Whether all expected answers come from `link` alone. That node then keeps the order with a further
    * message, too.
    */
-  onlyOwedBy(link: NodeLink): boolean {
-    return link.queue.size === this.order.size && this.multiOwed === 0;
+  isOnlyDueFrom(link: NodeLink): boolean {
+    return link.queue.size === this.order.size && this.dueFromSeveral === 0;
   }
 
-  protected multiOwed = 0;
+  protected dueFromSeveral = 0;
 
   /** The node that must answer next. */
   get nextToAnswer(): NodeLink | undefined {
@@ -124,7 +124,7 @@ export class DueOrder {
    * ReadyForQuery is not counted, as it is sent when the last node has answered. A node that has failed
    * discards messages, and would never answer a further one that the main node may still execute.
    */
-  onlyOwedByAll(links: readonly NodeLink[]): boolean {
+  isOnlyDueFromAll(links: readonly NodeLink[]): boolean {
     const { size } = this.order;
     if (size > LOOKED_AT_MAX || links.some(({ skipping }) => skipping)) return false;
     for (let i = 0; i < size; i++) {
@@ -161,7 +161,7 @@ export class DueOrder {
       due.asked++;
     }
     due.left = due.asked;
-    if (due.asked > 1) this.multiOwed++;
+    if (due.asked > 1) this.dueFromSeveral++;
     this.wasDue = true;
     this.order.push(due);
     return due;
@@ -250,11 +250,11 @@ export class DueOrder {
     }
   }
 
-  /** The server of this link is lost. `standIn` gives the missing answers from now on. */
-  replace(link: NodeLink, standIn: ByteSink): void {
+  /** The server of this link is lost. `emulated` gives the missing answers from now on. */
+  replace(link: NodeLink, emulated: ByteSink): void {
     this.isSteady = false;
     this.takeApart();
-    link.sink = standIn;
+    link.sink = emulated;
     link.connection = "lost";
     for (let i = 0; i < link.queue.size; i++) {
       const due = link.queue.at(i);

@@ -103,7 +103,7 @@ export class NodeLink {
   sink: ByteSink;
   /**
    * `ending`: the server has sent a FATAL or PANIC error and will close the connection; the client knows
-   * why. `lost`: the connection is closed, and a stand-in gives the missing answers.
+   * why. `lost`: the connection is closed, and `LostServer` gives the missing answers.
    */
   connection: "sound" | "ending" | "lost" = "sound";
   readonly queue = new Ring<DueResponse>();

@@ -256,8 +256,8 @@ export class Extended {
     // The nodes have not confirmed yet a transaction that began in this segment.
     const isNew = main.status === IDLE;
     const links = isNew ? bound : session.transactions.targetsOf(statement.facts, bound, main);
-    const { isBound } = session.segment;
-    if (isBound && begins(statement.facts)) this.lateBegin = statement;
+    const { staysOnPrimary } = session.segment;
+    if (staysOnPrimary && begins(statement.facts)) this.lateBegin = statement;
     session.segment.executes(statement.facts, links);
     session.ports.notes.statement(statement.sql);
     session.nodes.note(links, (link) =>
@@ -273,7 +273,11 @@ export class Extended {
     const due = session.replies.expect("Execute", main, links, statement);
     session.out.passAll(links, at, end);
     // The primary alone may refuse this. The others must fail with it before a Sync ends their segment.
-    if ((isBound || session.inTransaction) && links.length > 1 && mindsReads(statement.facts))
+    if (
+      (staysOnPrimary || session.inTransaction) &&
+      links.length > 1 &&
+      mindsReads(statement.facts)
+    )
       session.nodes.holdNext("all");
     else if (forgets(statement.facts)) session.nodes.holdNext();
     session.noteCopy(due, statement.facts, links);

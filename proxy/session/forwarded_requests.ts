@@ -289,7 +289,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   // ---------------------------------------------------------------- waiting
 
   waitDrained(): false {
-    this.segment.flushOwed(); // else the server would keep its answers
+    this.segment.flushDue(); // else the server would keep its answers
     return false;
   }
 
@@ -308,7 +308,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   askAnother(link: NodeLink): boolean {
     const { replies } = this;
     const { stream } = this.#session;
-    if (replies.isMidRequest || !replies.onlyOwedBy(link)) return false;
+    if (replies.isMidRequest || !replies.isOnlyDueFrom(link)) return false;
     if (this.inTransaction || link.status !== IDLE || stream.isMidMessage) return false;
     const bytes = this.#unanswered.last(replies.requestsOf(link));
     if (bytes === undefined || bytes.length === 0) return false;
@@ -405,7 +405,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   broken(link: NodeLink): void {
     const why = "invalid message length from backend";
-    // After invalid bytes pgpool cannot know what the server has done. So no stand-in can answer for it.
+    // After invalid bytes pgpool cannot know what the server has done. So it cannot answer in its place.
     if (link === this.primaryLink) this.#losses.end(link, why, link.fatal);
     else this.#session.nodeLost(link, why);
   }

@@ -1,7 +1,7 @@
 /**
  * Handles lost connections of a session. A standby that is not answering anything is not used any more. A
  * read that it was answering is sent to another node if the server was shut down. Otherwise the read fails
- * with an error, as it may have crashed the server. When the primary is lost, a stand-in answers the
+ * with an error, as it may have crashed the server. When the primary is lost, `LostServer` answers the
  * running statements and the rest of the transaction. The session then continues on the next primary,
  * unless more was lost than the transaction.
  */
@@ -42,7 +42,7 @@ export class Losses {
    * whether the server goes down.
    */
   #judged: Map<NodeLink, string> = emptyMap;
-  #standIn: LostServer | undefined;
+  #lostServer: LostServer | undefined;
 
   constructor(session: LosingSession, owner: SessionOwner) {
     this.#session = session;
@@ -135,17 +135,17 @@ export class Losses {
       this.end(link, message, told);
       return;
     }
-    const standIn = new LostServer({
+    const lostServer = new LostServer({
       link,
       why: message,
       deliver: (bytes) => this.#heardInstead(link, bytes),
       soon: (task) => session.ports.soon(task),
     });
-    session.replies.replace(link, standIn);
-    this.#standIn = standIn;
+    session.replies.replace(link, lostServer);
+    this.#lostServer = lostServer;
     session.nodeDrained(); // the lost node may be the one that was too slow
     if (saidGoodbye) session.ports.saidGoodbye(link);
-    else standIn.begin();
+    else lostServer.begin();
   }
 
   #heardInstead(link: NodeLink, bytes: Uint8Array): void {
@@ -176,7 +176,7 @@ export class Losses {
     const lostStandby = this.#judged.get(link);
     if (isAlive) this.end(link, "terminated by an administrator", false);
     else if (lostStandby !== undefined) this.#leaveOut(link, lostStandby);
-    else if (link === this.#session.primaryLink) this.#standIn?.begin();
+    else if (link === this.#session.primaryLink) this.#lostServer?.begin();
     this.#farewells.delete(link);
   }
 }

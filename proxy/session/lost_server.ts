@@ -5,16 +5,16 @@
  */
 import { commandComplete, errorResponse, readyForQuery } from "../../core/wire/backend.ts";
 import { type DueResponse, IDLE, type NodeLink } from "./due_response.ts";
-import { bareStatement, transactionFailed } from "./messages.ts";
-import { isAsking } from "./questions.ts";
 import {
   bindComplete,
   closeComplete,
+  EmulatedServer,
   factsOf,
   noData,
   parseComplete,
-  StandIn,
-} from "./stand_in.ts";
+} from "./emulated_server.ts";
+import { bareStatement, transactionFailed } from "./messages.ts";
+import { isAsking } from "./questions.ts";
 import { Prepared } from "./statements.ts";
 import { commitOf, endAlone } from "./transaction_ends.ts";
 
@@ -33,7 +33,7 @@ export function connectionLost(
 
 const unknownOutcome = "It may have been executed all the same: look before you repeat it.";
 
-export class LostServer extends StandIn {
+export class LostServer extends EmulatedServer {
   readonly #why: string;
   /** Whether a transaction was open that the client has not ended yet. Undefined until the first answer. */
   #inTransaction: boolean | undefined;
@@ -43,7 +43,7 @@ export class LostServer extends StandIn {
   #told = false;
   #begun = false;
 
-  /** The stand-in answers nothing before `begin`. */
+  /** No answer is given before `begin`. */
   constructor(options: {
     readonly link: NodeLink;
     readonly why: string;

@@ -114,8 +114,8 @@ export class SessionNodes {
     if (this.unbegun?.mayFollow(links, need) === false) return false;
     // A read on a standby must not continue when the transaction has failed on the primary.
     const isTogether = main === primaryLink || main.status === primaryLink.status;
-    if (links.length === 1 && replies.onlyOwedBy(main)) return isTogether;
-    return links.length > 1 && replies.onlyOwedByAll(links);
+    if (links.length === 1 && replies.isOnlyDueFrom(main)) return isTogether;
+    return links.length > 1 && replies.isOnlyDueFromAll(links);
   }
 
   /**

@@ -103,7 +103,7 @@ export class Placement {
       session.waitDrained();
       return undefined;
     }
-    if (session.segment.isBound && !concernsAll(facts)) {
+    if (session.segment.staysOnPrimary && !concernsAll(facts)) {
       this.why = "segment";
       return this.#carried(facts, sql, nodes.write);
     }
@@ -158,7 +158,7 @@ export class Placement {
   /** Whether this segment has already chosen the nodes for the statement, and they are still right. */
   isPlaced({ segment: decidedIn, links }: Prepared): boolean {
     const { segment } = this.#session;
-    return decidedIn === segment.number && !segment.isBound && !this.#mayBeStale(links);
+    return decidedIn === segment.number && !segment.staysOnPrimary && !this.#mayBeStale(links);
   }
 
   /** Whether these nodes may lack a change that the client has learnt of since the Parse was answered. */
@@ -213,11 +213,12 @@ export class Placement {
     const { nodes, segment } = this.#session;
     if (protocol === "simple") {
       const { links } = segment;
-      const isBound = links.length === 1 && links[0] === nodes.primaryLink;
-      if (!isBound || route.nodes.includes(nodes.primaryLink.id)) return undefined;
+      const staysOnPrimary = links.length === 1 && links[0] === nodes.primaryLink;
+      if (!staysOnPrimary || route.nodes.includes(nodes.primaryLink.id)) return undefined;
       return { links, why: "segment" };
     }
-    if (segment.isBound && !concernsAll(facts)) return { links: nodes.write, why: "segment" };
+    if (segment.staysOnPrimary && !concernsAll(facts))
+      return { links: nodes.write, why: "segment" };
     this.why = route.why;
     const links = this.#inTransaction(facts, nodes.linksOf(route.nodes));
     return this.why === route.why ? undefined : { links, why: this.why };

@@ -147,7 +147,7 @@ export class Replies extends DueOrder {
     return true;
   }
 
-  /** Receives bytes of the stand-in. An incomplete message of the server before them is dropped. */
+  /** Receives bytes of an `EmulatedServer`. An incomplete message of the server before them is dropped. */
   receiveInstead(link: NodeLink, bytes: Uint8Array): void {
     link.partial = undefined;
     link.bodyLeft = 0;
@@ -227,7 +227,7 @@ export class Replies extends DueOrder {
   #settle(): void {
     for (let due = this.order.peek(); due?.left === 0; due = this.order.peek()) {
       this.order.shift();
-      if (due.asked > 1) this.multiOwed--;
+      if (due.asked > 1) this.dueFromSeveral--;
       const answersReady = endsRequest(due);
       // This must come first, as the transaction of a node with another state does not count any more.
       if (due.othersFailed !== undefined && !due.failed) {

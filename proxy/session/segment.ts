@@ -99,7 +99,7 @@ export class Segment {
   }
 
   /** Whether the rest of the segment must run on the node for writes. */
-  get isBound(): boolean {
+  get staysOnPrimary(): boolean {
     return this.#here === "ran";
   }
 
@@ -120,7 +120,7 @@ export class Segment {
     const { replies, nodes } = this.#session;
     const { links } = this;
     const [begun, ...others] = nodes.begun(links);
-    if (begun === undefined || others.length > 0 || !replies.onlyOwedBy(begun)) return links;
+    if (begun === undefined || others.length > 0 || !replies.isOnlyDueFrom(begun)) return links;
     return nodes.only(begun);
   }
 
@@ -178,7 +178,7 @@ export class Segment {
   #runHere(): boolean {
     const { transactions, nodes, replies, out } = this.#session;
     const work = this.#elsewhere;
-    if (transactions.isOpen || this.isBound || work === "nothing") return false;
+    if (transactions.isOpen || this.staysOnPrimary || work === "nothing") return false;
     this.#elsewhere = "nothing";
     const { kinds, messages } = likes[work];
     for (const kind of kinds) replies.expectOwn(kind, nodes.primaryLink);
@@ -312,7 +312,7 @@ export class Segment {
   // ---------------------------------------------------------------- while it is open
 
   /** Sends a Flush, as the server would keep the answers in its buffer until the Sync. */
-  flushOwed(): void {
+  flushDue(): void {
     for (const link of this.links) {
       if (link.queue.size > 0) this.#session.out.send(link, flushMessage);
     }

@@ -85,7 +85,7 @@ export class SessionCache {
   readonly #world: CacheWorld;
   readonly #cache: QueryCache;
   readonly #database: CachedDatabase;
-  readonly #desk: CachedSession;
+  readonly #session: CachedSession;
   readonly #ask: Asker;
   readonly #known: CacheKnowledge;
   readonly #changes: SessionChanges;
@@ -105,32 +105,32 @@ export class SessionCache {
   /** Decides on standbys for reads by the positions of known commits. */
   readonly #position: CommitPosition | undefined;
 
-  constructor(world: CacheWorld, desk: CachedSession, ask: Asker) {
+  constructor(world: CacheWorld, session: CachedSession, ask: Asker) {
     this.#world = world;
     this.#cache = world.cache;
     this.#database = world.cache.versions.database(world.database);
-    this.#desk = desk;
+    this.#session = session;
     this.#ask = ask;
-    this.#known = new CacheKnowledge(world.cache, this.#database, desk, ask);
-    this.#changes = new SessionChanges(world.cache, this.#database, desk);
-    for (const link of desk.replies.links) if (link !== undefined) this.connected(link);
+    this.#known = new CacheKnowledge(world.cache, this.#database, session, ask);
+    this.#changes = new SessionChanges(world.cache, this.#database, session);
+    for (const link of session.replies.links) if (link !== undefined) this.connected(link);
     const { readConsistency: scope } = world;
     if (scope !== "eventual") this.freshness = this.#newFreshness(scope);
     if (scope === "session" || scope === "global")
-      this.#position = new CommitPosition(this.#cache, desk, this.#changes, ask.aside);
+      this.#position = new CommitPosition(this.#cache, session, this.#changes, ask.aside);
   }
 
   #newFreshness(scope: "session" | "global" | "strict"): FreshReads | StrictReads {
     const session: ReadingSession = {
-      openSince: (node) => this.#openSince(this.#desk.replies.links[node]),
+      openSince: (node) => this.#openSince(this.#session.replies.links[node]),
       tellsPosition: (node) => {
-        const link = this.#desk.replies.links[node];
+        const link = this.#session.replies.links[node];
         return link !== undefined && this.#tellsPosition(link);
       },
-      mayAsk: () => this.#desk.replies.empty,
+      mayAsk: () => this.#session.replies.empty,
       uncommitted: () => this.#changes.uncommitted,
       keepsSnapshot: () => {
-        const { status, isolation } = this.#desk.router.session;
+        const { status, isolation } = this.#session.router.session;
         return status !== "I" && isolation !== "read_committed";
       },
     };
@@ -194,7 +194,7 @@ export class SessionCache {
 
   /** Whether the cache may answer this session now, and store results for it. */
   #isOpen(protocol: Protocol): "open" | "pass" | "stall" {
-    const { replies, router, primaryLink } = this.#desk;
+    const { replies, router, primaryLink } = this.#session;
     if (replies.clientFull || primaryLink.lost || primaryLink.inSegment) return "pass";
     const { status } = primaryLink;
     if (status === FAILED || !this.#changes.none) return "pass";
@@ -225,7 +225,7 @@ export class SessionCache {
     this.#world.noteHit(sql);
     this.freshness?.sawPrimary(); // the result may be newer than a standby
     this.freshness?.answered(); // no standby is reading, although the route was to one
-    if (this.#desk.inTransaction) this.#readUnseen = true;
+    if (this.#session.inTransaction) this.#readUnseen = true;
     return found;
   }
 
@@ -250,7 +250,7 @@ export class SessionCache {
       if (fetched.kind === "hit") return this.#hit(fetched, sql);
       ({ stamps } = fetched);
     }
-    if (link !== this.#desk.primaryLink) {
+    if (link !== this.#session.primaryLink) {
       const step = this.#showsAll(link, mark, protocol);
       if (step !== "yes") return step;
     }
@@ -273,14 +273,14 @@ export class SessionCache {
       // Other sessions may have changed definitions meanwhile. Then the decision is repeated.
       if (this.#cache.versions.holds(mark)) fetch.answer = answer;
       else if (this.#fetch === fetch) this.#fetch = undefined;
-      if (!this.#isOver) this.#desk.resume();
+      if (!this.#isOver) this.#session.resume();
     });
     return "stall";
   }
 
   /** Whether a node has all changes of which the cache knows. */
   #showsAll(link: NodeLink, { changedAt }: ReadMark, protocol: Protocol): "yes" | "pass" | "stall" {
-    if (this.#desk.router.nodesAreEqual) return "yes";
+    if (this.#session.router.nodesAreEqual) return "yes";
     const { standbys } = this.#cache;
     if (standbys.shows(link.id, changedAt, this.#openSince(link))) {
       return "yes";
@@ -294,23 +294,23 @@ export class SessionCache {
 
   /** Whether the position in the WAL shows how far this node has replayed. */
   #tellsPosition(link: NodeLink): boolean {
-    const { router, primaryLink } = this.#desk;
+    const { router, primaryLink } = this.#session;
     return router.replaysWal && Math.min(...[link, primaryLink].map(this.#world.majorOf)) >= 10;
   }
 
   /** Asks for what routing must know about standbys. The message is read again after the answer. */
   askFreshness(asked: FreshnessQuestions | "ahead", protocol: Protocol): void {
     if (asked === "ahead") {
-      const { waits } = this.#desk.ports.notes;
+      const { waits } = this.#session.ports.notes;
       waits.begin();
       this.freshness?.whenEven(() => {
         waits.end();
-        this.#desk.resume();
+        this.#session.resume();
       });
       return;
     }
     const { questions, node } = asked;
-    const link = node === undefined ? undefined : this.#desk.replies.links[node];
+    const link = node === undefined ? undefined : this.#session.replies.links[node];
     this.#known.askAll(questions, protocol, link);
   }
 
@@ -321,7 +321,7 @@ export class SessionCache {
 
   /** The statement without a stored result will be sent now, and its answer is recorded. */
   listen(): void {
-    if (this.#candidate !== undefined) this.#desk.replies.tap = this.#tap;
+    if (this.#candidate !== undefined) this.#session.replies.tap = this.#tap;
   }
   readonly #tap = (bytes: Uint8Array): void => {
     if (this.#candidate !== undefined) this.#hear(this.#candidate, bytes);
@@ -344,7 +344,7 @@ export class SessionCache {
   #drop(): void {
     if (this.#candidate === undefined) return;
     this.#candidate = undefined;
-    this.#desk.replies.tap = undefined;
+    this.#session.replies.tap = undefined;
   }
 
   /** An answer is complete. If it was recorded, it is stored. */
@@ -376,7 +376,7 @@ export class SessionCache {
 
   /** Must be called before each statement is sent to a server. */
   sent(facts: StatementFacts, links: readonly NodeLink[]): void {
-    const mayWrite = links.includes(this.#desk.primaryLink);
+    const mayWrite = links.includes(this.#session.primaryLink);
     if (mayWrite) this.#goesToPrimary();
     else if (changesNothing(facts) && this.#changes.none) return;
     if (facts.cache.unsettles || facts.setsHere !== "nothing") this.#unsettle(facts.multiStatement);
@@ -398,14 +398,14 @@ export class SessionCache {
   }
 
   #hasStandby(): boolean {
-    const { primaryLink, replies } = this.#desk;
+    const { primaryLink, replies } = this.#session;
     const isOther = (link: NodeLink | undefined) => link !== undefined && link !== primaryLink;
     return replies.links.some(isOther) && this.#tellsPosition(primaryLink);
   }
 
   #goesToPrimary(): void {
     this.#asksPrimary = true;
-    this.#writer = this.#world.pidOf(this.#desk.primaryLink);
+    this.#writer = this.#world.pidOf(this.#session.primaryLink);
   }
 
   /** The client calls a function by its OID. */
@@ -426,7 +426,7 @@ export class SessionCache {
    */
   #unsettle(among: boolean): void {
     this.#known.spaces.length = 0;
-    if (among || this.#desk.primaryLink.status !== IDLE || !this.#desk.replies.empty)
+    if (among || this.#session.primaryLink.status !== IDLE || !this.#session.replies.empty)
       this.#unsettledHere = true;
   }
 
@@ -438,7 +438,7 @@ export class SessionCache {
   /** All answers have come. If a transaction has ended, its changes are committed. */
   drained(): void {
     this.freshness?.answered();
-    const { primaryLink } = this.#desk;
+    const { primaryLink } = this.#session;
     if (primaryLink.inSegment) return; // the following Sync will commit the work of the segment
     const isOver = primaryLink.status === IDLE;
     (this.#position ?? this.#changes).drained(isOver);

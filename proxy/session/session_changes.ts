@@ -49,7 +49,7 @@ const notCounted: Counted = { versions: [], changes: noChanges };
 export class SessionChanges {
   readonly #cache: QueryCache;
   readonly #database: CachedDatabase;
-  readonly #desk: CachedSession;
+  readonly #session: CachedSession;
   #work: Work = clean;
   /** A message was sent that may end the transaction. */
   #mayEnd = false;
@@ -59,10 +59,10 @@ export class SessionChanges {
   #isCounting = false;
   #isOver = false;
 
-  constructor(cache: QueryCache, database: CachedDatabase, desk: CachedSession) {
+  constructor(cache: QueryCache, database: CachedDatabase, session: CachedSession) {
     this.#cache = cache;
     this.#database = database;
-    this.#desk = desk;
+    this.#session = session;
   }
 
   /** Whether the session has no uncommitted changes. */
@@ -85,7 +85,7 @@ export class SessionChanges {
 
   /** Whether a transaction is open that no running statement ends. */
   get #commitsLater(): boolean {
-    return this.#desk.primaryLink.status === IN_TRANSACTION && !this.#mayEnd;
+    return this.#session.primaryLink.status === IN_TRANSACTION && !this.#mayEnd;
   }
 
   /**
@@ -118,7 +118,7 @@ export class SessionChanges {
         changes: mergedChanges(this.#counted.changes, changes),
       };
       if (this.#isOver) this.#countOut();
-      else this.#desk.resume();
+      else this.#session.resume();
     });
   }
 
@@ -170,7 +170,7 @@ export class SessionChanges {
     if (this.natureOf(facts) === "writes") changes = mergedChanges(changes, unknownWrite);
     if (cache.fetches) changes = mergedChanges(changes, this.#cursorChanges);
     if (statement.kind === "execute" && !facts.multiStatement) {
-      const { session } = this.#desk.router;
+      const { session } = this.#session.router;
       const known = session.prepared.get(statement.name) ?? session.parsed(statement.name);
       changes = mergedChanges(changes, known?.changes ?? unknownWrite);
     }
@@ -181,7 +181,7 @@ export class SessionChanges {
   /** Whether a view in the statement calls a function that may write, as far as routing knows. */
   #writesByView({ cache }: StatementFacts): boolean {
     if (cache.reads.length === 0) return false;
-    const { catalog } = this.#desk.router;
+    const { catalog } = this.#session.router;
     return cache.reads.some((each) => catalog.relation(each)?.callsVolatile === true);
   }
 

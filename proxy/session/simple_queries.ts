@@ -119,7 +119,7 @@ export class SimpleQueries {
     if (!mayGo || nodes.unbegun?.isJoining === true) return session.waitDrained();
     places.reserveNames();
     const targets = session.transactions.targetsOf(facts, links, main);
-    const joinsWork = joined !== undefined && segment.isBound && begins(facts);
+    const joinsWork = joined !== undefined && segment.staysOnPrimary && begins(facts);
     session.transactions.showReads(facts, targets);
     if (joined !== undefined) segment.querySent(targets, facts);
     if (facts.endsWithin && !facts.onlySettings) session.transactions.endByText(facts);

@@ -19,24 +19,24 @@ import {
   type ResponseKind,
 } from "./due_response.ts";
 import { begins } from "./effects.ts";
-import { bareStatement, statusLetter, transactionFailed } from "./messages.ts";
-import { FAILING, flushMessage, syncMessage } from "./own_messages.ts";
-import { int32 } from "./server_frames.ts";
 import {
   bindComplete,
   closeComplete,
+  EmulatedServer,
+  type EmulationOptions,
   factsOf,
   noData,
   parseComplete,
-  StandIn,
-  type StandInOptions,
-} from "./stand_in.ts";
+} from "./emulated_server.ts";
+import { bareStatement, statusLetter, transactionFailed } from "./messages.ts";
+import { FAILING, flushMessage, syncMessage } from "./own_messages.ts";
+import { int32 } from "./server_frames.ts";
 import { Prepared } from "./statements.ts";
 
 /** In bytes. A node gets a connection before pgpool keeps more than this for it. */
 const KEPT_MAX = 8 * 1024;
 
-export class Unbegun extends StandIn {
+export class Unbegun extends EmulatedServer {
   /** The way to the server. */
   readonly server: ByteSink;
   /** The messages for the server. */
@@ -49,7 +49,7 @@ export class Unbegun extends StandIn {
   /** Functions that tell of the kept messages when the server receives them. */
   readonly notes: ((link: NodeLink) => void)[] = [];
 
-  constructor(options: StandInOptions) {
+  constructor(options: EmulationOptions) {
     super(options);
     this.server = options.link.sink;
   }

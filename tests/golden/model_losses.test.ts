@@ -66,7 +66,7 @@ function checkLosses(
   if (decoder.buffered > 0) report.fail(`${decoder.buffered} bytes of a message`);
   const due = conclusions(traceOf(alone(script).said));
   if (conclusions(happened) !== due) report.fail(`not ${due} but ${conclusions(happened)}`);
-  if (stage.session.busy) report.fail("answers are owed");
+  if (stage.session.busy) report.fail("answers are due");
   const told = happened.length;
   stage.say(query("ROLLBACK"));
   stage.settle();
@@ -430,7 +430,7 @@ function checkWrites(
   // A COPY that is bound once more swallows a Sync, if it comes so far.
   const mayCopyAgain = script.some((raw) => raw[0] === 0x50 && sqlOf(raw).startsWith("COPY"));
   if (told > due || (told < due && !mayCopyAgain)) report.fail(`not ${due} but ${told}`);
-  if (session.busy) report.fail("answers are owed");
+  if (session.busy) report.fail("answers are due");
   const sinks = [stage.client, ...stage.nodes.filter(({ gone }) => !gone).map(({ sink }) => sink)];
   if (sinks.some(({ paused }) => paused)) report.fail("somebody is still paused");
   const before = happened.length;

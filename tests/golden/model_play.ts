@@ -160,7 +160,7 @@ function checkPlayed(
   const wrong = expected.findIndex((line, index) => !isSame(line, told[index] ?? ""));
   if (wrong >= 0) report.fail(`expected ${expected[wrong]}, got ${told[wrong]}`);
   if (told.length > expected.length) report.fail(`too much: ${told[expected.length]}`);
-  if (stage.session.busy) report.fail("answers are owed");
+  if (stage.session.busy) report.fail("answers are due");
   const paused = [stage.client, ...stage.nodes.map((node) => node.sink)].filter(
     (sink) => sink.paused,
   );

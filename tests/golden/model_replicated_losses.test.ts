@@ -105,7 +105,7 @@ function check(script: Script, moves: readonly Move[], draws: readonly number[])
   stage.say(stream.slice(at));
   stage.settle();
   if (stage.ended !== undefined) report.fail(`it has ended: ${JSON.stringify(stage.ended)}`);
-  if (stage.session.busy) report.fail("answers are owed");
+  if (stage.session.busy) report.fail("answers are due");
   const { rows } = compare(stage, script, report);
   const survivors = stage.nodes.filter(({ gone }) => !gone).map(({ id }) => stage.stores[id]);
   const held = survivors.map((store) => ({ rows: store?.rows, sequence: store?.sequence }));

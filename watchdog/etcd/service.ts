@@ -128,7 +128,7 @@ export class EtcdService implements ClusterService {
   }
 
   async goOn(place: MovedPlace): Promise<void> {
-    const { rules, etcd, now, desk } = this.#options;
+    const { rules, etcd, now, pgpool } = this.#options;
     checkIdentity<Member>(rules(), place, etcd.prefix);
     const moved = await this.#renewed(place);
     await this.#listen();
@@ -139,7 +139,7 @@ export class EtcdService implements ClusterService {
     this.#begin();
     this.#happen({ kind: "tick" });
     this.#host.joined("joined");
-    desk.notify("state_changed");
+    pgpool.notify("state_changed");
   }
 
   /** The other process may have renewed the lease since, so this asks etcd whether it is still valid. */

@@ -25,8 +25,8 @@ function play(steps: readonly Step[]): string {
   const catalog = {
     relation: ({ name }: RelationName) => ({ callsVolatile: name === "calling" }),
   };
-  const desk = { primaryLink, router: { catalog } } as unknown as CachedSession;
-  const changes = new SessionChanges(cache, database, desk);
+  const session = { primaryLink, router: { catalog } } as unknown as CachedSession;
+  const changes = new SessionChanges(cache, database, session);
   for (const step of steps) {
     if (step.length === 1) {
       primaryLink.status = step.charCodeAt(0);

@@ -15,7 +15,7 @@ afterEach(async () => {
 
 const log = { enabled: () => false, write() {}, as: () => log };
 const nothing = () => {};
-const desk = {
+const pgpool = {
   notify: nothing,
   failover: nothing,
   stopPgpool: nothing,
@@ -54,7 +54,7 @@ async function leading() {
     now: () => performance.now(),
     escalation: () => noAddress,
     ipcPath: join(dir, "ipc"),
-    desk,
+    pgpool,
     log,
     sharedKey: 1,
   });

@@ -15,7 +15,7 @@ export function factsOf({ kind, subject }: DueResponse): StatementFacts | undefi
   return kind === "Query" ? (subject as StatementFacts | undefined) : undefined;
 }
 
-export interface StandInOptions {
+export interface EmulationOptions {
   readonly link: NodeLink;
   /** Handles bytes as if they came from the server. */
   readonly deliver: (bytes: Uint8Array) => void;
@@ -23,14 +23,14 @@ export interface StandInOptions {
   readonly soon: (task: () => void) => void;
 }
 
-export abstract class StandIn implements ByteSink {
+export abstract class EmulatedServer implements ByteSink {
   protected readonly link: NodeLink;
   readonly #deliver: (bytes: Uint8Array) => void;
   readonly #soon: (task: () => void) => void;
   #paused = false;
   #scheduled = false;
 
-  constructor({ link, deliver, soon }: StandInOptions) {
+  constructor({ link, deliver, soon }: EmulationOptions) {
     this.link = link;
     this.#deliver = deliver;
     this.#soon = soon;
