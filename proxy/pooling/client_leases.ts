@@ -14,6 +14,7 @@ import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
 import { type Backend, changedParameters } from "../backend.ts";
 import { BackendSet } from "../pool.ts";
 import { IDLE, type NodeLink } from "../session/due_response.ts";
+import { maySet } from "../session/effects.ts";
 import type { NodeStatementLabel, SharedConnections } from "../session/ports.ts";
 import type { Session } from "../session/session.ts";
 import type { StartupRequest } from "../session/startup.ts";
@@ -26,6 +27,7 @@ import {
   mayLoosen,
   ownSettingsIn,
   type Remains,
+  SessionStateLost,
 } from "./remains.ts";
 import type { Reported, ServerConnection } from "./server_connection.ts";
 import { type ServerPool, WaitedTooLong } from "./server_pool.ts";
@@ -71,6 +73,8 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   #toExamine: Set<NodeId> = emptySet;
   /** Those that have run a statement for this which the primary may not have run. */
   #ranAlone: Set<NodeId> = emptySet;
+  /** Those where the client's own text shows that it may have set something. */
+  #setByText: Set<NodeId> = emptySet;
   /** The reasons why the client keeps its connection to a node. */
   #bonds: Map<NodeId, string> = emptyMap;
   /** Reasons that last until the client disconnects. */
@@ -298,6 +302,10 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
       (label === "Execute" && this.#preparedBySqlLeaves);
     const loosens = this.#bonds.has(node) && mayLoosen(facts, sql);
     if (!(leaves || hides || executes || loosens)) return;
+    if (executes || maySet(facts)) {
+      this.#setByText = ownSet(this.#setByText);
+      this.#setByText.add(node);
+    }
     if (facts.destination === "both") this.#mustExamine(node);
     else this.ranUnknown(node);
   }
@@ -438,8 +446,9 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     lease.isLeaving = false;
     if (lease.closed) {
       // The client has disconnected meanwhile, and other clients cannot use what it has left on the
-      // connection.
+      // connection. Or the node was detached, and the client cannot have that elsewhere.
       if (isKept) server.isOutdated = true;
+      if (this.#bonds.has(lease.node)) this.#host.terminate(new SessionStateLost(lease.node));
       lease.giveBack();
       return;
     }
@@ -452,15 +461,28 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     this.#host.activeSession?.nodesChanged();
   }
 
-  /** Asks the server what the client has left. Until it is known, the client gets no other connection. */
+  /**
+   * Asks the server what the client has left. Until it is known, the client gets no other connection. When the
+   * server cannot tell, a client that may have set something must not go on with other settings.
+   */
   #examine(node: NodeId, server: ServerConnection): Promise<void> {
+    // What all nodes have run counts as on the primary, where the transaction may have failed to commit.
+    const isPrimary = this.#host.activeSession?.primaryLink.id === node;
+    const counts = this.#ranAlone.delete(node) || isPrimary;
+    const mayHaveSet = this.#setByText.delete(node) || server.mayHaveOthers;
     const examine = async () => {
       const { hiddenCode, user } = this.#pools;
       const own = this.#ownSettings ?? [];
       const { settings } = server;
-      const remains = await server.examine(own, user, !hiddenCode.isKnown);
-      if (remains.hidden !== undefined) hiddenCode.learn(remains.hidden);
-      this.#learn(node, remains, settings);
+      try {
+        const remains = await server.examine(own, user, !hiddenCode.isKnown);
+        if (remains.hidden !== undefined) hiddenCode.learn(remains.hidden);
+        if (counts) this.#learn(remains.settings, settings, isPrimary);
+        this.#learnBond(node, remains);
+      } catch (error) {
+        if (counts && mayHaveSet) this.#host.terminate(new SessionStateLost(node));
+        throw error;
+      }
     };
     const examined = examine();
     const learning = Promise.allSettled([this.learning, examined]).then(() => {
@@ -471,14 +493,10 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   }
 
   /** `lent`: the settings of the connection when the client got it. */
-  #learn(node: NodeId, remains: Remains, lent: SessionSettings): void {
+  #learn({ values: now }: SessionSettings, lent: SessionSettings, isPrimary: boolean): void {
     const values = new Map(this.settings.values);
-    const now = remains.settings.values;
-    const isPrimary = this.#host.activeSession?.primaryLink.id === node;
-    const mayHaveOwn = this.#ranAlone.delete(node) || isPrimary;
-    // A statement may have changed a setting on one node only. The others must not undo that. What all nodes have
-    // run counts as on the primary, where the transaction may have failed to commit.
-    for (const name of mayHaveOwn ? new Set([...lent.values.keys(), ...now.keys()]) : emptySet) {
+    // A statement may have changed a setting on one node only. The others must not undo that.
+    for (const name of new Set([...lent.values.keys(), ...now.keys()])) {
       const [value, given] = [now.get(name), lent.values.get(name)];
       const isOlder = !isPrimary && (values.get(name) !== given || name === ISOLATION);
       if (value === given || isOlder) continue;
@@ -490,6 +508,9 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
       if (!values.has(name)) values.set(name, value);
     }
     this.settings = settingsOf(values);
+  }
+
+  #learnBond(node: NodeId, remains: Remains): void {
     const before = this.#bonds.get(node);
     const bond = this.#lasting.get(node) ?? remains.bond;
     if (bond === before) return;

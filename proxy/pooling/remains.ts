@@ -3,6 +3,8 @@
  * there may be anything, and then the server is asked: for settings, which follow the client to its next
  * connection, and for objects of this server process, which cannot be moved.
  */
+import type { NodeId } from "../../core/cluster/state.ts";
+import { PgpoolError } from "../../core/errors.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import { hiddenCodeSql } from "./hidden_code.ts";
 import {
@@ -24,6 +26,19 @@ export type Remains = {
   /** Whether writes may have hidden effects; undefined when this was not in the query. */
   readonly hidden: boolean | undefined;
 };
+
+/** The client cannot go on, as no connection has what it may have left on this node. */
+export class SessionStateLost extends PgpoolError {
+  override readonly sqlstate = "57P01";
+  override readonly severity = "FATAL";
+
+  constructor(node: NodeId) {
+    super(`unable to restore the state of the session from DB node ${node}`, {
+      detail: "Its last transaction may have changed settings or made temporary objects there.",
+      hint: "Connect again.",
+    });
+  }
+}
 
 /**
  * Whether a statement may change the server's session: it changes a setting, creates a temporary object,

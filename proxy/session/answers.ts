@@ -72,6 +72,7 @@ export class Answers {
     if (status === IDLE) {
       if (due.failed || due.kind === "Sync") router.noteOver();
       this.#extended.transactionEnded(due.shows === "all");
+      transactions.noteOver();
       transactions.endElsewhere();
       nodes.unbegun?.over();
     } else if (due.subject !== FAILING && replies.status() === FAILED) {
@@ -132,6 +133,7 @@ export class Answers {
     router.noteDone(facts, isKept ? due.links.map(({ id }) => id) : noNodes);
     if (facts.counter === "select") cache?.noteSelect();
     this.#session.noteLeft(facts);
+    this.#session.transactions.noteDone(facts, due.links);
   }
 
   // ---------------------------------------------------------------- errors

@@ -114,6 +114,11 @@ export class NodeLink {
   status = IDLE;
   /** Whether the session has sent anything, so that the connection must be reset for the next client. */
   touched = false;
+  /**
+   * On a shared connection: the client may have set something here that the server was not asked for yet.
+   * `committed` settings cannot be restored when the connection is lost.
+   */
+  unexamined: "nothing" | "uncommitted" | "committed" = "nothing";
   /** The node has received messages of a segment without its Sync. */
   inSegment = false;
   /** The server has answered with an error, and discards messages until the next Sync. */

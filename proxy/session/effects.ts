@@ -147,6 +147,16 @@ export function leftAfter(before: Leaves, { statement, leaves }: StatementFacts)
   return before === "nothing" || leaves === "state" ? leaves : before;
 }
 
+/**
+ * Whether the text shows that the statement may change the session beyond its transaction, by itself or by a
+ * user's function. What triggers and rules do is not meant.
+ */
+export function maySet({ statement, leaves, setsHere, runs }: StatementFacts): boolean {
+  if (statement.kind === "discard" || statement.kind === "unparsable") return true;
+  if (runs.length > 0 || setsHere === "session") return true;
+  return leaves !== "nothing" && setsHere !== "transaction";
+}
+
 /** Whether the statement removes names, so that the following messages must wait for its result. */
 export function forgets(facts: StatementFacts): boolean {
   const { kind } = facts.statement;

@@ -324,6 +324,7 @@ export class Extended {
    * of this client.
    */
   released(link: NodeLink): boolean {
+    link.unexamined = "nothing";
     const hadReserved = this.reserved.take(link);
     return this.hasNothing(link) || hadReserved;
   }
@@ -339,8 +340,12 @@ export class Extended {
     return hadNames;
   }
 
-  /** A query of pgpool's own has taken the place of the statement without a name. */
+  /**
+   * A query of pgpool's own has taken the place of the statement without a name. On the primary it asks what the
+   * client has set.
+   */
   queried(link: NodeLink): void {
+    link.unexamined = "nothing";
     this.names.statements.get("")?.moveAway(link);
   }
 

@@ -41,7 +41,8 @@ export class LeavingNodes {
    */
   #isDoneWith(link: NodeLink): boolean {
     const { primaryLink, left } = this.#session;
-    return link.status === IDLE && (link !== primaryLink || left !== "state");
+    const hasMore = left === "state" || link.unexamined === "committed";
+    return link.status === IDLE && (link !== primaryLink || !hasMore);
   }
 
   /** All answers have come. */

@@ -131,7 +131,7 @@ export class Losses {
     session.ports.dropped(link, message);
     const saidGoodbye = this.#farewells.has(link);
     const told = link.fatal && !saidGoodbye;
-    if (told || session.left === "state") {
+    if (told || session.left === "state" || link.unexamined === "committed") {
       this.end(link, message, told);
       return;
     }

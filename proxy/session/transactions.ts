@@ -6,14 +6,14 @@ import type { NodeId } from "../../core/cluster/state.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { type DueResponse, FAILED, IDLE, IN_TRANSACTION, type NodeLink } from "./due_response.ts";
-import { mindsReads } from "./effects.ts";
+import { maySet, mindsReads } from "./effects.ts";
 import { queryMessage } from "./messages.ts";
 import type { SessionNodes } from "./nodes.ts";
 import type { Outbound } from "./outbound.ts";
 import { FAILING, OWN_NAME, runAnew, runAnewKinds, sendSync } from "./own_messages.ts";
 import type { Replies } from "./replies.ts";
 import type { SessionRouter } from "./router.ts";
-import { endsTransaction, isTwoPhase } from "./transaction_ends.ts";
+import { commitOf, endsTransaction, isTwoPhase } from "./transaction_ends.ts";
 
 /**
  * A text that no server can parse, so that the transaction fails. The server's log shows why it was sent.
@@ -95,6 +95,25 @@ export class Transactions {
     for (const link of links) {
       if (link.status === FAILED && !link.skipping) link.status = IN_TRANSACTION;
     }
+  }
+
+  // ---------------------------------------------------------------- settings on shared connections
+
+  /** A statement of the client has succeeded on these nodes. */
+  noteDone(facts: StatementFacts, links: readonly NodeLink[]): void {
+    const { areShared, primaryLink: link } = this.#session.nodes;
+    if (!areShared || link.unexamined === "committed") return;
+    if (maySet(facts) && links.includes(link)) link.unexamined = "uncommitted";
+    if (link.unexamined === "nothing") return;
+    if (facts.endsWithin) this.noteOver();
+    else if (endsTransaction(facts) && commitOf(facts) === "rollback") link.unexamined = "nothing";
+    else if (endsTransaction(facts) || isTwoPhase(facts)) this.noteOver();
+  }
+
+  /** The client's transaction has ended, and may have committed what was set in it. */
+  noteOver(): void {
+    const link = this.#session.nodes.primaryLink;
+    if (link.unexamined === "uncommitted") link.unexamined = "committed";
   }
 
   // ---------------------------------------------------------------- reading

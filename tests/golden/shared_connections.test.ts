@@ -311,3 +311,28 @@ test.each(["SET work_mem = '1MB'", "COMMIT"])(
     expect(typesIn(stage.seen)).toBe("1Z");
   },
 );
+
+test.each([
+  ["ends", ["Q SET work_mem = '1MB'", "Q BEGIN"]],
+  ["ends", ["Q BEGIN", "Q SET work_mem = '1MB'", "Q COMMIT", "Q BEGIN"]],
+  ["ends", ["Q BEGIN", "Q SET work_mem = '1MB'", "Q COMMIT AND CHAIN"]],
+  ["goes on", ["Q BEGIN", "Q SET work_mem = '1MB'"]],
+  ["goes on", ["Q BEGIN", "Q SET work_mem = '1MB'", "Q ROLLBACK", "Q BEGIN"]],
+  ["goes on", ["Q INSERT INTO t VALUES (1)", "Q BEGIN"]],
+])("a session %s that loses its connection behind %j", (outcome, said) => {
+  const stage = new Stage({ nodes: 1, shares: true });
+  const say = talk(stage);
+  say(...said);
+  stage.session.nodeLost(stage.session.primaryLink, "connection reset");
+  expect(stage.ended === undefined ? "goes on" : "ends").toBe(outcome);
+  expect(Buffer.from(stage.seen).includes("FATAL")).toBe(outcome === "ends");
+});
+
+test("a session goes on that loses its connection when its settings are known", () => {
+  const stage = new Stage({ nodes: 1, shares: true });
+  const say = talk(stage);
+  say("Q SET work_mem = '1MB'");
+  say("Q BEGIN", "Q INSERT INTO t VALUES (1)");
+  stage.session.nodeLost(stage.session.primaryLink, "connection reset");
+  expect(stage.ended).toBeUndefined();
+});

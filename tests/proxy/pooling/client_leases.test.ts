@@ -2,8 +2,10 @@
 import { expect, test } from "bun:test";
 import { BackendRefused } from "../../../core/auth/client.ts";
 import { type NodeId, nodeId } from "../../../core/cluster/state.ts";
+import type { PgpoolError } from "../../../core/errors.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import { ClientLeases, type LeaseHost } from "../../../proxy/pooling/client_leases.ts";
+import { HiddenCode } from "../../../proxy/pooling/hidden_code.ts";
 import type { Lease } from "../../../proxy/pooling/lease.ts";
 import type { ServerConnection } from "../../../proxy/pooling/server_connection.ts";
 import { ServerPool } from "../../../proxy/pooling/server_pool.ts";
@@ -338,4 +340,116 @@ test("a transaction that found no free connection is reminded once a second to b
     leases.tick([primary]);
     expect(reminded).toBe(times);
   }
+});
+
+type Examination = {
+  /** The nodes that have run the statement. */
+  readonly ranOn?: readonly NodeId[];
+  /** The node whose connection breaks while it is asked. */
+  readonly breaksOn?: NodeId;
+  /** The servers have reported a new value of a parameter. */
+  readonly mayHaveOthers?: boolean;
+  readonly bond?: string;
+  readonly meanwhile?: (session: { primaryLink: NodeLink | undefined }, held: Lease[]) => void;
+};
+
+/** What becomes of a client whose connections are examined behind this statement. */
+async function examined(sql: string, examination: Examination) {
+  const { ranOn = [primary], breaksOn, mayHaveOthers = false, bond, meanwhile } = examination;
+  const conn = { send: () => true, pause() {}, resume() {} };
+  const reported = { text: "", frames: new Map() };
+  const poolOf = (node: NodeId) => {
+    const server = {
+      backend: { conn, closed: false },
+      settings: noSettings,
+      reported,
+      mayHaveOthers,
+      statements: new Set(),
+      examine: async () => {
+        if (node === breaksOn) throw new Error("connection reset");
+        return { settings: changed, bond, statements: 0, hidden: undefined };
+      },
+      resetSettings: async () => {},
+      forgetNames: async () => {},
+    };
+    return { take: () => server, give() {} };
+  };
+  const links = [new NodeLink(primary, conn), new NodeLink(standby, conn)];
+  const cleaning: Promise<void>[] = [];
+  const errors: string[] = [];
+  const session = {
+    follow: (work: Promise<void>) => cleaning.push(work),
+    busy: false,
+    primaryLink: links[0],
+    links,
+    nodesChanged() {},
+    queried() {},
+    released: () => false,
+  };
+  const host = {
+    activeSession: session,
+    log: { write() {} },
+    terminate: ({ severity, sqlstate }: PgpoolError) => errors.push(`${severity} ${sqlstate}`),
+  };
+  const hiddenCode = new HiddenCode(() => 0);
+  const leases = new ClientLeases(
+    {
+      mode: "transaction",
+      pools: { pool: poolOf, hiddenCode, user: "u" } as unknown as UserPools,
+      login: { settings: noSettings, reported, greeting } as never,
+    },
+    host as unknown as LeaseHost,
+  );
+  const held = ranOn.map((node) => {
+    const { lease } = leases.open(node);
+    lease.hold();
+    leases.note(node, "", sql, parser.facts(sql));
+    return lease;
+  });
+  leases.heard();
+  meanwhile?.(session, held);
+  expect(cleaning).toHaveLength(ranOn.length);
+  await Promise.all(cleaning);
+  return { errors, settings: leases.settings };
+}
+
+const both = [primary, standby];
+
+test.each<[string, Examination]>([
+  ["SET work_mem = '8MB'", { breaksOn: primary }],
+  ["SET work_mem = '8MB'", { ranOn: both, breaksOn: primary }],
+  ["RESET ROLE", { breaksOn: primary }],
+  ["DISCARD ALL", { breaksOn: primary }],
+  ["CREATE TEMP TABLE own (n int)", { breaksOn: primary }],
+  ["SELECT choose_tenant(1)", { ranOn: [standby], breaksOn: standby }],
+  ["INSERT INTO t VALUES (1)", { breaksOn: primary, mayHaveOthers: true }],
+])("a session ends when no server can tell what %s has left (%j)", async (sql, examination) => {
+  expect((await examined(sql, examination)).errors).toEqual(["FATAL 57P01"]);
+});
+
+test.each(["INSERT INTO t VALUES (1)", "CREATE TABLE made (n int)"])(
+  "a client notices nothing when its connection breaks behind %s",
+  async (sql) => expect((await examined(sql, { breaksOn: primary })).errors).toEqual([]),
+);
+
+test("the primary tells a setting that a standby cannot tell any more", async () => {
+  const outcome = await examined("SET work_mem = '8MB'", { ranOn: both, breaksOn: standby });
+  expect(outcome).toEqual({ errors: [], settings: changed });
+});
+
+test("a setting counts though another node becomes the primary before it is told", async () => {
+  const outcome = await examined("SET work_mem = '8MB'", {
+    meanwhile: (session) => {
+      session.primaryLink = { id: standby } as NodeLink;
+    },
+  });
+  expect(outcome).toEqual({ errors: [], settings: changed });
+});
+
+test("a session ends whose node is detached before it tells of a temporary table", async () => {
+  const { errors } = await examined("CREATE TEMP TABLE own (n int)", {
+    bond: "temporary table",
+    meanwhile: (_, [lease]) => lease?.end(),
+  });
+  expect(errors).toEqual(["FATAL 57P01"]);
 });
