@@ -146,7 +146,9 @@ export class ClientParses {
       // PostgreSQL will report that the name exists. The old statement stays.
       const only = links[0];
       if (taken && only !== undefined && !known.named.includes(only)) {
-        if (known.shared === undefined) repeatedParses.nameOn(only, known);
+        // An EXECUTE would have no columns there, as the node may lack its statement.
+        const isRepeated = known.shared === undefined && known.facts.statement.kind !== "execute";
+        if (isRepeated) repeatedParses.nameOn(only, known);
         else reserved.reserve(only, name);
       }
       session.replies.expect("Parse", main, links, undefined);

@@ -186,6 +186,11 @@ export class Extended {
       const link = this.placement.describing(statement);
       const known = statement.on.includes(link) ? undefined : this.descriptions.of(statement);
       if (known !== undefined) return this.ownRequests.describe(known);
+      // An EXECUTE has the columns of its statement, and none on a node that lacks it.
+      const { facts, sql } = statement;
+      const executes = facts.statement.kind === "execute";
+      if (executes && !this.places.carry(facts, sql, "extended", nodes.only(link)))
+        return session.waitDrained();
       return (
         this.#refuseToDescribe(statement, true) ??
         this.#toOne("Describe", link, at, end, statement, undefined, bytes)

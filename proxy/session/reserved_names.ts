@@ -1,6 +1,6 @@
 /**
- * The names of the client's statements that pgpool has reserved on a node, where it shares connections. The node
- * lacks the statement itself, but must refuse the name to another one, or accept a DEALLOCATE of it.
+ * The names of the client's statements that pgpool has reserved on a node. The node lacks the statement itself,
+ * but must refuse the name to another one, or accept a DEALLOCATE of it.
  */
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import type { NodeLink } from "./due_response.ts";

@@ -254,3 +254,21 @@ test("what SQL has prepared is refused when its columns have changed since, as P
   await second.rows("SELECT 1");
   expect(await first.rows("EXECUTE sql_s")).toEqual([{ a: "1", b: null }]);
 });
+
+test.each([
+  ["PREPARE", (client: RawClient) => client.rows("PREPARE s1 AS SELECT 1 AS one")],
+  ["Parse", (client: RawClient) => prepare(client, "s1", "SELECT 1 AS one")],
+])("an EXECUTE of what %s has made is described with its columns", async (_, make) => {
+  const [first, second] = clients as [RawClient, RawClient];
+  const described = async () => (await first.until("Z")).map(({ type }) => type).join("");
+  await make(first);
+  await prepare(first, "e", "EXECUTE s1");
+  await second.rows("SELECT 1");
+  first.send(describeStatement("e"), sync);
+  expect(await described()).toBe("tTZ");
+  // A Parse whose name is taken comes first on the connection.
+  first.send(parse("e", "SELECT 2"), sync, describeStatement("e"), sync);
+  expect(await described()).toBe("EZ");
+  expect(await described()).toBe("tTZ");
+  expect((await run(first, "e")).rows).toEqual(["1"]);
+});
