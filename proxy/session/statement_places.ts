@@ -54,9 +54,12 @@ export class StatementPlaces {
     if (facts.prepares.length > 0) this.#columns.learn(facts, links[0]);
   }
 
-  /** The name of the statement that this one executes, if its columns have changed since it was prepared. */
+  /**
+   * The name of the statement that this one executes, if its columns have changed since it was prepared. Of a
+   * text with several statements only the first one counts, as PostgreSQL runs those before a refused one.
+   */
   changedFor(facts: StatementFacts): string | undefined {
-    if (this.#knownColumns?.anyChanged !== true || facts.multiStatement) return undefined;
+    if (this.#knownColumns?.anyChanged !== true) return undefined;
     const executing = [facts, ...this.executedBy(facts).map((executed) => executed.facts)];
     return executing.map(nameExecuted).find((name) => this.hasChanged(name));
   }

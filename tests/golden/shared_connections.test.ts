@@ -336,3 +336,13 @@ test("a session goes on that loses its connection when its settings are known", 
   stage.session.nodeLost(stage.session.primaryLink, "connection reset");
   expect(stage.ended).toBeUndefined();
 });
+
+test("a text that begins with EXECUTE is refused when the columns have changed", () => {
+  const stage = new Stage({ nodes: 1, statements: remembering(), shares: true });
+  const say = talk(stage);
+  say("Q PREPARE s AS SELECT n FROM t");
+  expect(say("Q EXECUTE s; SELECT 1")).not.toContain("C0A000");
+  for (const { server } of stage.nodes) server.typeId = 20;
+  expect(say("Q EXECUTE s; INSERT INTO t VALUES (1)")).toContain("C0A000");
+  expect(stage.store.executed.size).toBe(0);
+});
