@@ -5,6 +5,7 @@
 
 import { BACKEND } from "../../core/wire/codes.ts";
 import { IDLE } from "./due_response.ts";
+import { joined } from "./partial_frame.ts";
 import { int32 } from "./server_frames.ts";
 
 const READY_SIZE = 6;
@@ -25,17 +26,6 @@ export function keepable(
   if (end === undefined || end - READY_SIZE > bytesMax) return undefined;
   bytes[end - 1] = IDLE;
   return end === size ? bytes : bytes.slice(0, end);
-}
-
-/** Always copies, as the received bytes may be a small part of a large buffer. */
-function joined(pieces: readonly Uint8Array[], size: number): Uint8Array {
-  const whole = new Uint8Array(size);
-  let at = 0;
-  for (const piece of pieces) {
-    whole.set(piece, at);
-    at += piece.length;
-  }
-  return whole;
 }
 
 /** The end of the answer: the position behind its ReadyForQuery. */

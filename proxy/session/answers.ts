@@ -5,7 +5,14 @@
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import { isForSession } from "../routing/session_routing.ts";
 import { DescribedParse } from "./descriptions.ts";
-import { type DueResponse, FAILED, IDLE, IN_TRANSACTION, type NodeLink } from "./due_response.ts";
+import {
+  type DueResponse,
+  endsRequest,
+  FAILED,
+  IDLE,
+  IN_TRANSACTION,
+  type NodeLink,
+} from "./due_response.ts";
 import { anyWriteSql } from "./effects.ts";
 import type { Extended } from "./extended.ts";
 import { statusLetter } from "./messages.ts";
@@ -161,9 +168,7 @@ export class Answers {
       due.shows = "all";
       session.dropStalled(); // the waiting Query has been answered
     }
-    if (due.kind !== "Query" && due.kind !== "FunctionCall" && due.kind !== "Sync") {
-      this.#skips(due, link);
-    }
+    if (!endsRequest(due)) this.#skips(due, link);
     return said === undefined;
   }
 

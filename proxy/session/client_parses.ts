@@ -2,15 +2,16 @@
  * The client's Parse messages: decides to which node each goes, and which name its statement has there. Where
  * clients share connections, that is a name by pgpool.
  */
+
 import { isAnsweredByPgpool } from "../../core/admin/in_text.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
-import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { otherNodesSql } from "../routing/route.ts";
 import type { ClientNames } from "./client_names.ts";
 import type { Descriptions } from "./descriptions.ts";
 import type { NodeLink } from "./due_response.ts";
 import { mayPrepare, mayUseNames } from "./effects.ts";
 import { beginningOf, endOfText, noEndOfText, text } from "./messages.ts";
+import { parseOf } from "./own_messages.ts";
 import type { OwnRequests } from "./own_requests.ts";
 import { alreadyPrepared } from "./own_statements.ts";
 import type { Placement } from "./placement.ts";
@@ -172,5 +173,5 @@ export class ClientParses {
 function otherParse(name: string, facts: StatementFacts): Uint8Array | undefined {
   const sql = otherNodesSql(facts);
   if (sql === undefined) return undefined;
-  return encodeFrontend({ kind: "Parse", statement: name, sql, parameterTypes: [] });
+  return parseOf(name, sql);
 }

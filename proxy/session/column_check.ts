@@ -4,10 +4,15 @@
  * result type"), and drivers then prepare it again. Without the error a driver would read rows of other
  * columns with the old description.
  */
-import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { areSame, type Columns, columnsFor, mayChange } from "./columns.ts";
-import { type DueResponse, FAILED, IDLE, type NodeLink } from "./due_response.ts";
-import { flushMessage, sendClose, sendSync, syncMessage } from "./own_messages.ts";
+import { type DueResponse, IDLE, type NodeLink } from "./due_response.ts";
+import {
+  flushMessage,
+  sendClose,
+  sendDescribe,
+  sendFlushOrSync,
+  sendSync,
+} from "./own_messages.ts";
 import type { SessionContext } from "./ports.ts";
 import { askingFor } from "./questions.ts";
 import type { RepeatedParses } from "./repeated_parses.ts";
@@ -48,7 +53,7 @@ export class ColumnCheck {
     if (statement.hasNoParse || isHere) return "same";
     const kept = this.#kept(statement, link);
     if (kept !== undefined) return kept;
-    const source = this.#knowing(statement);
+    const source = statement.on.find((each) => this.#session.nodes.canAsk(each));
     const isKnown = statement.columns !== undefined;
     const endsAlone = isDescribed && this.#mayEnd(link);
     const isCompared = mayChange(statement.facts) && (isKnown || source !== undefined);
@@ -89,9 +94,9 @@ export class ColumnCheck {
     return "same";
   }
 
-  /** The client asks for the columns of the statement: they are remembered. */
-  listen(due: DueResponse, statement: Prepared, link: NodeLink): void {
-    due.collect = columnsFor((columns) => {
+  /** Returns a function that reads the node's answer to a Describe of the statement, and remembers the columns. */
+  remembering(statement: Prepared, link: NodeLink): DueResponse["collect"] {
+    return columnsFor((columns) => {
       statement.columns = columns;
       this.#keep(statement, link, columns);
     });
@@ -102,27 +107,16 @@ export class ColumnCheck {
     if (shared !== undefined) statements?.describe(link, shared, columns);
   }
 
-  /** A node that has the statement and can be asked. */
-  #knowing({ on }: Prepared): NodeLink | undefined {
-    const { links } = this.#session.replies;
-    return on.find(
-      (link) => links[link.id] === link && !link.lost && !link.skipping && link.status !== FAILED,
-    );
-  }
-
   /**
    * Asks a node that has the statement for its columns. That server refuses by itself when they have
    * changed there.
    */
   #askOld(statement: Prepared, link: NodeLink): void {
-    const { replies, out } = this.#session;
-    const asking = askingFor(this.#session, "extended");
-    const due = replies.expectOwn("Describe", link, asking);
-    due.shows = "errors";
-    this.listen(due, statement, link);
-    if (!link.inSegment) replies.expectOwn("Sync", link, asking);
-    const end = link.inSegment ? flushMessage : syncMessage;
-    out.send(link, Buffer.concat([describe(statement), end]));
+    const session = this.#session;
+    const asking = askingFor(session, "extended");
+    const collect = this.remembering(statement, link);
+    sendDescribe(session, link, statement.nameThere, collect, asking).shows = "errors";
+    sendFlushOrSync(session, link, asking);
   }
 
   /** Prepares the statement on the node, which becomes part of the segment. `isCompared`: asks for its columns. */
@@ -136,16 +130,13 @@ export class ColumnCheck {
   }
 
   #askNew(statement: Prepared, link: NodeLink): void {
-    const { replies, out } = this.#session;
     const found = { statement, link, columns: undefined as Columns };
     this.#found = found;
-    const due = replies.expectOwn("Describe", link);
-    due.shows = "errors";
-    due.collect = columnsFor((columns) => {
+    const collect = columnsFor((columns) => {
       found.columns = columns;
       this.#keep(statement, link, columns);
     });
-    out.send(link, describe(statement));
+    sendDescribe(this.#session, link, statement.nameThere, collect).shows = "errors";
   }
 
   /** Removes the statement from a node on which it returns other columns. */
@@ -155,6 +146,3 @@ export class ColumnCheck {
     if (statement.shared === undefined) sendClose(this.#session, link, statement.name);
   }
 }
-
-const describe = ({ nameThere }: Prepared): Uint8Array =>
-  encodeFrontend({ kind: "Describe", target: "S", name: nameThere });

@@ -3,7 +3,7 @@
  * present connection lacks the statement. To prepare it there could fail, or would take a snapshot, behind which
  * PostgreSQL refuses another isolation level.
  */
-import { encodeFrontend } from "../../core/wire/frontend.ts";
+
 import {
   areSame,
   columnsIn,
@@ -15,6 +15,7 @@ import {
 import type { NodeLink } from "./due_response.ts";
 import { mayReturnRows } from "./effects.ts";
 import { bareStatement } from "./messages.ts";
+import { describeOf } from "./own_messages.ts";
 import type { SessionContext } from "./ports.ts";
 import type { SharedStatement } from "./shared_statements.ts";
 import type { Prepared } from "./statements.ts";
@@ -64,7 +65,7 @@ export class Descriptions {
     due.collect = descriptionFor((answer) => {
       parse.description = { answer, generation };
     });
-    const question = encodeFrontend({ kind: "Describe", target: "S", name: shared.name });
+    const question = describeOf(shared.name);
     return Buffer.concat([shared.messages, question]);
   }
 

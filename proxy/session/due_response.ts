@@ -17,6 +17,9 @@ export interface ByteSink {
   resume(): void;
 }
 
+/** Accepts bytes for a connection that the session does not have, and drops them. */
+export const nobody: ByteSink = { send: () => true, pause() {}, resume() {} };
+
 export type ResponseKind =
   | "Query"
   | "FunctionCall"

@@ -1,12 +1,19 @@
 /** Answers messages of the session in the place of a server. */
+
 import type { StatementFacts } from "../../core/sql/facts.ts";
+import { encodeBackend } from "../../core/wire/backend.ts";
 import type { ByteSink, DueResponse, NodeLink } from "./due_response.ts";
+import { bareStatement, bindComplete, closeComplete, parseComplete } from "./messages.ts";
 import { Portal, Prepared } from "./statements.ts";
 
-export const parseComplete = Uint8Array.of(0x31, 0, 0, 0, 4);
-export const bindComplete = Uint8Array.of(0x32, 0, 0, 0, 4);
-export const closeComplete = Uint8Array.of(0x33, 0, 0, 0, 4);
-export const noData = Uint8Array.of(0x6e, 0, 0, 0, 4);
+const noData = encodeBackend({ kind: "NoData" });
+
+/** The answer of a server that accepts a Parse, Bind, Describe or Close. A statement has no columns there. */
+export function acceptanceOf({ kind, subject }: DueResponse): Uint8Array {
+  if (kind === "Describe") return subject instanceof Prepared ? bareStatement : noData;
+  if (kind === "Close") return closeComplete;
+  return kind === "Parse" ? parseComplete : bindComplete;
+}
 
 /** The facts about the statement that the message concerns. */
 export function factsOf({ kind, subject }: DueResponse): StatementFacts | undefined {

@@ -3,10 +3,10 @@
  * (PostgreSQL's manual, "Extended Query"). When routing sends a Bind to a node that lacks the statement, the
  * Parse is repeated there first. The client sees of its answer only an error.
  */
+
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import { encodeBackend } from "../../core/wire/backend.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
-import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { ClientNames, isChange } from "./client_names.ts";
 import { ClientParses } from "./client_parses.ts";
 import { ColumnCheck } from "./column_check.ts";
@@ -16,6 +16,7 @@ import { type DueResponse, FAILED, IDLE, type NodeLink } from "./due_response.ts
 import { anyWriteSql, begins, forgets, mindsReads, readsCopyData } from "./effects.ts";
 import { endOfText, noEndOfText, text, transactionFailed } from "./messages.ts";
 import { OwnAnswers } from "./own_answers.ts";
+import { closeOf } from "./own_messages.ts";
 import { OwnRequests } from "./own_requests.ts";
 import { alreadyOpen } from "./own_statements.ts";
 import { Placement } from "./placement.ts";
@@ -31,9 +32,9 @@ import { observe } from "./sync.ts";
 import { mayFollowFailure } from "./transaction_ends.ts";
 import { beginLate } from "./unbegun_nodes.ts";
 
-const forgetStatement = encodeFrontend({ kind: "Close", target: "S", name: "" });
+const forgetStatement = closeOf("");
 const noParameters = encodeBackend({ kind: "ParameterDescription", parameterTypes: [] });
-const forgetPortal = encodeFrontend({ kind: "Close", target: "P", name: "" });
+const forgetPortal = closeOf("", "P");
 
 type Naming = "Bind" | "Describe" | "Execute";
 
@@ -442,7 +443,7 @@ export class Extended {
     if (subject === undefined) return;
     const statement = subject instanceof Portal ? subject.statement : subject;
     if (statement.name === "" || statement.columns !== undefined) return;
-    this.#columns.listen(due, statement, link);
+    due.collect = this.#columns.remembering(statement, link);
   }
 
   /** Undefined when the node has the statement or was sent its Parse. */

@@ -8,7 +8,7 @@ import { KeptResult } from "../cache/result_store.ts";
 import type { NodeLink } from "./due_response.ts";
 import { takesSnapshot } from "./effects.ts";
 import type { Extended } from "./extended.ts";
-import { byteText, endOfText, statusLetter, text } from "./messages.ts";
+import { byteText, endOfText, text } from "./messages.ts";
 import type { Outcome } from "./plain_requests.ts";
 import type { SessionContext } from "./ports.ts";
 import { RepeatedHits } from "./repeated_hits.ts";
@@ -165,6 +165,6 @@ export class KeptAnswers {
       return;
     }
     replies.toClient(bytes.subarray(0, -idleSize));
-    replies.toClient(readyForQuery(statusLetter(replies.status())));
+    replies.ready();
   }
 }

@@ -7,12 +7,9 @@
  */
 import { emptyMap, ownMap } from "../../core/shared_empty.ts";
 import type { Leaves } from "../../core/sql/facts.ts";
-import { type ByteSink, IN_TRANSACTION, type NodeLink } from "./due_response.ts";
+import { IN_TRANSACTION, type NodeLink, nobody } from "./due_response.ts";
 import { connectionLost, LostServer } from "./lost_server.ts";
 import type { SessionContext, SessionEnd } from "./ports.ts";
-
-/** Accepts bytes for a server that is gone, and drops them. */
-const nobody: ByteSink = { send: () => true, pause() {}, resume() {} };
 
 /** The session whose connections are lost. */
 export interface LosingSession extends SessionContext {

@@ -4,18 +4,10 @@
  * continues on another server, when nothing else was lost with the old one.
  */
 import { commandComplete, errorResponse, readyForQuery } from "../../core/wire/backend.ts";
-import { type DueResponse, IDLE, type NodeLink } from "./due_response.ts";
-import {
-  bindComplete,
-  closeComplete,
-  EmulatedServer,
-  factsOf,
-  noData,
-  parseComplete,
-} from "./emulated_server.ts";
-import { bareStatement, transactionFailed } from "./messages.ts";
+import { type DueResponse, endsRequest, IDLE, type NodeLink } from "./due_response.ts";
+import { acceptanceOf, EmulatedServer, type EmulationOptions, factsOf } from "./emulated_server.ts";
+import { transactionFailed } from "./messages.ts";
 import { isAsking } from "./questions.ts";
-import { Prepared } from "./statements.ts";
 import { commitOf, endAlone } from "./transaction_ends.ts";
 
 const rolledBack = commandComplete("ROLLBACK");
@@ -44,12 +36,7 @@ export class LostServer extends EmulatedServer {
   #begun = false;
 
   /** No answer is given before `begin`. */
-  constructor(options: {
-    readonly link: NodeLink;
-    readonly why: string;
-    readonly deliver: (bytes: Uint8Array) => void;
-    readonly soon: (task: () => void) => void;
-  }) {
+  constructor(options: EmulationOptions & { readonly why: string }) {
     super(options);
     this.#why = options.why;
     this.#halfDone = options.link.inSegment;
@@ -76,15 +63,11 @@ export class LostServer extends EmulatedServer {
       case "Execute":
         return this.#execute(due);
       case "Parse":
-        return this.#fails(due) ? this.#failure(due) : parseComplete;
       case "Bind":
-        return this.#fails(due) ? this.#failure(due) : bindComplete;
-      case "Describe": {
-        if (this.#fails(due)) return this.#failure(due);
-        return due.subject instanceof Prepared ? bareStatement : noData;
-      }
+      case "Describe":
+        return this.#fails(due) ? this.#failure(due) : acceptanceOf(due);
       case "Close":
-        return due.interrupted && this.#fails(due) ? this.#failure(due) : closeComplete;
+        return due.interrupted && this.#fails(due) ? this.#failure(due) : acceptanceOf(due);
     }
   }
 
@@ -140,7 +123,7 @@ export class LostServer extends EmulatedServer {
       const due = queue.at(i);
       if (!due?.interrupted) return false;
       if (mayCommit(due)) return true;
-      if (due.kind === "Sync" || due.kind === "Query" || due.kind === "FunctionCall") return false;
+      if (endsRequest(due)) return false;
     }
     return false;
   }

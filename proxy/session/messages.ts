@@ -1,6 +1,6 @@
 /** Functions for both query protocols: reading texts from messages, and making pgpool's own messages. */
 import { Buffer } from "node:buffer";
-import { decodeBackend, errorResponse } from "../../core/wire/backend.ts";
+import { decodeBackend, encodeBackend, errorResponse } from "../../core/wire/backend.ts";
 import { frameOf } from "../../core/wire/frame.ts";
 import { decodeText } from "../../core/wire/text.ts";
 import { FAILED, IN_TRANSACTION } from "./due_response.ts";
@@ -44,6 +44,14 @@ export function byteText(bytes: Uint8Array, from: number, to: number): string {
   return latin1Slice.call(bytes, from, to);
 }
 
+/** Compares without native code, which costs more for short arrays. */
+export function areEqual(left: Uint8Array, right: Uint8Array): boolean {
+  const { length } = left;
+  if (length !== right.length) return false;
+  for (let at = 0; at < length; at++) if (left[at] !== right[at]) return false;
+  return true;
+}
+
 export function queryMessage(sql: string): Uint8Array {
   const { buffer, byteOffset, length } = Buffer.from(`Q\0\0\0\0${sql}\0`);
   const message = new Uint8Array(buffer, byteOffset, length);
@@ -54,6 +62,13 @@ export function queryMessage(sql: string): Uint8Array {
 export function statusLetter(status: number): "I" | "T" | "E" {
   return status === IN_TRANSACTION ? "T" : status === FAILED ? "E" : "I";
 }
+
+/** Returns new bytes each time, as `Replies` writes the client's status into those of a node. */
+export const readyWith = (status: number): Uint8Array => Uint8Array.of(0x5a, 0, 0, 0, 5, status);
+
+export const parseComplete = encodeBackend({ kind: "ParseComplete" });
+export const bindComplete = encodeBackend({ kind: "BindComplete" });
+export const closeComplete = encodeBackend({ kind: "CloseComplete" });
 
 /** Has PostgreSQL's text and code, so that a client cannot tell who has answered. */
 export const transactionFailed = errorResponse({

@@ -3,7 +3,7 @@
  * earlier answers are still due.
  */
 import type { NodeId } from "../../core/cluster/state.ts";
-import { IDLE, type NodeLink } from "./due_response.ts";
+import { FAILED, IDLE, type NodeLink } from "./due_response.ts";
 import type { Replies } from "./replies.ts";
 import type { Need, UnbegunNodes } from "./unbegun_nodes.ts";
 
@@ -72,6 +72,12 @@ export class SessionNodes {
     if (links.length === 1 && first !== undefined && known[first.id] === first) return links;
     const alive = links.filter((link) => known[link.id] === link);
     return alive.length === 0 ? this.write : alive;
+  }
+
+  /** Whether the session still has this connection, and its server would answer a question now. */
+  canAsk(link: NodeLink): boolean {
+    const isOwn = this.#replies.links[link.id] === link && !link.lost;
+    return isOwn && !link.skipping && link.status !== FAILED;
   }
 
   /** The node among `links` whose answers the client sees. */

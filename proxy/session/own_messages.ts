@@ -2,8 +2,8 @@
  * Messages for pgpool's own statements in the extended protocol. They use a name that no client uses. A
  * simple query would remove the client's unnamed statement and portal.
  */
-import { encodeFrontend } from "../../core/wire/frontend.ts";
-import type { NodeLink } from "./due_response.ts";
+import { encodeFrontend, type NameTarget } from "../../core/wire/frontend.ts";
+import type { DueResponse, NodeLink } from "./due_response.ts";
 import type { Outbound } from "./outbound.ts";
 import type { Replies } from "./replies.ts";
 
@@ -14,6 +14,16 @@ export const FAILING = "failing";
 
 export const syncMessage = encodeFrontend({ kind: "Sync" });
 export const flushMessage = encodeFrontend({ kind: "Flush" });
+
+export const closeOf = (name: string, target: NameTarget = "S"): Uint8Array =>
+  encodeFrontend({ kind: "Close", target, name });
+
+export const describeOf = (name: string): Uint8Array =>
+  encodeFrontend({ kind: "Describe", target: "S", name });
+
+/** The statement has no declared types of parameters. */
+export const parseOf = (statement: string, sql: string): Uint8Array =>
+  encodeFrontend({ kind: "Parse", statement, sql, parameterTypes: [] });
 
 /** The part of a session that sends such messages. */
 export type Sender = {
@@ -27,10 +37,30 @@ export function sendSync({ replies, out }: Sender, link: NodeLink, subject?: unk
   out.send(link, syncMessage);
 }
 
+/** Makes the node send its answers: by a Sync, or by a Flush where that would end the client's segment. */
+export function sendFlushOrSync(sender: Sender, link: NodeLink, subject?: unknown): void {
+  if (link.inSegment) sender.out.send(link, flushMessage);
+  else sendSync(sender, link, subject);
+}
+
+/** Asks the node for the description of a prepared statement. `collect` receives its messages. */
+export function sendDescribe(
+  { replies, out }: Sender,
+  link: NodeLink,
+  name: string,
+  collect: DueResponse["collect"],
+  subject?: unknown,
+): DueResponse {
+  const due = replies.expectOwn("Describe", link, subject);
+  due.collect = collect;
+  out.send(link, describeOf(name));
+  return due;
+}
+
 /** Closes a prepared statement on the node. */
 export function sendClose({ replies, out }: Sender, link: NodeLink, name: string): void {
   replies.expectOwn("Close", link);
-  out.send(link, encodeFrontend({ kind: "Close", target: "S", name }));
+  out.send(link, closeOf(name));
 }
 
 /** The kinds of answers to `runOwn`. */
@@ -39,7 +69,7 @@ export const runKinds = ["Parse", "Bind", "Execute", "Close", "Close"] as const;
 /** Prepares, runs and closes a statement of pgpool: Parse, Bind, Execute, Close, Close. */
 export function runOwn(sql: string): Uint8Array {
   return Buffer.concat([
-    encodeFrontend({ kind: "Parse", statement: OWN_NAME, sql, parameterTypes: [] }),
+    parseOf(OWN_NAME, sql),
     encodeFrontend({
       kind: "Bind",
       portal: OWN_NAME,
@@ -49,15 +79,12 @@ export function runOwn(sql: string): Uint8Array {
       resultFormats: [],
     }),
     encodeFrontend({ kind: "Execute", portal: OWN_NAME, rowsMax: 0 }),
-    encodeFrontend({ kind: "Close", target: "P", name: OWN_NAME }),
-    encodeFrontend({ kind: "Close", target: "S", name: OWN_NAME }),
+    closeOf(OWN_NAME, "P"),
+    closeOf(OWN_NAME),
   ]);
 }
 
-export const forgetOwn = Buffer.concat([
-  encodeFrontend({ kind: "Close", target: "P", name: OWN_NAME }),
-  encodeFrontend({ kind: "Close", target: "S", name: OWN_NAME }),
-]);
+export const forgetOwn = Buffer.concat([closeOf(OWN_NAME, "P"), closeOf(OWN_NAME)]);
 
 /** The kinds of answers to `runAnew`. */
 export const runAnewKinds = ["Close", "Close", ...runKinds] as const;

@@ -2,11 +2,12 @@
  * Answers messages of the extended protocol about statements of pgpool's own. It waits until no other
  * answer is due, so that the order is right.
  */
+
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import { frameOf } from "../../core/wire/frame.ts";
 import { FAILED } from "./due_response.ts";
+import { parseComplete } from "./messages.ts";
 import type { OwnAnswers } from "./own_answers.ts";
-import { parseComplete } from "./own_statements.ts";
 import type { SessionContext } from "./ports.ts";
 import type { Questions } from "./questions.ts";
 

@@ -3,27 +3,20 @@
  * commands, and DEALLOCATE of one of them. Each message about them is answered when all earlier answers
  * have come, so they need no place in the order of answers (manual: "Extended Query").
  */
+
 import { type AdminAnswer, encodeAnswer } from "../../core/admin/answer.ts";
 import { ROUTE_COLUMNS, ROUTE_TYPE } from "../../core/admin/show_route.ts";
 import { type Table, type TextType, writeColumns, writeRows } from "../../core/admin/table.ts";
 import { PgpoolError } from "../../core/errors.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
-import {
-  commandComplete,
-  encodeBackend,
-  errorResponse,
-  writeBackend,
-} from "../../core/wire/backend.ts";
+import { commandComplete, errorResponse, writeBackend } from "../../core/wire/backend.ts";
 import { ByteWriter } from "../../core/wire/bytes.ts";
 import type { Frame } from "../../core/wire/frame.ts";
 import { decodeFrontend, type FrontendMessage } from "../../core/wire/frontend.ts";
 import type { AskRoute } from "../routing/routes.ts";
 import { explainedBy } from "./effects.ts";
+import { bindComplete, closeComplete } from "./messages.ts";
 import { Names } from "./statements.ts";
-
-export const parseComplete = encodeBackend({ kind: "ParseComplete" });
-const bindComplete = encodeBackend({ kind: "BindComplete" });
-const closeComplete = encodeBackend({ kind: "CloseComplete" });
 
 type Statement =
   /** PGPOOL EXPLAIN ROUTE of `sql`. */
@@ -137,7 +130,7 @@ export class OwnStatements {
       return failed("08P01", tooManyParameters(parameters.length, message.statement));
     }
     if (portal !== "" && this.#portals.get(portal) !== undefined) {
-      return failed("42P03", `cursor "${portal}" already exists`);
+      return { kind: "error", response: alreadyOpen(portal) };
     }
     if (resultFormats.length > 1) {
       const columns = this.#columnsOf(statement);

@@ -11,7 +11,7 @@ import { BACKEND } from "../../core/wire/codes.ts";
 import type { Destination } from "./destinations.ts";
 import { FAILED, IDLE, IN_TRANSACTION } from "./due_response.ts";
 import { mayUseNames } from "./effects.ts";
-import { queryMessage, text, WHOLE_SIZE_MAX } from "./messages.ts";
+import { areEqual, queryMessage, text, WHOLE_SIZE_MAX } from "./messages.ts";
 import type { Replica } from "./replica.ts";
 import { isAskedAlong, type NodeQuery } from "./replicated_queries.ts";
 import type { SegmentsHost } from "./segments_host.ts";
@@ -180,7 +180,7 @@ export class PlainStatements {
   }
 
   #isUsual(chunk: Uint8Array, { plainKind }: StatementFacts, { status }: Replica): boolean {
-    if (this.#answer !== undefined) return isEqual(chunk, this.#answer);
+    if (this.#answer !== undefined) return areEqual(chunk, this.#answer);
     const next = plainKind === "begin" ? IN_TRANSACTION : plainKind === "commit" ? IDLE : status;
     return isUsualAnswer(chunk, next);
   }
@@ -227,12 +227,6 @@ function inOrder(
   index: number,
 ): Replica {
   return replicas[plainKind === "commit" ? (index + 1) % replicas.length : index] as Replica;
-}
-
-function isEqual(one: Uint8Array, other: Uint8Array): boolean {
-  if (one.length !== other.length) return false;
-  for (let at = 0; at < one.length; at++) if (one[at] !== other[at]) return false;
-  return true;
 }
 
 /** Where the first ReadyForQuery ends; 0 when it has not arrived. */

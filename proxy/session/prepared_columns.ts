@@ -4,13 +4,19 @@
  * must not change result type"). So pgpool compares. It remembers the columns of those that SQL's PREPARE has made.
  */
 import type { StatementFacts } from "../../core/sql/facts.ts";
-import { encodeFrontend } from "../../core/wire/frontend.ts";
 import type { Protocol } from "../routing/route.ts";
-import { areSame, type Columns, columnsIn, descriptionFor, mayChange } from "./columns.ts";
-import { type DueResponse, FAILED, IDLE, type NodeLink } from "./due_response.ts";
-import { flushMessage, sendClose, sendSync } from "./own_messages.ts";
+import {
+  areSame,
+  type Columns,
+  columnsFor,
+  columnsIn,
+  descriptionFor,
+  mayChange,
+} from "./columns.ts";
+import { type DueResponse, IDLE, type NodeLink } from "./due_response.ts";
+import { sendClose, sendDescribe, sendFlushOrSync } from "./own_messages.ts";
 import type { SessionContext } from "./ports.ts";
-import { type Asking, AWAITED, askingFor } from "./questions.ts";
+import { AWAITED, askingFor } from "./questions.ts";
 import type { Prepared } from "./statements.ts";
 
 /** This many names of removed statements may always be remembered. */
@@ -50,17 +56,19 @@ export class PreparedColumns {
       this.#changed.delete(name);
       const usesTables = mayChange(facts) || changedTables.length > 0;
       if (!isShared || link === undefined || !usesTables || !mayAsk(facts, link)) continue;
-      this.#ask(link, name, (...told) => this.#remember(name, sql, ...told));
-      this.#end(link);
+      sendDescribe(this.#session, link, name, this.#remembering(name, sql));
+      sendFlushOrSync(this.#session, link);
     }
   }
 
-  /** Forgets removed statements when there are more of them than of the others. */
-  #remember(name: string, sql: string, description: Uint8Array, columns: Columns): void {
-    this.#told.set(name, { sql, columns, description });
-    const { prepared } = this.#session.router.session;
-    if (this.#told.size <= 2 * prepared.size + SPARE) return;
-    for (const each of this.#told.keys()) if (!prepared.has(each)) this.#told.delete(each);
+  /** Reads the answer to a Describe. Forgets removed statements when there are more of them than of the others. */
+  #remembering(name: string, sql: string): DueResponse["collect"] {
+    return descriptionFor((description, columns) => {
+      this.#told.set(name, { sql, columns, description });
+      const { prepared } = this.#session.router.session;
+      if (this.#told.size <= 2 * prepared.size + SPARE) return;
+      for (const each of this.#told.keys()) if (!prepared.has(each)) this.#told.delete(each);
+    });
   }
 
   /**
@@ -70,28 +78,20 @@ export class PreparedColumns {
   askHolder(name: string, to: NodeLink, protocol: Protocol): boolean {
     const { router, replies } = this.#session;
     const known = router.session.prepared.get(name);
-    if (known === undefined || this.#told.get(name)?.sql === known.sql) return false;
+    if (known === undefined || this.#of(name) !== undefined) return false;
     const { sql, nodes } = known;
-    const holder = nodes
-      .map((id) => replies.links[id])
-      .find((link) => link !== to && isSound(link));
-    if (holder === undefined || !mayChange(router.facts(sql))) return false;
-    this.#askOld(holder, name, protocol, (...told) => this.#remember(name, sql, ...told));
-    return true;
+    if (!mayChange(router.facts(sql))) return false;
+    const holders = nodes.flatMap((id) => replies.links[id] ?? []);
+    return this.#askOld(holders, to, name, protocol, this.#remembering(name, sql));
   }
 
   /** The same for a statement of Parse. Its columns matter only when definitions have changed since. */
   askHolderOf(statement: Prepared, to: NodeLink, protocol: Protocol): boolean {
     if (!this.#mayDiffer(statement) || toldOf(statement) !== undefined) return false;
-    const { links } = this.#session.replies;
-    const holder = statement.on.find(
-      (link) => link !== to && links[link.id] === link && isSound(link),
-    );
-    if (holder === undefined) return false;
-    this.#askOld(holder, statement.nameThere, protocol, (_, columns) => {
+    const collect = columnsFor((columns) => {
       statement.columns = columns;
     });
-    return true;
+    return this.#askOld(statement.on, to, statement.nameThere, protocol, collect);
   }
 
   #mayDiffer({ facts, generation }: Prepared): boolean {
@@ -99,14 +99,19 @@ export class PreparedColumns {
   }
 
   #askOld(
-    holder: NodeLink,
+    holders: readonly NodeLink[],
+    to: NodeLink,
     name: string,
     protocol: Protocol,
-    answered: (description: Uint8Array, columns: Columns) => void,
-  ): void {
-    const asking = askingFor(this.#session, protocol);
-    this.#ask(holder, name, answered, asking).shows = "errors";
-    this.#end(holder, protocol === "simple" ? AWAITED : asking);
+    collect: DueResponse["collect"],
+  ): boolean {
+    const session = this.#session;
+    const holder = holders.find((link) => link !== to && session.nodes.canAsk(link));
+    if (holder === undefined) return false;
+    const asking = askingFor(session, protocol);
+    sendDescribe(session, holder, name, collect, asking).shows = "errors";
+    sendFlushOrSync(session, holder, protocol === "simple" ? AWAITED : asking);
+    return true;
   }
 
   /** The statement was prepared again on this node. Returns whether the answer must be waited for. */
@@ -133,10 +138,11 @@ export class PreparedColumns {
   }
 
   #compare(told: Columns, where: Changed, name: string, isSame = () => {}): void {
-    this.#ask(where.link, name, (_, columns) => {
+    const collect = columnsFor((columns) => {
       if (areSame(told, columns, this.#session.router.replaysWal)) isSame();
       else this.#changed.set(name, where);
     });
+    sendDescribe(this.#session, where.link, name, collect);
   }
 
   #of(name: string): Told | undefined {
@@ -179,26 +185,7 @@ export class PreparedColumns {
     else if (parsed.shared === undefined) parsed.forget(link);
     else parsed.unnameOn(link);
     sendClose(this.#session, link, name);
-    this.#end(link);
-  }
-
-  /** Whether the end of the question must still be sent. */
-  #ask(
-    link: NodeLink,
-    name: string,
-    answered: (description: Uint8Array, columns: Columns) => void,
-    subject?: Asking,
-  ): DueResponse {
-    const { replies, out } = this.#session;
-    const due = replies.expectOwn("Describe", link, subject);
-    due.collect = descriptionFor(answered);
-    out.send(link, encodeFrontend({ kind: "Describe", target: "S", name }));
-    return due;
-  }
-
-  #end(link: NodeLink, subject?: Asking | typeof AWAITED): void {
-    if (link.inSegment) this.#session.out.send(link, flushMessage);
-    else sendSync(this.#session, link, subject);
+    sendFlushOrSync(this.#session, link);
   }
 }
 
@@ -219,7 +206,3 @@ function mayAsk(
   if (multiStatement && (status !== IDLE || inSegment)) return false;
   return queue.size === 0 || (queue.size === 1 && queue.peek()?.kind === "Sync");
 }
-
-/** Whether the connection can be used for a question now. */
-const isSound = (link: NodeLink | undefined): boolean =>
-  link !== undefined && !link.lost && !link.skipping && link.status !== FAILED;

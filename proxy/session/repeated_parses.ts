@@ -3,9 +3,10 @@
  * sees only an error of that. Where clients share connections, another client may have prepared the same
  * statement there.
  */
-import { encodeFrontend } from "../../core/wire/frontend.ts";
+
 import type { ClientNames } from "./client_names.ts";
 import type { DueResponse, NodeLink } from "./due_response.ts";
+import { sendClose } from "./own_messages.ts";
 import type { SessionContext } from "./ports.ts";
 import type { ReservedNames } from "./reserved_names.ts";
 import type { SharedStatement } from "./shared_statements.ts";
@@ -80,13 +81,12 @@ export class RepeatedParses {
 
   /** A shared statement will be parsed there, behind a Close of its name. */
   makeRoom(link: NodeLink, statement: SharedStatement): void {
-    const { ports, replies, out } = this.#session;
+    const { ports, replies } = this.#session;
     const oldest = ports.statements?.renew(link, statement);
     if (oldest !== undefined) {
       for (const each of this.#names.statements.values())
         if (each.shared === oldest) each.moveAway(link);
-      replies.expectOwn("Close", link);
-      out.send(link, encodeFrontend({ kind: "Close", target: "S", name: oldest.name }));
+      sendClose(this.#session, link, oldest.name);
     }
     replies.expectOwn("Close", link);
   }

@@ -1,12 +1,11 @@
 /** The servers of a session in native replication, and the state of the transaction on them. */
 import { errorResponse } from "../../core/wire/backend.ts";
-import { encodeFrontend } from "../../core/wire/frontend.ts";
 import type { Protocol } from "../routing/route.ts";
 import { Disagreements } from "./disagreements.ts";
 import { FAILED, IDLE, IN_TRANSACTION } from "./due_response.ts";
 import { queryMessage } from "./messages.ts";
 import { looksAtData } from "./node_requests.ts";
-import { OWN_NAME, runOwnSync, syncMessage } from "./own_messages.ts";
+import { OWN_NAME, parseOf, runOwnSync, syncMessage } from "./own_messages.ts";
 import { Exchange, type Replica } from "./replica.ts";
 import {
   type NodeRequest,
@@ -19,12 +18,7 @@ import { SnapshotTurn } from "./snapshot_turn.ts";
 
 /** Makes the transaction on a node fail. */
 export const failingMessages = Buffer.concat([
-  encodeFrontend({
-    kind: "Parse",
-    statement: OWN_NAME,
-    sql: "send invalid query from pgpool to abort transaction",
-    parameterTypes: [],
-  }),
+  parseOf(OWN_NAME, "send invalid query from pgpool to abort transaction"),
   syncMessage,
 ]);
 /** Makes the server take its snapshot. The answer has the isolation level too. */

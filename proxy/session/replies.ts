@@ -21,6 +21,7 @@ import {
   IN_TRANSACTION,
   type NodeLink,
 } from "./due_response.ts";
+import { readyWith } from "./messages.ts";
 import { PartialFrame } from "./partial_frame.ts";
 import {
   int32,
@@ -89,6 +90,11 @@ export class Replies extends DueOrder {
     if (this.#client.send(bytes)) return;
     this.#clientFull = true;
     for (const link of this.links) link?.sink.pause();
+  }
+
+  /** Ends a request that pgpool has answered itself. */
+  ready(): void {
+    this.toClient(readyWith(this.status()));
   }
 
   /**
@@ -240,7 +246,7 @@ export class Replies extends DueOrder {
       this.events.settled(due);
       if (due.instead !== undefined) this.#tellLost(due);
       else if (answersReady && due.asked > 1 && due.shows === "all" && due.isRead !== "no") {
-        this.toClient(readyForQuery(this.#statusAt(due)));
+        this.toClient(readyWith(this.#statusAt(due)));
       }
       this.recycle(due);
     }
@@ -255,7 +261,7 @@ export class Replies extends DueOrder {
   #tellLost(due: DueResponse): void {
     const { instead = nothing } = due;
     if (instead.length > 0) this.toClient(instead);
-    if (endsRequest(due)) this.toClient(readyForQuery(this.#statusAt(due)));
+    if (endsRequest(due)) this.toClient(readyWith(this.#statusAt(due)));
   }
 
   #walk(link: NodeLink, chunk: Uint8Array): void {
@@ -430,8 +436,7 @@ export class Replies extends DueOrder {
   #noteReady(link: NodeLink, due: DueResponse | undefined, bytes: Uint8Array, at: number): boolean {
     link.status = bytes[at + 5] as number;
     link.skipping = false;
-    if (due === undefined) return false;
-    if (due.kind !== "Sync" && due.kind !== "Query" && due.kind !== "FunctionCall") return false;
+    if (due === undefined || !endsRequest(due)) return false;
     this.#done(link, due);
     if (due.asked > 1) return false; // #settle answers it when the last node is ready
     bytes[at + 5] = this.#statusAt(due);
@@ -496,8 +501,4 @@ export class Replies extends DueOrder {
     this.isMidRequest = last !== 0x5a;
     this.toClient(from === 0 && to === bytes.length ? bytes : bytes.subarray(from, to));
   }
-}
-
-function readyForQuery(status: number): Uint8Array {
-  return Uint8Array.of(0x5a, 0, 0, 0, 5, status);
 }

@@ -2,9 +2,8 @@
  * The names of the client's statements that pgpool has reserved on a node. The node lacks the statement itself,
  * but must refuse the name to another one, or accept a DEALLOCATE of it.
  */
-import { encodeFrontend } from "../../core/wire/frontend.ts";
 import type { NodeLink } from "./due_response.ts";
-import { type Sender, sendClose } from "./own_messages.ts";
+import { parseOf, type Sender, sendClose } from "./own_messages.ts";
 
 const noLinks: readonly NodeLink[] = [];
 const nothing: readonly never[] = [];
@@ -31,7 +30,7 @@ export class ReservedNames {
     if (!this.#close(link, name)) this.#reserved = [...this.#reserved, { name, link }];
     const { replies, out } = this.#session;
     replies.expectOwn("Parse", link);
-    out.send(link, encodeFrontend({ kind: "Parse", statement: name, sql: "", parameterTypes: [] }));
+    out.send(link, parseOf(name, ""));
   }
 
   /** Must be called before a statement of this name is prepared on the node. */

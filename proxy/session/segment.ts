@@ -4,15 +4,16 @@
  * query or an error.
  */
 import type { StatementFacts } from "../../core/sql/facts.ts";
-import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { IDLE, type NodeLink } from "./due_response.ts";
 import { concernsAll, mayLockTables, mindsQueries, takesSnapshot } from "./effects.ts";
 import type { SessionNodes } from "./nodes.ts";
 import type { Outbound } from "./outbound.ts";
 import {
+  closeOf,
   flushMessage,
   forgetOwn,
   OWN_NAME,
+  parseOf,
   runAnew,
   runAnewKinds,
   sendSync,
@@ -23,11 +24,7 @@ import type { SessionRouter } from "./router.ts";
 import { isTwoPhase } from "./transaction_ends.ts";
 import type { Transactions } from "./transactions.ts";
 
-const lookMessages = Buffer.concat([
-  forgetOwn,
-  encodeFrontend({ kind: "Parse", statement: OWN_NAME, sql: "SELECT 1", parameterTypes: [] }),
-  encodeFrontend({ kind: "Close", target: "S", name: OWN_NAME }),
-]);
+const lookMessages = Buffer.concat([forgetOwn, parseOf(OWN_NAME, "SELECT 1"), closeOf(OWN_NAME)]);
 
 /**
  * Statements that the node for writes gets when other nodes have run a part of the segment, so that it

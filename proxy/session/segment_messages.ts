@@ -17,7 +17,7 @@ import { decodeBackend, encodeBackend } from "../../core/wire/backend.ts";
 import { frameOf } from "../../core/wire/frame.ts";
 import { decodeFrontend, encodeFrontend, type NameTarget } from "../../core/wire/frontend.ts";
 import type { NameChange } from "./client_names.ts";
-import { forgetOwn, OWN_NAME, syncMessage } from "./own_messages.ts";
+import { closeOf, describeOf, forgetOwn, OWN_NAME, syncMessage } from "./own_messages.ts";
 import type { NodeStatementLabel } from "./ports.ts";
 import type { Replica } from "./replica.ts";
 import type { MissingStatements } from "./scripts.ts";
@@ -101,16 +101,14 @@ export function describeAnew(parse: Uint8Array): Uint8Array {
   return Buffer.concat([
     forgetOwn,
     encodeFrontend({ ...message, statement: OWN_NAME }),
-    encodeFrontend({ kind: "Describe", target: "S", name: OWN_NAME }),
+    describeOf(OWN_NAME),
     syncMessage,
   ]);
 }
 
-export const closeOf = (name: string) => encodeFrontend({ kind: "Close", target: "S", name });
-
 /** The unnamed statement or portal is known not to exist. */
 export const forgets = (target: NameTarget, name: string): Uint8Array | undefined =>
-  name === "" ? encodeFrontend({ kind: "Close", target, name }) : undefined;
+  name === "" ? closeOf(name, target) : undefined;
 
 /** The Parse with the changes of its text, and with parameters for added values. */
 export function rewrittenParse(raw: Uint8Array, sql: string, rewriting: Rewriting) {

@@ -7,22 +7,22 @@
 import { isAnsweredByPgpool } from "../../core/admin/in_text.ts";
 import type { RouteReason } from "../../core/routing/reasons.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
-import { encodeBackend } from "../../core/wire/backend.ts";
 import { frameOf } from "../../core/wire/frame.ts";
-import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { Batch } from "./batch.ts";
 import { areSame, columnsChanged, columnsOf, mayChange } from "./columns.ts";
 import { readsCopyData } from "./effects.ts";
 import {
   beginningOf,
+  closeComplete,
   endOfText,
   noEndOfText,
+  parseComplete,
   statusLetter,
   text,
   WHOLE_SIZE_MAX,
 } from "./messages.ts";
-import { syncMessage } from "./own_messages.ts";
-import { alreadyPrepared, parseComplete } from "./own_statements.ts";
+import { describeOf, syncMessage } from "./own_messages.ts";
+import { alreadyPrepared } from "./own_statements.ts";
 import { Exchange, type Replica } from "./replica.ts";
 import type { Script } from "./scripts.ts";
 import {
@@ -38,8 +38,6 @@ import {
 import type { SegmentsHost } from "./segments_host.ts";
 import { StatementCopies } from "./statement_copies.ts";
 import { Portal } from "./statements.ts";
-
-const closeComplete = encodeBackend({ kind: "CloseComplete" });
 
 type Place = { readonly replicas: readonly Replica[]; readonly why: RouteReason };
 
@@ -165,7 +163,7 @@ export class Segments {
     if (lacking === undefined || knowing === undefined) return undefined;
     yield* this.runPending();
     if (this.#session.discarding) return undefined;
-    const described = encodeFrontend({ kind: "Describe", target: "S", name });
+    const described = describeOf(name);
     const told = knowing.ask(new Exchange("kept"), Buffer.concat([described, syncMessage]));
     const found = lacking.ask(new Exchange("kept"), describeAnew(parse));
     yield "answers";

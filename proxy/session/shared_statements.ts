@@ -3,10 +3,11 @@
  * name by pgpool there, whatever name the client uses. So it is parsed once on each connection, and other
  * clients use it too.
  */
-import { encodeFrontend } from "../../core/wire/frontend.ts";
+
 import type { Columns, Description } from "./columns.ts";
 import type { NodeLink } from "./due_response.ts";
 import { byteText } from "./messages.ts";
+import { closeOf } from "./own_messages.ts";
 
 export class SharedStatement {
   readonly name: string;
@@ -21,7 +22,7 @@ export class SharedStatement {
   constructor(name: string, parse: Uint8Array, settings: string) {
     this.name = name;
     this.settings = settings;
-    const close = encodeFrontend({ kind: "Close", target: "S", name });
+    const close = closeOf(name);
     this.messages = Buffer.concat([close, renamed(parse, 5, name)]);
   }
 }

@@ -5,13 +5,12 @@
 import { mayHoldOwn, type TextPart } from "../../core/admin/in_text.ts";
 import type { ProxyReason } from "../../core/routing/reasons.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
-import { readyForQuery } from "../../core/wire/backend.ts";
 import { columnsChanged } from "./columns.ts";
 import type { DueResponse, NodeLink } from "./due_response.ts";
 import { begins, forgets, takesSnapshot } from "./effects.ts";
 import type { Extended } from "./extended.ts";
 import type { KeptAnswers } from "./kept_answers.ts";
-import { beginningOf, noEndOfText, queryMessage, statusLetter, text } from "./messages.ts";
+import { beginningOf, noEndOfText, queryMessage, text } from "./messages.ts";
 import { isQuestion } from "./own_answers.ts";
 import type { SessionContext } from "./ports.ts";
 import { beginLate } from "./unbegun_nodes.ts";
@@ -205,7 +204,7 @@ export class SimpleQueries {
   #conclude(answer: Uint8Array): true {
     const { replies } = this.#session;
     replies.toClient(answer);
-    replies.toClient(readyForQuery(statusLetter(replies.status())));
+    replies.ready();
     return true;
   }
 
@@ -229,6 +228,6 @@ export class SimpleQueries {
     replies.toClient(error);
     if (segment.isOpen) segment.abandon(); // the Query would have ended the segment
     if (transactions.isOpen && !primaryLink.lost) transactions.failEverywhere("elsewhere");
-    replies.toClient(readyForQuery(statusLetter(replies.status())));
+    replies.ready();
   }
 }

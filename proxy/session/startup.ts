@@ -2,6 +2,7 @@
  * Handles a client from its first byte until connections to the servers are needed: encryption, the startup
  * packet and authentication.
  */
+
 import {
   type ClientAccess,
   concludeLogin,
@@ -41,6 +42,7 @@ import { encodeFrontend } from "../../core/wire/frontend.ts";
 import type { ServerPasswords, StoredAtServer } from "../auth_query.ts";
 import type { Channel } from "../channel.ts";
 import type { Conn, ServerTls } from "../transport/conn.ts";
+import { areEqual } from "./messages.ts";
 import { type LoginChecks, meetRule } from "./rule.ts";
 import { hbaClientOf, settledRule } from "./settled_rule.ts";
 
@@ -168,14 +170,6 @@ export function knownRequest(packet: Uint8Array): StartupRequest | undefined {
   const request = packet.length > RECENT_SIZE_MAX ? undefined : recentRequests.get(keyOf(packet));
   if (request !== undefined) latest = { packet: packet.slice(), request };
   return request;
-}
-
-/** Compares without native code, which costs more for short arrays. */
-function areEqual(left: Uint8Array, right: Uint8Array): boolean {
-  const { length } = left;
-  if (length !== right.length) return false;
-  for (let at = 0; at < length; at++) if (left[at] !== right[at]) return false;
-  return true;
 }
 
 const keyOf = ({ buffer, byteOffset, length }: Uint8Array): string =>

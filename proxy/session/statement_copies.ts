@@ -9,12 +9,11 @@ import type { Parsed } from "../routing/session_routing.ts";
 import { Closing, type NameChange, parsedAs } from "./client_names.ts";
 import { anyWriteSql } from "./effects.ts";
 import { namesUsed } from "./names_used.ts";
-import { forgetOwn, runOwn } from "./own_messages.ts";
+import { closeOf, forgetOwn, runOwn } from "./own_messages.ts";
 import type { Replica } from "./replica.ts";
 import type { MissingStatements } from "./scripts.ts";
 import {
   broughtAnew,
-  closeOf,
   lacking,
   type Pending,
   ReplicatedStatement,

@@ -12,7 +12,7 @@ import type { DueResponse, NodeLink } from "./due_response.ts";
 import { mayExecute, mayUseNames } from "./effects.ts";
 import { transactionFailed } from "./messages.ts";
 import { namesUsed } from "./names_used.ts";
-import { flushMessage, sendClose, sendSync } from "./own_messages.ts";
+import { sendClose, sendFlushOrSync, sendSync } from "./own_messages.ts";
 import type { SessionContext } from "./ports.ts";
 import { PreparedColumns } from "./prepared_columns.ts";
 import { AWAITED, type Questions } from "./questions.ts";
@@ -324,8 +324,7 @@ export class StatementPlaces {
   #forgetOn(link: NodeLink, name: string): void {
     sendClose(this.#session, link, name);
     // The client's next message may wait for the answer, which the server would keep in its buffer.
-    if (link.inSegment) this.#session.out.send(link, flushMessage);
-    else sendSync(this.#session, link);
+    sendFlushOrSync(this.#session, link);
   }
 }
 

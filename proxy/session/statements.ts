@@ -7,7 +7,7 @@ import type { RouteReason } from "../../core/routing/reasons.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import type { RowField } from "../../core/wire/backend.ts";
 import type { Description } from "./columns.ts";
-import { NodeLink } from "./due_response.ts";
+import { NodeLink, nobody } from "./due_response.ts";
 import { mayReturnRows } from "./effects.ts";
 import { byteText } from "./messages.ts";
 import type { SharedStatement } from "./shared_statements.ts";
@@ -16,7 +16,7 @@ import type { SharedStatement } from "./shared_statements.ts";
 export const UNKNOWN = "unknown";
 
 /** Represents connections of the session that now serve other clients. */
-const nowhere = new NodeLink(-1 as NodeId, { send: () => true, pause() {}, resume() {} });
+const nowhere = new NodeLink(-1 as NodeId, nobody);
 
 export class Prepared {
   readonly name: string;

@@ -1,7 +1,5 @@
 /** The client's Sync and Flush: chooses the nodes that get them. */
-import { readyForQuery } from "../../core/wire/backend.ts";
 import type { NodeLink } from "./due_response.ts";
-import { statusLetter } from "./messages.ts";
 import type { SessionContext } from "./ports.ts";
 
 /** Tells the log that pgpool has sent this to the nodes. */
@@ -20,7 +18,7 @@ export function sync(session: SessionContext, at: number, end: number): boolean 
   if (segment.discarding && open.length === 0) {
     // pgpool itself has sent the error, so no node needs a Sync.
     segment.discarding = false;
-    session.replies.toClient(readyForQuery(statusLetter(session.replies.status())));
+    session.replies.ready();
     return true;
   }
   segment.discarding = false;

@@ -3,9 +3,8 @@
  * notifications just before ReadyForQuery, as PostgreSQL sends them.
  */
 
-import { readyForQuery } from "../../core/wire/backend.ts";
 import { BACKEND } from "../../core/wire/codes.ts";
-import { statusLetter } from "./messages.ts";
+import { areEqual, readyWith } from "./messages.ts";
 import type { Observer } from "./ports.ts";
 import type { Exchange, Replica, ReplicaEvents } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
@@ -13,7 +12,6 @@ import type { ReplicaGroupHost } from "./scripts.ts";
 
 const none: readonly never[] = [];
 const nothing = new Uint8Array(0);
-const readyFrames = { I: readyForQuery("I"), T: readyForQuery("T"), E: readyForQuery("E") };
 
 export class ToldClient implements ReplicaEvents {
   readonly #host: ReplicaGroupHost;
@@ -53,7 +51,7 @@ export class ToldClient implements ReplicaEvents {
 
   /** `last` is the message that has completed the statement, if the client has not received it. */
   ready(last: Uint8Array = nothing): void {
-    const ready = readyFrames[statusLetter(this.#group.status)];
+    const ready = readyWith(this.#group.status);
     this.toClient(Buffer.concat([last, ...this.beforeReady(), ready]));
   }
 
@@ -71,7 +69,7 @@ export class ToldClient implements ReplicaEvents {
   #newParameters(): readonly Uint8Array[] {
     const changed = [...this.#parameters].filter(([name, frame]) => {
       const old = this.#told.get(name);
-      return old === undefined || !Buffer.from(old).equals(frame);
+      return old === undefined || !areEqual(old, frame);
     });
     for (const [name, frame] of changed) this.#told.set(name, frame);
     this.#parameters.clear();

@@ -4,13 +4,12 @@
  */
 import type { NodeId } from "../../core/cluster/state.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
-import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { type DueResponse, FAILED, IDLE, IN_TRANSACTION, type NodeLink } from "./due_response.ts";
 import { maySet, mindsReads } from "./effects.ts";
 import { queryMessage } from "./messages.ts";
 import type { SessionNodes } from "./nodes.ts";
 import type { Outbound } from "./outbound.ts";
-import { FAILING, OWN_NAME, runAnew, runAnewKinds, sendSync } from "./own_messages.ts";
+import { FAILING, OWN_NAME, parseOf, runAnew, runAnewKinds, sendSync } from "./own_messages.ts";
 import type { Replies } from "./replies.ts";
 import type { SessionRouter } from "./router.ts";
 import { commitOf, endsTransaction, isTwoPhase } from "./transaction_ends.ts";
@@ -18,12 +17,7 @@ import { commitOf, endsTransaction, isTwoPhase } from "./transaction_ends.ts";
 /**
  * A text that no server can parse, so that the transaction fails. The server's log shows why it was sent.
  */
-const failingMessage = encodeFrontend({
-  kind: "Parse",
-  statement: OWN_NAME,
-  sql: "pgpool: this transaction has failed on another node",
-  parameterTypes: [],
-});
+const failingMessage = parseOf(OWN_NAME, "pgpool: this transaction has failed on another node");
 const endMessages = { commit: queryMessage("COMMIT"), rollback: queryMessage("ROLLBACK") } as const;
 const anyQuery = queryMessage("SELECT 1");
 const queryKinds = ["Query"] as const;

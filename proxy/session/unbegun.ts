@@ -5,7 +5,7 @@
  */
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import { endOf, isChained } from "../../core/sql/transaction_end.ts";
-import { commandComplete, readyForQuery } from "../../core/wire/backend.ts";
+import { commandComplete } from "../../core/wire/backend.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
 import { isForSession } from "../routing/session_routing.ts";
 import {
@@ -19,19 +19,10 @@ import {
   type ResponseKind,
 } from "./due_response.ts";
 import { begins } from "./effects.ts";
-import {
-  bindComplete,
-  closeComplete,
-  EmulatedServer,
-  type EmulationOptions,
-  factsOf,
-  noData,
-  parseComplete,
-} from "./emulated_server.ts";
-import { bareStatement, statusLetter, transactionFailed } from "./messages.ts";
+import { acceptanceOf, EmulatedServer, type EmulationOptions, factsOf } from "./emulated_server.ts";
+import { readyWith, transactionFailed } from "./messages.ts";
 import { FAILING, flushMessage, syncMessage } from "./own_messages.ts";
 import { int32 } from "./server_frames.ts";
-import { Prepared } from "./statements.ts";
 
 /** In bytes. A node gets a connection before pgpool keeps more than this for it. */
 const KEPT_MAX = 8 * 1024;
@@ -96,7 +87,7 @@ export class Unbegun extends EmulatedServer {
     const bytes = Buffer.concat(this.#kept);
     const kinds: ResponseKind[] = [];
     for (let at = 0; at < bytes.length; at += 1 + int32(bytes, at + 1)) {
-      const kind = kindOf(bytes[at]);
+      const kind = kindOf.get(bytes[at]);
       if (kind !== undefined) kinds.push(kind);
     }
     return { bytes, kinds };
@@ -110,7 +101,7 @@ export class Unbegun extends EmulatedServer {
     if (!endsRequest(due)) return answer;
     if (main !== this.link) this.status = main.status;
     this.told = this.status;
-    return Buffer.concat([answer, readyForQuery(statusLetter(this.status))]);
+    return Buffer.concat([answer, readyWith(this.status)]);
   }
 
   /** The answer without a ReadyForQuery. */
@@ -127,14 +118,8 @@ export class Unbegun extends EmulatedServer {
         return this.#execute(factsOf(due));
       case "Sync":
         return nothing;
-      case "Parse":
-        return parseComplete;
-      case "Bind":
-        return bindComplete;
-      case "Describe":
-        return due.subject instanceof Prepared ? bareStatement : noData;
-      case "Close":
-        return closeComplete;
+      default:
+        return acceptanceOf(due);
     }
   }
 
@@ -174,23 +159,10 @@ function endsPlainly({ statement }: StatementFacts): boolean {
   return (end === "commit" || end === "rollback") && !isChained(statement);
 }
 
-function kindOf(type: number | undefined): ResponseKind | undefined {
-  switch (type) {
-    case FRONTEND.Query:
-      return "Query";
-    case FRONTEND.Parse:
-      return "Parse";
-    case FRONTEND.Bind:
-      return "Bind";
-    case FRONTEND.Describe:
-      return "Describe";
-    case FRONTEND.Execute:
-      return "Execute";
-    case FRONTEND.Close:
-      return "Close";
-    case FRONTEND.Sync:
-      return "Sync";
-    default: // Flush
-      return undefined;
-  }
-}
+/** The kind of the answer by the type of a kept message. A Flush has none. */
+const kindOf = new Map<number | undefined, ResponseKind>(
+  (["Query", "Parse", "Bind", "Describe", "Execute", "Close", "Sync"] as const).map((kind) => [
+    FRONTEND[kind],
+    kind,
+  ]),
+);
