@@ -164,6 +164,11 @@ export class RoutingSession implements SettingsMade {
     return this.places?.parsed(name);
   }
 
+  /** The statement of this name, whether SQL's PREPARE or a Parse has made it. */
+  statementOf(name: string): Parsed | undefined {
+    return this.prepared.get(name) ?? this.parsed(name);
+  }
+
   /** The nodes with the last named statement of a Parse. */
   lastParsedOn(): readonly NodeId[] {
     return this.places?.lastParsedOn?.() ?? [];

@@ -106,6 +106,6 @@ export function takeCommitted(
 function changedBy(session: RoutingSession, facts: StatementFacts): readonly string[] {
   const { statement } = facts;
   if (statement.kind !== "execute") return facts.changedTables;
-  const executed = session.prepared.get(statement.name) ?? session.parsed(statement.name);
+  const executed = session.statementOf(statement.name);
   return [...facts.changedTables, ...(executed?.changedTables ?? [])];
 }

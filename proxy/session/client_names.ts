@@ -100,9 +100,14 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
     if (name !== "") this.#closings++;
     closing.statement = this.statements.get(name);
     closing.bySql = this.bySql.get(name);
+    this.remove(name);
+    return closing;
+  }
+
+  /** Removes the statement of this name, whether Parse or SQL has made it. */
+  remove(name: string): void {
     this.statements.delete(name);
     this.bySql.delete(name);
-    return closing;
   }
 
   /** The nodes `links` have answered the message that made the change. */
@@ -187,8 +192,7 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
   #deallocated(name: string): void {
     this.own?.deallocate(name);
     if (name !== "") {
-      this.statements.delete(name);
-      this.bySql.delete(name);
+      this.remove(name);
       return;
     }
     this.statements.clearNamed();
@@ -205,6 +209,42 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
   /** Whether a name that was closed may be taken again: the server discards a Close behind an error. */
   get mayReopen(): boolean {
     return this.#closings > 0;
+  }
+
+  /** The names of all statements on servers, without the unnamed one. */
+  get statementNames(): readonly string[] {
+    const parsed = [...this.statements.values()].map(({ name }) => name);
+    return [...parsed.filter((name) => name !== ""), ...this.bySql.keys()];
+  }
+
+  /** Whether SQL finds a statement of this name on the node. */
+  isOn(link: NodeLink, name: string): boolean {
+    return hasStatement(link, this.statements.getNamed(name), this.bySql.get(name));
+  }
+
+  /** Whether the client has a statement of this name that the node lacks, and that pgpool can prepare there. */
+  isMissingOn(link: NodeLink, name: string): boolean {
+    if (this.bySql.get(name)?.nodes.includes(link.id) === false) return true;
+    const statement = this.statements.getNamed(name);
+    return statement !== undefined && !statement.hasNoParse && !statement.named.includes(link);
+  }
+
+  /** Whether SQL's PREPARE has made the statement on connections that now serve other clients. */
+  isNowhere(name: string): boolean {
+    return this.bySql.size > 0 && this.bySql.get(name)?.nodes.length === 0;
+  }
+
+  /** The statements that SQL's EXECUTE runs. One made by Parse can be an EXECUTE itself. */
+  executedBy({ statement }: StatementFacts): readonly S[] {
+    const found: S[] = [];
+    let executes = statement;
+    while (executes.kind === "execute") {
+      const next = this.statements.get(executes.name);
+      if (next === undefined || found.includes(next)) break;
+      found.push(next);
+      executes = next.facts.statement;
+    }
+    return found;
   }
 
   /** Whether PostgreSQL would refuse a second statement of this name. */
@@ -225,6 +265,13 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
     return name !== undefined && this.owns("S", name) ? name : undefined;
   }
 }
+
+/** Whether the node has one of these statements under the client's name. */
+export const hasStatement = (
+  link: NodeLink,
+  parsed: Prepared | undefined,
+  bySql: SqlPrepared | undefined,
+): boolean => parsed?.named.includes(link) === true || bySql?.nodes.includes(link.id) === true;
 
 /** A statement of Parse as routing needs it for SQL's EXECUTE and DEALLOCATE. */
 export const parsedAs = ({ facts, sql, added }: Prepared, nodes: readonly NodeId[]): Parsed => ({

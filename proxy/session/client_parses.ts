@@ -76,7 +76,7 @@ export class ClientParses {
     if (isOwn) return this.#extended.ownRequests.parse(name, facts, sql);
     if (names.own?.nameIsTaken(name))
       return this.#extended.ownRequests.refuse(alreadyPrepared(name));
-    const known = name === "" ? undefined : names.statements.get(name);
+    const known = names.statements.getNamed(name);
     // The earlier Parse of this name may have been discarded after an error.
     if (known !== undefined && placement.isDoubtful(known)) return session.waitDrained();
     // PostgreSQL reports that the name is taken, or first that the transaction has failed.
@@ -87,7 +87,7 @@ export class ClientParses {
     const isParsed = mayFollowFailure(facts) || facts.statement.kind === "empty";
     if (hasFailed && isParsed && names.isTaken(name))
       return this.#extended.ownRequests.refuse(alreadyPrepared(name));
-    if (!failed && places.isNowhere(name) && !places.carriedBySql(name))
+    if (!failed && names.isNowhere(name) && !places.carriedBySql(name))
       return places.waitToPrepare();
     if (failed && name !== "" && !session.replies.empty) return session.waitDrained();
     const taken = known !== undefined && !failed;

@@ -205,7 +205,7 @@ export class Extended {
       );
     }
     if (this.#mayBeReopened(kind, name)) return session.waitDrained();
-    if (kind === "S" && this.places.isNowhere(name)) {
+    if (kind === "S" && this.names.isNowhere(name)) {
       const known = this.places.descriptionOf(name);
       if (known !== undefined) return this.ownRequests.describe(known);
       if (!this.places.carriedBySql(name)) return this.places.waitToPrepare();

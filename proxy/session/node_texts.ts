@@ -12,7 +12,7 @@ import type { TableColumns } from "../../core/sql/table_columns.ts";
 import type { SessionCatalog } from "../cache/relcache.ts";
 import type { StatementParser } from "../parser.ts";
 import type { RoutingRules } from "../routing/rules.ts";
-import type { Parsed, RoutingSession, SqlPrepared } from "../routing/session_routing.ts";
+import type { RoutingSession, SqlPrepared } from "../routing/session_routing.ts";
 
 const nothing: readonly never[] = [];
 
@@ -49,7 +49,7 @@ export class NodeTexts {
 
   readonly #rewriteContext: RewriteContext = {
     columnsOf: (table) => this.#with.catalog.columns(table),
-    addedTo: (name) => this.#prepared(name)?.added ?? nothing,
+    addedTo: (name) => this.#with.session.statementOf(name)?.added ?? nothing,
   };
 
   /** The PREPARE for the nodes, and the values that each EXECUTE must add. */
@@ -87,7 +87,8 @@ export class NodeTexts {
    * take them (core/sql/insert_lock.ts). Must be called like `rewriting`.
    */
   insertLocks({ statement, inserts }: StatementFacts, sql: string): readonly InsertLock[] {
-    const executed = statement.kind === "execute" ? this.#prepared(statement.name) : undefined;
+    const executed =
+      statement.kind === "execute" ? this.#with.session.statementOf(statement.name) : undefined;
     const targets = executed?.inserts ?? inserts;
     if (targets.length === 0) return nothing;
     const { insertLock: enabled, readBit } = this.#with.rules();
@@ -100,9 +101,5 @@ export class NodeTexts {
       if (lock !== undefined) locks.push(lock);
     }
     return locks.sort((a, b) => (a.table < b.table ? -1 : 1));
-  }
-
-  #prepared(name: string): Parsed | undefined {
-    return this.#with.session.prepared.get(name) ?? this.#with.session.parsed(name);
   }
 }

@@ -3,8 +3,10 @@
  * connection, that server cannot know which columns it returned before, and could not refuse it ("cached plan
  * must not change result type"). So pgpool compares. It remembers the columns of those that SQL's PREPARE has made.
  */
+
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import type { Protocol } from "../routing/route.ts";
+import { hasStatement } from "./client_names.ts";
 import {
   areSame,
   type Columns,
@@ -169,9 +171,9 @@ export class PreparedColumns {
     const changed = this.#changed.get(name);
     if (changed === undefined || changed.parsed !== parsed) return false;
     // If that node does not have it any more, it will be compared again.
-    if (parsed !== undefined) return parsed.named.includes(changed.link);
-    const nodes = this.#session.router.session.prepared.get(name)?.nodes;
-    return nodes?.includes(changed.link.id) === true;
+    const bySql =
+      parsed === undefined ? this.#session.router.session.prepared.get(name) : undefined;
+    return hasStatement(changed.link, parsed, bySql);
   }
 
   /** Removes the statement from that node. On other nodes it is unchanged. */

@@ -397,7 +397,7 @@ export class SessionRouter {
   #whereTaken({ statement }: StatementFacts): Route | undefined {
     if (statement.kind !== "prepare" || this.session.failed) return undefined;
     const { name } = statement;
-    const nodes = this.session.prepared.get(name)?.nodes ?? this.session.parsed(name)?.nodes;
+    const nodes = this.session.statementOf(name)?.nodes;
     if (nodes === undefined) return undefined;
     const primary = primaryOrMain(this.#cluster.state);
     const first = nodes[0] ?? primary;

@@ -55,10 +55,10 @@ export type NodeRequest = {
 };
 
 export type MissingStatements = {
-  /** The messages that prepare the missing statements, up to a ReadyForQuery. */
-  readonly messages: Uint8Array;
-  /** Called when these messages have failed, so that the statements are still missing. */
-  undo(): void;
+  /** The messages that prepare the missing statements, without a Sync. */
+  readonly messages: Uint8Array[];
+  /** These are called when the messages have failed, so that the statements are still missing. */
+  readonly undo: (() => void)[];
 };
 
 /** `done`, or the error of pgpool's own statement; undefined when the main node was lost. */

@@ -20,7 +20,6 @@ import type { NameChange } from "./client_names.ts";
 import { closeOf, describeOf, forgetOwn, OWN_NAME, syncMessage } from "./own_messages.ts";
 import type { NodeStatementLabel } from "./ports.ts";
 import type { Replica } from "./replica.ts";
-import type { MissingStatements } from "./scripts.ts";
 import { Prepared } from "./statements.ts";
 
 /** A prepared statement in native replication. Its text may be changed for the nodes. */
@@ -65,19 +64,6 @@ export type Pending = {
   change?: NameChange<ReplicatedStatement, Replica> | undefined;
 };
 
-export function lacking(
-  messages: readonly Uint8Array[],
-  undo: readonly (() => void)[],
-): MissingStatements | undefined {
-  if (messages.length === 0) return undefined;
-  return {
-    messages: Buffer.concat([...messages, syncMessage]),
-    undo: () => {
-      for (const each of undo) each();
-    },
-  };
-}
-
 export function unknown(
   bytes: Uint8Array,
   label: "Bind" | "Execute",
@@ -87,12 +73,6 @@ export function unknown(
   const forget = forgets(kind, name);
   return { bytes, label, statement: undefined, why: "unknown_statement", forget };
 }
-
-/** Closes any statement of this name on the node, and then sends the Parse. */
-export const broughtAnew = (
-  { name }: ReplicatedStatement,
-  parse: Uint8Array,
-): readonly Uint8Array[] => (name === "" ? [parse] : [closeOf(name), parse]);
 
 /** Asks for the columns of a statement, and leaves nothing on the node. */
 export function describeAnew(parse: Uint8Array): Uint8Array {

@@ -78,7 +78,7 @@ export class Segments {
     }
     if (names.own?.nameIsTaken(name)) return yield* this.#refuse(alreadyPrepared(name));
     if (!isLong && facts.reason === "unparsable") session.ports.notes.unparsable(sql);
-    const known = name === "" ? undefined : names.statements.get(name);
+    const known = names.statements.getNamed(name);
     if (known !== undefined) {
       // PostgreSQL will report that the name exists. The old statement stays.
       const why = "prepared_statement";

@@ -6,19 +6,13 @@ import type { StatementFacts } from "../../core/sql/facts.ts";
 import { quoteName } from "../../core/sql/quoting.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
 import type { Parsed } from "../routing/session_routing.ts";
-import { Closing, type NameChange, parsedAs } from "./client_names.ts";
+import { Closing, hasStatement, type NameChange, parsedAs } from "./client_names.ts";
 import { anyWriteSql } from "./effects.ts";
 import { namesUsed } from "./names_used.ts";
 import { closeOf, forgetOwn, runOwn } from "./own_messages.ts";
 import type { Replica } from "./replica.ts";
 import type { MissingStatements } from "./scripts.ts";
-import {
-  broughtAnew,
-  lacking,
-  type Pending,
-  ReplicatedStatement,
-  rewrittenParse,
-} from "./segment_messages.ts";
+import { type Pending, ReplicatedStatement, rewrittenParse } from "./segment_messages.ts";
 import type { SegmentsHost } from "./segments_host.ts";
 
 const noMessage = new Uint8Array(0);
@@ -41,7 +35,7 @@ export class StatementCopies {
 
   /** The statement that a Parse has prepared by this name, as SQL's EXECUTE and DEALLOCATE need it. */
   parsed(name: string): Parsed | undefined {
-    const statement = name === "" ? undefined : this.#session.names.statements.get(name);
+    const statement = this.#session.names.statements.getNamed(name);
     if (statement === undefined) return undefined;
     return parsedAs(
       statement,
@@ -52,7 +46,7 @@ export class StatementCopies {
   /** The statement of SQL's PREPARE with this name. A Bind of it has the effects of SQL's EXECUTE. */
   madeBySql(name: string): ReplicatedStatement | undefined {
     const { names, group, router } = this.#session;
-    const known = name === "" ? undefined : names.bySql.get(name);
+    const known = names.bySql.get(name);
     if (known === undefined) return undefined;
     const links = group.members.filter(({ id }) => known.nodes.includes(id));
     const sql = `EXECUTE ${quoteName(name)}`;
@@ -115,77 +109,66 @@ export class StatementCopies {
   // ---------------------------------------------------------------- what a node lacks
 
   /** The statements that these messages bind and that this node lacks. */
-  lacking(pending: readonly Pending[], replica: Replica): MissingStatements | undefined {
-    const messages: Uint8Array[] = [];
-    const undo: (() => void)[] = [];
-    this.#closeLeftovers(replica, messages);
+  lacking(pending: readonly Pending[], replica: Replica): MissingStatements {
+    const missing = this.#closingLeftovers(replica);
     for (const { label, statement, forget, change, bytes } of pending) {
-      if (forget !== undefined) messages.push(forget);
+      if (forget !== undefined) missing.messages.push(forget);
       if (statement !== undefined && label === "Bind") {
-        this.#carry(statement.facts, statement.sql, replica, messages, undo);
+        this.#carry(statement.facts, statement.sql, replica, missing);
       }
       if (statement === undefined || bytes[0] === FRONTEND.Close) continue;
-      if (change !== statement) this.#bring(statement, replica, messages, undo);
+      if (change !== statement) this.#bring(statement, replica, missing);
       // one of the messages is its Parse
       else if (!statement.on.includes(replica)) statement.on.push(replica);
     }
-    return lacking(messages, undo);
+    return missing;
   }
 
   /** The statements that a text may execute and that this node lacks. They are prepared there. */
-  carried(facts: StatementFacts, sql: string, replica: Replica): MissingStatements | undefined {
-    const messages: Uint8Array[] = [];
-    const undo: (() => void)[] = [];
-    this.#closeLeftovers(replica, messages);
-    this.#carry(facts, sql, replica, messages, undo);
-    return lacking(messages, undo);
+  carried(facts: StatementFacts, sql: string, replica: Replica): MissingStatements {
+    const missing = this.#closingLeftovers(replica);
+    this.#carry(facts, sql, replica, missing);
+    return missing;
   }
 
-  #carry(
-    facts: StatementFacts,
-    sql: string,
-    replica: Replica,
-    messages: Uint8Array[],
-    undo: (() => void)[],
-  ): void {
+  #carry(facts: StatementFacts, sql: string, replica: Replica, missing: MissingStatements): void {
     const { router, group, names } = this.#session;
     if (group.failed) return;
     for (const name of namesUsed(facts, sql)) {
-      const statement = name === "" ? undefined : names.statements.get(name);
-      if (statement !== undefined) this.#bring(statement, replica, messages, undo);
+      const statement = names.statements.getNamed(name);
+      if (statement !== undefined) this.#bring(statement, replica, missing);
       const known = names.bySql.get(name);
       if (known === undefined || known.nodes.includes(replica.id)) continue;
       router.alsoPrepared(name, replica.id);
-      undo.push(() => router.notPrepared(name, replica.id));
-      messages.push(closeOf(name), forgetOwn, runOwn(known.text));
+      missing.undo.push(() => router.notPrepared(name, replica.id));
+      missing.messages.push(closeOf(name), forgetOwn, runOwn(known.text));
     }
   }
 
-  #bring(
-    statement: ReplicatedStatement,
-    replica: Replica,
-    messages: Uint8Array[],
-    undo: (() => void)[],
-  ): void {
+  #bring(statement: ReplicatedStatement, replica: Replica, missing: MissingStatements): void {
     const { parse, on } = statement;
     if (parse === undefined || on.includes(replica)) return;
     on.push(replica);
-    undo.push(() => statement.forget(replica));
-    messages.push(...broughtAnew(statement, parse));
+    missing.undo.push(() => statement.forget(replica));
+    // The node may have another statement of this name.
+    if (statement.name !== "") missing.messages.push(closeOf(statement.name));
+    missing.messages.push(parse);
   }
 
   /**
    * Closes left statements before anything else is sent to this node, as SQL's DEALLOCATE would find them.
    */
-  #closeLeftovers(replica: Replica, messages: Uint8Array[]): void {
+  #closingLeftovers(replica: Replica): MissingStatements {
+    const missing: MissingStatements = { messages: [], undo: [] };
     for (const [name, on] of this.#leftovers) {
       if (!on.includes(replica)) continue;
-      messages.push(closeOf(name));
+      missing.messages.push(closeOf(name));
       this.#leave(
         name,
         on.filter((each) => each !== replica),
       );
     }
+    return missing;
   }
 
   #leave(name: string, on: readonly Replica[]): void {
@@ -204,9 +187,7 @@ export class StatementCopies {
     if (statement === undefined && bySql === undefined) return;
     const before = this.#leftovers.get(name) ?? [];
     const isThere = (each: Replica) =>
-      before.includes(each) ||
-      statement?.on.includes(each) === true ||
-      bySql?.nodes.includes(each.id) === true;
+      before.includes(each) || hasStatement(each, statement, bySql);
     const { members } = this.#session.group;
     this.#leave(
       name,

@@ -60,7 +60,7 @@ export class StatementPlaces {
    */
   changedFor(facts: StatementFacts): string | undefined {
     if (this.#knownColumns?.anyChanged !== true) return undefined;
-    const executing = [facts, ...this.executedBy(facts).map((executed) => executed.facts)];
+    const executing = [facts, ...this.#names.executedBy(facts).map((executed) => executed.facts)];
     return executing.map(nameExecuted).find((name) => this.hasChanged(name));
   }
 
@@ -90,7 +90,7 @@ export class StatementPlaces {
 
   /** The statement that a Parse has prepared by this name, as SQL's EXECUTE and DEALLOCATE need it. */
   parsed(name: string): Parsed | undefined {
-    const statement = name === "" ? undefined : this.#names.statements.get(name);
+    const statement = this.#names.statements.getNamed(name);
     if (statement === undefined || statement.on.length === 0) return undefined;
     return parsedAs(statement, this.#nodesOf(statement));
   }
@@ -113,7 +113,7 @@ export class StatementPlaces {
    */
   carriedBySql(name: string): boolean {
     const { router, replies, primaryLink } = this.#session;
-    if (name === "" || this.#names.statements.get(name) !== undefined) return true;
+    if (this.#names.statements.get(name) !== undefined) return true;
     const known = this.#names.bySql.get(name);
     if (known === undefined || known.nodes.includes(primaryLink.id)) return true;
     if (router.failed || !replies.empty) return false;
@@ -124,12 +124,6 @@ export class StatementPlaces {
     return !this.#columns.compare(primaryLink, name);
   }
 
-  /** Whether SQL's PREPARE has made the statement on connections that now serve other clients. */
-  isNowhere(name: string): boolean {
-    const { bySql } = this.#names;
-    return bySql.size > 0 && bySql.get(name)?.nodes.length === 0;
-  }
-
   /** The answer to a Describe of a statement of SQL's PREPARE that has no columns, if it is known. */
   descriptionOf(name: string): Uint8Array | undefined {
     return this.#knownColumns?.descriptionOf(name);
@@ -137,7 +131,6 @@ export class StatementPlaces {
 
   /** The nodes on which SQL's PREPARE has made a statement of this name. */
   preparedBySql(name: string): readonly NodeLink[] | undefined {
-    if (name === "") return undefined;
     const nodes = this.#names.bySql.get(name)?.nodes;
     return nodes && this.#session.nodes.linksOf(nodes);
   }
@@ -197,7 +190,7 @@ export class StatementPlaces {
     if (this.#toReserve === undefined) return;
     const { link, names, protocol } = this.#toReserve;
     this.#toReserve = undefined;
-    const missing = names.filter((name) => this.#isMissing(link, name));
+    const missing = names.filter((name) => this.#names.isMissingOn(link, name));
     for (const name of missing) this.#reserved.reserve(link, name);
     if (protocol === "extended" || link.inSegment) link.inSegment = true;
     else if (missing.length > 0) sendSync(this.#session, link);
@@ -217,33 +210,12 @@ export class StatementPlaces {
    */
   #missing(link: NodeLink, facts: StatementFacts, sql: string): readonly string[] {
     const missing = new Set<string>();
-    for (const use of [{ facts, sql }, ...this.executedBy(facts)].reverse()) {
+    for (const use of [{ facts, sql }, ...this.#names.executedBy(facts)].reverse()) {
       for (const name of namesUsed(use.facts, use.sql)) {
-        if (this.#isMissing(link, name)) missing.add(name);
+        if (this.#names.isMissingOn(link, name)) missing.add(name);
       }
     }
     return [...missing];
-  }
-
-  /** Whether the client has a statement of this name that the node lacks. */
-  #isMissing(link: NodeLink, name: string): boolean {
-    const nodes = this.#names.bySql.get(name)?.nodes;
-    const statement = name === "" ? undefined : this.#names.statements.get(name);
-    const on = statement?.hasNoParse ? undefined : statement?.named;
-    return nodes?.includes(link.id) === false || on?.includes(link) === false;
-  }
-
-  /** The statements that SQL's EXECUTE runs. One made by Parse can be an EXECUTE itself. */
-  executedBy({ statement }: StatementFacts): readonly Prepared[] {
-    const found: Prepared[] = [];
-    let executes = statement;
-    while (executes.kind === "execute") {
-      const next = this.#names.statements.get(executes.name);
-      if (next === undefined || found.includes(next)) break;
-      found.push(next);
-      executes = next.facts.statement;
-    }
-    return found;
   }
 
   /** Asks a node that has the statement for its columns if they are needed. Returns whether it was asked. */
@@ -297,27 +269,19 @@ export class StatementPlaces {
 
   /** An empty `name` means all statements. `done`: nodes that have removed them already. */
   #forget(name: string, done: readonly NodeLink[]): void {
-    for (const each of name === "" ? this.#namesKnown() : [name]) {
+    for (const each of name === "" ? this.#names.statementNames : [name]) {
       for (const link of this.#linksKnowing(each, this.#reserved.linksOf(each))) {
         if (!done.includes(link)) this.#forgetOn(link, each);
       }
-      this.#names.statements.delete(each);
-      this.#names.bySql.delete(each);
+      this.#names.remove(each);
     }
-  }
-
-  #namesKnown(): readonly string[] {
-    const parsed = [...this.#names.statements.values()].map(({ name }) => name);
-    return [...parsed.filter((name) => name !== ""), ...this.#names.bySql.keys()];
   }
 
   /** The nodes with this statement, and those of `reserved`, where only its name is taken. */
   #linksKnowing(name: string, reserved = noLinks): readonly NodeLink[] {
     const { links } = this.#session.replies;
-    const on = this.#names.statements.get(name)?.named ?? noLinks;
-    const nodes = this.#names.bySql.get(name)?.nodes;
     return links.filter(
-      (link) => link && (on.includes(link) || nodes?.includes(link.id) || reserved.includes(link)),
+      (link) => link && (this.#names.isOn(link, name) || reserved.includes(link)),
     ) as NodeLink[];
   }
 

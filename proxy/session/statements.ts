@@ -232,6 +232,11 @@ export class Names<T> {
     return name === "" ? this.#unnamed : this.#named?.get(name);
   }
 
+  /** As SQL sees the entries, which cannot name the unnamed one. */
+  getNamed(name: string): T | undefined {
+    return this.#named?.get(name);
+  }
+
   /** The entry whose name was added last. */
   get last(): T | undefined {
     return [...(this.#named?.values() ?? [])].at(-1);

@@ -2,6 +2,7 @@
  * Runs statements in native replication. A single node answers the client directly. Of several nodes the
  * main node runs the statement first, then the others, and their answers are compared.
  */
+
 import type { Agreement } from "../../core/routing/agreement.ts";
 import { askedSql } from "../../core/sql/rewrite.ts";
 import { errorResponse } from "../../core/wire/backend.ts";
@@ -13,6 +14,7 @@ import type { GroupEnds } from "./group_ends.ts";
 import { connectionLost } from "./lost_server.ts";
 import { valuesOf } from "./messages.ts";
 import { isAborted, isSame, mayRunAtOnce } from "./node_requests.ts";
+import { syncMessage } from "./own_messages.ts";
 import { type Audience, Exchange, type Replica } from "./replica.ts";
 import { askOwn, type OwnQuestion, ownMessages, type ReplicaGroup } from "./replica_group.ts";
 import {
@@ -59,7 +61,7 @@ export class UnitRuns {
     const outcome = yield* this.#run(unit, targets);
     if (this.#brought.length > 0) {
       for (const { exchange, undo } of this.#brought.splice(0)) {
-        if (exchange.error !== undefined) undo();
+        if (exchange.error !== undefined) for (const each of undo) each();
       }
     }
     // no BEGIN has made it the client's transaction
@@ -157,13 +159,14 @@ export class UnitRuns {
 
   #bring(unit: NodeRequest, replica: Replica, opened: Exchange | undefined): Exchange | undefined {
     const lacking = unit.before(replica);
-    if (lacking === undefined) return undefined;
-    const exchange = replica.ask(new Exchange("nothing", { before: opened }), lacking.messages);
-    this.#brought.push({ exchange, undo: () => lacking.undo() });
+    if (lacking === undefined || lacking.messages.length === 0) return undefined;
+    const messages = Buffer.concat([...lacking.messages, syncMessage]);
+    const exchange = replica.ask(new Exchange("nothing", { before: opened }), messages);
+    this.#brought.push({ exchange, undo: lacking.undo });
     return exchange;
   }
 
-  readonly #brought: { readonly exchange: Exchange; readonly undo: () => void }[] = [];
+  readonly #brought: { readonly exchange: Exchange; readonly undo: (() => void)[] }[] = [];
 
   /** Runs the messages on one node, and passes on its answer as it comes. */
   *#alone(unit: NodeRequest, replica: Replica): Script<Outcome> {
