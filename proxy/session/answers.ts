@@ -21,7 +21,6 @@ import type { SessionContext } from "./ports.ts";
 import { AWAITED, isAsking } from "./questions.ts";
 import { isBeforePortal } from "./server_frames.ts";
 import { inWordsOf } from "./shared_statements.ts";
-import type { SimpleQueries } from "./simple_queries.ts";
 import { Portal, Prepared, UNKNOWN } from "./statements.ts";
 import { hasUndone } from "./transaction_ends.ts";
 import { Joining } from "./unbegun_nodes.ts";
@@ -31,12 +30,10 @@ const noNodes: readonly NodeLink["id"][] = [];
 export class Answers {
   readonly #session: SessionContext;
   readonly #extended: Extended;
-  readonly #queries: SimpleQueries;
 
-  constructor(session: SessionContext, extended: Extended, queries: SimpleQueries) {
+  constructor(session: SessionContext, extended: Extended) {
     this.#session = session;
     this.#extended = extended;
-    this.#queries = queries;
   }
 
   // ---------------------------------------------------------------- complete answers
@@ -46,7 +43,7 @@ export class Answers {
       this.#session.nodes.unbegun?.joined(due, due.subject);
       return;
     }
-    const { cache, copyIn, router, nodes, segment, transactions, replies } = this.#session;
+    const { cache, copyIn, router, nodes, segment, transactions } = this.#session;
     cache?.settled(due);
     copyIn.settled(due);
     const { status } = nodes.primaryLink;
@@ -65,6 +62,7 @@ export class Answers {
         break;
       case "Execute":
         if (!due.failed) this.#executed(due);
+        this.#noteLateBegin(due);
         return;
       case "Parse":
       case "Bind":
@@ -82,7 +80,7 @@ export class Answers {
       transactions.noteOver();
       transactions.endElsewhere();
       nodes.unbegun?.over();
-    } else if (due.subject !== FAILING && replies.status() === FAILED) {
+    } else if (due.subject !== FAILING && transactions.isShownFailed) {
       transactions.failEverywhere(status === FAILED ? "primary" : "elsewhere");
     }
   }
@@ -96,10 +94,7 @@ export class Answers {
       this.#extended.places.noteForgotten(facts, due);
       if (!due.failed) this.#noteDone(due, facts);
     }
-    if (due === this.#queries.lateBegin) {
-      this.#queries.lateBegin = undefined; // the object will stand for another answer
-      if (!due.failed) this.#noteWrite(due);
-    }
+    this.#noteLateBegin(due);
     this.#session.segment.queryEnded(isUndone);
   }
 
@@ -113,11 +108,15 @@ export class Answers {
       if (facts.statement.kind === "transaction") this.#session.transactions.revived(links);
       if (facts.statement.kind === "deallocate") this.#extended.places.noteForgotten(facts, due);
       this.#noteDone(due, facts);
-      if (subject === this.#extended.lateBegin) {
-        this.#extended.lateBegin = undefined; // the client may execute it again
-        this.#noteWrite(due);
-      }
     }
+  }
+
+  /** The work before such a BEGIN may have written. */
+  #noteLateBegin(due: DueResponse): void {
+    const { transactions } = this.#session;
+    if (due !== transactions.lateBegin) return;
+    transactions.lateBegin = undefined; // the object will stand for another answer
+    if (!due.failed) this.#noteWrite(due);
   }
 
   /** A statement with unknown effects has run, so later reads of the transaction go to the same node. */

@@ -1,6 +1,8 @@
 /** The effects of a statement on the session's transactions, names and portals. */
+
 import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
-import { endOf, undoesPart } from "../../core/sql/transaction_end.ts";
+import { undoesPart } from "../../core/sql/transaction_end.ts";
+import { mayEnd } from "./transaction_ends.ts";
 
 /**
  * A statement with unknown effects, such as a function that is called by its OID: it may write to any
@@ -174,8 +176,8 @@ export function mayHoldSeveral({ statement, multiStatement }: StatementFacts): b
  * CLOSE, ROLLBACK TO and a text that pgpool cannot parse may close some.
  */
 export function portalsClosed(facts: StatementFacts): "none" | "some" | "others" | "all" {
-  const { statement, endsWithin, closesWithin, cursor, multiStatement } = facts;
-  if (endsWithin || endOf(statement) !== "none") return "all";
+  const { statement, closesWithin, cursor, multiStatement } = facts;
+  if (mayEnd(facts)) return "all";
   const isClose = statement.kind === "other" && statement.tag === "ClosePortalStmt";
   if (isClose && cursor === "" && !multiStatement) return "others";
   const isUnknown = statement.kind === "unparsable";

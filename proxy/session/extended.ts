@@ -12,7 +12,7 @@ import { ClientParses } from "./client_parses.ts";
 import { ColumnCheck } from "./column_check.ts";
 import { columnsChanged } from "./columns.ts";
 import { Descriptions } from "./descriptions.ts";
-import { type DueResponse, FAILED, IDLE, type NodeLink } from "./due_response.ts";
+import { type DueResponse, IDLE, type NodeLink } from "./due_response.ts";
 import { anyWriteSql, begins, forgets, mindsReads, readsCopyData } from "./effects.ts";
 import { endOfText, noEndOfText, text, transactionFailed } from "./messages.ts";
 import { OwnAnswers } from "./own_answers.ts";
@@ -49,8 +49,6 @@ export class Extended {
   readonly parses: ClientParses;
   readonly #session: SessionContext;
   readonly plain: PlainRequests;
-  /** A BEGIN that follows statements of its own segment. They become part of its transaction. */
-  lateBegin: Prepared | undefined;
 
   constructor(session: SessionContext) {
     this.#session = session;
@@ -263,7 +261,6 @@ export class Extended {
     const isNew = main.status === IDLE;
     const links = isNew ? bound : session.transactions.targetsOf(statement.facts, bound, main);
     const { staysOnPrimary } = session.segment;
-    if (staysOnPrimary && begins(statement.facts)) this.lateBegin = statement;
     session.segment.executes(statement.facts, links);
     session.ports.notes.statement(statement.sql);
     session.nodes.note(links, (link) =>
@@ -277,6 +274,7 @@ export class Extended {
     }
     this.parses.ran(statement.facts);
     const due = session.replies.expect("Execute", main, links, statement);
+    if (staysOnPrimary && begins(statement.facts)) session.transactions.lateBegin = due;
     session.out.passAll(links, at, end);
     // The primary alone may refuse this. The others must fail with it before a Sync ends their segment.
     if (
@@ -322,7 +320,7 @@ export class Extended {
 
   querySent(facts: StatementFacts): void {
     this.parses.ran(facts);
-    this.names.querySent(facts, this.#session.replies.status() === FAILED);
+    this.names.querySent(facts, this.#session.transactions.isShownFailed);
   }
 
   /**

@@ -76,7 +76,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.#repeated = this.#extended.plain.repeated;
     this.#kept = new KeptAnswers(this, this.#extended);
     this.#queries = new SimpleQueries(this, this.#extended, this.#kept);
-    this.#answers = new Answers(this, this.#extended, this.#queries);
+    this.#answers = new Answers(this, this.#extended);
     this.#leaving = new LeavingNodes(this);
     this.cache = options.cache && this.#newCache(options.cache);
     this.replies.tellsReads = this.cache !== undefined;

@@ -115,9 +115,8 @@ export class Losses {
   #failTransaction(): void {
     const { primaryLink, router } = this.#session;
     // The BEGIN may not have been answered yet.
-    if (primaryLink.status !== IN_TRANSACTION && router.session.status !== "T") return;
-    router.noteError("elsewhere", true);
-    this.#session.transactions.fail(primaryLink);
+    if (primaryLink.status === IN_TRANSACTION || router.session.status === "T")
+      this.#session.transactions.failOnPrimary();
   }
 
   #primaryLost(link: NodeLink, message: string): void {

@@ -2,8 +2,10 @@
  * Compares the answers of several nodes to the same messages, and decides in which order the nodes run
  * them.
  */
+
 import { ABORTING } from "../../core/routing/agreement.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
+import { takesSnapshot } from "./effects.ts";
 import type { Exchange } from "./replica.ts";
 import type { Asked, NodeRequest } from "./scripts.ts";
 import { fieldOf } from "./server_frames.ts";
@@ -37,17 +39,5 @@ export function mayRunAtOnce({ facts, executes }: NodeRequest): boolean {
 }
 
 /** Whether the statement reads data, so that the transaction needs its snapshot first. */
-export function looksAtData({ statement, multiStatement }: StatementFacts): boolean {
-  if (multiStatement) return true;
-  switch (statement.kind) {
-    case "transaction":
-    case "set":
-    case "show":
-    case "empty":
-    case "discard":
-    case "deallocate":
-      return false;
-    default:
-      return true;
-  }
-}
+export const looksAtData = (facts: StatementFacts): boolean =>
+  facts.multiStatement || takesSnapshot(facts, "Execute");

@@ -5,7 +5,6 @@
 
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import { frameOf } from "../../core/wire/frame.ts";
-import { FAILED } from "./due_response.ts";
 import { parseComplete } from "./messages.ts";
 import type { OwnAnswers } from "./own_answers.ts";
 import type { SessionContext } from "./ports.ts";
@@ -23,9 +22,9 @@ export class OwnRequests {
   }
 
   parse(name: string, facts: StatementFacts, sql: string): boolean {
-    const { replies } = this.#session;
+    const { replies, transactions } = this.#session;
     if (!replies.empty) return this.#session.waitDrained();
-    const error = this.#own.parse(name, sql, facts, replies.status() === FAILED);
+    const error = this.#own.parse(name, sql, facts, transactions.isShownFailed);
     if (error !== undefined) return this.refuse(error);
     this.#tell(parseComplete);
     return true;
@@ -34,9 +33,9 @@ export class OwnRequests {
   /** Handles a Bind, Describe, Execute or Close of such a statement or portal. */
   message(bytes: Uint8Array, at: number, end: number): boolean {
     const session = this.#session;
-    const { replies } = session;
+    const { replies, transactions } = session;
     if (!replies.empty) return session.waitDrained();
-    const answer = this.#own.answer(frameOf(bytes.slice(at, end)), replies.status() === FAILED);
+    const answer = this.#own.answer(frameOf(bytes.slice(at, end)), transactions.isShownFailed);
     switch (answer.kind) {
       case "ask":
         return this.#questions.first(answer, "extended", false);

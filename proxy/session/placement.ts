@@ -8,7 +8,7 @@ import { literal } from "../../core/sql/quoting.ts";
 import type { Protocol } from "../routing/route.ts";
 import type { NodesRoute } from "../routing/routes.ts";
 import { type ClientNames, hasStatement } from "./client_names.ts";
-import { FAILED, IDLE, type NodeLink } from "./due_response.ts";
+import { IDLE, type NodeLink } from "./due_response.ts";
 import { concernsAll, takesSnapshot } from "./effects.ts";
 import type { Targets } from "./own_answers.ts";
 import type { SessionContext } from "./ports.ts";
@@ -44,7 +44,7 @@ export class Placement {
     if (cursor === undefined) return undefined;
     if (cursor !== "") return this.holdersOf(cursor, protocol);
     const { replies, transactions, primaryLink, router } = this.#session;
-    if (!transactions.isOpen || replies.status() === FAILED) return undefined;
+    if (!transactions.isOpen || transactions.isShownFailed) return undefined;
     if (!replies.empty) return "wait";
     const portals = [...this.#names.portals.values()].filter(({ isOpen }) => isOpen !== "no");
     return replies.links.filter(
@@ -62,7 +62,7 @@ export class Placement {
    */
   holdersOf(portal: string, protocol: Protocol): readonly NodeLink[] | "wait" | undefined {
     const { replies, router, nodes, segment, transactions } = this.#session;
-    if (portal === "" || replies.status() === FAILED) return undefined;
+    if (portal === "" || transactions.isShownFailed) return undefined;
     if (this.#names.cursors.has(portal)) {
       const elsewhere = router.snapshotNode;
       return elsewhere === undefined ? nodes.write : nodes.linksOf([elsewhere]);

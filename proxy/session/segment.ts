@@ -295,14 +295,11 @@ export class Segment {
    * due.
    */
   refuse(error: Uint8Array): true {
-    const { replies, router, nodes, transactions } = this.#session;
+    const { replies, nodes, transactions } = this.#session;
     replies.toClient(error);
     this.discarding = true;
     this.fail();
-    if (transactions.isOpen && !nodes.primaryLink.skipping) {
-      router.noteError("elsewhere", true);
-      transactions.fail(nodes.primaryLink);
-    }
+    if (transactions.isOpen && !nodes.primaryLink.skipping) transactions.failOnPrimary();
     return true;
   }
 

@@ -129,10 +129,7 @@ export class SessionCache {
       },
       mayAsk: () => this.#session.replies.empty,
       uncommitted: () => this.#changes.uncommitted,
-      keepsSnapshot: () => {
-        const { status, isolation } = this.#session.router.session;
-        return status !== "I" && isolation !== "read_committed";
-      },
+      keepsSnapshot: () => this.#session.router.questions.snapshotIsOld,
     };
     const cache = this.#cache;
     if (scope === "strict") return new StrictReads(cache, session);

@@ -6,7 +6,7 @@ import { mayHoldOwn, type TextPart } from "../../core/admin/in_text.ts";
 import type { ProxyReason } from "../../core/routing/reasons.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import { columnsChanged } from "./columns.ts";
-import type { DueResponse, NodeLink } from "./due_response.ts";
+import type { NodeLink } from "./due_response.ts";
 import { begins, forgets, takesSnapshot } from "./effects.ts";
 import type { Extended } from "./extended.ts";
 import type { KeptAnswers } from "./kept_answers.ts";
@@ -19,8 +19,6 @@ export class SimpleQueries {
   readonly #session: SessionContext;
   readonly #extended: Extended;
   readonly #kept: KeptAnswers;
-  /** A BEGIN that follows statements of its own segment. They become part of its transaction. */
-  lateBegin: DueResponse | undefined;
 
   constructor(session: SessionContext, extended: Extended, kept: KeptAnswers) {
     this.#session = session;
@@ -131,7 +129,7 @@ export class SimpleQueries {
     if (isWhole && facts.reason === "unparsable") ports.notes.unparsable(sql);
     nodes.note(targets, (link) => ports.notes.sent(link, "", sql, facts, why));
     const due = replies.expect("Query", main, targets, facts);
-    if (joinsWork) this.lateBegin = due;
+    if (joinsWork) session.transactions.lateBegin = due;
     cache?.listen();
     cache?.follow(due);
     this.#send(targets, main, route.otherNodesSql, at, end);

@@ -13,9 +13,17 @@ export function endsTransaction({ statement }: StatementFacts): boolean {
   return end === "commit" || end === "rollback";
 }
 
+/** The same if no other transaction follows at once. */
+export const endsPlainly = (facts: StatementFacts): boolean =>
+  endsTransaction(facts) && !isChained(facts.statement);
+
 /** Whether PostgreSQL runs the statement in a failed transaction. */
 export const mayFollowFailure = (facts: StatementFacts): boolean =>
   endsTransaction(facts) || undoesPart(facts.statement);
+
+/** Whether any statement of the text ends a transaction, in one phase or in two. */
+export const mayEnd = ({ statement, endsWithin }: StatementFacts): boolean =>
+  endsWithin || endOf(statement) !== "none";
 
 /**
  * PREPARE TRANSACTION, COMMIT PREPARED and ROLLBACK PREPARED, which only the primary or main node executes.

@@ -12,7 +12,7 @@ import type { Outbound } from "./outbound.ts";
 import { FAILING, OWN_NAME, parseOf, runAnew, runAnewKinds, sendSync } from "./own_messages.ts";
 import type { Replies } from "./replies.ts";
 import type { SessionRouter } from "./router.ts";
-import { commitOf, endsTransaction, isTwoPhase } from "./transaction_ends.ts";
+import { commitOf, endsTransaction, isTwoPhase, mayEnd } from "./transaction_ends.ts";
 
 /**
  * A text that no server can parse, so that the transaction fails. The server's log shows why it was sent.
@@ -36,6 +36,8 @@ interface Session {
 
 export class Transactions {
   readonly #session: Session;
+  /** The answer to a BEGIN that follows statements of its own segment. They become part of its transaction. */
+  lateBegin: DueResponse | undefined;
 
   constructor(session: Session) {
     this.#session = session;
@@ -46,12 +48,17 @@ export class Transactions {
     return this.#session.nodes.primaryLink.status !== IDLE;
   }
 
+  /** Whether the last ReadyForQuery of a node, or an error since, shows a failed transaction. */
+  get isShownFailed(): boolean {
+    return this.#session.replies.status() === FAILED;
+  }
+
   /**
    * Whether PostgreSQL refuses the next statement because the transaction has failed. A message that is
    * still running may end the transaction.
    */
   get hasFailed(): boolean {
-    return this.#session.replies.status() === FAILED && this.#session.router.failed;
+    return this.isShownFailed && this.#session.router.failed;
   }
 
   // ---------------------------------------------------------------- failing
@@ -67,6 +74,13 @@ export class Transactions {
     out.send(link, failingMessage);
     link.skipping = true;
     if (!link.inSegment) sendSync(this.#session, link, FAILING);
+  }
+
+  /** A part of the transaction has failed without the primary: on a lost node, or in pgpool. */
+  failOnPrimary(): void {
+    const { router, nodes } = this.#session;
+    router.noteError("elsewhere", true);
+    this.fail(nodes.primaryLink);
   }
 
   /**
@@ -99,9 +113,8 @@ export class Transactions {
     if (!areShared || link.unexamined === "committed") return;
     if (maySet(facts) && links.includes(link)) link.unexamined = "uncommitted";
     if (link.unexamined === "nothing") return;
-    if (facts.endsWithin) this.noteOver();
-    else if (endsTransaction(facts) && commitOf(facts) === "rollback") link.unexamined = "nothing";
-    else if (endsTransaction(facts) || isTwoPhase(facts)) this.noteOver();
+    if (commitOf(facts) === "rollback") link.unexamined = "nothing";
+    else if (mayEnd(facts)) this.noteOver();
   }
 
   /** The client's transaction has ended, and may have committed what was set in it. */

@@ -3,8 +3,8 @@
  * no connection: pgpool answers BEGIN, COMMIT and ROLLBACK in its place. It keeps what the node was sent. The
  * node receives that when a statement of the transaction needs it.
  */
+
 import type { StatementFacts } from "../../core/sql/facts.ts";
-import { endOf, isChained } from "../../core/sql/transaction_end.ts";
 import { commandComplete } from "../../core/wire/backend.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
 import { isForSession } from "../routing/session_routing.ts";
@@ -23,6 +23,7 @@ import { acceptanceOf, EmulatedServer, type EmulationOptions, factsOf } from "./
 import { readyWith, transactionFailed } from "./messages.ts";
 import { FAILING, flushMessage, syncMessage } from "./own_messages.ts";
 import { int32 } from "./server_frames.ts";
+import { endsPlainly } from "./transaction_ends.ts";
 
 /** In bytes. A node gets a connection before pgpool keeps more than this for it. */
 const KEPT_MAX = 8 * 1024;
@@ -151,12 +152,6 @@ const rolledBack = commandComplete("ROLLBACK");
 function isIn(queue: NodeLink["queue"], due: DueResponse): boolean {
   for (let i = 0; i < queue.size; i++) if (queue.at(i) === due) return true;
   return false;
-}
-
-/** COMMIT and ROLLBACK, if no other transaction follows at once. */
-function endsPlainly({ statement }: StatementFacts): boolean {
-  const end = endOf(statement);
-  return (end === "commit" || end === "rollback") && !isChained(statement);
 }
 
 /** The kind of the answer by the type of a kept message. A Flush has none. */

@@ -26,7 +26,7 @@ import {
   type Script,
 } from "./scripts.ts";
 import { levelSequences, Savepoints } from "./sequences.ts";
-import { endOfLocks, undoingSql } from "./transaction_ends.ts";
+import { commitOf, endOfLocks, endsPlainly, undoingSql } from "./transaction_ends.ts";
 
 const none: readonly never[] = [];
 const ABORTED_BY = "deadlock, serialization failure or cancel";
@@ -126,13 +126,12 @@ export class UnitRuns {
       this.#isQuiet = true;
       return undefined;
     }
-    const { control } = facts.statement.kind === "transaction" ? facts.statement : {};
     if (facts.inBlock !== "refused" || facts.statement.kind === "unparsable") return undefined;
     const isApart = facts.multiStatement || facts.statement.kind === "discard";
     // PostgreSQL refuses the same statements in a block, and the error undoes the earlier work, as in a
     // pipeline.
-    if (!isApart && control === undefined && !needsBlock(facts)) return undefined;
-    const lasts = isApart || (control?.kind === "commit" && !control.chain);
+    if (!isApart && facts.statement.kind !== "transaction" && !needsBlock(facts)) return undefined;
+    const lasts = isApart || (endsPlainly(facts) && commitOf(facts) === "may");
     if (!lasts) this.#group.ours = "doomed";
     const error = yield* this.#ends.finish(protocol);
     return lasts ? error : undefined;
