@@ -66,7 +66,7 @@ export class AbandonedWork {
     if (!this.#cancelled.has(replica)) {
       this.#cancelled.add(replica);
       const what = `what failed on the main node still runs on node ${replica.id}: canceling it`;
-      replication.warn(what, undefined);
+      replication.warn(what);
     }
     this.#cancels++;
     void replication.cancel(replica).then(() => {

@@ -9,14 +9,8 @@ import { withPlace } from "./messages.ts";
 import { syncMessage } from "./own_messages.ts";
 import { preludeOf } from "./prelude.ts";
 import type { Exchange, Replica } from "./replica.ts";
-import type { NodeRequest, Question, Script } from "./scripts.ts";
-import {
-  describedAs,
-  type Pending,
-  ReplicatedStatement,
-  sameNodes,
-  type Values,
-} from "./segment_messages.ts";
+import type { NodeRequest, Question, Script, Values } from "./scripts.ts";
+import { describedAs, type Pending, ReplicatedStatement, sameNodes } from "./segment_messages.ts";
 import type { SegmentsHost } from "./segments_host.ts";
 import type { StatementCopies } from "./statement_copies.ts";
 

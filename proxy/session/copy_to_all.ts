@@ -37,7 +37,7 @@ export class CopyToAll {
       if (isCommon) this.#tellCopy(main.exchange);
       else this.end(copyFail);
       while (this.#began.length > 0) {
-        const hasFailed = began.some(({ exchange }) => !exchange.copying && !exchange.lost);
+        const hasFailed = began.some(({ exchange }) => exchange.state === "sent");
         if (hasFailed) this.end(copyFail);
         else yield "client";
       }
@@ -69,7 +69,7 @@ export class CopyToAll {
   /** Ends COPY on all nodes with this CopyDone or CopyFail. */
   end(message: Uint8Array): void {
     this.pass(message);
-    for (const { exchange } of this.#began) exchange.copying = false;
+    for (const { exchange } of this.#began) if (exchange.copying) exchange.state = "sent";
     this.#began = none;
   }
 

@@ -9,7 +9,6 @@ import type { InsertLock } from "../../core/sql/insert_lock.ts";
 import type { Rewriting } from "../../core/sql/rewrite.ts";
 import type { Protocol } from "../routing/route.ts";
 import type { AskRoute, Route } from "../routing/routes.ts";
-import { valuesOf } from "./messages.ts";
 import { isQuestion } from "./own_answers.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
@@ -91,17 +90,17 @@ export class Destinations {
     const { waits } = ports.notes;
     for (;;) {
       const { main } = group;
-      if (main === undefined) return yield* group.nobodyLeft("no DB node is left");
+      if (main === undefined) return yield* group.nobodyLeft();
       waits.begin();
-      const [answer] = yield* group.ask([main], router.questions.sqlOf(questions));
+      const answer = yield* group.askRow(main, router.questions.sqlOf(questions));
       waits.end();
-      if (answer === undefined || answer.lost) continue;
+      if (answer === undefined) continue;
       if (answer.error !== undefined) {
         waits.forget();
         yield* group.failTogether();
         return { kind: "unknown", error: answer.error };
       }
-      router.questions.answered(questions, valuesOf(answer.rows[0]), main.id);
+      router.questions.answered(questions, answer.values, main.id);
       return undefined;
     }
   }

@@ -35,7 +35,7 @@ export class Disagreements {
     { wrong, counts }: Extract<Agreement, { kind: "rows" }>,
   ): Uint8Array | undefined {
     const message = `pgpool detected difference of the number of inserted, updated or deleted tuples. Possible last query was: "${sql}"`;
-    this.#log(message, counts);
+    this.#host.replication.warn(message, counts);
     const hint = "check data consistency between main and other db node";
     const error = { code: "XX001", message, hint } as const;
     if (!this.#host.replication.settings().failover_if_affected_tuples_mismatch) {
@@ -63,12 +63,12 @@ export class Disagreements {
           .find((each) => each.startsWith(`${node}[`))
           ?.charAt(2) ?? "?";
       const message = `packet kind of backend ${node} ['${kind}'] does not match with main/majority nodes packet kind ['${right}']`;
-      this.#log(message, `the ${who} decides`);
+      this.#host.replication.warn(message, `the ${who} decides`);
       host.toClient(noticeResponse({ severity: "WARNING", code: "01000", message }));
     }
     const message = "failed to read kind from backend";
     const detail = `kind mismatch among backends. Possible last query was: "${sql}" kind details are: ${details}`;
-    this.#log(message, detail);
+    this.#host.replication.warn(message, detail);
     const { replication_stop_on_mismatch } = host.replication.settings();
     if (replication_stop_on_mismatch) this.#disagreed(wrong, detail);
     const hint = "check data consistency among db nodes";
@@ -93,12 +93,8 @@ export class Disagreements {
       ? "may have committed what other nodes lack"
       : "may lack what other nodes have committed";
     const why = `node ${replica.id} ${what}: ${replica.why}`;
-    this.#log(why, "check data consistency among db nodes");
+    this.#host.replication.warn(why, "check data consistency among db nodes");
     if (this.#host.replication.settings().replication_stop_on_mismatch)
       this.#disagreed([replica.id], why);
-  }
-
-  #log(message: string, detail?: string): void {
-    this.#host.replication.warn(message, detail);
   }
 }

@@ -153,6 +153,11 @@ export class NodeLink {
     return this.connection === "ending";
   }
 
+  /** Whether the client has received a part of a message of this node. */
+  get isMidMessage(): boolean {
+    return this.bodyLeft > 0 && this.bodyForward;
+  }
+
   /** Whether the client's transaction has failed here. */
   get hasFailed(): boolean {
     if (this.diverged) return false;

@@ -33,7 +33,7 @@ export class GroupEnds {
     // Lost nodes have left the cluster, and do not count.
     const asked = result.asked.filter(({ exchange }) => !exchange.lost);
     if (asked.length < result.asked.length && group.main === undefined) {
-      return yield* group.nobodyLeft("no DB node is left");
+      return yield* group.nobodyLeft();
     }
     const agreement = group.differences.agreementOf(asked);
     if (agreement.kind === "kinds") yield* group.differences.kindsDiffer("COMMIT", agreement);

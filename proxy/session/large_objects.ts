@@ -11,10 +11,9 @@ import {
 } from "../../core/sql/large_objects.ts";
 import { frameOf } from "../../core/wire/frame.ts";
 import { decodeFrontend } from "../../core/wire/frontend.ts";
-import { valuesOf } from "./messages.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
-import type { Prelude, Script } from "./scripts.ts";
+import type { Prelude, PreludeSteps, Script } from "./scripts.ts";
 
 export class LargeObjects {
   readonly #group: ReplicaGroup;
@@ -30,7 +29,7 @@ export class LargeObjects {
     message: Uint8Array,
     replicas: readonly Replica[],
     change: (message: Uint8Array) => void,
-  ): Script<((main: Replica) => Script<Prelude>) | undefined> {
+  ): Script<PreludeSteps | undefined> {
     const group = this.#group;
     const table = group.lockTable;
     const [main] = replicas;
@@ -40,12 +39,12 @@ export class LargeObjects {
     const functions = this.#functions ?? (yield* this.#ask(main));
     if (functions === undefined || call.functionId !== functions[0]) return undefined;
     return function* (now: Replica): Script<Prelude> {
-      const [locked] = yield* group.ask([now], lockSql(table));
-      if (locked === undefined || locked.lost) return undefined;
+      const locked = yield* group.askRow(now, lockSql(table));
+      if (locked === undefined) return undefined;
       if (locked.error !== undefined) return locked.error;
-      const [told] = yield* group.ask([now], nextNumberSql);
-      if (told === undefined || told.lost) return undefined;
-      const number = valuesOf(told.rows[0])?.[0] ?? null;
+      const told = yield* group.askRow(now, nextNumberSql);
+      if (told === undefined) return undefined;
+      const number = told.values?.[0] ?? null;
       const changed = createWithNumber(call, functions[1], number);
       if (changed !== undefined) change(changed);
       return "done";
@@ -54,8 +53,8 @@ export class LargeObjects {
 
   *#ask(main: Replica): Script<readonly [number, number] | undefined> {
     if (this.#group.failed) return undefined;
-    const [answer] = yield* this.#group.ask([main], functionIdsSql);
-    const [creat, create] = valuesOf(answer?.rows[0]) ?? [];
+    const answer = yield* this.#group.askRow(main, functionIdsSql);
+    const [creat, create] = answer?.values ?? [];
     if (!creat || !create) return undefined;
     this.#functions = [Number(creat), Number(create)];
     return this.#functions;

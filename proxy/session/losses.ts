@@ -68,7 +68,7 @@ export class Losses {
 
   lost(link: NodeLink, message: string): void {
     const session = this.#session;
-    if (link.bodyLeft > 0 && link.bodyForward) {
+    if (link.isMidMessage) {
       // The client has received a part of a message whose rest will not come. So no error can reach it.
       session.ports.dropped(link, message);
       this.#owner.finish({ kind: "broken", why: message });
@@ -146,7 +146,7 @@ export class Losses {
 
   #heardInstead(link: NodeLink, bytes: Uint8Array): void {
     if (this.#session.ended) return;
-    if (link.bodyLeft > 0 && link.bodyForward) {
+    if (link.isMidMessage) {
       this.#owner.finish({ kind: "broken", why: "lost in the middle of a message" });
       return;
     }

@@ -122,7 +122,7 @@ export type ReplicationSettings = Pick<
 export interface ReplicationPorts {
   settings(): ReplicationSettings;
   /** Writes a warning to the log. */
-  warn(message: string, detail: string | undefined): void;
+  warn(message: string, detail?: string): void;
   /** Cancels what this node is running. Resolves when the server has received the request. */
   cancel(link: NodeLink): Promise<void>;
   /**

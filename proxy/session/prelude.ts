@@ -5,10 +5,9 @@
 import { type InsertLock, takeInsertLock } from "../../core/sql/insert_lock.ts";
 import { askedSql } from "../../core/sql/rewrite.ts";
 import type { Protocol } from "../routing/route.ts";
-import { valuesOf } from "./messages.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
-import type { Prelude, Question, Script } from "./scripts.ts";
+import type { Prelude, PreludeSteps, Question, Script } from "./scripts.ts";
 
 export type PreludeOptions = {
   readonly group: ReplicaGroup;
@@ -18,9 +17,7 @@ export type PreludeOptions = {
 };
 
 /** Undefined when no lock and no value is needed. */
-export function preludeOf(
-  options: PreludeOptions,
-): ((main: Replica, others: readonly Replica[]) => Script<Prelude>) | undefined {
+export function preludeOf(options: PreludeOptions): PreludeSteps | undefined {
   if (options.locks.length === 0 && options.questions.length === 0) return undefined;
   return (main, others) => prelude(options, main, others);
 }
@@ -48,10 +45,10 @@ function* prelude(
       answer([]);
       continue;
     }
-    const [told] = yield* group.ask([main], askedSql(asked), protocol);
-    if (told === undefined || told.lost) return undefined;
+    const told = yield* group.askRow(main, askedSql(asked), protocol);
+    if (told === undefined) return undefined;
     if (told.error !== undefined) return told.error;
-    answer(valuesOf(told.rows[0]) ?? []);
+    answer(told.values ?? []);
   }
   return "done";
 }

@@ -11,7 +11,7 @@ import {
   frameSize,
   HEADER_SIZE,
 } from "../../core/wire/frame.ts";
-import { NodeLink } from "./due_response.ts";
+import { IDLE, NodeLink } from "./due_response.ts";
 import { Ring } from "./ring.ts";
 import { isFatal } from "./server_frames.ts";
 
@@ -51,15 +51,15 @@ export class Exchange {
   heard = 0;
   /** The messages for the client without the result. */
   readonly kept: Uint8Array[] = [];
-  /** The server is reading data for COPY. */
-  copying = false;
+  /**
+   * `copying`: the server is reading data for COPY. `lost`: the connection was lost before the answer was
+   * complete.
+   */
+  state: "sent" | "copying" | "lost" = "sent";
   /** Returns another error for the client in place of the server's, if needed. */
   instead: ((error: Uint8Array) => Uint8Array | undefined) | undefined;
   /** The CopyInResponse until the client has received it. */
   copyResponse: Uint8Array | undefined;
-  ended = false;
-  /** The connection was lost before the answer was complete. */
-  lost = false;
 
   constructor(
     audience: Audience,
@@ -75,6 +75,14 @@ export class Exchange {
     this.before = options.before;
     this.quiet = options.quiet ?? false;
     this.parameters = options.parameters;
+  }
+
+  get lost(): boolean {
+    return this.state === "lost";
+  }
+
+  get copying(): boolean {
+    return this.state === "copying";
   }
 
   get failure(): Uint8Array | undefined {
@@ -144,13 +152,13 @@ export class Replica extends NodeLink {
 
   /** Whether the server has answered everything, or waits for data of COPY. */
   get rests(): boolean {
-    return this.#asked.size === 0 || this.#asked.peek()?.copying === true;
+    return this.#asked.size === 0 || this.#asked.peek()?.state === "copying";
   }
 
   /** Sends `messages` with the next `flush`, together with earlier ones. */
   ask(exchange: Exchange, messages: Uint8Array): Exchange {
     if (this.lost) {
-      exchange.lost = exchange.ended = true;
+      exchange.state = "lost";
       return exchange;
     }
     this.#asked.push(exchange);
@@ -186,11 +194,10 @@ export class Replica extends NodeLink {
   lose(why: string): void {
     this.connection = "lost";
     this.why = why;
-    this.status = 0x49;
+    this.status = IDLE;
     this.#unsent = [];
     for (let each = this.#asked.shift(); each !== undefined; each = this.#asked.shift()) {
-      each.lost = each.ended = true;
-      each.copying = false;
+      each.state = "lost";
     }
   }
 
@@ -291,7 +298,7 @@ export class Replica extends NodeLink {
         exchange.outcome = this.#raw(from, to);
         return false;
       case BACKEND.CopyInResponse:
-        exchange.copying = true;
+        exchange.state = "copying";
         exchange.copyResponse = this.#raw(from, to);
         return false;
       case BACKEND.ParseComplete:
@@ -330,7 +337,7 @@ export class Replica extends NodeLink {
     const { audience } = exchange;
     exchange.kind = BACKEND.ErrorResponse;
     exchange.error = exchange.instead?.(raw) ?? raw;
-    exchange.copying = false;
+    exchange.state = "sent";
     if (isFatal(raw)) {
       this.#endsWith(raw, exchange.rowCounts.length > 0);
       return false; // the connection ends, and pgpool then checks the server
@@ -371,8 +378,7 @@ export class Replica extends NodeLink {
   #ready(exchange: Exchange, from: number, events: ReplicaEvents): boolean {
     const chunk = this.#chunk;
     this.status = chunk[from + HEADER_SIZE] as number;
-    exchange.ended = true;
-    exchange.copying = false;
+    exchange.state = "sent";
     this.#asked.shift();
     if (exchange.audience !== "all") return false;
     exchange.heard++;

@@ -3,7 +3,7 @@ import { errorResponse } from "../../core/wire/backend.ts";
 import type { Protocol } from "../routing/route.ts";
 import { Disagreements } from "./disagreements.ts";
 import { FAILED, IDLE, IN_TRANSACTION } from "./due_response.ts";
-import { queryMessage } from "./messages.ts";
+import { queryMessage, valuesOf } from "./messages.ts";
 import { looksAtData } from "./node_requests.ts";
 import { OWN_NAME, parseOf, runOwnSync, syncMessage } from "./own_messages.ts";
 import { Exchange, type Replica } from "./replica.ts";
@@ -13,6 +13,7 @@ import {
   over,
   type ReplicaGroupHost,
   type Script,
+  type Values,
 } from "./scripts.ts";
 import { SnapshotTurn } from "./snapshot_turn.ts";
 
@@ -151,14 +152,6 @@ export class ReplicaGroup {
   }
   readonly #isAlive = (each: Replica): boolean => !each.lost && this.links[each.id] === each;
 
-  /**
-   * The server is running, but its connection has ended during a COMMIT that the other nodes execute or
-   * roll back.
-   */
-  parted(replica: Replica): void {
-    this.differences.parted(replica);
-  }
-
   /** The client's transaction has failed on one node, so it must fail on all. */
   *failTogether(): Script {
     if (this.internal) {
@@ -173,17 +166,13 @@ export class ReplicaGroup {
   }
 
   /** Ends the session, as no server is left. */
-  *nobodyLeft(why: string): Script<never> {
+  *nobodyLeft(why = "no DB node is left"): Script<never> {
     const message = "unable to read data from DB node";
     this.#host.client.end(
       { kind: "broken", why },
       errorResponse({ severity: "FATAL", code: "57P01", message, detail: why }),
     );
     return yield* over();
-  }
-
-  log(message: string, detail?: string): void {
-    this.#host.replication.warn(message, detail);
   }
 
   /** pgpool's own transaction has ended, or a BEGIN of the client has taken it over. */
@@ -222,15 +211,6 @@ export class ReplicaGroup {
     this.turn.noteSnapshot(rows.at(-1));
   }
 
-  get waitsItsTurn(): boolean {
-    return this.turn.isAwaited;
-  }
-
-  /** The session is over. */
-  close(): void {
-    this.turn.leave();
-  }
-
   // ---------------------------------------------------------------- questions of our own
 
   /** Asks all these nodes the same at once, and returns their answers. */
@@ -247,7 +227,16 @@ export class ReplicaGroup {
       lost: exchange.lost,
     }));
   }
+
+  /** Asks one node for one row. Undefined when the node was lost. */
+  *askRow(replica: Replica, sql: string, protocol: Protocol = "extended"): Script<Row | undefined> {
+    const { rows, exchange } = askOwn(replica, sql, protocol);
+    yield "answers";
+    return exchange.lost ? undefined : { values: valuesOf(rows[0]), error: exchange.failure };
+  }
 }
+
+type Row = { readonly values: Values | undefined; readonly error: Uint8Array | undefined };
 
 export type OwnQuestion = { readonly rows: readonly Uint8Array[]; readonly exchange: Exchange };
 

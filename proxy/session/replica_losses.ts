@@ -80,7 +80,7 @@ export class ReplicaLosses {
     this.#doubtful.delete(link);
     if (link.mustCommit) {
       // The other nodes have committed what this one may lack, so they finish the work.
-      group.parted(link);
+      group.differences.parted(link);
       session.client.end(end);
       return;
     }
@@ -92,7 +92,7 @@ export class ReplicaLosses {
     // The other nodes have not committed yet, and roll back when their connections close. A server that has
     // refused a COMMIT with its last error has not committed either.
     const hasRefused = link.lastWords !== undefined && !link.hasCompleted;
-    if (link.isAhead && !hasRefused) group.parted(link);
+    if (link.isAhead && !hasRefused) group.differences.parted(link);
     for (const each of group.members) {
       if (each.isCancellable) void replication.cancel(each);
     }

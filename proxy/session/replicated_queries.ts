@@ -18,7 +18,7 @@ import {
 } from "./messages.ts";
 import { preludeOf } from "./prelude.ts";
 import type { Replica } from "./replica.ts";
-import type { Outcome, Script } from "./scripts.ts";
+import type { Outcome, Script, Values } from "./scripts.ts";
 import type { Segments } from "./segments.ts";
 import type { SegmentsHost } from "./segments_host.ts";
 
@@ -107,7 +107,7 @@ export class ReplicatedQueries {
     let placeOf: ((place: number) => number) | undefined;
     const question = rewriting && {
       asked: rewriting.asked,
-      answer: (values: readonly (string | null)[]) => {
+      answer: (values: Values) => {
         message = queryMessage(withLiterals(sql, rewriting, values));
         placeOf = (place) => placeBefore(sql, rewriting, literals(values), place);
       },

@@ -191,7 +191,11 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     const { backend_clustering_mode, num_init_children } = this.replication.settings();
     if (backend_clustering_mode !== "native_replication" || num_init_children === 1) return false;
     if (this.discarding || this.group.internal || this.#segments.isPending) return false;
-    if (this.#losses.areJudged || this.runs.isCancelling || this.#segments.copies.hasLeftovers)
+    if (
+      this.#losses.areJudged ||
+      this.runs.abandoned.isCancelling ||
+      this.#segments.copies.hasLeftovers
+    )
       return false;
     return this.observer === undefined && !this.#told.hasNews;
   }
@@ -235,11 +239,11 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
       case "answers":
         return (
           this.#losses.areJudged ||
-          this.runs.isCancelling ||
+          this.runs.abandoned.isCancelling ||
           this.group.members.some(({ rests }) => !rests)
         );
       case "turn":
-        return this.group.waitsItsTurn;
+        return this.group.turn.isAwaited;
     }
   }
 
@@ -324,7 +328,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
 
   tick(): void {
     this.#plain.stop();
-    this.runs.tick();
+    this.runs.abandoned.tick();
   }
 
   // ---------------------------------------------------------------- what is remembered
@@ -384,6 +388,6 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
 
   finished(): void {
     this.#told.isGone = true;
-    this.group.close();
+    this.group.turn.leave();
   }
 }

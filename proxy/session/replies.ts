@@ -81,7 +81,7 @@ export class Replies extends DueOrder {
   /** Whether the client has received a part of a message, so that only its rest may follow. */
   get midMessage(): boolean {
     if (this.#endsBody) return true;
-    return this.links.some((link) => link !== undefined && link.bodyLeft > 0 && link.bodyForward);
+    return this.links.some((link) => link?.isMidMessage);
   }
 
   /** Sends pgpool's own bytes to the client. Only allowed when no earlier answer is expected. */

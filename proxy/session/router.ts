@@ -348,12 +348,6 @@ export class SessionRouter {
     return { kind: "preview", route, why };
   }
 
-  /** Whether a confirmed commit is on every node. */
-  get nodesAreEqual(): boolean {
-    const { mode } = this.#engine.state;
-    return mode === "native_replication" || mode === "snapshot_isolation";
-  }
-
   /** Whether the other nodes replay the WAL of the primary. */
   get replaysWal(): boolean {
     return this.#engine.state.mode === "streaming_replication";

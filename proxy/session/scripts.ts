@@ -33,7 +33,7 @@ export type NodeRequest = {
    * The preparation in the same transaction: locks, and questions to the main node whose answers change the
    * messages. Returns the error that has ended it.
    */
-  readonly prelude: ((main: Replica, others: readonly Replica[]) => Script<Prelude>) | undefined;
+  readonly prelude: PreludeSteps | undefined;
   /**
    * The tables whose sequences the statement uses, under the locks of `prelude`. The names are quoted and
    * have schemas.
@@ -74,10 +74,16 @@ export type Outcome = {
   readonly readyTold: boolean;
 };
 
+/** Runs the preparation on the main node and the others. */
+export type PreludeSteps = (main: Replica, others: readonly Replica[]) => Script<Prelude>;
+
+/** The columns of a row. */
+export type Values = readonly (string | null)[];
+
 /** Expressions that the main node evaluates, and the function that receives the values. */
 export type Question = {
   readonly asked: readonly string[];
-  answer(values: readonly (string | null)[]): void;
+  answer(values: Values): void;
 };
 
 /** The answer of a node to pgpool's own statement. */

@@ -20,6 +20,7 @@ import type { NameChange } from "./client_names.ts";
 import { closeOf, describeOf, forgetOwn, OWN_NAME, syncMessage } from "./own_messages.ts";
 import type { NodeStatementLabel } from "./ports.ts";
 import type { Replica } from "./replica.ts";
+import type { Values } from "./scripts.ts";
 import { Prepared } from "./statements.ts";
 
 /** A prepared statement in native replication. Its text may be changed for the nodes. */
@@ -34,7 +35,6 @@ export class ReplicatedStatement extends Prepared {
   locks: readonly InsertLock[] = none;
 }
 
-export type Values = readonly (string | null)[];
 /** Expressions that the main node evaluates. `apply` puts the values into the message. */
 export type PendingQuestion = {
   readonly asked: readonly string[];

@@ -24,7 +24,7 @@ import {
 import { describeOf, syncMessage } from "./own_messages.ts";
 import { alreadyPrepared } from "./own_statements.ts";
 import { Exchange, type Replica } from "./replica.ts";
-import type { Script } from "./scripts.ts";
+import type { Script, Values } from "./scripts.ts";
 import {
   boundWith,
   describeAnew,
@@ -33,7 +33,6 @@ import {
   rewrittenParse,
   sameNodes,
   unknown,
-  type Values,
 } from "./segment_messages.ts";
 import type { SegmentsHost } from "./segments_host.ts";
 import { StatementCopies } from "./statement_copies.ts";

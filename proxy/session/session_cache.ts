@@ -277,7 +277,6 @@ export class SessionCache {
 
   /** Whether a node has all changes of which the cache knows. */
   #showsAll(link: NodeLink, { changedAt }: ReadMark, protocol: Protocol): "yes" | "pass" | "stall" {
-    if (this.#session.router.nodesAreEqual) return "yes";
     const { standbys } = this.#cache;
     if (standbys.shows(link.id, changedAt, this.#openSince(link))) {
       return "yes";

@@ -22,6 +22,7 @@ import {
   type NodeRequest,
   type Outcome,
   over,
+  type PreludeSteps,
   type ReplicaGroupHost,
   type Script,
 } from "./scripts.ts";
@@ -47,14 +48,14 @@ export class UnitRuns {
   readonly #group: ReplicaGroup;
   readonly #ends: GroupEnds;
   readonly copyIn: CopyToAll;
-  readonly #vain: AbandonedWork;
+  readonly abandoned: AbandonedWork;
 
   constructor(host: ReplicaGroupHost, group: ReplicaGroup, ends: GroupEnds) {
     this.#host = host;
     this.#group = group;
     this.#ends = ends;
     this.copyIn = new CopyToAll(host);
-    this.#vain = new AbandonedWork(host);
+    this.abandoned = new AbandonedWork(host);
   }
 
   *run(unit: NodeRequest, targets: readonly Replica[]): Script<Outcome> {
@@ -90,7 +91,7 @@ export class UnitRuns {
     if (this.#wraps(unit, targets)) this.#group.ours = "open";
     if (this.#group.isSnapshotMode && unit.executes) yield* this.#group.takeSnapshot(unit, targets);
     const only = targets[0];
-    if (only === undefined) return yield* this.#group.nobodyLeft("no DB node is left");
+    if (only === undefined) return yield* this.#group.nobodyLeft();
     if (targets.length === 1) return yield* this.#alone(unit, only);
     const ends = unit.executes ? endOfLocks(unit.facts) : undefined;
     if (ends !== undefined) return yield* this.#endByClient(unit, targets, ends);
@@ -175,9 +176,7 @@ export class UnitRuns {
         const next = this.#group.main;
         if (next === undefined) return yield* this.#group.nobodyLeft(replica.why);
         if (unit.repeatable) return yield* this.#alone(unit, next);
-        this.#host.toClient(connectionLost("ERROR", replica, replica.why));
-        yield* this.#group.failTogether();
-        return notBegun;
+        return yield* this.#fail(connectionLost("ERROR", replica, replica.why));
       }
       if (prelude !== "done") return prelude;
     }
@@ -213,17 +212,22 @@ export class UnitRuns {
     for (const frame of next?.kept.slice(main?.heard ?? 0) ?? []) this.#host.toClient(frame);
   }
 
-  *#tellLost({ replica, exchange }: Asked): Script<Outcome> {
-    this.#host.toClient(connectionLost("ERROR", replica, replica.why));
+  /** Sends the client the error, and makes its transaction fail on all nodes. */
+  *#fail(error: Uint8Array, answered: Pick<Exchange, "completed"> = notBegun): Script<Outcome> {
+    this.#host.toClient(error);
     yield* this.#group.failTogether();
-    return failure(exchange);
+    return failure(answered);
+  }
+
+  *#tellLost({ replica, exchange }: Asked): Script<Outcome> {
+    return yield* this.#fail(connectionLost("ERROR", replica, replica.why), exchange);
   }
 
   /** Runs the messages on the main node first, then on the others, and compares the answers. */
   *#together(unit: NodeRequest, targets: readonly Replica[], lasts: boolean): Script<Outcome> {
     const asked: Asked[] = [];
     const isInBlock = this.#group.internal || this.#group.inTransaction;
-    this.#vain.mainBegins();
+    this.abandoned.mainBegins();
     const isAlone = this.#host.replication.settings().num_init_children === 1;
     const isHarmless = mayRunAtOnce(unit);
     const isReady = unit.prelude === undefined && unit.along === undefined;
@@ -245,7 +249,7 @@ export class UnitRuns {
         // When the preparation has failed on the main node, the messages have not run there, and must not
         // run elsewhere.
         if (!isUnbrought)
-          this.#group.log(
+          this.#host.replication.warn(
             `received ${ABORTED_BY} error message from main node. query: ${unit.sql}`,
           );
         this.#host.toClient(exchange.failure);
@@ -260,19 +264,19 @@ export class UnitRuns {
         if (replica !== first.replica) asked.push(this.#asking(unit, replica, false));
       }
       const isVain = exchange.failure !== undefined && !unit.facts.endsWithin;
-      this.#vain.isDoneBy(isVain ? asked.slice(1).map(({ replica }) => replica) : none);
+      this.abandoned.isDoneBy(isVain ? asked.slice(1).map(({ replica }) => replica) : none);
       yield "answers";
-      this.#vain.isDoneBy();
+      this.abandoned.isDoneBy();
     }
     if (asked.some(({ exchange }) => exchange.copying)) yield* this.copyIn.run(asked, unit);
-    const heard = asked.filter(({ replica }) => !this.#vain.wasCancelledOn(replica));
+    const heard = asked.filter(({ replica }) => !this.abandoned.wasCancelledOn(replica));
     if (heard.length < asked.length) this.#warnOfNumbers(unit, "it was cancelled on some nodes");
     return yield* this.#agree(unit, heard, isInBlock);
   }
 
   /** Undefined when the main node was lost. Then everything is repeated with the next one. */
   *#prelude(
-    steps: NonNullable<NodeRequest["prelude"]>,
+    steps: PreludeSteps,
     { protocol }: NodeRequest,
     replicas: readonly Replica[],
   ): Script<"done" | Outcome | undefined> {
@@ -280,9 +284,7 @@ export class UnitRuns {
     const [main, ...others] = replicas;
     const prelude = main && (yield* steps(main, others));
     if (prelude === "done" || prelude === undefined) return prelude;
-    this.#host.toClient(prelude);
-    yield* this.#group.failTogether();
-    return notBegun;
+    return yield* this.#fail(prelude);
   }
 
   #asking(unit: NodeRequest, replica: Replica, isMain: boolean): Asked {
@@ -296,7 +298,7 @@ export class UnitRuns {
     for (;;) {
       const alive = this.#group.alive(targets);
       const [replica] = alive;
-      if (replica === undefined) return yield* this.#group.nobodyLeft("no DB node is left");
+      if (replica === undefined) return yield* this.#group.nobodyLeft();
       if (unit.prelude !== undefined) {
         const prelude = yield* this.#prelude(unit.prelude, unit, alive);
         if (prelude === undefined) continue;
@@ -307,9 +309,7 @@ export class UnitRuns {
       yield "answers";
       const { exchange } = asked;
       if (told?.exchange.error !== undefined) {
-        this.#host.toClient(told.exchange.error);
-        yield* this.#group.failTogether();
-        return failure(exchange);
+        return yield* this.#fail(told.exchange.error, exchange);
       }
       if (!exchange.lost) {
         // The others run the same messages even after an error here, as the failed statement may have left
@@ -321,30 +321,19 @@ export class UnitRuns {
     }
   }
 
-  /**
-   * Whether a cancel request is on its way to a node. The node must not get another statement before it has
-   * arrived.
-   */
-  get isCancelling(): boolean {
-    return this.#vain.isCancelling;
-  }
-
-  /** A second has passed. */
-  tick(): void {
-    this.#vain.tick();
-  }
-
   /** `isInBlock`: the statement has run in a transaction that was open before, and so under its locks. */
   *#agree(unit: NodeRequest, all: readonly Asked[], isInBlock: boolean): Script<Outcome> {
     const asked = all.filter(({ exchange }) => !exchange.lost);
     const main = asked[0]?.exchange;
-    if (main === undefined) return yield* this.#group.nobodyLeft("no DB node is left");
+    if (main === undefined) return yield* this.#group.nobodyLeft();
     const agreement = isSame(asked) ? same : this.#group.differences.agreementOf(asked);
     switch (agreement.kind) {
       case "same":
         break;
-      case "rows":
-        return yield* this.#rowsDiffer(unit, agreement, main);
+      case "rows": {
+        const error = this.#group.differences.rowsDiffer(unit.sql, agreement);
+        return yield* error === undefined ? over() : this.#fail(error, main);
+      }
       case "kinds": {
         const undo = undoingSql(unit.facts);
         if (undo !== undefined) return yield* this.#undo(undo, unit, asked, agreement);
@@ -370,9 +359,7 @@ export class UnitRuns {
       const { completed, outcome: untold } = main;
       return { failed: false, completed, untold, readyTold: false };
     }
-    this.#host.toClient(main.failure);
-    yield* this.#group.failTogether();
-    return failure(main);
+    return yield* this.#fail(main.failure, main);
   }
 
   /** One node has refused the statement, and the others can still undo it. */
@@ -391,7 +378,7 @@ export class UnitRuns {
     this.#group.release();
     const left = replicas.filter((_, i) => undone[i]?.lost || undone[i]?.error !== undefined);
     for (const { id } of left)
-      this.#group.log(`node ${id} has kept what others refused: ${unit.sql}`, sql);
+      this.#host.replication.warn(`node ${id} has kept what others refused: ${unit.sql}`, sql);
     if (refusal?.failure === undefined || undone.some(({ error }) => error !== undefined)) {
       return yield* this.#group.differences.kindsDiffer(unit.sql, agreement);
     }
@@ -412,30 +399,21 @@ export class UnitRuns {
       return;
     }
     const ask = (some: readonly Replica[], text: string) => this.#group.ask(some, text, protocol);
-    this.#vain.mainBegins();
-    this.#vain.isDoneBy(replicas);
+    this.abandoned.mainBegins();
+    this.abandoned.isDoneBy(replicas);
     const why = yield* levelSequences({ replicas, tables, undo, ask });
-    this.#vain.isDoneBy();
-    this.#vain.forgetCancelled();
+    this.abandoned.isDoneBy();
+    this.abandoned.forgetCancelled();
     if (why !== undefined) this.#warnOfNumbers(unit, why);
   }
 
   #warnOfNumbers({ numbered, sql }: NodeRequest, why: string): void {
     if (numbered.length === 0) return;
     const detail = `${why}: ${sql}`;
-    this.#group.log(`sequences of ${numbered.join(", ")} may differ among the nodes`, detail);
-  }
-
-  *#rowsDiffer(
-    { sql }: NodeRequest,
-    agreement: Extract<Agreement, { kind: "rows" }>,
-    main: Exchange,
-  ): Script<Outcome> {
-    const error = this.#group.differences.rowsDiffer(sql, agreement);
-    if (error === undefined) return yield* over();
-    this.#host.toClient(error);
-    yield* this.#group.failTogether();
-    return failure(main);
+    this.#host.replication.warn(
+      `sequences of ${numbered.join(", ")} may differ among the nodes`,
+      detail,
+    );
   }
 
   *#endByClient(
