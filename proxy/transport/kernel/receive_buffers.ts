@@ -5,7 +5,7 @@
  */
 import { IORING_REGISTER_PBUF_RING, ioUringBuf, ioUringBufReg } from "./layout.ts";
 import { errorOf, type FixedMemory, fixedMemory } from "./libc.ts";
-import type { Ring } from "./ring.ts";
+import { highHalf, lowHalf, type Ring } from "./ring.ts";
 
 /** Large enough for what PostgreSQL and libpq write at once (8 KB and 16 KB). */
 export const RECEIVE_BUFFER_SIZE = 16 * 1024;
@@ -15,16 +15,18 @@ const COUNT = 512;
  */
 const LENT_AT_FIRST = 64;
 /** The number of cached views for each buffer, for data of different lengths. */
-const VIEWS = 4;
+const VIEWS = 16;
 const WORDS = ioUringBuf.size / 4;
 
 export class ReceiveBuffers {
   readonly memory: FixedMemory = fixedMemory(COUNT * RECEIVE_BUFFER_SIZE);
-  readonly #ring: Uint32Array;
+  readonly #ring: Int32Array;
   readonly #ringTail: Uint16Array;
   /** The number of users of each buffer, who read it or send from it. */
   readonly #uses = new Uint16Array(COUNT);
   readonly #views: (Uint8Array | undefined)[] = new Array(COUNT * VIEWS).fill(undefined);
+  /** The address of each buffer, as two numbers of 32 bits. */
+  readonly #addresses = new Int32Array(2 * COUNT);
   /** Free buffers that are not in the ring yet. */
   readonly #spare: number[] = [];
   #tail = 0;
@@ -34,15 +36,20 @@ export class ReceiveBuffers {
   /** Throws where the kernel knows no rings of buffers (before 5.19). */
   constructor(ring: Ring) {
     const memory = fixedMemory(COUNT * ioUringBuf.size);
-    this.#ring = new Uint32Array(memory.bytes.buffer);
+    this.#ring = new Int32Array(memory.bytes.buffer);
     this.#ringTail = new Uint16Array(memory.bytes.buffer);
     const argument = new Int32Array(ioUringBufReg.size / 4);
-    argument[ioUringBufReg.ringAddr / 4] = memory.address | 0;
-    argument[ioUringBufReg.ringAddr / 4 + 1] = (memory.address / 2 ** 32) | 0;
+    argument[ioUringBufReg.ringAddr / 4] = lowHalf(memory.address);
+    argument[ioUringBufReg.ringAddr / 4 + 1] = highHalf(memory.address);
     argument[ioUringBufReg.ringEntries / 4] = COUNT;
     const error = ring.register(IORING_REGISTER_PBUF_RING, argument);
     if (error !== 0) throw errorOf(error, "io_uring_register of receive buffers");
-    for (let buffer = COUNT - 1; buffer >= 0; buffer--) this.#spare.push(buffer);
+    for (let buffer = COUNT - 1; buffer >= 0; buffer--) {
+      const address = this.addressOf(buffer);
+      this.#addresses[2 * buffer] = lowHalf(address);
+      this.#addresses[2 * buffer + 1] = highHalf(address);
+      this.#spare.push(buffer);
+    }
     this.lendMore();
   }
 
@@ -55,9 +62,13 @@ export class ReceiveBuffers {
     }
   }
 
+  addressOf(buffer: number): number {
+    return this.memory.address + buffer * RECEIVE_BUFFER_SIZE;
+  }
+
   /** The received data in a buffer. A cached view is used when possible, as making one is slower. */
   view(buffer: number, length: number): Uint8Array {
-    const at = buffer * VIEWS + (length % VIEWS);
+    const at = buffer * VIEWS + (length & (VIEWS - 1));
     const known = this.#views[at];
     if (known?.length === length) return known;
     const made = new Uint8Array(this.memory.bytes.buffer, buffer * RECEIVE_BUFFER_SIZE, length);
@@ -92,15 +103,18 @@ export class ReceiveBuffers {
   }
 
   #giveBack(buffer: number): void {
-    const address = this.memory.address + buffer * RECEIVE_BUFFER_SIZE;
     const at = (this.#tail & (COUNT - 1)) * WORDS;
-    this.#ring[at] = address;
-    this.#ring[at + 1] = address / 2 ** 32;
+    this.#ring[at] = this.#addresses[2 * buffer] as number;
+    this.#ring[at + 1] = this.#addresses[2 * buffer + 1] as number;
     this.#ring[at + 2] = RECEIVE_BUFFER_SIZE;
-    // The first entry's last half word is the tail, which is written below.
+    // The first entry's last half word is the tail, which `publish` writes.
     this.#ringTail[2 * at + ioUringBuf.bid / 2] = buffer;
     this.#tail = (this.#tail + 1) & 0xffff;
     this.#free++;
+  }
+
+  /** Lets the kernel use the buffers that have returned to the ring. */
+  publish(): void {
     Atomics.store(this.#ringTail, ioUringBuf.tail / 2, this.#tail);
   }
 }

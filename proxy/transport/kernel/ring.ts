@@ -44,6 +44,8 @@ export class Ring {
   readonly #outcomeMask: number;
   #tail: number;
   #head: number;
+  /** The end of the results that were there after the last wait. */
+  #outcomeTail: number;
   #unsubmitted = 0;
   /** Requests for which the queue had no room. */
   #postponed: (() => void)[] = [];
@@ -51,6 +53,7 @@ export class Ring {
   readonly #waitArgument = new Int32Array(ioUringGeteventsArg.size / 4);
   /** A struct timespec: seconds and nanoseconds of 64 bits each. */
   readonly #waitTime = new Int32Array(4);
+  #limitMs = 0;
   readonly #waitArgumentAt: ReturnType<typeof addressOf>;
 
   /**
@@ -88,6 +91,7 @@ export class Ring {
     this.#outcomeMask = this.#word(param(params, cqOff + ioCqringOffsets.ringMask) / 4);
     this.#tail = this.#word(this.#requestTailAt);
     this.#head = this.#word(this.#outcomeHeadAt);
+    this.#outcomeTail = this.#head;
     for (let index = 0; index < this.#requestCount; index++) this.#queues[slots + index] = index;
 
     const timeAt = addressOf(this.#waitTime);
@@ -152,23 +156,23 @@ export class Ring {
     }
   }
 
-  /** Submits the written requests, and waits for a result or until the time limit. */
+  /** Submits the written requests, and waits until there is a result or until the time limit. */
   wait(limitMs: number): void {
     if (this.#postponed.length > 0) {
       this.submit();
       for (const request of this.#postponed.splice(0)) request();
     }
-    if (this.hasOutcomes) limitMs = 0;
+    if (limitMs !== this.#limitMs) this.#setLimit(limitMs);
+    const flags = IORING_ENTER_GETEVENTS | IORING_ENTER_EXT_ARG;
+    this.#enter(1, flags, this.#waitArgumentAt, ioUringGeteventsArg.size);
+    this.#outcomeTail = Atomics.load(this.#queues, this.#outcomeTailAt);
+  }
+
+  #setLimit(limitMs: number): void {
     const seconds = Math.floor(limitMs / 1000);
     this.#waitTime[0] = seconds;
     this.#waitTime[2] = (limitMs - seconds * 1000) * 1e6;
-    const flags = IORING_ENTER_GETEVENTS | IORING_ENTER_EXT_ARG;
-    const least = limitMs > 0 ? 1 : 0;
-    this.#enter(least, flags, this.#waitArgumentAt, ioUringGeteventsArg.size);
-  }
-
-  get hasOutcomes(): boolean {
-    return Atomics.load(this.#queues, this.#outcomeTailAt) !== this.#head;
+    this.#limitMs = limitMs;
   }
 
   #enter(
@@ -177,7 +181,7 @@ export class Ring {
     argument: ReturnType<typeof addressOf> | null,
     argumentSize: number,
   ): number {
-    Atomics.store(this.#queues, this.#requestTailAt, this.#tail);
+    this.#queues[this.#requestTailAt] = this.#tail; // the kernel reads it in this thread
     const taken = this.#libc.ioUringEnter(
       SYS_io_uring_enter,
       this.fd,
@@ -201,34 +205,41 @@ export class Ring {
     return (this.#word(this.#requestFlagsAt) & IORING_SQ_CQ_OVERFLOW) === 0;
   }
 
-  /** Calls `tell` for the present results of one subject. `forEachOutcome` reports them again. */
+  /** Calls `tell` for the last wait's results of one subject. `forEachOutcome` reports them again. */
   forEachOutcomeOf(subject: number, tell: (kind: number) => void): void {
     const queues = this.#queues;
-    const tail = Atomics.load(queues, this.#outcomeTailAt);
+    const tail = this.#outcomeTail;
     for (let head = this.#head; head !== tail; head = (head + 1) | 0) {
       const at = this.#outcomesAt + (head & this.#outcomeMask) * CQE_WORDS;
       if (queues[at] === subject) tell(queues[at + 1] as number);
     }
   }
 
-  /** Calls `tell` for all present results. */
+  /** Calls `tell` for all results of the last wait. */
   forEachOutcome(tell: OnOutcome): number {
     const queues = this.#queues;
-    const tail = Atomics.load(queues, this.#outcomeTailAt);
-    let count = 0;
-    while (this.#head !== tail) {
-      const at = this.#outcomesAt + (this.#head & this.#outcomeMask) * CQE_WORDS;
-      const subject = queues[at] as number;
-      const kind = queues[at + 1] as number;
-      const result = queues[at + 2] as number;
-      const flags = queues[at + 3] as number;
-      // The entry is released first, since the handler may write and submit new requests.
-      this.#head = (this.#head + 1) | 0;
+    const tail = this.#outcomeTail;
+    const count = (tail - this.#head) | 0;
+    try {
+      while (this.#head !== tail) {
+        const at = this.#outcomesAt + (this.#head & this.#outcomeMask) * CQE_WORDS;
+        this.#head = (this.#head + 1) | 0;
+        const subject = queues[at] as number;
+        const kind = queues[at + 1] as number;
+        tell(subject, kind, queues[at + 2] as number, queues[at + 3] as number);
+      }
+    } finally {
+      // An atomic store waits for all earlier ones, so there is one for all results.
       Atomics.store(queues, this.#outcomeHeadAt, this.#head);
-      count++;
-      tell(subject, kind, result, flags);
     }
     return count;
+  }
+
+  /** Removes all present results. */
+  dropOutcomes(): void {
+    this.#head = Atomics.load(this.#queues, this.#outcomeTailAt);
+    this.#outcomeTail = this.#head;
+    Atomics.store(this.#queues, this.#outcomeHeadAt, this.#head);
   }
 
   /** io_uring_register(2). Returns 0 or the error number. */
@@ -247,7 +258,7 @@ export class Ring {
 export const modifiers = (flags: number, ioprio = 0): number => (flags << 8) | (ioprio << 16);
 
 /** An address as two numbers of 32 bits. */
-const lowHalf = (address: number): number => address | 0;
-const highHalf = (address: number): number => (address / 2 ** 32) | 0;
+export const lowHalf = (address: number): number => address | 0;
+export const highHalf = (address: number): number => (address / 2 ** 32) | 0;
 
 const param = (params: Int32Array, offset: number): number => params[offset / 4] as number;

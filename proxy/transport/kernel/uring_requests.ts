@@ -62,15 +62,19 @@ export class UringRequests {
   readonly memory = new SendMemory();
   /** The chunk in a receive buffer that a handler is reading now. */
   lent: Uint8Array | undefined;
+  /** The number of that buffer. */
+  lentBuffer = 0;
   onWork: () => void = () => {};
 
   readonly #subjects: (Subject | undefined)[] = [undefined]; // 0 is not used
   readonly #freeNumbers: number[] = [];
-  #senders: Sender[] = [];
+  readonly #senders: (Sender | undefined)[] = [];
+  #senderCount = 0;
   #receivers: Receiver[] = [];
   readonly #spare: Outgoing[] = [];
   /** The data that the kernel was asked to send at once. */
   readonly #offered: (Outgoing | undefined)[] = [];
+  #offeredCount = 0;
   /** Those that it has not sent completely, in the order of their results. */
   readonly #unsent: Outgoing[] = [];
   readonly #offers = this.add({
@@ -119,7 +123,7 @@ export class UringRequests {
   }
 
   sendsSoon(sender: Sender): void {
-    this.#senders.push(sender);
+    this.#senders[this.#senderCount++] = sender;
     this.onWork();
   }
 
@@ -135,14 +139,20 @@ export class UringRequests {
       this.#receivers = [];
       for (const receiver of receivers) receiver.receive();
     }
-    if (this.#senders.length > 0 && this.#offered.length === 0) {
-      const senders = this.#senders;
-      this.#senders = [];
-      for (const sender of senders) sender.sendNext();
-    }
+    if (this.#offeredCount === 0) this.#askSenders();
+    this.buffers.publish();
     this.ring.wait(limitMs);
-    if (this.#offered.length > 0) this.#settleOffers();
+    if (this.#offeredCount > 0) this.#settleOffers();
     return this.ring.forEachOutcome(this.#tell);
+  }
+
+  #askSenders(): void {
+    const senders = this.#senders;
+    for (let index = 0; index < this.#senderCount; index++) {
+      senders[index]?.sendNext();
+      senders[index] = undefined;
+    }
+    this.#senderCount = 0;
   }
 
   /**
@@ -150,7 +160,8 @@ export class UringRequests {
    * something is left.
    */
   offer(outgoing: Outgoing, descriptor: number): void {
-    const number = this.#offered.push(outgoing) - 1;
+    const number = this.#offeredCount++;
+    this.#offered[number] = outgoing;
     this.#requestSend(outgoing, SEND_NOW, descriptor, MSG_DONTWAIT, this.#offers, number);
   }
 
@@ -179,18 +190,24 @@ export class UringRequests {
    * before any result is reported, as a handler may end their connection.
    */
   #settleOffers(): void {
-    const offered = this.#offered;
-    this.ring.forEachOutcomeOf(this.#offers, (number) => {
-      const outgoing = offered[number];
-      if (outgoing === undefined) return;
-      offered[number] = undefined;
-      this.#unsent.push(outgoing);
-      outgoing.sender?.notSent(outgoing);
-    });
+    this.ring.forEachOutcomeOf(this.#offers, this.#noteUnsent);
     if (!this.ring.isCaughtUp) return; // more such results may follow
-    for (const outgoing of offered) if (outgoing !== undefined) this.release(outgoing);
-    offered.length = 0;
+    const offered = this.#offered;
+    for (let number = 0; number < this.#offeredCount; number++) {
+      const outgoing = offered[number];
+      if (outgoing !== undefined) this.release(outgoing);
+      offered[number] = undefined;
+    }
+    this.#offeredCount = 0;
   }
+
+  readonly #noteUnsent = (number: number): void => {
+    const outgoing = this.#offered[number];
+    if (outgoing === undefined) return;
+    this.#offered[number] = undefined;
+    this.#unsent.push(outgoing);
+    outgoing.sender?.notSent(outgoing);
+  };
 
   readonly #tell = (subject: number, kind: number, result: number, flags: number): void => {
     this.#subjects[subject]?.outcome(kind, result, flags);

@@ -104,11 +104,13 @@ export class UringSocket implements StreamSocket, Subject, Sender {
     const { buffers, memory } = shared;
     const { length } = bytes;
     if (this.#next !== undefined && this.#next.pieces === PIECES_MAX) return false;
-    const mayStay = bytes === shared.lent || (length >= WORTH_KEEPING && shared.isLent(bytes));
+    const isWhole = bytes === shared.lent;
+    const mayStay = isWhole || (length >= WORTH_KEEPING && shared.isLent(bytes));
     if (mayStay && buffers.arePlenty) {
-      const buffer = Math.floor(bytes.byteOffset / RECEIVE_BUFFER_SIZE);
+      const offset = isWhole ? shared.lentBuffer * RECEIVE_BUFFER_SIZE : bytes.byteOffset;
+      const buffer = (offset / RECEIVE_BUFFER_SIZE) | 0;
       buffers.keep(buffer);
-      this.#add(buffers.memory.address + bytes.byteOffset, length, buffer);
+      this.#add(buffers.memory.address + offset, length, buffer);
       return true;
     }
     if (length > SEND_BLOCK_SIZE) return false;
@@ -257,6 +259,7 @@ export class UringSocket implements StreamSocket, Subject, Sender {
     if (this.#phase === "open") {
       if (this.#paused) this.#receivedInPause(length);
       shared.lent = chunk;
+      shared.lentBuffer = buffer;
       this.#delivery.data(chunk);
       shared.lent = undefined;
     } else this.#detached?.received.push(chunk.slice());

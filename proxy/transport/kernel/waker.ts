@@ -39,7 +39,7 @@ export class RuntimeWaker {
   /** Wakes the runtime at the next result, once. */
   arm(): void {
     const ring = this.#ring;
-    ring.forEachOutcome(() => {});
+    ring.dropOutcomes();
     ring.request(WATCH, this.#watched, 0, 0, EPOLLIN, watching, 0);
     const { wakeDescriptor } = this.#runtime;
     ring.request(IORING_OP_SEND, wakeDescriptor, this.#byte.address, 1, MSG_NOSIGNAL, 0, 0);
