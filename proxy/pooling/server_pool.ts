@@ -7,11 +7,12 @@ import { BackendRefused } from "../../core/auth/client.ts";
 import { PgpoolError } from "../../core/errors.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import type { SessionSettings } from "./session_settings.ts";
+import { type Waiter, WaitQueue } from "./wait_queue.ts";
 
 const TOO_MANY_CONNECTIONS = "53300";
 
 /** A lease that needs a connection. */
-export interface Lessee {
+export interface Lessee extends Waiter {
   /** The settings that the connection must have. A connection that has them already is preferred. */
   readonly settings: SessionSettings;
   /**
@@ -53,8 +54,7 @@ export class ServerPool {
   /** The connection that was used last is the last one. */
   readonly #idle: ServerConnection[] = [];
   readonly #leased = new Map<ServerConnection, Lessee>();
-  /** In the order in which they came, with the time. */
-  readonly #waiting = new Map<Lessee, number>();
+  readonly #waiting = new WaitQueue<Lessee>();
   #opening = 0;
   /** The connection that was opened last; it may be closed by now. */
   newest: ServerConnection | undefined;
@@ -89,7 +89,7 @@ export class ServerPool {
 
   /** Since when the client that came first waits. */
   get waitingSince(): number | undefined {
-    return this.#waiting.values().next().value;
+    return this.#waiting.since;
   }
 
   /** Takes an idle connection, unless others are already waiting. */
@@ -117,7 +117,7 @@ export class ServerPool {
 
   /** Waits for a connection. `granted` or `refused` is called later, never before this function returns. */
   wait(lessee: Lessee): void {
-    this.#waiting.set(lessee, this.#world.clock());
+    this.#waiting.add(lessee, this.#world.clock());
     const { size } = this.#world.limits();
     if (this.#waiting.size <= this.#opening) return;
     if (this.#mayGrow(size) || (lessee.holdsOther && isStuck(this))) this.#open();
@@ -125,7 +125,7 @@ export class ServerPool {
 
   /** The lessee no longer waits. */
   leave(lessee: Lessee): void {
-    this.#waiting.delete(lessee);
+    this.#waiting.remove(lessee);
   }
 
   #mayGrow(size: number): boolean {
@@ -166,29 +166,29 @@ export class ServerPool {
   #notOpened(error: Error): void {
     const isThere = error instanceof BackendRefused;
     if (isThere && (this.#leased.size > 0 || error.code === TOO_MANY_CONNECTIONS)) return;
-    const all = [...this.#waiting.keys()];
-    this.#waiting.clear();
+    const all = this.#waiting.all();
+    for (const lessee of all) this.#waiting.remove(lessee);
     for (const lessee of all) lessee.refused(error);
   }
 
   /** Returns a connection to the pool, or passes it on to the lessee that has waited longest. */
   give(server: ServerConnection): void {
-    if (!this.#leased.delete(server)) return;
+    if (!this.#leased.has(server)) return;
     const { lifeMs } = this.#world.limits();
     const isOld = lifeMs > 0 && this.#world.clock() - server.openedAt > lifeMs;
     if (server.isOutdated || isOld || server.backend.closed || server.backend.mayBeCancelled) {
-      server.backend.close();
-      this.#replace();
+      this.drop(server);
       return;
     }
-    const next = this.#waiting.keys().next().value;
+    const next = this.#waiting.first;
     if (next === undefined || this.#idle.length > 0) {
+      this.#leased.delete(server);
       this.#keep(server);
       if (next !== undefined) this.serve();
       return;
     }
     this.#world.watch(server);
-    this.#waiting.delete(next);
+    this.#waiting.remove(next);
     this.#leased.set(server, next);
     next.granted(server);
   }
@@ -210,10 +210,10 @@ export class ServerPool {
 
   /** Gives free connections to those who have waited longest. */
   serve(): void {
-    for (const lessee of this.#waiting.keys()) {
+    for (let lessee = this.#waiting.first; lessee !== undefined; lessee = this.#waiting.first) {
       const server = this.#lend(lessee);
       if (server === undefined) break;
-      this.#waiting.delete(lessee);
+      this.#waiting.remove(lessee);
       lessee.granted(server);
     }
     this.#replace();
@@ -223,15 +223,16 @@ export class ServerPool {
   tick(): void {
     const limits = this.#world.limits();
     const now = this.#world.clock();
-    for (const [lessee, since] of [...this.#waiting]) {
-      if (limits.waitMs === 0 || now - since < limits.waitMs) break;
-      this.#waiting.delete(lessee);
+    while (limits.waitMs > 0) {
+      const { first: lessee, since = now } = this.#waiting;
+      if (lessee === undefined || now - since < limits.waitMs) break;
+      this.#waiting.remove(lessee);
       this.timeouts++;
       lessee.refused(waitedTooLong(limits));
     }
     this.#replace();
     const mayBeStuck = this.#opening === 0 && this.#waiting.size > 0;
-    if (mayBeStuck && [...this.#waiting.keys()].some((each) => each.holdsOther) && isStuck(this))
+    if (mayBeStuck && isStuck(this) && this.#waiting.all().some((each) => each.holdsOther))
       this.#open();
     const since = this.waitingSince;
     const isLate = since !== undefined && now - since >= limits.reserveAfterMs;
