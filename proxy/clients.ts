@@ -82,7 +82,7 @@ export class Clients {
 
   /** An exception in the work for one client does not stop the work for the others. */
   each(work: (client: Client) => void): void {
-    for (const client of this.#inSession) client.session.run(() => work(client));
+    for (const client of this.#inSession) client.session.guard(() => work(client));
   }
 
   // ---------------------------------------------------------------- coming and going

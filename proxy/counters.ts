@@ -56,6 +56,11 @@ export class Counters {
     add(this.waitsOf(node), why, ms);
   }
 
+  /** Returns what counts selects that go to this node for this reason, also among the queries of their database. */
+  selectsOf(node: NodeId, why: RouteReason, database: { queries: number }): SelectCounter {
+    return new SelectCounter(this.of(node), this.reasonsOf(node), REASON_INDEX[why], database);
+  }
+
   /** Log-ins that failed, by SQLSTATE. */
   readonly refusals = new Map<string, number>();
 
@@ -65,6 +70,32 @@ export class Counters {
 
   failure(node: NodeId, severity: "panic" | "fatal" | "error"): void {
     this.of(node)[severity]++;
+  }
+}
+
+/** Has looked up its counters once, so that counting a select takes three additions. */
+class SelectCounter {
+  readonly #node: NodeCounters;
+  readonly #reasons: Float64Array;
+  readonly #reason: number;
+  readonly #database: { queries: number };
+
+  constructor(
+    node: NodeCounters,
+    reasons: Float64Array,
+    reason: number,
+    database: { queries: number },
+  ) {
+    this.#node = node;
+    this.#reasons = reasons;
+    this.#reason = reason;
+    this.#database = database;
+  }
+
+  add(): void {
+    this.#node.select++;
+    this.#reasons[this.#reason] = (this.#reasons[this.#reason] as number) + 1;
+    this.#database.queries++;
   }
 }
 

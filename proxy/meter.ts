@@ -144,6 +144,11 @@ export class Meter {
     this.#traffic = all.of(database);
   }
 
+  /** The sums of the session's database. */
+  get traffic(): { queries: number } {
+    return this.#traffic;
+  }
+
   noteQuery(): void {
     this.#traffic.queries++;
   }

@@ -18,6 +18,8 @@ import type { ClientLeases } from "./pooling/client_leases.ts";
 import { QuestionWaits } from "./question_waits.ts";
 import type { NodeLink } from "./session/due_response.ts";
 import type { NodeStatementLabel, Observer, StatementNotes } from "./session/ports.ts";
+import type { RepetitionCounter } from "./session/relayed_read.ts";
+import type { Session } from "./session/session.ts";
 import type { Conn } from "./transport/conn.ts";
 
 interface NotedClient {
@@ -27,6 +29,7 @@ interface NotedClient {
   readonly set: BackendSet;
   readonly leases: ClientLeases | undefined;
   readonly meter: Meter;
+  readonly session: Pick<Session, "relayed">;
   /** Sends the client a message that answers nothing. */
   notice(notice: Uint8Array): void;
 }
@@ -48,6 +51,7 @@ export class NotedStatements implements StatementNotes {
 
   /** For SHOW pool_pools. */
   lastOn(node: NodeId): string | undefined {
+    this.#client.session.relayed?.catchUp();
     return this.#last[node];
   }
 
@@ -81,12 +85,13 @@ export class NotedStatements implements StatementNotes {
   }
 
   sent(
-    { id }: NodeLink,
+    link: NodeLink,
     label: NodeStatementLabel,
     sql: string,
     facts: StatementFacts,
     why: RouteReason,
   ): void {
+    const { id } = link;
     const { leases, log, set } = this.#client;
     leases?.note(id, label, sql, facts);
     if (label === "" || label === "Execute") {
@@ -100,12 +105,20 @@ export class NotedStatements implements StatementNotes {
       const whose = `for backend pid:${facts.terminatesPid} on backend node:${id}`;
       log.write("DEBUG1", `found the pg_terminate_backend request ${whose}`);
     }
-    this.#last[id] = sql.length > STATEMENT_SHOWN_MAX ? shortened(sql) : sql;
+    this.wasLast(link, sql);
     this.#logSent(id, label, sql);
     if (facts.kept === nothingKept) return;
     this.#engine.keptConcerned(facts.kept);
     // Shared connections are not kept with the client's set.
     if (facts.kept.altersRoles && leases === undefined) set.isOutdated = true;
+  }
+
+  wasLast({ id }: NodeLink, sql: string): void {
+    this.#last[id] = sql.length > STATEMENT_SHOWN_MAX ? shortened(sql) : sql;
+  }
+
+  counterOf({ id }: NodeLink, why: RouteReason): RepetitionCounter {
+    return this.#engine.counters.selectsOf(id, why, this.#client.meter.traffic);
   }
 
   #logSent(node: NodeId, label: NodeStatementLabel, sql: string): void {

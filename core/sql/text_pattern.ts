@@ -54,6 +54,12 @@ export class TextPattern {
    * ASCII, which have several encodings.
    */
   get bytes(): Uint8Array | undefined {
+    this.#bytes ??= this.#encode();
+    return this.#bytes;
+  }
+  #bytes: Uint8Array | undefined;
+
+  #encode(): Uint8Array | undefined {
     const text = this.#parts.join("\0");
     const bytes = encoder.encode(text);
     if (bytes.length > text.length) return undefined;

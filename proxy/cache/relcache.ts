@@ -185,6 +185,11 @@ export class SessionCatalog implements CatalogLookups {
     return this.#fresh(this.#lasting.functions.get(name.key));
   }
 
+  /** Tells `generation` without this object. */
+  get database(): { readonly generation: number } {
+    return this.#shared;
+  }
+
   /** How often the common facts were removed. */
   get generation(): number {
     return this.#shared.generation;

@@ -243,7 +243,10 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     const { activeSession: session } = this.#host;
     if (session === undefined) return;
     try {
-      if (session.primaryLink.id === lease.node) this.#tellDifferences(session, lease.server);
+      const { server } = lease;
+      if (server?.reported !== this.#told && session.primaryLink.id === lease.node)
+        this.#tellDifferences(session, server);
+      if (server !== undefined && session.relayed?.goOn(lease) === true) return;
       session.nodesChanged();
       this.#heard(); // the statement may go elsewhere by now
     } catch (error) {
@@ -351,12 +354,20 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
 
   // ---------------------------------------------------------------- giving back
 
-  heard(): void {
+  heard(from?: Lease): void {
     try {
-      this.#heard();
+      if (from !== undefined && this.#isAsLent(from)) from.giveBack();
+      else this.#heard();
     } catch (error) {
       this.#host.session.fail(error);
     }
+  }
+
+  /** Whether the connection has only answered a relayed read, so that the session need not hear of its return. */
+  #isAsLent({ server }: Lease): boolean {
+    if (server === undefined || this.#host.session.relayed?.isIdle !== true) return false;
+    const isNoted = this.#toExamine.size > 0 || this.#bonds.size > 0 || this.#unsettled.size > 0;
+    return !isNoted && !server.hasNames && !server.mayHaveOthers;
   }
 
   #heard(): void {

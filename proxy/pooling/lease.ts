@@ -24,7 +24,7 @@ export interface Tenant {
   /** The client's statement cannot have the connection that it waits for. */
   refused(lease: Lease, error: Error): void;
   /** The session has processed data from the server. */
-  heard(): void;
+  heard(from: Lease): void;
 }
 
 const nobody = { kind: "unix" } as const;
@@ -32,14 +32,14 @@ const nowhere = { kind: "unix", path: "" } as const;
 const FLUSH = 0x48;
 
 export class Lease implements Conn, Lessee, ConnHandler {
-  readonly node: NodeId;
-  readonly #pool: ServerPool;
-  readonly #tenant: Tenant;
-  readonly peer = nobody;
-  readonly tls = undefined;
-  handler: ConnHandler = deaf;
   /** The connection that the client has now; undefined while it needs none. */
   server: ServerConnection | undefined;
+  waitsFor: ServerPool | undefined;
+  readonly #pool: ServerPool;
+  readonly #tenant: Tenant;
+  handler: ConnHandler = deaf;
+  turn = 0;
+  readonly node: NodeId;
   /**
    * True while pgpool itself uses the connection: to apply the client's settings, or to ask what
    * the client has left.
@@ -48,12 +48,13 @@ export class Lease implements Conn, Lessee, ConnHandler {
   /** The connection is being examined, and probably given back then. */
   isLeaving = false;
   /** Data of the client from before it had a connection. */
-  #unsent: Uint8Array[] = [];
+  #unsent: Uint8Array[] | undefined;
   #paused = false;
   closed = false;
   /** When the connection was opened that the client has lost, as a time of `performance.now()`. */
   lostOpenedAt = 0;
-  waitsFor: ServerPool | undefined;
+  readonly peer = nobody;
+  readonly tls = undefined;
 
   constructor(node: NodeId, pool: ServerPool, tenant: Tenant) {
     this.node = node;
@@ -154,7 +155,9 @@ export class Lease implements Conn, Lessee, ConnHandler {
     backend.conn.handler = this;
     if (this.#paused) backend.conn.pause();
     else backend.conn.resume();
-    if (this.hasUnsent) for (const bytes of this.#unsent.splice(0)) backend.conn.send(bytes);
+    const unsent = this.#unsent;
+    this.#unsent = undefined;
+    if (unsent !== undefined) for (const bytes of unsent) backend.conn.send(bytes);
     if (backend.closed) this.#lost(undefined);
   }
 
@@ -175,7 +178,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
 
   /** Whether the session has sent something that no server has received yet. */
   get hasUnsent(): boolean {
-    return this.#unsent.length > 0;
+    return this.#unsent !== undefined;
   }
 
   /** Returns the connection to the pool. What the session has sent meanwhile goes to the next one. */
@@ -190,7 +193,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
 
   onData(chunk: Uint8Array): void {
     this.handler.onData(chunk);
-    this.#tenant.heard();
+    this.#tenant.heard(this);
   }
 
   onDrain(): void {
@@ -223,8 +226,9 @@ export class Lease implements Conn, Lessee, ConnHandler {
 
   send(bytes: Uint8Array): boolean {
     if (this.server !== undefined && !this.isBusy) return this.server.backend.conn.send(bytes);
-    const isNothing = bytes[0] === FLUSH && this.#unsent.length === 0;
+    const isNothing = bytes[0] === FLUSH && !this.hasUnsent;
     if (this.closed || isNothing) return true;
+    this.#unsent ??= [];
     this.#unsent.push(bytes.slice());
     this.hold();
     return true;

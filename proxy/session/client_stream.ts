@@ -6,7 +6,6 @@
 import { BEGINNING_SIZE, WHOLE_SIZE_MAX } from "./messages.ts";
 import { PartialFrame } from "./partial_frame.ts";
 import type { Observer } from "./ports.ts";
-import type { Repetition } from "./repeated_reads.ts";
 import { clientLengthMax, int32 } from "./server_frames.ts";
 
 /**
@@ -21,8 +20,8 @@ export interface MessageReader {
   readonly expects: Expected;
   /** Messages are used after they were handled. They must be whole, and nobody may change them. */
   readonly keepsMessages: boolean;
-  /** Sends bytes with which a message begins, if they are a read like the one before. */
-  repeats?(chunk: Uint8Array): Repetition;
+  /** Answers bytes with which a message begins, if the query cache knows them. Returns whether it has. */
+  repeats?(chunk: Uint8Array): boolean;
   /**
    * Bytes have arrived while no message waits. Returns true when they were passed on unread, as those of a
    * replication connection.
@@ -112,6 +111,11 @@ export class ClientStream {
     return this.#bodyLeft > 0;
   }
 
+  /** Whether the next bytes may be sent on without being read here. */
+  get isAtRest(): boolean {
+    return this.#isReady && !this.#nodesFull && this.#isBetweenMessages;
+  }
+
   /** The type of the waiting message, if there is one. */
   get waitingType(): number | undefined {
     return this.#state === "stalled" ? this.#backlog[0]?.[0] : undefined;
@@ -149,11 +153,12 @@ export class ClientStream {
   }
 
   #repeats(chunk: Uint8Array): boolean {
-    if (this.#observer !== undefined || this.#bodyLeft > 0 || this.#partial !== undefined)
-      return false;
-    const repetition = this.#session.requests.repeats?.(chunk) ?? "other";
-    if (repetition === "waits") this.#stall(chunk);
-    return repetition !== "other";
+    return this.#isBetweenMessages && this.#session.requests.repeats?.(chunk) === true;
+  }
+
+  /** Whether the next bytes begin a message that no observer must see. */
+  get #isBetweenMessages(): boolean {
+    return this.#observer === undefined && this.#bodyLeft === 0 && this.#partial === undefined;
   }
 
   #walk(chunk: Uint8Array): void {
@@ -326,7 +331,7 @@ export class ClientStream {
     if (this.#state !== "stalled") this.#session.ports.client.resume();
   }
 
-  /** These messages were read and sent, and must be read again before all others. */
+  /** These messages were received before, and must be read before all others. */
   readAgain(bytes: Uint8Array): void {
     if (this.#observer !== undefined) this.#observed += messagesIn(bytes);
     if (this.#partial !== undefined) this.#backlog.push(this.#partial.bytes);

@@ -9,7 +9,7 @@
  */
 import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
 import { Answers } from "./answers.ts";
-import type { Expected } from "./client_stream.ts";
+import type { ClientStream, Expected } from "./client_stream.ts";
 import { CopyIn } from "./copy_in.ts";
 import type { ReplyEvents } from "./due_order.ts";
 import { type ByteSink, type DueResponse, IDLE, type NodeLink } from "./due_response.ts";
@@ -22,7 +22,7 @@ import { Losses } from "./losses.ts";
 import { SessionNodes } from "./nodes.ts";
 import { Outbound } from "./outbound.ts";
 import type { Observer, SessionContext, SessionPorts } from "./ports.ts";
-import type { RepeatedReads, Repetition } from "./repeated_reads.ts";
+import type { RelayedRead } from "./relayed_read.ts";
 import { Replies } from "./replies.ts";
 import type { HandledSession, RequestHandler, SessionOptions } from "./request_handler.ts";
 import type { SessionRouter } from "./router.ts";
@@ -44,13 +44,12 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   readonly segment: Segment;
   readonly copyIn = new CopyIn(this);
   readonly #extended: Extended;
-  readonly #repeated: RepeatedReads;
   readonly #kept: KeptAnswers;
   readonly #queries: SimpleQueries;
   readonly #answers: Answers;
   readonly #losses: Losses;
   readonly #leaving: LeavingNodes;
-  readonly #unanswered = new Unanswered();
+  readonly unanswered = new Unanswered();
   readonly keepsMessages = false;
   /** Undefined while the query cache is off. */
   readonly cache: SessionCache | undefined;
@@ -73,7 +72,6 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.segment = new Segment(this);
     this.#transparent = options.transparent === true;
     this.#extended = new Extended(this);
-    this.#repeated = this.#extended.plain.repeated;
     this.#kept = new KeptAnswers(this, this.#extended);
     this.#queries = new SimpleQueries(this, this.#extended, this.#kept);
     this.#answers = new Answers(this, this.#extended);
@@ -140,15 +138,16 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   // ---------------------------------------------------------------- the client's bytes
 
-  repeats(chunk: Uint8Array): Repetition {
-    if (this.cache?.keepsResults === true)
-      return this.#kept.repeated.answer(chunk) ? "sent" : "other";
-    const repetition = this.#repeated.send(chunk);
-    if (repetition !== "sent") return repetition;
-    const { nextToAnswer, statusLink } = this.replies;
-    this.#unanswered.begin(true);
-    if (nextToAnswer !== statusLink) this.#unanswered.add(chunk, 0, chunk.length);
-    return repetition;
+  get stream(): ClientStream {
+    return this.#session.stream;
+  }
+
+  relay(read: RelayedRead): void {
+    this.#session.relayed = read;
+  }
+
+  repeats(chunk: Uint8Array): boolean {
+    return this.cache?.keepsResults === true && this.#kept.repeated.answer(chunk);
   }
 
   received(chunk: Uint8Array): boolean {
@@ -160,19 +159,19 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   begin(bytes: Uint8Array): void {
     const { replies } = this;
-    this.#repeated.forget();
+    this.#session.relayed = undefined;
     replies.isSteady = false;
     this.out.open(bytes);
     if (!replies.empty) return;
     replies.isMidRequest = false;
-    this.#unanswered.begin(!this.segment.isOpen);
+    this.unanswered.begin(!this.segment.isOpen);
   }
 
   flush(bytes: Uint8Array, from: number, to: number): void {
     this.out.flush();
     if (to === from) return;
     const link = this.replies.nextToAnswer;
-    if (link !== undefined && link !== this.primaryLink) this.#unanswered.add(bytes, from, to);
+    if (link !== undefined && link !== this.primaryLink) this.unanswered.add(bytes, from, to);
   }
 
   knowsByBeginning(type: number, bytes: Uint8Array, at: number, end: number): boolean | "wait" {
@@ -186,7 +185,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   }
 
   hasRest(end: number): boolean {
-    this.#unanswered.spoil();
+    this.unanswered.spoil();
     return this.out.beginMessage(end);
   }
 
@@ -298,7 +297,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   }
 
   keepHere(): void {
-    this.#unanswered.spoil();
+    this.unanswered.spoil();
   }
 
   /**
@@ -310,7 +309,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     const { stream } = this.#session;
     if (replies.isMidRequest || !replies.isOnlyDueFrom(link)) return false;
     if (this.inTransaction || link.status !== IDLE || stream.isMidMessage) return false;
-    const bytes = this.#unanswered.last(replies.requestsOf(link));
+    const bytes = this.unanswered.last(replies.requestsOf(link));
     if (bytes === undefined || bytes.length === 0) return false;
     replies.forget(link);
     stream.readAgain(bytes);

@@ -34,13 +34,13 @@ export class PlainRequests {
   #links: readonly NodeLink[] = [];
   /** The reason of the last decision. */
   #why: RouteReason = "read";
-  readonly repeated: RepeatedReads;
+  readonly #repeated: RepeatedReads;
 
   constructor(session: SessionContext, names: ClientNames, questions: Questions) {
     this.#session = session;
     this.#names = names;
     this.#questions = questions;
-    this.repeated = new RepeatedReads(session);
+    this.#repeated = new RepeatedReads(session);
   }
 
   /** No observer must see each message, and the query cache need not. */
@@ -83,7 +83,7 @@ export class PlainRequests {
     session.ports.notes.sent(link, "", sql, facts, this.#why);
     session.replies.expect("Query", link, links, facts).form = "plain";
     session.out.pass(link, at, end);
-    this.repeated.query({ facts, links, why: this.#why, form: "plain" }, sql);
+    this.#repeated.query({ sql, facts, link, why: this.#why });
     return "sent";
   }
 
@@ -124,7 +124,7 @@ export class PlainRequests {
     this.#unit = unit;
     this.#statement = statement;
     this.#links = links;
-    this.repeated.request({ facts, links, why: this.#why, form: "unit" }, sql, bytes, unit);
+    this.#repeated.request({ sql, facts, link, why: this.#why }, bytes, unit);
     return "sent";
   }
 

@@ -10,12 +10,14 @@ import type { CopyIn } from "./copy_in.ts";
 import type { ByteSink, DueResponse, NodeLink } from "./due_response.ts";
 import type { SessionNodes } from "./nodes.ts";
 import type { Outbound } from "./outbound.ts";
+import type { RelayedRead, RepetitionCounter } from "./relayed_read.ts";
 import type { Replies } from "./replies.ts";
 import type { SessionRouter } from "./router.ts";
 import type { Segment } from "./segment.ts";
 import type { SessionCache } from "./session_cache.ts";
 import type { StatementSharing } from "./shared_statements.ts";
 import type { Transactions } from "./transactions.ts";
+import type { Unanswered } from "./unanswered.ts";
 
 /** The reason why a session has ended, which decides whether its connections can serve another client. */
 export type SessionEnd =
@@ -102,6 +104,10 @@ export interface StatementNotes {
     facts: StatementFacts,
     why: RouteReason,
   ): void;
+  /** Returns what counts further simple reads like the one that was sent last, in place of these calls. */
+  counterOf?(link: NodeLink, why: RouteReason): RepetitionCounter;
+  /** This statement was the last one that was counted so. */
+  wasLast?(link: NodeLink, sql: string): void;
   /** A node has answered the client's statement with this ErrorResponse. `simple`: it was a Query. */
   refused(link: NodeLink, frame: Uint8Array, simple: boolean): void;
 }
@@ -148,7 +154,14 @@ export interface Observer {
 export interface SessionContext {
   readonly ports: SessionPorts;
   readonly router: SessionRouter;
+  /** The session's `ClientStream`. */
+  readonly stream: {
+    readonly isAtRest: boolean;
+    readAgain(bytes: Uint8Array): void;
+    pauseForNodes(): void;
+  };
   readonly replies: Replies;
+  readonly unanswered: Unanswered;
   readonly out: Outbound;
   readonly nodes: SessionNodes;
   readonly transactions: Transactions;
@@ -160,6 +173,8 @@ export interface SessionContext {
   readonly inTransaction: boolean;
   /** The state of COPY … FROM STDIN. */
   readonly copyIn: CopyIn;
+  /** The client's next read is given to this object first. */
+  relay(read: RelayedRead): void;
   /** Stops reading until all answers have come. Always returns false, which a handler returns in turn. */
   waitDrained(): false;
   /**

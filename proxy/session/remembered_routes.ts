@@ -18,27 +18,37 @@ export type RoutingFacts = {
   readonly rules: RoutingRules;
   /** Grows each time the known facts about the database's tables become invalid. */
   readonly generation: number;
+  /** Where the present values are. `coarseNow` is the time of the engine's last tick. */
+  readonly engine: { readonly state: ClusterState; readonly coarseNow: number };
+  readonly database: { readonly generation: number };
 };
 
 /** What remembered routes depend on, and when they end. */
 export type RouteGrounds = RoutingFacts & { readonly until: number };
+
+/**
+ * Whether the routes still hold for a session whose rules are the same. This reads no clock, so that they
+ * may hold for another second.
+ */
+export const areCurrent = (grounds: RouteGrounds): boolean =>
+  grounds.engine.state === grounds.cluster &&
+  grounds.database.generation === grounds.generation &&
+  grounds.engine.coarseNow < grounds.until;
 
 export class RememberedRoutes {
   /** The first statement. Most idle sessions have one, for which a Map would take much memory. */
   #first: StatementFacts | undefined;
   #firstRoute: NodesRoute | undefined;
   #others: Map<StatementFacts, NodesRoute> | undefined;
-  #cluster: ClusterState | undefined;
-  #rules: RoutingRules | undefined;
-  #generation = 0;
-  #until = 0;
+  #grounds: RouteGrounds | undefined;
 
-  find(facts: StatementFacts, grounds: RoutingFacts, now: number): NodesRoute | undefined {
-    if (this.#first === undefined) return undefined;
-    const { cluster, rules, generation } = grounds;
+  find(facts: StatementFacts, present: RoutingFacts, now: number): NodesRoute | undefined {
+    const grounds = this.#grounds;
+    if (grounds === undefined) return undefined;
+    const { cluster, rules, generation } = present;
     const isSame =
-      this.#cluster === cluster && this.#rules === rules && this.#generation === generation;
-    if (isSame && now < this.#until) return this.#routeOf(facts);
+      grounds.cluster === cluster && grounds.rules === rules && grounds.generation === generation;
+    if (isSame && now < grounds.until) return this.#routeOf(facts);
     this.forget();
     return undefined;
   }
@@ -52,10 +62,7 @@ export class RememberedRoutes {
     if (this.#first === undefined) {
       this.#first = facts;
       this.#firstRoute = route;
-      this.#cluster = grounds.cluster;
-      this.#rules = grounds.rules;
-      this.#generation = grounds.generation;
-      this.#until = now + LIFE_MS;
+      this.#grounds = { ...grounds, until: now + LIFE_MS };
       return;
     }
     this.#others ??= new Map();
@@ -64,10 +71,7 @@ export class RememberedRoutes {
 
   /** Undefined when the route of such a statement is not remembered. */
   groundsOf(facts: StatementFacts): RouteGrounds | undefined {
-    const [cluster, rules] = [this.#cluster, this.#rules];
-    if (this.#routeOf(facts) === undefined || cluster === undefined || rules === undefined)
-      return undefined;
-    return { cluster, rules, generation: this.#generation, until: this.#until };
+    return this.#routeOf(facts) === undefined ? undefined : this.#grounds;
   }
 
   /** The state of the session has changed. */
@@ -75,6 +79,7 @@ export class RememberedRoutes {
     this.#first = undefined;
     this.#firstRoute = undefined;
     this.#others = undefined;
+    this.#grounds = undefined;
   }
 }
 

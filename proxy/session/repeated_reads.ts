@@ -1,141 +1,149 @@
 /**
- * Sends a simple read like the one before it. After the usual answer to such a read the session is as it was
- * before, so the next read of the same kind goes to the same node without another decision. This holds as
- * long as nothing else has happened to the session, and the cluster and the rules for routing are the same.
- * The general way calls many more functions, which are slow when the processor has to load their code.
+ * Notices that a client repeats a simple read. After the usual answer to such a read the session is as it was
+ * before, so the next read of the same kind goes to the same node without another decision (`RelayedRead`).
+ * This holds as long as nothing else has happened to the session, and the cluster and the rules for routing
+ * are the same.
  */
 import type { StatementFacts } from "../../core/sql/facts.ts";
-import { matchesBytes } from "../../core/sql/text_pattern.ts";
-import { FRONTEND } from "../../core/wire/codes.ts";
 import type { RouteReason } from "../routing/routes.ts";
-import type { DueResponse, NodeLink } from "./due_response.ts";
+import type { NodeLink } from "./due_response.ts";
 import { text } from "./messages.ts";
 import type { SessionContext } from "./ports.ts";
+import {
+  RELAYED_SIZE_MAX,
+  RelayedRead,
+  type RelayHost,
+  type RepetitionCounter,
+} from "./relayed_read.ts";
 import type { RouteGrounds } from "./remembered_routes.ts";
-import { int32 } from "./server_frames.ts";
+import { queryPattern, type RequestPattern } from "./request_pattern.ts";
 import type { StatementRequest } from "./statement_request.ts";
 
-/**
- * Whether received bytes were a read like the one before: it was sent, or waits for a connection; or the
- * messages in them are handled one by one.
- */
-export type Repetition = "sent" | "waits" | "other";
-
-/** In bytes. Comparing longer reads takes more time than deciding on them again. */
-const SIZE_MAX = 4096;
-
-/** A read that was sent. */
+/** A read that was sent to one node. */
 export type SentRead = {
+  readonly sql: string;
   readonly facts: StatementFacts;
-  readonly links: readonly NodeLink[];
+  readonly link: NodeLink;
   readonly why: RouteReason;
-  readonly form: DueResponse["form"];
 };
 
-type Repeated = SentRead & {
-  readonly link: NodeLink;
-  readonly grounds: RouteGrounds;
-  /**
-   * The bytes that all such requests have in common: for a Query the pattern of its text, otherwise the
-   * messages without the values in the Bind.
-   */
-  readonly common: Uint8Array;
-  /** The position of the Bind, and the size of the part in front of its values; 0 for a Query. */
-  readonly bindAt: number;
-  readonly valuesAt: number;
-  /** The text of a prepared statement. */
-  readonly sql: string;
-};
+const nothing = new Uint8Array(0);
+
+/** Whether the query cache or the log needs each read. */
+const seesEachRead = ({ cache, ports }: SessionContext): boolean =>
+  cache?.mustSeeReads === true || ports.notes.areLogged === true;
 
 export class RepeatedReads {
   readonly #session: SessionContext;
-  /** The facts of the last read. A read is only kept when the next one is like it. */
+  /** The facts of the last read. A read is only relayed when the one before was like it. */
   #last: StatementFacts | undefined;
-  #repeated: Repeated | undefined;
 
   constructor(session: SessionContext) {
     this.#session = session;
   }
 
-  /** The client has sent something else, or the same in another way. */
-  forget(): void {
-    this.#repeated = undefined;
-  }
-
   /** This Query was sent. */
-  query(read: SentRead, sql: string): void {
-    if (sql.length > SIZE_MAX || !this.#isRepeated(read)) return;
-    const common = this.#session.router.patternOf(sql)?.bytes;
-    if (common !== undefined) this.#keep(read, { common, bindAt: 0, valuesAt: 0, sql: "" });
+  query(read: SentRead): void {
+    if (read.sql.length > RELAYED_SIZE_MAX || !this.#isRepeated(read)) return;
+    const words = this.#session.router.patternOf(read.sql)?.bytes;
+    if (words !== undefined) this.#relay(read, queryPattern(words), nothing);
   }
 
-  /** This request of the extended protocol was sent, which is all of `bytes`. */
-  request(read: SentRead, sql: string, bytes: Uint8Array, request: StatementRequest): void {
-    if (request.end !== bytes.length || bytes.length > SIZE_MAX) return;
-    if (!this.#isRepeated(read)) return;
-    const { parse, valuesAt, bindEnd } = request;
+  /** This request of the extended protocol was sent, which is in `bytes`. */
+  request(read: SentRead, bytes: Uint8Array, request: StatementRequest): void {
+    const { parse, bindAt, valuesAt, bindEnd, end } = request;
+    const isAll = (parse?.at ?? bindAt) === 0 && end === bytes.length;
+    if (!isAll || end > RELAYED_SIZE_MAX || !this.#isRepeated(read)) return;
     // The next shared connection may lack the statement.
     if (parse === undefined && this.#session.nodes.areShared) return;
-    const common = Buffer.concat([bytes.subarray(0, valuesAt), bytes.subarray(bindEnd)]);
-    this.#keep(read, { common, bindAt: parse?.end ?? 0, valuesAt, sql });
+    const pattern = { text: undefined, bindAt, headSize: valuesAt, tailSize: end - bindEnd };
+    this.#relay(read, pattern, bytes);
   }
 
   #isRepeated({ facts }: SentRead): boolean {
     const isLike = this.#last === facts;
     this.#last = facts;
+    const session = this.#session;
+    return isLike && !seesEachRead(session) && session.router.groundsOf(facts) !== undefined;
+  }
+
+  #relay(read: SentRead, pattern: RequestPattern, request: Uint8Array): void {
+    const session = this.#session;
+    const relayed = new RelayedRead({
+      host: new RepeatedRead(session, read, pattern.text !== undefined),
+      request,
+      pattern,
+      link: read.link,
+      client: session.ports.client,
+      isShared: session.nodes.areShared,
+      tellsAll: session.cache !== undefined,
+    });
+    session.relay(relayed);
+  }
+}
+
+/** Does in the session what `RelayedRead` leaves out while it can. */
+class RepeatedRead implements RelayHost {
+  readonly #session: SessionContext;
+  readonly #links: readonly NodeLink[];
+  readonly #read: SentRead;
+  readonly #isQuery: boolean;
+
+  constructor(session: SessionContext, read: SentRead, isQuery: boolean) {
+    this.#session = session;
+    this.#links = session.nodes.only(read.link);
+    this.#read = read;
+    this.#isQuery = isQuery;
+  }
+
+  check(): RouteGrounds | undefined {
+    const { replies, router, stream } = this.#session;
+    const { facts, link } = this.#read;
+    if (!replies.isSteady || !replies.empty || !stream.isAtRest || seesEachRead(this.#session))
+      return undefined;
+    return router.knownNode(facts) === link.id ? router.groundsOf(facts) : undefined;
+  }
+
+  hold(): boolean {
+    return this.#session.ports.leases?.hold(this.#links) ?? true;
+  }
+
+  note(request: Uint8Array): RepetitionCounter | undefined {
     const { cache, ports } = this.#session;
-    return isLike && cache?.mustSeeReads !== true && !ports.notes.areLogged;
-  }
-
-  #keep(read: SentRead, request: Pick<Repeated, "common" | "bindAt" | "valuesAt" | "sql">): void {
-    const [link] = read.links;
-    const grounds = this.#session.router.groundsOf(read.facts);
-    if (link !== undefined && grounds !== undefined)
-      this.#repeated = { ...read, ...request, link, grounds };
-  }
-
-  /** Sends these bytes if they are another such read. */
-  send(bytes: Uint8Array): Repetition {
-    const repeated = this.#repeated;
-    if (repeated === undefined) return "other";
-    const isQuery = repeated.valuesAt === 0;
-    if (!(isQuery ? isSameQuery(repeated, bytes) : isSameRequest(repeated, bytes))) return "other";
-    const { replies, router, ports, out, cache } = this.#session;
-    const { facts, link, links, why, form, grounds } = repeated;
-    const isSame = replies.isSteady && replies.empty && router.holds(grounds);
-    if (!isSame || router.freshness?.shows(facts, link.id) === false) {
-      this.#repeated = undefined;
-      return "other";
-    }
-    if (ports.leases?.hold(links) === false) return "waits";
-    cache?.sent(facts, links);
-    const sql = isQuery ? text(bytes, 5, bytes.length - 1) : repeated.sql;
+    const { facts, link, why } = this.#read;
+    const sql = this.#sqlOf(request);
+    cache?.sent(facts, this.#links);
     ports.notes.statement(sql);
-    ports.notes.sent(link, isQuery ? "" : "Execute", sql, facts, why);
-    replies.expect(isQuery ? "Query" : "Sync", link, links, facts).form = form;
+    ports.notes.sent(link, this.#isQuery ? "" : "Execute", sql, facts, why);
+    const isOnlyCounted = cache === undefined && facts.counter === "select";
+    return isOnlyCounted ? ports.notes.counterOf?.(link, why) : undefined;
+  }
+
+  noteLast(request: Uint8Array): void {
+    this.#session.ports.notes.wasLast?.(this.#read.link, this.#sqlOf(request));
+  }
+
+  #sqlOf(request: Uint8Array): string {
+    return this.#isQuery ? text(request, 5, request.length - 1) : this.#read.sql;
+  }
+
+  stall(request: Uint8Array): void {
+    this.#session.stream.readAgain(request);
+  }
+
+  expect(request: Uint8Array): void {
+    const { replies, unanswered } = this.#session;
+    const { facts, link } = this.#read;
+    const due = replies.expect(this.#isQuery ? "Query" : "Sync", link, this.#links, facts);
+    due.form = this.#isQuery ? "plain" : "unit";
     replies.isMidRequest = false;
-    out.send(link, bytes);
-    return "sent";
+    link.touched = true;
+    unanswered.begin(true);
+    if (link !== replies.statusLink) unanswered.add(request, 0, request.length);
   }
-}
 
-function isSameQuery({ common }: Repeated, bytes: Uint8Array): boolean {
-  const textEnd = bytes.length - 1;
-  if (bytes[0] !== FRONTEND.Query || int32(bytes, 1) !== textEnd || bytes[textEnd] !== 0)
-    return false;
-  return matchesBytes(common, bytes, 5, textEnd);
-}
-
-/** The length of the Bind, which follows its type, depends on the values. */
-function isSameRequest({ common, bindAt, valuesAt }: Repeated, bytes: Uint8Array): boolean {
-  const valuesSize = bytes.length - common.length;
-  if (valuesSize < 0 || int32(bytes, bindAt + 1) !== valuesAt + valuesSize - bindAt - 1)
-    return false;
-  for (let at = 0; at < valuesAt; at++) {
-    if (bytes[at] !== common[at] && (at <= bindAt || at > bindAt + 4)) return false;
+  slowDown(who: "node" | "client"): void {
+    if (who === "node") this.#session.stream.pauseForNodes();
+    else this.#session.replies.pauseForClient();
   }
-  for (let at = valuesAt; at < common.length; at++) {
-    if (bytes[at + valuesSize] !== common[at]) return false;
-  }
-  return true;
 }

@@ -87,7 +87,11 @@ export class Replies extends DueOrder {
   /** Sends pgpool's own bytes to the client. Only allowed when no earlier answer is expected. */
   toClient(bytes: Uint8Array): void {
     this.tap?.(bytes);
-    if (this.#client.send(bytes)) return;
+    if (!this.#client.send(bytes)) this.pauseForClient();
+  }
+
+  /** The client reads more slowly than the answers come. */
+  pauseForClient(): void {
     this.#clientFull = true;
     for (const link of this.links) link?.sink.pause();
   }

@@ -50,6 +50,8 @@ export interface RoutingEngine {
   readonly relcache: RelationCache;
   readonly writes: RecentWrites;
   readonly random: Random;
+  /** The time of the last tick, in milliseconds. */
+  readonly coarseNow: number;
   /** The node on which this server process serves a client of pgpool, or will serve the next one. */
   nodeOfPid(pid: number): NodeId | undefined;
   /** The routes that sessions share until their state changes. */
@@ -236,7 +238,8 @@ export class SessionRouter {
     const rules = this.#rules;
     if (cluster !== this.#cluster.state || !isSteady(rules)) return undefined;
     if (this.freshness?.alwaysAsks) return undefined;
-    return { cluster, rules, generation: this.catalog.generation };
+    const { database } = this.catalog;
+    return { cluster, rules, generation: database.generation, engine: this.#engine, database };
   }
 
   /** Like `decide`, for a simple read outside of a transaction. */
@@ -271,18 +274,6 @@ export class SessionRouter {
   /** What the remembered route of such a read depends on; undefined when it is decided anew each time. */
   groundsOf(facts: StatementFacts): RouteGrounds | undefined {
     return this.#remembered.groundsOf(facts);
-  }
-
-  /** Whether a remembered route is still valid. */
-  holds({ cluster, rules, generation, until }: RouteGrounds): boolean {
-    const { relcache, state } = this.#engine;
-    return (
-      cluster === state &&
-      state === this.#cluster.state &&
-      rules === this.#rules &&
-      generation === this.catalog.generation &&
-      relcache.clock() < until
-    );
   }
 
   /**

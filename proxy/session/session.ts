@@ -15,6 +15,7 @@ import { ForwardedRequests } from "./forwarded_requests.ts";
 import { internalError } from "./guarded.ts";
 import { text } from "./messages.ts";
 import type { Observer, SessionEnd, SessionPorts } from "./ports.ts";
+import type { RelayedRead } from "./relayed_read.ts";
 import { ReplicatedRequests } from "./replicated_requests.ts";
 import type { HandledSession, RequestHandler, SessionOptions } from "./request_handler.ts";
 import type { SessionRouter } from "./router.ts";
@@ -31,10 +32,11 @@ const failedEnd: SessionEnd = { kind: "broken", why: "internal error" };
 const copyTypes: readonly number[] = [0x64, 0x63, 0x66, 0x48, 0x53, 0x58];
 
 export class Session implements HandledSession {
+  relayed: RelayedRead | undefined;
   readonly ports: SessionPorts;
   readonly router: SessionRouter;
   readonly stream: ClientStream;
-  readonly requests: RequestHandler;
+  readonly #requests: RequestHandler;
   #left: Leaves;
   /** How the session will end when the nodes have finished what they are doing. */
   #leaving: SessionEnd | undefined;
@@ -45,10 +47,16 @@ export class Session implements HandledSession {
     this.#left = options.transparent === true ? "state" : "nothing";
     this.stream = new ClientStream(this, options.wholeSizeMax);
     const { replication } = options;
-    this.requests =
+    this.#requests =
       replication === undefined
         ? new ForwardedRequests(this, options)
         : new ReplicatedRequests(this, replication, options);
+  }
+
+  /** The handler, which first hears of a read that was relayed past it. */
+  get requests(): RequestHandler {
+    this.relayed?.catchUp();
+    return this.#requests;
   }
 
   // ---------------------------------------------------------------- what it tells
@@ -59,11 +67,11 @@ export class Session implements HandledSession {
   }
 
   get primaryLink(): NodeLink {
-    return this.requests.primaryLink;
+    return this.#requests.primaryLink;
   }
 
   get inTransaction(): boolean {
-    return this.requests.inTransaction;
+    return this.relayed?.isAlone !== true && this.#requests.inTransaction;
   }
 
   /**
@@ -71,7 +79,8 @@ export class Session implements HandledSession {
    * the rest of a message.
    */
   get busy(): boolean {
-    return this.requests.busy || this.stream.isBusy;
+    if (this.relayed?.isAlone === true) return !this.relayed.isIdle;
+    return this.#requests.busy || this.stream.isBusy;
   }
 
   get ended(): boolean {
@@ -92,14 +101,16 @@ export class Session implements HandledSession {
     return this.stream.observer;
   }
   set observer(observer: Observer | undefined) {
-    this.stream.observer = observer;
     this.requests.observer = observer;
+    this.stream.observer = observer;
   }
 
   // ---------------------------------------------------------------- the client
 
   fromClient(chunk: Uint8Array): void {
     try {
+      if (this.relayed?.fromClient(chunk) === true) return;
+      this.relayed?.catchUp();
       this.stream.receive(chunk);
     } catch (error) {
       this.fail(error);
@@ -166,7 +177,7 @@ export class Session implements HandledSession {
    * cancel request. Returns whether one was waiting.
    */
   cancelWaiting(error = cancelled): boolean {
-    const type = this.stream.waitingType;
+    const type = this.run(() => this.stream.waitingType);
     if (type === undefined) return false;
     const wasWaiting = this.run(() => this.requests.refuseWaiting?.(type, error)) === true;
     if (wasWaiting) this.run(() => this.stream.goOn());
@@ -177,6 +188,7 @@ export class Session implements HandledSession {
 
   fromNode(link: NodeLink, chunk: Uint8Array): void {
     try {
+      if (this.relayed?.fromNode(link, chunk) === true) return;
       if (!this.ended) this.requests.fromNode(link, chunk);
     } catch (error) {
       this.fail(error);
@@ -248,7 +260,7 @@ export class Session implements HandledSession {
 
   /** A second has passed. */
   tick(): void {
-    this.run(() => this.requests.tick?.());
+    if (this.#requests.tick !== undefined) this.run(() => this.requests.tick?.());
   }
 
   // ---------------------------------------------------------------- what its handler tells
@@ -297,13 +309,20 @@ export class Session implements HandledSession {
 
   finish(end: SessionEnd): void {
     if (this.ended) return;
+    const { requests } = this;
     this.stream.end();
-    this.requests.finished();
+    requests.finished();
     this.ports.ended(end);
   }
 
   /** Runs a task that belongs to the session, whoever calls it. Undefined when it has failed. */
   run<T>(task: () => T): T | undefined {
+    this.guard(() => this.relayed?.catchUp());
+    return this.guard(task);
+  }
+
+  /** The same for a task that only calls the methods of this class, so that a relayed read may go on. */
+  guard<T>(task: () => T): T | undefined {
     try {
       return task();
     } catch (error) {

@@ -10,6 +10,7 @@ import { int32 } from "./server_frames.ts";
 export type StatementRequest = {
   /** A Parse of the unnamed statement. */
   readonly parse: { readonly at: number; readonly end: number } | undefined;
+  readonly bindAt: number;
   /** The name of the statement, and the rest of the Bind: formats and values. */
   readonly nameAt: number;
   readonly valuesAt: number;
@@ -51,7 +52,7 @@ export function statementRequestAt(bytes: Uint8Array, at: number): StatementRequ
   const syncAt = executeAt + executeFrame.length;
   if (!isAt(bytes, executeAt, executeFrame) || !isAt(bytes, syncAt, syncFrame)) return undefined;
   const end = syncAt + syncFrame.length;
-  return { parse, nameAt, valuesAt: nameEnd + 1, bindEnd, describes, end };
+  return { parse, bindAt, nameAt, valuesAt: nameEnd + 1, bindEnd, describes, end };
 }
 
 function frameEnd(bytes: Uint8Array, at: number): number | undefined {

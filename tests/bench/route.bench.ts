@@ -25,6 +25,7 @@ const parser = await StatementParser.load();
 const afresh = await loadAfresh();
 const router = new SessionRouter({
   engine: {
+    coarseNow: 0,
     parser,
     state: clusterOf([{ weight: 0.2 }, { weight: 0.4 }, { weight: 0.4 }]),
     rules: rulesOf({}),

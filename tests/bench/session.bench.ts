@@ -27,6 +27,7 @@ function sessionOf(nodes: number, cache?: QueryCache) {
     parser,
     rules: rulesOf({}),
     relcache: new RelationCache({ sizeMax: 256, expireMs: 0, clock: () => 0 }),
+    coarseNow: 0,
     writes: trackingOf(() => 0),
     nodeOfPid: () => undefined,
     random: Math.random,

@@ -19,6 +19,13 @@ export class Lending {
     this.#servers = [...servers];
   }
 
+  /** Other clients take all connections, or give them back. */
+  setFull(isFull: boolean, session: Session): void {
+    this.#isFull = isFull;
+    if (!isFull) session.nodesChanged();
+  }
+  #isFull = false;
+
   lost(id: number): void {
     this.#lost.add(id);
     this.#lent.delete(id);
@@ -33,6 +40,7 @@ export class Lending {
   leases(heardInstead: SharedConnections["heardInstead"]): SharedConnections {
     return {
       hold: (links) => {
+        if (this.#isFull && links.some(({ id }) => !this.#lent.has(id))) return false;
         for (const { id } of links) this.#lend(id);
         return true;
       },

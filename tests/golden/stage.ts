@@ -191,6 +191,7 @@ export class Stage {
       parser,
       rules,
       relcache,
+      coarseNow: 0,
       writes: trackingOf(() => 0),
       nodeOfPid: options.nodeOfPid ?? (() => undefined),
       random,

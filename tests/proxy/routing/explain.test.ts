@@ -59,6 +59,7 @@ function routerOf({
   standbys = 1,
 }: Setup): SessionRouter {
   const engine = {
+    coarseNow: 0,
     parser,
     state: clusterOf([{ weight: 0 }, ...Array(standbys).fill({ weight: 1, delay })]),
     rules: rulesOf(settings, standbys + 1),

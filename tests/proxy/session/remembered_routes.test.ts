@@ -1,12 +1,14 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../core/cluster/state.ts";
 import { factsOf } from "../../../core/sql/facts.ts";
-import { RememberedRoutes } from "../../../proxy/session/remembered_routes.ts";
+import { areCurrent, RememberedRoutes } from "../../../proxy/session/remembered_routes.ts";
 import { clusterOf, rulesOf } from "../routing/rules.ts";
 
 const facts = factsOf("", { kind: "error", message: "empty" });
 const rules = rulesOf({});
-const grounds = { cluster: clusterOf([{}, {}]), rules, generation: 0 };
+const cluster = clusterOf([{}, {}]);
+const engine = { state: cluster, coarseNow: 999 };
+const grounds = { cluster, rules, generation: 0, engine, database: { generation: 0 } };
 const route = rules.routes.one(nodeId(1), "load_balanced");
 
 test.each([
@@ -21,4 +23,13 @@ test.each([
   expect(routes.find(facts, grounds, 999)).toBe(route);
   expect(routes.find(facts, changed, now)).toBeUndefined();
   expect(routes.find(facts, grounds, 0)).toBeUndefined();
+});
+
+test.each([
+  ["nothing", {}, true],
+  ["the cluster", { engine: { ...engine, state: clusterOf([{}, {}]) } }, false],
+  ["the definitions of tables", { database: { generation: 1 } }, false],
+  ["the hour", { engine: { ...engine, coarseNow: 1000 } }, false],
+])("when %s has changed, a relayed read knows it without the session", (_, changed, isCurrent) => {
+  expect(areCurrent({ ...grounds, ...changed, until: 1000 })).toBe(isCurrent);
 });

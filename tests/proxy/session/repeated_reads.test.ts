@@ -4,6 +4,7 @@ import { factsOf } from "../../../core/sql/facts.ts";
 import { TextPattern } from "../../../core/sql/text_pattern.ts";
 import { NodeLink } from "../../../proxy/session/due_response.ts";
 import type { SessionContext } from "../../../proxy/session/ports.ts";
+import type { RelayedRead } from "../../../proxy/session/relayed_read.ts";
 import { RepeatedReads } from "../../../proxy/session/repeated_reads.ts";
 import { statementRequestAt } from "../../../proxy/session/statement_request.ts";
 import {
@@ -17,24 +18,24 @@ import {
 } from "../../golden/model_scripts.ts";
 
 const facts = factsOf("", { kind: "error", message: "empty" });
-const link = new NodeLink(nodeId(1), { send: () => true, pause() {}, resume() {} });
 const byId = "SELECT n FROM t WHERE id = ";
+const grounds = { engine: { coarseNow: 0 }, database: {}, until: 1 };
 
-/** A session that has sent the same read twice, and has its answer. */
+/** A session that can be told of reads. `send` gives it the client's next bytes. */
 function stage() {
-  const replies = {
-    isSteady: true,
-    empty: true,
-    isMidRequest: false,
-    expect: () => ({ form: "usual" }),
-  };
+  const replies = { isSteady: true, empty: true, expect: () => ({ form: "usual" }) };
   const world = { isRouteKnown: true, isConnected: true, sent: 0, said: "" };
+  const sink = { send: () => ++world.sent > 0, pause() {}, resume() {} };
+  const link = new NodeLink(nodeId(1), sink);
+  let relayed: RelayedRead | undefined;
   const session = {
     replies,
+    stream: { isAtRest: true },
+    unanswered: { begin() {}, add() {} },
     router: {
       patternOf: (sql: string) => TextPattern.of(sql, () => true) ?? TextPattern.only(sql),
-      groundsOf: () => ({}),
-      holds: () => world.isRouteKnown,
+      groundsOf: () => grounds,
+      knownNode: () => (world.isRouteKnown ? link.id : undefined),
     },
     ports: {
       notes: {
@@ -45,20 +46,24 @@ function stage() {
       },
       leases: { hold: () => world.isConnected },
     },
-    nodes: { areShared: false },
-    out: { send: () => world.sent++ },
-    cache: undefined,
+    nodes: { areShared: false, only: () => [link] },
+    relay: (read: RelayedRead) => {
+      relayed = read;
+    },
   };
-  const reads = new RepeatedReads(session as unknown as SessionContext);
-  return { reads, replies, world };
+  return {
+    ...{ session, replies, world, sink },
+    reads: new RepeatedReads(session as unknown as SessionContext),
+    readOf: (sql: string) => ({ sql, facts, link, why: "load_balanced" }) as const,
+    send: (bytes: Uint8Array) => relayed?.fromClient(bytes) === true,
+    relayed: () => relayed,
+  };
 }
 
-const read = { facts, links: [link], why: "load_balanced", form: "plain" } as const;
-
-function afterQuery(sql: string) {
+function afterQuery(sql: string, areShared = false) {
   const after = stage();
-  after.reads.query(read, sql);
-  after.reads.query(read, sql);
+  after.session.nodes.areShared = areShared;
+  for (let time = 0; time < 2; time++) after.reads.query(after.readOf(sql));
   return after;
 }
 
@@ -77,16 +82,16 @@ describe("a Query like the one before is sent", () => {
     ["SELECT 'é'", "SELECT 'é'", false], // in which encoding?
     [`SELECT '${"x".repeat(5000)}'`, `SELECT '${"x".repeat(5000)}'`, false], // comparing it takes longer
   ])("after %s: %s: %p", (before, sql, isSent) => {
-    const { reads, world } = afterQuery(before);
-    expect(reads.send(query(sql))).toBe(isSent ? "sent" : "other");
+    const { send, world } = afterQuery(before);
+    expect(send(query(sql))).toBe(isSent);
     expect(world).toMatchObject(isSent ? { sent: 1, said: sql } : { sent: 0 });
   });
 
   test("but not two of them, nor a part of one", () => {
-    const { reads, world } = afterQuery("SELECT 1");
+    const { send, world } = afterQuery("SELECT 1");
     const one = query("SELECT 1");
-    expect(reads.send(Buffer.concat([one, one]))).toBe("other");
-    expect(reads.send(one.subarray(0, -1))).toBe("other");
+    expect(send(Buffer.concat([one, one]))).toBe(false);
+    expect(send(one.subarray(0, -1))).toBe(false);
     expect(world.sent).toBe(0);
   });
 });
@@ -125,11 +130,11 @@ describe("a request of the extended protocol like the one before is sent", () =>
     ["a part of it", prepared("s1", "1"), prepared("s1", "1").subarray(0, -3), false],
     ["a beginning alone", prepared("s1", "1"), prepared("s1", "1").subarray(0, 6), false],
   ])("with %s: %p", (_, before, bytes, isSent) => {
-    const { reads, world } = stage();
+    const { reads, readOf, send, world } = stage();
     const request = statementRequestAt(before, 0);
     if (request === undefined) throw new Error("not a request");
-    for (let time = 0; time < 2; time++) reads.request(read, sql, before, request);
-    expect(reads.send(bytes)).toBe(isSent ? "sent" : "other");
+    for (let time = 0; time < 2; time++) reads.request(readOf(sql), before, request);
+    expect(send(bytes)).toBe(isSent);
     expect(world).toMatchObject(isSent ? { sent: 1, said: sql } : { sent: 0 });
   });
 });
@@ -137,7 +142,9 @@ describe("a request of the extended protocol like the one before is sent", () =>
 test("a read is decided anew when anything else has happened", () => {
   const again = query("SELECT 1");
   const things: readonly ((after: ReturnType<typeof stage>) => void)[] = [
-    ({ reads }) => reads.forget(),
+    ({ session }) => {
+      session.stream.isAtRest = false;
+    },
     ({ replies }) => {
       replies.isSteady = false;
     },
@@ -150,18 +157,20 @@ test("a read is decided anew when anything else has happened", () => {
   ];
   for (const happen of things) {
     const after = afterQuery("SELECT 1");
-    expect(after.reads.send(again)).toBe("sent");
+    expect(after.send(again)).toBe(true);
+    after.relayed()?.catchUp();
     happen(after);
-    expect(after.reads.send(again)).toBe("other");
+    expect(after.send(again)).toBe(false);
     expect(after.world.sent).toBe(1);
   }
 });
 
 test("a read waits for a shared connection", () => {
-  const { reads, world } = afterQuery("SELECT 1");
+  const { send, relayed, sink, world } = afterQuery("SELECT 1", true);
   world.isConnected = false;
-  expect(reads.send(query("SELECT 1"))).toBe("waits");
+  expect(send(query("SELECT 23"))).toBe(true);
+  expect(relayed()?.goOn({ ...sink })).toBe(false); // the connection to another node
   expect(world.sent).toBe(0);
-  world.isConnected = true;
-  expect(reads.send(query("SELECT 1"))).toBe("sent");
+  expect(relayed()?.goOn(sink)).toBe(true);
+  expect(world).toMatchObject({ sent: 1, said: "SELECT 23" });
 });

@@ -19,6 +19,7 @@ class Asking {
   asked = 0;
   readonly #firstRoutes: FirstRoutes | undefined;
   readonly #engine = {
+    coarseNow: 0,
     parser,
     state: clusterOf([{ weight: 0 }, { weight: 1 }]),
     rules: rulesOf({}, 2),
