@@ -221,6 +221,12 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   /** The nodes that the last statement goes to, or waits for. */
   #wanted: readonly NodeLink[] = [];
 
+  /** The waiting statement was cancelled, so the client needs none of the connections for it. */
+  giveUp(): void {
+    for (const lease of this.#leases) if (lease?.hasUnsent === false) lease.leave();
+    this.heard();
+  }
+
   /** Whether a statement waits for a connection. */
   get isWaiting(): boolean {
     return this.awaits !== undefined;

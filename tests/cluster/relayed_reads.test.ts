@@ -126,6 +126,7 @@ test("a read that waits for a connection is cancelled, and gives up its turn whe
     await untilWaiting("1");
     await first.cancel();
     expect((await waiting).errors[0]?.C).toBe("57014");
+    await untilWaiting("0");
     await holder.query("COMMIT");
   });
   expect((await first.client.query(read(12))).rows).toHaveLength(1);

@@ -251,6 +251,8 @@ test("a cancel request ends the statement that it is meant for, waiting or runni
   const waiting = second.query("SELECT 1");
   await cancel(secondKey);
   expect((await waiting).errors[0]?.C).toBe("57014");
+  // A client that still waited would be ended by query_wait_timeout.
+  expect(await second.rows("SHOW pool_server_pools")).toMatchObject([{ waiting: "0" }]);
   await cancel(firstKey);
   expect((await running).errors[0]?.C).toBe("57014");
   expect(await second.rows("SELECT 2 AS two")).toEqual([{ two: "2" }]);
