@@ -296,7 +296,7 @@ function preparedBy({ statement }: StatementFacts, session: RoutingSession): str
     statement.kind === "execute" || statement.kind === "deallocate" || statement.kind === "prepare";
   if (!names || statement.name === undefined) return "";
   const { name } = statement;
-  const nodes = session.statementOf(name)?.nodes;
+  const nodes = session.statements.known(name)?.nodes;
   return `statement "${name}": ${nodes === undefined ? "unknown" : `prepared on node ${nodes.join(", ")}`}`;
 }
 

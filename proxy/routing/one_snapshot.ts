@@ -39,7 +39,7 @@ export function boundBySnapshot(
   if (node === undefined || !looksAtData(facts) || facts.endsWithin) return undefined;
   const executed = executedBy(facts);
   if (executed !== undefined) {
-    const known = session.statementOf(executed);
+    const known = session.statements.known(executed);
     return known === undefined || known.isPrimarys ? undefined : node;
   }
   return facts.statement.kind === "select" && isPrimarys(facts) ? undefined : node;

@@ -23,7 +23,7 @@ export function decideReplicated(
   const { statement } = facts;
   if (statement.kind === "execute" || statement.kind === "deallocate") {
     const { name } = statement;
-    const prepared = name === undefined ? undefined : session.statementOf(name);
+    const prepared = name === undefined ? undefined : session.statements.known(name);
     if (prepared === undefined) return onAll(view, "replicated");
     if (statement.kind === "execute") {
       const columns = columnQuestions(prepared.inserts, session, view);

@@ -19,11 +19,12 @@ import {
   readsOnPrimary,
 } from "./one_snapshot.ts";
 import { nodesWithSettings, otherStandby } from "./other_standby.ts";
+import type { KnownStatement } from "./prepared_statements.ts";
 import type { RecentlyWritten } from "./recently_written.ts";
 import { decideReplicated } from "./replicated.ts";
 import type { NodesRoute, Route, RouteReason } from "./routes.ts";
 import type { RoutingRules } from "./rules.ts";
-import { isRead, isTraced, type Parsed, type RoutingSession } from "./session_routing.ts";
+import { isRead, isTraced, type RoutingSession } from "./session_routing.ts";
 import type { RoutingView } from "./view.ts";
 
 export type Protocol = "simple" | "extended";
@@ -306,8 +307,7 @@ function mayReach({ reachesUnnamed }: StatementFacts, rules: RoutingRules): bool
  * others may not be.
  */
 function knowsPrepared(session: RoutingSession, node: NodeId): boolean {
-  const last = [...session.prepared.values()].at(-1);
-  return (last?.nodes ?? session.lastParsedOn()).includes(node);
+  return session.statements.lastPreparedOn().includes(node);
 }
 
 /**
@@ -441,8 +441,7 @@ function decidePrepared(
       ? rules.routes.one(primary, "multi_statement")
       : everywhere(session, view, "session_setting");
   }
-  const prepared = session.prepared.get(name);
-  const known = prepared ?? session.parsed(name);
+  const known = session.statements.known(name);
   if (known === undefined) {
     return rules.routes.one(primary, "unknown_statement");
   }
@@ -461,7 +460,7 @@ function decidePrepared(
     shown === "missing" || ((!isHere || isRead) && mustMove(facts, known, session, view));
   if (isPrimarys || moves) {
     const route = rules.routes.one(primary, isHere ? "prepared_statement" : "prepared_again");
-    return isHere ? route : { ...route, reprepare: { name, sql: prepared?.sql } };
+    return isHere ? route : { ...route, reprepare: { name, sql: known.sql } };
   }
   const isElsewhere = isRead && (!isHere || nodes.length > 1);
   const questions = isElsewhere ? questionsOfSnapshot(session, view.catalog) : [];
@@ -483,10 +482,9 @@ function decideExecuting(
   if (!creates) return decidePrepared(facts, { kind: "execute", name }, session, view);
   const primary = primaryOf(view.cluster);
   const route = view.rules.routes.one(primary, facts.reason);
-  const prepared = session.prepared.get(name);
-  const known = prepared ?? session.parsed(name);
+  const known = session.statements.known(name);
   if (known === undefined || known.nodes.includes(primary)) return route;
-  return { ...route, reprepare: { name, sql: prepared?.sql } };
+  return { ...route, reprepare: { name, sql: known.sql } };
 }
 
 /**
@@ -495,7 +493,7 @@ function decideExecuting(
  */
 function mustMove(
   facts: StatementFacts,
-  { nodes, readTables }: Parsed,
+  { nodes, readTables }: KnownStatement,
   session: RoutingSession,
   view: RoutingView,
 ): boolean {

@@ -5,17 +5,11 @@
 
 import type { NodeId } from "../../core/cluster/state.ts";
 import { emptyMap, emptySet, ownMap } from "../../core/shared_empty.ts";
-import type {
-  Changes,
-  RelationName,
-  SetsHere,
-  StatementFacts,
-  TransactionControl,
-} from "../../core/sql/facts.ts";
-import type { TableColumns } from "../../core/sql/table_columns.ts";
+import type { SetsHere, StatementFacts, TransactionControl } from "../../core/sql/facts.ts";
 import { endOf, isChained } from "../../core/sql/transaction_end.ts";
 import type { CatalogLookups } from "./catalog_lookups.ts";
 import { callsWriter, endRan, forgetRan, noteRan, type SettingsMade } from "./functions.ts";
+import { noStatements, type PreparedStatements } from "./prepared_statements.ts";
 import type { RoutingRules } from "./rules.ts";
 
 /** As in ReadyForQuery. */
@@ -23,51 +17,13 @@ export type TransactionStatus = "I" | "T" | "E";
 
 type Isolation = "unknown" | "read_committed" | "repeatable_read" | "serializable";
 
-/** A prepared statement. A read on several nodes is executed on one of them. */
-export type Parsed = {
-  /** The nodes that have it, ascending. */
-  readonly nodes: readonly NodeId[];
-  readonly reads: boolean;
-  /** The tables that each execution reads, if it only reads. */
-  readonly readTables: readonly RelationName[];
-  /** The tables that each execution changes. */
-  readonly changedTables: readonly string[];
-  /** The tables into which each execution inserts. */
-  readonly inserts: readonly RelationName[];
-  /**
-   * For native replication: the values that each execution must add to the arguments (core/sql/rewrite.ts).
-   */
-  readonly added: readonly string[];
-  /** The same for the query cache. */
-  readonly changes: Changes;
-  /** Each execution must run on the primary, whatever snapshot its transaction has. */
-  readonly isPrimarys?: boolean;
-  /** Whether the statement is itself a PREPARE, EXECUTE or DEALLOCATE, which is possible with Parse. */
-  readonly usesNames?: boolean;
-};
-
-/** A statement that was prepared by SQL's PREPARE. */
-export type SqlPrepared = Parsed & {
-  readonly sql: string;
-  /** The columns of the tables into which it inserts. */
-  readonly filled: readonly (TableColumns | undefined)[];
-  /** The text with which it is prepared on another node. */
-  readonly text: string;
-  /** The number of the first parameter in `added`. */
-  readonly first: number;
-};
-
-interface ParsedPlaces {
-  parsed(name: string): Parsed | undefined;
-  lastParsedOn?(): readonly NodeId[];
-}
-
 export class RoutingSession implements SettingsMade {
   readonly user: string;
   readonly database: string;
   /** The name in the start-up packet. A later SET does not count. */
   readonly applicationName: string;
   readonly protocolMajor: number;
+  readonly statements: PreparedStatements;
 
   /** The node for reads; undefined until the first statement that needs one. */
   loadBalanceNode: NodeId | undefined;
@@ -137,18 +93,16 @@ export class RoutingSession implements SettingsMade {
   /** For dml_adaptive_global: tables changed in this transaction and not committed yet. */
   changedTables: Set<string> = emptySet;
 
-  readonly prepared = new Map<string, SqlPrepared>();
-  /** The PREPAREs in the present statement that pgpool has rewritten. */
-  adding: Map<string, Pick<SqlPrepared, "text" | "added" | "first">> = emptyMap;
-  /** The statements that Parse messages have prepared, as soon as there is a session. */
-  places: ParsedPlaces | undefined;
-
-  constructor(client: {
-    readonly user: string;
-    readonly database: string;
-    readonly applicationName?: string;
-    readonly protocolMajor?: number;
-  }) {
+  constructor(
+    client: {
+      readonly user: string;
+      readonly database: string;
+      readonly applicationName?: string;
+      readonly protocolMajor?: number;
+    },
+    statements = noStatements,
+  ) {
+    this.statements = statements;
     this.user = client.user;
     this.database = client.database;
     this.applicationName = client.applicationName ?? "";
@@ -157,21 +111,6 @@ export class RoutingSession implements SettingsMade {
 
   get failed(): boolean {
     return this.failure !== "none";
-  }
-
-  /** The statement that Parse has prepared under this name, for EXECUTE and DEALLOCATE. */
-  parsed(name: string): Parsed | undefined {
-    return this.places?.parsed(name);
-  }
-
-  /** The statement of this name, whether SQL's PREPARE or a Parse has made it. */
-  statementOf(name: string): Parsed | undefined {
-    return this.prepared.get(name) ?? this.parsed(name);
-  }
-
-  /** The nodes with the last named statement of a Parse. */
-  lastParsedOn(): readonly NodeId[] {
-    return this.places?.lastParsedOn?.() ?? [];
   }
 }
 
@@ -192,8 +131,8 @@ export function noteReady(session: RoutingSession, status: TransactionStatus): v
 }
 
 /**
- * Call this when a statement has succeeded. `nodes` are those that have run it, and so have its prepared
- * statements and settings.
+ * Call this when a statement has succeeded. `nodes` are those that have run it, and so have its
+ * settings.
  */
 export function noteSuccess(
   session: RoutingSession,
@@ -209,7 +148,7 @@ export function noteSuccess(
   if (control !== undefined) noteTransaction(session, control, rules, inTransaction);
   else noteWrite(session, facts, rules, catalog, inTransaction);
   if (facts.multiStatement) noteMultiStatement(session, facts, rules, inTransaction);
-  noteObjects(session, facts, catalog, nodes, inTransaction);
+  noteObjects(session, facts, inTransaction);
   if (facts.runs.length > 0 && !rules.replicates) noteRan(session, facts, catalog, inTransaction);
   if (isForSession(facts)) {
     noteSettings(session, nodes);
@@ -411,36 +350,13 @@ function noteOwnModes(
   if (effect === "read_only") session.readOnlyTransaction = !session.reallyWriting;
 }
 
-function noteObjects(
-  session: RoutingSession,
-  facts: StatementFacts,
-  catalog: CatalogLookups,
-  nodes: readonly NodeId[],
-  inTransaction: boolean,
-): void {
+function noteObjects(session: RoutingSession, facts: StatementFacts, inTransaction: boolean): void {
   const { statement } = facts;
-  for (const each of facts.prepares) {
-    const { name, sql, changedTables, inserts, changes } = each;
-    const reads = facts.destination === "either";
-    const readTables = reads ? facts.maybeTemporary : [];
-    const asGiven = session.adding.get(name) ?? { text: sql, added: [], first: 0 };
-    const filled = inserts.map((table) => catalog.columns(table));
-    const known = { nodes, sql, reads, readTables, changedTables, inserts, changes, filled };
-    session.prepared.set(name, { ...known, ...asGiven, isPrimarys: isPrimarys(facts) });
-  }
   if (facts.resetsAll && !inTransaction) forgetRan(session);
-  if (facts.multiStatement) return; // the session itself handles the names in such a text
+  if (facts.multiStatement) return;
   switch (statement.kind) {
-    case "deallocate":
-      if (statement.name === undefined) session.prepared.clear();
-      else session.prepared.delete(statement.name);
-      return;
     case "discard":
-      // DISCARD PLANS removes plans and not statements. (Pgpool-II forgets the statements too.)
-      if (statement.target === "all") {
-        session.prepared.clear();
-        forgetRan(session);
-      }
+      if (statement.target === "all") forgetRan(session);
       if (statement.target === "all" || statement.target === "temp") session.tracedTables.clear();
       return;
     case "create_temp_table":
@@ -467,6 +383,7 @@ function noteObjects(
     case "transaction":
     case "prepare":
     case "execute":
+    case "deallocate":
     case "explain":
     case "listen":
     case "other":

@@ -106,6 +106,6 @@ export function takeCommitted(
 function changedBy(session: RoutingSession, facts: StatementFacts): readonly string[] {
   const { statement } = facts;
   if (statement.kind !== "execute") return facts.changedTables;
-  const executed = session.statementOf(statement.name);
+  const executed = session.statements.known(statement.name);
   return [...facts.changedTables, ...(executed?.changedTables ?? [])];
 }

@@ -128,7 +128,8 @@ export class Answers {
   #noteDone(due: DueResponse, facts: StatementFacts): void {
     this.#note(due, facts);
     if (facts.statement.kind !== "execute" || facts.multiStatement) return;
-    for (const executed of this.#extended.names.executedBy(facts)) this.#note(due, executed.facts);
+    for (const executed of this.#extended.names.statements.executedBy(facts))
+      this.#note(due, executed.facts);
   }
 
   #note(due: DueResponse, facts: StatementFacts): void {

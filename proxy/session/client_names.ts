@@ -1,29 +1,25 @@
 /**
- * The names that a client has given: to prepared statements and portals of the extended protocol, to
- * statements of SQL's PREPARE and cursors of DECLARE, and to statements that pgpool answers itself. This
- * class knows which names a simple query replaces and which ones SQL removes. When a message turns out to
- * be discarded, it restores the earlier meaning of the name.
+ * The names that a client has given to prepared statements, portals and cursors, and what its messages do to
+ * them. This class knows which names a simple query replaces and which portals SQL closes. When a message turns
+ * out to be discarded, it restores the earlier meaning of the name.
  */
-import type { NodeId } from "../../core/cluster/state.ts";
 import { emptySet, ownSet } from "../../core/shared_empty.ts";
-import { changesByCallsToo } from "../../core/sql/cache_facts.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import type { NameTarget } from "../../core/wire/frontend.ts";
-import { isPrimarys, type Parsed, type SqlPrepared } from "../routing/session_routing.ts";
 import type { NodeLink, Outcome } from "./due_response.ts";
-import { declares, mayUseNames, portalsClosed } from "./effects.ts";
+import { declares, portalsClosed } from "./effects.ts";
 import { endOfText, text } from "./messages.ts";
 import type { OwnStatements } from "./own_statements.ts";
-import { Portal, PortalNames, Prepared, PreparedNames } from "./statements.ts";
+import type { StatementRegistry } from "./statement_registry.ts";
+import { type NamedStatement, Portal, PortalNames, Prepared } from "./statements.ts";
 
 /** A Close message, and the statement or portal that it has removed. */
 export class Closing<S extends Prepared = Prepared, L extends NodeLink = NodeLink> {
   readonly kind: NameTarget;
   readonly name: string;
   readonly serial: number;
-  statement: S | undefined;
+  statement: NamedStatement<S> | undefined;
   portal: Portal<S, L> | undefined;
-  bySql: SqlPrepared | undefined;
 
   constructor(kind: NameTarget, name: string, serial: number) {
     this.kind = kind;
@@ -41,16 +37,12 @@ export type NameChange<S extends Prepared = Prepared, L extends NodeLink = NodeL
 export const isChange = (subject: unknown): subject is NameChange =>
   subject instanceof Prepared || subject instanceof Portal || subject instanceof Closing;
 
-const none: readonly never[] = [];
-
 export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = NodeLink> {
-  readonly statements = new PreparedNames<S>();
+  readonly statements: StatementRegistry<S>;
   readonly portals = new PortalNames<S, L>();
-  /** Statements of SQL's PREPARE. Routing uses the same map. */
-  readonly bySql: Map<string, SqlPrepared>;
   /** Cursors of SQL's DECLARE. Some may have ended with their transaction. */
   cursors: Set<string> = emptySet;
-  /** Is created with the first such statement, as few sessions have one. */
+  /** Is created with the first statement that pgpool answers itself, as few sessions have one. */
   own: OwnStatements | undefined;
   #serial = 0;
   /** The serial numbers of the last simple queries that removed the unnamed statement and portal. */
@@ -59,8 +51,8 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
   /** The number of Close messages for named statements that were not answered yet. */
   #closings = 0;
 
-  constructor(bySql: Map<string, SqlPrepared>) {
-    this.bySql = bySql;
+  constructor(statements: StatementRegistry<S>) {
+    this.statements = statements;
   }
 
   /** Returns a new number for each Parse and Close. */
@@ -74,7 +66,7 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
     if (nameEnd < 0) return undefined;
     const name = text(bytes, at + 6, nameEnd);
     const kind: NameTarget = bytes[at + 5] === 0x53 ? "S" : "P";
-    const statement = kind === "S" ? this.statements.get(name) : undefined;
+    const statement = kind === "S" ? this.statements.parsed(name) : undefined;
     return { kind, name, statement, portal: kind === "P" ? this.portals.get(name) : undefined };
   }
 
@@ -99,15 +91,8 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
     }
     if (name !== "") this.#closings++;
     closing.statement = this.statements.get(name);
-    closing.bySql = this.bySql.get(name);
-    this.remove(name);
-    return closing;
-  }
-
-  /** Removes the statement of this name, whether Parse or SQL has made it. */
-  remove(name: string): void {
     this.statements.delete(name);
-    this.bySql.delete(name);
+    return closing;
   }
 
   /** The nodes `links` have answered the message that made the change. */
@@ -128,7 +113,7 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
   }
 
   #closed(closing: Closing<S, L>, outcome: Outcome): void {
-    const { kind, name, serial, statement, portal, bySql } = closing;
+    const { kind, name, serial, statement, portal } = closing;
     if (kind === "S" && name !== "") this.#closings--;
     if (outcome === "good") {
       if (kind === "S") this.statements.closed(name, serial);
@@ -138,7 +123,6 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
     if (name === "" && serial < removed) return; // a later query has removed it all the same
     this.statements.notClosed(statement);
     this.portals.reopen(portal);
-    if (bySql !== undefined && !this.bySql.has(name)) this.bySql.set(name, bySql);
   }
 
   // ---------------------------------------------------------------- SQL
@@ -155,29 +139,23 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
       this.portals.delete("");
       this.#lastExecuted = this.#lastQuery;
     }
-    this.own?.forget("S", "");
-    this.own?.forget("P", "");
+    this.own?.forgetPortal("");
   }
 
-  /**
-   * A statement has succeeded, and may have made or removed names. Must be called before routing learns of
-   * the statement.
-   */
+  /** A statement has succeeded, and may have opened or closed cursors and portals. */
   sqlDone(facts: StatementFacts): void {
-    const { statement, deallocates, multiStatement, cursor } = facts;
+    const { statement, cursor } = facts;
     if (cursor !== undefined && declares(facts)) {
       this.cursors = ownSet(this.cursors);
       this.cursors.add(cursor);
     }
     this.#close(portalsClosed(facts), facts);
     if (statement.kind === "discard" && statement.target === "all") {
-      this.statements.clearNamed();
       this.portals.clear();
       this.cursors.clear();
-      this.own = undefined;
+      this.own?.clearPortals();
+      if (!this.owns("S", "")) this.own = undefined;
     }
-    if (statement.kind === "deallocate" && !multiStatement) this.#deallocated(statement.name ?? "");
-    for (const name of deallocates) this.#deallocated(name);
   }
 
   #close(closed: ReturnType<typeof portalsClosed>, by: StatementFacts): void {
@@ -186,17 +164,6 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
       if (closed === "others" && portal.statement.facts === by) continue;
       portal.isOpen = closed === "some" ? "maybe" : "no";
     }
-  }
-
-  /** An empty `name` means all names. */
-  #deallocated(name: string): void {
-    this.own?.deallocate(name);
-    if (name !== "") {
-      this.remove(name);
-      return;
-    }
-    this.statements.clearNamed();
-    this.bySql.clear();
   }
 
   transactionEnded(): void {
@@ -211,48 +178,6 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
     return this.#closings > 0;
   }
 
-  /** The names of all statements on servers, without the unnamed one. */
-  get statementNames(): readonly string[] {
-    const parsed = [...this.statements.values()].map(({ name }) => name);
-    return [...parsed.filter((name) => name !== ""), ...this.bySql.keys()];
-  }
-
-  /** Whether SQL finds a statement of this name on the node. */
-  isOn(link: NodeLink, name: string): boolean {
-    return hasStatement(link, this.statements.getNamed(name), this.bySql.get(name));
-  }
-
-  /** Whether the client has a statement of this name that the node lacks, and that pgpool can prepare there. */
-  isMissingOn(link: NodeLink, name: string): boolean {
-    if (this.bySql.get(name)?.nodes.includes(link.id) === false) return true;
-    const statement = this.statements.getNamed(name);
-    return statement !== undefined && !statement.hasNoParse && !statement.named.includes(link);
-  }
-
-  /** Whether SQL's PREPARE has made the statement on connections that now serve other clients. */
-  isNowhere(name: string): boolean {
-    return this.bySql.size > 0 && this.bySql.get(name)?.nodes.length === 0;
-  }
-
-  /** The statements that SQL's EXECUTE runs. One made by Parse can be an EXECUTE itself. */
-  executedBy({ statement }: StatementFacts): readonly S[] {
-    const found: S[] = [];
-    let executes = statement;
-    while (executes.kind === "execute") {
-      const next = this.statements.get(executes.name);
-      if (next === undefined || found.includes(next)) break;
-      found.push(next);
-      executes = next.facts.statement;
-    }
-    return found;
-  }
-
-  /** Whether PostgreSQL would refuse a second statement of this name. */
-  isTaken(name: string): boolean {
-    if (name === "") return false;
-    return this.statements.get(name) !== undefined || this.bySql.has(name) || this.owns("S", name);
-  }
-
   /** Whether pgpool answers messages about this name itself. */
   owns(kind: NameTarget, name: string): boolean {
     return this.own?.has(kind, name) === true;
@@ -265,23 +190,3 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
     return name !== undefined && this.owns("S", name) ? name : undefined;
   }
 }
-
-/** Whether the node has one of these statements under the client's name. */
-export const hasStatement = (
-  link: NodeLink,
-  parsed: Prepared | undefined,
-  bySql: SqlPrepared | undefined,
-): boolean => parsed?.named.includes(link) === true || bySql?.nodes.includes(link.id) === true;
-
-/** A statement of Parse as routing needs it for SQL's EXECUTE and DEALLOCATE. */
-export const parsedAs = ({ facts, sql, added }: Prepared, nodes: readonly NodeId[]): Parsed => ({
-  nodes,
-  reads: facts.destination === "either",
-  readTables: facts.maybeTemporary,
-  changedTables: facts.changedTables,
-  inserts: facts.inserts,
-  added: added?.asked ?? none,
-  changes: changesByCallsToo(facts.cache),
-  isPrimarys: isPrimarys(facts),
-  usesNames: mayUseNames(facts, sql),
-});

@@ -74,9 +74,9 @@ export class ClientParses {
     const facts = isWhole ? session.router.facts(sql) : session.router.factsOfBeginning(sql);
     const isOwn = isAnsweredByPgpool(facts) || names.ownDeallocated(facts) !== undefined;
     if (isOwn) return this.#extended.ownRequests.parse(name, facts, sql);
-    if (names.own?.nameIsTaken(name))
+    if (name !== "" && names.owns("S", name))
       return this.#extended.ownRequests.refuse(alreadyPrepared(name));
-    const known = names.statements.getNamed(name);
+    const known = names.statements.parsedNamed(name);
     // The earlier Parse of this name may have been discarded after an error.
     if (known !== undefined && placement.isDoubtful(known)) return session.waitDrained();
     // PostgreSQL reports that the name is taken, or first that the transaction has failed.
@@ -85,9 +85,9 @@ export class ClientParses {
     // Statements that may run in a failed transaction are parsed there, but the node may lack the statement
     // that has the name, and could not prepare it now.
     const isParsed = mayFollowFailure(facts) || facts.statement.kind === "empty";
-    if (hasFailed && isParsed && names.isTaken(name))
+    if (hasFailed && isParsed && names.statements.isTaken(name))
       return this.#extended.ownRequests.refuse(alreadyPrepared(name));
-    if (!failed && names.isNowhere(name) && !places.carriedBySql(name))
+    if (!failed && names.statements.isNowhere(name) && !places.carriedBySql(name))
       return places.waitToPrepare();
     if (failed && name !== "" && !session.replies.empty) return session.waitDrained();
     const taken = known !== undefined && !failed;

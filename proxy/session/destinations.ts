@@ -119,7 +119,7 @@ export class Destinations {
     const { router } = this.#host;
     const isMeant = replicas.length > 1 || facts.executed.length > 0;
     if (isMeant && !this.#group.failed) return router.texts.rewriting(facts, sql);
-    router.session.adding.clear();
+    router.texts.rewritten.clear();
     return undefined;
   }
 

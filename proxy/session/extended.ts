@@ -52,7 +52,7 @@ export class Extended {
 
   constructor(session: SessionContext) {
     this.#session = session;
-    this.names = new ClientNames(session.router.session.prepared);
+    this.names = new ClientNames(session.router.statements);
     this.questions = new Questions(session);
     this.plain = new PlainRequests(session, this.names, this.questions);
     const { names, questions } = this;
@@ -112,11 +112,11 @@ export class Extended {
     const portal = text(bytes, at + 5, portalEnd);
     const name = text(bytes, portalEnd + 1, nameEnd);
     if (this.names.owns("S", name)) return this.ownRequests.message(bytes, at, end);
-    this.names.own?.forget("P", portal);
+    this.names.own?.forgetPortal(portal);
     if (this.places.hasChanged(name)) return this.places.refuseChanged(name);
     if (!this.places.carriedBySql(name)) return this.places.waitToPrepare();
     if (this.#mayBeReopened("S", name)) return session.waitDrained();
-    const statement = this.names.statements.get(name) ?? this.#madeBySql(name);
+    const statement = this.names.statements.parsed(name) ?? this.#madeBySql(name);
     if (statement === undefined) return this.#unknown("Bind", "S", name, at, end);
     if (this.placement.isDoubtful(statement)) return session.waitDrained();
     // PostgreSQL counts the values before it looks for the portal. Any node with the statement tells of them.
@@ -203,7 +203,7 @@ export class Extended {
       );
     }
     if (this.#mayBeReopened(kind, name)) return session.waitDrained();
-    if (kind === "S" && this.names.isNowhere(name)) {
+    if (kind === "S" && this.names.statements.isNowhere(name)) {
       const known = this.places.descriptionOf(name);
       if (known !== undefined) return this.ownRequests.describe(known);
       if (!this.places.carriedBySql(name)) return this.places.waitToPrepare();
@@ -330,18 +330,7 @@ export class Extended {
   released(link: NodeLink): boolean {
     link.unexamined = "nothing";
     const hadReserved = this.reserved.take(link);
-    return this.hasNothing(link) || hadReserved;
-  }
-
-  /** The node has no statement. Returns whether it was said to have one under a name of this client. */
-  hasNothing(link: NodeLink): boolean {
-    const { statements } = this.names;
-    if (!statements.hasNamed) return statements.get("")?.moveAway(link) === true;
-    let hadNames = false;
-    for (const statement of statements.values()) {
-      if (statement.moveAway(link)) hadNames = true;
-    }
-    return hadNames;
+    return this.names.statements.moveAway(link) || hadReserved;
   }
 
   /**
@@ -350,7 +339,7 @@ export class Extended {
    */
   queried(link: NodeLink): void {
     link.unexamined = "nothing";
-    this.names.statements.get("")?.moveAway(link);
+    this.names.statements.parsed("")?.moveAway(link);
   }
 
   /** `isClients`: the client has ended it, and not a message of pgpool's own while the client's segment is open. */
@@ -385,7 +374,7 @@ export class Extended {
   /** Whether the client has closed a statement of this name, and the Close may be discarded behind an error. */
   #mayBeReopened(kind: "S" | "P", name: string): boolean {
     if (kind === "P" || name === "" || !this.names.mayReopen) return false;
-    return !this.#session.replies.empty && this.names.statements.get(name) === undefined;
+    return !this.#session.replies.empty && this.names.statements.parsed(name) === undefined;
   }
 
   /** A statement of this name that only the primary may know, and that may write. */
@@ -393,7 +382,7 @@ export class Extended {
     if (name === "") return undefined;
     const statement = new Prepared({
       name,
-      sql: this.names.bySql.get(name)?.sql ?? "",
+      sql: this.names.statements.bySql(name)?.sql ?? "",
       facts: this.#session.router.facts(anyWriteSql),
       message: forgetStatement,
       links: this.#session.nodes.write,

@@ -79,7 +79,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.cache = options.cache && this.#newCache(options.cache);
     this.replies.tellsReads = this.cache !== undefined;
     router.requests = this;
-    router.session.places = this.#extended.places;
+    router.statements.places = this.#extended.places;
   }
 
   get mustKeepNode(): boolean {
@@ -468,13 +468,11 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   released(link: NodeLink): boolean {
     link.touched = false;
     if (link.fatal) this.#losses.released(link);
-    const hadNames = this.router.released(link.id);
-    return this.#extended.released(link) || hadNames;
+    return this.#extended.released(link);
   }
 
   hasNothing(link: NodeLink): void {
-    this.router.released(link.id);
-    this.#extended.hasNothing(link);
+    this.router.statements.moveAway(link);
   }
 
   queried(link: NodeLink): void {

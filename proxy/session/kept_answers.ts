@@ -113,7 +113,7 @@ export class KeptAnswers {
     const name = text(bytes, nameAt, valuesAt - 1);
     if (names.owns("S", name)) return undefined;
     if (parse === undefined) {
-      const known = names.statements.get(name);
+      const known = names.statements.parsed(name);
       return known?.confirmed && !known.hasNoParse ? known : undefined;
     }
     const sqlEnd = endOfText(bytes, parse.at + 6, parse.end);
@@ -142,7 +142,6 @@ export class KeptAnswers {
     const { names } = this.#extended;
     if (parse !== undefined) names.statements.set("", statement);
     names.portals.delete("");
-    names.own?.forget("S", "");
     names.own?.clearPortals();
   }
 

@@ -2,7 +2,6 @@
  * In native replication, changes the text of a statement before several nodes run it, and says which tables
  * must be locked first.
  */
-import { ownMap } from "../../core/shared_empty.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import { type InsertLock, insertLockOf } from "../../core/sql/insert_lock.ts";
 import { READ_AS_WRITTEN } from "../../core/sql/read_bits.ts";
@@ -12,12 +11,13 @@ import type { TableColumns } from "../../core/sql/table_columns.ts";
 import type { SessionCatalog } from "../cache/relcache.ts";
 import type { StatementParser } from "../parser.ts";
 import type { RoutingRules } from "../routing/rules.ts";
-import type { RoutingSession, SqlPrepared } from "../routing/session_routing.ts";
+import type { NodeText } from "./settled_statements.ts";
+import type { StatementRegistry } from "./statement_registry.ts";
 
 const nothing: readonly never[] = [];
 
 type Surroundings = {
-  readonly session: RoutingSession;
+  readonly statements: StatementRegistry;
   readonly catalog: SessionCatalog;
   readonly parser: StatementParser;
   rules(): RoutingRules;
@@ -26,6 +26,8 @@ type Surroundings = {
 
 export class NodeTexts {
   readonly #with: Surroundings;
+  /** The PREPAREs in the present statement that pgpool has rewritten, by name. */
+  readonly rewritten = new Map<string, NodeText>();
 
   constructor(surroundings: Surroundings) {
     this.#with = surroundings;
@@ -36,24 +38,22 @@ export class NodeTexts {
    * none. Must be called after the decision on its route, and before the next decision.
    */
   rewriting(facts: StatementFacts, sql: string): Rewriting | undefined {
-    this.#with.session.adding.clear();
+    this.rewritten.clear();
     if (!needsRewriting(facts, this.#rewriteContext)) return undefined;
     const rewriting = this.#with.parser.rewriting(sql, facts, this.#rewriteContext);
     for (const { name, sql } of rewriting === undefined ? [] : facts.prepares) {
-      const { session } = this.#with;
-      session.adding = ownMap(session.adding);
-      session.adding.set(name, this.#preparedAs(sql));
+      this.rewritten.set(name, this.#preparedAs(sql));
     }
     return rewriting;
   }
 
   readonly #rewriteContext: RewriteContext = {
     columnsOf: (table) => this.#with.catalog.columns(table),
-    addedTo: (name) => this.#with.session.statementOf(name)?.added ?? nothing,
+    addedTo: (name) => this.#with.statements.known(name)?.added ?? nothing,
   };
 
   /** The PREPARE for the nodes, and the values that each EXECUTE must add. */
-  #preparedAs(sql: string): Pick<SqlPrepared, "text" | "added" | "first"> {
+  #preparedAs(sql: string): NodeText {
     const rewriting = this.#with.parser.rewriting(sql, this.#with.facts(sql), this.#rewriteContext);
     const text = rewriting === undefined ? sql : withLiterals(sql, rewriting, nothing);
     const { asked: added = nothing, first = 0 } = rewriting?.prepares[0] ?? {};
@@ -65,13 +65,14 @@ export class NodeTexts {
    * default must be filled in, too, so the statement is prepared again on every node.
    */
   renewPrepared(name: string): void {
-    const known = this.#with.session.prepared.get(name);
+    const known = this.#with.statements.bySql(name);
     if (known === undefined) return;
     const filled = known.inserts.map((table) => this.#with.catalog.columns(table));
     if (filled.includes(undefined) || filled.every((table, i) => table === known.filled[i])) return;
     const renewed = this.#preparedAs(known.sql);
-    const nodes = renewed.text === known.text ? known.nodes : nothing;
-    this.#with.session.prepared.set(name, { ...known, ...renewed, filled, nodes });
+    if (renewed.text !== known.text) known.nodes = nothing;
+    known.rewrite(renewed);
+    known.filled = filled;
   }
 
   /**
@@ -88,7 +89,7 @@ export class NodeTexts {
    */
   insertLocks({ statement, inserts }: StatementFacts, sql: string): readonly InsertLock[] {
     const executed =
-      statement.kind === "execute" ? this.#with.session.statementOf(statement.name) : undefined;
+      statement.kind === "execute" ? this.#with.statements.known(statement.name) : undefined;
     const targets = executed?.inserts ?? inserts;
     if (targets.length === 0) return nothing;
     const { insertLock: enabled, readBit } = this.#with.rules();

@@ -44,10 +44,7 @@ export type Targets = {
 type Session = {
   readonly ports: SessionPorts;
   readonly router: SessionRouter;
-  readonly names: Pick<
-    ClientNames,
-    "own" | "isTaken" | "ownDeallocated" | "sqlDone" | "statements" | "portals"
-  >;
+  readonly names: Pick<ClientNames, "own" | "ownDeallocated" | "statements" | "portals">;
   targetsOf(facts: StatementFacts, route: NodesRoute, protocol: Protocol): Targets;
 };
 
@@ -67,8 +64,9 @@ export class OwnAnswers {
   reply(why: ProxyReason | undefined, sql: string, facts: StatementFacts): Uint8Array | AskRoute {
     const { ports, names } = this.#session;
     if (why === "failed_transaction") return transactionFailed;
-    if (names.ownDeallocated(facts) !== undefined) {
-      names.sqlDone(facts);
+    const deallocated = names.ownDeallocated(facts);
+    if (deallocated !== undefined) {
+      names.statements.delete(deallocated);
       return commandComplete("DEALLOCATE");
     }
     const explained = explainedBy(facts);
@@ -117,13 +115,13 @@ export class OwnAnswers {
   ): Uint8Array | undefined {
     const { ports, names, router } = this.#session;
     if (isFailed) return transactionFailed;
-    if (names.isTaken(name)) return alreadyPrepared(name);
+    if (names.statements.isTaken(name)) return alreadyPrepared(name);
     if (partsToAnswer(sql, facts, (part) => router.facts(part)) !== undefined) {
       return severalCommands;
     }
     const deallocated = names.ownDeallocated(facts);
-    names.statements.delete(name);
     names.own ??= new OwnStatements(
+      names.statements,
       (each) => this.#explain(each, "extended"),
       (...asked) => ports.answer(...asked),
     );

@@ -16,16 +16,12 @@ import { decodeFrontend, type FrontendMessage } from "../../core/wire/frontend.t
 import type { AskRoute } from "../routing/routes.ts";
 import { explainedBy } from "./effects.ts";
 import { bindComplete, closeComplete } from "./messages.ts";
+import { type OwnAction, OwnStatement } from "./settled_statements.ts";
+import type { StatementRegistry } from "./statement_registry.ts";
 import { Names } from "./statements.ts";
 
-type Statement =
-  /** PGPOOL EXPLAIN ROUTE of `sql`. */
-  | { readonly kind: "explain"; readonly sql: string }
-  | { readonly kind: "command"; readonly sql: string; readonly facts: StatementFacts }
-  | { readonly kind: "deallocate"; readonly name: string };
-
 type Portal = {
-  readonly statement: Statement;
+  readonly statement: OwnAction;
   readonly type: TextType;
   /** The rows that were not fetched yet; undefined before the first Execute. */
   rows: Table["rows"] | undefined;
@@ -44,56 +40,46 @@ type Explain = (sql: string) => Table | AskRoute;
 type AnswerAdmin = (sql: string, facts: StatementFacts) => AdminAnswer;
 
 export class OwnStatements {
-  readonly #statements = new Names<Statement>();
+  readonly #statements: StatementRegistry;
   readonly #portals = new Names<Portal>();
   readonly #explain: Explain;
   readonly #answerAdmin: AnswerAdmin;
 
-  constructor(explain: Explain, answer: AnswerAdmin) {
+  constructor(statements: StatementRegistry, explain: Explain, answer: AnswerAdmin) {
+    this.#statements = statements;
     this.#explain = explain;
     this.#answerAdmin = answer;
   }
 
   has(kind: "S" | "P", name: string): boolean {
-    return (kind === "S" ? this.#statements : this.#portals).get(name) !== undefined;
+    return (kind === "S" ? this.#actionOf(name) : this.#portals.get(name)) !== undefined;
   }
 
-  /** Whether PostgreSQL would refuse a second statement of this name. An unnamed one is replaced. */
-  nameIsTaken(name: string): boolean {
-    if (name !== "") return this.has("S", name);
-    this.forget("S", name);
-    return false;
+  #actionOf(name: string): OwnAction | undefined {
+    const statement = this.#statements.get(name);
+    return statement instanceof OwnStatement ? statement.action : undefined;
   }
 
-  forget(kind: "S" | "P", name: string): void {
-    (kind === "S" ? this.#statements : this.#portals).delete(name);
+  forgetPortal(name: string): void {
+    this.#portals.delete(name);
   }
 
   clearPortals(): void {
     this.#portals.clear();
   }
 
-  /**
-   * Removes the statement that DEALLOCATE names, or all named ones if `name` is empty. Their portals stay.
-   */
-  deallocate(name: string): void {
-    if (name === "") this.#statements.clearNamed();
-    else this.#statements.delete(name);
-  }
-
   /** Prepares a statement for which `isAnsweredByPgpool` is true. */
   prepare(name: string, sql: string, facts: StatementFacts): void {
     const explained = explainedBy(facts);
-    this.#statements.set(
-      name,
+    const action: OwnAction =
       explained === undefined
         ? { kind: "command", sql, facts }
-        : { kind: "explain", sql: explained },
-    );
+        : { kind: "explain", sql: explained };
+    this.#statements.set(name, new OwnStatement(name, action));
   }
 
   prepareDeallocate(name: string, deallocated: string): void {
-    this.#statements.set(name, { kind: "deallocate", name: deallocated });
+    this.#statements.set(name, new OwnStatement(name, { kind: "deallocate", name: deallocated }));
   }
 
   /** The answer to a Bind, Describe, Execute or Close of such a statement or portal. */
@@ -115,7 +101,7 @@ export class OwnStatements {
       case "Execute":
         return this.#execute(message.portal, message.rowsMax);
       case "Close":
-        this.forget(message.target, message.name);
+        (message.target === "S" ? this.#statements : this.#portals).delete(message.name);
         return done(closeComplete);
       default:
         throw new Error(`${message.kind} names no statement`);
@@ -124,7 +110,7 @@ export class OwnStatements {
 
   #bind(message: Extract<FrontendMessage, { kind: "Bind" }>): OwnAnswer {
     const { portal, parameters, resultFormats } = message;
-    const statement = this.#statements.get(message.statement);
+    const statement = this.#actionOf(message.statement);
     if (statement === undefined) throw new Error(`no statement ${message.statement}`);
     if (parameters.length > 0) {
       return failed("08P01", tooManyParameters(parameters.length, message.statement));
@@ -145,7 +131,7 @@ export class OwnStatements {
   }
 
   /** Empty for a statement that returns no rows. */
-  #columnsOf(statement: Statement): readonly string[] | OwnAnswer {
+  #columnsOf(statement: OwnAction): readonly string[] | OwnAnswer {
     if (statement.kind === "explain") return ROUTE_COLUMNS;
     if (statement.kind === "deallocate" || !returnsRows(statement.facts)) return [];
     const answer = this.#answerAdmin(statement.sql, statement.facts);
@@ -157,7 +143,7 @@ export class OwnStatements {
     const writer = new ByteWriter();
     if (target === "S") writeBackend(writer, { kind: "ParameterDescription", parameterTypes: [] });
     const portal = target === "S" ? undefined : this.#portals.get(name);
-    const statement = portal === undefined ? this.#statements.get(name) : portal.statement;
+    const statement = portal === undefined ? this.#actionOf(name) : portal.statement;
     const columns = statement === undefined ? [] : this.#columnsOf(statement);
     if ("kind" in columns) return columns;
     if (columns.length === 0) writeBackend(writer, { kind: "NoData" });
@@ -196,7 +182,7 @@ export class OwnStatements {
     if (!this.has("S", name)) {
       return failed("26000", `prepared statement "${name}" does not exist`);
     }
-    this.deallocate(name);
+    this.#statements.delete(name);
     return done(commandComplete("DEALLOCATE"));
   }
 }

@@ -7,7 +7,7 @@ import type { StatementFacts } from "../../core/sql/facts.ts";
 import { literal } from "../../core/sql/quoting.ts";
 import type { Protocol } from "../routing/route.ts";
 import type { NodesRoute } from "../routing/routes.ts";
-import { type ClientNames, hasStatement } from "./client_names.ts";
+import type { ClientNames } from "./client_names.ts";
 import { IDLE, type NodeLink } from "./due_response.ts";
 import { concernsAll, takesSnapshot } from "./effects.ts";
 import type { Targets } from "./own_answers.ts";
@@ -179,7 +179,7 @@ export class Placement {
    */
   knowAll(links: readonly NodeLink[], { name, hasNoParse }: Prepared): boolean {
     if (!hasNoParse) return true;
-    return links.every((link) => hasStatement(link, undefined, this.#names.bySql.get(name)));
+    return links.every((link) => this.#names.statements.bySql(name)?.isOn(link));
   }
 
   /** The node that answers a Describe of this statement. */

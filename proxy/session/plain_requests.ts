@@ -54,7 +54,7 @@ export class PlainRequests {
     const session = this.#session;
     const { replies, router } = session;
     if (!replies.empty || session.inTransaction || session.segment.discarding) return false;
-    if (router.questions.areOpen || !router.standardStrings || this.#names.bySql.size > 0)
+    if (router.questions.areOpen || !router.standardStrings || this.#names.statements.hasBySql)
       return false;
     if (session.copyIn.links.length > 0 || this.#names.own !== undefined) return false;
     for (const link of replies.links) {
@@ -156,7 +156,7 @@ export class PlainRequests {
   ): Prepared | undefined {
     if (parse !== undefined) return this.#recent.find(bytes, parse.at, parse.end);
     const name = nameAt + 1 === valuesAt ? "" : text(bytes, nameAt, valuesAt - 1);
-    const statement = this.#names.statements.get(name);
+    const statement = this.#names.statements.parsed(name);
     if (statement === undefined) return undefined;
     const isKnown = statement.confirmed && !statement.hasNoParse && !statement.isKept;
     // A client that describes a named statement must get the same columns as before.

@@ -1,12 +1,11 @@
 /**
  * Knows the columns of the statements that SQL's EXECUTE runs. When pgpool prepares one again on another
  * connection, that server cannot know which columns it returned before, and could not refuse it ("cached plan
- * must not change result type"). So pgpool compares. It remembers the columns of those that SQL's PREPARE has made.
+ * must not change result type"). So pgpool compares. It asks for the columns of those that SQL's PREPARE has made.
  */
 
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import type { Protocol } from "../routing/route.ts";
-import { hasStatement } from "./client_names.ts";
 import {
   areSame,
   type Columns,
@@ -21,17 +20,6 @@ import type { SessionContext } from "./ports.ts";
 import { AWAITED, askingFor } from "./questions.ts";
 import type { Prepared } from "./statements.ts";
 
-/** This many names of removed statements may always be remembered. */
-const SPARE = 16;
-
-/** The description of a statement with this text. */
-type Told = {
-  readonly sql: string;
-  readonly columns: Columns;
-  /** The server's answer to a Describe. */
-  readonly description: Uint8Array;
-};
-
 /** A statement that returns other columns on the node where it was prepared last. */
 type Changed = {
   readonly link: NodeLink;
@@ -41,8 +29,6 @@ type Changed = {
 
 export class PreparedColumns {
   readonly #session: SessionContext;
-  /** By name. */
-  readonly #told = new Map<string, Told>();
   /** By name. */
   readonly #changed = new Map<string, Changed>();
 
@@ -54,7 +40,6 @@ export class PreparedColumns {
   learn(facts: StatementFacts, link: NodeLink | undefined): void {
     const isShared = this.#session.ports.statements !== undefined;
     for (const { name, sql, changedTables } of facts.prepares) {
-      this.#told.delete(name);
       this.#changed.delete(name);
       const usesTables = mayChange(facts) || changedTables.length > 0;
       if (!isShared || link === undefined || !usesTables || !mayAsk(facts, link)) continue;
@@ -63,13 +48,11 @@ export class PreparedColumns {
     }
   }
 
-  /** Reads the answer to a Describe. Forgets removed statements when there are more of them than of the others. */
+  /** Reads the answer to a Describe. */
   #remembering(name: string, sql: string): DueResponse["collect"] {
     return descriptionFor((description, columns) => {
-      this.#told.set(name, { sql, columns, description });
-      const { prepared } = this.#session.router.session;
-      if (this.#told.size <= 2 * prepared.size + SPARE) return;
-      for (const each of this.#told.keys()) if (!prepared.has(each)) this.#told.delete(each);
+      const statement = this.#session.router.statements.bySql(name);
+      if (statement?.sql === sql) statement.told = { description, columns };
     });
   }
 
@@ -79,8 +62,8 @@ export class PreparedColumns {
    */
   askHolder(name: string, to: NodeLink, protocol: Protocol): boolean {
     const { router, replies } = this.#session;
-    const known = router.session.prepared.get(name);
-    if (known === undefined || this.#of(name) !== undefined) return false;
+    const known = router.statements.bySql(name);
+    if (known === undefined || known.told !== undefined) return false;
     const { sql, nodes } = known;
     if (!mayChange(router.facts(sql))) return false;
     const holders = nodes.flatMap((id) => replies.links[id] ?? []);
@@ -119,7 +102,7 @@ export class PreparedColumns {
   /** The statement was prepared again on this node. Returns whether the answer must be waited for. */
   compare(link: NodeLink, name: string): boolean {
     this.#changed.delete(name);
-    const told = this.#of(name);
+    const told = this.#session.router.statements.bySql(name)?.told;
     if (told === undefined || told.columns?.length === 0) return false;
     this.#compare(told.columns, { link, parsed: undefined }, name);
     return true;
@@ -147,14 +130,9 @@ export class PreparedColumns {
     sendDescribe(this.#session, where.link, name, collect);
   }
 
-  #of(name: string): Told | undefined {
-    const told = this.#told.get(name);
-    return told?.sql === this.#session.router.session.prepared.get(name)?.sql ? told : undefined;
-  }
-
   /** The answer to a Describe if the statement has no columns. */
   descriptionOf(name: string): Uint8Array | undefined {
-    const told = this.#of(name);
+    const told = this.#session.router.statements.bySql(name)?.told;
     return told?.columns?.length === 0 ? told.description : undefined;
   }
 
@@ -171,9 +149,7 @@ export class PreparedColumns {
     const changed = this.#changed.get(name);
     if (changed === undefined || changed.parsed !== parsed) return false;
     // If that node does not have it any more, it will be compared again.
-    const bySql =
-      parsed === undefined ? this.#session.router.session.prepared.get(name) : undefined;
-    return hasStatement(changed.link, parsed, bySql);
+    return (parsed ?? this.#session.router.statements.bySql(name))?.isOn(changed.link) === true;
   }
 
   /** Removes the statement from that node. On other nodes it is unchanged. */
@@ -183,7 +159,7 @@ export class PreparedColumns {
     this.#changed.delete(name);
     if (changed === undefined) return;
     const { link, parsed } = changed;
-    if (parsed === undefined) router.notPrepared(name, link.id);
+    if (parsed === undefined) router.statements.bySql(name)?.removeNode(link.id);
     else if (parsed.shared === undefined) parsed.forget(link);
     else parsed.unnameOn(link);
     sendClose(this.#session, link, name);

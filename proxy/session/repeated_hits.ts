@@ -49,7 +49,7 @@ export class RepeatedHits {
     const { name, facts, sql } = known;
     const { statements } = this.#extended.names;
     if (name !== undefined) {
-      const statement = statements.get(name);
+      const statement = statements.parsed(name);
       if (statement === undefined || statement.hasNoParse) return false;
       if (statement.definitions !== cache.definitions) return false;
       if (statement.identity !== known.identity) return false;

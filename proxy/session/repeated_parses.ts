@@ -10,7 +10,7 @@ import { sendClose } from "./own_messages.ts";
 import type { SessionContext } from "./ports.ts";
 import type { ReservedNames } from "./reserved_names.ts";
 import type { SharedStatement } from "./shared_statements.ts";
-import type { Prepared } from "./statements.ts";
+import { Prepared } from "./statements.ts";
 
 /** A shared statement is prepared on a node under the client's name as well. */
 export class OwnName {
@@ -85,7 +85,7 @@ export class RepeatedParses {
     const oldest = ports.statements?.renew(link, statement);
     if (oldest !== undefined) {
       for (const each of this.#names.statements.values())
-        if (each.shared === oldest) each.moveAway(link);
+        if (each instanceof Prepared && each.shared === oldest) each.moveAway(link);
       sendClose(this.#session, link, oldest.name);
     }
     replies.expectOwn("Close", link);

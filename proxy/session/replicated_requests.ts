@@ -26,6 +26,7 @@ import type { Pause, Script } from "./scripts.ts";
 import type { ReplicatedStatement } from "./segment_messages.ts";
 import { Segments } from "./segments.ts";
 import type { SegmentsHost } from "./segments_host.ts";
+import type { StatementRegistry } from "./statement_registry.ts";
 import { ToldClient } from "./told_client.ts";
 import { UnitRuns } from "./unit_runs.ts";
 
@@ -62,7 +63,8 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     this.group = new ReplicaGroup(this);
     this.ends = new GroupEnds(this.group);
     this.runs = new UnitRuns(this, this.group, this.ends);
-    this.names = new ClientNames(router.session.prepared);
+    // Only this handler parses statements in the session.
+    this.names = new ClientNames(router.statements as StatementRegistry<ReplicatedStatement>);
     this.destinations = new Destinations(this, this.group);
     this.own = new OwnAnswers({
       ports,
@@ -78,7 +80,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     for (const { id, sink } of options.nodes) this.group.links[id] = new Replica(id, sink);
     this.group.changed();
     router.requests = this;
-    router.session.places = this.#segments.copies;
+    this.names.statements.places = this.#segments.copies;
   }
 
   get mustKeepNode(): boolean {

@@ -41,6 +41,7 @@ import {
   type RoutingFacts,
 } from "./remembered_routes.ts";
 import { SessionCluster } from "./session_cluster.ts";
+import { StatementRegistry } from "./statement_registry.ts";
 
 /** The engine's facts for routing, which are read again for each decision. */
 export interface RoutingEngine {
@@ -79,6 +80,7 @@ interface RoutedRequests {
 export class SessionRouter {
   readonly #engine: RoutingEngine;
   readonly session: RoutingSession;
+  readonly statements = new StatementRegistry();
   /** The known tables and functions, including those of this session. */
   readonly catalog: SessionCatalog;
   readonly #writes: RecentlyWritten;
@@ -87,7 +89,7 @@ export class SessionRouter {
   /** The texts of statements for several nodes, in native replication. */
   get texts(): NodeTexts {
     this.#texts ??= new NodeTexts({
-      session: this.session,
+      statements: this.statements,
       catalog: this.catalog,
       parser: this.#engine.parser,
       rules: () => this.#rules,
@@ -110,7 +112,7 @@ export class SessionRouter {
   }) {
     this.#log = options.log;
     this.#engine = options.engine;
-    this.session = new RoutingSession(options);
+    this.session = new RoutingSession(options, this.statements);
     this.catalog = options.engine.relcache.session(options.database);
     const mustKeepNode = () => this.session.status !== "I" || this.requests?.mustKeepNode === true;
     this.#cluster = new SessionCluster(options.engine, mustKeepNode);
@@ -382,7 +384,7 @@ export class SessionRouter {
   #whereTaken({ statement }: StatementFacts): Route | undefined {
     if (statement.kind !== "prepare" || this.session.failed) return undefined;
     const { name } = statement;
-    const nodes = this.session.statementOf(name)?.nodes;
+    const nodes = this.session.statements.known(name)?.nodes;
     if (nodes === undefined) return undefined;
     const primary = primaryOrMain(this.#cluster.state);
     const first = nodes[0] ?? primary;
@@ -425,6 +427,7 @@ export class SessionRouter {
     this.#forgetRoutes();
     const rules = this.#rules;
     const { failed } = this.session;
+    this.statements.sqlDone(facts, nodes, this.catalog, this.#texts?.rewritten);
     noteSuccess(this.session, facts, rules, this.catalog, nodes);
     if (rules.tracksWrites) {
       const committed = takeCommitted(this.session, facts, rules, failed);
@@ -434,21 +437,6 @@ export class SessionRouter {
       }
     }
     this.catalog.noteSuccess(facts, this.session.status !== "I");
-  }
-
-  /** A statement of SQL's PREPARE was also prepared on this node. */
-  alsoPrepared(name: string, node: NodeId): void {
-    const { prepared } = this.session;
-    const known = prepared.get(name);
-    if (known === undefined || known.nodes.includes(node)) return;
-    prepared.set(name, { ...known, nodes: [...known.nodes, node].sort((a, b) => a - b) });
-  }
-
-  notPrepared(name: string, node: NodeId): void {
-    const { prepared } = this.session;
-    const known = prepared.get(name);
-    if (known === undefined || !known.nodes.includes(node)) return;
-    prepared.set(name, { ...known, nodes: known.nodes.filter((id) => id !== node) });
   }
 
   noteError(where: "primary" | "elsewhere", inTransaction: boolean): void {
@@ -471,18 +459,7 @@ export class SessionRouter {
   regained(node: NodeId): void {
     this.#forgetRoutes();
     this.session.lostNodes.delete(node);
-    this.released(node);
-  }
-
-  /**
-   * The session has given back its connection to the node. Returns whether SQL had prepared statements
-   * there.
-   */
-  released(node: NodeId): boolean {
-    const { prepared } = this.session;
-    if (prepared.size === 0) return false;
-    for (const name of prepared.keys()) this.notPrepared(name, node);
-    return true;
+    this.statements.reconnected(node);
   }
 
   /**

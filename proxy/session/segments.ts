@@ -75,9 +75,9 @@ export class Segments {
     if (isAnsweredByPgpool(facts) || names.ownDeallocated(facts) !== undefined) {
       return yield* this.#parseOwn(name, facts, sql);
     }
-    if (names.own?.nameIsTaken(name)) return yield* this.#refuse(alreadyPrepared(name));
+    if (name !== "" && names.owns("S", name)) return yield* this.#refuse(alreadyPrepared(name));
     if (!isLong && facts.reason === "unparsable") session.ports.notes.unparsable(sql);
-    const known = names.statements.getNamed(name);
+    const known = names.statements.parsedNamed(name);
     if (known !== undefined) {
       // PostgreSQL will report that the name exists. The old statement stays.
       const why = "prepared_statement";
@@ -123,10 +123,10 @@ export class Segments {
     if (nameEnd < 0) return session.violation(noEndOfText);
     const portalName = text(raw, 5, portalEnd);
     const name = text(raw, portalEnd + 1, nameEnd);
-    if (yield* this.#batch.isCutOff(names.statements.get(name))) return;
+    if (yield* this.#batch.isCutOff(names.statements.parsed(name))) return;
     if (names.owns("S", name)) return yield* this.#toOwn(raw);
-    names.own?.forget("P", portalName);
-    const statement = names.statements.get(name) ?? this.copies.madeBySql(name);
+    names.own?.forgetPortal(portalName);
+    const statement = names.statements.parsed(name) ?? this.copies.madeBySql(name);
     if (statement === undefined) {
       yield* this.#batch.add(unknown(raw, "Bind", "S", name), this.#main());
       return;

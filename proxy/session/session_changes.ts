@@ -170,7 +170,7 @@ export class SessionChanges {
     if (this.natureOf(facts) === "writes") changes = mergedChanges(changes, unknownWrite);
     if (cache.fetches) changes = mergedChanges(changes, this.#cursorChanges);
     if (statement.kind === "execute" && !facts.multiStatement) {
-      const known = this.#session.router.session.statementOf(statement.name);
+      const known = this.#session.router.session.statements.known(statement.name);
       changes = mergedChanges(changes, known?.changes ?? unknownWrite);
     }
     if (this.#cache.heedsWrites || concernsDefinitions(changes)) return changes;

@@ -2,11 +2,11 @@
  * In native replication, tracks which nodes have which prepared statement, and prepares it on the others. A
  * statement is prepared again when its tables have changed since its Parse.
  */
+import type { NodeId } from "../../core/cluster/state.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import { quoteName } from "../../core/sql/quoting.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
-import type { Parsed } from "../routing/session_routing.ts";
-import { Closing, hasStatement, type NameChange, parsedAs } from "./client_names.ts";
+import { Closing, type NameChange } from "./client_names.ts";
 import { anyWriteSql } from "./effects.ts";
 import { namesUsed } from "./names_used.ts";
 import { closeOf, forgetOwn, runOwn } from "./own_messages.ts";
@@ -33,22 +33,16 @@ export class StatementCopies {
     return known.length > 0 ? known : members.slice(0, 1);
   }
 
-  /** The statement that a Parse has prepared by this name, as SQL's EXECUTE and DEALLOCATE need it. */
-  parsed(name: string): Parsed | undefined {
-    const statement = this.#session.names.statements.getNamed(name);
-    if (statement === undefined) return undefined;
-    return parsedAs(
-      statement,
-      this.knowing(statement).map(({ id }) => id),
-    );
+  nodesOf(statement: ReplicatedStatement): readonly NodeId[] {
+    return this.knowing(statement).map(({ id }) => id);
   }
 
   /** The statement of SQL's PREPARE with this name. A Bind of it has the effects of SQL's EXECUTE. */
   madeBySql(name: string): ReplicatedStatement | undefined {
     const { names, group, router } = this.#session;
-    const known = names.bySql.get(name);
+    const known = names.statements.bySql(name);
     if (known === undefined) return undefined;
-    const links = group.members.filter(({ id }) => known.nodes.includes(id));
+    const links = group.members.filter((each) => known.isOn(each));
     const sql = `EXECUTE ${quoteName(name)}`;
     const facts = router.facts(sql);
     const statement = unseen({ name, sql, facts, links });
@@ -57,7 +51,7 @@ export class StatementCopies {
   }
 
   #addedBySql(name: string): ReplicatedStatement["added"] {
-    const { added: asked = [], first = 0 } = this.#session.names.bySql.get(name) ?? {};
+    const { added: asked = [], first = 0 } = this.#session.names.statements.bySql(name) ?? {};
     return asked.length === 0 ? undefined : { asked, first };
   }
 
@@ -132,15 +126,15 @@ export class StatementCopies {
   }
 
   #carry(facts: StatementFacts, sql: string, replica: Replica, missing: MissingStatements): void {
-    const { router, group, names } = this.#session;
+    const { group, names } = this.#session;
     if (group.failed) return;
     for (const name of namesUsed(facts, sql)) {
-      const statement = names.statements.getNamed(name);
+      const statement = names.statements.parsedNamed(name);
       if (statement !== undefined) this.#bring(statement, replica, missing);
-      const known = names.bySql.get(name);
-      if (known === undefined || known.nodes.includes(replica.id)) continue;
-      router.alsoPrepared(name, replica.id);
-      missing.undo.push(() => router.notPrepared(name, replica.id));
+      const known = names.statements.bySql(name);
+      if (known === undefined || known.isOn(replica)) continue;
+      known.addNode(replica.id);
+      missing.undo.push(() => known.removeNode(replica.id));
       missing.messages.push(closeOf(name), forgetOwn, runOwn(known.text));
     }
   }
@@ -183,11 +177,10 @@ export class StatementCopies {
       return;
     }
     if (!(change instanceof Closing) || change.kind === "P") return;
-    const { name, statement, bySql } = change;
-    if (statement === undefined && bySql === undefined) return;
+    const { name, statement } = change;
+    if (statement === undefined) return;
     const before = this.#leftovers.get(name) ?? [];
-    const isThere = (each: Replica) =>
-      before.includes(each) || hasStatement(each, statement, bySql);
+    const isThere = (each: Replica) => before.includes(each) || statement.isOn(each);
     const { members } = this.#session.group;
     this.#leave(
       name,

@@ -5,8 +5,7 @@
 import type { NodeId } from "../../core/cluster/state.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import type { Protocol } from "../routing/route.ts";
-import type { Parsed } from "../routing/session_routing.ts";
-import { type ClientNames, parsedAs } from "./client_names.ts";
+import type { ClientNames } from "./client_names.ts";
 import { columnsChanged } from "./columns.ts";
 import type { DueResponse, NodeLink } from "./due_response.ts";
 import { mayExecute, mayUseNames } from "./effects.ts";
@@ -18,6 +17,7 @@ import { PreparedColumns } from "./prepared_columns.ts";
 import { AWAITED, type Questions } from "./questions.ts";
 import type { RepeatedParses } from "./repeated_parses.ts";
 import type { ReservedNames } from "./reserved_names.ts";
+import type { StatementRegistry } from "./statement_registry.ts";
 import type { Prepared } from "./statements.ts";
 
 const noLinks: readonly NodeLink[] = [];
@@ -25,6 +25,7 @@ const noLinks: readonly NodeLink[] = [];
 export class StatementPlaces {
   readonly #session: SessionContext;
   readonly #names: ClientNames;
+  readonly #statements: StatementRegistry;
   readonly #questions: Questions;
   readonly #parses: RepeatedParses;
   readonly #reserved: ReservedNames;
@@ -44,6 +45,7 @@ export class StatementPlaces {
   ) {
     this.#session = session;
     this.#names = names;
+    this.#statements = names.statements;
     this.#questions = questions;
     this.#parses = parses;
     this.#reserved = reserved;
@@ -60,13 +62,16 @@ export class StatementPlaces {
    */
   changedFor(facts: StatementFacts): string | undefined {
     if (this.#knownColumns?.anyChanged !== true) return undefined;
-    const executing = [facts, ...this.#names.executedBy(facts).map((executed) => executed.facts)];
+    const executing = [
+      facts,
+      ...this.#statements.executedBy(facts).map((executed) => executed.facts),
+    ];
     return executing.map(nameExecuted).find((name) => this.hasChanged(name));
   }
 
   hasChanged(name = ""): boolean {
     if (name === "" || this.#knownColumns?.anyChanged !== true) return false;
-    return this.#knownColumns.haveChanged(name, this.#names.statements.get(name));
+    return this.#knownColumns.haveChanged(name, this.#statements.parsed(name));
   }
 
   /** Refuses to execute a statement that would return other columns now. */
@@ -88,20 +93,9 @@ export class StatementPlaces {
     this.#knownColumns?.takeBack(name);
   }
 
-  /** The statement that a Parse has prepared by this name, as SQL's EXECUTE and DEALLOCATE need it. */
-  parsed(name: string): Parsed | undefined {
-    const statement = this.#names.statements.getNamed(name);
-    if (statement === undefined || statement.on.length === 0) return undefined;
-    return parsedAs(statement, this.#nodesOf(statement));
-  }
-
-  /** The nodes that have the statement whose name was defined last. */
-  lastParsedOn(): readonly NodeId[] {
-    const { last } = this.#names.statements;
-    return last === undefined ? [] : this.#nodesOf(last);
-  }
-
-  #nodesOf({ named }: Prepared): NodeId[] {
+  /** The nodes on which SQL finds a statement of Parse; undefined when no node was sent its Parse. */
+  nodesOf({ on, named }: Prepared): readonly NodeId[] | undefined {
+    if (on.length === 0) return undefined;
     const { links } = this.#session.replies;
     const known = named.filter((link) => links[link.id] === link);
     return known.map(({ id }) => id).sort((a, b) => a - b);
@@ -113,9 +107,9 @@ export class StatementPlaces {
    */
   carriedBySql(name: string): boolean {
     const { router, replies, primaryLink } = this.#session;
-    if (this.#names.statements.get(name) !== undefined) return true;
-    const known = this.#names.bySql.get(name);
-    if (known === undefined || known.nodes.includes(primaryLink.id)) return true;
+    if (this.#statements.parsed(name) !== undefined) return true;
+    const known = this.#statements.bySql(name);
+    if (known === undefined || known.isOn(primaryLink)) return true;
     if (router.failed || !replies.empty) return false;
     if (!this.#session.nodes.mayFollow(this.#session.nodes.write, primaryLink)) return false;
     if (this.#columns.askHolder(name, primaryLink, "extended")) return false;
@@ -131,7 +125,7 @@ export class StatementPlaces {
 
   /** The nodes on which SQL's PREPARE has made a statement of this name. */
   preparedBySql(name: string): readonly NodeLink[] | undefined {
-    const nodes = this.#names.bySql.get(name)?.nodes;
+    const nodes = this.#statements.bySql(name)?.nodes;
     return nodes && this.#session.nodes.linksOf(nodes);
   }
 
@@ -190,7 +184,7 @@ export class StatementPlaces {
     if (this.#toReserve === undefined) return;
     const { link, names, protocol } = this.#toReserve;
     this.#toReserve = undefined;
-    const missing = names.filter((name) => this.#names.isMissingOn(link, name));
+    const missing = names.filter((name) => this.#statements.isMissingOn(link, name));
     for (const name of missing) this.#reserved.reserve(link, name);
     if (protocol === "extended" || link.inSegment) link.inSegment = true;
     else if (missing.length > 0) sendSync(this.#session, link);
@@ -210,9 +204,9 @@ export class StatementPlaces {
    */
   #missing(link: NodeLink, facts: StatementFacts, sql: string): readonly string[] {
     const missing = new Set<string>();
-    for (const use of [{ facts, sql }, ...this.#names.executedBy(facts)].reverse()) {
+    for (const use of [{ facts, sql }, ...this.#statements.executedBy(facts)].reverse()) {
       for (const name of namesUsed(use.facts, use.sql)) {
-        if (this.#names.isMissingOn(link, name)) missing.add(name);
+        if (this.#statements.isMissingOn(link, name)) missing.add(name);
       }
     }
     return [...missing];
@@ -220,7 +214,7 @@ export class StatementPlaces {
 
   /** Asks a node that has the statement for its columns if they are needed. Returns whether it was asked. */
   #askHolder(name: string, to: NodeLink, protocol: Protocol): boolean {
-    const statement = this.#names.statements.get(name);
+    const statement = this.#statements.parsed(name);
     return statement === undefined
       ? this.#columns.askHolder(name, to, protocol)
       : this.#columns.askHolderOf(statement, to, protocol);
@@ -228,20 +222,19 @@ export class StatementPlaces {
 
   /** Returns whether the answer must be waited for, as the columns may have changed. */
   #prepareHere(link: NodeLink, name: string): boolean {
-    const statement = this.#names.statements.get(name);
+    const statement = this.#statements.parsed(name);
     if (statement !== undefined) {
       this.#parses.nameOn(link, statement);
       return this.#columns.compareParsed(link, statement);
     }
-    this.#prepareBySql(link, name, this.#names.bySql.get(name)?.sql ?? "");
+    this.#prepareBySql(link, name, this.#statements.bySql(name)?.sql ?? "");
     return this.#columns.compare(link, name);
   }
 
   /** Runs a PREPARE of the client on another node. */
   #prepareBySql(link: NodeLink, name: string, sql: string): void {
-    const { router } = this.#session;
     this.#reserved.free(link, name);
-    this.#questions.run(link, sql, () => router.alsoPrepared(name, link.id));
+    this.#questions.run(link, sql, () => this.#statements.bySql(name)?.addNode(link.id));
   }
 
   /**
@@ -263,17 +256,17 @@ export class StatementPlaces {
   #leavePlace(name: string): void {
     const { primaryLink } = this.#session;
     const on = this.#linksKnowing(name);
-    const isKnown = on.length > 0 || this.#names.statements.get(name)?.shared !== undefined;
+    const isKnown = on.length > 0 || this.#statements.parsed(name)?.shared !== undefined;
     if (isKnown && !on.includes(primaryLink)) this.#forgetOn(primaryLink, name);
   }
 
   /** An empty `name` means all statements. `done`: nodes that have removed them already. */
   #forget(name: string, done: readonly NodeLink[]): void {
-    for (const each of name === "" ? this.#names.statementNames : [name]) {
+    for (const each of name === "" ? this.#statements.names : [name]) {
       for (const link of this.#linksKnowing(each, this.#reserved.linksOf(each))) {
         if (!done.includes(link)) this.#forgetOn(link, each);
       }
-      this.#names.remove(each);
+      this.#statements.delete(each);
     }
   }
 
@@ -281,7 +274,7 @@ export class StatementPlaces {
   #linksKnowing(name: string, reserved = noLinks): readonly NodeLink[] {
     const { links } = this.#session.replies;
     return links.filter(
-      (link) => link && (this.#names.isOn(link, name) || reserved.includes(link)),
+      (link) => link && (this.#statements.isOn(link, name) || reserved.includes(link)),
     ) as NodeLink[];
   }
 

@@ -10,6 +10,7 @@ import type { Description } from "./columns.ts";
 import { NodeLink, nobody } from "./due_response.ts";
 import { mayReturnRows } from "./effects.ts";
 import { byteText } from "./messages.ts";
+import type { OwnStatement, SqlStatement } from "./settled_statements.ts";
 import type { SharedStatement } from "./shared_statements.ts";
 
 /** Marks the Execute of a portal whose statement pgpool does not know. */
@@ -18,6 +19,10 @@ export const UNKNOWN = "unknown";
 /** Represents connections of the session that now serve other clients. */
 const nowhere = new NodeLink(-1 as NodeId, nobody);
 
+/** What a name stands for: a statement of Parse, one of SQL's PREPARE, or one that pgpool answers. */
+export type NamedStatement<S extends Prepared = Prepared> = S | SqlStatement | OwnStatement;
+
+/** A statement of Parse that servers answer. */
 export class Prepared {
   readonly name: string;
   readonly sql: string;
@@ -38,7 +43,7 @@ export class Prepared {
   /** A number that grows with each Parse and Close. */
   readonly serial: number;
   /** The earlier statement of this name. The name stands for it again when this Parse was discarded. */
-  previous: this | undefined;
+  previous: NamedStatement<this> | undefined;
   /** The Parse was discarded or has failed. */
   isDiscarded = false;
   /**
@@ -159,6 +164,10 @@ export class Prepared {
     return this.shared === undefined ? this.on : this.#named;
   }
 
+  isOn(link: NodeLink): boolean {
+    return this.named.includes(link);
+  }
+
   nameOn(link: NodeLink): void {
     this.#named.push(link);
   }
@@ -237,11 +246,6 @@ export class Names<T> {
     return this.#named?.get(name);
   }
 
-  /** The entry whose name was added last. */
-  get last(): T | undefined {
-    return [...(this.#named?.values() ?? [])].at(-1);
-  }
-
   /** Whether there are other entries than the unnamed one. */
   get hasNamed(): boolean {
     return this.#named !== undefined && this.#named.size > 0;
@@ -262,7 +266,7 @@ export class Names<T> {
 
   clear(): void {
     this.#unnamed = undefined;
-    this.#named?.clear();
+    this.clearNamed();
   }
 
   /** Removes the named entries, as DEALLOCATE ALL and DISCARD ALL do. The unnamed one stays. */
@@ -277,9 +281,9 @@ export class Names<T> {
 }
 
 /** A statement or portal that a message of the extended protocol makes under a name. */
-interface Trusted {
+interface Trusted<T> {
   readonly name: string;
-  previous: this | undefined;
+  previous: T | undefined;
   isDiscarded: boolean;
 }
 
@@ -287,7 +291,7 @@ interface Trusted {
  * Names that stay right although pgpool does not wait for the answers. A message may turn out to be
  * discarded after an error when later messages with the same name were already sent.
  */
-export class TrustedNames<T extends Trusted> extends Names<T> {
+export class TrustedNames<T extends Trusted<T>> extends Names<T> {
   make(made: T): void {
     made.previous = this.get(made.name);
     this.set(made.name, made);
@@ -330,37 +334,5 @@ export class PortalNames<S extends Prepared, L extends NodeLink> extends Trusted
       while (later.previous?.isAnswered === false) later = later.previous;
       later.previous = undefined;
     }
-  }
-}
-
-export class PreparedNames<S extends Prepared = Prepared> extends TrustedNames<S> {
-  /** Removes the earlier entries of the name too, which a discarded Close may have left. */
-  closed(name: string, serial: number): void {
-    let later = this.get(name);
-    if (later === undefined) return;
-    if (later.serial < serial) {
-      this.delete(name);
-      return;
-    }
-    while (later.previous !== undefined && later.previous.serial > serial) later = later.previous;
-    later.previous = undefined;
-  }
-
-  /** The Close of this statement was discarded. */
-  notClosed(closing: S | undefined): void {
-    let statement = closing;
-    while (statement !== undefined && !statement.exists) statement = statement.previous;
-    this.reopen(statement);
-  }
-
-  /**
-   * The Parse has failed on `links`. `skipped`: it was discarded. An unnamed Parse removes the earlier
-   * statement only when the server has read it.
-   */
-  notParsed(statement: S, links: readonly NodeLink[], skipped: boolean): void {
-    for (const link of links) statement.forget(link);
-    if (statement.exists) return;
-    if (!skipped && statement.name === "") statement.previous = undefined;
-    this.undo(statement);
   }
 }

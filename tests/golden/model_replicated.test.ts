@@ -181,7 +181,7 @@ test("EXECUTE of what writes runs on every node, also where only some know the s
   const stage = new Stage({ nodes: 3, mode: "native_replication", random: () => 0.5 });
   stage.say(query("PREPARE r AS INSERT INTO t VALUES (1)"));
   stage.settle();
-  for (const id of [1, 2]) stage.router.notPrepared("r", nodeId(id));
+  for (const id of [1, 2]) stage.router.statements.bySql("r")?.removeNode(nodeId(id));
   stage.say(query("EXECUTE r"));
   stage.settle();
   expect(stage.stores.map(({ rows }) => rows)).toEqual([1, 1, 1]);

@@ -273,7 +273,7 @@ test("what would happen is foretold, and nothing is changed by asking", () => {
     const texts = (cases as readonly { readonly sql: string }[]).map(({ sql }) => sql);
     for (const sql of texts) {
       const facts = parser.facts(sql);
-      const stateOf = () => JSON.stringify([router.session, [...router.session.prepared]]);
+      const stateOf = () => JSON.stringify([router.session, [...router.statements.values()]]);
       // Its isolation level is asked for when it is wanted, here or there.
       if (router.session.isolation === "unknown" && router.session.status !== "I") {
         answering(router, () => router.decide(parser.facts("SELECT 1"), "SELECT 1", "simple"));

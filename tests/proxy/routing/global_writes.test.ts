@@ -16,6 +16,7 @@ import {
 } from "../../../proxy/routing/session_routing.ts";
 import type { RoutingView } from "../../../proxy/routing/view.ts";
 import { noteSent, takeCommitted } from "../../../proxy/routing/written_tables.ts";
+import { StatementRegistry } from "../../../proxy/session/statement_registry.ts";
 import { catalogOf, clusterOf, rulesOf, trackingOf } from "./rules.ts";
 
 let parser: StatementParser;
@@ -43,11 +44,13 @@ beforeEach(() => {
     random: () => 0.5,
     writes: writes.of("d"),
   };
-  mine = new RoutingSession({ user: "a", database: "d" });
-  other = new RoutingSession({ user: "b", database: "d" });
+  mine = new RoutingSession({ user: "a", database: "d" }, new StatementRegistry());
+  other = new RoutingSession({ user: "b", database: "d" }, new StatementRegistry());
 });
 
 type Step = readonly [sql: string, status: TransactionStatus];
+
+const statementsOf = (session: RoutingSession) => session.statements as StatementRegistry;
 
 function run(session: RoutingSession, steps: readonly Step[]): void {
   for (const [sql, status] of steps) {
@@ -55,6 +58,7 @@ function run(session: RoutingSession, steps: readonly Step[]): void {
     const { failed } = session;
     noteSent(session, facts, rules);
     noteReady(session, status);
+    statementsOf(session).sqlDone(facts, [nodeId(0)], view.catalog);
     noteSuccess(session, facts, rules, view.catalog, [nodeId(0)]);
     writes.record("d", takeCommitted(session, facts, rules, failed));
   }
@@ -169,8 +173,8 @@ test("what EXECUTE reads counts like what a SELECT reads", () => {
     ["PREPARE q AS SELECT * FROM u", "I"],
   ]);
   for (const name of ["p", "q"]) {
-    const known = other.prepared.get(name);
-    if (known !== undefined) other.prepared.set(name, { ...known, nodes: [nodeId(1)] });
+    const known = statementsOf(other).bySql(name);
+    if (known !== undefined) known.nodes = [nodeId(1)];
   }
   expect(why(other, "EXECUTE p")).toBe("prepared_statement");
   run(mine, [["INSERT INTO t VALUES (1)", "I"]]);

@@ -2,7 +2,6 @@
 
 import { beforeAll, beforeEach, describe, expect, test } from "bun:test";
 import { type BackendNode, type ClusterState, nodeId } from "../../../core/cluster/state.ts";
-import { noChanges } from "../../../core/sql/cache_facts.ts";
 import { StatementParser } from "../../../proxy/parser.ts";
 import type { CatalogLookups } from "../../../proxy/routing/catalog_lookups.ts";
 import type { Freshness } from "../../../proxy/routing/freshness.ts";
@@ -19,6 +18,8 @@ import {
 } from "../../../proxy/routing/session_routing.ts";
 import type { RoutingView } from "../../../proxy/routing/view.ts";
 import { noteSent } from "../../../proxy/routing/written_tables.ts";
+import { StatementRegistry } from "../../../proxy/session/statement_registry.ts";
+import { Prepared } from "../../../proxy/session/statements.ts";
 import { catalogOf, clusterOf, nothingWritten, rulesOf, type Settings } from "./rules.ts";
 
 let parser: StatementParser;
@@ -35,8 +36,10 @@ const known = catalogOf({
 });
 
 let session: RoutingSession;
+let registry: StatementRegistry;
 beforeEach(() => {
-  session = new RoutingSession({ user: "u", database: "d" });
+  registry = new StatementRegistry();
+  session = new RoutingSession({ user: "u", database: "d" }, registry);
   session.isolation = "read_committed";
   session.defaultIsolation = "read_committed";
 });
@@ -82,8 +85,19 @@ function succeed(
     const route = decideRoute(facts, sql, "simple", session, view);
     noteSent(session, facts, view.rules);
     noteReady(session, status);
+    registry.sqlDone(facts, nodesOf(route).nodes, view.catalog);
     noteSuccess(session, facts, view.rules, view.catalog, nodesOf(route).nodes);
   }
+}
+
+/** A Parse has prepared the statement "p" on these nodes. */
+function parsedOn(nodes: readonly number[], reads = true): void {
+  const sql = reads ? "SELECT 1" : "SET work_mem = 64";
+  const given = { sql, facts: parser.facts(sql), message: new Uint8Array() };
+  const statement = new Prepared({ name: "p", ...given, links: [], why: "read" });
+  statement.confirmed = true;
+  registry.set("p", statement);
+  registry.places = { nodesOf: () => nodes.map(nodeId) };
 }
 
 describe("every route says why", () => {
@@ -749,11 +763,11 @@ describe("statements made by PREPARE", () => {
 
   test("are listed by the node that has the latest of a Parse, where PREPARE made none", () => {
     const sql = "SELECT name FROM pg_prepared_statements";
-    session.lastParsedOn = () => [nodeId(1)];
+    parsedOn([1]);
     expect(decide(sql)).toMatchObject({ nodes: [nodeId(1)], why: "prepared_statement" });
-    session.lastParsedOn = () => [nodeId(0)];
+    parsedOn([0]);
     expect(nodesOf(decide(sql)).why).toBe("system_catalog");
-    session.lastParsedOn = () => [nodeId(1)];
+    parsedOn([1]);
     succeed([["PREPARE q AS DELETE FROM t", "I"]]);
     expect(nodesOf(decide(sql)).why).toBe("system_catalog");
   });
@@ -783,18 +797,7 @@ describe("statements made by PREPARE", () => {
   });
 
   test("are found by the name of a Parse as well, but after their own", () => {
-    session.parsed = (name) =>
-      name === "p"
-        ? {
-            nodes: [nodeId(0)],
-            reads: true,
-            readTables: [],
-            changedTables: [],
-            inserts: [],
-            added: [],
-            changes: noChanges,
-          }
-        : undefined;
+    parsedOn([0]);
     expect(nodesOf(decide("EXECUTE p")).nodes).toEqual([nodeId(0)]);
     succeed([read]);
     expect(nodesOf(decide("EXECUTE p")).nodes).toEqual([nodeId(1)]);
@@ -843,29 +846,13 @@ describe("statements made by PREPARE", () => {
       ],
     ];
     test.each(rows)("%s", (_, nodes, reads, writesFirst, expected) => {
-      session.parsed = () => ({
-        nodes: nodes.map(nodeId),
-        reads,
-        readTables: [],
-        changedTables: [],
-        inserts: [],
-        added: [],
-        changes: noChanges,
-      });
+      parsedOn(nodes, reads);
       if (writesFirst) succeed(wrote);
       expect(decide("EXECUTE p")).toMatchObject(expected);
     });
 
     test("are deallocated wherever they are", () => {
-      session.parsed = () => ({
-        nodes: [0, 1].map(nodeId),
-        reads: true,
-        readTables: [],
-        changedTables: [],
-        inserts: [],
-        added: [],
-        changes: noChanges,
-      });
+      parsedOn([0, 1]);
       expect(nodesOf(decide("DEALLOCATE p")).nodes).toEqual([0, 1].map(nodeId));
     });
   });
@@ -1007,7 +994,7 @@ describe("where pgpool replicates", () => {
   test("EXECUTE asks what it inserts into, also where no node knows the statement any more", () => {
     const prepare = parser.facts("PREPARE p AS INSERT INTO t VALUES (1)");
     const view = viewOf(around);
-    noteSuccess(session, prepare, view.rules, view.catalog, []);
+    registry.sqlDone(prepare, [], view.catalog);
     const catalog = { ...view.catalog, columns: () => undefined };
     const route = decide("EXECUTE p", { ...around, catalog });
     if (route.kind !== "ask") throw new Error(`decided ${route.kind}`);

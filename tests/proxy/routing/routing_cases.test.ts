@@ -18,6 +18,7 @@ import {
 } from "../../../proxy/routing/session_routing.ts";
 import type { RoutingView } from "../../../proxy/routing/view.ts";
 import { noteSent } from "../../../proxy/routing/written_tables.ts";
+import { StatementRegistry } from "../../../proxy/session/statement_registry.ts";
 import {
   asWeDo,
   caseGroups,
@@ -47,6 +48,7 @@ class Walk {
   readonly view: RoutingView;
   readonly #temporary = new Set<string>();
   readonly #status: TransactionStatus[] = ["I", "I", "I"];
+  readonly #statements = new StatementRegistry();
   #serializable = false;
 
   constructor(
@@ -54,11 +56,14 @@ class Walk {
     settings: { readonly [name: string]: string },
     row: RoutingCase,
   ) {
-    this.session = new RoutingSession({
-      user: row.user ?? "postgres",
-      database: row.database ?? "test",
-      applicationName: row.application_name ?? "",
-    });
+    this.session = new RoutingSession(
+      {
+        user: row.user ?? "postgres",
+        database: row.database ?? "test",
+        applicationName: row.application_name ?? "",
+      },
+      this.#statements,
+    );
     const catalog = catalogOf({
       volatile: volatileFunctions,
       leaves: { setval: "objects" }, // what lastval() gives
@@ -105,6 +110,7 @@ class Walk {
     if (/^ROLLBACK$/.test(sql)) this.#temporary.clear();
     this.#serializable = /SERIALIZABLE/.test(sql) && /^(?:BEGIN|SET TRANSACTION)/.test(sql);
     noteReady(session, this.#status[0] ?? "I");
+    this.#statements.sqlDone(facts, route.nodes, view.catalog);
     noteSuccess(session, facts, view.rules, view.catalog, route.nodes);
   }
 

@@ -1,8 +1,8 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../core/cluster/state.ts";
-import type { SqlPrepared } from "../../../proxy/routing/session_routing.ts";
 import { ClientNames } from "../../../proxy/session/client_names.ts";
 import { NodeLink } from "../../../proxy/session/due_response.ts";
+import { StatementRegistry } from "../../../proxy/session/statement_registry.ts";
 import { Portal, Prepared } from "../../../proxy/session/statements.ts";
 import { parser } from "../../golden/stage.ts";
 
@@ -13,10 +13,15 @@ function statement(name: string, sql = "SELECT 1"): Prepared {
   return new Prepared({ name, sql, facts, message: new Uint8Array(), links: [link], why: "read" });
 }
 
+/** The text has succeeded on the node. */
+function succeed({ statements }: ClientNames, sql: string): void {
+  statements.sqlDone(parser.facts(sql), [link.id], { columns: () => undefined });
+}
+
 const portal = (name: string) => new Portal(name, statement("s"), [link], "read", 1);
 
 test("a Close that was discarded leaves the portal, whatever was bound by its name since", () => {
-  const names = new ClientNames(new Map());
+  const names = new ClientNames(new StatementRegistry());
   const open = names.bind(portal("p"));
   const closing = names.close("P", "p");
   expect(names.portals.get("p")).toBeUndefined();
@@ -28,7 +33,7 @@ test("a Close that was discarded leaves the portal, whatever was bound by its na
 });
 
 test("the end of a transaction takes the portals that were bound before it, not those bound behind it", () => {
-  const names = new ClientNames(new Map());
+  const names = new ClientNames(new StatementRegistry());
   for (const name of ["p", "q"]) names.settled(names.bind(portal(name)), [link], "good");
   const [later, other] = [names.bind(portal("p")), names.bind(portal("r"))];
   names.portals.transactionEnded();
@@ -38,7 +43,7 @@ test("the end of a transaction takes the portals that were bound before it, not 
 });
 
 test("a query removes the unnamed statement and portal, though an earlier Close of them was discarded", () => {
-  const names = new ClientNames(new Map());
+  const names = new ClientNames(new StatementRegistry());
   names.settled(names.parse(statement("")), [link], "good");
   names.settled(names.bind(portal("")), [link], "good");
   const closings = [names.close("S", ""), names.close("P", "")];
@@ -49,12 +54,14 @@ test("a query removes the unnamed statement and portal, though an earlier Close 
 });
 
 test("a Close that was discarded leaves what SQL has prepared", () => {
-  const made = { sql: "SELECT 1" } as SqlPrepared;
-  const names = new ClientNames(new Map([["s", made]]));
+  const names = new ClientNames(new StatementRegistry());
+  succeed(names, "PREPARE s AS SELECT 1");
+  const made = names.statements.bySql("s");
+  expect(made).toBeDefined();
   const closing = names.close("S", "s");
-  expect(names.isTaken("s")).toBe(false);
+  expect(names.statements.isTaken("s")).toBe(false);
   names.settled(closing, [link], "skipped");
-  expect(names.bySql.get("s")).toBe(made);
+  expect(names.statements.bySql("s")).toBe(made);
 });
 
 test.each([
@@ -65,7 +72,7 @@ test.each([
 ])(
   "the query %j (in a failed transaction: %p) leaves the unnamed portal: %p",
   (sql, isFailed, stays) => {
-    const names = new ClientNames(new Map());
+    const names = new ClientNames(new StatementRegistry());
     names.parse(statement(""));
     names.bind(portal(""));
     names.querySent(parser.facts(sql), isFailed);
@@ -75,11 +82,43 @@ test.each([
 );
 
 test("DEALLOCATE among several statements undoes what Parse and what SQL has made", () => {
-  const names = new ClientNames(new Map([["b", {} as SqlPrepared]]));
+  const names = new ClientNames(new StatementRegistry());
+  succeed(names, "PREPARE b AS SELECT 1");
   for (const name of ["a", "c", ""]) names.parse(statement(name));
-  names.sqlDone(parser.facts("DEALLOCATE a; DEALLOCATE b"));
-  expect(["a", "b", "c"].map((name) => names.isTaken(name))).toEqual([false, false, true]);
-  names.sqlDone(parser.facts("DEALLOCATE ALL"));
-  expect(names.isTaken("c")).toBe(false);
+  succeed(names, "DEALLOCATE a; DEALLOCATE b");
+  expect(["a", "b", "c"].map((name) => names.statements.isTaken(name))).toEqual([
+    false,
+    false,
+    true,
+  ]);
+  succeed(names, "DEALLOCATE ALL");
+  expect(names.statements.isTaken("c")).toBe(false);
   expect(names.statements.get("")).toBeDefined();
+});
+
+test.each(["before", "behind"])(
+  "a Parse that fails leaves the name to a PREPARE that was answered %s its sending",
+  (when) => {
+    const names = new ClientNames(new StatementRegistry());
+    const { statements } = names;
+    if (when === "before") succeed(names, "PREPARE s AS SELECT 1");
+    const refused = names.parse(statement("s"));
+    if (when === "behind") succeed(names, "PREPARE s AS SELECT 1");
+    expect(statements.parsed("s")).toBe(refused);
+    expect(statements.known("s")?.sql).toBe("PREPARE s AS SELECT 1");
+    names.settled(refused, [link], "failed");
+    expect(statements.parsed("s")).toBeUndefined();
+    expect(statements.known("s")?.sql).toBe("PREPARE s AS SELECT 1");
+    expect(statements.hasBySql).toBe(true);
+    names.settled(names.close("S", "s"), [link], "good");
+    expect([statements.isTaken("s"), statements.hasBySql]).toEqual([false, false]);
+  },
+);
+
+test("a Parse that succeeds takes the name from a PREPARE that a function has deallocated", () => {
+  const names = new ClientNames(new StatementRegistry());
+  succeed(names, "PREPARE s AS SELECT 1");
+  names.settled(names.parse(statement("s")), [link], "good");
+  expect(names.statements.bySql("s")).toBeUndefined();
+  expect(names.statements.hasBySql).toBe(false);
 });

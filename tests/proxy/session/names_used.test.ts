@@ -33,17 +33,12 @@ test("PREPARE and EXECUTE look at no other statement that the session has prepar
     stage.settle();
   };
   for (let i = 0; i < 10; i++) query(`PREPARE q${i} AS SELECT ${i}`);
-  const { prepared } = stage.router.session;
-  expect(prepared.size).toBe(10);
-  const walks = [
-    spyOn(prepared, Symbol.iterator),
-    spyOn(prepared, "keys"),
-    spyOn(prepared, "values"),
-    spyOn(prepared, "entries"),
-  ];
+  const { statements } = stage.router;
+  expect(statements.names.length).toBe(10);
+  const walk = spyOn(statements, "values");
   for (const sql of ["PREPARE one AS SELECT 1", "EXECUTE one", "BEGIN; EXECUTE one; COMMIT"]) {
     query(sql);
   }
-  expect(prepared.size).toBe(11);
-  for (const walk of walks) expect(walk).not.toHaveBeenCalled();
+  expect(walk).not.toHaveBeenCalled();
+  expect(statements.names.length).toBe(11);
 });

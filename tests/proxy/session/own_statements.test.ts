@@ -4,12 +4,14 @@ import { decodeBackend } from "../../../core/wire/backend.ts";
 import { FrameDecoder, frameOf } from "../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { OwnStatements } from "../../../proxy/session/own_statements.ts";
+import { StatementRegistry } from "../../../proxy/session/statement_registry.ts";
 import { parser } from "../../golden/stage.ts";
 
 const table = { columns: ["a", "b"], rows: [["1", "x"]] };
 
 function answerTo(parameters: readonly string[], resultFormats: readonly (0 | 1)[]) {
   const own = new OwnStatements(
+    new StatementRegistry(),
     () => table,
     () => ({ kind: "table", table }),
   );

@@ -2,7 +2,8 @@ import { expect, test } from "bun:test";
 import { nodeId } from "../../../core/cluster/state.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { NodeLink } from "../../../proxy/session/due_response.ts";
-import { Prepared, PreparedNames } from "../../../proxy/session/statements.ts";
+import { StatementRegistry } from "../../../proxy/session/statement_registry.ts";
+import { Prepared } from "../../../proxy/session/statements.ts";
 
 /** An unnamed statement that no node knows. */
 function statement(serial: number): Prepared {
@@ -20,7 +21,7 @@ function statement(serial: number): Prepared {
 }
 
 test("a Close that was discarded leaves what was answered from memory", () => {
-  const names = new PreparedNames();
+  const names = new StatementRegistry();
   const kept = statement(1);
   kept.isKept = true;
   names.set("", kept);
@@ -30,7 +31,7 @@ test("a Close that was discarded leaves what was answered from memory", () => {
 });
 
 test("so does a Parse that was to take it to a node", () => {
-  const names = new PreparedNames();
+  const names = new StatementRegistry();
   const kept = statement(1);
   kept.isKept = true;
   names.set("", kept);
@@ -39,7 +40,7 @@ test("so does a Parse that was to take it to a node", () => {
 });
 
 test("a Close that was discarded brings back nothing whose Parse had failed", () => {
-  const names = new PreparedNames();
+  const names = new StatementRegistry();
   const failed = statement(1);
   names.set("", failed);
   names.delete("");
@@ -48,7 +49,7 @@ test("a Close that was discarded brings back nothing whose Parse had failed", ()
 });
 
 test("a Parse that is sent again after it had failed is what a discarded one leaves", () => {
-  const names = new PreparedNames();
+  const names = new StatementRegistry();
   const again = statement(1);
   names.set("", again);
   names.notParsed(again, [], false);

@@ -1,0 +1,40 @@
+/** What routing knows of the prepared statements of a session. It only reads them. */
+import type { NodeId } from "../../core/cluster/state.ts";
+import type { Changes, RelationName } from "../../core/sql/facts.ts";
+
+/** A prepared statement. A read on several nodes is executed on one of them. */
+export type KnownStatement = {
+  /** The nodes that have it, ascending. */
+  readonly nodes: readonly NodeId[];
+  /** The text of SQL's PREPARE. A statement of Parse has none. */
+  readonly sql?: string;
+  readonly reads: boolean;
+  /** The tables that each execution reads, if it only reads. */
+  readonly readTables: readonly RelationName[];
+  /** The tables that each execution changes. */
+  readonly changedTables: readonly string[];
+  /** The tables into which each execution inserts. */
+  readonly inserts: readonly RelationName[];
+  /**
+   * For native replication: the values that each execution must add to the arguments (core/sql/rewrite.ts).
+   */
+  readonly added: readonly string[];
+  /** The same for the query cache. */
+  readonly changes: Changes;
+  /** Each execution must run on the primary, whatever snapshot its transaction has. */
+  readonly isPrimarys: boolean;
+  /** Whether the statement is itself a PREPARE, EXECUTE or DEALLOCATE, which is possible with Parse. */
+  readonly usesNames?: boolean;
+};
+
+export interface PreparedStatements {
+  /** The statement that SQL's EXECUTE and DEALLOCATE find on servers under this name. */
+  known(name: string): KnownStatement | undefined;
+  /** The nodes with the last statement of SQL's PREPARE, or else with the last named one of a Parse. */
+  lastPreparedOn(): readonly NodeId[];
+}
+
+export const noStatements: PreparedStatements = {
+  known: () => undefined,
+  lastPreparedOn: () => [],
+};
