@@ -179,3 +179,6 @@ export class NodeLink {
 export function endsRequest(due: DueResponse | undefined): boolean {
   return due?.kind === "Sync" || due?.kind === "Query" || due?.kind === "FunctionCall";
 }
+
+/** Stands for a connection that the session does not have, such as one that serves other clients now. */
+export const nowhere = new NodeLink(-1 as NodeId, nobody);

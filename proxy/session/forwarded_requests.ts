@@ -65,9 +65,9 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     for (const node of options.nodes) this.replies.attach(node.id, node.sink);
     const primaryLink = this.replies.links[options.primary];
     if (primaryLink === undefined) throw new Error(`no connection to node ${options.primary}`);
-    this.replies.statusLink = primaryLink;
+    this.replies.primaryLink = primaryLink;
     this.#losses = new Losses(this, session);
-    this.nodes = new SessionNodes(this.replies, primaryLink, ports, this.#losses);
+    this.nodes = new SessionNodes(this.replies, ports, this.#losses);
     this.transactions = new Transactions(this);
     this.segment = new Segment(this);
     this.#transparent = options.transparent === true;
@@ -112,7 +112,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   }
 
   get primaryLink(): NodeLink {
-    return this.nodes.primaryLink;
+    return this.replies.primaryLink;
   }
 
   get inTransaction(): boolean {
@@ -356,8 +356,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   #writesGoTo(link: NodeLink): void {
     const from = this.primaryLink;
-    this.nodes.primaryLink = link;
-    this.replies.statusLink = link;
+    this.replies.primaryLink = link;
     this.ports.primaryMoved(from, link);
   }
 

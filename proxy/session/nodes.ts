@@ -25,22 +25,20 @@ export class SessionNodes {
   #held: "nothing" | "statements" | "all" = "nothing";
   /** Lists with one node, which are created once, so that the usual case allocates nothing. */
   readonly #alones: (readonly NodeLink[] | undefined)[] = [];
-  /**
-   * The primary, or the main node. The client receives its answer when several nodes are asked, and its
-   * parameters.
-   */
-  primaryLink: NodeLink;
   /** Is created with the first transaction that need not begin on all nodes at once. */
   unbegun: UnbegunNodes | undefined;
 
-  constructor(replies: Replies, primaryLink: NodeLink, ports: Ports, losses: Judged) {
+  constructor(replies: Replies, ports: Ports, losses: Judged) {
     this.#replies = replies;
-    this.primaryLink = primaryLink;
     this.#ports = ports;
     this.#losses = losses;
   }
 
   // ---------------------------------------------------------------- who
+
+  get primaryLink(): NodeLink {
+    return this.#replies.primaryLink;
+  }
 
   linksOf(nodes: readonly NodeId[]): readonly NodeLink[] {
     const { links } = this.#replies;

@@ -139,7 +139,7 @@ class RepeatedRead implements RelayHost {
     replies.isMidRequest = false;
     link.touched = true;
     unanswered.begin(true);
-    if (link !== replies.statusLink) unanswered.add(request, 0, request.length);
+    if (link !== replies.primaryLink) unanswered.add(request, 0, request.length);
   }
 
   slowDown(who: "node" | "client"): void {

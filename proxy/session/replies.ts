@@ -20,6 +20,7 @@ import {
   IDLE,
   IN_TRANSACTION,
   type NodeLink,
+  nowhere,
 } from "./due_response.ts";
 import { readyWith } from "./messages.ts";
 import { PartialFrame } from "./partial_frame.ts";
@@ -49,8 +50,11 @@ export class Replies extends DueOrder {
   observer: { fromNode(node: NodeId, type: number): void } | undefined;
   /** Receives all bytes for the client while it is set. The query cache stores results in this way. */
   tap: ((bytes: Uint8Array) => void) | undefined;
-  /** The node whose transaction status the client receives. */
-  statusLink: NodeLink | undefined;
+  /**
+   * The primary, or the main node. The client receives its transaction status, its parameters, and its answer
+   * when several nodes are asked.
+   */
+  primaryLink = nowhere;
   /** Whether the client's last message was not a ReadyForQuery. */
   isMidRequest = false;
 
@@ -64,9 +68,9 @@ export class Replies extends DueOrder {
     return this.#clientFull;
   }
 
-  /** The transaction status for the client: that of the status node, or failed when any node has failed. */
+  /** The transaction status for the client: that of the primary, or failed when any node has failed. */
   status(): number {
-    const status = this.statusLink?.status ?? IDLE;
+    const status = this.primaryLink.status;
     if (status === IDLE) return IDLE; // the transactions on other nodes will be ended
     return this.links.some((link) => link?.hasFailed) ? FAILED : status;
   }
@@ -271,7 +275,7 @@ export class Replies extends DueOrder {
   #walk(link: NodeLink, chunk: Uint8Array): void {
     this.#walking = true;
     const isWhole = link.bodyLeft === 0 && link.partial === undefined;
-    const isStandby = isWhole && link !== this.statusLink;
+    const isStandby = isWhole && link !== this.primaryLink;
     this.#walkFrames(link, isStandby ? withoutBegunAnswer(chunk, this.isMidRequest) : chunk);
     this.#walking = false;
     if (this.#asides.length > 0) this.#tellAsides();
@@ -454,7 +458,7 @@ export class Replies extends DueOrder {
     }
     if (due === undefined) return this.events.unasked(link);
     // When a standby shuts down only its answer is lost, not the session. `drop` will follow.
-    if (link.fatal && link !== this.statusLink) return false;
+    if (link.fatal && link !== this.primaryLink) return false;
     let isShown = true;
     if (due.main === link) {
       due.fail();

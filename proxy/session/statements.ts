@@ -2,12 +2,11 @@
  * Prepared statements and portals under the client's names, with the nodes that have them. A statement is
  * prepared on the node of its Parse. For a Bind on another node it is first prepared there.
  */
-import type { NodeId } from "../../core/cluster/state.ts";
 import type { RouteReason } from "../../core/routing/reasons.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import type { RowField } from "../../core/wire/backend.ts";
 import type { Description } from "./columns.ts";
-import { NodeLink, nobody } from "./due_response.ts";
+import { type NodeLink, nowhere } from "./due_response.ts";
 import { mayReturnRows } from "./effects.ts";
 import { byteText } from "./messages.ts";
 import type { OwnStatement, SqlStatement } from "./settled_statements.ts";
@@ -15,9 +14,6 @@ import type { SharedStatement } from "./shared_statements.ts";
 
 /** Marks the Execute of a portal whose statement pgpool does not know. */
 export const UNKNOWN = "unknown";
-
-/** Represents connections of the session that now serve other clients. */
-const nowhere = new NodeLink(-1 as NodeId, nobody);
 
 /** What a name stands for: a statement of Parse, one of SQL's PREPARE, or one that pgpool answers. */
 export type NamedStatement<S extends Prepared = Prepared> = S | SqlStatement | OwnStatement;

@@ -37,7 +37,7 @@ test("a message of our own never stands inside of a server's", () => {
     nodeId(0),
     sink(() => {}),
   );
-  replies.statusLink = link;
+  replies.primaryLink = link;
   const notice = noticeResponse({ severity: "NOTICE", code: "00000", message: "hello" });
   const row = Buffer.from("440000000b00010000000141", "hex");
   const done = Buffer.concat([Buffer.from("C\0\0\0\rSELECT 1\0"), Buffer.from("Z\0\0\0\x05I")]);
