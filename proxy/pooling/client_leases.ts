@@ -1,7 +1,7 @@
 /**
- * The shared server connections that one client is using: a lease for each node. This module
- * notices when the client needs none of them for the moment, what its statements have left in the
- * servers' sessions, and whether that ties the client to a connection.
+ * The shared server connections that one client is using: a lease for each node. This module holds them for
+ * the client's statements, and gives them back when the client needs none of them for the moment. What the
+ * client has left on them is known to `ClientRemains`.
  */
 
 import { BackendRefused } from "../../core/auth/client.ts";
@@ -9,29 +9,20 @@ import { lackOf } from "../../core/cluster/lack.ts";
 import { isLive, type NodeId, primaryOrMain } from "../../core/cluster/state.ts";
 import { PgpoolError } from "../../core/errors.ts";
 import type { Log } from "../../core/ports.ts";
-import { emptyMap, emptySet, ownMap, ownSet } from "../../core/shared_empty.ts";
 import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
 import { type Backend, changedParameters } from "../backend.ts";
 import { BackendSet } from "../pool.ts";
 import { IDLE, type NodeLink } from "../session/due_response.ts";
-import { maySet } from "../session/effects.ts";
 import type { NodeStatementLabel, SharedConnections } from "../session/ports.ts";
 import type { Session } from "../session/session.ts";
 import type { StartupRequest } from "../session/startup.ts";
+import { ClientRemains, type Leaving, unsettles } from "./client_remains.ts";
 import { ClientStatements, type StatementUser } from "./client_statements.ts";
 import { Lease, LentBackend, type Tenant } from "./lease.ts";
-import {
-  lastingBond,
-  mayForgetAll,
-  mayLeave,
-  mayLoosen,
-  ownSettingsIn,
-  type Remains,
-  SessionStateLost,
-} from "./remains.ts";
+import { mayForgetAll, mayLeave, SessionStateLost } from "./remains.ts";
 import type { Reported, ServerConnection } from "./server_connection.ts";
 import { type ServerPool, WaitedTooLong } from "./server_pool.ts";
-import { ISOLATION, type SessionSettings, settingsOf } from "./session_settings.ts";
+import { ISOLATION, type SessionSettings } from "./session_settings.ts";
 import type { LoginResult, PoolingEngine, UserPools } from "./user_pools.ts";
 
 /** The client to whom the leases belong. */
@@ -69,26 +60,8 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   #told: Reported;
   /** By node id. */
   readonly #leases: (Lease | undefined)[] = [];
-  /** Nodes where the client may have changed the server's session since the last check. */
-  #toExamine: Set<NodeId> = emptySet;
-  /** Those that have run a statement for this which the primary may not have run. */
-  #ranAlone: Set<NodeId> = emptySet;
-  /** Those where the client's own text shows that it may have set something. */
-  #setByText: Set<NodeId> = emptySet;
-  /** The reasons why the client keeps its connection to a node. */
-  #bonds: Map<NodeId, string> = emptyMap;
-  /** Reasons that last until the client disconnects. */
-  #lasting: Map<NodeId, string> = emptyMap;
-  #ownSettings: Set<string> | undefined;
-  /**
-   * A statement that was prepared with Parse may leave something in the session when SQL's EXECUTE
-   * runs it.
-   */
-  #preparedLeaves = false;
-  /** A statement that was prepared with SQL's PREPARE may do so when a Bind message executes it. */
-  #preparedBySqlLeaves = false;
-  /** Nodes where a setting of the transaction may change what a text means. */
-  #unsettled: Set<NodeId> = emptySet;
+  /** Undefined until the client may have left something, which most clients never do. */
+  #remains: ClientRemains | undefined;
 
   constructor({ mode, pools, login }: SharedAccess, host: LeaseHost) {
     this.mode = mode;
@@ -126,16 +99,11 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   }
 
   mayHaveSet(node: NodeId): boolean {
-    return this.#toExamine.has(node);
+    return this.#remains?.isToExamine(node) === true;
   }
 
   isSettled(node: NodeId): boolean {
-    return !this.#unsettled.has(node) && !this.#bonds.has(node);
-  }
-
-  #mustExamine(node: NodeId): void {
-    this.#toExamine = ownSet(this.#toExamine);
-    this.#toExamine.add(node);
+    return this.#remains?.isSettled(node) !== false;
   }
 
   get setsIsolation(): boolean {
@@ -145,12 +113,6 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   heardInstead(node: NodeId, bytes: Uint8Array): void {
     this.#leases[node]?.handler.onData(bytes);
     this.heard();
-  }
-
-  ranUnknown(node: NodeId): void {
-    this.#mustExamine(node);
-    this.#ranAlone = ownSet(this.#ranAlone);
-    this.#ranAlone.add(node);
   }
 
   /** Returns the node's connection, which the session uses like one of its own. */
@@ -294,49 +256,37 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   note(node: NodeId, label: NodeStatementLabel, sql: string, facts: StatementFacts): void {
     if (label === "Bind") return;
     if (label !== "Parse" && mayForgetAll(facts)) this.serverOf(node)?.statements.clear();
-    const hides = this.#pools.hiddenCode.mayLeave(facts);
-    const leaves = mayLeave(facts, sql);
-    if (leaves) this.#noteLeaving(node, sql, facts);
-    if (label === "Parse" || facts.statement.kind === "prepare") {
-      this.#preparedLeaves ||= leaves;
-      if (label !== "Parse") this.#preparedBySqlLeaves ||= leaves;
-      return;
-    }
-    if (facts.cache.unsettles || facts.setsHere !== "nothing") {
-      this.#unsettled = ownSet(this.#unsettled);
-      this.#unsettled.add(node);
-    }
-    const executes =
-      (facts.statement.kind === "execute" && this.#preparedLeaves) ||
-      (label === "Execute" && this.#preparedBySqlLeaves);
-    const loosens = this.#bonds.has(node) && mayLoosen(facts, sql);
-    if (!(leaves || hides || executes || loosens)) return;
-    if (executes || maySet(facts)) {
-      this.#setByText = ownSet(this.#setByText);
-      this.#setByText.add(node);
-    }
-    if (facts.destination === "both") this.#mustExamine(node);
-    else this.ranUnknown(node);
+    let leaving: Leaving = this.#pools.hiddenCode.mayLeave(facts) ? "hidden_code" : "nothing";
+    if (mayLeave(facts, sql)) leaving = "text";
+    const remains = leaving !== "nothing" || unsettles(facts) ? this.#ownRemains() : this.#remains;
+    remains?.note(node, label, sql, facts, leaving);
   }
 
-  #noteLeaving(node: NodeId, sql: string, facts: StatementFacts): void {
-    for (const name of ownSettingsIn(sql)) {
-      this.#ownSettings ??= new Set();
-      this.#ownSettings.add(name);
-    }
-    const lasting = lastingBond(facts, sql);
-    if (lasting === undefined) return;
-    this.#lasting = ownMap(this.#lasting);
-    this.#lasting.set(node, lasting);
+  ranUnknown(node: NodeId): void {
+    this.#ownRemains().ranUnknown(node);
+  }
+
+  #ownRemains(): ClientRemains {
+    this.#remains ??= new ClientRemains({
+      client: this,
+      host: this.#host,
+      pools: this.#pools,
+      startup: this.#login.settings,
+    });
+    return this.#remains;
+  }
+
+  #keeps(node: NodeId): boolean {
+    return this.#remains?.keeps(node) === true;
   }
 
   /** The reason why the client keeps its connections, for SHOW and the log. */
   get bond(): string | undefined {
-    return this.#bonds.values().next().value;
+    return this.#remains?.bond;
   }
 
   get left(): Leaves {
-    return this.#bonds.size > 0 ? "state" : "nothing";
+    return this.bond === undefined ? "nothing" : "state";
   }
 
   /** The nodes to which the client has a connection now. */
@@ -372,8 +322,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   /** Whether the connection has only answered a relayed read, so that the session need not hear of its return. */
   #isAsLent({ server }: Lease): boolean {
     if (server === undefined || this.#host.session.relayed?.isIdle !== true) return false;
-    const isNoted = this.#toExamine.size > 0 || this.#bonds.size > 0 || this.#unsettled.size > 0;
-    return !isNoted && !server.hasNames && !server.mayHaveOthers;
+    return this.#remains?.isNoted !== true && !server.hasNames && !server.mayHaveOthers;
   }
 
   #heard(): void {
@@ -388,7 +337,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     const isSetting = this.#isSettingOn(session.primaryLink);
     for (const lease of this.#leases) {
       if (lease?.server === undefined || lease.isBusy) continue;
-      if (isSetting && this.#toExamine.has(lease.node)) continue;
+      if (isSetting && this.mayHaveSet(lease.node)) continue;
       if (awaited !== undefined && this.#isNext(lease, awaited)) continue;
       const link = session.links[lease.node];
       if (link === undefined || isAtRest(link)) this.#release(session, lease, link);
@@ -401,7 +350,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
    * which the same was set.
    */
   #isSettingOn(primary: NodeLink): boolean {
-    return this.#toExamine.size > 1 && this.#toExamine.has(primary.id) && !isAtRest(primary);
+    return this.#remains?.isToExamineWithOthers(primary.id) === true && !isAtRest(primary);
   }
 
   /** Whether the statement that waits for another connection has this one already, and in its turn. */
@@ -418,10 +367,9 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     }
     if (link.fatal) server.isOutdated = true; // the server is ending this connection
     if (session.primaryLink === link) this.#told = server.reported;
-    this.#unsettled.delete(node);
-    if (this.#toExamine.delete(node) || (server.mayHaveOthers && !this.#bonds.has(node))) {
+    if (this.#remains?.cameToRest(node) === true || (server.mayHaveOthers && !this.#keeps(node))) {
       session.follow(this.#clean(session, lease, link, server, true));
-    } else if (!this.#bonds.has(node)) {
+    } else if (!this.#keeps(node)) {
       if (session.released(link) !== false) server.hasNames = true;
       if (server.hasNames) session.follow(this.#clean(session, lease, link, server, false));
       else lease.giveBack();
@@ -441,10 +389,14 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     // Whether the session goes on using this connection.
     let isKept = false;
     try {
-      if (mustExamine) await this.#examine(lease.node, server);
-      // The session may have asked about a statement that only this connection has.
-      if (mustExamine && lease.hasUnsent) this.#mustExamine(lease.node);
-      isKept = this.#bonds.has(lease.node) || this.#toExamine.has(lease.node);
+      if (mustExamine) {
+        const remains = this.#ownRemains();
+        const isPrimary = this.#host.activeSession?.primaryLink.id === lease.node;
+        await remains.examine(lease.node, server, isPrimary);
+        // The session may have asked about a statement that only this connection has.
+        if (lease.hasUnsent) remains.mustExamine(lease.node);
+      }
+      isKept = this.#keeps(lease.node) || this.mayHaveSet(lease.node);
       if (!isKept) {
         if (session.released(link) !== false) server.hasNames = true;
         if (mustExamine) await server.resetSettings();
@@ -456,7 +408,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
         detail: error instanceof Error ? error.message : String(error),
       });
       server.isOutdated = true;
-      isKept = this.#bonds.has(lease.node);
+      isKept = this.#keeps(lease.node);
       if (!isKept) session.released(link);
     }
     lease.isBusy = false;
@@ -465,7 +417,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
       // The client has disconnected meanwhile, and other clients cannot use what it has left on the
       // connection. Or the node was detached, and the client cannot have that elsewhere.
       if (isKept) server.isOutdated = true;
-      if (this.#bonds.has(lease.node)) this.#host.terminate(new SessionStateLost(lease.node));
+      if (this.#keeps(lease.node)) this.#host.terminate(new SessionStateLost(lease.node));
       lease.giveBack();
       return;
     }
@@ -476,69 +428,6 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     }
     lease.giveBack();
     this.#host.activeSession?.nodesChanged();
-  }
-
-  /**
-   * Asks the server what the client has left. Until it is known, the client gets no other connection. When the
-   * server cannot tell, a client that may have set something must not go on with other settings.
-   */
-  #examine(node: NodeId, server: ServerConnection): Promise<void> {
-    // What all nodes have run counts as on the primary, where the transaction may have failed to commit.
-    const isPrimary = this.#host.activeSession?.primaryLink.id === node;
-    const counts = this.#ranAlone.delete(node) || isPrimary;
-    const mayHaveSet = this.#setByText.delete(node) || server.mayHaveOthers;
-    const examine = async () => {
-      const { hiddenCode, user } = this.#pools;
-      const own = this.#ownSettings ?? [];
-      const { settings } = server;
-      try {
-        const remains = await server.examine(own, user, !hiddenCode.isKnown);
-        if (remains.hidden !== undefined) hiddenCode.learn(remains.hidden);
-        if (counts) this.#learn(remains.settings, settings, isPrimary);
-        this.#learnBond(node, remains);
-      } catch (error) {
-        if (counts && mayHaveSet) this.#host.terminate(new SessionStateLost(node));
-        throw error;
-      }
-    };
-    const examined = examine();
-    const learning = Promise.allSettled([this.learning, examined]).then(() => {
-      if (this.learning === learning) this.learning = undefined;
-    });
-    this.learning = learning;
-    return examined;
-  }
-
-  /** `lent`: the settings of the connection when the client got it. */
-  #learn({ values: now }: SessionSettings, lent: SessionSettings, isPrimary: boolean): void {
-    const values = new Map(this.settings.values);
-    // A statement may have changed a setting on one node only. The others must not undo that.
-    for (const name of new Set([...lent.values.keys(), ...now.keys()])) {
-      const [value, given] = [now.get(name), lent.values.get(name)];
-      const isOlder = !isPrimary && (values.get(name) !== given || name === ISOLATION);
-      if (value === given || isOlder) continue;
-      if (value === undefined) values.delete(name);
-      else values.set(name, value);
-    }
-    // Settings that the client has reset have the values from its start-up packet.
-    for (const [name, value] of this.#login.settings.values) {
-      if (!values.has(name)) values.set(name, value);
-    }
-    this.settings = settingsOf(values);
-  }
-
-  #learnBond(node: NodeId, remains: Remains): void {
-    const before = this.#bonds.get(node);
-    const bond = this.#lasting.get(node) ?? remains.bond;
-    if (bond === before) return;
-    if (bond === undefined) {
-      this.#bonds.delete(node);
-      this.#host.log.write("LOG", `session shares its connection to DB node ${node} again`);
-      return;
-    }
-    this.#bonds = ownMap(this.#bonds);
-    this.#bonds.set(node, bond);
-    this.#host.log.write("LOG", `session keeps its connection to DB node ${node}: ${bond}`);
   }
 }
 

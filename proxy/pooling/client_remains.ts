@@ -1,0 +1,231 @@
+/**
+ * What one client has left on the connections that it shares. Its statements show on which nodes there may be
+ * something. The server then tells the settings, which follow the client, and whether something ties the client
+ * to its connection.
+ */
+import type { NodeId } from "../../core/cluster/state.ts";
+import type { PgpoolError } from "../../core/errors.ts";
+import type { Log } from "../../core/ports.ts";
+import type { StatementFacts } from "../../core/sql/facts.ts";
+import { maySet } from "../session/effects.ts";
+import type { NodeStatementLabel } from "../session/ports.ts";
+import { lastingBond, mayLoosen, ownSettingsIn, SessionStateLost } from "./remains.ts";
+import type { ServerConnection } from "./server_connection.ts";
+import { ISOLATION, type SessionSettings, settingsOf } from "./session_settings.ts";
+import type { UserPools } from "./user_pools.ts";
+
+interface Surroundings {
+  /** It has the settings that each of the client's connections is given. */
+  readonly client: { settings: SessionSettings; learning: Promise<void> | undefined };
+  readonly host: { readonly log: Log; terminate(error: PgpoolError): void };
+  readonly pools: Pick<UserPools, "hiddenCode" | "user">;
+  /** The settings in the client's start-up packet. */
+  readonly startup: SessionSettings;
+}
+
+/** Whether the text of a statement may leave something, or only code that the text does not show. */
+export type Leaving = "text" | "hidden_code" | "nothing";
+
+/** What the client has on its connection to one node. */
+class OnNode {
+  /** The client may have changed the server's session since the last check. */
+  toExamine = false;
+  /** The node has run a statement for this which the primary may not have run. */
+  ranAlone = false;
+  /** The client's own text shows that it may have set something. */
+  setByText = false;
+  /** A setting of the transaction may change what a text means. */
+  isUnsettled = false;
+  /** The reason why the client keeps the connection. */
+  bond: string | undefined;
+  /** A reason that lasts until the client disconnects. */
+  lasting: string | undefined;
+}
+
+/** Whether a setting that the statement makes may change what later texts of its transaction mean. */
+export const unsettles = ({ cache, setsHere }: StatementFacts): boolean =>
+  cache.unsettles || setsHere !== "nothing";
+
+export class ClientRemains {
+  /**
+   * Whether any connection must be examined, is kept, or is unsettled. It is a field, as each query reads it.
+   * While it is false, the questions about a node load no other object.
+   */
+  isNoted = false;
+  readonly #with: Surroundings;
+  /** Those with a bond are in the order in which they got it. */
+  readonly #nodes = new Map<NodeId, OnNode>();
+  #ownSettings: Set<string> | undefined;
+  /**
+   * A statement that was prepared with Parse may leave something in the session when SQL's EXECUTE
+   * runs it.
+   */
+  #preparedLeaves = false;
+  /** A statement that was prepared with SQL's PREPARE may do so when a Bind message executes it. */
+  #preparedBySqlLeaves = false;
+
+  constructor(surroundings: Surroundings) {
+    this.#with = surroundings;
+  }
+
+  #noted(node: NodeId): OnNode | undefined {
+    return this.isNoted ? this.#nodes.get(node) : undefined;
+  }
+
+  #change(node: NodeId, change: Partial<OnNode>): void {
+    this.#nodes.set(node, Object.assign(this.#nodes.get(node) ?? new OnNode(), change));
+    this.isNoted = false;
+    for (const { toExamine, isUnsettled, bond } of this.#nodes.values())
+      this.isNoted ||= toExamine || isUnsettled || bond !== undefined;
+  }
+
+  // ---------------------------------------------------------------- questions
+
+  isToExamine(node: NodeId): boolean {
+    return this.#noted(node)?.toExamine === true;
+  }
+
+  /** Whether this node must be examined, and another one too. */
+  isToExamineWithOthers(node: NodeId): boolean {
+    if (!this.isToExamine(node)) return false;
+    for (const [id, { toExamine }] of this.#nodes) if (toExamine && id !== node) return true;
+    return false;
+  }
+
+  /** Whether the client keeps its connection to this node. */
+  keeps(node: NodeId): boolean {
+    return this.#noted(node)?.bond !== undefined;
+  }
+
+  /** Whether a text that is parsed there now has the same meaning for other clients. */
+  isSettled(node: NodeId): boolean {
+    return this.#noted(node)?.isUnsettled !== true && !this.keeps(node);
+  }
+
+  /** The first reason why the client keeps a connection. */
+  get bond(): string | undefined {
+    if (!this.isNoted) return undefined;
+    for (const { bond } of this.#nodes.values()) if (bond !== undefined) return bond;
+    return undefined;
+  }
+
+  // ---------------------------------------------------------------- what statements show
+
+  /** A statement is about to be sent to a node. */
+  note(
+    node: NodeId,
+    label: NodeStatementLabel,
+    sql: string,
+    facts: StatementFacts,
+    leaving: Leaving,
+  ): void {
+    const leaves = leaving === "text";
+    if (leaves) this.#noteLeaving(node, sql, facts);
+    if (label === "Parse" || facts.statement.kind === "prepare") {
+      this.#preparedLeaves ||= leaves;
+      if (label !== "Parse") this.#preparedBySqlLeaves ||= leaves;
+      return;
+    }
+    if (unsettles(facts)) this.#change(node, { isUnsettled: true });
+    const executes =
+      (facts.statement.kind === "execute" && this.#preparedLeaves) ||
+      (label === "Execute" && this.#preparedBySqlLeaves);
+    const loosens = this.keeps(node) && mayLoosen(facts, sql);
+    if (leaving === "nothing" && !executes && !loosens) return;
+    if (executes || maySet(facts)) this.#change(node, { setByText: true });
+    if (facts.destination === "both") this.mustExamine(node);
+    else this.ranUnknown(node);
+  }
+
+  #noteLeaving(node: NodeId, sql: string, facts: StatementFacts): void {
+    for (const name of ownSettingsIn(sql)) {
+      this.#ownSettings ??= new Set();
+      this.#ownSettings.add(name);
+    }
+    const lasting = lastingBond(facts, sql);
+    if (lasting !== undefined) this.#change(node, { lasting });
+  }
+
+  mustExamine(node: NodeId): void {
+    this.#change(node, { toExamine: true });
+  }
+
+  ranUnknown(node: NodeId): void {
+    this.#change(node, { toExamine: true, ranAlone: true });
+  }
+
+  /** Nothing runs on this node any more, and no transaction is open. Returns whether it must be examined now. */
+  cameToRest(node: NodeId): boolean {
+    const noted = this.#noted(node);
+    if (noted === undefined) return false;
+    const { toExamine, isUnsettled } = noted;
+    if (toExamine || isUnsettled) this.#change(node, { toExamine: false, isUnsettled: false });
+    return toExamine;
+  }
+
+  // ---------------------------------------------------------------- what the server tells
+
+  /**
+   * Asks the server what the client has left. Until it is known, the client gets no other connection. When the
+   * server cannot tell, a client that may have set something must not go on with other settings.
+   */
+  examine(node: NodeId, server: ServerConnection, isPrimary: boolean): Promise<void> {
+    const { client, host, pools } = this.#with;
+    const { ranAlone = false, setByText = false } = this.#nodes.get(node) ?? {};
+    this.#change(node, { ranAlone: false, setByText: false });
+    // What all nodes have run counts as on the primary, where the transaction may have failed to commit.
+    const counts = ranAlone || isPrimary;
+    const mayHaveSet = setByText || server.mayHaveOthers;
+    const examine = async () => {
+      const { hiddenCode, user } = pools;
+      const own = this.#ownSettings ?? [];
+      const { settings } = server;
+      try {
+        const remains = await server.examine(own, user, !hiddenCode.isKnown);
+        if (remains.hidden !== undefined) hiddenCode.learn(remains.hidden);
+        if (counts) this.#learn(remains.settings, settings, isPrimary);
+        this.#learnBond(node, remains.bond);
+      } catch (error) {
+        if (counts && mayHaveSet) host.terminate(new SessionStateLost(node));
+        throw error;
+      }
+    };
+    const examined = examine();
+    const learning = Promise.allSettled([client.learning, examined]).then(() => {
+      if (client.learning === learning) client.learning = undefined;
+    });
+    client.learning = learning;
+    return examined;
+  }
+
+  /** `lent`: the settings of the connection when the client got it. */
+  #learn({ values: now }: SessionSettings, lent: SessionSettings, isPrimary: boolean): void {
+    const { client, startup } = this.#with;
+    const values = new Map(client.settings.values);
+    // A statement may have changed a setting on one node only. The others must not undo that.
+    for (const name of new Set([...lent.values.keys(), ...now.keys()])) {
+      const [value, given] = [now.get(name), lent.values.get(name)];
+      const isOlder = !isPrimary && (values.get(name) !== given || name === ISOLATION);
+      if (value === given || isOlder) continue;
+      if (value === undefined) values.delete(name);
+      else values.set(name, value);
+    }
+    // Settings that the client has reset have the values from its start-up packet.
+    for (const [name, value] of startup.values) {
+      if (!values.has(name)) values.set(name, value);
+    }
+    client.settings = settingsOf(values);
+  }
+
+  #learnBond(node: NodeId, found: string | undefined): void {
+    const before = this.#nodes.get(node) ?? new OnNode();
+    const bond = before.lasting ?? found;
+    if (bond === before.bond) return;
+    if (before.bond === undefined) this.#nodes.delete(node); // the node becomes the last one
+    this.#change(node, { ...before, bond });
+    const { log } = this.#with.host;
+    if (bond === undefined)
+      log.write("LOG", `session shares its connection to DB node ${node} again`);
+    else log.write("LOG", `session keeps its connection to DB node ${node}: ${bond}`);
+  }
+}
