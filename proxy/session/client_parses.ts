@@ -9,7 +9,7 @@ import { otherNodesSql } from "../routing/route.ts";
 import type { ClientNames } from "./client_names.ts";
 import type { Descriptions } from "./descriptions.ts";
 import type { NodeLink } from "./due_response.ts";
-import { mayPrepare, mayUseNames } from "./effects.ts";
+import { fetches, mayPrepare, mayUseNames } from "./effects.ts";
 import { beginningOf, endOfText, noEndOfText, text } from "./messages.ts";
 import { parseOf } from "./own_messages.ts";
 import type { OwnRequests } from "./own_requests.ts";
@@ -124,7 +124,8 @@ export class ClientParses {
       statement.hasNoParse = !isWhole;
       // SQL may have defined this name, or the statement may use it when it is executed.
       const isTaken = bySql !== undefined || this.#mayTakeNames || mayUseNames(facts, sql);
-      if (name !== "" && !isTaken && isWhole && otherMessage === undefined)
+      // The same FETCH of another client has the columns of another cursor.
+      if (name !== "" && !isTaken && isWhole && otherMessage === undefined && !fetches(facts))
         statement.shared = session.ports.statements?.of(statement.message);
       if (name === "" && isWhole && otherMessage === undefined) plain.parsed(statement);
       names.parse(statement);

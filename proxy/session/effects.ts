@@ -19,6 +19,10 @@ export function begins({ statement }: StatementFacts): boolean {
 export const declares = ({ statement }: StatementFacts): boolean =>
   statement.kind === "other" && statement.tag === "DeclareCursorStmt";
 
+/** FETCH or MOVE. Its columns are those of the cursor that is open when it is parsed. */
+export const fetches = ({ statement }: StatementFacts): boolean =>
+  statement.kind === "other" && statement.tag === "FetchStmt";
+
 /** Whether the statement is an error outside of a transaction block. */
 export const needsBlock = ({ statement }: StatementFacts): boolean =>
   statement.kind === "other" &&

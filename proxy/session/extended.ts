@@ -183,6 +183,7 @@ export class Extended {
     if (statement !== undefined) {
       if (this.placement.isDoubtful(statement)) return session.waitDrained();
       const link = this.placement.describing(statement);
+      if (link === "wait") return session.waitDrained();
       const known = statement.on.includes(link) ? undefined : this.descriptions.of(statement);
       if (known !== undefined) return this.ownRequests.describe(known);
       // An EXECUTE has the columns of its statement, and none on a node that lacks it.

@@ -9,7 +9,7 @@ import type { Protocol } from "../routing/route.ts";
 import type { NodesRoute } from "../routing/routes.ts";
 import type { ClientNames } from "./client_names.ts";
 import { IDLE, type NodeLink } from "./due_response.ts";
-import { concernsAll, takesSnapshot } from "./effects.ts";
+import { concernsAll, fetches, takesSnapshot } from "./effects.ts";
 import type { Targets } from "./own_answers.ts";
 import type { SessionContext } from "./ports.ts";
 import type { Questions } from "./questions.ts";
@@ -182,10 +182,13 @@ export class Placement {
     return links.every((link) => this.#names.statements.bySql(name)?.isOn(link));
   }
 
-  /** The node that answers a Describe of this statement. */
-  describing(statement: Prepared): NodeLink {
+  /** The node that answers a Describe of this statement. "wait": as for `holdersOf`. */
+  describing(statement: Prepared): NodeLink | "wait" {
     const { nodes, segment, transactions } = this.#session;
-    const { on, links, segment: decidedIn } = statement;
+    const { on, links, facts, segment: decidedIn } = statement;
+    // PostgreSQL takes the columns of a FETCH from its cursor, which may be on another node by now.
+    const holders = fetches(facts) ? this.holdersFor(facts, "extended") : undefined;
+    if (holders !== undefined) return holders === "wait" ? holders : nodes.mainOf(holders);
     const link = nodes.mainOf(nodes.alive(decidedIn === segment.number ? links : on));
     // The node may lack a transaction that began within a query string of several statements. The
     // transaction may also have failed.
