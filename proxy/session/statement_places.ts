@@ -25,10 +25,12 @@ const noLinks: readonly NodeLink[] = [];
 export class StatementPlaces {
   readonly #session: SessionContext;
   readonly #names: ClientNames;
-  readonly #statements: StatementRegistry;
   readonly #questions: Questions;
   readonly #parses: RepeatedParses;
   readonly #reserved: ReservedNames;
+  get #statements(): StatementRegistry {
+    return this.#names.statements;
+  }
   /** Is created when it is first needed, as few sessions use PREPARE. */
   get #columns(): PreparedColumns {
     this.#knownColumns ??= new PreparedColumns(this.#session);
@@ -45,7 +47,6 @@ export class StatementPlaces {
   ) {
     this.#session = session;
     this.#names = names;
-    this.#statements = names.statements;
     this.#questions = questions;
     this.#parses = parses;
     this.#reserved = reserved;
