@@ -77,7 +77,7 @@ export class Segments {
     }
     if (name !== "" && names.owns("S", name)) return yield* this.#refuse(alreadyPrepared(name));
     if (!isLong && facts.reason === "unparsable") session.ports.notes.unparsable(sql);
-    const known = names.statements.parsedNamed(name);
+    const known = names.statements.parsedNamed(name) ?? this.copies.madeBySql(name);
     if (known !== undefined) {
       // PostgreSQL will report that the name exists. The old statement stays.
       const why = "prepared_statement";

@@ -107,7 +107,8 @@ export class StatementCopies {
     const missing = this.#closingLeftovers(replica);
     for (const { label, statement, forget, change, bytes } of pending) {
       if (forget !== undefined) missing.messages.push(forget);
-      if (statement !== undefined && label === "Bind") {
+      // A node refuses a Parse of a name that SQL's PREPARE has taken only if it has that statement.
+      if (statement && (label === "Bind" || (label === "Parse" && statement.hasNoParse))) {
         this.#carry(statement.facts, statement.sql, replica, missing);
       }
       if (statement === undefined || bytes[0] === FRONTEND.Close) continue;

@@ -31,6 +31,17 @@ const cases: readonly (readonly [title: string, script: Script])[] = [
     [parse("s1", "INSERT INTO t VALUES (1)"), sync, describeOf("S", "s1"), ...runs("s1")],
   ],
   [
+    "a Parse is refused the name of a PREPARE that only one node has",
+    [
+      query("PREPARE s1 AS SELECT 1"),
+      ...[parse("s1", "INSERT INTO t VALUES (1)"), sync],
+      ...runs("s1"),
+      query("DEALLOCATE s1"),
+      query("PREPARE s1 AS INSERT INTO t VALUES (1)"),
+      query("EXECUTE s1"),
+    ],
+  ],
+  [
     "a setting of a pipeline is told before ReadyForQuery of what only one node ran",
     [
       ...[parse("", "SET application_name = 'app'"), bind("", ""), execute("")],
@@ -175,6 +186,19 @@ test("a session without a client ends when its nodes disagree", () => {
     );
   });
   expect(ended?.kind).toBe("broken");
+});
+
+test("a Parse is refused the name of a PREPARE whose only node is lost", () => {
+  const stage = new Stage({ nodes: 3, mode: "native_replication", random: () => 0.5 });
+  stage.say(query("PREPARE r AS SELECT 1"));
+  stage.settle();
+  const holder = stage.nodes[2] as StageNode;
+  expect(stage.router.statements.known("r")?.nodes).toEqual([nodeId(2)]);
+  stage.setStatus(holder.id, "down");
+  stage.session.nodeLost(holder.link, "detached");
+  stage.say(concat([parse("r", "INSERT INTO t VALUES (1)"), sync]));
+  stage.settle();
+  expect(Buffer.from(stage.seen).toString()).toContain('prepared statement "r" already exists');
 });
 
 test("EXECUTE of what writes runs on every node, also where only some know the statement", () => {
