@@ -13,6 +13,7 @@ import { addressOf, errno, errorOf, fixedMemory, type Libc, libc } from "./libc.
 
 const EVENTS_MAX = 1024;
 export const EPOLL_BUFFER_SIZE = 64 * 1024;
+const VIEWED_SIZE_MAX = 2048;
 
 /** Is called when its descriptor can be read or written, or has an error. */
 export interface Watcher {
@@ -28,6 +29,10 @@ export class EpollShared {
 
   /** The data that were read last, which a handler may be using. */
   readonly received = fixedMemory(EPOLL_BUFFER_SIZE);
+  /** The view of them that the handler was given. */
+  lent: Uint8Array | undefined;
+  /** The views of short data by length, as making one is slower. */
+  readonly #views: (Uint8Array | undefined)[] = new Array(VIEWED_SIZE_MAX + 1).fill(undefined);
   readonly toSend = fixedMemory(EPOLL_BUFFER_SIZE);
 
   readonly #eventWords: number;
@@ -46,6 +51,16 @@ export class EpollShared {
     this.#changeAt = addressOf(this.#change);
     this.#descriptor = this.libc.epoll_create1(SOCK_CLOEXEC);
     if (this.#descriptor < 0) throw errorOf(errno(), "epoll_create1");
+  }
+
+  /** The first `length` bytes of `received`. */
+  view(length: number): Uint8Array {
+    const isShort = length <= VIEWED_SIZE_MAX;
+    const known = isShort ? this.#views[length] : undefined;
+    if (known !== undefined) return known;
+    const made = new Uint8Array(this.received.bytes.buffer, 0, length);
+    if (isShort) this.#views[length] = made;
+    return made;
   }
 
   watch(descriptor: number, events: number, watcher: Watcher): void {

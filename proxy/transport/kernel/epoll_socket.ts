@@ -28,6 +28,7 @@ export class EpollSocket implements StreamSocket, Watcher {
   readonly #shared: EpollShared;
   readonly #descriptor: number;
   readonly #owner: SocketOwner;
+  readonly #delivery: SocketOwner["delivery"];
   #events = EPOLLIN;
   #isOpen = true;
   #paused = false;
@@ -39,6 +40,7 @@ export class EpollSocket implements StreamSocket, Watcher {
     this.#shared = shared;
     this.#descriptor = descriptor;
     this.#owner = owner;
+    this.#delivery = owner.delivery;
     shared.watch(descriptor, EPOLLIN, this);
   }
 
@@ -61,8 +63,10 @@ export class EpollSocket implements StreamSocket, Watcher {
 
   /** Writes as much as the kernel accepts, and returns the number of bytes. */
   #write(bytes: Uint8Array): number {
-    const { received, toSend, libc } = this.#shared;
+    const { received, lent, toSend, libc } = this.#shared;
     const { length } = bytes;
+    if (bytes === lent)
+      return this.#taken(libc.send(this.#descriptor, received.address, length, FLAGS));
     if (length > 2048 && bytes.buffer === received.bytes.buffer) {
       const address = (received.address + bytes.byteOffset) as Pointer;
       return this.#taken(libc.send(this.#descriptor, address, length, FLAGS));
@@ -127,11 +131,13 @@ export class EpollSocket implements StreamSocket, Watcher {
   #isWatched = true;
 
   #read(): void {
-    const { received, libc } = this.#shared;
+    const shared = this.#shared;
+    const { received, libc } = shared;
     const length = libc.recv(this.#descriptor, received.address, EPOLL_BUFFER_SIZE, MSG_DONTWAIT);
     if (length > 0) {
       if (this.#paused) this.#receivedInPause(length);
-      this.#owner.delivery.data(new Uint8Array(received.bytes.buffer, 0, length));
+      shared.lent = shared.view(length);
+      this.#delivery.data(shared.lent);
     } else if (length === 0) {
       this.#want(this.#events & ~EPOLLIN);
       // After the pause the socket is read again.
