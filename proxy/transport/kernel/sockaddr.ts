@@ -44,15 +44,17 @@ export function encodeSockaddr(
 
 /** The address of the peer; undefined for an unknown address family. */
 export function decodePeer(bytes: Uint8Array): PeerAddress | undefined {
-  const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.length);
-  const family = view.getUint16(0, true);
+  const family = pairOf(bytes[1], bytes[0]);
   if (family === AF_UNIX) return { kind: "unix" };
-  const port = view.getUint16(2);
-  if (family === AF_INET) return { kind: "tcp", host: bytes.subarray(4, 8).join("."), port };
+  const port = pairOf(bytes[2], bytes[3]);
+  if (family === AF_INET)
+    return { kind: "tcp", host: `${bytes[4]}.${bytes[5]}.${bytes[6]}.${bytes[7]}`, port };
   if (family !== AF_INET6) return undefined;
-  const groups = Array.from({ length: 8 }, (_, index) => view.getUint16(8 + 2 * index));
+  const groups = Array.from({ length: 8 }, (_, at) => pairOf(bytes[8 + 2 * at], bytes[9 + 2 * at]));
   return { kind: "tcp", host: plainAddress(textOf(groups)), port };
 }
+
+const pairOf = (high = 0, low = 0): number => high * 256 + low;
 
 /** The eight groups of an IPv6 address, `::` and a trailing IPv4 address included (RFC 4291, 2.2). */
 function groupsOf(host: string): readonly number[] {

@@ -227,6 +227,8 @@ function setOption(descriptor: number, level: number, option: number, value: Int
 
 const name = new Uint8Array(SOCKADDR_SIZE_MAX);
 const nameLength = new Int32Array(1);
+const nameAt = addressOf(name);
+const nameLengthAt = addressOf(nameLength);
 
 /** The result of getsockname(2) or getpeername(2); undefined when the connection is closed. */
 function nameOf(
@@ -234,7 +236,7 @@ function nameOf(
   descriptor: number,
 ): PeerAddress | undefined {
   nameLength[0] = name.length;
-  if (call(descriptor, addressOf(name), addressOf(nameLength)) !== 0) return undefined;
+  if (call(descriptor, nameAt, nameLengthAt) !== 0) return undefined;
   return decodePeer(name);
 }
 
