@@ -22,6 +22,13 @@ import {
 } from "./layout.ts";
 import { addressOf, errno, errorOf, type Libc, libc, mapMemory } from "./libc.ts";
 
+/**
+ * Without this flag the kernel counts the wait as time for disks (iowait), which alarms those who watch a
+ * machine. Linux 6.15 has added both numbers to <linux/io_uring.h>.
+ */
+const IORING_FEAT_NO_IOWAIT = 1 << 17;
+const IORING_ENTER_NO_IOWAIT = 1 << 7;
+
 const SQE_WORDS = ioUringSqe.size / 4;
 const CQE_WORDS = ioUringCqe.size / 4;
 
@@ -54,6 +61,7 @@ export class Ring {
   /** A struct timespec: seconds and nanoseconds of 64 bits each. */
   readonly #waitTime = new Int32Array(4);
   #limitMs = 0;
+  readonly #waitFlags: number;
   readonly #waitArgumentAt: ReturnType<typeof addressOf>;
 
   /**
@@ -71,10 +79,13 @@ export class Ring {
     const at = addressOf(params);
     this.fd = this.#libc.ioUringSetup(SYS_io_uring_setup, options.requests, at);
     if (this.fd < 0) throw errorOf(errno(), "io_uring_setup");
-    if ((param(params, ioUringParams.features) & IORING_FEAT_EXT_ARG) === 0) {
+    const features = param(params, ioUringParams.features);
+    if ((features & IORING_FEAT_EXT_ARG) === 0) {
       this.#libc.close(this.fd);
       throw new Error("io_uring of this kernel cannot wait for a limited time");
     }
+    const noIowait = (features & IORING_FEAT_NO_IOWAIT) === 0 ? 0 : IORING_ENTER_NO_IOWAIT;
+    this.#waitFlags = IORING_ENTER_GETEVENTS | IORING_ENTER_EXT_ARG | noIowait;
     this.#requestCount = param(params, ioUringParams.sqEntries);
     const { sqOff, cqOff } = ioUringParams;
     const slots = param(params, sqOff + ioSqringOffsets.array) / 4;
@@ -163,8 +174,7 @@ export class Ring {
       for (const request of this.#postponed.splice(0)) request();
     }
     if (limitMs !== this.#limitMs) this.#setLimit(limitMs);
-    const flags = IORING_ENTER_GETEVENTS | IORING_ENTER_EXT_ARG;
-    this.#enter(1, flags, this.#waitArgumentAt, ioUringGeteventsArg.size);
+    this.#enter(1, this.#waitFlags, this.#waitArgumentAt, ioUringGeteventsArg.size);
     this.#outcomeTail = Atomics.load(this.#queues, this.#outcomeTailAt);
   }
 
