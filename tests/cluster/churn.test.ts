@@ -139,9 +139,21 @@ const stalling: Act = async (client, ask, random) => {
   return simple(client, ask, random);
 };
 
+/** The same read with other numbers, which is relayed. The client may vanish before the last answer. */
+const repeating: Act = async (client, _ask, random) => {
+  for (let left = 4 + random(8); left > 0; left--) {
+    const number = String(random(10 ** (1 + random(8))));
+    expect(await only(client, `SELECT ${number} AS repeated`)).toBe(number);
+  }
+  if (random(4) > 0) return "goes on";
+  client.send(frame("Q", cString("SELECT 1 AS repeated")));
+  client.destroy();
+  return "gone";
+};
+
 const acts = [
   ...[simple, simple, large, several, failing, prepared, prepared, pipelined, pipelined],
-  ...[transaction, vanishing, marking, stalling],
+  ...[transaction, vanishing, marking, stalling, repeating, repeating],
 ];
 
 const seed = Math.floor(Math.random() * 2 ** 31);
