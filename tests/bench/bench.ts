@@ -2,10 +2,12 @@
  * `npm run bench [-- --only WORDS] [--seconds N] [--rounds N] …` compares pgpool with other poolers on one
  * machine. In each round all programs work in turns (turns.ts), or one after the other where that cannot be.
  * Only values of the same round are divided, as a slow minute of the machine slows all of them. So absolute
- * rates are not printed. With `--functions` the costs of single functions are printed too (functions.ts).
+ * rates are not printed. Without a choice of cases and programs it runs those of the aims (aims.ts). With
+ * `--functions` the costs of single functions are printed too (functions.ts).
  */
 import { parseArgs } from "node:util";
 import { mustRun, Postgres, Scope } from "../cluster/harness.ts";
+import { contendersFor, renderAims } from "./aims.ts";
 import { allCases, type BenchContext, type Case, copyFile } from "./cases.ts";
 import {
   benchRole,
@@ -19,23 +21,20 @@ import { type CaseResult, renderReport, type Sample } from "./table.ts";
 import { Turns } from "./turns.ts";
 import { warmUp } from "./warming.ts";
 
-/** They run only when they are asked for. */
-const onRequest = new Set<ContenderName>([
-  "ours by Bun",
-  "ours with a standby",
-  "relay",
-  "relay by epoll",
-]);
+/** They run the cases that no aim is about. */
+const usual: readonly ContenderName[] = ["direct", "ours", "PgBouncer", "Pgpool-II"];
 
 const usage = `usage: npm run bench -- [options]
-  --only WORDS       only cases whose name holds one of these (comma-separated) words
+  --only WORDS       the cases whose name holds one of these (comma-separated) words
+                     (default: those that the aims are about)
+  --all              all cases
   --except WORDS     not the cases whose name holds one of these
   --seconds N        length of one pgbench run (default 4)
   --rounds N         paired rounds (default 5)
   --copy-mb N        size of the COPY cases (default 1024)
   --idle N           clients of the idle case (default 500)
   --contenders LIST  who runs, of ${contenderNames.join(", ")}
-                     (default: all that are installed but ${[...onRequest].map((name) => `"${name}"`).join(", ")})
+                     (default: those that the aims compare; in other cases ${usual.join(", ")})
   --subject NAME     whom the ratios are about (default ours)
   --functions        what codec and routing cost, by mitata, in place of all this
   --list             print the names of the cases`;
@@ -48,12 +47,8 @@ const { values: args } = parseArgs({
     rounds: { type: "string", default: "5" },
     "copy-mb": { type: "string", default: "1024" },
     idle: { type: "string", default: "500" },
-    contenders: {
-      type: "string",
-      default: installed()
-        .filter((name) => !onRequest.has(name))
-        .join(),
-    },
+    contenders: { type: "string" },
+    all: { type: "boolean", default: false },
     subject: { type: "string", default: "ours" },
     functions: { type: "boolean", default: false },
     list: { type: "boolean", default: false },
@@ -68,14 +63,12 @@ async function main(): Promise<number> {
     await import("./functions.ts");
     return 0;
   }
-  const cases = allCases(Number(args.idle))
-    .filter(({ name }) => words(args.only).length === 0 || holdsOne(name, words(args.only)))
-    .filter(({ name }) => !holdsOne(name, words(args.except)));
+  const cases = allCases(Number(args.idle)).filter(isWanted);
   if (args.help || args.list) {
     console.log(args.help ? usage : cases.map(({ name }) => name).join("\n"));
     return 0;
   }
-  const chosen = contenderNames.filter((name) => words(args.contenders).includes(name));
+  const chosen = installed().filter((name) => cases.some((one) => runs(name, one)));
   if (!chosen.some((name) => name === args.subject)) {
     console.error(`${args.subject} is not there to be measured: npm run build makes dist/pgpool`);
     return 1;
@@ -85,7 +78,22 @@ async function main(): Promise<number> {
   const results: CaseResult[] = [];
   for (const group of bySetting(cases)) results.push(...(await runGroup(group, chosen, context)));
   console.log(renderReport(results, args.subject, chosen));
+  console.log(`\n${renderAims(results)}`);
   return 0;
+}
+
+function isWanted({ name }: Case): boolean {
+  if (holdsOne(name, words(args.except))) return false;
+  if (args.only !== "") return holdsOne(name, words(args.only));
+  return args.all || args.list || contendersFor(name).size > 0;
+}
+
+/** Whether this program takes part in the case. */
+function runs(contender: ContenderName, { name, direct }: Case): boolean {
+  if (contender === "direct" && !direct) return false;
+  if (args.contenders !== undefined) return words(args.contenders).includes(contender);
+  const compared = contendersFor(name);
+  return compared.size > 0 ? compared.has(contender) : usual.includes(contender);
 }
 
 const holdsOne = (name: string, wanted: readonly string[]) =>
@@ -157,7 +165,7 @@ async function runGroup(
 ): Promise<CaseResult[]> {
   const [first] = group;
   if (first === undefined) return [];
-  const names = chosen.filter((name) => first.direct || name !== "direct");
+  const names = chosen.filter((name) => group.some((one) => runs(name, one)));
   await using scope = new Scope();
   const contenders: Contender[] = [];
   const absent = new Map<string, string>();
@@ -170,7 +178,10 @@ async function runGroup(
     }
   }
   const results: CaseResult[] = [];
-  for (const one of group) results.push(await runCase(one, contenders, absent, context));
+  for (const one of group) {
+    const taking = contenders.filter(({ name }) => runs(name, one));
+    results.push(await runCase(one, taking, absent, context));
+  }
   return results;
 }
 

@@ -1,0 +1,34 @@
+import { expect, test } from "bun:test";
+import { aims, contendersFor, renderAims } from "./aims.ts";
+import { allCases } from "./cases.ts";
+import type { CaseResult, Sample } from "./table.ts";
+
+test("each aim is about cases that the bench has", () => {
+  const names = allCases(500).map(({ name }) => name);
+  for (const { cases } of aims) expect(names).toEqual(expect.arrayContaining([...cases]));
+});
+
+test("a case is run by the programs that its aims compare", () => {
+  expect([...contendersFor("simple c=1")]).toEqual(["ours", "PgBouncer", "relay"]);
+  expect([...contendersFor("copy in")]).toEqual(["ours", "PgBouncer"]);
+  expect(contendersFor("tls copy in").size).toBe(0);
+});
+
+const resultOf = (name: string, samples: Record<string, Sample>): CaseResult => ({
+  name,
+  rounds: new Map(Object.entries(samples).map(([contender, sample]) => [contender, [sample]])),
+  failures: new Map(),
+});
+
+test("too little throughput and too much time are marked, and rows without figures are left out", () => {
+  const PgBouncer = { rate: 100, cpuUs: 10 };
+  const table = renderAims([
+    resultOf("simple c=32", { ours: { rate: 109, cpuUs: 7 }, relay: { rate: 112 }, PgBouncer }),
+    resultOf("prepared c=32", { ours: { rate: 110, cpuUs: 9 }, PgBouncer }),
+  ]);
+  expect(table.split("\n").slice(4)).toEqual([
+    "| throughput, 32 clients | PgBouncer | **1.09** / – / 1.10 | ≥ 1.10 | 1.12 / – / – |",
+    "| processor time, 32 clients | PgBouncer | 0.70 / – / **0.90** | ≤ 0.80 | – / – / – |",
+  ]);
+  expect(renderAims([])).toBe("");
+});

@@ -1,0 +1,105 @@
+/** The figures that pgpool is to reach, and a table that sets the measured ones beside them. All is pure. */
+import type { ContenderName } from "./contenders.ts";
+import { type CaseResult, type Metric, markdown, ratios } from "./table.ts";
+
+export type Aim = {
+  readonly figure: string;
+  /** The names of the cases, which share a row. */
+  readonly cases: readonly string[];
+  readonly metric: Metric;
+  /** The figure is that of `subject` divided by that of `peer`. */
+  readonly subject: ContenderName;
+  readonly peer: ContenderName;
+  /** The least throughput, or the most time. */
+  readonly aim: number;
+  /** The relay on the subject's sockets, which shows what a proxy can have at best. */
+  readonly relay?: ContenderName;
+};
+
+type Contenders = Pick<Aim, "subject" | "peer" | "relay">;
+const alone: Contenders = { subject: "ours", peer: "PgBouncer" };
+const byUring: Contenders = { ...alone, relay: "relay" };
+const byEpoll: Contenders = { ...alone, subject: "ours by epoll", relay: "relay by epoll" };
+const toPgpool: Contenders = { ...byUring, peer: "Pgpool-II" };
+const withStandby: Contenders = { subject: "ours with a standby", peer: "ours" };
+
+const protocols = (clients: number) =>
+  ["simple", "extended", "prepared"].map((protocol) => `${protocol} c=${clients}`);
+const sharing = ["shared simple c=1000", "shared extended c=1000"];
+const transfers = ["copy out", "copy in", "a million rows"];
+const provenLogins = ["connections scram c=8", "tls connections trust c=8"];
+
+const row = (
+  figure: string,
+  cases: readonly string[],
+  metric: Metric,
+  contenders: Contenders,
+  aim: number,
+): Aim => ({ figure, cases, metric, ...contenders, aim });
+
+export const aims: readonly Aim[] = [
+  row("throughput, 32 clients", protocols(32), "rate", byUring, 1.1),
+  row("throughput, 8 clients", protocols(8), "rate", byUring, 1.1),
+  row("throughput by epoll, 32 clients", protocols(32), "rate", byEpoll, 1),
+  row("throughput by epoll, 8 clients", protocols(8), "rate", byEpoll, 1),
+  row("throughput, 32 clients", protocols(32), "rate", toPgpool, 2.5),
+  row("throughput, 8 clients", protocols(8), "rate", toPgpool, 2.5),
+  row("processor time, 32 clients", protocols(32), "cpuUs", byUring, 0.8),
+  row("processor time by epoll, 32 clients", protocols(32), "cpuUs", byEpoll, 1.1),
+  row("median latency, 1 client", protocols(1), "p50Ms", byUring, 1),
+  row("p99, 32 clients", protocols(32), "p99Ms", byUring, 1),
+  row(
+    "throughput, 1,000 clients on 20 connections, simple / extended",
+    sharing,
+    "rate",
+    alone,
+    1.05,
+  ),
+  row("throughput with a standby, 32 clients", protocols(32), "rate", withStandby, 0.95),
+  row("COPY out / COPY in / 1,000,000 rows", transfers, "rate", alone, 1),
+  row("throughput with TLS, 32 clients, simple", ["tls simple c=32"], "rate", alone, 1),
+  row("log-ins, trust", ["connections trust c=8"], "rate", byUring, 1),
+  row("log-ins, SCRAM / TLS", provenLogins, "rate", alone, 1),
+  row("query cache hits, 8 clients, simple", ["cache hits simple c=8"], "rate", toPgpool, 2.5),
+  row("query cache hits, 8 clients, prepared", ["cache hits prepared c=8"], "rate", toPgpool, 6),
+];
+
+/** The programs that must run this case for the table; none when no aim is about it. */
+export function contendersFor(name: string): ReadonlySet<ContenderName> {
+  const about = aims.filter(({ cases }) => cases.includes(name));
+  return new Set(about.flatMap(({ subject, peer, relay = subject }) => [subject, peer, relay]));
+}
+
+/** The rows of which something was measured. A figure that misses its aim is bold. */
+export function renderAims(results: readonly CaseResult[]): string {
+  const rows = aims.flatMap((aim) => {
+    const reached = mediansOf(results, aim, aim.subject);
+    if (reached.every((median) => median === undefined)) return [];
+    const marked = reached.map((median) => {
+      const isMissed = median !== undefined && !meets(aim, Number(shown(median)));
+      return isMissed ? `**${shown(median)}**` : shown(median);
+    });
+    const best = aim.relay === undefined ? [] : mediansOf(results, aim, aim.relay);
+    const bound = `${aim.metric === "rate" ? "≥" : "≤"} ${shown(aim.aim)}`;
+    const peer = aim.peer === "ours" ? "one server" : aim.peer;
+    return [[aim.figure, peer, marked.join(" / "), bound, best.map(shown).join(" / ")]];
+  });
+  if (rows.length === 0) return "";
+  const table = markdown(["figure", "divided by", "pgpool", "aim", "relay"], rows);
+  return `### The aims: medians of paired rounds, simple / extended / prepared\n\n${table}`;
+}
+
+const shown = (median: number | undefined): string => median?.toFixed(2) ?? "–";
+
+const meets = ({ metric, aim }: Aim, value: number): boolean =>
+  metric === "rate" ? value >= aim : value <= aim;
+
+const mediansOf = (
+  results: readonly CaseResult[],
+  { cases, metric, peer }: Aim,
+  subject: ContenderName,
+): (number | undefined)[] =>
+  cases.map((wanted) => {
+    const result = results.find(({ name }) => name === wanted);
+    return result && ratios(result, metric, subject, peer)?.median;
+  });
