@@ -427,10 +427,18 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     this.#reset = new SessionReset(used, queriesFor, this.#engine.coarseNow, (isClean) =>
       this.session.run(() => {
         // A cancel request that is still on its way could cancel the next client's statement.
-        this.#release(isClean && !set.backends.some((backend) => backend?.mayBeCancelled));
+        if (isClean && !set.backends.some((backend) => backend?.mayBeCancelled)) this.#passOn();
+        else this.#release(false);
       }),
     );
     return true;
+  }
+
+  /** Gives the connections back for the next client, who would otherwise have to wait for a check of its role. */
+  #passOn(): void {
+    const { keptAccess } = this.#engine;
+    if (!keptAccess.needsRenewal(this.set)) this.#release(true);
+    else this.session.follow(keptAccess.ask(this.set).then((isSame) => this.#release(isSame)));
   }
 
   /** Gives back everything that the client has used. */

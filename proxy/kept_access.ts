@@ -21,6 +21,8 @@ type Unchanged = {
   readonly to: number;
   /** The time of the last log-in. */
   cameAt: number;
+  /** When the last check began, which may not have its answer yet. */
+  askedAt: number;
 };
 
 /** The facts about a role when the connection was opened. */
@@ -48,6 +50,8 @@ type Kept = {
  */
 const CLOSE_MS = 5;
 const FRESH_MS = 20;
+/** Then the next check is made after this time, by a client that leaves, so that no log-in waits for it. */
+const RENEW_MS = 16;
 /**
  * How long a connection may be reused if its server cannot report changes: a server that asks for a
  * password in clear text may check it elsewhere (LDAP, PAM, RADIUS).
@@ -102,14 +106,28 @@ export class KeptAccess {
   /** Whether another client may get these connections. Asks the server if necessary. */
   async isCurrent(set: Kept): Promise<boolean> {
     if (this.isKnownToBeCurrent(set)) return true;
-    const { openedAs, identity } = set;
+    const known = this.#unchanged.get(nameOf(set.identity));
+    if (known !== undefined) known.cameAt = this.#clock();
+    return await this.ask(set);
+  }
+
+  /** Whether log-ins follow each other closely, and the check that serves them will soon be too old. */
+  needsRenewal({ openedAs, identity }: Kept): boolean {
+    const known = openedAs?.question && this.#unchanged.get(nameOf(identity));
+    if (!known) return false;
+    const now = this.#clock();
+    return now - known.cameAt < CLOSE_MS && now - known.askedAt >= RENEW_MS;
+  }
+
+  /** Asks the server whether another client may get these connections. */
+  async ask({ openedAs, identity, backends }: Kept): Promise<boolean> {
     const now = this.#clock();
     if (openedAs?.question === undefined || now >= openedAs.expiresAt) return false;
     const { question, since } = openedAs;
     const name = nameOf(identity);
     const known = this.#unchanged.get(name);
-    if (known !== undefined) known.cameAt = now;
-    const backend = set.backends[openedAs.node];
+    if (known !== undefined) known.askedAt = now;
+    const backend = backends[openedAs.node];
     const isSame = backend !== undefined && (await answerOf(backend, question)) === openedAs.answer;
     if (this.#unchanged.size >= REMEMBERED_MAX) this.#unchanged.clear();
     if (isSame) this.#unchanged.set(name, joined(this.#unchanged.get(name), since, now));
@@ -118,7 +136,14 @@ export class KeptAccess {
   }
 }
 
-const nameOf = ({ user, database }: Kept["identity"]): string => `${user}\0${database}`;
+/** Clients with the same start-up packet have the same identity, so the last name is mostly the next one. */
+let last: { readonly identity: Kept["identity"]; readonly name: string } | undefined;
+
+function nameOf(identity: Kept["identity"]): string {
+  if (last?.identity !== identity)
+    last = { identity, name: `${identity.user}\0${identity.database}` };
+  return last.name;
+}
 
 /** Whether the last check is also valid for a log-in at `now`. */
 const isFresh = ({ from, to, cameAt }: Unchanged, { since }: OpenedAs, now: number): boolean =>
@@ -126,13 +151,10 @@ const isFresh = ({ from, to, cameAt }: Unchanged, { since }: OpenedAs, now: numb
 
 /** Joins two overlapping periods. If they do not overlap, the later one counts. */
 function joined(known: Unchanged | undefined, from: number, to: number): Unchanged {
-  if (known === undefined || known.to < from) return { from, to, cameAt: to };
+  if (known === undefined) return { from, to, cameAt: to, askedAt: to };
+  if (known.to < from) return { ...known, from, to };
   if (to < known.from) return known;
-  return {
-    from: Math.min(known.from, from),
-    to: Math.max(known.to, to),
-    cameAt: Math.max(known.cameAt, to),
-  };
+  return { ...known, from: Math.min(known.from, from), to: Math.max(known.to, to) };
 }
 
 // ---------------------------------------------------------------- questions

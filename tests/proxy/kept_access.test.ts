@@ -121,4 +121,34 @@ describe("a kept connection", () => {
     for (; now < 20; now++) expect(await access.isCurrent(set)).toBe(true);
     expect(await access.isCurrent(set)).toBe(false);
   });
+
+  test("is asked ahead while log-ins follow each other closely, so that none of them waits", async () => {
+    let now = 0;
+    const access = new KeptAccess(() => now);
+    const set = await kept(access, [row(first()), row(unchanged), row(unchanged), refusal]);
+    expect(await access.isCurrent(set)).toBe(true);
+    const renewals: [at: number, isSame: boolean][] = [];
+    for (; now <= 32; now++) {
+      expect(access.isKnownToBeCurrent(set)).toBe(true);
+      if (!access.needsRenewal(set)) continue;
+      const asked = access.ask(set);
+      expect(access.needsRenewal(set)).toBe(false); // one client asks for all
+      renewals.push([now, await asked]);
+    }
+    expect(renewals).toEqual([
+      [16, true],
+      [32, false],
+    ]);
+    expect(access.isKnownToBeCurrent(set)).toBe(false);
+  });
+
+  test("is not asked ahead when clients come now and then", async () => {
+    let now = 0;
+    const access = new KeptAccess(() => now);
+    const set = await kept(access, [row(first()), row(unchanged)]);
+    expect(access.needsRenewal(set)).toBe(false);
+    await access.isCurrent(set);
+    now = 17;
+    expect(access.needsRenewal(set)).toBe(false);
+  });
 });
