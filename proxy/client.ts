@@ -366,9 +366,8 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     const { session, set } = this;
     const waits = this.leases?.isWaiting === true || this.#reconnection?.isSearching === true;
     if (waits && session.cancelWaiting()) {
-      if (session.busy) return;
-      this.#reconnection?.giveUp();
-      this.leases?.giveUp();
+      if (!session.busy) this.#reconnection?.giveUp();
+      if (session.stream.waitingType === undefined) this.leases?.giveUp();
       return;
     }
     const busy = set.backends.filter((each) => each && session.links[each.node]?.isCancellable);

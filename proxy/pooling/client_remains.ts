@@ -174,7 +174,7 @@ export class ClientRemains {
     const { ranAlone = false, setByText = false } = this.#nodes.get(node) ?? {};
     this.#change(node, { ranAlone: false, setByText: false });
     // What all nodes have run counts as on the primary, where the transaction may have failed to commit.
-    const counts = ranAlone || isPrimary;
+    const isAuthoritative = ranAlone || isPrimary;
     const mayHaveSet = setByText || server.mayHaveOthers;
     const examine = async () => {
       const { hiddenCode, user } = pools;
@@ -183,10 +183,10 @@ export class ClientRemains {
       try {
         const remains = await server.examine(own, user, !hiddenCode.isKnown);
         if (remains.hidden !== undefined) hiddenCode.learn(remains.hidden);
-        if (counts) this.#learn(remains.settings, settings, isPrimary);
+        if (isAuthoritative) this.#learn(remains.settings, settings, isPrimary);
         this.#learnBond(node, remains.bond);
       } catch (error) {
-        if (counts && mayHaveSet) host.terminate(new SessionStateLost(node));
+        if (isAuthoritative && mayHaveSet) host.terminate(new SessionStateLost(node));
         throw error;
       }
     };

@@ -146,8 +146,11 @@ type Told = {
   readonly hidden?: boolean;
 };
 
-/** Reads the column of `remainsSql`, on a connection of this user. */
-export function remainsIn(column: string | undefined, user: string): Remains {
+/**
+ * Reads the column of `remainsSql`, on a connection of this user. `timeout` is the client's statement_timeout, if
+ * the query ran with another one.
+ */
+export function remainsIn(column: string | undefined, user: string, timeout?: string): Remains {
   const told = JSON.parse(Buffer.from(column ?? "", "hex").toString()) as Told;
   const values = new Map<string, string>();
   for (const [name, value] of Object.entries(told.set ?? {})) {
@@ -157,6 +160,7 @@ export function remainsIn(column: string | undefined, user: string): Remains {
   for (const [name, value] of Object.entries(told.own)) {
     if (value !== null && value !== "") values.set(name, value);
   }
+  if (timeout !== undefined) values.set("statement_timeout", timeout);
   if (told.user !== user) values.set(AUTHORIZATION, told.user);
   if (told.role !== "none") values.set(ROLE, told.role);
   const { statements, hidden } = told;

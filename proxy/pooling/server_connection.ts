@@ -1,4 +1,5 @@
 /** One connection of a shared pool, with the settings that it has at present. */
+import { BackendRefused } from "../../core/auth/client.ts";
 import type { Backend } from "../backend.ts";
 import { queryRows } from "../backend_query.ts";
 import type { OpenedAs } from "../kept_access.ts";
@@ -21,6 +22,12 @@ export type Reported = {
 
 /** How long the server may take for a question of ours. */
 const ANSWER_WITHIN_MS = 10_000;
+
+const QUERY_CANCELED = "57014";
+const TIMED_ATTEMPTS = 2;
+const ATTEMPTS_MAX = 8;
+/** Each statement of a query string has a timeout of its own. */
+const UNTIMED = "SHOW statement_timeout; SET LOCAL statement_timeout = 0; ";
 
 export class ServerConnection {
   readonly backend: Backend;
@@ -49,7 +56,7 @@ export class ServerConnection {
   async become(settings: SessionSettings): Promise<void> {
     const sql = changeSql(this.settings, settings);
     if (sql !== undefined) {
-      await queryRows(this.backend, sql, ANSWER_WITHIN_MS);
+      await this.#query(sql);
       this.settings = settings;
     }
     this.#settled = this.reported.text;
@@ -69,8 +76,8 @@ export class ServerConnection {
    * `hidden` also checks triggers.
    */
   async examine(own: Iterable<string>, user: string, hidden = false): Promise<Remains> {
-    const [row] = await queryRows(this.backend, remainsSql(own, hidden), ANSWER_WITHIN_MS);
-    const remains = remainsIn(row?.[0], user);
+    const { row, timeout } = await this.#query(remainsSql(own, hidden));
+    const remains = remainsIn(row?.[0], user, timeout);
     this.settings = remains.settings;
     // A function may have deallocated statements, and it is unknown which.
     if (remains.statements < this.statements.size) this.hasNames = true;
@@ -78,11 +85,32 @@ export class ServerConnection {
   }
 
   /**
+   * Runs a query of pgpool's own, and resolves to its last row. The query may be cancelled: once by a late cancel
+   * request, and each time by a client's statement_timeout. So later attempts switch that off, and tell its value.
+   */
+  async #query(sql: string) {
+    for (let attempt = 1; ; attempt++) {
+      const isUntimed = attempt > TIMED_ATTEMPTS;
+      try {
+        const rows = await queryRows(
+          this.backend,
+          isUntimed ? UNTIMED + sql : sql,
+          ANSWER_WITHIN_MS,
+        );
+        return { row: rows.at(-1), timeout: isUntimed ? rows[0]?.[0] : undefined };
+      } catch (error) {
+        const isCancelled = error instanceof BackendRefused && error.code === QUERY_CANCELED;
+        if (!isCancelled || attempt === ATTEMPTS_MAX) throw error;
+      }
+    }
+  }
+
+  /**
    * Resets all settings, also the application's own ones, which no server lists. The role of the session
    * stays.
    */
   async resetSettings(): Promise<void> {
-    await queryRows(this.backend, "RESET ALL", ANSWER_WITHIN_MS);
+    await this.#query("RESET ALL");
     const { values } = this.settings;
     this.settings = settingsOf(
       new Map([...values].filter(([name]) => name === ROLE || name === AUTHORIZATION)),
@@ -94,7 +122,7 @@ export class ServerConnection {
   async forgetNames(): Promise<void> {
     if (!this.hasNames) return;
     this.statements.clear();
-    await queryRows(this.backend, "DEALLOCATE ALL", ANSWER_WITHIN_MS);
+    await this.#query("DEALLOCATE ALL");
     this.hasNames = false;
   }
 

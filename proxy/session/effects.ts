@@ -154,12 +154,12 @@ export function leftAfter(before: Leaves, { statement, leaves }: StatementFacts)
 }
 
 /**
- * Whether the text shows that the statement may change the session beyond its transaction, by itself or by a
- * user's function. What triggers and rules do is not meant.
+ * Whether the text shows that the statement may change the session beyond its transaction. What functions,
+ * triggers and rules do is not meant: they seldom set something, and a failover must not end all who use them.
  */
-export function maySet({ statement, leaves, setsHere, runs }: StatementFacts): boolean {
+export function maySet({ statement, leaves, setsHere }: StatementFacts): boolean {
   if (statement.kind === "discard" || statement.kind === "unparsable") return true;
-  if (runs.length > 0 || setsHere === "session") return true;
+  if (setsHere === "session") return true;
   return leaves !== "nothing" && setsHere !== "transaction";
 }
 

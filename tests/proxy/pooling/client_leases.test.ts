@@ -421,13 +421,12 @@ test.each<[string, Examination]>([
   ["RESET ROLE", { breaksOn: primary }],
   ["DISCARD ALL", { breaksOn: primary }],
   ["CREATE TEMP TABLE own (n int)", { breaksOn: primary }],
-  ["SELECT choose_tenant(1)", { ranOn: [standby], breaksOn: standby }],
   ["INSERT INTO t VALUES (1)", { breaksOn: primary, mayHaveOthers: true }],
 ])("a session ends when no server can tell what %s has left (%j)", async (sql, examination) => {
   expect((await examined(sql, examination)).errors).toEqual(["FATAL 57P01"]);
 });
 
-test.each(["INSERT INTO t VALUES (1)", "CREATE TABLE made (n int)"])(
+test.each(["INSERT INTO t VALUES (1)", "CREATE TABLE made (n int)", "SELECT price_of(1)"])(
   "a client notices nothing when its connection breaks behind %s",
   async (sql) => expect((await examined(sql, { breaksOn: primary })).errors).toEqual([]),
 );

@@ -1,0 +1,90 @@
+/** Cancel requests and timeouts where clients share connections: they end a statement, and never a session. */
+import { afterAll, beforeAll, expect, test } from "bun:test";
+import { eventually, Pgpool, Postgres, RawClient, Scope } from "./harness.ts";
+import { cancelRequest } from "./raw_peer.ts";
+
+const login = { user: "postgres", database: "test" };
+let scope: Scope;
+let primary: Postgres;
+let pgpool: Pgpool;
+
+beforeAll(async () => {
+  scope = new Scope();
+  primary = await Postgres.create(scope);
+  await primary.sql("CREATE TABLE t AS SELECT 1 AS id");
+  pgpool = await Pgpool.create(scope, {
+    backends: [primary, await primary.createStandby()],
+    config: { pool_mode: "transaction", default_pool_size: 1, backend_weight0: 0 },
+  });
+  await pgpool.untilServing();
+}, 300_000);
+afterAll(() => scope.close());
+
+async function cancellable() {
+  const client = await RawClient.connect(pgpool.tcp);
+  const { key } = await client.login(login);
+  if (key === undefined) throw new Error("there is no cancel key");
+  const cancel = async () => {
+    const canceller = await RawClient.connect(pgpool.tcp);
+    canceller.send(cancelRequest(key.pid, key.secret));
+    await canceller.closed();
+  };
+  return { client, cancel };
+}
+
+/** Runs `during` when pgpool's question for the settings has waited 300 ms for a lock, longer than any timeout. */
+async function whileAsked(ask: () => Promise<unknown>, during: (pid: string) => Promise<unknown>) {
+  await RawClient.session({ host: "127.0.0.1", port: primary.port }, login, async (locker) => {
+    await locker.rows("BEGIN; LOCK pg_catalog.pg_cursors");
+    await ask();
+    const blocked = `SELECT coalesce(max(pid), 0) FROM pg_stat_activity
+      WHERE wait_event_type = 'Lock' AND clock_timestamp() - query_start > interval '300 ms'`;
+    const pid = await eventually(
+      () => primary.value(blocked),
+      (found) => found !== "0",
+    );
+    await during(String(pid));
+    await locker.rows("COMMIT");
+  });
+}
+
+test("a setting follows its client though the question for it was cancelled", async () => {
+  await RawClient.session(pgpool.tcp, login, async (client) => {
+    await whileAsked(
+      () => client.rows("SET work_mem = '7MB'"),
+      (pid) => primary.sql(`SELECT pg_cancel_backend(${pid})`),
+    );
+    expect(await client.rows("SHOW work_mem")).toEqual([{ work_mem: "7MB" }]);
+  });
+});
+
+test("a statement_timeout that is too short for that question follows its client, and no other", async () => {
+  await RawClient.session(pgpool.tcp, login, async (client) => {
+    await whileAsked(
+      () => client.rows("SET statement_timeout = 200"),
+      async () => {},
+    );
+    const show = (who: RawClient) => who.rows("SHOW statement_timeout");
+    expect(await RawClient.session(pgpool.tcp, login, show)).toEqual([{ statement_timeout: "0" }]);
+    expect(await show(client)).toEqual([{ statement_timeout: "200ms" }]);
+  });
+});
+
+test("a statement that is cancelled within a transaction gives up its turn for a connection", async () => {
+  const { client, cancel } = await cancellable();
+  await RawClient.session(pgpool.tcp, login, async (holder) => {
+    await holder.rows("BEGIN");
+    await holder.rows("INSERT INTO t VALUES (2)");
+    await client.rows("BEGIN");
+    await client.rows("SELECT * FROM t");
+    const waiting = client.query("INSERT INTO t VALUES (3)");
+    const waiters = async () => (await holder.rows("SHOW pool_server_pools"))[0]?.["waiting"];
+    await eventually(waiters, (count) => count === "1");
+    await cancel();
+    expect((await waiting).errors[0]?.C).toBe("57014");
+    expect(await waiters()).toBe("0");
+    await holder.rows("ROLLBACK");
+  });
+  expect((await client.query("ROLLBACK")).status).toBe("I");
+  await client.terminate();
+});
