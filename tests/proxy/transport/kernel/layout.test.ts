@@ -8,6 +8,7 @@ import { existsSync } from "node:fs";
 import * as layout from "../../../../proxy/transport/kernel/layout.ts";
 
 const foreignHeaders = "/usr/aarch64-linux-gnu/include";
+const muslHeaders = `/usr/include/${process.arch === "arm64" ? "aarch64" : "x86_64"}-linux-musl`;
 const hasCompiler = Bun.which("gcc") !== null && existsSync("/usr/include/linux/io_uring.h");
 
 const headers = [
@@ -158,6 +159,13 @@ describe.skipIf(!hasCompiler)("numbers and structures are those of the C headers
 
   test("and a wrong one would be told", () => {
     expect(complaints(["AF_INET == 3"], [])).toContain("AF_INET == 3");
+  });
+
+  // The kernel's own headers are found behind those of musl.
+  test.skipIf(!existsSync(muslHeaders))("of musl", () => {
+    const options = [`-isystem${muslHeaders}`];
+    expect(complaints(assertionsOf(native), options)).toBe("");
+    expect(complaints(["__GLIBC__"], options)).toContain("undeclared");
   });
 
   test.skipIf(!existsSync(foreignHeaders))("of arm64", () => {
