@@ -38,8 +38,8 @@ export function listenAddresses(
   const sockets = params.unix_socket_directories.map((dir): ListenAddress => {
     const path = `${dir}/.s.PGSQL.${port}`;
     return groupId === undefined
-      ? { kind: "unix", path, mode }
-      : { kind: "unix", path, mode, groupId };
+      ? { kind: "unix", path, mode, backlog }
+      : { kind: "unix", path, mode, backlog, groupId };
   });
   return [...hosts, ...sockets];
 }

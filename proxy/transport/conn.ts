@@ -124,6 +124,8 @@ export type UnixListenAddress = {
   readonly kind: "unix";
   readonly path: string;
   readonly mode: number;
+  /** The default is 512, which is all that the sockets of the runtimes have. */
+  readonly backlog?: number | undefined;
   /** The group id of the file; by default that of the process. */
   readonly groupId?: number | undefined;
 };

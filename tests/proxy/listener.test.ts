@@ -16,8 +16,8 @@ test("every address and directory is listened at, TCP first", () => {
   expect(listenAddresses(params)).toEqual([
     { kind: "tcp", host: "127.0.0.1", port: 9999, backlog: 512 },
     { kind: "tcp", host: "::1", port: 9999, backlog: 512 },
-    { kind: "unix", path: "/run/a/.s.PGSQL.9999", mode: 0o770 },
-    { kind: "unix", path: "/run/b/.s.PGSQL.9999", mode: 0o770 },
+    { kind: "unix", path: "/run/a/.s.PGSQL.9999", mode: 0o770, backlog: 512 },
+    { kind: "unix", path: "/run/b/.s.PGSQL.9999", mode: 0o770, backlog: 512 },
   ]);
 });
 

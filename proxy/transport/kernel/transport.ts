@@ -101,8 +101,8 @@ function transportOn(poller: Poller, inherited?: InheritedSockets): Transport {
           open({ kind: "tcp", host, port }, backlog, onConn),
         );
       }
-      const { path } = address;
-      const bind = async () => open({ kind: "unix", path }, UNIX_BACKLOG, onConn);
+      const { path, backlog = UNIX_BACKLOG } = address;
+      const bind = async () => open({ kind: "unix", path }, backlog, onConn);
       const isInherited = inherited?.has(path) === true;
       return await listenUnix(address, bind, isInherited ? () => inherited.areTheirs : undefined);
     },
