@@ -105,7 +105,7 @@ export class NotedStatements implements StatementNotes {
       const whose = `for backend pid:${facts.terminatesPid} on backend node:${id}`;
       log.write("DEBUG1", `found the pg_terminate_backend request ${whose}`);
     }
-    this.wasLast(link, sql);
+    this.setLastStatement(link, sql);
     this.#logSent(id, label, sql);
     if (facts.kept === nothingKept) return;
     this.#engine.keptConcerned(facts.kept);
@@ -113,7 +113,7 @@ export class NotedStatements implements StatementNotes {
     if (facts.kept.altersRoles && leases === undefined) set.isOutdated = true;
   }
 
-  wasLast({ id }: NodeLink, sql: string): void {
+  setLastStatement({ id }: NodeLink, sql: string): void {
     this.#last[id] = sql.length > STATEMENT_SHOWN_MAX ? shortened(sql) : sql;
   }
 

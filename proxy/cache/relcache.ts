@@ -185,7 +185,7 @@ export class SessionCatalog implements CatalogLookups {
     return this.#fresh(this.#lasting.functions.get(name.key));
   }
 
-  /** Tells `generation` without this object. */
+  /** The object with `generation` that all sessions of the database share. */
   get database(): { readonly generation: number } {
     return this.#shared;
   }

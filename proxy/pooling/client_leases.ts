@@ -214,7 +214,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
       const { server } = lease;
       if (server?.reported !== this.#told && session.primaryLink.id === lease.node)
         this.#tellDifferences(session, server);
-      if (server !== undefined && session.relayed?.goOn(lease) === true) return;
+      if (server !== undefined && session.relayed?.sendWaiting(lease) === true) return;
       session.nodesChanged();
       this.#heard(); // the statement may go elsewhere by now
     } catch (error) {
@@ -312,7 +312,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
 
   heard(from?: Lease): void {
     try {
-      if (from !== undefined && this.#isAsLent(from)) from.giveBack();
+      if (from !== undefined && this.#isUnchangedSinceLease(from)) from.giveBack();
       else this.#heard();
     } catch (error) {
       this.#host.session.fail(error);
@@ -320,7 +320,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   }
 
   /** Whether the connection has only answered a relayed read, so that the session need not hear of its return. */
-  #isAsLent({ server }: Lease): boolean {
+  #isUnchangedSinceLease({ server }: Lease): boolean {
     if (server === undefined || this.#host.session.relayed?.isIdle !== true) return false;
     return this.#remains?.isNoted !== true && !server.hasNames && !server.mayHaveOthers;
   }

@@ -38,7 +38,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
   readonly #pool: ServerPool;
   readonly #tenant: Tenant;
   handler: ConnHandler = deaf;
-  turn = 0;
+  position = 0;
   readonly node: NodeId;
   /**
    * True while pgpool itself uses the connection: to apply the client's settings, or to ask what

@@ -4,8 +4,8 @@
  */
 
 export interface Waiter {
-  /** Its number in the queue, which only the queue uses. */
-  turn?: number;
+  /** Its position among all who have ever waited. Only the queue uses it. */
+  position?: number;
 }
 
 /** Removed entries at the beginning are dropped when there are at least so many. */
@@ -17,7 +17,7 @@ export class WaitQueue<T extends Waiter> {
   /** When each of them came. */
   #times: number[] = [];
   #head = 0;
-  /** The turn of the entry at position 0. */
+  /** The position of the entry at index 0. */
   #dropped = 0;
   size = 0;
 
@@ -36,7 +36,7 @@ export class WaitQueue<T extends Waiter> {
   }
 
   add(waiter: T, now: number): void {
-    waiter.turn = this.#dropped + this.#waiters.length;
+    waiter.position = this.#dropped + this.#waiters.length;
     this.#waiters.push(waiter);
     this.#times.push(now);
     this.size++;
@@ -45,7 +45,7 @@ export class WaitQueue<T extends Waiter> {
   /** Does nothing for one who is not waiting. */
   remove(waiter: T): void {
     const waiters = this.#waiters;
-    const at = (waiter.turn ?? -1) - this.#dropped;
+    const at = (waiter.position ?? -1) - this.#dropped;
     if (at < 0 || waiters[at] !== waiter) return;
     waiters[at] = undefined;
     this.size--;

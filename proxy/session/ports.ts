@@ -106,8 +106,8 @@ export interface StatementNotes {
   ): void;
   /** Returns what counts further simple reads like the one that was sent last, in place of these calls. */
   counterOf?(link: NodeLink, why: RouteReason): RepetitionCounter;
-  /** This statement was the last one that was counted so. */
-  wasLast?(link: NodeLink, sql: string): void;
+  /** Records the text of the last read that such a counter has counted. */
+  setLastStatement?(link: NodeLink, sql: string): void;
   /** A node has answered the client's statement with this ErrorResponse. `simple`: it was a Query. */
   refused(link: NodeLink, frame: Uint8Array, simple: boolean): void;
 }

@@ -57,7 +57,7 @@ export class RelayedRead {
   #counter: RepetitionCounter | undefined;
   readonly #isShared: boolean;
   /** The session knows what its client has read, so it must hear of each read and answer. */
-  readonly #tellsAll: boolean;
+  readonly #reportsEachRead: boolean;
   readonly #host: RelayHost;
 
   constructor(options: {
@@ -67,7 +67,7 @@ export class RelayedRead {
     readonly link: NodeLink;
     readonly client: ByteSink;
     readonly isShared: boolean;
-    readonly tellsAll: boolean;
+    readonly reportsEachRead: boolean;
   }) {
     this.#host = options.host;
     this.#copy = new Uint8Array(options.request);
@@ -77,11 +77,11 @@ export class RelayedRead {
     this.#node = options.link.sink;
     this.#client = options.client;
     this.#isShared = options.isShared;
-    this.#tellsAll = options.tellsAll;
+    this.#reportsEachRead = options.reportsEachRead;
   }
 
   /** Whether nothing but such reads has happened since the last check. Then no transaction is open. */
-  get isAlone(): boolean {
+  get bypassesSession(): boolean {
     return this.#state !== "unchecked";
   }
 
@@ -99,7 +99,7 @@ export class RelayedRead {
     this.#keep(bytes);
     if (!this.#isShared || this.#host.hold()) this.#send(bytes);
     else this.#state = "waiting";
-    if (this.#tellsAll) this.catchUp();
+    if (this.#reportsEachRead) this.catchUp();
     return true;
   }
 
@@ -128,7 +128,7 @@ export class RelayedRead {
   }
 
   /** The session has its connection to the node now. Returns whether a read has waited for it, and is sent. */
-  goOn(node: ByteSink): boolean {
+  sendWaiting(node: ByteSink): boolean {
     if (this.#state !== "waiting" || node !== this.#node) return false;
     if (!this.#isCurrent && !this.#check()) return false;
     this.#send(this.#request);

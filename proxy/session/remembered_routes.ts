@@ -27,8 +27,8 @@ export type RoutingFacts = {
 export type RouteGrounds = RoutingFacts & { readonly until: number };
 
 /**
- * Whether the routes still hold for a session whose rules are the same. This reads no clock, so that they
- * may hold for another second.
+ * Whether the routes still hold for a session whose rules are the same. This uses the time of the engine's last
+ * tick, so a route may end up to a second late.
  */
 export const areCurrent = (grounds: RouteGrounds): boolean =>
   grounds.engine.state === grounds.cluster &&

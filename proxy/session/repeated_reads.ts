@@ -70,20 +70,20 @@ export class RepeatedReads {
   #relay(read: SentRead, pattern: RequestPattern, request: Uint8Array): void {
     const session = this.#session;
     const relayed = new RelayedRead({
-      host: new RepeatedRead(session, read, pattern.text !== undefined),
+      host: new SessionRelayHost(session, read, pattern.text !== undefined),
       request,
       pattern,
       link: read.link,
       client: session.ports.client,
       isShared: session.nodes.areShared,
-      tellsAll: session.cache !== undefined,
+      reportsEachRead: session.cache !== undefined,
     });
     session.relay(relayed);
   }
 }
 
 /** Does in the session what `RelayedRead` leaves out while it can. */
-class RepeatedRead implements RelayHost {
+class SessionRelayHost implements RelayHost {
   readonly #session: SessionContext;
   readonly #links: readonly NodeLink[];
   readonly #read: SentRead;
@@ -120,7 +120,7 @@ class RepeatedRead implements RelayHost {
   }
 
   noteLast(request: Uint8Array): void {
-    this.#session.ports.notes.wasLast?.(this.#read.link, this.#sqlOf(request));
+    this.#session.ports.notes.setLastStatement?.(this.#read.link, this.#sqlOf(request));
   }
 
   #sqlOf(request: Uint8Array): string {

@@ -71,7 +71,7 @@ export class Session implements HandledSession {
   }
 
   get inTransaction(): boolean {
-    return this.relayed?.isAlone !== true && this.#requests.inTransaction;
+    return this.relayed?.bypassesSession !== true && this.#requests.inTransaction;
   }
 
   /**
@@ -79,7 +79,7 @@ export class Session implements HandledSession {
    * the rest of a message.
    */
   get busy(): boolean {
-    if (this.relayed?.isAlone === true) return !this.relayed.isIdle;
+    if (this.relayed?.bypassesSession === true) return !this.relayed.isIdle;
     return this.#requests.busy || this.stream.isBusy;
   }
 
@@ -321,7 +321,7 @@ export class Session implements HandledSession {
     return this.guard(task);
   }
 
-  /** The same for a task that only calls the methods of this class, so that a relayed read may go on. */
+  /** Like `run` without `catchUp`, for a task that reaches the session only by the methods of this class. */
   guard<T>(task: () => T): T | undefined {
     try {
       return task();

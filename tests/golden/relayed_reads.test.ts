@@ -109,7 +109,7 @@ function play({ nodes, shares, protocol, steps }: Played, relays: boolean) {
   act(() => stage.settle());
   for (const [value, before, after] of steps) {
     act(() => stage.say(reads[protocol](value)));
-    if (session.relayed?.isAlone === true) relayed++;
+    if (session.relayed?.bypassesSession === true) relayed++;
     act(() => events[before](stage));
     act(() => stage.settle());
     act(() => events[after](stage));

@@ -215,7 +215,7 @@ export class Ring {
     return (this.#word(this.#requestFlagsAt) & IORING_SQ_CQ_OVERFLOW) === 0;
   }
 
-  /** Calls `tell` for the last wait's results of one subject. `forEachOutcome` reports them again. */
+  /** Calls `tell` for the last wait's results of one subject. They stay there for `forEachOutcome`. */
   forEachOutcomeOf(subject: number, tell: (kind: number) => void): void {
     const queues = this.#queues;
     const tail = this.#outcomeTail;

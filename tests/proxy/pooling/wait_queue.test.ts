@@ -2,7 +2,7 @@ import { expect, test } from "bun:test";
 import { WaitQueue } from "../../../proxy/pooling/wait_queue.ts";
 import { diceOf } from "../../random.ts";
 
-type Waiter = { readonly id: number; turn?: number };
+type Waiter = { readonly id: number; position?: number };
 
 test("it keeps the order of a list, whoever leaves and however long it is used", () => {
   const dice = diceOf(1);
@@ -12,7 +12,7 @@ test("it keeps the order of a list, whoever leaves and however long it is used",
   for (let now = 0; now < 20_000; now++) {
     const [waiter] = idle.splice(dice(2 * idle.length), 1);
     if (waiter !== undefined) {
-      queue.remove(waiter); // it has the turn of its last wait, or none
+      queue.remove(waiter); // it has the position of its last wait, or none
       queue.add(waiter, now);
       list.push({ waiter, since: now });
     } else {

@@ -169,8 +169,8 @@ test("a read waits for a shared connection", () => {
   const { send, relayed, sink, world } = afterQuery("SELECT 1", true);
   world.isConnected = false;
   expect(send(query("SELECT 23"))).toBe(true);
-  expect(relayed()?.goOn({ ...sink })).toBe(false); // the connection to another node
+  expect(relayed()?.sendWaiting({ ...sink })).toBe(false); // the connection to another node
   expect(world.sent).toBe(0);
-  expect(relayed()?.goOn(sink)).toBe(true);
+  expect(relayed()?.sendWaiting(sink)).toBe(true);
   expect(world).toMatchObject({ sent: 1, said: "SELECT 23" });
 });
