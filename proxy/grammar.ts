@@ -46,11 +46,11 @@ export class Grammar {
   /** Throws when the instance can no longer be trusted. */
   parse(sql: string): ParseOutcome {
     const wasm = this.#wasm;
-    const room = 3 * sql.length;
-    const text = wasm._malloc(room + 1);
+    const bytes = encoder.encode(sql); // `encodeInto` slows the processor down: see core/wire/bytes.ts
+    const text = wasm._malloc(bytes.length + 1);
     if (text === 0) throw new Error("libpg_query is out of memory");
-    const { written } = encoder.encodeInto(sql, wasm.HEAPU8.subarray(text, text + room));
-    wasm.HEAPU8[text + written] = 0;
+    wasm.HEAPU8.set(bytes, text);
+    wasm.HEAPU8[text + bytes.length] = 0;
     const result = wasm._wasm_parse_query_raw(text);
     try {
       return result === 0 ? { kind: "error", message: "no result" } : this.#read(result);

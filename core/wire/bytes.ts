@@ -4,16 +4,15 @@
  */
 
 import { ProtocolViolation } from "../errors.ts";
-import { decodeText, encodeText, encodeTextInto } from "./text.ts";
+import { decodeText, encodeText } from "./text.ts";
 
 const EMPTY = new Uint8Array(0);
 const INT32_MAX = 0x7fff_ffff;
 /**
- * Longer texts are encoded separately, because encoding in place needs room for three bytes for each
- * character.
+ * Longer texts are encoded separately. `TextEncoder.encodeInto` could write them in place, but Bun does that with
+ * AVX-512, after which some processors run a quarter slower for a millisecond or more.
  */
-const TEXT_IN_PLACE_MAX = 1024;
-const ASCII_LOOP_MAX = 64;
+const ASCII_LOOP_MAX = 512;
 const TAKE_BY_COPY_MAX = 512;
 
 /** Big-endian, signed. The caller has checked that four bytes are there. */
@@ -94,13 +93,7 @@ export class ByteWriter {
   cstring(text: string): this {
     if (text.length <= ASCII_LOOP_MAX && this.#asciiCstring(text)) return this;
     if (text.includes("\0")) throw new ProtocolViolation("zero byte inside a string");
-    if (text.length > TEXT_IN_PLACE_MAX) return this.bytes(encodeText(text)).int8(0);
-    this.#reserve(text.length * 3 + 1);
-    const target = this.#bytes.subarray(this.#length);
-    const written = encodeTextInto(text, target);
-    if (written === undefined) return this.bytes(encodeText(text)).int8(0);
-    this.#length += written;
-    return this.int8(0);
+    return this.bytes(encodeText(text)).int8(0);
   }
 
   bytes(bytes: Uint8Array): this {

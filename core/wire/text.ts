@@ -26,14 +26,6 @@ export function encodeText(text: string): Uint8Array {
   return text.isWellFormed() ? encoder.encode(text) : encodeEscaped(text);
 }
 
-/**
- * Encodes into `target` and returns the bytes written, or undefined when the text holds escaped bytes
- * and needs `encodeText`. The target must have room for three bytes for each UTF-16 unit.
- */
-export function encodeTextInto(text: string, target: Uint8Array): number | undefined {
-  return text.isWellFormed() ? encoder.encodeInto(text, target).written : undefined;
-}
-
 function decodeEscaping(bytes: Uint8Array): string {
   const pieces: string[] = [];
   let validFrom = 0;
