@@ -9,8 +9,8 @@ import { decodeText, encodeText } from "./text.ts";
 const EMPTY = new Uint8Array(0);
 const INT32_MAX = 0x7fff_ffff;
 /**
- * Longer texts are encoded separately. `TextEncoder.encodeInto` could write them in place, but Bun does that with
- * AVX-512, after which some processors run a quarter slower for a millisecond or more.
+ * Longer texts are encoded separately. `TextEncoder.encodeInto` could write them in place, but after Bun's a Xeon
+ * of the Skylake kind runs a quarter slower for a while, probably because it has used AVX-512.
  */
 const ASCII_LOOP_MAX = 512;
 const TAKE_BY_COPY_MAX = 512;
