@@ -89,9 +89,10 @@ export class Disagreements {
    * roll back.
    */
   parted(replica: Replica): void {
-    const what = replica.isAhead
-      ? "may have committed what other nodes lack"
-      : "may lack what other nodes have committed";
+    const what =
+      replica.commit === "ahead"
+        ? "may have committed what other nodes lack"
+        : "may lack what other nodes have committed";
     const why = `node ${replica.id} ${what}: ${replica.why}`;
     this.#host.replication.warn(why, "check data consistency among db nodes");
     if (this.#host.replication.settings().replication_stop_on_mismatch)

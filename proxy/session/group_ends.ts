@@ -60,10 +60,10 @@ export class GroupEnds {
     let refusal: Uint8Array | undefined;
     const ahead = commits ? others.shift() : undefined;
     if (ahead !== undefined) {
-      ahead.isAhead = true;
+      ahead.commit = "ahead";
       asking(ahead);
       yield "answers";
-      ahead.isAhead = false;
+      ahead.commit = "free";
       const first = asked[0]?.exchange;
       refusal = first?.lost === true ? undefined : first?.failure; // a lost node has not refused
       // A node whose connection has ended meanwhile lacks the commit. Detached nodes are not in `links` any

@@ -31,9 +31,11 @@ export class LostServer extends EmulatedServer {
   #inTransaction: boolean | undefined;
   /** The server has answered a part of a segment, which only its Sync would have committed. */
   #halfDone: boolean;
-  /** The client has received the error about the lost connection. */
-  #told = false;
-  #begun = false;
+  /**
+   * `waiting`: no answer may be given yet. `untold`: the client has not received the error about the lost
+   * connection. `told`: it has.
+   */
+  #state: "waiting" | "untold" | "told" = "waiting";
 
   /** No answer is given before `begin`. */
   constructor(options: EmulationOptions & { readonly why: string }) {
@@ -43,12 +45,12 @@ export class LostServer extends EmulatedServer {
   }
 
   begin(): void {
-    this.#begun = true;
+    if (this.#state === "waiting") this.#state = "untold";
     this.schedule();
   }
 
   protected answerTo(due: DueResponse): Uint8Array | undefined {
-    if (!this.#begun) return undefined;
+    if (this.#state === "waiting") return undefined;
     this.#inTransaction ??= this.link.status !== IDLE;
     return this.#answer(due);
   }
@@ -73,7 +75,7 @@ export class LostServer extends EmulatedServer {
 
   /** The work since the last Sync is lost, although each message was answered. */
   #sync(due: DueResponse): Uint8Array {
-    const unheard = this.#inTransaction && !this.#told;
+    const unheard = this.#inTransaction && this.#state === "untold";
     const fails = due.interrupted || this.#halfDone || unheard;
     const isHeard = due.shows !== "nothing";
     return fails && isHeard && !this.link.skipping
@@ -105,12 +107,12 @@ export class LostServer extends EmulatedServer {
     if (isAsking(due.subject) && !this.#inTransaction && !this.#halfDone) return false;
     if (due.interrupted) return true;
     const ending = endingOf(due);
-    return ending === undefined || (ending === "commit" && !this.#told);
+    return ending === undefined || (ending === "commit" && this.#state === "untold");
   }
 
   #failure(due: DueResponse): Uint8Array {
-    if (this.#told && !due.interrupted) return transactionFailed;
-    this.#told = true;
+    if (this.#state === "told" && !due.interrupted) return transactionFailed;
+    this.#state = "told";
     const hint = due.interrupted && this.#mayBeDone() ? unknownOutcome : undefined;
     return connectionLost("ERROR", this.link, this.#why, hint);
   }

@@ -192,7 +192,7 @@ export class PlainStatements {
     for (const replica of replicas) {
       replica.forgetPassed();
       replica.status = status;
-      replica.mustCommit = false;
+      replica.commit = "free";
     }
     session.toClient(answer);
     if (facts.plainKind === "read" && facts.calledFunctions.length === 0) return; // it has changed nothing

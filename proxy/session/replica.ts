@@ -140,14 +140,14 @@ export class Replica extends NodeLink {
     this.passed = this.answered = 0;
   }
 
-  /** Another node has committed the same work, or will do so. So this node must commit too. */
-  mustCommit = false;
-
-  /** This node commits before all others. When it refuses, no node commits. */
-  isAhead = false;
+  /**
+   * The part of this node in a commit. `ahead`: it commits before all others, and when it refuses, no node
+   * commits. `bound`: another node has committed the same work or will do so, and this node must commit too.
+   */
+  commit: "free" | "ahead" | "bound" = "free";
 
   override get isCancellable(): boolean {
-    return this.busy && !this.mustCommit;
+    return this.busy && this.commit !== "bound";
   }
 
   /** Whether the server has answered everything, or waits for data of COPY. */

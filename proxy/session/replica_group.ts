@@ -124,13 +124,13 @@ export class ReplicaGroup {
 
   /** These nodes must commit what they run, as another node has done it. */
   bind(replicas: readonly Replica[]): void {
-    for (const replica of replicas) replica.mustCommit = true;
+    for (const replica of replicas) replica.commit = "bound";
   }
 
   /** All nodes have committed. */
   release(): void {
     this.progress = "free";
-    for (const replica of this.members) replica.mustCommit = false;
+    for (const replica of this.members) replica.commit = "free";
   }
 
   /** The client has left, so pgpool's own transaction is not committed. */

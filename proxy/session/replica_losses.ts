@@ -78,13 +78,13 @@ export class ReplicaLosses {
     const end = { kind: "broken", why: link.why } as const;
     session.toClient(link.lastWords ?? connectionLost("FATAL", link, link.why));
     this.#doubtful.delete(link);
-    if (link.mustCommit) {
+    if (link.commit === "bound") {
       // The other nodes have committed what this one may lack, so they finish the work.
       group.differences.parted(link);
       session.client.end(end);
       return;
     }
-    if (group.members.some(({ isAhead }) => isAhead)) {
+    if (group.members.some(({ commit }) => commit === "ahead")) {
       // The answer of that node decides for all, so the others finish the work.
       session.client.end(end);
       return;
@@ -92,7 +92,7 @@ export class ReplicaLosses {
     // The other nodes have not committed yet, and roll back when their connections close. A server that has
     // refused a COMMIT with its last error has not committed either.
     const hasRefused = link.lastWords !== undefined && !link.hasCompleted;
-    if (link.isAhead && !hasRefused) group.differences.parted(link);
+    if (link.commit === "ahead" && !hasRefused) group.differences.parted(link);
     for (const each of group.members) {
       if (each.isCancellable) void replication.cancel(each);
     }
