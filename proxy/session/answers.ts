@@ -154,8 +154,8 @@ export class Answers {
     if (due.shows === "nothing") return true;
     if (session.copyIn.probeRead(due, frame)) session.dropStalled();
     session.ports.notes.refused(link, frame, due.kind === "Query");
-    if (due.kind === "Bind" && due.subject instanceof Portal)
-      due.subject.isRefused = isBeforePortal(frame);
+    if (due.kind === "Bind" && due.subject instanceof Portal && isBeforePortal(frame))
+      due.subject.state = "refused";
     const { primaryLink } = session;
     if (link !== primaryLink && primaryLink.status === IN_TRANSACTION && !primaryLink.skipping) {
       session.transactions.fail(primaryLink);

@@ -99,17 +99,17 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
   settled(change: NameChange<S, L>, links: readonly NodeLink[], outcome: Outcome): void {
     if (change instanceof Closing) this.#closed(change, outcome);
     else if (change instanceof Prepared) this.#parsed(change, links, outcome);
+    else if (outcome === "skipped" || change.state === "refused") this.portals.undo(change);
     else {
-      change.isAnswered = true;
-      if (outcome === "skipped" || change.isRefused) this.portals.undo(change);
-      else change.previous = undefined;
+      change.state = "confirmed";
+      change.previous = undefined;
     }
   }
 
   #parsed(statement: S, links: readonly NodeLink[], outcome: Outcome): void {
     if (outcome === "good") statement.previous = undefined;
     else this.statements.notParsed(statement, links, outcome === "skipped");
-    if (outcome === "good" || statement.exists) statement.confirmed = true;
+    if (outcome === "good" || statement.exists) statement.state = "confirmed";
   }
 
   #closed(closing: Closing<S, L>, outcome: Outcome): void {

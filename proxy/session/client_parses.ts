@@ -121,7 +121,7 @@ export class ClientParses {
       });
       statement.definitions = session.cache?.definitions ?? 0;
       statement.generation = session.router.catalog.generation;
-      statement.hasNoParse = !isWhole;
+      if (!isWhole) statement.origin = "long_parse";
       // SQL may have defined this name, or the statement may use it when it is executed.
       const isTaken = bySql !== undefined || this.#mayTakeNames || mayUseNames(facts, sql);
       // The same FETCH of another client has the columns of another cursor.

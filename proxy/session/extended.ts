@@ -390,8 +390,8 @@ export class Extended {
       why: "prepared_statement",
       segment: this.#session.segment.number,
     });
-    statement.confirmed = true;
-    statement.hasNoParse = true;
+    statement.origin = "sql";
+    statement.state = "confirmed";
     return statement;
   }
 

@@ -114,7 +114,7 @@ export class KeptAnswers {
     if (names.owns("S", name)) return undefined;
     if (parse === undefined) {
       const known = names.statements.parsed(name);
-      return known?.confirmed && !known.hasNoParse ? known : undefined;
+      return known?.state === "confirmed" && !known.hasNoParse ? known : undefined;
     }
     const sqlEnd = endOfText(bytes, parse.at + 6, parse.end);
     if (sqlEnd < 0) return undefined;
@@ -128,8 +128,8 @@ export class KeptAnswers {
       why: "read",
       serial: names.nextSerial(),
     });
-    // a node had parsed the statement when the result was stored
-    statement.isKept = statement.confirmed = true;
+    statement.origin = "cache";
+    statement.state = "confirmed"; // a node had parsed the statement when the result was stored
     statement.definitions = cache?.definitions ?? 0;
     return statement;
   }

@@ -168,9 +168,9 @@ export class Placement {
   }
 
   /** Whether the Parse may have been discarded with an earlier segment. */
-  isDoubtful({ confirmed, parsedIn }: Prepared): boolean {
+  isDoubtful({ state, parsedIn }: Prepared): boolean {
     const { segment, replies } = this.#session;
-    return !confirmed && parsedIn !== segment.number && !replies.empty;
+    return state !== "confirmed" && parsedIn !== segment.number && !replies.empty;
   }
 
   /**

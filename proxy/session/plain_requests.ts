@@ -158,7 +158,7 @@ export class PlainRequests {
     const name = nameAt + 1 === valuesAt ? "" : text(bytes, nameAt, valuesAt - 1);
     const statement = this.#names.statements.parsed(name);
     if (statement === undefined) return undefined;
-    const isKnown = statement.confirmed && !statement.hasNoParse && !statement.isKept;
+    const isKnown = statement.state === "confirmed" && statement.origin === "parse";
     // A client that describes a named statement must get the same columns as before.
     const isDescribed = name === "" || statement.columns !== undefined;
     return isKnown && isDescribed && statement.shared === undefined ? statement : undefined;
@@ -188,7 +188,7 @@ export class PlainRequests {
     const link = links[0];
     if (unit === undefined || statement === undefined || link === undefined) return;
     if (unit.parse !== undefined) {
-      statement.confirmed = false;
+      statement.state = "sent";
       replies.expect("Parse", link, links, statement);
     }
     const portal = new Portal("", statement, links, statement.why, 0);

@@ -52,7 +52,7 @@ export class RepeatedParses {
     const own = link === session.nodes.primaryLink ? message : otherMessage;
     this.#parseOn(link, statement, shared?.messages ?? own, statement);
     statement.on.push(link);
-    statement.confirmed = false;
+    statement.state = "sent";
     statement.parsedIn = session.segment.number;
   }
 

@@ -18,7 +18,7 @@ const none: readonly never[] = [];
 abstract class SettledStatement {
   readonly name: string;
   previous: undefined;
-  isDiscarded = false;
+  readonly state = "confirmed";
   /** It is older than any Parse or Close that is not answered yet. */
   readonly serial = 0;
 

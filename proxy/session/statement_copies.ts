@@ -199,6 +199,6 @@ function unseen(
     message: noMessage,
     why: "prepared_statement",
   });
-  statement.hasNoParse = true;
+  statement.origin = "sql";
   return statement;
 }

@@ -188,7 +188,10 @@ export class StatementRegistry<S extends Prepared = Prepared>
   #prepared(statement: SqlStatement): void {
     let later: Prepared | undefined;
     let each: NamedStatement | undefined = this.get(statement.name);
-    for (; each instanceof Prepared && !each.confirmed; each = each.previous) later = each;
+    while (each instanceof Prepared && each.state !== "confirmed") {
+      later = each;
+      each = each.previous;
+    }
     if (later === undefined) this.set(statement.name, statement);
     else later.previous = statement;
   }

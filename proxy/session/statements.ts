@@ -18,6 +18,18 @@ export const UNKNOWN = "unknown";
 /** What a name stands for: a statement of Parse, one of SQL's PREPARE, or one that pgpool answers. */
 export type NamedStatement<S extends Prepared = Prepared> = S | SqlStatement | OwnStatement;
 
+/**
+ * What has become of the latest Parse of a statement. `sent`: no node has answered it, so later segments cannot
+ * rely on it. `discarded`: it was discarded or has failed, and no node has the statement.
+ */
+export type ParseState = "sent" | "confirmed" | "discarded";
+
+/**
+ * What has become of the Bind of a portal. `refused`: the server has sent an error before it made the portal,
+ * and the name is not given back yet. After other errors the portal exists, and counts as `confirmed`.
+ */
+type BindState = ParseState | "refused";
+
 /** A statement of Parse that servers answer. */
 export class Prepared {
   readonly name: string;
@@ -40,8 +52,13 @@ export class Prepared {
   readonly serial: number;
   /** The earlier statement of this name. The name stands for it again when this Parse was discarded. */
   previous: NamedStatement<this> | undefined;
-  /** The Parse was discarded or has failed. */
-  isDiscarded = false;
+  state: ParseState = "sent";
+  /**
+   * How the statement was made. `parse`: a node was sent the client's Parse. `long_parse`: the same, but the text
+   * was too long to be kept. `cache`: the query cache has answered the Parse, so the statement exists although no
+   * node may have it. `sql`: SQL has made it, and there was no Parse.
+   */
+  origin: "parse" | "long_parse" | "cache" | "sql" = "parse";
   /**
    * For the query cache: the number of changes of definitions when a server last parsed or executed the
    * statement, or when it was sent last. PostgreSQL may refuse a plan from before a change, as its columns
@@ -49,15 +66,6 @@ export class Prepared {
    */
   definitions = 0;
   sentUnder = 0;
-  /** A node has confirmed the Parse. Before that, later segments cannot rely on it. */
-  confirmed = false;
-  /** The query cache has answered the statement, so no node needs it. */
-  isKept = false;
-  /**
-   * pgpool has no Parse message to repeat on another node, as SQL has made the statement on the primary, or
-   * the text was too long to be kept.
-   */
-  hasNoParse = false;
   /** The answer to a Describe when it was parsed, where clients share connections. */
   description: Description | undefined;
   /**
@@ -105,12 +113,16 @@ export class Prepared {
     this.links = links;
     this.why = why;
     this.previous = undefined;
-    this.isDiscarded = false;
-    this.confirmed = true;
+    this.state = "confirmed";
     this.parsedIn = this.segment = 0;
     if (this.on.length === 1 && this.on[0] === links[0]) return;
     this.on.length = 0;
     for (const link of links) this.on.push(link);
+  }
+
+  /** Whether pgpool has no Parse message to repeat on another node. */
+  get hasNoParse(): boolean {
+    return this.origin === "long_parse" || this.origin === "sql";
   }
 
   /** The number of values that a Bind must have; undefined when pgpool does not know it. */
@@ -152,7 +164,7 @@ export class Prepared {
 
   /** False when its Parse has failed. */
   get exists(): boolean {
-    return this.isKept || this.on.length > 0;
+    return this.origin === "cache" || this.on.length > 0;
   }
 
   /** The nodes on which SQL finds the statement by the client's name. */
@@ -211,12 +223,7 @@ export class Portal<S extends Prepared = Prepared, L extends NodeLink = NodeLink
   isOpen: "yes" | "maybe" | "no" = "yes";
   /** The earlier portal of this name. The name stands for it again when this Bind was discarded. */
   previous: this | undefined;
-  /** The Bind was discarded. */
-  isDiscarded = false;
-  /** The server has answered the Bind. */
-  isAnswered = false;
-  /** The server has refused the Bind before it made a portal. After other errors the portal exists. */
-  isRefused = false;
+  state: BindState = "sent";
 
   constructor(name: string, statement: S, links: readonly L[], why: RouteReason, segment: number) {
     this.name = name;
@@ -224,6 +231,11 @@ export class Portal<S extends Prepared = Prepared, L extends NodeLink = NodeLink
     this.links = links;
     this.why = why;
     this.segment = segment;
+  }
+
+  /** Whether the answer to the Bind is complete. */
+  get isAnswered(): boolean {
+    return this.state === "confirmed" || this.state === "discarded";
   }
 }
 
@@ -280,7 +292,7 @@ export class Names<T> {
 interface Trusted<T> {
   readonly name: string;
   previous: T | undefined;
-  isDiscarded: boolean;
+  state: ParseState | BindState;
 }
 
 /**
@@ -298,11 +310,11 @@ export class TrustedNames<T extends Trusted<T>> extends Names<T> {
    * skipped.
    */
   undo(made: T): void {
-    made.isDiscarded = true;
+    made.state = "discarded";
     const { name } = made;
     if (this.get(name) !== made) return;
     let before = made.previous;
-    while (before?.isDiscarded) before = before.previous;
+    while (before?.state === "discarded") before = before.previous;
     if (before === undefined) this.delete(name);
     else this.set(name, before);
   }
@@ -310,7 +322,7 @@ export class TrustedNames<T extends Trusted<T>> extends Names<T> {
   /** The Close was discarded, so the entry still exists. */
   reopen(closed: T | undefined): void {
     let made = closed;
-    while (made?.isDiscarded) made = made.previous;
+    while (made?.state === "discarded") made = made.previous;
     if (made === undefined) return;
     let later = this.get(made.name);
     while (later?.previous !== undefined) later = later.previous;

@@ -95,7 +95,7 @@ function parsedOn(nodes: readonly number[], reads = true): void {
   const sql = reads ? "SELECT 1" : "SET work_mem = 64";
   const given = { sql, facts: parser.facts(sql), message: new Uint8Array() };
   const statement = new Prepared({ name: "p", ...given, links: [], why: "read" });
-  statement.confirmed = true;
+  statement.state = "confirmed";
   registry.set("p", statement);
   registry.places = { nodesOf: () => nodes.map(nodeId) };
 }

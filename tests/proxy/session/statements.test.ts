@@ -23,7 +23,7 @@ function statement(serial: number): Prepared {
 test("a Close that was discarded leaves what was answered from memory", () => {
   const names = new StatementRegistry();
   const kept = statement(1);
-  kept.isKept = true;
+  kept.origin = "cache";
   names.set("", kept);
   names.delete("");
   names.notClosed(kept);
@@ -33,7 +33,7 @@ test("a Close that was discarded leaves what was answered from memory", () => {
 test("so does a Parse that was to take it to a node", () => {
   const names = new StatementRegistry();
   const kept = statement(1);
-  kept.isKept = true;
+  kept.origin = "cache";
   names.set("", kept);
   names.notParsed(kept, [], true);
   expect(names.get("")).toBe(kept);
