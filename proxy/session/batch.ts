@@ -8,6 +8,7 @@ import type { StatementFacts } from "../../core/sql/facts.ts";
 import { withPlace } from "./messages.ts";
 import { syncMessage } from "./own_messages.ts";
 import { preludeOf } from "./prelude.ts";
+import { RepeatedBinds } from "./repeated_binds.ts";
 import type { Exchange, Replica } from "./replica.ts";
 import type { NodeRequest, Question, Script, Values } from "./scripts.ts";
 import { describedAs, type Pending, ReplicatedStatement, sameNodes } from "./segment_messages.ts";
@@ -20,9 +21,15 @@ import type { StatementCopies } from "./statement_copies.ts";
  */
 const GATHERED_BYTES_MAX = 16 * 1024;
 
+const binds = ({ label }: Pending): boolean => label === "Bind";
+/** Whether the message makes a portal that a transaction of pgpool can keep open. */
+const bindsInBlock = (each: Pending): boolean =>
+  binds(each) && each.statement?.facts.inBlock !== "refused";
+
 export class Batch {
   readonly #session: SegmentsHost;
   readonly #copies: StatementCopies;
+  readonly #binds: RepeatedBinds;
   #pending: Pending[] = [];
   #bytes = 0;
   /**
@@ -38,6 +45,7 @@ export class Batch {
   constructor(session: SegmentsHost, copies: StatementCopies) {
     this.#session = session;
     this.#copies = copies;
+    this.#binds = new RepeatedBinds(session.group);
   }
 
   get isEmpty(): boolean {
@@ -83,7 +91,7 @@ export class Batch {
     // pgpool's own transaction may have to end before this message, but not before the gathered ones.
     const isApart =
       statement?.facts.inBlock === "refused" &&
-      this.#pending.some((each) => (each.statement ?? each.described) !== statement);
+      this.#pending.some((each) => (each.statement ?? each.portal?.statement) !== statement);
     if (this.#pending.length > 0 && (isApart || !sameNodes(replicas, this.replicas))) {
       yield* this.runPending();
       if (this.#session.discarding) return;
@@ -108,12 +116,12 @@ export class Batch {
   *run(last: boolean): Script<boolean> {
     const session = this.#session;
     const { replicas } = this;
-    const pending = this.#pending;
+    const pending = this.#binds.complete(this.#pending);
     const executed = this.#executed;
     this.#pending = [];
     this.#bytes = 0;
     this.#executed = undefined;
-    const bound = pending.find(({ label }) => label === "Bind")?.statement;
+    const bound = (pending.find(bindsInBlock) ?? pending.find(binds))?.statement;
     const subject = executed ?? bound ?? pending.find(({ statement }) => statement)?.statement;
     const facts = subject?.facts ?? session.router.facts("");
     this.lastFacts = facts;
@@ -155,6 +163,7 @@ export class Batch {
         return placeOf && withPlace(error, placeOf);
       };
     }
+    if (pending.some(({ isOwn }) => isOwn)) exchange.hidden = pending.map(({ isOwn }) => isOwn);
     const { ports } = this.#session;
     for (const { label, statement, why } of pending) {
       if (label === undefined || statement === undefined) continue;

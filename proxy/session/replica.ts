@@ -58,6 +58,8 @@ export class Exchange {
   state: "sent" | "copying" | "lost" = "sent";
   /** Returns another error for the client in place of the server's, if needed. */
   instead: ((error: Uint8Array) => Uint8Array | undefined) | undefined;
+  /** For each message, whether it is pgpool's own Parse, Bind or Close, whose success the client does not see. */
+  hidden: readonly (boolean | undefined)[] | undefined;
   /** The CopyInResponse until the client has received it. */
   copyResponse: Uint8Array | undefined;
 
@@ -309,6 +311,7 @@ export class Replica extends NodeLink {
       case BACKEND.FunctionCallResponse:
         exchange.kind = type;
         exchange.completed++;
+        if (exchange.hidden?.[exchange.completed - 1] === true) return false;
         break;
       case BACKEND.DataRow:
         if (exchange.collect === undefined) break;

@@ -21,7 +21,7 @@ import { closeOf, describeOf, forgetOwn, OWN_NAME, syncMessage } from "./own_mes
 import type { NodeStatementLabel } from "./ports.ts";
 import type { Replica } from "./replica.ts";
 import type { Values } from "./scripts.ts";
-import { Prepared } from "./statements.ts";
+import { type Portal, Prepared } from "./statements.ts";
 
 /** A prepared statement in native replication. Its text may be changed for the nodes. */
 export class ReplicatedStatement extends Prepared {
@@ -52,8 +52,10 @@ export type Pending = {
   readonly hides?: number | undefined;
   readonly label: NodeStatementLabel | undefined;
   readonly statement: ReplicatedStatement | undefined;
-  /** The statement of the portal in a Describe. */
-  readonly described?: ReplicatedStatement | undefined;
+  /** The portal in a Describe or an Execute. */
+  readonly portal?: Portal<ReplicatedStatement, Replica> | undefined;
+  /** pgpool has added the message, and the client sees only an error of it. */
+  readonly isOwn?: boolean;
   readonly why: RouteReason;
   /**
    * Closes an unnamed statement or portal on the node that the client has replaced on another one. It is

@@ -215,7 +215,7 @@ export class Segments {
     const isKnown = statement !== undefined || portal !== undefined;
     yield* this.#batch.add(
       {
-        ...{ bytes: raw, label: undefined, statement, described: portal?.statement, why: "read" },
+        ...{ bytes: raw, label: undefined, statement, portal, why: "read" },
         forget: isKnown ? undefined : forgets(kind, name),
         hides: statement?.added?.first,
       },
@@ -240,7 +240,7 @@ export class Segments {
       return;
     }
     const { statement, links, why } = portal;
-    yield* this.#batch.add({ bytes: raw, label: "Execute", statement, why }, links);
+    yield* this.#batch.add({ bytes: raw, label: "Execute", statement, portal, why }, links);
     this.#batch.executes(statement);
     session.noteSent(statement.facts, statement.sql, false);
     // The client may send COPY data at once, and the server ignores a Sync before them.

@@ -7,6 +7,7 @@ import {
   bind,
   eventually,
   execute,
+  flush,
   gatherResult,
   type Postgres,
   parse,
@@ -85,6 +86,29 @@ nativeTest(
     await withReplicas(3, {}, body, { max_prepared_transactions: 5 });
   },
   120_000,
+);
+
+nativeTest(
+  "what cannot run in a transaction block is executed on every node behind a Flush",
+  async () => {
+    await withReplicas(2, {}, async ({ pgpool, nodes }) => {
+      const client = await RawClient.login(pgpool.tcp, login, 30_000);
+      await client.rows("CREATE TABLE t (n int)");
+      await client.rows(
+        "CREATE PROCEDURE put(n int) LANGUAGE plpgsql AS 'BEGIN INSERT INTO t VALUES (n); COMMIT; END'",
+      );
+      for (const [sql, ...values] of [["VACUUM t"], ["CALL put($1)", "7"], ["BEGIN"]] as const) {
+        client.send(parse("", sql), bind("", values), flush, execute(), sync);
+        const told = (await client.until("Z")).map(({ type }) => type).join("");
+        expect([sql, told]).toEqual([sql, "12CZ"]);
+      }
+      expect(await client.rows("SELECT name FROM pg_prepared_statements")).toEqual([]);
+      expect(await everywhere(nodes, "SELECT n::text FROM t")).toEqual(
+        nodes.map(() => JSON.stringify([{ n: "7" }])),
+      );
+    });
+  },
+  60_000,
 );
 
 /** Statements that tell the time, in table (at timestamptz, at0, z timetz, l timestamp, t time, d date). */

@@ -16,6 +16,7 @@ import {
   copyDone,
   describeOf,
   execute,
+  flush,
   parse,
   query,
   runs,
@@ -81,6 +82,49 @@ const cases: readonly (readonly [title: string, script: Script])[] = [
   [
     "a transaction that has only read ends where it was",
     [query("BEGIN"), query("SELECT n FROM t"), query("COMMIT AND CHAIN"), query("ROLLBACK")],
+  ],
+  [
+    "a portal of COMMIT lasts when its statement is replaced",
+    [
+      ...[parse("", "COMMIT"), bind("", ""), execute(""), bind("p1", "")],
+      ...[parse("", "INSERT INTO t VALUES ($1)"), execute("p1"), sync],
+    ],
+  ],
+  [
+    "a portal of BEGIN is described and executed behind a Flush",
+    [
+      ...[parse("", "BEGIN"), bind("", ""), flush, describeOf("P", ""), flush, execute(""), sync],
+      ...[query("INSERT INTO t VALUES (1)"), query("ROLLBACK")],
+    ],
+  ],
+  [
+    "a portal of COMMIT that was bound behind a write commits it",
+    [
+      ...[parse("", "INSERT INTO t VALUES (1)"), bind("", ""), execute("")],
+      ...[parse("", "COMMIT"), bind("", ""), flush, execute("")],
+      ...[parse("", "SELECT 1/0"), ...runs("")],
+    ],
+  ],
+  [
+    "a portal of ROLLBACK ends the transaction that was begun behind its Bind",
+    [
+      ...[parse("s1", "ROLLBACK"), bind("p1", "s1"), parse("", "BEGIN"), ...runs("")],
+      ...[query("INSERT INTO t VALUES (1)"), execute("p1"), sync],
+    ],
+  ],
+  [
+    "a portal of a write lasts when it is bound behind one of COMMIT",
+    [
+      ...[parse("s1", "COMMIT"), parse("s2", "INSERT INTO t VALUES (1)"), sync],
+      ...[bind("p1", "s1"), bind("p2", "s2"), flush, execute("p2"), execute("p1"), sync],
+    ],
+  ],
+  [
+    "a portal of BEGIN ends with a COMMIT behind its Bind",
+    [
+      ...[parse("s1", "BEGIN"), bind("p1", "s1"), parse("", "COMMIT"), bind("", ""), execute("")],
+      ...[execute("p1"), sync],
+    ],
   ],
 ];
 

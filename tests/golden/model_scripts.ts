@@ -97,7 +97,7 @@ export const closeOf = (target: "S" | "P", name: string) =>
 export const describeOf = (target: "S" | "P", name: string) =>
   message({ kind: "Describe", target, name });
 export const sync = message({ kind: "Sync" });
-const flush = message({ kind: "Flush" });
+export const flush = message({ kind: "Flush" });
 const copyData = (text: string) => message({ kind: "CopyData", data: encodeText(text) });
 export const copyDone = message({ kind: "CopyDone" });
 export const functionCall = message({
