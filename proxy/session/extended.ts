@@ -274,6 +274,7 @@ export class Extended {
       statement.sentUnder = session.cache.definitions;
     }
     this.parses.ran(statement.facts);
+    this.places.reserveOwnNames(statement.facts, links);
     const due = session.replies.expect("Execute", main, links, statement);
     if (staysOnPrimary && begins(statement.facts)) session.transactions.lateBegin = due;
     session.out.passAll(links, at, end);

@@ -333,6 +333,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.copyIn.drained();
     this.#leaving.drop();
     if (this.ended) return;
+    this.#extended.places.freeOwnNames();
     if (this.#session.stream.waitingType === undefined) this.segment.releaseLocks();
     this.followPrimary();
     if (!this.inTransaction) this.transactions.endElsewhere();

@@ -379,12 +379,12 @@ export class SessionRouter {
 
   /**
    * A PREPARE with a name that is taken goes to a node that has the name, so that PostgreSQL reports the
-   * error.
+   * error. When no node has it, it is reserved on the primary.
    */
   #whereTaken({ statement }: StatementFacts): Route | undefined {
     if (statement.kind !== "prepare" || this.session.failed) return undefined;
     const { name } = statement;
-    const nodes = this.session.statements.known(name)?.nodes;
+    const nodes = this.statements.isOwn(name) ? [] : this.statements.known(name)?.nodes;
     if (nodes === undefined) return undefined;
     const primary = primaryOrMain(this.#cluster.state);
     const first = nodes[0] ?? primary;

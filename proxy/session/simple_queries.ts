@@ -116,6 +116,7 @@ export class SimpleQueries {
     if (!mayGo || nodes.unbegun?.isJoining === true) return session.waitDrained();
     places.reserveNames();
     const targets = session.transactions.targetsOf(facts, links, main);
+    places.reserveOwnNames(facts, targets);
     const joinsWork = joined !== undefined && segment.staysOnPrimary && begins(facts);
     session.transactions.showReads(facts, targets);
     if (joined !== undefined) segment.querySent(targets, facts);

@@ -9,7 +9,7 @@ import { FRONTEND } from "../../core/wire/codes.ts";
 import { Closing, type NameChange } from "./client_names.ts";
 import { anyWriteSql } from "./effects.ts";
 import { namesUsed } from "./names_used.ts";
-import { closeOf, forgetOwn, runOwn } from "./own_messages.ts";
+import { closeOf, forgetOwn, parseOf, runOwn } from "./own_messages.ts";
 import type { Replica } from "./replica.ts";
 import type { MissingStatements } from "./scripts.ts";
 import { type Pending, ReplicatedStatement, rewrittenParse } from "./segment_messages.ts";
@@ -19,7 +19,10 @@ const noMessage = new Uint8Array(0);
 
 export class StatementCopies {
   readonly #session: SegmentsHost;
-  /** Nodes that did not receive the Close of a name, and still have its statement. */
+  /**
+   * Nodes that have a name to close: they did not receive the client's Close, or the name was reserved there for
+   * one statement.
+   */
   readonly #leftovers = new Map<string, readonly Replica[]>();
 
   constructor(session: SegmentsHost) {
@@ -60,7 +63,7 @@ export class StatementCopies {
     return unseen({ name, sql: "", facts: this.#session.router.facts(anyWriteSql), links: [] });
   }
 
-  /** Whether a node still has a statement that the client has closed. */
+  /** Whether a node has a name to close. */
   get hasLeftovers(): boolean {
     return this.#leftovers.size > 0;
   }
@@ -111,6 +114,8 @@ export class StatementCopies {
       if (statement && (label === "Bind" || (label === "Parse" && statement.hasNoParse))) {
         this.#carry(statement.facts, statement.sql, replica, missing);
       }
+      if (statement && label === "Execute")
+        this.#reserveOwnNames(statement.facts, replica, missing);
       if (statement === undefined || bytes[0] === FRONTEND.Close) continue;
       if (change !== statement) this.#bring(statement, replica, missing);
       // one of the messages is its Parse
@@ -123,7 +128,19 @@ export class StatementCopies {
   carried(facts: StatementFacts, sql: string, replica: Replica): MissingStatements {
     const missing = this.#closingLeftovers(replica);
     this.#carry(facts, sql, replica, missing);
+    this.#reserveOwnNames(facts, replica, missing);
     return missing;
+  }
+
+  /**
+   * Prepares an empty statement for each one that pgpool answers itself and whose name the text needs. So the server
+   * refuses a PREPARE and accepts a DEALLOCATE.
+   */
+  #reserveOwnNames(facts: StatementFacts, replica: Replica, missing: MissingStatements): void {
+    for (const name of this.#session.names.statements.ownNamesIn(facts)) {
+      missing.messages.push(closeOf(name), parseOf(name, ""));
+      this.#leave(name, [...(this.#leftovers.get(name) ?? []), replica]);
+    }
   }
 
   #carry(facts: StatementFacts, sql: string, replica: Replica, missing: MissingStatements): void {
@@ -157,7 +174,9 @@ export class StatementCopies {
     const missing: MissingStatements = { messages: [], undo: [] };
     for (const [name, on] of this.#leftovers) {
       if (!on.includes(replica)) continue;
-      missing.messages.push(closeOf(name));
+      // One text may have deallocated a reserved name and prepared another statement under it.
+      const isPrepared = this.#session.names.statements.bySql(name)?.isOn(replica) === true;
+      if (!isPrepared) missing.messages.push(closeOf(name));
       this.#leave(
         name,
         on.filter((each) => each !== replica),

@@ -192,6 +192,39 @@ export class StatementPlaces {
   }
 
   /**
+   * The statement is sent to run on these nodes next. Reserves the names that it needs of statements that pgpool
+   * answers itself, so that the server refuses a PREPARE and accepts a DEALLOCATE.
+   */
+  reserveOwnNames(facts: StatementFacts, links: readonly NodeLink[]): void {
+    const names = this.#statements.ownNamesIn(facts);
+    if (names.length === 0) return;
+    this.#ownNames ??= new Set();
+    for (const name of names) this.#ownNames.add(name);
+    for (const link of this.#session.nodes.begun(links)) {
+      for (const name of names) this.#reserved.reserve(link, name);
+      if (!link.inSegment) sendSync(this.#session, link);
+    }
+  }
+  #ownNames: Set<string> | undefined;
+
+  /**
+   * All answers have come. Those names are freed now, as no server hears when the client closes such a statement.
+   * A name that is not pgpool's any more was deallocated by the server.
+   */
+  freeOwnNames(): void {
+    const names = this.#ownNames;
+    if (names === undefined) return;
+    // A server that skips messages until the Sync would skip the Close, too.
+    if (this.#session.replies.links.some((link) => link?.skipping)) return;
+    this.#ownNames = undefined;
+    for (const name of names) {
+      if (!this.#statements.isOwn(name)) continue;
+      const links = this.#linksKnowing(name, this.#reserved.linksOf(name));
+      for (const link of links) this.#forgetOn(link, name);
+    }
+  }
+
+  /**
    * Whether the statement is a PREPARE whose name is taken. Where clients share connections, the statement of
    * that name may have to be prepared anew, and could fail for reasons of its own.
    */

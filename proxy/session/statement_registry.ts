@@ -13,7 +13,7 @@ import type { KnownStatement, PreparedStatements } from "../routing/prepared_sta
 import { isPrimarys } from "../routing/session_routing.ts";
 import type { NodeLink } from "./due_response.ts";
 import { mayUseNames } from "./effects.ts";
-import { type NodeText, SqlStatement } from "./settled_statements.ts";
+import { type NodeText, OwnStatement, SqlStatement } from "./settled_statements.ts";
 import { type NamedStatement, Prepared, TrustedNames } from "./statements.ts";
 
 /** Knows which connections the session still has. */
@@ -78,6 +78,21 @@ export class StatementRegistry<S extends Prepared = Prepared>
   /** Whether PostgreSQL would refuse a second statement of this name. */
   isTaken(name: string): boolean {
     return this.getNamed(name) !== undefined;
+  }
+
+  /** Whether pgpool answers the statement of this name itself. */
+  isOwn(name: string): boolean {
+    return this.getNamed(name) instanceof OwnStatement;
+  }
+
+  /**
+   * The names of statements that pgpool answers itself and that a text prepares or deallocates. No server has
+   * them, so they must be reserved where the text runs.
+   */
+  ownNamesIn({ prepares, deallocates }: StatementFacts): readonly string[] {
+    if (prepares.length === 0 && deallocates.length === 0) return none;
+    const names = new Set([...prepares.map(({ name }) => name), ...deallocates]);
+    return [...names].filter((name) => this.isOwn(name));
   }
 
   /** The names of all statements but the unnamed one. */

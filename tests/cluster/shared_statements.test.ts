@@ -272,3 +272,13 @@ test.each([
   expect(await described()).toBe("tTZ");
   expect((await run(first, "e")).rows).toEqual(["1"]);
 });
+
+test("PREPARE is refused the name of a statement that pgpool answers itself", async () => {
+  const [first, second] = clients as [RawClient, RawClient];
+  await prepare(first, "own", "SHOW pool_version");
+  await expect(first.rows("PREPARE own AS SELECT 1")).rejects.toThrow("already exists");
+  await second.rows("PREPARE own AS SELECT 2");
+  expect((await run(first, "own")).rows).toHaveLength(1);
+  await first.rows("DEALLOCATE own; PREPARE own AS SELECT 1 AS one");
+  expect(await first.rows("EXECUTE own")).toEqual([{ one: "1" }]);
+});
