@@ -30,8 +30,9 @@ export class RoutingSession implements SettingsMade {
   /** How often it was chosen. */
   choices = 0;
   /**
-   * The transaction status of the primary, from each ReadyForQuery (`noteReady`). BEGIN, COMMIT and
-   * ROLLBACK change it at once.
+   * The transaction status behind the last statement that all its nodes have answered. It changes together with
+   * the fields below, which describe the same transaction. `NodeLink.status` changes earlier when the primary
+   * answers before other nodes, and later when BEGIN, COMMIT or ROLLBACK is executed without a Sync.
    */
   status: TransactionStatus = "I";
   /** Nodes of the cluster to which this session has no connection. */
