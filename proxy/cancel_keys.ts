@@ -13,7 +13,8 @@ export type CancelKey = { readonly processId: number; readonly secretKey: Uint8A
 /** The key of a client. Processes of different servers may have the same id, and then form a list. */
 type Issued<Holder> = {
   readonly key: CancelKey;
-  readonly holder: Holder;
+  /** Undefined when the key is revoked: the former tables of a Map may keep this object (`ChangingSet`). */
+  holder: Holder | undefined;
   next: Issued<Holder> | undefined;
 };
 
@@ -43,12 +44,15 @@ export class CancelKeys<Holder> {
     const { processId } = key;
     const first = this.#issued.get(processId);
     if (first?.key === key) {
+      first.holder = undefined;
       if (first.next === undefined) this.#issued.delete(processId);
       else this.#issued.set(processId, first.next);
       return;
     }
     for (let each = first; each !== undefined; each = each.next) {
-      if (each.next?.key === key) each.next = each.next.next;
+      if (each.next?.key !== key) continue;
+      each.next.holder = undefined;
+      each.next = each.next.next;
     }
   }
 

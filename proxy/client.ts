@@ -78,6 +78,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   lastHeardAt: number;
   /** The last time when the client was seen idle while others waited for a slot. */
   idleSeenAt = 0;
+  indexInSet = -1;
   /** The configuration after the client's own PGPOOL SET commands. */
   #own: Config | undefined;
   #cancelKey: CancelKey | undefined;
@@ -325,6 +326,10 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   }
 
   // ---------------------------------------------------------------- shared connections
+
+  get sharesConnections(): boolean {
+    return this.leases !== undefined;
+  }
 
   get activeSession(): Session | undefined {
     return this.#done ? undefined : this.session;

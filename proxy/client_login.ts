@@ -74,6 +74,9 @@ export class ClientLogin implements ConnHandler {
   isOperator = false;
   /** For SHOW pool_processes. */
   readonly activity = "Connecting";
+  /** The client counts as one of max_client_conn. */
+  sharesConnections = false;
+  indexInSet = -1;
   #wasRefusedTls = false;
   /** Undefined until the client has said something, and when it can be let in at once. */
   #channel: Channel | undefined;

@@ -5,6 +5,7 @@
 import type { WaitingView } from "../core/admin/view.ts";
 import { isLive } from "../core/cluster/state.ts";
 import { type PgpoolError, ShuttingDown, TooManyClients } from "../core/errors.ts";
+import { ChangingSet } from "./changing_set.ts";
 import { Client } from "./client.ts";
 import { ClientGrowth } from "./client_growth.ts";
 import { idleTooLong } from "./client_limits.ts";
@@ -17,12 +18,14 @@ import type { Conn } from "./transport/conn.ts";
  */
 const VAIN_WAIT_MS = 7000;
 
+type Members<T> = Iterable<T> & { readonly size: number };
+
 export class Clients {
   readonly #engine: LoginEngine;
-  readonly #logins = new Set<ClientLogin>();
-  readonly #inSession = new Set<Client>();
-  /** Those of both that share connections, and need no slot. */
-  readonly #sharing = new Set<ClientLogin | Client>();
+  readonly #logins = new ChangingSet<ClientLogin>();
+  readonly #inSession = new ChangingSet<Client>();
+  /** How many of both share connections, and need no slot. */
+  #sharingCount = 0;
   /** By the index of the slot. */
   readonly #holders: (ClientLogin | Client | undefined)[] = [];
   readonly #growth = new ClientGrowth();
@@ -36,11 +39,11 @@ export class Clients {
     this.#sharedPlacesTaken = sharedPlaces;
   }
 
-  get inSession(): ReadonlySet<Client> {
+  get inSession(): Members<Client> {
     return this.#inSession;
   }
 
-  get loggingIn(): ReadonlySet<ClientLogin> {
+  get loggingIn(): Members<ClientLogin> {
     return this.#logins;
   }
 
@@ -55,14 +58,14 @@ export class Clients {
    */
   get unreservedPlaces(): number {
     const { slots, limits, loginDelays } = this.#engine;
-    const count = this.count - this.#sharing.size - loginDelays.waitingCount;
+    const count = this.count - this.#sharingCount - loginDelays.waitingCount;
     return slots.all.length - limits.reserved_connections - count;
   }
 
   /** Clients that share connections count from their log-in, and others from the time when they have a slot. */
   get busyCount(): number {
     let count = this.#engine.slots.busyCount;
-    for (const each of this.#sharing) if (each instanceof Client) count++;
+    for (const client of this.#inSession) if (client.sharesConnections) count++;
     return count;
   }
 
@@ -103,12 +106,13 @@ export class Clients {
 
   async admitShared(login: ClientLogin, signal: AbortSignal): Promise<void> {
     const { slots, others, config } = this.#engine;
-    if (this.#sharedPlaces <= this.#sharing.size) {
+    if (this.#sharedPlaces <= this.#sharingCount) {
       if (!(await others?.findSharedPlace())) throw tooManyShared(config.max_client_conn);
       this.#sharedPlacesTaken++;
       signal.throwIfAborted();
     }
-    this.#sharing.add(login);
+    login.sharesConnections = true;
+    this.#sharingCount++;
     slots.forget(login);
     login.source.pid = slots.newNumber();
   }
@@ -120,7 +124,7 @@ export class Clients {
 
   /** Lets another engine have one client more, and this one have one less. False when all places are in use. */
   giveSharedPlace(): boolean {
-    if (this.#sharedPlaces <= this.#sharing.size) return false;
+    if (this.#sharedPlaces <= this.#sharingCount) return false;
     this.#sharedPlacesTaken--;
     return true;
   }
@@ -134,13 +138,12 @@ export class Clients {
     this.#logins.delete(login);
     this.#inSession.add(client);
     if (client.slot !== undefined) this.#holders[client.slot.index] = client;
-    if (this.#sharing.delete(login)) this.#sharing.add(client);
   }
 
   gone(client: ClientLogin | Client): void {
     if (client instanceof Client ? !this.#inSession.delete(client) : !this.#logins.delete(client))
       return;
-    this.#sharing.delete(client);
+    if (client.sharesConnections) this.#sharingCount--;
     const { slots, others, clock } = this.#engine;
     const { slot } = client;
     if (slot === undefined) slots.forget(client);
@@ -275,7 +278,10 @@ export class Clients {
    * Ends the client with this number in SHOW pool_processes. Returns false when there is none.
    */
   kill(pid: number): boolean {
-    const client = [...this.#holders, ...this.#sharing].find((each) => each?.source.pid === pid);
+    const client = [...this.#logins, ...this.#inSession].find(
+      ({ slot, sharesConnections, source }) =>
+        (slot !== undefined || sharesConnections) && source.pid === pid,
+    );
     client?.terminate(byAdministrator());
     return client !== undefined;
   }

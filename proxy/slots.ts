@@ -64,12 +64,14 @@ type Waiter = {
   readonly admit: (slot: Slot) => void;
 };
 
+type Expected = { readonly client: object; readonly slot: Slot };
+
 export class Slots {
   readonly #all: Slot[];
   readonly #free: Slot[];
   readonly #onWait: (() => void) | undefined;
   /** Free slots whose number the log already uses for clients that have just connected. */
-  readonly #expected = new Map<object, Slot>();
+  readonly #expected: Expected[] = [];
   readonly #waiting = new Set<Waiter>();
   /** How many of these are other engines. */
   #requests = 0;
@@ -104,10 +106,8 @@ export class Slots {
 
   /** Gives at most `count` free slots to another engine. */
   give(count: number): readonly SlotRecord[] {
-    for (const client of this.#expected.keys()) {
-      if (this.#free.length >= count) break;
-      this.forget(client);
-    }
+    const lacking = Math.max(0, count - this.#free.length);
+    for (const { slot } of this.#expected.splice(0, lacking)) this.#free.push(slot);
     return this.#free.splice(0, count).map((slot) => this.#remove(slot));
   }
 
@@ -138,7 +138,7 @@ export class Slots {
   }
 
   get freeCount(): number {
-    return this.#free.length + this.#expected.size;
+    return this.#free.length + this.#expected.length;
   }
 
   get busyCount(): number {
@@ -168,7 +168,7 @@ export class Slots {
   expect(client: object): number {
     const slot = this.#free.pop();
     if (slot === undefined) return this.#nextPid++;
-    this.#expected.set(client, slot);
+    this.#expected.push({ client, slot });
     return slot.pid;
   }
 
@@ -179,10 +179,15 @@ export class Slots {
 
   /** The client has left without a slot, or does not need one. */
   forget(client: object): void {
-    const slot = this.#expected.get(client);
-    if (slot === undefined) return;
-    this.#expected.delete(client);
-    this.#free.push(slot);
+    const slot = this.#takeExpected(client);
+    if (slot !== undefined) this.#free.push(slot);
+  }
+
+  #takeExpected(client: object | undefined): Slot | undefined {
+    const expected = this.#expected;
+    const at = expected.findLastIndex((each) => each.client === client);
+    if (at < 0) return undefined;
+    return (at === expected.length - 1 ? expected.pop() : expected.splice(at, 1)[0])?.slot;
   }
 
   /** Takes a free slot, or waits for one in the order of arrival. Rejects with the signal's reason. */
@@ -243,17 +248,7 @@ export class Slots {
    */
   takeFree(client: object | undefined): Slot | undefined {
     if (this.#shut > 0) return undefined;
-    const own = client && this.#expected.get(client);
-    if (own !== undefined) {
-      this.#expected.delete(client as object);
-      return own;
-    }
-    if (this.#free.length > 0) return this.#free.pop();
-    for (const [holder, slot] of this.#expected) {
-      this.#expected.delete(holder);
-      return slot;
-    }
-    return undefined;
+    return this.#takeExpected(client) ?? this.#free.pop() ?? this.#expected.shift()?.slot;
   }
 
   /**
@@ -268,6 +263,6 @@ export class Slots {
   }
 
   isFree(slot: Slot): boolean {
-    return this.#free.includes(slot) || [...this.#expected.values()].includes(slot);
+    return this.#free.includes(slot) || this.#expected.some((each) => each.slot === slot);
   }
 }

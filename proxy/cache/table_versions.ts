@@ -10,6 +10,7 @@
  */
 
 import type { Changes } from "../../core/sql/cache_facts.ts";
+import { ChangingSet, type Member } from "../changing_set.ts";
 import { CachedDatabase, type DatabaseCatalog, type Reads, Versioned } from "./cached_database.ts";
 import type { ResultStore } from "./result_store.ts";
 
@@ -31,7 +32,7 @@ export type ReadMark = {
 };
 
 /** A writer that is committing. It must be ended when the result is known. */
-export type Flux = {
+export type Flux = Member & {
   readonly targets: readonly Versioned[];
   readonly changes: Changes;
   /** What the catalogs had said when the targets were found. */
@@ -114,7 +115,7 @@ export class TableVersions {
   get isQuiet(): boolean {
     return this.#fluxes.size === 0;
   }
-  readonly #fluxes = new Set<Flux>();
+  readonly #fluxes = new ChangingSet<Flux>();
 
   /** The writers that are committing changes of these tables. */
   writersOf(reads: Reads | "anything"): readonly Flux[] {
@@ -141,7 +142,8 @@ export class TableVersions {
       target.writers++;
       this.#change(target, "write");
     }
-    const flux: Flux = { targets, changes, catalog: database.catalog, isOver: false };
+    const { catalog } = database;
+    const flux: Flux = { targets, changes, catalog, isOver: false, indexInSet: -1 };
     this.#fluxes.add(flux);
     return flux;
   }

@@ -1,7 +1,8 @@
-/** Clients that are sent away. */
+/** Clients that leave or are sent away. */
+import { edenGC, fullGC } from "bun:jsc";
 import { expect, test } from "bun:test";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
-import { engineStage } from "./engine_stage.ts";
+import { type EngineClient, engineStage } from "./engine_stage.ts";
 import { ServerConn } from "./server_conn.ts";
 
 test("a client that has left is not ended again while its connection is cleaned", async () => {
@@ -29,4 +30,22 @@ test("a log-in that takes too long is logged once, however long its end takes", 
   resolve();
   await engine.untilEmpty();
   expect(logged.filter((lines) => lines.includes("authentication timeout"))).toHaveLength(1);
+});
+
+test("clients that have left are freed without a full collection", async () => {
+  const { engine, enter } = engineStage();
+  const present: EngineClient[] = [];
+  const seen: WeakRef<object>[] = [];
+  for (let count = 0; count < 600; count++) {
+    if (count === 100) fullGC(); // from now on the engine's own objects are old
+    const entering = enter();
+    const [login] = engine.clients.loggingIn;
+    present.push(await entering);
+    const client = [...engine.clients.inSession].at(-1);
+    if (count >= 100) seen.push(new WeakRef(login as object), new WeakRef(client as object));
+    if (present.length > 8) present.shift()?.say(encodeFrontend({ kind: "Terminate" }));
+  }
+  await new Promise((resolve) => setImmediate(resolve));
+  edenGC();
+  expect(seen.filter((each) => each.deref() !== undefined).length).toBeLessThan(seen.length / 5);
 });
