@@ -18,7 +18,7 @@ import type { ClientLeases } from "./pooling/client_leases.ts";
 import { QuestionWaits } from "./question_waits.ts";
 import type { NodeLink } from "./session/due_response.ts";
 import type { NodeStatementLabel, Observer, StatementNotes } from "./session/ports.ts";
-import type { RepetitionCounter } from "./session/relayed_read.ts";
+import type { RepetitionCounter } from "./session/read_relay.ts";
 import type { Session } from "./session/session.ts";
 import type { Conn } from "./transport/conn.ts";
 

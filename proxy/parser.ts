@@ -107,7 +107,11 @@ export class StatementParser {
 
   /** Texts that match this pattern have the same facts as this one. */
   patternOf(sql: string): TextPattern {
-    return this.#byPattern.patternOf(sql) ?? TextPattern.only(sql);
+    const known = this.#byPattern.patternOf(sql);
+    if (known !== undefined) return known;
+    const shape = sql.length <= TEXT_REMEMBERED_MAX ? shapeOf(sql) : undefined;
+    const made = shape?.shareable ? TextPattern.of(sql, hasShape(shape.text)) : undefined;
+    return made ?? TextPattern.only(sql);
   }
 
   /**

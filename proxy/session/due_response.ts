@@ -15,6 +15,8 @@ export interface ByteSink {
   send(bytes: Uint8Array): boolean;
   pause(): void;
   resume(): void;
+  /** Only a shared connection has this. Whether it can be used now; otherwise the session waits for it. */
+  hold?(): boolean;
 }
 
 /** Accepts bytes for a connection that the session does not have, and drops them. */

@@ -22,7 +22,7 @@ import { Losses } from "./losses.ts";
 import { SessionNodes } from "./nodes.ts";
 import { Outbound } from "./outbound.ts";
 import type { Observer, SessionContext, SessionPorts } from "./ports.ts";
-import type { RelayedRead } from "./relayed_read.ts";
+import type { ReadRelay } from "./read_relay.ts";
 import { Replies } from "./replies.ts";
 import type { HandledSession, RequestHandler, SessionOptions } from "./request_handler.ts";
 import type { SessionRouter } from "./router.ts";
@@ -142,8 +142,8 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     return this.#session.stream;
   }
 
-  relay(read: RelayedRead): void {
-    this.#session.relayed = read;
+  relay(relay: ReadRelay): void {
+    this.#session.relayed = relay;
   }
 
   repeats(chunk: Uint8Array): boolean {

@@ -13,7 +13,7 @@ import { text } from "./messages.ts";
 import type { SessionContext } from "./ports.ts";
 import type { Questions } from "./questions.ts";
 import { RecentParses } from "./recent_parses.ts";
-import { RepeatedReads } from "./repeated_reads.ts";
+import { type ReadSender, RepeatedReads, type SentRead } from "./repeated_reads.ts";
 import { type StatementRequest, statementRequestAt } from "./statement_request.ts";
 import { Portal, type Prepared } from "./statements.ts";
 
@@ -23,15 +23,13 @@ import { Portal, type Prepared } from "./statements.ts";
  */
 export type Outcome = "sent" | "waits" | "asks" | "usual";
 
-export class PlainRequests {
+export class PlainRequests implements ReadSender {
   readonly #session: SessionContext;
   readonly #names: ClientNames;
   readonly #questions: Questions;
   readonly #recent = new RecentParses();
-  /** The unit that the server is answering. */
-  #unit: StatementRequest | undefined;
-  #statement: Prepared | undefined;
-  #links: readonly NodeLink[] = [];
+  /** The last read in the extended protocol. */
+  #sent: SentRead | undefined;
   /** The reason of the last decision. */
   #why: RouteReason = "read";
   readonly #repeated: RepeatedReads;
@@ -40,7 +38,7 @@ export class PlainRequests {
     this.#session = session;
     this.#names = names;
     this.#questions = questions;
-    this.#repeated = new RepeatedReads(session);
+    this.#repeated = new RepeatedReads(session, this);
   }
 
   /** No observer must see each message, and the query cache need not. */
@@ -68,7 +66,7 @@ export class PlainRequests {
   }
 
   /** Handles a Query. */
-  query(sql: string, facts: StatementFacts, at: number, end: number): Outcome {
+  query(sql: string, facts: StatementFacts, bytes: Uint8Array, at: number, end: number): Outcome {
     if (!this.#isPossible || !this.isPlain(facts)) return "usual";
     const links = this.#decide(facts, sql, "simple");
     if (links === "asks") return links;
@@ -77,13 +75,7 @@ export class PlainRequests {
     const session = this.#session;
     if (session.cache?.mayGo(facts) === false) return "asks";
     if (!session.nodes.mayFollow(links, link)) return "waits";
-    this.#names.statements.delete("");
-    session.cache?.sent(facts, links);
-    session.ports.notes.statement(sql);
-    session.ports.notes.sent(link, "", sql, facts, this.#why);
-    session.replies.expect("Query", link, links, facts).form = "plain";
-    session.out.pass(link, at, end);
-    this.#repeated.query({ sql, facts, link, why: this.#why });
+    this.#send({ sql, facts, link, why: this.#why, unit: undefined }, bytes, at, end);
     return "sent";
   }
 
@@ -110,22 +102,50 @@ export class PlainRequests {
     const session = this.#session;
     if (session.cache?.mayGo(facts) === false) return "asks";
     if (!session.nodes.mayFollow(links, link)) return "waits";
-    if (unit.parse !== undefined) {
-      statement.parsedAnew(links, this.#why);
-      this.#names.statements.set("", statement);
-    }
-    session.cache?.sent(facts, links);
-    session.ports.notes.statement(sql);
-    if (unit.parse) session.ports.notes.sent(link, "Parse", sql, facts, this.#why);
-    session.ports.notes.sent(link, "Bind", sql, facts, this.#why);
-    session.ports.notes.sent(link, "Execute", sql, facts, this.#why);
-    session.replies.expect("Sync", link, links, undefined).form = "unit";
-    session.out.pass(link, at, unit.end);
-    this.#unit = unit;
-    this.#statement = statement;
-    this.#links = links;
-    this.#repeated.request({ sql, facts, link, why: this.#why }, bytes, unit);
+    const read = { sql, facts, link, why: this.#why, unit: { request: unit, statement } };
+    this.#send(read, bytes, at, unit.end);
     return "sent";
+  }
+
+  #send(read: SentRead, bytes: Uint8Array, at: number, end: number): void {
+    const { cache, nodes, out, ports } = this.#session;
+    const { sql, facts, link, why, unit } = read;
+    this.replaceUnnamed(read);
+    cache?.sent(facts, nodes.only(link));
+    ports.notes.statement(sql);
+    if (unit?.request.parse) ports.notes.sent(link, "Parse", sql, facts, why);
+    if (unit !== undefined) ports.notes.sent(link, "Bind", sql, facts, why);
+    ports.notes.sent(link, unit === undefined ? "" : "Execute", sql, facts, why);
+    this.expect(read);
+    out.pass(link, at, end);
+    if (at === 0 && end === bytes.length) this.#repeated.sent(read, bytes);
+  }
+
+  /** A Query makes PostgreSQL forget the unnamed statement, and a Parse replaces it. */
+  replaceUnnamed({ link, why, unit }: SentRead): void {
+    const { statements } = this.#names;
+    if (unit === undefined) statements.delete("");
+    else if (unit.request.parse !== undefined) {
+      unit.statement.parsedAnew(this.#session.nodes.only(link), why);
+      statements.set("", unit.statement);
+    }
+  }
+
+  expect(read: SentRead): void {
+    const { nodes, replies } = this.#session;
+    const { facts, link, unit } = read;
+    if (unit === undefined) replies.expect("Query", link, nodes.only(link), facts).form = "plain";
+    else {
+      replies.expect("Sync", link, nodes.only(link), undefined).form = "unit";
+      this.#sent = read;
+    }
+  }
+
+  mayRepeat({ facts, link, unit }: SentRead): boolean {
+    if (!this.#isPossible || !this.isPlain(facts)) return false;
+    if (unit === undefined || unit.request.parse !== undefined) return true;
+    const { statement } = unit;
+    return this.#named(statement.name) === statement && statement.on.includes(link);
   }
 
   /**
@@ -142,7 +162,7 @@ export class PlainRequests {
 
   /** The end of the unit that was sent last. */
   get end(): number {
-    return this.#unit?.end ?? 0;
+    return this.#sent?.unit?.request.end ?? 0;
   }
 
   /** An unnamed Parse was handled as usual. The next one with the same bytes can be sent as a unit. */
@@ -155,7 +175,11 @@ export class PlainRequests {
     bytes: Uint8Array,
   ): Prepared | undefined {
     if (parse !== undefined) return this.#recent.find(bytes, parse.at, parse.end);
-    const name = nameAt + 1 === valuesAt ? "" : text(bytes, nameAt, valuesAt - 1);
+    return this.#named(nameAt + 1 === valuesAt ? "" : text(bytes, nameAt, valuesAt - 1));
+  }
+
+  /** The statement of this name, if a Bind of it needs no further look. */
+  #named(name: string): Prepared | undefined {
     const statement = this.#names.statements.parsed(name);
     if (statement === undefined) return undefined;
     const isKnown = statement.state === "confirmed" && statement.origin === "parse";
@@ -183,18 +207,19 @@ export class PlainRequests {
 
   /** The answers to the messages of the unit are expected one by one from now on. */
   takenApart(): void {
-    const { replies } = this.#session;
-    const [unit, statement, links] = [this.#unit, this.#statement, this.#links];
-    const link = links[0];
-    if (unit === undefined || statement === undefined || link === undefined) return;
-    if (unit.parse !== undefined) {
+    if (this.#sent?.unit === undefined) return;
+    const { nodes, replies } = this.#session;
+    const { link } = this.#sent;
+    const { request, statement } = this.#sent.unit;
+    const links = nodes.only(link);
+    if (request.parse !== undefined) {
       statement.state = "sent";
       replies.expect("Parse", link, links, statement);
     }
     const portal = new Portal("", statement, links, statement.why, 0);
     this.#names.portals.set("", portal);
     replies.expect("Bind", link, links, portal);
-    if (unit.describes) replies.expect("Describe", link, links, portal);
+    if (request.describes) replies.expect("Describe", link, links, portal);
     replies.expect("Execute", link, links, statement);
   }
 }

@@ -10,7 +10,7 @@ import type { CopyIn } from "./copy_in.ts";
 import type { ByteSink, DueResponse, NodeLink } from "./due_response.ts";
 import type { SessionNodes } from "./nodes.ts";
 import type { Outbound } from "./outbound.ts";
-import type { RelayedRead, RepetitionCounter } from "./relayed_read.ts";
+import type { ReadRelay, RepetitionCounter } from "./read_relay.ts";
 import type { Replies } from "./replies.ts";
 import type { SessionRouter } from "./router.ts";
 import type { Segment } from "./segment.ts";
@@ -174,7 +174,7 @@ export interface SessionContext {
   /** The state of COPY … FROM STDIN. */
   readonly copyIn: CopyIn;
   /** The client's next read is given to this object first. */
-  relay(read: RelayedRead): void;
+  relay(relay: ReadRelay): void;
   /** Stops reading until all answers have come. Always returns false, which a handler returns in turn. */
   waitDrained(): false;
   /**

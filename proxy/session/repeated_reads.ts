@@ -1,8 +1,6 @@
 /**
- * Notices that a client repeats a simple read. After the usual answer to such a read the session is as it was
- * before, so the next read of the same kind goes to the same node without another decision (`RelayedRead`).
- * This holds as long as nothing else has happened to the session, and the cluster and the rules for routing
- * are the same.
+ * Learns which simple reads a client sends, so that the next ones of the same kinds go to their node without
+ * another decision (`ReadRelay`). It also does in the session what the relay leaves out while it can.
  */
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import type { RouteReason } from "../routing/routes.ts";
@@ -11,13 +9,14 @@ import { text } from "./messages.ts";
 import type { SessionContext } from "./ports.ts";
 import {
   RELAYED_SIZE_MAX,
-  RelayedRead,
+  ReadRelay,
   type RelayHost,
   type RepetitionCounter,
-} from "./relayed_read.ts";
+} from "./read_relay.ts";
 import type { RouteGrounds } from "./remembered_routes.ts";
-import { queryPattern, type RequestPattern } from "./request_pattern.ts";
+import type { RequestForm } from "./request_pattern.ts";
 import type { StatementRequest } from "./statement_request.ts";
+import type { Prepared } from "./statements.ts";
 
 /** A read that was sent to one node. */
 export type SentRead = {
@@ -25,117 +24,127 @@ export type SentRead = {
   readonly facts: StatementFacts;
   readonly link: NodeLink;
   readonly why: RouteReason;
+  /** Its messages and its statement in the extended protocol; undefined for a Query. */
+  readonly unit: { readonly request: StatementRequest; readonly statement: Prepared } | undefined;
 };
 
-const nothing = new Uint8Array(0);
+/** Sends the reads that are not relayed (`PlainRequests`). */
+export interface ReadSender {
+  /** Whether such a read may be sent as a whole now, if routing chooses the same node. */
+  mayRepeat(read: SentRead): boolean;
+  replaceUnnamed(read: SentRead): void;
+  /** The answer to this read is due. */
+  expect(read: SentRead): void;
+}
+
+/** The most kinds of reads that are relayed for one client. */
+const KINDS_MAX = 16;
+/** After so many reads that were neither relayed nor learned, learning begins anew. */
+const MISSES_MAX = 256;
 
 /** Whether the query cache or the log needs each read. */
 const seesEachRead = ({ cache, ports }: SessionContext): boolean =>
   cache?.mustSeeReads === true || ports.notes.areLogged === true;
 
-export class RepeatedReads {
+export class RepeatedReads implements RelayHost<SentRead> {
   readonly #session: SessionContext;
-  /** The facts of the last read. A read is only relayed when the one before was like it. */
-  #last: StatementFacts | undefined;
+  readonly #sender: ReadSender;
+  #relay: ReadRelay<SentRead> | undefined;
+  /** What was learned, or found unfit for it: the statement of each read, or the facts of a Query. */
+  #kinds: (Prepared | StatementFacts)[] | undefined;
+  #misses = 0;
 
-  constructor(session: SessionContext) {
+  constructor(session: SessionContext, sender: ReadSender) {
     this.#session = session;
+    this.#sender = sender;
   }
 
-  /** This Query was sent. */
-  query(read: SentRead): void {
-    if (read.sql.length > RELAYED_SIZE_MAX || !this.#isRepeated(read)) return;
-    const words = this.#session.router.patternOf(read.sql)?.bytes;
-    if (words !== undefined) this.#relay(read, queryPattern(words), nothing);
+  /** The session has sent this read itself. `bytes` has nothing else. */
+  sent(read: SentRead, bytes: Uint8Array): void {
+    if (seesEachRead(this.#session)) return;
+    if (this.#misses >= MISSES_MAX) {
+      this.#relay = this.#kinds = undefined;
+      this.#misses = 1;
+    }
+    // The first read is left out, as many clients send no other.
+    if (this.#misses === 0 || !this.#learn(read, bytes)) this.#misses++;
+    if (this.#relay?.link === read.link) this.#session.relay(this.#relay);
   }
 
-  /** This request of the extended protocol was sent, which is in `bytes`. */
-  request(read: SentRead, bytes: Uint8Array, request: StatementRequest): void {
-    const { parse, bindAt, valuesAt, bindEnd, end } = request;
-    const isAll = (parse?.at ?? bindAt) === 0 && end === bytes.length;
-    if (!isAll || end > RELAYED_SIZE_MAX || !this.#isRepeated(read)) return;
-    // The next shared connection may lack the statement.
-    if (parse === undefined && this.#session.nodes.areShared) return;
-    const pattern = { text: undefined, bindAt, headSize: valuesAt, tailSize: end - bindEnd };
-    this.#relay(read, pattern, bytes);
-  }
-
-  #isRepeated({ facts }: SentRead): boolean {
-    const isLike = this.#last === facts;
-    this.#last = facts;
+  #learn(read: SentRead, bytes: Uint8Array): boolean {
     const session = this.#session;
-    return isLike && !seesEachRead(session) && session.router.groundsOf(facts) !== undefined;
-  }
-
-  #relay(read: SentRead, pattern: RequestPattern, request: Uint8Array): void {
-    const session = this.#session;
-    const relayed = new RelayedRead({
-      host: new SessionRelayHost(session, read, pattern.text !== undefined),
-      request,
-      pattern,
+    const kind = read.unit?.statement ?? read.facts;
+    const kinds = this.#kinds;
+    if (kinds !== undefined && (kinds.length === KINDS_MAX || kinds.includes(kind))) return false;
+    if (this.#relay !== undefined && this.#relay.link !== read.link) return false;
+    if (bytes.length > RELAYED_SIZE_MAX || session.router.groundsOf(read.facts) === undefined)
+      return false;
+    if (kinds === undefined) this.#kinds = [kind];
+    else kinds.push(kind);
+    const form = this.#formOf(read);
+    if (form === undefined) return false;
+    this.#relay ??= new ReadRelay({
+      host: this,
       link: read.link,
       client: session.ports.client,
       isShared: session.nodes.areShared,
       reportsEachRead: session.cache !== undefined,
     });
-    session.relay(relayed);
-  }
-}
-
-/** Does in the session what `RelayedRead` leaves out while it can. */
-class SessionRelayHost implements RelayHost {
-  readonly #session: SessionContext;
-  readonly #links: readonly NodeLink[];
-  readonly #read: SentRead;
-  readonly #isQuery: boolean;
-
-  constructor(session: SessionContext, read: SentRead, isQuery: boolean) {
-    this.#session = session;
-    this.#links = session.nodes.only(read.link);
-    this.#read = read;
-    this.#isQuery = isQuery;
+    this.#relay.learn(read, bytes, form);
+    return true;
   }
 
-  check(): RouteGrounds | undefined {
+  #formOf({ sql, unit }: SentRead): RequestForm | undefined {
+    if (unit === undefined) return this.#session.router.patternOf(sql)?.bytes;
+    if (unit.request.parse !== undefined) return unit.request;
+    // Other relayed reads replace the unnamed statement, and the next shared connection may lack a named one.
+    return unit.statement.name === "" || this.#session.nodes.areShared ? undefined : unit.request;
+  }
+
+  // ---------------------------------------------------------------- what the relay asks for
+
+  check(read: SentRead): RouteGrounds | undefined {
     const { replies, router, stream } = this.#session;
-    const { facts, link } = this.#read;
-    if (!replies.isSteady || !replies.empty || !stream.isAtRest || seesEachRead(this.#session))
+    if (!replies.isSteady || !stream.isAtRest || seesEachRead(this.#session)) return undefined;
+    if (!this.#sender.mayRepeat(read) || router.knownNode(read.facts) !== read.link.id)
       return undefined;
-    return router.knownNode(facts) === link.id ? router.groundsOf(facts) : undefined;
+    return router.groundsOf(read.facts);
   }
 
-  hold(): boolean {
-    return this.#session.ports.leases?.hold(this.#links) ?? true;
+  hold({ link }: SentRead): boolean {
+    const { nodes, ports } = this.#session;
+    return ports.leases?.hold(nodes.only(link)) ?? true;
   }
 
-  note(request: Uint8Array): RepetitionCounter | undefined {
-    const { cache, ports } = this.#session;
-    const { facts, link, why } = this.#read;
-    const sql = this.#sqlOf(request);
-    cache?.sent(facts, this.#links);
+  note(read: SentRead, request: Uint8Array): RepetitionCounter | undefined {
+    const { cache, nodes, ports } = this.#session;
+    const { facts, link, why, unit } = read;
+    const sql = sqlOf(read, request);
+    cache?.sent(facts, nodes.only(link));
     ports.notes.statement(sql);
-    ports.notes.sent(link, this.#isQuery ? "" : "Execute", sql, facts, why);
+    ports.notes.sent(link, unit === undefined ? "" : "Execute", sql, facts, why);
     const isOnlyCounted = cache === undefined && facts.counter === "select";
     return isOnlyCounted ? ports.notes.counterOf?.(link, why) : undefined;
   }
 
-  noteLast(request: Uint8Array): void {
-    this.#session.ports.notes.setLastStatement?.(this.#read.link, this.#sqlOf(request));
+  noteLast(read: SentRead, request: Uint8Array): void {
+    this.#session.ports.notes.setLastStatement?.(read.link, sqlOf(read, request));
   }
 
-  #sqlOf(request: Uint8Array): string {
-    return this.#isQuery ? text(request, 5, request.length - 1) : this.#read.sql;
+  replaceUnnamed(read: SentRead, isAnswered: boolean): void {
+    this.#sender.replaceUnnamed(read);
+    // A shared connection has gone back to its pool without the session.
+    if (isAnswered && this.#session.nodes.areShared) read.unit?.statement.moveAway(read.link);
   }
 
   stall(request: Uint8Array): void {
     this.#session.stream.readAgain(request);
   }
 
-  expect(request: Uint8Array): void {
+  expect(read: SentRead, request: Uint8Array): void {
     const { replies, unanswered } = this.#session;
-    const { facts, link } = this.#read;
-    const due = replies.expect(this.#isQuery ? "Query" : "Sync", link, this.#links, facts);
-    due.form = this.#isQuery ? "plain" : "unit";
+    const { link } = read;
+    this.#sender.expect(read);
     replies.isMidRequest = false;
     link.touched = true;
     unanswered.begin(true);
@@ -147,3 +156,6 @@ class SessionRelayHost implements RelayHost {
     else this.#session.replies.pauseForClient();
   }
 }
+
+const sqlOf = ({ sql, unit }: SentRead, request: Uint8Array): string =>
+  unit === undefined ? text(request, 5, request.length - 1) : sql;

@@ -8,7 +8,7 @@ import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
 import type { ClientStream, MessageReader } from "./client_stream.ts";
 import type { ByteSink, NodeLink } from "./due_response.ts";
 import type { Observer, ReplicationPorts, SessionEnd, SessionPorts } from "./ports.ts";
-import type { RelayedRead } from "./relayed_read.ts";
+import type { ReadRelay } from "./read_relay.ts";
 import type { SessionRouter } from "./router.ts";
 import type { CacheWorld } from "./session_cache.ts";
 
@@ -34,8 +34,8 @@ export interface HandledSession {
   readonly ports: SessionPorts;
   readonly router: SessionRouter;
   readonly stream: ClientStream;
-  /** The kind of read that the client repeats, until the handler reads anything else. */
-  relayed: RelayedRead | undefined;
+  /** Passes known reads on. It is unset from any other message of the client until its next simple read. */
+  relayed: ReadRelay | undefined;
   readonly ended: boolean;
   /** What the session has left on its servers. */
   readonly left: Leaves;

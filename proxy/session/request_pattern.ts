@@ -1,42 +1,64 @@
 /** Recognizes a request that differs from an earlier one only in its integers, or in the values of its Bind. */
-import { matchesBytes } from "../../core/sql/text_pattern.ts";
+import { isDigit, matchesBytes } from "../../core/sql/text_pattern.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
 import { int32 } from "./server_frames.ts";
+import type { StatementRequest } from "./statement_request.ts";
 
-export type RequestPattern = {
-  /** The pattern of the text of a Query (`TextPattern.bytes`); undefined in the extended protocol. */
-  readonly text: Uint8Array | undefined;
+/** The pattern of the text of a Query (`TextPattern.bytes`), or the messages of the extended protocol. */
+export type RequestForm = Uint8Array | StatementRequest;
+
+export class RequestPattern {
+  /** Undefined in the extended protocol. */
+  readonly #text: Uint8Array | undefined;
   /** The position of the Bind, and the numbers of bytes in front of its values and behind them; 0 for a Query. */
-  readonly bindAt: number;
-  readonly headSize: number;
-  readonly tailSize: number;
-};
+  readonly #bindAt: number = 0;
+  readonly #headSize: number = 0;
+  readonly #tailSize: number = 0;
+  /** Begins with a copy of the last request, which has `#size` bytes. */
+  #copy: Uint8Array;
+  #size: number;
 
-export const queryPattern = (text: Uint8Array): RequestPattern => ({
-  text,
-  bindAt: 0,
-  headSize: 0,
-  tailSize: 0,
-});
+  constructor(request: Uint8Array, form: RequestForm) {
+    this.#copy = new Uint8Array(request);
+    this.#size = request.length;
+    if (form instanceof Uint8Array) this.#text = form;
+    else {
+      this.#bindAt = form.bindAt;
+      this.#headSize = form.valuesAt;
+      this.#tailSize = form.end - form.bindEnd;
+    }
+  }
 
-/** Whether the bytes are a request like the one in the first `beforeSize` bytes of `before`. */
-export function matches(
-  pattern: RequestPattern,
-  before: Uint8Array,
-  beforeSize: number,
-  bytes: Uint8Array,
-): boolean {
-  const { text, bindAt, headSize, tailSize } = pattern;
-  if (text !== undefined) return isQuery(text, bytes);
-  // The length of the Bind, which follows its type, depends on the values.
-  const bindEnd = bytes.length - tailSize;
-  if (bindEnd < headSize || int32(bytes, bindAt + 1) !== bindEnd - bindAt - 1) return false;
-  for (let at = 0; at <= bindAt; at++) if (bytes[at] !== before[at]) return false;
-  for (let at = bindAt + 5; at < headSize; at++) if (bytes[at] !== before[at]) return false;
-  const shift = beforeSize - bytes.length;
-  for (let at = bindEnd; at < bytes.length; at++)
-    if (bytes[at] !== before[at + shift]) return false;
-  return true;
+  matches(bytes: Uint8Array): boolean {
+    if (this.#text !== undefined) return isQuery(this.#text, bytes);
+    const before = this.#copy;
+    const bindAt = this.#bindAt;
+    const headSize = this.#headSize;
+    // The length of the Bind, which follows its type, depends on the values.
+    const bindEnd = bytes.length - this.#tailSize;
+    if (bindEnd < headSize || int32(bytes, bindAt + 1) !== bindEnd - bindAt - 1) return false;
+    for (let at = 0; at <= bindAt; at++) if (bytes[at] !== before[at]) return false;
+    for (let at = bindAt + 5; at < headSize; at++) if (bytes[at] !== before[at]) return false;
+    const shift = this.#size - bytes.length;
+    for (let at = bindEnd; at < bytes.length; at++)
+      if (bytes[at] !== before[at + shift]) return false;
+    return true;
+  }
+
+  /** Copies the bytes of a matching request that may differ. For so few a loop is faster than the runtime. */
+  keep(bytes: Uint8Array): void {
+    const { length } = bytes;
+    if (length > this.#copy.length) this.#copy = new Uint8Array(bytes);
+    const copy = this.#copy;
+    for (let at = this.#bindAt; at < length; at++) copy[at] = bytes[at] as number;
+    this.#size = length;
+  }
+
+  /** The request that was kept last. */
+  get request(): Uint8Array {
+    const copy = this.#copy;
+    return copy.length === this.#size ? copy : copy.slice(0, this.#size);
+  }
 }
 
 function isQuery(text: Uint8Array, bytes: Uint8Array): boolean {
@@ -44,4 +66,19 @@ function isQuery(text: Uint8Array, bytes: Uint8Array): boolean {
   if (bytes[0] !== FRONTEND.Query || int32(bytes, 1) !== textEnd || bytes[textEnd] !== 0)
     return false;
   return matchesBytes(text, bytes, 5, textEnd);
+}
+
+/**
+ * A number that is the same for all requests of one pattern, and mostly differs for others. It is made of the
+ * name in a Bind, of the text of a Parse, or of the text of a Query up to its first digit.
+ */
+export function requestKey(bytes: Uint8Array): number {
+  const endsAtDigit = bytes[0] === FRONTEND.Query;
+  let key = 0;
+  for (let at = endsAtDigit ? 5 : 6; at < bytes.length; at++) {
+    const byte = bytes[at] as number;
+    if (byte === 0 || (endsAtDigit && isDigit(byte))) break;
+    key = (key * 31 + byte) & 0xff_ffff;
+  }
+  return key;
 }

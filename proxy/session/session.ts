@@ -15,7 +15,7 @@ import { ForwardedRequests } from "./forwarded_requests.ts";
 import { internalError } from "./guarded.ts";
 import { text } from "./messages.ts";
 import type { Observer, SessionEnd, SessionPorts } from "./ports.ts";
-import type { RelayedRead } from "./relayed_read.ts";
+import type { ReadRelay } from "./read_relay.ts";
 import { ReplicatedRequests } from "./replicated_requests.ts";
 import type { HandledSession, RequestHandler, SessionOptions } from "./request_handler.ts";
 import type { SessionRouter } from "./router.ts";
@@ -32,7 +32,7 @@ const failedEnd: SessionEnd = { kind: "broken", why: "internal error" };
 const copyTypes: readonly number[] = [0x64, 0x63, 0x66, 0x48, 0x53, 0x58];
 
 export class Session implements HandledSession {
-  relayed: RelayedRead | undefined;
+  relayed: ReadRelay | undefined;
   readonly ports: SessionPorts;
   readonly router: SessionRouter;
   readonly stream: ClientStream;

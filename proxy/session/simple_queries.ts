@@ -34,7 +34,7 @@ export class SimpleQueries {
     const facts = session.router.facts(sql);
     if (said === undefined) {
       if (facts.isPlainRead) {
-        const outcome = this.#extended.plain.query(sql, facts, at, end);
+        const outcome = this.#extended.plain.query(sql, facts, bytes, at, end);
         if (outcome === "waits") return session.waitDrained();
         if (outcome !== "usual") return outcome === "sent";
       }

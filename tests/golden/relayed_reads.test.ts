@@ -8,7 +8,7 @@ import { encodeBackend, errorResponse, noticeResponse } from "../../core/wire/ba
 import { int32At } from "../../core/wire/bytes.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
 import { numRuns, seed, timeoutMs } from "./model_play.ts";
-import { bind, describeOf, execute, parse, query, sync } from "./model_scripts.ts";
+import { bind, closeOf, describeOf, execute, parse, query, sync } from "./model_scripts.ts";
 import { concat, Stage, type StageNode } from "./stage.ts";
 
 const reads = {
@@ -17,7 +17,17 @@ const reads = {
     concat([parse("", "SELECT $1"), bind("", "", [String(value)]), execute(""), sync]),
   prepared: (value: number) => concat([bind("", "s", [String(value)]), execute(""), sync]),
 };
-type Protocol = keyof typeof reads;
+const otherReads = [
+  () => query("SELECT n FROM t"),
+  () => concat([parse("", "SELECT n FROM t"), bind("", ""), execute(""), sync]),
+];
+/** With `mixed` the value chooses one of five kinds of reads. */
+type Protocol = keyof typeof reads | "mixed";
+const mixedReads = [...Object.values(reads), ...otherReads];
+const readOf = (protocol: Protocol, value: number): Uint8Array =>
+  protocol === "mixed"
+    ? (mixedReads[value % mixedReads.length]?.(value) as Uint8Array)
+    : reads[protocol](value);
 
 const notice = noticeResponse({ severity: "NOTICE", code: "00000", message: "hello" });
 const farewell = errorResponse({ severity: "FATAL", code: "57P01", message: "terminating" });
@@ -33,6 +43,10 @@ const events = {
   "another read": (stage) => stage.say(query("SELECT 5")),
   "a read in pieces": (stage) => stage.say(query("SELECT 5"), 7),
   "the unnamed statement": (stage) => stage.say(concat([bind("", "", ["1"]), execute(""), sync])),
+  "a Describe of it": (stage) => stage.say(concat([describeOf("S", ""), sync])),
+  "a closed statement": (stage) => stage.say(concat([closeOf("S", "s"), sync])),
+  "another statement of that name": (stage) =>
+    stage.say(concat([closeOf("S", "s"), parse("s", "SELECT $1, 3"), describeOf("S", "s"), sync])),
   begin: (stage) => stage.say(query("BEGIN")),
   commit: (stage) => stage.say(query("COMMIT")),
   "a notice of the server": (stage) => readerOf(stage).put(notice),
@@ -108,7 +122,7 @@ function play({ nodes, shares, protocol, steps }: Played, relays: boolean) {
   act(() => stage.say(concat([parse("s", "SELECT $1"), describeOf("S", "s"), sync])));
   act(() => stage.settle());
   for (const [value, before, after] of steps) {
-    act(() => stage.say(reads[protocol](value)));
+    act(() => stage.say(readOf(protocol, value)));
     if (session.relayed?.bypassesSession === true) relayed++;
     act(() => events[before](stage));
     act(() => stage.settle());
@@ -147,6 +161,17 @@ test.each(setUps)("each event meets a relayed read: %j", (setUp) => {
   }
 });
 
+/** Each kind has come often enough to be relayed. */
+const eachKind: Step[] = Array.from({ length: 25 }, (_, value) => [value, "nothing", "nothing"]);
+const mixedSetUps = setUps
+  .filter(({ protocol }) => protocol === "simple")
+  .map((setUp) => ({ ...setUp, protocol: "mixed" as Protocol }));
+
+test.each(mixedSetUps.filter(({ shares }) => !shares))("reads in turn are relayed: %j", (setUp) => {
+  const before = play({ ...setUp, steps: eachKind }, true).relayed;
+  expect(play({ ...setUp, steps: [...eachKind, ...eachKind] }, true).relayed).toBe(before + 25);
+});
+
 test(
   "any events in any order",
   () => {
@@ -155,9 +180,11 @@ test(
       { arbitrary: fc.constantFrom(...allEvents), weight: 1 },
     );
     const steps = fc.array(fc.tuple(fc.nat(99_999), event, event), { minLength: 8, maxLength: 24 });
+    const setUp = fc.oneof(fc.constantFrom(...setUps), fc.constantFrom(...mixedSetUps));
     fc.assert(
-      fc.property(fc.constantFrom(...setUps), steps, (setUp, others) => {
-        const played = { ...setUp, steps: [...calm(5), ...others] };
+      fc.property(setUp, steps, (setUp, others) => {
+        const first = setUp.protocol === "mixed" ? eachKind : calm(5);
+        const played = { ...setUp, steps: [...first, ...others] };
         expect(play(played, true).told).toEqual(play(played, false).told);
       }),
       { seed, numRuns },

@@ -1,12 +1,14 @@
 import { describe, expect, test } from "bun:test";
 import { nodeId } from "../../../core/cluster/state.ts";
-import { factsOf } from "../../../core/sql/facts.ts";
+import { factsOf, type StatementFacts } from "../../../core/sql/facts.ts";
 import { TextPattern } from "../../../core/sql/text_pattern.ts";
+import { commandComplete, readyForQuery } from "../../../core/wire/backend.ts";
 import { NodeLink } from "../../../proxy/session/due_response.ts";
 import type { SessionContext } from "../../../proxy/session/ports.ts";
-import type { RelayedRead } from "../../../proxy/session/relayed_read.ts";
-import { RepeatedReads } from "../../../proxy/session/repeated_reads.ts";
+import type { ReadRelay } from "../../../proxy/session/read_relay.ts";
+import { RepeatedReads, type SentRead } from "../../../proxy/session/repeated_reads.ts";
 import { statementRequestAt } from "../../../proxy/session/statement_request.ts";
+import type { Prepared } from "../../../proxy/session/statements.ts";
 import {
   bind,
   closeOf,
@@ -17,17 +19,25 @@ import {
   sync,
 } from "../../golden/model_scripts.ts";
 
-const facts = factsOf("", { kind: "error", message: "empty" });
+const known = new Map<string, StatementFacts>();
+/** Texts that differ only in their literals have the same facts. */
+function factsFor(sql: string): StatementFacts {
+  const shape = sql.replaceAll(/\b\d+|'.*'/g, "_");
+  const facts = known.get(shape) ?? { ...factsOf("", { kind: "error", message: "empty" }) };
+  known.set(shape, facts);
+  return facts;
+}
+const usualAnswer = Buffer.concat([commandComplete("SELECT 0"), readyForQuery("I")]);
 const byId = "SELECT n FROM t WHERE id = ";
 const grounds = { engine: { coarseNow: 0 }, database: {}, until: 1 };
 
 /** A session that can be told of reads. `send` gives it the client's next bytes. */
 function stage() {
-  const replies = { isSteady: true, empty: true, expect: () => ({ form: "usual" }) };
-  const world = { isRouteKnown: true, isConnected: true, sent: 0, said: "" };
+  const replies = { isSteady: true };
+  const world = { isQuiet: true, isRouteKnown: true, isConnected: true, sent: 0, said: "" };
   const sink = { send: () => ++world.sent > 0, pause() {}, resume() {} };
   const link = new NodeLink(nodeId(1), sink);
-  let relayed: RelayedRead | undefined;
+  let relayed: ReadRelay | undefined;
   const session = {
     replies,
     stream: { isAtRest: true },
@@ -38,6 +48,7 @@ function stage() {
       knownNode: () => (world.isRouteKnown ? link.id : undefined),
     },
     ports: {
+      client: { send: () => true },
       notes: {
         statement: (sql: string) => {
           world.said = sql;
@@ -47,14 +58,21 @@ function stage() {
       leases: { hold: () => world.isConnected },
     },
     nodes: { areShared: false, only: () => [link] },
-    relay: (read: RelayedRead) => {
+    relay: (read: ReadRelay) => {
       relayed = read;
     },
   };
   return {
     ...{ session, replies, world, sink },
-    reads: new RepeatedReads(session as unknown as SessionContext),
-    readOf: (sql: string) => ({ sql, facts, link, why: "load_balanced" }) as const,
+    reads: new RepeatedReads(session as unknown as SessionContext, {
+      mayRepeat: () => world.isQuiet,
+      replaceUnnamed() {},
+      expect() {},
+    }),
+    readOf: (sql: string, unit?: SentRead["unit"]): SentRead => {
+      return { sql, facts: factsFor(sql), link, why: "load_balanced", unit };
+    },
+    answer: () => relayed?.fromNode(link, usualAnswer),
     send: (bytes: Uint8Array) => relayed?.fromClient(bytes) === true,
     relayed: () => relayed,
   };
@@ -63,7 +81,7 @@ function stage() {
 function afterQuery(sql: string, areShared = false) {
   const after = stage();
   after.session.nodes.areShared = areShared;
-  for (let time = 0; time < 2; time++) after.reads.query(after.readOf(sql));
+  for (let time = 0; time < 2; time++) after.reads.sent(after.readOf(sql), query(sql));
   return after;
 }
 
@@ -133,7 +151,8 @@ describe("a request of the extended protocol like the one before is sent", () =>
     const { reads, readOf, send, world } = stage();
     const request = statementRequestAt(before, 0);
     if (request === undefined) throw new Error("not a request");
-    for (let time = 0; time < 2; time++) reads.request(readOf(sql), before, request);
+    const statement = { name: request.parse ? "" : "s1" } as Prepared;
+    for (let time = 0; time < 2; time++) reads.sent(readOf(sql, { request, statement }), before);
     expect(send(bytes)).toBe(isSent);
     expect(world).toMatchObject(isSent ? { sent: 1, said: sql } : { sent: 0 });
   });
@@ -148,8 +167,8 @@ test("a read is decided anew when anything else has happened", () => {
     ({ replies }) => {
       replies.isSteady = false;
     },
-    ({ replies }) => {
-      replies.empty = false;
+    ({ world }) => {
+      world.isQuiet = false;
     },
     ({ world }) => {
       world.isRouteKnown = false;
@@ -173,4 +192,50 @@ test("a read waits for a shared connection", () => {
   expect(world.sent).toBe(0);
   expect(relayed()?.sendWaiting(sink)).toBe(true);
   expect(world).toMatchObject({ sent: 1, said: "SELECT 23" });
+});
+
+describe("several kinds of reads", () => {
+  const ofTable = (table: number, id: number) => `SELECT n FROM t${table} WHERE id = ${id}`;
+
+  /** Gives the session these reads, and returns how many of them were relayed. */
+  function relayedOf({ reads, readOf, send, answer, relayed }: Stage, texts: readonly string[]) {
+    return texts.filter((sql) => {
+      if (send(query(sql))) return answer();
+      relayed()?.catchUp();
+      reads.sent(readOf(sql), query(sql));
+      return false;
+    }).length;
+  }
+  type Stage = ReturnType<typeof stage>;
+  const inTurn = (count: number, kinds: number, first = 0) =>
+    Array.from({ length: count }, (_, at) => ofTable(first + (at % kinds), at));
+
+  test("are relayed in turn, from the second time on", () => {
+    const session = stage();
+    expect(relayedOf(session, inTurn(4, 3))).toBe(0);
+    expect(relayedOf(session, inTurn(30, 3))).toBe(30);
+  });
+
+  test("up to a limit", () => {
+    const session = stage();
+    relayedOf(session, inTurn(40, 20));
+    expect(relayedOf(session, inTurn(20, 20))).toBe(16);
+  });
+
+  test("and others take their place when the client has turned to these", () => {
+    const session = stage();
+    relayedOf(session, inTurn(40, 20));
+    relayedOf(session, inTurn(300, 2, 100));
+    expect(relayedOf(session, inTurn(10, 2, 100))).toBe(10);
+  });
+
+  test("texts with ever other strings leave room for them", () => {
+    const session = stage();
+    relayedOf(
+      session,
+      [...Array(40).keys()].map((at) => `SELECT 'a${at}'`),
+    );
+    relayedOf(session, inTurn(3, 3));
+    expect(relayedOf(session, inTurn(6, 3))).toBe(6);
+  });
 });
