@@ -163,7 +163,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     for (const { id } of links) {
       const lease = this.#leases[id];
       if (lease?.hold() !== false) continue;
-      if (lease.waitsFor !== undefined || lease.isLeaving) return false;
+      if (lease.waitsFor !== undefined || lease.ownWork === "examining") return false;
       isReady = false;
     }
     return isReady;
@@ -383,8 +383,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     server: ServerConnection,
     mustExamine: boolean,
   ): Promise<void> {
-    lease.isBusy = true;
-    lease.isLeaving = true;
+    lease.ownWork = "examining";
     if (mustExamine) session.queried(link);
     // Whether the session goes on using this connection.
     let isKept = false;
@@ -411,8 +410,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
       isKept = this.#keeps(lease.node);
       if (!isKept) session.released(link);
     }
-    lease.isBusy = false;
-    lease.isLeaving = false;
+    lease.ownWork = "none";
     if (lease.closed) {
       // The client has disconnected meanwhile, and other clients cannot use what it has left on the
       // connection. Or the node was detached, and the client cannot have that elsewhere.

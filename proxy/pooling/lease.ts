@@ -41,12 +41,10 @@ export class Lease implements Conn, Lessee, ConnHandler {
   position = 0;
   readonly node: NodeId;
   /**
-   * True while pgpool itself uses the connection: to apply the client's settings, or to ask what
-   * the client has left.
+   * What pgpool itself does with the connection: it applies the client's settings, or it examines what the
+   * client has left and probably gives the connection back then.
    */
-  isBusy = false;
-  /** The connection is being examined, and probably given back then. */
-  isLeaving = false;
+  ownWork: "none" | "adapting" | "examining" = "none";
   /** Data of the client from before it had a connection. */
   #unsent: Uint8Array[] | undefined;
   #paused = false;
@@ -60,6 +58,10 @@ export class Lease implements Conn, Lessee, ConnHandler {
     this.node = node;
     this.#pool = pool;
     this.#tenant = tenant;
+  }
+
+  get isBusy(): boolean {
+    return this.ownWork !== "none";
   }
 
   get settings(): SessionSettings {
@@ -122,10 +124,10 @@ export class Lease implements Conn, Lessee, ConnHandler {
       this.#begin(server);
       return;
     }
-    this.isBusy = true;
+    this.ownWork = "adapting";
     this.#adapt(server).then(
       () => {
-        this.isBusy = false;
+        this.ownWork = "none";
         if (this.closed) {
           this.giveBack();
           return;
@@ -134,7 +136,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
         this.#tenant.obtained(this);
       },
       (error: Error) => {
-        this.isBusy = false;
+        this.ownWork = "none";
         this.server = undefined;
         if (error instanceof BackendRefused) this.#pool.give(server);
         else this.#pool.drop(server);

@@ -43,6 +43,8 @@ export class ServerConnection {
   readonly statements = new KeptStatements();
   /** Whether it must be closed when its client returns it. */
   isOutdated = false;
+  /** Removes it from its pool. The function is kept, as the connection is idle after nearly every query. */
+  onIdleLost: (() => void) | undefined;
 
   constructor(backend: Backend, openedAs: OpenedAs | undefined, now: number) {
     this.backend = backend;

@@ -133,11 +133,16 @@ export class UserPools {
   }
 
   #watch(node: NodeId, server: ServerConnection): void {
-    server.backend.watch(() => {
+    server.onIdleLost ??= this.#dropperOf(node, server);
+    server.backend.watch(server.onIdleLost);
+  }
+
+  #dropperOf(node: NodeId, server: ServerConnection): () => void {
+    return () => {
       this.pool(node).drop(server);
       const why = "an idle connection was closed by the server";
       this.#world.engine.control.lost(node, "shutdown", why);
-    });
+    };
   }
 
   /** Takes a connection for a short question, in turn with the waiting clients. */

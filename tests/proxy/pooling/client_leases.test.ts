@@ -276,7 +276,7 @@ test("a client keeps all connections with a new setting until the primary can te
       if (link === undefined) throw new Error("there is a primary");
       link.inSegment = true;
       leases.heard();
-      expect(held.map(({ isLeaving }) => isLeaving)).toEqual([false, false]);
+      expect(held.map(({ ownWork }) => ownWork === "examining")).toEqual([false, false]);
       link.inSegment = false;
     },
   );
