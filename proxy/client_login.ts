@@ -36,6 +36,7 @@ import {
 } from "./session/startup.ts";
 import { allNodesDown } from "./session_start.ts";
 import type { Slot } from "./slots.ts";
+import { add, TRAFFIC } from "./sums.ts";
 import { type Conn, type ConnHandler, deaf, type PeerAddress } from "./transport/conn.ts";
 
 /** The engine's list of clients (`Clients`). */
@@ -322,7 +323,7 @@ export class ClientLogin implements ConnHandler {
     const { conn, source, startedAt, slot } = this;
     this.#aborting?.signal.throwIfAborted();
     this.#endAttempt(undefined);
-    engine.meters.of(request.database).waitMs += this.#waitedMs;
+    add(engine.meters.of(request.database), TRAFFIC.waitMs, this.#waitedMs);
     const log = this.#log;
     const client = new Client(engine, { conn, source, log, startedAt, request, slot, access });
     if (this.#channel !== undefined) this.#channel.onClosed = undefined;

@@ -5,6 +5,7 @@
  */
 import type { DatabaseTraffic, Histogram, TimesView } from "../core/admin/view.ts";
 import type { NodeLink } from "./session/due_response.ts";
+import { add, namedSums, newSums, TRAFFIC } from "./sums.ts";
 
 /** The bounds in seconds. Longer times count only in the last class. */
 const BOUNDS: readonly number[] = [
@@ -26,18 +27,16 @@ class Distribution implements Histogram {
   }
 }
 
-type Traffic = { -readonly [K in keyof DatabaseTraffic]: DatabaseTraffic[K] };
-
 /** The measurements of one engine. Times are milliseconds of the steady clock. */
 export class Meters implements TimesView {
   readonly now: () => number;
   readonly requests = new Distribution();
   readonly own = new Distribution();
   readonly waits = new Distribution();
-  readonly #databases = new Map<string, Traffic>();
+  readonly #databases = new Map<string, Float64Array>();
   perSecond: ReadonlyMap<string, DatabaseTraffic> = new Map();
   #seconds = 0;
-  #before: ReadonlyMap<string, DatabaseTraffic> = new Map();
+  #before: ReadonlyMap<string, Float64Array> = new Map();
   /** One of this number of requests is timed. It is a power of 2. */
   #stride = 1;
   #seen = 0;
@@ -47,21 +46,14 @@ export class Meters implements TimesView {
   }
 
   get databases(): ReadonlyMap<string, DatabaseTraffic> {
-    return this.#databases;
+    return new Map([...this.#databases].map(([name, sums]) => [name, namedSums(sums, TRAFFIC)]));
   }
 
-  of(database: string): Traffic {
+  /** The sums of a database, by the indexes of `TRAFFIC`. */
+  of(database: string): Float64Array {
     let traffic = this.#databases.get(database);
     if (traffic === undefined) {
-      traffic = {
-        queries: 0,
-        transactions: 0,
-        received: 0,
-        sent: 0,
-        queryMs: 0,
-        transactionMs: 0,
-        waitMs: 0,
-      };
+      traffic = newSums(TRAFFIC);
       this.#databases.set(database, traffic);
     }
     return traffic;
@@ -79,33 +71,20 @@ export class Meters implements TimesView {
     this.#seen = 0;
     this.#seconds++;
     const isFirst = this.#before.size === 0;
-    if (isFirst) this.perSecond = this.#since(this.#before, this.#seconds);
+    if (isFirst) this.perSecond = this.#rates();
     if (this.#seconds < 60) return;
-    if (!isFirst) this.perSecond = this.#since(this.#before, this.#seconds);
-    this.#before = new Map([...this.#databases].map(([name, traffic]) => [name, { ...traffic }]));
+    if (!isFirst) this.perSecond = this.#rates();
+    this.#before = new Map([...this.#databases].map(([name, traffic]) => [name, traffic.slice()]));
     this.#seconds = 0;
   }
 
-  #since(
-    before: ReadonlyMap<string, DatabaseTraffic>,
-    seconds: number,
-  ): ReadonlyMap<string, DatabaseTraffic> {
+  /** By how much the sums have grown in each second since `#before`. */
+  #rates(): ReadonlyMap<string, DatabaseTraffic> {
     return new Map(
       [...this.#databases].map(([name, now]) => {
-        const rate = (what: keyof DatabaseTraffic) =>
-          (now[what] - (before.get(name)?.[what] ?? 0)) / seconds;
-        return [
-          name,
-          {
-            queries: rate("queries"),
-            transactions: rate("transactions"),
-            received: rate("received"),
-            sent: rate("sent"),
-            queryMs: rate("queryMs"),
-            transactionMs: rate("transactionMs"),
-            waitMs: rate("waitMs"),
-          },
-        ];
+        const before = this.#before.get(name);
+        const rates = now.map((sum, index) => (sum - (before?.[index] ?? 0)) / this.#seconds);
+        return [name, namedSums(rates, TRAFFIC)];
       }),
     );
   }
@@ -127,7 +106,7 @@ type Measured = {
 export class Meter {
   readonly #session: Measured;
   readonly #all: Meters;
-  readonly #traffic: Traffic;
+  readonly #traffic: Float64Array;
   /** The weight of the present request; 0 when it is not timed. */
   #weight = 0;
   #since = 0;
@@ -145,17 +124,17 @@ export class Meter {
   }
 
   /** The sums of the session's database. */
-  get traffic(): { queries: number } {
+  get traffic(): Float64Array {
     return this.#traffic;
   }
 
   noteQuery(): void {
-    this.#traffic.queries++;
+    add(this.#traffic, TRAFFIC.queries, 1);
   }
 
   fromClient(chunk: Uint8Array): void {
     const session = this.#session;
-    this.#traffic.received += chunk.length;
+    add(this.#traffic, TRAFFIC.received, chunk.length);
     if ((this.#wasBusy && session.busy) || chunk[0] === TERMINATE) {
       session.fromClient(chunk);
       this.#wasBusy = session.busy;
@@ -179,7 +158,7 @@ export class Meter {
 
   fromNode(link: NodeLink, chunk: Uint8Array): void {
     const session = this.#session;
-    this.#traffic.sent += chunk.length;
+    add(this.#traffic, TRAFFIC.sent, chunk.length);
     const startedAt = this.#weight > 0 ? this.#all.now() : 0;
     session.fromNode(link, chunk);
     if (startedAt > 0) this.#ownMs += this.#all.now() - startedAt;
@@ -193,19 +172,19 @@ export class Meter {
     const traffic = this.#traffic;
     const weight = this.#weight;
     const isOver = !this.#session.inTransaction;
-    if (isOver) traffic.transactions++;
+    if (isOver) add(traffic, TRAFFIC.transactions, 1);
     const isTimed = isOver && this.#transactionWeight > 0;
     if (weight === 0 && !isTimed) return;
     const now = this.#all.now();
     if (weight > 0) {
       const tookMs = now - this.#since;
-      traffic.queryMs += tookMs * weight;
+      add(traffic, TRAFFIC.queryMs, tookMs * weight);
       this.#all.requests.add(tookMs / 1000, weight);
       this.#all.own.add(this.#ownMs / 1000, weight);
       this.#weight = 0;
     }
     if (isTimed) {
-      traffic.transactionMs += (now - this.#transactionSince) * this.#transactionWeight;
+      add(traffic, TRAFFIC.transactionMs, (now - this.#transactionSince) * this.#transactionWeight);
       this.#transactionWeight = 0;
     }
   }

@@ -30,14 +30,14 @@ function stage() {
     };
     meter.fromNode(link, new Uint8Array(10));
   };
-  return { meters, meter, answer, traffic: meters.of("app") };
+  return { meters, meter, answer, traffic: () => meters.databases.get("app") };
 }
 
 test("a request lasts until its answer, and pgpool's part is told apart", () => {
   const { meters, meter, answer, traffic } = stage();
   meter.fromClient(query);
   answer(97);
-  expect(traffic).toMatchObject({ received: 5, sent: 10, transactions: 1, queryMs: 100 });
+  expect(traffic()).toMatchObject({ received: 5, sent: 10, transactions: 1, queryMs: 100 });
   expect(meters.requests.sum).toBeCloseTo(0.1);
   expect(meters.own.sum).toBeCloseTo(0.003);
 });
@@ -48,7 +48,7 @@ test("a transaction lasts from its first request to its last answer", () => {
     meter.fromClient(query);
     answer(7, inTransaction);
   }
-  expect(traffic).toMatchObject({ transactions: 1, queryMs: 30, transactionMs: 30 });
+  expect(traffic()).toMatchObject({ transactions: 1, queryMs: 30, transactionMs: 30 });
 });
 
 test("of very many requests few are timed, and each stands for several", () => {
@@ -64,5 +64,5 @@ test("of very many requests few are timed, and each stands for several", () => {
 test("a goodbye is no transaction", () => {
   const { meter, traffic } = stage();
   meter.fromClient(new TextEncoder().encode("X...."));
-  expect(traffic.transactions).toBe(0);
+  expect(traffic()?.transactions).toBe(0);
 });

@@ -5,6 +5,7 @@ import { HbaRules } from "../../core/auth/hba_index.ts";
 import { type Frame, FrameDecoder } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import type { Engine } from "../../proxy/engine.ts";
+import { namedSums, TRAFFIC } from "../../proxy/sums.ts";
 import type { Conn } from "../../proxy/transport/conn.ts";
 import { engineStage } from "./engine_stage.ts";
 import type { Settings } from "./routing/rules.ts";
@@ -176,7 +177,7 @@ describe("a client that sends its first statement together with its start-up pac
 
   test("gets the same answers and is counted like others", async () => {
     const { engine, end } = await stageOf();
-    const counted = () => ({ ...engine.meters.of("alice") });
+    const counted = () => namedSums(engine.meters.of("alice"), TRAFFIC);
     const answered = async (...chunks: readonly Uint8Array[]) => {
       const before = counted();
       const said = enter(engine, ...chunks);
