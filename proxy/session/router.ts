@@ -402,8 +402,13 @@ export class SessionRouter {
     this.#cluster.acceptAnyNode();
   }
 
+  /** Whether later reads may go elsewhere because of this statement. */
+  #mayChangeRoutes({ isPlainRead, calledFunctions }: StatementFacts): boolean {
+    return !isPlainRead || calledFunctions.length > 0 || this.session.status !== "I";
+  }
+
   noteSent(facts: StatementFacts): void {
-    this.#forgetRoutes();
+    if (this.#mayChangeRoutes(facts)) this.#forgetRoutes();
     if (mayCreateTemporary(facts)) this.catalog.temporariesPossible = true;
     if (facts.statement.kind === "transaction") this.questions.doubtIsolation();
     noteSent(this.session, facts, this.#rules);
@@ -424,7 +429,7 @@ export class SessionRouter {
   }
 
   noteDone(facts: StatementFacts, nodes: readonly NodeId[]): void {
-    this.#forgetRoutes();
+    if (this.#mayChangeRoutes(facts)) this.#forgetRoutes();
     const rules = this.#rules;
     const { failed } = this.session;
     this.statements.sqlDone(facts, nodes, this.catalog, this.#texts?.rewritten);

@@ -88,6 +88,10 @@ test("new sessions share the routes of simple reads until their state changes", 
   const known = route(first);
   expect(known).toMatchObject({ kind: "nodes", nodes: [1] });
   expect(route(second)).toBe(known);
+  // A driver's first Parse of a read is handled message by message.
+  second.noteSent(second.facts(sql));
+  second.noteDone(second.facts(sql), [nodeId(1)]);
+  expect(second.knownNode(second.facts(sql))).toBe(nodeId(1));
   const setting = "SET work_mem = '1MB'; SELECT nextval('s')";
   second.noteSent(second.facts(setting));
   second.noteDone(second.facts(setting), [nodeId(0)]);
