@@ -1,10 +1,11 @@
 import { expect, test } from "bun:test";
 import { aims, contendersFor, renderAims } from "./aims.ts";
 import { allCases } from "./cases.ts";
+import { nativeCases } from "./native.ts";
 import type { CaseResult, Sample } from "./table.ts";
 
 test("each aim is about cases that the bench has", () => {
-  const names = allCases(500).map(({ name }) => name);
+  const names = [...allCases(500), ...nativeCases].map(({ name }) => name);
   for (const { cases } of aims) expect(names).toEqual(expect.arrayContaining([...cases]));
 });
 
@@ -31,4 +32,12 @@ test("too little throughput and too much time are marked, and rows without figur
     "| processor time, 32 clients | PgBouncer | 0.70 / – / **0.90** | ≤ 0.80 | – / – / – |",
   ]);
   expect(renderAims([])).toBe("");
+});
+
+test("with a standby pgpool and the relay are each divided by their own figure with one server", () => {
+  const one = { ours: { rate: 100 }, relay: { rate: 200 } };
+  const two = { "ours with a standby": { rate: 96 }, "relay with a standby": { rate: 180 } };
+  expect(renderAims([resultOf("simple c=32", { ...one, ...two })])).toContain(
+    "| one server | 0.96 / – / – | ≥ 0.95 | 0.90 / – / – |",
+  );
 });

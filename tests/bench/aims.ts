@@ -14,14 +14,22 @@ export type Aim = {
   readonly aim: number;
   /** The relay on the subject's sockets, which shows what a proxy can have at best. */
   readonly relay?: ContenderName;
+  /** What the relay's figure is divided by, if not by that of `peer`. */
+  readonly relayPeer?: ContenderName;
 };
 
-type Contenders = Pick<Aim, "subject" | "peer" | "relay">;
+type Contenders = Pick<Aim, "subject" | "peer" | "relay" | "relayPeer">;
 const alone: Contenders = { subject: "ours", peer: "PgBouncer" };
 const byUring: Contenders = { ...alone, relay: "relay" };
 const byEpoll: Contenders = { ...alone, subject: "ours by epoll", relay: "relay by epoll" };
 const toPgpool: Contenders = { ...byUring, peer: "Pgpool-II" };
-const withStandby: Contenders = { subject: "ours with a standby", peer: "ours" };
+const replicating: Contenders = { ...alone, peer: "Pgpool-II" };
+const withStandby: Contenders = {
+  subject: "ours with a standby",
+  peer: "ours",
+  relay: "relay with a standby",
+  relayPeer: "relay",
+};
 
 const protocols = (clients: number) =>
   ["simple", "extended", "prepared"].map((protocol) => `${protocol} c=${clients}`);
@@ -52,7 +60,7 @@ export const aims: readonly Aim[] = [
     "throughput, 1,000 clients on 20 connections, simple / extended",
     sharing,
     "rate",
-    alone,
+    byUring,
     1.05,
   ),
   row("throughput with a standby, 32 clients", protocols(32), "rate", withStandby, 0.95),
@@ -62,12 +70,20 @@ export const aims: readonly Aim[] = [
   row("log-ins, SCRAM / TLS", provenLogins, "rate", alone, 1),
   row("query cache hits, 8 clients, simple", ["cache hits simple c=8"], "rate", toPgpool, 2.5),
   row("query cache hits, 8 clients, prepared", ["cache hits prepared c=8"], "rate", toPgpool, 6),
+  row("native replication, TPC-B, simple", ["native TPC-B simple"], "rate", replicating, 1.2),
 ];
 
 /** The programs that must run this case for the table; none when no aim is about it. */
 export function contendersFor(name: string): ReadonlySet<ContenderName> {
   const about = aims.filter(({ cases }) => cases.includes(name));
-  return new Set(about.flatMap(({ subject, peer, relay = subject }) => [subject, peer, relay]));
+  return new Set(
+    about.flatMap(({ subject, peer, relay = subject, relayPeer = peer }) => [
+      subject,
+      peer,
+      relay,
+      relayPeer,
+    ]),
+  );
 }
 
 /** The rows of which something was measured. A figure that misses its aim is bold. */
@@ -79,7 +95,10 @@ export function renderAims(results: readonly CaseResult[]): string {
       const isMissed = median !== undefined && !meets(aim, Number(shown(median)));
       return isMissed ? `**${shown(median)}**` : shown(median);
     });
-    const best = aim.relay === undefined ? [] : mediansOf(results, aim, aim.relay);
+    const best =
+      aim.relay === undefined
+        ? []
+        : mediansOf(results, { ...aim, peer: aim.relayPeer ?? aim.peer }, aim.relay);
     const bound = `${aim.metric === "rate" ? "≥" : "≤"} ${shown(aim.aim)}`;
     const peer = aim.peer === "ours" ? "one server" : aim.peer;
     return [[aim.figure, peer, marked.join(" / "), bound, best.map(shown).join(" / ")]];

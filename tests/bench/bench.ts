@@ -17,12 +17,14 @@ import {
   installed,
   startContender,
 } from "./contenders.ts";
+import { nativeCases, runNative } from "./native.ts";
 import { type CaseResult, renderReport, type Sample } from "./table.ts";
 import { Turns } from "./turns.ts";
 import { warmUp } from "./warming.ts";
 
 /** They run the cases that no aim is about. */
 const usual: readonly ContenderName[] = ["direct", "ours", "PgBouncer", "Pgpool-II"];
+const replicating: readonly ContenderName[] = ["ours", "Pgpool-II"];
 
 const usage = `usage: npm run bench -- [options]
   --only WORDS       the cases whose name holds one of these (comma-separated) words
@@ -64,25 +66,41 @@ async function main(): Promise<number> {
     return 0;
   }
   const cases = allCases(Number(args.idle)).filter(isWanted);
+  const native = nativeCases.filter(isWanted);
   if (args.help || args.list) {
-    console.log(args.help ? usage : cases.map(({ name }) => name).join("\n"));
+    console.log(args.help ? usage : [...cases, ...native].map(({ name }) => name).join("\n"));
     return 0;
   }
-  const chosen = installed().filter((name) => cases.some((one) => runs(name, one)));
+  const takesPart = (name: ContenderName) =>
+    cases.some((one) => runs(name, one)) || (native.length > 0 && replicating.includes(name));
+  const chosen = installed().filter(takesPart);
   if (!chosen.some((name) => name === args.subject)) {
     console.error(`${args.subject} is not there to be measured: npm run build makes dist/pgpool`);
     return 1;
   }
-  await using scope = new Scope();
-  const context = await prepare(scope, cases, chosen);
-  const results: CaseResult[] = [];
-  for (const group of bySetting(cases)) results.push(...(await runGroup(group, chosen, context)));
+  const results = cases.length > 0 ? await runCases(cases, chosen) : [];
+  if (native.length > 0 && replicating.every((name) => chosen.includes(name))) {
+    progress("native replication");
+    const run = { rounds: Number(args.rounds), seconds: Number(args.seconds), clients: 8 };
+    results.push(...(await runNative(native, run)));
+  }
   console.log(renderReport(results, args.subject, chosen));
   console.log(`\n${renderAims(results)}`);
   return 0;
 }
 
-function isWanted({ name }: Case): boolean {
+async function runCases(
+  cases: readonly Case[],
+  chosen: readonly ContenderName[],
+): Promise<CaseResult[]> {
+  await using scope = new Scope();
+  const context = await prepare(scope, cases, chosen);
+  const results: CaseResult[] = [];
+  for (const group of bySetting(cases)) results.push(...(await runGroup(group, chosen, context)));
+  return results;
+}
+
+function isWanted({ name }: Pick<Case, "name">): boolean {
   if (holdsOne(name, words(args.except))) return false;
   if (args.only !== "") return holdsOne(name, words(args.only));
   return args.all || args.list || contendersFor(name).size > 0;
@@ -124,7 +142,7 @@ async function prepare(
   await mustRun([backend.program("pgbench"), "-i", "-q", "-s", "10"], {
     env: { ...backend.env, PGDATABASE: "bench" },
   });
-  const needsStandby = chosen.includes("ours with a standby");
+  const needsStandby = chosen.some((name) => name.endsWith("with a standby"));
   const context: BenchContext = {
     backend,
     standby: needsStandby ? await backend.createStandby(settings) : undefined,
@@ -197,6 +215,7 @@ async function runCase(
   for (const contender of one.fresh ? [] : contenders) {
     progress(`${one.name}: warming ${contender.name} up`);
     try {
+      await one.warmServers?.(contender, context);
       await warmUp(() => one.run(contender, context));
     } catch (error) {
       failures.set(contender.name, firstLine(error));
@@ -205,7 +224,7 @@ async function runCase(
   for (let round = 0; round < count; round++) {
     progress(`${one.name}: round ${round + 1} of ${count}`);
     const present = rotated(contenders, round).filter(({ name }) => !failures.has(name));
-    const turns = new Turns(present.length);
+    const turns = new Turns(present.length, one.pace);
     const runOne = async (contender: Contender) => {
       try {
         const sample = await one.run(contender, one.inTurns ? { ...context, turns } : context);

@@ -12,7 +12,7 @@ import {
   psqlSeconds,
 } from "./measure.ts";
 import type { Sample } from "./table.ts";
-import type { Turns } from "./turns.ts";
+import type { Pace, Turns } from "./turns.ts";
 
 export type BenchContext = {
   readonly backend: Postgres;
@@ -37,6 +37,10 @@ export type Case = {
   readonly direct: boolean;
   /** Whether the contenders of a round work in turns, and not one after the other. */
   readonly inTurns: boolean;
+  /** The length of the turns, if it is not the usual one. */
+  readonly pace?: Pace;
+  /** Brings the server processes of a contender to the state that they have after long use. */
+  readonly warmServers?: (contender: Contender, context: BenchContext) => Promise<unknown>;
   readonly run: (contender: Contender, round: Round) => Promise<Sample>;
 };
 
@@ -57,6 +61,7 @@ export function allCases(idleClients: number): Case[] {
     ]),
     connections({ ...plain, auth: "scram-sha-256" }),
     connections({ ...plain, tls: true, auth: "scram-sha-256" }),
+    ...modes.map(readsInTurn),
     ...cacheCases(),
     ...modes.map((mode) => sharing(mode, 1000)),
     idle({ ...plain, clients: 10_010, shared: 20 }, 10_000),
@@ -86,14 +91,49 @@ function queries(setting: Setting, mode: (typeof modes)[number], clients: number
     fresh: false,
     inTurns: true,
     direct: !setting.tls,
+    warmServers: (contender, context) => readAllPages(contender, context, setting),
     run: (contender, context) => runPgbench(contender, context, setting, { mode, clients }),
+  };
+}
+
+const touched = new WeakSet<Contender>();
+
+/**
+ * A server process has a page fault when it first reads a part of the shared buffers. With single reads these
+ * would go on for minutes, and the longer the more server processes a contender has.
+ */
+async function readAllPages(contender: Contender, context: BenchContext, setting: Setting) {
+  if (touched.has(contender)) return;
+  touched.add(contender);
+  const script = `\\set first random(1, 300)
+SELECT sum(abalance) FROM pgbench_accounts WHERE aid = ANY (ARRAY(SELECT generate_series(:first, 1000000, 300)));
+`;
+  const seconds = contender.name.endsWith("with a standby") ? 8 : 4;
+  // Each new session may read from another server.
+  const what = { mode: "simple", clients: 32, reconnect: true, script } as const;
+  await runPgbench(contender, { ...context, seconds }, setting, what);
+}
+
+/** Each client sends two different reads in turn. */
+function readsInTurn(mode: (typeof modes)[number]): Case {
+  const script = `\\set aid random(1, 1000000)
+SELECT abalance FROM pgbench_accounts WHERE aid = :aid;
+SELECT bid FROM pgbench_accounts WHERE aid = :aid;
+`;
+  return {
+    ...queries(plain, mode, 32),
+    name: `two reads ${mode} c=32`,
+    run: (contender, round) => runPgbench(contender, round, plain, { mode, clients: 32, script }),
   };
 }
 
 /** Many clients share twenty connections. */
 function sharing(mode: (typeof modes)[number], clients: number): Case {
   const setting: Setting = { ...plain, clients: clients + 10, shared: 20 };
-  return { ...queries(setting, mode, clients), name: `shared ${mode} c=${clients}`, direct: false };
+  // When pgbench is stopped, nearly all its clients still wait for an answer.
+  const pace = { turnMs: 1000, pauseMs: 120 };
+  const name = `shared ${mode} c=${clients}`;
+  return { ...queries(setting, mode, clients), name, pace, direct: false };
 }
 
 /** A hundred statements are repeated, so that a query cache can answer them. */

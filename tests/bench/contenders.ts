@@ -28,6 +28,7 @@ export const contenderNames = [
   "ours with a standby",
   "relay",
   "relay by epoll",
+  "relay with a standby",
   "PgBouncer",
   "Pgpool-II",
 ] as const;
@@ -66,6 +67,7 @@ export function installed(): ContenderName[] {
     "ours with a standby": ourBinary() !== undefined,
     relay: process.platform === "linux",
     "relay by epoll": process.platform === "linux",
+    "relay with a standby": process.platform === "linux",
     PgBouncer: pgbouncerProgram() !== undefined,
     "Pgpool-II": originalPgpool() !== undefined,
   };
@@ -88,14 +90,15 @@ export async function startContender(
     case "ours by Bun":
       return startPgpool(scope, [backend], name, ourBinary(), setting);
     case "ours with a standby":
-      if (standby === undefined) throw new Error("there is no standby");
-      return startPgpool(scope, [backend, standby], name, ourBinary(), setting);
+      return startPgpool(scope, both(backend, standby), name, ourBinary(), setting);
     case "Pgpool-II":
       if (setting.shared) throw new Error("its clients do not share connections");
       return startPgpool(scope, [backend], name, originalPgpool(), setting);
     case "relay":
     case "relay by epoll":
-      return startRelay(scope, backend, name, setting);
+      return startRelay(scope, [backend], name, setting);
+    case "relay with a standby":
+      return startRelay(scope, both(backend, standby), name, setting);
     case "PgBouncer": {
       const { port, pid } = await startBouncer(scope, backend, setting);
       return { name, port, pid };
@@ -103,25 +106,32 @@ export async function startContender(
   }
 }
 
+function both(backend: Postgres, standby: Postgres | undefined): readonly Postgres[] {
+  if (standby === undefined) throw new Error("there is no standby");
+  return [backend, standby];
+}
+
 async function startRelay(
   scope: Scope,
-  backend: Postgres,
-  name: "relay" | "relay by epoll",
+  servers: readonly Postgres[],
+  name: ContenderName,
   setting: Setting,
 ): Promise<Contender> {
-  if (setting.tls || setting.shared || setting.auth !== "trust") {
+  if (setting.tls || setting.auth !== "trust") {
     throw new Error("it passes bytes on, and that is all");
   }
   const port = await freePort();
   const program = join(import.meta.dir, "relay.ts");
   const relay = scope.start({
     name,
-    env: { ...process.env, ...(name === "relay" ? {} : withoutUring) },
+    env: { ...process.env, ...(name === "relay by epoll" ? withoutUring : {}) },
     argv: [
       process.execPath,
       program,
-      ...[port, backend.port].map(String),
-      ...(setting.cache ? ["same"] : []),
+      `--port=${port}`,
+      ...servers.map((server) => `--server=${server.port}`),
+      ...(setting.cache ? ["--repeat"] : []),
+      ...(setting.shared ? [`--share=${setting.shared}`] : []),
     ],
     logPath: join(scope.makeDir("relay"), "relay.log"),
   });

@@ -1,11 +1,17 @@
 /**
  * Measures the least cost of a proxy on pgpool's own sockets: it passes bytes between a client and a server
  * connection without reading them. So the bench shows which part of a figure belongs to the session, and
- * which to the kernel and the clients. Run it with `bun tests/bench/relay.ts PORT SERVER_PORT [same]`. With
- * `same` each client's first request is passed on, and the following ones get the same answer at once: no
- * query cache can do less.
+ * which to the kernel, the servers and the clients.
+ *
+ *   bun tests/bench/relay.ts --port PORT --server PORT [--server PORT] [--repeat | --share CONNECTIONS]
+ *
+ * Several servers get the same number of connections. With `--repeat` each client's first request is passed
+ * on, and the following ones get the same answer at once: no query cache can do less. With `--share` a client
+ * has a connection only from its request to the next ReadyForQuery: no pooling by transaction can do less.
  */
+import { parseArgs } from "node:util";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
+import { type Waiter, WaitQueue } from "../../proxy/pooling/wait_queue.ts";
 import type { Conn, ConnHandler } from "../../proxy/transport/conn.ts";
 import { openKernelTransport } from "../../proxy/transport/kernel/transport.ts";
 
@@ -14,15 +20,19 @@ type Kept = { readonly conn: Conn; readonly greeting: Uint8Array };
 const READY_FOR_QUERY = 0x5a;
 const sslRequestSize = encodeFrontend({ kind: "SSLRequest" }).length;
 const refusal = Buffer.from("N");
-const goodbye = encodeFrontend({ kind: "Terminate" });
+const [TERMINATE] = encodeFrontend({ kind: "Terminate" });
 const discard = encodeFrontend({ kind: "Query", sql: "DISCARD ALL" });
 
-const [port = 0, serverPort = 0] = process.argv.slice(2).map(Number);
-const repeatsAnswers = process.argv[4] === "same";
+const { values: args } = parseArgs({
+  options: {
+    port: { type: "string" },
+    server: { type: "string", multiple: true, default: [] },
+    repeat: { type: "boolean", default: false },
+    share: { type: "string" },
+  },
+});
 const { PGPOOL_IO_URING } = process.env;
 const { transport } = await openKernelTransport({ withoutUring: PGPOOL_IO_URING === "off" });
-/** Connections of earlier clients that wait for the next one, as in pgpool and PgBouncer. */
-const idle: Kept[] = [];
 
 const handler = (onData: ConnHandler["onData"], other?: Conn): ConnHandler => ({
   onData,
@@ -30,10 +40,13 @@ const handler = (onData: ConnHandler["onData"], other?: Conn): ConnHandler => ({
   onClose: () => other?.destroy(),
 });
 
-const isReady = (chunk: Uint8Array): boolean => chunk.at(-6) === READY_FOR_QUERY;
+const isReady = (chunk: Uint8Array): boolean => chunk[chunk.length - 6] === READY_FOR_QUERY;
+
+let opened = 0;
 
 async function open(startup: Uint8Array): Promise<Kept> {
-  const target = { kind: "tcp", host: "127.0.0.1", port: serverPort } as const;
+  const port = Number(args.server[opened++ % args.server.length]);
+  const target = { kind: "tcp", host: "127.0.0.1", port } as const;
   const conn = await transport.connect(target, { timeoutMs: 10_000 });
   const chunks: Uint8Array[] = [];
   await new Promise<void>((resolve) => {
@@ -46,6 +59,11 @@ async function open(startup: Uint8Array): Promise<Kept> {
   return { conn, greeting: Buffer.concat(chunks) };
 }
 
+// ---------------------------------------------------------------- a connection for each client
+
+/** Connections of earlier clients that wait for the next one, as in pgpool and PgBouncer. */
+const idle: Kept[] = [];
+
 function release(kept: Kept): void {
   kept.conn.handler = handler((chunk) => {
     if (isReady(chunk)) idle.push(kept);
@@ -53,15 +71,16 @@ function release(kept: Kept): void {
   kept.conn.send(discard);
 }
 
-async function serve(client: Conn, startup: Uint8Array): Promise<void> {
+async function serveAlone(client: Conn, startup: Uint8Array): Promise<void> {
   const kept = idle.pop() ?? (await open(startup));
   const server = kept.conn;
+  const { repeat } = args;
   /** By the type of the request's first message. */
   const answers: (Uint8Array | undefined)[] = [];
   const pieces: Uint8Array[] = [];
   let asked = 0;
   server.handler = handler((chunk) => {
-    if (repeatsAnswers) {
+    if (repeat) {
       pieces.push(chunk.slice());
       if (isReady(chunk)) answers[asked] = Buffer.concat(pieces.splice(0));
     }
@@ -71,7 +90,7 @@ async function serve(client: Conn, startup: Uint8Array): Promise<void> {
     onData(chunk) {
       asked = chunk[0] ?? 0;
       const answer = answers[asked];
-      if (asked === goodbye[0]) client.end(true);
+      if (asked === TERMINATE) client.end(true);
       else if (answer !== undefined) client.send(answer);
       else if (!server.send(chunk)) client.pause();
     },
@@ -81,7 +100,85 @@ async function serve(client: Conn, startup: Uint8Array): Promise<void> {
   client.send(kept.greeting);
 }
 
-await transport.listen({ kind: "tcp", host: "127.0.0.1", port, backlog: 512 }, (client) => {
+// ---------------------------------------------------------------- shared connections
+
+const free: SharedServer[] = [];
+const waiting = new WaitQueue<SharingClient>();
+let sharedGreeting: Promise<Uint8Array> | undefined;
+
+class SharedServer implements ConnHandler {
+  readonly #conn: Conn;
+  #client: Conn | undefined;
+
+  constructor(conn: Conn) {
+    this.#conn = conn;
+    conn.handler = this;
+  }
+
+  ask(client: Conn, request: Uint8Array): void {
+    this.#client = client;
+    this.#conn.send(request);
+  }
+
+  onData(chunk: Uint8Array): void {
+    this.#client?.send(chunk);
+    if (!isReady(chunk)) return;
+    const next = waiting.first;
+    if (next === undefined) free.push(this);
+    else {
+      waiting.remove(next);
+      this.ask(next.conn, next.request);
+    }
+  }
+
+  onDrain(): void {}
+  onClose(): void {}
+}
+
+class SharingClient implements ConnHandler, Waiter {
+  readonly conn: Conn;
+  position = 0;
+  request: Uint8Array = refusal;
+
+  constructor(conn: Conn) {
+    this.conn = conn;
+  }
+
+  onData(chunk: Uint8Array): void {
+    if (chunk[0] === TERMINATE) {
+      this.conn.end(true);
+      return;
+    }
+    const server = free.pop();
+    if (server !== undefined) server.ask(this.conn, chunk);
+    else {
+      this.request = chunk.slice();
+      waiting.add(this, 0);
+    }
+  }
+
+  onDrain(): void {}
+  onClose(): void {}
+}
+
+/** Resolves to the greeting of the first connection. */
+async function openShared(startup: Uint8Array): Promise<Uint8Array> {
+  const all = await Promise.all(Array.from({ length: Number(args.share) }, () => open(startup)));
+  free.push(...all.map(({ conn }) => new SharedServer(conn)));
+  return (all[0] as Kept).greeting;
+}
+
+async function serveSharing(client: Conn, startup: Uint8Array): Promise<void> {
+  client.handler = new SharingClient(client);
+  sharedGreeting ??= openShared(startup);
+  client.send(await sharedGreeting);
+}
+
+// ---------------------------------------------------------------- listening
+
+const serve = args.share === undefined ? serveAlone : serveSharing;
+const port = Number(args.port);
+await transport.listen({ kind: "tcp", host: "127.0.0.1", port, backlog: 2048 }, (client) => {
   client.handler = handler((chunk) => {
     if (chunk.length === sslRequestSize) client.send(refusal);
     else void serve(client, chunk.slice());

@@ -3,9 +3,13 @@
  * the machine then slows all of them alike, so that their figures can be compared.
  */
 
-const TURN_MS = 150;
-/** What a program has asked for when it is stopped is answered in this time, and in nobody's turn. */
-const PAUSE_MS = 3;
+export type Pace = {
+  readonly turnMs: number;
+  /** What a program has asked for when it is stopped is answered in this time, and in nobody's turn. */
+  readonly pauseMs: number;
+};
+
+const usualPace: Pace = { turnMs: 100, pauseMs: 3 };
 
 /** From when to when the program ran, in milliseconds since 1970. */
 export type Turn = { readonly from: number; readonly to: number };
@@ -20,10 +24,12 @@ type Member = {
 export class Turns {
   readonly #members: Member[] = [];
   readonly #count: number;
+  readonly #pace: Pace;
 
   /** The turns begin when so many programs have come. */
-  constructor(count: number) {
+  constructor(count: number, pace = usualPace) {
     this.#count = count;
+    this.#pace = pace;
   }
 
   /** Stops the process until its first turn. Resolves when it has run for so long; it is running then. */
@@ -40,26 +46,26 @@ export class Turns {
 
   async #run(): Promise<void> {
     let working = this.#members;
+    // Nobody has two turns in a row, as the second would find the processor's caches full of its own data.
     while (working.length > 0) {
-      for (const member of working) await turn(member, working.length === 1);
-      // Whoever was last is the first one in the next round, so that all follow each other.
-      working = working.filter(({ leftMs }) => leftMs > 0).reverse();
+      for (const member of working) await turn(member, this.#pace, working.length === 1);
+      working = working.filter(({ leftMs }) => leftMs > 0);
     }
   }
 }
 
-async function turn(member: Member, isAlone: boolean): Promise<void> {
+async function turn(member: Member, { turnMs, pauseMs }: Pace, isAlone: boolean): Promise<void> {
   const { pid, turns, leftMs } = member;
   const from = now();
   if (!signal(pid, "SIGCONT")) member.leftMs = 0;
   else {
-    await Bun.sleep(isAlone ? leftMs : Math.min(TURN_MS, leftMs));
+    await Bun.sleep(isAlone ? leftMs : Math.min(turnMs, leftMs));
     member.leftMs -= now() - from;
   }
   turns.push({ from, to: now() });
   if (member.leftMs <= 0) member.done(turns);
   else if (!isAlone) signal(pid, "SIGSTOP");
-  await Bun.sleep(PAUSE_MS);
+  await Bun.sleep(pauseMs);
 }
 
 const now = (): number => performance.timeOrigin + performance.now();

@@ -1,0 +1,81 @@
+/**
+ * Compares pgpool with Pgpool-II in native replication, on the same two servers, in paired rounds like bench.ts.
+ * Each has a database of its own.
+ */
+import {
+  mustRun,
+  originalPgpool,
+  ourBinary,
+  Pgpool,
+  Postgres,
+  type Program,
+  Scope,
+} from "../cluster/harness.ts";
+import { type PairedCase, type PairedContender, runPaired } from "./paired.ts";
+import type { CaseResult } from "./table.ts";
+
+/** pgbench's own TPC-B, at scale 10. */
+const tpcb = `\\set aid random(1, 1000000)
+\\set bid random(1, 10)
+\\set tid random(1, 100)
+\\set delta random(-5000, 5000)
+BEGIN;
+UPDATE pgbench_accounts SET abalance = abalance + :delta WHERE aid = :aid;
+SELECT abalance FROM pgbench_accounts WHERE aid = :aid;
+UPDATE pgbench_tellers SET tbalance = tbalance + :delta WHERE tid = :tid;
+UPDATE pgbench_branches SET bbalance = bbalance + :delta WHERE bid = :bid;
+INSERT INTO pgbench_history (tid, bid, aid, delta, mtime) VALUES (:tid, :bid, :aid, :delta, CURRENT_TIMESTAMP);
+END;
+`;
+
+const modes = ["simple", "extended"] as const;
+export const nativeCases: readonly PairedCase[] = [
+  ...modes.map((mode) => ({ name: `native TPC-B ${mode}`, mode, script: tpcb })),
+  ...modes.map((mode) => ({ name: `native -S ${mode}`, mode })),
+];
+const databases = { ours: "ours", "Pgpool-II": "theirs" } as const;
+export const nativeContenders = Object.keys(databases);
+
+export async function runNative(
+  cases: readonly PairedCase[],
+  {
+    rounds,
+    ...run
+  }: { readonly rounds: number; readonly clients: number; readonly seconds: number },
+): Promise<CaseResult[]> {
+  await using scope = new Scope();
+  const nodes = [await Postgres.create(scope), await Postgres.create(scope)] as const;
+  for (const node of nodes) {
+    const options = { env: node.env, deadlineMs: 60_000 };
+    for (const database of Object.values(databases)) {
+      await mustRun([node.program("createdb"), database], options);
+      await mustRun([node.program("pgbench"), "-i", "-q", "-s", "10", database], options);
+    }
+  }
+  const contenders = [
+    await startContender(scope, nodes, "ours", ourBinary()),
+    await startContender(scope, nodes, "Pgpool-II", originalPgpool()),
+  ];
+  const dir = scope.makeDir("work", 0o777);
+  return await runPaired({ cases, contenders, server: nodes[0], rounds, run: { ...run, dir } });
+}
+
+async function startContender(
+  scope: Scope,
+  nodes: readonly Postgres[],
+  name: keyof typeof databases,
+  program: Program | undefined,
+): Promise<PairedContender> {
+  const pgpool = await Pgpool.create(scope, {
+    program,
+    backends: nodes.map(({ host, port }) => ({ host, port, weight: 1 })),
+    config: {
+      backend_clustering_mode: "native_replication",
+      load_balance_mode: true,
+      num_init_children: 32,
+      max_pool: 1,
+    },
+  });
+  await pgpool.untilServing();
+  return { name, pgpool, database: databases[name] };
+}
