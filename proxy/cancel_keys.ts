@@ -13,7 +13,7 @@ export type CancelKey = { readonly processId: number; readonly secretKey: Uint8A
 /** The key of a client. Processes of different servers may have the same id, and then form a list. */
 type Issued<Holder> = {
   readonly key: CancelKey;
-  /** Undefined when the key is revoked: the former tables of a Map may keep this object (`ChangingSet`). */
+  /** It is unset when the key is revoked, since a Map may keep deleted entries in memory (see changing_set.ts). */
   holder: Holder | undefined;
   next: Issued<Holder> | undefined;
 };

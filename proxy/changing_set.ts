@@ -1,10 +1,10 @@
 /**
  * A set whose members come and go all the time, such as the clients. It keeps the order in which they came.
  *
- * A Set does not do for these. After some deletions JavaScriptCore gives it a new table, and the former table
- * keeps its members and refers to the next one. When one of these tables has become old, the collector of young
- * garbage takes all later tables and their members for live. So the members would stay in memory until the next
- * full collection, which are hundreds of megabytes with some thousand log-ins a second.
+ * A Set would keep its former members in memory. After some deletions JavaScriptCore gives a Set or Map a new
+ * table, and the former table keeps its members and refers to the new one. Once one of these tables is in the old
+ * generation, all later tables and their members survive until the next full collection. With some thousand
+ * log-ins a second that is hundreds of megabytes.
  */
 
 export interface Member {

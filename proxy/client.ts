@@ -220,7 +220,10 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
 
   /** Is called once a second. `live` are the nodes in use. */
   tick(live: readonly NodeId[]): void {
-    this.session.tick();
+    const { session } = this;
+    session.tick();
+    const isLongIdle = this.#engine.coarseNow - this.lastHeardAt >= READS_KEPT_MS && !session.busy;
+    if (isLongIdle) session.requests.forgetReads?.();
     this.leases?.tick(live);
     this.#reset?.tick(this.#engine.coarseNow);
   }
@@ -457,6 +460,8 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   }
 }
 
+/** How long the reads of an idle client are remembered, in milliseconds. */
+const READS_KEPT_MS = 3000;
 const lostByEof = "EOF encountered with backend";
 
 /** Gives the session what one of its servers says. */

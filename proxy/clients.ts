@@ -24,8 +24,9 @@ export class Clients {
   readonly #engine: LoginEngine;
   readonly #logins = new ChangingSet<ClientLogin>();
   readonly #inSession = new ChangingSet<Client>();
-  /** How many of both share connections, and need no slot. */
+  /** How many of both share connections and need no slot, and how many of these are in a session. */
   #sharingCount = 0;
+  #sharingSessionCount = 0;
   /** By the index of the slot. */
   readonly #holders: (ClientLogin | Client | undefined)[] = [];
   readonly #growth = new ClientGrowth();
@@ -64,9 +65,7 @@ export class Clients {
 
   /** Clients that share connections count from their log-in, and others from the time when they have a slot. */
   get busyCount(): number {
-    let count = this.#engine.slots.busyCount;
-    for (const client of this.#inSession) if (client.sharesConnections) count++;
-    return count;
+    return this.#engine.slots.busyCount + this.#sharingSessionCount;
   }
 
   /** Clients that wait for a slot. */
@@ -137,6 +136,7 @@ export class Clients {
   letIn(login: ClientLogin, client: Client): void {
     this.#logins.delete(login);
     this.#inSession.add(client);
+    if (client.sharesConnections) this.#sharingSessionCount++;
     if (client.slot !== undefined) this.#holders[client.slot.index] = client;
   }
 
@@ -144,6 +144,7 @@ export class Clients {
     if (client instanceof Client ? !this.#inSession.delete(client) : !this.#logins.delete(client))
       return;
     if (client.sharesConnections) this.#sharingCount--;
+    if (client.sharesConnections && client instanceof Client) this.#sharingSessionCount--;
     const { slots, others, clock } = this.#engine;
     const { slot } = client;
     if (slot === undefined) slots.forget(client);
@@ -158,8 +159,9 @@ export class Clients {
 
   /** Whether no client is left, apart from those that came after the stop had begun. */
   get #isEmpty(): boolean {
+    if (this.#inSession.size > 0) return false;
     for (const { isLate, isOperator } of this.#logins) if (!isLate && !isOperator) return false;
-    return this.#inSession.size === 0;
+    return true;
   }
 
   async untilEmpty(): Promise<void> {

@@ -185,9 +185,9 @@ export class Slots {
 
   #takeExpected(client: object | undefined): Slot | undefined {
     const expected = this.#expected;
-    const at = expected.findLastIndex((each) => each.client === client);
+    const at = expected.findIndex((each) => each.client === client);
     if (at < 0) return undefined;
-    return (at === expected.length - 1 ? expected.pop() : expected.splice(at, 1)[0])?.slot;
+    return (at === 0 ? expected.shift() : expected.splice(at, 1)[0])?.slot;
   }
 
   /** Takes a free slot, or waits for one in the order of arrival. Rejects with the signal's reason. */

@@ -16,7 +16,7 @@ export interface Freshness {
    */
   of(facts: StatementFacts | undefined, node: NodeId): "shown" | "missing" | FreshnessQuestions;
   /**
-   * Whether this node is known to have all changes that a simple read outside of a transaction must see. Sends
+   * Whether this node is known to have all changes that a plain read outside of a transaction must see. Sends
    * no queries, and plans none.
    */
   shows(facts: StatementFacts, node: NodeId): boolean;

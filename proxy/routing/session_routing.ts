@@ -30,7 +30,7 @@ export class RoutingSession implements SettingsMade {
   /** How often it was chosen. */
   choices = 0;
   /**
-   * The transaction status behind the last statement that all its nodes have answered. It changes together with
+   * The transaction status after the last statement that all its nodes have answered. It changes together with
    * the fields below, which describe the same transaction. `NodeLink.status` changes earlier when the primary
    * answers before other nodes, and later when BEGIN, COMMIT or ROLLBACK is executed without a Sync.
    */

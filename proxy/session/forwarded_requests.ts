@@ -146,6 +146,11 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.#session.relayed = relay;
   }
 
+  forgetReads(): void {
+    this.#session.relayed = undefined;
+    this.#extended.plain.repeated.forget();
+  }
+
   repeats(chunk: Uint8Array): boolean {
     return this.cache?.keepsResults === true && this.#kept.repeated.answer(chunk);
   }

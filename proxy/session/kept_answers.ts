@@ -32,7 +32,7 @@ export class KeptAnswers {
     this.repeated = new RepeatedHits(session, extended);
   }
 
-  /** Whether this is a simple read and the session has begun nothing. Its route can then be remembered. */
+  /** Whether this is a plain read and the session has begun nothing. Its route can then be remembered. */
   isQuietFor(facts: StatementFacts): boolean {
     const { plain } = this.#extended;
     return plain.isPlain(facts) && plain.isQuiet;

@@ -1,5 +1,5 @@
 /**
- * Sends simple reads as whole requests, outside of a transaction and while no other answer is expected.
+ * Sends plain reads as whole requests, outside of a transaction and while no other answer is expected.
  * Such a read does not change the session. So there is one routing decision for the request, its bytes are
  * sent unchanged, and one `DueResponse` stands for all its messages. `Replies` passes on the usual answer
  * as a whole. After any other answer each message of the request is handled alone, as usual.
@@ -32,13 +32,13 @@ export class PlainRequests implements ReadSender {
   #sent: SentRead | undefined;
   /** The reason of the last decision. */
   #why: RouteReason = "read";
-  readonly #repeated: RepeatedReads;
+  readonly repeated: RepeatedReads;
 
   constructor(session: SessionContext, names: ClientNames, questions: Questions) {
     this.#session = session;
     this.#names = names;
     this.#questions = questions;
-    this.#repeated = new RepeatedReads(session, this);
+    this.repeated = new RepeatedReads(session, this);
   }
 
   /** No observer must see each message, and the query cache need not. */
@@ -118,7 +118,7 @@ export class PlainRequests implements ReadSender {
     ports.notes.sent(link, unit === undefined ? "" : "Execute", sql, facts, why);
     this.expect(read);
     out.pass(link, at, end);
-    if (at === 0 && end === bytes.length) this.#repeated.sent(read, bytes);
+    if (at === 0 && end === bytes.length) this.repeated.sent(read, bytes);
   }
 
   /** A Query makes PostgreSQL forget the unnamed statement, and a Parse replaces it. */
@@ -178,7 +178,7 @@ export class PlainRequests implements ReadSender {
     return this.#named(nameAt + 1 === valuesAt ? "" : text(bytes, nameAt, valuesAt - 1));
   }
 
-  /** The statement of this name, if a Bind of it needs no further look. */
+  /** The statement of this name, if a server has confirmed it and its Bind can be sent unchanged. */
   #named(name: string): Prepared | undefined {
     const statement = this.#names.statements.parsed(name);
     if (statement === undefined) return undefined;

@@ -104,7 +104,7 @@ export interface StatementNotes {
     facts: StatementFacts,
     why: RouteReason,
   ): void;
-  /** Returns what counts further simple reads like the one that was sent last, in place of these calls. */
+  /** Returns what counts further plain reads like the one that was sent last, in place of these calls. */
   counterOf?(link: NodeLink, why: RouteReason): RepetitionCounter;
   /** Records the text of the last read that such a counter has counted. */
   setLastStatement?(link: NodeLink, sql: string): void;

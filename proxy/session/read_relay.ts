@@ -42,7 +42,7 @@ export interface RelayHost<Read> {
 class KnownRead<Read> extends RequestPattern {
   readonly read: Read;
   readonly replacesUnnamed: boolean;
-  /** The following fields only hold while this is the relay's `#period`. */
+  /** The relay's `#period` in which this read was last checked. The next two fields hold only in that period. */
   period = -1;
   grounds: RouteGrounds | undefined;
   counter: RepetitionCounter | undefined;
@@ -64,7 +64,7 @@ type State =
 
 export class ReadRelay<Read = unknown> {
   #state: State = "unchecked";
-  /** Grows each time the session catches up. */
+  /** Numbers the times in which reads bypass the session. Each ends with `catchUp`. */
   #period = 0;
   /** The read that has come last. */
   #last: KnownRead<Read> | undefined;
@@ -132,7 +132,7 @@ export class ReadRelay<Read = unknown> {
     if (last?.matches(bytes)) return last;
     const keys = this.#keys;
     const key = requestKey(bytes);
-    // A name may stand for another statement by now, which was learned later.
+    // The search begins with the newest read, as the client may have given a name to another statement.
     for (let at = keys.length - 1; at >= 0; at--) {
       if (keys[at] === key && this.#known[at]?.matches(bytes)) return this.#known[at];
     }
@@ -141,8 +141,9 @@ export class ReadRelay<Read = unknown> {
 
   /** Whether the session would send such a read to the same node again. */
   #isValid(known: KnownRead<Read>): boolean {
-    if (known.period !== this.#period) known.counter = undefined;
-    else if (known.grounds !== undefined && areCurrent(known.grounds)) return true;
+    const { period, grounds } = known;
+    if (period === this.#period && grounds !== undefined && areCurrent(grounds)) return true;
+    known.counter = undefined;
     known.grounds = this.#host.check(known.read);
     if (known.grounds === undefined) return false;
     known.period = this.#period;
@@ -150,7 +151,7 @@ export class ReadRelay<Read = unknown> {
     return true;
   }
 
-  /** After the first read the session waits for no other node, so the lease of this one is asked directly. */
+  /** The first read of a period ends all waiting for other nodes. So the next ones ask only this node's lease. */
   #hold({ read }: KnownRead<Read>): boolean {
     const node = this.#node;
     return this.#state === "idle" && node.hold !== undefined ? node.hold() : this.#host.hold(read);

@@ -1,5 +1,5 @@
 /**
- * Remembers the routes of a session's simple reads. A statement takes the same route again while nothing
+ * Remembers the routes of a session's plain reads. A statement takes the same route again while nothing
  * has changed on which the decision depends. The limit is one second, as the answers of the catalogs expire
  * too.
  */
@@ -9,7 +9,9 @@ import type { NodesRoute } from "../routing/routes.ts";
 import type { RoutingRules } from "../routing/rules.ts";
 
 const LIFE_MS = 1000;
-const COUNT_MAX = 32;
+/** The most routes of one session, and of all new sessions of a database together. */
+const OWN_COUNT_MAX = 32;
+const SHARED_COUNT_MAX = 1000;
 const DATABASES_MAX = 1000;
 
 /** The facts for routing that all sessions share. */
@@ -41,6 +43,11 @@ export class RememberedRoutes {
   #firstRoute: NodesRoute | undefined;
   #others: Map<StatementFacts, NodesRoute> | undefined;
   #grounds: RouteGrounds | undefined;
+  readonly #countMax: number;
+
+  constructor(countMax = OWN_COUNT_MAX) {
+    this.#countMax = countMax;
+  }
 
   find(facts: StatementFacts, present: RoutingFacts, now: number): NodesRoute | undefined {
     const grounds = this.#grounds;
@@ -48,12 +55,12 @@ export class RememberedRoutes {
     const { cluster, rules, generation } = present;
     const isSame =
       grounds.cluster === cluster && grounds.rules === rules && grounds.generation === generation;
-    if (isSame && now < grounds.until) return this.#routeOf(facts);
+    if (isSame && now < grounds.until) return this.routeOf(facts);
     this.forget();
     return undefined;
   }
 
-  #routeOf(facts: StatementFacts): NodesRoute | undefined {
+  routeOf(facts: StatementFacts): NodesRoute | undefined {
     return facts === this.#first ? this.#firstRoute : this.#others?.get(facts);
   }
 
@@ -66,12 +73,12 @@ export class RememberedRoutes {
       return;
     }
     this.#others ??= new Map();
-    if (this.#others.size < COUNT_MAX) this.#others.set(facts, route);
+    if (this.#others.size < this.#countMax) this.#others.set(facts, route);
   }
 
   /** Undefined when the route of such a statement is not remembered. */
   groundsOf(facts: StatementFacts): RouteGrounds | undefined {
-    return this.#routeOf(facts) === undefined ? undefined : this.#grounds;
+    return this.routeOf(facts) === undefined ? undefined : this.#grounds;
   }
 
   /** The state of the session has changed. */
@@ -84,7 +91,7 @@ export class RememberedRoutes {
 }
 
 /**
- * The routes of sessions that have run nothing but simple reads. They are in the same state, so that the first
+ * The routes of sessions that have run nothing but plain reads. They are in the same state, so that the first
  * read of a client mostly needs no new decision.
  */
 export class FirstRoutes {
@@ -98,7 +105,7 @@ export class FirstRoutes {
       byNode = [];
       this.#routes.set(database, byNode);
     }
-    byNode[node] ??= new RememberedRoutes();
+    byNode[node] ??= new RememberedRoutes(SHARED_COUNT_MAX);
     return byNode[node];
   }
 }

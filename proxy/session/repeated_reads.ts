@@ -1,5 +1,5 @@
 /**
- * Learns which simple reads a client sends, so that the next ones of the same kinds go to their node without
+ * Learns which plain reads a client sends, so that the next ones of the same kinds go to their node without
  * another decision (`ReadRelay`). It also does in the session what the relay leaves out while it can.
  */
 import type { StatementFacts } from "../../core/sql/facts.ts";
@@ -14,7 +14,6 @@ import {
   type RepetitionCounter,
 } from "./read_relay.ts";
 import type { RouteGrounds } from "./remembered_routes.ts";
-import type { RequestForm } from "./request_pattern.ts";
 import type { StatementRequest } from "./statement_request.ts";
 import type { Prepared } from "./statements.ts";
 
@@ -23,7 +22,8 @@ export type SentRead = {
   readonly sql: string;
   readonly facts: StatementFacts;
   readonly link: NodeLink;
-  readonly why: RouteReason;
+  /** A later decision may choose the same node for another reason. */
+  why: RouteReason;
   /** Its messages and its statement in the extended protocol; undefined for a Query. */
   readonly unit: { readonly request: StatementRequest; readonly statement: Prepared } | undefined;
 };
@@ -50,7 +50,7 @@ export class RepeatedReads implements RelayHost<SentRead> {
   readonly #session: SessionContext;
   readonly #sender: ReadSender;
   #relay: ReadRelay<SentRead> | undefined;
-  /** What was learned, or found unfit for it: the statement of each read, or the facts of a Query. */
+  /** The kinds of reads that are not learned again: a statement of Parse, or the facts of a Query. */
   #kinds: (Prepared | StatementFacts)[] | undefined;
   #misses = 0;
 
@@ -59,16 +59,19 @@ export class RepeatedReads implements RelayHost<SentRead> {
     this.#sender = sender;
   }
 
-  /** The session has sent this read itself. `bytes` has nothing else. */
+  /** The session has sent this read itself. `bytes` are its messages, as the client sent them. */
   sent(read: SentRead, bytes: Uint8Array): void {
     if (seesEachRead(this.#session)) return;
-    if (this.#misses >= MISSES_MAX) {
-      this.#relay = this.#kinds = undefined;
-      this.#misses = 1;
-    }
+    if (this.#misses >= MISSES_MAX) this.forget();
     // The first read is left out, as many clients send no other.
     if (this.#misses === 0 || !this.#learn(read, bytes)) this.#misses++;
     if (this.#relay?.link === read.link) this.#session.relay(this.#relay);
+  }
+
+  /** Frees what was learned. The relay must not be in use. */
+  forget(): void {
+    this.#relay = this.#kinds = undefined;
+    this.#misses = 0;
   }
 
   #learn(read: SentRead, bytes: Uint8Array): boolean {
@@ -79,9 +82,10 @@ export class RepeatedReads implements RelayHost<SentRead> {
     if (this.#relay !== undefined && this.#relay.link !== read.link) return false;
     if (bytes.length > RELAYED_SIZE_MAX || session.router.groundsOf(read.facts) === undefined)
       return false;
+    if (read.unit !== undefined && !this.#staysOnNode(read.unit)) return false;
     if (kinds === undefined) this.#kinds = [kind];
     else kinds.push(kind);
-    const form = this.#formOf(read);
+    const form = read.unit?.request ?? session.router.patternOf(read.sql)?.bytes;
     if (form === undefined) return false;
     this.#relay ??= new ReadRelay({
       host: this,
@@ -94,11 +98,12 @@ export class RepeatedReads implements RelayHost<SentRead> {
     return true;
   }
 
-  #formOf({ sql, unit }: SentRead): RequestForm | undefined {
-    if (unit === undefined) return this.#session.router.patternOf(sql)?.bytes;
-    if (unit.request.parse !== undefined) return unit.request;
-    // Other relayed reads replace the unnamed statement, and the next shared connection may lack a named one.
-    return unit.statement.name === "" || this.#session.nodes.areShared ? undefined : unit.request;
+  /**
+   * Whether the node will have the statement for the next such request. Other relayed reads replace the unnamed
+   * statement, and the next shared connection may lack a named one.
+   */
+  #staysOnNode({ request, statement }: NonNullable<SentRead["unit"]>): boolean {
+    return request.parse !== undefined || (statement.name !== "" && !this.#session.nodes.areShared);
   }
 
   // ---------------------------------------------------------------- what the relay asks for
@@ -108,6 +113,7 @@ export class RepeatedReads implements RelayHost<SentRead> {
     if (!replies.isSteady || !stream.isAtRest || seesEachRead(this.#session)) return undefined;
     if (!this.#sender.mayRepeat(read) || router.knownNode(read.facts) !== read.link.id)
       return undefined;
+    read.why = router.knownReason(read.facts) ?? read.why;
     return router.groundsOf(read.facts);
   }
 
@@ -133,7 +139,7 @@ export class RepeatedReads implements RelayHost<SentRead> {
 
   replaceUnnamed(read: SentRead, isAnswered: boolean): void {
     this.#sender.replaceUnnamed(read);
-    // A shared connection has gone back to its pool without the session.
+    // A shared connection may be back in its pool, which the session was not told. Then a Bind repeats the Parse.
     if (isAnswered && this.#session.nodes.areShared) read.unit?.statement.moveAway(read.link);
   }
 

@@ -140,7 +140,7 @@ export class Replies extends DueOrder {
     this.#advance();
   }
 
-  /** Passes on the complete answer to a simple read when no other answer is expected. */
+  /** Passes on the complete answer to a plain read when no other answer is expected. */
   #passPlain(link: NodeLink, chunk: Uint8Array): boolean {
     const due = this.order.peek();
     if (due === undefined || due.form === "usual" || due.main !== link) return false;

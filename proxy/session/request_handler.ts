@@ -34,7 +34,7 @@ export interface HandledSession {
   readonly ports: SessionPorts;
   readonly router: SessionRouter;
   readonly stream: ClientStream;
-  /** Passes known reads on. It is unset from any other message of the client until its next simple read. */
+  /** Passes known reads on. The handler sets it when it sends a plain read, and unsets it at any other message. */
   relayed: ReadRelay | undefined;
   readonly ended: boolean;
   /** What the session has left on its servers. */
@@ -107,6 +107,8 @@ export interface RequestHandler extends MessageReader {
   finished(): void;
   /** A second has passed. */
   tick?(): void;
+  /** The client has long been idle, so the memory for its relayed reads is freed. */
+  forgetReads?(): void;
 
   // ---------------------------------------------------------------- the nodes
 

@@ -19,7 +19,7 @@ import type { Freshness } from "../routing/freshness.ts";
 import { snapshotElsewhere } from "../routing/one_snapshot.ts";
 import type { RecentlyWritten } from "../routing/recently_written.ts";
 import { decideRoute, type Protocol } from "../routing/route.ts";
-import type { NodesRoute, Route } from "../routing/routes.ts";
+import type { NodesRoute, Route, RouteReason } from "../routing/routes.ts";
 import type { RoutingRules } from "../routing/rules.ts";
 import {
   noteError,
@@ -228,13 +228,13 @@ export class SessionRouter {
     return { cluster, rules: this.#rules, random, catalog, writes: this.#writes, freshness };
   }
 
-  /** Whether the settings may treat functions in a simple read as writes. */
+  /** Whether the settings may treat functions in a plain read as writes. */
   get mindsCalls(): boolean {
     const { onWrite, tracksWrites } = this.#rules;
     return tracksWrites || onWrite === "always";
   }
 
-  /** What the routes of simple reads depend on; undefined when none may be remembered. */
+  /** What the routes of plain reads depend on; undefined when none may be remembered. */
   get #grounds(): RoutingFacts | undefined {
     const { state: cluster } = this.#engine;
     const rules = this.#rules;
@@ -244,7 +244,7 @@ export class SessionRouter {
     return { cluster, rules, generation: database.generation, engine: this.#engine, database };
   }
 
-  /** Like `decide`, for a simple read outside of a transaction. */
+  /** Like `decide`, for a plain read outside of a transaction. */
   decidePlain(facts: StatementFacts, sql: string, protocol: Protocol): Route {
     const grounds = this.#grounds;
     if (grounds === undefined) return this.decide(facts, sql, protocol);
@@ -271,6 +271,11 @@ export class SessionRouter {
     const node = known?.nodes.length === 1 ? known.nodes[0] : undefined;
     if (node === undefined || this.freshness?.shows(facts, node) === false) return undefined;
     return node;
+  }
+
+  /** The reason of the remembered route of such a read. */
+  knownReason(facts: StatementFacts): RouteReason | undefined {
+    return this.#remembered.routeOf(facts)?.why;
   }
 
   /** What the remembered route of such a read depends on; undefined when it is decided anew each time. */
@@ -420,12 +425,14 @@ export class SessionRouter {
     if (status === "I") this.catalog.transactionEnded();
   }
 
-  /** After an error no transaction is open, as an earlier one has ended within the same messages. */
+  /** No transaction is open after a Sync or an error, although no statement may have ended the last one. */
   noteOver(): void {
+    const { session } = this;
+    if (!session.failed && !session.wasInTransaction && !session.multiStatementTransaction) return;
     this.#forgetRoutes();
-    this.session.failure = "none";
-    this.session.wasInTransaction = false;
-    this.session.multiStatementTransaction = false;
+    session.failure = "none";
+    session.wasInTransaction = false;
+    session.multiStatementTransaction = false;
   }
 
   noteDone(facts: StatementFacts, nodes: readonly NodeId[]): void {

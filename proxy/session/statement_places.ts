@@ -208,7 +208,7 @@ export class StatementPlaces {
   #ownNames: Set<string> | undefined;
 
   /**
-   * All answers have come. Those names are freed now, as no server hears when the client closes such a statement.
+   * All answers have come. Those names are freed now, as the client's Close of such a statement reaches no server.
    * A name that is not pgpool's any more was deallocated by the server.
    */
   freeOwnNames(): void {

@@ -192,3 +192,12 @@ test(
   },
   timeoutMs,
 );
+
+test("a driver's first Parse of a read leaves the routes of other reads known", () => {
+  const stage = new Stage({ nodes: 2 });
+  for (const bytes of [reads.simple(1), reads.simple(2), reads.extended(3)]) {
+    stage.say(bytes);
+    stage.settle();
+  }
+  expect(stage.router.groundsOf(stage.router.facts("SELECT 1"))).toBeDefined();
+});

@@ -49,3 +49,19 @@ test("clients that have left are freed without a full collection", async () => {
   edenGC();
   expect(seen.filter((each) => each.deref() !== undefined).length).toBeLessThan(seen.length / 5);
 });
+
+test("a client that has long been idle keeps nothing for its reads, and learns them again", async () => {
+  const { engine, enter } = engineStage();
+  const client = await enter();
+  const relayedAfterReads = async () => {
+    for (let value = 0; value < 4; value++) await client.query(`SELECT ${value}`);
+    return [...engine.clients.inSession][0]?.session.relayed;
+  };
+  const first = await relayedAfterReads();
+  engine.clients.tick(false);
+  expect(await relayedAfterReads()).toBe(first);
+  engine.coarseNow += 10_000;
+  engine.clients.tick(false);
+  const second = await relayedAfterReads();
+  expect([second === first, second?.bypassesSession]).toEqual([false, true]);
+});

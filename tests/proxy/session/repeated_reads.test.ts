@@ -34,7 +34,15 @@ const grounds = { engine: { coarseNow: 0 }, database: {}, until: 1 };
 /** A session that can be told of reads. `send` gives it the client's next bytes. */
 function stage() {
   const replies = { isSteady: true };
-  const world = { isQuiet: true, isRouteKnown: true, isConnected: true, sent: 0, said: "" };
+  const world = {
+    isQuiet: true,
+    isRouteKnown: true,
+    isConnected: true,
+    sent: 0,
+    said: "",
+    reason: "load_balanced",
+    counted: "",
+  };
   const sink = { send: () => ++world.sent > 0, pause() {}, resume() {} };
   const link = new NodeLink(nodeId(1), sink);
   let relayed: ReadRelay | undefined;
@@ -45,6 +53,7 @@ function stage() {
     router: {
       patternOf: (sql: string) => TextPattern.of(sql, () => true) ?? TextPattern.only(sql),
       groundsOf: () => grounds,
+      knownReason: () => world.reason,
       knownNode: () => (world.isRouteKnown ? link.id : undefined),
     },
     ports: {
@@ -53,7 +62,9 @@ function stage() {
         statement: (sql: string) => {
           world.said = sql;
         },
-        sent() {},
+        sent: (...[, , , , why]: unknown[]) => {
+          world.counted = String(why);
+        },
       },
       leases: { hold: () => world.isConnected },
     },
@@ -182,6 +193,13 @@ test("a read is decided anew when anything else has happened", () => {
     expect(after.send(again)).toBe(false);
     expect(after.world.sent).toBe(1);
   }
+});
+
+test("a read is counted for the reason that its route has now", () => {
+  const { send, world } = afterQuery("SELECT 1");
+  world.reason = "not_balanced";
+  expect(send(query("SELECT 2"))).toBe(true);
+  expect(world.counted).toBe("not_balanced");
 });
 
 test("a read waits for a shared connection", () => {
