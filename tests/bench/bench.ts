@@ -72,7 +72,8 @@ async function main(): Promise<number> {
     return 0;
   }
   const takesPart = (name: ContenderName) =>
-    cases.some((one) => runs(name, one)) || (native.length > 0 && replicating.includes(name));
+    cases.some((one) => runs(name, one)) ||
+    (native.length > 0 && replicating.includes(name) && (args.contenders?.includes(name) ?? true));
   const chosen = installed().filter(takesPart);
   if (!chosen.some((name) => name === args.subject)) {
     console.error(`${args.subject} is not there to be measured: npm run build makes dist/pgpool`);

@@ -100,7 +100,7 @@ const touched = new WeakSet<Contender>();
 
 /**
  * A server process has a page fault when it first reads a part of the shared buffers. With single reads these
- * would go on for minutes, and the longer the more server processes a contender has.
+ * would go on for minutes, which slows a contender with many server processes most.
  */
 async function readAllPages(contender: Contender, context: BenchContext, setting: Setting) {
   if (touched.has(contender)) return;
@@ -268,6 +268,13 @@ async function timeTransfer(
   };
 }
 
+/** What each idle client has asked before. */
+const idleReads = [1, 2].flatMap((id) => [
+  `SELECT abalance FROM pgbench_accounts WHERE aid = ${id}`,
+  `SELECT bbalance FROM pgbench_branches WHERE bid = ${id}`,
+  `SELECT tbalance FROM pgbench_tellers WHERE tid = ${id}`,
+]);
+
 function idle(setting: Setting, clients: number): Case {
   return {
     name: named(setting, `${setting.shared ? "shared " : ""}${clients} idle clients`),
@@ -281,7 +288,7 @@ function idle(setting: Setting, clients: number): Case {
         while (open.length < clients) {
           const client = await login(contender, setting);
           open.push(client);
-          await client.rows("SELECT 1");
+          for (const sql of idleReads) await client.rows(sql);
         }
         const { pid } = contender;
         if (pid === undefined) return {};

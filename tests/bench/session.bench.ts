@@ -15,6 +15,7 @@ import { SessionRouter } from "../../proxy/session/router.ts";
 import { Session } from "../../proxy/session/session.ts";
 import { cacheParams } from "../proxy/cache/cache_params.ts";
 import { clusterOf, rulesOf, trackingOf } from "../proxy/routing/rules.ts";
+import { longRun } from "./long_run.ts";
 import { percentile } from "./table.ts";
 
 const parser = await StatementParser.load();
@@ -232,6 +233,8 @@ function answer(session: Session, nodes: number, bytes: Uint8Array): void {
 await run();
 printCosts();
 printExtraOfMisses();
+await printLongRuns();
+process.exit(0);
 
 /** Also measures processor time, which other programs on the machine do not change. */
 function printCosts(): void {
@@ -276,6 +279,26 @@ function printCosts(): void {
     }
     const median = percentile(costs.slice(50), 0.5)?.toFixed(2);
     console.log(`A ${name} query costs the session ${median} µs of the CPU.`);
+  }
+}
+
+async function printLongRuns(): Promise<void> {
+  const queries = (text: string) =>
+    Array.from({ length: 1000 }, (_, aid) => encodeFrontend({ kind: "Query", sql: text + aid }));
+  const prepare = (text: string) =>
+    Buffer.concat([
+      encodeFrontend({ kind: "Parse", statement: "p", sql: `${text}$1`, parameterTypes: [] }),
+      bindToSync("p"),
+    ]);
+  const update = "UPDATE pgbench_accounts SET abalance = 0 WHERE aid = ";
+  for (const [kind, text] of [
+    ["read", sql],
+    ["write", update],
+  ] as const) {
+    const simple = await longRun(queries(text)[0] as Uint8Array, queries(text));
+    const prepared = await longRun(prepare(text), [bindToSync("p")]);
+    const costs = `${simple.toFixed(2)} µs simple, ${prepared.toFixed(2)} µs prepared`;
+    console.log(`With log-ins and garbage collection a ${kind} costs the engine ${costs}.`);
   }
 }
 

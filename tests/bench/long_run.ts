@@ -1,0 +1,56 @@
+/**
+ * Measures a whole engine without sockets over a million queries. A new client logs in for each thousand, and the
+ * time of the collector's and the compiler's threads counts.
+ */
+import { encodeFrontend } from "../../core/wire/frontend.ts";
+import { AnsweringConn, answerTo, engineOf } from "./engine.ts";
+
+const CLIENTS = 1000;
+const QUERIES_OF_CLIENT = 1000;
+
+/** While this is set, connections drop what they are sent, and the bench gives pgpool the answers directly. */
+let isDirect = false;
+
+class BenchConn extends AnsweringConn {
+  override send(bytes: Uint8Array): boolean {
+    return isDirect || super.send(bytes);
+  }
+}
+
+const startup = encodeFrontend({
+  kind: "StartupMessage",
+  major: 3,
+  minor: 0,
+  parameters: new Map([["user", "ann"]]),
+});
+const goodbye = encodeFrontend({ kind: "Terminate" });
+/** Resolves when pgpool and the answering connections have nothing more to do. */
+const settled = () => new Promise((resolve) => setImmediate(resolve));
+
+/** Returns the microseconds of processor time for a query. Each client sends `first`, and then `requests` in turn. */
+export async function longRun(first: Uint8Array, requests: readonly Uint8Array[]): Promise<number> {
+  const server = new BenchConn(answerTo);
+  const engine = engineOf({ max_pool: "1", num_init_children: "1" }, () => server);
+  const answers = requests.map(answerTo);
+  const before = process.cpuUsage();
+  for (let count = 0; count < CLIENTS; count++) {
+    const client = new BenchConn(() => undefined);
+    engine.accept(client);
+    for (const bytes of [startup, first]) {
+      client.hear(bytes);
+      await settled();
+    }
+    isDirect = true;
+    for (let query = 0; query < QUERIES_OF_CLIENT; query++) {
+      client.handler.onData(requests[query % requests.length] as Uint8Array);
+      server.handler.onData(answers[query % answers.length] as Uint8Array);
+    }
+    isDirect = false;
+    client.hear(goodbye);
+    await settled();
+  }
+  const { user, system } = process.cpuUsage(before);
+  const queries = [...engine.meters.databases.values()][0]?.queries ?? 0;
+  if (queries < CLIENTS * QUERIES_OF_CLIENT) throw new Error(`only ${queries} queries were sent`);
+  return (user + system) / queries;
+}
