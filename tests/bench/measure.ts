@@ -15,8 +15,9 @@ import {
 } from "node:fs";
 import { join } from "node:path";
 import { mustRun, processTree } from "../cluster/machine.ts";
+import { cpuClockOf } from "./cpu_clock.ts";
 import { percentile, type Sample } from "./table.ts";
-import { type Turn, Turns } from "./turns.ts";
+import { type MeasuredTurn, type Turn, Turns } from "./turns.ts";
 
 const ticksPerSecond = 100; // USER_HZ, which is 100 on every Linux
 
@@ -106,9 +107,7 @@ export async function pgbench(program: string, options: PgbenchOptions): Promise
   const dir = mkdtempSync(join(options.dir, "pgbench-"));
   const script = join(dir, "script.sql");
   if (options.script !== undefined) writeFileSync(script, options.script);
-  const cpuNow = () => (options.proxy === undefined ? Number.NaN : cpuSeconds(options.proxy));
-  let ran: readonly Turn[] = [];
-  let cpuS = 0;
+  let ran: readonly MeasuredTurn[] = [];
   const output = await mustRun(
     [
       program,
@@ -125,10 +124,10 @@ export async function pgbench(program: string, options: PgbenchOptions): Promise
       onStart: async (child) => {
         if (child.pid === undefined) return;
         if (!options.reconnect) await untilItHasFiles(child.pid, clients + threads);
-        cpuS = cpuNow();
-        ran = await turns.take(child.pid, seconds * 1000);
-        cpuS = cpuNow() - cpuS;
+        const cpuClock = options.proxy === undefined ? undefined : cpuClockOf(options.proxy);
+        ran = await turns.take(child.pid, seconds * 1000, cpuClock);
         child.kill("SIGALRM"); // by which pgbench tells itself that its time is over
+        child.kill("SIGCONT");
       },
     },
   );
@@ -136,6 +135,7 @@ export async function pgbench(program: string, options: PgbenchOptions): Promise
   const transactions = Number(/transactions actually processed: (\d+)/.exec(output)?.[1]);
   if (!(transactions > 0)) throw new Error(`pgbench did nothing:\n${output}`);
   const ranMs = ran.reduce((sum, { from, to }) => sum + to - from, 0);
+  const cpuS = ran.reduce((sum, turn) => sum + turn.cpuSeconds, 0);
   // What was stopped in the middle says nothing about latency.
   const whole = logged.filter((one) =>
     ran.some(({ from, to }) => one.from >= from && one.to <= to),

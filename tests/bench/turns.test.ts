@@ -30,3 +30,15 @@ test("no stopped program stays behind when the bench ends before its turn", asyn
   expect(pid).toBeGreaterThan(0);
   await eventually(() => !isRunning(pid));
 });
+
+test("processor time counts only in a program's own turns", async () => {
+  const programs = [0, 1].map(() => spawn("sleep", ["60"], { stdio: "ignore" }));
+  const turns = new Turns(2, { turnMs: 20, pauseMs: 0 });
+  // Each reading of this clock takes a second, whoever reads it.
+  let seconds = 0;
+  const taken = await Promise.all(
+    programs.map(({ pid = 0 }) => turns.take(pid, 60, () => seconds++)),
+  );
+  for (const program of programs) program.kill("SIGKILL");
+  expect(new Set(taken.flat().map(({ cpuSeconds }) => cpuSeconds))).toEqual(new Set([1]));
+});

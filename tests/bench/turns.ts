@@ -14,11 +14,15 @@ const usualPace: Pace = { turnMs: 100, pauseMs: 3 };
 /** From when to when the program ran, in milliseconds since 1970. */
 export type Turn = { readonly from: number; readonly to: number };
 
+/** A turn with the processor seconds that the program's proxy has used in it, and in the pause behind it. */
+export type MeasuredTurn = Turn & { readonly cpuSeconds: number };
+
 type Member = {
   readonly pid: number;
+  readonly cpuClock: () => number;
   leftMs: number;
-  readonly turns: Turn[];
-  readonly done: (turns: readonly Turn[]) => void;
+  readonly turns: MeasuredTurn[];
+  readonly done: (turns: readonly MeasuredTurn[]) => void;
 };
 
 export class Turns {
@@ -32,14 +36,14 @@ export class Turns {
     this.#pace = pace;
   }
 
-  /** Stops the process until its first turn. Resolves when it has run for so long; it is running then. */
-  take(pid: number, ms: number): Promise<readonly Turn[]> {
+  /** Stops the process until its first turn. Resolves when it has run for so long; it is stopped then. */
+  take(pid: number, ms: number, cpuClock = () => Number.NaN): Promise<readonly MeasuredTurn[]> {
     signal(pid, "SIGSTOP");
     // A stopped process does not notice that its servers end, so it would stay for ever.
     const kill = () => signal(pid, "SIGKILL");
     process.once("exit", kill);
-    return new Promise<readonly Turn[]>((done) => {
-      this.#members.push({ pid, leftMs: ms, turns: [], done });
+    return new Promise<readonly MeasuredTurn[]>((done) => {
+      this.#members.push({ pid, cpuClock, leftMs: ms, turns: [], done });
       if (this.#members.length === this.#count) void this.#run();
     }).finally(() => process.off("exit", kill));
   }
@@ -55,17 +59,20 @@ export class Turns {
 }
 
 async function turn(member: Member, { turnMs, pauseMs }: Pace, isAlone: boolean): Promise<void> {
-  const { pid, turns, leftMs } = member;
+  const { pid, cpuClock, turns, leftMs } = member;
+  const cpuBefore = cpuClock();
   const from = now();
   if (!signal(pid, "SIGCONT")) member.leftMs = 0;
   else {
     await Bun.sleep(isAlone ? leftMs : Math.min(turnMs, leftMs));
     member.leftMs -= now() - from;
   }
-  turns.push({ from, to: now() });
-  if (member.leftMs <= 0) member.done(turns);
-  else if (!isAlone) signal(pid, "SIGSTOP");
+  const to = now();
+  const isLast = member.leftMs <= 0;
+  if (!isAlone || isLast) signal(pid, "SIGSTOP");
   await Bun.sleep(pauseMs);
+  turns.push({ from, to, cpuSeconds: cpuClock() - cpuBefore });
+  if (isLast) member.done(turns);
 }
 
 const now = (): number => performance.timeOrigin + performance.now();

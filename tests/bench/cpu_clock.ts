@@ -1,0 +1,29 @@
+/** Reads the processor time of other processes to the nanosecond. /proc tells it only in steps of 10 ms. */
+import { dlopen, FFIType, ptr } from "bun:ffi";
+import { processTree } from "../cluster/machine.ts";
+
+const open = () =>
+  dlopen("libc.so.6", {
+    clock_getcpuclockid: { args: [FFIType.i32, FFIType.ptr], returns: FFIType.i32 },
+    clock_gettime: { args: [FFIType.i32, FFIType.ptr], returns: FFIType.i32 },
+  }).symbols;
+let libc: ReturnType<typeof open> | undefined;
+
+/** Returns a function that tells the processor seconds so far of this process and the children that it has now. */
+export function cpuClockOf(pid: number): () => number {
+  const clocks = processTree(pid).map(clockOf);
+  return () => clocks.reduce((sum, clock) => sum + clock(), 0);
+}
+
+/** The clock stands still when the process has ended. */
+function clockOf(pid: number): () => number {
+  libc ??= open();
+  const { clock_getcpuclockid, clock_gettime } = libc;
+  const id = new Int32Array(1);
+  if (clock_getcpuclockid(pid, ptr(id)) !== 0) return () => 0;
+  const time = new BigInt64Array(2);
+  return () => {
+    clock_gettime(id[0] as number, ptr(time));
+    return Number(time[0]) + Number(time[1]) / 1e9;
+  };
+}
