@@ -39,7 +39,12 @@ export interface ReadSender {
 
 /** The most kinds of reads that are relayed for one client. */
 const KINDS_MAX = 16;
-/** After so many reads that were neither relayed nor learned, learning begins anew. */
+/**
+ * Before so many misses a read is only learned when it follows its like. Each kind takes a kilobyte, which
+ * thousands of clients that ask little must not need.
+ */
+const MISSES_MIN = 16;
+/** After so many misses learning begins anew. */
 const MISSES_MAX = 256;
 
 /** Whether the query cache or the log needs each read. */
@@ -52,6 +57,8 @@ export class RepeatedReads implements RelayHost<SentRead> {
   #relay: ReadRelay<SentRead> | undefined;
   /** The kinds of reads that are not learned again: a statement of Parse, or the facts of a Query. */
   #kinds: (Prepared | StatementFacts)[] | undefined;
+  #lastFacts: StatementFacts | undefined;
+  /** The number of reads that were neither relayed nor learned. */
   #misses = 0;
 
   constructor(session: SessionContext, sender: ReadSender) {
@@ -63,8 +70,9 @@ export class RepeatedReads implements RelayHost<SentRead> {
   sent(read: SentRead, bytes: Uint8Array): void {
     if (seesEachRead(this.#session)) return;
     if (this.#misses >= MISSES_MAX) this.forget();
-    // The first read is left out, as many clients send no other.
-    if (this.#misses === 0 || !this.#learn(read, bytes)) this.#misses++;
+    const mayComeAgain = read.facts === this.#lastFacts || this.#misses >= MISSES_MIN;
+    this.#lastFacts = read.facts;
+    if (!mayComeAgain || !this.#learn(read, bytes)) this.#misses++;
     if (this.#relay?.link === read.link) this.#session.relay(this.#relay);
   }
 

@@ -162,14 +162,16 @@ test.each(setUps)("each event meets a relayed read: %j", (setUp) => {
 });
 
 /** Each kind has come often enough to be relayed. */
-const eachKind: Step[] = Array.from({ length: 25 }, (_, value) => [value, "nothing", "nothing"]);
+const eachKind: Step[] = Array.from({ length: 35 }, (_, value) => [value, "nothing", "nothing"]);
 const mixedSetUps = setUps
   .filter(({ protocol }) => protocol === "simple")
   .map((setUp) => ({ ...setUp, protocol: "mixed" as Protocol }));
 
 test.each(mixedSetUps.filter(({ shares }) => !shares))("reads in turn are relayed: %j", (setUp) => {
   const before = play({ ...setUp, steps: eachKind }, true).relayed;
-  expect(play({ ...setUp, steps: [...eachKind, ...eachKind] }, true).relayed).toBe(before + 25);
+  expect(play({ ...setUp, steps: [...eachKind, ...eachKind] }, true).relayed).toBe(
+    before + eachKind.length,
+  );
 });
 
 test(

@@ -228,9 +228,11 @@ describe("several kinds of reads", () => {
   const inTurn = (count: number, kinds: number, first = 0) =>
     Array.from({ length: count }, (_, at) => ofTable(first + (at % kinds), at));
 
-  test("are relayed in turn, from the second time on", () => {
+  test("are relayed in turn, once the client has shown that it reads much", () => {
     const session = stage();
-    expect(relayedOf(session, inTurn(4, 3))).toBe(0);
+    expect(relayedOf(session, inTurn(12, 3))).toBe(0);
+    expect(session.relayed()).toBeUndefined();
+    relayedOf(session, inTurn(9, 3));
     expect(relayedOf(session, inTurn(30, 3))).toBe(30);
   });
 
