@@ -78,6 +78,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   lastHeardAt: number;
   /** The last time when the client was seen idle while others waited for a slot. */
   idleSeenAt = 0;
+  /** Only the `ChangingSet` of `Clients` uses this. */
   indexInSet = -1;
   /** The configuration after the client's own PGPOOL SET commands. */
   #own: Config | undefined;

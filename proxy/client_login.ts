@@ -77,6 +77,7 @@ export class ClientLogin implements ConnHandler {
   readonly activity = "Connecting";
   /** The client counts as one of max_client_conn. */
   sharesConnections = false;
+  /** Only the `ChangingSet` of `Clients` uses this. */
   indexInSet = -1;
   #wasRefusedTls = false;
   /** Undefined until the client has said something, and when it can be let in at once. */

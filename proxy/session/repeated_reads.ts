@@ -40,8 +40,8 @@ export interface ReadSender {
 /** The most kinds of reads that are relayed for one client. */
 const KINDS_MAX = 16;
 /**
- * Before so many misses a read is only learned when it follows its like. Each kind takes a kilobyte, which
- * thousands of clients that ask little must not need.
+ * Until a client has had so many misses, a read is learned only when it comes twice in a row. A pattern takes
+ * about a kilobyte, which adds up with thousands of clients that send few reads.
  */
 const MISSES_MIN = 16;
 /** After so many misses learning begins anew. */
