@@ -16,10 +16,11 @@ export function acceptanceOf({ kind, subject }: DueResponse): Uint8Array {
 }
 
 /** The facts about the statement that the message concerns. */
-export function factsOf({ kind, subject }: DueResponse): StatementFacts | undefined {
+export function factsOf({ kind, subject, shows }: DueResponse): StatementFacts | undefined {
   if (subject instanceof Prepared) return subject.facts;
   if (subject instanceof Portal) return subject.statement.facts;
-  return kind === "Query" ? (subject as StatementFacts | undefined) : undefined;
+  // The subject of a query of pgpool's own is something else.
+  return kind === "Query" && shows === "all" ? (subject as StatementFacts) : undefined;
 }
 
 export interface EmulationOptions {

@@ -4,7 +4,7 @@ import { errorResponse } from "../../core/wire/backend.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { SharedStatements, type StatementSharing } from "../../proxy/session/shared_statements.ts";
 import { messageOf } from "./conversation.ts";
-import { concat, Stage } from "./stage.ts";
+import { concat, Stage, type StageNode } from "./stage.ts";
 
 /** The servers keep nothing for the next client, but pgpool knows the texts. */
 function remembering(): StatementSharing {
@@ -345,4 +345,17 @@ test("a text that begins with EXECUTE is refused when the columns have changed",
   for (const { server } of stage.nodes) server.typeId = 20;
   expect(say("Q EXECUTE s; INSERT INTO t VALUES (1)")).toContain("C0A000");
   expect(stage.store.executed.size).toBe(0);
+});
+
+test("a client learns that the primary was lost while its transaction began there", () => {
+  const stage = new Stage({ nodes: 2, shares: true });
+  const [primary] = stage.nodes as [StageNode];
+  stage.say(messageOf("Q BEGIN"));
+  stage.settle();
+  stage.say(messageOf("Q INSERT INTO t VALUES (1)"));
+  primary.gone = true;
+  stage.session.nodeLost(primary.link, "closed");
+  stage.settle();
+  expect(Buffer.from(stage.seen).toString("latin1")).toMatch(/C57P01\0.*Z\0\0\0.E$/s);
+  expect(stage.ended).toBeUndefined();
 });
