@@ -224,7 +224,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     const { session } = this;
     session.tick();
     const isLongIdle = this.#engine.coarseNow - this.lastHeardAt >= READS_KEPT_MS && !session.busy;
-    if (isLongIdle) session.requests.forgetReads?.();
+    if (isLongIdle) session.requests.forgetRequests?.();
     this.leases?.tick(live);
     this.#reset?.tick(this.#engine.coarseNow);
   }

@@ -68,9 +68,14 @@ export class Counters {
     add(this.waitsOf(node), REASON_INDEX[why], ms);
   }
 
-  /** Returns what counts selects that go to this node for this reason, also in the `traffic` of their database. */
-  selectsOf(node: NodeId, why: RouteReason, traffic: Float64Array): SelectCounter {
-    return new SelectCounter(this.#sumsOf(node), REASON_INDEX[why], traffic);
+  /** Returns what counts such statements for this node and reason, also in the `traffic` of their database. */
+  repetitionsOf(
+    node: NodeId,
+    kind: StatementCounter,
+    why: RouteReason,
+    traffic: Float64Array,
+  ): Repetitions {
+    return new Repetitions(this.#sumsOf(node), KIND_INDEX[kind], REASON_INDEX[why], traffic);
   }
 
   refused(sqlstate: string): void {
@@ -78,20 +83,22 @@ export class Counters {
   }
 }
 
-/** Has looked up its counters once, so that counting a select takes three additions. */
-class SelectCounter {
+/** Has looked up its counters once, so that counting a statement takes three additions. */
+class Repetitions {
   readonly #node: NodeSums;
+  readonly #kind: number;
   readonly #reason: number;
   readonly #traffic: Float64Array;
 
-  constructor(node: NodeSums, reason: number, traffic: Float64Array) {
+  constructor(node: NodeSums, kind: number, reason: number, traffic: Float64Array) {
     this.#node = node;
+    this.#kind = kind;
     this.#reason = reason;
     this.#traffic = traffic;
   }
 
   add(): void {
-    add(this.#node.kinds, KIND_INDEX.select, 1);
+    add(this.#node.kinds, this.#kind, 1);
     add(this.#node.reasons, this.#reason, 1);
     add(this.#traffic, TRAFFIC.queries, 1);
   }

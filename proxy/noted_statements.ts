@@ -18,7 +18,7 @@ import type { ClientLeases } from "./pooling/client_leases.ts";
 import { QuestionWaits } from "./question_waits.ts";
 import type { NodeLink } from "./session/due_response.ts";
 import type { NodeStatementLabel, Observer, StatementNotes } from "./session/ports.ts";
-import type { RepetitionCounter } from "./session/read_relay.ts";
+import type { RepetitionCounter } from "./session/request_relay.ts";
 import type { Session } from "./session/session.ts";
 import type { Conn } from "./transport/conn.ts";
 
@@ -117,8 +117,23 @@ export class NotedStatements implements StatementNotes {
     this.#last[id] = sql.length > STATEMENT_SHOWN_MAX ? shortened(sql) : sql;
   }
 
-  counterOf({ id }: NodeLink, why: RouteReason): RepetitionCounter {
-    return this.#engine.counters.selectsOf(id, why, this.#client.meter.traffic);
+  counterOf(
+    { id }: NodeLink,
+    label: NodeStatementLabel,
+    sql: string,
+    facts: StatementFacts,
+    why: RouteReason,
+  ): RepetitionCounter {
+    const { leases, meter } = this.#client;
+    const counter = this.#engine.counters.repetitionsOf(id, facts.counter, why, meter.traffic);
+    if (leases === undefined || facts.isPlainRead) return counter;
+    // A write may fire a trigger that did not exist at the last one, and leaves something on a shared connection.
+    return {
+      add() {
+        counter.add();
+        leases.note(id, label, sql, facts);
+      },
+    };
   }
 
   #logSent(node: NodeId, label: NodeStatementLabel, sql: string): void {

@@ -32,7 +32,7 @@ import {
 } from "./parse_tree.ts";
 import { type PgpoolCommand, pgpoolCommandOf } from "./pgpool_command.ts";
 import { type PlainKind, plainKindOf } from "./plain_kind.ts";
-import { isPlainRead } from "./plain_read.ts";
+import { isPlain, isPlainRead } from "./plain_statements.ts";
 import {
   type Executed,
   executedBy,
@@ -148,6 +148,8 @@ export type StatementFacts = ReplicatedFacts & {
   readonly cache: CacheFacts;
   /** The effect of a transaction block that pgpool puts around the text. */
   readonly inBlock: InBlock;
+  /** Whether this statement changes nothing in the session but the state of its transaction. */
+  readonly isPlain: boolean;
   /** Whether this is a read without any effect on the session. */
   readonly isPlainRead: boolean;
   /** How native replication runs the statement, if nothing else has to be done for it. */
@@ -220,6 +222,7 @@ const blank: StatementFacts = {
   kept: nothingKept,
   cache: blankCacheFacts,
   inBlock: "idle",
+  isPlain: false,
   isPlainRead: false,
   plainKind: "other",
 };
@@ -351,7 +354,7 @@ function parsedFacts(
     cache: cacheFactsOf(all, below),
     inBlock: inBlock(all),
   };
-  const known = { ...facts, isPlainRead: isPlainRead(facts, READ_ALWAYS) };
+  const known = { ...facts, isPlain: isPlain(facts), isPlainRead: isPlainRead(facts, READ_ALWAYS) };
   return { ...known, plainKind: plainKindOf(known) };
 }
 

@@ -312,16 +312,19 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
 
   heard(from?: Lease): void {
     try {
-      if (from !== undefined && this.#isUnchangedSinceLease(from)) from.giveBack();
+      const relay = from && this.#host.session.relayed;
+      if (from === undefined || relay?.isIdle !== true) this.#heard();
+      else if (relay.inTransaction && this.mode === "transaction") return;
+      else if (!relay.inTransaction && this.#isUnchangedSinceLease(from)) from.giveBack();
       else this.#heard();
     } catch (error) {
       this.#host.session.fail(error);
     }
   }
 
-  /** Whether the connection has only answered a relayed read, so that the session need not hear of its return. */
+  /** Whether the connection has only answered relayed requests, so that the session need not hear of its return. */
   #isUnchangedSinceLease({ server }: Lease): boolean {
-    if (server === undefined || this.#host.session.relayed?.isIdle !== true) return false;
+    if (server === undefined) return false;
     return this.#remains?.isNoted !== true && !server.hasNames && !server.mayHaveOthers;
   }
 

@@ -48,6 +48,11 @@ export function boundBySnapshot(
 const executedBy = ({ statement, executes }: StatementFacts): string | undefined =>
   statement.kind === "execute" ? statement.name : executes?.name;
 
+/** The statement goes to this node, which takes the transaction's snapshot if no other node has. */
+export function noteSnapshot(session: RoutingSession, facts: StatementFacts, node: NodeId): void {
+  if (session.status !== "I" && looksAtData(facts)) session.snapshotNode ??= node;
+}
+
 /** Whether the statement makes PostgreSQL take the transaction's snapshot. */
 export function looksAtData({ statement, destination, reason }: StatementFacts): boolean {
   if (destination === "both" || withoutSnapshot.has(statement.kind)) return false;

@@ -14,7 +14,7 @@ import type { CatalogLookups, CatalogQuestion } from "./catalog_lookups.ts";
 import { callsWriter, isWriter, setByFunctions } from "./functions.ts";
 import {
   boundBySnapshot,
-  looksAtData,
+  noteSnapshot,
   questionsOfSnapshot,
   readsOnPrimary,
 } from "./one_snapshot.ts";
@@ -77,7 +77,7 @@ function decideStreaming(
   const bound = boundBySnapshot(facts, session, cluster);
   if (bound !== undefined) return rules.routes.one(bound, "one_snapshot");
   const route = decideByKind(facts, sql, session, view);
-  if (route.kind === "nodes" && looksAtData(facts)) session.snapshotNode ??= route.main;
+  if (route.kind === "nodes") noteSnapshot(session, facts, route.main);
   return route;
 }
 

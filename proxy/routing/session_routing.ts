@@ -250,7 +250,8 @@ function noteTransaction(
   }
 }
 
-const forgetsWrites = (rules: RoutingRules): boolean =>
+/** Whether writes keep reads on the primary only until the end of their transaction. */
+export const forgetsWrites = (rules: RoutingRules): boolean =>
   rules.onWrite !== "trans_transaction" && rules.onWrite !== "always";
 
 function beginTransaction(session: RoutingSession, rules: RoutingRules): void {

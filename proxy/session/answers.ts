@@ -76,13 +76,26 @@ export class Answers {
     }
     if (status === IDLE) {
       if (due.failed || due.kind === "Sync") router.noteOver();
-      this.#extended.transactionEnded(due.shows === "all");
-      transactions.noteOver();
-      transactions.endElsewhere();
-      nodes.unbegun?.over();
+      this.#transactionEnded(due.shows === "all");
     } else if (due.subject !== FAILING && transactions.isShownFailed) {
       transactions.failEverywhere(status === FAILED ? "primary" : "elsewhere");
     }
+  }
+
+  /** A plain statement that was sent as a whole request has had its usual answer. */
+  succeededPlainly(facts: StatementFacts, links: readonly NodeLink[]): void {
+    const { router, primaryLink } = this.#session;
+    router.noteReady(statusLetter(primaryLink.status));
+    this.#note(links, facts);
+    if (primaryLink.status === IDLE) this.#transactionEnded(true);
+  }
+
+  #transactionEnded(isClients: boolean): void {
+    const { nodes, transactions } = this.#session;
+    this.#extended.transactionEnded(isClients);
+    transactions.noteOver();
+    transactions.endElsewhere();
+    nodes.unbegun?.over();
   }
 
   #queryDone(due: DueResponse): void {
@@ -125,22 +138,22 @@ export class Answers {
   }
 
   /** A statement of the client has succeeded. */
-  #noteDone(due: DueResponse, facts: StatementFacts): void {
-    this.#note(due, facts);
+  #noteDone({ links }: DueResponse, facts: StatementFacts): void {
+    this.#note(links, facts);
     if (facts.statement.kind !== "execute" || facts.multiStatement) return;
     for (const executed of this.#extended.names.statements.executedBy(facts))
-      this.#note(due, executed.facts);
+      this.#note(links, executed.facts);
   }
 
-  #note(due: DueResponse, facts: StatementFacts): void {
+  #note(links: readonly NodeLink[], facts: StatementFacts): void {
     const { router, cache } = this.#session;
-    this.#extended.places.noteDone(facts, due);
+    this.#extended.places.noteDone(facts, links);
     this.#extended.names.sqlDone(facts);
     const isKept = facts.prepares.length > 0 || isForSession(facts);
-    router.noteDone(facts, isKept ? due.links.map(({ id }) => id) : noNodes);
+    router.noteDone(facts, isKept ? links.map(({ id }) => id) : noNodes);
     if (facts.counter === "select") cache?.noteSelect();
     this.#session.noteLeft(facts);
-    this.#session.transactions.noteDone(facts, due.links);
+    this.#session.transactions.noteDone(facts, links);
   }
 
   // ---------------------------------------------------------------- errors

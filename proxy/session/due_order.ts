@@ -44,7 +44,7 @@ export interface ReplyEvents {
   copyBegan(due: DueResponse): void;
   /** The messages of a unit must be expected one by one, except its Sync. */
   takenApart(): void;
-  /** A plain read was answered as usual. */
+  /** A plain request was answered as usual. */
   answeredPlainly(): void;
 }
 
@@ -63,8 +63,8 @@ export class DueOrder {
   readonly links: (NodeLink | undefined)[] = [];
   protected readonly order = new Ring<DueResponse>();
   /**
-   * Whether nothing has happened since the usual answer to a plain read, apart from more reads like it. Then
-   * the session and its connections are as they were before that read.
+   * Whether nothing has happened since the usual answer to a plain request, apart from relayed ones. Then
+   * the session and its connections are as that request has left them.
    */
   isSteady = false;
   /** The session must hear of each answered read, as it knows what the client has seen. */

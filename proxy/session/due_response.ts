@@ -69,8 +69,8 @@ export class DueResponse {
    */
   isRead: "yes" | "maybe" | "no" = "yes";
   /**
-   * `plain`: a Query that does not change the session when its answer is the usual one. `unit`: the Sync of
-   * such a read in the extended protocol; this entry also stands for the messages before the Sync.
+   * `plain`: a Query of a plain statement, whose usual answer passes as a whole. `unit`: the Sync of such a
+   * statement in the extended protocol; this entry also stands for the messages before the Sync.
    */
   form: "usual" | "plain" | "unit" = "usual";
   /** A value of the session that belongs to this answer. `Replies` does not read it. */

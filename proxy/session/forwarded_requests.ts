@@ -22,9 +22,9 @@ import { Losses } from "./losses.ts";
 import { SessionNodes } from "./nodes.ts";
 import { Outbound } from "./outbound.ts";
 import type { Observer, SessionContext, SessionPorts } from "./ports.ts";
-import type { ReadRelay } from "./read_relay.ts";
 import { Replies } from "./replies.ts";
 import type { HandledSession, RequestHandler, SessionOptions } from "./request_handler.ts";
+import type { RequestRelay } from "./request_relay.ts";
 import type { SessionRouter } from "./router.ts";
 import { Segment } from "./segment.ts";
 import { type CacheWorld, SessionCache } from "./session_cache.ts";
@@ -142,11 +142,11 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     return this.#session.stream;
   }
 
-  relay(relay: ReadRelay): void {
+  relay(relay: RequestRelay): void {
     this.#session.relayed = relay;
   }
 
-  forgetReads(): void {
+  forgetRequests(): void {
     this.#session.relayed = undefined;
     this.#extended.plain.repeated.forget();
   }
@@ -167,7 +167,10 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.#session.relayed = undefined;
     replies.isSteady = false;
     this.out.open(bytes);
-    if (!replies.empty) return;
+    if (!replies.empty) {
+      replies.takeApart(); // these bytes may use the portal of the request before them
+      return;
+    }
     replies.isMidRequest = false;
     this.unanswered.begin(!this.segment.isOpen);
   }
@@ -394,8 +397,11 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   }
 
   answeredPlainly(): void {
-    this.router.noteReady("I");
-    this.cache?.noteSelect();
+    this.#extended.plain.answered();
+  }
+
+  succeededPlainly(facts: StatementFacts, links: readonly NodeLink[]): void {
+    this.#answers.succeededPlainly(facts, links);
   }
 
   diverged(link: NodeLink): void {
@@ -453,6 +459,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   nodesChanged(): void {
     const { stream } = this.#session;
+    if (!this.replies.empty) this.replies.isSteady = false; // `drained` must follow the answer
     if (this.ended || !this.replies.empty || stream.isReading) return;
     this.followPrimary();
     stream.goOn();

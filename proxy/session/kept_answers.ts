@@ -35,7 +35,7 @@ export class KeptAnswers {
   /** Whether this is a plain read and the session has begun nothing. Its route can then be remembered. */
   isQuietFor(facts: StatementFacts): boolean {
     const { plain } = this.#extended;
-    return plain.isPlain(facts) && plain.isQuiet;
+    return plain.isPlainRead(facts) && plain.isQuiet;
   }
 
   /**

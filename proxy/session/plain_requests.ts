@@ -1,21 +1,24 @@
 /**
- * Sends plain reads as whole requests, outside of a transaction and while no other answer is expected.
- * Such a read does not change the session. So there is one routing decision for the request, its bytes are
+ * Sends plain statements as whole requests while no other answer is expected. Such a statement changes nothing in
+ * the session but the state of its transaction. So there is one routing decision for the request, its bytes are
  * sent unchanged, and one `DueResponse` stands for all its messages. `Replies` passes on the usual answer
  * as a whole. After any other answer each message of the request is handled alone, as usual.
  */
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import type { Protocol } from "../routing/route.ts";
 import type { RouteReason } from "../routing/routes.ts";
+import { OUTSIDE, type Stage, stageOf } from "../routing/stage.ts";
 import type { ClientNames } from "./client_names.ts";
-import { IDLE, type NodeLink } from "./due_response.ts";
+import { FAILED, IDLE, IN_TRANSACTION, type NodeLink } from "./due_response.ts";
+import { begins } from "./effects.ts";
 import { text } from "./messages.ts";
 import type { SessionContext } from "./ports.ts";
 import type { Questions } from "./questions.ts";
 import { RecentParses } from "./recent_parses.ts";
-import { type ReadSender, RepeatedReads, type SentRead } from "./repeated_reads.ts";
+import { type PlainRequest, RepeatedRequests, type RequestSender } from "./repeated_requests.ts";
 import { type StatementRequest, statementRequestAt } from "./statement_request.ts";
 import { Portal, type Prepared } from "./statements.ts";
+import { endsTransaction } from "./transaction_ends.ts";
 
 /**
  * The result for a request: it was sent; it must wait; a question was sent first, and the request is read
@@ -23,60 +26,76 @@ import { Portal, type Prepared } from "./statements.ts";
  */
 export type Outcome = "sent" | "waits" | "asks" | "usual";
 
-export class PlainRequests implements ReadSender {
+export class PlainRequests implements RequestSender {
   readonly #session: SessionContext;
   readonly #names: ClientNames;
   readonly #questions: Questions;
   readonly #recent = new RecentParses();
-  /** The last read in the extended protocol. */
-  #sent: SentRead | undefined;
+  /** The last request, unless it was a Query of which the session need not hear. */
+  #sent: PlainRequest | undefined;
   /** The reason of the last decision. */
   #why: RouteReason = "read";
-  readonly repeated: RepeatedReads;
+  readonly repeated: RepeatedRequests;
 
   constructor(session: SessionContext, names: ClientNames, questions: Questions) {
     this.#session = session;
     this.#names = names;
     this.#questions = questions;
-    this.repeated = new RepeatedReads(session, this);
+    this.repeated = new RepeatedRequests(session, this);
   }
 
   /** No observer must see each message, and the query cache need not. */
   get #isPossible(): boolean {
     const { observer, cache } = this.#session;
-    return observer === undefined && cache?.keepsResults !== true && this.isQuiet;
+    return observer === undefined && cache?.keepsResults !== true && this.#isAtRest;
   }
 
   /** Whether no answer is expected, and the session has begun nothing on which a read could depend. */
   get isQuiet(): boolean {
-    const session = this.#session;
-    const { replies, router } = session;
-    if (!replies.empty || session.inTransaction || session.segment.discarding) return false;
+    return !this.#session.inTransaction && this.#isAtRest;
+  }
+
+  /** The same, except that a transaction may be open in which nothing has failed. */
+  get #isAtRest(): boolean {
+    const { replies, router, segment, copyIn, inTransaction } = this.#session;
+    if (!replies.empty || segment.discarding || (inTransaction && !router.isInPlainTransaction))
+      return false;
     if (router.questions.areOpen || !router.standardStrings || this.#names.statements.hasBySql)
       return false;
-    if (session.copyIn.links.length > 0 || this.#names.own !== undefined) return false;
+    if (copyIn.links.length > 0 || this.#names.own !== undefined) return false;
     for (const link of replies.links) {
-      if (link !== undefined && (link.inSegment || link.status !== IDLE)) return false;
+      if (link === undefined) continue;
+      if (link.inSegment || (link.status !== IDLE && !inTransaction)) return false;
+      if (inTransaction && (link.status === FAILED || link.connection !== "sound")) return false;
     }
     return true;
   }
 
-  isPlain({ isPlainRead, calledFunctions }: StatementFacts): boolean {
+  isPlainRead({ isPlainRead, calledFunctions }: StatementFacts): boolean {
     return isPlainRead && (calledFunctions.length === 0 || !this.#session.router.mindsCalls);
+  }
+
+  /** Whether the statement can be sent as a whole in this stage. */
+  #isPlain(facts: StatementFacts, stage: Stage): boolean {
+    if (changesNothing(facts, stage)) return this.isPlainRead(facts);
+    const { cache, router } = this.#session;
+    if (!facts.isPlain || cache !== undefined || router.mindsWrites) return false;
+    return stage === OUTSIDE ? !endsTransaction(facts) : !begins(facts);
+  }
+
+  get #stage(): Stage {
+    const { inTransaction, router } = this.#session;
+    return inTransaction ? stageOf(router.session) : OUTSIDE;
   }
 
   /** Handles a Query. */
   query(sql: string, facts: StatementFacts, bytes: Uint8Array, at: number, end: number): Outcome {
-    if (!this.#isPossible || !this.isPlain(facts)) return "usual";
-    const links = this.#decide(facts, sql, "simple");
-    if (links === "asks") return links;
-    const link = links?.[0];
-    if (links === undefined || link === undefined) return "usual";
-    const session = this.#session;
-    if (session.cache?.mayGo(facts) === false) return "asks";
-    if (!session.nodes.mayFollow(links, link)) return "waits";
-    this.#send({ sql, facts, link, why: this.#why, unit: undefined }, bytes, at, end);
-    return "sent";
+    if (!this.#isPossible) return "usual";
+    const stage = this.#stage;
+    if (!this.#isPlain(facts, stage)) return "usual";
+    const link = this.#decide(facts, sql, "simple");
+    if (typeof link === "string") return link;
+    return this.#send(this.#requestOf(sql, facts, link, stage, undefined), bytes, at, end);
   }
 
   /**
@@ -85,44 +104,53 @@ export class PlainRequests implements ReadSender {
    */
   unit(bytes: Uint8Array, at: number): Outcome {
     if (!this.#isPossible) return "usual";
-    const unit = statementRequestAt(bytes, at);
-    const statement = unit && this.#statementOf(unit, bytes);
-    if (unit === undefined || statement === undefined || !this.isPlain(statement.facts))
-      return "usual";
-    if (statement === this.#toBring) return "usual";
+    const request = statementRequestAt(bytes, at);
+    const statement = request && this.#statementOf(request, bytes);
+    if (request === undefined || statement === undefined) return "usual";
     const { sql, facts } = statement;
-    const links = this.#decide(facts, sql, "extended");
-    if (links === "asks") return links;
-    const link = links?.[0];
-    if (links === undefined || link === undefined) return "usual";
-    if (unit.parse === undefined && !statement.on.includes(link)) {
+    const stage = this.#stage;
+    if (statement === this.#toBring || !this.#isPlain(facts, stage)) return "usual";
+    const link = this.#decide(facts, sql, "extended");
+    if (typeof link === "string") return link;
+    if (request.parse === undefined && !statement.on.includes(link)) {
       this.#toBring = statement;
       return "usual";
     }
-    const session = this.#session;
-    if (session.cache?.mayGo(facts) === false) return "asks";
-    if (!session.nodes.mayFollow(links, link)) return "waits";
-    const read = { sql, facts, link, why: this.#why, unit: { request: unit, statement } };
-    this.#send(read, bytes, at, unit.end);
-    return "sent";
+    const unit = { request, statement };
+    return this.#send(this.#requestOf(sql, facts, link, stage, unit), bytes, at, request.end);
   }
 
-  #send(read: SentRead, bytes: Uint8Array, at: number, end: number): void {
+  #requestOf(
+    sql: string,
+    facts: StatementFacts,
+    link: NodeLink,
+    stage: Stage,
+    unit: PlainRequest["unit"],
+  ): PlainRequest {
+    const next = changesNothing(facts, stage) ? OUTSIDE : undefined;
+    const grounds = stage === OUTSIDE ? undefined : this.#session.router.currentGrounds;
+    return { sql, facts, link, why: this.#why, unit, stage, next, grounds };
+  }
+
+  #send(request: PlainRequest, bytes: Uint8Array, at: number, end: number): Outcome {
     const { cache, nodes, out, ports } = this.#session;
-    const { sql, facts, link, why, unit } = read;
-    this.replaceUnnamed(read);
+    const { sql, facts, link, why, unit } = request;
+    if (cache?.mayGo(facts) === false) return "asks";
+    if (!nodes.mayFollow(nodes.only(link), link)) return "waits";
+    this.replaceUnnamed(request);
     cache?.sent(facts, nodes.only(link));
     ports.notes.statement(sql);
     if (unit?.request.parse) ports.notes.sent(link, "Parse", sql, facts, why);
     if (unit !== undefined) ports.notes.sent(link, "Bind", sql, facts, why);
     ports.notes.sent(link, unit === undefined ? "" : "Execute", sql, facts, why);
-    this.expect(read);
+    this.expect(request);
     out.pass(link, at, end);
-    if (at === 0 && end === bytes.length) this.repeated.sent(read, bytes);
+    if (at === 0 && end === bytes.length) this.repeated.sent(request, bytes);
+    return "sent";
   }
 
   /** A Query makes PostgreSQL forget the unnamed statement, and a Parse replaces it. */
-  replaceUnnamed({ link, why, unit }: SentRead): void {
+  replaceUnnamed({ link, why, unit }: PlainRequest): void {
     const { statements } = this.#names;
     if (unit === undefined) statements.delete("");
     else if (unit.request.parse !== undefined) {
@@ -131,18 +159,67 @@ export class PlainRequests implements ReadSender {
     }
   }
 
-  expect(read: SentRead): void {
-    const { nodes, replies } = this.#session;
-    const { facts, link, unit } = read;
+  expect(request: PlainRequest): void {
+    const { nodes, replies, transactions } = this.#session;
+    const { facts, link, stage, unit } = request;
     if (unit === undefined) replies.expect("Query", link, nodes.only(link), facts).form = "plain";
-    else {
-      replies.expect("Sync", link, nodes.only(link), undefined).form = "unit";
-      this.#sent = read;
+    else replies.expect("Sync", link, nodes.only(link), undefined).form = "unit";
+    if (changesNothing(facts, stage)) {
+      this.#sent = unit === undefined ? undefined : request;
+      replies.plainStatus = IDLE;
+      return;
     }
+    this.#sent = request;
+    this.#noteSent(request);
+    const ends = endsTransaction(facts);
+    replies.plainStatus = begins(facts) || (stage !== OUTSIDE && !ends) ? IN_TRANSACTION : IDLE;
+    replies.isSteady = false; // the session must hear of the answer
+    if (!ends) return;
+    transactions.showReads(facts, nodes.only(link));
+    nodes.holdNext();
   }
 
-  mayRepeat({ facts, link, unit }: SentRead): boolean {
-    if (!this.#isPossible || !this.isPlain(facts)) return false;
+  #noteSent({ facts, link, unit }: PlainRequest): void {
+    this.#session.router.notePlainSent(facts, link.id);
+    link.touched = true;
+    if (unit === undefined) this.#names.portals.delete("");
+  }
+
+  /** The request that was sent last has had its usual answer. */
+  answered(): void {
+    const { router, cache } = this.#session;
+    const request = this.#sent;
+    if (request === undefined || changesNothing(request.facts, request.stage)) {
+      router.noteReady("I");
+      cache?.noteSelect();
+      return;
+    }
+    if (request.unit === undefined) this.#sent = undefined; // its text may be long
+    this.#noteAnswered(request);
+    request.next = this.#stage;
+    this.repeated.answered(request);
+  }
+
+  #noteAnswered({ facts, link, why, unit }: PlainRequest): void {
+    const session = this.#session;
+    const links = session.nodes.only(link);
+    if (unit !== undefined && session.inTransaction) {
+      const portal = new Portal("", unit.statement, links, why, 0);
+      portal.state = "confirmed";
+      this.#names.portals.set("", portal);
+    }
+    session.succeededPlainly(facts, links);
+  }
+
+  ran(request: PlainRequest): void {
+    this.#noteSent(request);
+    this.#noteAnswered(request);
+  }
+
+  /** In a transaction the relay has sent the BEGIN, for which the session was quiet. */
+  mayRepeat({ facts, link, stage, unit }: PlainRequest): boolean {
+    if (stage === OUTSIDE && (this.#session.inTransaction || !this.#isPossible)) return false;
+    if (!this.#isPlain(facts, stage)) return false;
     if (unit === undefined || unit.request.parse !== undefined) return true;
     const { statement } = unit;
     return this.#named(statement.name) === statement && statement.on.includes(link);
@@ -167,7 +244,7 @@ export class PlainRequests implements ReadSender {
 
   /** An unnamed Parse was handled as usual. The next one with the same bytes can be sent as a unit. */
   parsed(statement: Prepared): void {
-    if (statement.facts.isPlainRead) this.#recent.add(statement);
+    if (statement.facts.isPlain) this.#recent.add(statement);
   }
 
   #statementOf(
@@ -188,21 +265,19 @@ export class PlainRequests implements ReadSender {
     return isKnown && isDescribed && statement.shared === undefined ? statement : undefined;
   }
 
-  /** The one node for the statement; undefined when there are several. */
-  #decide(
-    facts: StatementFacts,
-    sql: string,
-    protocol: Protocol,
-  ): readonly NodeLink[] | "asks" | undefined {
-    const route = this.#session.router.decidePlain(facts, sql, protocol);
+  /** The one node for the statement; "usual" when there are several, or when it lacks the transaction. */
+  #decide(facts: StatementFacts, sql: string, protocol: Protocol): NodeLink | "asks" | "usual" {
+    const { router, nodes, primaryLink } = this.#session;
+    const route = router.decidePlain(facts, sql, protocol);
     if (route.kind === "ask") {
       // A second decision would see that the question was just sent.
       this.#questions.first(route, protocol, true);
       return "asks";
     }
-    if (route.kind !== "nodes" || route.nodes.length !== 1) return undefined;
+    if (route.kind !== "nodes" || route.nodes.length !== 1) return "usual";
     this.#why = route.why;
-    return this.#session.nodes.linksOf(route.nodes);
+    const link = nodes.mainOf(nodes.linksOf(route.nodes));
+    return link.status === primaryLink.status && nodes.unbegun?.has(link) !== true ? link : "usual";
   }
 
   /** The answers to the messages of the unit are expected one by one from now on. */
@@ -216,10 +291,13 @@ export class PlainRequests implements ReadSender {
       statement.state = "sent";
       replies.expect("Parse", link, links, statement);
     }
-    const portal = new Portal("", statement, links, statement.why, 0);
-    this.#names.portals.set("", portal);
+    const portal = this.#names.bind(new Portal("", statement, links, this.#sent.why, 0));
     replies.expect("Bind", link, links, portal);
     if (request.describes) replies.expect("Describe", link, links, portal);
     replies.expect("Execute", link, links, statement);
   }
 }
+
+/** Whether the session need not hear that the statement has run. */
+const changesNothing = ({ isPlainRead }: StatementFacts, stage: Stage): boolean =>
+  isPlainRead && stage === OUTSIDE;

@@ -10,8 +10,8 @@ import type { CopyIn } from "./copy_in.ts";
 import type { ByteSink, DueResponse, NodeLink } from "./due_response.ts";
 import type { SessionNodes } from "./nodes.ts";
 import type { Outbound } from "./outbound.ts";
-import type { ReadRelay, RepetitionCounter } from "./read_relay.ts";
 import type { Replies } from "./replies.ts";
+import type { RepetitionCounter, RequestRelay } from "./request_relay.ts";
 import type { SessionRouter } from "./router.ts";
 import type { Segment } from "./segment.ts";
 import type { SessionCache } from "./session_cache.ts";
@@ -104,9 +104,9 @@ export interface StatementNotes {
     facts: StatementFacts,
     why: RouteReason,
   ): void;
-  /** Returns what counts further plain reads like the one that was sent last, in place of these calls. */
-  counterOf?(link: NodeLink, why: RouteReason): RepetitionCounter;
-  /** Records the text of the last read that such a counter has counted. */
+  /** Returns what counts further plain statements like this one, in place of `statement` and `sent`. */
+  counterOf?(...statement: Parameters<StatementNotes["sent"]>): RepetitionCounter;
+  /** Records the text of the last statement that such a counter has counted. */
   setLastStatement?(link: NodeLink, sql: string): void;
   /** A node has answered the client's statement with this ErrorResponse. `simple`: it was a Query. */
   refused(link: NodeLink, frame: Uint8Array, simple: boolean): void;
@@ -173,8 +173,10 @@ export interface SessionContext {
   readonly inTransaction: boolean;
   /** The state of COPY … FROM STDIN. */
   readonly copyIn: CopyIn;
-  /** The client's next read is given to this object first. */
-  relay(relay: ReadRelay): void;
+  /** The client's next request is given to this object first. */
+  relay(relay: RequestRelay): void;
+  /** A plain statement that was sent as a whole request has had its usual answer. */
+  succeededPlainly(facts: StatementFacts, links: readonly NodeLink[]): void;
   /** Stops reading until all answers have come. Always returns false, which a handler returns in turn. */
   waitDrained(): false;
   /**

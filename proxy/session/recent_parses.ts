@@ -4,30 +4,41 @@
  */
 import type { Prepared } from "./statements.ts";
 
-const SLOTS = 16;
+const COUNT_MAX = 16;
 /** The longest message that is compared, in bytes. */
 const SIZE_MAX = 1024;
 
 export class RecentParses {
   /** Is created with the first statement. */
-  #slots: (Prepared | undefined)[] | undefined;
+  #statements: Prepared[] | undefined;
+  /** The statement that is replaced next when the list is full. */
+  #oldest = 0;
 
   find(bytes: Uint8Array, from: number, to: number): Prepared | undefined {
-    const known = this.#slots?.[slotOf(bytes, from, to)];
-    return known !== undefined && isSame(known.message, bytes, from, to) ? known : undefined;
+    const at = this.#indexOf(bytes, from, to);
+    return at < 0 ? undefined : this.#statements?.[at];
   }
 
   add(statement: Prepared): void {
     const { message } = statement;
     if (message.length > SIZE_MAX) return;
-    this.#slots ??= new Array(SLOTS).fill(undefined);
-    this.#slots[slotOf(message, 0, message.length)] = statement;
+    const statements = this.#statements;
+    const at = this.#indexOf(message, 0, message.length);
+    if (statements === undefined) this.#statements = [statement];
+    else if (at >= 0) statements[at] = statement;
+    else if (statements.length < COUNT_MAX) statements.push(statement);
+    else statements[this.#oldest++ % COUNT_MAX] = statement;
+  }
+
+  #indexOf(bytes: Uint8Array, from: number, to: number): number {
+    const statements = this.#statements;
+    if (statements === undefined) return -1;
+    for (let at = 0; at < statements.length; at++) {
+      if (isSame((statements[at] as Prepared).message, bytes, from, to)) return at;
+    }
+    return -1;
   }
 }
-
-/** Uses the length and one byte of the text. */
-const slotOf = (bytes: Uint8Array, from: number, to: number): number =>
-  ((to - from) * 7 + (bytes[to - 8] as number)) & (SLOTS - 1);
 
 function isSame(message: Uint8Array, bytes: Uint8Array, from: number, to: number): boolean {
   const { length } = message;

@@ -1,5 +1,5 @@
 /**
- * Remembers the routes of a session's plain reads. A statement takes the same route again while nothing
+ * Remembers the routes of a session's plain statements. A statement takes the same route again while nothing
  * has changed on which the decision depends. The limit is one second, as the answers of the catalogs expire
  * too.
  */
@@ -76,6 +76,10 @@ export class RememberedRoutes {
     if (this.#others.size < this.#countMax) this.#others.set(facts, route);
   }
 
+  get grounds(): RouteGrounds | undefined {
+    return this.#grounds;
+  }
+
   /** Undefined when the route of such a statement is not remembered. */
   groundsOf(facts: StatementFacts): RouteGrounds | undefined {
     return this.routeOf(facts) === undefined ? undefined : this.#grounds;
@@ -91,8 +95,8 @@ export class RememberedRoutes {
 }
 
 /**
- * The routes of sessions that have run nothing but plain reads. They are in the same state, so that the first
- * read of a client mostly needs no new decision.
+ * The routes of sessions that have run nothing but plain reads and transactions of them. They are in the same
+ * state, so that the first read of a client mostly needs no new decision.
  */
 export class FirstRoutes {
   /** By database and load-balance node. */

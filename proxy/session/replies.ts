@@ -57,6 +57,8 @@ export class Replies extends DueOrder {
   primaryLink = nowhere;
   /** Whether the client's last message was not a ReadyForQuery. */
   isMidRequest = false;
+  /** The transaction status in the usual answer to the plain request that was sent last. */
+  plainStatus = IDLE;
 
   constructor(client: ByteSink, events: ReplyEvents) {
     super(events);
@@ -140,13 +142,14 @@ export class Replies extends DueOrder {
     this.#advance();
   }
 
-  /** Passes on the complete answer to a plain read when no other answer is expected. */
+  /** Passes on the complete answer to a plain request when no other answer is expected. */
   #passPlain(link: NodeLink, chunk: Uint8Array): boolean {
     const due = this.order.peek();
     if (due === undefined || due.form === "usual" || due.main !== link) return false;
     if (link.bodyLeft > 0 || link.partial !== undefined || link.held !== undefined) return false;
     if (this.observer !== undefined) return false;
-    if (!isUsualAnswer(chunk)) return false;
+    if (!isUsualAnswer(chunk, this.plainStatus)) return false;
+    link.status = this.plainStatus;
     this.order.shift();
     link.queue.shift();
     this.keepSpare(due);

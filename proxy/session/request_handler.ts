@@ -8,7 +8,7 @@ import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
 import type { ClientStream, MessageReader } from "./client_stream.ts";
 import type { ByteSink, NodeLink } from "./due_response.ts";
 import type { Observer, ReplicationPorts, SessionEnd, SessionPorts } from "./ports.ts";
-import type { ReadRelay } from "./read_relay.ts";
+import type { RequestRelay } from "./request_relay.ts";
 import type { SessionRouter } from "./router.ts";
 import type { CacheWorld } from "./session_cache.ts";
 
@@ -34,8 +34,8 @@ export interface HandledSession {
   readonly ports: SessionPorts;
   readonly router: SessionRouter;
   readonly stream: ClientStream;
-  /** Passes known reads on. The handler sets it when it sends a plain read, and unsets it at any other message. */
-  relayed: ReadRelay | undefined;
+  /** Passes known requests on. The handler sets it when it sends a plain one, and unsets it at any other message. */
+  relayed: RequestRelay | undefined;
   readonly ended: boolean;
   /** What the session has left on its servers. */
   readonly left: Leaves;
@@ -107,8 +107,8 @@ export interface RequestHandler extends MessageReader {
   finished(): void;
   /** A second has passed. */
   tick?(): void;
-  /** The client has long been idle, so the memory for its relayed reads is freed. */
-  forgetReads?(): void;
+  /** The client has long been idle, so the memory for its relayed requests is freed. */
+  forgetRequests?(): void;
 
   // ---------------------------------------------------------------- the nodes
 

@@ -16,12 +16,13 @@ import { chooseLoadBalanceNode } from "../routing/balance.ts";
 import type { CatalogLookups, CatalogQuestion } from "../routing/catalog_lookups.ts";
 import { explainRoute, RecordedLookups } from "../routing/explain.ts";
 import type { Freshness } from "../routing/freshness.ts";
-import { snapshotElsewhere } from "../routing/one_snapshot.ts";
+import { noteSnapshot, snapshotElsewhere } from "../routing/one_snapshot.ts";
 import type { RecentlyWritten } from "../routing/recently_written.ts";
 import { decideRoute, type Protocol } from "../routing/route.ts";
 import type { NodesRoute, Route, RouteReason } from "../routing/routes.ts";
 import type { RoutingRules } from "../routing/rules.ts";
 import {
+  forgetsWrites,
   noteError,
   noteReady,
   noteSuccess,
@@ -34,6 +35,7 @@ import { CatalogQuestions } from "./catalog_questions.ts";
 import { mayCreateTemporary } from "./effects.ts";
 import { NodeTexts } from "./node_texts.ts";
 import {
+  areCurrent,
   type FirstRoutes,
   isSteady,
   RememberedRoutes,
@@ -202,7 +204,10 @@ export class SessionRouter {
     const { choices } = this.session;
     const route =
       this.#ahead(facts, protocol) ?? decideRoute(facts, sql, protocol, this.session, view);
-    if (this.session.choices !== choices) this.#sayChoice();
+    if (this.session.choices !== choices) {
+      this.#forgetRoutes();
+      this.#sayChoice();
+    }
     if (
       this.freshness?.isAhead &&
       route.kind === "nodes" &&
@@ -234,7 +239,19 @@ export class SessionRouter {
     return tracksWrites || onWrite === "always";
   }
 
-  /** What the routes of plain reads depend on; undefined when none may be remembered. */
+  /** Whether the settings let a write change the routes of reads beyond its transaction, or by its tables. */
+  get mindsWrites(): boolean {
+    const rules = this.#rules;
+    return rules.tracksWrites || rules.dmlAdaptive || !forgetsWrites(rules);
+  }
+
+  /** Whether a BEGIN of its own has opened the transaction, and nothing has failed in it. */
+  get isInPlainTransaction(): boolean {
+    const { status, failed, multiStatementTransaction } = this.session;
+    return status === "T" && !failed && !multiStatementTransaction;
+  }
+
+  /** What the routes of plain statements depend on; undefined when none may be remembered. */
   get #grounds(): RoutingFacts | undefined {
     const { state: cluster } = this.#engine;
     const rules = this.#rules;
@@ -244,9 +261,9 @@ export class SessionRouter {
     return { cluster, rules, generation: database.generation, engine: this.#engine, database };
   }
 
-  /** Like `decide`, for a plain read outside of a transaction. */
+  /** Like `decide`, for a plain statement. Its route is remembered outside of a transaction. */
   decidePlain(facts: StatementFacts, sql: string, protocol: Protocol): Route {
-    const grounds = this.#grounds;
+    const grounds = this.session.status === "I" ? this.#grounds : undefined;
     if (grounds === undefined) return this.decide(facts, sql, protocol);
     const now = this.#engine.relcache.clock();
     const known = this.#remembered.find(facts, grounds, now);
@@ -263,7 +280,7 @@ export class SessionRouter {
     return route;
   }
 
-  /** The node to which `decidePlain` would send such a read again; undefined when it would decide or ask. */
+  /** The node to which `decidePlain` would send such a statement again; undefined when it would decide or ask. */
   knownNode(facts: StatementFacts): NodeId | undefined {
     const grounds = this.#grounds;
     if (grounds === undefined) return undefined;
@@ -273,12 +290,18 @@ export class SessionRouter {
     return node;
   }
 
-  /** The reason of the remembered route of such a read. */
+  /** The reason of the remembered route of such a statement. */
   knownReason(facts: StatementFacts): RouteReason | undefined {
     return this.#remembered.routeOf(facts)?.why;
   }
 
-  /** What the remembered route of such a read depends on; undefined when it is decided anew each time. */
+  /** What all remembered routes depend on. It is another object after each change. */
+  get currentGrounds(): RouteGrounds | undefined {
+    const { grounds } = this.#remembered;
+    return grounds !== undefined && areCurrent(grounds) ? grounds : undefined;
+  }
+
+  /** What the remembered route of such a statement depends on; undefined when it is decided anew each time. */
   groundsOf(facts: StatementFacts): RouteGrounds | undefined {
     return this.#remembered.groundsOf(facts);
   }
@@ -407,14 +430,22 @@ export class SessionRouter {
     this.#cluster.acceptAnyNode();
   }
 
-  /** Whether later reads may go elsewhere because of this statement. */
-  #mayChangeRoutes({ isPlainRead, calledFunctions }: StatementFacts): boolean {
-    return !isPlainRead || calledFunctions.length > 0 || this.session.status !== "I";
+  /** Whether reads outside of a transaction may go elsewhere because of this statement. */
+  #mayChangeRoutes({ isPlain, isPlainRead, calledFunctions }: StatementFacts): boolean {
+    if (isPlainRead && calledFunctions.length === 0 && this.session.status === "I") return false;
+    return !isPlain || this.mindsWrites || this.freshness !== undefined;
+  }
+
+  /** Like `noteSent`, for a plain statement on which this router may not have decided. */
+  notePlainSent(facts: StatementFacts, node: NodeId): void {
+    noteSnapshot(this.session, facts, node);
+    this.noteSent(facts);
   }
 
   noteSent(facts: StatementFacts): void {
-    if (this.#mayChangeRoutes(facts)) this.#forgetRoutes();
-    if (mayCreateTemporary(facts)) this.catalog.temporariesPossible = true;
+    const isFirstTemporary = !this.catalog.temporariesPossible && mayCreateTemporary(facts);
+    if (isFirstTemporary) this.catalog.temporariesPossible = true;
+    if (isFirstTemporary || this.#mayChangeRoutes(facts)) this.#forgetRoutes();
     if (facts.statement.kind === "transaction") this.questions.doubtIsolation();
     noteSent(this.session, facts, this.#rules);
   }

@@ -15,9 +15,9 @@ import { ForwardedRequests } from "./forwarded_requests.ts";
 import { internalError } from "./guarded.ts";
 import { text } from "./messages.ts";
 import type { Observer, SessionEnd, SessionPorts } from "./ports.ts";
-import type { ReadRelay } from "./read_relay.ts";
 import { ReplicatedRequests } from "./replicated_requests.ts";
 import type { HandledSession, RequestHandler, SessionOptions } from "./request_handler.ts";
+import type { RequestRelay } from "./request_relay.ts";
 import type { SessionRouter } from "./router.ts";
 
 const cancelled = errorResponse({
@@ -32,7 +32,7 @@ const failedEnd: SessionEnd = { kind: "broken", why: "internal error" };
 const copyTypes: readonly number[] = [0x64, 0x63, 0x66, 0x48, 0x53, 0x58];
 
 export class Session implements HandledSession {
-  relayed: ReadRelay | undefined;
+  relayed: RequestRelay | undefined;
   readonly ports: SessionPorts;
   readonly router: SessionRouter;
   readonly stream: ClientStream;
@@ -53,7 +53,7 @@ export class Session implements HandledSession {
         : new ReplicatedRequests(this, replication, options);
   }
 
-  /** The handler, which first hears of a read that was relayed past it. */
+  /** The handler, which first hears of the requests that were relayed past it. */
   get requests(): RequestHandler {
     this.relayed?.catchUp();
     return this.#requests;
@@ -71,7 +71,8 @@ export class Session implements HandledSession {
   }
 
   get inTransaction(): boolean {
-    return this.relayed?.bypassesSession !== true && this.#requests.inTransaction;
+    if (this.relayed?.bypassesSession === true) return this.relayed.inTransaction;
+    return this.#requests.inTransaction;
   }
 
   /**

@@ -33,7 +33,7 @@ export class SimpleQueries {
     if (bytes[end - 1] !== 0) return session.violation(noEndOfText);
     const facts = session.router.facts(sql);
     if (said === undefined) {
-      if (facts.isPlainRead) {
+      if (facts.isPlain) {
         const outcome = this.#extended.plain.query(sql, facts, bytes, at, end);
         if (outcome === "waits") return session.waitDrained();
         if (outcome !== "usual") return outcome === "sent";

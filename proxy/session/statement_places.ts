@@ -53,7 +53,7 @@ export class StatementPlaces {
   }
 
   /** The client has executed this statement. Remembers what that has prepared. */
-  noteDone(facts: StatementFacts, { links }: DueResponse): void {
+  noteDone(facts: StatementFacts, links: readonly NodeLink[]): void {
     if (facts.prepares.length > 0) this.#columns.learn(facts, links[0]);
   }
 

@@ -62,7 +62,7 @@ export class Lending {
 
   /** Takes back what the session does not need any more. */
   heard(session: Session): void {
-    if (session.busy) return;
+    if (session.busy || session.relayed?.inTransaction === true) return;
     for (const [id, lent] of this.#lent) {
       const link = session.links[id];
       const server = this.#servers[id];

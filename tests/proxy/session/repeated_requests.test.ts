@@ -3,10 +3,11 @@ import { nodeId } from "../../../core/cluster/state.ts";
 import { factsOf, type StatementFacts } from "../../../core/sql/facts.ts";
 import { TextPattern } from "../../../core/sql/text_pattern.ts";
 import { commandComplete, readyForQuery } from "../../../core/wire/backend.ts";
+import { OUTSIDE } from "../../../proxy/routing/stage.ts";
 import { NodeLink } from "../../../proxy/session/due_response.ts";
 import type { SessionContext } from "../../../proxy/session/ports.ts";
-import type { ReadRelay } from "../../../proxy/session/read_relay.ts";
-import { RepeatedReads, type SentRead } from "../../../proxy/session/repeated_reads.ts";
+import { type PlainRequest, RepeatedRequests } from "../../../proxy/session/repeated_requests.ts";
+import type { RequestRelay } from "../../../proxy/session/request_relay.ts";
 import { statementRequestAt } from "../../../proxy/session/statement_request.ts";
 import type { Prepared } from "../../../proxy/session/statements.ts";
 import {
@@ -33,7 +34,6 @@ const grounds = { engine: { coarseNow: 0 }, database: {}, until: 1 };
 
 /** A session that can be told of reads. `send` gives it the client's next bytes. */
 function stage() {
-  const replies = { isSteady: true };
   const world = {
     isQuiet: true,
     isRouteKnown: true,
@@ -45,7 +45,8 @@ function stage() {
   };
   const sink = { send: () => ++world.sent > 0, pause() {}, resume() {} };
   const link = new NodeLink(nodeId(1), sink);
-  let relayed: ReadRelay | undefined;
+  const replies = { isSteady: true, links: [undefined, link] };
+  let relayed: RequestRelay | undefined;
   const session = {
     replies,
     stream: { isAtRest: true },
@@ -69,19 +70,21 @@ function stage() {
       leases: { hold: () => world.isConnected },
     },
     nodes: { areShared: false, only: () => [link] },
-    relay: (read: ReadRelay) => {
+    relay: (read: RequestRelay) => {
       relayed = read;
     },
   };
   return {
     ...{ session, replies, world, sink },
-    reads: new RepeatedReads(session as unknown as SessionContext, {
+    reads: new RepeatedRequests(session as unknown as SessionContext, {
       mayRepeat: () => world.isQuiet,
       replaceUnnamed() {},
       expect() {},
+      ran() {},
     }),
-    readOf: (sql: string, unit?: SentRead["unit"]): SentRead => {
-      return { sql, facts: factsFor(sql), link, why: "load_balanced", unit };
+    readOf: (sql: string, unit?: PlainRequest["unit"]): PlainRequest => {
+      const outside = { stage: OUTSIDE, next: OUTSIDE, grounds: undefined };
+      return { sql, facts: factsFor(sql), link, why: "load_balanced", unit, ...outside };
     },
     answer: () => relayed?.fromNode(link, usualAnswer),
     send: (bytes: Uint8Array) => relayed?.fromClient(bytes) === true,

@@ -1,6 +1,6 @@
 /**
- * Recognises the most frequent statements: single reads of tables that set, lock, create and end nothing.
- * pgpool need not remember that such a statement has run.
+ * Recognises the most frequent statements: single reads and writes of tables, BEGIN, COMMIT and ROLLBACK. They set,
+ * create and leave nothing in the session. pgpool need not even remember that such a read has run.
  */
 import type { CacheFacts } from "./cache_facts.ts";
 import type { Destination } from "./destination.ts";
@@ -10,6 +10,7 @@ import type { FunctionName } from "./parse_tree.ts";
 import type { Redefines } from "./redefines.ts";
 import type { Unnamed } from "./session_objects.ts";
 import type { Statement } from "./statement.ts";
+import { endOf, isChained } from "./transaction_end.ts";
 import type { SetsHere } from "./tree_findings.ts";
 
 /** The facts that decide. */
@@ -29,20 +30,33 @@ type Telling = {
   readonly cache: CacheFacts;
 };
 
+/** Whether the statement changes nothing in the session but the state of its transaction. */
+export const isPlain = (facts: Telling): boolean =>
+  hasPlainKind(facts.statement) &&
+  !facts.multiStatement &&
+  leavesNothing(facts) &&
+  reachesNothingElse(facts);
+
 /** `always` has the bits of a text that is a read with all settings. */
 export const isPlainRead = (facts: Telling, always: number): boolean =>
   facts.statement.kind === "select" &&
   facts.destination === "either" &&
   facts.readBits === always &&
-  !facts.multiStatement &&
-  leavesNothing(facts) &&
-  reachesNothingElse(facts);
+  facts.changedTables.length === 0 &&
+  isPlain(facts);
+
+function hasPlainKind(statement: Statement): boolean {
+  if (statement.kind !== "transaction")
+    return statement.kind === "select" || statement.kind === "write";
+  const end = endOf(statement);
+  if (end === "commit" || end === "rollback") return !isChained(statement);
+  return statement.control.kind === "begin";
+}
 
 const leavesNothing = (facts: Telling): boolean =>
   facts.leaves === "nothing" &&
   facts.redefines === "nothing" &&
   facts.setsHere === "nothing" &&
-  facts.changedTables.length === 0 &&
   facts.kept === nothingKept &&
   !facts.cache.unsettles;
 
