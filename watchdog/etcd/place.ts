@@ -3,10 +3,16 @@
  * the record of the leader.
  */
 
+import type { HeldLease } from "./member.ts";
 import { type Step, safeUntil } from "./step.ts";
 import { hasLiveBackend, KEYS, type LeaderRecord, type NodeRecord, type Store } from "./store.ts";
 
 const RENEW_MS = 1000;
+/**
+ * The pause after a renewal without an answer. While etcd elects its leader it holds a renewal for a second,
+ * whereas one that comes after the election is answered at once.
+ */
+const RENEW_AGAIN_MS = 200;
 export const READ_MS = 2000;
 const RETRY_MS = 500;
 /** The delay between two candidates, in the order of their priority. */
@@ -90,6 +96,9 @@ export function waitAfterRefusal({ node, now }: Step): void {
   node.retryAt = node.place === undefined ? now + REFUSED_MS : now;
 }
 
+const isRenewalDue = ({ askedAt, sentAt, ms }: HeldLease, now: number): boolean =>
+  now - sentAt >= Math.min(RENEW_MS, ms / 6) && now - askedAt >= RENEW_AGAIN_MS;
+
 /** Requests or renews the lease, and reads the records of the others. */
 export function keepUp(step: Step): void {
   const { node, now, rules } = step;
@@ -98,7 +107,7 @@ export function keepUp(step: Step): void {
     if (!step.isPending("grant")) {
       step.request({ kind: "grant" }, { kind: "grant", seconds: rules.leaseSeconds });
     }
-  } else if (now - lease.askedAt >= Math.min(RENEW_MS, lease.ms / 6)) {
+  } else if (isRenewalDue(lease, now)) {
     // An earlier renewal may still wait for a member of etcd that does not answer.
     node.lease = { ...lease, askedAt: now };
     step.request({ kind: "renew", lease: lease.id }, { kind: "renew", lease: lease.id });

@@ -155,6 +155,35 @@ test("says why it has no place, and does not ask without a pause", () => {
   ]);
 });
 
+test.each([0, 0.25, 0.5, 0.75])(
+  "keeps its place when etcd is away for two and a half seconds, from %d s after a renewal",
+  (seconds) => {
+    const alone = new Alone().wait(5);
+    const { answer } = alone;
+    const { lease } = alone.member;
+    while (alone.member.lease?.askedAt === lease?.askedAt) alone.wait(0.25);
+    alone.wait(seconds);
+    alone.answer = () => failed;
+    alone.wait(2.5);
+    alone.answer = answer;
+    alone.wait(5);
+    expect(alone.member.lease?.id).toBe(lease?.id ?? "");
+    expect(alone.of("de_escalate")).toEqual([]);
+  },
+);
+
+test("renews its lease once a second while etcd answers", () => {
+  const alone = new Alone().wait(5);
+  const { answer } = alone;
+  let renewals = 0;
+  alone.answer = (request) => {
+    if (request.kind === "renew") renewals++;
+    return answer(request);
+  };
+  alone.wait(10);
+  expect(renewals).toBe(10);
+});
+
 test("a recovery that has begun when etcd is lost is refused, and its clients go on", () => {
   const alone = new Alone().wait(5);
   expect(alone.member.state).toBe("LEADER");
