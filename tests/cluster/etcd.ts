@@ -2,6 +2,7 @@
 import { readFileSync, rmSync } from "node:fs";
 import { join } from "node:path";
 import {
+  eventually,
   findProgram,
   freePort,
   repositoryRoot,
@@ -40,6 +41,16 @@ export const settingsIn = (text: string): Record<string, string> =>
 /** Paths: what the members show, and who signed what clients show. */
 export type EtcdTls = { readonly cert: string; readonly key: string; readonly ca: string };
 
+/**
+ * A pgpool gives up its place after some three seconds without etcd. By default each round of an election
+ * takes up to two, and each vote waits for a disk that other tests keep busy.
+ */
+const quickElections = {
+  ETCD_HEARTBEAT_INTERVAL: "50",
+  ETCD_ELECTION_TIMEOUT: "500",
+  ETCD_UNSAFE_NO_FSYNC: "true",
+};
+
 export class EtcdMembers {
   readonly #scope: Scope;
   readonly #tls: EtcdTls | undefined;
@@ -52,9 +63,24 @@ export class EtcdMembers {
     this.#places = places;
   }
 
-  static async start(scope: Scope, network?: TestNetwork, tls?: EtcdTls): Promise<EtcdMembers> {
-    const places =
-      network === undefined ? await onLoopback(scope, tls) : asInManual(scope, network);
+  /** Starts members with etcd's own timers, as a benchmark needs them. */
+  static start(scope: Scope, network?: TestNetwork): Promise<EtcdMembers> {
+    return EtcdMembers.#start(scope, network, undefined, {});
+  }
+
+  /** Starts members that have a new leader soon, even on a busy machine. */
+  static startQuick(scope: Scope, network?: TestNetwork, tls?: EtcdTls): Promise<EtcdMembers> {
+    return EtcdMembers.#start(scope, network, tls, quickElections);
+  }
+
+  static async #start(
+    scope: Scope,
+    network: TestNetwork | undefined,
+    tls: EtcdTls | undefined,
+    env: Place["env"],
+  ): Promise<EtcdMembers> {
+    const usual = network === undefined ? await onLoopback(scope, tls) : asInManual(scope, network);
+    const places = usual.map((place) => ({ ...place, env: { ...place.env, ...env } }));
     const members = new EtcdMembers(scope, places, tls);
     for (const id of places.keys()) members.launch(id);
     await members.untilHealthy();
@@ -98,6 +124,24 @@ export class EtcdMembers {
     await this.#servers[0]?.untilReady(healthy);
   }
 
+  /** Takes a lease at member `id`, never renews it, and waits until etcd has ended it. */
+  async untilLeaseEnds(id: number, seconds: number): Promise<void> {
+    const endpoints = this.#places[id]?.clientUrl ?? "";
+    const ask = async (...words: readonly string[]) =>
+      (await this.#ctlAt(endpoints, ["--command-timeout=1s", "lease", ...words])).stdout;
+    const granted = await eventually(
+      () => ask("grant", String(seconds)),
+      (said) => said.includes("granted"),
+      { what: "etcd to grant a lease" },
+    );
+    const [, lease = ""] = granted.split(" ");
+    await eventually(
+      () => ask("timetolive", lease),
+      (said) => said.includes("already expired"),
+      { deadlineMs: 10_000 + seconds * 1000, what: "etcd to end a lease" },
+    );
+  }
+
   /** For etcdctl, to ask all members. */
   get ctlEnv(): Readonly<Record<string, string>> {
     const { cert, key, ca } = this.#tls ?? {};
@@ -111,9 +155,14 @@ export class EtcdMembers {
   }
 
   async ctl(...words: readonly string[]): ReturnType<typeof runCommand> {
+    return await this.#ctlAt(this.endpoints, words);
+  }
+
+  async #ctlAt(endpoints: string, words: readonly string[]): ReturnType<typeof runCommand> {
     const [place] = this.#places;
     const [first = "etcdctl", ...rest] = [...(place?.under ?? []), "etcdctl", ...words];
-    return await runCommand([first, ...rest], { env: this.ctlEnv });
+    const env = { ...this.ctlEnv, ETCDCTL_ENDPOINTS: endpoints };
+    return await runCommand([first, ...rest], { env });
   }
 }
 

@@ -22,13 +22,15 @@ recoveryTest(
     const { port, gate, discard } = joining;
     const attaching = new Gate(scope.makeDir("attaching"));
     attaching.shut();
-    const etcd = await EtcdMembers.start(scope);
+    const etcd = await EtcdMembers.startQuick(scope);
     const cluster = await WatchdogCluster.create(scope, {
       backends: [source, { host: "127.0.0.1", port }],
       config: {
         ...joiningConfig(source, joining),
         wd_store: "etcd",
         wd_etcd_endpoints: etcd.endpoints,
+        // A pgpool that loses its place while etcd elects a leader rightly makes the recovery fail.
+        wd_etcd_lease: 9,
         failback_command: script(scope, "failback", attaching.script).path,
       },
     });

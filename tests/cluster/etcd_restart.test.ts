@@ -21,7 +21,7 @@ clusterTest(
         },
       });
     const backends = await Promise.all([0, 1, 2].map(serverOf));
-    const etcd = await EtcdMembers.start(scope);
+    const etcd = await EtcdMembers.startQuick(scope);
     const cluster = await WatchdogCluster.create(scope, {
       backends,
       programs: [undefined, undefined],

@@ -44,7 +44,7 @@ beforeAll(async () => {
   const own = await authority.issue("");
   named = await authority.issue("a pgpool");
   others = { ca: stranger.cert, ...(await stranger.issue("")) };
-  etcd = await EtcdMembers.start(scope, undefined, { ...server, ca: authority.cert });
+  etcd = await EtcdMembers.startQuick(scope, undefined, { ...server, ca: authority.cert });
   // etcdctl asks for a password by itself; the first user is the one who may do everything.
   for (const words of ["user add root:root-secret", "user grant-role root root"]) {
     expect(await etcd.ctl(...words.split(" "))).toMatchObject({ code: 0 });
@@ -56,7 +56,8 @@ beforeAll(async () => {
   settings = {
     wd_etcd_endpoints: [nobody, ...etcd.endpoints.split(",")],
     wd_etcd_prefix: "/pgpool/",
-    wd_etcd_lease: 6,
+    // It outlasts an election of etcd and a new log-in on a busy machine.
+    wd_etcd_lease: 15,
     wd_etcd_user: "pgpool",
     wd_etcd_password: "etcd-secret",
     wd_etcd_ca_cert: authority.cert,

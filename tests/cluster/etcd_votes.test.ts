@@ -24,7 +24,7 @@ beforeAll(async () => {
   const first = await MockPostgres.create(scope);
   second = await MockPostgres.create(scope);
   failover = script(scope, "failover");
-  etcd = await EtcdMembers.start(scope);
+  etcd = await EtcdMembers.startQuick(scope);
   const nowhere = await freePort();
   cluster = await WatchdogCluster.create(scope, {
     backends: [first, second],

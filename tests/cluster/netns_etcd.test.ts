@@ -4,6 +4,7 @@
  * lead, and a server is failed over once.
  */
 import { afterAll, beforeAll, expect } from "bun:test";
+import { watchdogParams } from "../../core/config/params_watchdog.ts";
 import { addressed, EtcdMembers, manualOf, settingsIn } from "./etcd.ts";
 import { script, statuses } from "./failover_stage.ts";
 import {
@@ -46,7 +47,7 @@ beforeAll(async () => {
   second = await Postgres.create(scope, options);
   failover = script(scope, "failover");
   await postgres.sql("CREATE TABLE written (n int)");
-  etcd = await EtcdMembers.start(scope, network);
+  etcd = await EtcdMembers.startQuick(scope, network);
   cluster = await WatchdogCluster.create(scope, {
     network,
     backends: [postgres, second].map(({ port }) => ({ host: network.gateway, port })),
@@ -160,10 +161,13 @@ faultTest("a member of etcd that is killed, or stands still, changes nothing", a
   etcd.launch(leader.id);
   await etcd.untilHealthy();
   etcd.signal(other, "SIGSTOP");
-  await new Promise((resolve) => setTimeout(resolve, 5000));
-  const still = await untilServing(everybody);
-  etcd.signal(other, "SIGCONT");
-  expect(still.id).toBe(leader.id);
+  try {
+    // By then the leader's lease would have ended too, if it were not renewed.
+    await etcd.untilLeaseEnds(leader.id, watchdogParams.wd_etcd_lease.initial);
+    expect((await untilServing(everybody)).id).toBe(leader.id);
+  } finally {
+    etcd.signal(other, "SIGCONT");
+  }
   await etcd.untilHealthy();
 });
 

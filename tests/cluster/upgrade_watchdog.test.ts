@@ -42,7 +42,7 @@ async function upgradeAll(isInEtcd: boolean): Promise<void> {
     settings: { listen_addresses: `127.0.0.1,${network.gateway}` },
     hba: ["host all all 0.0.0.0/0 trust"],
   });
-  const etcd = isInEtcd && (await EtcdMembers.start(scope, network));
+  const etcd = isInEtcd && (await EtcdMembers.startQuick(scope, network));
   const cluster = await WatchdogCluster.create(scope, {
     network,
     backends: [{ host: network.gateway, port: server.port }],
