@@ -6,6 +6,7 @@ import { copyFileSync, existsSync, readdirSync, readFileSync, writeFileSync } fr
 import { basename, dirname, join } from "node:path";
 import { condaFolder, findInstaller, makeCondaPostgres } from "../../cmd/postgres_conda.ts";
 import { containerImage, ServerContainer } from "./container.ts";
+import { makeDataDir } from "./data_templates.ts";
 import {
   eventually,
   findProgram,
@@ -154,16 +155,21 @@ export class Postgres {
   }
 
   async #initdb(): Promise<void> {
-    const argv = [
-      join(this.install.bin, "initdb"),
-      ...["-D", this.dataDir, "-U", superuser, "-A", "trust"],
-      ...["-E", "UTF8", "--no-locale", "--no-sync"],
-    ] as const;
-    if (this.install.kind !== "container") {
-      await mustRun(argv, { owner: this.#scope.owner });
+    const { bin, kind, major } = this.install;
+    const argv = (dataDir: string) =>
+      [
+        join(bin, "initdb"),
+        ...["-D", dataDir, "-U", superuser, "-A", "trust"],
+        ...["-E", "UTF8", "--no-locale", "--no-sync"],
+      ] as const;
+    if (kind !== "container") {
+      const wanted = { dataDir: this.dataDir, kind: `${kind}-${major}` };
+      await makeDataDir(this.#scope, wanted, async (dataDir) => {
+        await mustRun(argv(dataDir), { owner: this.#scope.owner });
+      });
       return;
     }
-    const done = await this.#launch(argv, {
+    const done = await this.#launch(argv(this.dataDir), {
       logPath: join(this.#scope.dir, `initdb-${this.port}.log`),
       listens: false,
     });

@@ -1,0 +1,42 @@
+/**
+ * Keeps data directories as initdb leaves them, since a copy costs a tenth of its processor time. The gate
+ * makes the folder for them, names it in PGPOOL_TEST_TEMPLATES, and removes it at its end.
+ */
+import { existsSync, mkdtempSync, renameSync, rmSync } from "node:fs";
+import { join } from "node:path";
+import { mustRun, type Scope } from "./machine.ts";
+
+const { PGPOOL_TEST_TEMPLATES: folder } = process.env;
+
+/**
+ * The templates of the database clusters that this test file has now. No two of those come from the same
+ * one, as pgpool tells them apart by their system identifiers.
+ */
+const inUse = new Set<string>();
+
+/** Makes `dataDir` as `initdb` does. Directories of the same `kind` are made by the same command. */
+export async function makeDataDir(
+  scope: Scope,
+  { dataDir, kind }: { readonly dataDir: string; readonly kind: string },
+  initdb: (dataDir: string) => Promise<void>,
+): Promise<void> {
+  if (folder === undefined) return await initdb(dataDir);
+  let number = 0;
+  while (inUse.has(join(folder, `${kind}-${number}`))) number++;
+  const template = join(folder, `${kind}-${number}`);
+  inUse.add(template);
+  scope.defer(() => void inUse.delete(template));
+  if (!existsSync(template)) {
+    const unfinished = mkdtempSync(`${template}-`);
+    scope.giveToOwner(unfinished);
+    try {
+      await initdb(unfinished);
+      renameSync(unfinished, template);
+    } catch (error) {
+      rmSync(unfinished, { recursive: true, force: true });
+      // Another test file may have made the same template meanwhile.
+      if (!existsSync(template)) throw error;
+    }
+  }
+  await mustRun(["cp", "-a", template, dataDir]);
+}
