@@ -5,15 +5,17 @@
  *   ok       format, lint, types, unit tests, fuzz smoke: under a minute
  *   cluster  build, then the tests with real PostgreSQL servers
  *   interop  build, then the tests with real clients
- *   all      ok, build, Deno's check of the sources, runtime checks, cluster, interop
+ *   all      ok, build, Deno's check of the sources, runtime checks, cluster and interop
  *
- * A file of the last two steps that fails runs once more, alone, and counts as passed if it passes
+ * A file of cluster or interop that fails runs once more, alone, and counts as passed if it passes
  * then. The summary names it: it wants mending (docs/developing/testing.md).
+ *
+ * The files that took longest by tests/durations.json start first. DURATIONS=write records them anew.
  *
  * With CI=true a skipped test is a failure: there everything must be installed.
  */
 import { execFileSync, spawn } from "node:child_process";
-import { existsSync, mkdtempSync, readdirSync, readFileSync, rmSync } from "node:fs";
+import { chmodSync, existsSync, mkdtempSync, readdirSync, readFileSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { delimiter, join } from "node:path";
 import {
@@ -28,20 +30,37 @@ import {
 
 type Step = { readonly name: string; readonly run: () => Promise<StepResult> };
 
+/** One step, or several that run at the same time. */
+type Stage = Step | readonly Step[];
+
 const root = join(import.meta.dirname, "..");
 const bin = join(root, "node_modules/.bin");
-const { CI, PATH = "" } = process.env;
+const { CI, DURATIONS, PATH = "" } = process.env;
 const { PGPOOL_TEST_CONDA, PGPOOL_TEST_CONTAINERS, PGPOOL_TEST_NETWORKS } = process.env;
 /** Set by CI when the machine cannot run containers. Their tests are skipped, and the summary says so. */
 const withoutContainers = PGPOOL_TEST_CONTAINERS === "none";
 /** The same for network namespaces, which need root. */
 const withoutNetworks = PGPOOL_TEST_NETWORKS === "none";
 const mustNotSkip = CI === "true";
-/** The default time limit of a test, and the number of files that run at the same time. */
-type Pace = { readonly seconds: number; readonly files: number };
+type Pace = {
+  /** The default time limit of a test. */
+  readonly seconds: number;
+  /** The number of files that run at the same time. */
+  readonly files: number;
+  /** Further options of `bun test`. */
+  readonly options?: readonly string[];
+  /** Whether the output is shown only at the end, so that it does not mix with that of other steps. */
+  readonly isHeldBack?: boolean;
+};
+const longestFirst = [
+  "--timings=tests/durations.json",
+  ...(DURATIONS === "write" ? ["--update-timings"] : []),
+];
 const computing: Pace = { seconds: 60, files: 2 };
 /** Tests that start servers mostly wait for them. */
-const serving: Pace = { seconds: 300, files: 3 };
+const serving: Pace = { seconds: 300, files: 3, options: longestFirst };
+/** For each of three steps that run at the same time. */
+const beside: Pace = { seconds: 300, files: 1, isHeldBack: true };
 
 type Environment = Readonly<Record<string, string>>;
 /** All tests use io_uring. These run again with each other kind of socket. */
@@ -54,10 +73,20 @@ const [target = "ok", ...filters] = process.argv.slice(2);
 
 async function main(): Promise<number> {
   installMissing();
+  shareTemplates();
   const steps = stepsOf(target);
   if (steps !== undefined) return await runAll(steps);
   console.error("usage: gate.ts ok|cluster|interop|all [part of a test file's name]...");
   return 2;
+}
+
+/** Gives all test files one folder for what initdb makes (tests/cluster/data_templates.ts). */
+function shareTemplates(): void {
+  const folder = mkdtempSync(join(tmpdir(), "pgpool-templates-"));
+  chmodSync(folder, 0o755); // the servers may run as another user
+  Object.assign(process.env, { PGPOOL_TEST_TEMPLATES: folder });
+  process.once("exit", () => rmSync(folder, { recursive: true, force: true, maxRetries: 20 }));
+  for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"]) process.once(signal, () => process.exit(1));
 }
 
 /** Installs packages that package.json has and node_modules lacks, as after a change by others. */
@@ -71,7 +100,7 @@ function installMissing(): void {
   execFileSync("npm", argv, { cwd: root, stdio: "inherit" });
 }
 
-function stepsOf(name: string): Step[] | undefined {
+function stepsOf(name: string): Stage[] | undefined {
   const ok = [
     tool("format and lint", ["biome", "check", "."]),
     tool("types of the dashboard", ["tsc", "-p", "pcp/http/page"]),
@@ -80,31 +109,31 @@ function stepsOf(name: string): Step[] | undefined {
     tool("fuzz smoke", ["bun", "tests/fuzz/fuzz.ts", "smoke"]),
   ];
   const build = tool("build", ["bun", "build.ts"]);
-  const runtime = tests("runtime", (folder) => folder === "runtime", serving);
+  const runtime = tests("runtime", (folder) => folder === "runtime", beside);
   const sockets = otherSockets.map(({ name, env }) => ({
     name: `cluster, by ${name}`,
-    run: () => bunTest(socketTests, serving, env),
+    run: () => bunTest(socketTests, beside, env),
   }));
-  const cluster = steadied(tests("cluster", (folder) => folder === "cluster", serving));
-  const interop = steadied(tests("interop", (folder) => folder === "interop", serving));
+  // The files of several folders form one run, so that no core waits for the last file of each.
+  const withServers = (...folders: readonly string[]) =>
+    steadied(tests(folders.join(" and "), (folder) => folders.includes(folder), serving));
   switch (name) {
     case "ok":
       return ok;
     case "cluster":
-      return [build, cluster];
     case "interop":
-      return [build, interop];
+      return [build, withServers(name)];
     case "all":
-      return [...ok, build, denoCheck(), runtime, ...sockets, cluster, interop];
+      return [...ok, build, denoCheck(), [runtime, ...sockets], withServers("cluster", "interop")];
     default:
       return undefined;
   }
 }
 
-async function runAll(todo: readonly Step[]): Promise<number> {
+async function runAll(todo: readonly Stage[]): Promise<number> {
   const sum = { passed: 0, failed: 0, skipped: 0 };
   const lines: string[] = [];
-  for (const step of todo) {
+  const runOne = async (step: Step): Promise<StepResult> => {
     console.log(`… ${step.name}`);
     const start = performance.now();
     const result = await step.run();
@@ -117,8 +146,13 @@ async function runAll(todo: readonly Step[]): Promise<number> {
     sum.passed += result.passed;
     sum.failed += result.failed;
     sum.skipped += result.skipped;
+    return result;
+  };
+  for (const stage of todo) {
+    const steps = [stage].flat();
+    const [first] = await Promise.all(steps.map(runOne));
     // Tests of an old binary would show nothing about the current source.
-    if (step.name === "build" && result.failed > 0) break;
+    if (steps[0]?.name === "build" && first?.failed !== 0) break;
   }
   const refused = mustNotSkip && sum.skipped > 0;
   console.log(["", "Summary", ...lines].join("\n"));
@@ -214,17 +248,19 @@ async function bunTest(
   const folder = mkdtempSync(join(tmpdir(), "pgpool-gate-"));
   const report = join(folder, "junit.xml");
   try {
-    const { ok } = await execute(
+    const { ok, output } = await execute(
       [
         "bun",
         "test",
         ...[`--parallel=${pace.files}`, `--timeout=${pace.seconds * 1000}`, "--only-failures"],
+        ...(pace.options ?? []),
         ...["--reporter=junit", `--reporter-outfile=${report}`],
         ...files.map((file) => `./${file}`),
       ],
       // ends a test that hangs; a busy machine may need several times the usual time
-      { show: true, minutes: 90, env },
+      { show: pace.isHeldBack !== true, minutes: 90, env },
     );
+    process.stdout.write(output);
     if (!existsSync(report)) return failure("bun test ended without a report");
     return readReport(readFileSync(report, "utf8"), { files, ok });
   } finally {
