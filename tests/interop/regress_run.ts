@@ -123,6 +123,7 @@ export async function runSuite(
   [first = [], ...others]: readonly (readonly string[])[],
 ): Promise<SuiteRun> {
   for (const server of place.separate) await makeDatabase(server);
+  if (place.way === "native") for (const server of place.separate) await makeTempSchemas(server);
   // The server reads data from this directory and writes beside it, so it must own both.
   const folder = scope.makeDir(`regress-${place.way}`);
   await mustRun(["cp", "-r", suite.regress, join(folder, "input")]);
@@ -197,6 +198,18 @@ async function makeDatabase(primary: Postgres): Promise<void> {
   for (const [name, value] of Object.entries(settings)) {
     await primary.sql(`ALTER DATABASE regression SET ${name} TO '${value}'`, "postgres");
   }
+}
+
+/**
+ * Makes the temporary schema of each backend slot that the tests may get. create_index asks one node for the
+ * name of its own and sends that to all, and sessions that begin together get other slots on each node.
+ */
+async function makeTempSchemas(server: Postgres): Promise<void> {
+  const schemas = Array.from(
+    { length: 100 },
+    (_, i) => `CREATE SCHEMA pg_temp_${i + 1}; CREATE SCHEMA pg_toast_temp_${i + 1};`,
+  );
+  await server.sql(`SET allow_system_table_mods = on; ${schemas.join(" ")}`, "regression");
 }
 
 export type Comparison = {
