@@ -6,6 +6,7 @@
  * texts and not hashes, since a client could make two texts with the same hash.
  */
 
+import { bytePatternOf, matchesBytes } from "../core/sql/byte_pattern.ts";
 import { factsOf, type ParseOutcome, type StatementFacts } from "../core/sql/facts.ts";
 import { statementsOf } from "../core/sql/parse_tree.ts";
 import type { RewriteContext, Rewriting } from "../core/sql/rewrite.ts";
@@ -13,7 +14,7 @@ import { editsAlike, RewritingPattern } from "../core/sql/rewrite_pattern.ts";
 import { planRewriting } from "../core/sql/rewrite_plan.ts";
 import { condensedShapeOf, type Shape, shapeOf } from "../core/sql/shape.ts";
 import type { TableColumns } from "../core/sql/table_columns.ts";
-import { PatternMemory, TextPattern } from "../core/sql/text_pattern.ts";
+import { PatternMemory } from "../core/sql/text_pattern.ts";
 import { TokenText, tokensOf } from "../core/sql/tokens.ts";
 import { TwoGenerations } from "./cache/two_generations.ts";
 import { compileGrammar, Grammar } from "./grammar.ts";
@@ -67,6 +68,7 @@ export class StatementParser {
   #grammar: Grammar | undefined;
   #reloading: Promise<void> | undefined;
   readonly #byPattern = new PatternMemory<StatementFacts>();
+  readonly #bytePatterns = new WeakMap<StatementFacts, Uint8Array>();
   readonly #byText = newMemory(CACHED_TEXTS_MAX);
   readonly #byShape = newMemory(CACHED_SHAPES_MAX);
   readonly #rewritings = new TwoGenerations<readonly KnownRewriting[]>({
@@ -105,13 +107,16 @@ export class StatementParser {
     return this.#factsBehindText(sql, standardStrings);
   }
 
-  /** Texts that match this pattern have the same facts as this one. */
-  patternOf(sql: string): TextPattern {
-    const known = this.#byPattern.patternOf(sql);
-    if (known !== undefined) return known;
-    const shape = sql.length <= TEXT_REMEMBERED_MAX ? shapeOf(sql) : undefined;
-    const made = shape?.shareable ? TextPattern.of(sql, hasShape(shape.text)) : undefined;
-    return made ?? TextPattern.only(sql);
+  /** Texts that match this pattern are routed like this one. Clients that send such texts share it. */
+  patternOf(sql: string): Uint8Array | undefined {
+    const facts = this.facts(sql);
+    const known = this.#bytePatterns.get(facts);
+    const bytes = Buffer.from(sql);
+    if (known !== undefined && matchesBytes(known, bytes, 0, bytes.length)) return known;
+    const { text, shareable } = shapeOf(sql);
+    const made = bytePatternOf(sql, shareable ? hasShape(text) : () => false);
+    if (made !== undefined) this.#bytePatterns.set(facts, made);
+    return made;
   }
 
   /**

@@ -5,9 +5,9 @@
  */
 
 /** A number with more digits may not fit int4. */
-const DIGITS_MAX = 9;
+export const DIGITS_MAX = 9;
 /** Integers that are not part of a name, a parameter or another number. */
-const numbers = /(?<![\w$.\x80-\uffff])\d{1,9}(?![\w$.\x80-\uffff])/g;
+export const integers = /(?<![\w$.\x80-\uffff])\d{1,9}(?![\w$.\x80-\uffff])/g;
 
 export class TextPattern {
   /** The text before, between and after the numbers. */
@@ -22,15 +22,10 @@ export class TextPattern {
    * returns whether another text has the same shape as this one.
    */
   static of(text: string, isSame: (other: string) => boolean): TextPattern | undefined {
-    const parts = text.split(numbers);
+    const parts = text.split(integers);
     if (parts.length < 2) return undefined;
     const doNotMatter = isSame(parts.join("8")) && isSame(parts.join("902345671"));
     return doNotMatter ? new TextPattern(parts) : undefined;
-  }
-
-  /** The pattern that only this text matches. */
-  static only(text: string): TextPattern {
-    return new TextPattern([text]);
   }
 
   matches(text: string): boolean {
@@ -48,49 +43,6 @@ export class TextPattern {
     }
     return at === text.length;
   }
-
-  /**
-   * The text as bytes, with `NUMBER` for each number. Undefined when it has other characters than those of
-   * ASCII, which have several encodings.
-   */
-  get bytes(): Uint8Array | undefined {
-    this.#bytes ??= this.#encode();
-    return this.#bytes;
-  }
-  #bytes: Uint8Array | undefined;
-
-  #encode(): Uint8Array | undefined {
-    const text = this.#parts.join("\0");
-    const bytes = encoder.encode(text);
-    if (bytes.length > text.length) return undefined;
-    for (let at = bytes.indexOf(0); at >= 0; at = bytes.indexOf(0, at + 1)) bytes[at] = NUMBER;
-    return bytes;
-  }
-}
-
-const encoder = new TextEncoder();
-/** Stands for a number in the bytes of a pattern. */
-const NUMBER = 0xff;
-
-/** Whether the text in `bytes` that begins at `from` and ends at `to` has this pattern. */
-export function matchesBytes(
-  pattern: Uint8Array,
-  bytes: Uint8Array,
-  from: number,
-  to: number,
-): boolean {
-  let at = from;
-  for (let index = 0; index < pattern.length; index++) {
-    const expected = pattern[index] as number;
-    if (expected !== NUMBER) {
-      if (bytes[at++] !== expected) return false;
-      continue;
-    }
-    const digitsAt = at;
-    while (isDigit(bytes[at] as number)) at++;
-    if (at === digitsAt || at - digitsAt > DIGITS_MAX) return false;
-  }
-  return at === to;
 }
 
 /** Past the end of a text the code is NaN. */
@@ -112,20 +64,11 @@ export class PatternMemory<V> {
   readonly #misses = new Uint8Array(SLOTS);
 
   get(text: string): V | undefined {
-    return this.#find(text)?.value;
-  }
-
-  /** The pattern by which `get` finds this text. */
-  patternOf(text: string): TextPattern | undefined {
-    return this.#find(text)?.pattern;
-  }
-
-  #find(text: string): Known<V> | undefined {
     const slot = slotOf(text);
     const newer = this.#newer[slot];
-    if (newer === undefined || newer.pattern.matches(text)) return newer;
+    if (newer === undefined || newer.pattern.matches(text)) return newer?.value;
     const older = this.#older[slot];
-    return older?.pattern.matches(text) ? older : undefined;
+    return older?.pattern.matches(text) ? older.value : undefined;
   }
 
   /**

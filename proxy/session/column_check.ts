@@ -21,6 +21,21 @@ import type { Prepared } from "./statements.ts";
 /** `same`: the statement may be used on the node. `wait`: the session waits, and must ask again. */
 export type Verdict = "same" | "wait" | "changed";
 
+/**
+ * The result without a question when a client has left the statement on this shared connection. Undefined when
+ * none has, or when the columns are not known.
+ */
+export function keptVerdict(
+  { ports, router }: SessionContext,
+  { shared, columns, facts }: Prepared,
+  link: NodeLink,
+): "same" | "changed" | undefined {
+  const found = shared && ports.statements?.find(link, shared);
+  if (found === undefined) return undefined;
+  if (columns !== undefined && found.columns === undefined && mayChange(facts)) return undefined;
+  return areSame(columns, found.columns, router.replaysWal) ? "same" : "changed";
+}
+
 export class ColumnCheck {
   readonly #session: SessionContext;
   readonly #parses: RepeatedParses;
@@ -51,7 +66,8 @@ export class ColumnCheck {
       return areSame(statement.columns, found.columns, replaysWal) ? "same" : "changed";
     }
     if (statement.hasNoParse || isHere) return "same";
-    const kept = this.#kept(statement, link);
+    const kept = keptVerdict(this.#session, statement, link);
+    if (kept === "same") statement.on.push(link);
     if (kept !== undefined) return kept;
     const source = statement.on.find((each) => this.#session.nodes.canAsk(each));
     const isKnown = statement.columns !== undefined;
@@ -76,22 +92,6 @@ export class ColumnCheck {
   #mayEnd({ status, inSegment }: NodeLink): boolean {
     const { nodes, segment } = this.#session;
     return nodes.areShared && status === IDLE && (!inSegment || segment.isBlind);
-  }
-
-  /**
-   * Returns the result without a question when another client has left the statement on this connection.
-   * Undefined when none has, or when the columns are not known.
-   */
-  #kept(statement: Prepared, link: NodeLink): Verdict | undefined {
-    const { shared, columns } = statement;
-    const found = shared && this.#session.ports.statements?.find(link, shared);
-    if (found === undefined) return undefined;
-    const isKnown =
-      columns === undefined || found.columns !== undefined || !mayChange(statement.facts);
-    if (!isKnown) return undefined;
-    if (!areSame(columns, found.columns, this.#session.router.replaysWal)) return "changed";
-    statement.on.push(link);
-    return "same";
   }
 
   /** Returns a function that reads the node's answer to a Describe of the statement, and remembers the columns. */

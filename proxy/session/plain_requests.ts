@@ -1,7 +1,7 @@
 /**
  * Sends plain statements as whole requests while no other answer is expected. Such a statement changes nothing in
  * the session but the state of its transaction. So there is one routing decision for the request, its bytes are
- * sent unchanged, and one `DueResponse` stands for all its messages. `Replies` passes on the usual answer
+ * sent in one piece, and one `DueResponse` stands for all its messages. `Replies` passes on the usual answer
  * as a whole. After any other answer each message of the request is handled alone, as usual.
  */
 import type { StatementFacts } from "../../core/sql/facts.ts";
@@ -9,6 +9,7 @@ import type { Protocol } from "../routing/route.ts";
 import type { RouteReason } from "../routing/routes.ts";
 import { OUTSIDE, type Stage, stageOf } from "../routing/stage.ts";
 import type { ClientNames } from "./client_names.ts";
+import { keptVerdict } from "./column_check.ts";
 import { FAILED, IDLE, IN_TRANSACTION, type NodeLink } from "./due_response.ts";
 import { begins } from "./effects.ts";
 import { text } from "./messages.ts";
@@ -16,6 +17,7 @@ import type { SessionContext } from "./ports.ts";
 import type { Questions } from "./questions.ts";
 import { RecentParses } from "./recent_parses.ts";
 import { type PlainRequest, RepeatedRequests, type RequestSender } from "./repeated_requests.ts";
+import { renamed } from "./shared_statements.ts";
 import { type StatementRequest, statementRequestAt } from "./statement_request.ts";
 import { Portal, type Prepared } from "./statements.ts";
 import { endsTransaction } from "./transaction_ends.ts";
@@ -113,8 +115,14 @@ export class PlainRequests implements RequestSender {
     const link = this.#decide(facts, sql, "extended");
     if (typeof link === "string") return link;
     if (request.parse === undefined && !statement.on.includes(link)) {
-      this.#toBring = statement;
-      return "usual";
+      const { nodes } = this.#session;
+      // Only the connection that the client gets shows whether it has the statement.
+      if (statement.shared !== undefined && !nodes.mayFollow(nodes.only(link), link))
+        return "waits";
+      if (keptVerdict(this.#session, statement, link) !== "same") {
+        this.#toBring = statement;
+        return "usual";
+      }
     }
     const unit = { request, statement };
     return this.#send(this.#requestOf(sql, facts, link, stage, unit), bytes, at, request.end);
@@ -144,7 +152,12 @@ export class PlainRequests implements RequestSender {
     if (unit !== undefined) ports.notes.sent(link, "Bind", sql, facts, why);
     ports.notes.sent(link, unit === undefined ? "" : "Execute", sql, facts, why);
     this.expect(request);
-    out.pass(link, at, end);
+    if (unit?.statement.shared === undefined) out.pass(link, at, end);
+    else {
+      const { nameAt } = unit.request;
+      const { nameThere } = unit.statement;
+      out.put(nodes.only(link), renamed(bytes.subarray(at, end), nameAt - at, nameThere), end);
+    }
     if (at === 0 && end === bytes.length) this.repeated.sent(request, bytes);
     return "sent";
   }
@@ -222,7 +235,8 @@ export class PlainRequests implements RequestSender {
     if (!this.#isPlain(facts, stage)) return false;
     if (unit === undefined || unit.request.parse !== undefined) return true;
     const { statement } = unit;
-    return this.#named(statement.name) === statement && statement.on.includes(link);
+    if (this.#named(statement.name) !== statement) return false;
+    return statement.shared !== undefined || statement.on.includes(link);
   }
 
   /**
@@ -255,14 +269,14 @@ export class PlainRequests implements RequestSender {
     return this.#named(nameAt + 1 === valuesAt ? "" : text(bytes, nameAt, valuesAt - 1));
   }
 
-  /** The statement of this name, if a server has confirmed it and its Bind can be sent unchanged. */
+  /** The statement of this name, if a server has confirmed it and its Bind needs no question. */
   #named(name: string): Prepared | undefined {
     const statement = this.#names.statements.parsed(name);
     if (statement === undefined) return undefined;
     const isKnown = statement.state === "confirmed" && statement.origin === "parse";
     // A client that describes a named statement must get the same columns as before.
     const isDescribed = name === "" || statement.columns !== undefined;
-    return isKnown && isDescribed && statement.shared === undefined ? statement : undefined;
+    return isKnown && isDescribed ? statement : undefined;
   }
 
   /** The one node for the statement; "usual" when there are several, or when it lacks the transaction. */

@@ -5,6 +5,7 @@
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import type { RouteReason } from "../routing/routes.ts";
 import { OUTSIDE, type Stage } from "../routing/stage.ts";
+import { keptVerdict } from "./column_check.ts";
 import type { NodeLink } from "./due_response.ts";
 import { begins } from "./effects.ts";
 import { text } from "./messages.ts";
@@ -126,7 +127,7 @@ export class RepeatedRequests implements RelayHost<PlainRequest> {
     if (unit !== undefined && !this.#staysOnNode(unit)) return false;
     if (this.#kinds === undefined) this.#kinds = [request];
     else this.#kinds.push(request);
-    const form = unit?.request ?? session.router.patternOf(sql)?.bytes;
+    const form = unit?.request ?? session.router.patternOf(sql);
     if (form === undefined) return false;
     this.#relay ??= new RequestRelay({
       host: this,
@@ -134,16 +135,17 @@ export class RepeatedRequests implements RelayHost<PlainRequest> {
       isShared: session.nodes.areShared,
       reportsEachRead: session.cache !== undefined,
     });
-    this.#relay.learn(request, bytes, form);
+    this.#relay.learn(request, bytes, form, unit?.statement.shared?.name);
     return true;
   }
 
   /**
-   * Whether the node will have the statement for the next such request. Other relayed requests replace the
-   * unnamed statement, and the next shared connection may lack a named one.
+   * Whether the node may have the statement for the next such request. Other relayed requests replace the
+   * unnamed statement, and a shared connection keeps only those with a name of pgpool.
    */
   #staysOnNode({ request, statement }: NonNullable<PlainRequest["unit"]>): boolean {
-    return request.parse !== undefined || (statement.name !== "" && !this.#session.nodes.areShared);
+    if (request.parse !== undefined || statement.shared !== undefined) return true;
+    return statement.name !== "" && !this.#session.nodes.areShared;
   }
 
   // ---------------------------------------------------------------- what the relay asks for
@@ -164,6 +166,10 @@ export class RepeatedRequests implements RelayHost<PlainRequest> {
   hold({ link }: PlainRequest): boolean {
     const { nodes, ports } = this.#session;
     return ports.leases?.hold(nodes.only(link)) ?? true;
+  }
+
+  hasShared({ unit, link }: PlainRequest): boolean {
+    return unit !== undefined && keptVerdict(this.#session, unit.statement, link) === "same";
   }
 
   note(request: PlainRequest, bytes: Uint8Array): RepetitionCounter | undefined {

@@ -1,10 +1,11 @@
-/** Recognizes a request that differs from an earlier one only in its integers, or in the values of its Bind. */
-import { isDigit, matchesBytes } from "../../core/sql/text_pattern.ts";
+/** Recognizes a request that differs from an earlier one only in its constants, or in the values of its Bind. */
+import { matchesBytes, mayBeginConstant } from "../../core/sql/byte_pattern.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
 import { int32 } from "./server_frames.ts";
+import { renamed } from "./shared_statements.ts";
 import type { StatementRequest } from "./statement_request.ts";
 
-/** The pattern of the text of a Query (`TextPattern.bytes`), or the messages of the extended protocol. */
+/** The pattern of the text of a Query (`bytePatternOf`), or the messages of the extended protocol. */
 export type RequestForm = Uint8Array | StatementRequest;
 
 export class RequestPattern {
@@ -30,7 +31,7 @@ export class RequestPattern {
   }
 
   matches(bytes: Uint8Array): boolean {
-    if (this.#text !== undefined) return isQuery(this.#text, bytes);
+    if (this.#text !== undefined) return isQueryOf(this.#text, bytes);
     const before = this.#copy;
     const bindAt = this.#bindAt;
     const headSize = this.#headSize;
@@ -61,7 +62,38 @@ export class RequestPattern {
   }
 }
 
-function isQuery(text: Uint8Array, bytes: Uint8Array): boolean {
+/** Puts another name of the statement into requests of one pattern that begin with a Bind. */
+export class Renaming {
+  /** The last request with the other name. A server has answered it before it is changed. */
+  #sent: Uint8Array;
+  /** The position of the values in the client's requests, and how much longer the other name is. */
+  readonly #valuesAt: number;
+  readonly #growth: number;
+
+  constructor(request: Uint8Array, { nameAt, valuesAt }: StatementRequest, name: string) {
+    this.#sent = new Uint8Array(renamed(request, nameAt, name));
+    this.#valuesAt = valuesAt;
+    this.#growth = this.#sent.length - request.length;
+  }
+
+  of(request: Uint8Array): Uint8Array {
+    const growth = this.#growth;
+    const size = request.length + growth;
+    if (size !== this.#sent.length) {
+      const before = this.#sent;
+      this.#sent = new Uint8Array(size);
+      for (let at = 0; at < this.#valuesAt + growth; at++) this.#sent[at] = before[at] as number;
+    }
+    const sent = this.#sent;
+    const length = int32(request, 1) + growth;
+    for (let at = 1; at <= 4; at++) sent[at] = length >>> (32 - 8 * at);
+    for (let at = this.#valuesAt; at < request.length; at++)
+      sent[at + growth] = request[at] as number;
+    return sent;
+  }
+}
+
+function isQueryOf(text: Uint8Array, bytes: Uint8Array): boolean {
   const textEnd = bytes.length - 1;
   if (bytes[0] !== FRONTEND.Query || int32(bytes, 1) !== textEnd || bytes[textEnd] !== 0)
     return false;
@@ -70,14 +102,14 @@ function isQuery(text: Uint8Array, bytes: Uint8Array): boolean {
 
 /**
  * A number that is the same for all requests of one pattern, and mostly differs for others. It is made of the
- * name in a Bind, of the text of a Parse, or of the text of a Query up to its first digit.
+ * name in a Bind, of the text of a Parse, or of the text of a Query up to its first constant.
  */
 export function requestKey(bytes: Uint8Array): number {
-  const endsAtDigit = bytes[0] === FRONTEND.Query;
+  const isQuery = bytes[0] === FRONTEND.Query;
   let key = 0;
-  for (let at = endsAtDigit ? 5 : 6; at < bytes.length; at++) {
+  for (let at = isQuery ? 5 : 6; at < bytes.length; at++) {
     const byte = bytes[at] as number;
-    if (byte === 0 || (endsAtDigit && isDigit(byte))) break;
+    if (byte === 0 || (isQuery && mayBeginConstant(byte))) break;
     key = (key * 31 + byte) & 0xff_ffff;
   }
   return key;

@@ -10,7 +10,7 @@
 import { OUTSIDE, type Stage } from "../routing/stage.ts";
 import { type ByteSink, IDLE, IN_TRANSACTION, type NodeLink, nobody } from "./due_response.ts";
 import { areCurrent, type RouteGrounds } from "./remembered_routes.ts";
-import { type RequestForm, RequestPattern, requestKey } from "./request_pattern.ts";
+import { Renaming, type RequestForm, RequestPattern, requestKey } from "./request_pattern.ts";
 import { isUsualAnswer } from "./usual_answer.ts";
 
 /** In bytes. Comparing longer requests takes more time than deciding on them again. */
@@ -35,6 +35,8 @@ export interface RelayHost<Kind> {
   check(kind: Kind): RouteGrounds | undefined;
   /** Whether the session has a connection to the node. Otherwise it waits for one from now on. */
   hold(kind: Kind): boolean;
+  /** Whether the connection that the session has now has the shared statement, with the same columns. */
+  hasShared(kind: Kind): boolean;
   /** The request is about to be sent. Returns what counts the next ones, unless each must be told here. */
   note(kind: Kind, request: Uint8Array): RepetitionCounter | undefined;
   /** This request was sent last, and was only counted. */
@@ -57,6 +59,8 @@ class KnownRequest<Kind extends RequestKind> extends RequestPattern {
   readonly link: NodeLink;
   readonly stage: Stage;
   readonly replacesUnnamed: boolean;
+  /** Undefined unless servers have the statement under a name of pgpool. */
+  readonly renaming: Renaming | undefined;
   /** The relay's `#period` in which this kind was last checked. The next four fields hold only in that period. */
   period = -1;
   grounds: RouteGrounds | undefined;
@@ -66,12 +70,14 @@ class KnownRequest<Kind extends RequestKind> extends RequestPattern {
   /** The relay's `#transaction` in which such a request has last succeeded. */
   transaction = -1;
 
-  constructor(kind: Kind, request: Uint8Array, form: RequestForm) {
+  constructor(kind: Kind, request: Uint8Array, form: RequestForm, nameThere: string | undefined) {
     super(request, form);
     this.kind = kind;
     this.link = kind.link;
     this.stage = kind.stage;
     this.replacesUnnamed = form instanceof Uint8Array || form.parse !== undefined;
+    const isRenamed = nameThere !== undefined && !(form instanceof Uint8Array);
+    this.renaming = isRenamed ? new Renaming(request, form, nameThere) : undefined;
   }
 }
 
@@ -121,9 +127,9 @@ export class RequestRelay<Kind extends RequestKind = RequestKind> {
     this.#reportsEachRead = options.reportsEachRead;
   }
 
-  /** Requests like this one are relayed from now on. */
-  learn(kind: Kind, request: Uint8Array, form: RequestForm): void {
-    this.#last = new KnownRequest(kind, request, form);
+  /** Requests like this one are relayed from now on. `nameThere` is the name of their statement if it is shared. */
+  learn(kind: Kind, request: Uint8Array, form: RequestForm, nameThere?: string): void {
+    this.#last = new KnownRequest(kind, request, form, nameThere);
     this.#known.push(this.#last);
     this.#keys.push(requestKey(request) + kind.stage);
   }
@@ -149,9 +155,11 @@ export class RequestRelay<Kind extends RequestKind = RequestKind> {
     if (state === "waiting" || state === "sent" || bytes.length > RELAYED_SIZE_MAX) return false;
     const known = this.#find(bytes);
     if (known === undefined || !this.#isValid(known)) return false;
+    const isHeld = !this.#isShared || this.#hold(known);
+    if (isHeld && !this.#hasStatement(known)) return false;
     this.#last = known;
     known.keep(bytes);
-    if (!this.#isShared || this.#hold(known)) this.#send(known, bytes);
+    if (isHeld) this.#send(known, bytes);
     else this.#state = "waiting";
     if (this.#reportsEachRead) this.catchUp();
     return true;
@@ -195,8 +203,13 @@ export class RequestRelay<Kind extends RequestKind = RequestKind> {
   sendWaiting(node: ByteSink): boolean {
     const last = this.#last;
     if (this.#state !== "waiting" || last?.node !== node || !this.#isValid(last)) return false;
+    if (!this.#hasStatement(last)) return false;
     this.#send(last, last.request);
     return true;
+  }
+
+  #hasStatement({ renaming, kind }: KnownRequest<Kind>): boolean {
+    return renaming === undefined || this.#host.hasShared(kind);
   }
 
   #send(known: KnownRequest<Kind>, request: Uint8Array): void {
@@ -206,7 +219,7 @@ export class RequestRelay<Kind extends RequestKind = RequestKind> {
     this.#state = "sent";
     this.#link = known.link;
     this.#next = known.next;
-    if (known.node.send(request)) return;
+    if (known.node.send(known.renaming?.of(request) ?? request)) return;
     this.catchUp();
     this.#host.slowDown("node");
   }
@@ -233,7 +246,8 @@ export class RequestRelay<Kind extends RequestKind = RequestKind> {
     if (this.#stage === OUTSIDE) {
       this.#transaction++;
       this.#begin = last;
-    } else last.transaction = this.#transaction;
+    }
+    last.transaction = this.#transaction;
     this.#answered = last;
     this.#stage = this.#next;
   }
@@ -246,16 +260,21 @@ export class RequestRelay<Kind extends RequestKind = RequestKind> {
     const host = this.#host;
     const unnamed = this.#unnamed;
     const { inTransaction } = this;
+    const isUnnamedOpen = (state === "sent" && unnamed === last) || this.#isInTransaction(unnamed);
     this.#state = "unchecked";
     this.#stage = OUTSIDE;
     this.#period++;
     this.#unnamed = undefined;
     if (inTransaction) this.#tellTransaction();
-    if (unnamed !== undefined)
-      host.replaceUnnamed(unnamed.kind, !inTransaction && state !== "sent");
+    if (unnamed !== undefined) host.replaceUnnamed(unnamed.kind, !isUnnamedOpen);
     if (state === "waiting") host.stall(last.request);
     else if (last.counter !== undefined) host.noteLast(last.kind, last.request);
     if (state === "sent") host.expect(last.kind, last.request);
+  }
+
+  /** Whether such a request has succeeded in the open transaction. */
+  #isInTransaction(known: KnownRequest<Kind> | undefined): boolean {
+    return this.inTransaction && known?.transaction === this.#transaction;
   }
 
   /** The order of the statements does not count, except that the last one leaves its portal. */
@@ -264,7 +283,8 @@ export class RequestRelay<Kind extends RequestKind = RequestKind> {
     const answered = this.#answered as KnownRequest<Kind>;
     this.#host.ran(begin.kind);
     for (const known of this.#known) {
-      if (known.transaction === this.#transaction && known !== answered) this.#host.ran(known.kind);
+      const isBetween = known !== begin && known !== answered;
+      if (isBetween && known.transaction === this.#transaction) this.#host.ran(known.kind);
     }
     if (answered !== begin) this.#host.ran(answered.kind);
   }

@@ -8,7 +8,6 @@ import type { Log, Random } from "../../core/ports.ts";
 import { ownSet } from "../../core/shared_empty.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import { showsPrepared } from "../../core/sql/session_objects.ts";
-import type { TextPattern } from "../../core/sql/text_pattern.ts";
 import type { RecentWrites } from "../cache/recent_writes.ts";
 import type { RelationCache, SessionCatalog } from "../cache/relcache.ts";
 import type { StatementParser } from "../parser.ts";
@@ -187,8 +186,8 @@ export class SessionRouter {
     return this.#engine.parser.facts(sql, this.standardStrings);
   }
 
-  /** The pattern of texts with the same facts; undefined when these depend on more than the text. */
-  patternOf(sql: string): TextPattern | undefined {
+  /** The pattern of texts with the same route; undefined when there is none. */
+  patternOf(sql: string): Uint8Array | undefined {
     return this.standardStrings ? this.#engine.parser.patternOf(sql) : undefined;
   }
 

@@ -1,6 +1,7 @@
 /**
  * Lends the connections of a stage's servers to its session, as proxy/pooling does where clients share
- * them: for a transaction, or for a statement outside of one. Whoever gets one next finds nothing there.
+ * them: for a transaction, or for a statement outside of one. Whoever gets one next finds only the
+ * statements with names of pgpool there.
  */
 import { IDLE, type NodeLink } from "../../proxy/session/due_response.ts";
 import type { SharedConnections } from "../../proxy/session/ports.ts";
@@ -71,7 +72,8 @@ export class Lending {
       this.#learn(lent, server.sql.settings);
       this.#lent.delete(id);
       session.released(link);
-      server.sql.statements.clear();
+      for (const name of server.sql.statements.keys())
+        if (!name.startsWith("pgpool_")) server.sql.statements.delete(name);
       server.sql.portals.clear();
     }
   }

@@ -3,8 +3,32 @@ import fc from "fast-check";
 import { encodeBackend, errorResponse, noticeResponse } from "../../core/wire/backend.ts";
 import { int32At } from "../../core/wire/bytes.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
+import {
+  KeptStatements,
+  SharedStatements,
+  type StatementSharing,
+} from "../../proxy/session/shared_statements.ts";
 import { bind, closeOf, describeOf, execute, parse, query, sync } from "./model_scripts.ts";
 import { concat, Stage, type StageNode, type StageOptions } from "./stage.ts";
+
+/** What the shared connections of the present play have, by node. */
+let kept: KeptStatements[] = [];
+
+function sharing(): StatementSharing {
+  const known = new SharedStatements();
+  kept = [new KeptStatements(), new KeptStatements()];
+  return {
+    of: (parse) => known.of(parse, ""),
+    find: ({ id }, statement) => kept[id]?.find(statement),
+    renew: ({ id }, statement) => kept[id]?.renew(statement),
+    parsed({ id }, statement, hasFailed) {
+      kept[id]?.parsed(statement, !hasFailed);
+      return !hasFailed;
+    },
+    describe: ({ id }, statement, columns) => kept[id]?.describe(statement, columns),
+    doubt: ({ id }, statement) => kept[id]?.doubt(statement),
+  };
+}
 
 const notice = noticeResponse({ severity: "NOTICE", code: "00000", message: "hello" });
 const farewell = errorResponse({ severity: "FATAL", code: "57P01", message: "terminating" });
@@ -49,6 +73,11 @@ export const events = {
   "a quick node": (stage) => stage.nodeFull(readerOf(stage), false),
   "no free connection": (stage) => stage.lending?.setFull(true, stage.session),
   "a free connection": (stage) => stage.lending?.setFull(false, stage.session),
+  "connections without statements": ({ session, nodes, lending }) => {
+    if (lending === undefined || session.busy || session.inTransaction) return;
+    for (const each of kept) each.clear();
+    for (const { server } of nodes) server.sql.statements.clear();
+  },
   "a cancel request": (stage) => void stage.session.cancelWaiting(),
   "a detached node": (stage) => stage.setStatus(stage.nodes.length - 1, "down"),
   "another primary": (stage) => stage.promote(stage.nodes.at(-1) as StageNode),
@@ -95,6 +124,7 @@ export function play(options: StageOptions, steps: readonly Step[], way: Way) {
   };
   const stage = new Stage({
     ...options,
+    statements: options.shares ? sharing() : undefined,
     onNode: (node, bytes) => note(`node ${node}`, options.shares ? withoutParses(bytes) : bytes),
     onClient: (bytes) => note("client", bytes),
   });
@@ -117,7 +147,7 @@ export function play(options: StageOptions, steps: readonly Step[], way: Way) {
     act(() => events[after](stage));
     act(() => stage.settle());
   }
-  session.relayed?.catchUp();
+  session.nodesChanged();
   const { noted, dropped, ended } = stage;
   const { status, writing, wroteData, failure, isolation, snapshotNode } = stage.router.session;
   const routing = { status, writing, wroteData, failure, isolation, snapshotNode };

@@ -45,10 +45,9 @@ const calm = (count: number): Step[] =>
   Array.from({ length: count }, (_, at) => [10 ** at, "nothing", "nothing"]);
 const protocols = Object.keys(reads) as Protocol[];
 
-/** Prepared statements are not relayed over shared connections, which may lack them. */
 const setUps = protocols.flatMap((protocol) =>
   [1, 2].flatMap((nodes) =>
-    (protocol === "prepared" ? [false] : [false, true]).map((shares) => ({
+    [false, true].map((shares) => ({
       protocol,
       nodes,
       shares,
@@ -73,7 +72,7 @@ const mixedSetUps = setUps
   .filter(({ protocol }) => protocol === "simple")
   .map((setUp) => ({ ...setUp, protocol: "mixed" as Protocol }));
 
-test.each(mixedSetUps.filter(({ shares }) => !shares))("reads in turn are relayed: %j", (setUp) => {
+test.each(mixedSetUps)("reads in turn are relayed: %j", (setUp) => {
   const before = play({ ...setUp, steps: eachKind }, true).relayed;
   expect(play({ ...setUp, steps: [...eachKind, ...eachKind] }, true).relayed).toBe(
     before + eachKind.length,

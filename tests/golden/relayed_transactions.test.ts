@@ -43,12 +43,12 @@ const clusters: StageOptions[] = [
   { nodes: 2, settings: { load_balance_mode: "off" } },
   { nodes: 2 },
 ];
-/** Prepared statements are not relayed over shared connections, which may lack them. */
-const setUps: SetUp[] = clusters.flatMap((cluster) => [
-  ...(Object.keys(protocols) as Protocol[]).map((protocol) => ({ ...cluster, protocol })),
-  { ...cluster, protocol: "simple", shares: true },
-  { ...cluster, protocol: "extended", shares: true },
-]);
+const setUps: SetUp[] = clusters.flatMap((cluster) =>
+  (Object.keys(protocols) as Protocol[]).flatMap((protocol) => [
+    { ...cluster, protocol },
+    { ...cluster, protocol, shares: true },
+  ]),
+);
 
 const onPrimary = setUps.filter(({ nodes, settings }) => nodes === 1 || settings !== undefined);
 

@@ -1,7 +1,7 @@
 import { describe, expect, test } from "bun:test";
 import { nodeId } from "../../../core/cluster/state.ts";
+import { bytePatternOf } from "../../../core/sql/byte_pattern.ts";
 import { factsOf, type StatementFacts } from "../../../core/sql/facts.ts";
-import { TextPattern } from "../../../core/sql/text_pattern.ts";
 import { commandComplete, readyForQuery } from "../../../core/wire/backend.ts";
 import { OUTSIDE } from "../../../proxy/routing/stage.ts";
 import { NodeLink } from "../../../proxy/session/due_response.ts";
@@ -52,7 +52,7 @@ function stage() {
     stream: { isAtRest: true },
     unanswered: { begin() {}, add() {} },
     router: {
-      patternOf: (sql: string) => TextPattern.of(sql, () => true) ?? TextPattern.only(sql),
+      patternOf: (sql: string) => bytePatternOf(sql, () => true),
       groundsOf: () => grounds,
       knownReason: () => world.reason,
       knownNode: () => (world.isRouteKnown ? link.id : undefined),
@@ -111,7 +111,8 @@ describe("a Query like the one before is sent", () => {
     [`${byId}1`, `${byId}x`, false],
     [`${byId}1`, `${byId}1; DELETE FROM t`, false],
     ["SELECT now()", "SELECT now(", false],
-    ["SELECT 'é'", "SELECT 'é'", false], // in which encoding?
+    ["SELECT 'é'", "SELECT 'ü'", true],
+    ["SELECT é", "SELECT é", false], // in which encoding?
     [`SELECT '${"x".repeat(5000)}'`, `SELECT '${"x".repeat(5000)}'`, false], // comparing it takes longer
   ])("after %s: %s: %p", (before, sql, isSent) => {
     const { send, world } = afterQuery(before);
@@ -252,11 +253,11 @@ describe("several kinds of reads", () => {
     expect(relayedOf(session, inTurn(10, 2, 100))).toBe(10);
   });
 
-  test("texts with ever other strings leave room for them", () => {
+  test("texts with ever other fractions leave room for them", () => {
     const session = stage();
     relayedOf(
       session,
-      [...Array(40).keys()].map((at) => `SELECT 'a${at}'`),
+      [...Array(40).keys()].map((at) => `SELECT 0.${at}`),
     );
     relayedOf(session, inTurn(3, 3));
     expect(relayedOf(session, inTurn(6, 3))).toBe(6);

@@ -1,0 +1,74 @@
+/**
+ * The bytes of a text with placeholders for its integers and plain strings. A message can be compared with them
+ * without being decoded. A string may be a word such as 'now' in one matching text and not in another, so a pattern
+ * does not tell whether a statement depends on the time.
+ */
+import { DIGITS_MAX, integers, isDigit } from "./text_pattern.ts";
+
+/** These bytes stand for a number and for what is between the quotes of a string. They are not ASCII. */
+const NUMBER = 0xff;
+const STRING = 0xfe;
+const QUOTE = 0x27;
+const BACKSLASH = 0x5c;
+
+const tokens = new RegExp(`("[^"]*"|'[^']*'|${integers.source})`);
+/** Behind a comment or a dollar sign a quote may begin no string, and behind a letter one with other rules. */
+const hidesStrings = /--|\/\*|\$|[\w&]$/;
+
+/**
+ * `isSame` returns whether another text has the same shape as this one. Constants that matter stay in the pattern.
+ * Undefined when a character stays that is not ASCII, as it has several encodings.
+ */
+export function bytePatternOf(
+  text: string,
+  isSame: (other: string) => boolean,
+): Uint8Array | undefined {
+  // Tokens have the odd indexes.
+  const parts = text.split(tokens);
+  const isPlain = (part: string, at: number) =>
+    at % 2 === 1 || !hidesStrings.test(parts[at + 1]?.[0] === "'" ? part : `${part} `);
+  const filled = (number: string | undefined, string: string | undefined) =>
+    parts
+      .map((part, at) => {
+        if (at % 2 === 0 || part[0] === '"') return part;
+        if (part[0] !== "'") return number ?? part;
+        return string === undefined ? part : `'${string}'`;
+      })
+      .join("");
+  const hasNumbers = isSame(filled("8", undefined)) && isSame(filled("902345671", undefined));
+  const hasStrings = parts.every(isPlain) && isSame(filled(undefined, "other"));
+  const kept = filled(hasNumbers ? "" : undefined, hasStrings ? "" : undefined);
+  if (/\P{ASCII}/u.test(kept) || text.includes("\0")) return undefined;
+  const [number, string] = [NUMBER, STRING].map((byte) => String.fromCharCode(byte));
+  const pattern = filled(hasNumbers ? number : undefined, hasStrings ? string : undefined);
+  return Uint8Array.from(pattern, (character) => character.charCodeAt(0));
+}
+
+/** Whether the text in `bytes` that begins at `from` and ends at `to` has this pattern. */
+export function matchesBytes(
+  pattern: Uint8Array,
+  bytes: Uint8Array,
+  from: number,
+  to: number,
+): boolean {
+  let at = from;
+  for (let index = 0; index < pattern.length; index++) {
+    const expected = pattern[index] as number;
+    if (expected < STRING) {
+      if (bytes[at++] !== expected) return false;
+    } else if (expected === STRING) {
+      while (at < to && !endsString(bytes[at] as number)) at++;
+    } else {
+      const digitsAt = at;
+      while (isDigit(bytes[at] as number)) at++;
+      if (at === digitsAt || at - digitsAt > DIGITS_MAX) return false;
+    }
+  }
+  return at === to;
+}
+
+/** Only the quote continues a pattern. A zero would end the text for the server. */
+const endsString = (byte: number): boolean => byte === QUOTE || byte === BACKSLASH || byte === 0;
+
+/** Whether the first placeholder of a pattern may begin at this byte of a text. */
+export const mayBeginConstant = (byte: number): boolean => isDigit(byte) || byte === QUOTE;
