@@ -1,4 +1,8 @@
-/** Data that the kernel does not accept yet, in order. Only small chunks are copied together. */
+/**
+ * Data that the kernel does not accept yet, in order. Lent chunks are copied, and small ones are copied
+ * together.
+ */
+import { isLent } from "./lent_memory.ts";
 
 /** Chunks below this size are copied together, as a system call costs more than the copy. */
 const smallBytes = 16 * 1024;
@@ -19,7 +23,7 @@ export class SendQueue {
   }
 
   push(chunk: Uint8Array): void {
-    this.#chunks.push(chunk);
+    this.#chunks.push(isLent(chunk) ? chunk.slice() : chunk);
     this.#bytes += chunk.length;
   }
 

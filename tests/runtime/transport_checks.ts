@@ -789,7 +789,37 @@ async function leaveStaleSocket(path: string): Promise<void> {
   execFileSync("python3", ["-c", script, path]);
 }
 
+/** Passes all chunks that `from.server` receives on to `to.client`, which reads only after the last one. */
+async function passToLateReader(from: Two, to: Two): Promise<void> {
+  const sent = block(1, 16 * 2 ** 20);
+  let passed = 0;
+  to.client.pause();
+  from.server.handler = {
+    onData(chunk) {
+      passed += chunk.length;
+      to.server.send(chunk);
+    },
+    onDrain() {},
+    onClose() {},
+  };
+  from.client.send(sent);
+  await until(() => passed === sent.length, "all chunks to be passed on");
+  to.client.resume();
+  await until(() => to.heardByClient.size === sent.length, "all bytes");
+  assert.ok(Buffer.concat(to.heardByClient.chunks).equals(sent), "the bytes are those sent");
+}
+
 const securedChecks: readonly Check[] = [
+  {
+    title: "received chunks that wait for a slow peer with TLS reach it unchanged",
+    run: ({ transport, certificates }) =>
+      withPair(transport, (plain) =>
+        withPair(transport, async (secured) => {
+          await secure(secured, serverTls(certificates), { ca: certificates.ca });
+          await passToLateReader(plain, secured);
+        }),
+      ),
+  },
   {
     title:
       "TLS on both sides: bytes pass, version and cipher are known, pause and resume still work",

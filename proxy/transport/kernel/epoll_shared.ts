@@ -2,6 +2,7 @@
  * The common parts of all sockets on one epoll descriptor: the handlers, and the buffers for reading and
  * sending.
  */
+import { markAsLent } from "../lent_memory.ts";
 import {
   EPOLL_CTL_ADD,
   EPOLL_CTL_DEL,
@@ -43,6 +44,7 @@ export class EpollShared {
   readonly #changeAt: ReturnType<typeof addressOf>;
 
   constructor(layout: EpollEventLayout) {
+    markAsLent(this.received.bytes);
     this.#eventWords = layout.size / 4;
     this.#dataWord = layout.data / 4;
     this.#events = new Int32Array(EVENTS_MAX * this.#eventWords);

@@ -53,10 +53,8 @@ export class EpollSocket implements StreamSocket, Watcher {
   send(bytes: Uint8Array): boolean {
     const sent = this.unsent > 0 ? 0 : this.#write(bytes);
     if (sent === bytes.length || !this.#isOpen) return true;
-    const rest = sent === 0 ? bytes : bytes.subarray(sent);
-    const isLent = rest.buffer === this.#shared.received.bytes.buffer;
     this.#queue ??= new SendQueue();
-    this.#queue.push(isLent ? rest.slice() : rest);
+    this.#queue.push(sent === 0 ? bytes : bytes.subarray(sent));
     this.#want(this.#events | EPOLLOUT);
     return false;
   }

@@ -3,6 +3,7 @@
  * received piece of any connection. A buffer returns to the ring when nobody reads it any more and no data
  * are being sent from it.
  */
+import { markAsLent } from "../lent_memory.ts";
 import { IORING_REGISTER_PBUF_RING, ioUringBuf, ioUringBufReg } from "./layout.ts";
 import { errorOf, type FixedMemory, fixedMemory } from "./libc.ts";
 import { highHalf, lowHalf, type Ring } from "./ring.ts";
@@ -35,6 +36,7 @@ export class ReceiveBuffers {
 
   /** Throws where the kernel knows no rings of buffers (before 5.19). */
   constructor(ring: Ring) {
+    markAsLent(this.memory.bytes);
     const memory = fixedMemory(COUNT * ioUringBuf.size);
     this.#ring = new Int32Array(memory.bytes.buffer);
     this.#ringTail = new Uint16Array(memory.bytes.buffer);

@@ -94,7 +94,7 @@ export class UringSocket implements StreamSocket, Subject, Sender {
   /** Adds data to the queue, from which they are sent later. */
   #enqueue(bytes: Uint8Array): void {
     this.#queue ??= new SendQueue();
-    this.#queue.push(this.#shared.isLent(bytes) ? bytes.slice() : bytes);
+    this.#queue.push(bytes);
     if (this.#sending === undefined && this.#next === undefined) this.#offerQueued();
   }
 
