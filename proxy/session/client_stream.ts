@@ -3,6 +3,7 @@
  * wait, this class stores it with all bytes behind it, and reads it again later. Long messages and the data
  * of COPY are sent on in pieces.
  */
+import { copyOfChunk } from "../transport/garbage.ts";
 import { BEGINNING_SIZE, WHOLE_SIZE_MAX } from "./messages.ts";
 import { PartialFrame } from "./partial_frame.ts";
 import type { Observer } from "./ports.ts";
@@ -143,13 +144,13 @@ export class ClientStream {
     const state = this.#state;
     if (state === "ended" || state === "leaving") return;
     if (state !== "ready") {
-      this.#backlog.push(chunk.slice());
+      this.#backlog.push(copyOfChunk(chunk));
       this.#session.ports.client.pause();
       return;
     }
     const { requests } = this.#session;
     if (this.#repeats(chunk) || requests.received?.(chunk) === true) return;
-    this.#walk(requests.keepsMessages && this.#partial === undefined ? chunk.slice() : chunk);
+    this.#walk(requests.keepsMessages && this.#partial === undefined ? copyOfChunk(chunk) : chunk);
   }
 
   #repeats(chunk: Uint8Array): boolean {
@@ -283,7 +284,7 @@ export class ClientStream {
       this.#backlog.unshift(rest);
       return; // the client is paused when it sends more
     }
-    this.#backlog.unshift(rest.slice());
+    this.#backlog.unshift(copyOfChunk(rest));
     ports.client.pause();
   }
 

@@ -1,3 +1,5 @@
+import { copyOfChunk, countGarbage } from "../transport/garbage.ts";
+
 /** The beginning of a message, until all of it has arrived. */
 export class PartialFrame {
   readonly #pieces: Uint8Array[];
@@ -6,7 +8,7 @@ export class PartialFrame {
 
   /** Copies the beginning of a message, which can be read when `needed` bytes have arrived. */
   constructor(bytes: Uint8Array, needed: number) {
-    this.#pieces = [bytes.slice()];
+    this.#pieces = [copyOfChunk(bytes)];
     this.#bytes = bytes.length;
     this.#needed = needed;
   }
@@ -15,7 +17,7 @@ export class PartialFrame {
   join(chunk: Uint8Array): Uint8Array | undefined {
     this.#bytes += chunk.length;
     if (this.#bytes < this.#needed) {
-      this.#pieces.push(chunk.slice());
+      this.#pieces.push(copyOfChunk(chunk));
       return undefined;
     }
     this.#pieces.push(chunk);
@@ -30,6 +32,7 @@ export class PartialFrame {
 
 /** Always copies, as the received bytes may be a small part of a large buffer. */
 export function joined(pieces: readonly Uint8Array[], size: number): Uint8Array {
+  countGarbage(size);
   const whole = new Uint8Array(size);
   let at = 0;
   for (const piece of pieces) {

@@ -27,6 +27,7 @@ import type {
   Transport,
 } from "./conn.ts";
 import { asError, Delivery, lingerMs } from "./delivery.ts";
+import { countGarbage } from "./garbage.ts";
 import { alpnMissing, plainBytesBeforeTls, postgresqlAlpn, tlsFailure } from "./handshake.ts";
 import { type DialAddress, truthful } from "./refusal.ts";
 import { SendQueue } from "./send_queue.ts";
@@ -83,6 +84,7 @@ class BunConn implements Conn {
     data(socket, chunk) {
       const conn = socket.data;
       if (conn !== undefined) conn.#delivery.data(chunk);
+      countGarbage(chunk.length); // Bun allocates each chunk
     },
     drain(socket) {
       const conn = socket.data;

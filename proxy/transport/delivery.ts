@@ -3,6 +3,7 @@
  * is paused, `onClose` once at the end, and no exceptions in the runtime's code.
  */
 import type { ConnHandler } from "./conn.ts";
+import { copyOfChunk } from "./garbage.ts";
 
 /**
  * How long a peer may take to read the last data and to close the connection too. It is longer than a round
@@ -65,7 +66,7 @@ export class Delivery {
   /** `chunk` is copied if it is needed after this call. */
   data(chunk: Uint8Array): void {
     if (this.#held !== undefined) {
-      this.#held.push(chunk.slice());
+      this.#held.push(copyOfChunk(chunk));
       return;
     }
     if (this.#muted) return;

@@ -2,6 +2,7 @@
  * Data that the kernel does not accept yet, in order. Lent chunks are copied, and small ones are copied
  * together.
  */
+import { copyOfChunk, countGarbage } from "./garbage.ts";
 import { isLent } from "./lent_memory.ts";
 
 /** Chunks below this size are copied together, as a system call costs more than the copy. */
@@ -23,7 +24,7 @@ export class SendQueue {
   }
 
   push(chunk: Uint8Array): void {
-    this.#chunks.push(isLent(chunk) ? chunk.slice() : chunk);
+    this.#chunks.push(isLent(chunk) ? copyOfChunk(chunk) : chunk);
     this.#bytes += chunk.length;
   }
 
@@ -67,6 +68,7 @@ export class SendQueue {
       size += next.length;
     }
     if (end === this.#head + 1) return head;
+    countGarbage(size);
     const joined = new Uint8Array(size);
     let at = 0;
     for (const chunk of this.#chunks.slice(this.#head, end)) {

@@ -1,0 +1,58 @@
+import { expect, test } from "bun:test";
+import { ChunkGarbage } from "../../../proxy/transport/garbage.ts";
+
+const MB = 2 ** 20;
+
+/** A heap in which `survivors` bytes become old with each young collection. Collecting all takes 100 ms. */
+function heapOf(survivors: number) {
+  const heap = { young: 0, all: 0, oldBytes: 0, nowMs: 0 };
+  const garbage = new ChunkGarbage({
+    collectYoung() {
+      heap.young++;
+      heap.oldBytes += survivors;
+      return 100 * MB + heap.oldBytes;
+    },
+    collectAll() {
+      heap.all++;
+      heap.oldBytes = 0;
+      heap.nowMs += 100;
+      return 100 * MB;
+    },
+    now: () => heap.nowMs,
+  });
+  const transfer = async (megabytes: number, msEach: number) => {
+    for (let sent = 0; sent < megabytes; sent++) {
+      garbage.count(MB);
+      heap.nowMs += msEach;
+      await Promise.resolve();
+    }
+  };
+  return { heap, garbage, transfer };
+}
+
+test("young garbage is collected once, after the handlers of many chunks have returned", async () => {
+  const { heap, garbage } = heapOf(0);
+  for (let count = 0; count < 20; count++) garbage.count(MB);
+  expect(heap.young).toBe(0);
+  await Promise.resolve();
+  expect(heap.young).toBe(1);
+});
+
+test("only young garbage is collected while no chunk survives", async () => {
+  const { heap, transfer } = heapOf(0);
+  await transfer(800, 100);
+  expect(heap).toMatchObject({ young: 100, all: 0 });
+});
+
+test("chunks that have become old do not accumulate", async () => {
+  const { heap, transfer } = heapOf(MB);
+  await transfer(800, 100);
+  expect(heap.oldBytes).toBeLessThanOrEqual(8 * MB);
+});
+
+test("collecting all leaves most of the time to the clients", async () => {
+  const { heap, transfer } = heapOf(8 * MB);
+  await transfer(8000, 1);
+  expect(heap.all).toBeGreaterThan(1);
+  expect(heap.all * 100).toBeLessThan(0.1 * heap.nowMs);
+});
