@@ -25,6 +25,7 @@ import {
 import { readyWith } from "./messages.ts";
 import { PartialFrame } from "./partial_frame.ts";
 import {
+  endOfSeries,
   int32,
   isFarewell,
   isFatal,
@@ -346,6 +347,11 @@ export class Replies extends DueOrder {
         break;
       }
       if (this.observer !== undefined) this.observer.fromNode(link.id, type);
+      else if (passesInPieces(type) && mine && due !== undefined && due.collect === undefined) {
+        at = endOfSeries(bytes, frameEnd, type); // rows change nothing here
+        last = type;
+        continue;
+      }
       let forward = this.#note(link, due, type, bytes, at, frameEnd) && mine;
       const mayHaveAsides = type === 0x45 || this.observer !== undefined;
       if (mayHaveAsides && this.#asides.length > 0) {

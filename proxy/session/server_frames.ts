@@ -36,6 +36,18 @@ export function passesInPieces(type: number): boolean {
   return type === 0x44 || type === 0x64 || type === 0x56;
 }
 
+/** Where the complete messages of this type end that follow each other from `from` on. */
+export function endOfSeries(bytes: Uint8Array, from: number, type: number): number {
+  const end = bytes.length;
+  let at = from;
+  while (end - at >= 5 && bytes[at] === type) {
+    const length = int32(bytes, at + 1);
+    if (length >= end - at || !isPlausible(type, length)) break;
+    at += 1 + length;
+  }
+  return at;
+}
+
 export function int32(bytes: Uint8Array, at: number): number {
   return (
     ((bytes[at] as number) << 24) |

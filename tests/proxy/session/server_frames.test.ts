@@ -2,6 +2,7 @@ import { expect, test } from "bun:test";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import {
   clientLengthMax,
+  endOfSeries,
   fieldOf,
   isFarewell,
   isFatal,
@@ -17,6 +18,19 @@ test("an error tells its severity and its code", () => {
   ]);
   const harmless = errorResponse({ severity: "ERROR", code: "42601", message: "FATAL" });
   expect([isFatal(harmless), isFarewell(harmless)]).toEqual([false, false]);
+});
+
+test.each([
+  ["the end of the bytes", []],
+  ["another message", [0x43, 0, 0, 0, 4]],
+  ["a part of a header", [0x44, 0, 0, 0]],
+  ["a row that lacks a byte", [0x44, 0, 0, 0, 6, 0]],
+  ["a length that is too small", [0x44, 0, 0, 0, 3, 0]],
+  ["a negative length", [0x44, 255, 255, 255, 255, 0]],
+])("a series of rows ends before %s", (_, behind) => {
+  const row = [0x44, 0, 0, 0, 6, 0, 0];
+  const bytes = Uint8Array.from([...row, ...row, ...row, ...behind]);
+  expect(endOfSeries(bytes, row.length, 0x44)).toBe(3 * row.length);
 });
 
 test("an error whose last field has no end has no more fields than that", () => {
