@@ -2,16 +2,9 @@
 import { join } from "node:path";
 import { cString, eventually, frame, type Postgres, RawClient } from "../cluster/harness.ts";
 import { benchRole, type Contender, type Setting } from "./contenders.ts";
-import {
-  cpuSeconds,
-  memoryMb,
-  ownMemoryMb,
-  type PgbenchOptions,
-  peakMemoryMb,
-  pgbench,
-  psqlSeconds,
-} from "./measure.ts";
+import { memoryMb, ownMemoryMb, type PgbenchOptions, pgbench, psqlSeconds } from "./measure.ts";
 import type { Sample } from "./table.ts";
+import { timeTransfer } from "./transfer.ts";
 import type { Pace, Turns } from "./turns.ts";
 
 export type BenchContext = {
@@ -56,6 +49,8 @@ export function allCases(idleClients: number): Case[] {
       connections(setting),
       copyOut(setting),
       copyIn(setting),
+      first(copyOut(setting)),
+      first(copyIn(setting)),
       millionRows(setting),
       idle({ ...setting, clients: idleClients + 10 }, idleClients),
     ]),
@@ -190,17 +185,6 @@ const runPgbench = (
     ...{ seconds, dir, turns },
   });
 
-const cpuOf = ({ pid }: Contender) => (pid === undefined ? undefined : cpuSeconds(pid));
-
-/**
- * Returns the microseconds of processor time for each of `units` since `before`; undefined without a proxy.
- */
-function cpuSpent(contender: Contender, before: number | undefined, units: number) {
-  const now = cpuOf(contender);
-  if (before === undefined || now === undefined) return undefined;
-  return ((now - before) * 1e6) / units;
-}
-
 /** psql reads the result of one statement. `unitsIn` says how much that is, as in `timeTransfer`. */
 function transferOut(
   setting: Setting,
@@ -216,7 +200,7 @@ function transferOut(
     direct: !setting.tls,
     run: (contender, context) => {
       const env = envOf(contender, setting);
-      return timeTransfer(contender, unitsIn(context), () =>
+      return timeTransfer(contender, context.backend, unitsIn(context), () =>
         psqlSeconds(context.backend.program("psql"), sql, { env }),
       );
     },
@@ -240,7 +224,7 @@ function copyIn(setting: Setting): Case {
     run: async (contender, context) => {
       await context.backend.sql("TRUNCATE big_in", "bench");
       const options = { env: envOf(contender, setting), input: copyFile(context) };
-      return timeTransfer(contender, context.copyMb, () =>
+      return timeTransfer(contender, context.backend, context.copyMb, () =>
         psqlSeconds(context.backend.program("psql"), "COPY big_in FROM STDIN", options),
       );
     },
@@ -250,23 +234,13 @@ function copyIn(setting: Setting): Case {
 /** The file that the prepared table `big` was written to. */
 export const copyFile = (context: BenchContext): string => join(context.dir, "big.copy");
 
-/** `units` is how much is transferred: the rate is by second, the processor time by unit. */
-async function timeTransfer(
-  contender: Contender,
-  units: number,
-  transfer: () => Promise<number>,
-): Promise<Sample> {
-  const cpuBefore = cpuOf(contender);
-  let seconds = 0;
-  const memory = await peakMemoryMb(contender.pid, async () => {
-    seconds = await transfer();
-  });
-  return {
-    rate: units / seconds,
-    cpuUs: cpuSpent(contender, cpuBefore, units),
-    memoryMb: memory,
-  };
-}
+/** The same transfer as the first one of a new process, which has compiled and collected nothing yet. */
+const first = (transfer: Case): Case => ({
+  ...transfer,
+  name: `${transfer.name}, first of a process`,
+  fresh: true,
+  direct: false,
+});
 
 /** What each idle client has asked before. */
 const idleReads = [1, 2].flatMap((id) => [

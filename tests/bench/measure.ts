@@ -26,14 +26,18 @@ const ticksPerSecond = 100; // USER_HZ, which is 100 on every Linux
  * parent runs. The resolution is 10 ms.
  */
 export function cpuSeconds(pid: number): number {
-  let ticks = 0;
-  for (const member of processTree(pid)) {
-    const stat = read(`/proc/${member}/stat`);
-    const fields = stat.slice(stat.lastIndexOf(")") + 2).split(" ");
-    // utime, stime, cutime, cstime: fields 14 to 17 of proc(5), the first here being field 3.
-    for (const field of fields.slice(11, 15)) ticks += Number(field);
-  }
-  return ticks / ticksPerSecond;
+  return processTree(pid).reduce((sum, member) => sum + statSeconds(member, 14, 17), 0);
+}
+
+/** The processor seconds of the children of this process that have ended. */
+export const endedChildrenSeconds = (): number => statSeconds(process.pid, 16, 17);
+
+/** The sum of these fields of proc(5)'s stat. Those from 14 to 17 are utime, stime, cutime and cstime. */
+function statSeconds(pid: number, first: number, last: number): number {
+  const stat = read(`/proc/${pid}/stat`);
+  const fromThird = stat.slice(stat.lastIndexOf(")") + 2).split(" ");
+  const fields = fromThird.slice(first - 3, last - 2);
+  return fields.reduce((sum, ticks) => sum + Number(ticks), 0) / ticksPerSecond;
 }
 
 /**

@@ -30,6 +30,12 @@ export type Sample = {
   readonly memoryMb?: number | undefined;
   /** What of it is no page of a file: without the executable. */
   readonly ownMemoryMb?: number | undefined;
+  /** The most megabytes during a transfer, less those before it. */
+  readonly growthMb?: number | undefined;
+  /** Percent of a core that the client, the proxy and PostgreSQL have used during a transfer. */
+  readonly clientPercent?: number | undefined;
+  readonly proxyPercent?: number | undefined;
+  readonly serverPercent?: number | undefined;
 };
 
 export type Metric = keyof Sample;
@@ -77,6 +83,10 @@ const titles: Readonly<Record<Metric, string>> = {
   cpuUs: "CPU",
   memoryMb: "memory",
   ownMemoryMb: "memory without files",
+  growthMb: "growth",
+  clientPercent: "psql",
+  proxyPercent: "the proxy",
+  serverPercent: "PostgreSQL",
 };
 
 /** The whole report: ratios of `subject` to each other contender, then processor time and memory. */
@@ -103,6 +113,12 @@ export function renderReport(
     perContender(results, contenders, "memoryMb"),
     "### Without the pages of files, as the executable, MB: median (min–max)",
     perContender(results, contenders, "ownMemoryMb"),
+    "### Growth during a transfer, the peak less the size before, MB: median (min–max)",
+    perContender(results, contenders, "growthMb"),
+    ...(["clientPercent", "proxyPercent", "serverPercent"] as const).flatMap((metric) => [
+      `### Percent of a core that ${titles[metric]} uses during a transfer: median (min–max)`,
+      perContender(results, contenders, metric),
+    ]),
     ...failures(results),
   ].join("\n\n");
 }
