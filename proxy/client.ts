@@ -223,7 +223,8 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   tick(live: readonly NodeId[]): void {
     const { session } = this;
     session.tick();
-    const isLongIdle = this.#engine.coarseNow - this.lastHeardAt >= READS_KEPT_MS && !session.busy;
+    const isLongIdle =
+      this.#engine.coarseNow - this.lastHeardAt >= REQUESTS_KEPT_MS && !session.busy;
     if (isLongIdle) session.requests.forgetRequests?.();
     this.leases?.tick(live);
     this.#reset?.tick(this.#engine.coarseNow);
@@ -461,8 +462,8 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   }
 }
 
-/** How long the reads of an idle client are remembered, in milliseconds. */
-const READS_KEPT_MS = 3000;
+/** How long the requests of an idle client are remembered, in milliseconds. */
+const REQUESTS_KEPT_MS = 3000;
 const lostByEof = "EOF encountered with backend";
 
 /** Gives the session what one of its servers says. */

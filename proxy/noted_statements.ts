@@ -127,7 +127,7 @@ export class NotedStatements implements StatementNotes {
     const { leases, meter } = this.#client;
     const counter = this.#engine.counters.repetitionsOf(id, facts.counter, why, meter.traffic);
     if (leases === undefined || facts.isPlainRead) return counter;
-    // A write may fire a trigger that did not exist at the last one, and leaves something on a shared connection.
+    // A trigger that was created since the last write may leave something on a shared connection.
     return {
       add() {
         counter.add();

@@ -1,6 +1,6 @@
 /**
- * Recognises the most frequent statements: single reads and writes of tables, BEGIN, COMMIT and ROLLBACK. They set,
- * create and leave nothing in the session. pgpool need not even remember that such a read has run.
+ * Recognises the most frequent statements: single reads and writes of tables, BEGIN, COMMIT and ROLLBACK. As far as
+ * their text shows, they leave nothing in the session. pgpool need not even remember that such a read has run.
  */
 import type { CacheFacts } from "./cache_facts.ts";
 import type { Destination } from "./destination.ts";
@@ -30,7 +30,7 @@ type Telling = {
   readonly cache: CacheFacts;
 };
 
-/** Whether the statement changes nothing in the session but the state of its transaction. */
+/** Whether the text changes nothing in the session but the state of its transaction. A trigger may do more. */
 export const isPlain = (facts: Telling): boolean =>
   hasPlainKind(facts.statement) &&
   !facts.multiStatement &&

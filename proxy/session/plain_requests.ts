@@ -177,6 +177,7 @@ export class PlainRequests implements RequestSender {
     const { facts, link, stage, unit } = request;
     if (unit === undefined) replies.expect("Query", link, nodes.only(link), facts).form = "plain";
     else replies.expect("Sync", link, nodes.only(link), undefined).form = "unit";
+    noteUse(request);
     if (changesNothing(facts, stage)) {
       this.#sent = unit === undefined ? undefined : request;
       replies.plainStatus = IDLE;
@@ -225,11 +226,12 @@ export class PlainRequests implements RequestSender {
   }
 
   ran(request: PlainRequest): void {
+    noteUse(request);
     this.#noteSent(request);
     this.#noteAnswered(request);
   }
 
-  /** In a transaction the relay has sent the BEGIN, for which the session was quiet. */
+  /** In a transaction the state of the session was checked at the BEGIN. */
   mayRepeat({ facts, link, stage, unit }: PlainRequest): boolean {
     if (stage === OUTSIDE && (this.#session.inTransaction || !this.#isPossible)) return false;
     if (!this.#isPlain(facts, stage)) return false;
@@ -279,7 +281,7 @@ export class PlainRequests implements RequestSender {
     return isKnown && isDescribed ? statement : undefined;
   }
 
-  /** The one node for the statement; "usual" when there are several, or when it lacks the transaction. */
+  /** The one node for the statement; "usual" when there are several, or when that node lacks the transaction. */
   #decide(facts: StatementFacts, sql: string, protocol: Protocol): NodeLink | "asks" | "usual" {
     const { router, nodes, primaryLink } = this.#session;
     const route = router.decidePlain(facts, sql, protocol);
@@ -315,3 +317,9 @@ export class PlainRequests implements RequestSender {
 /** Whether the session need not hear that the statement has run. */
 const changesNothing = ({ isPlainRead }: StatementFacts, stage: Stage): boolean =>
   isPlainRead && stage === OUTSIDE;
+
+/** The session has found its shared statement on the connection to this node. */
+function noteUse({ unit, link }: PlainRequest): void {
+  const statement = unit?.statement;
+  if (statement?.shared !== undefined && !statement.on.includes(link)) statement.on.push(link);
+}

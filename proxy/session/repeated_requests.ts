@@ -31,7 +31,7 @@ export type PlainRequest = {
   readonly unit: { readonly request: StatementRequest; readonly statement: Prepared } | undefined;
   readonly stage: Stage;
   next: Stage | undefined;
-  /** In a transaction: what the route of the BEGIN depended on when this request was last decided. */
+  /** In a transaction: what the remembered routes depended on when this request was last decided. */
   grounds: RouteGrounds | undefined;
 };
 
@@ -154,7 +154,8 @@ export class RepeatedRequests implements RelayHost<PlainRequest> {
     const { replies, router, stream, primaryLink } = this.#session;
     const { facts, link, stage, grounds } = request;
     if (!replies.isSteady || !stream.isAtRest || seesEachRequest(this.#session)) return undefined;
-    if (replies.links[link.id] !== link || !this.#sender.mayRepeat(request)) return undefined;
+    if (replies.links[link.id] !== link || link.connection !== "sound") return undefined;
+    if (!this.#sender.mayRepeat(request)) return undefined;
     // The BEGIN has gone to the primary alone, so routing sends all plain statements there.
     if (stage !== OUTSIDE)
       return link === primaryLink && grounds === router.currentGrounds ? grounds : undefined;

@@ -11,6 +11,7 @@
  */
 
 import type { NodeId } from "../../core/cluster/state.ts";
+import { copyOfChunk } from "../transport/garbage.ts";
 import { DueOrder, type ReplyEvents } from "./due_order.ts";
 import {
   type ByteSink,
@@ -161,7 +162,8 @@ export class Replies extends DueOrder {
     }
     this.isSteady = true; // one of these events may change that
     this.events.answeredPlainly();
-    this.#tellDrained();
+    // After a COMMIT pgpool may have had to end the transaction on another node.
+    if (this.order.size === 0) this.#tellDrained();
     return true;
   }
 
@@ -182,7 +184,7 @@ export class Replies extends DueOrder {
 
   #hold(link: NodeLink, chunk: Uint8Array): void {
     if (link.held === undefined) link.held = [];
-    link.held.push(chunk.slice());
+    link.held.push(copyOfChunk(chunk));
     link.heldBytes += chunk.length;
     if (link.heldBytes >= HELD_BYTES_MAX) link.sink.pause();
   }

@@ -25,7 +25,7 @@ export interface RequestKind {
   readonly link: NodeLink;
   /** The stage in which it is sent. The same bytes in another stage are another kind. */
   readonly stage: Stage;
-  /** The stage behind it; undefined until a server has given the usual answer. */
+  /** The stage after it; undefined until a server has given the usual answer. */
   readonly next: Stage | undefined;
 }
 
@@ -39,7 +39,7 @@ export interface RelayHost<Kind> {
   hasShared(kind: Kind): boolean;
   /** The request is about to be sent. Returns what counts the next ones, unless each must be told here. */
   note(kind: Kind, request: Uint8Array): RepetitionCounter | undefined;
-  /** This request was sent last, and was only counted. */
+  /** This request was sent to its node last, and was only counted. */
   noteLast(kind: Kind, request: Uint8Array): void;
   /** This request was the last to replace the unnamed statement. `isOver`: its transaction has ended. */
   replaceUnnamed(kind: Kind, isOver: boolean): void;
@@ -99,6 +99,8 @@ export class RequestRelay<Kind extends RequestKind = RequestKind> {
   /** The request that has come last, and its node. */
   #last: KnownRequest<Kind> | undefined;
   #link: NodeLink | undefined;
+  /** The last request in this period that has gone to another node. */
+  #elsewhere: KnownRequest<Kind> | undefined;
   /** The last request in this period that has replaced the unnamed statement. */
   #unnamed: KnownRequest<Kind> | undefined;
   /** Numbers the relayed transactions. */
@@ -157,6 +159,7 @@ export class RequestRelay<Kind extends RequestKind = RequestKind> {
     if (known === undefined || !this.#isValid(known)) return false;
     const isHeld = !this.#isShared || this.#hold(known);
     if (isHeld && !this.#hasStatement(known)) return false;
+    if (state === "idle" && known.link !== this.#link) this.#elsewhere = this.#last;
     this.#last = known;
     known.keep(bytes);
     if (isHeld) this.#send(known, bytes);
@@ -256,6 +259,7 @@ export class RequestRelay<Kind extends RequestKind = RequestKind> {
   catchUp(): void {
     const state = this.#state;
     const last = this.#last;
+    this.#period++; // a request may have been checked and not sent
     if (state === "unchecked" || last === undefined) return;
     const host = this.#host;
     const unnamed = this.#unnamed;
@@ -263,13 +267,18 @@ export class RequestRelay<Kind extends RequestKind = RequestKind> {
     const isUnnamedOpen = (state === "sent" && unnamed === last) || this.#isInTransaction(unnamed);
     this.#state = "unchecked";
     this.#stage = OUTSIDE;
-    this.#period++;
     this.#unnamed = undefined;
     if (inTransaction) this.#tellTransaction();
     if (unnamed !== undefined) host.replaceUnnamed(unnamed.kind, !isUnnamedOpen);
+    this.#tellLast(this.#elsewhere);
+    this.#elsewhere = undefined;
     if (state === "waiting") host.stall(last.request);
-    else if (last.counter !== undefined) host.noteLast(last.kind, last.request);
+    else this.#tellLast(last);
     if (state === "sent") host.expect(last.kind, last.request);
+  }
+
+  #tellLast(known: KnownRequest<Kind> | undefined): void {
+    if (known?.counter !== undefined) this.#host.noteLast(known.kind, known.request);
   }
 
   /** Whether such a request has succeeded in the open transaction. */
@@ -277,7 +286,7 @@ export class RequestRelay<Kind extends RequestKind = RequestKind> {
     return this.inTransaction && known?.transaction === this.#transaction;
   }
 
-  /** The order of the statements does not count, except that the last one leaves its portal. */
+  /** BEGIN comes first, and the last statement leaves its portal. The order of the others does not count. */
   #tellTransaction(): void {
     const begin = this.#begin as KnownRequest<Kind>;
     const answered = this.#answered as KnownRequest<Kind>;

@@ -244,10 +244,10 @@ export class SessionRouter {
     return rules.tracksWrites || rules.dmlAdaptive || !forgetsWrites(rules);
   }
 
-  /** Whether a BEGIN of its own has opened the transaction, and nothing has failed in it. */
+  /** Whether a BEGIN of its own has opened the transaction, nothing has failed, and its reads keep their node. */
   get isInPlainTransaction(): boolean {
     const { status, failed, multiStatementTransaction } = this.session;
-    return status === "T" && !failed && !multiStatementTransaction;
+    return status === "T" && !failed && !multiStatementTransaction && !this.#rules.statementLevel;
   }
 
   /** What the routes of plain statements depend on; undefined when none may be remembered. */
@@ -262,7 +262,8 @@ export class SessionRouter {
 
   /** Like `decide`, for a plain statement. Its route is remembered outside of a transaction. */
   decidePlain(facts: StatementFacts, sql: string, protocol: Protocol): Route {
-    const grounds = this.session.status === "I" ? this.#grounds : undefined;
+    if (this.session.status !== "I") return this.#decideInTransaction(facts, sql, protocol);
+    const grounds = this.#grounds;
     if (grounds === undefined) return this.decide(facts, sql, protocol);
     const now = this.#engine.relcache.clock();
     const known = this.#remembered.find(facts, grounds, now);
@@ -276,6 +277,14 @@ export class SessionRouter {
       if (!this.questions.areOpen && !showsPrepared(facts.readTables))
         this.#remembered.keep(facts, route, grounds, now);
     }
+    return route;
+  }
+
+  /** The statement may be decided again before it is sent. So only `notePlainSent` records its snapshot. */
+  #decideInTransaction(facts: StatementFacts, sql: string, protocol: Protocol): Route {
+    const { snapshotNode } = this.session;
+    const route = this.decide(facts, sql, protocol);
+    this.session.snapshotNode = snapshotNode;
     return route;
   }
 
@@ -429,7 +438,7 @@ export class SessionRouter {
     this.#cluster.acceptAnyNode();
   }
 
-  /** Whether reads outside of a transaction may go elsewhere because of this statement. */
+  /** Whether statements outside of a transaction may go elsewhere because of this statement. */
   #mayChangeRoutes({ isPlain, isPlainRead, calledFunctions }: StatementFacts): boolean {
     if (isPlainRead && calledFunctions.length === 0 && this.session.status === "I") return false;
     return !isPlain || this.mindsWrites || this.freshness !== undefined;

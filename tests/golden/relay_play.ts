@@ -8,6 +8,7 @@ import {
   SharedStatements,
   type StatementSharing,
 } from "../../proxy/session/shared_statements.ts";
+import { rulesOf } from "../proxy/routing/rules.ts";
 import { bind, closeOf, describeOf, execute, parse, query, sync } from "./model_scripts.ts";
 import { concat, Stage, type StageNode, type StageOptions } from "./stage.ts";
 
@@ -79,9 +80,24 @@ export const events = {
     for (const { server } of nodes) server.sql.statements.clear();
   },
   "a cancel request": (stage) => void stage.session.cancelWaiting(),
-  "a detached node": (stage) => stage.setStatus(stage.nodes.length - 1, "down"),
+  "a detached standby": (stage) => {
+    if (stage.state.primary === 0) stage.setStatus(1, "down");
+  },
   "another primary": (stage) => stage.promote(stage.nodes.at(-1) as StageNode),
   "a retired node": (stage) => stage.session.retire(readerOf(stage).link),
+  "a drained standby": (stage) => {
+    const standby = stage.nodes[1];
+    if (standby === undefined) return;
+    stage.setStatus(standby.id, "down");
+    stage.session.retire(standby.link, true);
+  },
+  "no load balancing": ({ session, router, nodes }) =>
+    session.run(() => router.useRules(rulesOf({ load_balance_mode: "off" }, nodes.length))),
+  "a lost primary": ({ session, nodes: [primary] }) => {
+    if (primary === undefined) return;
+    primary.gone = true;
+    session.nodeLost(primary.link, "closed");
+  },
   "a shutdown": (stage) => {
     const node = readerOf(stage);
     node.put(farewell);

@@ -79,6 +79,19 @@ test.each(mixedSetUps)("reads in turn are relayed: %j", (setUp) => {
   );
 });
 
+test("a statement that a shared connection lacked is checked again before it is relayed", () => {
+  const steps: Step[] = [
+    ...eachKind,
+    [0, "nothing", "connections without statements"],
+    [0, "nothing", "nothing"],
+    [2, "nothing", "a closed statement"],
+    [0, "nothing", "nothing"],
+    [2, "nothing", "nothing"],
+  ];
+  const played = { protocol: "mixed" as Protocol, nodes: 2, shares: true, steps };
+  expect(play(played, true).told).toEqual(play(played, false).told);
+});
+
 test(
   "any events in any order",
   () => {

@@ -7,7 +7,7 @@ import fc from "fast-check";
 import { numRuns, seed, timeoutMs } from "./model_play.ts";
 import { bind, describeOf, execute, parse, query, sync } from "./model_scripts.ts";
 import { allEvents, anyEvent, play, type Step } from "./relay_play.ts";
-import { concat, type StageOptions } from "./stage.ts";
+import { concat, Stage, type StageNode, type StageOptions } from "./stage.ts";
 
 /** A write that commits at once, and a transaction that reads before and after its write. */
 const texts = [
@@ -102,6 +102,44 @@ test("messages that have waited find the portal of the request before them", () 
     [write, "the unnamed portal", "a quick client"],
   ]);
 });
+
+test("a COMMIT ends the transaction on a standby that is drained meanwhile", () => {
+  const [insert, begin, commit] = ["INSERT INTO t VALUES (1)", "BEGIN", "COMMIT"].map(query);
+  const steps = [[begin], [insert, "nothing", "a drained standby"], [commit], [insert]] as Step[];
+  expectSame({ nodes: 2, protocol: "simple" }, steps);
+});
+
+test("a known write waits for the next primary, also behind a read on a standby", () => {
+  const [insert, read] = ["INSERT INTO t VALUES (1)", "SELECT 1"].map(query);
+  expectSame({ nodes: 2, protocol: "simple" }, [
+    ...Array(20)
+      .fill([[insert], [read]])
+      .flat(),
+    [read, "nothing", "a lost primary"],
+    [insert, "a cancel request"],
+    [read],
+    [insert, "another primary"],
+  ]);
+});
+
+test.each(["BEGIN", "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"])(
+  "after %s no read goes to a standby that lacks the transaction",
+  (begin) => {
+    const stage = new Stage({ nodes: 3 });
+    const say = (sql: string) => {
+      stage.say(query(sql));
+      stage.settle();
+    };
+    say(begin);
+    const standby = stage.nodes[stage.router.loadBalanceNode as number] as StageNode;
+    stage.setStatus(standby.id, "down");
+    stage.session.retire(standby.link, true);
+    for (const value of [1, 2]) {
+      say(`SELECT ${value}`);
+      expect(stage.statements.at(-1)).toStartWith(`node 0:  SELECT ${value}`);
+    }
+  },
+);
 
 test(
   "any events in any order",
