@@ -3,19 +3,15 @@
  * times as much garbage as a session keeps. The engine collects it late, and then the objects of the
  * sessions lie far apart in memory that cannot be given back.
  */
+import { jscCollector } from "./transport/garbage.ts";
 
 const STEP = 512;
-
-/** Only Bun has this module. An import of it would keep pgpool from starting under Deno. */
-const engine: Partial<typeof import("bun:jsc")> | undefined =
-  typeof Bun === "undefined" ? undefined : process.getBuiltinModule("bun:jsc");
-const collectYoung = (): void => void engine?.edenGC?.();
 
 export class ClientGrowth {
   readonly #collect: () => void;
   #limit = STEP;
 
-  constructor(collect: () => void = collectYoung) {
+  constructor(collect: () => void = jscCollector.collectYoung) {
     this.#collect = collect;
   }
 

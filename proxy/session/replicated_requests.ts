@@ -3,9 +3,11 @@
  * and snapshot isolation. Each message starts a script (see `ReplicaGroup`), and the next message waits until
  * that has ended. So all nodes run the statements in the same order.
  */
+
 import type { NodeId } from "../../core/cluster/state.ts";
 import { ProtocolViolation } from "../../core/errors.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
+import { copyOfChunk } from "../transport/garbage.ts";
 import { ClientNames } from "./client_names.ts";
 import type { Expected } from "./client_stream.ts";
 import { Destinations } from "./destinations.ts";
@@ -290,7 +292,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
       return;
     }
     try {
-      link.receive(chunk.slice(), this.#told);
+      link.receive(copyOfChunk(chunk), this.#told);
     } catch (error) {
       if (!(error instanceof ProtocolViolation)) throw error;
       this.nodeLost(link, "invalid message length from backend");

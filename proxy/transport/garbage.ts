@@ -50,11 +50,12 @@ export class ChunkGarbage {
 /** Only Bun has this module. An import of it would keep pgpool from starting under Deno. */
 const engine: Partial<typeof import("bun:jsc")> | undefined =
   typeof Bun === "undefined" ? undefined : process.getBuiltinModule("bun:jsc");
-const garbage = new ChunkGarbage({
+export const jscCollector: Collector = {
   collectYoung: () => engine?.edenGC?.() ?? 0,
   collectAll: () => engine?.fullGC?.() ?? 0,
   now: () => performance.now(),
-});
+};
+const garbage = new ChunkGarbage(jscCollector);
 
 /** A chunk of this size was allocated, and will soon be garbage. */
 export function countGarbage(size: number): void {
