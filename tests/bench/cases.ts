@@ -56,7 +56,8 @@ export function allCases(idleClients: number): Case[] {
     ]),
     connections({ ...plain, auth: "scram-sha-256" }),
     connections({ ...plain, tls: true, auth: "scram-sha-256" }),
-    ...modes.map(readsInTurn),
+    ...modes.map((mode) => scripted("two reads", mode)),
+    ...modes.map((mode) => scripted("transaction", mode)),
     ...cacheCases(),
     ...modes.map((mode) => sharing(mode, 1000)),
     idle({ ...plain, clients: 10_010, shared: 20 }, 10_000),
@@ -109,15 +110,23 @@ SELECT sum(abalance) FROM pgbench_accounts WHERE aid = ANY (ARRAY(SELECT generat
   await runPgbench(contender, { ...context, seconds }, setting, what);
 }
 
-/** Each client sends two different reads in turn. */
-function readsInTurn(mode: (typeof modes)[number]): Case {
-  const script = `\\set aid random(1, 1000000)
+/** The scripts of pgbench, by the names of their cases. */
+const scripts = {
+  "two reads": `SELECT abalance FROM pgbench_accounts WHERE aid = :aid;
+SELECT bid FROM pgbench_accounts WHERE aid = :aid;`,
+  transaction: `BEGIN;
 SELECT abalance FROM pgbench_accounts WHERE aid = :aid;
+UPDATE pgbench_accounts SET abalance = abalance + 1 WHERE aid = :aid;
 SELECT bid FROM pgbench_accounts WHERE aid = :aid;
-`;
+COMMIT;`,
+};
+
+/** Each client sends several statements in turn. */
+function scripted(name: keyof typeof scripts, mode: (typeof modes)[number]): Case {
+  const script = `\\set aid random(1, 1000000)\n${scripts[name]}\n`;
   return {
     ...queries(plain, mode, 32),
-    name: `two reads ${mode} c=32`,
+    name: `${name} ${mode} c=32`,
     run: (contender, round) => runPgbench(contender, round, plain, { mode, clients: 32, script }),
   };
 }
@@ -242,8 +251,8 @@ const first = (transfer: Case): Case => ({
   direct: false,
 });
 
-/** What each idle client has asked before. */
-const idleReads = [1, 2].flatMap((id) => [
+/** What each idle client has asked before: enough for pgpool to learn the patterns. */
+const idleReads = [1, 2, 3, 4, 5, 6, 7, 8].flatMap((id) => [
   `SELECT abalance FROM pgbench_accounts WHERE aid = ${id}`,
   `SELECT bbalance FROM pgbench_branches WHERE bid = ${id}`,
   `SELECT tbalance FROM pgbench_tellers WHERE tid = ${id}`,

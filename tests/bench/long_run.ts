@@ -27,16 +27,27 @@ const goodbye = encodeFrontend({ kind: "Terminate" });
 /** Resolves when pgpool and the answering connections have nothing more to do. */
 const settled = () => new Promise((resolve) => setImmediate(resolve));
 
-/** Returns the microseconds of processor time for a query. Each client sends `first`, and then `requests` in turn. */
-export async function longRun(first: Uint8Array, requests: readonly Uint8Array[]): Promise<number> {
+/** A request, and the transaction status behind it. */
+export type Exchange = readonly [request: Uint8Array, status: "I" | "T"];
+
+function answerOf([request, status]: Exchange): Uint8Array {
+  return Buffer.concat([answerTo(request).subarray(0, -1), Buffer.from(status)]);
+}
+
+/** Returns the microseconds of processor time for a query. Each client sends `first`, and then the others in turn. */
+export async function longRun(
+  first: readonly Uint8Array[],
+  others: readonly Exchange[],
+): Promise<number> {
+  const requests = others.map(([request]) => request);
   const server = new BenchConn(answerTo);
   const engine = engineOf({ max_pool: "1", num_init_children: "1" }, () => server);
-  const answers = requests.map(answerTo);
+  const answers = others.map(answerOf);
   const before = process.cpuUsage();
   for (let count = 0; count < CLIENTS; count++) {
     const client = new BenchConn(() => undefined);
     engine.accept(client);
-    for (const bytes of [startup, first]) {
+    for (const bytes of [startup, ...first]) {
       client.hear(bytes);
       await settled();
     }

@@ -15,7 +15,7 @@ import { SessionRouter } from "../../proxy/session/router.ts";
 import { Session } from "../../proxy/session/session.ts";
 import { cacheParams } from "../proxy/cache/cache_params.ts";
 import { clusterOf, rulesOf, trackingOf } from "../proxy/routing/rules.ts";
-import { longRun } from "./long_run.ts";
+import { type Exchange, longRun } from "./long_run.ts";
 import { percentile } from "./table.ts";
 
 const parser = await StatementParser.load();
@@ -283,22 +283,39 @@ function printCosts(): void {
 }
 
 async function printLongRuns(): Promise<void> {
-  const queries = (text: string) =>
-    Array.from({ length: 1000 }, (_, aid) => encodeFrontend({ kind: "Query", sql: text + aid }));
-  const prepare = (text: string) =>
-    Buffer.concat([
-      encodeFrontend({ kind: "Parse", statement: "p", sql: `${text}$1`, parameterTypes: [] }),
-      bindToSync("p"),
-    ]);
   const update = "UPDATE pgbench_accounts SET abalance = 0 WHERE aid = ";
-  for (const [kind, text] of [
-    ["read", sql],
-    ["write", update],
-  ] as const) {
-    const simple = await longRun(queries(text)[0] as Uint8Array, queries(text));
-    const prepared = await longRun(prepare(text), [bindToSync("p")]);
+  const kinds = {
+    "a read": [sql],
+    "a write": [update],
+    "a statement of a transaction": ["BEGIN", update, sql, "COMMIT"],
+  };
+  for (const [kind, texts] of Object.entries(kinds)) {
+    const filled = (text: string, value: number | string) => text.replace(/= $/, `= ${value}`);
+    const statusAt = (at: number) => (at < texts.length - 1 ? "T" : "I");
+    const queryOf = (text: string, aid: number) =>
+      encodeFrontend({ kind: "Query", sql: filled(text, aid) });
+    const queries = Array.from({ length: 1000 }, (_, aid): Exchange => {
+      const at = aid % texts.length;
+      return [queryOf(texts[at] as string, aid), statusAt(at)];
+    });
+    const parses = texts.map((text, at) =>
+      Buffer.concat([
+        encodeFrontend({
+          kind: "Parse",
+          statement: `p${at}`,
+          sql: filled(text, "$1"),
+          parameterTypes: [],
+        }),
+        encodeFrontend({ kind: "Sync" }),
+      ]),
+    );
+    // The first read of a client may ask the catalogs.
+    const first = [queryOf(update, 0), queryOf(sql, 0)];
+    const simple = await longRun(first, queries);
+    const binds = texts.map((_, at): Exchange => [bindToSync(`p${at}`), statusAt(at)]);
+    const prepared = await longRun([...first, ...parses], binds);
     const costs = `${simple.toFixed(2)} µs simple, ${prepared.toFixed(2)} µs prepared`;
-    console.log(`With log-ins and garbage collection a ${kind} costs the engine ${costs}.`);
+    console.log(`With log-ins and garbage collection ${kind} costs the engine ${costs}.`);
   }
 }
 
