@@ -56,15 +56,25 @@ export function matchesBytes(
     const expected = pattern[index] as number;
     if (expected < STRING) {
       if (bytes[at++] !== expected) return false;
-    } else if (expected === STRING) {
-      while (at < to && !endsString(bytes[at] as number)) at++;
-    } else {
-      const digitsAt = at;
-      while (isDigit(bytes[at] as number)) at++;
-      if (at === digitsAt || at - digitsAt > DIGITS_MAX) return false;
+      continue;
     }
+    at = expected === STRING ? endOfString(bytes, at, to) : endOfNumber(bytes, at);
+    if (at < 0) return false;
   }
   return at === to;
+}
+
+/** Negative when no integer begins here that fits int4. */
+function endOfNumber(bytes: Uint8Array, from: number): number {
+  let at = from;
+  while (isDigit(bytes[at] as number)) at++;
+  return at === from || at - from > DIGITS_MAX ? -1 : at;
+}
+
+function endOfString(bytes: Uint8Array, from: number, to: number): number {
+  let at = from;
+  while (at < to && !endsString(bytes[at] as number)) at++;
+  return at;
 }
 
 /** Only the quote continues a pattern. A zero would end the text for the server. */
