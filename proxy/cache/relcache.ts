@@ -237,8 +237,17 @@ export class SessionCatalog implements CatalogLookups {
     if (entry.expiresAt !== Number.POSITIVE_INFINITY && this.#cache.clock() >= entry.expiresAt) {
       return undefined;
     }
+    if (entry.expiresAt < this.#firstExpiry) this.#firstExpiry = entry.expiresAt;
     return entry.value;
   }
+
+  /** The time at which the first of the facts expires that were looked up since the last call. */
+  takeExpiry(): number {
+    const first = this.#firstExpiry;
+    this.#firstExpiry = Number.POSITIVE_INFINITY;
+    return first;
+  }
+  #firstExpiry = Number.POSITIVE_INFINITY;
 
   /** Whether a standby can run the query. It cannot after this transaction has changed definitions. */
   get standbyKnows(): boolean {

@@ -1,14 +1,14 @@
 /**
  * Remembers the routes of a session's plain statements. A statement takes the same route again while nothing
- * has changed on which the decision depends. The limit is one second, as the answers of the catalogs expire
- * too.
+ * has changed on which the decision depends. It ends with the first of its facts from the catalogs that expires.
  */
 import type { ClusterState, NodeId } from "../../core/cluster/state.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import type { NodesRoute } from "../routing/routes.ts";
 import type { RoutingRules } from "../routing/rules.ts";
 
-const LIFE_MS = 1000;
+/** All routes are forgotten after this time, so that those of other statements find room. */
+export const ROUTE_LIFE_MS = 10_000;
 /** The most routes of one session, and of all new sessions of a database together. */
 const OWN_COUNT_MAX = 32;
 const SHARED_COUNT_MAX = 1000;
@@ -26,7 +26,7 @@ export type RoutingFacts = {
 };
 
 /** What remembered routes depend on, and when they end. */
-export type RouteGrounds = RoutingFacts & { readonly until: number };
+export type RouteGrounds = RoutingFacts & { until: number };
 
 /**
  * Whether the routes still hold for a session whose rules are the same. This uses the time of the engine's last
@@ -64,14 +64,15 @@ export class RememberedRoutes {
     return facts === this.#first ? this.#firstRoute : this.#others?.get(facts);
   }
 
-  /** May only be called when `find` has found nothing. */
-  keep(facts: StatementFacts, route: NodesRoute, grounds: RoutingFacts, now: number): void {
-    if (this.#first === undefined) {
+  /** May only be called when `find` has found nothing. No route is remembered beyond `until`. */
+  keep(facts: StatementFacts, route: NodesRoute, grounds: RoutingFacts, until: number): void {
+    if (this.#grounds === undefined) {
       this.#first = facts;
       this.#firstRoute = route;
-      this.#grounds = { ...grounds, until: now + LIFE_MS };
+      this.#grounds = { ...grounds, until };
       return;
     }
+    this.#grounds.until = Math.min(this.#grounds.until, until);
     this.#others ??= new Map();
     if (this.#others.size < this.#countMax) this.#others.set(facts, route);
   }

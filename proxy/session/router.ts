@@ -38,6 +38,7 @@ import {
   type FirstRoutes,
   isSteady,
   RememberedRoutes,
+  ROUTE_LIFE_MS,
   type RouteGrounds,
   type RoutingFacts,
 } from "./remembered_routes.ts";
@@ -272,10 +273,16 @@ export class SessionRouter {
       if (shown === "shown") return known;
       if (shown !== "missing") return { kind: "ask", questions: [], freshness: shown };
     }
+    this.catalog.takeExpiry();
     const route = this.decide(facts, sql, protocol);
     if (known === undefined && route.kind === "nodes" && this.#isUsual(route)) {
       if (!this.questions.areOpen && !showsPrepared(facts.readTables))
-        this.#remembered.keep(facts, route, grounds, now);
+        this.#remembered.keep(
+          facts,
+          route,
+          grounds,
+          Math.min(now + ROUTE_LIFE_MS, this.catalog.takeExpiry()),
+        );
     }
     return route;
   }

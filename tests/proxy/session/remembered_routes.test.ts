@@ -19,7 +19,7 @@ test.each([
 ])("a route is remembered until %s has changed", (_, changed, now) => {
   const routes = new RememberedRoutes();
   expect(routes.find(facts, grounds, 0)).toBeUndefined();
-  routes.keep(facts, route, grounds, 0);
+  routes.keep(facts, route, grounds, 1000);
   expect(routes.find(facts, grounds, 999)).toBe(route);
   expect(routes.find(facts, changed, now)).toBeUndefined();
   expect(routes.find(facts, grounds, 0)).toBeUndefined();

@@ -29,7 +29,8 @@ class Asking {
     nodeOfPid: () => undefined,
   };
 
-  constructor(firstRoutes?: FirstRoutes) {
+  constructor(firstRoutes?: FirstRoutes, relcache?: RelationCache) {
+    if (relcache !== undefined) this.#engine.relcache = relcache;
     this.#firstRoutes = firstRoutes;
   }
 
@@ -185,4 +186,20 @@ test("strict: a read that the standby lacks goes to the primary, though the last
   const found = [0n, 0n, 0n, 50n, 0n].map(decided);
   const shown = "load_balanced";
   expect(found).toEqual([shown, shown, shown, "not_replayed", shown]);
+});
+
+test("a route ends when a fact from the catalogs expires on which it was decided", () => {
+  let now = 0;
+  const relcache = new RelationCache({ sizeMax: 256, expireMs: 2000, clock: () => now });
+  const asking = new Asking(undefined, relcache);
+  const router = asking.session();
+  const sql = "SELECT * FROM a";
+  const decided = () => router.decidePlain(router.facts(sql), sql, "simple").kind;
+  asking.run(router, sql);
+  now = 1500;
+  expect(decided()).toBe("nodes");
+  now = 1999;
+  expect(router.knownNode(router.facts(sql))).toBe(nodeId(1));
+  now = 2000;
+  expect(decided()).toBe("ask");
 });
