@@ -148,7 +148,8 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   forgetRequests(): void {
     this.#session.relayed = undefined;
-    this.#extended.plain.repeated.forget();
+    this.#extended.plain.forget();
+    this.router.forgetOwnRoutes();
   }
 
   repeats(chunk: Uint8Array): boolean {

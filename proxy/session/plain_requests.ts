@@ -248,6 +248,13 @@ export class PlainRequests implements RequestSender {
    */
   #toBring: Prepared | undefined;
 
+  /** Frees what is known of earlier requests. No answer may be due. */
+  forget(): void {
+    this.#sent = undefined;
+    this.#recent.clear();
+    this.repeated.forget();
+  }
+
   /** A Bind was handled as usual. */
   bound(): void {
     this.#toBring = undefined;

@@ -30,6 +30,10 @@ export class RecentParses {
     else statements[this.#oldest++ % COUNT_MAX] = statement;
   }
 
+  clear(): void {
+    this.#statements = undefined;
+  }
+
   #indexOf(bytes: Uint8Array, from: number, to: number): number {
     const statements = this.#statements;
     if (statements === undefined) return -1;

@@ -338,6 +338,11 @@ export class SessionRouter {
   #remembered: RememberedRoutes;
   #remembersAlone = false;
 
+  /** Frees the routes that no other session shares. */
+  forgetOwnRoutes(): void {
+    if (this.#remembersAlone) this.#remembered.forget();
+  }
+
   /** The state of this session has changed. */
   #forgetRoutes(): void {
     if (this.#remembersAlone) {
