@@ -1,9 +1,9 @@
 /**
- * Collects young garbage each time the number of clients has grown by some hundreds. A log-in leaves several
+ * Collects garbage each time the number of clients has grown by some hundreds. A log-in leaves several
  * times as much garbage as a session keeps. The engine collects it late, and then the objects of the
  * sessions lie far apart in memory that cannot be given back.
  */
-import { jscCollector } from "./transport/garbage.ts";
+import { collectGarbage } from "./transport/garbage.ts";
 
 const STEP = 512;
 
@@ -11,7 +11,7 @@ export class ClientGrowth {
   readonly #collect: () => void;
   #limit = STEP;
 
-  constructor(collect: () => void = jscCollector.collectYoung) {
+  constructor(collect: () => void = collectGarbage) {
     this.#collect = collect;
   }
 

@@ -32,10 +32,11 @@ export class ChunkGarbage {
     const wasDue = this.#youngBytes >= YOUNG_BYTES_MAX;
     this.#youngBytes += size;
     // The present chunk would survive a collection before its handler has returned.
-    if (!wasDue && this.#youngBytes >= YOUNG_BYTES_MAX) queueMicrotask(() => this.#collect());
+    if (!wasDue && this.#youngBytes >= YOUNG_BYTES_MAX) queueMicrotask(() => this.collect());
   }
 
-  #collect(): void {
+  /** Collects the young garbage, and all garbage when much has survived. */
+  collect(): void {
     const collector = this.#collector;
     this.#youngBytes = 0;
     const heapSize = collector.collectYoung();
@@ -50,12 +51,15 @@ export class ChunkGarbage {
 /** Only Bun has this module. An import of it would keep pgpool from starting under Deno. */
 const engine: Partial<typeof import("bun:jsc")> | undefined =
   typeof Bun === "undefined" ? undefined : process.getBuiltinModule("bun:jsc");
-export const jscCollector: Collector = {
+const garbage = new ChunkGarbage({
   collectYoung: () => engine?.edenGC?.() ?? 0,
   collectAll: () => engine?.fullGC?.() ?? 0,
   now: () => performance.now(),
-};
-const garbage = new ChunkGarbage(jscCollector);
+});
+
+export function collectGarbage(): void {
+  garbage.collect();
+}
 
 /** A chunk of this size was allocated, and will soon be garbage. */
 export function countGarbage(size: number): void {

@@ -60,7 +60,7 @@ export function allCases(idleClients: number): Case[] {
     ...modes.map((mode) => scripted("transaction", mode)),
     ...cacheCases(),
     ...modes.map((mode) => sharing(mode, 1000)),
-    idle({ ...plain, clients: 10_010, shared: 20 }, 10_000),
+    ...[1000, 10_000].map((count) => idle({ ...plain, clients: count + 10, shared: 20 }, count)),
     stalledReader(plain),
     stalledServer(plain),
   ];
