@@ -3,7 +3,7 @@
  * current cluster and rules, and the known catalog entries.
  */
 import type { RouteExplanation } from "../../core/admin/show_route.ts";
-import { type ClusterState, type NodeId, primaryOrMain, roleOf } from "../../core/cluster/state.ts";
+import { type ClusterState, type NodeId, roleOf } from "../../core/cluster/state.ts";
 import type { Log, Random } from "../../core/ports.ts";
 import { ownSet } from "../../core/shared_empty.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
@@ -42,6 +42,8 @@ import {
   type RouteGrounds,
   type RoutingFacts,
 } from "./remembered_routes.ts";
+import { logChoice, logNotBalanced } from "./route_log.ts";
+import { routeOfPid, routeOfTakenName } from "./routes_ahead.ts";
 import { SessionCluster } from "./session_cluster.ts";
 import { StatementRegistry } from "./statement_registry.ts";
 
@@ -132,7 +134,7 @@ export class SessionRouter {
     const { state, rules, random } = options.engine;
     if (state.mode !== "raw") {
       this.session.loadBalanceNode = chooseLoadBalanceNode(this.session, state, rules, random);
-      this.#sayChoice();
+      logChoice(this.#log, this.session.loadBalanceNode);
     }
     this.catalog.temporariesPossible = options.reset !== true;
     const { loadBalanceNode, lostNodes } = this.session;
@@ -206,7 +208,7 @@ export class SessionRouter {
       this.#ahead(facts, protocol) ?? decideRoute(facts, sql, protocol, this.session, view);
     if (this.session.choices !== choices) {
       this.#forgetRoutes();
-      this.#sayChoice();
+      logChoice(this.#log, this.session.loadBalanceNode);
     }
     if (
       this.freshness?.isAhead &&
@@ -220,7 +222,8 @@ export class SessionRouter {
         this.catalog.temporariesPossible = true;
         this.#forgetRoutes();
       }
-      this.#sayWhy(route, facts, sql);
+      if (this.#log?.enabled("DEBUG1"))
+        logNotBalanced(this.#log, route, facts, this.#writes, this.#engine.shown?.(sql) ?? sql);
     }
     if (route.kind !== "ask") this.questions.decided();
     return route;
@@ -355,23 +358,6 @@ export class SessionRouter {
 
   readonly #log: Log | undefined;
 
-  #sayChoice(): void {
-    if (!this.#log?.enabled("DEBUG1")) return;
-    const detail = `selected backend id is ${this.session.loadBalanceNode}`;
-    this.#log.write("DEBUG1", "selecting load balance node", { detail });
-  }
-
-  #sayWhy({ why, notBalanced }: NodesRoute, { readTables }: StatementFacts, sql: string): void {
-    if (!this.#log?.enabled("DEBUG1")) return;
-    let because = notBalanced;
-    if (why === "written_lately") {
-      const written = readTables.find(({ name }) => this.#writes.isStale(name));
-      because = `table "${written?.name ?? ""}" was recently written`;
-    }
-    const detail = `destination = PRIMARY for query= "${this.#engine.shown?.(sql) ?? sql}"`;
-    this.#log.write("DEBUG1", `could not load balance because ${because}`, { detail });
-  }
-
   /**
    * The decision that `decide` would take now, with an explanation. Changes nothing. Its questions are
    * asked as for `decide`.
@@ -415,31 +401,12 @@ export class SessionRouter {
     return roleOf(this.#engine.state, node);
   }
 
-  /**
-   * The route of a statement about an object that exists on certain nodes only. It comes before all rules.
-   */
   #ahead(facts: StatementFacts, protocol: Protocol): Route | undefined {
-    if (facts.terminatesPid === undefined) return this.#whereTaken(facts);
-    if (protocol === "extended" || facts.multiStatement || this.session.failed) return undefined;
-    const node = this.#engine.nodeOfPid(facts.terminatesPid);
-    return node === undefined ? undefined : this.#rules.routes.one(node, "backend_pid");
-  }
-
-  /**
-   * A PREPARE with a name that is taken goes to a node that has the name, so that PostgreSQL reports the
-   * error. When no node has it, it is reserved on the primary.
-   */
-  #whereTaken({ statement }: StatementFacts): Route | undefined {
-    if (statement.kind !== "prepare" || this.session.failed) return undefined;
-    const { name } = statement;
-    const nodes = this.statements.isOwn(name) ? [] : this.statements.known(name)?.nodes;
-    if (nodes === undefined) return undefined;
-    const primary = primaryOrMain(this.#cluster.state);
-    const first = nodes[0] ?? primary;
-    if (first === undefined) return undefined;
-    if (nodes.length === 0) return this.#rules.routes.one(first, "prepared_statement");
-    const main = primary !== undefined && nodes.includes(primary) ? primary : first;
-    return this.#rules.routes.several(nodes, main, "prepared_statement");
+    if (this.session.failed) return undefined;
+    const { routes } = this.#rules;
+    return facts.terminatesPid === undefined
+      ? routeOfTakenName(facts, this.statements, this.#cluster.state, routes)
+      : routeOfPid(facts, protocol, this.#engine, routes);
   }
 
   /** The session's requests, as soon as there is a session. */
