@@ -36,7 +36,8 @@ export function bytePatternOf(
       })
       .join("");
   const hasNumbers = isSame(filled("8", undefined)) && isSame(filled("902345671", undefined));
-  const hasStrings = parts.every(isPlain) && isSame(filled(undefined, "other"));
+  const hasStrings =
+    parts.every(isPlain) && isSame(filled(undefined, "one")) && isSame(filled(undefined, "other"));
   const kept = filled(hasNumbers ? "" : undefined, hasStrings ? "" : undefined);
   if (/\P{ASCII}/u.test(kept) || text.includes("\0")) return undefined;
   const [number, string] = [NUMBER, STRING].map((byte) => String.fromCharCode(byte));

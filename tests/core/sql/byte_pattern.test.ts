@@ -26,6 +26,7 @@ test.each([
   ["SELECT E'a'", "SELECT E'b'", false],
   ["SELECT current_setting('a'), 1", "SELECT current_setting('b'), 1", false],
   ["SELECT current_setting('a'), 1", "SELECT current_setting('a'), 2", true],
+  ["SELECT current_setting('other')", "SELECT current_setting('b')", false],
   ["SET a = 'b'", "SET a = 'c'", false],
   ["COMMIT", "COMMIT", true],
   ["SELECT é", "SELECT é", false],
