@@ -40,7 +40,8 @@ export type RouteReason =
   | "transaction_id"
   | "backend_pid"
   | "primary_only"
-  | "one_snapshot";
+  | "one_snapshot"
+  | "not_begun";
 
 /** Why pgpool answers by itself. */
 export type ProxyReason = "show_pool" | "pgpool_command" | "failed_transaction";
@@ -108,6 +109,7 @@ export const REASON_TEXTS: { readonly [R in RouteReason | ProxyReason]: string }
   snapshot_setting: "A snapshot is known to the server that exported it, which is the primary.",
   one_snapshot: "All statements of the transaction see one snapshot, and so run on one node.",
   primary_only: "Only the node that takes writes can run it, or tells the truth about itself.",
+  not_begun: "The standby for the session's reads has not begun this transaction.",
 };
 
 /** All reasons in the order of the table. */

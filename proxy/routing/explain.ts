@@ -187,6 +187,7 @@ function ruleOf(route: NodesRoute, scene: Scene): string {
     case "segment":
     case "backend_pid":
     case "transaction_id":
+    case "not_begun":
       return "";
     case "read":
     case "write":

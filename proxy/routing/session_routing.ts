@@ -29,6 +29,8 @@ export class RoutingSession implements SettingsMade {
   loadBalanceNode: NodeId | undefined;
   /** How often it was chosen. */
   choices = 0;
+  /** Whether it was chosen after the BEGIN of this transaction, which it may lack then. */
+  isChosenLate = false;
   /**
    * The transaction status after the last statement that all its nodes have answered. It changes together with
    * the fields below, which describe the same transaction. `NodeLink.status` changes earlier when the primary
@@ -264,6 +266,7 @@ function beginTransaction(session: RoutingSession, rules: RoutingRules): void {
   session.isolationByDefault = true;
   session.readOnlyTransaction = false;
   session.snapshotNode = undefined;
+  session.isChosenLate = false;
   session.areReadsShown = false;
   session.hasSet = false;
 }

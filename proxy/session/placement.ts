@@ -144,8 +144,21 @@ export class Placement {
     if (!this.#session.transactions.isOpen) return links;
     const outside = links.some(({ status }) => status === IDLE);
     if (!outside || (links.length > 1 && !endsTransaction(facts))) return links;
-    this.why = "multi_statement_transaction";
+    const { isChosenLate } = this.#session.router.session;
+    this.why = isChosenLate ? "not_begun" : "multi_statement_transaction";
     return this.#session.nodes.write;
+  }
+
+  /**
+   * Whether a Query must go to the primary, as the session has chosen this standby after the BEGIN of its
+   * transaction. A process id has a meaning only on its own server.
+   */
+  lacksTransaction(links: readonly NodeLink[], why: RouteReason): boolean {
+    const { inTransaction, replies, router } = this.#session;
+    if (!inTransaction || !replies.empty || why === "backend_pid") return false;
+    const { isChosenLate, multiStatementTransaction } = router.session;
+    if (!isChosenLate || multiStatementTransaction) return false;
+    return links.length === 1 && links[0]?.status === IDLE;
   }
 
   // ---------------------------------------------------------------- prepared statements
@@ -214,6 +227,8 @@ export class Placement {
   #boundTo(facts: StatementFacts, route: NodesRoute, protocol: Protocol): Bound | undefined {
     const { nodes, segment } = this.#session;
     if (protocol === "simple") {
+      if (this.lacksTransaction(nodes.linksOf(route.nodes), route.why))
+        return { links: nodes.write, why: "not_begun" };
       const { links } = segment;
       const staysOnPrimary = links.length === 1 && links[0] === nodes.primaryLink;
       if (!staysOnPrimary || route.nodes.includes(nodes.primaryLink.id)) return undefined;

@@ -1,6 +1,7 @@
 /**
  * Remembers the routes of a session's plain statements. A statement takes the same route again while nothing
- * has changed on which the decision depends. It ends with the first of its facts from the catalogs that expires.
+ * has changed on which the decision depends. All routes end when the first of their facts from the catalogs
+ * expires.
  */
 import type { ClusterState, NodeId } from "../../core/cluster/state.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";

@@ -6,7 +6,7 @@ import { mayHoldOwn, type TextPart } from "../../core/admin/in_text.ts";
 import type { ProxyReason } from "../../core/routing/reasons.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import { columnsChanged } from "./columns.ts";
-import { IDLE, type NodeLink } from "./due_response.ts";
+import type { NodeLink } from "./due_response.ts";
 import { begins, forgets, takesSnapshot } from "./effects.ts";
 import type { Extended } from "./extended.ts";
 import type { KeptAnswers } from "./kept_answers.ts";
@@ -91,11 +91,11 @@ export class SimpleQueries {
     const holders = placement.holdersFor(facts, "simple");
     if (holders === "wait") return session.waitDrained();
     links = holders ?? links;
-    if (this.#lacksTransaction(links)) {
+    if (placement.lacksTransaction(links, why)) {
       if (router.session.snapshotNode === links[0]?.id)
         router.session.snapshotNode = session.primaryLink.id;
       links = nodes.write;
-      why = "one_snapshot";
+      why = "not_begun";
     }
     if (joined !== undefined && !links.includes(joined) && router.session.status !== "I") {
       // Without a Sync the primary does not tell that the segment has begun this transaction.
@@ -144,13 +144,6 @@ export class SimpleQueries {
     if (isWhole && session.copyIn.links.length === 0) cache?.askPosition(targets, end);
     if (forgets(facts)) nodes.holdNext();
     return true;
-  }
-
-  /** Whether the session has chosen this standby for its reads only after the BEGIN of its transaction. */
-  #lacksTransaction(links: readonly NodeLink[]): boolean {
-    const { inTransaction, replies, router } = this.#session;
-    if (!inTransaction || !replies.empty || router.session.multiStatementTransaction) return false;
-    return links.length === 1 && links[0]?.status === IDLE;
   }
 
   #send(

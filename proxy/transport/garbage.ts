@@ -66,7 +66,7 @@ export function countGarbage(size: number): void {
   garbage.count(size);
 }
 
-/** Copies a chunk that must wait for a short time. */
+/** Copies a chunk that must wait for a short time. A Buffer of Node's transport is not lent, and is not copied. */
 export function copyOfChunk(chunk: Uint8Array): Uint8Array {
   countGarbage(chunk.length);
   return chunk.slice();

@@ -4,6 +4,7 @@
  */
 import { expect, test } from "bun:test";
 import fc from "fast-check";
+import { nodeId } from "../../core/cluster/state.ts";
 import { numRuns, seed, timeoutMs } from "./model_play.ts";
 import { bind, describeOf, execute, parse, query, sync } from "./model_scripts.ts";
 import { allEvents, anyEvent, play, type Step } from "./relay_play.ts";
@@ -136,10 +137,23 @@ test.each(["BEGIN", "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"])(
     stage.session.retire(standby.link, true);
     for (const value of [1, 2]) {
       say(`SELECT ${value}`);
-      expect(stage.statements.at(-1)).toStartWith(`node 0:  SELECT ${value}`);
+      const why = value === 2 && begin !== "BEGIN" ? "one_snapshot" : "not_begun";
+      expect(stage.statements.at(-1)).toBe(`node 0:  SELECT ${value} (${why})`);
     }
   },
 );
+
+test("pg_terminate_backend() goes to the server of that process, which may lack the transaction", () => {
+  const stage = new Stage({
+    nodes: 2,
+    settings: { load_balance_mode: "off" },
+    nodeOfPid: () => nodeId(1),
+  });
+  stage.say(query("BEGIN"));
+  stage.settle();
+  stage.say(query("SELECT pg_terminate_backend(4711)"));
+  expect(stage.statements.at(-1)).toMatch(/^node 1: .*\(backend_pid\)$/);
+});
 
 test(
   "any events in any order",
