@@ -267,6 +267,9 @@ function isSame(expected: string, told = ""): boolean {
  * arrive must be the same.
  */
 function areSame(expected: Told, told: Told): boolean {
+  // PostgreSQL itself waits when the client has bound a COPY again and sends no data.
+  const [direct, proxied] = [expected, told].map(beforeDeadline);
+  if (direct && proxied) return areSame(direct, proxied);
   if (!expected.ended) {
     if (told.ended || expected.lines.length !== told.lines.length) return false;
     return expected.lines.every((line, i) => isSame(line, told.lines[i]));
@@ -277,6 +280,13 @@ function areSame(expected: Told, told: Told): boolean {
   const common = Math.min(expected.lines.length, arrived.length);
   return expected.lines.slice(0, common).every((line, i) => isSame(line, arrived[i]));
 }
+
+/** Undefined unless the client has waited in vain. */
+function beforeDeadline({ lines }: Told): Told | undefined {
+  const hasWaited = /^Error: .* within \d+ ms/.test(lines.at(-1) ?? "");
+  return hasWaited ? { lines: lines.slice(0, -1), ended: false } : undefined;
+}
+
 const lostServer = 'M "unable to read data from DB node';
 
 /** Both conversations, for whoever must understand a difference. */
