@@ -87,8 +87,9 @@ export class ClientParses {
     const isParsed = mayFollowFailure(facts) || facts.statement.kind === "empty";
     if (hasFailed && isParsed && names.statements.isTaken(name))
       return this.#extended.ownRequests.refuse(alreadyPrepared(name));
-    if (!failed && names.statements.isNowhere(name) && !places.carriedBySql(name))
-      return places.waitToPrepare();
+    // The statement of SQL's PREPARE is not prepared again, which could fail for reasons of its own.
+    const mustReserve = !failed && known === undefined && names.statements.isNowhere(name);
+    if (mustReserve && !session.replies.empty) return session.waitDrained();
     if (failed && name !== "" && !session.replies.empty) return session.waitDrained();
     const taken = known !== undefined && !failed;
     // An earlier Parse that gives the server this name may have been discarded.
@@ -102,6 +103,7 @@ export class ClientParses {
     beginLate(session, facts, links);
     if (!session.nodes.mayFollow(links, main, need)) return session.waitDrained();
     places.reserveNames();
+    if (mustReserve) reserved.reserve(main, name);
     session.segment.parses(facts, links);
     if (isWhole && facts.reason === "unparsable") session.ports.notes.unparsable(sql);
     const why = taken ? "prepared_statement" : placement.why;

@@ -153,7 +153,9 @@ export class Segment {
     if (links.length > 1) this.#ranOnSeveral = true;
     if (isTwoPhase(facts)) this.endsTransaction = true;
     if (links.includes(this.#session.nodes.primaryLink)) {
+      const { kind } = facts.statement;
       if (mindsQueries(facts)) this.#runHere();
+      else if (kind === "select" || kind === "write") this.#elsewhere = "nothing";
       if (!concernsAll(facts)) this.#here = "ran";
       else if (this.#here !== "ran") this.#here = "set";
       return;
@@ -175,7 +177,7 @@ export class Segment {
   #runHere(): boolean {
     const { transactions, nodes, replies, out } = this.#session;
     const work = this.#elsewhere;
-    if (transactions.isOpen || this.staysOnPrimary || work === "nothing") return false;
+    if (transactions.isOpen || work === "nothing") return false;
     this.#elsewhere = "nothing";
     const { kinds, messages } = likes[work];
     for (const kind of kinds) replies.expectOwn(kind, nodes.primaryLink);

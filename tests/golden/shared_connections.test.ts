@@ -359,3 +359,26 @@ test("a client learns that the primary was lost while its transaction began ther
   expect(Buffer.from(stage.seen).toString("latin1")).toMatch(/C57P01\0.*Z\0\0\0.E$/s);
   expect(stage.ended).toBeUndefined();
 });
+
+test("a Parse finds a name of SQL's PREPARE taken, though that statement is not prepared again", () => {
+  const sent: string[] = [];
+  const onNode = (_: number, bytes: Uint8Array) => sent.push(Buffer.from(bytes).toString("latin1"));
+  const stage = new Stage({ nodes: 1, shares: true, statements: remembering(), onNode });
+  for (const said of [["Q PREPARE a AS SELECT n FROM t"], ['P "a" SELECT 1', "S"]]) {
+    sent.length = 0;
+    stage.say(concat(said.map(messageOf)));
+    stage.settle();
+  }
+  expect(Buffer.from(stage.seen).toString("latin1")).toContain("C42P05");
+  // After a change of search_path that could fail with another error.
+  expect(sent.join()).not.toContain("PREPARE");
+});
+
+test("the primary refuses another isolation level after a standby's read and a statement of its own", () => {
+  const stage = new Stage({ nodes: 2, mindsQueries: true });
+  const texts = ["SELECT 1", "LISTEN c", "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"];
+  const said = texts.flatMap((sql) => [`P "" ${sql}`, 'B "" ""', 'E ""']);
+  stage.say(concat([...said, "S"].map(messageOf)));
+  stage.settle();
+  expect(Buffer.from(stage.seen).toString("latin1")).toContain("C25001");
+});
