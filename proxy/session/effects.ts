@@ -79,6 +79,10 @@ export function mayUseNames(facts: StatementFacts, sql: string): boolean {
   return (hides || mayHoldSeveral(facts)) && namesWords.test(sql);
 }
 
+/** EXPLAIN EXECUTE and CREATE TABLE AS EXECUTE look for their prepared statement only when they are executed. */
+export const looksLate = ({ executes, multiStatement }: StatementFacts): boolean =>
+  executes !== undefined && !multiStatement;
+
 /** Whether the statement may contain SQL's PREPARE. */
 export const mayPrepare = (facts: StatementFacts): boolean =>
   facts.statement.kind === "prepare" || facts.prepares.length > 0 || mayHoldSeveral(facts);

@@ -13,7 +13,7 @@ import { ColumnCheck } from "./column_check.ts";
 import { columnsChanged } from "./columns.ts";
 import { Descriptions } from "./descriptions.ts";
 import { type DueResponse, IDLE, type NodeLink } from "./due_response.ts";
-import { anyWriteSql, begins, forgets, mindsReads, readsCopyData } from "./effects.ts";
+import { anyWriteSql, begins, forgets, looksLate, mindsReads, readsCopyData } from "./effects.ts";
 import { endOfText, noEndOfText, text, transactionFailed } from "./messages.ts";
 import { OwnAnswers } from "./own_answers.ts";
 import { closeOf } from "./own_messages.ts";
@@ -251,42 +251,41 @@ export class Extended {
       if (!session.inTransaction) return this.#unknown("Execute", "P", name, at, end);
     }
     const { statement } = portal;
-    const changed = this.places.changedFor(statement.facts);
-    if (changed !== undefined) return this.places.refuseChanged(changed);
-    if (session.cache?.mayGo(statement.facts) === false) return false;
+    const { facts, sql } = statement;
     const bound = session.nodes.alive(portal.links);
+    if (looksLate(facts) && !this.places.carry(facts, sql, "extended", bound))
+      return session.waitDrained();
+    const changed = this.places.changedFor(facts);
+    if (changed !== undefined) return this.places.refuseChanged(changed);
+    if (session.cache?.mayGo(facts) === false) return false;
     const main = session.nodes.mainOf(bound);
-    if (!session.nodes.mayFollow(bound, main, statement.facts)) return session.waitDrained();
+    if (!session.nodes.mayFollow(bound, main, facts)) return session.waitDrained();
     session.nodes.unbegun?.executes();
     // The nodes have not confirmed yet a transaction that began in this segment.
     const isNew = main.status === IDLE;
-    const links = isNew ? bound : session.transactions.targetsOf(statement.facts, bound, main);
+    const links = isNew ? bound : session.transactions.targetsOf(facts, bound, main);
     const { staysOnPrimary } = session.segment;
-    session.segment.executes(statement.facts, links);
-    session.ports.notes.statement(statement.sql);
+    session.segment.executes(facts, links);
+    session.ports.notes.statement(sql);
     session.nodes.note(links, (link) =>
-      session.ports.notes.sent(link, "Execute", statement.sql, statement.facts, portal.why),
+      session.ports.notes.sent(link, "Execute", sql, facts, portal.why),
     );
-    session.router.noteSent(statement.facts);
-    session.transactions.showReads(statement.facts, links);
+    session.router.noteSent(facts);
+    session.transactions.showReads(facts, links);
     if (session.cache !== undefined) {
-      session.cache.sent(statement.facts, session.nodes.begun(links));
+      session.cache.sent(facts, session.nodes.begun(links));
       statement.sentUnder = session.cache.definitions;
     }
-    this.parses.ran(statement.facts);
-    this.places.reserveOwnNames(statement.facts, links);
+    this.parses.ran(facts);
+    this.places.reserveOwnNames(facts, links);
     const due = session.replies.expect("Execute", main, links, statement);
-    if (staysOnPrimary && begins(statement.facts)) session.transactions.lateBegin = due;
+    if (staysOnPrimary && begins(facts)) session.transactions.lateBegin = due;
     session.out.passAll(links, at, end);
     // The primary alone may refuse this. The others must fail with it before a Sync ends their segment.
-    if (
-      (staysOnPrimary || session.inTransaction) &&
-      links.length > 1 &&
-      mindsReads(statement.facts)
-    )
+    if ((staysOnPrimary || session.inTransaction) && links.length > 1 && mindsReads(facts))
       session.nodes.holdNext("all");
-    else if (forgets(statement.facts)) session.nodes.holdNext();
-    session.noteCopy(due, statement.facts, links);
+    else if (forgets(facts)) session.nodes.holdNext();
+    session.noteCopy(due, facts, links);
     return true;
   }
 

@@ -9,7 +9,7 @@ import type { Protocol } from "../routing/route.ts";
 import type { NodesRoute } from "../routing/routes.ts";
 import type { ClientNames } from "./client_names.ts";
 import { IDLE, type NodeLink } from "./due_response.ts";
-import { concernsAll, fetches, takesSnapshot } from "./effects.ts";
+import { concernsAll, fetches, looksLate, takesSnapshot } from "./effects.ts";
 import type { Targets } from "./own_answers.ts";
 import type { SessionContext } from "./ports.ts";
 import type { Questions } from "./questions.ts";
@@ -130,7 +130,7 @@ export class Placement {
     sql: string,
     links: readonly NodeLink[],
   ): readonly NodeLink[] | undefined {
-    if (this.#places.carry(facts, sql, "extended", links)) return links;
+    if (looksLate(facts) || this.#places.carry(facts, sql, "extended", links)) return links;
     this.#session.waitDrained();
     return undefined;
   }

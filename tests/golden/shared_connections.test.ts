@@ -382,3 +382,21 @@ test("the primary refuses another isolation level after a standby's read and a s
   stage.settle();
   expect(Buffer.from(stage.seen).toString("latin1")).toContain("C25001");
 });
+
+test("CREATE TABLE AS EXECUTE gets its statement only when it is executed, which may fail then", () => {
+  let sent = "";
+  const onNode = (_: number, bytes: Uint8Array) => {
+    sent += Buffer.from(bytes).toString("latin1");
+  };
+  const stage = new Stage({ nodes: 1, shares: true, statements: remembering(), onNode });
+  const sentFor = (...said: readonly string[]) => {
+    sent = "";
+    stage.say(concat(said.map(messageOf)));
+    stage.settle();
+    return sent;
+  };
+  sentFor("Q PREPARE a AS SELECT n FROM t");
+  expect(sentFor('P "" CREATE TABLE copy AS EXECUTE a', 'B "" ""')).not.toContain("PREPARE a");
+  expect(sentFor('E ""', "S")).toContain("PREPARE a");
+  expect(Buffer.from(stage.seen).toString("latin1")).not.toContain("ERROR");
+});
