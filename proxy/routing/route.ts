@@ -178,7 +178,7 @@ function chooseAnew(session: RoutingSession, view: RoutingView): NodeId {
   const chosen = chooseLoadBalanceNode(session, view.cluster, view.rules, view.random);
   session.loadBalanceNode = chosen;
   session.choices++;
-  session.isChosenLate = session.status !== "I";
+  session.mayLackBegin = session.status !== "I";
   return chosen;
 }
 

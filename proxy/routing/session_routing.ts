@@ -29,8 +29,8 @@ export class RoutingSession implements SettingsMade {
   loadBalanceNode: NodeId | undefined;
   /** How often it was chosen. */
   choices = 0;
-  /** Whether it was chosen after the BEGIN of this transaction, which it may lack then. */
-  isChosenLate = false;
+  /** Whether it may lack this transaction: it was chosen after the BEGIN, or has run a COMMIT that the primary skipped. */
+  mayLackBegin = false;
   /**
    * The transaction status after the last statement that all its nodes have answered. It changes together with
    * the fields below, which describe the same transaction. `NodeLink.status` changes earlier when the primary
@@ -131,6 +131,19 @@ export const isPrimarys = ({ leaves, needsPrimary }: StatementFacts): boolean =>
 /** Call this at each ReadyForQuery of the primary, before `noteSuccess` for the statement. */
 export function noteReady(session: RoutingSession, status: TransactionStatus): void {
   session.status = status;
+}
+
+/**
+ * Call this when a statement is sent. The reads behind a write in a transaction go to the primary whether it
+ * succeeds or fails, so they need not wait for its answer.
+ */
+export function noteWriteSent(
+  session: RoutingSession,
+  { statement }: StatementFacts,
+  rules: RoutingRules,
+): void {
+  if (statement.kind === "write" && session.status === "T" && rules.onWrite === "transaction")
+    session.writing = true;
 }
 
 /**
@@ -266,14 +279,14 @@ function beginTransaction(session: RoutingSession, rules: RoutingRules): void {
   session.isolationByDefault = true;
   session.readOnlyTransaction = false;
   session.snapshotNode = undefined;
-  session.isChosenLate = false;
+  session.mayLackBegin = false;
   session.areReadsShown = false;
   session.hasSet = false;
 }
 
 /** A chained transaction keeps its predecessor's characteristics. */
 function endTransaction(session: RoutingSession, rules: RoutingRules, chain = false): void {
-  const { isolation, isolationByDefault, readOnlyTransaction } = session;
+  const { isolation, isolationByDefault, readOnlyTransaction, mayLackBegin } = session;
   if (session.setOnPrimary === "transaction") session.setOnPrimary = "nothing";
   if (session.ran.size > 0) endRan(session);
   beginTransaction(session, rules);
@@ -282,6 +295,7 @@ function endTransaction(session: RoutingSession, rules: RoutingRules, chain = fa
   session.isolation = isolation;
   session.isolationByDefault = isolationByDefault;
   session.readOnlyTransaction = readOnlyTransaction;
+  session.mayLackBegin = mayLackBegin;
 }
 
 function noteModes(

@@ -62,6 +62,7 @@ export class Answers {
         break;
       case "Execute":
         if (!due.failed) this.#executed(due);
+        else if (due.outcome === "skipped" && due.asked > 1) router.session.mayLackBegin = true;
         this.#noteLateBegin(due);
         return;
       case "Parse":

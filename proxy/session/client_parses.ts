@@ -101,6 +101,8 @@ export class ClientParses {
     // Only the server can tell that the name is taken.
     const need = isWhole && !taken && bySql === undefined ? facts : undefined;
     beginLate(session, facts, links);
+    // A node would keep a name of which the session does not know.
+    if (name !== "" && session.nodes.maySkipAlone(links)) return session.waitDrained();
     if (!session.nodes.mayFollow(links, main, need)) return session.waitDrained();
     places.reserveNames();
     if (mustReserve) reserved.reserve(main, name);

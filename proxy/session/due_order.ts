@@ -11,6 +11,7 @@ import {
   type ResponseKind,
 } from "./due_response.ts";
 import { Ring } from "./ring.ts";
+import type { UnansweredBegin } from "./unanswered_begin.ts";
 
 /** The events for the session. They are called while bytes are being read, and must not call `receive`. */
 export interface ReplyEvents {
@@ -20,8 +21,10 @@ export interface ReplyEvents {
    * The main node of `due` has sent the ErrorResponse `frame`. Returns whether the client may receive it.
    */
   failed(due: DueResponse, link: NodeLink, frame: Uint8Array): boolean;
-  /** Another node has failed where the main node has not, so its state differs. */
-  diverged(link: NodeLink): void;
+  /** Of this node and the main node only one has failed, so their states differ. `hasFailed`: it was this one. */
+  diverged(link: NodeLink, hasFailed: boolean): void;
+  /** The node has refused a message that `DueResponse.begins`. Nothing more of it may be read. */
+  notBegun(link: NodeLink): void;
   /** The node has sent bytes that are not a valid message. Its connection cannot be used any more. */
   broken(link: NodeLink): void;
   /**
@@ -48,6 +51,9 @@ export interface ReplyEvents {
   answeredPlainly(): void;
 }
 
+/** Whether requests of the client have failed with a node. `open`: the end of the last one was not sent yet. */
+export type Lost = "none" | "failed" | "open";
+
 const nothing = new Uint8Array(0);
 const noLinks: readonly NodeLink[] = [];
 
@@ -67,6 +73,8 @@ export class DueOrder {
    * the session and its connections are as that request has left them.
    */
   isSteady = false;
+  /** Is set while all that is due belongs to such a transaction, until a node says something or is lost. */
+  unansweredBegin: UnansweredBegin | undefined;
   /** The session must hear of each answered read, as it knows what the client has seen. */
   tellsReads = false;
   /** Entries that are not in use: the next one, and others. Most sessions have only one. */
@@ -131,7 +139,7 @@ export class DueOrder {
       const due = this.order.at(i);
       if (endsRequest(due)) return false;
       // A Describe goes only to the main node, and changes nothing. Without a subject it fails, there alone.
-      const isHarmless = due?.kind === "Describe" && due.subject !== undefined;
+      const isHarmless = due?.begins || (due?.kind === "Describe" && due.subject !== undefined);
       const isSame = due?.asked === links.length || isHarmless;
       if (!isSame || !links.every((link) => due.links.includes(link) || due.asked === 1))
         return false;
@@ -204,21 +212,45 @@ export class DueOrder {
 
   // ---------------------------------------------------------------- lost nodes
 
+  /** Something else has happened than the usual answer to a plain request. */
+  protected disturbed(): void {
+    this.isSteady = false;
+    this.unansweredBegin = undefined;
+  }
+
   /**
    * The node is lost. For each request that it still had to answer the client receives `error` in its
-   * place. Returns "open" when the last of these requests has failed and its end was not sent yet.
-   * `proceed` must be called afterwards.
+   * place. `proceed` must be called afterwards.
    */
-  drop(link: NodeLink, error: Uint8Array = nothing): "none" | "failed" | "open" {
-    this.isSteady = false;
+  drop(link: NodeLink, error: Uint8Array = nothing): Lost {
+    this.disturbed();
     this.takeApart();
-    let lost: "none" | "failed" | "open" = "none";
-    let last: DueResponse | undefined;
     this.links[link.id] = undefined;
     link.held = undefined;
+    const own: DueResponse[] = [];
     for (let due = link.queue.shift(); due !== undefined; due = link.queue.shift()) {
       due.left--;
       if (due.main !== link) continue;
+      due.main = undefined;
+      own.push(due);
+    }
+    return this.#failWith(error, own);
+  }
+
+  /** Like `drop`, for a node whose answers will come and must not be used. */
+  distrust(link: NodeLink, error: Uint8Array): Lost {
+    const own: DueResponse[] = [];
+    for (let i = 0; i < this.order.size; i++) {
+      const due = this.order.at(i);
+      if (due?.main === link) own.push(due);
+    }
+    return this.#failWith(error, own);
+  }
+
+  #failWith(error: Uint8Array, dues: readonly DueResponse[]): Lost {
+    let lost: Lost = "none";
+    let last: DueResponse | undefined;
+    for (const due of dues) {
       if (due.shows === "all" && due.isRead !== "no") {
         due.instead = lost === "open" ? nothing : error;
         lost = endsRequest(due) ? "failed" : "open";
@@ -226,7 +258,6 @@ export class DueOrder {
       }
       due.shows = "nothing";
       due.fail();
-      due.main = undefined;
     }
     if (lost !== "open") return lost;
     const end = this.#endOf(last);
@@ -240,7 +271,7 @@ export class DueOrder {
    * not read them. `proceed` must be called afterwards.
    */
   forget(link: NodeLink): void {
-    this.isSteady = false;
+    this.disturbed();
     this.links[link.id] = undefined;
     link.held = undefined;
     for (let due = link.queue.shift(); due !== undefined; due = link.queue.shift()) {
@@ -252,7 +283,7 @@ export class DueOrder {
 
   /** The server of this link is lost. `emulated` gives the missing answers from now on. */
   replace(link: NodeLink, emulated: ByteSink): void {
-    this.isSteady = false;
+    this.disturbed();
     this.takeApart();
     link.sink = emulated;
     link.connection = "lost";
@@ -277,6 +308,7 @@ export class DueOrder {
     due.completed = 0;
     due.othersFailed = undefined;
     due.isRead = "yes";
+    due.begins = false;
     this.keepSpare(due);
   }
 
@@ -296,7 +328,7 @@ export class DueOrder {
       if (link === main || othersFailed?.includes(link) === true || link.skipping) continue;
       if (link.queue.size === 0 || link.diverged) continue;
       link.diverged = true;
-      this.events.diverged(link);
+      this.events.diverged(link, false);
     }
   }
 

@@ -73,6 +73,8 @@ export class DueResponse {
    * statement in the extended protocol; this entry also stands for the messages before the Sync.
    */
   form: "usual" | "plain" | "unit" = "usual";
+  /** pgpool's own message begins the client's transaction, and the client's statements were sent behind it. */
+  begins = false;
   /** A value of the session that belongs to this answer. `Replies` does not read it. */
   subject: unknown;
   /**

@@ -16,9 +16,10 @@ import { type DueResponse, IDLE, type NodeLink } from "./due_response.ts";
 import { anyWriteSql, begins, forgets, looksLate, mindsReads, readsCopyData } from "./effects.ts";
 import { endOfText, noEndOfText, text, transactionFailed } from "./messages.ts";
 import { OwnAnswers } from "./own_answers.ts";
-import { closeOf } from "./own_messages.ts";
+import { closeOf, syncMessage } from "./own_messages.ts";
 import { OwnRequests } from "./own_requests.ts";
 import { alreadyOpen } from "./own_statements.ts";
+import { pipelineBehind } from "./pipelined_begin.ts";
 import { Placement } from "./placement.ts";
 import { PlainRequests } from "./plain_requests.ts";
 import type { SessionContext } from "./ports.ts";
@@ -130,18 +131,16 @@ export class Extended {
     // PostgreSQL on the portal's node will report that the portal exists, if that node knows the statement.
     const tells = holders !== undefined && this.placement.knowAll(holders, statement);
     // The other node may not be able to parse the statement.
-    if (
-      tells &&
-      this.names.portals.get(portal) &&
-      !holders.every((link) => statement.on.includes(link))
-    ) {
+    if (tells && this.names.portals.get(portal) && !statement.isOnAll(holders))
       return this.ownRequests.refuse(alreadyOpen(portal));
-    }
     const links = tells ? holders : this.placement.forBind(statement);
     if (links === undefined) return false;
     const main = session.nodes.mainOf(links);
     beginLate(session, statement.facts, links);
     const need = tells ? undefined : statement.facts;
+    // A node would keep a name of which the session does not know.
+    if (session.nodes.maySkipAlone(links) && (portal !== "" || !statement.isOnAll(links)))
+      return session.waitDrained();
     if (!session.nodes.mayFollow(links, main, need)) return session.waitDrained();
     // This must come last. If the message had to wait, the outstanding answers could change the decision.
     if (!tells && !this.placement.isPlaced(statement)) {
@@ -265,6 +264,7 @@ export class Extended {
     const isNew = main.status === IDLE;
     const links = isNew ? bound : session.transactions.targetsOf(facts, bound, main);
     const { staysOnPrimary } = session.segment;
+    if (bytes.length > end + syncMessage.length) pipelineBehind(session, facts, links);
     session.segment.executes(facts, links);
     session.ports.notes.statement(sql);
     session.nodes.note(links, (link) =>
@@ -407,7 +407,8 @@ export class Extended {
     const session = this.#session;
     const links = session.nodes.only(link);
     const statement = subject instanceof Portal ? subject.statement : subject;
-    if (!session.nodes.mayFollow(links, link, statement?.facts)) return session.waitDrained();
+    const among = kind === "Describe" ? this.#describedAmong(subject, link) : links;
+    if (!session.nodes.mayFollow(among, link, statement?.facts)) return session.waitDrained();
     // The node with the statement may be gone.
     const refused = subject instanceof Prepared ? this.#bring(subject, link, true) : undefined;
     if (refused !== undefined) return refused;
@@ -424,6 +425,14 @@ export class Extended {
       session.out.put(links, renamed(bytes.subarray(at, end), 6, subject.shared.name), end);
     else session.out.pass(link, at, end);
     return true;
+  }
+
+  /** A Describe goes to one node. It may follow the Parse or Bind that several nodes are still answering. */
+  #describedAmong(subject: Prepared | Portal | undefined, link: NodeLink): readonly NodeLink[] {
+    const { nodes, replies } = this.#session;
+    const isThere = subject instanceof Portal || subject?.on.includes(link) === true;
+    const isAmong = isThere && !replies.isOnlyDueFrom(link) && subject.links.includes(link);
+    return isAmong ? subject.links : nodes.only(link);
   }
 
   /** The unnamed statement is rarely used again after a Sync. */
@@ -449,6 +458,15 @@ export class Extended {
     if (subject instanceof Prepared) this.repeatedParses.settled(subject, due);
     if (subject instanceof OwnName && due.failed) subject.undo();
     if (isChange(subject)) this.names.settled(subject, links, outcome);
+    if (outcome === "skipped" && subject instanceof Prepared && subject.name === "")
+      this.#forgetUnnamedElsewhere(due);
+  }
+
+  /** The main node has skipped a Parse. The others may have read it, and so lack the earlier unnamed statement. */
+  #forgetUnnamedElsewhere({ links, main }: DueResponse): void {
+    const earlier = this.names.statements.parsed("");
+    if (earlier?.state !== "confirmed") return;
+    for (const link of links) if (link !== main && !link.skipping) earlier.moveAway(link);
   }
 }
 

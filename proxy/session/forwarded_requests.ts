@@ -32,6 +32,7 @@ import { SimpleQueries } from "./simple_queries.ts";
 import { flush, sync } from "./sync.ts";
 import { Transactions } from "./transactions.ts";
 import { Unanswered } from "./unanswered.ts";
+import { NOT_BEGUN } from "./unbegun_nodes.ts";
 
 export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionContext {
   readonly #session: HandledSession;
@@ -405,8 +406,13 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.#answers.succeededPlainly(facts, links);
   }
 
-  diverged(link: NodeLink): void {
+  diverged(link: NodeLink, hasFailed: boolean): void {
     this.#leaving.diverged(link);
+    if (hasFailed) this.#losses.diverged(link);
+  }
+
+  notBegun(link: NodeLink): void {
+    this.nodeLost(link, NOT_BEGUN);
   }
 
   retire(link: NodeLink, atLeisure: boolean): void {

@@ -9,6 +9,8 @@ interface Session extends SessionContext {
   nodeDrained(): void;
 }
 
+export const DIVERGED = "its answer differs from the main node's";
+
 type Leaving = { readonly link: NodeLink; readonly why: string; readonly atLeisure?: boolean };
 
 export class LeavingNodes {
@@ -21,7 +23,7 @@ export class LeavingNodes {
 
   /** The node failed where the main node did not, so later reads there could differ. */
   diverged(link: NodeLink): void {
-    this.#leaving.push({ link, why: "its answer differs from the main node's" });
+    this.#leaving.push({ link, why: DIVERGED });
   }
 
   /** An operator has detached a node, which may finish what it is doing for this session. */

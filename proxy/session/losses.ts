@@ -7,7 +7,9 @@
  */
 import { emptyMap, ownMap } from "../../core/shared_empty.ts";
 import type { Leaves } from "../../core/sql/facts.ts";
+import type { Lost } from "./due_order.ts";
 import { IN_TRANSACTION, type NodeLink, nobody } from "./due_response.ts";
+import { DIVERGED } from "./leaving_nodes.ts";
 import { connectionLost, LostServer } from "./lost_server.ts";
 import type { SessionContext, SessionEnd } from "./ports.ts";
 
@@ -104,16 +106,23 @@ export class Losses {
     }
     const hadSnapshot = this.#session.router.snapshotNode === link.id;
     const lost = replies.drop(link, connectionLost("ERROR", link, message));
-    if (lost !== "none" || hadSnapshot) this.#failTransaction();
-    if (lost === "open") this.#session.segment.discarding = true;
+    if (lost !== "none" || hadSnapshot) this.#failTransaction(lost);
     replies.proceed();
     this.#session.nodes.unbegun?.heard();
     this.#session.nodesChanged();
   }
 
+  /** The node has failed where the primary has not. The client's reads that it was sent behind that fail. */
+  diverged(link: NodeLink): void {
+    const error = connectionLost("ERROR", link, DIVERGED);
+    const lost = this.#session.replies.distrust(link, error);
+    if (lost !== "none") this.#failTransaction(lost);
+  }
+
   /** A part of the transaction is lost, so it fails. */
-  #failTransaction(): void {
-    const { primaryLink, router } = this.#session;
+  #failTransaction(lost: Lost): void {
+    const { primaryLink, router, segment } = this.#session;
+    if (lost === "open") segment.discarding = true;
     // The BEGIN may not have been answered yet.
     if (primaryLink.status === IN_TRANSACTION || router.session.status === "T")
       this.#session.transactions.failOnPrimary();

@@ -115,6 +115,8 @@ export class SessionNodes {
       return this.#ports.leases?.hold(links) ?? true;
     }
     if (this.#held !== "nothing") return false;
+    if (typeof need === "object" && replies.unansweredBegin?.admits(need, links)) return true;
+    replies.unansweredBegin = undefined;
     if (this.unbegun?.mayFollow(links, need) === false) return false;
     // A read on a standby must not continue when the transaction has failed on the primary.
     const isTogether = main === primaryLink || main.status === primaryLink.status;
@@ -127,10 +129,16 @@ export class SessionNodes {
    */
   maySync(links: readonly NodeLink[], main: NodeLink): boolean {
     const held = this.#held;
+    if (held !== "all" && this.#replies.unansweredBegin !== undefined) return true;
     if (held === "statements") this.#held = "nothing";
     const mayGo = this.mayFollow(links, main, "nothing");
     if (held === "statements") this.#held = held;
     return mayGo;
+  }
+
+  /** Whether the primary may skip a message for these nodes after an error, while the others read it. */
+  maySkipAlone(links: readonly NodeLink[]): boolean {
+    return links.length > 1 && this.#replies.unansweredBegin?.hasStatements === true;
   }
 
   /**

@@ -66,23 +66,22 @@ export function sendClose({ replies, out }: Sender, link: NodeLink, name: string
 /** The kinds of answers to `runOwn`. */
 export const runKinds = ["Parse", "Bind", "Execute", "Close", "Close"] as const;
 
+/** Bind and Execute for a statement without parameters. Its portal has the same name. */
+export const runMessagesOf = (name: string): readonly Uint8Array[] => [
+  encodeFrontend({
+    kind: "Bind",
+    portal: name,
+    statement: name,
+    parameterFormats: [],
+    parameters: [],
+    resultFormats: [],
+  }),
+  encodeFrontend({ kind: "Execute", portal: name, rowsMax: 0 }),
+];
+
 /** Prepares, runs and closes a statement of pgpool: Parse, Bind, Execute, Close, Close. */
-export function runOwn(sql: string): Uint8Array {
-  return Buffer.concat([
-    parseOf(OWN_NAME, sql),
-    encodeFrontend({
-      kind: "Bind",
-      portal: OWN_NAME,
-      statement: OWN_NAME,
-      parameterFormats: [],
-      parameters: [],
-      resultFormats: [],
-    }),
-    encodeFrontend({ kind: "Execute", portal: OWN_NAME, rowsMax: 0 }),
-    closeOf(OWN_NAME, "P"),
-    closeOf(OWN_NAME),
-  ]);
-}
+export const runOwn = (sql: string): Uint8Array =>
+  Buffer.concat([parseOf(OWN_NAME, sql), ...runMessagesOf(OWN_NAME), forgetOwn]);
 
 export const forgetOwn = Buffer.concat([closeOf(OWN_NAME, "P"), closeOf(OWN_NAME)]);
 

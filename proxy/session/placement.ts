@@ -144,8 +144,8 @@ export class Placement {
     if (!this.#session.transactions.isOpen) return links;
     const outside = links.some(({ status }) => status === IDLE);
     if (!outside || (links.length > 1 && !endsTransaction(facts))) return links;
-    const { isChosenLate } = this.#session.router.session;
-    this.why = isChosenLate ? "not_begun" : "multi_statement_transaction";
+    const { mayLackBegin } = this.#session.router.session;
+    this.why = mayLackBegin ? "not_begun" : "multi_statement_transaction";
     return this.#session.nodes.write;
   }
 
@@ -156,8 +156,8 @@ export class Placement {
   lacksTransaction(links: readonly NodeLink[], why: RouteReason): boolean {
     const { inTransaction, replies, router } = this.#session;
     if (!inTransaction || !replies.empty || why === "backend_pid") return false;
-    const { isChosenLate, multiStatementTransaction } = router.session;
-    if (!isChosenLate || multiStatementTransaction) return false;
+    const { mayLackBegin, multiStatementTransaction } = router.session;
+    if (!mayLackBegin || multiStatementTransaction) return false;
     return links.length === 1 && links[0]?.status === IDLE;
   }
 

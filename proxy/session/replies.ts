@@ -134,7 +134,7 @@ export class Replies extends DueOrder {
 
   receive(link: NodeLink, chunk: Uint8Array): void {
     if (this.order.size === 1 && this.#passPlain(link, chunk)) return;
-    this.isSteady = false;
+    this.disturbed();
     if (link.held !== undefined) {
       this.#hold(link, chunk);
       return;
@@ -250,18 +250,15 @@ export class Replies extends DueOrder {
       if (due.asked > 1) this.dueFromSeveral--;
       const answersReady = endsRequest(due);
       // This must come first, as the transaction of a node with another state does not count any more.
-      if (due.othersFailed !== undefined && !due.failed) {
-        for (const link of due.othersFailed) {
-          link.diverged = true;
-          this.events.diverged(link);
-        }
-      }
+      const diverged = due.failed ? undefined : due.othersFailed;
+      if (diverged !== undefined) for (const link of diverged) link.diverged = true;
       if (due.failed && due.asked > 1 && due.outcome === "failed") this.leaveBehind(due);
       this.events.settled(due);
       if (due.instead !== undefined) this.#tellLost(due);
       else if (answersReady && due.asked > 1 && due.shows === "all" && due.isRead !== "no") {
         this.toClient(readyWith(this.#statusAt(due)));
       }
+      if (diverged !== undefined) for (const link of diverged) this.events.diverged(link, true);
       this.recycle(due);
     }
   }
@@ -350,6 +347,11 @@ export class Replies extends DueOrder {
         at = end;
         last = type;
         break;
+      }
+      if (type === 0x45 && due?.begins === true && !isFatal(bytes.subarray(at, frameEnd))) {
+        this.#flush(bytes, runStart, at, last);
+        this.events.notBegun(link);
+        return;
       }
       if (this.observer !== undefined) this.observer.fromNode(link.id, type);
       else if (passesInPieces(type) && mine && due !== undefined && due.collect === undefined) {

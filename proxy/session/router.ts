@@ -25,6 +25,7 @@ import {
   noteError,
   noteReady,
   noteSuccess,
+  noteWriteSent,
   RoutingSession,
   type TransactionStatus,
 } from "../routing/session_routing.ts";
@@ -435,6 +436,12 @@ export class SessionRouter {
     if (isFirstTemporary || this.#mayChangeRoutes(facts)) this.#forgetRoutes();
     if (facts.statement.kind === "transaction") this.questions.doubtIsolation();
     noteSent(this.session, facts, this.#rules);
+    noteWriteSent(this.session, facts, this.#rules);
+  }
+
+  /** The next statements are routed before this BEGIN has been answered. `noteDone` follows as usual. */
+  assumeBegun(facts: StatementFacts): void {
+    noteSuccess(this.session, facts, this.#rules, this.catalog, []);
   }
 
   noteReady(status: TransactionStatus): void {

@@ -95,6 +95,11 @@ export class Segment {
     return this.links.length > 0;
   }
 
+  /** Whether a node has executed something of the segment, or has looked at data for it. */
+  get hasWork(): boolean {
+    return this.#here !== "nothing" || this.#elsewhere !== "nothing";
+  }
+
   /** Whether the rest of the segment must run on the node for writes. */
   get staysOnPrimary(): boolean {
     return this.#here === "ran";

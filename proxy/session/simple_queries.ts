@@ -12,6 +12,7 @@ import type { Extended } from "./extended.ts";
 import type { KeptAnswers } from "./kept_answers.ts";
 import { beginningOf, noEndOfText, queryMessage, text } from "./messages.ts";
 import { isQuestion } from "./own_answers.ts";
+import { pipelineBehind } from "./pipelined_begin.ts";
 import type { SessionContext } from "./ports.ts";
 import { beginLate } from "./unbegun_nodes.ts";
 
@@ -118,12 +119,13 @@ export class SimpleQueries {
     if (!places.carry(facts, sql, "simple", links)) return session.waitDrained();
     const main = nodes.mainOf(links);
     beginLate(session, facts, links);
-    const mayGo = nodes.mayFollow(links, main, isWhole ? facts : undefined);
-    if (!mayGo || nodes.unbegun?.isJoining === true) return session.waitDrained();
+    if (!nodes.mayFollow(links, main, isWhole ? facts : undefined)) return session.waitDrained();
     places.reserveNames();
     const targets = session.transactions.targetsOf(facts, links, main);
     places.reserveOwnNames(facts, targets);
     const joinsWork = joined !== undefined && segment.staysOnPrimary && begins(facts);
+    if (isWhole && bytes.length > end && joined === undefined)
+      pipelineBehind(session, facts, targets);
     session.transactions.showReads(facts, targets);
     if (joined !== undefined) segment.querySent(targets, facts);
     if (facts.endsWithin && !facts.onlySettings) session.transactions.endByText(facts);
@@ -169,8 +171,7 @@ export class SimpleQueries {
     const session = this.#session;
     const { nodes, cache, ports, primaryLink, replies, router } = session;
     const link = replies.links[router.placeOfCall(primaryLink.id)] ?? primaryLink;
-    const mayGo = nodes.mayFollow([link], link);
-    if (!mayGo || nodes.unbegun?.isJoining === true) return session.waitDrained();
+    if (!nodes.mayFollow([link], link)) return session.waitDrained();
     if (cache?.mayGo(undefined) === false) return false;
     cache?.sentUnknown();
     ports.leases?.ranUnknown(link.id);

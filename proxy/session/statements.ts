@@ -176,6 +176,11 @@ export class Prepared {
     return this.named.includes(link);
   }
 
+  /** Whether a Bind finds the statement on each of these nodes. */
+  isOnAll(links: readonly NodeLink[]): boolean {
+    return links.every((link) => this.on.includes(link));
+  }
+
   nameOn(link: NodeLink): void {
     this.#named.push(link);
   }

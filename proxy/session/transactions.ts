@@ -163,6 +163,7 @@ export class Transactions {
   ): readonly NodeLink[] {
     const ends = endsTransaction(facts);
     if (links.length === 1 || !(this.isOpen || ends)) return links;
+    if (this.#session.replies.unansweredBegin !== undefined) return links; // no status shows it yet
     if (ends && facts.onlySettings) return links; // the statements behind the ROLLBACK are for all nodes
     return links.filter(
       (link) => link === main || link.status !== IDLE || (ends && link.inSegment),

@@ -21,7 +21,7 @@ import {
 import { begins } from "./effects.ts";
 import { acceptanceOf, EmulatedServer, type EmulationOptions, factsOf } from "./emulated_server.ts";
 import { readyWith, transactionFailed } from "./messages.ts";
-import { FAILING, flushMessage, syncMessage } from "./own_messages.ts";
+import { FAILING, flushMessage, runMessagesOf, syncMessage } from "./own_messages.ts";
 import { int32 } from "./server_frames.ts";
 import { endsPlainly } from "./transaction_ends.ts";
 
@@ -34,6 +34,8 @@ export class Unbegun extends EmulatedServer {
   /** The messages for the server. */
   readonly #kept: Uint8Array[] = [];
   #size = 0;
+  #executed = 0;
+  #isOnItsOwn = false;
   /** The status of the transaction as the client knows it, without the Sync that would tell it. */
   status = IDLE;
   /** The last status that the server will tell when it receives what is kept; undefined if it tells none. */
@@ -83,24 +85,33 @@ export class Unbegun extends EmulatedServer {
     return begins(facts) ? !isOpen || !isAlone : isOpen && !isAlone;
   }
 
-  /** What the server must receive, with the kinds of its answers. */
-  get kept(): { readonly bytes: Uint8Array; readonly kinds: readonly ResponseKind[] } {
-    const bytes = Buffer.concat(this.#kept);
-    const kinds: ResponseKind[] = [];
-    for (let at = 0; at < bytes.length; at += 1 + int32(bytes, at + 1)) {
-      const kind = kindOf.get(bytes[at]);
-      if (kind !== undefined) kinds.push(kind);
-    }
-    return { bytes, kinds };
+  /** Whether one BEGIN has been executed here, and nothing else has been executed or has failed. */
+  get isOpened(): boolean {
+    return this.status === IN_TRANSACTION && this.#executed === 1;
+  }
+
+  /**
+   * What the server must receive, with the kinds of its answers. `isFollowed`: it gets no ReadyForQuery. If the
+   * BEGIN fails, the server then skips the statement behind it, which would otherwise run outside of a transaction.
+   */
+  kept(isFollowed: boolean): { bytes: Uint8Array; kinds: readonly ResponseKind[] } {
+    const received = messagesIn(Buffer.concat(this.#kept));
+    const messages = isFollowed ? received.flatMap(withoutReady) : received;
+    const kinds = messages.flatMap((message) => kindOf.get(message[0]) ?? []);
+    return { bytes: Buffer.concat(messages), kinds };
   }
 
   protected answerTo(due: DueResponse): Uint8Array | undefined {
     const { main = this.link } = due;
     // The result is that of the node whose answer the client sees.
     if (main !== this.link && isIn(main.queue, due)) return undefined;
-    const answer = this.#answer(due, main !== this.link && due.failed);
+    // A server would not know that the main node skips messages behind a statement that has failed there alone.
+    if (due.outcome === "skipped") this.#isOnItsOwn = true;
+    const follows = main !== this.link && !this.#isOnItsOwn;
+    const answer = this.#answer(due, follows && due.failed);
     if (!endsRequest(due)) return answer;
-    if (main !== this.link) this.status = main.status;
+    if (follows) this.status = main.status;
+    this.#isOnItsOwn = false;
     this.told = this.status;
     return Buffer.concat([answer, readyWith(this.status)]);
   }
@@ -125,6 +136,7 @@ export class Unbegun extends EmulatedServer {
   }
 
   #execute(facts: StatementFacts | undefined): Uint8Array {
+    this.#executed++;
     if (facts?.statement.kind !== "transaction") return done;
     const { control } = facts.statement;
     const hasFailed = this.status === FAILED;
@@ -141,6 +153,8 @@ export class Unbegun extends EmulatedServer {
   }
 }
 
+const zeros = (count: number) => new Uint8Array(count);
+const runUnnamed = runMessagesOf("");
 const nothing = new Uint8Array(0);
 /** Nobody reads which statement was done. */
 const done = commandComplete("SET");
@@ -148,6 +162,26 @@ const begun = commandComplete("BEGIN");
 const started = commandComplete("START TRANSACTION");
 const committed = commandComplete("COMMIT");
 const rolledBack = commandComplete("ROLLBACK");
+
+function messagesIn(bytes: Uint8Array): Uint8Array[] {
+  const messages: Uint8Array[] = [];
+  for (let at = 0, end = 0; at < bytes.length; at = end) {
+    end = at + 1 + int32(bytes, at + 1);
+    messages.push(bytes.subarray(at, end));
+  }
+  return messages;
+}
+
+/** Messages with the same effect in a transaction, to which the server sends no ReadyForQuery. */
+function withoutReady(message: Uint8Array): readonly Uint8Array[] {
+  if (message[0] === FRONTEND.Sync) return [];
+  if (message[0] !== FRONTEND.Query) return [message];
+  // The text keeps its bytes, as it is in the client's encoding. The statement has no name and no parameters.
+  const parse = Buffer.concat([message.subarray(0, 5), zeros(1), message.subarray(5), zeros(2)]);
+  parse[0] = FRONTEND.Parse;
+  parse.writeInt32BE(parse.length - 1, 1);
+  return [parse, ...runUnnamed];
+}
 
 function isIn(queue: NodeLink["queue"], due: DueResponse): boolean {
   for (let i = 0; i < queue.size; i++) if (queue.at(i) === due) return true;

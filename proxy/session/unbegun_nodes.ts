@@ -11,6 +11,7 @@ import { begins } from "./effects.ts";
 import type { Outbound } from "./outbound.ts";
 import { flushMessage } from "./own_messages.ts";
 import type { Replies } from "./replies.ts";
+import { UnansweredBegin } from "./unanswered_begin.ts";
 import { Unbegun } from "./unbegun.ts";
 
 /** The session as far as this module needs it. */
@@ -47,6 +48,8 @@ interface Ports {
  * statement begins there after this time.
  */
 const BEGINS_AFTER_MS = 10;
+
+export const NOT_BEGUN = "it could not begin the transaction";
 
 /**
  * What a message needs of a node: the facts about its statement; "nothing" for Sync and Close; or undefined,
@@ -159,7 +162,7 @@ export class UnbegunNodes {
     const isReader = (link: NodeLink) => link !== primaryLink && replies.links[link.id] === link;
     const reader = router.session.readOnlyTransaction && [...this.#nodes.keys()].find(isReader);
     const link = reader || primaryLink;
-    if (ports.leases?.hold([link]) === true) this.#join(link);
+    if (ports.leases?.hold([link]) === true) this.#join(link, false);
     else ports.leases?.hold([]); // the client does not wait for this
   }
 
@@ -174,20 +177,28 @@ export class UnbegunNodes {
     const needed = links.filter((link) => !this.#canAnswer(link, links, main, need));
     if (needed.length > 0 && !leases.hold(needed)) return false;
     this.#facts = typeof need === "object" ? need : undefined;
+    const isFirst = needed.length === 1 && this.#isOnlyOpened;
+    const opened = [...this.#nodes.keys()];
     let mayFollow = true;
-    for (const link of needed) if (!this.#join(link)) mayFollow = false;
+    for (const link of needed) if (!this.#join(link, true)) mayFollow = false;
+    if (mayFollow && isFirst && this.#facts !== undefined)
+      this.#pipeline(opened, this.#facts, links);
     return mayFollow;
   }
 
-  /**
-   * Whether a server has been sent the beginning of a transaction without a Sync. If it fails, the server skips
-   * the messages that follow. So what is answered without a Sync must wait: a simple query or a function call.
-   */
-  get isJoining(): boolean {
-    return this.#session.replies.links.some((link) => {
-      const subject = link?.queue.peek()?.subject;
-      return subject instanceof Joining && subject.isOpen;
-    });
+  /** Whether the client has opened a transaction, and no server has heard of it. */
+  get #isOnlyOpened(): boolean {
+    const isOpened = (link: NodeLink | undefined) =>
+      link === undefined || (this.#of(link)?.isOpened ?? (link.status === IDLE && !link.inSegment));
+    return this.has(this.#session.primaryLink) && this.#session.replies.links.every(isOpened);
+  }
+
+  /** The first statement of the transaction follows its BEGIN to `links`. The rest may follow it too. */
+  #pipeline(opened: readonly NodeLink[], facts: StatementFacts, links: readonly NodeLink[]): void {
+    const { replies, primaryLink } = this.#session;
+    const begin = new UnansweredBegin(opened, primaryLink);
+    if (!replies.empty && links.length === 1 && begin.admits(facts, links))
+      replies.unansweredBegin = begin;
   }
 
   /**
@@ -233,22 +244,26 @@ export class UnbegunNodes {
     return need === "nothing" || unbegun.canAnswer(need, link === main || links.length === 1);
   }
 
-  /** Sends the server what it has missed. Returns whether the rest of a segment may follow at once. */
-  #join(link: NodeLink): boolean {
+  /** Sends the server what it has missed. Returns whether the client's messages may follow at once. */
+  #join(link: NodeLink, forMessage: boolean): boolean {
     const unbegun = this.#of(link);
     this.#nodes.delete(link);
     if (unbegun === undefined) return true;
     link.sink = unbegun.server;
-    const { bytes, kinds } = unbegun.kept;
+    const isFollowed = forMessage && unbegun.isOpened;
+    const { bytes, kinds } = unbegun.kept(isFollowed);
     if (kinds.length === 0) return true;
     const { replies, out } = this.#session;
     for (const note of unbegun.notes) note(link);
     const isOpen = kinds.at(-1) !== "Query" && kinds.at(-1) !== "Sync";
     const joining = new Joining(link.status, unbegun.told ?? link.status, isOpen);
-    for (const kind of kinds) joining.last = replies.expectOwn(kind, link, joining);
-    // Without a Flush the server would keep its answers, for which a simple query waits.
+    for (const kind of kinds) {
+      joining.last = replies.expectOwn(kind, link, joining);
+      joining.last.begins = isFollowed;
+    }
+    // Without a Flush the server would keep its answers, for which a message may wait.
     out.send(link, isOpen ? Buffer.concat([bytes, flushMessage]) : bytes);
-    return isOpen;
+    return isFollowed;
   }
 
   // ---------------------------------------------------------------- answers
@@ -264,7 +279,7 @@ export class UnbegunNodes {
     if (due !== last || link === undefined) return; // the server may be lost
     const hasBegun = link.status === told && !(isOpen && due.failed);
     link.status = status;
-    if (!hasBegun) this.#session.nodeLost(link, "it could not begin the transaction");
+    if (!hasBegun) this.#session.nodeLost(link, NOT_BEGUN);
   }
 
   /** The transaction has ended on this node without having begun there. Returns false if it has begun. */

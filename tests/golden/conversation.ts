@@ -12,6 +12,7 @@
  *     node 1/3, node 1 one           in pieces of three bytes; one message only
  *     node 1 says Notice text        what nobody asked for
  *     node 1 returns 20              a column of another type from now on: its table was altered
+ *     node 1 cancels 2               a cancel request hits it after two more messages of its answers
  *     node 1 is detached             by an operator, while it works
  *     node 1 is lent                 the connection served others, who left nothing there
  *     node 0 is gone, is back        its connection is closed; there is a new one
@@ -23,12 +24,14 @@
  * S, H, X, d data, c, f reason, F, raw hex. A name is in quotes: "" is the unnamed one.
  */
 
-import { encodeBackend } from "../../core/wire/backend.ts";
+import { encodeBackend, errorResponse } from "../../core/wire/backend.ts";
 import { FrameDecoder } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { encodeText } from "../../core/wire/text.ts";
 import { traceBackend, traceFrontend } from "../core/wire/trace.ts";
 import { concat, Stage, type StageNode } from "./stage.ts";
+
+const cancelled = errorResponse({ severity: "ERROR", code: "57014", message: "canceled" });
 
 /** Runs one file and returns it as it should read. */
 export function perform(text: string): string {
@@ -158,6 +161,9 @@ class Play {
         break;
       case "is":
         this.#isNow(node, rest);
+        break;
+      case "cancels":
+        node.server.failAfter(Number(rest), cancelled);
         break;
       case "returns":
         node.server.typeId = Number(rest);

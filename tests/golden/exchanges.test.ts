@@ -3,9 +3,11 @@
  * whatever its driver. A line is what a driver sends before it waits for the answers, which is one
  * exchange where there is one server and nothing between.
  */
-import { expect, test } from "bun:test";
+import { describe, expect, test } from "bun:test";
 import type { ClusteringMode } from "../../core/cluster/state.ts";
+import { KeptStatements } from "../../proxy/session/shared_statements.ts";
 import { messageOf } from "./conversation.ts";
+import { sharingOn } from "./lending.ts";
 import { concat, Stage } from "./stage.ts";
 
 /** Without a name. */
@@ -73,6 +75,9 @@ const talks: readonly Talk[] = [
       "Q COMMIT",
       `B "" "r" | E "" | S | B "" "r" | E "" | S`,
       `B "" "w" | E "" | S | B "" "w" | E "" | S`,
+      `Q ${set}`,
+      `P "" ${set} | D S "" | H`,
+      `B "" "" | E "" | S`,
     ],
   },
   {
@@ -83,6 +88,7 @@ const talks: readonly Talk[] = [
       "Q COMMIT",
       `Q BEGIN | ${run(write)} | S`,
       "Q ROLLBACK",
+      `${run(set)} | S`,
     ],
   },
 ];
@@ -95,7 +101,8 @@ type Cluster = {
 
 /** Each line with the number of its exchanges, once the catalogs have been asked. */
 function count(cluster: Cluster, { first = [], said }: Talk): readonly string[] {
-  const stage = new Stage(cluster);
+  const kept = [new KeptStatements(), new KeptStatements()];
+  const stage = new Stage({ ...cluster, statements: cluster.shares ? sharingOn(kept) : undefined });
   const say = (line: string) => {
     stage.say(concat(line.split(" | ").map(messageOf)));
     return stage.countExchanges();
@@ -104,52 +111,57 @@ function count(cluster: Cluster, { first = [], said }: Talk): readonly string[] 
   return said.map((line) => `${say(line)}: ${line}`);
 }
 
-test.each(talks.map((talk) => [talk.driver, talk] as const))(
-  "as directly, one server: %s",
-  (_, talk) => {
-    const directly = talk.said.map((line) => `1: ${line}`);
-    expect(count({ mode: "streaming_replication", nodes: 1 }, talk)).toEqual(directly);
-  },
-);
+const drivers = talks.map((talk) => [talk.driver, talk] as const);
 
-/** What goes to both and what goes to one wait for each other; the rest costs what it costs directly. */
-test("two servers: more only where a message for both is next to one for a single server", () => {
-  const exchanges: Record<string, readonly number[]> = {
-    "libpq, node-postgres and psycopg 3 with parameters": [1, 1, 2, 2, 1, 1, 1, 2, 1],
-    "pipelines of libpq and psycopg 3": [1, 1, 5, 6],
-    pgjdbc: [1, 1, 3, 1, 1, 3, 1, 2, 1],
-    Npgsql: [2, 1, 1, 2, 1],
-  };
-  for (const talk of talks) {
-    const expected = talk.said.map((line, i) => `${exchanges[talk.driver]?.[i] ?? 1}: ${line}`);
-    expect(count({ mode: "streaming_replication", nodes: 2 }, talk)).toEqual(expected);
-  }
-});
-
-/** The BEGIN costs nothing itself. It goes where the first statement goes, and so does that of a later node. */
-test("two servers whose connections are shared: a transaction costs what it costs directly", () => {
-  const exchanges: Record<string, readonly number[]> = {
-    "libpq and node-postgres without parameters": [1, 1, 1, 0, 2, 2, 1, 1, 1],
-    "libpq, node-postgres and psycopg 3 with parameters": [1, 1, 2, 0, 2, 2, 1, 2, 1],
-    pgjdbc: [1, 1, 1, 1, 1, 1, 1, 3, 1],
-    Npgsql: [2, 2, 1, 2, 1],
-  };
-  const cluster = { mode: "streaming_replication", nodes: 2, shares: true } as const;
-  for (const talk of talks) {
-    const expected = exchanges[talk.driver];
-    if (expected === undefined) continue;
-    expect(count(cluster, talk)).toEqual(talk.said.map((line, i) => `${expected[i]}: ${line}`));
-  }
+describe.each([
+  ["one server", 1, false],
+  ["two servers", 2, false],
+  ["one server whose connections are shared", 1, true],
+  ["two servers whose connections are shared", 2, true],
+])("as directly, with %s", (_, nodes, shares) => {
+  test.each(drivers)("%s", (_, talk) => {
+    // pgpool answers a mere BEGIN, and sends it with the first statement.
+    const isKept = (line: string) =>
+      shares && nodes > 1 && (line === "Q BEGIN" || line === `${run("BEGIN")} | S`);
+    const directly = talk.said.map((line) => `${isKept(line) ? 0 : 1}: ${line}`);
+    expect(count({ mode: "streaming_replication", nodes, shares }, talk)).toEqual(directly);
+  });
 });
 
 /**
  * Where pgpool replicates the main node runs a write before the others, and one node commits before the
- * others: a write costs one exchange more, and so does a COMMIT. One that is alone is both.
+ * others: a write costs one exchange more, and so does a COMMIT. One that is alone is both. The statements of a
+ * pipeline run one after the other. In snapshot isolation each transaction first takes its snapshot.
  */
-test("where pgpool replicates: once more for a write, and for a COMMIT", () => {
-  const cluster = { mode: "native_replication", nodes: 2 } as const;
-  const exchanges = [1, 4, 1, 1, 1, 2, 1, 2, 1];
-  for (const talk of talks.slice(0, 2)) {
-    expect(count(cluster, talk)).toEqual(talk.said.map((line, i) => `${exchanges[i]}: ${line}`));
-  }
+describe.each([
+  [
+    "native_replication",
+    [
+      [1, 4, 1, 1, 1, 2, 1, 2, 1],
+      [1, 4, 1, 1, 1, 2, 1, 2, 1],
+      [6, 3, 6, 6],
+      [1, 4, 2, 2, 2, 3, 2, 2, 2],
+      [1, 1, 1],
+      [1, 4, 1, 1, 2, 3, 2, 2, 8, 1, 1, 1],
+      [2, 2, 2, 3, 2, 1],
+    ],
+  ],
+  [
+    "snapshot_isolation",
+    [
+      [3, 5, 1, 1, 2, 2, 1, 2, 3],
+      [3, 5, 1, 1, 2, 2, 1, 2, 3],
+      [7, 5, 7, 7],
+      [3, 5, 3, 2, 2, 4, 2, 2, 2],
+      [1, 3, 1],
+      [3, 5, 1, 2, 2, 3, 2, 6, 10, 1, 1, 1],
+      [3, 2, 2, 4, 2, 1],
+    ],
+  ],
+] as const)("in %s", (mode, byDriver) => {
+  test.each(drivers)("%s", (_, talk) => {
+    const exchanges = byDriver[talks.indexOf(talk)] ?? [];
+    const expected = talk.said.map((line, i) => `${exchanges[i]}: ${line}`);
+    expect(count({ mode, nodes: 2 }, talk)).toEqual(expected);
+  });
 });

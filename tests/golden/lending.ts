@@ -6,6 +6,12 @@
 import { IDLE, type NodeLink } from "../../proxy/session/due_response.ts";
 import type { SharedConnections } from "../../proxy/session/ports.ts";
 import type { Session } from "../../proxy/session/session.ts";
+import {
+  type KeptStatements,
+  SharedStatements,
+  type StatementSharing,
+} from "../../proxy/session/shared_statements.ts";
+import { Unbegun } from "../../proxy/session/unbegun.ts";
 import type { ModelPostgres } from "./model_postgres.ts";
 
 export class Lending {
@@ -87,3 +93,21 @@ export class Lending {
 
 const isAtRest = (link: NodeLink): boolean =>
   link.status === IDLE && link.queue.size === 0 && !link.inSegment;
+
+/** Statements that stay on the connections, as `kept` knows for each node. */
+export function sharingOn(kept: readonly KeptStatements[]): StatementSharing {
+  const known = new SharedStatements();
+  // A node on which the transaction has not begun has no connection.
+  const on = ({ id, sink }: NodeLink) => (sink instanceof Unbegun ? undefined : kept[id]);
+  return {
+    of: (parse) => known.of(parse, ""),
+    find: (link, statement) => on(link)?.find(statement),
+    renew: (link, statement) => on(link)?.renew(statement),
+    parsed(link, statement, hasFailed) {
+      on(link)?.parsed(statement, !hasFailed);
+      return !hasFailed;
+    },
+    describe: (link, statement, columns) => on(link)?.describe(statement, columns),
+    doubt: (link, statement) => on(link)?.doubt(statement),
+  };
+}

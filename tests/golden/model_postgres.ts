@@ -80,6 +80,11 @@ export class ModelPostgres {
     this.#waiting.push(...this.#decoder.push(bytes.slice()));
   }
 
+  /** This error comes in the place of a later message. `after` messages come before it. */
+  failAfter(after: number, error: Uint8Array): void {
+    this.#losses.set(this.#count + after, error);
+  }
+
   /** Works off up to `count` messages and gives what it has said, by message. */
   run(count = Number.POSITIVE_INFINITY): Uint8Array[] {
     for (let i = 0; i < count; i++) {

@@ -1,5 +1,6 @@
 /** What the clients of the model tests say: sensible and not, in one protocol, the other and both. */
 import fc from "fast-check";
+import { FRONTEND } from "../../core/wire/codes.ts";
 import { encodeFrontend, type FrontendMessage } from "../../core/wire/frontend.ts";
 import { encodeText } from "../../core/wire/text.ts";
 
@@ -236,7 +237,40 @@ const segment = fc
 const interrupted = fc
   .tuple(segment, anySql)
   .map(([parts, sql]): Script => [...parts.slice(0, -1), query(sql), sync]);
+/** One statement of a pipeline, in any protocol, with a Sync or without. */
+const pipelined = (sql: fc.Arbitrary<string>) =>
+  fc
+    .tuple(sql, fc.constantFrom("simple", "", "", "", "s1"), fc.boolean(), fc.boolean())
+    .map(([text, name, described, synced]): Script => {
+      if (name === "simple") return [query(text)];
+      const bound = [
+        parse(name, text),
+        bind("", name),
+        ...(described ? [describeOf("P", "")] : []),
+      ];
+      return [...bound, execute(""), ...(synced ? [sync] : [])];
+    });
+/** A BEGIN with statements behind it, and perhaps the end of its transaction. */
+const opened = fc
+  .tuple(
+    fc.oneof(fc.constant([query("BEGIN")]), pipelined(pick(["BEGIN"], boundaries.slice(0, 2)))),
+    fc.array(
+      fc.oneof(
+        { weight: 6, arbitrary: pipelined(pick(reads, writes, writes, failures)) },
+        piece.map((one): Script => [one]),
+        fc.constant([bind("", "s1"), execute("")]),
+      ),
+      { maxLength: 3 },
+    ),
+    fc.option(pipelined(pick(["COMMIT", "ROLLBACK"])), { freq: 3 }),
+  )
+  .map(([begin, work, end]): Script => [...begin, ...work.flat(), ...(end ?? []), sync])
+  .map((script) => script.flatMap((each, i) => (mayBeSkipped(script, i) ? [sync, each] : [each])));
+const isQuery = (raw: Uint8Array | undefined) => raw?.[0] === FRONTEND.Query;
+const mayBeSkipped = (script: Script, i: number) =>
+  i > 0 && isQuery(script[i]) && !isQuery(script[i - 1]) && script[i - 1] !== sync;
 const plain = [
+  { weight: 3, arbitrary: opened },
   { weight: 6, arbitrary: anySql.map((sql): Script => [query(sql)]) },
   { weight: 6, arbitrary: segment },
   { weight: 1, arbitrary: fc.constant<Script>([functionCall]) },

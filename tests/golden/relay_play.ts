@@ -3,12 +3,9 @@ import fc from "fast-check";
 import { encodeBackend, errorResponse, noticeResponse } from "../../core/wire/backend.ts";
 import { int32At } from "../../core/wire/bytes.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
-import {
-  KeptStatements,
-  SharedStatements,
-  type StatementSharing,
-} from "../../proxy/session/shared_statements.ts";
+import { KeptStatements, type StatementSharing } from "../../proxy/session/shared_statements.ts";
 import { rulesOf } from "../proxy/routing/rules.ts";
+import { sharingOn } from "./lending.ts";
 import { bind, closeOf, describeOf, execute, parse, query, sync } from "./model_scripts.ts";
 import { concat, Stage, type StageNode, type StageOptions } from "./stage.ts";
 
@@ -16,19 +13,8 @@ import { concat, Stage, type StageNode, type StageOptions } from "./stage.ts";
 let kept: KeptStatements[] = [];
 
 function sharing(): StatementSharing {
-  const known = new SharedStatements();
   kept = [new KeptStatements(), new KeptStatements()];
-  return {
-    of: (parse) => known.of(parse, ""),
-    find: ({ id }, statement) => kept[id]?.find(statement),
-    renew: ({ id }, statement) => kept[id]?.renew(statement),
-    parsed({ id }, statement, hasFailed) {
-      kept[id]?.parsed(statement, !hasFailed);
-      return !hasFailed;
-    },
-    describe: ({ id }, statement, columns) => kept[id]?.describe(statement, columns),
-    doubt: ({ id }, statement) => kept[id]?.doubt(statement),
-  };
+  return sharingOn(kept);
 }
 
 const notice = noticeResponse({ severity: "NOTICE", code: "00000", message: "hello" });

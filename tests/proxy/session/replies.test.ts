@@ -8,6 +8,7 @@ const quiet: ReplyEvents = {
   settled() {},
   failed: () => true,
   diverged() {},
+  notBegun() {},
   broken() {},
   unasked: () => false,
   farewell: () => false,
