@@ -212,6 +212,24 @@ const alone = fc
       : step([query(text)], 1, "nothing"),
   ]);
 
+/** One statement of a pipeline: as a Query, with a Sync, or in the segment of the next one. */
+const pipelined = (text: fc.Arbitrary<string>) =>
+  fc.tuple(text, fc.nat(3)).map(([text, way]): Script => {
+    if (way === 0) return [query(text)];
+    const run = [parse("", text), bind("", ""), describeOf("P", ""), execute("")];
+    return way === 1 ? [...run, sync] : run;
+  });
+/** A BEGIN with statements and perhaps the end of its transaction, in one write. */
+const opened = fc
+  .tuple(
+    pipelined(pick(sql.boundaries.filter((text) => /^(BEGIN|START)/.test(text)))),
+    fc.array(pipelined(fc.oneof(pick(sql.reads), pick(sql.writes), anySql)), { maxLength: 3 }),
+    fc.option(pipelined(pick(["COMMIT", "ROLLBACK"])), { freq: 3 }),
+  )
+  .map(([begin, work, end]): Step[] => [
+    step([...begin, ...work.flat(), ...(end ?? []), sync], 1, "nothing"),
+  ]);
+
 // ---------------------------------------------------------------- COPY
 
 const copyLines = fc
@@ -294,6 +312,7 @@ const block = fc.oneof(
   { weight: 3, arbitrary: multiple },
   { weight: 14, arbitrary: segment },
   { weight: 3, arbitrary: flushed },
+  { weight: 4, arbitrary: opened },
   { weight: 2, arbitrary: interrupted },
   { weight: 1, arbitrary: functionCall },
   { weight: 1, arbitrary: stray },
