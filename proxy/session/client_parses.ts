@@ -20,6 +20,7 @@ import type { SessionContext } from "./ports.ts";
 import type { RepeatedParses } from "./repeated_parses.ts";
 import type { ReservedNames } from "./reserved_names.ts";
 import type { StatementPlaces } from "./statement_places.ts";
+import { statementRequestAt } from "./statement_request.ts";
 import { Prepared } from "./statements.ts";
 import { endsTransaction, mayFollowFailure } from "./transaction_ends.ts";
 import { beginLate } from "./unbegun_nodes.ts";
@@ -101,8 +102,8 @@ export class ClientParses {
     // Only the server can tell that the name is taken.
     const need = isWhole && !taken && bySql === undefined ? facts : undefined;
     beginLate(session, facts, links);
-    // A node would keep a name of which the session does not know.
-    if (name !== "" && session.nodes.maySkipAlone(links)) return session.waitDrained();
+    const { unansweredBegin } = session.replies;
+    if (unansweredBegin && statementRequestAt(bytes, at)) unansweredBegin.noteWhole(facts);
     if (!session.nodes.mayFollow(links, main, need)) return session.waitDrained();
     places.reserveNames();
     if (mustReserve) reserved.reserve(main, name);

@@ -23,6 +23,8 @@ export interface ReplyEvents {
   failed(due: DueResponse, link: NodeLink, frame: Uint8Array): boolean;
   /** Of this node and the main node only one has failed, so their states differ. `hasFailed`: it was this one. */
   diverged(link: NodeLink, hasFailed: boolean): void;
+  /** Whether a node keeps nothing of this message when its transaction has ended. */
+  leavesNothing(due: DueResponse): boolean;
   /** The node has refused a message that `DueResponse.begins`. Nothing more of it may be read. */
   notBegun(link: NodeLink): void;
   /** The node has sent bytes that are not a valid message. Its connection cannot be used any more. */
@@ -323,13 +325,23 @@ export class DueOrder {
    * The main node has failed when further messages were already sent. Nodes that have not failed have
    * executed them.
    */
-  protected leaveBehind({ links, main, othersFailed }: DueResponse): void {
+  protected leaveBehind(failed: DueResponse): void {
+    const { links, main, othersFailed } = failed;
     for (const link of links) {
       if (link === main || othersFailed?.includes(link) === true || link.skipping) continue;
-      if (link.queue.size === 0 || link.diverged) continue;
+      if (link.queue.size === 0 || link.diverged || this.#leavesNothing(failed, link)) continue;
       link.diverged = true;
       this.events.diverged(link, false);
     }
+  }
+
+  /** Whether the node has only run a plain transaction from this message on. pgpool ends that there. */
+  #leavesNothing(failed: DueResponse, link: NodeLink): boolean {
+    for (let i = 0; i < this.order.size; i++) {
+      const due = this.order.at(i);
+      if (due?.links.includes(link) && !this.events.leavesNothing(due)) return false;
+    }
+    return this.events.leavesNothing(failed);
   }
 
   /** The other nodes do not know that they must skip the rest of the request. */

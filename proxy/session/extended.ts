@@ -28,6 +28,7 @@ import { OwnName, RepeatedParses } from "./repeated_parses.ts";
 import { ReservedNames } from "./reserved_names.ts";
 import { renamed } from "./shared_statements.ts";
 import { StatementPlaces } from "./statement_places.ts";
+import { statementRequestAt } from "./statement_request.ts";
 import { Portal, Prepared, UNKNOWN } from "./statements.ts";
 import { observe } from "./sync.ts";
 import { mayFollowFailure } from "./transaction_ends.ts";
@@ -138,9 +139,9 @@ export class Extended {
     const main = session.nodes.mainOf(links);
     beginLate(session, statement.facts, links);
     const need = tells ? undefined : statement.facts;
-    // A node would keep a name of which the session does not know.
-    if (session.nodes.maySkipAlone(links) && (portal !== "" || !statement.isOnAll(links)))
-      return session.waitDrained();
+    const { unansweredBegin } = session.replies;
+    if (unansweredBegin && statement.isOnAll(links) && statementRequestAt(bytes, at))
+      unansweredBegin.noteWhole(statement.facts);
     if (!session.nodes.mayFollow(links, main, need)) return session.waitDrained();
     // This must come last. If the message had to wait, the outstanding answers could change the decision.
     if (!tells && !this.placement.isPlaced(statement)) {
@@ -462,11 +463,11 @@ export class Extended {
       this.#forgetUnnamedElsewhere(due);
   }
 
-  /** The main node has skipped a Parse. The others may have read it, and so lack the earlier unnamed statement. */
-  #forgetUnnamedElsewhere({ links, main }: DueResponse): void {
+  /** A Parse was skipped for the client. A node that has not failed has read it, and lacks the earlier statement. */
+  #forgetUnnamedElsewhere({ links }: DueResponse): void {
     const earlier = this.names.statements.parsed("");
     if (earlier?.state !== "confirmed") return;
-    for (const link of links) if (link !== main && !link.skipping) earlier.moveAway(link);
+    for (const link of links) if (!link.skipping) earlier.moveAway(link);
   }
 }
 

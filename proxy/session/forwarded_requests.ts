@@ -12,12 +12,18 @@ import { Answers } from "./answers.ts";
 import type { ClientStream, Expected } from "./client_stream.ts";
 import { CopyIn } from "./copy_in.ts";
 import type { ReplyEvents } from "./due_order.ts";
-import { type ByteSink, type DueResponse, IDLE, type NodeLink } from "./due_response.ts";
+import {
+  type ByteSink,
+  type DueResponse,
+  IDLE,
+  IN_TRANSACTION,
+  type NodeLink,
+} from "./due_response.ts";
 import { mayHoldSeveral, mayReadCopyData } from "./effects.ts";
 import { Extended } from "./extended.ts";
 import { runInOwnGuard } from "./guarded.ts";
 import { KeptAnswers } from "./kept_answers.ts";
-import { LeavingNodes } from "./leaving_nodes.ts";
+import { LeavingNodes, leavesNothing } from "./leaving_nodes.ts";
 import { Losses } from "./losses.ts";
 import { SessionNodes } from "./nodes.ts";
 import { Outbound } from "./outbound.ts";
@@ -411,7 +417,12 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     if (hasFailed) this.#losses.diverged(link);
   }
 
+  leavesNothing(due: DueResponse): boolean {
+    return leavesNothing(due);
+  }
+
   notBegun(link: NodeLink): void {
+    link.status = IN_TRANSACTION; // the client has been told that its BEGIN has succeeded
     this.nodeLost(link, NOT_BEGUN);
   }
 

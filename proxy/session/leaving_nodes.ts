@@ -1,7 +1,9 @@
 /** Closes connections that the session no longer needs, as soon as no answer is due on them. */
 import type { Leaves } from "../../core/sql/facts.ts";
-import { IDLE, type NodeLink } from "./due_response.ts";
+import { type DueResponse, IDLE, type NodeLink } from "./due_response.ts";
+import { factsOf } from "./emulated_server.ts";
 import type { SessionContext } from "./ports.ts";
+import { Prepared } from "./statements.ts";
 
 interface Session extends SessionContext {
   readonly left: Leaves;
@@ -10,6 +12,13 @@ interface Session extends SessionContext {
 }
 
 export const DIVERGED = "its answer differs from the main node's";
+
+/** Whether a node keeps nothing of this message when its transaction has ended, so that it need not leave. */
+export function leavesNothing(due: DueResponse): boolean {
+  const { kind, subject } = due;
+  if (kind === "Parse" && !(subject instanceof Prepared && subject.name === "")) return false;
+  return kind === "Sync" || factsOf(due)?.isPlain === true;
+}
 
 type Leaving = { readonly link: NodeLink; readonly why: string; readonly atLeisure?: boolean };
 

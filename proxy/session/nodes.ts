@@ -115,6 +115,7 @@ export class SessionNodes {
       return this.#ports.leases?.hold(links) ?? true;
     }
     if (this.#held !== "nothing") return false;
+    if (this.unbegun?.mayRunOutside(links, need) === true) return false;
     if (typeof need === "object" && replies.unansweredBegin?.admits(need, links)) return true;
     replies.unansweredBegin = undefined;
     if (this.unbegun?.mayFollow(links, need) === false) return false;
@@ -134,11 +135,6 @@ export class SessionNodes {
     const mayGo = this.mayFollow(links, main, "nothing");
     if (held === "statements") this.#held = held;
     return mayGo;
-  }
-
-  /** Whether the primary may skip a message for these nodes after an error, while the others read it. */
-  maySkipAlone(links: readonly NodeLink[]): boolean {
-    return links.length > 1 && this.#replies.unansweredBegin?.hasStatements === true;
   }
 
   /**

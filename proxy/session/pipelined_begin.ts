@@ -17,7 +17,7 @@ export function pipelineBehind(
   const { cache, nodes, replies, router, segment } = session;
   if (links.length === 1 || !begins(facts) || !facts.isPlain) return;
   // Shared connections begin later (`UnbegunNodes`), and the query cache may know the result of the next read.
-  if (nodes.areShared || cache?.keepsResults === true) return;
+  if (nodes.areShared || cache?.mustSeeReads === true) return;
   if (router.session.status !== "I" || segment.hasWork || !links.every(isAtRest)) return;
   if (!replies.isOnlyDueFromAll(links)) return;
   replies.unansweredBegin = new UnansweredBegin(links, nodes.primaryLink);

@@ -441,6 +441,7 @@ export class SessionRouter {
 
   /** The next statements are routed before this BEGIN has been answered. `noteDone` follows as usual. */
   assumeBegun(facts: StatementFacts): void {
+    this.questions.doubtIsolation();
     noteSuccess(this.session, facts, this.#rules, this.catalog, []);
   }
 

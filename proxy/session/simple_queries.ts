@@ -119,6 +119,7 @@ export class SimpleQueries {
     if (!places.carry(facts, sql, "simple", links)) return session.waitDrained();
     const main = nodes.mainOf(links);
     beginLate(session, facts, links);
+    if (isWhole) replies.unansweredBegin?.noteWhole(facts);
     if (!nodes.mayFollow(links, main, isWhole ? facts : undefined)) return session.waitDrained();
     places.reserveNames();
     const targets = session.transactions.targetsOf(facts, links, main);

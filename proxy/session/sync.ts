@@ -36,6 +36,7 @@ export function sync(session: SessionContext, at: number, end: number): boolean 
     : session.nodes.mayFollow(links, main, "nothing");
   if (!mayGo) return session.waitDrained();
   if (endsRequest) session.nodes.unbegun?.sync(links);
+  session.nodes.unbegun?.noteSync();
   observe(session, links, "Sync");
   const due = session.replies.expect("Sync", main, links, undefined);
   session.cache?.follow(due);

@@ -17,27 +17,30 @@ export class UnansweredBegin {
   readonly #primary: NodeLink;
   /** The node that was sent statements of the transaction. */
   #node: NodeLink | undefined;
-  #isEnding = false;
+  #whole: StatementFacts | undefined;
 
   constructor(links: readonly NodeLink[], primary: NodeLink) {
     this.#links = links;
     this.#primary = primary;
   }
 
-  /** Whether a statement may fail on one node alone, which then skips messages that the others read. */
-  get hasStatements(): boolean {
-    return this.#node !== undefined;
+  /**
+   * A request with this statement alone has arrived up to its end, and makes no name. Only such a COMMIT is sent:
+   * the other nodes read all of it, also if the primary skips it or has failed before.
+   */
+  noteWhole(facts: StatementFacts): void {
+    this.#whole = facts;
   }
 
   /** Whether a message about this statement may be sent to `links` now. If so, it counts as sent. */
   admits(facts: StatementFacts, links: readonly NodeLink[]): boolean {
     if (facts.multiStatement || !links.every((link) => this.#links.includes(link))) return false;
     if (endsPlainly(facts)) {
-      this.#isEnding = true;
-      return links.length === this.#links.length && (this.#node ?? this.#primary) === this.#primary;
+      const isForAll = facts === this.#whole && links.length === this.#links.length;
+      return isForAll && (this.#node ?? this.#primary) === this.#primary;
     }
     const { kind } = facts.statement;
-    if (this.#isEnding || links.length > 1 || (kind !== "select" && kind !== "write")) return false;
+    if (links.length > 1 || (kind !== "select" && kind !== "write")) return false;
     this.#node ??= links[0];
     return this.#node === links[0];
   }

@@ -11,6 +11,7 @@ import { begins } from "./effects.ts";
 import type { Outbound } from "./outbound.ts";
 import { flushMessage } from "./own_messages.ts";
 import type { Replies } from "./replies.ts";
+import { endsPlainly } from "./transaction_ends.ts";
 import { UnansweredBegin } from "./unanswered_begin.ts";
 import { Unbegun } from "./unbegun.ts";
 
@@ -22,6 +23,7 @@ interface Session {
   readonly primaryLink: NodeLink;
   readonly replies: Replies;
   readonly out: Outbound;
+  readonly cache: { readonly mustSeeReads: boolean } | undefined;
   readonly segment: { readonly isOpen: boolean };
   readonly inTransaction: boolean;
   readonly ended: boolean;
@@ -75,6 +77,13 @@ export class Joining {
   }
 }
 
+/** Whether pgpool sends nothing before this statement that would end the segment of a late BEGIN. */
+function mayFollowBegin(need: Need): boolean {
+  if (typeof need !== "object" || need.multiStatement) return false;
+  const { kind } = need.statement;
+  return kind === "select" || kind === "write" || kind === "set" || kind === "other";
+}
+
 /** Must be called before a statement is sent, as it may begin a transaction. */
 export function beginLate(
   session: Session,
@@ -98,6 +107,8 @@ export class UnbegunNodes {
   #count = 0;
   /** `later` has a task of this object. */
   #isWatching = false;
+  /** Whether a Sync was sent since a node has last joined. */
+  #isSynced = false;
 
   constructor(session: Session) {
     this.#session = session;
@@ -180,7 +191,7 @@ export class UnbegunNodes {
     const isFirst = needed.length === 1 && this.#isOnlyOpened;
     const opened = [...this.#nodes.keys()];
     let mayFollow = true;
-    for (const link of needed) if (!this.#join(link, true)) mayFollow = false;
+    for (const link of needed) if (!this.#join(link, mayFollowBegin(need))) mayFollow = false;
     if (mayFollow && isFirst && this.#facts !== undefined)
       this.#pipeline(opened, this.#facts, links);
     return mayFollow;
@@ -195,8 +206,9 @@ export class UnbegunNodes {
 
   /** The first statement of the transaction follows its BEGIN to `links`. The rest may follow it too. */
   #pipeline(opened: readonly NodeLink[], facts: StatementFacts, links: readonly NodeLink[]): void {
-    const { replies, primaryLink } = this.#session;
+    const { cache, replies, primaryLink } = this.#session;
     const begin = new UnansweredBegin(opened, primaryLink);
+    if (cache?.mustSeeReads === true) return;
     if (!replies.empty && links.length === 1 && begin.admits(facts, links))
       replies.unansweredBegin = begin;
   }
@@ -226,7 +238,19 @@ export class UnbegunNodes {
     }
   }
 
-  /** The same while answers are due. Only messages about the same statement may follow each other. */
+  /** The client's Sync is sent. Behind it a server runs statements again, also if its BEGIN has failed. */
+  noteSync(): void {
+    this.#isSynced = true;
+  }
+
+  /** Whether the message could change something outside of the transaction, as a late BEGIN may still fail. */
+  mayRunOutside(links: readonly NodeLink[], need: Need): boolean {
+    if (need === "nothing" || !links.some(({ queue }) => queue.peek()?.begins)) return false;
+    if (need !== undefined && (need.isPlainRead || endsPlainly(need))) return false;
+    return this.#isSynced || !mayFollowBegin(need);
+  }
+
+  /** Like `mayGo`, while answers are due. Only messages about the same statement may follow each other. */
   mayFollow(links: readonly NodeLink[], need: Need): boolean {
     if (this.#nodes.size === 0 || need === "nothing") return true;
     const isSame = need !== undefined && need === this.#facts;
@@ -245,12 +269,13 @@ export class UnbegunNodes {
   }
 
   /** Sends the server what it has missed. Returns whether the client's messages may follow at once. */
-  #join(link: NodeLink, forMessage: boolean): boolean {
+  #join(link: NodeLink, mayFollow: boolean): boolean {
     const unbegun = this.#of(link);
     this.#nodes.delete(link);
     if (unbegun === undefined) return true;
     link.sink = unbegun.server;
-    const isFollowed = forMessage && unbegun.isOpened;
+    const isFollowed = mayFollow && unbegun.isOpened;
+    this.#isSynced = false;
     const { bytes, kinds } = unbegun.kept(isFollowed);
     if (kinds.length === 0) return true;
     const { replies, out } = this.#session;

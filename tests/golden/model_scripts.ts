@@ -263,8 +263,15 @@ const opened = fc
       { maxLength: 3 },
     ),
     fc.option(pipelined(pick(["COMMIT", "ROLLBACK"])), { freq: 3 }),
+    fc.option(whole, { freq: 2 }),
   )
-  .map(([begin, work, end]): Script => [...begin, ...work.flat(), ...(end ?? []), sync])
+  .map(([begin, work, end, more]) => [
+    ...begin,
+    ...work.flat(),
+    ...(end ?? []),
+    ...(more ?? []),
+    sync,
+  ])
   .map((script) => script.flatMap((each, i) => (mayBeSkipped(script, i) ? [sync, each] : [each])));
 const isQuery = (raw: Uint8Array | undefined) => raw?.[0] === FRONTEND.Query;
 const mayBeSkipped = (script: Script, i: number) =>

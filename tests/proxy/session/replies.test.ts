@@ -9,6 +9,7 @@ const quiet: ReplyEvents = {
   failed: () => true,
   diverged() {},
   notBegun() {},
+  leavesNothing: () => false,
   broken() {},
   unasked: () => false,
   farewell: () => false,
