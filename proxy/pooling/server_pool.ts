@@ -37,11 +37,26 @@ export type PoolLimits = {
   readonly lifeMs: number;
 };
 
+/** The limits that the pool shares with others: those of its database and of its user. */
+export interface PoolCaps {
+  readonly areSet: boolean;
+  /**
+   * Whether the pool may open a connection for a waiting client, for which an idle one of another pool may be
+   * closed. If not, `open` is called when it is the pool's turn.
+   */
+  mayOpen(pool: ServerPool): boolean;
+  /** Whether the pool may have a connection for which no client waits. */
+  hasRoom(pool: ServerPool): boolean;
+  /** Whether a connection that a client returns must make room for one of another pool. */
+  mustClose(pool: ServerPool, server: ServerConnection): boolean;
+  /** A connection was closed, so other pools may have room. */
+  admit(): void;
+}
+
 type PoolWorld = {
   limits(): PoolLimits;
   clock(): number;
-  /** Whether limits of the database and the user allow one more. */
-  mayOpen(): boolean;
+  readonly caps?: PoolCaps;
   /** Connections may be opened that nobody needs at the moment. */
   isServing(): boolean;
   open(): Promise<ServerConnection>;
@@ -56,6 +71,8 @@ export class ServerPool {
   readonly #leased = new Map<ServerConnection, Lessee>();
   readonly #waiting = new WaitQueue<Lessee>();
   #opening = 0;
+  /** Whether a returned connection may be one too many. It is a field, as each transaction reads it. */
+  #mayHaveTooMany: boolean;
   /** The connection that was opened last; it may be closed by now. */
   newest: ServerConnection | undefined;
   /** Clients waited for longer than query_wait_timeout, since the start. */
@@ -63,6 +80,7 @@ export class ServerPool {
 
   constructor(world: PoolWorld) {
     this.#world = world;
+    this.#mayHaveTooMany = world.caps?.areSet === true;
   }
 
   get size(): number {
@@ -76,6 +94,13 @@ export class ServerPool {
   }
   get waitingCount(): number {
     return this.#waiting.size;
+  }
+  get isOpening(): boolean {
+    return this.#opening > 0;
+  }
+  /** Since when the connection is idle that `closeOneIdle` would close. */
+  get idleSince(): number | undefined {
+    return this.#waiting.size > 0 ? undefined : this.#idle[0]?.idleSince;
   }
   /** No client uses the pool, and it has no connections. */
   get isEmpty(): boolean {
@@ -120,7 +145,7 @@ export class ServerPool {
     this.#waiting.add(lessee, this.#world.clock());
     const { size } = this.#world.limits();
     if (this.#waiting.size <= this.#opening) return;
-    if (this.#mayGrow(size) || (lessee.holdsOther && isStuck(this))) this.#open();
+    if (this.size < size || (lessee.holdsOther && isStuck(this))) this.#openIfAllowed();
   }
 
   /** The lessee no longer waits. */
@@ -128,11 +153,31 @@ export class ServerPool {
     this.#waiting.remove(lessee);
   }
 
-  #mayGrow(size: number): boolean {
-    return this.size < size && this.#world.mayOpen();
+  /**
+   * Whether a waiting client needs another connection, and the pool's own limits allow it. A deadlock gets one
+   * beyond them.
+   */
+  get wantsMore(): boolean {
+    const { size: waiting, since = 0 } = this.#waiting;
+    if (waiting <= this.#opening) return false;
+    const { size, reserve, reserveAfterMs } = this.#world.limits();
+    const isLate = this.#world.clock() - since >= reserveAfterMs;
+    if (this.size < (isLate ? size + reserve : size)) return true;
+    return isStuck(this) && this.#waiting.all().some((each) => each.holdsOther);
   }
 
-  #open(): void {
+  #openIfAllowed(): void {
+    const { caps } = this.#world;
+    if (caps?.areSet !== true || caps.mayOpen(this)) this.open();
+  }
+
+  /** Whether the pool may have one more connection for which no client waits. */
+  get hasRoom(): boolean {
+    return this.size < this.#world.limits().size && this.#world.caps?.hasRoom(this) !== false;
+  }
+
+  /** Opens a connection, whatever the limits are. */
+  open(): void {
     this.#opening++;
     this.#world.open().then(
       (server) => {
@@ -176,7 +221,9 @@ export class ServerPool {
     if (!this.#leased.has(server)) return;
     const { lifeMs } = this.#world.limits();
     const isOld = lifeMs > 0 && this.#world.clock() - server.openedAt > lifeMs;
-    if (server.isOutdated || isOld || server.backend.closed || server.backend.mayBeCancelled) {
+    const isUnfit =
+      server.isOutdated || isOld || server.backend.closed || server.backend.mayBeCancelled;
+    if (isUnfit || (this.#mayHaveTooMany && this.#isOneTooMany(server))) {
       this.drop(server);
       return;
     }
@@ -193,19 +240,24 @@ export class ServerPool {
     next.granted(server);
   }
 
+  #isOneTooMany(server: ServerConnection): boolean {
+    return this.#world.caps?.mustClose(this, server) === true || this.#isOversized;
+  }
+
+  /** A deadlock or a reload has left more connections than the pool may have. */
+  get #isOversized(): boolean {
+    const { size, reserve } = this.#world.limits();
+    return this.size > size + reserve;
+  }
+
   /** Removes a connection that is closed or must be closed. */
   drop(server: ServerConnection): void {
     const at = this.#idle.indexOf(server);
     if (at >= 0) this.#idle.splice(at, 1);
     else if (!this.#leased.delete(server)) return;
     server.backend.close();
-    this.#replace();
-  }
-
-  /** Opens a connection for waiting lessees. */
-  #replace(): void {
-    const { size } = this.#world.limits();
-    if (this.#waiting.size > this.#opening && this.#mayGrow(size)) this.#open();
+    this.#world.caps?.admit();
+    if (this.wantsMore) this.#openIfAllowed();
   }
 
   /** Gives free connections to those who have waited longest. */
@@ -216,7 +268,8 @@ export class ServerPool {
       this.#waiting.remove(lessee);
       lessee.granted(server);
     }
-    this.#replace();
+    const { size } = this.#world.limits();
+    if (this.#waiting.size > this.#opening && this.size < size) this.#openIfAllowed();
   }
 
   /** Called once a second. */
@@ -228,32 +281,37 @@ export class ServerPool {
       if (lessee === undefined || now - since < limits.waitMs) break;
       this.#waiting.remove(lessee);
       this.timeouts++;
-      lessee.refused(waitedTooLong(limits));
+      const isCapped = this.size < limits.size && this.#world.caps?.hasRoom(this) === false;
+      lessee.refused(waitedTooLong(limits, isCapped));
     }
-    this.#replace();
-    const mayBeStuck = this.#opening === 0 && this.#waiting.size > 0;
-    if (mayBeStuck && isStuck(this) && this.#waiting.all().some((each) => each.holdsOther))
-      this.#open();
-    const since = this.waitingSince;
-    const isLate = since !== undefined && now - since >= limits.reserveAfterMs;
-    if (isLate && limits.reserve > 0 && this.#mayGrow(limits.size + limits.reserve)) this.#open();
+    if (this.wantsMore) this.#openIfAllowed();
     this.#closeIdle(limits, now);
-    const wanted = this.size < limits.min && this.#world.isServing();
-    if (wanted && this.#world.mayOpen()) this.#open();
+    if (this.size < limits.min && this.#world.isServing() && this.hasRoom) this.open();
+    this.#mayHaveTooMany = this.#world.caps?.areSet === true || this.#isOversized;
   }
 
-  /** Closes one idle connection, to make room for another pool. False when there is none. */
-  closeOneIdle(): boolean {
-    const server = this.#waiting.size > 0 ? undefined : this.#idle.shift();
-    server?.backend.close();
-    return server !== undefined;
+  /** Closes the connection that has been idle longest, to make room for another pool. */
+  closeOneIdle(): void {
+    this.#idle.shift()?.backend.close();
+  }
+
+  /**
+   * Ends a deadlock for which the caps have no room: of the waiting clients that hold another connection, the last
+   * one is refused. False when there is none.
+   */
+  refuseOneHolder(): boolean {
+    const lessee = this.#waiting.all().findLast((each) => each.holdsOther);
+    if (lessee === undefined) return false;
+    this.#waiting.remove(lessee);
+    lessee.refused(deadlock());
+    return true;
   }
 
   #closeIdle({ min, idleMs, lifeMs }: PoolLimits, now: number): void {
     for (const server of [...this.#idle]) {
       const isOld = lifeMs > 0 && now - server.openedAt > lifeMs;
       const isUnused = idleMs > 0 && now - server.idleSince > idleMs && this.size > min;
-      if (isOld || isUnused) this.drop(server);
+      if (isOld || isUnused || this.#isOversized) this.drop(server);
     }
   }
 
@@ -288,8 +346,18 @@ export class WaitedTooLong extends PgpoolError {
   override readonly sqlstate = "53300";
 }
 
-const waitedTooLong = ({ size, waitMs }: PoolLimits) =>
+const CAPS = "max_db_connections or max_user_connections";
+
+const waitedTooLong = ({ size, waitMs }: PoolLimits, isCapped: boolean) =>
   new WaitedTooLong("no server connection became free within query_wait_timeout", {
-    detail: `All ${size} connections of this user, database and server were in use for ${waitMs / 1000} s.`,
-    hint: "Raise default_pool_size, or look in SHOW pool_clients for sessions that keep theirs.",
+    detail: isCapped
+      ? `All connections that ${CAPS} allows were in use for ${waitMs / 1000} s.`
+      : `All ${size} connections of this user, database and server were in use for ${waitMs / 1000} s.`,
+    hint: `Raise ${isCapped ? CAPS : "default_pool_size"}, or look in SHOW pool_clients for sessions that keep theirs.`,
+  });
+
+const deadlock = () =>
+  new WaitedTooLong("no server connection can become free", {
+    detail: `All connections that ${CAPS} allows are held by sessions that wait for each other's.`,
+    hint: "Roll back, and try the transaction again.",
   });

@@ -7,6 +7,7 @@ import type { ServerPoolView } from "../../core/admin/view.ts";
 import { type ClusterState, isLive, type NodeId } from "../../core/cluster/state.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { Log } from "../../core/ports.ts";
+import { ConnectionCaps } from "./connection_caps.ts";
 import type { PoolLimits, ServerPool } from "./server_pool.ts";
 import type { SharedStartup } from "./startup_settings.ts";
 import { type PoolingEngine, UserPools } from "./user_pools.ts";
@@ -21,10 +22,12 @@ export class SharedPools {
   readonly #engine: PoolingEngine;
   readonly #log: Log;
   readonly #all = new Map<string, UserPools>();
+  readonly #caps: ConnectionCaps;
 
   constructor(engine: PoolingEngine, log: Log) {
     this.#engine = engine;
     this.#log = log;
+    this.#caps = new ConnectionCaps(engine);
   }
 
   of(startup: SharedStartup, client: { user: string; database: string }): UserPools {
@@ -37,7 +40,7 @@ export class SharedPools {
           engine: this.#engine,
           log: this.#log,
           limits: () => this.#limits,
-          mayOpen: (of, node) => this.#mayOpen(of, node),
+          caps: this.#caps,
           isServing: (node) => this.#isServing(node, client.database),
         },
       });
@@ -86,24 +89,14 @@ export class SharedPools {
     return now !== undefined && isLive(now) && !this.#engine.gate.isPaused(database);
   }
 
-  /** Whether another connection may be opened. If necessary, an idle one of another pool is closed. */
-  #mayOpen({ user, database }: UserPools, node: NodeId): boolean {
-    const { max_db_connections: perDatabase, max_user_connections: perUser } = this.#engine.limits;
-    const isFull = (limit: number, counts: (pools: UserPools) => boolean): boolean => {
-      if (limit === 0) return false;
-      const counted = [...this.all()].filter((each) => each.node === node && counts(each.pools));
-      if (counted.reduce((sum, { pool }) => sum + pool.size, 0) < limit) return false;
-      return !counted.some(({ pool }) => pool.closeOneIdle());
-    };
-    return (
-      !isFull(perDatabase, (pools) => pools.database === database) &&
-      !isFull(perUser, (pools) => pools.user === user)
-    );
-  }
-
   tick(): void {
     for (const { pool } of this.all()) pool.tick();
-    for (const [key, pools] of this.#all) if (pools.isEmpty) this.#all.delete(key);
+    for (const [key, pools] of this.#all) {
+      if (!pools.isEmpty) continue;
+      this.#all.delete(key);
+      for (const pool of pools.pools) if (pool !== undefined) this.#caps.remove(pool);
+    }
+    this.#caps.tick();
   }
 
   /** Closes connections to nodes that are not in use. */

@@ -14,6 +14,7 @@ import type { KeptAccess } from "../kept_access.ts";
 import { type NodeOpener, openNode, secretOf } from "../open_node.ts";
 import { SharedStatements } from "../session/shared_statements.ts";
 import type { LogIn } from "../session/startup.ts";
+import type { ConnectionCaps } from "./connection_caps.ts";
 import { HiddenCode } from "./hidden_code.ts";
 import { ServerConnection } from "./server_connection.ts";
 import { type Lessee, type PoolLimits, ServerPool } from "./server_pool.ts";
@@ -35,8 +36,7 @@ type UserPoolsWorld = {
   readonly engine: PoolingEngine;
   readonly log: Log;
   limits(): PoolLimits;
-  /** Whether limits of the database and the user allow one more connection to this node. */
-  mayOpen(pools: UserPools, node: NodeId): boolean;
+  readonly caps: ConnectionCaps;
   /** Whether the node is in use and the database is not paused. */
   isServing(node: NodeId): boolean;
 };
@@ -95,12 +95,13 @@ export class UserPools {
       pool = new ServerPool({
         limits: () => world.limits(),
         clock: () => world.engine.clock(),
-        mayOpen: () => world.mayOpen(this, node),
+        caps: world.caps,
         isServing: () => world.isServing(node),
         open: () => this.#open(node),
         watch: (server) => this.#watch(node, server),
       });
       this.#pools[node] = pool;
+      world.caps.add(pool, { node, user: this.user, database: this.database });
     }
     return pool;
   }
@@ -269,9 +270,8 @@ export class UserPools {
         return await this.#greeting(settings, () => this.#greet(settings, server));
       } finally {
         const pool = this.pool(node);
-        if (this.#access === undefined || pool.size >= this.#world.limits().size) {
-          server.backend.close();
-        } else pool.add(server);
+        if (this.#access !== undefined && pool.hasRoom) pool.add(server);
+        else server.backend.close();
       }
     } finally {
       this.#alone--;

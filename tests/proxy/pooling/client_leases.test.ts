@@ -81,7 +81,6 @@ async function sentDuring(step: "examine" | "resetSettings"): Promise<readonly s
   const pool = new ServerPool({
     limits: () => limits,
     clock: () => 0,
-    mayOpen: () => false,
     isServing: () => true,
     open: () => Promise.reject(new Error("there is only one connection")),
     watch() {},

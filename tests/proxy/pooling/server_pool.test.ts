@@ -27,6 +27,7 @@ const limits: PoolLimits = {
 class Stage {
   now = 0;
   opened = 0;
+  isServing = true;
   fails: Error | undefined;
   readonly pool: ServerPool;
 
@@ -34,13 +35,18 @@ class Stage {
     this.pool = new ServerPool({
       limits: () => ({ ...limits, ...own }),
       clock: () => this.now,
-      mayOpen: () => true,
-      isServing: () => true,
+      isServing: () => this.isServing,
       watch: () => {},
       open: async () => {
         if (this.fails !== undefined) throw this.fails;
         this.opened++;
-        const backend = { closed: false, mayBeCancelled: false, parameters: new Map(), close() {} };
+        const close = () => Object.assign(backend, { closed: true });
+        const backend: object = {
+          closed: false,
+          mayBeCancelled: false,
+          parameters: new Map(),
+          close,
+        };
         return new ServerConnection(backend as unknown as Backend, undefined, this.now);
       },
     });
@@ -185,7 +191,64 @@ test("who waits while connections are being opened is not stuck", async () => {
   expect(clients.filter(({ server }) => server !== undefined)).toHaveLength(2);
 });
 
-test("idle and old connections are closed, but not the last that are to be kept", async () => {
+test("a connection beyond the pool's size is closed when it is returned", async () => {
+  const stage = new Stage({ size: 1 });
+  const { pool } = stage;
+  const [first, second, third] = [1, 2, 3].map(() => new Client().ask(pool));
+  pool.open();
+  await settle();
+  pool.tick();
+  pool.give(first?.server as ServerConnection);
+  expect([pool.size, third?.server]).toEqual([1, undefined]);
+  pool.give(second?.server as ServerConnection);
+  expect(third?.server).toBe(second?.server as ServerConnection);
+});
+
+test.each([
+  ["is older than server_lifetime", (stage: Stage) => Object.assign(stage, { now: 1001 })],
+  [
+    "may still get a cancel request",
+    (_: Stage, { backend }: ServerConnection) => Object.assign(backend, { mayBeCancelled: true }),
+  ],
+])("a connection that %s is not passed on to the next client", async (_, spoil) => {
+  const stage = new Stage({ size: 1, lifeMs: 1000 });
+  const { pool } = stage;
+  const [first, second, third] = [1, 2, 3].map(() => new Client().ask(pool));
+  await settle();
+  const server = first?.server as ServerConnection;
+  stage.now = 1000;
+  pool.give(server);
+  expect(second?.server).toBe(server);
+  spoil(stage, server);
+  pool.tick();
+  expect(server.backend.closed).toBe(false);
+  pool.give(server);
+  await settle();
+  expect(server.backend.closed).toBe(true);
+  expect(third?.server?.backend.closed).toBe(false);
+});
+
+test("a pool grows to min_pool_size, and replaces what is older than server_lifetime", async () => {
+  const stage = new Stage({ size: 5, min: 3, lifeMs: 10_000 });
+  const { pool } = stage;
+  const ticks = async (count: number) => {
+    for (let i = 0; i < count; i++) {
+      pool.tick();
+      await settle();
+    }
+    return [pool.idleCount, stage.opened];
+  };
+  stage.isServing = false;
+  expect(await ticks(2)).toEqual([0, 0]);
+  stage.isServing = true;
+  expect(await ticks(5)).toEqual([3, 3]);
+  const old = [...pool.connections()];
+  stage.now = 10_001;
+  expect(await ticks(5)).toEqual([3, 6]);
+  expect(old.map(({ backend }) => backend.closed)).toEqual([true, true, true]);
+});
+
+test("idle connections are closed, but not the last that are to be kept", async () => {
   const stage = new Stage({ min: 1 });
   const { pool } = stage;
   const clients = [new Client().ask(pool), new Client().ask(pool)];

@@ -1,0 +1,205 @@
+/**
+ * max_db_connections and max_user_connections: caps on the connections of several pools together.
+ *
+ * A connection belongs to one user and database, so it passes to another pool only by being closed, which makes
+ * room for a new one. That is too dear for each statement. So clients under one cap are served in the order of their
+ * arrival, give or take a turn: a pool keeps a connection until a client of another pool has waited for a turn
+ * longer than its own next client.
+ */
+import type { NodeId } from "../../core/cluster/state.ts";
+import type { Limits } from "../../core/config/workers.ts";
+import type { ServerConnection } from "./server_connection.ts";
+import type { PoolCaps, ServerPool } from "./server_pool.ts";
+
+/** A busy connection serves its pool for at least so long, and a client may be overtaken by so much. */
+const TURN_MS = 100;
+/** A connection that is idle for less may be between two statements of a client. */
+const PAUSE_MS = 10;
+/** Nobody counts on a cap under which no connection has been returned for so long. */
+const STALLED_MS = 5000;
+
+type CapName = "max_db_connections" | "max_user_connections";
+
+/** The pools of one server that have the same database, or the same user. */
+type Cap = { readonly name: CapName; readonly pools: Set<ServerPool>; returnedAt: number };
+
+type CapsEngine = { readonly limits: Pick<Limits, CapName>; clock(): number };
+type PoolName = { readonly node: NodeId; readonly user: string; readonly database: string };
+
+export class ConnectionCaps implements PoolCaps {
+  readonly #engine: CapsEngine;
+  readonly #caps = new Map<string, Cap>();
+  readonly #capsOfPool = new Map<ServerPool, readonly Cap[]>();
+  /** The pools that want another connection, for which a cap has no room. */
+  readonly #blocked = new Set<ServerPool>();
+  /** Whether a reload has lowered a cap below the number of its connections. */
+  #isExceeded = false;
+  #timer: ReturnType<typeof setTimeout> | undefined;
+
+  constructor(engine: CapsEngine) {
+    this.#engine = engine;
+  }
+
+  get areSet(): boolean {
+    const { limits } = this.#engine;
+    return limits.max_db_connections > 0 || limits.max_user_connections > 0;
+  }
+
+  add(pool: ServerPool, { node, user, database }: PoolName): void {
+    const join = (name: CapName, subject: string): Cap => {
+      const key = `${name} ${node} ${subject}`;
+      const cap = this.#caps.get(key) ?? { name, pools: new Set(), returnedAt: -STALLED_MS };
+      this.#caps.set(key, cap);
+      cap.pools.add(pool);
+      return cap;
+    };
+    const caps = [join("max_db_connections", database), join("max_user_connections", user)];
+    this.#capsOfPool.set(pool, caps);
+  }
+
+  remove(pool: ServerPool): void {
+    for (const cap of this.#capsOf(pool)) cap.pools.delete(pool);
+    this.#capsOfPool.delete(pool);
+    this.#blocked.delete(pool);
+  }
+
+  mayOpen(pool: ServerPool): boolean {
+    if (this.#blocked.has(pool)) return false;
+    this.admit();
+    if (this.#makeRoom(pool)) return true;
+    this.#blocked.add(pool);
+    this.#admitLater();
+    return false;
+  }
+
+  hasRoom(pool: ServerPool): boolean {
+    return this.#capsOf(pool).every((cap) => {
+      const room = this.#roomIn(cap);
+      return room > 1 || (room === 1 && ![...this.#blocked].some((each) => cap.pools.has(each)));
+    });
+  }
+
+  mustClose(pool: ServerPool, server: ServerConnection): boolean {
+    const now = this.#engine.clock();
+    const caps = this.#capsOf(pool);
+    for (const cap of caps) cap.returnedAt = now;
+    if (this.#isExceeded && caps.some((cap) => this.#roomIn(cap) < 0)) return true;
+    if (now - server.openedAt < TURN_MS) return false;
+    return caps.some((cap) => this.#isOwedToOther(cap, pool) && this.#roomIn(cap) === 0);
+  }
+
+  /** Opens connections for the blocked pools that have room by now, first for the client that came first. */
+  admit(): void {
+    if (this.#blocked.size === 0) return;
+    const inOrder = [...this.#blocked].sort((a, b) => this.#since(a) - this.#since(b));
+    const full = new Set<Cap>();
+    for (const pool of inOrder) {
+      const caps = this.#capsOf(pool);
+      if (!caps.some((cap) => full.has(cap))) {
+        while (pool.wantsMore && this.#makeRoom(pool)) pool.open();
+        for (const cap of caps) if (!this.#canHaveRoom(cap)) full.add(cap);
+      }
+      if (!pool.wantsMore) this.#blocked.delete(pool);
+    }
+  }
+
+  /** No event tells that a connection has been idle for a pause, so blocked pools look again after each. */
+  #admitLater(): void {
+    if (this.#timer !== undefined || this.#blocked.size === 0) return;
+    this.#timer = setTimeout(() => {
+      this.#timer = undefined;
+      this.admit();
+      this.#admitLater();
+    }, PAUSE_MS);
+    this.#timer.unref();
+  }
+
+  /** Called once a second. */
+  tick(): void {
+    for (const [key, cap] of this.#caps) if (cap.pools.size === 0) this.#caps.delete(key);
+    this.#isExceeded = false;
+    if (!this.areSet) return;
+    for (const cap of this.#caps.values()) {
+      for (let room = this.#roomIn(cap); room < 0; room++) this.#longestIdle(cap)?.closeOneIdle();
+      this.#isExceeded ||= this.#roomIn(cap) < 0;
+    }
+    for (const pool of this.#deadlocked()) if (pool.refuseOneHolder()) break;
+  }
+
+  /** Whether the pool may open a connection. Idle ones are closed for it only if that is enough for both caps. */
+  #makeRoom(pool: ServerPool): boolean {
+    const caps = this.#capsOf(pool);
+    const isOpen = (cap: Cap) =>
+      this.#canHaveRoom(cap) && (this.#roomIn(cap) > 1 || !this.#isOwedToOther(cap, pool));
+    if (!caps.every(isOpen)) return false;
+    for (const cap of caps) if (this.#roomIn(cap) === 0) this.#longestIdle(cap)?.closeOneIdle();
+    return true;
+  }
+
+  /**
+   * Whether the next room under this cap is for another pool, whose client has come a turn earlier. That pool may
+   * need room under its other cap too. The room is kept for it meanwhile, unless nothing moves there.
+   */
+  #isOwedToOther(cap: Cap, pool: ServerPool): boolean {
+    const before = this.#since(pool) - TURN_MS;
+    const moves = (each: Cap) =>
+      this.#engine.clock() - each.returnedAt < STALLED_MS || this.#canHaveRoom(each);
+    for (const other of this.#blocked) {
+      if (!cap.pools.has(other) || this.#since(other) > before || other.isOpening) continue;
+      if (other.wantsMore && this.#capsOf(other).every(moves)) return true;
+    }
+    return false;
+  }
+
+  /**
+   * The pools whose clients wait in vain: all connections under one of their caps are held by clients that wait
+   * in such a pool for another server.
+   */
+  #deadlocked(): ReadonlySet<ServerPool> {
+    const pools = new Set([...this.#capsOfPool.keys()].filter((pool) => pool.waitingCount > 0));
+    const isHeldUp = (pool: ServerPool) =>
+      pool.leasedCount === pool.size &&
+      [...pool.lessees].every(({ awaits }) => awaits !== undefined && pools.has(awaits));
+    for (let before = 0; before !== pools.size; ) {
+      before = pools.size;
+      const jammed = [...this.#caps.values()].filter(
+        (cap) => this.#roomIn(cap) <= 0 && [...cap.pools].every(isHeldUp),
+      );
+      for (const pool of pools) if (!jammed.some((cap) => cap.pools.has(pool))) pools.delete(pool);
+    }
+    return pools;
+  }
+
+  #canHaveRoom(cap: Cap): boolean {
+    const room = this.#roomIn(cap);
+    return room > 0 || (room === 0 && this.#longestIdle(cap) !== undefined);
+  }
+
+  #roomIn({ name, pools }: Cap): number {
+    let room = this.#engine.limits[name];
+    if (room === 0) return Number.POSITIVE_INFINITY;
+    for (const pool of pools) room -= pool.size;
+    return room;
+  }
+
+  /** The pool with the connection that has been idle longest, if that is for a pause or more. */
+  #longestIdle({ pools }: Cap): ServerPool | undefined {
+    let found: ServerPool | undefined;
+    let earliest = this.#engine.clock() - PAUSE_MS;
+    for (const pool of pools) {
+      const { idleSince } = pool;
+      if (idleSince === undefined || idleSince > earliest) continue;
+      found = pool;
+      earliest = idleSince;
+    }
+    return found;
+  }
+
+  #since(pool: ServerPool): number {
+    return pool.waitingSince ?? this.#engine.clock();
+  }
+
+  #capsOf(pool: ServerPool): readonly Cap[] {
+    return this.#capsOfPool.get(pool) ?? [];
+  }
+}
