@@ -6,9 +6,20 @@ import { cutBytes } from "../cut.ts";
 import { redactPasswords } from "../redact.ts";
 import { formatTime } from "../time.ts";
 import { type Column, type Table, tableOf } from "./table.ts";
-import type { AdminView, PooledBackendView, PoolView, ProcessView } from "./view.ts";
+import type {
+  AdminView,
+  PooledBackendView,
+  PoolView,
+  ProcessView,
+  SharingClientView,
+} from "./view.ts";
 
-type ProcessRow = { readonly process: ProcessView; readonly active: PoolView | undefined };
+type ProcessRow = {
+  readonly process: Omit<ProcessView, "pools">;
+  readonly active:
+    | (Pick<PoolView, "database" | "user"> & Partial<Pick<PoolView, "openedAt" | "useCount">>)
+    | undefined;
+};
 
 const processColumns: readonly Column<ProcessRow>[] = [
   ["pool_pid", ({ process }) => process.pid],
@@ -16,17 +27,29 @@ const processColumns: readonly Column<ProcessRow>[] = [
   ["client_connection_count", ({ process }) => process.clientCount],
   ["database", ({ active }) => active?.database ?? ""],
   ["username", ({ active }) => active?.user ?? ""],
-  ["backend_connection_time", ({ active }) => (active ? formatTime(active.openedAt) : "")],
+  ["backend_connection_time", ({ active }) => timeOf(active?.openedAt)],
   ["pool_counter", ({ active }) => active?.useCount ?? ""],
   ["status", ({ process }) => process.status],
 ];
 
+/** The places come first, and then the clients that hold a shared connection now. */
 export function showPoolProcesses(view: AdminView): Table {
   const rows = view.processes().map((process) => ({
     process,
     active: process.pools.find((pool) => pool?.connected === true),
   }));
-  return tableOf(processColumns, rows);
+  const holders = view.sharingClients().filter(({ nodes }) => nodes.length > 0);
+  return tableOf(processColumns, [...rows, ...holders.map(holderRow)]);
+}
+
+function holderRow(client: SharingClientView): ProcessRow {
+  const { pid, connectedAt: startedAt, database, user, bond } = client;
+  const status =
+    bond === undefined ? client.status : `${client.status} (keeps connection: ${bond})`;
+  return {
+    process: { pid, startedAt, clientCount: 1, status, secondsToRestart: undefined },
+    active: { database, user },
+  };
 }
 
 type PoolRow = {
@@ -90,7 +113,7 @@ const shownStatement = (sql: string): string => cutBytes(redactPasswords(sql), S
 const balancesTo = (pool: PoolView | undefined, id: NodeId): boolean =>
   pool?.connected === true && pool.loadBalanceNode === id;
 
-function startTime({ startedAt, secondsToRestart }: ProcessView): string {
+function startTime({ startedAt, secondsToRestart }: ProcessRow["process"]): string {
   const time = formatTime(startedAt);
   if (secondsToRestart === undefined) return time;
   return `${time} (${minutes(secondsToRestart)} before process restarting)`;

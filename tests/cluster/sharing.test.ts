@@ -12,6 +12,7 @@ import {
   frame,
   Pgpool,
   Postgres,
+  pcpAdmin,
   RawClient,
   Scope,
 } from "./harness.ts";
@@ -31,6 +32,7 @@ afterAll(() => scope.close());
 async function startPgpool(own: Scope, config: Record<string, ConfigValue> = {}): Promise<Pgpool> {
   const pgpool = await Pgpool.create(own, {
     backends: [primary],
+    pcpUsers: [pcpAdmin],
     // Fewer places than clients: those who share need none.
     config: { num_init_children: 1, pool_mode: "transaction", default_pool_size: 2, ...config },
   });
@@ -123,6 +125,44 @@ test.each([
   await nobodyHolds(pgpool);
 });
 
+test.each([1, 2])(
+  "after LOAD a session keeps its connection to its end, as SHOW pool_processes tells (workers = %d)",
+  async (workers) => {
+    await using own = new Scope();
+    const pgpool = await startPgpool(own, { workers, num_init_children: 2, default_pool_size: 4 });
+    const keeper = await RawClient.login(pgpool.tcp, login);
+    // With workers, this one is served by another process.
+    const other = await RawClient.login(pgpool.tcp, login);
+    await keeper.rows("LOAD 'plpgsql'");
+    const backend = "SELECT pg_backend_pid() AS pid";
+    const kept = await keeper.rows(backend);
+    await keeper.rows("DISCARD ALL");
+    expect(await other.rows(backend)).not.toEqual(kept);
+    expect(await keeper.rows(backend)).toEqual(kept);
+
+    const shown = await eventually(
+      () => other.rows("SHOW pool_processes"),
+      (rows) => rows.length === 3,
+    );
+    const status = "Idle (keeps connection: loaded library)";
+    expect(shown[2]).toMatchObject({ database: "test", username: "postgres", status });
+    const pids = shown.map(({ pool_pid: pid }) => pid ?? "");
+    expect(new Set(pids).size).toBe(3);
+    const listed = await pgpool.pcp(["proc-count"]);
+    expect(pids.filter((pid) => listed.stdout.includes(pid))).toEqual(pids.slice(0, 2));
+    expect(await pgpool.pcp(["proc-info", "--all"])).toMatchObject({ code: 0 });
+
+    expect(await pgpool.pcp(["kill-client", pids[2] ?? ""])).toMatchObject({ code: 0 });
+    await keeper.closed();
+    await eventually(
+      () => primary.sql(`SELECT 1 FROM pg_stat_activity WHERE pid = ${kept[0]?.["pid"]}`),
+      (rows) => rows.length === 0,
+      { what: "the connection with the library to be closed" },
+    );
+    await other.terminate();
+  },
+);
+
 test("a statement without a name outlives what pgpool asks on a connection that its client keeps", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own);
@@ -158,7 +198,14 @@ test.each([
   await using own = new Scope();
   const pgpool = await startPgpool(own);
   const client = await RawClient.login(pgpool.tcp, login);
+  const { pid } = (await client.rows("SELECT pg_backend_pid() AS pid"))[0] ?? {};
   await body(client);
+  await eventually(
+    () => primary.value(`SELECT query FROM pg_stat_activity WHERE pid = ${pid}`),
+    (query) => /LOCK|COPY|SELECT 1|pg_sleep/.test(query ?? ""),
+    { what: "the client's statement to reach the server" },
+  );
+  expect(await poolOf(pgpool)).toEqual({ inUse: 1, waiting: 0 });
   client.destroy();
   await nobodyHolds(pgpool);
   expect(

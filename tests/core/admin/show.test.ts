@@ -1,7 +1,7 @@
 import { describe, expect, test } from "bun:test";
 import { type AdminCommand, answerAdmin, type PoolShowName } from "../../../core/admin/answer.ts";
 import { encodeTable, type Table } from "../../../core/admin/table.ts";
-import type { AdminView } from "../../../core/admin/view.ts";
+import type { AdminView, SharingClientView } from "../../../core/admin/view.ts";
 import { nodeId } from "../../../core/cluster/state.ts";
 import { cutBytes } from "../../../core/cut.ts";
 import { decodeBackend } from "../../../core/wire/backend.ts";
@@ -127,6 +127,24 @@ test("SHOW pool_processes has a row for each client place", () => {
   expect(lines(table)).toEqual([
     "500|2026-11-22 17:16:31|3|app|ann|2026-11-22 17:16:34|2|Idle in transaction",
     "501|2026-11-22 17:16:31 (1:05 before process restarting)|1|||||Wait for connection",
+  ]);
+});
+
+test("SHOW pool_processes tells who holds a shared connection, and why", () => {
+  const idle: SharingClientView = {
+    ...{ pid: 600, database: "app", user: "bob", applicationName: "", host: "", port: "", tls: "" },
+    ...{ connectedAt: waiting.startedAt, heardAt: AT, idleSeconds: 0, mode: "transaction" },
+    ...{ status: "Idle", nodes: [], statements: [], bond: undefined },
+  };
+  const sharingClients = () => [
+    idle,
+    { ...idle, pid: 601, nodes: [nodeId(1)], status: "Idle in transaction" },
+    { ...idle, pid: 602, nodes: [nodeId(0)], bond: "LISTEN" },
+  ];
+  expect(lines(show("pool_processes", { sharingClients }))).toEqual([
+    ...lines(show("pool_processes")),
+    "601|2026-11-22 17:16:31|1|app|bob|||Idle in transaction",
+    "602|2026-11-22 17:16:31|1|app|bob|||Idle (keeps connection: LISTEN)",
   ]);
 });
 
