@@ -70,6 +70,31 @@ test("a statement_timeout that is too short for that question follows its client
   });
 });
 
+test("the key of an idle client does not cancel the next client on its connection", async () => {
+  const { client: idle, cancel } = await cancellable();
+  const onPrimary = "/*NO LOAD BALANCE*/ SELECT pg_backend_pid() AS pid";
+  const [before] = await idle.rows(onPrimary);
+  await RawClient.session({ host: "127.0.0.1", port: primary.port }, login, async (locker) => {
+    await locker.rows("BEGIN; LOCK t");
+    await RawClient.session(pgpool.tcp, login, async (next) => {
+      const running = next.rows(`${onPrimary} FROM t LIMIT 1`);
+      await eventually(
+        () =>
+          primary.value(
+            `SELECT wait_event_type FROM pg_stat_activity WHERE pid = ${before?.["pid"]}`,
+          ),
+        (type) => type === "Lock",
+      );
+      // pgpool closes the connection of a cancel request when the servers have got theirs.
+      await cancel();
+      await locker.rows("COMMIT");
+      expect(await running).toEqual([before ?? {}]);
+    });
+  });
+  expect(await idle.rows(onPrimary)).toEqual([before ?? {}]);
+  await idle.terminate();
+});
+
 test("a statement that is cancelled within a transaction gives up its turn for a connection", async () => {
   const { client, cancel } = await cancellable();
   await RawClient.session(pgpool.tcp, login, async (holder) => {

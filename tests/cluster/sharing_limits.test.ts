@@ -4,26 +4,33 @@
  */
 // No second run: it measures the memory of a process.
 
-import { afterAll, beforeAll, expect, test } from "bun:test";
+import { afterAll, afterEach, beforeAll, beforeEach, expect, test } from "bun:test";
 import { readFileSync } from "node:fs";
 import { cString, eventually, frame, Pgpool, Postgres, RawClient, Scope } from "./harness.ts";
 import { bind, execute, parse, sync } from "./messages.ts";
 
 const login = { user: "postgres", database: "test" };
 let scope: Scope;
+let own: Scope;
 let primary: Postgres;
 let pgpool: Pgpool;
 
 beforeAll(async () => {
   scope = new Scope();
   primary = await Postgres.create(scope);
-  pgpool = await Pgpool.create(scope, {
+}, 300_000);
+afterAll(() => scope.close());
+
+// Each test has a pgpool of its own, as the peak of an earlier test would hide its own.
+beforeEach(async () => {
+  own = new Scope();
+  pgpool = await Pgpool.create(own, {
     backends: [primary],
     config: { pool_mode: "transaction", default_pool_size: 2 },
   });
   await pgpool.untilServing();
 }, 300_000);
-afterAll(() => scope.close());
+afterEach(() => own.close());
 
 /** Megabytes that pgpool has had at the same time, since it was started. */
 const peakMb = () =>
@@ -64,7 +71,8 @@ test("a statement of 100 MB passes in pieces", async () => {
   client.send(frame("Q", cString(`SELECT length('${"x".repeat(size)}') AS n`)));
   const row = (await client.until("Z")).find(({ type }) => type === "D");
   expect(row?.body.subarray(6).toString()).toBe(String(size));
-  expect(peakMb() - before).toBeLessThan(100);
+  // The statement alone is 95 of these megabytes.
+  expect(peakMb() - before).toBeLessThan(30);
   await client.terminate();
   await allGivenBack();
 }, 180_000);

@@ -1,5 +1,5 @@
 /** What a mistake of pgpool's own does: here something throws that should not. */
-import { expect, spyOn, test } from "bun:test";
+import { expect, jest, spyOn, test } from "bun:test";
 import { decodeBackend, errorResponse } from "../../../core/wire/backend.ts";
 import type { Frame } from "../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
@@ -86,6 +86,35 @@ test.each(callbacks)(
     await stage.engine.untilEmpty();
   },
 );
+
+test.each([
+  ["what is done every second", "tick", () => jest.advanceTimersByTime(1000)],
+  [
+    "what follows from a change of the cluster",
+    "clusterChanged",
+    ({ engine }: EngineStage) => engine.publish(engine.state),
+  ],
+] as const)("a mistake in %s does not cut the round short", async (_, method, round) => {
+  jest.useFakeTimers();
+  try {
+    const stage = engineStage();
+    const [unlucky, other] = [await stage.enter(), await stage.enter()];
+    const [first, second] = stage.engine.clients.inSession;
+    if (first === undefined || second === undefined) throw new Error("nobody is served");
+    const [failed, went] = [first, second].map((client) =>
+      method === "tick" ? spyOn(client.session, method) : spyOn(client, method),
+    );
+    failed?.mockImplementation(mistake);
+    round(stage);
+    expect(failed).toHaveBeenCalledTimes(1);
+    expect(went).toHaveBeenCalledTimes(1);
+    expect([unlucky.closed, other.closed]).toEqual([true, false]);
+    stage.engine.terminateAll();
+    await stage.engine.untilEmpty();
+  } finally {
+    jest.useRealTimers();
+  }
+});
 
 test("an exception in the work of one session does not reach another that has caused it", () => {
   const tasks: (() => void)[] = [];
