@@ -81,6 +81,12 @@ export function fromPgbouncer(sections: Sections): Imported {
   const lines = new Map<string, string>();
   const servers = serverLines(sections.get("databases") ?? [], remarks, lines);
   modes("user_pool_mode_list", sections.get("users") ?? [], remarks, lines);
+  for (const [user, text] of sections.get("users") ?? []) {
+    for (const name of parseConnection(text).keys()) {
+      if (name !== "pool_mode") remarks.push(`user ${user}: ${name} has no counterpart`);
+    }
+  }
+  if (sections.get("peers")?.length) remarks.push("[peers] has no counterpart");
   for (const [name, value] of sections.get("pgbouncer") ?? []) {
     setting(name, value, remarks, lines);
   }
@@ -105,6 +111,14 @@ function setting(name: string, value: string, remarks: string[], lines: Map<stri
     );
     return;
   }
+  if (name === "syslog") {
+    if (isOn(value)) lines.set("log_destination", "stderr,syslog");
+    return;
+  }
+  if (name === "syslog_facility" && !/^local[0-7]$/i.test(value)) {
+    remarks.push(`${name} = ${value} has no counterpart: choose one of LOCAL0 to LOCAL7`);
+    return;
+  }
   const row = rowOf(ours);
   if (row === undefined) {
     remarks.push(`${name} = ${value} has no counterpart`);
@@ -116,10 +130,11 @@ function setting(name: string, value: string, remarks: string[], lines: Map<stri
   }
   if (name === "max_client_conn") lines.set("num_init_children", value);
   if (name === "client_tls_cert_file") lines.set("ssl", "on");
-  const word =
-    row.type === "bool" ? (["1", "yes", "on", "true"].includes(value) ? "on" : "off") : value;
+  const word = row.type === "bool" ? (isOn(value) ? "on" : "off") : value;
   lines.set(ours, unit === "" ? word : `${Math.round(Number(value))}${unit}`);
 }
+
+const isOn = (value: string): boolean => ["1", "yes", "on", "true"].includes(value);
 
 /** Parameters that a single database may have. */
 const AUTH_OF_DATABASES = [
@@ -127,6 +142,11 @@ const AUTH_OF_DATABASES = [
   ["auth_query", ";"],
   ["auth_dbname", ","],
 ] as const;
+
+const TAKEN_OF_DATABASES: ReadonlySet<string> = new Set([
+  ...["host", "port", "dbname", "pool_mode"],
+  ...AUTH_OF_DATABASES.map(([name]) => name),
+]);
 
 /** pgpool has the same servers for all databases, so the server of the first database is used. */
 function serverLines(
@@ -151,8 +171,8 @@ function serverLines(
     if (target !== undefined && target !== name) {
       said(`clients must ask for "${target}", the name that it has at the server`);
     }
-    for (const other of ["user", "password", "connect_query", "pool_size"]) {
-      if (to.has(other)) said(`${other} has no counterpart`);
+    for (const other of to.keys()) {
+      if (!TAKEN_OF_DATABASES.has(other)) said(`${other} has no counterpart`);
     }
   }
   for (const [name, separator] of AUTH_OF_DATABASES) {

@@ -97,6 +97,37 @@ auth_user = checker
   expect(authQuestionOf(plain.config, "app")?.database).toBe("app");
 });
 
+test("no setting of a database, a user or a peer is left out without a word", () => {
+  const { remarks } = imported(`
+[databases]
+app = host=db0 user=ann connect_query='SELECT 1' max_db_connections=5 timezone=UTC
+[users]
+ann = pool_mode=session max_user_connections=3
+[peers]
+1 = host=/tmp/one
+`);
+  expect(remarks.map((remark) => remark.replace(" has no counterpart", ""))).toEqual([
+    ...["database app: user", "database app: connect_query"],
+    ...["database app: max_db_connections", "database app: timezone"],
+    ...["user ann: max_user_connections", "[peers]"],
+  ]);
+});
+
+test.each([
+  ["local3", "LOCAL3", 0],
+  ["daemon", "LOCAL0", 1],
+])("syslog with the facility %s is read as %s", (given, facility, remarkCount) => {
+  const { conf, remarks } = imported(
+    `[databases]\n* = host=db0\n[pgbouncer]\nsyslog = 1\nsyslog_facility = ${given}`,
+  );
+  const { config } = load(conf);
+  expect(config).toMatchObject({
+    log_destination: ["stderr", "syslog"],
+    syslog_facility: facility,
+  });
+  expect(remarks).toHaveLength(remarkCount);
+});
+
 test("a database elsewhere is named, as is a line that is none", () => {
   const { remarks } = imported("[databases]\na = host=one\nb = host=two\n");
   expect(remarks).toEqual([
