@@ -14,7 +14,7 @@ import { memoryEngine } from "./memory_engine.ts";
 import { configOf, type Settings } from "./routing/rules.ts";
 
 /** One end of a connection. `onSend` receives what is sent. */
-class MemoryConn implements Conn {
+export class MemoryConn implements Conn {
   readonly peer = { kind: "unix" } as const;
   readonly tls = undefined;
   readonly buffered = 0;
@@ -58,7 +58,7 @@ const letIn = Buffer.concat([
   readyForQuery("I"),
 ]);
 const sslRequest = encodeFrontend({ kind: "SSLRequest" });
-const startup = encodeFrontend({
+export const startup = encodeFrontend({
   kind: "StartupMessage",
   major: 3,
   minor: 0,

@@ -1,11 +1,11 @@
-/** An engine whose connections are functions. It has one server, and nobody watches the cluster. */
+/** An engine whose connections are functions. Nobody watches the cluster. */
 import { ScramKeyCache } from "../../core/auth/key_cache.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { Clock, Log } from "../../core/ports.ts";
 import { adminAnswer, adminView } from "../../proxy/admin.ts";
 import { Engine, type EngineOptions } from "../../proxy/engine.ts";
 import type { StatementParser } from "../../proxy/parser.ts";
-import type { Conn } from "../../proxy/transport/conn.ts";
+import type { Conn, ConnectTarget } from "../../proxy/transport/conn.ts";
 import { clusterOf } from "./routing/rules.ts";
 
 export function memoryEngine(options: {
@@ -14,12 +14,15 @@ export function memoryEngine(options: {
   readonly log: Log;
   readonly clock: Clock;
   readonly steadyClock: Clock;
-  /** Gives the connections to the server. */
-  readonly connect: () => Conn;
+  /** Gives the connections to the servers. */
+  readonly connect: (target: ConnectTarget) => Conn;
+  /** The number of servers, of which the first is the primary. The default is one. */
+  readonly nodes?: number;
   /** Encrypts them. */
   readonly tls?: boolean;
   /** Is told of a node that has failed. */
   readonly onFailure?: (node: number) => void;
+  readonly random?: () => number;
   readonly among?: EngineOptions["among"];
 }): Engine {
   const { log, onFailure = () => {} } = options;
@@ -37,14 +40,14 @@ export function memoryEngine(options: {
   };
   const engine: Engine = new Engine({
     config: options.config,
-    state: clusterOf([{}]),
+    state: clusterOf(Array(options.nodes ?? 1).fill({})),
     parser: options.parser,
     login,
     backendWorld: {
       transport: {
         name: "node",
         listen: () => Promise.reject(new Error("nobody listens")),
-        connect: () => Promise.resolve(options.connect()),
+        connect: (target) => Promise.resolve(options.connect(target)),
       },
       tls: options.tls === true ? {} : undefined,
       scramKeys,
@@ -64,7 +67,7 @@ export function memoryEngine(options: {
     log,
     clock: options.clock,
     steadyClock: options.steadyClock,
-    random: () => 0,
+    random: options.random ?? (() => 0),
     pid: 1,
     ...(options.among && { among: options.among }),
     redact: (sql) => sql,

@@ -1,0 +1,86 @@
+/**
+ * A model server behind a shared connection. It also understands what proxy/pooling asks between clients, and it
+ * has a table and a sequence for each client, so that what a client sees does not depend on the others' writes.
+ */
+import { authenticationOk, backendKeyData, encodeBackend } from "../../core/wire/backend.ts";
+import { type Frame, FrameDecoder } from "../../core/wire/frame.ts";
+import { decodeFrontend } from "../../core/wire/frontend.ts";
+import { encodeText } from "../../core/wire/text.ts";
+import { ModelPostgres } from "./model_postgres.ts";
+import { query } from "./model_scripts.ts";
+import { ModelStore } from "./model_sql.ts";
+
+export const greeting = Buffer.concat([
+  authenticationOk(),
+  encodeBackend({ kind: "ParameterStatus", name: "application_name", value: "" }),
+  backendKeyData(1, new Uint8Array(4)),
+  encodeBackend({ kind: "ReadyForQuery", status: "I" }),
+]);
+
+const setConfig = /pg_catalog\.set_config\(E'(\w+)', (?:NULL|E'(\w*)'), false\)/g;
+
+export class SharedServer {
+  readonly #model: ModelPostgres;
+  readonly #defaults: ReadonlyMap<string, string>;
+  readonly #decoder = new FrameDecoder({ bodySizeMax: 0x3fff_ffff });
+  readonly #waiting: { readonly frame: Frame; readonly store: ModelStore }[] = [];
+  #store = new ModelStore();
+
+  constructor(standby: boolean) {
+    const store = new Proxy(this.#store, {
+      get: (_, name) => Reflect.get(this.#store, name),
+      set: (_, name, value) => Reflect.set(this.#store, name, value),
+    });
+    this.#model = new ModelPostgres({ store, standby });
+    this.#defaults = new Map(this.#model.sql.settings);
+  }
+
+  get hasWork(): boolean {
+    return this.#waiting.length > 0;
+  }
+
+  /** `store` is that of the client who has the connection. */
+  feed(bytes: Uint8Array, store: ModelStore): void {
+    for (const frame of this.#decoder.push(bytes)) this.#waiting.push({ frame, store });
+  }
+
+  /** Works off one message, and returns the answers. */
+  work(): readonly Uint8Array[] {
+    const next = this.#waiting.shift();
+    if (next === undefined) return [];
+    this.#store = next.store;
+    const message = decodeFrontend(next.frame);
+    const own = message.kind === "Query" ? this.#answerOfOwn(message.sql) : undefined;
+    // An empty query has the other effects of any query: it drops the unnamed statement, and reports settings.
+    this.#model.feed(own === undefined ? next.frame.raw : query(""));
+    const said = this.#model.run();
+    return own === undefined ? said : [...own, ...said.slice(1)];
+  }
+
+  #answerOfOwn(text: string): readonly Uint8Array[] | undefined {
+    const { sql } = this.#model;
+    const done = encodeBackend({ kind: "CommandComplete", tag: "SELECT 1" });
+    const calls = [...text.matchAll(setConfig)];
+    const asksForRemains = text.includes("pg_listening_channels");
+    if (calls.length === 0 && !asksForRemains && text !== "RESET ALL") return undefined;
+    if (sql.status !== "I") throw new Error(`pgpool says within a transaction: ${text}`);
+    if (asksForRemains) {
+      const hex = Buffer.from(JSON.stringify(this.#remains())).toString("hex");
+      return [encodeBackend({ kind: "DataRow", values: [encodeText(hex)] }), done];
+    }
+    if (text === "RESET ALL") sql.settings = new Map(this.#defaults);
+    for (const [, name = "", value] of calls)
+      sql.settings.set(name, value ?? this.#defaults.get(name) ?? "");
+    return [done];
+  }
+
+  #remains() {
+    const { settings, statements, isListening } = this.#model.sql;
+    const set = [...settings].filter(([name, value]) => value !== this.#defaults.get(name));
+    return {
+      ...{ set: Object.fromEntries(set), role: "none", user: "alice", own: {}, hidden: false },
+      ...{ temporary: false, channels: isListening, locks: false, cursors: false },
+      statements: [...statements.keys()].filter((name) => name !== "").length,
+    };
+  }
+}
