@@ -79,6 +79,13 @@ export class ConnectionCaps implements PoolCaps {
     });
   }
 
+  isServed(pool: ServerPool): boolean {
+    return this.#capsOf(pool).some(
+      ({ name, pools }) =>
+        this.#engine.limits[name] > 0 && [...pools].some((each) => each.hasConnections),
+    );
+  }
+
   mustClose(pool: ServerPool, server: ServerConnection): boolean {
     const now = this.#engine.clock();
     const caps = this.#capsOf(pool);

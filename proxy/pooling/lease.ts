@@ -175,7 +175,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
 
   /** Whether any client's connection to the server is open. */
   get isServed(): boolean {
-    return this.#pool.idleCount + this.#pool.leasedCount > 0;
+    return this.#pool.isServed;
   }
 
   /** Whether the session has sent something that no server has received yet. */

@@ -49,6 +49,8 @@ export interface PoolCaps {
   hasRoom(pool: ServerPool): boolean;
   /** Whether a connection that a client returns must make room for one of another pool. */
   mustClose(pool: ServerPool, server: ServerConnection): boolean;
+  /** Whether a pool under one of its caps has an open connection. */
+  isServed(pool: ServerPool): boolean;
   /** A connection was closed, so other pools may have room. */
   admit(): void;
 }
@@ -94,6 +96,13 @@ export class ServerPool {
   }
   get waitingCount(): number {
     return this.#waiting.size;
+  }
+  get hasConnections(): boolean {
+    return this.#idle.length + this.#leased.size > 0;
+  }
+  /** Whether a connection to the server is open, here or in a pool with which this one takes turns. */
+  get isServed(): boolean {
+    return this.hasConnections || this.#world.caps?.isServed(this) === true;
   }
   get isOpening(): boolean {
     return this.#opening > 0;

@@ -57,3 +57,31 @@ test.each([
   expect(capped.reduce((sum, { idle, in_use }) => sum + Number(idle) + Number(in_use), 0)).toBe(1);
   await Promise.all([other, ...busy].map((client) => client.terminate()));
 });
+
+test("of two sessions that wait for each other's connection one fails, and the other goes on", async () => {
+  await using own = new Scope();
+  await primary.sql("CREATE TABLE t (n int); GRANT ALL ON t TO ann, bob", "app");
+  const pgpool = await Pgpool.create(own, {
+    backends: [primary, await primary.createStandby()],
+    config: { pool_mode: "transaction", max_db_connections: 1, backend_weight0: 0 },
+  });
+  await pgpool.untilServing("postgres");
+  const reader = await RawClient.login(pgpool.tcp, ann);
+  const writer = await RawClient.login(pgpool.tcp, { ...ann, user: "bob" });
+  await writer.rows("BEGIN");
+  await writer.rows("INSERT INTO t VALUES (1)");
+  // The reader needs no connection to the primary so far, though the writer has taken the last one of its pool.
+  await reader.rows("BEGIN");
+  await reader.rows("SELECT 1");
+  const finish = async (client: RawClient, sql: string) => {
+    const { errors } = await client.query(sql);
+    await client.rows("ROLLBACK");
+    return errors[0]?.M ?? "done";
+  };
+  const ends = await Promise.all([
+    finish(reader, "INSERT INTO t VALUES (2)"),
+    finish(writer, "SET work_mem = '8MB'"), // it goes to both servers
+  ]);
+  expect(ends.sort()).toEqual(["done", "no server connection can become free"]);
+  await Promise.all([reader.terminate(), writer.terminate()]);
+});
