@@ -30,6 +30,7 @@ import {
   type WorkerSetup,
 } from "../proxy/workers/duties.ts";
 import { type FilesInForce, inForce } from "../proxy/workers/files_in_force.ts";
+import { Redefinitions } from "../proxy/workers/redefinitions.ts";
 import { reportOf } from "../proxy/workers/report.ts";
 import { workDirectory } from "./default_paths.ts";
 import { surviveInternalErrors } from "./internal_errors.ts";
@@ -161,6 +162,7 @@ class Worker {
       };
     };
     const { part, state, slots, sharedPlaces } = setup;
+    const redefinitions = new Redefinitions((databases) => main.tell("redefined", databases));
     const engine = new Engine({
       ...worldsOf(setup.files),
       config: setup.config,
@@ -193,6 +195,7 @@ class Worker {
           },
           vacate: (database) => main.tell("vacate", database),
           rolesAltered: () => main.tell("rolesAltered"),
+          redefined: (database) => redefinitions.note(database),
           loginEnded: (origin, isRight) => main.tell("loginEnded", origin, isRight),
           findSlot: () => main.ask("findSlot", []),
           findSharedPlace: () => main.ask("findSharedPlace", []),
@@ -261,6 +264,9 @@ class Worker {
       rolesAltered: () => {
         engine.sharedPools.mustProve();
         worlds.serverPasswords?.forget();
+      },
+      redefined: (databases) => {
+        for (const database of databases) engine.redefinedElsewhere(database);
       },
       loginEnded: (origin, isRight) => engine.loginDelays.note(origin, isRight),
       startCold: () => engine.startCold(),

@@ -161,6 +161,10 @@ export class Engine implements LoginEngine {
       expireMs: config.relcache_expire * 1000,
       shared: config.enable_shared_relcache,
       clock,
+      onRedefined: (database) => {
+        this.#doubtHiddenCode(database);
+        this.others?.redefined(database);
+      },
     });
     this.firstRoutes = config.enable_shared_relcache ? new FirstRoutes() : undefined;
     this.writes = new RecentWrites({
@@ -276,6 +280,19 @@ export class Engine implements LoginEngine {
     this.others?.rolesAltered();
     this.sharedPools.mustProve();
     this.login.serverPasswords?.forget();
+  }
+
+  /** A client of another engine has changed definitions in a database, or in all. */
+  redefinedElsewhere(database: string | undefined): void {
+    this.relcache.invalidate(database);
+    this.#doubtHiddenCode(database);
+  }
+
+  /** A trigger that one user creates also runs for the others. */
+  #doubtHiddenCode(database: string | undefined): void {
+    for (const { pools } of this.sharedPools.all()) {
+      if (database === undefined || pools.database === database) pools.hiddenCode.doubt();
+    }
   }
 
   /**

@@ -20,8 +20,8 @@ export function worseOf(a: Redefines, b: Redefines): Redefines {
 }
 
 /**
- * Definitions that cannot change a volatility, a persistence or what pg_catalog holds. Anything
- * else that begins with CREATE, ALTER, DROP or RENAME may, and so may a DO block.
+ * Definitions that cannot change a volatility, a persistence, the code that a write runs or what pg_catalog
+ * holds. Anything else that begins with CREATE, ALTER, DROP or RENAME may, and so may a DO block.
  */
 const harmlessDefinitions: ReadonlySet<string> = new Set([
   "CreateRoleStmt",
@@ -38,7 +38,6 @@ const harmlessDefinitions: ReadonlySet<string> = new Set([
   "CreateStatsStmt",
   "CreatePolicyStmt",
   "AlterPolicyStmt",
-  "CreateTrigStmt",
   "CreateEventTrigStmt",
   "AlterSystemStmt",
   "AlterDatabaseStmt",
@@ -49,7 +48,7 @@ const harmlessDefinitions: ReadonlySet<string> = new Set([
 /** After these a name may refer to another database. */
 const databaseTags: ReadonlySet<string> = new Set(["CreatedbStmt", "DropdbStmt"]);
 
-const definingTag = /^(?:Create|Alter|Drop|Rename|Define|Import|Do|Composite|View|Refresh)/;
+const definingTag = /^(?:Create|Alter|Drop|Rename|Define|Import|Do|Composite|View|Refresh|Rule)/;
 
 export function redefinedBy(raw: TaggedNode): Redefines {
   if (raw.tag === "CreateStmt" || raw.tag === "CreateTableAsStmt" || raw.tag === "ViewStmt") {

@@ -43,9 +43,11 @@ class DatabaseFacts {
   readonly relations: TwoGenerations<Entry<RelationAnswer>>;
   readonly functions: TwoGenerations<Entry<FunctionAnswer>>;
   readonly columns: TwoGenerations<Entry<TableColumns>>;
+  readonly name: string;
   generation = 0;
 
-  constructor(sizeMax: number) {
+  constructor(name: string, sizeMax: number) {
+    this.name = name;
     this.relations = new TwoGenerations({ countMax: sizeMax });
     this.functions = new TwoGenerations({ countMax: sizeMax });
     this.columns = new TwoGenerations({ countMax: sizeMax });
@@ -77,6 +79,7 @@ export class RelationCache {
   readonly expireMs: number;
   readonly clock: Clock;
   readonly #shared: boolean;
+  readonly #onRedefined: ((database: string | undefined) => void) | undefined;
 
   /**
    * `sizeMax` is relcache_size, the number of tables and also of functions. `expireMs`: 0 for never.
@@ -88,35 +91,40 @@ export class RelationCache {
     readonly expireMs: number;
     readonly clock: Clock;
     readonly shared?: boolean;
+    /** Is told when a session has changed definitions in a database; undefined stands for all databases. */
+    readonly onRedefined?: (database: string | undefined) => void;
   }) {
     this.sizeMax = options.sizeMax;
     this.expireMs = options.expireMs;
     this.clock = options.clock;
     this.#shared = options.shared ?? true;
+    this.#onRedefined = options.onRedefined;
   }
 
   /** The facts for a session in this database. */
   session(database: string): SessionCatalog {
     const facts = this.#facts(database);
-    return new SessionCatalog(this, facts, this.#shared ? facts : new DatabaseFacts(this.sizeMax));
+    const lasting = this.#shared ? facts : new DatabaseFacts(database, this.sizeMax);
+    return new SessionCatalog(this, facts, lasting);
   }
 
-  /**
-   * Removes the facts about a database, for example after another engine has seen a change of definitions.
-   */
-  invalidate(database: string): void {
-    this.#databases.get(database)?.invalidate();
+  /** A session of this engine has changed definitions in a database, or in all. */
+  noteRedefined(database: string | undefined): void {
+    this.invalidate(database);
+    this.#onRedefined?.(database);
   }
 
-  invalidateAll(): void {
-    for (const facts of this.#databases.values()) facts.invalidate();
+  /** Removes the facts about a database, or about all. */
+  invalidate(database: string | undefined): void {
+    if (database !== undefined) this.#databases.get(database)?.invalidate();
+    else for (const facts of this.#databases.values()) facts.invalidate();
   }
 
   /** One entry for each database with clients, so PostgreSQL limits their number. */
   #facts(database: string): DatabaseFacts {
     let facts = this.#databases.get(database);
     if (facts === undefined) {
-      facts = new DatabaseFacts(this.sizeMax);
+      facts = new DatabaseFacts(database, this.sizeMax);
       this.#databases.set(database, facts);
     }
     return facts;
@@ -358,12 +366,12 @@ export class SessionCatalog implements CatalogLookups {
     this.#forgetTemporaries();
     this.#temporariesChanged = inTransaction;
     if (facts.redefines === "temporary") return;
-    if (facts.redefines === "databases") this.#cache.invalidateAll();
+    if (facts.redefines === "databases") this.#cache.noteRedefined(undefined);
     // Other sessions may read the catalogs between this statement and its commit, which in a pipeline is
     // the Sync. So the facts are removed now, and once more at the end.
     this.#redefined = true;
     this.#transaction = undefined;
-    if (!inTransaction) this.#shared.invalidate();
+    if (!inTransaction) this.#cache.noteRedefined(this.#shared.name);
   }
 
   /** ReadyForQuery has the status "idle": a transaction has ended. */
@@ -373,7 +381,7 @@ export class SessionCatalog implements CatalogLookups {
     this.#temporariesChanged = false;
     if (!this.#redefined) return;
     this.#redefined = false;
-    this.#shared.invalidate();
+    this.#cache.noteRedefined(this.#shared.name);
   }
 }
 

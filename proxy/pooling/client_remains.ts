@@ -180,9 +180,11 @@ export class ClientRemains {
       const { hiddenCode, user } = pools;
       const own = this.#ownSettings ?? [];
       const { settings } = server;
+      const { generation } = hiddenCode;
       try {
-        const remains = await server.examine(own, user, !hiddenCode.isKnown);
-        if (remains.hidden !== undefined) hiddenCode.learn(remains.hidden);
+        // A standby may not have the newest triggers yet.
+        const remains = await server.examine(own, user, isPrimary && !hiddenCode.isKnown);
+        if (remains.hidden !== undefined) hiddenCode.learn(remains.hidden, generation);
         if (isAuthoritative) this.#learn(remains.settings, settings, isPrimary);
         this.#learnBond(node, remains.bond);
       } catch (error) {

@@ -12,6 +12,8 @@ export class HiddenCode {
   readonly #clock: () => number;
   #mayLeave = true;
   #until = Number.NEGATIVE_INFINITY;
+  /** How often definitions may have changed. */
+  generation = 0;
 
   constructor(clock: () => number) {
     this.#clock = clock;
@@ -23,11 +25,19 @@ export class HiddenCode {
 
   /** Whether a statement may have a hidden effect on the session. */
   mayLeave(facts: StatementFacts): boolean {
-    if (facts.redefines !== "nothing") this.#until = Number.NEGATIVE_INFINITY;
+    if (facts.redefines !== "nothing") this.doubt();
     return (this.#mayLeave || !this.isKnown) && writes(facts);
   }
 
-  learn(mayLeave: boolean): void {
+  /** Definitions may have changed, so the server must be asked again. */
+  doubt(): void {
+    this.generation++;
+    this.#until = Number.NEGATIVE_INFINITY;
+  }
+
+  /** `generation` is that of the time of the question. An answer from before a change is not believed. */
+  learn(mayLeave: boolean, generation: number): void {
+    if (generation !== this.generation) return;
     this.#mayLeave = mayLeave;
     this.#until = this.#clock() + BELIEVED_MS;
   }

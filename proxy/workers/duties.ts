@@ -13,6 +13,7 @@ import type { EngineControl } from "../engine_control.ts";
 import type { SlotRecord } from "../slots.ts";
 import type { PeerAddress, ReleasedSocket } from "../transport/conn.ts";
 import type { FilesInForce } from "./files_in_force.ts";
+import type { Redefined } from "./redefinitions.ts";
 
 /** The data that a worker needs before it serves clients. */
 export type WorkerSetup = {
@@ -69,6 +70,7 @@ export interface WorkerDuties {
   giveSharedPlace(): boolean;
   vacate(database: string): void;
   rolesAltered(): void;
+  redefined(databases: Redefined): void;
   loginEnded(origin: LoginOrigin, isRight: boolean): void;
   startCold(): void;
   turnAway(): void;
@@ -88,6 +90,7 @@ export interface MainDuties extends Omit<EngineControl, "healthOf"> {
   ): Promise<Uint8Array>;
   vacate(database: string): void;
   rolesAltered(): void;
+  redefined(databases: Redefined): void;
   loginEnded(origin: LoginOrigin, isRight: boolean): void;
   findSlot(): Promise<boolean>;
   findSharedPlace(): Promise<boolean>;

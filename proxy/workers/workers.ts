@@ -216,6 +216,7 @@ export class Workers implements ClientService {
       cancel: (key) => this.#cancel(key, index),
       vacate: (database) => others((calls) => calls.tell("vacate", database)),
       rolesAltered: () => others((calls) => calls.tell("rolesAltered")),
+      redefined: (databases) => others((calls) => calls.tell("redefined", databases)),
       loginEnded: (origin, isRight) => others((calls) => calls.tell("loginEnded", origin, isRight)),
       findSlot: () =>
         this.#findAt(index, (_, from) => this.#slots.move(this.#workers, from, index, 1)),

@@ -5,12 +5,14 @@ import {
   eventually,
   Ledger,
   monitor,
+  type Pgpool,
   pcpAdmin,
   RawClient,
   superuser,
   testNeeding,
   withCluster,
 } from "./harness.ts";
+import { describeStatement, parse, sync } from "./messages.ts";
 import { clientsAt, workersOf } from "./worker_processes.ts";
 import { WriteLoad } from "./write_load.ts";
 
@@ -112,5 +114,105 @@ pgTest("when workers die one by one, only their clients notice, and nothing is l
     },
   ),
 );
+
+/** One client for each worker, in the order of `users`. */
+async function enterEach(pgpool: Pgpool, ...users: [string, string]) {
+  const one = await RawClient.login(pgpool.tcp, { user: users[0], database: "test" });
+  const other = await RawClient.login(pgpool.tcp, { user: users[1], database: "test" });
+  for (const pid of workersOf(pgpool)) expect(clientsAt(pid, pgpool)).toBe(1);
+  return [one, other] as const;
+}
+
+/** Shorter than anything that pgpool knows of the catalogs takes to expire. */
+const soon = { deadlineMs: 2000 };
+
+pgTest(
+  "a read goes to the primary after a client of another worker has changed what it reads",
+  () =>
+    withCluster(
+      { standbys: 1, pgpool: { config: { workers: 2, backend_weight0: 0 } } },
+      async ({ pgpool, primary, nodes: [, standby] }) => {
+        const stable = "RETURNS int LANGUAGE sql STABLE AS 'SELECT 1'";
+        await primary.sql(`CREATE FUNCTION f() ${stable}; CREATE FUNCTION g() ${stable};
+        CREATE TABLE t AS SELECT 1 AS i; CREATE TABLE u AS SELECT 1 AS i`);
+        await standby?.catchUpWith(primary);
+        const [changing, reading] = await enterEach(pgpool, superuser, superuser);
+        const temporary = ["CREATE TEMP TABLE own (i int)", "DROP TABLE own"];
+        const many = Array.from({ length: 20 }, () => temporary).flat();
+        const cases = [
+          ["f()", "query", ["ALTER FUNCTION f() VOLATILE"]],
+          ["t", "extended", ["ALTER TABLE t SET UNLOGGED"]],
+          ["g()", "query", ["BEGIN", "ALTER FUNCTION g() VOLATILE", "COMMIT"]],
+          ["u", "query", [...many, "ALTER TABLE u SET UNLOGGED"]],
+        ] as const;
+        for (const [from, protocol, statements] of cases) {
+          const read = `SELECT current_setting('port') AS port FROM ${from}`;
+          const port = async () => Number((await reading.rows(read))[0]?.["port"]);
+          for (const sql of statements) {
+            expect(await port()).toBe(standby?.port ?? 0);
+            expect((await changing[protocol](sql)).errors).toEqual([]);
+          }
+          await eventually(port, (each) => each === primary.port, { ...soon, what: read });
+        }
+        await Promise.all([changing.terminate(), reading.terminate()]);
+      },
+    ),
+);
+
+pgTest(
+  "a shared statement is described anew after a client of another worker has altered its table",
+  () =>
+    withCluster(
+      { pgpool: { config: { workers: 2, pool_mode: "transaction" } } },
+      async ({ pgpool, primary }) => {
+        await primary.sql("CREATE TABLE t (i int)");
+        const [changing, reading] = await enterEach(pgpool, superuser, superuser);
+        let count = 0;
+        const parameterType = async () => {
+          const name = `s${count++}`;
+          reading.send(parse(name, "INSERT INTO t VALUES ($1)"), sync);
+          await reading.until("Z");
+          reading.send(describeStatement(name), sync);
+          return (await reading.until("Z")).find(({ type }) => type === "t")?.body.readInt32BE(2);
+        };
+        const [int4, int8] = [23, 20];
+        for (let i = 0; i < 2; i++) expect(await parameterType()).toBe(int4);
+        await changing.rows("ALTER TABLE t ALTER i TYPE int8");
+        await eventually(parameterType, (type) => type === int8, soon);
+        await Promise.all([changing.terminate(), reading.terminate()]);
+      },
+    ),
+);
+
+const byTrigger = "CREATE TRIGGER entering BEFORE INSERT ON t EXECUTE FUNCTION entering()";
+const byRule = "CREATE RULE entering AS ON INSERT TO t DO ALSO SELECT enter()";
+for (const [whose, workers, user, definition] of [
+  ["a trigger from another worker", 2, superuser, byTrigger],
+  ["a trigger from another user", 1, "ann", byTrigger],
+  ["a rule from another client", 1, superuser, byRule],
+] as const) {
+  pgTest(`what ${whose} sets does not stay on a shared connection`, () =>
+    withCluster(
+      { pgpool: { config: { workers, pool_mode: "transaction", default_pool_size: workers } } },
+      async ({ pgpool, primary }) => {
+        await primary.sql(`CREATE ROLE ann SUPERUSER LOGIN; CREATE TABLE t (i int);
+          CREATE FUNCTION enter() RETURNS text LANGUAGE sql
+            AS $$ SELECT set_config('app.tenant', '5', false) $$;
+          CREATE FUNCTION entering() RETURNS trigger LANGUAGE plpgsql
+            AS $$ BEGIN PERFORM enter(); RETURN NULL; END $$`);
+        const [changing, writing] = await enterEach(pgpool, user, superuser);
+        const leftByWrite = async () => {
+          await writing.rows("INSERT INTO t VALUES (1)");
+          const [row] = await writing.rows("SELECT current_setting('app.tenant', true) AS tenant");
+          return row?.["tenant"] ?? "";
+        };
+        for (let i = 0; i < 2; i++) expect(await leftByWrite()).toBe("");
+        await changing.rows(definition);
+        await eventually(leftByWrite, (tenant) => tenant === "", soon);
+        await Promise.all([changing.terminate(), writing.terminate()]);
+      },
+    ),
+  );
+}
 
 const sumOf = (numbers: Iterable<number>) => [...numbers].reduce((sum, each) => sum + each, 0);

@@ -33,6 +33,7 @@ function full(hasPlace: boolean) {
     nodeOfPid: () => undefined,
     vacate() {},
     rolesAltered() {},
+    redefined() {},
     loginEnded() {},
     loadChanged() {},
   };

@@ -1,0 +1,34 @@
+import { afterEach, beforeEach, expect, jest, test } from "bun:test";
+import { type Redefined, Redefinitions } from "../../../proxy/workers/redefinitions.ts";
+
+beforeEach(() => void jest.useFakeTimers());
+afterEach(() => void jest.useRealTimers());
+
+function told() {
+  const messages: Redefined[] = [];
+  const redefinitions = new Redefinitions((databases) => messages.push(databases));
+  return { messages, redefinitions };
+}
+
+test("a statement and its commit are told at once, and nothing afterwards", () => {
+  const { messages, redefinitions } = told();
+  redefinitions.note("shop");
+  redefinitions.note("shop");
+  expect(messages).toEqual([["shop"], ["shop"]]);
+  jest.advanceTimersByTime(1000);
+  expect(messages).toHaveLength(2);
+  expect(jest.getTimerCount()).toBe(0);
+});
+
+test("frequent changes take 200 messages a second, and the last ones are told within 20 ms", () => {
+  const { messages, redefinitions } = told();
+  for (let ms = 0; ms < 990; ms++) {
+    for (let i = 0; i < 10; i++) redefinitions.note("busy");
+    jest.advanceTimersByTime(1);
+  }
+  redefinitions.note("shop");
+  redefinitions.note(undefined);
+  expect(messages).toHaveLength(200);
+  jest.advanceTimersByTime(20);
+  expect(messages.slice(200)).toEqual([["busy", "shop", undefined]]);
+});
