@@ -31,7 +31,7 @@ import {
 } from "../proxy/workers/duties.ts";
 import { type FilesInForce, inForce } from "../proxy/workers/files_in_force.ts";
 import { Redefinitions } from "../proxy/workers/redefinitions.ts";
-import { reportOf } from "../proxy/workers/report.ts";
+import { activityOf, countsOf, reportOf } from "../proxy/workers/report.ts";
 import { workDirectory } from "./default_paths.ts";
 import { surviveInternalErrors } from "./internal_errors.ts";
 import { loadParser } from "./load_parser.ts";
@@ -92,6 +92,7 @@ class Worker {
   /** The timer for the next changes, and whether there have been any. */
   #loadTimer: ReturnType<typeof setTimeout> | undefined;
   #isLoadOutdated = false;
+  #toldActivity = 0;
 
   static async begin(files: WorkerFiles, setup: WorkerSetup, main: Main): Promise<Worker> {
     const settings = { config: setup.config };
@@ -201,6 +202,7 @@ class Worker {
           findSharedPlace: () => main.ask("findSharedPlace", []),
           areSlotsHeldForGood: () => main.ask("areSlotsHeldForGood", []),
           loadChanged: () => this.#loadChanged(),
+          tick: () => this.#tellCounts(),
         },
       },
       log,
@@ -288,6 +290,14 @@ class Worker {
       this.#log.write("WARNING", message);
     }
     return this.#told;
+  }
+
+  /** The counts must outlive this process. An idle one says nothing, so that it wakes nobody. */
+  #tellCounts(): void {
+    const activity = activityOf(this.#engine);
+    if (activity === this.#toldActivity) return;
+    this.#toldActivity = activity;
+    this.#main.tell("counted", countsOf(this.#engine));
   }
 
   #hold({ empty, release }: { readonly empty: boolean; release(): void }): Held {

@@ -423,6 +423,7 @@ export class Engine implements LoginEngine {
     this.coarseNow = this.clock();
     this.changes?.tick();
     this.meters.tick();
+    this.others?.tick();
     this.snapshots.tick();
     this.sharedPools.tick();
     this.clients.tick(this.draining.mustAllLeave);

@@ -47,7 +47,7 @@ export class LoginDelays {
   /** Clients that wait. */
   waitingCount = 0;
   /** The number of clients that have waited since the start. */
-  #delayedCount = 0;
+  delayedCount = 0;
 
   constructor(world: LoginDelaysWorld) {
     this.#world = world;
@@ -94,7 +94,7 @@ export class LoginDelays {
     if (signal.aborted) giveUp();
     others.add(goOn);
     this.waitingCount++;
-    this.#delayedCount++;
+    this.delayedCount++;
     const end = await promise;
     clearTimeout(timer);
     signal.removeEventListener("abort", giveUp);
@@ -161,6 +161,6 @@ export class LoginDelays {
         ? []
         : [{ user, address, count, sinceMs: now - lastAt, delayMs, waiting }];
     });
-    return { delayedCount: this.#delayedCount, waitingCount: this.waitingCount, origins };
+    return { delayedCount: this.delayedCount, waitingCount: this.waitingCount, origins };
   }
 }

@@ -49,6 +49,13 @@ export class Meters implements TimesView {
     return new Map([...this.#databases].map(([name, sums]) => [name, namedSums(sums, TRAFFIC)]));
   }
 
+  /** A number that grows with each query and each byte. */
+  get activity(): number {
+    let total = 0;
+    for (const sums of this.#databases.values()) for (const sum of sums) total += sum;
+    return total;
+  }
+
   /** The sums of a database, by the indexes of `TRAFFIC`. */
   of(database: string): Float64Array {
     let traffic = this.#databases.get(database);

@@ -22,4 +22,6 @@ export interface OtherEngines {
   areSlotsHeldForGood(): Promise<boolean>;
   /** The number of clients or waiting clients has changed. */
   loadChanged(): void;
+  /** Is called once a second. */
+  tick(): void;
 }

@@ -80,6 +80,8 @@ export interface WorkerDuties {
 
 export interface MainDuties extends Omit<EngineControl, "healthOf"> {
   loadChanged(load: WorkerLoad): void;
+  /** Comes each second in which the worker has counted something. */
+  counted(counts: WorkerReport): void;
   log(lines: string, severity: LogSeverity): void;
   cancel(key: CancelKey): Promise<boolean>;
   /** Resolves to the messages for the operator, also after an error. */

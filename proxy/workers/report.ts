@@ -7,8 +7,9 @@ import type { Engine } from "../engine.ts";
 export function reportOf(engine: Engine): WorkerReport {
   const view = adminView(engine);
   const processes = view.processes();
-  const { user, system } = process.cpuUsage();
+  const counts = countsOf(engine);
   return {
+    ...counts,
     // Copies contain the values of getters.
     places: engine.slots.all.map(({ index }, at) => {
       const place = processes[at];
@@ -22,19 +23,34 @@ export function reportOf(engine: Engine): WorkerReport {
     serverPools: view.serverPools(),
     waiting: view.waiting(),
     times: timesOf(view.times()),
-    refusals: view.refusals(),
     loginDelays: view.loginDelays(),
-    nodes: engine.state.nodes.map(({ id }) => ({
-      counters: engine.counters.of(id),
-      reasons: engine.counters.reasonsOf(id),
-      waits: engine.counters.waitsOf(id),
-    })),
-    usage: {
-      cpuSeconds: (user + system) / 1_000_000,
-      residentBytes: process.memoryUsage.rss(),
-    },
+    usage: { ...counts.usage, residentBytes: process.memoryUsage.rss() },
     servers: [...engine.serverProcesses()],
   };
+}
+
+/** The part of a report that is kept when the worker has ended. It lists no clients, so it costs little. */
+export function countsOf({ state, counters, meters, loginDelays }: Engine): WorkerReport {
+  const { user, system } = process.cpuUsage();
+  return {
+    ...{ places: [], sharingClients: [], serverPools: [], waiting: [], servers: [] },
+    times: { ...timesOf(meters), perSecond: new Map() },
+    refusals: counters.refusals,
+    loginDelays: { delayedCount: loginDelays.delayedCount, waitingCount: 0, origins: [] },
+    nodes: state.nodes.map(({ id }) => ({
+      counters: counters.of(id),
+      reasons: counters.reasonsOf(id),
+      waits: counters.waitsOf(id),
+    })),
+    usage: { cpuSeconds: (user + system) / 1_000_000, residentBytes: 0 },
+  };
+}
+
+/** A number that grows when there are new counts. It is cheaper than they are. */
+export function activityOf({ counters, meters, loginDelays }: Engine): number {
+  let total = meters.activity + loginDelays.delayedCount;
+  for (const count of counters.refusals.values()) total += count;
+  return total;
 }
 
 const timesOf = ({ requests, own, waits, databases, perSecond }: TimesView): TimesView => ({

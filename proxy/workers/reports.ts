@@ -10,6 +10,8 @@ const PATIENCE_MS = 500;
 export class Reports {
   readonly #workers: () => readonly Reporter[];
   readonly #last = new Map<Reporter, WorkerReport>();
+  /** What each worker has told by itself, for the case that it dies. */
+  readonly #counts = new Map<Reporter, WorkerReport>();
   /** The joined report of all workers that have ended; empty when there are none. */
   #former: readonly WorkerReport[] = [];
   /** Workers that wait for an answer themselves. Their report came with the request. */
@@ -54,10 +56,18 @@ export class Reports {
     waiting.delete(resolve);
   }
 
-  /** The worker has ended. The counts in its last report are kept. */
+  noteCounts(worker: Reporter, counts: WorkerReport): void {
+    this.#counts.set(worker, counts);
+  }
+
+  /** The worker has ended. Its last counts are kept. */
   forget(worker: Reporter): void {
-    const last = this.#last.get(worker);
+    // They come by different sockets, so the processor time tells which is later.
+    const [last] = [this.#last.get(worker), this.#counts.get(worker)]
+      .filter((report) => report !== undefined)
+      .sort((a, b) => b.usage.cpuSeconds - a.usage.cpuSeconds);
     this.#last.delete(worker);
+    this.#counts.delete(worker);
     this.#onTold.delete(worker);
     if (last !== undefined) this.#former = [formerReport([...this.#former, last])];
   }

@@ -213,6 +213,10 @@ export class Workers implements ClientService {
     return {
       ...this.#options.duties,
       loadChanged: (load) => this.#loadChanged(index, load),
+      counted: (counts) => {
+        const worker = this.#workers[index];
+        if (worker !== undefined) this.#reports.noteCounts(worker, counts);
+      },
       cancel: (key) => this.#cancel(key, index),
       vacate: (database) => others((calls) => calls.tell("vacate", database)),
       rolesAltered: () => others((calls) => calls.tell("rolesAltered")),

@@ -6,6 +6,7 @@ import {
   Ledger,
   monitor,
   type Pgpool,
+  pause,
   pcpAdmin,
   RawClient,
   superuser,
@@ -115,12 +116,16 @@ pgTest("when workers die one by one, only their clients notice, and nothing is l
   ),
 );
 
-/** One client for each worker, in the order of `users`. */
-async function enterEach(pgpool: Pgpool, ...users: [string, string]) {
+/** One client for each worker. The main process may still count a client that has just left. */
+const enterEach = (pgpool: Pgpool, ...users: [string, string]) =>
+  eventually(() => enterBoth(pgpool, ...users));
+
+async function enterBoth(pgpool: Pgpool, ...users: [string, string]) {
   const one = await RawClient.login(pgpool.tcp, { user: users[0], database: "test" });
   const other = await RawClient.login(pgpool.tcp, { user: users[1], database: "test" });
-  for (const pid of workersOf(pgpool)) expect(clientsAt(pid, pgpool)).toBe(1);
-  return [one, other] as const;
+  if (workersOf(pgpool).every((pid) => clientsAt(pid, pgpool) === 1)) return [one, other] as const;
+  await Promise.all([one.terminate(), other.terminate()]);
+  throw new Error("one worker has both clients");
 }
 
 /** Shorter than anything that pgpool knows of the catalogs takes to expire. */
@@ -214,5 +219,34 @@ for (const [whose, workers, user, definition] of [
     ),
   );
 }
+
+pgTest("statements are counted over all workers, and stay counted when these are killed", () =>
+  withCluster({ pgpool: { config: { workers: 2 } } }, async ({ pgpool }) => {
+    const counted = async () =>
+      Number((await pgpool.show("pool_backend_stats"))[0]?.["select_cnt"]);
+    /** Runs 3 statements through one worker and 4 through the other. */
+    const countedWith = async (event: () => Promise<void>) => {
+      const before = await counted();
+      const clients = await enterEach(pgpool, superuser, superuser);
+      for (let i = 0; i < 7; i++) await clients[i % 2]?.rows("SELECT 1");
+      await Promise.all(clients.map((client) => client.terminate()));
+      await event();
+      return (await counted()) - before;
+    };
+    const killAll = async () => {
+      const replaced = () => pgpool.log().match(/worker \d is process/g)?.length ?? 0;
+      const wanted = replaced() + 2;
+      for (const pid of workersOf(pgpool)) process.kill(pid, "SIGKILL");
+      await eventually(replaced, (count) => count === wanted);
+    };
+    expect(await countedWith(async () => {})).toBe(7);
+    expect(await countedWith(() => counted().then(killAll))).toBe(7);
+    // Only time shows that a worker has told its counts unasked. A busy machine gets further attempts.
+    await eventually(
+      () => countedWith(() => pause(1200).then(killAll)),
+      (count) => count === 7,
+    );
+  }),
+);
 
 const sumOf = (numbers: Iterable<number>) => [...numbers].reduce((sum, each) => sum + each, 0);

@@ -36,6 +36,7 @@ function full(hasPlace: boolean) {
     redefined() {},
     loginEnded() {},
     loadChanged() {},
+    tick() {},
   };
   const settings = { num_init_children: "1", reserved_connections: "1" };
   const { engine } = engineStage(settings, false, {
