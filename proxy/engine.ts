@@ -6,6 +6,7 @@
 import type { AdminAnswer } from "../core/admin/answer.ts";
 import type { ClusterState, NodeId } from "../core/cluster/state.ts";
 import { isLive, primaryOrMain, replicates } from "../core/cluster/state.ts";
+import { consistencyOf } from "../core/config/read_consistency.ts";
 import type { Config } from "../core/config/schema.ts";
 import { type Limits, limitsOf, type Part } from "../core/config/workers.ts";
 import type { Clock, Log, Random } from "../core/ports.ts";
@@ -475,10 +476,6 @@ function longestDelayMs(state: ClusterState): number {
   }
   return longest / 1000;
 }
-
-/** read_consistency needs positions in the WAL, which show how far a server has replayed. */
-const consistencyOf = (config: Config): Config["read_consistency"] =>
-  config.backend_clustering_mode === "streaming_replication" ? config.read_consistency : "eventual";
 
 const isLiveIn = (state: ClusterState, id: NodeId): boolean => {
   const node = state.nodes[id];

@@ -1,6 +1,7 @@
 /** The number of worker processes (`workers`), and how limits are divided among them. */
 import { replicates } from "../cluster/state.ts";
 import { sharesConnections } from "./pool_modes.ts";
+import { consistencyOf } from "./read_consistency.ts";
 import type { Config } from "./schema.ts";
 
 /** The index of a worker, and the number of workers. */
@@ -93,10 +94,12 @@ export function reloadedFor(
  * process can.
  */
 function obstacleIn(config: Config): string | undefined {
-  const { backend_clustering_mode: mode, read_consistency } = config;
+  const { backend_clustering_mode: mode } = config;
   if (replicates({ mode })) return `backend_clustering_mode = ${mode}`;
   if (config.memory_cache_enabled) return "memory_cache_enabled = on";
-  if (read_consistency !== "eventual") return `read_consistency = ${read_consistency}`;
+  if (mode === "raw") return undefined; // one server answers all reads, whatever was written
+  const consistency = consistencyOf(config);
+  if (consistency !== "eventual") return `read_consistency = ${consistency}`;
   const { disable_load_balance_on_write: onWrite } = config;
   if (onWrite === "dml_adaptive_global") return `disable_load_balance_on_write = ${onWrite}`;
   return undefined;

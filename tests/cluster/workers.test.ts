@@ -280,6 +280,13 @@ describe("workers = 2", () => {
     }),
   );
 
+  workersTest("read_consistency is no obstacle in raw mode, where it has no effect", () =>
+    withWorkers({ read_consistency: "global" }, async (pgpool) => {
+      expect(workersOf(pgpool)).toHaveLength(2);
+      expect(pgpool.log()).not.toContain("is not possible");
+    }),
+  );
+
   workersTest("when the main process is killed its workers end, too", () =>
     withWorkers({}, async (pgpool) => {
       const workers = workersOf(pgpool);

@@ -249,4 +249,15 @@ pgTest("statements are counted over all workers, and stay counted when these are
   }),
 );
 
+pgTest("with the query cache one process serves all, and the log says why", () =>
+  withCluster(
+    { pgpool: { config: { workers: 2, memory_cache_enabled: true } } },
+    async ({ pgpool }) => {
+      await pgpool.logged(/WARNING: +workers = 2 is not possible: one process serves all clients/);
+      await pgpool.logged(/DETAIL: +memory_cache_enabled = on/);
+      expect(workersOf(pgpool)).toEqual([]);
+    },
+  ),
+);
+
 const sumOf = (numbers: Iterable<number>) => [...numbers].reduce((sum, each) => sum + each, 0);

@@ -19,6 +19,18 @@ const rows: readonly [string, number, string | undefined][] = [
   ["workers = 4 default_pool_size = 2 pool_mode = transaction", 2, "default_pool_size = 2"],
   ["workers = 2 memory_cache_enabled = on", 1, "memory_cache_enabled = on"],
   ["workers = 2 read_consistency = session", 1, "read_consistency = session"],
+  ["workers = 2 read_consistency = global backend_clustering_mode = raw", 2, undefined],
+  ["workers = 2 read_consistency = global backend_clustering_mode = slony", 2, undefined],
+  [
+    "workers = 2 disable_load_balance_on_write = dml_adaptive_global backend_clustering_mode = raw",
+    2,
+    undefined,
+  ],
+  [
+    "workers = 2 memory_cache_enabled = on backend_clustering_mode = raw",
+    1,
+    "memory_cache_enabled = on",
+  ],
   [
     "workers = 2 backend_clustering_mode = native_replication",
     1,
