@@ -1,14 +1,15 @@
 /**
- * The gate every change passes: `bun tests/gate.ts ok|cluster|interop|all [filter…]`, the filters
- * being parts of test file names. Prints a line as each step ends and, last of all, the sums.
+ * The gate every change passes: `bun tests/gate.ts ok|cluster|interop|workers|all [filter…]`, the
+ * filters being parts of test file names. Prints a line as each step ends and, last of all, the sums.
  *
  *   ok       format, lint, types, unit tests, fuzz smoke: under a minute
  *   cluster  build, then the tests with real PostgreSQL servers
  *   interop  build, then the tests with real clients
- *   all      ok, build, Deno's check of the sources, runtime checks, cluster and interop
+ *   workers  build, then most fault tests and some generated conversations with four workers
+ *   all      ok, build, Deno's check of the sources, runtime checks, workers, cluster and interop
  *
- * A file of cluster or interop that fails runs once more, alone, and counts as passed if it passes
- * then. The summary names it: it wants mending (docs/developing/testing.md).
+ * A file of cluster, interop or workers that fails runs once more, alone, and counts as passed if it
+ * passes then. The summary names it: it wants mending (docs/developing/testing.md).
  *
  * The files that took longest by tests/durations.json start first. DURATIONS=write records them anew.
  *
@@ -52,10 +53,8 @@ type Pace = {
   /** Whether the output is shown only at the end, so that it does not mix with that of other steps. */
   readonly isHeldBack?: boolean;
 };
-const longestFirst = [
-  "--timings=tests/durations.json",
-  ...(DURATIONS === "write" ? ["--update-timings"] : []),
-];
+const timings = "--timings=tests/durations.json";
+const longestFirst = [timings, ...(DURATIONS === "write" ? ["--update-timings"] : [])];
 const computing: Pace = { seconds: 60, files: 2 };
 /** Tests that start servers mostly wait for them. */
 const serving: Pace = { seconds: 300, files: 3, options: longestFirst };
@@ -69,6 +68,13 @@ const otherSockets: readonly { readonly name: string; readonly env: Environment 
   { name: "epoll", env: { PGPOOL_IO_URING: "off" } },
   { name: "Bun's sockets", env: { PGPOOL_TEST_TRANSPORT: "bun" } },
 ];
+/** These run again with four workers. With faults_client that would take twice as long. */
+const workerTests = ["faults_backend", "faults_routing", "faults_service", "pipelines"].map(
+  (name) => `tests/cluster/${name}.test.ts`,
+);
+/** Their durations are not recorded. */
+const withFourWorkers = (files: readonly string[]) =>
+  bunTest(files, { ...serving, options: [timings] }, { PGPOOL_TEST_WORKERS: "4", FC_RUNS: "40" });
 const [target = "ok", ...filters] = process.argv.slice(2);
 
 async function main(): Promise<number> {
@@ -76,7 +82,7 @@ async function main(): Promise<number> {
   shareTemplates();
   const steps = stepsOf(target);
   if (steps !== undefined) return await runAll(steps);
-  console.error("usage: gate.ts ok|cluster|interop|all [part of a test file's name]...");
+  console.error("usage: gate.ts ok|cluster|interop|workers|all [part of a test file's name]...");
   return 2;
 }
 
@@ -114,6 +120,10 @@ function stepsOf(name: string): Stage[] | undefined {
     name: `cluster, by ${name}`,
     run: () => bunTest(socketTests, beside, env),
   }));
+  const workers = steadied(
+    { name: "cluster, with four workers", run: () => withFourWorkers(workerTests) },
+    withFourWorkers,
+  );
   // The files of several folders form one run, so that no core waits for the last file of each.
   const withServers = (...folders: readonly string[]) =>
     steadied(tests(folders.join(" and "), (folder) => folders.includes(folder), serving));
@@ -123,8 +133,12 @@ function stepsOf(name: string): Stage[] | undefined {
     case "cluster":
     case "interop":
       return [build, withServers(name)];
-    case "all":
-      return [...ok, build, denoCheck(), [runtime, ...sockets], withServers("cluster", "interop")];
+    case "workers":
+      return [build, workers];
+    case "all": {
+      const last = withServers("cluster", "interop");
+      return [...ok, build, denoCheck(), [runtime, ...sockets], workers, last];
+    }
     default:
       return undefined;
   }
@@ -215,14 +229,14 @@ function tests(name: string, wanted: (folder: string) => boolean, pace: Pace): S
 }
 
 /** Runs the step, and repeats files that have failed. */
-function steadied(step: Step): Step {
+function steadied(step: Step, again = (files: readonly string[]) => bunTest(files, serving)): Step {
   return {
     name: step.name,
     run: async () => {
       let result = await step.run();
       for (const file of unsteady(result, (path) => readFileSync(join(root, path), "utf8"))) {
         console.log(`… ${file} once more, alone`);
-        result = afterSecondRun(result, file, await bunTest([file], serving));
+        result = afterSecondRun(result, file, await again([file]));
       }
       return result;
     },
