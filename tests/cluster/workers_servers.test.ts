@@ -260,4 +260,33 @@ pgTest("with the query cache one process serves all, and the log says why", () =
   ),
 );
 
+pgTest("the users of all workers together keep to max_db_connections", () =>
+  withCluster(
+    { pgpool: { config: { workers: 2, pool_mode: "transaction", max_db_connections: 3 } } },
+    async ({ pgpool, primary }) => {
+      await primary.sql("CREATE ROLE ann LOGIN; CREATE ROLE bob LOGIN");
+      const clients: RawClient[] = [];
+      for (const user of ["ann", "bob"]) {
+        for (let i = 0; i < 6; i++) {
+          clients.push(await RawClient.login(pgpool.tcp, { user, database: "test" }));
+        }
+      }
+      // A server process outlives its connection for a moment, so each counts until its last statement.
+      const lifeSql = `SELECT pid, extract(epoch FROM backend_start) AS start, pg_sleep(0.02),
+        extract(epoch FROM clock_timestamp()) AS now FROM pg_stat_activity WHERE pid = pg_backend_pid()`;
+      const seen: Record<string, string | null>[] = [];
+      const work = async (client: RawClient) => {
+        for (let i = 0; i < 5; i++) seen.push(...(await client.rows(lifeSql)));
+      };
+      await Promise.all(clients.map(work));
+      const openAt = (time: number) => {
+        const open = seen.filter(({ start, now }) => Number(start) <= time && time <= Number(now));
+        return new Set(open.map(({ pid }) => pid)).size;
+      };
+      expect(Math.max(...seen.map(({ start }) => openAt(Number(start))))).toBe(3);
+      await Promise.all(clients.map((client) => client.terminate()));
+    },
+  ),
+);
+
 const sumOf = (numbers: Iterable<number>) => [...numbers].reduce((sum, each) => sum + each, 0);
