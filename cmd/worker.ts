@@ -30,7 +30,8 @@ import {
   type WorkerSetup,
 } from "../proxy/workers/duties.ts";
 import { type FilesInForce, inForce } from "../proxy/workers/files_in_force.ts";
-import { reportOf } from "../proxy/workers/report.ts";
+import { Redefinitions } from "../proxy/workers/redefinitions.ts";
+import { activityOf, countsOf, reportOf } from "../proxy/workers/report.ts";
 import { workDirectory } from "./default_paths.ts";
 import { surviveInternalErrors } from "./internal_errors.ts";
 import { loadParser } from "./load_parser.ts";
@@ -91,6 +92,7 @@ class Worker {
   /** The timer for the next changes, and whether there have been any. */
   #loadTimer: ReturnType<typeof setTimeout> | undefined;
   #isLoadOutdated = false;
+  #toldActivity = 0;
 
   static async begin(files: WorkerFiles, setup: WorkerSetup, main: Main): Promise<Worker> {
     const settings = { config: setup.config };
@@ -161,6 +163,7 @@ class Worker {
       };
     };
     const { part, state, slots, sharedPlaces } = setup;
+    const redefinitions = new Redefinitions((databases) => main.tell("redefined", databases));
     const engine = new Engine({
       ...worldsOf(setup.files),
       config: setup.config,
@@ -193,11 +196,13 @@ class Worker {
           },
           vacate: (database) => main.tell("vacate", database),
           rolesAltered: () => main.tell("rolesAltered"),
+          redefined: (database) => redefinitions.note(database),
           loginEnded: (origin, isRight) => main.tell("loginEnded", origin, isRight),
           findSlot: () => main.ask("findSlot", []),
           findSharedPlace: () => main.ask("findSharedPlace", []),
           areSlotsHeldForGood: () => main.ask("areSlotsHeldForGood", []),
           loadChanged: () => this.#loadChanged(),
+          tick: () => this.#tellCounts(),
         },
       },
       log,
@@ -262,6 +267,9 @@ class Worker {
         engine.sharedPools.mustProve();
         worlds.serverPasswords?.forget();
       },
+      redefined: (databases) => {
+        for (const database of databases) engine.redefinedElsewhere(database);
+      },
       loginEnded: (origin, isRight) => engine.loginDelays.note(origin, isRight),
       startCold: () => engine.startCold(),
       turnAway: () => engine.clients.turnAway(),
@@ -282,6 +290,14 @@ class Worker {
       this.#log.write("WARNING", message);
     }
     return this.#told;
+  }
+
+  /** The counts must outlive this process. An idle one says nothing, so that it wakes nobody. */
+  #tellCounts(): void {
+    const activity = activityOf(this.#engine);
+    if (activity === this.#toldActivity) return;
+    this.#toldActivity = activity;
+    this.#main.tell("counted", countsOf(this.#engine));
   }
 
   #hold({ empty, release }: { readonly empty: boolean; release(): void }): Held {

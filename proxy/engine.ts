@@ -6,6 +6,7 @@
 import type { AdminAnswer } from "../core/admin/answer.ts";
 import type { ClusterState, NodeId } from "../core/cluster/state.ts";
 import { isLive, primaryOrMain, replicates } from "../core/cluster/state.ts";
+import { consistencyOf } from "../core/config/read_consistency.ts";
 import type { Config } from "../core/config/schema.ts";
 import { type Limits, limitsOf, type Part } from "../core/config/workers.ts";
 import type { Clock, Log, Random } from "../core/ports.ts";
@@ -161,6 +162,10 @@ export class Engine implements LoginEngine {
       expireMs: config.relcache_expire * 1000,
       shared: config.enable_shared_relcache,
       clock,
+      onRedefined: (database) => {
+        this.#doubtHiddenCode(database);
+        this.others?.redefined(database);
+      },
     });
     this.firstRoutes = config.enable_shared_relcache ? new FirstRoutes() : undefined;
     this.writes = new RecentWrites({
@@ -276,6 +281,19 @@ export class Engine implements LoginEngine {
     this.others?.rolesAltered();
     this.sharedPools.mustProve();
     this.login.serverPasswords?.forget();
+  }
+
+  /** A client of another engine has changed definitions in a database, or in all. */
+  redefinedElsewhere(database: string | undefined): void {
+    this.relcache.invalidate(database);
+    this.#doubtHiddenCode(database);
+  }
+
+  /** A trigger that one user creates also runs for the others. */
+  #doubtHiddenCode(database: string | undefined): void {
+    for (const { pools } of this.sharedPools.all()) {
+      if (database === undefined || pools.database === database) pools.hiddenCode.doubt();
+    }
   }
 
   /**
@@ -406,6 +424,7 @@ export class Engine implements LoginEngine {
     this.coarseNow = this.clock();
     this.changes?.tick();
     this.meters.tick();
+    this.others?.tick();
     this.snapshots.tick();
     this.sharedPools.tick();
     this.clients.tick(this.draining.mustAllLeave);
@@ -457,10 +476,6 @@ function longestDelayMs(state: ClusterState): number {
   }
   return longest / 1000;
 }
-
-/** read_consistency needs positions in the WAL, which show how far a server has replayed. */
-const consistencyOf = (config: Config): Config["read_consistency"] =>
-  config.backend_clustering_mode === "streaming_replication" ? config.read_consistency : "eventual";
 
 const isLiveIn = (state: ClusterState, id: NodeId): boolean => {
   const node = state.nodes[id];

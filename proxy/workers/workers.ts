@@ -213,9 +213,14 @@ export class Workers implements ClientService {
     return {
       ...this.#options.duties,
       loadChanged: (load) => this.#loadChanged(index, load),
+      counted: (counts) => {
+        const worker = this.#workers[index];
+        if (worker !== undefined) this.#reports.noteCounts(worker, counts);
+      },
       cancel: (key) => this.#cancel(key, index),
       vacate: (database) => others((calls) => calls.tell("vacate", database)),
       rolesAltered: () => others((calls) => calls.tell("rolesAltered")),
+      redefined: (databases) => others((calls) => calls.tell("redefined", databases)),
       loginEnded: (origin, isRight) => others((calls) => calls.tell("loginEnded", origin, isRight)),
       findSlot: () =>
         this.#findAt(index, (_, from) => this.#slots.move(this.#workers, from, index, 1)),

@@ -33,8 +33,10 @@ function full(hasPlace: boolean) {
     nodeOfPid: () => undefined,
     vacate() {},
     rolesAltered() {},
+    redefined() {},
     loginEnded() {},
     loadChanged() {},
+    tick() {},
   };
   const settings = { num_init_children: "1", reserved_connections: "1" };
   const { engine } = engineStage(settings, false, {
