@@ -463,7 +463,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
 }
 
 /** How long the requests of an idle client are remembered, in milliseconds. */
-const REQUESTS_KEPT_MS = 3000;
+const REQUESTS_KEPT_MS = 5000;
 const lostByEof = "EOF encountered with backend";
 
 /** Gives the session what one of its servers says. */

@@ -1,5 +1,6 @@
 /** Recognises the most frequent statements for native replication (proxy/session/plain_statements.ts). */
 import type { Statement } from "./statement.ts";
+import { endOf, isBegin, isChained } from "./transaction_end.ts";
 
 /** `other`: the statement may need more than to be sent. */
 export type PlainKind = "read" | "write" | "begin" | "commit" | "other";
@@ -14,8 +15,6 @@ export function plainKindOf({ statement, multiStatement, isPlainRead }: Telling)
   if (isPlainRead) return "read";
   if (multiStatement) return "other";
   if (statement.kind === "write") return "write";
-  if (statement.kind !== "transaction") return "other";
-  const { control } = statement;
-  if (control.kind === "begin") return "begin";
-  return control.kind === "commit" && !control.chain ? "commit" : "other";
+  if (isBegin(statement)) return "begin";
+  return endOf(statement) === "commit" && !isChained(statement) ? "commit" : "other";
 }

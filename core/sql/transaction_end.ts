@@ -31,3 +31,13 @@ export const isChained = (statement: Statement): boolean =>
 /** Whether this is ROLLBACK TO, which undoes a part of the transaction and does not end it. */
 export const undoesPart = (statement: Statement): boolean =>
   statement.kind === "transaction" && statement.control.kind === "rollback_to";
+
+/** BEGIN, START TRANSACTION. */
+export const isBegin = (statement: Statement): boolean =>
+  statement.kind === "transaction" && statement.control.kind === "begin";
+
+/** Whether PostgreSQL runs the statement in a failed transaction. */
+export function endsFailure(statement: Statement): boolean {
+  const end = endOf(statement);
+  return end === "commit" || end === "rollback" || undoesPart(statement);
+}

@@ -8,7 +8,7 @@ import { isLive, type NodeId } from "../../core/cluster/state.ts";
 import type { FunctionName, RelationName, StatementFacts } from "../../core/sql/facts.ts";
 import { showsPrepared, showsTransaction } from "../../core/sql/session_objects.ts";
 import { isPoolShow } from "../../core/sql/statement.ts";
-import { endOf, undoesPart } from "../../core/sql/transaction_end.ts";
+import { endOf, endsFailure } from "../../core/sql/transaction_end.ts";
 import { chooseLoadBalanceNode, isTooLate, isUsable, primaryOf } from "./balance.ts";
 import type { CatalogLookups, CatalogQuestion } from "./catalog_lookups.ts";
 import { callsWriter, isWriter, setByFunctions } from "./functions.ts";
@@ -111,12 +111,8 @@ function decideByKind(
 }
 
 /** What PostgreSQL accepts in a failed transaction, and the empty query, which does nothing. */
-function mayFollowFailure({ statement }: StatementFacts): boolean {
-  const end = endOf(statement);
-  return (
-    end === "commit" || end === "rollback" || undoesPart(statement) || statement.kind === "empty"
-  );
-}
+const mayFollowFailure = ({ statement }: StatementFacts): boolean =>
+  endsFailure(statement) || statement.kind === "empty";
 
 /**
  * Whether pgpool itself refuses the statement in a failed transaction. If the primary has the error it

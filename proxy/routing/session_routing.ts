@@ -6,7 +6,7 @@
 import type { NodeId } from "../../core/cluster/state.ts";
 import { emptyMap, emptySet, ownMap } from "../../core/shared_empty.ts";
 import type { SetsHere, StatementFacts, TransactionControl } from "../../core/sql/facts.ts";
-import { endOf, isChained } from "../../core/sql/transaction_end.ts";
+import { endOf, isBegin, isChained } from "../../core/sql/transaction_end.ts";
 import type { CatalogLookups } from "./catalog_lookups.ts";
 import { callsWriter, endRan, forgetRan, noteRan, type SettingsMade } from "./functions.ts";
 import { noStatements, type PreparedStatements } from "./prepared_statements.ts";
@@ -205,11 +205,8 @@ function noteSetHere(session: RoutingSession, sets: SetsHere, inTransaction: boo
 function noteBoundary(session: RoutingSession, statement: StatementFacts["statement"]): void {
   const end = endOf(statement);
   if (end === "commit" || end === "rollback") session.status = isChained(statement) ? "T" : "I";
-  else if (end === "none" && session.status === "I" && begins(statement)) session.status = "T";
+  else if (end === "none" && session.status === "I" && isBegin(statement)) session.status = "T";
 }
-
-const begins = (statement: StatementFacts["statement"]): boolean =>
-  statement.kind === "transaction" && statement.control.kind === "begin";
 
 /** The query string may have begun or ended a transaction at any place. */
 function noteMultiStatement(

@@ -1,7 +1,7 @@
 /** The effects of a statement on the session's transactions, names and portals. */
 
 import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
-import { undoesPart } from "../../core/sql/transaction_end.ts";
+import { isBegin, undoesPart } from "../../core/sql/transaction_end.ts";
 import { mayEnd } from "./transaction_ends.ts";
 
 /**
@@ -11,9 +11,7 @@ import { mayEnd } from "./transaction_ends.ts";
 export const anyWriteSql = "INSERT INTO pg_largeobject DEFAULT VALUES";
 
 /** BEGIN, START TRANSACTION. */
-export function begins({ statement }: StatementFacts): boolean {
-  return statement.kind === "transaction" && statement.control.kind === "begin";
-}
+export const begins = ({ statement }: StatementFacts): boolean => isBegin(statement);
 
 /** DECLARE … CURSOR. */
 export const declares = ({ statement }: StatementFacts): boolean =>

@@ -4,7 +4,7 @@
  */
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import { literal } from "../../core/sql/quoting.ts";
-import { endOf, isChained, undoesPart } from "../../core/sql/transaction_end.ts";
+import { endOf, endsFailure, isChained, undoesPart } from "../../core/sql/transaction_end.ts";
 import type { DueResponse } from "./due_response.ts";
 
 /** COMMIT, ROLLBACK, END and ABORT. */
@@ -18,8 +18,7 @@ export const endsPlainly = (facts: StatementFacts): boolean =>
   endsTransaction(facts) && !isChained(facts.statement);
 
 /** Whether PostgreSQL runs the statement in a failed transaction. */
-export const mayFollowFailure = (facts: StatementFacts): boolean =>
-  endsTransaction(facts) || undoesPart(facts.statement);
+export const mayFollowFailure = ({ statement }: StatementFacts): boolean => endsFailure(statement);
 
 /** Whether any statement of the text ends a transaction, in one phase or in two. */
 export const mayEnd = ({ statement, endsWithin }: StatementFacts): boolean =>

@@ -23,6 +23,8 @@ const sink: ByteSink = { send: () => true, pause() {}, resume() {} };
 
 const sql = "SELECT abalance FROM pgbench_accounts WHERE aid = ";
 
+const linksOf = new WeakMap<Session, Session["links"]>();
+
 function sessionOf(nodes: number, cache?: QueryCache) {
   const engine = {
     parser,
@@ -92,6 +94,7 @@ function sessionOf(nodes: number, cache?: QueryCache) {
       noteHit() {},
     },
   });
+  linksOf.set(session, session.links);
   return session;
 }
 
@@ -224,10 +227,11 @@ for (const nodes of [1, 2]) {
 }
 
 function answer(session: Session, nodes: number, bytes: Uint8Array): void {
-  const link = session.links[nodes - 1];
+  // The links are kept, as by a client's connections. Asking the session for them would end its relaying.
+  const link = linksOf.get(session)?.[nodes - 1];
   if (link === undefined) throw new Error("no link");
   session.fromNode(link, bytes.slice());
-  if (session.busy) throw new Error("something is still owed");
+  if (session.busy) throw new Error("something is still due");
 }
 
 await run();
@@ -289,6 +293,7 @@ async function printLongRuns(): Promise<void> {
     "a write": [update],
     "a statement of a transaction": ["BEGIN", update, sql, "COMMIT"],
   };
+  let isCompiled = false;
   for (const [kind, texts] of Object.entries(kinds)) {
     const filled = (text: string, value: number | string) => text.replace(/= $/, `= ${value}`);
     const statusAt = (at: number) => (at < texts.length - 1 ? "T" : "I");
@@ -311,6 +316,11 @@ async function printLongRuns(): Promise<void> {
     );
     // The first read of a client may ask the catalogs.
     const first = [queryOf(update, 0), queryOf(sql, 0)];
+    if (!isCompiled) {
+      const cost = (await longRun(first, queries)).toFixed(2);
+      console.log(`The first million reads of a new engine cost ${cost} µs, with its compilation.`);
+      isCompiled = true;
+    }
     const simple = await longRun(first, queries);
     const binds = texts.map((_, at): Exchange => [bindToSync(`p${at}`), statusAt(at)]);
     const prepared = await longRun([...first, ...parses], binds);

@@ -320,8 +320,8 @@ class Fate {
 
   #renew(id: number): void {
     const { stage } = this;
-    const { session, homeless, nodes } = stage;
-    if (nodes[id]?.gone !== true || !homeless || !session.primaryLink.lost) return;
+    const { session, needsPrimary, nodes } = stage;
+    if (nodes[id]?.gone !== true || !needsPrimary || !session.primaryLink.lost) return;
     if (!session.leftNothing || stage.ended !== undefined) return;
     this.happened.push(`node ${id} is there on a new connection`);
     stage.renew(id);
@@ -340,7 +340,7 @@ class Fate {
         const next = stage.nodes.find((node) => !node.gone && this.#isUp(node));
         if (this.#settled) stage.session.nodesChanged();
         else if (next !== undefined) this.#promote(next);
-        else if (stage.homeless && !stage.session.leftNothing) return false;
+        else if (stage.needsPrimary && !stage.session.leftNothing) return false;
         else this.#renew(0);
       }
     }
@@ -418,7 +418,10 @@ function checkWrites(
   const { ended, session } = stage;
   if (ended !== undefined) {
     const listened = sqls.some((sql) => sql.startsWith("LISTEN"));
-    if (decoder.buffered === 0 && !fate.wasMeant && !listened) report.fail(JSON.stringify(ended));
+    // A shared connection was lost before it could tell the settings that this has left.
+    const discarded = shares && sqls.includes("DISCARD ALL");
+    if (decoder.buffered === 0 && !fate.wasMeant && !listened && !discarded)
+      report.fail(JSON.stringify(ended));
     if (decoder.buffered === 0 && !happened.some((line) => line.includes('"FATAL"'))) {
       report.fail("the session ended without a word");
     }

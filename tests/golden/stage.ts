@@ -169,7 +169,7 @@ export class Stage {
   readonly lending: Lending | undefined;
   ended: SessionEnd | undefined;
   /** The session has said that it waits for a node that takes writes. */
-  homeless = false;
+  needsPrimary = false;
   /** Servers that have said goodbye, and it is not clear to whom. */
   readonly judging: NodeLink[] = [];
   state: ClusterState;
@@ -376,7 +376,7 @@ export class Stage {
         this.judging.push(link);
         this.noted.push(`node ${link.id} is lost`);
       },
-      enter: (errand) => gate.enter(errand),
+      enter: (use) => gate.enter(use),
       leave: (turn) => gate.leave(turn),
     };
   }
@@ -422,7 +422,7 @@ export class Stage {
         this.noted.push(`node ${link.id} has said goodbye`);
       },
       primaryNeeded: () => {
-        this.homeless = true;
+        this.needsPrimary = true;
         this.noted.push("waits for a node that takes writes");
       },
       disagreed: async (links, why) => {
@@ -430,7 +430,7 @@ export class Stage {
         return false;
       },
       primaryMoved: (from, to) => {
-        this.homeless = false;
+        this.needsPrimary = false;
         this.noted.push(`writes move from ${from.id} to ${to.id}`);
       },
     };
