@@ -15,8 +15,8 @@ import type { PoolCaps, ServerPool } from "./server_pool.ts";
 const TURN_MS = 100;
 /** A connection that is idle for less may be between two statements of a client. */
 const PAUSE_MS = 10;
-/** Nobody counts on a cap under which no connection has been returned for so long. */
-const STALLED_MS = 5000;
+/** When no connection under a cap has been returned for so long, pgpool expects no room there soon. */
+const STALLED_MS = 1000;
 
 type CapName = "max_db_connections" | "max_user_connections";
 
@@ -130,7 +130,9 @@ export class ConnectionCaps implements PoolCaps {
       for (let room = this.#roomIn(cap); room < 0; room++) this.#longestIdle(cap)?.closeOneIdle();
       this.#isExceeded ||= this.#roomIn(cap) < 0;
     }
-    for (const pool of this.#deadlocked()) if (pool.refuseOneHolder()) break;
+    // A refused client waits no more, which ends its deadlock for the other pools too.
+    for (let isAny = true; isAny; )
+      isAny = [...this.#deadlocked()].some((pool) => pool.refuseOneHolder());
   }
 
   /** Whether the pool may open a connection. Idle ones are closed for it only if that is enough for both caps. */
@@ -145,7 +147,7 @@ export class ConnectionCaps implements PoolCaps {
 
   /**
    * Whether the next room under this cap is for another pool, whose client has come a turn earlier. That pool may
-   * need room under its other cap too. The room is kept for it meanwhile, unless nothing moves there.
+   * need room under its other cap too. The room is kept for it meanwhile, unless that cap has stalled.
    */
   #isOwedToOther(cap: Cap, pool: ServerPool): boolean {
     const before = this.#since(pool) - TURN_MS;

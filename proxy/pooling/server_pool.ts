@@ -75,6 +75,8 @@ export class ServerPool {
   #opening = 0;
   /** Whether a returned connection may be one too many. It is a field, as each transaction reads it. */
   #mayHaveTooMany: boolean;
+  /** The server has refused a connection since the last tick, so waiting clients are no reason to try again. */
+  #isRefused = false;
   /** The connection that was opened last; it may be closed by now. */
   newest: ServerConnection | undefined;
   /** Clients waited for longer than query_wait_timeout, since the start. */
@@ -168,7 +170,7 @@ export class ServerPool {
    */
   get wantsMore(): boolean {
     const { size: waiting, since = 0 } = this.#waiting;
-    if (waiting <= this.#opening) return false;
+    if (waiting <= this.#opening || this.#isRefused) return false;
     const { size, reserve, reserveAfterMs } = this.#world.limits();
     const isLate = this.#world.clock() - since >= reserveAfterMs;
     if (this.size < (isLate ? size + reserve : size)) return true;
@@ -219,7 +221,8 @@ export class ServerPool {
    */
   #notOpened(error: Error): void {
     const isThere = error instanceof BackendRefused;
-    if (isThere && (this.#leased.size > 0 || error.code === TOO_MANY_CONNECTIONS)) return;
+    this.#isRefused = isThere && (this.#leased.size > 0 || error.code === TOO_MANY_CONNECTIONS);
+    if (this.#isRefused) return;
     const all = this.#waiting.all();
     for (const lessee of all) this.#waiting.remove(lessee);
     for (const lessee of all) lessee.refused(error);
@@ -265,6 +268,7 @@ export class ServerPool {
     if (at >= 0) this.#idle.splice(at, 1);
     else if (!this.#leased.delete(server)) return;
     server.backend.close();
+    this.#isRefused = false;
     this.#world.caps?.admit();
     if (this.wantsMore) this.#openIfAllowed();
   }
@@ -285,6 +289,7 @@ export class ServerPool {
   tick(): void {
     const limits = this.#world.limits();
     const now = this.#world.clock();
+    this.#isRefused = false;
     while (limits.waitMs > 0) {
       const { first: lessee, since = now } = this.#waiting;
       if (lessee === undefined || now - since < limits.waitMs) break;

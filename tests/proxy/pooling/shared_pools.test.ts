@@ -1,7 +1,7 @@
 /** Pools under one max_db_connections or max_user_connections. Time is played, a millisecond at a step. */
-import { afterEach, beforeEach, describe, expect, jest, test } from "bun:test";
+import { afterEach, beforeEach, describe, expect, jest, spyOn, test } from "bun:test";
 import { nodeId } from "../../../core/cluster/state.ts";
-import { encodeBackend, readyForQuery } from "../../../core/wire/backend.ts";
+import { encodeBackend, errorResponse, readyForQuery } from "../../../core/wire/backend.ts";
 import { encodeText } from "../../../core/wire/text.ts";
 import type { ServerConnection } from "../../../proxy/pooling/server_connection.ts";
 import { type Lessee, type ServerPool, WaitedTooLong } from "../../../proxy/pooling/server_pool.ts";
@@ -21,9 +21,17 @@ const examined = Buffer.concat([
   readyForQuery("I"),
 ]);
 
+const tooMany = errorResponse({
+  severity: "FATAL",
+  code: "53300",
+  message: "too many connections",
+});
+
 class Stage {
   now = 0;
   opened = 0;
+  /** The servers have no room for this user. */
+  refusedUser: string | undefined;
   readonly shared: SharedPools;
   readonly #clients: Client[] = [];
   readonly #engine;
@@ -33,7 +41,15 @@ class Stage {
     const world = worldOf(new ServerConn([]));
     const connect = async () => {
       this.opened++;
-      return new ServerConn([says(letIn), says(examined)]);
+      const conn = new ServerConn([says(letIn), says(examined)]);
+      const { refusedUser: user } = this;
+      if (user === undefined) return conn;
+      spyOn(conn, "send").mockImplementationOnce((startup = new Uint8Array()) => {
+        if (!Buffer.from(startup).includes(user)) return conn.send(startup);
+        conn.handler.onData(tooMany);
+        return true;
+      });
+      return conn;
     };
     this.#engine = {
       config,
@@ -277,4 +293,40 @@ test("a pool that cannot have room under one cap takes none under the other", as
   const { opened } = stage;
   await stage.run(2000);
   expect([busy.longestWaitMs, stage.opened]).toEqual([0, opened]);
+});
+
+test("the room that is kept for a pool under two caps is free again after a second", async () => {
+  const stage = new Stage({ max_db_connections: "1", max_user_connections: "1" });
+  const [shop] = await stage.enter("ann@shop");
+  const busy = stage.client((await stage.enter("bob@app"))[0], 2);
+  const [app] = await stage.enter("ann@app");
+  stage.client(shop, 2);
+  stage.client(shop, FOR_GOOD);
+  await stage.run(50);
+  stage.client(app, 2);
+  await stage.run(3000);
+  expect(busy.longestWaitMs).toBeLessThan(1100);
+});
+
+test("deadlocks in several databases end in the same second", async () => {
+  const stage = new Stage({ max_db_connections: "1" });
+  const wanted: Client[] = [];
+  for (const name of ["ann@app", "ann@shop", "ann@wiki"])
+    wanted.push(...(await crossed(stage, name, name)).wanted);
+  await stage.run(1000);
+  expect(wanted.filter(({ error }) => error instanceof WaitedTooLong)).toHaveLength(3);
+});
+
+test("a pool that its server refuses tries once a second, and leaves the room to others", async () => {
+  const stage = new Stage({ max_db_connections: "1" });
+  const [refused] = await stage.enter("ann@app");
+  const [healthy] = await stage.enter("bob@app");
+  refused.renew();
+  const busy = stage.client(healthy, 2);
+  await stage.run(50);
+  stage.refusedUser = "ann";
+  for (let i = 0; i < 10; i++) stage.client(refused, 2);
+  await stage.run(3000);
+  expect(stage.opened).toBeLessThan(20);
+  expect(busy.served).toBeGreaterThan(800);
 });
