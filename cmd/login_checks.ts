@@ -5,7 +5,7 @@ import { defaultPamService, type PamQuestion } from "../core/auth/pam.ts";
 import { askIdent } from "../proxy/ident.ts";
 import { askLdap } from "../proxy/ldap.ts";
 import type { PamHelpers } from "../proxy/pam/helpers.ts";
-import type { LoginChecks, PasswordLogin } from "../proxy/session/rule.ts";
+import type { LoginChecks, PasswordLogin } from "../proxy/session/login/rule.ts";
 import type { PeerAddress, Transport } from "../proxy/transport/conn.ts";
 import { ownAccount } from "./account.ts";
 import { resolveHostQuestion } from "./host_questions.ts";

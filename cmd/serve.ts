@@ -28,7 +28,7 @@ import type { Members } from "../proxy/cluster/members.ts";
 import { OnlineRecovery } from "../proxy/cluster/recovery.ts";
 import { Engine } from "../proxy/engine.ts";
 import { openListeners } from "../proxy/listener.ts";
-import type { LoginWorld } from "../proxy/session/startup.ts";
+import type { LoginWorld } from "../proxy/session/login/startup.ts";
 import type { SharedSocket, Transport } from "../proxy/transport/conn.ts";
 import { withKnownNames } from "../proxy/transport/names.ts";
 import { adoptionOf } from "../watchdog/requests.ts";

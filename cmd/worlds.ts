@@ -14,7 +14,7 @@ import type { Log } from "../core/ports.ts";
 import type { AuthQuery } from "../proxy/auth_query.ts";
 import type { BackendWorld } from "../proxy/backend.ts";
 import { PamHelpers } from "../proxy/pam/helpers.ts";
-import type { LoginWorld } from "../proxy/session/startup.ts";
+import type { LoginWorld } from "../proxy/session/login/startup.ts";
 import type { Transport } from "../proxy/transport/conn.ts";
 import { keepHba, readHbaFile, recallHba } from "./hba_file.ts";
 import { localInterfaces, resolveHostQuestion } from "./host_questions.ts";

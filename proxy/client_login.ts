@@ -33,7 +33,7 @@ import {
   LogIn,
   refusal,
   type StartupRequest,
-} from "./session/startup.ts";
+} from "./session/login/startup.ts";
 import { allNodesDown } from "./session_start.ts";
 import type { Slot } from "./slots.ts";
 import { add, TRAFFIC } from "./sums.ts";

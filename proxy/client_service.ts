@@ -13,7 +13,7 @@ import type { QueryCache } from "./cache/query_cache.ts";
 import type { CancelKey } from "./cancel_keys.ts";
 import { actOnDatabase } from "./database_actions.ts";
 import type { Engine } from "./engine.ts";
-import type { LoginWorld } from "./session/startup.ts";
+import type { LoginWorld } from "./session/login/startup.ts";
 import type { Conn } from "./transport/conn.ts";
 
 export interface ClientService {

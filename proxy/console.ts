@@ -13,7 +13,7 @@ import {
 import { FRONTEND } from "../core/wire/codes.ts";
 import { decodeText } from "../core/wire/text.ts";
 import { Channel } from "./channel.ts";
-import { LogIn, type LoginWorld, type StartupRequest } from "./session/startup.ts";
+import { LogIn, type LoginWorld, type StartupRequest } from "./session/login/startup.ts";
 
 export type Operator = {
   readonly user: string;

@@ -17,8 +17,8 @@ import type { BackendSet } from "./pool.ts";
 import type { ClientLeases } from "./pooling/client_leases.ts";
 import { QuestionWaits } from "./question_waits.ts";
 import type { NodeLink } from "./session/due_response.ts";
+import type { RepetitionCounter } from "./session/plain/request_relay.ts";
 import type { NodeStatementLabel, Observer, StatementNotes } from "./session/ports.ts";
-import type { RepetitionCounter } from "./session/request_relay.ts";
 import type { Session } from "./session/session.ts";
 import type { Conn } from "./transport/conn.ts";
 

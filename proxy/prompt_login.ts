@@ -9,8 +9,8 @@ import { isForConsole } from "./console.ts";
 import type { LoginServices } from "./engine_services.ts";
 import { originOf } from "./login_delays.ts";
 import type { BackendSet } from "./pool.ts";
-import { hbaClientOf, settledRule } from "./session/settled_rule.ts";
-import type { LoginWorld, StartupRequest } from "./session/startup.ts";
+import { hbaClientOf, settledRule } from "./session/login/settled_rule.ts";
+import type { LoginWorld, StartupRequest } from "./session/login/startup.ts";
 import type { Slot } from "./slots.ts";
 import type { Conn } from "./transport/conn.ts";
 

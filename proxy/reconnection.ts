@@ -14,8 +14,8 @@ import type { ClientLeases } from "./pooling/client_leases.ts";
 import { findPrimary } from "./primary_search.ts";
 import { within } from "./server_questions.ts";
 import type { NodeLink } from "./session/due_response.ts";
+import type { StartupRequest } from "./session/login/startup.ts";
 import type { Session } from "./session/session.ts";
-import type { StartupRequest } from "./session/startup.ts";
 
 interface ConnectedClient {
   readonly request: StartupRequest;

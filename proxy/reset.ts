@@ -6,7 +6,7 @@ import type { Backend } from "./backend.ts";
 import type { BackendSet } from "./pool.ts";
 import type { ResetQueries } from "./reset_queries.ts";
 import { IDLE, type NodeLink } from "./session/due_response.ts";
-import { isUsualAnswer } from "./session/usual_answer.ts";
+import { isUsualAnswer } from "./session/plain/usual_answer.ts";
 import type { ConnHandler } from "./transport/conn.ts";
 
 /**

@@ -6,7 +6,7 @@ import { openNode } from "./open_node.ts";
 import { Opening, openEverywhere } from "./opening.ts";
 import { leaveDescriptor } from "./own_lack.ts";
 import { BackendSet } from "./pool.ts";
-import type { LogIn, StartupRequest } from "./session/startup.ts";
+import type { LogIn, StartupRequest } from "./session/login/startup.ts";
 import { allNodesDown } from "./session_start.ts";
 
 /** Databases whose connections are never kept. */

@@ -8,12 +8,12 @@ import { cancelOn } from "./cancel_keys.ts";
 import type { EngineServices } from "./engine_services.ts";
 import type { BackendSet } from "./pool.ts";
 import { resetQueriesOf } from "./reset_queries.ts";
+import type { CacheWorld } from "./session/cache/session_cache.ts";
 import type { NodeLink } from "./session/due_response.ts";
+import type { StartupRequest } from "./session/login/startup.ts";
 import type { ReplicationPorts, SessionPorts } from "./session/ports.ts";
-import { SessionRouter } from "./session/router.ts";
+import { SessionRouter } from "./session/routing/router.ts";
 import { Session } from "./session/session.ts";
-import type { CacheWorld } from "./session/session_cache.ts";
-import type { StartupRequest } from "./session/startup.ts";
 
 /** The client that the session is for. */
 export interface SessionOwner extends SessionPorts {

@@ -1,4 +1,4 @@
-/** Recognises the most frequent statements for native replication (proxy/session/plain_statements.ts). */
+/** Recognises the most frequent statements for native replication (proxy/session/replication/plain_statements.ts). */
 import type { Statement } from "./statement.ts";
 import { endOf, isBegin, isChained } from "./transaction_end.ts";
 

@@ -1,12 +1,12 @@
 /** The prepared statements of one client, on connections that it shares with others. */
 import type { NodeId } from "../../core/cluster/state.ts";
-import type { Columns } from "../session/columns.ts";
 import type { NodeLink } from "../session/due_response.ts";
+import type { Columns } from "../session/statements/columns.ts";
 import type {
   SharedStatement,
   SharedStatements,
   StatementSharing,
-} from "../session/shared_statements.ts";
+} from "../session/statements/shared_statements.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import { meaningOf, type SessionSettings } from "./session_settings.ts";
 

@@ -3,7 +3,7 @@ import { BackendRefused } from "../../core/auth/client.ts";
 import type { Backend } from "../backend.ts";
 import { queryRows } from "../backend_query.ts";
 import type { OpenedAs } from "../kept_access.ts";
-import { KeptStatements } from "../session/shared_statements.ts";
+import { KeptStatements } from "../session/statements/shared_statements.ts";
 import { type Remains, remainsIn, remainsSql } from "./remains.ts";
 import {
   AUTHORIZATION,

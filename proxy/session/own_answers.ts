@@ -22,7 +22,6 @@ import { FRONTEND } from "../../core/wire/codes.ts";
 import type { Frame } from "../../core/wire/frame.ts";
 import type { Protocol } from "../routing/route.ts";
 import type { AskRoute, NodesRoute } from "../routing/routes.ts";
-import type { ClientNames } from "./client_names.ts";
 import { explainedBy } from "./effects.ts";
 import { transactionFailed } from "./messages.ts";
 import {
@@ -32,7 +31,8 @@ import {
   severalCommands,
 } from "./own_statements.ts";
 import type { SessionPorts } from "./ports.ts";
-import type { SessionRouter } from "./router.ts";
+import type { SessionRouter } from "./routing/router.ts";
+import type { ClientNames } from "./statements/client_names.ts";
 
 /** The nodes for a routed statement. `why` replaces the reason of the route if it is set. */
 export type Targets = {

@@ -4,8 +4,8 @@
  */
 import { encodeFrontend, type NameTarget } from "../../core/wire/frontend.ts";
 import type { DueResponse, NodeLink } from "./due_response.ts";
-import type { Outbound } from "./outbound.ts";
-import type { Replies } from "./replies.ts";
+import type { Outbound } from "./forwarding/outbound.ts";
+import type { Replies } from "./forwarding/replies.ts";
 
 export const OWN_NAME = "pgpool_ask";
 

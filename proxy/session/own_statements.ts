@@ -16,9 +16,9 @@ import { decodeFrontend, type FrontendMessage } from "../../core/wire/frontend.t
 import type { AskRoute } from "../routing/routes.ts";
 import { explainedBy } from "./effects.ts";
 import { bindComplete, closeComplete } from "./messages.ts";
-import { type OwnAction, OwnStatement } from "./settled_statements.ts";
-import type { StatementRegistry } from "./statement_registry.ts";
-import { Names } from "./statements.ts";
+import { type OwnAction, OwnStatement } from "./statements/settled_statements.ts";
+import type { StatementRegistry } from "./statements/statement_registry.ts";
+import { Names } from "./statements/statements.ts";
 
 type Portal = {
   readonly statement: OwnAction;

@@ -6,18 +6,18 @@ import type { RouteReason } from "../../core/routing/reasons.ts";
 import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
 import type { QuestionWaits } from "../question_waits.ts";
 import type { GateUse, Turn } from "../snapshots.ts";
-import type { CopyIn } from "./copy_in.ts";
+import type { SessionCache } from "./cache/session_cache.ts";
 import type { ByteSink, DueResponse, NodeLink } from "./due_response.ts";
-import type { SessionNodes } from "./nodes.ts";
-import type { Outbound } from "./outbound.ts";
-import type { Replies } from "./replies.ts";
-import type { RepetitionCounter, RequestRelay } from "./request_relay.ts";
-import type { SessionRouter } from "./router.ts";
-import type { Segment } from "./segment.ts";
-import type { SessionCache } from "./session_cache.ts";
-import type { StatementSharing } from "./shared_statements.ts";
-import type { Transactions } from "./transactions.ts";
-import type { Unanswered } from "./unanswered.ts";
+import type { CopyIn } from "./forwarding/copy_in.ts";
+import type { SessionNodes } from "./forwarding/nodes.ts";
+import type { Outbound } from "./forwarding/outbound.ts";
+import type { Replies } from "./forwarding/replies.ts";
+import type { Segment } from "./forwarding/segment.ts";
+import type { Transactions } from "./forwarding/transactions.ts";
+import type { Unanswered } from "./forwarding/unanswered.ts";
+import type { RepetitionCounter, RequestRelay } from "./plain/request_relay.ts";
+import type { SessionRouter } from "./routing/router.ts";
+import type { StatementSharing } from "./statements/shared_statements.ts";
 
 /** The reason why a session has ended, which decides whether its connections can serve another client. */
 export type SessionEnd =

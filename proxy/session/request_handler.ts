@@ -5,12 +5,12 @@
  */
 import type { NodeId } from "../../core/cluster/state.ts";
 import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
+import type { CacheWorld } from "./cache/session_cache.ts";
 import type { ClientStream, MessageReader } from "./client_stream.ts";
 import type { ByteSink, NodeLink } from "./due_response.ts";
+import type { RequestRelay } from "./plain/request_relay.ts";
 import type { Observer, ReplicationPorts, SessionEnd, SessionPorts } from "./ports.ts";
-import type { RequestRelay } from "./request_relay.ts";
-import type { SessionRouter } from "./router.ts";
-import type { CacheWorld } from "./session_cache.ts";
+import type { SessionRouter } from "./routing/router.ts";
 
 export type SessionOptions = {
   readonly ports: SessionPorts;

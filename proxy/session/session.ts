@@ -11,14 +11,14 @@ import { errorResponse } from "../../core/wire/backend.ts";
 import { ClientStream } from "./client_stream.ts";
 import type { ByteSink, NodeLink } from "./due_response.ts";
 import { leftAfter } from "./effects.ts";
-import { ForwardedRequests } from "./forwarded_requests.ts";
+import { ForwardedRequests } from "./forwarding/forwarded_requests.ts";
 import { internalError } from "./guarded.ts";
 import { text } from "./messages.ts";
+import type { RequestRelay } from "./plain/request_relay.ts";
 import type { Observer, SessionEnd, SessionPorts } from "./ports.ts";
-import { ReplicatedRequests } from "./replicated_requests.ts";
+import { ReplicatedRequests } from "./replication/replicated_requests.ts";
 import type { HandledSession, RequestHandler, SessionOptions } from "./request_handler.ts";
-import type { RequestRelay } from "./request_relay.ts";
-import type { SessionRouter } from "./router.ts";
+import type { SessionRouter } from "./routing/router.ts";
 
 const cancelled = errorResponse({
   severity: "ERROR",

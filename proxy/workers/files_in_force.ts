@@ -3,7 +3,7 @@
  * have been changed without a reload.
  */
 import { HbaRules } from "../../core/auth/hba_index.ts";
-import type { LoginWorld } from "../session/startup.ts";
+import type { LoginWorld } from "../session/login/startup.ts";
 import { farewell } from "../tls.ts";
 import type { ClientTls, ServerTls } from "../transport/conn.ts";
 

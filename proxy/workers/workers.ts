@@ -17,7 +17,7 @@ import type { CancelKey } from "../cancel_keys.ts";
 import type { ClientService } from "../client_service.ts";
 import { actOnDatabase } from "../database_actions.ts";
 import type { Engine } from "../engine.ts";
-import type { LoginWorld } from "../session/startup.ts";
+import type { LoginWorld } from "../session/login/startup.ts";
 import type { Conn } from "../transport/conn.ts";
 import { closeDescriptor } from "../transport/kernel/pair.ts";
 import type { Held, MainDuties, WorkerLoad, WorkerSetup } from "./duties.ts";

@@ -13,7 +13,7 @@ import { shapeOf } from "../../core/sql/shape.ts";
 import { RelationCache } from "../../proxy/cache/relcache.ts";
 import { StatementParser } from "../../proxy/parser.ts";
 import { text } from "../../proxy/session/messages.ts";
-import { SessionRouter } from "../../proxy/session/router.ts";
+import { SessionRouter } from "../../proxy/session/routing/router.ts";
 import { loadAfresh } from "../core/sql/afresh.ts";
 import { clusterOf, rulesOf, trackingOf } from "../proxy/routing/rules.ts";
 import { routed } from "../proxy/session/routed.ts";

@@ -11,7 +11,7 @@ import { RelationCache } from "../../proxy/cache/relcache.ts";
 import { StatementParser } from "../../proxy/parser.ts";
 import { QuestionWaits } from "../../proxy/question_waits.ts";
 import type { ByteSink } from "../../proxy/session/due_response.ts";
-import { SessionRouter } from "../../proxy/session/router.ts";
+import { SessionRouter } from "../../proxy/session/routing/router.ts";
 import { Session } from "../../proxy/session/session.ts";
 import { cacheParams } from "../proxy/cache/cache_params.ts";
 import { clusterOf, rulesOf, trackingOf } from "../proxy/routing/rules.ts";

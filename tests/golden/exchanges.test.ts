@@ -5,7 +5,7 @@
  */
 import { describe, expect, test } from "bun:test";
 import type { ClusteringMode } from "../../core/cluster/state.ts";
-import { KeptStatements } from "../../proxy/session/shared_statements.ts";
+import { KeptStatements } from "../../proxy/session/statements/shared_statements.ts";
 import { messageOf } from "./conversation.ts";
 import { sharingOn } from "./lending.ts";
 import { concat, Stage } from "./stage.ts";

@@ -4,14 +4,14 @@
  * statements with names of pgpool there.
  */
 import { IDLE, type NodeLink } from "../../proxy/session/due_response.ts";
+import { Unbegun } from "../../proxy/session/forwarding/unbegun.ts";
 import type { SharedConnections } from "../../proxy/session/ports.ts";
 import type { Session } from "../../proxy/session/session.ts";
 import {
   type KeptStatements,
   SharedStatements,
   type StatementSharing,
-} from "../../proxy/session/shared_statements.ts";
-import { Unbegun } from "../../proxy/session/unbegun.ts";
+} from "../../proxy/session/statements/shared_statements.ts";
 import type { ModelPostgres } from "./model_postgres.ts";
 
 export class Lending {

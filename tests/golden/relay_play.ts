@@ -3,7 +3,10 @@ import fc from "fast-check";
 import { encodeBackend, errorResponse, noticeResponse } from "../../core/wire/backend.ts";
 import { int32At } from "../../core/wire/bytes.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
-import { KeptStatements, type StatementSharing } from "../../proxy/session/shared_statements.ts";
+import {
+  KeptStatements,
+  type StatementSharing,
+} from "../../proxy/session/statements/shared_statements.ts";
 import { rulesOf } from "../proxy/routing/rules.ts";
 import { sharingOn } from "./lending.ts";
 import { bind, closeOf, describeOf, execute, parse, query, sync } from "./model_scripts.ts";

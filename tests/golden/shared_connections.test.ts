@@ -2,7 +2,10 @@
 import { expect, spyOn, test } from "bun:test";
 import { errorResponse } from "../../core/wire/backend.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
-import { SharedStatements, type StatementSharing } from "../../proxy/session/shared_statements.ts";
+import {
+  SharedStatements,
+  type StatementSharing,
+} from "../../proxy/session/statements/shared_statements.ts";
 import { messageOf } from "./conversation.ts";
 import { concat, Stage, type StageNode } from "./stage.ts";
 

@@ -18,7 +18,7 @@ import {
 } from "../../../proxy/routing/session_routing.ts";
 import type { RoutingView } from "../../../proxy/routing/view.ts";
 import { noteSent } from "../../../proxy/routing/written_tables.ts";
-import { StatementRegistry } from "../../../proxy/session/statement_registry.ts";
+import { StatementRegistry } from "../../../proxy/session/statements/statement_registry.ts";
 import {
   asWeDo,
   caseGroups,

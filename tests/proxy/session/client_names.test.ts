@@ -1,9 +1,9 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../core/cluster/state.ts";
-import { ClientNames } from "../../../proxy/session/client_names.ts";
 import { NodeLink } from "../../../proxy/session/due_response.ts";
-import { StatementRegistry } from "../../../proxy/session/statement_registry.ts";
-import { Portal, Prepared } from "../../../proxy/session/statements.ts";
+import { ClientNames } from "../../../proxy/session/statements/client_names.ts";
+import { StatementRegistry } from "../../../proxy/session/statements/statement_registry.ts";
+import { Portal, Prepared } from "../../../proxy/session/statements/statements.ts";
 import { parser } from "../../golden/stage.ts";
 
 const link = new NodeLink(nodeId(0), { send: () => true, pause() {}, resume() {} });

@@ -1,6 +1,6 @@
 import { expect, test } from "bun:test";
 import { encodeBackend } from "../../../core/wire/backend.ts";
-import { hasColumns } from "../../../proxy/session/columns.ts";
+import { hasColumns } from "../../../proxy/session/statements/columns.ts";
 
 const parameters = encodeBackend({ kind: "ParameterDescription", parameterTypes: [] });
 const numeric = (typeModifier: number) => ({

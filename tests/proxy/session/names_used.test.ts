@@ -1,6 +1,6 @@
 import { describe, expect, spyOn, test } from "bun:test";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
-import { namesUsed } from "../../../proxy/session/names_used.ts";
+import { namesUsed } from "../../../proxy/session/statements/names_used.ts";
 import { parser, Stage } from "../../golden/stage.ts";
 
 describe("namesUsed", () => {

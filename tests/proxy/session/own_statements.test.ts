@@ -4,7 +4,7 @@ import { decodeBackend } from "../../../core/wire/backend.ts";
 import { FrameDecoder, frameOf } from "../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { OwnStatements } from "../../../proxy/session/own_statements.ts";
-import { StatementRegistry } from "../../../proxy/session/statement_registry.ts";
+import { StatementRegistry } from "../../../proxy/session/statements/statement_registry.ts";
 import { parser } from "../../golden/stage.ts";
 
 const table = { columns: ["a", "b"], rows: [["1", "x"]] };

@@ -1,7 +1,7 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../core/cluster/state.ts";
 import { factsOf } from "../../../core/sql/facts.ts";
-import { areCurrent, RememberedRoutes } from "../../../proxy/session/remembered_routes.ts";
+import { areCurrent, RememberedRoutes } from "../../../proxy/session/routing/remembered_routes.ts";
 import { clusterOf, rulesOf } from "../routing/rules.ts";
 
 const facts = factsOf("", { kind: "error", message: "empty" });

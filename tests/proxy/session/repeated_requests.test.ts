@@ -5,11 +5,14 @@ import { factsOf, type StatementFacts } from "../../../core/sql/facts.ts";
 import { commandComplete, readyForQuery } from "../../../core/wire/backend.ts";
 import { OUTSIDE } from "../../../proxy/routing/stage.ts";
 import { NodeLink } from "../../../proxy/session/due_response.ts";
+import {
+  type PlainRequest,
+  RepeatedRequests,
+} from "../../../proxy/session/plain/repeated_requests.ts";
+import type { RequestRelay } from "../../../proxy/session/plain/request_relay.ts";
+import { statementRequestAt } from "../../../proxy/session/plain/statement_request.ts";
 import type { SessionContext } from "../../../proxy/session/ports.ts";
-import { type PlainRequest, RepeatedRequests } from "../../../proxy/session/repeated_requests.ts";
-import type { RequestRelay } from "../../../proxy/session/request_relay.ts";
-import { statementRequestAt } from "../../../proxy/session/statement_request.ts";
-import type { Prepared } from "../../../proxy/session/statements.ts";
+import type { Prepared } from "../../../proxy/session/statements/statements.ts";
 import {
   bind,
   closeOf,

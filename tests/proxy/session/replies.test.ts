@@ -1,8 +1,8 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../core/cluster/state.ts";
 import { noticeResponse } from "../../../core/wire/backend.ts";
-import type { ReplyEvents } from "../../../proxy/session/due_order.ts";
-import { Replies } from "../../../proxy/session/replies.ts";
+import type { ReplyEvents } from "../../../proxy/session/forwarding/due_order.ts";
+import { Replies } from "../../../proxy/session/forwarding/replies.ts";
 
 const quiet: ReplyEvents = {
   settled() {},

@@ -2,7 +2,7 @@ import { expect, test } from "bun:test";
 import { nodeId } from "../../../core/cluster/state.ts";
 import { frameOf } from "../../../core/wire/frame.ts";
 import { DueResponse, NodeLink } from "../../../proxy/session/due_response.ts";
-import { ReservedNames } from "../../../proxy/session/reserved_names.ts";
+import { ReservedNames } from "../../../proxy/session/statements/reserved_names.ts";
 import { traceFrontend } from "../../core/wire/trace.ts";
 
 const sink = { send: () => true, pause() {}, resume() {} };

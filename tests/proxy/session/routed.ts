@@ -2,7 +2,7 @@
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import type { CatalogQuestion } from "../../../proxy/routing/catalog_lookups.ts";
 import type { Route } from "../../../proxy/routing/routes.ts";
-import type { SessionRouter } from "../../../proxy/session/router.ts";
+import type { SessionRouter } from "../../../proxy/session/routing/router.ts";
 
 /** All tables are ordinary ones, and no function writes. */
 const harmless = ({ kind }: CatalogQuestion): string => (kind === "temporary" ? "-" : "e");

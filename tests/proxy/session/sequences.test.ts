@@ -1,7 +1,7 @@
 /** Which savepoint a transaction that has failed can go back to. */
 import { expect, test } from "bun:test";
 import { FAILED, IDLE, IN_TRANSACTION } from "../../../proxy/session/due_response.ts";
-import { Savepoints } from "../../../proxy/session/sequences.ts";
+import { Savepoints } from "../../../proxy/session/replication/sequences.ts";
 import { parser } from "../../golden/stage.ts";
 
 const rows: readonly (readonly [statements: string[], undo: string | undefined])[] = [

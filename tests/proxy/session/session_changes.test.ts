@@ -3,7 +3,10 @@ import type { RelationName } from "../../../core/sql/facts.ts";
 import { DatabaseCatalog } from "../../../proxy/cache/cached_database.ts";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";
 import { StatementParser } from "../../../proxy/parser.ts";
-import { type CachedSession, SessionChanges } from "../../../proxy/session/session_changes.ts";
+import {
+  type CachedSession,
+  SessionChanges,
+} from "../../../proxy/session/cache/session_changes.ts";
 import { cacheParams } from "../cache/cache_params.ts";
 
 const parser = await StatementParser.load();

@@ -1,6 +1,6 @@
 /** A statement is known by its whole text: no client can make one that is taken for another's. */
 import { expect, test } from "bun:test";
-import { SharedStatements } from "../../../proxy/session/shared_statements.ts";
+import { SharedStatements } from "../../../proxy/session/statements/shared_statements.ts";
 import { parse } from "../../cluster/messages.ts";
 import { collisions } from "../../collisions.ts";
 

@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
 import { encodeFrontend, type FrontendMessage } from "../../../core/wire/frontend.ts";
-import { statementRequestAt } from "../../../proxy/session/statement_request.ts";
+import { statementRequestAt } from "../../../proxy/session/plain/statement_request.ts";
 
 const message = (m: FrontendMessage) => encodeFrontend(m);
 const parse = (statement = "") =>

@@ -2,8 +2,8 @@ import { expect, test } from "bun:test";
 import { nodeId } from "../../../core/cluster/state.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { NodeLink } from "../../../proxy/session/due_response.ts";
-import { StatementRegistry } from "../../../proxy/session/statement_registry.ts";
-import { Prepared } from "../../../proxy/session/statements.ts";
+import { StatementRegistry } from "../../../proxy/session/statements/statement_registry.ts";
+import { Prepared } from "../../../proxy/session/statements/statements.ts";
 
 /** An unnamed statement that no node knows. */
 function statement(serial: number): Prepared {

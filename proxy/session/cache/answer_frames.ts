@@ -1,0 +1,63 @@
+/**
+ * Checks the answer to a read before the query cache stores it: it must be the result of one SELECT and
+ * nothing else (manual: "Message Flow").
+ */
+
+import { BACKEND } from "../../../core/wire/codes.ts";
+import { IDLE } from "../due_response.ts";
+import { joined } from "../partial_frame.ts";
+import { int32 } from "../server_frames.ts";
+
+const READY_SIZE = 6;
+const SELECT_TAG = Buffer.from("SELECT ");
+
+/**
+ * Returns the pieces as one array of `size` bytes that ends with ReadyForQuery and the status "idle"; bytes
+ * behind that are left out. Returns undefined when the pieces have a notice, an error or the result of
+ * another statement, or when they have more than `bytesMax` bytes without the ReadyForQuery.
+ */
+export function keepable(
+  pieces: readonly Uint8Array[],
+  size: number,
+  bytesMax: number,
+): Uint8Array | undefined {
+  const bytes = joined(pieces, size);
+  const end = endOfAnswer(bytes);
+  if (end === undefined || end - READY_SIZE > bytesMax) return undefined;
+  bytes[end - 1] = IDLE;
+  return end === size ? bytes : bytes.slice(0, end);
+}
+
+/** The end of the answer: the position behind its ReadyForQuery. */
+function endOfAnswer(bytes: Uint8Array): number | undefined {
+  let at = 0;
+  let isComplete = false;
+  while (at + 5 <= bytes.length) {
+    const type = bytes[at] as number;
+    const end = at + 1 + int32(bytes, at + 1);
+    if (end <= at || end > bytes.length) return undefined;
+    switch (type) {
+      case BACKEND.DataRow:
+      case BACKEND.RowDescription:
+      case BACKEND.ParseComplete:
+      case BACKEND.BindComplete:
+        if (isComplete) return undefined;
+        break;
+      case BACKEND.CommandComplete:
+        if (isComplete || !startsWith(bytes, at + 5, SELECT_TAG)) return undefined;
+        isComplete = true;
+        break;
+      case BACKEND.ReadyForQuery:
+        return isComplete ? end : undefined;
+      default:
+        return undefined;
+    }
+    at = end;
+  }
+  return undefined;
+}
+
+function startsWith(bytes: Uint8Array, at: number, text: Uint8Array): boolean {
+  for (let i = 0; i < text.length; i++) if (bytes[at + i] !== text[i]) return false;
+  return true;
+}

@@ -1,0 +1,228 @@
+/**
+ * Collects the facts that the query cache needs before it can store a result: the session's settings, and
+ * the kinds of the tables and functions in a statement. For a missing fact it asks a server, and the
+ * session reads the statement again when the answer has come.
+ */
+import { lsnOf } from "../../../core/cluster/lsn.ts";
+import type { CacheHint } from "../../../core/sql/cache_facts.ts";
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import {
+  type CacheQuestion,
+  cacheSql,
+  databaseAnswer,
+  functionNature,
+  relationNature,
+  settingsKey,
+} from "../../cache/cache_questions.ts";
+import type { CachedDatabase, DatabaseCatalog, Verdict } from "../../cache/cached_database.ts";
+import type { QueryCache } from "../../cache/query_cache.ts";
+import type { ResultSpace } from "../../cache/result_store.ts";
+import type { CatalogQuestion } from "../../routing/catalog_lookups.ts";
+import type { Protocol } from "../../routing/route.ts";
+import type { NodeLink } from "../due_response.ts";
+import type { BackgroundQuestions } from "./commit_position.ts";
+import type { CachedSession } from "./session_changes.ts";
+
+/** Sends a question to one node on the session's own connection. The session stops reading meanwhile. */
+export type AskRow = (
+  link: NodeLink,
+  sql: string,
+  protocol: Protocol,
+  answered: (values: readonly (string | null)[] | undefined) => void,
+) => false;
+
+export type Asker = {
+  readonly row: AskRow;
+  readonly catalog: (questions: readonly CatalogQuestion[], protocol: Protocol) => false;
+  readonly aside: BackgroundQuestions;
+};
+
+/**
+ * The known settings of the session are valid for this time, as the server may reload its configuration.
+ */
+const SETTINGS_LIFE_MS = 30_000;
+
+/** Whether the effects of the called functions are known too, as `sent` needs them. */
+const knows = (catalog: DatabaseCatalog | undefined, { cache }: StatementFacts): boolean =>
+  cache.functions.every(({ key }) => catalog?.functions.get(key) !== undefined);
+
+/** The most questions in one statement. Each is a column of the result. */
+const QUESTIONS_MAX = 500;
+
+export class CacheKnowledge {
+  readonly #cache: QueryCache;
+  readonly #database: CachedDatabase;
+  readonly #session: CachedSession;
+  readonly #ask: Asker;
+  /** The place for the results of each node. */
+  readonly spaces: (
+    | { readonly space: ResultSpace | undefined; readonly until: number }
+    | undefined
+  )[] = [];
+
+  constructor(cache: QueryCache, database: CachedDatabase, session: CachedSession, ask: Asker) {
+    this.#cache = cache;
+    this.#database = database;
+    this.#session = session;
+    this.#ask = ask;
+  }
+
+  /** Undefined when nothing may be stored. */
+  spaceOf(link: NodeLink): ResultSpace | "unknown" | undefined {
+    const known = this.spaces[link.id];
+    if (known === undefined || this.#cache.coarseNow >= known.until) return "unknown";
+    return known.space;
+  }
+
+  /**
+   * Whether a temporary table of the session may hide the table that other sessions see under the same
+   * name.
+   */
+  isShadowed(facts: StatementFacts, protocol: Protocol): false | "pass" | "stall" {
+    const { catalog } = this.#session.router;
+    if (!catalog.temporariesPossible) return false;
+    let unknown: CatalogQuestion[] | undefined;
+    for (const { name } of facts.cache.reads) {
+      const temporary = catalog.temporary(name);
+      if (temporary === true) return "pass";
+      if (temporary === undefined) {
+        unknown ??= [];
+        unknown.push({ kind: "temporary", name });
+      }
+    }
+    return unknown === undefined ? false : this.#ask.catalog(unknown, protocol) || "stall";
+  }
+
+  /** The same without asking a server. */
+  mayBeShadowed({ cache }: StatementFacts): boolean {
+    const { catalog } = this.#session.router;
+    if (!catalog.temporariesPossible) return false;
+    return cache.reads.some(({ name }) => catalog.temporary(name) !== false);
+  }
+
+  /**
+   * The tables on which the result depends, or "never" when it must not be stored. "stall": the servers are
+   * asked first.
+   */
+  verdict(facts: StatementFacts, hint: CacheHint, protocol: Protocol): Verdict | "stall" {
+    const { catalog } = this.#database;
+    const pids = this.#cache.orphans();
+    const known = catalog?.verdicts[hint].get(facts);
+    if (known !== undefined && pids === undefined && knows(catalog, facts)) return known;
+    const missing = this.#missing(facts, hint, pids);
+    if (catalog === undefined || missing.length > 0) return this.askAll(missing, protocol);
+    const verdict = this.#judge(facts, hint, catalog);
+    catalog.verdicts[hint].set(facts, verdict);
+    return verdict;
+  }
+
+  /**
+   * The missing facts about the database that decide whether the result can be stored, or whether the
+   * statement changes nothing.
+   */
+  #missing(
+    facts: StatementFacts,
+    hint: CacheHint,
+    pids: readonly number[] | undefined,
+  ): readonly CacheQuestion[] {
+    const { reads, functions } = facts.cache;
+    const { catalog } = this.#database;
+    const questions: CacheQuestion[] = [];
+    if (catalog === undefined) questions.push({ kind: "database" });
+    for (const relation of reads) {
+      if (hint !== "force" && this.#cache.isUnsafe(relation)) continue;
+      if (catalog?.relations.get(relation.key) === undefined) {
+        questions.push({ kind: "relation", relation });
+      }
+    }
+    for (const called of functions) {
+      if (catalog?.functions.get(called.key) === undefined) {
+        questions.push({ kind: "function", function: called });
+      }
+    }
+    if (pids !== undefined) questions.push({ kind: "processes", pids });
+    return questions.length > QUESTIONS_MAX ? questions.slice(0, QUESTIONS_MAX) : questions;
+  }
+
+  #judge({ cache }: StatementFacts, hint: CacheHint, catalog: DatabaseCatalog): Verdict {
+    const isForced = hint === "force";
+    if (hint === "no" || !(isForced ? cache.mayForce : cache.mayKeep)) return "never";
+    const names = new Set<string>();
+    for (const relation of cache.reads) {
+      const nature = catalog.relations.get(relation.key);
+      if (nature === undefined) return "never";
+      const mayKeep = !this.#cache.isUnsafe(relation) && this.#cache.mayKeep(relation, nature);
+      if (!isForced && !mayKeep) return "never";
+      names.add(relation.name);
+      for (const name of nature.names) names.add(name);
+    }
+    if (!isForced) {
+      if (catalog.isOdd) return "never";
+      for (const { key } of cache.functions) {
+        if (catalog.functions.get(key) !== "plain") return "never";
+      }
+    }
+    return this.#cache.versions.reads(this.#database, names);
+  }
+
+  /** Asks the primary for definitions, as a standby may not have the newest ones. */
+  askAll(
+    questions: readonly CacheQuestion[],
+    protocol: Protocol,
+    link = this.#session.primaryLink,
+  ): "stall" {
+    const { generation } = this.#database;
+    const version = this.#cache.versions.now;
+    this.#ask.row(link, cacheSql(questions), protocol, (values) => {
+      if (values === undefined) return; // the server was lost, and the question will be repeated
+      for (const [index, question] of questions.entries()) {
+        this.#learn(question, values?.[index], { generation, version, link });
+      }
+    });
+    return "stall";
+  }
+
+  #learn(
+    question: CacheQuestion,
+    answer: string | null | undefined,
+    { generation, version, link }: { generation: number; version: number; link: NodeLink },
+  ): void {
+    const database = this.#database;
+    switch (question.kind) {
+      case "settings": {
+        const key = settingsKey(answer);
+        const space = key === undefined ? undefined : this.#cache.space(database, key);
+        this.spaces[link.id] = { space, until: this.#cache.coarseNow + SETTINGS_LIFE_MS };
+        return;
+      }
+      case "database": {
+        const known = databaseAnswer(answer) ?? { odd: true, wild: [], kin: [], follows: [] };
+        this.#cache.learn(database, known, generation);
+        return;
+      }
+      case "relation":
+        if (database.generation !== generation) return;
+        database.catalog?.relations.set(question.relation.key, relationNature(answer));
+        return;
+      case "function":
+        if (database.generation !== generation) return;
+        database.catalog?.functions.set(
+          question.function.key,
+          functionNature(answer, (sql) => this.#session.router.facts(sql)),
+        );
+        return;
+      case "position":
+        this.#cache.standbys.notePosition(version, lsnOf(answer));
+        return;
+      case "replayed":
+        this.#cache.standbys.noteReplayed(link.id, lsnOf(answer));
+        return;
+      case "processes": {
+        if (answer === undefined) return;
+        const left = answer?.split(",").map(Number) ?? [];
+        this.#cache.orphansGone(question.pids.filter((pid) => !left.includes(pid)));
+        return;
+      }
+    }
+  }
+}

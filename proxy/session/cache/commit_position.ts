@@ -1,0 +1,115 @@
+/**
+ * Asks the server for the end of its WAL in the same write as a commit. The next read then knows at once
+ * which position a standby must have reached. The client does not wait for the answer.
+ */
+import { lsnOf } from "../../../core/cluster/lsn.ts";
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { endOf, isChained } from "../../../core/sql/transaction_end.ts";
+import { cacheSql } from "../../cache/cache_questions.ts";
+import type { QueryCache } from "../../cache/query_cache.ts";
+import type { NodeLink } from "../due_response.ts";
+import { begins, mayHoldSeveral } from "../effects.ts";
+import type { CachedSession, SessionChanges } from "./session_changes.ts";
+
+const positionSql = cacheSql([{ kind: "position" }]);
+
+/** Sends a question that neither the client nor the session waits for (questions.ts). */
+export interface BackgroundQuestions {
+  along(
+    link: NodeLink,
+    sql: string,
+    end: number,
+    answered: (values: readonly (string | null)[] | undefined) => void,
+  ): void;
+  left(link: NodeLink): void;
+}
+
+type Asked = {
+  readonly link: NodeLink;
+  /** The last change of the database and the number of commits of the session when pgpool asked. */
+  readonly version: number;
+  readonly commits: number;
+  /** Undefined until the server has answered. */
+  position: string | null | undefined;
+};
+
+export class CommitPosition {
+  readonly #cache: QueryCache;
+  readonly #session: CachedSession;
+  readonly #changes: SessionChanges;
+  readonly #questions: BackgroundQuestions;
+  #asked: Asked | undefined;
+  /**
+   * A transaction may be open behind the messages that were sent. A question in it could take its snapshot.
+   */
+  #mayBeOpen = false;
+
+  constructor(
+    cache: QueryCache,
+    session: CachedSession,
+    changes: SessionChanges,
+    questions: BackgroundQuestions,
+  ) {
+    this.#cache = cache;
+    this.#session = session;
+    this.#changes = changes;
+    this.#questions = questions;
+  }
+
+  /** A statement will be sent. */
+  sent(facts: StatementFacts): void {
+    const { statement } = facts;
+    if (mayHoldSeveral(facts) || begins(facts) || isChained(statement)) this.#mayBeOpen = true;
+    else if (endOf(statement) === "commit") this.#mayBeOpen = false;
+  }
+
+  /** Whether a commit was sent last, so that the question must follow. */
+  get isDue(): boolean {
+    if (!this.#changes.areCommitting || this.#mayBeOpen || this.#asked !== undefined) return false;
+    return this.#cache.standbys.isOutdated;
+  }
+
+  /** The client's message that ends at `end` of its chunk was sent to `links`. */
+  ask(links: readonly NodeLink[], end: number): void {
+    const { primaryLink } = this.#session;
+    if (!links.includes(primaryLink) || primaryLink.lost) return;
+    this.#cache.standbys.askedWithCommit();
+    const asked: Asked = {
+      link: primaryLink,
+      version: this.#cache.versions.now,
+      commits: this.#changes.commits,
+      position: undefined,
+    };
+    this.#asked = asked;
+    this.#questions.along(primaryLink, positionSql, end, (values) => {
+      asked.position = values?.[0] ?? null;
+    });
+  }
+
+  /** All answers have come. `isOver`: no transaction is open either, so the changes are committed. */
+  drained(isOver: boolean): void {
+    this.#mayBeOpen = !isOver;
+    const asked = this.#asked;
+    if (asked === undefined) this.#changes.drained(isOver);
+    else {
+      this.#asked = undefined;
+      this.#learn(asked, isOver);
+    }
+  }
+
+  #learn(asked: Asked, isOver: boolean): void {
+    const { versions, standbys } = this.#cache;
+    // Other sessions may have committed changes meanwhile that are behind the position.
+    const isLast = versions.committed <= asked.version;
+    this.#changes.drained(isOver);
+    if (asked.link !== this.#session.primaryLink) return;
+    if (asked.position === undefined) {
+      this.#questions.left(asked.link);
+      return;
+    }
+    const lsn = lsnOf(asked.position);
+    const isWhole = isLast && asked.commits === this.#changes.commits && this.#changes.none;
+    if (isWhole) standbys.notePosition(versions.now, lsn);
+    else standbys.noteCommitted(asked.version, lsn);
+  }
+}

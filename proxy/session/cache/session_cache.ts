@@ -1,0 +1,489 @@
+/**
+ * The query cache for one session. Before a message is sent its result is looked up. When the cache has
+ * none and may store one, the answer is recorded while the client receives it. `SessionChanges` tells the
+ * cache what the session changes.
+ *
+ * The key of a result has everything that can change its rows: the database, the role, all settings of the
+ * session as the server reports them, the text, and the bound values with their formats. Facts that pgpool
+ * does not know are asked of the server first, on the session's own connection. Otherwise nothing is
+ * stored.
+ */
+
+import type { NodeId } from "../../../core/cluster/state.ts";
+import type { Config } from "../../../core/config/schema.ts";
+import {
+  type CacheHint,
+  cacheHintOf,
+  isSteadyText,
+  isSteadyValue,
+} from "../../../core/sql/cache_facts.ts";
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { undoesPart } from "../../../core/sql/transaction_end.ts";
+import type { CachedDatabase, Reads } from "../../cache/cached_database.ts";
+import { FreshReads } from "../../cache/fresh_reads.ts";
+import type { KeptRequest, KeptRequests } from "../../cache/kept_requests.ts";
+import type { QueryCache } from "../../cache/query_cache.ts";
+import type { KeptResult, ResultSpace } from "../../cache/result_store.ts";
+import type { Fetched, SharedResults } from "../../cache/shared_results.ts";
+import { type ReadingSession, StrictReads } from "../../cache/strict_reads.ts";
+import type { ReadMark } from "../../cache/table_versions.ts";
+import type { FreshnessQuestions } from "../../routing/freshness.ts";
+import type { Protocol } from "../../routing/route.ts";
+import { type DueResponse, FAILED, IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
+import { commitOf } from "../transaction_ends.ts";
+import { keepable } from "./answer_frames.ts";
+import { type Asker, CacheKnowledge } from "./cache_knowledge.ts";
+import { CommitPosition } from "./commit_position.ts";
+import { type CachedSession, SessionChanges } from "./session_changes.ts";
+
+/** The facts that a session's cache needs. */
+export interface CacheWorld {
+  readonly cache: QueryCache;
+  readonly database: string;
+  /** The server process for the session on this node; 0 when it is not known. */
+  pidOf(link: NodeLink): number;
+  /** Identifies the connection to this node. For shared connections it is the newest possible one. */
+  connectionOf(link: NodeLink): object;
+  /** The major version of this node's server; 0 when it is not known. */
+  majorOf(link: NodeLink): number;
+  readonly readConsistency: Config["read_consistency"];
+  /** The query cache has answered the client. */
+  noteHit(sql: string): void;
+}
+
+/** A statement whose result is looked up. */
+export type Lookup = {
+  readonly facts: StatementFacts;
+  readonly sql: string;
+  /** Identifies the statement among all others with the same settings. */
+  readonly key: string;
+  /** The bound values as the client has sent them. */
+  readonly values: string;
+  readonly link: NodeLink;
+  readonly protocol: Protocol;
+};
+
+/** A question to the shared memory for one message, and its answer. */
+type Fetch = { readonly key: string; answer: Fetched | undefined };
+
+/** The stored answer: a result in this process, or bytes from the shared memory. */
+export type Found = Pick<KeptResult, "bytes">;
+
+type Candidate = {
+  readonly space: ResultSpace;
+  readonly key: string;
+  readonly mark: ReadMark;
+  readonly link: NodeLink;
+  /** The versions in shared memory of the tables on which the result depends. */
+  readonly stamps: readonly Uint8Array[] | undefined;
+  readonly pieces: Uint8Array[];
+  bytes: number;
+  due: DueResponse | undefined;
+};
+
+export class SessionCache {
+  readonly #world: CacheWorld;
+  readonly #cache: QueryCache;
+  readonly #database: CachedDatabase;
+  readonly #session: CachedSession;
+  readonly #ask: Asker;
+  readonly #known: CacheKnowledge;
+  readonly #changes: SessionChanges;
+  /** The session has changed settings in a transaction that may not be committed. */
+  #unsettledHere = false;
+  /** The cache has answered a read of this transaction, which the servers have not seen. */
+  #readUnseen = false;
+  #candidate: Candidate | undefined;
+  #fetch: Fetch | undefined;
+  #isOver = false;
+  /** A statement without an answer yet was sent to the primary. */
+  #asksPrimary = false;
+  /** The server process that is running it. For shared connections a lost one belongs to no session. */
+  #writer = 0;
+  /** Undefined while `read_consistency` is `eventual`. */
+  readonly freshness: FreshReads | StrictReads | undefined;
+  /** Decides on standbys for reads by the positions of known commits. */
+  readonly #position: CommitPosition | undefined;
+
+  constructor(world: CacheWorld, session: CachedSession, ask: Asker) {
+    this.#world = world;
+    this.#cache = world.cache;
+    this.#database = world.cache.versions.database(world.database);
+    this.#session = session;
+    this.#ask = ask;
+    this.#known = new CacheKnowledge(world.cache, this.#database, session, ask);
+    this.#changes = new SessionChanges(world.cache, this.#database, session);
+    for (const link of session.replies.links) if (link !== undefined) this.connected(link);
+    const { readConsistency: scope } = world;
+    if (scope !== "eventual") this.freshness = this.#newFreshness(scope);
+    if (scope === "session" || scope === "global")
+      this.#position = new CommitPosition(this.#cache, session, this.#changes, ask.aside);
+  }
+
+  #newFreshness(scope: "session" | "global" | "strict"): FreshReads | StrictReads {
+    const session: ReadingSession = {
+      openSince: (node) => this.#openSince(this.#session.replies.links[node]),
+      tellsPosition: (node) => {
+        const link = this.#session.replies.links[node];
+        return link !== undefined && this.#tellsPosition(link);
+      },
+      mayAsk: () => this.#session.replies.empty,
+      uncommitted: () => this.#changes.uncommitted,
+      keepsSnapshot: () => this.#session.router.questions.snapshotIsOld,
+    };
+    const cache = this.#cache;
+    if (scope === "strict") return new StrictReads(cache, session);
+    return new FreshReads({ cache, database: this.#database, scope, session });
+  }
+
+  /** Whether results are stored. Otherwise the cache only records changes. */
+  get keepsResults(): boolean {
+    return this.#cache.keepsResults;
+  }
+
+  /** Whether each read must be looked up, or announced to other pgpools. */
+  get mustSeeReads(): boolean {
+    return this.#cache.keepsResults || this.#cache.shared !== undefined;
+  }
+
+  /** The session has a new connection to this node. */
+  connected(link: NodeLink): void {
+    this.#openSince(link);
+    this.#known.spaces[link.id] = undefined;
+  }
+
+  /** The time at which the connection was opened, as `StandbyProgress` counts. */
+  #openSince(link: NodeLink | undefined): number {
+    if (link === undefined) return Number.POSITIVE_INFINITY;
+    return this.#cache.standbys.since(this.#world.connectionOf(link));
+  }
+
+  // ---------------------------------------------------------------- looking up
+
+  /**
+   * Returns the stored answer. "pass": the servers must answer. "stall": a question was sent, and the
+   * message must be read again. May only be called when no answer is expected, for a message to one node.
+   */
+  look(lookup: Lookup): Found | "pass" | "stall" {
+    if (!this.keepsResults) return "pass";
+    this.#drop();
+    const { facts, protocol } = lookup;
+    const { cache } = facts;
+    if (facts.statement.kind !== "select" || facts.multiStatement) return "pass";
+    const hint = cacheHintOf(lookup.sql);
+    const wanted = hint === "force" ? cache.mayForce : cache.mayKeep && hint === "none";
+    if (!wanted && cache.functions.length === 0) return "pass";
+    const known = this.#isOpen(protocol);
+    if (known !== "open") return known;
+    if (!wanted) return this.#known.verdict(facts, hint, protocol) === "stall" ? "stall" : "pass";
+    const space = this.#known.spaceOf(lookup.link);
+    if (space === "unknown")
+      return this.#known.askAll([{ kind: "settings" }], protocol, lookup.link);
+    if (space === undefined) return "pass";
+    const shadowed = this.#known.isShadowed(facts, protocol);
+    if (shadowed !== false) return shadowed;
+    const result = this.#cache.find(space, lookup.key);
+    if (result !== undefined) return this.#hit(result, lookup.sql);
+    const verdict = this.#known.verdict(facts, hint, protocol);
+    if (verdict === "stall") return "stall";
+    return verdict === "never" ? "pass" : this.#consider(lookup, hint, space, verdict);
+  }
+
+  /** Whether the cache may answer this session now, and store results for it. */
+  #isOpen(protocol: Protocol): "open" | "pass" | "stall" {
+    const { replies, router, primaryLink } = this.#session;
+    if (replies.clientFull || primaryLink.lost || primaryLink.inSegment) return "pass";
+    const { status } = primaryLink;
+    if (status === FAILED || !this.#changes.none) return "pass";
+    if (status !== IN_TRANSACTION) return "open";
+    const { isolation, failed } = router.session;
+    if (failed) return "pass";
+    if (isolation === "unknown")
+      return this.#ask.catalog([{ kind: "isolation" }], protocol) || "stall";
+    return isolation === "read_committed" ? "open" : "pass";
+  }
+
+  /** The requests that were answered from this process. */
+  get requests(): KeptRequests {
+    return this.#cache.requests;
+  }
+
+  /** The answer to a request that was answered before, if that is valid for this session and node. */
+  again({ result, sql, facts }: KeptRequest, node: NodeId): Uint8Array | undefined {
+    const cache = this.#cache;
+    const known = this.#known.spaces[node];
+    if (known?.space !== result.space || cache.coarseNow >= known.until) return undefined;
+    if (this.#known.mayBeShadowed(facts)) return undefined;
+    return cache.store.use(result, cache.clock) ? this.#hit(result, sql).bytes : undefined;
+  }
+
+  #hit<F extends Found>(found: F, sql: string): F {
+    this.#cache.hits++;
+    this.#world.noteHit(sql);
+    this.freshness?.sawPrimary(); // the result may be newer than a standby
+    this.freshness?.answered(); // no standby is reading, although the route was to one
+    if (this.#session.inTransaction) this.#readUnseen = true;
+    return found;
+  }
+
+  // ---------------------------------------------------------------- keeping
+
+  /** Decides whether the answer will be recorded. */
+  #consider(
+    { key, sql, values, link, protocol }: Lookup,
+    hint: CacheHint,
+    space: ResultSpace,
+    reads: Reads,
+  ): Found | "pass" | "stall" {
+    if (key.includes(unreadable)) return "pass";
+    if (hint !== "force" && !(isSteadyText(sql) && isSteadyValue(values))) return "pass";
+    const mark = this.#cache.versions.begin(reads);
+    if (mark === undefined) return "pass";
+    let stamps: Candidate["stamps"];
+    if (this.#cache.shared !== undefined) {
+      const fetched = this.#fetched(this.#cache.shared, this.#cache.sharedKey(space, key), mark);
+      if (fetched === "stall") return "stall";
+      if (fetched.kind === "none") return "pass";
+      if (fetched.kind === "hit") return this.#hit(fetched, sql);
+      ({ stamps } = fetched);
+    }
+    if (link !== this.#session.primaryLink) {
+      const step = this.#showsAll(link, mark, protocol);
+      if (step !== "yes") return step;
+    }
+    this.#candidate = { space, key, mark, link, stamps, pieces: [], bytes: 0, due: undefined };
+    return "pass";
+  }
+
+  /** The result in shared memory, when that has answered. */
+  #fetched(shared: SharedResults, key: string, mark: ReadMark): Fetched | "stall" {
+    const asked = this.#fetch;
+    if (asked?.key === key) {
+      if (asked.answer === undefined) return "stall";
+      this.#fetch = undefined;
+      return asked.answer;
+    }
+    if (!shared.isReady) return { kind: "none" };
+    const fetch: Fetch = { key, answer: undefined };
+    this.#fetch = fetch;
+    void shared.fetch(key, mark.reads.dependencies).then((answer) => {
+      // Other sessions may have changed definitions meanwhile. Then the decision is repeated.
+      if (this.#cache.versions.holds(mark)) fetch.answer = answer;
+      else if (this.#fetch === fetch) this.#fetch = undefined;
+      if (!this.#isOver) this.#session.resume();
+    });
+    return "stall";
+  }
+
+  /** Whether a node has all changes of which the cache knows. */
+  #showsAll(link: NodeLink, { changedAt }: ReadMark, protocol: Protocol): "yes" | "pass" | "stall" {
+    const { standbys } = this.#cache;
+    if (standbys.shows(link.id, changedAt, this.#openSince(link))) {
+      return "yes";
+    }
+    if (!this.#tellsPosition(link)) return "pass";
+    const next = standbys.next(link.id, changedAt);
+    if (next === "nothing") return "pass";
+    if (next === "replayed") return this.#known.askAll([{ kind: "replayed" }], protocol, link);
+    return this.#known.askAll([{ kind: "position" }], protocol);
+  }
+
+  /** Whether the position in the WAL shows how far this node has replayed. */
+  #tellsPosition(link: NodeLink): boolean {
+    const { router, primaryLink } = this.#session;
+    return router.replaysWal && Math.min(...[link, primaryLink].map(this.#world.majorOf)) >= 10;
+  }
+
+  /** Asks for what routing must know about standbys. The message is read again after the answer. */
+  askFreshness(asked: FreshnessQuestions | "ahead", protocol: Protocol): void {
+    if (asked === "ahead") {
+      const { waits } = this.#session.ports.notes;
+      waits.begin();
+      this.freshness?.whenEven(() => {
+        waits.end();
+        this.#session.resume();
+      });
+      return;
+    }
+    const { questions, node } = asked;
+    const link = node === undefined ? undefined : this.#session.replies.links[node];
+    this.#known.askAll(questions, protocol, link);
+  }
+
+  /** A statement has failed because a question for it has failed. */
+  questionFailed(): void {
+    this.freshness?.readFailed();
+  }
+
+  /** The statement without a stored result will be sent now, and its answer is recorded. */
+  listen(): void {
+    if (this.#candidate !== undefined) this.#session.replies.tap = this.#tap;
+  }
+  readonly #tap = (bytes: Uint8Array): void => {
+    if (this.#candidate !== undefined) this.#hear(this.#candidate, bytes);
+  };
+
+  /** The recorded answer will be complete with this one. */
+  follow(due: DueResponse): void {
+    const candidate = this.#candidate;
+    if (candidate === undefined || candidate.due !== undefined) return;
+    if (due.main !== candidate.link || due.asked > 1) this.#drop();
+    else candidate.due = due;
+  }
+
+  #hear(candidate: Candidate, bytes: Uint8Array): void {
+    candidate.bytes += bytes.length;
+    if (candidate.bytes > this.#cache.resultMax + MESSAGES_BESIDE) this.#drop();
+    else candidate.pieces.push(bytes.slice());
+  }
+
+  #drop(): void {
+    if (this.#candidate === undefined) return;
+    this.#candidate = undefined;
+    this.#session.replies.tap = undefined;
+  }
+
+  /** An answer is complete. If it was recorded, it is stored. */
+  settled(due: DueResponse): void {
+    const candidate = this.#candidate;
+    if (candidate === undefined || candidate.due !== due) return;
+    this.#drop();
+    if (due.failed || due.interrupted || !this.#changes.none) return;
+    const bytes = keepable(candidate.pieces, candidate.bytes, this.#cache.resultMax);
+    if (bytes === undefined) return;
+    const { space, key, mark, stamps } = candidate;
+    if (stamps === undefined) this.#cache.keep(space, key, bytes, mark);
+    else if (this.#cache.versions.holds(mark)) {
+      space.used = true;
+      const name = this.#cache.sharedKey(space, key);
+      void this.#cache.shared?.store(name, mark.reads.dependencies, stamps, bytes);
+    }
+  }
+
+  // ---------------------------------------------------------------- what the session does
+
+  /**
+   * Whether a statement may be sent now; otherwise it is read again. Undefined stands for a statement with
+   * unknown effects.
+   */
+  mayGo(facts: StatementFacts | undefined): boolean {
+    return this.#changes.mayGo(facts);
+  }
+
+  /** Must be called before each statement is sent to a server. */
+  sent(facts: StatementFacts, links: readonly NodeLink[]): void {
+    const mayWrite = links.includes(this.#session.primaryLink);
+    if (mayWrite) this.#goesToPrimary();
+    else if (changesNothing(facts) && this.#changes.none) return;
+    if (facts.cache.unsettles || facts.setsHere !== "nothing") this.#unsettle(facts.multiStatement);
+    else if (this.#changes.natureOf(facts) !== "reads") this.#unsettle(false);
+    // A change of settings since the savepoint, or in the transaction, may be undone.
+    if (this.#unsettledHere && (commitOf(facts) !== "none" || undoesPart(facts.statement))) {
+      this.#known.spaces.length = 0;
+    }
+    this.#changes.sent(facts, mayWrite);
+    this.#position?.sent(facts);
+  }
+
+  /**
+   * The client's message that ends at `end` of its chunk was sent to `links`, and may commit earlier
+   * statements.
+   */
+  askPosition(links: readonly NodeLink[], end: number): void {
+    if (this.#position?.isDue && this.#hasStandby()) this.#position.ask(links, end);
+  }
+
+  #hasStandby(): boolean {
+    const { primaryLink, replies } = this.#session;
+    const isOther = (link: NodeLink | undefined) => link !== undefined && link !== primaryLink;
+    return replies.links.some(isOther) && this.#tellsPosition(primaryLink);
+  }
+
+  #goesToPrimary(): void {
+    this.#asksPrimary = true;
+    this.#writer = this.#world.pidOf(this.#session.primaryLink);
+  }
+
+  /** The client calls a function by its OID. */
+  sentUnknown(): void {
+    this.#goesToPrimary();
+    this.#unsettle(false);
+    this.#changes.sentUnknown();
+  }
+
+  /** The number of changes of definitions in this database. */
+  get definitions(): number {
+    return this.#database.generation;
+  }
+
+  /**
+   * The known settings may have changed. `among`: one of several statements may have changed them, and
+   * another one may begin a transaction.
+   */
+  #unsettle(among: boolean): void {
+    this.#known.spaces.length = 0;
+    if (among || this.#session.primaryLink.status !== IDLE || !this.#session.replies.empty)
+      this.#unsettledHere = true;
+  }
+
+  /** A server has reported a changed setting. */
+  parameterChanged(link: NodeLink): void {
+    this.#known.spaces[link.id] = undefined;
+  }
+
+  /** All answers have come. If a transaction has ended, its changes are committed. */
+  drained(): void {
+    this.freshness?.answered();
+    const { primaryLink } = this.#session;
+    if (primaryLink.inSegment) return; // the following Sync will commit the work of the segment
+    const isOver = primaryLink.status === IDLE;
+    (this.#position ?? this.#changes).drained(isOver);
+    if (this.#asksPrimary) this.freshness?.sawPrimary();
+    this.#asksPrimary = false;
+    if (!isOver) return;
+    this.freshness?.transactionEnded();
+    if (this.#unsettledHere) this.#known.spaces.length = 0;
+    this.#unsettledHere = false;
+    this.#readUnseen = false;
+  }
+
+  /**
+   * The connection to the primary was lost, or the session ends. The result of running statements is
+   * unknown until the server process has ended.
+   */
+  abandoned(): void {
+    this.#drop();
+    this.#changes.abandoned(this.#writer);
+  }
+
+  /** The session is over. */
+  ended(): void {
+    this.abandoned();
+    this.#isOver = true;
+    this.#changes.ended();
+  }
+
+  /**
+   * Returns whether the cache has answered a read of this transaction after which PostgreSQL would refuse
+   * certain statements.
+   */
+  takeUnseen(): boolean {
+    const unseen = this.#readUnseen;
+    this.#readUnseen = false;
+    return unseen;
+  }
+
+  /** A SELECT has succeeded on a server. */
+  noteSelect(): void {
+    this.#cache.selects++;
+  }
+}
+
+/** Most reads call no function, and change neither data nor settings on a standby. */
+const changesNothing = ({ isPlainRead, cache }: StatementFacts): boolean =>
+  isPlainRead && cache.functions.length === 0;
+
+/** Replaces bytes that are not valid UTF-8. Different texts would become equal. */
+const unreadable = "\ufffd";
+/** The bytes of an answer that do not count as its result. */
+const MESSAGES_BESIDE = 16;

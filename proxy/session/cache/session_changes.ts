@@ -1,0 +1,236 @@
+/**
+ * Tells the query cache which tables one session changes, from the moment when a statement is sent that may
+ * commit the change until its result is known (proxy/cache/table_versions.ts). With shared results the
+ * session is first registered as a writer.
+ */
+
+import { mergedChanges, noChanges, unknownWrite } from "../../../core/sql/cache_facts.ts";
+import type { Changes, StatementFacts } from "../../../core/sql/facts.ts";
+import { isHarmless } from "../../../core/sql/session_objects.ts";
+import type { CachedDatabase, Versioned } from "../../cache/cached_database.ts";
+import type { QueryCache } from "../../cache/query_cache.ts";
+import type { SharedResults } from "../../cache/shared_results.ts";
+import type { Flux } from "../../cache/table_versions.ts";
+import type { QuestionWaits } from "../../question_waits.ts";
+import { IN_TRANSACTION, type NodeLink } from "../due_response.ts";
+import type { Replies } from "../forwarding/replies.ts";
+import type { SessionRouter } from "../routing/router.ts";
+import { commitOf } from "../transaction_ends.ts";
+
+/** The session as the query cache sees it. */
+export interface CachedSession {
+  readonly ports: { readonly notes: { readonly waits: QuestionWaits } };
+  readonly router: SessionRouter;
+  readonly replies: Replies;
+  readonly primaryLink: NodeLink;
+  readonly inTransaction: boolean;
+  /**
+   * A message can be read again, as the information that it waited for has come from elsewhere than a node.
+   */
+  resume(): void;
+}
+
+/** The changes of the session that may not be committed yet. */
+type Work =
+  | { readonly kind: "clean" }
+  /** No statement was sent yet that may commit the changes. */
+  | { readonly kind: "held"; readonly changes: Changes }
+  /** A ROLLBACK was sent after the changes, and nothing since. */
+  | { readonly kind: "undoing"; readonly changes: Changes }
+  /** A statement was sent that may commit the changes. */
+  | { readonly kind: "committing"; readonly changes: Changes; readonly flux: Flux };
+
+/** The tables in shared memory for which the session is registered as a writer. */
+type Counted = { readonly versions: readonly Versioned[]; readonly changes: Changes };
+
+const clean: Work = { kind: "clean" };
+const notCounted: Counted = { versions: [], changes: noChanges };
+
+export class SessionChanges {
+  readonly #cache: QueryCache;
+  readonly #database: CachedDatabase;
+  readonly #session: CachedSession;
+  #work: Work = clean;
+  /** A message was sent that may end the transaction. */
+  #mayEnd = false;
+  /** The changes that a FETCH from a cursor of this session may make. */
+  #cursorChanges: Changes = noChanges;
+  #counted: Counted = notCounted;
+  #isCounting = false;
+  #isOver = false;
+
+  constructor(cache: QueryCache, database: CachedDatabase, session: CachedSession) {
+    this.#cache = cache;
+    this.#database = database;
+    this.#session = session;
+  }
+
+  /** Whether the session has no uncommitted changes. */
+  get none(): boolean {
+    return this.#work.kind === "clean";
+  }
+
+  /** The uncommitted changes. */
+  get uncommitted(): Changes {
+    return this.#work.kind === "clean" ? noChanges : this.#work.changes;
+  }
+
+  /** The number of sent statements that may commit a change. */
+  commits = 0;
+
+  /** Whether a statement that may commit a change has no answer yet. */
+  get areCommitting(): boolean {
+    return this.#work.kind === "committing";
+  }
+
+  /** Whether a transaction is open that no running statement ends. */
+  get #commitsLater(): boolean {
+    return this.#session.primaryLink.status === IN_TRANSACTION && !this.#mayEnd;
+  }
+
+  /**
+   * Whether a statement may be sent now. With shared results the session is first registered as a writer,
+   * and the message is then read again. Undefined stands for a statement with unknown effects.
+   */
+  mayGo(facts: StatementFacts | undefined): boolean {
+    const { shared } = this.#cache;
+    if (shared === undefined) return true;
+    if (this.#isCounting) return false;
+    const own: Changes = facts === undefined ? { kind: "all" } : this.#changesOf(facts);
+    const changes = mergedChanges(this.uncommitted, own);
+    if (changes.kind === "nothing" || covers(this.#counted.changes, changes)) return true;
+    const end = facts === undefined ? "may" : commitOf(facts);
+    if (end === "rollback" || (end === "none" && this.#commitsLater)) return true;
+    if (!shared.isReady) return true;
+    this.#countIn(shared, changes);
+    return false;
+  }
+
+  #countIn(shared: SharedResults, changes: Changes): void {
+    const { versions } = this.#cache;
+    const database = this.#database;
+    this.#isCounting = true;
+    const targets = () => versions.targetsOf(database, changes);
+    void shared.countIn(versions.commonOf(database), targets).then((more) => {
+      this.#isCounting = false;
+      this.#counted = {
+        versions: [...this.#counted.versions, ...more],
+        changes: mergedChanges(this.#counted.changes, changes),
+      };
+      if (this.#isOver) this.#countOut();
+      else this.#session.resume();
+    });
+  }
+
+  #countOut(): void {
+    const { versions } = this.#counted;
+    if (versions.length > 0) void this.#cache.shared?.countOut(versions);
+    this.#counted = notCounted;
+  }
+
+  /** A statement will be sent. `mayWrite`: it goes to the primary. */
+  sent(facts: StatementFacts, mayWrite: boolean): void {
+    const { declared } = facts.cache;
+    if (declared.kind !== "nothing") {
+      this.#cursorChanges = mergedChanges(this.#cursorChanges, declared);
+    }
+    const own = mayWrite && this.#writesByView(facts) ? unknownWrite : this.#changesOf(facts);
+    const changes = mergedChanges(this.uncommitted, own);
+    const end = commitOf(facts);
+    if (end !== "none") this.#mayEnd = true;
+    if (changes.kind !== "nothing") this.#work = this.#workAfter(changes, end === "rollback");
+  }
+
+  /** A function will be called by its OID. */
+  sentUnknown(): void {
+    this.#work = this.#workAfter({ kind: "all" }, false);
+  }
+
+  #workAfter(changes: Changes, rollsBack: boolean): Work {
+    const work = this.#work;
+    if (!rollsBack && !this.#commitsLater) return this.#committing(changes);
+    if (work.kind === "committing") return { ...work, changes };
+    return { kind: rollsBack ? "undoing" : "held", changes };
+  }
+
+  #committing(changes: Changes): Work {
+    this.commits++;
+    const before = this.#work.kind === "committing" ? this.#work.flux : undefined;
+    if (before !== undefined && covers(before.changes, changes)) {
+      return { kind: "committing", changes, flux: before };
+    }
+    const flux = this.#cache.versions.beginFlux(this.#database, changes);
+    if (before !== undefined) this.#cache.versions.endFlux(this.#database, before);
+    return { kind: "committing", changes, flux };
+  }
+
+  #changesOf(facts: StatementFacts): Changes {
+    const { cache, statement } = facts;
+    let { changes } = cache;
+    if (this.natureOf(facts) === "writes") changes = mergedChanges(changes, unknownWrite);
+    if (cache.fetches) changes = mergedChanges(changes, this.#cursorChanges);
+    if (statement.kind === "execute" && !facts.multiStatement) {
+      const known = this.#session.router.session.statements.known(statement.name);
+      changes = mergedChanges(changes, known?.changes ?? unknownWrite);
+    }
+    if (this.#cache.heedsWrites || concernsDefinitions(changes)) return changes;
+    return noChanges;
+  }
+
+  /** Whether a view in the statement calls a function that may write, as far as routing knows. */
+  #writesByView({ cache }: StatementFacts): boolean {
+    if (cache.reads.length === 0) return false;
+    const { catalog } = this.#session.router;
+    return cache.reads.some((each) => catalog.relation(each)?.callsVolatile === true);
+  }
+
+  /** The strongest effect of the functions that the statement calls. */
+  natureOf({ cache }: StatementFacts): "writes" | "runs" | "reads" {
+    const known = this.#database.catalog?.functions;
+    let worst: "runs" | "reads" = "reads";
+    for (const called of cache.functions) {
+      const nature = known?.get(called.key) ?? (isHarmless(called) ? "reads" : "writes");
+      if (nature === "writes") return "writes";
+      if (nature === "runs") worst = "runs";
+    }
+    return worst;
+  }
+
+  /** All answers have come. `isOver`: a transaction has ended, so its changes are committed. */
+  drained(isOver: boolean): void {
+    const work = this.#work;
+    if (work.kind === "committing") {
+      this.#cache.versions.endFlux(this.#database, work.flux);
+      this.#countOut();
+    } else if (work.kind === "held" && isOver) {
+      this.#cache.versions.forget(this.#database, work.changes, "write");
+    }
+    this.#work = isOver || work.kind === "clean" ? clean : { kind: "held", changes: work.changes };
+    this.#mayEnd = false;
+  }
+
+  /** The result is unknown until this server process has ended. */
+  abandoned(pid: number): void {
+    const work = this.#work;
+    if (work.kind !== "committing") return;
+    this.#work = { kind: "held", changes: work.changes };
+    this.#cache.abandon(this.#database, work.flux, this.#counted.versions, pid);
+    this.#counted = notCounted;
+  }
+
+  /** The session is over. */
+  ended(): void {
+    this.#isOver = true;
+    this.#countOut();
+  }
+}
+
+const concernsDefinitions = (changes: Changes): boolean =>
+  changes.kind === "all" || (changes.kind === "database" && changes.definitions);
+
+function covers(wide: Changes, narrow: Changes): boolean {
+  if (wide === narrow) return true;
+  if (wide.kind !== "tables" || narrow.kind !== "tables")
+    return wide.kind === narrow.kind && wide.kind === "all";
+  return narrow.names.every((name) => wide.names.includes(name));
+}

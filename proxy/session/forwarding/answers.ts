@@ -1,0 +1,218 @@
+/**
+ * Updates the session when a node has answered a message: prepared statements and portals, the facts that
+ * routing needs, and the state of the segment and the transaction.
+ */
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { isForSession } from "../../routing/session_routing.ts";
+import {
+  type DueResponse,
+  endsRequest,
+  FAILED,
+  IDLE,
+  IN_TRANSACTION,
+  type NodeLink,
+} from "../due_response.ts";
+import { anyWriteSql } from "../effects.ts";
+import { statusLetter } from "../messages.ts";
+import { FAILING } from "../own_messages.ts";
+import type { SessionContext } from "../ports.ts";
+import { isBeforePortal } from "../server_frames.ts";
+import { DescribedParse } from "../statements/descriptions.ts";
+import { inWordsOf } from "../statements/shared_statements.ts";
+import { Portal, Prepared, UNKNOWN } from "../statements/statements.ts";
+import { hasUndone } from "../transaction_ends.ts";
+import type { Extended } from "./extended.ts";
+import { AWAITED, isAsking } from "./questions.ts";
+import { Joining } from "./unbegun_nodes.ts";
+
+const noNodes: readonly NodeLink["id"][] = [];
+
+export class Answers {
+  readonly #session: SessionContext;
+  readonly #extended: Extended;
+
+  constructor(session: SessionContext, extended: Extended) {
+    this.#session = session;
+    this.#extended = extended;
+  }
+
+  // ---------------------------------------------------------------- complete answers
+
+  settled(due: DueResponse): void {
+    if (due.subject instanceof Joining) {
+      this.#session.nodes.unbegun?.joined(due, due.subject);
+      return;
+    }
+    const { cache, copyIn, router, nodes, segment, transactions } = this.#session;
+    cache?.settled(due);
+    copyIn.settled(due);
+    const { status } = nodes.primaryLink;
+    switch (due.kind) {
+      case "Query":
+        router.noteReady(statusLetter(status));
+        this.#queryDone(due);
+        break;
+      case "FunctionCall":
+        router.noteReady(statusLetter(status));
+        if (!due.failed) this.#noteWrite(due);
+        break;
+      case "Sync":
+        router.noteReady(statusLetter(status));
+        if (due.isRead === "maybe") segment.syncOthers(due.links);
+        break;
+      case "Execute":
+        if (!due.failed) this.#executed(due);
+        else if (due.outcome === "skipped" && due.asked > 1) router.session.mayLackBegin = true;
+        this.#noteLateBegin(due);
+        return;
+      case "Parse":
+      case "Bind":
+      case "Close":
+        this.#extended.settled(due);
+        return;
+      case "Describe":
+        if (due.subject instanceof DescribedParse)
+          this.#extended.descriptions.settled(due.subject, due.main);
+        return;
+    }
+    if (status === IDLE) {
+      if (due.failed || due.kind === "Sync") router.noteOver();
+      this.#transactionEnded(due.shows === "all");
+    } else if (due.subject !== FAILING && transactions.isShownFailed) {
+      transactions.failEverywhere(status === FAILED ? "primary" : "elsewhere");
+    }
+  }
+
+  /** A plain statement that was sent as a whole request has had its usual answer. */
+  succeededPlainly(facts: StatementFacts, links: readonly NodeLink[]): void {
+    const { router, primaryLink } = this.#session;
+    router.noteReady(statusLetter(primaryLink.status));
+    this.#note(links, facts);
+    if (primaryLink.status === IDLE) this.#transactionEnded(true);
+  }
+
+  #transactionEnded(isClients: boolean): void {
+    const { nodes, transactions } = this.#session;
+    this.#extended.transactionEnded(isClients);
+    transactions.noteOver();
+    transactions.endElsewhere();
+    nodes.unbegun?.over();
+  }
+
+  #queryDone(due: DueResponse): void {
+    let isUndone = due.failed;
+    if (due.shows === "all") {
+      const facts = due.subject as StatementFacts;
+      isUndone = hasUndone(facts, due);
+      this.#session.transactions.textEnded(facts, due);
+      this.#extended.places.noteForgotten(facts, due);
+      if (!due.failed) this.#noteDone(due, facts);
+    }
+    this.#noteLateBegin(due);
+    this.#session.segment.queryEnded(isUndone);
+  }
+
+  #executed(due: DueResponse): void {
+    const { subject, links } = due;
+    if (subject === UNKNOWN) this.#noteWrite(due);
+    else if (isAsking(subject)) subject.answered();
+    else if (subject instanceof Prepared) {
+      const { facts } = subject;
+      subject.definitions = subject.sentUnder;
+      if (facts.statement.kind === "transaction") this.#session.transactions.revived(links);
+      if (facts.statement.kind === "deallocate") this.#extended.places.noteForgotten(facts, due);
+      this.#noteDone(due, facts);
+    }
+  }
+
+  /** The work before such a BEGIN may have written. */
+  #noteLateBegin(due: DueResponse): void {
+    const { transactions } = this.#session;
+    if (due !== transactions.lateBegin) return;
+    transactions.lateBegin = undefined; // the object will stand for another answer
+    if (!due.failed) this.#noteWrite(due);
+  }
+
+  /** A statement with unknown effects has run, so later reads of the transaction go to the same node. */
+  #noteWrite(due: DueResponse): void {
+    this.#noteDone(due, this.#session.router.facts(anyWriteSql));
+  }
+
+  /** A statement of the client has succeeded. */
+  #noteDone({ links }: DueResponse, facts: StatementFacts): void {
+    this.#note(links, facts);
+    if (facts.statement.kind !== "execute" || facts.multiStatement) return;
+    for (const executed of this.#extended.names.statements.executedBy(facts))
+      this.#note(links, executed.facts);
+  }
+
+  #note(links: readonly NodeLink[], facts: StatementFacts): void {
+    const { router, cache } = this.#session;
+    this.#extended.places.noteDone(facts, links);
+    this.#extended.names.sqlDone(facts);
+    const isKept = facts.prepares.length > 0 || isForSession(facts);
+    router.noteDone(facts, isKept ? links.map(({ id }) => id) : noNodes);
+    if (facts.counter === "select") cache?.noteSelect();
+    this.#session.noteLeft(facts);
+    this.#session.transactions.noteDone(facts, links);
+  }
+
+  // ---------------------------------------------------------------- errors
+
+  /**
+   * The node has answered `due` with an ErrorResponse. Returns whether the client gets that error
+   * unchanged.
+   */
+  failed(due: DueResponse, link: NodeLink, frame: Uint8Array): boolean {
+    const session = this.#session;
+    if (due.shows === "nothing") return true;
+    if (session.copyIn.probeRead(due, frame)) session.dropStalled();
+    session.ports.notes.refused(link, frame, due.kind === "Query");
+    if (due.kind === "Bind" && due.subject instanceof Portal && isBeforePortal(frame))
+      due.subject.state = "refused";
+    const { primaryLink } = session;
+    if (link !== primaryLink && primaryLink.status === IN_TRANSACTION && !primaryLink.skipping) {
+      session.transactions.fail(primaryLink);
+    }
+    const where = link === primaryLink ? "primary" : "elsewhere";
+    session.router.noteError(where, primaryLink.status !== IDLE || link.status !== IDLE);
+    const said = errorInstead(due, frame);
+    if (said !== undefined) session.replies.aside(said);
+    if (due.kind === "Sync" && due.shows === "errors") {
+      due.shows = "all";
+      session.dropStalled(); // the waiting Query has been answered
+    }
+    if (!endsRequest(due)) this.#skips(due, link);
+    return said === undefined;
+  }
+
+  /** The segment has failed. The server ignores messages until the Sync, and so does pgpool. */
+  #skips({ subject }: DueResponse, link: NodeLink): void {
+    const { ports, segment } = this.#session;
+    if (isAsking(subject)) this.#extended.questions.failed(link, subject);
+    if (subject instanceof Portal && subject.statement.shared !== undefined)
+      ports.statements?.doubt(link, subject.statement.shared);
+    for (let i = 0; i < link.queue.size; i++) {
+      const later = link.queue.at(i);
+      if (later?.kind !== "Sync" || later.isRead === "no") continue;
+      if (later.subject === AWAITED) {
+        later.shows = "all";
+        this.#session.dropStalled();
+      } else if (isAsking(later.subject)) later.subject.failed();
+      // Only this node was sent the Sync, as COPY might have read it.
+      if (later.isRead === "maybe") segment.fail(link);
+      return;
+    }
+    if (!link.inSegment) return;
+    // The segment is one implicit transaction, so its work on other nodes is undone.
+    segment.discarding = true;
+    segment.fail(link);
+  }
+}
+
+/** Returns the error with the client's name of the statement if it has the shared name. */
+function errorInstead({ subject }: DueResponse, error: Uint8Array): Uint8Array | undefined {
+  if (!(subject instanceof Portal)) return undefined;
+  const { name, shared } = subject.statement;
+  return shared && inWordsOf(name, shared, error);
+}

@@ -1,0 +1,183 @@
+/**
+ * The client's Parse messages: decides to which node each goes, and which name its statement has there. Where
+ * clients share connections, that is a name by pgpool.
+ */
+
+import { isAnsweredByPgpool } from "../../../core/admin/in_text.ts";
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { otherNodesSql } from "../../routing/route.ts";
+import type { NodeLink } from "../due_response.ts";
+import { fetches, mayPrepare, mayUseNames } from "../effects.ts";
+import { beginningOf, endOfText, noEndOfText, text } from "../messages.ts";
+import { parseOf } from "../own_messages.ts";
+import { alreadyPrepared } from "../own_statements.ts";
+import type { PlainRequests } from "../plain/plain_requests.ts";
+import { statementRequestAt } from "../plain/statement_request.ts";
+import type { SessionContext } from "../ports.ts";
+import type { ClientNames } from "../statements/client_names.ts";
+import type { Descriptions } from "../statements/descriptions.ts";
+import type { RepeatedParses } from "../statements/repeated_parses.ts";
+import type { ReservedNames } from "../statements/reserved_names.ts";
+import type { StatementPlaces } from "../statements/statement_places.ts";
+import { Prepared } from "../statements/statements.ts";
+import { endsTransaction, mayFollowFailure } from "../transaction_ends.ts";
+import type { OwnRequests } from "./own_requests.ts";
+import type { Placement } from "./placement.ts";
+import { beginLate } from "./unbegun_nodes.ts";
+
+/** The parts of the extended protocol that a Parse needs. */
+interface Parts {
+  readonly descriptions: Descriptions;
+  readonly names: ClientNames;
+  readonly places: StatementPlaces;
+  readonly reserved: ReservedNames;
+  readonly placement: Placement;
+  readonly plain: PlainRequests;
+  readonly repeatedParses: RepeatedParses;
+  readonly ownRequests: OwnRequests;
+}
+
+export class ClientParses {
+  readonly #session: SessionContext;
+  readonly #extended: Parts;
+  /** Whether SQL that is running may define names of prepared statements. */
+  #mayTakeNames = false;
+
+  constructor(session: SessionContext, extended: Parts) {
+    this.#session = session;
+    this.#extended = extended;
+  }
+
+  /** A statement was sent to run. */
+  ran(facts: StatementFacts): void {
+    this.#mayTakeNames ||= mayPrepare(facts);
+  }
+
+  /** All answers have come. */
+  drained(): void {
+    this.#mayTakeNames = false;
+  }
+
+  /**
+   * `isWhole` is false when the end of the text has not arrived yet. pgpool never sees all of such a text.
+   */
+  parse(bytes: Uint8Array, at: number, end: number, isWhole = true): boolean {
+    const session = this.#session;
+    const { descriptions, names, places, placement, plain, repeatedParses, reserved } =
+      this.#extended;
+    const nameEnd = endOfText(bytes, at + 5, end);
+    const sqlEnd = isWhole ? endOfText(bytes, nameEnd + 1, end) : end - 1;
+    if (nameEnd < 0 || sqlEnd < 0) return session.violation(noEndOfText);
+    const name = text(bytes, at + 5, nameEnd);
+    const sql = isWhole
+      ? text(bytes, nameEnd + 1, sqlEnd)
+      : beginningOf(bytes, nameEnd + 1, sqlEnd);
+    const facts = isWhole ? session.router.facts(sql) : session.router.factsOfBeginning(sql);
+    const isOwn = isAnsweredByPgpool(facts) || names.ownDeallocated(facts) !== undefined;
+    if (isOwn) return this.#extended.ownRequests.parse(name, facts, sql);
+    if (name !== "" && names.owns("S", name))
+      return this.#extended.ownRequests.refuse(alreadyPrepared(name));
+    const known = names.statements.parsedNamed(name);
+    // The earlier Parse of this name may have been discarded after an error.
+    if (known !== undefined && placement.isDoubtful(known)) return session.waitDrained();
+    // PostgreSQL reports that the name is taken, or first that the transaction has failed.
+    const { hasFailed } = session.transactions;
+    const failed = hasFailed && !endsTransaction(facts);
+    // Statements that may run in a failed transaction are parsed there, but the node may lack the statement
+    // that has the name, and could not prepare it now.
+    const isParsed = mayFollowFailure(facts) || facts.statement.kind === "empty";
+    if (hasFailed && isParsed && names.statements.isTaken(name))
+      return this.#extended.ownRequests.refuse(alreadyPrepared(name));
+    // The statement of SQL's PREPARE is not prepared again, which could fail for reasons of its own.
+    const mustReserve = !failed && known === undefined && names.statements.isNowhere(name);
+    if (mustReserve && !session.replies.empty) return session.waitDrained();
+    if (failed && name !== "" && !session.replies.empty) return session.waitDrained();
+    const taken = known !== undefined && !failed;
+    // An earlier Parse that gives the server this name may have been discarded.
+    if (taken && known.shared !== undefined && !session.replies.empty) return session.waitDrained();
+    const bySql = failed ? undefined : places.preparedBySql(name);
+    const links = taken ? this.#linksForTaken(known) : (bySql ?? placement.route(facts, sql));
+    if (links === undefined) return false;
+    const main = session.nodes.mainOf(links);
+    // Only the server can tell that the name is taken.
+    const need = isWhole && !taken && bySql === undefined ? facts : undefined;
+    beginLate(session, facts, links);
+    const { unansweredBegin } = session.replies;
+    if (unansweredBegin && statementRequestAt(bytes, at)) unansweredBegin.noteWhole(facts);
+    if (!session.nodes.mayFollow(links, main, need)) return session.waitDrained();
+    places.reserveNames();
+    if (mustReserve) reserved.reserve(main, name);
+    session.segment.parses(facts, links);
+    if (isWhole && facts.reason === "unparsable") session.ports.notes.unparsable(sql);
+    const why = taken ? "prepared_statement" : placement.why;
+    session.nodes.note(links, (link) => session.ports.notes.sent(link, "Parse", sql, facts, why));
+    if (known === undefined) {
+      const otherMessage = otherParse(name, facts);
+      const statement = new Prepared({
+        name,
+        sql,
+        facts,
+        message: bytes.slice(at, end),
+        otherMessage,
+        links,
+        why,
+        serial: names.nextSerial(),
+        segment: session.segment.number,
+      });
+      statement.definitions = session.cache?.definitions ?? 0;
+      statement.generation = session.router.catalog.generation;
+      if (!isWhole) statement.origin = "long_parse";
+      // SQL may have defined this name, or the statement may use it when it is executed.
+      const isTaken = bySql !== undefined || this.#mayTakeNames || mayUseNames(facts, sql);
+      // The same FETCH of another client has the columns of another cursor.
+      if (name !== "" && !isTaken && isWhole && otherMessage === undefined && !fetches(facts))
+        statement.shared = session.ports.statements?.of(statement.message);
+      if (name === "" && isWhole && otherMessage === undefined) plain.parsed(statement);
+      names.parse(statement);
+      if (statement.shared !== undefined)
+        for (const link of links) repeatedParses.makeRoom(link, statement.shared);
+      session.replies.expect("Parse", main, links, statement);
+      if (statement.shared !== undefined) {
+        const messages = descriptions.messagesFor(statement, statement.shared, links);
+        session.out.put(links, messages, end);
+        return true;
+      }
+      if (otherMessage !== undefined && links.length > 1) {
+        for (const link of links) {
+          if (link === session.primaryLink) session.out.pass(link, at, end);
+          else session.out.send(link, otherMessage);
+        }
+        return true;
+      }
+    } else {
+      // PostgreSQL will report that the name exists. The old statement stays.
+      const only = links[0];
+      if (taken && only !== undefined && !known.named.includes(only)) {
+        // An EXECUTE would have no columns there, as the node may lack its statement.
+        const isRepeated = known.shared === undefined && known.facts.statement.kind !== "execute";
+        if (isRepeated) repeatedParses.nameOn(only, known);
+        else reserved.reserve(only, name);
+      }
+      session.replies.expect("Parse", main, links, undefined);
+    }
+    session.out.passAll(links, at, end);
+    return true;
+  }
+
+  /**
+   * The node that refuses a Parse because this statement has its name. PostgreSQL reads the text first, which may
+   * use temporary tables of the client. Only the primary has these.
+   */
+  #linksForTaken({ shared, on }: Prepared): readonly NodeLink[] {
+    const { nodes, router } = this.#session;
+    const mayUseTemporary = shared !== undefined && router.catalog.temporariesPossible;
+    return mayUseTemporary ? nodes.write : nodes.alive(on.slice(0, 1));
+  }
+}
+
+/** The Parse of a BEGIN that a standby accepts: without READ WRITE and SERIALIZABLE. */
+function otherParse(name: string, facts: StatementFacts): Uint8Array | undefined {
+  const sql = otherNodesSql(facts);
+  if (sql === undefined) return undefined;
+  return parseOf(name, sql);
+}

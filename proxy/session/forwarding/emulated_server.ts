@@ -1,0 +1,86 @@
+/** Answers messages of the session in the place of a server. */
+
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { encodeBackend } from "../../../core/wire/backend.ts";
+import type { ByteSink, DueResponse, NodeLink } from "../due_response.ts";
+import { bareStatement, bindComplete, closeComplete, parseComplete } from "../messages.ts";
+import { Portal, Prepared } from "../statements/statements.ts";
+
+const noData = encodeBackend({ kind: "NoData" });
+
+/** The answer of a server that accepts a Parse, Bind, Describe or Close. A statement has no columns there. */
+export function acceptanceOf({ kind, subject }: DueResponse): Uint8Array {
+  if (kind === "Describe") return subject instanceof Prepared ? bareStatement : noData;
+  if (kind === "Close") return closeComplete;
+  return kind === "Parse" ? parseComplete : bindComplete;
+}
+
+/** The facts about the statement that the message concerns. */
+export function factsOf({ kind, subject, shows }: DueResponse): StatementFacts | undefined {
+  if (subject instanceof Prepared) return subject.facts;
+  if (subject instanceof Portal) return subject.statement.facts;
+  // The subject of a query of pgpool's own is something else.
+  return kind === "Query" && shows === "all" ? (subject as StatementFacts) : undefined;
+}
+
+export interface EmulationOptions {
+  readonly link: NodeLink;
+  /** Handles bytes as if they came from the server. */
+  readonly deliver: (bytes: Uint8Array) => void;
+  /** Runs a task when the session has finished its current work. */
+  readonly soon: (task: () => void) => void;
+}
+
+export abstract class EmulatedServer implements ByteSink {
+  protected readonly link: NodeLink;
+  readonly #deliver: (bytes: Uint8Array) => void;
+  readonly #soon: (task: () => void) => void;
+  #paused = false;
+  #scheduled = false;
+
+  constructor({ link, deliver, soon }: EmulationOptions) {
+    this.link = link;
+    this.#deliver = deliver;
+    this.#soon = soon;
+  }
+
+  /** Undefined when the answer must wait until `schedule` is called again. */
+  protected abstract answerTo(due: DueResponse): Uint8Array | undefined;
+
+  send(_bytes: Uint8Array): boolean {
+    this.schedule();
+    return true;
+  }
+
+  pause(): void {
+    this.#paused = true;
+  }
+
+  resume(): void {
+    this.#paused = false;
+    this.schedule();
+  }
+
+  /** Answers later, as a server would, and not while the session is still sending. */
+  schedule(): void {
+    if (this.#scheduled) return;
+    this.#scheduled = true;
+    this.#soon(() => {
+      this.#scheduled = false;
+      this.#answerAll();
+    });
+  }
+
+  #answerAll(): void {
+    const { link } = this;
+    const { queue } = link;
+    while (!this.#paused && link.held === undefined && link.sink === this) {
+      const due = queue.peek();
+      const answer = due && this.answerTo(due);
+      if (answer === undefined) return;
+      const before = queue.size;
+      this.#deliver(answer);
+      if (queue.size === before && queue.peek() === due) return; // the session has ended
+    }
+  }
+}

@@ -1,0 +1,499 @@
+/**
+ * The extended query protocol: decides for each Bind, Describe, Execute and Close to which node it goes
+ * (PostgreSQL's manual, "Extended Query"). When routing sends a Bind to a node that lacks the statement, the
+ * Parse is repeated there first. The client sees of its answer only an error.
+ */
+
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { encodeBackend } from "../../../core/wire/backend.ts";
+import { FRONTEND } from "../../../core/wire/codes.ts";
+import { type DueResponse, IDLE, type NodeLink } from "../due_response.ts";
+import { anyWriteSql, begins, forgets, looksLate, mindsReads, readsCopyData } from "../effects.ts";
+import { endOfText, noEndOfText, text, transactionFailed } from "../messages.ts";
+import { OwnAnswers } from "../own_answers.ts";
+import { closeOf, syncMessage } from "../own_messages.ts";
+import { alreadyOpen } from "../own_statements.ts";
+import { PlainRequests } from "../plain/plain_requests.ts";
+import { statementRequestAt } from "../plain/statement_request.ts";
+import type { SessionContext } from "../ports.ts";
+import { ClientNames, isChange } from "../statements/client_names.ts";
+import { ColumnCheck } from "../statements/column_check.ts";
+import { columnsChanged } from "../statements/columns.ts";
+import { Descriptions } from "../statements/descriptions.ts";
+import { OwnName, RepeatedParses } from "../statements/repeated_parses.ts";
+import { ReservedNames } from "../statements/reserved_names.ts";
+import { renamed } from "../statements/shared_statements.ts";
+import { StatementPlaces } from "../statements/statement_places.ts";
+import { Portal, Prepared, UNKNOWN } from "../statements/statements.ts";
+import { mayFollowFailure } from "../transaction_ends.ts";
+import { ClientParses } from "./client_parses.ts";
+import { OwnRequests } from "./own_requests.ts";
+import { pipelineBehind } from "./pipelined_begin.ts";
+import { Placement } from "./placement.ts";
+import { Questions } from "./questions.ts";
+import { observe } from "./sync.ts";
+import { beginLate } from "./unbegun_nodes.ts";
+
+const forgetStatement = closeOf("");
+const noParameters = encodeBackend({ kind: "ParameterDescription", parameterTypes: [] });
+const forgetPortal = closeOf("", "P");
+
+type Naming = "Bind" | "Describe" | "Execute";
+
+export class Extended {
+  readonly questions: Questions;
+  readonly names: ClientNames;
+  readonly reserved: ReservedNames;
+  readonly places: StatementPlaces;
+  readonly placement: Placement;
+  readonly repeatedParses: RepeatedParses;
+  readonly descriptions: Descriptions;
+  readonly parses: ClientParses;
+  readonly #session: SessionContext;
+  readonly plain: PlainRequests;
+
+  constructor(session: SessionContext) {
+    this.#session = session;
+    this.names = new ClientNames(session.router.statements);
+    this.questions = new Questions(session);
+    this.plain = new PlainRequests(session, this.names, this.questions);
+    const { names, questions } = this;
+    this.reserved = new ReservedNames(session);
+    this.repeatedParses = new RepeatedParses(session, names, this.reserved);
+    this.descriptions = new Descriptions(session);
+    this.places = new StatementPlaces(
+      session,
+      names,
+      questions,
+      this.repeatedParses,
+      this.reserved,
+    );
+    this.placement = new Placement(session, names, this.places, questions);
+    this.parses = new ClientParses(session, this);
+  }
+
+  // Most sessions never need the next three objects.
+
+  get own(): OwnAnswers {
+    this.#own ??= ownAnswers(this.#session, this.names, this.placement);
+    return this.#own;
+  }
+  #own: OwnAnswers | undefined;
+
+  get ownRequests(): OwnRequests {
+    this.#ownRequests ??= new OwnRequests(this.#session, this.own, this.questions);
+    return this.#ownRequests;
+  }
+  #ownRequests: OwnRequests | undefined;
+
+  get #columns(): ColumnCheck {
+    this.#columnCheck ??= new ColumnCheck(this.#session, this.repeatedParses);
+    return this.#columnCheck;
+  }
+  #columnCheck: ColumnCheck | undefined;
+
+  // ---------------------------------------------------------------- messages
+
+  /** Whether the message can be handled before its end has arrived. */
+  knowsByBeginning(type: number, bytes: Uint8Array, at: number, end: number): boolean {
+    if (type === FRONTEND.Query || type === FRONTEND.FunctionCall) return true;
+    if (type !== FRONTEND.Parse && type !== FRONTEND.Bind) return false;
+    const firstEnd = endOfText(bytes, at + 5, end);
+    if (firstEnd < 0) return false;
+    if (type === FRONTEND.Parse) return true;
+    const nameEnd = endOfText(bytes, firstEnd + 1, end);
+    if (nameEnd < 0) return false;
+    return !this.names.owns("S", text(bytes, firstEnd + 1, nameEnd));
+  }
+
+  bind(bytes: Uint8Array, at: number, end: number): boolean {
+    const session = this.#session;
+    const portalEnd = endOfText(bytes, at + 5, end);
+    const nameEnd = endOfText(bytes, portalEnd + 1, end);
+    if (nameEnd < 0) return session.violation(noEndOfText);
+    const portal = text(bytes, at + 5, portalEnd);
+    const name = text(bytes, portalEnd + 1, nameEnd);
+    if (this.names.owns("S", name)) return this.ownRequests.message(bytes, at, end);
+    this.names.own?.forgetPortal(portal);
+    if (this.places.hasChanged(name)) return this.places.refuseChanged(name);
+    if (!this.places.carriedBySql(name)) return this.places.waitToPrepare();
+    if (this.#mayBeReopened("S", name)) return session.waitDrained();
+    const statement = this.names.statements.parsed(name) ?? this.#madeBySql(name);
+    if (statement === undefined) return this.#unknown("Bind", "S", name, at, end);
+    if (this.placement.isDoubtful(statement)) return session.waitDrained();
+    // PostgreSQL counts the values before it looks for the portal. Any node with the statement tells of them.
+    const isMiscounted = portal !== "" && miscounts(bytes, nameEnd + 1, end, statement);
+    // What ends the failed transaction runs on all nodes, but the portal may be open on one.
+    if (!isMiscounted && this.placement.isLeftOpen(portal) && mayFollowFailure(statement.facts)) {
+      return this.ownRequests.refuse(alreadyOpen(portal));
+    }
+    const holders = isMiscounted ? undefined : this.placement.holdersOf(portal, "extended");
+    if (holders === "wait") return session.waitDrained();
+    // PostgreSQL on the portal's node will report that the portal exists, if that node knows the statement.
+    const tells = holders !== undefined && this.placement.knowAll(holders, statement);
+    // The other node may not be able to parse the statement.
+    if (tells && this.names.portals.get(portal) && !statement.isOnAll(holders))
+      return this.ownRequests.refuse(alreadyOpen(portal));
+    const links = tells ? holders : this.placement.forBind(statement);
+    if (links === undefined) return false;
+    const main = session.nodes.mainOf(links);
+    beginLate(session, statement.facts, links);
+    const need = tells ? undefined : statement.facts;
+    const { unansweredBegin } = session.replies;
+    if (unansweredBegin && statement.isOnAll(links) && statementRequestAt(bytes, at))
+      unansweredBegin.noteWhole(statement.facts);
+    if (!session.nodes.mayFollow(links, main, need)) return session.waitDrained();
+    // This must come last. If the message had to wait, the outstanding answers could change the decision.
+    if (!tells && !this.placement.isPlaced(statement)) {
+      statement.links = links;
+      statement.why = this.placement.why;
+      statement.segment = session.segment.number;
+    }
+    for (const link of links) {
+      if (statement.on.includes(link) && this.#columnCheck?.isAsking !== true) continue;
+      const refused = this.#bring(statement, link, false);
+      if (refused !== undefined) return refused;
+    }
+    if (!tells) this.places.reserveNames();
+    session.segment.binds(statement.facts, links);
+    const { why } = statement;
+    const bound = this.names.bind(
+      new Portal(portal, statement, links, why, session.segment.number),
+    );
+    session.nodes.note(links, (link) =>
+      session.ports.notes.sent(link, "Bind", statement.sql, statement.facts, why),
+    );
+    this.plain.bound();
+    session.replies.expect("Bind", main, links, bound);
+    if (statement.shared === undefined) session.out.passAll(links, at, end);
+    else {
+      const renamedBind = renamed(bytes.subarray(at, end), portalEnd + 1 - at, statement.nameThere);
+      session.out.put(links, renamedBind, end);
+    }
+    return true;
+  }
+
+  describe(bytes: Uint8Array, at: number, end: number): boolean {
+    const target = this.names.named(bytes, at, end);
+    if (target === undefined) return this.#session.violation(noEndOfText);
+    const session = this.#session;
+    const { statement, portal, name, kind } = target;
+    const { nodes } = session;
+    if (this.names.owns(kind, name)) return this.ownRequests.message(bytes, at, end);
+    if (statement !== undefined) {
+      if (this.placement.isDoubtful(statement)) return session.waitDrained();
+      const link = this.placement.describing(statement);
+      if (link === "wait") return session.waitDrained();
+      const known = statement.on.includes(link) ? undefined : this.descriptions.of(statement);
+      if (known !== undefined) return this.ownRequests.describe(known);
+      // An EXECUTE has the columns of its statement, and none on a node that lacks it.
+      const { facts, sql } = statement;
+      const executes = facts.statement.kind === "execute";
+      if (executes && !this.places.carry(facts, sql, "extended", nodes.only(link)))
+        return session.waitDrained();
+      return (
+        this.#refuseToDescribe(statement, true) ??
+        this.#toOne("Describe", link, at, end, statement, undefined, bytes)
+      );
+    }
+    if (portal !== undefined && portal.isOpen !== "no") {
+      const link = nodes.mainOf(nodes.alive(portal.links));
+      return (
+        this.#refuseToDescribe(portal.statement, false) ??
+        this.#toOne("Describe", link, at, end, portal)
+      );
+    }
+    if (this.#mayBeReopened(kind, name)) return session.waitDrained();
+    if (kind === "S" && this.names.statements.isNowhere(name)) {
+      const known = this.places.descriptionOf(name);
+      if (known !== undefined) return this.ownRequests.describe(known);
+      if (!this.places.carriedBySql(name)) return this.places.waitToPrepare();
+    }
+    const bySql = kind === "S" ? this.places.preparedBySql(name) : undefined;
+    if (bySql !== undefined) {
+      const link = nodes.mainOf(bySql);
+      // The node may lack the failed transaction, in which PostgreSQL describes no statement that returns rows.
+      // Only these are prepared elsewhere than on the primary.
+      if (session.transactions.hasFailed && link.status === IDLE)
+        return this.ownRequests.refuse(transactionFailed);
+      return this.#toOne("Describe", link, at, end);
+    }
+    return this.#unknown("Describe", kind, name, at, end);
+  }
+
+  /**
+   * PostgreSQL refuses to describe an EXECUTE whose statement returns other columns now. It has told the parameters
+   * of the EXECUTE by then. Undefined when it would describe the statement.
+   */
+  #refuseToDescribe({ facts }: Prepared, tellsParameters: boolean): boolean | undefined {
+    if (facts.statement.kind !== "execute") return undefined;
+    const changed = this.places.changedFor(facts);
+    if (changed === undefined) return undefined;
+    if (!this.#session.replies.empty) return this.#session.waitDrained();
+    if (tellsParameters) this.#session.replies.toClient(noParameters);
+    return this.places.refuseChanged(changed);
+  }
+
+  execute(bytes: Uint8Array, at: number, end: number): boolean {
+    const session = this.#session;
+    const nameEnd = endOfText(bytes, at + 5, end - 4); // the row limit follows the name
+    if (nameEnd < 0) return session.violation(noEndOfText);
+    const name = text(bytes, at + 5, nameEnd);
+    if (this.names.owns("P", name)) return this.ownRequests.message(bytes, at, end);
+    const portal = this.names.portals.get(name);
+    if (portal === undefined || portal.isOpen === "no")
+      return this.#unknown("Execute", "P", name, at, end);
+    const isDoubtful = portal.segment !== session.segment.number || portal.isOpen !== "yes";
+    if (isDoubtful && readsCopyData(portal.statement.facts)) {
+      // It must be certain whether the client sends data next. The portal may have been closed with its
+      // transaction.
+      if (!session.replies.empty) return session.waitDrained();
+      if (!session.inTransaction) return this.#unknown("Execute", "P", name, at, end);
+    }
+    const { statement } = portal;
+    const { facts, sql } = statement;
+    const bound = session.nodes.alive(portal.links);
+    if (looksLate(facts) && !this.places.carry(facts, sql, "extended", bound))
+      return session.waitDrained();
+    const changed = this.places.changedFor(facts);
+    if (changed !== undefined) return this.places.refuseChanged(changed);
+    if (session.cache?.mayGo(facts) === false) return false;
+    const main = session.nodes.mainOf(bound);
+    if (!session.nodes.mayFollow(bound, main, facts)) return session.waitDrained();
+    session.nodes.unbegun?.executes();
+    // The nodes have not confirmed yet a transaction that began in this segment.
+    const isNew = main.status === IDLE;
+    const links = isNew ? bound : session.transactions.targetsOf(facts, bound, main);
+    const { staysOnPrimary } = session.segment;
+    if (bytes.length > end + syncMessage.length) pipelineBehind(session, facts, links);
+    session.segment.executes(facts, links);
+    session.ports.notes.statement(sql);
+    session.nodes.note(links, (link) =>
+      session.ports.notes.sent(link, "Execute", sql, facts, portal.why),
+    );
+    session.router.noteSent(facts);
+    session.transactions.showReads(facts, links);
+    if (session.cache !== undefined) {
+      session.cache.sent(facts, session.nodes.begun(links));
+      statement.sentUnder = session.cache.definitions;
+    }
+    this.parses.ran(facts);
+    this.places.reserveOwnNames(facts, links);
+    const due = session.replies.expect("Execute", main, links, statement);
+    if (staysOnPrimary && begins(facts)) session.transactions.lateBegin = due;
+    session.out.passAll(links, at, end);
+    // The primary alone may refuse this. The others must fail with it before a Sync ends their segment.
+    if ((staysOnPrimary || session.inTransaction) && links.length > 1 && mindsReads(facts))
+      session.nodes.holdNext("all");
+    else if (forgets(facts)) session.nodes.holdNext();
+    session.noteCopy(due, facts, links);
+    return true;
+  }
+
+  close(bytes: Uint8Array, at: number, end: number): boolean {
+    const session = this.#session;
+    const target = this.names.named(bytes, at, end);
+    if (target === undefined) return this.#session.violation(noEndOfText);
+    const { statement, portal, name, kind } = target;
+    if (this.names.owns(kind, name)) return this.ownRequests.message(bytes, at, end);
+    const isKnown = statement !== undefined || portal !== undefined || name === "";
+    // The earlier Close may have been discarded.
+    if (!isKnown && !session.replies.empty) return session.waitDrained();
+    const bySql = kind === "S" ? this.places.preparedBySql(name) : undefined;
+    // Of a shared statement only the client's own name is closed.
+    const holders = statement && statement.named.length > 0 ? statement.named : statement?.on;
+    const known = holders ?? portal?.links ?? bySql;
+    const reserved = kind === "S" ? this.reserved.linksOf(name) : [];
+    const all = known && reserved.length > 0 ? [...new Set([...known, ...reserved])] : known;
+    const links =
+      all === undefined || all.length === 0 ? session.nodes.write : session.nodes.alive(all);
+    const main = session.nodes.mainOf(links);
+    if (!session.nodes.mayFollow(links, main, "nothing")) return session.waitDrained();
+    session.segment.join(links);
+    observe(this.#session, links, "C message");
+    session.replies.expect("Close", main, links, this.names.close(kind, name));
+    // A shared statement stays, as other clients may use it. PostgreSQL accepts a Close of a name that does
+    // not exist.
+    session.out.passAll(links.slice(), at, end);
+    // The answer shows whether the next Parse may use the name.
+    if (bySql !== undefined) session.nodes.holdNext();
+    return true;
+  }
+
+  querySent(facts: StatementFacts): void {
+    this.parses.ran(facts);
+    this.names.querySent(facts, this.#session.transactions.isShownFailed);
+  }
+
+  /**
+   * The connection to this node serves other clients now. Returns whether it has a statement under a name
+   * of this client.
+   */
+  released(link: NodeLink): boolean {
+    link.unexamined = "nothing";
+    const hadReserved = this.reserved.take(link);
+    return this.names.statements.moveAway(link) || hadReserved;
+  }
+
+  /**
+   * A query of pgpool's own has taken the place of the statement without a name. On the primary it asks what the
+   * client has set.
+   */
+  queried(link: NodeLink): void {
+    link.unexamined = "nothing";
+    this.names.statements.parsed("")?.moveAway(link);
+  }
+
+  /** `isClients`: the client has ended it, and not a message of pgpool's own while the client's segment is open. */
+  transactionEnded(isClients: boolean): void {
+    const { replies, segment } = this.#session;
+    if (replies.empty && !segment.isOpen) this.names.portals.clear();
+    else if (isClients) this.names.portals.transactionEnded();
+  }
+
+  /**
+   * The client uses a name that does not exist or that SQL has defined, so the primary answers. The unnamed
+   * statement or portal is known not to exist, so the primary's own one is closed first if the client has
+   * replaced it on another node.
+   */
+  #unknown(kind: Naming, target: "S" | "P", name: string, at: number, end: number): boolean {
+    const link = this.#session.primaryLink;
+    if (name !== "") {
+      if (kind === "Execute" && this.#session.cache?.mayGo(undefined) === false) return false;
+      if (!this.#toOne(kind, link, at, end)) return false;
+      if (kind === "Execute") {
+        this.#session.segment.executesUnknown();
+        this.#session.ports.leases?.ranUnknown(link.id);
+        this.#session.cache?.sentUnknown();
+      }
+      return true;
+    }
+    if (!this.#session.replies.empty) return this.#session.waitDrained();
+    const before = target === "S" ? forgetStatement : forgetPortal;
+    return this.#toOne(kind, link, at, end, undefined, before);
+  }
+
+  /** Whether the client has closed a statement of this name, and the Close may be discarded behind an error. */
+  #mayBeReopened(kind: "S" | "P", name: string): boolean {
+    if (kind === "P" || name === "" || !this.names.mayReopen) return false;
+    return !this.#session.replies.empty && this.names.statements.parsed(name) === undefined;
+  }
+
+  /** A statement of this name that only the primary may know, and that may write. */
+  #madeBySql(name: string): Prepared | undefined {
+    if (name === "") return undefined;
+    const statement = new Prepared({
+      name,
+      sql: this.names.statements.bySql(name)?.sql ?? "",
+      facts: this.#session.router.facts(anyWriteSql),
+      message: forgetStatement,
+      links: this.#session.nodes.write,
+      why: "prepared_statement",
+      segment: this.#session.segment.number,
+    });
+    statement.origin = "sql";
+    statement.state = "confirmed";
+    return statement;
+  }
+
+  #toOne(
+    kind: Naming,
+    link: NodeLink,
+    at: number,
+    end: number,
+    subject: Prepared | Portal | undefined = undefined,
+    before: Uint8Array | undefined = undefined,
+    bytes: Uint8Array | undefined = undefined,
+  ): boolean {
+    const session = this.#session;
+    const links = session.nodes.only(link);
+    const statement = subject instanceof Portal ? subject.statement : subject;
+    const among = kind === "Describe" ? this.#describedAmong(subject, link) : links;
+    if (!session.nodes.mayFollow(among, link, statement?.facts)) return session.waitDrained();
+    // The node with the statement may be gone.
+    const refused = subject instanceof Prepared ? this.#bring(subject, link, true) : undefined;
+    if (refused !== undefined) return refused;
+    session.segment.join(links);
+    if (before !== undefined) {
+      session.replies.expectOwn("Close", link);
+      session.out.send(link, before);
+    }
+    if (kind === "Describe") observe(this.#session, links, "D message");
+    const isUnknown = kind === "Execute" && subject === undefined;
+    const due = session.replies.expect(kind, link, links, isUnknown ? UNKNOWN : subject);
+    if (kind === "Describe") this.#noteDescribed(due, subject, link);
+    if (bytes !== undefined && subject instanceof Prepared && subject.shared !== undefined)
+      session.out.put(links, renamed(bytes.subarray(at, end), 6, subject.shared.name), end);
+    else session.out.pass(link, at, end);
+    return true;
+  }
+
+  /** A Describe goes to one node. It may follow the Parse or Bind that several nodes are still answering. */
+  #describedAmong(subject: Prepared | Portal | undefined, link: NodeLink): readonly NodeLink[] {
+    const { nodes, replies } = this.#session;
+    const isThere = subject instanceof Portal || subject?.on.includes(link) === true;
+    const isAmong = isThere && !replies.isOnlyDueFrom(link) && subject.links.includes(link);
+    return isAmong ? subject.links : nodes.only(link);
+  }
+
+  /** The unnamed statement is rarely used again after a Sync. */
+  #noteDescribed(due: DueResponse, subject: Prepared | Portal | undefined, link: NodeLink): void {
+    if (subject === undefined) return;
+    const statement = subject instanceof Portal ? subject.statement : subject;
+    if (statement.name === "" || statement.columns !== undefined) return;
+    due.collect = this.#columns.remembering(statement, link);
+  }
+
+  /** Undefined when the node has the statement or was sent its Parse. */
+  #bring(statement: Prepared, link: NodeLink, isDescribed: boolean): boolean | undefined {
+    const verdict = this.#columns.bring(statement, link, isDescribed);
+    if (verdict === "same") return undefined;
+    if (verdict === "wait") return false;
+    this.#columns.forget(statement, link);
+    return this.#session.segment.refuse(columnsChanged);
+  }
+
+  /** A Parse, Bind or Close was answered. */
+  settled(due: DueResponse): void {
+    const { subject, links, outcome } = due;
+    if (subject instanceof Prepared) this.repeatedParses.settled(subject, due);
+    if (subject instanceof OwnName && due.failed) subject.undo();
+    if (isChange(subject)) this.names.settled(subject, links, outcome);
+    if (outcome === "skipped" && subject instanceof Prepared && subject.name === "")
+      this.#forgetUnnamedElsewhere(due);
+  }
+
+  /** A Parse was skipped for the client. A node that has not failed has read it, and lacks the earlier statement. */
+  #forgetUnnamedElsewhere({ links }: DueResponse): void {
+    const earlier = this.names.statements.parsed("");
+    if (earlier?.state !== "confirmed") return;
+    for (const link of links) if (!link.skipping) earlier.moveAway(link);
+  }
+}
+
+/**
+ * Whether a Bind has another number of values than its statement has parameters, or than it has formats for
+ * them. These begin at `at`.
+ */
+function miscounts(bytes: Uint8Array, at: number, end: number, statement: Prepared): boolean {
+  const { parameterCount } = statement;
+  const numberAt = (place: number) => (bytes[place] ?? 0) * 256 + (bytes[place + 1] ?? 0);
+  const formats = numberAt(at);
+  const valuesAt = at + 2 + 2 * formats;
+  if (parameterCount === undefined || valuesAt + 2 > end) return false;
+  const values = numberAt(valuesAt);
+  return values !== parameterCount || (formats > 1 && formats !== values);
+}
+
+function ownAnswers(
+  { ports, router }: SessionContext,
+  names: ClientNames,
+  placement: Placement,
+): OwnAnswers {
+  return new OwnAnswers({
+    ports,
+    router,
+    names,
+    targetsOf: (facts, route, protocol) => placement.targetsOf(facts, route, protocol),
+  });
+}

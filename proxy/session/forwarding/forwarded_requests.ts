@@ -1,0 +1,539 @@
+/**
+ * Sends the client's messages to their nodes, in every mode without replication by pgpool. `Replies` passes
+ * the answers back.
+ *
+ * A message is sent as soon as it was read. When that could change the order of answers, or when routing
+ * depends on answers that have not come yet, the session stops reading until they have. Two rules keep the
+ * order. Messages follow each other without waiting only while they go to one node. And when a segment
+ * (messages up to a Sync, one implicit transaction) has reached the primary, the rest of it stays there.
+ */
+import type { Leaves, StatementFacts } from "../../../core/sql/facts.ts";
+import { KeptAnswers } from "../cache/kept_answers.ts";
+import { type CacheWorld, SessionCache } from "../cache/session_cache.ts";
+import type { ClientStream, Expected } from "../client_stream.ts";
+import {
+  type ByteSink,
+  type DueResponse,
+  IDLE,
+  IN_TRANSACTION,
+  type NodeLink,
+} from "../due_response.ts";
+import { mayHoldSeveral, mayReadCopyData } from "../effects.ts";
+import { runInOwnGuard } from "../guarded.ts";
+import type { RequestRelay } from "../plain/request_relay.ts";
+import type { Observer, SessionContext, SessionPorts } from "../ports.ts";
+import type { HandledSession, RequestHandler, SessionOptions } from "../request_handler.ts";
+import type { SessionRouter } from "../routing/router.ts";
+import { Answers } from "./answers.ts";
+import { CopyIn } from "./copy_in.ts";
+import type { ReplyEvents } from "./due_order.ts";
+import { Extended } from "./extended.ts";
+import { LeavingNodes, leavesNothing } from "./leaving_nodes.ts";
+import { Losses } from "./losses.ts";
+import { SessionNodes } from "./nodes.ts";
+import { Outbound } from "./outbound.ts";
+import { Replies } from "./replies.ts";
+import { Segment } from "./segment.ts";
+import { SimpleQueries } from "./simple_queries.ts";
+import { flush, sync } from "./sync.ts";
+import { Transactions } from "./transactions.ts";
+import { Unanswered } from "./unanswered.ts";
+import { NOT_BEGUN } from "./unbegun_nodes.ts";
+
+export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionContext {
+  readonly #session: HandledSession;
+  readonly ports: SessionPorts;
+  readonly router: SessionRouter;
+  readonly replies: Replies;
+  readonly out: Outbound;
+  readonly nodes: SessionNodes;
+  readonly transactions: Transactions;
+  readonly segment: Segment;
+  readonly copyIn = new CopyIn(this);
+  readonly #extended: Extended;
+  readonly #kept: KeptAnswers;
+  readonly #queries: SimpleQueries;
+  readonly #answers: Answers;
+  readonly #losses: Losses;
+  readonly #leaving: LeavingNodes;
+  readonly unanswered = new Unanswered();
+  readonly keepsMessages = false;
+  /** Undefined while the query cache is off. */
+  readonly cache: SessionCache | undefined;
+  readonly #transparent: boolean;
+
+  constructor(session: HandledSession, options: SessionOptions) {
+    const { ports, router } = session;
+    this.#session = session;
+    this.ports = ports;
+    this.router = router;
+    this.replies = new Replies(ports.client, this);
+    this.out = new Outbound(session);
+    for (const node of options.nodes) this.replies.attach(node.id, node.sink);
+    const primaryLink = this.replies.links[options.primary];
+    if (primaryLink === undefined) throw new Error(`no connection to node ${options.primary}`);
+    this.replies.primaryLink = primaryLink;
+    this.#losses = new Losses(this, session);
+    this.nodes = new SessionNodes(this.replies, ports, this.#losses);
+    this.transactions = new Transactions(this);
+    this.segment = new Segment(this);
+    this.#transparent = options.transparent === true;
+    this.#extended = new Extended(this);
+    this.#kept = new KeptAnswers(this, this.#extended);
+    this.#queries = new SimpleQueries(this, this.#extended, this.#kept);
+    this.#answers = new Answers(this, this.#extended);
+    this.#leaving = new LeavingNodes(this);
+    this.cache = options.cache && this.#newCache(options.cache);
+    this.replies.tellsReads = this.cache !== undefined;
+    router.requests = this;
+    router.statements.places = this.#extended.places;
+  }
+
+  get mustKeepNode(): boolean {
+    const { lost, inSegment } = this.primaryLink;
+    return !this.replies.empty || this.inTransaction || (lost && inSegment);
+  }
+
+  #newCache(world: CacheWorld): SessionCache {
+    const { questions } = this.#extended;
+    const cache = new SessionCache(world, this, {
+      row: (...asked) => questions.row(...asked),
+      catalog: (asked, protocol) => questions.catalog(asked, protocol, true),
+      aside: questions,
+    });
+    this.router.freshness = cache.freshness;
+    return cache;
+  }
+
+  get observer(): Observer | undefined {
+    return this.#observer;
+  }
+  set observer(observer: Observer | undefined) {
+    this.#observer = observer;
+    this.replies.observer = observer;
+  }
+  #observer: Observer | undefined;
+
+  get links(): readonly (NodeLink | undefined)[] {
+    return this.replies.links;
+  }
+
+  get primaryLink(): NodeLink {
+    return this.replies.primaryLink;
+  }
+
+  get inTransaction(): boolean {
+    return this.transactions.isOpen;
+  }
+
+  get busy(): boolean {
+    return !this.replies.empty;
+  }
+
+  get ended(): boolean {
+    return this.#session.ended;
+  }
+
+  get left(): Leaves {
+    return this.#session.left;
+  }
+
+  get expects(): Expected {
+    if (this.segment.discarding) return "sync";
+    return this.copyIn.links.length > 0 ? "data" : "request";
+  }
+
+  // ---------------------------------------------------------------- the client's bytes
+
+  get stream(): ClientStream {
+    return this.#session.stream;
+  }
+
+  relay(relay: RequestRelay): void {
+    this.#session.relayed = relay;
+  }
+
+  forgetRequests(): void {
+    this.#session.relayed = undefined;
+    this.#extended.plain.forget();
+    this.router.forgetOwnRoutes();
+  }
+
+  repeats(chunk: Uint8Array): boolean {
+    return this.cache?.keepsResults === true && this.#kept.repeated.answer(chunk);
+  }
+
+  received(chunk: Uint8Array): boolean {
+    if (this.#transparent) this.out.send(this.primaryLink, chunk);
+    else if (this.replies.empty) this.followPrimary();
+    else this.replies.takeApart();
+    return this.#transparent;
+  }
+
+  begin(bytes: Uint8Array): void {
+    const { replies } = this;
+    this.#session.relayed = undefined;
+    replies.isSteady = false;
+    this.out.open(bytes);
+    if (!replies.empty) {
+      replies.takeApart(); // these bytes may use the portal of the request before them
+      return;
+    }
+    replies.isMidRequest = false;
+    this.unanswered.begin(!this.segment.isOpen);
+  }
+
+  flush(bytes: Uint8Array, from: number, to: number): void {
+    this.out.flush();
+    if (to === from) return;
+    const link = this.replies.nextToAnswer;
+    if (link !== undefined && link !== this.primaryLink) this.unanswered.add(bytes, from, to);
+  }
+
+  knowsByBeginning(type: number, bytes: Uint8Array, at: number, end: number): boolean | "wait" {
+    if (type === 0x64) return true; // CopyData
+    const { links, reading, probing } = this.copyIn;
+    if (reading || probing) return false; // COPY reads the message and fails
+    if (links.length === 0) return this.#extended.knowsByBeginning(type, bytes, at, end);
+    // The running statement may be a COPY, and its answer will show that.
+    this.waitDrained();
+    return "wait";
+  }
+
+  hasRest(end: number): boolean {
+    this.unanswered.spoil();
+    return this.out.beginMessage(end);
+  }
+
+  passRest(size: number, isLast: boolean): void {
+    this.out.passRest(size, isLast);
+  }
+
+  // ---------------------------------------------------------------- the client's messages
+
+  query(bytes: Uint8Array, at: number, end: number, isWhole: boolean): boolean {
+    return isWhole ? this.#queries.query(bytes, at, end) : this.#queries.begun(bytes, at, end);
+  }
+
+  parse(bytes: Uint8Array, at: number, end: number, isWhole: boolean): boolean {
+    const sent = isWhole ? this.#unit(bytes, at, end) : undefined;
+    return sent ?? this.#extended.parses.parse(bytes, at, end, isWhole);
+  }
+
+  bind(bytes: Uint8Array, at: number, end: number, isWhole: boolean): boolean {
+    const sent = isWhole ? this.#unit(bytes, at, end) : undefined;
+    return sent ?? this.#extended.bind(bytes, at, end);
+  }
+
+  /**
+   * Processes all messages of one statement together, if all up to its Sync have been received and that is
+   * possible. Undefined when it is not.
+   */
+  #unit(bytes: Uint8Array, at: number, end: number): boolean | undefined {
+    const way = this.cache?.keepsResults === true ? this.#kept : this.#extended.plain;
+    switch (way.unit(bytes, at)) {
+      case "sent":
+        this.#session.stream.skip(way.end - end);
+        if (way.end < bytes.length) this.replies.takeApart();
+        return true;
+      case "waits":
+        return this.waitDrained();
+      case "asks":
+        return false;
+      case "usual":
+        return undefined;
+    }
+  }
+
+  describe(bytes: Uint8Array, at: number, end: number): boolean {
+    return this.#extended.describe(bytes, at, end);
+  }
+
+  execute(bytes: Uint8Array, at: number, end: number): boolean {
+    return this.#extended.execute(bytes, at, end);
+  }
+
+  close(bytes: Uint8Array, at: number, end: number): boolean {
+    return this.#extended.close(bytes, at, end);
+  }
+
+  sync(_: Uint8Array, at: number, end: number): boolean {
+    if (!this.inTransaction) this.#extended.names.own?.clearPortals();
+    return sync(this, at, end);
+  }
+
+  flushMessage(_: Uint8Array, at: number, end: number): boolean {
+    return flush(this, at, end);
+  }
+
+  functionCall(_: Uint8Array, at: number, end: number): boolean {
+    return this.#queries.functionCall(at, end);
+  }
+
+  terminate(): boolean {
+    const { copyIn, replies } = this;
+    if (copyIn.links.length > 0) {
+      const mayBeOver = copyIn.mayBeOver && !replies.empty;
+      return mayBeOver ? this.waitDrained() : this.#session.leftInCopy();
+    }
+    this.#session.endLater({ kind: "terminate" });
+    this.#session.stream.leave();
+    this.segment.abandon();
+    if (replies.empty) this.#session.answered();
+    return true;
+  }
+
+  // ---------------------------------------------------------------- COPY
+
+  copyData(_: Uint8Array, at: number, end: number): void {
+    this.copyIn.pass(at, end);
+  }
+
+  copyEnd(_: Uint8Array, at: number, end: number): void {
+    this.copyIn.end(at, end);
+  }
+
+  misplaced(type: number, at: number, end: number): boolean {
+    return this.copyIn.misplaced(type, at, end);
+  }
+
+  noteCopy(due: DueResponse, facts: StatementFacts, links: readonly NodeLink[]): void {
+    if (mayReadCopyData(facts)) this.copyIn.expect(due, links, mayHoldSeveral(facts));
+  }
+
+  // ---------------------------------------------------------------- waiting
+
+  waitDrained(): false {
+    this.segment.flushDue(); // else the server would keep its answers
+    return false;
+  }
+
+  dropStalled(): void {
+    this.#session.stream.dropStalled();
+  }
+
+  keepHere(): void {
+    this.unanswered.spoil();
+  }
+
+  /**
+   * Repeats on another node the requests that only this standby was to answer, if the client has received no
+   * part of the answers. Returns whether that will happen when `Replies.proceed` is called.
+   */
+  askAnother(link: NodeLink): boolean {
+    const { replies } = this;
+    const { stream } = this.#session;
+    if (replies.isMidRequest || !replies.isOnlyDueFrom(link)) return false;
+    if (this.inTransaction || link.status !== IDLE || stream.isMidMessage) return false;
+    const bytes = this.unanswered.last(replies.requestsOf(link));
+    if (bytes === undefined || bytes.length === 0) return false;
+    replies.forget(link);
+    stream.readAgain(bytes);
+    return true;
+  }
+
+  refuseWaiting(type: number, error: Uint8Array): boolean {
+    const mayWait = this.primaryLink.lost || this.nodes.areShared;
+    if (type === 0x53 || !this.replies.empty || !mayWait) return false;
+    this.dropStalled();
+    if (type === 0x51 || type === 0x46) this.#queries.refuse(error);
+    else this.#extended.ownRequests.refuse(error);
+    return true;
+  }
+
+  /** All answers have come, so the waiting message is read again. */
+  drained(): void {
+    this.cache?.drained();
+    this.nodes.drained();
+    this.#extended.parses.drained();
+    this.copyIn.drained();
+    this.#leaving.drop();
+    if (this.ended) return;
+    this.#extended.places.freeOwnNames();
+    if (this.#session.stream.waitingType === undefined) this.segment.releaseLocks();
+    this.followPrimary();
+    if (!this.inTransaction) this.transactions.endElsewhere();
+    if (this.replies.empty) this.#session.answered();
+  }
+
+  resume(): void {
+    if (!this.ended) runInOwnGuard(this.ports, () => this.#session.stream.goOn());
+  }
+
+  /** Changes to the new primary, between transactions. */
+  followPrimary(): void {
+    const { primary } = this.router;
+    const from = this.primaryLink;
+    if (primary === undefined || primary === from.id || this.inTransaction) return;
+    const link = this.replies.links[primary];
+    if (link === undefined || link.lost || (from.lost && from.inSegment)) return;
+    if (from.lost) this.replies.drop(from);
+    this.#writesGoTo(link);
+  }
+
+  #writesGoTo(link: NodeLink): void {
+    const from = this.primaryLink;
+    this.replies.primaryLink = link;
+    this.ports.primaryMoved(from, link);
+  }
+
+  // ---------------------------------------------------------------- what the nodes say
+
+  fromNode(link: NodeLink, chunk: Uint8Array): void {
+    if (this.#transparent) {
+      this.replies.toClient(chunk);
+      return;
+    }
+    this.replies.receive(link, chunk);
+    if (!this.replies.isSteady) this.nodes.unbegun?.heard();
+  }
+
+  settled(due: DueResponse): void {
+    this.#answers.settled(due);
+  }
+
+  failed(due: DueResponse, link: NodeLink, frame: Uint8Array): boolean {
+    return this.#answers.failed(due, link, frame);
+  }
+
+  noteLeft(facts: StatementFacts): void {
+    this.#session.noteLeft(facts);
+  }
+
+  takenApart(): void {
+    this.#extended.plain.takenApart();
+  }
+
+  answeredPlainly(): void {
+    this.#extended.plain.answered();
+  }
+
+  succeededPlainly(facts: StatementFacts, links: readonly NodeLink[]): void {
+    this.#answers.succeededPlainly(facts, links);
+  }
+
+  diverged(link: NodeLink, hasFailed: boolean): void {
+    this.#leaving.diverged(link);
+    if (hasFailed) this.#losses.diverged(link);
+  }
+
+  leavesNothing(due: DueResponse): boolean {
+    return leavesNothing(due);
+  }
+
+  notBegun(link: NodeLink): void {
+    link.status = IN_TRANSACTION; // the client has been told that its BEGIN has succeeded
+    this.nodeLost(link, NOT_BEGUN);
+  }
+
+  retire(link: NodeLink, atLeisure: boolean): void {
+    this.replies.isSteady = false;
+    this.#leaving.retire(link, atLeisure);
+  }
+
+  broken(link: NodeLink): void {
+    const why = "invalid message length from backend";
+    // After invalid bytes pgpool cannot know what the server has done. So it cannot answer in its place.
+    if (link === this.primaryLink) this.#losses.end(link, why, link.fatal);
+    else this.#session.nodeLost(link, why);
+  }
+
+  farewell(link: NodeLink, frame: Uint8Array): boolean {
+    if (this.#transparent) return false;
+    this.#losses.farewell(link, frame);
+    return true;
+  }
+
+  unasked(link: NodeLink): boolean {
+    return link === this.primaryLink && link.fatal;
+  }
+
+  parameterStatus(link: NodeLink, frame: Uint8Array): boolean {
+    this.ports.parameterStatus(link, frame);
+    this.cache?.parameterChanged(link);
+    if (link !== this.primaryLink) return false;
+    this.#session.noteParameter(frame);
+    return true;
+  }
+
+  notified(link: NodeLink): void {
+    // The client may look for the change of which the notification tells.
+    if (link === this.primaryLink) this.cache?.freshness?.sawPrimary();
+  }
+
+  copyBegan(due: DueResponse): void {
+    if (this.copyIn.began(due)) this.#session.stream.goOn();
+  }
+
+  // ---------------------------------------------------------------- nodes that come and go
+
+  nodeLost(link: NodeLink, message: string): void {
+    if (!this.ended) this.#losses.lost(link, message);
+  }
+
+  verdict(link: NodeLink, isAlive: boolean): void {
+    this.#losses.verdict(link, isAlive);
+  }
+
+  nodesChanged(): void {
+    const { stream } = this.#session;
+    if (!this.replies.empty) this.replies.isSteady = false; // `drained` must follow the answer
+    if (this.ended || !this.replies.empty || stream.isReading) return;
+    this.followPrimary();
+    stream.goOn();
+    if (!stream.isBusy) this.nodes.unbegun?.nodesChanged();
+  }
+
+  /** Only allowed between transactions when no answer is expected. */
+  adopt(id: NodeLink["id"], sink: ByteSink): NodeLink {
+    const before = this.replies.links[id];
+    if (before !== undefined) this.replies.drop(before);
+    const link = this.replies.attach(id, sink);
+    this.router.regained(id);
+    this.cache?.connected(link);
+    if (before === this.primaryLink) this.#writesGoTo(link);
+    return link;
+  }
+
+  released(link: NodeLink): boolean {
+    link.touched = false;
+    if (link.fatal) this.#losses.released(link);
+    return this.#extended.released(link);
+  }
+
+  hasNothing(link: NodeLink): void {
+    this.router.statements.moveAway(link);
+  }
+
+  queried(link: NodeLink): void {
+    this.#extended.queried(link);
+  }
+
+  // ---------------------------------------------------------------- the session
+
+  clientDrained(): void {
+    this.replies.clientDrained();
+  }
+
+  nodeDrained(): void {
+    this.#session.stream.nodeDrained();
+  }
+
+  aside(frame: Uint8Array): void {
+    this.replies.aside(frame);
+  }
+
+  violation(message: string): true {
+    return this.#session.violation(message);
+  }
+
+  leave(error: Uint8Array | undefined): boolean {
+    if (error !== undefined && !this.replies.midMessage) this.replies.toClient(error);
+    return true;
+  }
+
+  finished(): void {
+    this.cache?.ended();
+    this.out.flush();
+  }
+}

@@ -1,0 +1,80 @@
+/** Closes connections that the session no longer needs, as soon as no answer is due on them. */
+import type { Leaves } from "../../../core/sql/facts.ts";
+import { type DueResponse, IDLE, type NodeLink } from "../due_response.ts";
+import type { SessionContext } from "../ports.ts";
+import { Prepared } from "../statements/statements.ts";
+import { factsOf } from "./emulated_server.ts";
+
+interface Session extends SessionContext {
+  readonly left: Leaves;
+  nodeLost(link: NodeLink, why: string): void;
+  nodeDrained(): void;
+}
+
+export const DIVERGED = "its answer differs from the main node's";
+
+/** Whether a node keeps nothing of this message when its transaction has ended, so that it need not leave. */
+export function leavesNothing(due: DueResponse): boolean {
+  const { kind, subject } = due;
+  if (kind === "Parse" && !(subject instanceof Prepared && subject.name === "")) return false;
+  return kind === "Sync" || factsOf(due)?.isPlain === true;
+}
+
+type Leaving = { readonly link: NodeLink; readonly why: string; readonly atLeisure?: boolean };
+
+export class LeavingNodes {
+  readonly #session: Session;
+  readonly #leaving: Leaving[] = [];
+
+  constructor(session: Session) {
+    this.#session = session;
+  }
+
+  /** The node failed where the main node did not, so later reads there could differ. */
+  diverged(link: NodeLink): void {
+    this.#leaving.push({ link, why: DIVERGED });
+  }
+
+  /** An operator has detached a node, which may finish what it is doing for this session. */
+  retire(link: NodeLink, atLeisure: boolean): void {
+    const why = "the node was detached";
+    const isFree = link.queue.size === 0 && !link.inSegment;
+    const isPrimary = link === this.#session.primaryLink;
+    const mayGo = atLeisure ? isFree && this.#isDoneWith(link) : isFree || isPrimary;
+    if (mayGo) this.#session.nodeLost(link, why);
+    else if (!this.#leaving.some((each) => each.link === link)) {
+      this.#leaving.push({ link, why, atLeisure });
+    }
+  }
+
+  /**
+   * Whether the session has neither a transaction on the node nor anything else that only this node has.
+   */
+  #isDoneWith(link: NodeLink): boolean {
+    const { primaryLink, left } = this.#session;
+    const hasMore = left === "state" || link.unexamined === "committed";
+    return link.status === IDLE && (link !== primaryLink || !hasMore);
+  }
+
+  /** All answers have come. */
+  drop(): void {
+    if (this.#leaving.length === 0) return;
+    const session = this.#session;
+    for (const leaving of this.#leaving.splice(0)) {
+      const { link, why, atLeisure = false } = leaving;
+      if (session.replies.links[link.id] !== link) continue;
+      if (atLeisure && !this.#isDoneWith(link)) {
+        this.#leaving.push(leaving);
+        continue;
+      }
+      if (link === session.primaryLink) {
+        session.nodeLost(link, why);
+        continue;
+      }
+      session.replies.drop(link);
+      session.router.lost(link.id);
+      session.ports.dropped(link, why);
+    }
+    session.nodeDrained(); // one of these nodes may have been the one that accepted no more bytes
+  }
+}

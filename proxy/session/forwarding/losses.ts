@@ -1,0 +1,187 @@
+/**
+ * Handles lost connections of a session. A standby that is not answering anything is not used any more. A
+ * read that it was answering is sent to another node if the server was shut down. Otherwise the read fails
+ * with an error, as it may have crashed the server. When the primary is lost, `LostServer` answers the
+ * running statements and the rest of the transaction. The session then continues on the next primary,
+ * unless more was lost than the transaction.
+ */
+import { emptyMap, ownMap } from "../../../core/shared_empty.ts";
+import type { Leaves } from "../../../core/sql/facts.ts";
+import { IN_TRANSACTION, type NodeLink, nobody } from "../due_response.ts";
+import type { SessionContext, SessionEnd } from "../ports.ts";
+import type { Lost } from "./due_order.ts";
+import { DIVERGED } from "./leaving_nodes.ts";
+import { connectionLost, LostServer } from "./lost_server.ts";
+
+/** The session whose connections are lost. */
+export interface LosingSession extends SessionContext {
+  readonly ended: boolean;
+  /** What the session has left on the primary alone. */
+  readonly left: Leaves;
+  /**
+   * Sends the requests that only this standby was answering to another node, if the client has received no
+   * part of the answers. Returns whether they will be sent at the next `Replies.proceed`.
+   */
+  askAnother(link: NodeLink): boolean;
+  nodeDrained(): void;
+  nodesChanged(): void;
+}
+
+interface SessionOwner {
+  finish(end: SessionEnd): void;
+}
+
+export class Losses {
+  readonly #session: LosingSession;
+  readonly #owner: SessionOwner;
+  /** The last errors of servers that have closed their connections. */
+  #farewells: Map<NodeLink, Uint8Array> = emptyMap;
+  /**
+   * Standbys that have announced the end of their connection, with the error message. It is not known yet
+   * whether the server goes down.
+   */
+  #judged: Map<NodeLink, string> = emptyMap;
+  #lostServer: LostServer | undefined;
+
+  constructor(session: LosingSession, owner: SessionOwner) {
+    this.#session = session;
+    this.#owner = owner;
+  }
+
+  /** Whether it is still open if one of these servers goes down or only this session was terminated. */
+  areJudged(links: readonly NodeLink[]): boolean {
+    return this.#judged.size > 0 && links.some((link) => this.#judged.has(link));
+  }
+
+  /**
+   * The server has announced the end of the connection. Soon it is known whether the server goes down or an
+   * administrator has terminated only this session.
+   */
+  farewell(link: NodeLink, frame: Uint8Array): void {
+    this.#farewells = ownMap(this.#farewells);
+    this.#farewells.set(link, frame.slice());
+  }
+
+  /** The session does not need the connection any more that the server is ending. It will get another one. */
+  released(link: NodeLink): void {
+    this.#farewells.delete(link);
+    link.connection = "sound";
+  }
+
+  lost(link: NodeLink, message: string): void {
+    const session = this.#session;
+    if (link.isMidMessage) {
+      // The client has received a part of a message whose rest will not come. So no error can reach it.
+      session.ports.dropped(link, message);
+      this.#owner.finish({ kind: "broken", why: message });
+      return;
+    }
+    if (link === session.primaryLink) {
+      this.#primaryLost(link, message);
+      return;
+    }
+    if (this.#judged.has(link)) {
+      this.#leaveOut(link, message);
+      return;
+    }
+    session.router.lost(link.id);
+    session.ports.dropped(link, message);
+    session.nodeDrained(); // the lost node may be the one that was too slow
+    if (this.#farewells.has(link)) {
+      session.replies.replace(link, nobody);
+      this.#judged = ownMap(this.#judged);
+      this.#judged.set(link, message);
+      session.ports.saidGoodbye(link);
+    } else this.#leaveOut(link, message);
+  }
+
+  /** The session continues without this standby. */
+  #leaveOut(link: NodeLink, message: string): void {
+    this.#judged.delete(link);
+    const saidGoodbye = this.#farewells.delete(link);
+    const { replies } = this.#session;
+    if (saidGoodbye && this.#session.askAnother(link)) {
+      replies.proceed();
+      return;
+    }
+    const hadSnapshot = this.#session.router.snapshotNode === link.id;
+    const lost = replies.drop(link, connectionLost("ERROR", link, message));
+    if (lost !== "none" || hadSnapshot) this.#failTransaction(lost);
+    replies.proceed();
+    this.#session.nodes.unbegun?.heard();
+    this.#session.nodesChanged();
+  }
+
+  /** The node has failed where the primary has not. The client's reads that it was sent behind that fail. */
+  diverged(link: NodeLink): void {
+    const error = connectionLost("ERROR", link, DIVERGED);
+    const lost = this.#session.replies.distrust(link, error);
+    if (lost !== "none") this.#failTransaction(lost);
+  }
+
+  /** A part of the transaction is lost, so it fails. */
+  #failTransaction(lost: Lost): void {
+    const { primaryLink, router, segment } = this.#session;
+    if (lost === "open") segment.discarding = true;
+    // The BEGIN may not have been answered yet.
+    if (primaryLink.status === IN_TRANSACTION || router.session.status === "T")
+      this.#session.transactions.failOnPrimary();
+  }
+
+  #primaryLost(link: NodeLink, message: string): void {
+    if (link.lost) return;
+    const session = this.#session;
+    session.cache?.abandoned();
+    session.router.lost(link.id);
+    session.ports.dropped(link, message);
+    const saidGoodbye = this.#farewells.has(link);
+    const told = link.fatal && !saidGoodbye;
+    if (told || session.left === "state" || link.unexamined === "committed") {
+      this.end(link, message, told);
+      return;
+    }
+    const lostServer = new LostServer({
+      link,
+      why: message,
+      deliver: (bytes) => this.#heardInstead(link, bytes),
+      soon: (task) => session.ports.soon(task),
+    });
+    session.replies.replace(link, lostServer);
+    this.#lostServer = lostServer;
+    session.nodeDrained(); // the lost node may be the one that was too slow
+    if (saidGoodbye) session.ports.saidGoodbye(link);
+    else lostServer.begin();
+  }
+
+  #heardInstead(link: NodeLink, bytes: Uint8Array): void {
+    if (this.#session.ended) return;
+    if (link.isMidMessage) {
+      this.#owner.finish({ kind: "broken", why: "lost in the middle of a message" });
+      return;
+    }
+    this.#session.replies.receiveInstead(link, bytes);
+    this.#session.nodes.unbegun?.heard();
+  }
+
+  /**
+   * Ends the session, which cannot continue without this node. `told`: the client has received the reason.
+   */
+  end(link: NodeLink, message: string, told: boolean): void {
+    const { replies } = this.#session;
+    if (!told && !replies.midMessage) {
+      replies.toClient(this.#farewells.get(link) ?? connectionLost("FATAL", link, message));
+    }
+    this.#owner.finish({ kind: "broken", why: message });
+  }
+
+  /**
+   * The result of the check: when the server is still running, only this session was terminated, and ends.
+   */
+  verdict(link: NodeLink, isAlive: boolean): void {
+    const lostStandby = this.#judged.get(link);
+    if (isAlive) this.end(link, "terminated by an administrator", false);
+    else if (lostStandby !== undefined) this.#leaveOut(link, lostStandby);
+    else if (link === this.#session.primaryLink) this.#lostServer?.begin();
+    this.#farewells.delete(link);
+  }
+}

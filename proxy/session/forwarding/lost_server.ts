@@ -1,0 +1,143 @@
+/**
+ * Replaces the lost primary of a session. It answers the running statements and the rest of the lost
+ * transaction like PostgreSQL in a failed transaction. So the client learns what was lost. The session then
+ * continues on another server, when nothing else was lost with the old one.
+ */
+import { commandComplete, errorResponse, readyForQuery } from "../../../core/wire/backend.ts";
+import { type DueResponse, endsRequest, IDLE, type NodeLink } from "../due_response.ts";
+import { transactionFailed } from "../messages.ts";
+import { commitOf, endAlone } from "../transaction_ends.ts";
+import { acceptanceOf, EmulatedServer, type EmulationOptions, factsOf } from "./emulated_server.ts";
+import { isAsking } from "./questions.ts";
+
+const rolledBack = commandComplete("ROLLBACK");
+
+/** The error for a client whose connection to a server was lost. */
+export function connectionLost(
+  severity: "ERROR" | "FATAL",
+  link: NodeLink,
+  detail: string,
+  hint?: string,
+): Uint8Array {
+  const message = `unable to read data from DB node ${link.id}`;
+  return errorResponse({ severity, code: "57P01", message, detail, hint });
+}
+
+const unknownOutcome = "It may have been executed all the same: look before you repeat it.";
+
+export class LostServer extends EmulatedServer {
+  readonly #why: string;
+  /** Whether a transaction was open that the client has not ended yet. Undefined until the first answer. */
+  #inTransaction: boolean | undefined;
+  /** The server has answered a part of a segment, which only its Sync would have committed. */
+  #halfDone: boolean;
+  /**
+   * `waiting`: no answer may be given yet. `untold`: the client has not received the error about the lost
+   * connection. `told`: it has.
+   */
+  #state: "waiting" | "untold" | "told" = "waiting";
+
+  /** No answer is given before `begin`. */
+  constructor(options: EmulationOptions & { readonly why: string }) {
+    super(options);
+    this.#why = options.why;
+    this.#halfDone = options.link.inSegment;
+  }
+
+  begin(): void {
+    if (this.#state === "waiting") this.#state = "untold";
+    this.schedule();
+  }
+
+  protected answerTo(due: DueResponse): Uint8Array | undefined {
+    if (this.#state === "waiting") return undefined;
+    this.#inTransaction ??= this.link.status !== IDLE;
+    return this.#answer(due);
+  }
+
+  #answer(due: DueResponse): Uint8Array {
+    switch (due.kind) {
+      case "Query":
+      case "FunctionCall":
+        return Buffer.concat([this.#execute(due), this.#ready()]);
+      case "Sync":
+        return this.#sync(due);
+      case "Execute":
+        return this.#execute(due);
+      case "Parse":
+      case "Bind":
+      case "Describe":
+        return this.#fails(due) ? this.#failure(due) : acceptanceOf(due);
+      case "Close":
+        return due.interrupted && this.#fails(due) ? this.#failure(due) : acceptanceOf(due);
+    }
+  }
+
+  /** The work since the last Sync is lost, although each message was answered. */
+  #sync(due: DueResponse): Uint8Array {
+    const unheard = this.#inTransaction && this.#state === "untold";
+    const fails = due.interrupted || this.#halfDone || unheard;
+    const isHeard = due.shows !== "nothing";
+    return fails && isHeard && !this.link.skipping
+      ? Buffer.concat([this.#failure(due), this.#ready()])
+      : this.#ready();
+  }
+
+  #ready(): Uint8Array {
+    this.#halfDone = false;
+    return readyForQuery(this.#inTransaction ? "E" : "I");
+  }
+
+  #execute(due: DueResponse): Uint8Array {
+    const fails = this.#fails(due);
+    const answer = fails ? this.#failure(due) : rolledBack;
+    if (endingOf(due) !== undefined) this.#inTransaction = false;
+    return answer;
+  }
+
+  /**
+   * Whether the statement fails. ROLLBACK of a lost transaction succeeds, and so does COMMIT (as a
+   * rollback) when the client knows of the loss.
+   */
+  #fails(due: DueResponse): boolean {
+    // The client does not see errors of pgpool's own messages. After such an error the client's following
+    // messages would be skipped.
+    if (due.shows === "nothing") return false;
+    // A lost question of pgpool costs the client nothing. It is put to the next server.
+    if (isAsking(due.subject) && !this.#inTransaction && !this.#halfDone) return false;
+    if (due.interrupted) return true;
+    const ending = endingOf(due);
+    return ending === undefined || (ending === "commit" && this.#state === "untold");
+  }
+
+  #failure(due: DueResponse): Uint8Array {
+    if (this.#state === "told" && !due.interrupted) return transactionFailed;
+    this.#state = "told";
+    const hint = due.interrupted && this.#mayBeDone() ? unknownOutcome : undefined;
+    return connectionLost("ERROR", this.link, this.#why, hint);
+  }
+
+  /** Whether the server may have committed this message, or one that will be skipped with it. */
+  #mayBeDone(): boolean {
+    if (!this.#inTransaction) return true;
+    const { queue } = this.link;
+    for (let i = 0; i < queue.size; i++) {
+      const due = queue.at(i);
+      if (!due?.interrupted) return false;
+      if (mayCommit(due)) return true;
+      if (endsRequest(due)) return false;
+    }
+    return false;
+  }
+}
+
+/** How the statement ends the transaction, if it does only that. */
+function endingOf(due: DueResponse): "commit" | "rollback" | undefined {
+  const facts = factsOf(due);
+  return facts && endAlone(facts);
+}
+
+function mayCommit(due: DueResponse): boolean {
+  const facts = factsOf(due);
+  return facts !== undefined && commitOf(facts) === "may";
+}

@@ -1,0 +1,160 @@
+/**
+ * Says which nodes get a message, whose answer the client sees, and whether the message may be sent while
+ * earlier answers are still due.
+ */
+import type { NodeId } from "../../../core/cluster/state.ts";
+import { FAILED, IDLE, type NodeLink } from "../due_response.ts";
+import type { Replies } from "./replies.ts";
+import type { Need, UnbegunNodes } from "./unbegun_nodes.ts";
+
+interface Ports {
+  primaryNeeded(): void;
+  readonly leases?: { hold(links: readonly NodeLink[]): boolean } | undefined;
+}
+
+interface Judged {
+  /** Whether one of these nodes may be lost, which is being checked. */
+  areJudged(links: readonly NodeLink[]): boolean;
+}
+
+export class SessionNodes {
+  readonly #replies: Replies;
+  readonly #ports: Ports;
+  readonly #losses: Judged;
+  /** The messages that must wait until all answers have come. */
+  #held: "nothing" | "statements" | "all" = "nothing";
+  /** Lists with one node, which are created once, so that the usual case allocates nothing. */
+  readonly #alones: (readonly NodeLink[] | undefined)[] = [];
+  /** Is created with the first transaction that need not begin on all nodes at once. */
+  unbegun: UnbegunNodes | undefined;
+
+  constructor(replies: Replies, ports: Ports, losses: Judged) {
+    this.#replies = replies;
+    this.#ports = ports;
+    this.#losses = losses;
+  }
+
+  // ---------------------------------------------------------------- who
+
+  get primaryLink(): NodeLink {
+    return this.#replies.primaryLink;
+  }
+
+  linksOf(nodes: readonly NodeId[]): readonly NodeLink[] {
+    const { links } = this.#replies;
+    const only = nodes[0];
+    if (nodes.length === 1 && only !== undefined) return this.only(links[only] ?? this.primaryLink);
+    const found = nodes.map((id) => links[id]).filter((link) => link !== undefined);
+    return found.length === 0 ? this.write : found;
+  }
+
+  only(link: NodeLink): readonly NodeLink[] {
+    const known = this.#alones[link.id];
+    if (known !== undefined && known[0] === link) return known;
+    const alone = [link];
+    this.#alones[link.id] = alone;
+    return alone;
+  }
+
+  /** The list that has only the node for writes. */
+  get write(): readonly NodeLink[] {
+    return this.only(this.primaryLink);
+  }
+
+  /**
+   * The nodes of `links` to which the session still has a connection; the node for writes if there is none.
+   */
+  alive(links: readonly NodeLink[]): readonly NodeLink[] {
+    const known = this.#replies.links;
+    const first = links[0];
+    if (links.length === 1 && first !== undefined && known[first.id] === first) return links;
+    const alive = links.filter((link) => known[link.id] === link);
+    return alive.length === 0 ? this.write : alive;
+  }
+
+  /** Whether the session still has this connection, and its server would answer a question now. */
+  canAsk(link: NodeLink): boolean {
+    const isOwn = this.#replies.links[link.id] === link && !link.lost;
+    return isOwn && !link.skipping && link.status !== FAILED;
+  }
+
+  /** The node among `links` whose answers the client sees. */
+  mainOf(links: readonly NodeLink[]): NodeLink {
+    if (links.includes(this.primaryLink)) return this.primaryLink;
+    return links[0] ?? this.primaryLink;
+  }
+
+  /** The nodes among `links` that do what they are sent. On others the transaction has not begun. */
+  begun(links: readonly NodeLink[]): readonly NodeLink[] {
+    return this.unbegun?.begun(links) ?? links;
+  }
+
+  /** Calls `note` for each of these nodes when it receives a message: now, or when the transaction begins there. */
+  note(links: readonly NodeLink[], note: (link: NodeLink) => void): void {
+    for (const link of links) if (this.unbegun?.notesLater(link, note) !== true) note(link);
+  }
+
+  // ---------------------------------------------------------------- when
+
+  /** Other clients use the connections too. */
+  get areShared(): boolean {
+    return this.#ports.leases !== undefined;
+  }
+
+  /**
+   * Whether a message for `links` may be sent now. `main` is the node whose answer the client sees. `need` says
+   * whether a node must have begun the transaction for it.
+   */
+  mayFollow(links: readonly NodeLink[], main: NodeLink, need?: Need): boolean {
+    const { primaryLink } = this;
+    if (primaryLink.lost && this.#needsPrimary(links)) return false;
+    if (this.#losses.areJudged(links)) return false;
+    const replies = this.#replies;
+    if (replies.empty) {
+      if (this.unbegun !== undefined) return this.unbegun.mayGo(links, main, need);
+      return this.#ports.leases?.hold(links) ?? true;
+    }
+    if (this.#held !== "nothing") return false;
+    if (this.unbegun?.mayRunOutside(links, need) === true) return false;
+    if (typeof need === "object" && replies.unansweredBegin?.admits(need, links)) return true;
+    replies.unansweredBegin = undefined;
+    if (this.unbegun?.mayFollow(links, need) === false) return false;
+    // A read on a standby must not continue when the transaction has failed on the primary.
+    const isTogether = main === primaryLink || main.status === primaryLink.status;
+    if (links.length === 1 && replies.isOnlyDueFrom(main)) return isTogether;
+    return links.length > 1 && replies.isOnlyDueFromAll(links);
+  }
+
+  /**
+   * Like `mayFollow`, for a Sync. It also ends a request behind which no other statement may be sent yet.
+   */
+  maySync(links: readonly NodeLink[], main: NodeLink): boolean {
+    const held = this.#held;
+    if (held !== "all" && this.#replies.unansweredBegin !== undefined) return true;
+    if (held === "statements") this.#held = "nothing";
+    const mayGo = this.mayFollow(links, main, "nothing");
+    if (held === "statements") this.#held = held;
+    return mayGo;
+  }
+
+  /**
+   * Whether the message must wait for the next primary, as the old one is lost and the message is not part
+   * of its lost transaction.
+   */
+  #needsPrimary(links: readonly NodeLink[]): boolean {
+    const lost = this.primaryLink;
+    if (lost.status !== IDLE || lost.inSegment || !links.includes(lost)) return false;
+    if (this.#replies.empty) this.#ports.primaryNeeded();
+    return true;
+  }
+
+  /** Lets no message follow until all answers have come, except the Sync of the same request. */
+  holdNext(what: "statements" | "all" = "statements"): void {
+    if (this.#held !== "all") this.#held = what;
+  }
+
+  /** All answers have come. */
+  drained(): void {
+    this.#held = "nothing";
+  }
+}

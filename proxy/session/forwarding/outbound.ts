@@ -1,0 +1,133 @@
+/**
+ * Sends client messages to the servers. Messages that follow each other in one received chunk and go to the
+ * same node are sent in one write, without a copy.
+ */
+import type { NodeLink } from "../due_response.ts";
+
+const noLinks: readonly NodeLink[] = [];
+
+interface Client {
+  readonly stream: {
+    /** A node accepts bytes more slowly than the client sends them. */
+    pauseForNodes(): void;
+  };
+}
+
+export class Outbound {
+  #chunk: Uint8Array = new Uint8Array(0);
+  #link: NodeLink | undefined;
+  #from = 0;
+  #to = 0;
+  /** Bytes for the same node that must be sent before those of the chunk. */
+  readonly #before: Uint8Array[] = [];
+  readonly #client: Client;
+
+  constructor(client: Client) {
+    this.#client = client;
+  }
+
+  /** Sets the chunk to which the positions in `pass` refer. */
+  open(chunk: Uint8Array): void {
+    this.#chunk = chunk;
+    this.#link = undefined;
+    this.#severalTo = 0;
+  }
+
+  /** Sends bytes [from, to) of the chunk to one node at the next `flush`. */
+  pass(link: NodeLink, from: number, to: number): void {
+    if (this.#link === link && this.#to === from) {
+      this.#to = to;
+      return;
+    }
+    this.flush();
+    this.#link = link;
+    this.#from = from;
+    this.#to = to;
+  }
+
+  /** Sends `bytes` in place of the chunk's bytes up to `to`, in one write with the bytes around them. */
+  put(links: readonly NodeLink[], bytes: Uint8Array, to: number): void {
+    const only = links[0];
+    if (links.length > 1 || only === undefined) {
+      this.flush();
+      for (const link of links) this.#write(link, bytes);
+      this.#several = links;
+      this.#severalTo = to;
+      return;
+    }
+    if (this.#link !== only) this.flush();
+    else if (this.#to > this.#from) this.#before.push(this.#chunk.subarray(this.#from, this.#to));
+    this.#link = only;
+    this.#before.push(bytes);
+    this.#from = this.#to = to;
+  }
+
+  passAll(links: readonly NodeLink[], from: number, to: number): void {
+    const only = links[0];
+    if (links.length === 1 && only !== undefined) {
+      this.pass(only, from, to);
+      return;
+    }
+    this.flush();
+    const bytes = this.#chunk.subarray(from, to);
+    for (const link of links) this.#write(link, bytes);
+    this.#several = links;
+    this.#severalTo = to;
+  }
+  /** The nodes that were sent the same bytes last, and the end of these bytes. */
+  #several: readonly NodeLink[] = noLinks;
+  #severalTo = 0;
+
+  /**
+   * The last passed bytes, up to `to`, are the beginning of a message. Until its end its receivers
+   * must get nothing else. Returns whether there is one.
+   */
+  beginMessage(to: number): boolean {
+    if (this.#link !== undefined && this.#to === to) this.#reading = [this.#link];
+    else this.#reading = this.#severalTo === to ? this.#several : noLinks;
+    return this.#reading.length > 0;
+  }
+  /** Nodes that have received a part of a message. */
+  #reading: readonly NodeLink[] = noLinks;
+  readonly #held: { readonly link: NodeLink; readonly bytes: Uint8Array }[] = [];
+
+  /** The first `size` bytes of the chunk continue this message. */
+  passRest(size: number, isLast: boolean): void {
+    this.passAll(this.#reading, 0, size);
+    if (isLast) this.#endMessage();
+  }
+
+  #endMessage(): void {
+    this.#reading = noLinks;
+    for (const { link, bytes } of this.#held.splice(0)) this.send(link, bytes);
+  }
+
+  /** Sends pgpool's own bytes to a node, behind the bytes that were passed before. */
+  send(link: NodeLink, bytes: Uint8Array): void {
+    if (this.#reading.length > 0 && this.#reading.includes(link)) {
+      this.#held.push({ link, bytes });
+      return;
+    }
+    this.flush();
+    this.#write(link, bytes);
+  }
+
+  flush(): void {
+    const link = this.#link;
+    if (link === undefined) return;
+    this.#link = undefined;
+    const whole = this.#from === 0 && this.#to === this.#chunk.length;
+    const bytes = whole ? this.#chunk : this.#chunk.subarray(this.#from, this.#to);
+    if (this.#before.length === 0) {
+      this.#write(link, bytes);
+      return;
+    }
+    this.#before.push(bytes);
+    this.#write(link, Buffer.concat(this.#before.splice(0)));
+  }
+
+  #write(link: NodeLink, bytes: Uint8Array): void {
+    link.touched = true;
+    if (!link.sink.send(bytes)) this.#client.stream.pauseForNodes();
+  }
+}

@@ -1,0 +1,71 @@
+/**
+ * Answers messages of the extended protocol about statements of pgpool's own. It waits until no other
+ * answer is due, so that the order is right.
+ */
+
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { frameOf } from "../../../core/wire/frame.ts";
+import { parseComplete } from "../messages.ts";
+import type { OwnAnswers } from "../own_answers.ts";
+import type { SessionContext } from "../ports.ts";
+import type { Questions } from "./questions.ts";
+
+export class OwnRequests {
+  readonly #session: SessionContext;
+  readonly #own: OwnAnswers;
+  readonly #questions: Questions;
+
+  constructor(session: SessionContext, own: OwnAnswers, questions: Questions) {
+    this.#session = session;
+    this.#own = own;
+    this.#questions = questions;
+  }
+
+  parse(name: string, facts: StatementFacts, sql: string): boolean {
+    const { replies, transactions } = this.#session;
+    if (!replies.empty) return this.#session.waitDrained();
+    const error = this.#own.parse(name, sql, facts, transactions.isShownFailed);
+    if (error !== undefined) return this.refuse(error);
+    this.#tell(parseComplete);
+    return true;
+  }
+
+  /** Handles a Bind, Describe, Execute or Close of such a statement or portal. */
+  message(bytes: Uint8Array, at: number, end: number): boolean {
+    const session = this.#session;
+    const { replies, transactions } = session;
+    if (!replies.empty) return session.waitDrained();
+    const answer = this.#own.answer(frameOf(bytes.slice(at, end)), transactions.isShownFailed);
+    switch (answer.kind) {
+      case "ask":
+        return this.#questions.first(answer, "extended", false);
+      case "error":
+        return this.refuse(answer.response);
+      case "broken":
+        return session.violation(answer.why);
+      case "done":
+        this.#tell(answer.bytes);
+        return true;
+    }
+  }
+
+  /** Sends the client a part of the answer to its request. */
+  #tell(bytes: Uint8Array): void {
+    const { replies } = this.#session;
+    replies.isMidRequest = true;
+    replies.toClient(bytes);
+  }
+
+  /** Answers a Describe of a statement whose description is known. */
+  describe(known: Uint8Array): boolean {
+    if (!this.#session.replies.empty) return this.#session.waitDrained();
+    this.#tell(known);
+    return true;
+  }
+
+  /** Answers the message with this error, and undoes the work of its segment on all nodes. */
+  refuse(error: Uint8Array): boolean {
+    if (!this.#session.replies.empty) return this.#session.waitDrained();
+    return this.#session.segment.refuse(error);
+  }
+}

@@ -1,0 +1,243 @@
+/**
+ * Chooses the nodes for a statement or portal of the extended protocol. Usually routing decides; but a
+ * cursor, an open segment or a transaction can require other nodes.
+ */
+import type { RouteReason } from "../../../core/routing/reasons.ts";
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { literal } from "../../../core/sql/quoting.ts";
+import type { Protocol } from "../../routing/route.ts";
+import type { NodesRoute } from "../../routing/routes.ts";
+import { IDLE, type NodeLink } from "../due_response.ts";
+import { concernsAll, fetches, looksLate, takesSnapshot } from "../effects.ts";
+import type { Targets } from "../own_answers.ts";
+import type { SessionContext } from "../ports.ts";
+import type { ClientNames } from "../statements/client_names.ts";
+import type { StatementPlaces } from "../statements/statement_places.ts";
+import type { Portal, Prepared } from "../statements/statements.ts";
+import { endsTransaction } from "../transaction_ends.ts";
+import type { Questions } from "./questions.ts";
+
+type Bound = { readonly links: readonly NodeLink[]; readonly why: RouteReason };
+
+export class Placement {
+  readonly #session: SessionContext;
+  readonly #names: ClientNames;
+  readonly #places: StatementPlaces;
+  readonly #questions: Questions;
+  /** The reason for the result of the last `route`. */
+  why: RouteReason = "read";
+
+  constructor(
+    session: SessionContext,
+    names: ClientNames,
+    places: StatementPlaces,
+    questions: Questions,
+  ) {
+    this.#session = session;
+    this.#names = names;
+    this.#places = places;
+    this.#questions = questions;
+  }
+
+  /** The nodes with the cursor that the statement names; all that may have cursors or portals for CLOSE ALL. */
+  holdersFor({ cursor }: StatementFacts, protocol: Protocol): ReturnType<Placement["holdersOf"]> {
+    if (cursor === undefined) return undefined;
+    if (cursor !== "") return this.holdersOf(cursor, protocol);
+    const { replies, transactions, primaryLink, router } = this.#session;
+    if (!transactions.isOpen || transactions.isShownFailed) return undefined;
+    if (!replies.empty) return "wait";
+    const portals = [...this.#names.portals.values()].filter(({ isOpen }) => isOpen !== "no");
+    return replies.links.filter(
+      (link) =>
+        link !== undefined &&
+        (link === primaryLink ||
+          link.id === router.snapshotNode ||
+          portals.some(({ links }) => links.includes(link))),
+    ) as NodeLink[];
+  }
+
+  /**
+   * The nodes with the portal or cursor of this name. "wait": answers that are due, or the one to a question,
+   * will show whether it is still open.
+   */
+  holdersOf(portal: string, protocol: Protocol): readonly NodeLink[] | "wait" | undefined {
+    const { replies, router, nodes, segment, transactions } = this.#session;
+    if (portal === "" || transactions.isShownFailed) return undefined;
+    if (this.#names.cursors.has(portal)) {
+      const elsewhere = router.snapshotNode;
+      return elsewhere === undefined ? nodes.write : nodes.linksOf([elsewhere]);
+    }
+    const known = this.#names.portals.get(portal);
+    if (known === undefined || known.isOpen === "no") return undefined;
+    const isHere = known.segment === segment.number;
+    if (!isHere && !replies.empty) return "wait";
+    if (!isHere && !transactions.isOpen) return undefined;
+    const links = nodes.alive(known.links);
+    if (known.isOpen === "yes") return links;
+    this.#askWhetherOpen(known, nodes.mainOf(links), protocol);
+    return "wait";
+  }
+
+  #askWhetherOpen(portal: Portal, link: NodeLink, protocol: Protocol): void {
+    const sql = `SELECT pg_catalog.count(*) FROM pg_catalog.pg_cursors WHERE name = ${literal(portal.name)}`;
+    this.#questions.row(link, sql, protocol, (values) => {
+      portal.isOpen = values?.[0] === "0" ? "no" : "yes";
+    });
+  }
+
+  /** Whether a failed transaction has a portal of this name. */
+  isLeftOpen(portal: string): boolean {
+    if (portal === "" || !this.#session.transactions.hasFailed) return false;
+    const known = this.#names.portals.get(portal);
+    return known?.isOpen === "yes";
+  }
+
+  /** Undefined when the catalogs must be asked first. */
+  route(facts: StatementFacts, sql: string): readonly NodeLink[] | undefined {
+    const session = this.#session;
+    const { nodes } = session;
+    const holders = this.holdersFor(facts, "extended");
+    if (holders !== undefined) {
+      this.why = "cursor";
+      if (holders !== "wait") return holders;
+      session.waitDrained();
+      return undefined;
+    }
+    if (session.segment.staysOnPrimary && !concernsAll(facts)) {
+      this.why = "segment";
+      return this.#carried(facts, sql, nodes.write);
+    }
+    const route = session.router.decide(facts, sql, "extended");
+    switch (route.kind) {
+      case "ask":
+        this.#questions.first(route, "extended", takesSnapshot(facts, "Parse"));
+        return undefined;
+      case "proxy":
+        this.why = route.why === "show_pool" ? "read" : route.why;
+        return nodes.write;
+      case "nodes":
+        this.why = route.why;
+        return this.#carried(facts, sql, this.#inTransaction(facts, nodes.linksOf(route.nodes)));
+    }
+  }
+
+  /**
+   * Prepares on the chosen nodes what the statement executes. Undefined when answers must be waited for
+   * first.
+   */
+  #carried(
+    facts: StatementFacts,
+    sql: string,
+    links: readonly NodeLink[],
+  ): readonly NodeLink[] | undefined {
+    if (looksLate(facts) || this.#places.carry(facts, sql, "extended", links)) return links;
+    this.#session.waitDrained();
+    return undefined;
+  }
+
+  /**
+   * When a transaction began within a query string of several statements, only the primary has it. A simple
+   * read may run outside of it on a standby, as with Pgpool-II. A portal could not, as it would be closed
+   * at the end of its segment. The transaction can only be ended on the primary.
+   */
+  #inTransaction(facts: StatementFacts, links: readonly NodeLink[]): readonly NodeLink[] {
+    if (!this.#session.transactions.isOpen) return links;
+    const outside = links.some(({ status }) => status === IDLE);
+    if (!outside || (links.length > 1 && !endsTransaction(facts))) return links;
+    const { mayLackBegin } = this.#session.router.session;
+    this.why = mayLackBegin ? "not_begun" : "multi_statement_transaction";
+    return this.#session.nodes.write;
+  }
+
+  /**
+   * Whether a Query must go to the primary, as the session has chosen this standby after the BEGIN of its
+   * transaction. A process id has a meaning only on its own server.
+   */
+  lacksTransaction(links: readonly NodeLink[], why: RouteReason): boolean {
+    const { inTransaction, replies, router } = this.#session;
+    if (!inTransaction || !replies.empty || why === "backend_pid") return false;
+    const { mayLackBegin, multiStatementTransaction } = router.session;
+    if (!mayLackBegin || multiStatementTransaction) return false;
+    return links.length === 1 && links[0]?.status === IDLE;
+  }
+
+  // ---------------------------------------------------------------- prepared statements
+
+  forBind(statement: Prepared): readonly NodeLink[] | undefined {
+    if (this.isPlaced(statement)) return this.#session.nodes.alive(statement.links);
+    return this.route(statement.facts, statement.sql);
+  }
+
+  /** Whether this segment has already chosen the nodes for the statement, and they are still right. */
+  isPlaced({ segment: decidedIn, links }: Prepared): boolean {
+    const { segment } = this.#session;
+    return decidedIn === segment.number && !segment.staysOnPrimary && !this.#mayBeStale(links);
+  }
+
+  /** Whether these nodes may lack a change that the client has learnt of since the Parse was answered. */
+  #mayBeStale(links: readonly NodeLink[]): boolean {
+    const { replies, router, nodes } = this.#session;
+    return router.freshness !== undefined && replies.empty && !links.includes(nodes.primaryLink);
+  }
+
+  /** Whether the Parse may have been discarded with an earlier segment. */
+  isDoubtful({ state, parsedIn }: Prepared): boolean {
+    const { segment, replies } = this.#session;
+    return state !== "confirmed" && parsedIn !== segment.number && !replies.empty;
+  }
+
+  /**
+   * Whether all these nodes can get the statement. A statement of SQL's PREPARE is not prepared for a Bind
+   * on another node.
+   */
+  knowAll(links: readonly NodeLink[], { name, hasNoParse }: Prepared): boolean {
+    if (!hasNoParse) return true;
+    return links.every((link) => this.#names.statements.bySql(name)?.isOn(link));
+  }
+
+  /** The node that answers a Describe of this statement. "wait": as for `holdersOf`. */
+  describing(statement: Prepared): NodeLink | "wait" {
+    const { nodes, segment, transactions } = this.#session;
+    const { on, links, facts, segment: decidedIn } = statement;
+    // PostgreSQL takes the columns of a FETCH from its cursor, which may be on another node by now.
+    const holders = fetches(facts) ? this.holdersFor(facts, "extended") : undefined;
+    if (holders !== undefined) return holders === "wait" ? holders : nodes.mainOf(holders);
+    const link = nodes.mainOf(nodes.alive(decidedIn === segment.number ? links : on));
+    // The node may lack a transaction that began within a query string of several statements. The
+    // transaction may also have failed.
+    return transactions.isOpen && link.status === IDLE ? nodes.primaryLink : link;
+  }
+
+  // ---------------------------------------------------------------- PGPOOL EXPLAIN ROUTE
+
+  /** The nodes for a statement with this route at the moment. */
+  targetsOf(facts: StatementFacts, route: NodesRoute, protocol: Protocol): Targets {
+    const { nodes, transactions } = this.#session;
+    const bound = this.#boundTo(facts, route, protocol);
+    const links = bound?.links ?? nodes.linksOf(route.nodes);
+    const main = nodes.mainOf(links);
+    const targets = transactions.targetsOf(facts, links, main);
+    return { nodes: targets.map(({ id }) => id), main: main.id, why: bound?.why };
+  }
+
+  /**
+   * The nodes to which the session's state binds the statement, with the reason. Undefined when the
+   * statement follows its route.
+   */
+  #boundTo(facts: StatementFacts, route: NodesRoute, protocol: Protocol): Bound | undefined {
+    const { nodes, segment } = this.#session;
+    if (protocol === "simple") {
+      if (this.lacksTransaction(nodes.linksOf(route.nodes), route.why))
+        return { links: nodes.write, why: "not_begun" };
+      const { links } = segment;
+      const staysOnPrimary = links.length === 1 && links[0] === nodes.primaryLink;
+      if (!staysOnPrimary || route.nodes.includes(nodes.primaryLink.id)) return undefined;
+      return { links, why: "segment" };
+    }
+    if (segment.staysOnPrimary && !concernsAll(facts))
+      return { links: nodes.write, why: "segment" };
+    this.why = route.why;
+    const links = this.#inTransaction(facts, nodes.linksOf(route.nodes));
+    return this.why === route.why ? undefined : { links, why: this.why };
+  }
+}

@@ -1,0 +1,197 @@
+/**
+ * Sends pgpool's own statements on the session's connections, in order with the client's. The client sees
+ * only an error of such a statement, which is then the answer to its own one.
+ */
+import { emptySet, ownSet } from "../../../core/shared_empty.ts";
+import type { CatalogQuestion } from "../../routing/catalog_lookups.ts";
+import type { Protocol } from "../../routing/route.ts";
+import type { AskRoute } from "../../routing/routes.ts";
+import { type DueResponse, FAILED, type NodeLink } from "../due_response.ts";
+import { valuesOf } from "../messages.ts";
+import { flushMessage, forgetOwn, runKinds, runOwn, syncMessage } from "../own_messages.ts";
+import type { SessionContext } from "../ports.ts";
+
+/** Marks the last answer that a simple query waits for. An earlier error is the answer to the query. */
+export const AWAITED = "awaited";
+
+/** Marks answers to pgpool's own statement. */
+export type Asking = { readonly kind: "ask"; failed(): void; answered(): void };
+
+/** A question whose error is the answer to the client's message. */
+export const askingFor = (
+  { segment }: SessionContext,
+  protocol: Protocol,
+  answered = () => {},
+): Asking => ({
+  kind: "ask",
+  failed: () => {
+    if (protocol === "extended") segment.discarding = true;
+  },
+  answered,
+});
+
+export const isAsking = (subject: unknown): subject is Asking =>
+  typeof subject === "object" && subject !== null && "kind" in subject && subject.kind === "ask";
+
+export class Questions {
+  readonly #session: SessionContext;
+  /** Nodes on which pgpool's own statement has failed and may still exist by its name. */
+  #left: Set<NodeLink> = emptySet;
+
+  constructor(session: SessionContext) {
+    this.#session = session;
+  }
+
+  /**
+   * Asks the catalogs on the session's own connection, which sees uncommitted objects. The session always
+   * stops reading, and reads the waiting statement again after the answer. When the question fails (by a
+   * cancel request or statement_timeout), the statement fails with the same error.
+   */
+  catalog(questions: readonly CatalogQuestion[], protocol: Protocol, mayLook: boolean): false {
+    const { nodes, primaryLink } = this.#session;
+    if (nodes.unbegun?.has(primaryLink) === true) return this.#askReader(questions, protocol);
+    return this.#ask(this.#linkToAsk(questions), questions, protocol, mayLook);
+  }
+
+  #ask(
+    link: NodeLink,
+    questions: readonly CatalogQuestion[],
+    protocol: Protocol,
+    mayLook: boolean,
+  ): false {
+    const { router } = this.#session;
+    if (!this.#isFree(link)) return this.#session.waitDrained();
+    return this.row(link, router.questions.sqlOf(questions, mayLook), protocol, (values) =>
+      router.questions.answered(questions, values, link.id),
+    );
+  }
+
+  /**
+   * Asks the node that will probably run the statement, while the transaction has not begun on the primary. A
+   * standby whose default isolation level is serializable answers only SHOW.
+   */
+  #askReader(questions: readonly CatalogQuestion[], protocol: Protocol): false {
+    const { router, primaryLink, ports } = this.#session;
+    const isolation = questions.filter(({ kind }) => kind === "isolation");
+    const node = router.loadBalanceNode;
+    const reader = node === undefined ? undefined : this.#session.replies.links[node];
+    if (isolation.length === 0) return this.#ask(reader ?? primaryLink, questions, protocol, true);
+    const link = ports.leases?.setsIsolation === true ? primaryLink : (reader ?? primaryLink);
+    return this.#ask(link, isolation, protocol, false);
+  }
+
+  /** Asks the questions that a routing decision depends on. */
+  first({ questions, freshness }: AskRoute, protocol: Protocol, mayLook: boolean): false {
+    const { cache } = this.#session;
+    if (freshness === undefined || cache === undefined)
+      return this.catalog(questions, protocol, mayLook);
+    cache.askFreshness(freshness, protocol);
+    return false;
+  }
+
+  /** Asks one node for one row. `answered` receives its columns. */
+  row(
+    link: NodeLink,
+    sql: string,
+    protocol: Protocol,
+    answered: (values: readonly (string | null)[] | undefined) => void,
+  ): false {
+    const session = this.#session;
+    if (!this.#isFree(link)) return session.waitDrained();
+    const { waits } = session.ports.notes;
+    waits.begin();
+    const rows: Uint8Array[] = [];
+    const asking = askingFor(session, protocol, () => {
+      waits.end();
+      answered(valuesOf(rows[0]));
+    });
+    this.#expect(link, sql, asking).collect = (row) => rows.push(row.slice());
+    const messages = [runOwn(sql)];
+    if (link.inSegment) messages.push(flushMessage);
+    else {
+      const subject = protocol === "simple" ? AWAITED : asking;
+      session.replies.expectOwn("Sync", link, subject);
+      messages.push(syncMessage);
+    }
+    session.out.send(link, Buffer.concat(messages));
+    return false;
+  }
+
+  /** Runs `sql` within the segment, which a simple query would end. `done` is called on success. */
+  run(link: NodeLink, sql: string, done: () => void): void {
+    this.#expect(link, sql, { kind: "ask", failed: () => {}, answered: done });
+    this.#session.out.send(link, runOwn(sql));
+  }
+
+  /**
+   * Asks in the same write as the client's message that ends at `end` of its chunk. Neither the client nor
+   * the session waits for the answer. After an error `left` must be called.
+   */
+  along(
+    link: NodeLink,
+    sql: string,
+    end: number,
+    answered: (values: readonly (string | null)[] | undefined) => void,
+  ): void {
+    const { observer, replies, out } = this.#session;
+    observer?.toNode(link.id, sql);
+    this.#clear(link);
+    for (const kind of [...runKinds, "Sync"] as const) {
+      const due = replies.expectOwn(kind, link);
+      if (kind === "Execute") due.collect = (row) => answered(valuesOf(row));
+    }
+    out.put([link], Buffer.concat([runOwn(sql), syncMessage]), end);
+  }
+
+  /** pgpool's own statement has failed on this node, and may still exist by its name. */
+  left(link: NodeLink): void {
+    this.#left = ownSet(this.#left);
+    this.#left.add(link);
+  }
+
+  failed(link: NodeLink, asking: Asking): void {
+    this.left(link);
+    this.#session.ports.notes.waits.forget();
+    this.#session.cache?.questionFailed();
+    asking.failed();
+  }
+
+  #isFree(link: NodeLink): boolean {
+    const session = this.#session;
+    return session.replies.empty && session.nodes.mayFollow(session.nodes.only(link), link);
+  }
+
+  /** Expects the answers to `runOwn`. Returns the one to its Execute. */
+  #expect(link: NodeLink, sql: string, asking: Asking): DueResponse {
+    const { observer, replies } = this.#session;
+    observer?.toNode(link.id, sql);
+    this.#clear(link);
+    const expect = (kind: "Parse" | "Bind" | "Execute" | "Close") => {
+      const due = replies.expectOwn(kind, link, asking);
+      due.shows = "errors";
+      return due;
+    };
+    expect("Parse");
+    expect("Bind");
+    const answer = expect("Execute");
+    // In a transaction the portal would outlive its statement, and the next question could not use the
+    // name.
+    expect("Close");
+    expect("Close");
+    return answer;
+  }
+
+  #clear(link: NodeLink): void {
+    if (!this.#left.delete(link)) return;
+    const { replies, out } = this.#session;
+    for (let i = 0; i < 2; i++) replies.expectOwn("Close", link);
+    out.send(link, forgetOwn);
+  }
+
+  #linkToAsk(questions: readonly CatalogQuestion[]): NodeLink {
+    const { router, replies, primaryLink } = this.#session;
+    const node = router.askedNode(questions);
+    const link = node === undefined ? undefined : replies.links[node];
+    return link === undefined || link.skipping || link.status === FAILED ? primaryLink : link;
+  }
+}

@@ -1,0 +1,525 @@
+/**
+ * Brings the answers of the servers to the client in the right order.
+ *
+ * Each message that a server answers has a `DueResponse` in two queues: `order`, in which the client must
+ * receive the answers, and the queue of each node that was sent the message. A node's bytes are passed on
+ * at once when its next answer is also the next one in `order` and the client receives it from this node
+ * (`main`). They wait when an earlier answer must come from another node. They are dropped when the client
+ * receives the answer from another node, or when pgpool itself has asked (`shows`). Only the headers of
+ * messages are read. Rows and COPY data are passed on unread, in pieces if they are large (manual: "Message
+ * Flow").
+ */
+
+import type { NodeId } from "../../../core/cluster/state.ts";
+import { copyOfChunk } from "../../transport/garbage.ts";
+import {
+  type ByteSink,
+  type DueResponse,
+  endsRequest,
+  FAILED,
+  IDLE,
+  IN_TRANSACTION,
+  type NodeLink,
+  nowhere,
+} from "../due_response.ts";
+import { readyWith } from "../messages.ts";
+import { PartialFrame } from "../partial_frame.ts";
+import { isUsualAnswer } from "../plain/usual_answer.ts";
+import {
+  endOfSeries,
+  int32,
+  isFarewell,
+  isFatal,
+  isPlausible,
+  passesInPieces,
+  withoutBegunAnswer,
+} from "../server_frames.ts";
+import { DueOrder, type ReplyEvents } from "./due_order.ts";
+
+/** When this many bytes of one node wait, its socket is paused. */
+const HELD_BYTES_MAX = 256 * 1024;
+
+const nothing = new Uint8Array(0);
+
+export class Replies extends DueOrder {
+  readonly #client: ByteSink;
+  /** The client reads too slowly, so the sockets of nodes are paused. */
+  #clientFull = false;
+  #advancing = false;
+  /** Notifications and notices that came during another answer, and must wait. */
+  #later: Uint8Array[] = [];
+  /** Receives each message once while it is set. */
+  observer: { fromNode(node: NodeId, type: number): void } | undefined;
+  /** Receives all bytes for the client while it is set. The query cache stores results in this way. */
+  tap: ((bytes: Uint8Array) => void) | undefined;
+  /**
+   * The primary, or the main node. The client receives its transaction status, its parameters, and its answer
+   * when several nodes are asked.
+   */
+  primaryLink = nowhere;
+  /** Whether the client's last message was not a ReadyForQuery. */
+  isMidRequest = false;
+  /** The transaction status in the usual answer to the plain request that was sent last. */
+  plainStatus = IDLE;
+
+  constructor(client: ByteSink, events: ReplyEvents) {
+    super(events);
+    this.#client = client;
+  }
+
+  /** Whether the client reads more slowly than the answers come. */
+  get clientFull(): boolean {
+    return this.#clientFull;
+  }
+
+  /** The transaction status for the client: that of the primary, or failed when any node has failed. */
+  status(): number {
+    const status = this.primaryLink.status;
+    if (status === IDLE) return IDLE; // the transactions on other nodes will be ended
+    return this.links.some((link) => link?.hasFailed) ? FAILED : status;
+  }
+
+  /** The client's socket accepts bytes again, so the paused nodes may go on. */
+  clientDrained(): void {
+    if (!this.#clientFull) return;
+    this.#clientFull = false;
+    for (const link of this.links) if (link && link.heldBytes < HELD_BYTES_MAX) link.sink.resume();
+  }
+
+  /** Whether the client has received a part of a message, so that only its rest may follow. */
+  get midMessage(): boolean {
+    if (this.#endsBody) return true;
+    return this.links.some((link) => link?.isMidMessage);
+  }
+
+  /** Sends pgpool's own bytes to the client. Only allowed when no earlier answer is expected. */
+  toClient(bytes: Uint8Array): void {
+    this.tap?.(bytes);
+    if (!this.#client.send(bytes)) this.pauseForClient();
+  }
+
+  /** The client reads more slowly than the answers come. */
+  pauseForClient(): void {
+    this.#clientFull = true;
+    for (const link of this.links) link?.sink.pause();
+  }
+
+  /** Ends a request that pgpool has answered itself. */
+  ready(): void {
+    this.toClient(readyWith(this.status()));
+  }
+
+  /**
+   * Sends a message that answers nothing. It waits for the end of a message that the client has received in
+   * part.
+   */
+  aside(frame: Uint8Array): void {
+    if (this.#walking) this.#asides.push(frame);
+    else if (this.midMessage) this.#later.push(frame);
+    else this.toClient(frame);
+  }
+  /**
+   * Such messages that came while received bytes were being read. The client may still have to receive some
+   * of these bytes.
+   */
+  readonly #asides: Uint8Array[] = [];
+  #walking = false;
+  /** The received bytes begin with the end of a message that the client has not received yet. */
+  #endsBody = false;
+
+  #tellAsides(): void {
+    this.#walking = false;
+    for (const frame of this.#asides.splice(0)) this.aside(frame);
+  }
+
+  receive(link: NodeLink, chunk: Uint8Array): void {
+    if (this.order.size === 1 && this.#passPlain(link, chunk)) return;
+    this.disturbed();
+    if (link.held !== undefined) {
+      this.#hold(link, chunk);
+      return;
+    }
+    if (this.order.size === 1) this.takeApart();
+    this.#walk(link, chunk);
+    this.#advance();
+  }
+
+  /** Passes on the complete answer to a plain request when no other answer is expected. */
+  #passPlain(link: NodeLink, chunk: Uint8Array): boolean {
+    const due = this.order.peek();
+    if (due === undefined || due.form === "usual" || due.main !== link) return false;
+    if (link.bodyLeft > 0 || link.partial !== undefined || link.held !== undefined) return false;
+    if (this.observer !== undefined) return false;
+    if (!isUsualAnswer(chunk, this.plainStatus)) return false;
+    link.status = this.plainStatus;
+    this.order.shift();
+    link.queue.shift();
+    this.keepSpare(due);
+    this.toClient(chunk);
+    if (this.isSteady && !this.tellsReads) {
+      this.wasDue = false;
+      return true;
+    }
+    this.isSteady = true; // one of these events may change that
+    this.events.answeredPlainly();
+    // After a COMMIT pgpool may have had to end the transaction on another node.
+    if (this.order.size === 0) this.#tellDrained();
+    return true;
+  }
+
+  /** Receives bytes of an `EmulatedServer`. An incomplete message of the server before them is dropped. */
+  receiveInstead(link: NodeLink, bytes: Uint8Array): void {
+    link.partial = undefined;
+    link.bodyLeft = 0;
+    this.receive(link, bytes);
+  }
+
+  /**
+   * Continues with the following answers. Must be called after `drop`, when the client has received the
+   * error.
+   */
+  proceed(): void {
+    this.#advance();
+  }
+
+  #hold(link: NodeLink, chunk: Uint8Array): void {
+    if (link.held === undefined) link.held = [];
+    link.held.push(copyOfChunk(chunk));
+    link.heldBytes += chunk.length;
+    if (link.heldBytes >= HELD_BYTES_MAX) link.sink.pause();
+  }
+
+  /** Whether the client waits for `due` next, apart from answers of which it receives nothing more. */
+  #isNext(due: DueResponse): boolean {
+    let head = this.order.peek();
+    while (head !== undefined && head !== due && head.left === 0 && head.asked === 1) {
+      this.order.shift();
+      this.events.settled(head);
+      if (head.instead !== undefined) this.#tellLost(head);
+      this.recycle(head);
+      head = this.order.peek();
+    }
+    return head === due;
+  }
+
+  /** Removes completed answers from the order. Then the next node can pass on its answer. */
+  #advance(): void {
+    if (this.#advancing) return;
+    this.#advancing = true;
+    for (;;) {
+      this.#settle();
+      const link = this.#nextHeard();
+      if (link?.held === undefined) break;
+      const chunks = link.held;
+      link.held = undefined;
+      link.heldBytes = 0;
+      for (const chunk of chunks) {
+        if (link.held !== undefined) this.#hold(link, chunk);
+        else this.#walk(link, chunk);
+      }
+      if (link.held === undefined && !this.#clientFull) link.sink.resume();
+    }
+    this.#advancing = false;
+    if (this.order.size === 0) this.#tellDrained();
+  }
+
+  #tellDrained(): void {
+    if (this.#later.length > 0) for (const frame of this.#later.splice(0)) this.toClient(frame);
+    if (!this.wasDue) return;
+    this.wasDue = false;
+    this.events.drained();
+  }
+
+  /** The node that must answer next, if its bytes have waited for that. */
+  #nextHeard(): NodeLink | undefined {
+    const next = this.order.peek();
+    if (next === undefined) return undefined;
+    const { main } = next;
+    if (main !== undefined && this.#waitsFor(main, next)) return main;
+    return next.asked === 1 ? undefined : next.links.find((link) => this.#waitsFor(link, next));
+  }
+
+  /** Whether the node's bytes must wait for an earlier answer of another node. */
+  #waitsFor(link: NodeLink, next: DueResponse): boolean {
+    return link.held !== undefined && (link.queue.size === 0 || this.#head(link) === next);
+  }
+
+  #settle(): void {
+    for (let due = this.order.peek(); due?.left === 0; due = this.order.peek()) {
+      this.order.shift();
+      if (due.asked > 1) this.dueFromSeveral--;
+      const answersReady = endsRequest(due);
+      // This must come first, as the transaction of a node with another state does not count any more.
+      const diverged = due.failed ? undefined : due.othersFailed;
+      if (diverged !== undefined) for (const link of diverged) link.diverged = true;
+      if (due.failed && due.asked > 1 && due.outcome === "failed") this.leaveBehind(due);
+      this.events.settled(due);
+      if (due.instead !== undefined) this.#tellLost(due);
+      else if (answersReady && due.asked > 1 && due.shows === "all" && due.isRead !== "no") {
+        this.toClient(readyWith(this.#statusAt(due)));
+      }
+      if (diverged !== undefined) for (const link of diverged) this.events.diverged(link, true);
+      this.recycle(due);
+    }
+  }
+
+  #statusAt({ hasLost }: DueResponse): number {
+    const status = this.status();
+    // The transaction will fail on the remaining nodes.
+    return hasLost && status === IN_TRANSACTION ? FAILED : status;
+  }
+
+  #tellLost(due: DueResponse): void {
+    const { instead = nothing } = due;
+    if (instead.length > 0) this.toClient(instead);
+    if (endsRequest(due)) this.toClient(readyWith(this.#statusAt(due)));
+  }
+
+  #walk(link: NodeLink, chunk: Uint8Array): void {
+    this.#walking = true;
+    const isWhole = link.bodyLeft === 0 && link.partial === undefined;
+    const isStandby = isWhole && link !== this.primaryLink;
+    this.#walkFrames(link, isStandby ? withoutBegunAnswer(chunk, this.isMidRequest) : chunk);
+    this.#walking = false;
+    if (this.#asides.length > 0) this.#tellAsides();
+  }
+
+  /**
+   * Reads complete messages and pieces of large ones. The bytes between `runStart` and `at` are for the
+   * client, and are sent in one write.
+   */
+  #walkFrames(link: NodeLink, chunk: Uint8Array): void {
+    const bytes = link.partial === undefined ? chunk : link.partial.join(chunk);
+    if (bytes === undefined) return;
+    link.partial = undefined;
+    const end = bytes.length;
+    let at = 0;
+    let runStart = 0;
+    let last = 0; // the type of the message before `at`
+    if (link.bodyLeft > 0) {
+      at = Math.min(link.bodyLeft, end);
+      link.bodyLeft -= at;
+      if (link.bodyForward) this.#endsBody = true;
+      else runStart = at;
+    }
+    while (at < end) {
+      if (end - at < 5) {
+        this.#flush(bytes, runStart, at, last);
+        link.partial = new PartialFrame(bytes.subarray(at), 5);
+        return;
+      }
+      const type = bytes[at] as number;
+      const length = int32(bytes, at + 1);
+      const frameEnd = at + 1 + length;
+      if (!isPlausible(type, length)) {
+        this.#flush(bytes, runStart, at, last);
+        this.events.broken(link);
+        return;
+      }
+      const due = this.#head(link);
+      const mine =
+        due === undefined ||
+        (due.main === link && (due.shows === "all" || (due.shows === "errors" && type === 0x45)));
+      // The client receives the common transaction status of all nodes.
+      const isTogether = type === 0x5a && due !== undefined && due.asked > 1;
+      if ((mine || isTogether) && due !== undefined && !this.#isNext(due)) {
+        this.#flush(bytes, runStart, at, last);
+        runStart = at;
+        this.#settle(); // a ReadyForQuery of pgpool may have to come before it
+        if (due !== this.order.peek()) {
+          this.#hold(link, bytes.subarray(at));
+          return;
+        }
+      }
+      if (frameEnd > end) {
+        if (!passesInPieces(type) || due === undefined || due.collect !== undefined) {
+          this.#flush(bytes, runStart, at, last);
+          link.partial = new PartialFrame(bytes.subarray(at), frameEnd - at);
+          return;
+        }
+        this.observer?.fromNode(link.id, type);
+        link.bodyLeft = frameEnd - end;
+        link.bodyForward = mine;
+        if (!mine) {
+          this.#flush(bytes, runStart, at, last);
+          runStart = end;
+        }
+        at = end;
+        last = type;
+        break;
+      }
+      if (type === 0x45 && due?.begins === true && !isFatal(bytes.subarray(at, frameEnd))) {
+        this.#flush(bytes, runStart, at, last);
+        this.events.notBegun(link);
+        return;
+      }
+      if (this.observer !== undefined) this.observer.fromNode(link.id, type);
+      else if (passesInPieces(type) && mine && due !== undefined && due.collect === undefined) {
+        at = endOfSeries(bytes, frameEnd, type); // rows change nothing here
+        last = type;
+        continue;
+      }
+      let forward = this.#note(link, due, type, bytes, at, frameEnd) && mine;
+      const mayHaveAsides = type === 0x45 || this.observer !== undefined;
+      if (mayHaveAsides && this.#asides.length > 0) {
+        this.#flush(bytes, runStart, at, last);
+        runStart = at;
+        this.#tellAsides();
+        this.#walking = true;
+      }
+      if (forward && due === undefined && this.order.size > 0) {
+        this.#later.push(bytes.slice(at, frameEnd));
+        forward = false;
+      }
+      if (!forward) {
+        this.#flush(bytes, runStart, at, last);
+        runStart = frameEnd;
+      }
+      at = frameEnd;
+      last = type;
+      if (isTogether && link.queue.size > 0) {
+        this.#hold(link, bytes.subarray(at));
+        return;
+      }
+    }
+    this.#flush(bytes, runStart, at, last);
+  }
+
+  /**
+   * The answer that this node is giving. A Sync that COPY has ignored is skipped, as it is never answered.
+   */
+  #head(link: NodeLink): DueResponse | undefined {
+    let due = link.queue.peek();
+    while (due?.isRead === "no") {
+      link.queue.shift();
+      due.left--;
+      due = link.queue.peek();
+    }
+    return due;
+  }
+
+  /** Handles the meaning of a message. Returns false when the client must not receive it from any node. */
+  #note(
+    link: NodeLink,
+    due: DueResponse | undefined,
+    type: number,
+    bytes: Uint8Array,
+    at: number,
+    end: number,
+  ): boolean {
+    switch (type) {
+      case 0x44: // DataRow
+        due?.collect?.(bytes.subarray(at, end));
+        return true;
+      case 0x5a: // ReadyForQuery
+        return this.#noteReady(link, due, bytes, at);
+      case 0x43: // CommandComplete
+        if (due?.main === link) due.completed++;
+        if (due?.kind === "Execute") this.#done(link, due);
+        return true;
+      case 0x49: // EmptyQueryResponse
+      case 0x73: // PortalSuspended
+        if (due?.kind === "Execute") this.#done(link, due);
+        return true;
+      case 0x31: // ParseComplete
+        if (due?.kind === "Parse") this.#done(link, due);
+        return true;
+      case 0x32: // BindComplete
+        if (due?.kind === "Bind") this.#done(link, due);
+        return true;
+      case 0x33: // CloseComplete
+        if (due?.kind === "Close") this.#done(link, due);
+        return true;
+      case 0x74: // ParameterDescription
+        if (due?.kind === "Describe") due.collect?.(bytes.subarray(at, end));
+        return true;
+      case 0x54: // RowDescription
+      case 0x6e: // NoData
+        if (due?.kind !== "Describe") return true;
+        due.collect?.(bytes.subarray(at, end));
+        this.#done(link, due);
+        return true;
+      case 0x45: // ErrorResponse
+        return this.#noteError(link, due, bytes.subarray(at, end));
+      case 0x53: // ParameterStatus
+        return this.events.parameterStatus(link, bytes.subarray(at, end));
+      case 0x41: // NotificationResponse
+        this.events.notified(link);
+        return true;
+      case 0x47: // CopyInResponse
+        if (due !== undefined) this.#noteCopyIn(link, due);
+        return true;
+      default:
+        return true;
+    }
+  }
+
+  #noteReady(link: NodeLink, due: DueResponse | undefined, bytes: Uint8Array, at: number): boolean {
+    link.status = bytes[at + 5] as number;
+    link.skipping = false;
+    if (due === undefined || !endsRequest(due)) return false;
+    this.#done(link, due);
+    if (due.asked > 1) return false; // #settle answers it when the last node is ready
+    bytes[at + 5] = this.#statusAt(due);
+    return true;
+  }
+
+  #noteError(link: NodeLink, due: DueResponse | undefined, frame: Uint8Array): boolean {
+    if (isFatal(frame)) {
+      if (!link.lost) link.connection = "ending";
+      if (isFarewell(frame) && this.events.farewell(link, frame)) return false;
+    }
+    if (due === undefined) return this.events.unasked(link);
+    // When a standby shuts down only its answer is lost, not the session. `drop` will follow.
+    if (link.fatal && link !== this.primaryLink) return false;
+    let isShown = true;
+    if (due.main === link) {
+      due.fail();
+      isShown = this.events.failed(due, link, frame);
+    } else {
+      // The main node may still fail too. The comparison must wait for all answers.
+      due.othersFailed ??= [];
+      due.othersFailed.push(link);
+    }
+    if (!endsRequest(due)) {
+      link.skipping = true;
+      // An error that the client does not see, such as that of a statement of pgpool's own, ends nothing.
+      if (due.main === link && due.shows !== "nothing") this.skipElsewhere(link);
+      this.#skipToSync(link);
+    }
+    return isShown;
+  }
+
+  /** After an error PostgreSQL reads and discards messages until Sync (manual: "Extended Query"). */
+  #skipToSync(link: NodeLink): void {
+    const failing = link.queue.peek();
+    for (let due = this.#head(link); due && due.kind !== "Sync"; due = this.#head(link)) {
+      if (due.main === link) due.outcome = due === failing ? "failed" : "skipped";
+      this.#done(link, due);
+    }
+  }
+
+  #noteCopyIn(link: NodeLink, due: DueResponse): void {
+    if (due.main === link) this.events.copyBegan(due);
+    // The messages of a later COPY are not meant.
+    for (let i = 1; ; i++) {
+      const sync = link.queue.at(i);
+      if (sync === undefined || sync.isRead === "yes") return;
+      sync.isRead = "no";
+    }
+  }
+
+  #done(link: NodeLink, due: DueResponse): void {
+    link.queue.shift();
+    due.left--;
+    this.#head(link); // removes ignored messages now, as no further answer may come
+  }
+
+  /** `last` is the type of the message that ends at `to`. */
+  #flush(bytes: Uint8Array, from: number, to: number, last: number): void {
+    this.#endsBody = false;
+    if (to <= from) return;
+    this.isMidRequest = last !== 0x5a;
+    this.toClient(from === 0 && to === bytes.length ? bytes : bytes.subarray(from, to));
+  }
+}

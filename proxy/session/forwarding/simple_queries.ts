@@ -1,0 +1,240 @@
+/**
+ * Runs the queries and function calls of the simple protocol: chooses their nodes, and ends the segment and
+ * the transaction on other nodes as far as the query ends them.
+ */
+import { mayHoldOwn, type TextPart } from "../../../core/admin/in_text.ts";
+import type { ProxyReason } from "../../../core/routing/reasons.ts";
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { KeptAnswers } from "../cache/kept_answers.ts";
+import type { NodeLink } from "../due_response.ts";
+import { begins, forgets, takesSnapshot } from "../effects.ts";
+import { beginningOf, noEndOfText, queryMessage, text } from "../messages.ts";
+import { isQuestion } from "../own_answers.ts";
+import type { SessionContext } from "../ports.ts";
+import { columnsChanged } from "../statements/columns.ts";
+import type { Extended } from "./extended.ts";
+import { pipelineBehind } from "./pipelined_begin.ts";
+import { beginLate } from "./unbegun_nodes.ts";
+
+export class SimpleQueries {
+  readonly #session: SessionContext;
+  readonly #extended: Extended;
+  readonly #kept: KeptAnswers;
+
+  constructor(session: SessionContext, extended: Extended, kept: KeptAnswers) {
+    this.#session = session;
+    this.#extended = extended;
+    this.#kept = kept;
+  }
+
+  /** `said`: the text that the client sent, when pgpool has changed it. */
+  query(bytes: Uint8Array, at: number, end: number, said?: string): boolean {
+    const session = this.#session;
+    const sql = text(bytes, at + 5, end - 1);
+    if (bytes[end - 1] !== 0) return session.violation(noEndOfText);
+    const facts = session.router.facts(sql);
+    if (said === undefined) {
+      if (facts.isPlain) {
+        const outcome = this.#extended.plain.query(sql, facts, bytes, at, end);
+        if (outcome === "waits") return session.waitDrained();
+        if (outcome !== "usual") return outcome === "sent";
+      }
+      const parts = mayHoldOwn(facts) ? this.#extended.own.partsOf(sql, facts) : undefined;
+      if (parts !== undefined) {
+        if (!session.replies.empty) return session.waitDrained();
+        return this.#answerParts(parts, sql, bytes);
+      }
+    }
+    return this.#run(sql, facts, said ?? sql, at, end, bytes);
+  }
+
+  /** Handles a Query whose end has not arrived yet. */
+  begun(bytes: Uint8Array, at: number, end: number): boolean {
+    const beginning = beginningOf(bytes, at + 5, end);
+    const facts = this.#session.router.factsOfBeginning(beginning);
+    return this.#run(beginning, facts, beginning, at, end, undefined);
+  }
+
+  /** `bytes`: what was received; undefined for a long text, which was not parsed as a whole. */
+  #run(
+    sql: string,
+    facts: StatementFacts,
+    said: string,
+    at: number,
+    end: number,
+    bytes: Uint8Array | undefined,
+  ): boolean {
+    const isWhole = bytes !== undefined;
+    const session = this.#session;
+    const { cache, nodes, ports, replies, router, segment } = session;
+    const { names, places, placement, questions } = this.#extended;
+    const joined = segment.beforeQuery(facts);
+    if (joined === "wait") return session.waitDrained();
+    const isQuiet = cache?.keepsResults === true && this.#kept.isQuietFor(facts);
+    const route = isQuiet
+      ? router.decidePlain(facts, sql, "simple")
+      : router.decide(facts, sql, "simple");
+    if (route.kind === "ask") {
+      return questions.first(route, "simple", takesSnapshot(facts, "Execute"));
+    }
+    if (route.kind === "proxy" || names.ownDeallocated(facts) !== undefined) {
+      // the segment ends before the Query, whoever answers that
+      if (joined !== undefined) segment.close(true);
+      if (!replies.empty) return session.waitDrained();
+      return this.#answerOwn(route.kind === "proxy" ? route.why : undefined, sql, facts);
+    }
+    let links = nodes.linksOf(route.nodes);
+    let { why } = route;
+    if (joined !== undefined && !links.includes(joined)) {
+      links = nodes.only(joined);
+      why = "segment";
+    }
+    const holders = placement.holdersFor(facts, "simple");
+    if (holders === "wait") return session.waitDrained();
+    links = holders ?? links;
+    if (placement.lacksTransaction(links, why)) {
+      if (router.session.snapshotNode === links[0]?.id)
+        router.session.snapshotNode = session.primaryLink.id;
+      links = nodes.write;
+      why = "not_begun";
+    }
+    if (joined !== undefined && !links.includes(joined) && router.session.status !== "I") {
+      // Without a Sync the primary does not tell that the segment has begun this transaction.
+      segment.close(true);
+      return session.waitDrained();
+    }
+    if (cache?.keepsResults && joined === undefined) {
+      const isAlone = isQuiet && said === sql && at === 0 && end === bytes?.length;
+      const found = this.#kept.query(cache, facts, sql, links, isAlone ? bytes : undefined);
+      if (found !== "pass") return found === "answered";
+    }
+    if (cache?.mayGo(facts) === false) return false;
+    const changed = places.changedFor(facts);
+    if (changed !== undefined) {
+      if (!replies.empty) return session.waitDrained();
+      places.takeBack(changed);
+      this.refuse(columnsChanged);
+      return true;
+    }
+    if (!places.carry(facts, sql, "simple", links)) return session.waitDrained();
+    const main = nodes.mainOf(links);
+    beginLate(session, facts, links);
+    if (isWhole) replies.unansweredBegin?.noteWhole(facts);
+    if (!nodes.mayFollow(links, main, isWhole ? facts : undefined)) return session.waitDrained();
+    places.reserveNames();
+    const targets = session.transactions.targetsOf(facts, links, main);
+    places.reserveOwnNames(facts, targets);
+    const joinsWork = joined !== undefined && segment.staysOnPrimary && begins(facts);
+    if (isWhole && bytes.length > end && joined === undefined)
+      pipelineBehind(session, facts, targets);
+    session.transactions.showReads(facts, targets);
+    if (joined !== undefined) segment.querySent(targets, facts);
+    if (facts.endsWithin && !facts.onlySettings) session.transactions.endByText(facts);
+    this.#extended.querySent(facts);
+    router.noteSent(facts);
+    // the number means another process on another server
+    if (facts.terminatesPid !== undefined) session.keepHere();
+    cache?.sent(facts, nodes.begun(targets));
+    ports.notes.statement(said);
+    if (isWhole && facts.reason === "unparsable") ports.notes.unparsable(sql);
+    nodes.note(targets, (link) => ports.notes.sent(link, "", sql, facts, why));
+    const due = replies.expect("Query", main, targets, facts);
+    if (joinsWork) session.transactions.lateBegin = due;
+    cache?.listen();
+    cache?.follow(due);
+    this.#send(targets, main, route.otherNodesSql, at, end);
+    session.noteCopy(due, facts, targets);
+    if (isWhole && session.copyIn.links.length === 0) cache?.askPosition(targets, end);
+    if (forgets(facts)) nodes.holdNext();
+    return true;
+  }
+
+  #send(
+    targets: readonly NodeLink[],
+    main: NodeLink,
+    otherNodesSql: string | undefined,
+    at: number,
+    end: number,
+  ): void {
+    const { out } = this.#session;
+    if (otherNodesSql === undefined) {
+      out.passAll(targets, at, end);
+      return;
+    }
+    const other = queryMessage(otherNodesSql);
+    for (const link of targets) {
+      if (link === main) out.pass(link, at, end);
+      else out.send(link, other);
+    }
+  }
+
+  functionCall(at: number, end: number): boolean {
+    const session = this.#session;
+    const { nodes, cache, ports, primaryLink, replies, router } = session;
+    const link = replies.links[router.placeOfCall(primaryLink.id)] ?? primaryLink;
+    if (!nodes.mayFollow([link], link)) return session.waitDrained();
+    if (cache?.mayGo(undefined) === false) return false;
+    cache?.sentUnknown();
+    ports.leases?.ranUnknown(link.id);
+    replies.expect("FunctionCall", link, [], undefined);
+    session.out.pass(link, at, end);
+    return true;
+  }
+
+  // ---------------------------------------------------------------- answers of our own
+
+  /**
+   * Answers a text of several statements of which pgpool answers some by itself. The text was received in
+   * the chunk `bytes`.
+   */
+  #answerParts(parts: readonly TextPart[], sql: string, bytes: Uint8Array): boolean {
+    const session = this.#session;
+    if (session.segment.isOpen && parts.every(({ isOwn }) => isOwn)) {
+      session.segment.close(true);
+      return session.waitDrained();
+    }
+    const answer = this.#extended.own.replyToParts(parts);
+    if (typeof answer === "string") return this.#queryInstead(queryMessage(answer), sql, bytes);
+    if (isQuestion(answer)) return this.#extended.questions.first(answer, "simple", false);
+    this.#extended.querySent(session.router.facts(sql));
+    session.ports.notes.statement(sql);
+    return this.#conclude(answer);
+  }
+
+  #answerOwn(why: ProxyReason | undefined, sql: string, facts: StatementFacts): boolean {
+    this.#extended.querySent(facts);
+    const answer = this.#extended.own.reply(why, sql, facts);
+    if (isQuestion(answer)) return this.#extended.questions.first(answer, "simple", false);
+    return this.#conclude(answer);
+  }
+
+  #conclude(answer: Uint8Array): true {
+    const { replies } = this.#session;
+    replies.toClient(answer);
+    replies.ready();
+    return true;
+  }
+
+  /**
+   * Sends a statement that replaces the client's one, whose text is `said`. `bytes` is the client's
+   * message.
+   */
+  #queryInstead(message: Uint8Array, said: string, bytes: Uint8Array): boolean {
+    const { out } = this.#session;
+    out.flush();
+    out.open(message);
+    const isSent = this.query(message, 0, message.length, said);
+    out.flush();
+    out.open(bytes);
+    return isSent;
+  }
+
+  /** Answers a Query with an error of pgpool's own. */
+  refuse(error: Uint8Array): void {
+    const { replies, segment, transactions, primaryLink } = this.#session;
+    replies.toClient(error);
+    if (segment.isOpen) segment.abandon(); // the Query would have ended the segment
+    if (transactions.isOpen && !primaryLink.lost) transactions.failEverywhere("elsewhere");
+    replies.ready();
+  }
+}

@@ -1,0 +1,54 @@
+/** The client's Sync and Flush: chooses the nodes that get them. */
+import type { NodeLink } from "../due_response.ts";
+import type { SessionContext } from "../ports.ts";
+
+/** Tells the log that pgpool has sent this to the nodes. */
+export function observe(
+  { observer }: SessionContext,
+  links: readonly NodeLink[],
+  statement: string,
+): void {
+  if (observer !== undefined) for (const link of links) observer.toNode(link.id, statement);
+}
+
+/** Ends the segment on its nodes. */
+export function sync(session: SessionContext, at: number, end: number): boolean {
+  const { segment } = session;
+  const open = segment.linksForSync;
+  if (segment.discarding && open.length === 0) {
+    // pgpool itself has sent the error, so no node needs a Sync.
+    segment.discarding = false;
+    session.replies.ready();
+    return true;
+  }
+  segment.discarding = false;
+  const duringCopy = session.copyIn.links.length > 0;
+  if (duringCopy && session.copyIn.reading) {
+    observe(session, session.copyIn.links, "Sync");
+    session.out.passAll(session.copyIn.links, at, end);
+    return true;
+  }
+  const links = duringCopy ? session.copyIn.links : open.length === 0 ? session.nodes.write : open;
+  const main = session.nodes.mainOf(links);
+  const endsRequest = open.length > 0 && !duringCopy;
+  const mayGo = endsRequest
+    ? session.nodes.maySync(links, main)
+    : session.nodes.mayFollow(links, main, "nothing");
+  if (!mayGo) return session.waitDrained();
+  if (endsRequest) session.nodes.unbegun?.sync(links);
+  session.nodes.unbegun?.noteSync();
+  observe(session, links, "Sync");
+  const due = session.replies.expect("Sync", main, links, undefined);
+  session.cache?.follow(due);
+  if (duringCopy) due.isRead = "maybe";
+  session.out.passAll(links, at, end);
+  if (!duringCopy) session.cache?.askPosition(links, end);
+  if (segment.endsTransaction) session.nodes.holdNext();
+  if (!duringCopy) segment.ended(links);
+  return true;
+}
+
+export function flush({ segment, nodes, out }: SessionContext, at: number, end: number): boolean {
+  out.passAll(segment.isOpen ? segment.links : nodes.write, at, end);
+  return true;
+}

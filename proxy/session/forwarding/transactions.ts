@@ -1,0 +1,213 @@
+/**
+ * Keeps the client's transaction in the same state on all of its nodes: when it has failed or ended on one
+ * node, it fails or ends on the others.
+ */
+import type { NodeId } from "../../../core/cluster/state.ts";
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { type DueResponse, FAILED, IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
+import { maySet, mindsReads } from "../effects.ts";
+import { queryMessage } from "../messages.ts";
+import { FAILING, OWN_NAME, parseOf, runAnew, runAnewKinds, sendSync } from "../own_messages.ts";
+import type { SessionRouter } from "../routing/router.ts";
+import { commitOf, endsTransaction, isTwoPhase, mayEnd } from "../transaction_ends.ts";
+import type { SessionNodes } from "./nodes.ts";
+import type { Outbound } from "./outbound.ts";
+import type { Replies } from "./replies.ts";
+
+/**
+ * A text that no server can parse, so that the transaction fails. The server's log shows why it was sent.
+ */
+const failingMessage = parseOf(OWN_NAME, "pgpool: this transaction has failed on another node");
+const endMessages = { commit: queryMessage("COMMIT"), rollback: queryMessage("ROLLBACK") } as const;
+const anyQuery = queryMessage("SELECT 1");
+const queryKinds = ["Query"] as const;
+const runMessages = runAnew("SELECT 1");
+
+interface Session {
+  readonly replies: Replies;
+  readonly out: Outbound;
+  readonly router: SessionRouter;
+  readonly nodes: SessionNodes;
+  readonly cache: { takeUnseen(): boolean } | undefined;
+  readonly observer: { toNode(node: NodeId, statement: string): void } | undefined;
+  /** A query of pgpool's own has removed the statement without a name from this node. */
+  queried(link: NodeLink): void;
+}
+
+export class Transactions {
+  readonly #session: Session;
+  /** The answer to a BEGIN that follows statements of its own segment. They become part of its transaction. */
+  lateBegin: DueResponse | undefined;
+
+  constructor(session: Session) {
+    this.#session = session;
+  }
+
+  /** Whether the client is in a transaction block, be it failed or not. */
+  get isOpen(): boolean {
+    return this.#session.nodes.primaryLink.status !== IDLE;
+  }
+
+  /** Whether the last ReadyForQuery of a node, or an error since, shows a failed transaction. */
+  get isShownFailed(): boolean {
+    return this.#session.replies.status() === FAILED;
+  }
+
+  /**
+   * Whether PostgreSQL refuses the next statement because the transaction has failed. A message that is
+   * still running may end the transaction.
+   */
+  get hasFailed(): boolean {
+    return this.isShownFailed && this.#session.router.failed;
+  }
+
+  // ---------------------------------------------------------------- failing
+
+  /**
+   * Makes the transaction on this node fail because it has failed on another one. The server then refuses
+   * the following statements itself, and COMMIT rolls back on all nodes. The client's prepared statements
+   * and portals stay, even the unnamed ones.
+   */
+  fail(link: NodeLink): void {
+    const { replies, out } = this.#session;
+    replies.expectOwn("Parse", link, FAILING);
+    out.send(link, failingMessage);
+    link.skipping = true;
+    if (!link.inSegment) sendSync(this.#session, link, FAILING);
+  }
+
+  /** A part of the transaction has failed without the primary: on a lost node, or in pgpool. */
+  failOnPrimary(): void {
+    const { router, nodes } = this.#session;
+    router.noteError("elsewhere", true);
+    this.fail(nodes.primaryLink);
+  }
+
+  /**
+   * A statement of the transaction has failed on the node that `where` says. Makes the transaction fail on
+   * all other nodes.
+   */
+  failEverywhere(where: "primary" | "elsewhere"): void {
+    const { router, replies } = this.#session;
+    router.noteError(where, true);
+    for (const link of replies.links) {
+      if (link?.status === IN_TRANSACTION && !link.skipping) this.fail(link);
+    }
+  }
+
+  /**
+   * Only a statement that ends the failed transaction can succeed in it. The next ReadyForQuery shows the
+   * new status.
+   */
+  revived(links: readonly NodeLink[]): void {
+    for (const link of links) {
+      if (link.status === FAILED && !link.skipping) link.status = IN_TRANSACTION;
+    }
+  }
+
+  // ---------------------------------------------------------------- settings on shared connections
+
+  /** A statement of the client has succeeded on these nodes. */
+  noteDone(facts: StatementFacts, links: readonly NodeLink[]): void {
+    const { areShared, primaryLink: link } = this.#session.nodes;
+    if (!areShared || link.unexamined === "committed") return;
+    if (maySet(facts) && links.includes(link)) link.unexamined = "uncommitted";
+    if (link.unexamined === "nothing") return;
+    if (commitOf(facts) === "rollback") link.unexamined = "nothing";
+    else if (mayEnd(facts)) this.noteOver();
+  }
+
+  /** The client's transaction has ended, and may have committed what was set in it. */
+  noteOver(): void {
+    const link = this.#session.nodes.primaryLink;
+    if (link.unexamined === "uncommitted") link.unexamined = "committed";
+  }
+
+  // ---------------------------------------------------------------- reading
+
+  /**
+   * PostgreSQL refuses some statements behind a query, such as a change of the isolation level. These nodes may
+   * not know that the transaction has read: another node did so, or the query cache has answered. Then they run
+   * a query of pgpool's own before this statement.
+   */
+  showReads(facts: StatementFacts, links: readonly NodeLink[]): void {
+    const ends = endsTransaction(facts) || isTwoPhase(facts);
+    if (!ends && !mindsReads(facts)) return;
+    const { cache, router, replies, out } = this.#session;
+    const { session } = router;
+    const wasCached = cache?.takeUnseen() === true;
+    const readOn = session.areReadsShown ? undefined : session.snapshotNode;
+    // Reads that follow the end at once belong to another transaction.
+    session.areReadsShown = ends || readOn !== undefined;
+    if (ends) return;
+    for (const link of links) {
+      const mustRun = wasCached || (readOn !== undefined && readOn !== link.id);
+      if (!mustRun || link.status !== IN_TRANSACTION || link.skipping) continue;
+      // A Query would end the segment.
+      for (const kind of link.inSegment ? runAnewKinds : queryKinds) replies.expectOwn(kind, link);
+      out.send(link, link.inSegment ? runMessages : anyQuery);
+    }
+  }
+
+  // ---------------------------------------------------------------- ending
+
+  /**
+   * The nodes for a statement that ends or changes a transaction. When the transaction began within a query
+   * string of several statements, only the primary has it. An open segment counts as a transaction, which
+   * ROLLBACK undoes.
+   */
+  targetsOf(
+    facts: StatementFacts,
+    links: readonly NodeLink[],
+    main: NodeLink,
+  ): readonly NodeLink[] {
+    const ends = endsTransaction(facts);
+    if (links.length === 1 || !(this.isOpen || ends)) return links;
+    if (this.#session.replies.unansweredBegin !== undefined) return links; // no status shows it yet
+    if (ends && facts.onlySettings) return links; // the statements behind the ROLLBACK are for all nodes
+    return links.filter(
+      (link) => link === main || link.status !== IDLE || (ends && link.inSegment),
+    );
+  }
+
+  /**
+   * A text of several statements ends the transaction, and goes to the node for writes alone. It may begin
+   * another one, which only that node has. So the others end theirs at once, unless what was set in it depends
+   * on statements before the COMMIT, which may fail.
+   */
+  endByText(facts: StatementFacts): void {
+    const { hasSet, multiStatementTransaction: isAlone } = this.#session.router.session;
+    if (facts.undoesFirst) this.endElsewhere("rollback", true);
+    else if (endsTransaction(facts) || !hasSet || isAlone) this.endElsewhere("commit", true);
+    else this.#awaited = facts;
+  }
+  #awaited: StatementFacts | undefined;
+
+  /** The text was answered. If it has failed before its COMMIT, all nodes still have the same transaction. */
+  textEnded(facts: StatementFacts, { completed }: DueResponse): void {
+    if (this.#awaited !== facts) return;
+    this.#awaited = undefined;
+    if (completed > facts.endsAfter) this.endElsewhere("commit", true);
+    else this.#session.router.session.multiStatementTransaction = false;
+  }
+
+  /**
+   * Ends the transaction on the other nodes when it ends on the node for writes alone: by PREPARE
+   * TRANSACTION, or by a COMMIT within a text of several statements. A node that still has to answer is left
+   * out, as it may be ending the transaction already; `always`: it is not. What was set in the transaction stays
+   * or is undone as on the node for writes.
+   */
+  endElsewhere(end: "commit" | "rollback" = "commit", always = false): void {
+    const { replies, out, nodes, observer } = this.#session;
+    for (const link of replies.links) {
+      if (link === undefined || link === nodes.primaryLink || link.status === IDLE) continue;
+      if (link.inSegment || (link.queue.size > 0 && !always)) continue;
+      if (nodes.unbegun?.end(link) === true) continue;
+      replies.expectOwn("Query", link);
+      observer?.toNode(link.id, end.toUpperCase());
+      out.send(link, endMessages[end]);
+      link.status = IDLE; // an error that is dealt with now is no concern of this node
+      this.#session.queried(link);
+    }
+  }
+}

@@ -1,0 +1,197 @@
+/**
+ * A node on which the client's transaction has not begun, where clients share connections. Such a node needs
+ * no connection: pgpool answers BEGIN, COMMIT and ROLLBACK in its place. It keeps what the node was sent. The
+ * node receives that when a statement of the transaction needs it.
+ */
+
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { commandComplete } from "../../../core/wire/backend.ts";
+import { FRONTEND } from "../../../core/wire/codes.ts";
+import { isForSession } from "../../routing/session_routing.ts";
+import {
+  type ByteSink,
+  type DueResponse,
+  endsRequest,
+  FAILED,
+  IDLE,
+  IN_TRANSACTION,
+  type NodeLink,
+  type ResponseKind,
+} from "../due_response.ts";
+import { begins } from "../effects.ts";
+import { readyWith, transactionFailed } from "../messages.ts";
+import { FAILING, flushMessage, runMessagesOf, syncMessage } from "../own_messages.ts";
+import { int32 } from "../server_frames.ts";
+import { endsPlainly } from "../transaction_ends.ts";
+import { acceptanceOf, EmulatedServer, type EmulationOptions, factsOf } from "./emulated_server.ts";
+
+/** In bytes. A node gets a connection before pgpool keeps more than this for it. */
+const KEPT_MAX = 8 * 1024;
+
+export class Unbegun extends EmulatedServer {
+  /** The way to the server. */
+  readonly server: ByteSink;
+  /** The messages for the server. */
+  readonly #kept: Uint8Array[] = [];
+  #size = 0;
+  #executed = 0;
+  #isOnItsOwn = false;
+  /** The status of the transaction as the client knows it, without the Sync that would tell it. */
+  status = IDLE;
+  /** The last status that the server will tell when it receives what is kept; undefined if it tells none. */
+  told: number | undefined;
+  /** Functions that tell of the kept messages when the server receives them. */
+  readonly notes: ((link: NodeLink) => void)[] = [];
+
+  constructor(options: EmulationOptions) {
+    super(options);
+    this.server = options.link.sink;
+  }
+
+  override send(bytes: Uint8Array): boolean {
+    if (bytes[0] === FRONTEND.Flush && bytes.length === flushMessage.length) return true;
+    this.#kept.push(Buffer.from(bytes));
+    this.#size += bytes.length;
+    return super.send(bytes);
+  }
+
+  /** The client has sent a Sync, which needs no answer from here. A server that has failed must get it. */
+  sync(): void {
+    if (this.status !== FAILED) return;
+    this.#kept.push(syncMessage);
+    this.told = FAILED;
+  }
+
+  /** The server's connection stops and goes on, too, as it may have to take this place at any time. */
+  override pause(): void {
+    this.server.pause();
+    super.pause();
+  }
+
+  override resume(): void {
+    this.server.resume();
+    super.resume();
+  }
+
+  /**
+   * Whether this message needs no server. `isAlone`: its answer here is the client's, or the only one.
+   * `facts` belong to its statement. What is set for later transactions must not be lost with this one.
+   */
+  canAnswer(facts: StatementFacts, isAlone: boolean): boolean {
+    const isOpen = this.status !== IDLE;
+    if (facts.multiStatement || isForSession(facts)) return false;
+    if (isOpen && endsPlainly(facts)) return true;
+    if (this.#size > KEPT_MAX) return false;
+    return begins(facts) ? !isOpen || !isAlone : isOpen && !isAlone;
+  }
+
+  /** Whether one BEGIN has been executed here, and nothing else has been executed or has failed. */
+  get isOpened(): boolean {
+    return this.status === IN_TRANSACTION && this.#executed === 1;
+  }
+
+  /**
+   * What the server must receive, with the kinds of its answers. `isFollowed`: it gets no ReadyForQuery. If the
+   * BEGIN fails, the server then skips the statement behind it, which would otherwise run outside of a transaction.
+   */
+  kept(isFollowed: boolean): { bytes: Uint8Array; kinds: readonly ResponseKind[] } {
+    const received = messagesIn(Buffer.concat(this.#kept));
+    const messages = isFollowed ? received.flatMap(withoutReady) : received;
+    const kinds = messages.flatMap((message) => kindOf.get(message[0]) ?? []);
+    return { bytes: Buffer.concat(messages), kinds };
+  }
+
+  protected answerTo(due: DueResponse): Uint8Array | undefined {
+    const { main = this.link } = due;
+    // The result is that of the node whose answer the client sees.
+    if (main !== this.link && isIn(main.queue, due)) return undefined;
+    // A server would not know that the main node skips messages behind a statement that has failed there alone.
+    if (due.outcome === "skipped") this.#isOnItsOwn = true;
+    const follows = main !== this.link && !this.#isOnItsOwn;
+    const answer = this.#answer(due, follows && due.failed);
+    if (!endsRequest(due)) return answer;
+    if (follows) this.status = main.status;
+    this.#isOnItsOwn = false;
+    this.told = this.status;
+    return Buffer.concat([answer, readyWith(this.status)]);
+  }
+
+  /** The answer without a ReadyForQuery. */
+  #answer(due: DueResponse, fails: boolean): Uint8Array {
+    if (fails || due.subject === FAILING) {
+      if (due.kind === "Sync" && !fails) return nothing;
+      if (this.status === IN_TRANSACTION) this.status = FAILED;
+      return transactionFailed;
+    }
+    switch (due.kind) {
+      case "Query":
+      case "FunctionCall":
+      case "Execute":
+        return this.#execute(factsOf(due));
+      case "Sync":
+        return nothing;
+      default:
+        return acceptanceOf(due);
+    }
+  }
+
+  #execute(facts: StatementFacts | undefined): Uint8Array {
+    this.#executed++;
+    if (facts?.statement.kind !== "transaction") return done;
+    const { control } = facts.statement;
+    const hasFailed = this.status === FAILED;
+    if (control.kind === "begin") {
+      this.status = IN_TRANSACTION;
+      return control.isStart ? started : begun;
+    }
+    if (!endsPlainly(facts)) {
+      if (hasFailed) this.status = IN_TRANSACTION; // ROLLBACK TO, or the end of it with AND CHAIN
+      return done;
+    }
+    this.status = IDLE;
+    return control.kind === "commit" && !hasFailed ? committed : rolledBack;
+  }
+}
+
+const zeros = (count: number) => new Uint8Array(count);
+const runUnnamed = runMessagesOf("");
+const nothing = new Uint8Array(0);
+/** Nobody reads which statement was done. */
+const done = commandComplete("SET");
+const begun = commandComplete("BEGIN");
+const started = commandComplete("START TRANSACTION");
+const committed = commandComplete("COMMIT");
+const rolledBack = commandComplete("ROLLBACK");
+
+function messagesIn(bytes: Uint8Array): Uint8Array[] {
+  const messages: Uint8Array[] = [];
+  for (let at = 0, end = 0; at < bytes.length; at = end) {
+    end = at + 1 + int32(bytes, at + 1);
+    messages.push(bytes.subarray(at, end));
+  }
+  return messages;
+}
+
+/** Messages with the same effect in a transaction, to which the server sends no ReadyForQuery. */
+function withoutReady(message: Uint8Array): readonly Uint8Array[] {
+  if (message[0] === FRONTEND.Sync) return [];
+  if (message[0] !== FRONTEND.Query) return [message];
+  // The text keeps its bytes, as it is in the client's encoding. The statement has no name and no parameters.
+  const parse = Buffer.concat([message.subarray(0, 5), zeros(1), message.subarray(5), zeros(2)]);
+  parse[0] = FRONTEND.Parse;
+  parse.writeInt32BE(parse.length - 1, 1);
+  return [parse, ...runUnnamed];
+}
+
+function isIn(queue: NodeLink["queue"], due: DueResponse): boolean {
+  for (let i = 0; i < queue.size; i++) if (queue.at(i) === due) return true;
+  return false;
+}
+
+/** The kind of the answer by the type of a kept message. A Flush has none. */
+const kindOf = new Map<number | undefined, ResponseKind>(
+  (["Query", "Parse", "Bind", "Describe", "Execute", "Close", "Sync"] as const).map((kind) => [
+    FRONTEND[kind],
+    kind,
+  ]),
+);

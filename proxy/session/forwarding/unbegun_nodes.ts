@@ -1,0 +1,327 @@
+/**
+ * The nodes on which the client's transaction has not begun. They join it one by one, when a statement goes
+ * there. So a transaction that only writes needs no connection to a standby, and one that only reads none to
+ * the primary. This is done only where clients share connections.
+ */
+
+import type { NodeId } from "../../../core/cluster/state.ts";
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { type DueResponse, IDLE, type NodeLink } from "../due_response.ts";
+import { begins } from "../effects.ts";
+import { flushMessage } from "../own_messages.ts";
+import { endsPlainly } from "../transaction_ends.ts";
+import type { Outbound } from "./outbound.ts";
+import type { Replies } from "./replies.ts";
+import { UnansweredBegin } from "./unanswered_begin.ts";
+import { Unbegun } from "./unbegun.ts";
+
+/** The session as far as this module needs it. */
+interface Session {
+  readonly ports: Ports;
+  readonly nodes: { unbegun: UnbegunNodes | undefined };
+  readonly router: { readonly session: { readonly readOnlyTransaction: boolean } };
+  readonly primaryLink: NodeLink;
+  readonly replies: Replies;
+  readonly out: Outbound;
+  readonly cache: { readonly mustSeeReads: boolean } | undefined;
+  readonly segment: { readonly isOpen: boolean };
+  readonly inTransaction: boolean;
+  readonly ended: boolean;
+  /** Calls `UnbegunNodes.nodesChanged`, unless a message of the client waits. */
+  nodesChanged(): void;
+  nodeLost(link: NodeLink, why: string): void;
+  hasNothing(link: NodeLink): void;
+}
+
+interface Leases {
+  hold(links: readonly NodeLink[]): boolean;
+  isWithout(node: NodeId): boolean;
+  heardInstead(node: NodeId, bytes: Uint8Array): void;
+}
+
+interface Ports {
+  soon(task: () => void): void;
+  readonly leases?: Leases | undefined;
+  later?(task: () => void, afterMs: number): void;
+}
+
+/**
+ * In milliseconds. now() is the time at which the transaction began on the server. So a transaction without a
+ * statement begins there after this time.
+ */
+const BEGINS_AFTER_MS = 10;
+
+export const NOT_BEGUN = "it could not begin the transaction";
+
+/**
+ * What a message needs of a node: the facts about its statement; "nothing" for Sync and Close; or undefined,
+ * when only a server can answer.
+ */
+export type Need = StatementFacts | "nothing" | undefined;
+
+/** Marks the answers of a server to what it receives late. */
+export class Joining {
+  /** The status of the transaction as the client knows it. */
+  readonly status: number;
+  /** The last status that the server must tell. A COMMIT may have followed in an open segment. */
+  readonly told: number;
+  /** Whether the server has not received the end of the segment. After an error it skips what follows. */
+  readonly isOpen: boolean;
+  /** The last of these answers. */
+  last: DueResponse | undefined;
+
+  constructor(status: number, told: number, isOpen: boolean) {
+    this.status = status;
+    this.told = told;
+    this.isOpen = isOpen;
+  }
+}
+
+/** Whether pgpool sends nothing before this statement that would end the segment of a late BEGIN. */
+function mayFollowBegin(need: Need): boolean {
+  if (typeof need !== "object" || need.multiStatement) return false;
+  const { kind } = need.statement;
+  return kind === "select" || kind === "write" || kind === "set" || kind === "other";
+}
+
+/** Must be called before a statement is sent, as it may begin a transaction. */
+export function beginLate(
+  session: Session,
+  facts: StatementFacts,
+  links: readonly NodeLink[],
+): void {
+  const { nodes, ports, replies, segment, inTransaction } = session;
+  if (links.length === 1 || !begins(facts) || facts.multiStatement || ports.leases === undefined)
+    return;
+  if (!replies.empty || segment.isOpen || inTransaction) return;
+  nodes.unbegun ??= new UnbegunNodes(session);
+  nodes.unbegun.begin(links);
+}
+
+export class UnbegunNodes {
+  readonly #session: Session;
+  readonly #nodes = new Map<NodeLink, Unbegun>();
+  /** The statement to which the last message belongs that was sent. */
+  #facts: StatementFacts | undefined;
+  /** How many transactions the client has begun. */
+  #count = 0;
+  /** `later` has a task of this object. */
+  #isWatching = false;
+  /** Whether a Sync was sent since a node has last joined. */
+  #isSynced = false;
+
+  constructor(session: Session) {
+    this.#session = session;
+  }
+
+  /** Whether the node takes part in the client's transaction without having begun one. */
+  has(link: NodeLink): boolean {
+    return this.#of(link) !== undefined;
+  }
+
+  /** Something else takes the place of a server that was lost. */
+  #of(link: NodeLink): Unbegun | undefined {
+    const unbegun = this.#nodes.get(link);
+    return link.sink === unbegun ? unbegun : undefined;
+  }
+
+  /** Those of these nodes that do what they are sent. */
+  begun(links: readonly NodeLink[]): readonly NodeLink[] {
+    return this.#nodes.size === 0 ? links : links.filter((link) => !this.has(link));
+  }
+
+  // ---------------------------------------------------------------- before a message is sent
+
+  /** The client begins a transaction on these nodes. Those without a connection need none yet. */
+  begin(links: readonly NodeLink[]): void {
+    const { ports } = this.#session;
+    for (const link of links) {
+      if (this.#nodes.has(link) || ports.leases?.isWithout(link.id) !== true) continue;
+      const unbegun = new Unbegun({
+        link,
+        deliver: (bytes) => {
+          if (!this.#session.ended) ports.leases?.heardInstead(link.id, bytes);
+        },
+        soon: (task) => ports.soon(task),
+      });
+      link.sink = unbegun;
+      this.#nodes.set(link, unbegun);
+    }
+    this.#count++;
+    if (!this.#isWatching) this.#watch();
+  }
+
+  #watch(): void {
+    const count = this.#count;
+    this.#isWatching = true;
+    this.#session.ports.later?.(() => {
+      this.#isWatching = false;
+      if (this.#nodes.size === 0) return;
+      if (this.#count === count) this.#session.nodesChanged();
+      else this.#watch();
+    }, BEGINS_AFTER_MS);
+  }
+
+  /** The transaction begins on one node without a statement, if that has a free connection. */
+  nodesChanged(): void {
+    const { ports, replies, primaryLink, router, inTransaction, ended } = this.#session;
+    if (this.#isWatching || this.#nodes.size === 0) return;
+    if (ended || !inTransaction || !replies.empty) return;
+    const hasBegun = (link: NodeLink | undefined) =>
+      link !== undefined && link.status !== IDLE && !this.has(link);
+    if (replies.links.some(hasBegun)) return;
+    const isReader = (link: NodeLink) => link !== primaryLink && replies.links[link.id] === link;
+    const reader = router.session.readOnlyTransaction && [...this.#nodes.keys()].find(isReader);
+    const link = reader || primaryLink;
+    if (ports.leases?.hold([link]) === true) this.#join(link, false);
+    else ports.leases?.hold([]); // the client does not wait for this
+  }
+
+  /**
+   * Whether the message may go to these nodes now, while no answer is due. Those that need a connection for it
+   * get one, and what they have missed. `main` is the node whose answer the client sees.
+   */
+  mayGo(links: readonly NodeLink[], main: NodeLink, need: Need): boolean {
+    const { leases } = this.#session.ports;
+    if (leases === undefined) return true;
+    if (this.#nodes.size === 0) return leases.hold(links);
+    const needed = links.filter((link) => !this.#canAnswer(link, links, main, need));
+    if (needed.length > 0 && !leases.hold(needed)) return false;
+    this.#facts = typeof need === "object" ? need : undefined;
+    const isFirst = needed.length === 1 && this.#isOnlyOpened;
+    const opened = [...this.#nodes.keys()];
+    let mayFollow = true;
+    for (const link of needed) if (!this.#join(link, mayFollowBegin(need))) mayFollow = false;
+    if (mayFollow && isFirst && this.#facts !== undefined)
+      this.#pipeline(opened, this.#facts, links);
+    return mayFollow;
+  }
+
+  /** Whether the client has opened a transaction, and no server has heard of it. */
+  get #isOnlyOpened(): boolean {
+    const isOpened = (link: NodeLink | undefined) =>
+      link === undefined || (this.#of(link)?.isOpened ?? (link.status === IDLE && !link.inSegment));
+    return this.has(this.#session.primaryLink) && this.#session.replies.links.every(isOpened);
+  }
+
+  /** The first statement of the transaction follows its BEGIN to `links`. The rest may follow it too. */
+  #pipeline(opened: readonly NodeLink[], facts: StatementFacts, links: readonly NodeLink[]): void {
+    const { cache, replies, primaryLink } = this.#session;
+    const begin = new UnansweredBegin(opened, primaryLink);
+    if (cache?.mustSeeReads === true) return;
+    if (!replies.empty && links.length === 1 && begin.admits(facts, links))
+      replies.unansweredBegin = begin;
+  }
+
+  /**
+   * The node receives a message, of which `note` tells. Where the transaction has not begun, `note` is called when
+   * it begins there. Returns false if it has begun.
+   */
+  notesLater(link: NodeLink, note: (link: NodeLink) => void): boolean {
+    const unbegun = this.#of(link);
+    unbegun?.notes.push(note);
+    return unbegun !== undefined;
+  }
+
+  /**
+   * A Sync ends the client's segment on these nodes. On others pgpool knows the status of the transaction, and
+   * nobody need wait for it.
+   */
+  sync(links: readonly NodeLink[]): void {
+    for (const [link, unbegun] of this.#nodes) {
+      if (links.includes(link) || !link.inSegment || !this.has(link)) continue;
+      unbegun.sync();
+      link.inSegment = false;
+      link.skipping = false;
+      link.status = unbegun.status;
+      if (link.status === IDLE) this.end(link);
+    }
+  }
+
+  /** The client's Sync is sent. Behind it a server runs statements again, also if its BEGIN has failed. */
+  noteSync(): void {
+    this.#isSynced = true;
+  }
+
+  /** Whether the message could change something outside of the transaction, as a late BEGIN may still fail. */
+  mayRunOutside(links: readonly NodeLink[], need: Need): boolean {
+    if (need === "nothing" || !links.some(({ queue }) => queue.peek()?.begins)) return false;
+    if (need !== undefined && (need.isPlainRead || endsPlainly(need))) return false;
+    return this.#isSynced || !mayFollowBegin(need);
+  }
+
+  /** Like `mayGo`, while answers are due. Only messages about the same statement may follow each other. */
+  mayFollow(links: readonly NodeLink[], need: Need): boolean {
+    if (this.#nodes.size === 0 || need === "nothing") return true;
+    const isSame = need !== undefined && need === this.#facts;
+    return isSame || !links.some((link) => this.has(link));
+  }
+
+  /** The statement is executed, so that another message about it may have another meaning. */
+  executes(): void {
+    this.#facts = undefined;
+  }
+
+  #canAnswer(link: NodeLink, links: readonly NodeLink[], main: NodeLink, need: Need): boolean {
+    const unbegun = this.#of(link);
+    if (unbegun === undefined || need === undefined) return false;
+    return need === "nothing" || unbegun.canAnswer(need, link === main || links.length === 1);
+  }
+
+  /** Sends the server what it has missed. Returns whether the client's messages may follow at once. */
+  #join(link: NodeLink, mayFollow: boolean): boolean {
+    const unbegun = this.#of(link);
+    this.#nodes.delete(link);
+    if (unbegun === undefined) return true;
+    link.sink = unbegun.server;
+    const isFollowed = mayFollow && unbegun.isOpened;
+    this.#isSynced = false;
+    const { bytes, kinds } = unbegun.kept(isFollowed);
+    if (kinds.length === 0) return true;
+    const { replies, out } = this.#session;
+    for (const note of unbegun.notes) note(link);
+    const isOpen = kinds.at(-1) !== "Query" && kinds.at(-1) !== "Sync";
+    const joining = new Joining(link.status, unbegun.told ?? link.status, isOpen);
+    for (const kind of kinds) {
+      joining.last = replies.expectOwn(kind, link, joining);
+      joining.last.begins = isFollowed;
+    }
+    // Without a Flush the server would keep its answers, for which a message may wait.
+    out.send(link, isOpen ? Buffer.concat([bytes, flushMessage]) : bytes);
+    return isFollowed;
+  }
+
+  // ---------------------------------------------------------------- answers
+
+  /** A node has answered. Those that stand back may have waited for that. */
+  heard(): void {
+    for (const unbegun of this.#nodes.values()) unbegun.schedule();
+  }
+
+  /** A server has answered a message that it received late. */
+  joined(due: DueResponse, { status, told, isOpen, last }: Joining): void {
+    const { main: link } = due;
+    if (due !== last || link === undefined) return; // the server may be lost
+    const hasBegun = link.status === told && !(isOpen && due.failed);
+    link.status = status;
+    if (!hasBegun) this.#session.nodeLost(link, NOT_BEGUN);
+  }
+
+  /** The transaction has ended on this node without having begun there. Returns false if it has begun. */
+  end(link: NodeLink): boolean {
+    const unbegun = this.#of(link);
+    this.#nodes.delete(link);
+    if (unbegun === undefined) return false;
+    link.sink = unbegun.server;
+    link.status = IDLE;
+    this.#session.hasNothing(link);
+    return true;
+  }
+
+  /** The client's transaction is over. */
+  over(): void {
+    for (const link of this.#nodes.keys()) {
+      if (link.queue.size === 0 && !link.inSegment) this.end(link);
+    }
+  }
+}

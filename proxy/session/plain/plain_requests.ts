@@ -1,0 +1,332 @@
+/**
+ * Sends plain statements as whole requests while no other answer is expected. Such a statement changes nothing in
+ * the session but the state of its transaction. So there is one routing decision for the request, its bytes are
+ * sent in one piece, and one `DueResponse` stands for all its messages. `Replies` passes on the usual answer
+ * as a whole. After any other answer each message of the request is handled alone, as usual.
+ */
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { Protocol } from "../../routing/route.ts";
+import type { RouteReason } from "../../routing/routes.ts";
+import { OUTSIDE, type Stage, stageOf } from "../../routing/stage.ts";
+import { FAILED, IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
+import { begins } from "../effects.ts";
+import type { Questions } from "../forwarding/questions.ts";
+import { text } from "../messages.ts";
+import type { SessionContext } from "../ports.ts";
+import type { ClientNames } from "../statements/client_names.ts";
+import { keptVerdict } from "../statements/column_check.ts";
+import { renamed } from "../statements/shared_statements.ts";
+import { Portal, type Prepared } from "../statements/statements.ts";
+import { endsTransaction } from "../transaction_ends.ts";
+import { RecentParses } from "./recent_parses.ts";
+import { type PlainRequest, RepeatedRequests, type RequestSender } from "./repeated_requests.ts";
+import { type StatementRequest, statementRequestAt } from "./statement_request.ts";
+
+/**
+ * The result for a request: it was sent; it must wait; a question was sent first, and the request is read
+ * again after the answer; or its messages are handled one by one.
+ */
+export type Outcome = "sent" | "waits" | "asks" | "usual";
+
+export class PlainRequests implements RequestSender {
+  readonly #session: SessionContext;
+  readonly #names: ClientNames;
+  readonly #questions: Questions;
+  readonly #recent = new RecentParses();
+  /** The last request, unless it was a Query of which the session need not hear. */
+  #sent: PlainRequest | undefined;
+  /** The reason of the last decision. */
+  #why: RouteReason = "read";
+  readonly repeated: RepeatedRequests;
+
+  constructor(session: SessionContext, names: ClientNames, questions: Questions) {
+    this.#session = session;
+    this.#names = names;
+    this.#questions = questions;
+    this.repeated = new RepeatedRequests(session, this);
+  }
+
+  /** No observer must see each message, and the query cache need not. */
+  get #isPossible(): boolean {
+    const { observer, cache } = this.#session;
+    return observer === undefined && cache?.keepsResults !== true && this.#isAtRest;
+  }
+
+  /** Whether no answer is expected, and the session has begun nothing on which a read could depend. */
+  get isQuiet(): boolean {
+    return !this.#session.inTransaction && this.#isAtRest;
+  }
+
+  /** The same, except that a transaction may be open in which nothing has failed. */
+  get #isAtRest(): boolean {
+    const { replies, router, segment, copyIn, inTransaction } = this.#session;
+    if (!replies.empty || segment.discarding || (inTransaction && !router.isInPlainTransaction))
+      return false;
+    if (router.questions.areOpen || !router.standardStrings || this.#names.statements.hasBySql)
+      return false;
+    if (copyIn.links.length > 0 || this.#names.own !== undefined) return false;
+    for (const link of replies.links) {
+      if (link === undefined) continue;
+      if (link.inSegment || (link.status !== IDLE && !inTransaction)) return false;
+      if (inTransaction && (link.status === FAILED || link.connection !== "sound")) return false;
+    }
+    return true;
+  }
+
+  isPlainRead({ isPlainRead, calledFunctions }: StatementFacts): boolean {
+    return isPlainRead && (calledFunctions.length === 0 || !this.#session.router.mindsCalls);
+  }
+
+  /** Whether the statement can be sent as a whole in this stage. */
+  #isPlain(facts: StatementFacts, stage: Stage): boolean {
+    if (changesNothing(facts, stage)) return this.isPlainRead(facts);
+    const { cache, router } = this.#session;
+    if (!facts.isPlain || cache !== undefined || router.mindsWrites) return false;
+    return stage === OUTSIDE ? !endsTransaction(facts) : !begins(facts);
+  }
+
+  get #stage(): Stage {
+    const { inTransaction, router } = this.#session;
+    return inTransaction ? stageOf(router.session) : OUTSIDE;
+  }
+
+  /** Handles a Query. */
+  query(sql: string, facts: StatementFacts, bytes: Uint8Array, at: number, end: number): Outcome {
+    if (!this.#isPossible) return "usual";
+    const stage = this.#stage;
+    if (!this.#isPlain(facts, stage)) return "usual";
+    const link = this.#decide(facts, sql, "simple");
+    if (typeof link === "string") return link;
+    return this.#send(this.#requestOf(sql, facts, link, stage, undefined), bytes, at, end);
+  }
+
+  /**
+   * Handles a Parse or Bind at `at` with the following messages up to Sync. `end` is then the end of the
+   * Sync.
+   */
+  unit(bytes: Uint8Array, at: number): Outcome {
+    if (!this.#isPossible) return "usual";
+    const request = statementRequestAt(bytes, at);
+    const statement = request && this.#statementOf(request, bytes);
+    if (request === undefined || statement === undefined) return "usual";
+    const { sql, facts } = statement;
+    const stage = this.#stage;
+    if (statement === this.#toBring || !this.#isPlain(facts, stage)) return "usual";
+    const link = this.#decide(facts, sql, "extended");
+    if (typeof link === "string") return link;
+    if (request.parse === undefined && !statement.on.includes(link)) {
+      const { nodes } = this.#session;
+      // Only the connection that the client gets shows whether it has the statement.
+      if (statement.shared !== undefined && !nodes.mayFollow(nodes.only(link), link))
+        return "waits";
+      if (keptVerdict(this.#session, statement, link) !== "same") {
+        this.#toBring = statement;
+        return "usual";
+      }
+    }
+    const unit = { request, statement };
+    return this.#send(this.#requestOf(sql, facts, link, stage, unit), bytes, at, request.end);
+  }
+
+  #requestOf(
+    sql: string,
+    facts: StatementFacts,
+    link: NodeLink,
+    stage: Stage,
+    unit: PlainRequest["unit"],
+  ): PlainRequest {
+    const next = changesNothing(facts, stage) ? OUTSIDE : undefined;
+    const grounds = stage === OUTSIDE ? undefined : this.#session.router.currentGrounds;
+    return { sql, facts, link, why: this.#why, unit, stage, next, grounds };
+  }
+
+  #send(request: PlainRequest, bytes: Uint8Array, at: number, end: number): Outcome {
+    const { cache, nodes, out, ports } = this.#session;
+    const { sql, facts, link, why, unit } = request;
+    if (cache?.mayGo(facts) === false) return "asks";
+    if (!nodes.mayFollow(nodes.only(link), link)) return "waits";
+    this.replaceUnnamed(request);
+    cache?.sent(facts, nodes.only(link));
+    ports.notes.statement(sql);
+    if (unit?.request.parse) ports.notes.sent(link, "Parse", sql, facts, why);
+    if (unit !== undefined) ports.notes.sent(link, "Bind", sql, facts, why);
+    ports.notes.sent(link, unit === undefined ? "" : "Execute", sql, facts, why);
+    this.expect(request);
+    if (unit?.statement.shared === undefined) out.pass(link, at, end);
+    else {
+      const { nameAt } = unit.request;
+      const { nameThere } = unit.statement;
+      out.put(nodes.only(link), renamed(bytes.subarray(at, end), nameAt - at, nameThere), end);
+    }
+    if (at === 0 && end === bytes.length) this.repeated.sent(request, bytes);
+    return "sent";
+  }
+
+  /** A Query makes PostgreSQL forget the unnamed statement, and a Parse replaces it. */
+  replaceUnnamed({ link, why, unit }: PlainRequest): void {
+    const { statements } = this.#names;
+    if (unit === undefined) statements.delete("");
+    else if (unit.request.parse !== undefined) {
+      unit.statement.parsedAnew(this.#session.nodes.only(link), why);
+      statements.set("", unit.statement);
+    }
+  }
+
+  expect(request: PlainRequest): void {
+    const { nodes, replies, transactions } = this.#session;
+    const { facts, link, stage, unit } = request;
+    if (unit === undefined) replies.expect("Query", link, nodes.only(link), facts).form = "plain";
+    else replies.expect("Sync", link, nodes.only(link), undefined).form = "unit";
+    noteUse(request);
+    if (changesNothing(facts, stage)) {
+      this.#sent = unit === undefined ? undefined : request;
+      replies.plainStatus = IDLE;
+      return;
+    }
+    this.#sent = request;
+    this.#noteSent(request);
+    const ends = endsTransaction(facts);
+    replies.plainStatus = begins(facts) || (stage !== OUTSIDE && !ends) ? IN_TRANSACTION : IDLE;
+    replies.isSteady = false; // the session must hear of the answer
+    if (!ends) return;
+    transactions.showReads(facts, nodes.only(link));
+    nodes.holdNext();
+  }
+
+  #noteSent({ facts, link, unit }: PlainRequest): void {
+    this.#session.router.notePlainSent(facts, link.id);
+    link.touched = true;
+    if (unit === undefined) this.#names.portals.delete("");
+  }
+
+  /** The request that was sent last has had its usual answer. */
+  answered(): void {
+    const { router, cache } = this.#session;
+    const request = this.#sent;
+    if (request === undefined || changesNothing(request.facts, request.stage)) {
+      router.noteReady("I");
+      cache?.noteSelect();
+      return;
+    }
+    if (request.unit === undefined) this.#sent = undefined; // its text may be long
+    this.#noteAnswered(request);
+    request.next = this.#stage;
+    this.repeated.answered(request);
+  }
+
+  #noteAnswered({ facts, link, why, unit }: PlainRequest): void {
+    const session = this.#session;
+    const links = session.nodes.only(link);
+    if (unit !== undefined && session.inTransaction) {
+      const portal = new Portal("", unit.statement, links, why, 0);
+      portal.state = "confirmed";
+      this.#names.portals.set("", portal);
+    }
+    session.succeededPlainly(facts, links);
+  }
+
+  ran(request: PlainRequest): void {
+    noteUse(request);
+    this.#noteSent(request);
+    this.#noteAnswered(request);
+  }
+
+  /** In a transaction the state of the session was checked at the BEGIN. */
+  mayRepeat({ facts, link, stage, unit }: PlainRequest): boolean {
+    if (stage === OUTSIDE && (this.#session.inTransaction || !this.#isPossible)) return false;
+    if (!this.#isPlain(facts, stage)) return false;
+    if (unit === undefined || unit.request.parse !== undefined) return true;
+    const { statement } = unit;
+    if (this.#named(statement.name) !== statement) return false;
+    return statement.shared !== undefined || statement.on.includes(link);
+  }
+
+  /**
+   * A statement that must be prepared on another node for its next Bind. That Bind is handled as usual,
+   * however often it must wait. With `strict` each decision asks again, and two decisions for one Bind
+   * would never end.
+   */
+  #toBring: Prepared | undefined;
+
+  /** Frees what is known of earlier requests. No answer may be due. */
+  forget(): void {
+    this.#sent = undefined;
+    this.#recent.clear();
+    this.repeated.forget();
+  }
+
+  /** A Bind was handled as usual. */
+  bound(): void {
+    this.#toBring = undefined;
+  }
+
+  /** The end of the unit that was sent last. */
+  get end(): number {
+    return this.#sent?.unit?.request.end ?? 0;
+  }
+
+  /** An unnamed Parse was handled as usual. The next one with the same bytes can be sent as a unit. */
+  parsed(statement: Prepared): void {
+    if (statement.facts.isPlain) this.#recent.add(statement);
+  }
+
+  #statementOf(
+    { parse, nameAt, valuesAt }: StatementRequest,
+    bytes: Uint8Array,
+  ): Prepared | undefined {
+    if (parse !== undefined) return this.#recent.find(bytes, parse.at, parse.end);
+    return this.#named(nameAt + 1 === valuesAt ? "" : text(bytes, nameAt, valuesAt - 1));
+  }
+
+  /** The statement of this name, if a server has confirmed it and its Bind needs no question. */
+  #named(name: string): Prepared | undefined {
+    const statement = this.#names.statements.parsed(name);
+    if (statement === undefined) return undefined;
+    const isKnown = statement.state === "confirmed" && statement.origin === "parse";
+    // A client that describes a named statement must get the same columns as before.
+    const isDescribed = name === "" || statement.columns !== undefined;
+    return isKnown && isDescribed ? statement : undefined;
+  }
+
+  /** The one node for the statement; "usual" when there are several, or when that node lacks the transaction. */
+  #decide(facts: StatementFacts, sql: string, protocol: Protocol): NodeLink | "asks" | "usual" {
+    const { router, nodes, primaryLink } = this.#session;
+    const route = router.decidePlain(facts, sql, protocol);
+    if (route.kind === "ask") {
+      // A second decision would see that the question was just sent.
+      this.#questions.first(route, protocol, true);
+      return "asks";
+    }
+    if (route.kind !== "nodes" || route.nodes.length !== 1) return "usual";
+    this.#why = route.why;
+    const link = nodes.mainOf(nodes.linksOf(route.nodes));
+    return link.status === primaryLink.status && nodes.unbegun?.has(link) !== true ? link : "usual";
+  }
+
+  /** The answers to the messages of the unit are expected one by one from now on. */
+  takenApart(): void {
+    if (this.#sent?.unit === undefined) return;
+    const { nodes, replies } = this.#session;
+    const { link } = this.#sent;
+    const { request, statement } = this.#sent.unit;
+    const links = nodes.only(link);
+    if (request.parse !== undefined) {
+      statement.state = "sent";
+      replies.expect("Parse", link, links, statement);
+    }
+    const portal = this.#names.bind(new Portal("", statement, links, this.#sent.why, 0));
+    replies.expect("Bind", link, links, portal);
+    if (request.describes) replies.expect("Describe", link, links, portal);
+    replies.expect("Execute", link, links, statement);
+  }
+}
+
+/** Whether the session need not hear that the statement has run. */
+const changesNothing = ({ isPlainRead }: StatementFacts, stage: Stage): boolean =>
+  isPlainRead && stage === OUTSIDE;
+
+/** The session has found its shared statement on the connection to this node. */
+function noteUse({ unit, link }: PlainRequest): void {
+  const statement = unit?.statement;
+  if (statement?.shared !== undefined && !statement.on.includes(link)) statement.on.push(link);
+}

@@ -1,0 +1,116 @@
+/** Recognizes a request that differs from an earlier one only in its constants, or in the values of its Bind. */
+import { matchesBytes, mayBeginConstant } from "../../../core/sql/byte_pattern.ts";
+import { FRONTEND } from "../../../core/wire/codes.ts";
+import { int32 } from "../server_frames.ts";
+import { renamed } from "../statements/shared_statements.ts";
+import type { StatementRequest } from "./statement_request.ts";
+
+/** The pattern of the text of a Query (`bytePatternOf`), or the messages of the extended protocol. */
+export type RequestForm = Uint8Array | StatementRequest;
+
+export class RequestPattern {
+  /** Undefined in the extended protocol. */
+  readonly #text: Uint8Array | undefined;
+  /** The position of the Bind, and the numbers of bytes in front of its values and behind them; 0 for a Query. */
+  readonly #bindAt: number = 0;
+  readonly #headSize: number = 0;
+  readonly #tailSize: number = 0;
+  /** Begins with a copy of the last request, which has `#size` bytes. */
+  #copy: Uint8Array;
+  #size: number;
+
+  constructor(request: Uint8Array, form: RequestForm) {
+    this.#copy = new Uint8Array(request);
+    this.#size = request.length;
+    if (form instanceof Uint8Array) this.#text = form;
+    else {
+      this.#bindAt = form.bindAt;
+      this.#headSize = form.valuesAt;
+      this.#tailSize = form.end - form.bindEnd;
+    }
+  }
+
+  matches(bytes: Uint8Array): boolean {
+    if (this.#text !== undefined) return isQueryOf(this.#text, bytes);
+    const before = this.#copy;
+    const bindAt = this.#bindAt;
+    const headSize = this.#headSize;
+    // The length of the Bind, which follows its type, depends on the values.
+    const bindEnd = bytes.length - this.#tailSize;
+    if (bindEnd < headSize || int32(bytes, bindAt + 1) !== bindEnd - bindAt - 1) return false;
+    for (let at = 0; at <= bindAt; at++) if (bytes[at] !== before[at]) return false;
+    for (let at = bindAt + 5; at < headSize; at++) if (bytes[at] !== before[at]) return false;
+    const shift = this.#size - bytes.length;
+    for (let at = bindEnd; at < bytes.length; at++)
+      if (bytes[at] !== before[at + shift]) return false;
+    return true;
+  }
+
+  /** Copies the bytes of a matching request that may differ. For so few a loop is faster than the runtime. */
+  keep(bytes: Uint8Array): void {
+    const { length } = bytes;
+    if (length > this.#copy.length) this.#copy = new Uint8Array(bytes);
+    const copy = this.#copy;
+    for (let at = this.#bindAt; at < length; at++) copy[at] = bytes[at] as number;
+    this.#size = length;
+  }
+
+  /** The request that was kept last. */
+  get request(): Uint8Array {
+    const copy = this.#copy;
+    return copy.length === this.#size ? copy : copy.slice(0, this.#size);
+  }
+}
+
+/** Puts another name of the statement into requests of one pattern that begin with a Bind. */
+export class Renaming {
+  /** The last request with the other name. A server has answered it before it is changed. */
+  #sent: Uint8Array;
+  /** The position of the values in the client's requests, and how much longer the other name is. */
+  readonly #valuesAt: number;
+  readonly #growth: number;
+
+  constructor(request: Uint8Array, { nameAt, valuesAt }: StatementRequest, name: string) {
+    this.#sent = new Uint8Array(renamed(request, nameAt, name));
+    this.#valuesAt = valuesAt;
+    this.#growth = this.#sent.length - request.length;
+  }
+
+  of(request: Uint8Array): Uint8Array {
+    const growth = this.#growth;
+    const size = request.length + growth;
+    if (size !== this.#sent.length) {
+      const before = this.#sent;
+      this.#sent = new Uint8Array(size);
+      for (let at = 0; at < this.#valuesAt + growth; at++) this.#sent[at] = before[at] as number;
+    }
+    const sent = this.#sent;
+    const length = int32(request, 1) + growth;
+    for (let at = 1; at <= 4; at++) sent[at] = length >>> (32 - 8 * at);
+    for (let at = this.#valuesAt; at < request.length; at++)
+      sent[at + growth] = request[at] as number;
+    return sent;
+  }
+}
+
+function isQueryOf(text: Uint8Array, bytes: Uint8Array): boolean {
+  const textEnd = bytes.length - 1;
+  if (bytes[0] !== FRONTEND.Query || int32(bytes, 1) !== textEnd || bytes[textEnd] !== 0)
+    return false;
+  return matchesBytes(text, bytes, 5, textEnd);
+}
+
+/**
+ * A number that is the same for all requests of one pattern, and mostly differs for others. It is made of the
+ * name in a Bind, of the text of a Parse, or of the text of a Query up to its first constant.
+ */
+export function requestKey(bytes: Uint8Array): number {
+  const isQuery = bytes[0] === FRONTEND.Query;
+  let key = 0;
+  for (let at = isQuery ? 5 : 6; at < bytes.length; at++) {
+    const byte = bytes[at] as number;
+    if (byte === 0 || (isQuery && mayBeginConstant(byte))) break;
+    key = (key * 31 + byte) & 0xff_ffff;
+  }
+  return key;
+}

@@ -1,0 +1,69 @@
+/**
+ * Recognizes the messages with which drivers run one statement in the extended protocol: `[Parse] Bind
+ * [Describe] Execute Sync`, with the unnamed portal and all of its rows. The query cache can answer them
+ * like a simple query. Other messages are handled one by one.
+ */
+
+import { int32 } from "../server_frames.ts";
+
+/** Positions are byte offsets. `end` is behind the message. */
+export type StatementRequest = {
+  /** A Parse of the unnamed statement. */
+  readonly parse: { readonly at: number; readonly end: number } | undefined;
+  readonly bindAt: number;
+  /** The name of the statement, and the rest of the Bind: formats and values. */
+  readonly nameAt: number;
+  readonly valuesAt: number;
+  readonly bindEnd: number;
+  readonly describes: boolean;
+  /** The position behind the Sync. */
+  readonly end: number;
+};
+
+const PARSE = 0x50;
+const BIND = 0x42;
+const DESCRIBE = 0x44;
+const EXECUTE = 0x45;
+const SYNC = 0x53;
+/** The complete messages: Describe of the unnamed portal, Execute of it without a row limit, and Sync. */
+const describeFrame = Uint8Array.of(DESCRIBE, 0, 0, 0, 6, 0x50, 0);
+const executeFrame = Uint8Array.of(EXECUTE, 0, 0, 0, 9, 0, 0, 0, 0, 0);
+const syncFrame = Uint8Array.of(SYNC, 0, 0, 0, 4);
+
+/** Undefined when other messages begin at `at`, or when not all have arrived. */
+export function statementRequestAt(bytes: Uint8Array, at: number): StatementRequest | undefined {
+  let parse: StatementRequest["parse"];
+  let bindAt = at;
+  if (bytes[at] === PARSE) {
+    const end = frameEnd(bytes, at);
+    if (end === undefined || bytes[at + 5] !== 0) return undefined;
+    parse = { at, end };
+    bindAt = end;
+  }
+  const bindEnd = bytes[bindAt] === BIND ? frameEnd(bytes, bindAt) : undefined;
+  // The portal must be unnamed, and so must a statement that was parsed just before.
+  if (bindEnd === undefined || bytes[bindAt + 5] !== 0) return undefined;
+  const nameAt = bindAt + 6;
+  const nameEnd = bytes.indexOf(0, nameAt);
+  if (nameEnd < 0 || nameEnd >= bindEnd) return undefined;
+  if (parse !== undefined && nameEnd !== nameAt) return undefined;
+  const describes = isAt(bytes, bindEnd, describeFrame);
+  const executeAt = describes ? bindEnd + describeFrame.length : bindEnd;
+  const syncAt = executeAt + executeFrame.length;
+  if (!isAt(bytes, executeAt, executeFrame) || !isAt(bytes, syncAt, syncFrame)) return undefined;
+  const end = syncAt + syncFrame.length;
+  return { parse, bindAt, nameAt, valuesAt: nameEnd + 1, bindEnd, describes, end };
+}
+
+function frameEnd(bytes: Uint8Array, at: number): number | undefined {
+  if (at + 5 > bytes.length) return undefined;
+  const length = int32(bytes, at + 1);
+  const end = at + 1 + length;
+  return length >= 6 && end <= bytes.length ? end : undefined;
+}
+
+function isAt(bytes: Uint8Array, at: number, frame: Uint8Array): boolean {
+  if (at + frame.length > bytes.length) return false;
+  for (let i = 0; i < frame.length; i++) if (bytes[at + i] !== frame[i]) return false;
+  return true;
+}

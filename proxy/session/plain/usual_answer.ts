@@ -1,0 +1,34 @@
+/**
+ * Recognizes the usual answer to a statement in one received chunk: rows with their description if it has
+ * any, its command tag, and ReadyForQuery. It can be passed on without reading each message.
+ */
+import { BACKEND } from "../../../core/wire/codes.ts";
+import { IDLE } from "../due_response.ts";
+import { int32 } from "../server_frames.ts";
+
+const usual = new Uint8Array(256);
+for (const type of [
+  BACKEND.ParseComplete,
+  BACKEND.BindComplete,
+  BACKEND.RowDescription,
+  BACKEND.NoData,
+  BACKEND.DataRow,
+  BACKEND.CommandComplete,
+]) {
+  usual[type] = 1;
+}
+const READY_SIZE = 6;
+
+/** Whether the bytes are a complete answer of this kind. `status` is that of the transaction behind it. */
+export function isUsualAnswer(bytes: Uint8Array, status = IDLE): boolean {
+  const readyAt = bytes.length - READY_SIZE;
+  if (bytes[readyAt] !== BACKEND.ReadyForQuery || bytes[readyAt + 5] !== status) return false;
+  if (int32(bytes, readyAt + 1) !== READY_SIZE - 1) return false;
+  let at = 0;
+  while (at < readyAt) {
+    const length = int32(bytes, at + 1);
+    if (usual[bytes[at] as number] === 0 || length < 4) return false;
+    at += 1 + length;
+  }
+  return at === readyAt;
+}

@@ -1,0 +1,95 @@
+/**
+ * COPY … FROM STDIN in native replication: the client's data go to all nodes that read them. When one node
+ * fails, COPY is ended on all (manual: "COPY Operations").
+ */
+import { errorResponse } from "../../../core/wire/backend.ts";
+import { encodeFrontend } from "../../../core/wire/frontend.ts";
+import { syncMessage } from "../own_messages.ts";
+import { fieldOf } from "../server_frames.ts";
+import type { Exchange } from "./replica.ts";
+import type { Asked, NodeRequest, ReplicaGroupHost, Script } from "./scripts.ts";
+
+const copyFail = encodeFrontend({ kind: "CopyFail", reason: "COPY has failed on another node" });
+const MISPLACED = "pgpool: a message that is no data";
+const none: readonly never[] = [];
+
+export class CopyToAll {
+  readonly #host: ReplicaGroupHost;
+  /** The nodes that have begun to read data, until the client or an error ends them. */
+  #began: readonly Asked[] = none;
+  /** Nodes that have ignored the Sync behind their COPY statement. */
+  #unsynced: readonly Asked[] = none;
+
+  constructor(host: ReplicaGroupHost) {
+    this.#host = host;
+  }
+
+  /** Lets the client send its data to all nodes, once for each COPY in the query string. */
+  *run(asked: readonly Asked[], { protocol }: NodeRequest): Script {
+    while (asked.some(({ exchange }) => exchange.copying)) {
+      const began = asked.filter(({ exchange }) => exchange.copying);
+      const main = asked.find(({ exchange }) => !exchange.lost);
+      if (main === undefined) break;
+      this.#began = began;
+      if (protocol === "extended") this.#unsynced = began;
+      // When some nodes have refused the COPY, the comparison of the answers reports that.
+      const isCommon = began.length === asked.filter(({ exchange }) => !exchange.lost).length;
+      if (isCommon) this.#tellCopy(main.exchange);
+      else this.end(copyFail);
+      while (this.#began.length > 0) {
+        const hasFailed = began.some(({ exchange }) => exchange.state === "sent");
+        if (hasFailed) this.end(copyFail);
+        else yield "client";
+      }
+      this.#sync();
+      yield "answers";
+    }
+  }
+
+  /** Tells the client the results of the statements before the COPY, and that the server waits for data. */
+  #tellCopy(exchange: Exchange): void {
+    const { outcome, copyResponse } = exchange;
+    if (outcome !== undefined) this.#host.toClient(outcome);
+    if (copyResponse !== undefined) this.#host.toClient(copyResponse);
+    exchange.outcome = undefined;
+    exchange.heard++;
+  }
+
+  #sync(): void {
+    for (const { replica } of this.#unsynced) replica.add(syncMessage);
+    this.#unsynced = none;
+  }
+
+  // ---------------------------------------------------------------- what the client sends
+
+  pass(data: Uint8Array): void {
+    for (const { replica, exchange } of this.#began) if (exchange.copying) replica.add(data);
+  }
+
+  /** Ends COPY on all nodes with this CopyDone or CopyFail. */
+  end(message: Uint8Array): void {
+    this.pass(message);
+    for (const { exchange } of this.#began) if (exchange.copying) exchange.state = "sent";
+    this.#began = none;
+  }
+
+  /**
+   * The client has sent another message than data. COPY reads it and fails; if COPY has failed before, the
+   * server handles the message as usual. A CopyFail shows which is true, as a server ignores it when no
+   * COPY reads.
+   */
+  misplaced(type: number): void {
+    let isRead = false;
+    for (const { exchange } of this.#began) {
+      exchange.instead = (error) => {
+        if (!(fieldOf(error, "M") ?? "").includes(MISPLACED)) return undefined;
+        if (!isRead) this.#host.client.stream.dropStalled();
+        isRead = true;
+        const code = type.toString(16).toUpperCase();
+        const message = `unexpected message type 0x${code} during COPY from stdin`;
+        return errorResponse({ severity: "ERROR", code: "08P01", message });
+      };
+    }
+    this.end(encodeFrontend({ kind: "CopyFail", reason: MISPLACED }));
+  }
+}

@@ -1,0 +1,136 @@
+/**
+ * In native replication, decides to which nodes a statement goes, and how its text is changed for several
+ * nodes.
+ */
+import type { NodeId } from "../../../core/cluster/state.ts";
+import type { ProxyReason, RouteReason } from "../../../core/routing/reasons.ts";
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { InsertLock } from "../../../core/sql/insert_lock.ts";
+import type { Rewriting } from "../../../core/sql/rewrite.ts";
+import type { Protocol } from "../../routing/route.ts";
+import type { AskRoute, Route } from "../../routing/routes.ts";
+import { isQuestion } from "../own_answers.ts";
+import type { Replica } from "./replica.ts";
+import type { ReplicaGroup } from "./replica_group.ts";
+import type { ReplicaGroupHost, Script } from "./scripts.ts";
+
+/** A question to the catalogs has failed, so the effect of the statement on the nodes is not known. */
+export type AskingFailed = { readonly kind: "unknown"; readonly error: Uint8Array };
+
+/** The destination of a statement that pgpool does not answer itself. */
+export type Destination =
+  | { readonly kind: "replicas"; readonly replicas: readonly Replica[]; readonly why: RouteReason }
+  | { readonly kind: "proxy"; readonly why: ProxyReason }
+  | AskingFailed;
+
+const none: readonly never[] = [];
+
+export class Destinations {
+  readonly #host: ReplicaGroupHost;
+  readonly #group: ReplicaGroup;
+
+  constructor(host: ReplicaGroupHost, group: ReplicaGroup) {
+    this.#host = host;
+    this.#group = group;
+  }
+
+  *decide(facts: StatementFacts, sql: string, protocol: Protocol): Script<Destination> {
+    const group = this.#group;
+    if (group.isSnapshotMode && group.inTransaction) {
+      yield* group.takeSnapshot({ facts, protocol }, group.members);
+    }
+    const { router } = this.#host;
+    const route = yield* this.known(() => {
+      const decided = router.decide(facts, sql, protocol);
+      return decided.kind === "ask" && group.failed ? undefined : decided;
+    });
+    if (route === undefined)
+      return { kind: "replicas", replicas: group.members, why: "replicated" };
+    return route.kind === "unknown" ? route : this.#of(route);
+  }
+
+  /** Like `decide`, but undefined when the catalogs must be asked first. */
+  decideAtOnce(facts: StatementFacts, sql: string, protocol: Protocol): Destination | undefined {
+    if (this.#group.isSnapshotMode) return undefined;
+    const route = this.#host.router.decide(facts, sql, protocol);
+    return route.kind === "ask" ? undefined : this.#of(route);
+  }
+
+  #of(route: Exclude<Route, { kind: "ask" }>): Destination {
+    if (route.kind === "proxy") return route;
+    const { why } = route;
+    return { kind: "replicas", replicas: this.#replicasOf(route.nodes, why), why };
+  }
+
+  #replicasOf(nodes: readonly NodeId[], why: RouteReason): readonly Replica[] {
+    const { links, members, main } = this.#group;
+    if (why === "replicated" || why === "multi_statement") return members;
+    const found: Replica[] = [];
+    for (const id of nodes) {
+      const link = links[id];
+      if (link !== undefined && !link.lost) found.push(link);
+    }
+    return found.length > 0 || main === undefined ? found : [main];
+  }
+
+  /** Repeats `attempt` until the catalogs have answered all its questions, and returns its result. */
+  *known<T>(attempt: () => T | AskRoute): Script<T | AskingFailed> {
+    for (;;) {
+      const found = attempt();
+      if (!isQuestion(found)) return found;
+      const failed = yield* this.#ask(found);
+      if (failed !== undefined) return failed;
+    }
+  }
+
+  /** When a question fails, the transaction fails on every node. */
+  *#ask({ questions }: AskRoute): Script<AskingFailed | undefined> {
+    const group = this.#group;
+    const { router, ports } = this.#host;
+    const { waits } = ports.notes;
+    for (;;) {
+      const { main } = group;
+      if (main === undefined) return yield* group.nobodyLeft();
+      waits.begin();
+      const answer = yield* group.askRow(main, router.questions.sqlOf(questions));
+      waits.end();
+      if (answer === undefined) continue;
+      if (answer.error !== undefined) {
+        waits.forget();
+        yield* group.failTogether();
+        return { kind: "unknown", error: answer.error };
+      }
+      router.questions.answered(questions, answer.values, main.id);
+      return undefined;
+    }
+  }
+
+  // ---------------------------------------------------------------- for several nodes
+
+  /**
+   * The changes of the statement's text for several nodes. An EXECUTE passes the values as parameters on
+   * every node.
+   */
+  rewriting(
+    facts: StatementFacts,
+    sql: string,
+    replicas: readonly Replica[],
+  ): Rewriting | undefined {
+    const { router } = this.#host;
+    const isMeant = replicas.length > 1 || facts.executed.length > 0;
+    if (isMeant && !this.#group.failed) return router.texts.rewriting(facts, sql);
+    router.texts.rewritten.clear();
+    return undefined;
+  }
+
+  /** Renews the statement of SQL's PREPARE that this one executes, as its tables may have changed. */
+  renewPrepared({ executed }: StatementFacts): void {
+    if (this.#group.failed) return;
+    for (const name of executed) this.#host.router.texts.renewPrepared(name);
+  }
+
+  locks(facts: StatementFacts, sql: string, replicas: readonly Replica[]): readonly InsertLock[] {
+    if (replicas.length === 1 || this.#group.failed) return none;
+    return this.#host.router.texts.insertLocks(facts, sql);
+  }
+}

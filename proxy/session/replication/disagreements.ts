@@ -1,0 +1,101 @@
+/**
+ * Handles different answers of nodes to the same statement: reports them, and detaches nodes or ends the
+ * session.
+ */
+import type { NodeId } from "../../../core/cluster/state.ts";
+import { type Agreement, agreementOf } from "../../../core/routing/agreement.ts";
+import { errorResponse, noticeResponse } from "../../../core/wire/backend.ts";
+import { fieldOf } from "../server_frames.ts";
+import type { Replica } from "./replica.ts";
+import { type Asked, over, type ReplicaGroupHost, type Script } from "./scripts.ts";
+
+export class Disagreements {
+  readonly #host: ReplicaGroupHost;
+  readonly #links: readonly (Replica | undefined)[];
+
+  /** `links` are the session's connections by node id, and change with the cluster. */
+  constructor(host: ReplicaGroupHost, links: readonly (Replica | undefined)[]) {
+    this.#host = host;
+    this.#links = links;
+  }
+
+  agreementOf(asked: readonly Asked[]): Agreement {
+    const answers = asked.map(({ replica, exchange }) => ({
+      node: replica.id,
+      kind: exchange.failure === undefined ? String.fromCharCode(exchange.kind) : "E",
+      error: exchange.failure && fieldOf(exchange.failure, "M"),
+      rowCounts: exchange.rowCounts,
+    }));
+    return agreementOf(answers, this.#host.replication.settings().backends.length);
+  }
+
+  /** Returns the error for the client; undefined when the session has ended. */
+  rowsDiffer(
+    sql: string,
+    { wrong, counts }: Extract<Agreement, { kind: "rows" }>,
+  ): Uint8Array | undefined {
+    const message = `pgpool detected difference of the number of inserted, updated or deleted tuples. Possible last query was: "${sql}"`;
+    this.#host.replication.warn(message, counts);
+    const hint = "check data consistency between main and other db node";
+    const error = { code: "XX001", message, hint } as const;
+    if (!this.#host.replication.settings().failover_if_affected_tuples_mismatch) {
+      return errorResponse({ severity: "ERROR", ...error });
+    }
+    this.#disagreed(wrong, `it has changed a different number of rows: ${counts}`);
+    this.#host.client.end(
+      { kind: "broken", why: message },
+      errorResponse({ severity: "FATAL", ...error }),
+    );
+    return undefined;
+  }
+
+  /** Ends the session, as pgpool cannot know which node is right. */
+  *kindsDiffer(
+    sql: string,
+    { wrong, right, byMajority, details }: Extract<Agreement, { kind: "kinds" }>,
+  ): Script<never> {
+    const host = this.#host;
+    for (const node of wrong) {
+      const who = byMajority ? "majority" : "main";
+      const kind =
+        details
+          .split(" ")
+          .find((each) => each.startsWith(`${node}[`))
+          ?.charAt(2) ?? "?";
+      const message = `packet kind of backend ${node} ['${kind}'] does not match with main/majority nodes packet kind ['${right}']`;
+      this.#host.replication.warn(message, `the ${who} decides`);
+      host.toClient(noticeResponse({ severity: "WARNING", code: "01000", message }));
+    }
+    const message = "failed to read kind from backend";
+    const detail = `kind mismatch among backends. Possible last query was: "${sql}" kind details are: ${details}`;
+    this.#host.replication.warn(message, detail);
+    const { replication_stop_on_mismatch } = host.replication.settings();
+    if (replication_stop_on_mismatch) this.#disagreed(wrong, detail);
+    const hint = "check data consistency among db nodes";
+    host.client.end(
+      { kind: "broken", why: detail },
+      errorResponse({ severity: "FATAL", code: "XX000", message, detail, hint }),
+    );
+    return yield* over();
+  }
+
+  #disagreed(wrong: readonly NodeId[], why: string): void {
+    const links = this.#links.flatMap((link) => (link && wrong.includes(link.id) ? [link] : []));
+    void this.#host.ports.disagreed(links, why);
+  }
+
+  /**
+   * The server is running, but its connection has ended during a COMMIT that the other nodes execute or
+   * roll back.
+   */
+  parted(replica: Replica): void {
+    const what =
+      replica.commit === "ahead"
+        ? "may have committed what other nodes lack"
+        : "may lack what other nodes have committed";
+    const why = `node ${replica.id} ${what}: ${replica.why}`;
+    this.#host.replication.warn(why, "check data consistency among db nodes");
+    if (this.#host.replication.settings().replication_stop_on_mismatch)
+      this.#disagreed([replica.id], why);
+  }
+}

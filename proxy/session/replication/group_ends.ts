@@ -1,0 +1,97 @@
+/** Ends a transaction on several nodes so that either all of them commit it or none does. */
+import type { Protocol } from "../../routing/route.ts";
+import { FAILED, IDLE, IN_TRANSACTION } from "../due_response.ts";
+import { Exchange, type Replica } from "./replica.ts";
+import { failingMessages, ownMessages, type ReplicaGroup } from "./replica_group.ts";
+import type { Asked, Script } from "./scripts.ts";
+
+export class GroupEnds {
+  readonly #group: ReplicaGroup;
+
+  constructor(group: ReplicaGroup) {
+    this.#group = group;
+  }
+
+  /**
+   * Ends pgpool's own transaction, if there is one, by commit or rollback. Returns the error of that end.
+   */
+  *finish(protocol: Protocol): Script<Uint8Array | undefined> {
+    const group = this.#group;
+    if (!group.internal) return undefined;
+    const open = group.opened;
+    const messages = ownMessages[protocol];
+    const commits =
+      group.ours !== "doomed" && open.every(({ status }) => status === IN_TRANSACTION);
+    const ask = (replica: Replica) =>
+      replica.ask(
+        new Exchange(replica === group.main ? "notices" : "nothing"),
+        commits ? messages.commit : messages.rollback,
+      );
+    const result = yield* this.conclude(open, commits, ask, messages.rollback);
+    group.forgetOurs();
+    if (result.refusal !== undefined) return result.refusal;
+    // Lost nodes have left the cluster, and do not count.
+    const asked = result.asked.filter(({ exchange }) => !exchange.lost);
+    if (asked.length < result.asked.length && group.main === undefined) {
+      return yield* group.nobodyLeft();
+    }
+    const agreement = group.differences.agreementOf(asked);
+    if (agreement.kind === "kinds") yield* group.differences.kindsDiffer("COMMIT", agreement);
+    return asked[0]?.exchange.error;
+  }
+
+  /**
+   * Commits on the other nodes first and on the main node last, because other sessions wait for the main
+   * node's locks. One of the other nodes commits before all: when it refuses, no node has committed, and
+   * none will.
+   */
+  *conclude(
+    targets: readonly Replica[],
+    commits: boolean,
+    ask: (replica: Replica) => Exchange,
+    rollback: Uint8Array,
+  ): Script<{ readonly asked: readonly Asked[]; readonly refusal: Uint8Array | undefined }> {
+    const group = this.#group;
+    if (group.hasSnapshot) yield* group.turn.take("commit");
+    group.progress = "bound";
+    const [main, ...others] = targets;
+    const asked: Asked[] = [];
+    const asking = (replica: Replica) => asked.push({ replica, exchange: ask(replica) });
+    let refusal: Uint8Array | undefined;
+    const ahead = commits ? others.shift() : undefined;
+    if (ahead !== undefined) {
+      ahead.commit = "ahead";
+      asking(ahead);
+      yield "answers";
+      ahead.commit = "free";
+      const first = asked[0]?.exchange;
+      refusal = first?.lost === true ? undefined : first?.failure; // a lost node has not refused
+      // A node whose connection has ended meanwhile lacks the commit. Detached nodes are not in `links` any
+      // more.
+      const parted = refusal === undefined ? targets.filter((each) => each.lost) : [];
+      for (const each of parted) if (group.links[each.id] === each) group.differences.parted(each);
+    }
+    group.bind(targets);
+    if (refusal === undefined) {
+      for (const replica of group.alive(others)) asking(replica);
+      if (others.length > 0) yield "answers";
+      if (main !== undefined && group.alive([main]).length > 0) {
+        const exchange = ask(main);
+        yield "answers";
+        asked.unshift({ replica: main, exchange });
+      }
+    } else {
+      // When the transaction still exists on that node, it has not tried to commit. So the transaction has
+      // failed on all nodes.
+      const end = ahead?.status === FAILED ? failingMessages : rollback;
+      for (const replica of group.alive(targets)) {
+        if (replica !== ahead) replica.ask(new Exchange("nothing"), end);
+      }
+      yield "answers";
+    }
+    group.release();
+    if (group.main?.status === IDLE) group.hasSnapshot = false;
+    group.turn.leave();
+    return { asked, refusal };
+  }
+}

@@ -1,0 +1,43 @@
+/**
+ * Compares the answers of several nodes to the same messages, and decides in which order the nodes run
+ * them.
+ */
+
+import { ABORTING } from "../../../core/routing/agreement.ts";
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { takesSnapshot } from "../effects.ts";
+import { fieldOf } from "../server_frames.ts";
+import type { Exchange } from "./replica.ts";
+import type { Asked, NodeRequest } from "./scripts.ts";
+
+/** Whether all nodes have succeeded with the same result. This is the usual case, and needs no text. */
+export function isSame(asked: readonly Asked[]): boolean {
+  const main = asked[0]?.exchange;
+  return asked.every(({ exchange: { failure, kind, rowCounts } }) => {
+    if (main === undefined || failure !== undefined || kind !== main.kind) return false;
+    const { rowCounts: counts } = main;
+    return rowCounts.length === counts.length && rowCounts.every((count, i) => count === counts[i]);
+  });
+}
+
+const sqlstateOf = (error: Uint8Array): string => fieldOf(error, "C") ?? "";
+
+export const isAborted = ({ failure: error }: Exchange): boolean =>
+  error !== undefined && ABORTING.has(sqlstateOf(error));
+
+/**
+ * Whether all nodes may run the messages at once, as they take no locks for which other sessions could
+ * wait.
+ */
+export function mayRunAtOnce({ facts, executes }: NodeRequest): boolean {
+  const { statement, multiStatement } = facts;
+  if (!executes || multiStatement) return false;
+  if (statement.kind === "set") return true;
+  if (statement.kind !== "transaction") return false;
+  const { kind } = statement.control;
+  return kind === "begin" || kind === "savepoint" || kind === "release";
+}
+
+/** Whether the statement reads data, so that the transaction needs its snapshot first. */
+export const looksAtData = (facts: StatementFacts): boolean =>
+  facts.multiStatement || takesSnapshot(facts, "Execute");

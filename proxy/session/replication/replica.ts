@@ -1,0 +1,424 @@
+/**
+ * The connection to one of several servers with the same data, in native replication. pgpool sends a server
+ * messages of which the last one is answered with ReadyForQuery: this is an exchange. The answer is passed
+ * to the client or not, and is kept as far as it must be compared.
+ */
+import { BACKEND } from "../../../core/wire/codes.ts";
+import {
+  type BodySizeMax,
+  backendBodySizeMax,
+  FrameDecoder,
+  frameSize,
+  HEADER_SIZE,
+} from "../../../core/wire/frame.ts";
+import { IDLE, NodeLink } from "../due_response.ts";
+import { Ring } from "../ring.ts";
+import { isFatal } from "../server_frames.ts";
+
+/**
+ * The part of an answer that the client receives. `all`: everything, from the only node that is asked.
+ * `answer`: the same without the ReadyForQuery, as more follows. `rows`: what cannot wait, but not the
+ * result, which the client receives when all nodes agree. `notices`: notices of the main node during a
+ * COMMIT by pgpool. `nothing`: for other nodes and for pgpool's own questions. `kept`: nothing, but the
+ * answer is kept in case the main node is lost.
+ */
+export type Audience = "all" | "answer" | "rows" | "notices" | "nothing" | "kept";
+
+export class Exchange {
+  readonly audience: Audience;
+  /** Receives the rows, which the client then does not get. */
+  readonly collect: ((row: Uint8Array) => void) | undefined;
+  /** Changes a ParameterDescription for the client. */
+  readonly parameters: ((frame: Uint8Array) => Uint8Array) | undefined;
+  /** The client does not get notices of this exchange. */
+  readonly quiet: boolean;
+  /**
+   * An earlier exchange by pgpool that this one needs on the same node. When that has failed, so has this
+   * one.
+   */
+  readonly before: Exchange | undefined;
+  /** The type of the last message that completed something, or E for an error. */
+  kind = 0;
+  /** The number of messages of the extended protocol that were answered before an error. */
+  completed = 0;
+  /** The number of changed rows for each CommandComplete. */
+  readonly rowCounts: number[] = [];
+  /** The last CommandComplete or similar message, which was not sent to the client yet. */
+  outcome: Uint8Array | undefined;
+  /** The ErrorResponse. */
+  error: Uint8Array | undefined;
+  /** The number of messages that the client has received. */
+  heard = 0;
+  /** The messages for the client without the result. */
+  readonly kept: Uint8Array[] = [];
+  /**
+   * `copying`: the server is reading data for COPY. `lost`: the connection was lost before the answer was
+   * complete.
+   */
+  state: "sent" | "copying" | "lost" = "sent";
+  /** Returns another error for the client in place of the server's, if needed. */
+  instead: ((error: Uint8Array) => Uint8Array | undefined) | undefined;
+  /** For each message, whether it is pgpool's own Parse, Bind or Close, whose success the client does not see. */
+  hidden: readonly (boolean | undefined)[] | undefined;
+  /** The CopyInResponse until the client has received it. */
+  copyResponse: Uint8Array | undefined;
+
+  constructor(
+    audience: Audience,
+    options: {
+      readonly collect?: ((row: Uint8Array) => void) | undefined;
+      readonly before?: Exchange | undefined;
+      readonly quiet?: boolean;
+      readonly parameters?: ((frame: Uint8Array) => Uint8Array) | undefined;
+    } = {},
+  ) {
+    this.audience = audience;
+    this.collect = options.collect;
+    this.before = options.before;
+    this.quiet = options.quiet ?? false;
+    this.parameters = options.parameters;
+  }
+
+  get lost(): boolean {
+    return this.state === "lost";
+  }
+
+  get copying(): boolean {
+    return this.state === "copying";
+  }
+
+  get failure(): Uint8Array | undefined {
+    return this.before?.error ?? this.error;
+  }
+}
+
+/** The events of a replica. They are called while received bytes are being read, and must not call back. */
+export interface ReplicaEvents {
+  /** Complete messages for the client. */
+  toClient(bytes: Uint8Array): void;
+  /** The messages that the client must receive before ReadyForQuery. */
+  beforeReady(): readonly Uint8Array[];
+  /** The transaction status for the client's ReadyForQuery. */
+  clientStatus(replica: Replica): number;
+  noteError(replica: Replica, frame: Uint8Array): void;
+  noteFrame(replica: Replica, type: number): void;
+  /**
+   * A ParameterStatus, a notification, or a notice without a statement. `exchange` is what the server is
+   * answering meanwhile.
+   */
+  aside(replica: Replica, frame: Uint8Array, exchange: Exchange | undefined): void;
+}
+
+export class Replica extends NodeLink {
+  readonly #decoder = new FrameDecoder({ bodySizeMax: knownSizeMax });
+  readonly #asked = new Ring<Exchange>();
+  #unsent: Uint8Array[] = [];
+
+  override get busy(): boolean {
+    return this.#asked.size > 0 || this.passed > this.answered;
+  }
+
+  /** Whether nothing is due from the server, and no part of a message has arrived. */
+  get isFree(): boolean {
+    return this.#asked.size === 0 && this.#decoder.missing === 0 && !this.lost;
+  }
+
+  /** The number of queries that `pass` has sent, and of the answers that have come. */
+  passed = 0;
+  answered = 0;
+
+  /**
+   * Sends `count` queries whose answers `PlainStatements` reads. When a script takes over, its `ask` for the
+   * same queries sends nothing. Returns false when the server accepts bytes more slowly than they come.
+   */
+  pass(queries: Uint8Array, count = 1): boolean {
+    this.touched = true;
+    this.passed = count;
+    return this.sink.send(queries);
+  }
+
+  /** All answers were read, or a script has taken over. */
+  forgetPassed(): void {
+    this.passed = this.answered = 0;
+  }
+
+  /**
+   * The part of this node in a commit. `ahead`: it commits before all others, and when it refuses, no node
+   * commits. `bound`: another node has committed the same work or will do so, and this node must commit too.
+   */
+  commit: "free" | "ahead" | "bound" = "free";
+
+  override get isCancellable(): boolean {
+    return this.busy && this.commit !== "bound";
+  }
+
+  /** Whether the server has answered everything, or waits for data of COPY. */
+  get rests(): boolean {
+    return this.#asked.size === 0 || this.#asked.peek()?.state === "copying";
+  }
+
+  /** Sends `messages` with the next `flush`, together with earlier ones. */
+  ask(exchange: Exchange, messages: Uint8Array): Exchange {
+    if (this.lost) {
+      exchange.state = "lost";
+      return exchange;
+    }
+    this.#asked.push(exchange);
+    if (this.passed === 0) this.#unsent.push(messages);
+    else this.passed--;
+    return exchange;
+  }
+
+  /** Sends data of COPY, or the message that ends them. */
+  add(bytes: Uint8Array): void {
+    if (this.lost) return;
+    const last = this.#unsent.at(-1);
+    const joined = last && join(last, bytes);
+    if (joined === undefined) this.#unsent.push(bytes);
+    else this.#unsent[this.#unsent.length - 1] = joined;
+  }
+
+  /** Returns false when the server accepts bytes more slowly than they come. */
+  flush(): boolean {
+    const unsent = this.#unsent;
+    const [first] = unsent;
+    if (first === undefined) return true;
+    this.touched = true;
+    const bytes = unsent.length === 1 ? first : Buffer.concat(unsent);
+    this.#unsent = [];
+    return this.sink.send(bytes);
+  }
+
+  /** The reason why the connection was lost. */
+  why = "";
+
+  /** The connection was lost. No further answers will come. */
+  lose(why: string): void {
+    this.connection = "lost";
+    this.why = why;
+    this.status = IDLE;
+    this.#unsent = [];
+    for (let each = this.#asked.shift(); each !== undefined; each = this.#asked.shift()) {
+      each.state = "lost";
+    }
+  }
+
+  /** Throws ProtocolViolation when the bytes are not a valid message. */
+  receive(chunk: Uint8Array, events: ReplicaEvents): void {
+    let at = this.#decoder.missing > 0 ? this.#complete(chunk, events) : 0;
+    this.#chunk = chunk;
+    while (chunk.length - at >= HEADER_SIZE) {
+      const to = at + frameSize(chunk, at, knownSizeMax);
+      if (to > chunk.length) break;
+      this.#frame(at, to, events);
+      at = to;
+    }
+    this.#tell(events);
+    this.#chunk = nothing;
+    if (at === chunk.length) return;
+    this.#decoder.add(chunk.subarray(at));
+    this.#decoder.next(); // the message is not complete, and its beginning is kept
+  }
+
+  /** Completes a message from an earlier chunk. Returns the number of its bytes in this chunk. */
+  #complete(chunk: Uint8Array, events: ReplicaEvents): number {
+    let at = 0;
+    while (at < chunk.length) {
+      const to = Math.min(at + this.#decoder.missing, chunk.length);
+      this.#decoder.add(chunk.subarray(at, to));
+      at = to;
+      const frame = this.#decoder.next();
+      if (frame === undefined) continue;
+      this.#chunk = frame.raw;
+      this.#frame(0, frame.raw.length, events);
+      this.#tell(events);
+      break;
+    }
+    return at;
+  }
+
+  #frame(from: number, to: number, events: ReplicaEvents): void {
+    const type = this.#chunk[from] as number;
+    events.noteFrame(this, type);
+    // These messages may come at any time, and belong to no answer.
+    if (type === BACKEND.ParameterStatus || type === BACKEND.NotificationResponse) {
+      this.#tell(events);
+      events.aside(this, this.#raw(from, to), this.#asked.peek());
+      return;
+    }
+    if (!this.#note(type, from, to, events)) return;
+    if (this.#runTo !== from) {
+      this.#tell(events);
+      this.#runFrom = from;
+    }
+    this.#runTo = to;
+  }
+
+  #raw(from: number, to: number): Uint8Array {
+    return this.#chunk.subarray(from, to);
+  }
+
+  /** Sends adjacent messages for the client in one write. */
+  #chunk = nothing;
+  #runFrom = 0;
+  #runTo = 0;
+  #tell(events: ReplicaEvents): void {
+    const from = this.#runFrom;
+    const to = this.#runTo;
+    this.#runFrom = this.#runTo = 0;
+    if (to === from) return;
+    const chunk = this.#chunk;
+    events.toClient(from === 0 && to === chunk.length ? chunk : chunk.subarray(from, to));
+  }
+
+  /** Returns whether the client receives the message unchanged. */
+  #note(type: number, from: number, to: number, events: ReplicaEvents): boolean {
+    const exchange = this.#asked.peek();
+    if (exchange === undefined) {
+      if (type === BACKEND.NoticeResponse) events.aside(this, this.#raw(from, to), exchange);
+      if (type === BACKEND.ErrorResponse) {
+        const raw = this.#raw(from, to);
+        if (isFatal(raw)) this.#endsWith(raw, false);
+      }
+      return false;
+    }
+    if (type === BACKEND.ReadyForQuery) return this.#ready(exchange, from, events);
+    const { audience } = exchange;
+    switch (type) {
+      case BACKEND.ErrorResponse:
+        return this.#failed(exchange, this.#raw(from, to), events);
+      case BACKEND.CommandComplete:
+      case BACKEND.EmptyQueryResponse:
+      case BACKEND.PortalSuspended:
+        exchange.kind = type;
+        exchange.completed++;
+        if (type === BACKEND.CommandComplete) {
+          exchange.rowCounts.push(rowsChanged(this.#chunk, from, to));
+        }
+        if (audience === "all" || audience === "answer") break;
+        if (audience === "rows") this.#tellOutcome(exchange, events);
+        exchange.outcome = this.#raw(from, to);
+        return false;
+      case BACKEND.CopyInResponse:
+        exchange.state = "copying";
+        exchange.copyResponse = this.#raw(from, to);
+        return false;
+      case BACKEND.ParseComplete:
+      case BACKEND.BindComplete:
+      case BACKEND.CloseComplete:
+      case BACKEND.NoData:
+      case BACKEND.RowDescription:
+      case BACKEND.FunctionCallResponse:
+        exchange.kind = type;
+        exchange.completed++;
+        if (exchange.hidden?.[exchange.completed - 1] === true) return false;
+        break;
+      case BACKEND.DataRow:
+        if (exchange.collect === undefined) break;
+        exchange.collect(this.#raw(from, to));
+        return false;
+    }
+    if (audience === "nothing") return false;
+    if (type === BACKEND.NoticeResponse && exchange.quiet) return false;
+    if (audience === "kept") {
+      exchange.kept.push(this.#raw(from, to));
+      return false;
+    }
+    if (type === BACKEND.ParameterDescription && exchange.parameters !== undefined) {
+      this.#tell(events);
+      events.toClient(exchange.parameters(this.#raw(from, to)));
+      exchange.heard++;
+      return false;
+    }
+    if (audience === "notices") return type === BACKEND.NoticeResponse;
+    this.#tellOutcome(exchange, events);
+    exchange.heard++;
+    return true;
+  }
+
+  #failed(exchange: Exchange, raw: Uint8Array, events: ReplicaEvents): boolean {
+    const { audience } = exchange;
+    exchange.kind = BACKEND.ErrorResponse;
+    exchange.error = exchange.instead?.(raw) ?? raw;
+    exchange.state = "sent";
+    if (isFatal(raw)) {
+      this.#endsWith(raw, exchange.rowCounts.length > 0);
+      return false; // the connection ends, and pgpool then checks the server
+    }
+    events.noteError(this, raw);
+    if (audience === "rows") this.#tellOutcome(exchange, events);
+    if (audience !== "all" && audience !== "answer") return false;
+    exchange.heard++;
+    if (exchange.error === raw) return true;
+    this.#tell(events);
+    events.toClient(exchange.error);
+    return false;
+  }
+
+  #endsWith(words: Uint8Array, hasCompleted: boolean): void {
+    this.hasCompleted = hasCompleted;
+    this.lastWords = words;
+  }
+  /** The FATAL error with which the server has ended the connection. */
+  lastWords: Uint8Array | undefined;
+
+  override get fatal(): boolean {
+    return this.lastWords !== undefined;
+  }
+
+  /** The server had completed its work before this error. */
+  hasCompleted = false;
+
+  /** After the result of one statement the answer to the next one of the same text begins. */
+  #tellOutcome(exchange: Exchange, events: ReplicaEvents): void {
+    if (exchange.outcome === undefined) return;
+    this.#tell(events);
+    events.toClient(exchange.outcome);
+    exchange.outcome = undefined;
+    exchange.heard++;
+  }
+
+  #ready(exchange: Exchange, from: number, events: ReplicaEvents): boolean {
+    const chunk = this.#chunk;
+    this.status = chunk[from + HEADER_SIZE] as number;
+    exchange.state = "sent";
+    this.#asked.shift();
+    if (exchange.audience !== "all") return false;
+    exchange.heard++;
+    const before = events.beforeReady();
+    if (before.length > 0) this.#tell(events);
+    for (const frame of before) events.toClient(frame);
+    chunk[from + HEADER_SIZE] = events.clientStatus(this);
+    return true;
+  }
+}
+
+/** The longest size by message type; -1 for types that servers do not send. */
+const sizeMax = new Float64Array(256).fill(-1);
+for (const type of Object.values(BACKEND)) sizeMax[type] = backendBodySizeMax(type);
+const knownSizeMax: BodySizeMax = (type) => sizeMax[type] as number;
+
+const nothing: Uint8Array = new Uint8Array(0);
+
+/** Returns one view of two adjacent ones. */
+function join(before: Uint8Array, after: Uint8Array): Uint8Array | undefined {
+  if (before.buffer !== after.buffer) return undefined;
+  if (before.byteOffset + before.length !== after.byteOffset) return undefined;
+  return new Uint8Array(before.buffer, before.byteOffset, before.length + after.length);
+}
+
+/** The number of rows in the command tag of INSERT, UPDATE or DELETE; otherwise 0. */
+function rowsChanged(chunk: Uint8Array, from: number, to: number): number {
+  const first = chunk[from + HEADER_SIZE];
+  if (first !== 0x49 && first !== 0x55 && first !== 0x44) return 0; // I, U, D
+  // The number follows the last space of a tag with two or three words.
+  let count = 0;
+  let unit = 1;
+  let at = to - 2;
+  for (; at > from; at--, unit *= 10) {
+    const digit = (chunk[at] as number) - 0x30;
+    if (digit < 0 || digit > 9) break;
+    count += digit * unit;
+  }
+  return unit > 1 && chunk[at] === 0x20 ? count : 0;
+}

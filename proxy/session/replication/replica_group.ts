@@ -1,0 +1,249 @@
+/** The servers of a session in native replication, and the state of the transaction on them. */
+import { errorResponse } from "../../../core/wire/backend.ts";
+import type { Protocol } from "../../routing/route.ts";
+import { FAILED, IDLE, IN_TRANSACTION } from "../due_response.ts";
+import { queryMessage, valuesOf } from "../messages.ts";
+import { OWN_NAME, parseOf, runOwnSync, syncMessage } from "../own_messages.ts";
+import { Disagreements } from "./disagreements.ts";
+import { looksAtData } from "./node_requests.ts";
+import { Exchange, type Replica } from "./replica.ts";
+import {
+  type NodeRequest,
+  type OwnAnswer,
+  over,
+  type ReplicaGroupHost,
+  type Script,
+  type Values,
+} from "./scripts.ts";
+import { SnapshotTurn } from "./snapshot_turn.ts";
+
+/** Makes the transaction on a node fail. */
+export const failingMessages = Buffer.concat([
+  parseOf(OWN_NAME, "send invalid query from pgpool to abort transaction"),
+  syncMessage,
+]);
+/** Makes the server take its snapshot. The answer has the isolation level too. */
+const snapshotMessages = runOwnSync(
+  "SELECT pg_catalog.current_setting('transaction_read_only'), " +
+    "pg_catalog.current_setting('transaction_isolation')",
+);
+export const ownMessages = {
+  simple: {
+    begin: queryMessage("BEGIN"),
+    commit: queryMessage("COMMIT"),
+    rollback: queryMessage("ROLLBACK"),
+  },
+  extended: {
+    begin: runOwnSync("BEGIN"),
+    commit: runOwnSync("COMMIT"),
+    rollback: runOwnSync("ROLLBACK"),
+  },
+} as const;
+
+export class ReplicaGroup {
+  readonly #host: ReplicaGroupHost;
+  readonly links: (Replica | undefined)[] = [];
+  /**
+   * A transaction that pgpool has begun, and that the client does not know. `doomed`: a statement in it has
+   * failed, so it must be rolled back.
+   */
+  ours: "none" | "open" | "doomed" = "none";
+  /**
+   * Whether the running statement may be given up when the client disconnects. `bound`: it may not, as a
+   * node may have committed it or taken numbers from a sequence. `others_run`: the main node has finished
+   * it, and the other nodes are running it.
+   */
+  progress: "free" | "bound" | "others_run" = "free";
+  /** In snapshot isolation: all nodes have taken the snapshot of this transaction. */
+  hasSnapshot = false;
+
+  readonly turn: SnapshotTurn;
+  readonly differences: Disagreements;
+
+  constructor(host: ReplicaGroupHost) {
+    this.#host = host;
+    this.turn = new SnapshotTurn(host);
+    this.differences = new Disagreements(host, this.links);
+  }
+
+  // ---------------------------------------------------------------- who they are
+
+  /** Whether the open transaction is pgpool's own. */
+  get internal(): boolean {
+    return this.ours !== "none";
+  }
+
+  /** The nodes with a connection, by id. */
+  get members(): readonly Replica[] {
+    return this.#members;
+  }
+  #members: readonly Replica[] = [];
+
+  /** The list of nodes has changed. */
+  changed(): void {
+    this.#members = this.links.filter((link) => link !== undefined && !link.lost) as Replica[];
+  }
+
+  /**
+   * The main node, which has the lowest id. It runs statements first, and the client receives its answers.
+   */
+  get main(): Replica | undefined {
+    return this.#members[0];
+  }
+
+  /** Whether the client has an open transaction. */
+  get inTransaction(): boolean {
+    return !this.internal && (this.main?.status ?? IDLE) !== IDLE;
+  }
+
+  /** The transaction status for the client. */
+  get status(): number {
+    const main = this.main;
+    if (this.internal || main === undefined || main.status === IDLE) return IDLE;
+    return this.members.some(({ status }) => status === FAILED) ? FAILED : main.status;
+  }
+
+  get isSnapshotMode(): boolean {
+    return this.#host.replication.settings().backend_clustering_mode === "snapshot_isolation";
+  }
+
+  /** Whether the transaction has failed. */
+  get failed(): boolean {
+    return this.status === FAILED;
+  }
+
+  /** The parameter lobj_lock_table. */
+  get lockTable(): string {
+    return this.#host.replication.settings().lobj_lock_table;
+  }
+
+  forget(link: Replica): void {
+    this.links[link.id] = undefined;
+    this.changed();
+  }
+
+  /** These nodes must commit what they run, as another node has done it. */
+  bind(replicas: readonly Replica[]): void {
+    for (const replica of replicas) replica.commit = "bound";
+  }
+
+  /** All nodes have committed. */
+  release(): void {
+    this.progress = "free";
+    for (const replica of this.members) replica.commit = "free";
+  }
+
+  /** The client has left, so pgpool's own transaction is not committed. */
+  abandon(): void {
+    if (this.internal) this.ours = "doomed";
+  }
+
+  /** Sends BEGIN to a node that pgpool's transaction does not include yet. */
+  open(replica: Replica, protocol: Protocol): Exchange | undefined {
+    if (!this.internal || replica.status !== IDLE || this.#opening.has(replica)) return undefined;
+    this.#opening.add(replica);
+    return replica.ask(new Exchange("nothing"), ownMessages[protocol].begin);
+  }
+  /** Nodes that were sent the BEGIN of the current transaction. */
+  readonly #opening = new Set<Replica>();
+
+  alive(targets: readonly Replica[]): readonly Replica[] {
+    return targets.every(this.#isAlive) ? targets : targets.filter(this.#isAlive);
+  }
+  readonly #isAlive = (each: Replica): boolean => !each.lost && this.links[each.id] === each;
+
+  /** The client's transaction has failed on one node, so it must fail on all. */
+  *failTogether(): Script {
+    if (this.internal) {
+      this.ours = "doomed";
+      return;
+    }
+    const open = this.members.filter(({ status }) => status === IN_TRANSACTION);
+    const isOpen = this.members.some(({ status }) => status !== IDLE);
+    if (!isOpen || open.length === 0) return;
+    for (const replica of open) replica.ask(new Exchange("nothing"), failingMessages);
+    yield "answers";
+  }
+
+  /** Ends the session, as no server is left. */
+  *nobodyLeft(why = "no DB node is left"): Script<never> {
+    const message = "unable to read data from DB node";
+    this.#host.client.end(
+      { kind: "broken", why },
+      errorResponse({ severity: "FATAL", code: "57P01", message, detail: why }),
+    );
+    return yield* over();
+  }
+
+  /** pgpool's own transaction has ended, or a BEGIN of the client has taken it over. */
+  forgetOurs(): void {
+    this.ours = "none";
+    this.#opening.clear();
+  }
+
+  /** The nodes on which the transaction has begun, or will begin with what was sent. */
+  get opened(): readonly Replica[] {
+    return this.members.filter((each) => each.status !== IDLE || this.#opening.has(each));
+  }
+
+  // ---------------------------------------------------------------- snapshot isolation
+
+  /** Takes the snapshot before the first statement of a transaction that reads data. */
+  *takeSnapshot(
+    { facts, protocol }: Pick<NodeRequest, "facts" | "protocol">,
+    targets: readonly Replica[],
+  ): Script {
+    const givesOne = facts.reason === "snapshot_setting"; // before any other statement takes one
+    if (this.hasSnapshot || givesOne || !looksAtData(facts)) return;
+    // A single statement in pgpool's own transaction needs a snapshot only on the nodes where it runs.
+    const nodes = this.internal ? targets : this.members;
+    if (!this.internal && this.status !== IN_TRANSACTION) return;
+    yield* this.turn.take("snapshot");
+    const rows: Uint8Array[] = [];
+    for (const replica of nodes) {
+      this.open(replica, protocol);
+      const collect = (row: Uint8Array) => rows.push(row);
+      replica.ask(new Exchange("nothing", { collect }), snapshotMessages);
+    }
+    yield "answers";
+    this.turn.leave();
+    this.hasSnapshot = true;
+    this.turn.noteSnapshot(rows.at(-1));
+  }
+
+  // ---------------------------------------------------------------- questions of our own
+
+  /** Asks all these nodes the same at once, and returns their answers. */
+  *ask(
+    replicas: readonly Replica[],
+    sql: string,
+    protocol: Protocol = "extended",
+  ): Script<readonly OwnAnswer[]> {
+    const asked = replicas.map((replica) => askOwn(replica, sql, protocol));
+    yield "answers";
+    return asked.map(({ rows, exchange }) => ({
+      rows,
+      error: exchange.failure,
+      lost: exchange.lost,
+    }));
+  }
+
+  /** Asks one node for one row. Undefined when the node was lost. */
+  *askRow(replica: Replica, sql: string, protocol: Protocol = "extended"): Script<Row | undefined> {
+    const { rows, exchange } = askOwn(replica, sql, protocol);
+    yield "answers";
+    return exchange.lost ? undefined : { values: valuesOf(rows[0]), error: exchange.failure };
+  }
+}
+
+type Row = { readonly values: Values | undefined; readonly error: Uint8Array | undefined };
+
+export type OwnQuestion = { readonly rows: readonly Uint8Array[]; readonly exchange: Exchange };
+
+/** Runs a statement of pgpool's own and collects its rows. */
+export function askOwn(replica: Replica, sql: string, protocol: Protocol): OwnQuestion {
+  const message = protocol === "simple" ? queryMessage(sql) : runOwnSync(sql);
+  const rows: Uint8Array[] = [];
+  const collect = (row: Uint8Array) => rows.push(row);
+  return { rows, exchange: replica.ask(new Exchange("nothing", { collect }), message) };
+}

@@ -1,0 +1,101 @@
+/**
+ * Handles lost connections in native replication. The other nodes have the same data and the same
+ * transaction, so the session can continue with them. But the lost node must leave the cluster, as it would
+ * miss later writes.
+ */
+import { isLive } from "../../../core/cluster/state.ts";
+import { connectionLost } from "../forwarding/lost_server.ts";
+import type { Replica } from "./replica.ts";
+import type { ReplicaGroup } from "./replica_group.ts";
+import type { ReplicaGroupHost } from "./scripts.ts";
+
+interface Session extends ReplicaGroupHost {
+  readonly group: ReplicaGroup;
+}
+
+export class ReplicaLosses {
+  readonly #session: Session;
+  /** Lost connections whose nodes are still members of the cluster. */
+  readonly #doubtful = new Set<Replica>();
+  /** Nodes that an operator has detached, which are used until the transaction has ended. */
+  readonly #retiring = new Set<Replica>();
+
+  constructor(session: Session) {
+    this.#session = session;
+  }
+
+  /** Whether it is still open if a lost node has failed. */
+  get areJudged(): boolean {
+    return this.#doubtful.size > 0;
+  }
+
+  lost(link: Replica, message: string): void {
+    const { router, replication } = this.#session;
+    const node = router.cluster.nodes[link.id];
+    const isMember = node !== undefined && isLive(node);
+    if (!link.lost) {
+      this.#drop(link, message);
+      this.#session.group.changed();
+      this.#session.client.stream.nodeDrained(); // it may be the one that accepted no more bytes
+      if (isMember) {
+        this.#doubtful.add(link);
+        replication.lost(link);
+      }
+    }
+    if (!isMember) this.#letGo(link);
+  }
+
+  #drop(link: Replica, why: string): void {
+    const { router, ports } = this.#session;
+    link.lose(why);
+    router.lost(link.id);
+    ports.dropped(link, why);
+  }
+
+  #letGo(link: Replica): void {
+    this.#doubtful.delete(link);
+    this.#retiring.delete(link);
+    if (!link.lost) this.#drop(link, "the node was detached");
+    const { group } = this.#session;
+    if (group.links[link.id] === link) group.forget(link);
+  }
+
+  retire(link: Replica): void {
+    if (link.lost) this.#letGo(link);
+    else this.#retiring.add(link);
+  }
+
+  /** Drops the detached nodes, as no transaction is open. */
+  dropRetired(): void {
+    for (const link of this.#retiring) this.#letGo(link);
+  }
+
+  /** The node is running, so the session must end. */
+  isAlive(link: Replica): void {
+    const session = this.#session;
+    const { group, replication } = session;
+    if (!this.#doubtful.has(link)) return;
+    const end = { kind: "broken", why: link.why } as const;
+    session.toClient(link.lastWords ?? connectionLost("FATAL", link, link.why));
+    this.#doubtful.delete(link);
+    if (link.commit === "bound") {
+      // The other nodes have committed what this one may lack, so they finish the work.
+      group.differences.parted(link);
+      session.client.end(end);
+      return;
+    }
+    if (group.members.some(({ commit }) => commit === "ahead")) {
+      // The answer of that node decides for all, so the others finish the work.
+      session.client.end(end);
+      return;
+    }
+    // The other nodes have not committed yet, and roll back when their connections close. A server that has
+    // refused a COMMIT with its last error has not committed either.
+    const hasRefused = link.lastWords !== undefined && !link.hasCompleted;
+    if (link.commit === "ahead" && !hasRefused) group.differences.parted(link);
+    for (const each of group.members) {
+      if (each.isCancellable) void replication.cancel(each);
+    }
+    session.client.finish(end);
+  }
+}

@@ -1,0 +1,217 @@
+/** Runs simple queries and function calls in native replication. */
+import type { TextPart } from "../../../core/admin/in_text.ts";
+import type { ProxyReason, RouteReason } from "../../../core/routing/reasons.ts";
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { InsertLock } from "../../../core/sql/insert_lock.ts";
+import { literals, placeBefore, type Rewriting, withLiterals } from "../../../core/sql/rewrite.ts";
+import type { Protocol } from "../../routing/route.ts";
+import { anyWriteSql } from "../effects.ts";
+import {
+  beginningOf,
+  noEndOfText,
+  queryMessage,
+  text,
+  WHOLE_SIZE_MAX,
+  withPlace,
+} from "../messages.ts";
+import type { AskingFailed } from "./destinations.ts";
+import { LargeObjects } from "./large_objects.ts";
+import { preludeOf } from "./prelude.ts";
+import type { Replica } from "./replica.ts";
+import type { Outcome, Script, Values } from "./scripts.ts";
+import type { Segments } from "./segments.ts";
+import type { SegmentsHost } from "./segments_host.ts";
+
+const none: readonly never[] = [];
+const simpleUnit = {
+  protocol: "simple",
+  executes: true,
+  last: true,
+  lasting: true,
+  along: undefined,
+  numbered: none,
+  before: () => undefined,
+  parameters: undefined,
+} as const;
+const notRun: Outcome = { failed: true, completed: 0, untold: undefined, readyTold: false };
+
+/** A simple query, and what it needs on its nodes. */
+export type NodeQuery = {
+  readonly raw: Uint8Array;
+  readonly sql: string;
+  readonly facts: StatementFacts;
+  readonly why: RouteReason;
+  /** The main node is the first one. */
+  readonly replicas: readonly Replica[];
+  readonly rewriting: Rewriting | undefined;
+  readonly locks: readonly InsertLock[];
+};
+
+/**
+ * Whether the main node runs the original text, and tells the time for the other nodes in the same write. The
+ * statement runs in a transaction, which has one time for all its statements.
+ */
+export const isAskedAlong = ({ rewriting, facts }: NodeQuery): boolean =>
+  rewriting?.steady === true && facts.inBlock === "undone";
+
+export class ReplicatedQueries {
+  readonly #session: SegmentsHost;
+  readonly #segments: Segments;
+  readonly #largeObjects: LargeObjects;
+
+  constructor(session: SegmentsHost, segments: Segments) {
+    this.#session = session;
+    this.#segments = segments;
+    this.#largeObjects = new LargeObjects(session.group);
+  }
+
+  /** `said`: the text that the client sent, when pgpool has changed it. */
+  *query(raw: Uint8Array, said?: string): Script {
+    const isLong = raw.length > WHOLE_SIZE_MAX;
+    const sql = isLong ? beginningOf(raw, 5, raw.length) : text(raw, 5, raw.length - 1);
+    if (raw[raw.length - 1] !== 0) {
+      this.#session.violation(noEndOfText);
+      return;
+    }
+    if (this.#segments.isPending) yield* this.#segments.runPending();
+    if (this.#session.discarding) return;
+    const facts = isLong
+      ? this.#session.router.factsOfBeginning(sql)
+      : this.#session.router.facts(sql);
+    const parts = said === undefined && !isLong ? this.#session.own.partsOf(sql, facts) : undefined;
+    if (parts !== undefined) return yield* this.#answerParts(parts, sql, facts);
+    const { destinations } = this.#session;
+    const way =
+      destinations.decideAtOnce(facts, sql, "simple") ??
+      (yield* destinations.decide(facts, sql, "simple"));
+    if (way.kind === "unknown") return yield* this.#answer(way, facts);
+    if (way.kind === "proxy" || this.#session.names.ownDeallocated(facts) !== undefined) {
+      const refused = this.#session.group.failed ? "failed_transaction" : undefined;
+      const why = way.kind === "proxy" ? way.why : refused;
+      yield* this.#reply(why, sql, facts);
+      return;
+    }
+    this.#session.names.querySent(facts, this.#session.group.failed);
+    destinations.renewPrepared(facts);
+    const { why, replicas } = way;
+    const rewriting = destinations.rewriting(facts, sql, replicas);
+    const locks = destinations.locks(facts, sql, replicas);
+    this.#session.noteSent(facts, said ?? sql, !isLong);
+    yield* this.run({ raw, sql, facts, why, replicas, rewriting, locks });
+  }
+
+  /** Runs a query on its nodes. `PlainStatements` has sent it to the nodes in `sent`. */
+  *run(query: NodeQuery, sent: readonly Replica[] = none): Script {
+    const { raw, sql, facts, why, replicas, rewriting, locks } = query;
+    let message = raw;
+    let placeOf: ((place: number) => number) | undefined;
+    const question = rewriting && {
+      asked: rewriting.asked,
+      answer: (values: Values) => {
+        message = queryMessage(withLiterals(sql, rewriting, values));
+        placeOf = (place) => placeBefore(sql, rewriting, literals(values), place);
+      },
+    };
+    const isSteady = isAskedAlong(query);
+    const prelude = preludeOf({
+      group: this.#session.group,
+      protocol: "simple",
+      locks,
+      questions: question === undefined || isSteady ? [] : [question],
+    });
+    const outcome = yield* this.#session.runs.run(
+      {
+        ...simpleUnit,
+        sql,
+        facts,
+        repeatable: facts.destination === "either",
+        prelude,
+        along: isSteady ? question : undefined,
+        numbered: locks.map(({ table }) => table),
+        message: () => message,
+        before: (replica) => this.#segments.copies.carried(facts, sql, replica),
+        note: (replica, exchange) => {
+          const changed = placeOf;
+          if (changed !== undefined) exchange.instead = (error) => withPlace(error, changed);
+          if (!sent.includes(replica)) this.#session.ports.notes.sent(replica, "", sql, facts, why);
+        },
+      },
+      replicas,
+    );
+    yield* this.#conclude(facts, outcome, replicas, "simple");
+  }
+
+  *functionCall(raw: Uint8Array): Script {
+    yield* this.#segments.runPending();
+    if (this.#session.discarding) return;
+    const facts = this.#session.router.facts(anyWriteSql);
+    const replicas = this.#session.group.members;
+    let message = raw;
+    const numbered = yield* this.#largeObjects.preludeOf(raw, replicas, (bytes) => {
+      message = bytes;
+    });
+    const outcome = yield* this.#session.runs.run(
+      {
+        ...simpleUnit,
+        protocol: "extended", // a Query by pgpool would remove the client's unnamed statement
+        sql: "function call",
+        facts,
+        repeatable: false,
+        prelude: numbered,
+        message: () => message,
+        note: () => {},
+      },
+      replicas,
+    );
+    yield* this.#conclude(facts, outcome, replicas, "extended");
+  }
+
+  /** Sends ReadyForQuery after the end of pgpool's own transaction. */
+  *#conclude(
+    facts: StatementFacts,
+    { failed, untold, readyTold }: Outcome,
+    replicas: readonly Replica[],
+    protocol: Protocol,
+  ): Script {
+    let error: Uint8Array | undefined;
+    if (!readyTold) {
+      if (this.#session.group.internal) error = yield* this.#session.ends.finish(protocol);
+      this.#session.ready(failed ? undefined : (error ?? untold));
+    }
+    this.#session.queryDone(facts, failed || error !== undefined, replicas);
+  }
+
+  *#reply(why: ProxyReason | undefined, sql: string, facts: StatementFacts): Script {
+    yield* this.#answer(
+      yield* this.#session.destinations.known(() => this.#session.own.reply(why, sql, facts)),
+      facts,
+    );
+  }
+
+  /** Answers a text of several statements of which pgpool answers some by itself. */
+  *#answerParts(parts: readonly TextPart[], sql: string, facts: StatementFacts): Script {
+    const answer = yield* this.#session.destinations.known(() =>
+      this.#session.own.replyToParts(parts),
+    );
+    if (typeof answer === "string") {
+      yield* this.query(queryMessage(answer), sql);
+      return;
+    }
+    if (answer instanceof Uint8Array) this.#session.ports.notes.statement(sql);
+    yield* this.#answer(answer, facts);
+  }
+
+  /** Sends pgpool's own answer to a Query, which also ends the earlier messages of the segment. */
+  *#answer(answer: Uint8Array | AskingFailed, facts: StatementFacts): Script {
+    this.#session.names.querySent(facts, this.#session.group.failed);
+    if (!(answer instanceof Uint8Array)) {
+      this.#session.toClient(answer.error);
+      yield* this.#conclude(facts, notRun, this.#session.group.members, "simple");
+      return;
+    }
+    this.#session.toClient(answer);
+    const error = yield* this.#session.ends.finish("simple");
+    if (error !== undefined) this.#session.toClient(error);
+    this.#session.ready();
+  }
+}

@@ -1,0 +1,397 @@
+/**
+ * Runs the client's messages on several servers that do not replicate by themselves, in native replication
+ * and snapshot isolation. Each message starts a script (see `ReplicaGroup`), and the next message waits until
+ * that has ended. So all nodes run the statements in the same order.
+ */
+
+import type { NodeId } from "../../../core/cluster/state.ts";
+import { ProtocolViolation } from "../../../core/errors.ts";
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { copyOfChunk } from "../../transport/garbage.ts";
+import type { Expected } from "../client_stream.ts";
+import type { ByteSink } from "../due_response.ts";
+import { runInOwnGuard } from "../guarded.ts";
+import { statusLetter } from "../messages.ts";
+import { OwnAnswers } from "../own_answers.ts";
+import type { Observer, ReplicationPorts, SessionPorts } from "../ports.ts";
+import type { HandledSession, RequestHandler, SessionOptions } from "../request_handler.ts";
+import type { SessionRouter } from "../routing/router.ts";
+import { ClientNames } from "../statements/client_names.ts";
+import type { StatementRegistry } from "../statements/statement_registry.ts";
+import { Destinations } from "./destinations.ts";
+import { GroupEnds } from "./group_ends.ts";
+import { PlainStatements } from "./plain_statements.ts";
+import { Replica } from "./replica.ts";
+import { ReplicaGroup } from "./replica_group.ts";
+import { ReplicaLosses } from "./replica_losses.ts";
+import { type NodeQuery, ReplicatedQueries } from "./replicated_queries.ts";
+import type { Pause, Script } from "./scripts.ts";
+import type { ReplicatedStatement } from "./segment_messages.ts";
+import { Segments } from "./segments.ts";
+import type { SegmentsHost } from "./segments_host.ts";
+import { ToldClient } from "./told_client.ts";
+import { UnitRuns } from "./unit_runs.ts";
+
+export class ReplicatedRequests implements RequestHandler, SegmentsHost {
+  readonly client: HandledSession;
+  readonly ports: SessionPorts;
+  readonly replication: ReplicationPorts;
+  readonly router: SessionRouter;
+  readonly group: ReplicaGroup;
+  readonly ends: GroupEnds;
+  readonly runs: UnitRuns;
+  readonly names: ClientNames<ReplicatedStatement, Replica>;
+  readonly own: OwnAnswers;
+  readonly destinations: Destinations;
+  readonly #told: ToldClient;
+  readonly #losses: ReplicaLosses;
+  readonly #segments: Segments;
+  readonly #queries: ReplicatedQueries;
+  readonly #plain: PlainStatements;
+  readonly keepsMessages = true;
+  /** The segment has failed, so messages are ignored until Sync. */
+  discarding = false;
+
+  #script: Script | undefined;
+  #pause: Pause | undefined;
+  #running = false;
+
+  constructor(client: HandledSession, replication: ReplicationPorts, options: SessionOptions) {
+    const { ports, router } = client;
+    this.client = client;
+    this.ports = ports;
+    this.replication = replication;
+    this.router = router;
+    this.group = new ReplicaGroup(this);
+    this.ends = new GroupEnds(this.group);
+    this.runs = new UnitRuns(this, this.group, this.ends);
+    // Only this handler parses statements in the session.
+    this.names = new ClientNames(router.statements as StatementRegistry<ReplicatedStatement>);
+    this.destinations = new Destinations(this, this.group);
+    this.own = new OwnAnswers({
+      ports,
+      router,
+      names: this.names,
+      targetsOf: (_, { nodes, main }) => ({ nodes, main }),
+    });
+    this.#told = new ToldClient(this, this.group, options.parameters);
+    this.#losses = new ReplicaLosses(this);
+    this.#segments = new Segments(this);
+    this.#queries = new ReplicatedQueries(this, this.#segments);
+    this.#plain = new PlainStatements(this);
+    for (const { id, sink } of options.nodes) this.group.links[id] = new Replica(id, sink);
+    this.group.changed();
+    router.requests = this;
+    this.names.statements.places = this.#segments.copies;
+  }
+
+  get mustKeepNode(): boolean {
+    return this.busy;
+  }
+
+  get links(): readonly (Replica | undefined)[] {
+    return this.group.links;
+  }
+
+  get primaryLink(): Replica {
+    const link = this.group.main ?? this.links.find((each) => each !== undefined);
+    if (link === undefined) throw new Error("no connection to any node");
+    return link;
+  }
+
+  get inTransaction(): boolean {
+    return this.group.inTransaction;
+  }
+
+  get busy(): boolean {
+    return this.#script !== undefined || this.#plain.isRunning || this.group.internal;
+  }
+
+  get observer(): Observer | undefined {
+    return this.#told.observer;
+  }
+  set observer(observer: Observer | undefined) {
+    this.#plain.stop();
+    this.#told.observer = observer;
+  }
+
+  get expects(): Expected {
+    if (this.#script !== undefined) return this.#pause === "client" ? "data" : "nothing";
+    if (this.#plain.isRunning) return "nothing";
+    return this.discarding ? "sync" : "request";
+  }
+
+  /** Sends the gathered messages. */
+  flush(): void {
+    for (const replica of this.group.members) {
+      if (!replica.flush()) this.client.stream.pauseForNodes();
+    }
+  }
+
+  // ---------------------------------------------------------------- the client's messages
+
+  query(bytes: Uint8Array, at: number, end: number): boolean {
+    const raw = bytes.subarray(at, end);
+    return this.#plain.start(raw) || this.#start(this.#queries.query(raw));
+  }
+
+  functionCall(bytes: Uint8Array, at: number, end: number): boolean {
+    return this.#start(this.#queries.functionCall(bytes.subarray(at, end)));
+  }
+
+  parse(bytes: Uint8Array, at: number, end: number): boolean {
+    return this.#start(this.#segments.parse(bytes.subarray(at, end)));
+  }
+
+  bind(bytes: Uint8Array, at: number, end: number): boolean {
+    return this.#start(this.#segments.bind(bytes.subarray(at, end)));
+  }
+
+  describe(bytes: Uint8Array, at: number, end: number): boolean {
+    return this.#start(this.#segments.describe(bytes.subarray(at, end)));
+  }
+
+  execute(bytes: Uint8Array, at: number, end: number): boolean {
+    return this.#start(this.#segments.execute(bytes.subarray(at, end)));
+  }
+
+  close(bytes: Uint8Array, at: number, end: number): boolean {
+    return this.#start(this.#segments.close(bytes.subarray(at, end)));
+  }
+
+  /** PostgreSQL ignores a Flush or a Sync while COPY reads. */
+  flushMessage(): boolean {
+    return this.#script !== undefined || this.#start(this.#segments.runPending());
+  }
+
+  sync(): boolean {
+    return this.#script !== undefined || this.#start(this.#segments.sync());
+  }
+
+  copyData(bytes: Uint8Array, at: number, end: number): void {
+    this.runs.copyIn.pass(bytes.subarray(at, end));
+  }
+
+  copyEnd(bytes: Uint8Array, at: number, end: number): void {
+    this.runs.copyIn.end(bytes.subarray(at, end));
+    this.#run();
+  }
+
+  misplaced(type: number): boolean {
+    this.runs.copyIn.misplaced(type);
+    this.#run();
+    return false;
+  }
+
+  terminate(): boolean {
+    if (this.#script !== undefined) return this.client.leftInCopy();
+    this.client.finish({ kind: "terminate" });
+    return true;
+  }
+
+  // ---------------------------------------------------------------- plain statements
+
+  get isSteady(): boolean {
+    const { backend_clustering_mode, num_init_children } = this.replication.settings();
+    if (backend_clustering_mode !== "native_replication" || num_init_children === 1) return false;
+    if (this.discarding || this.group.internal || this.#segments.isPending) return false;
+    if (
+      this.#losses.areJudged ||
+      this.runs.abandoned.isCancelling ||
+      this.#segments.copies.hasLeftovers
+    )
+      return false;
+    return this.observer === undefined && !this.#told.hasNews;
+  }
+
+  takeOver(query: NodeQuery, sent: readonly Replica[]): void {
+    this.#start(this.#queries.run(query, sent));
+  }
+
+  // ---------------------------------------------------------------- scripts
+
+  #start(script: Script): true {
+    this.#script = script;
+    this.#run();
+    return true;
+  }
+
+  /** Continues the current script until it must wait. */
+  #run(): void {
+    if (this.#running) return;
+    this.#running = true;
+    while (this.#script !== undefined && !this.#mustWait()) {
+      const step = this.#script.next();
+      if (this.client.ended) break;
+      if (step.done === true) this.#script = this.#pause = undefined;
+      else this.#pause = step.value;
+      if (this.#pause === "client") break;
+    }
+    this.#running = false;
+    this.#dropRetired();
+  }
+
+  #dropRetired(): void {
+    if (!this.busy && !this.inTransaction) this.#losses.dropRetired();
+  }
+
+  #mustWait(): boolean {
+    switch (this.#pause) {
+      case undefined:
+      case "client":
+        return false;
+      case "answers":
+        return (
+          this.#losses.areJudged ||
+          this.runs.abandoned.isCancelling ||
+          this.group.members.some(({ rests }) => !rests)
+        );
+      case "turn":
+        return this.group.turn.isAwaited;
+    }
+  }
+
+  /** Continues the current script, and then reads the client's next messages. */
+  #proceed(): void {
+    if (this.#running || this.client.ended) return;
+    this.#run();
+    if (this.expects !== "nothing") this.client.answered();
+    this.flush();
+  }
+
+  wake(): void {
+    runInOwnGuard(this.ports, () => this.#proceed());
+  }
+
+  // ---------------------------------------------------------------- what the client is told
+
+  toClient(bytes: Uint8Array): void {
+    this.#told.toClient(bytes);
+  }
+
+  aside(frame: Uint8Array): void {
+    this.toClient(frame);
+  }
+
+  ready(last?: Uint8Array): void {
+    this.#told.ready(last);
+  }
+
+  clientDrained(): void {
+    this.#told.drained();
+  }
+
+  // ---------------------------------------------------------------- the nodes
+
+  fromNode(link: Replica, chunk: Uint8Array): void {
+    if (link.lost) return;
+    if (this.#plain.hears(link, chunk)) {
+      if (this.#plain.isRunning || this.client.ended) return;
+      this.#dropRetired();
+      this.client.answered();
+      return;
+    }
+    try {
+      link.receive(copyOfChunk(chunk), this.#told);
+    } catch (error) {
+      if (!(error instanceof ProtocolViolation)) throw error;
+      this.nodeLost(link, "invalid message length from backend");
+      return;
+    }
+    this.#proceed();
+  }
+
+  nodeLost(link: Replica, message: string): void {
+    this.#plain.stop();
+    this.#losses.lost(link, message);
+    this.#proceed();
+  }
+
+  retire(link: Replica): void {
+    this.#losses.retire(link);
+    this.#proceed();
+  }
+
+  verdict(link: Replica, isAlive: boolean): void {
+    if (!isAlive) return;
+    this.#losses.isAlive(link);
+    this.#proceed();
+  }
+
+  nodesChanged(): void {
+    this.#proceed();
+  }
+
+  adopt(id: NodeId, sink: ByteSink): Replica {
+    const link = new Replica(id, sink);
+    this.group.links[id] = link;
+    this.group.changed();
+    this.router.regained(id);
+    return link;
+  }
+
+  tick(): void {
+    this.#plain.stop();
+    this.runs.abandoned.tick();
+  }
+
+  // ---------------------------------------------------------------- what is remembered
+
+  /** `isParsed`: pgpool has tried to parse the text. */
+  noteSent(facts: StatementFacts, sql: string, isParsed = true): void {
+    this.router.noteSent(facts);
+    this.ports.notes.statement(sql);
+    if (isParsed && facts.reason === "unparsable") this.ports.notes.unparsable(sql);
+  }
+
+  /** A statement has been answered. */
+  noteDone(facts: StatementFacts, failed: boolean, replicas: readonly Replica[]): void {
+    const { router, group } = this;
+    router.noteReady(statusLetter(group.status));
+    if (failed) {
+      router.noteError("primary", group.inTransaction);
+      if (!group.inTransaction) router.noteOver();
+      return;
+    }
+    this.names.sqlDone(facts);
+    router.noteDone(
+      facts,
+      replicas.map(({ id }) => id),
+    );
+    this.client.noteLeft(facts);
+  }
+
+  queryDone(facts: StatementFacts, failed: boolean, replicas: readonly Replica[]): void {
+    this.noteDone(facts, failed, replicas);
+    if (this.group.inTransaction) return;
+    this.router.noteReady("I"); // its definitions are committed
+    this.names.transactionEnded();
+  }
+
+  // ---------------------------------------------------------------- the end
+
+  violation(message: string): void {
+    this.client.violation(message);
+  }
+
+  /** All nodes run what some have run, although the client has left. */
+  leave(error: Uint8Array | undefined): boolean {
+    if (this.#told.isGone) return this.#running; // a script that runs now cannot continue
+    this.#plain.stop();
+    if (error !== undefined) this.toClient(error);
+    const { progress, members } = this.group;
+    for (const replica of progress === "others_run" ? [] : members) {
+      if (replica.isCancellable) void this.replication.cancel(replica);
+    }
+    if (progress === "free" || this.#running || this.#pause === "client") return true;
+    this.#told.isGone = true;
+    this.group.abandon();
+    this.clientDrained();
+    return false;
+  }
+
+  finished(): void {
+    this.#told.isGone = true;
+    this.group.turn.leave();
+  }
+}

@@ -1,0 +1,130 @@
+import type { RouteReason } from "../../../core/routing/reasons.ts";
+import type { InsertLock } from "../../../core/sql/insert_lock.ts";
+import {
+  literals,
+  placeBefore,
+  type Rewriting,
+  withLiterals,
+  withParameters,
+} from "../../../core/sql/rewrite.ts";
+import type { TableColumns } from "../../../core/sql/table_columns.ts";
+import {
+  bindWithValues,
+  describedWithout,
+  parseWithText,
+} from "../../../core/wire/added_parameters.ts";
+import { decodeBackend, encodeBackend } from "../../../core/wire/backend.ts";
+import { frameOf } from "../../../core/wire/frame.ts";
+import { decodeFrontend, encodeFrontend, type NameTarget } from "../../../core/wire/frontend.ts";
+import { closeOf, describeOf, forgetOwn, OWN_NAME, syncMessage } from "../own_messages.ts";
+import type { NodeStatementLabel } from "../ports.ts";
+import type { NameChange } from "../statements/client_names.ts";
+import { type Portal, Prepared } from "../statements/statements.ts";
+import type { Replica } from "./replica.ts";
+import type { Values } from "./scripts.ts";
+
+/** A prepared statement in native replication. Its text may be changed for the nodes. */
+export class ReplicatedStatement extends Prepared {
+  /**
+   * The Parse message for the nodes; undefined for a statement of SQL's PREPARE, of which pgpool has none.
+   */
+  parse: Uint8Array | undefined;
+  /** The known columns of its tables at the time of the Parse. */
+  filled: readonly (TableColumns | undefined)[] = none;
+  /** The locks that its INSERT needs. */
+  locks: readonly InsertLock[] = none;
+}
+
+/** Expressions that the main node evaluates. `apply` puts the values into the message. */
+export type PendingQuestion = {
+  readonly asked: readonly string[];
+  apply(values: Values): Uint8Array;
+};
+
+/** A message that waits for others, to be sent together with them. */
+export type Pending = {
+  /** The message for the nodes. It is complete when its questions are answered. */
+  bytes: Uint8Array;
+  readonly question?: PendingQuestion | undefined;
+  /** Converts a position in the changed text, as in an error, to one in the client's text. */
+  readonly placeOf?: ((place: number) => number) | undefined;
+  /** For a Describe of a statement with added parameters: the number of the first one. */
+  readonly hides?: number | undefined;
+  readonly label: NodeStatementLabel | undefined;
+  readonly statement: ReplicatedStatement | undefined;
+  /** The portal in a Describe or an Execute. */
+  readonly portal?: Portal<ReplicatedStatement, Replica> | undefined;
+  /** pgpool has added the message, and the client sees only an error of it. */
+  readonly isOwn?: boolean;
+  readonly why: RouteReason;
+  /**
+   * Closes an unnamed statement or portal on the node that the client has replaced on another one. It is
+   * sent first.
+   */
+  readonly forget?: Uint8Array | undefined;
+  /** The change of the client's names, which is known when the message has been added to the batch. */
+  change?: NameChange<ReplicatedStatement, Replica> | undefined;
+};
+
+export function unknown(
+  bytes: Uint8Array,
+  label: "Bind" | "Execute",
+  kind: NameTarget,
+  name: string,
+): Pending {
+  const forget = forgets(kind, name);
+  return { bytes, label, statement: undefined, why: "unknown_statement", forget };
+}
+
+/** Asks for the columns of a statement, and leaves nothing on the node. */
+export function describeAnew(parse: Uint8Array): Uint8Array {
+  const message = decodeFrontend(frameOf(parse));
+  if (message.kind !== "Parse") throw new Error(`${message.kind} prepares nothing`);
+  return Buffer.concat([
+    forgetOwn,
+    encodeFrontend({ ...message, statement: OWN_NAME }),
+    describeOf(OWN_NAME),
+    syncMessage,
+  ]);
+}
+
+/** The unnamed statement or portal is known not to exist. */
+export const forgets = (target: NameTarget, name: string): Uint8Array | undefined =>
+  name === "" ? closeOf(name, target) : undefined;
+
+/** The Parse with the changes of its text, and with parameters for added values. */
+export function rewrittenParse(raw: Uint8Array, sql: string, rewriting: Rewriting) {
+  const parse = decodeFrontend(frameOf(raw));
+  if (parse.kind !== "Parse") return undefined;
+  const { asked, literalsOnly } = rewriting;
+  if (literalsOnly) {
+    let filling = literals([]);
+    const apply = (values: Values) => {
+      filling = literals(values);
+      return encodeFrontend(parseWithText(parse, withLiterals(sql, rewriting, values)));
+    };
+    const placeOf = (place: number) => placeBefore(sql, rewriting, filling, place);
+    return { bytes: raw, added: undefined, literal: { asked, apply }, placeOf };
+  }
+  const given = parse.parameterTypes.length;
+  const { sql: text, filling, first } = withParameters(sql, rewriting, given);
+  const bytes = encodeFrontend(parseWithText(parse, text));
+  const placeOf = (place: number) => placeBefore(sql, rewriting, filling, place);
+  return { bytes, added: { asked, first }, literal: undefined, placeOf };
+}
+
+export function boundWith(raw: Uint8Array, first: number, values: Values): Uint8Array {
+  const bind = decodeFrontend(frameOf(raw));
+  return bind.kind === "Bind" ? encodeFrontend(bindWithValues(bind, first, values)) : raw;
+}
+
+export function describedAs(frame: Uint8Array, first: number | undefined): Uint8Array {
+  const description = decodeBackend(frameOf(frame));
+  if (first === undefined || description.kind !== "ParameterDescription") return frame;
+  return encodeBackend(describedWithout(description, first));
+}
+
+export const sameNodes = (a: readonly Replica[], b: readonly Replica[]): boolean =>
+  a.length === b.length && a.every((each, i) => each === b[i]);
+
+const none: readonly never[] = [];

@@ -1,0 +1,339 @@
+/**
+ * The extended query protocol in native replication (manual: "Extended Query"). PostgreSQL must answer
+ * nothing before a Sync, a Flush or an Execute, so pgpool gathers the messages up to one of these and runs
+ * them together. When the segment continues, they run in a transaction of pgpool, which ends with the
+ * segment's Sync. So pgpool can end each group of messages with its own Sync.
+ */
+import { isAnsweredByPgpool } from "../../../core/admin/in_text.ts";
+import type { RouteReason } from "../../../core/routing/reasons.ts";
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { frameOf } from "../../../core/wire/frame.ts";
+import { readsCopyData } from "../effects.ts";
+import {
+  beginningOf,
+  closeComplete,
+  endOfText,
+  noEndOfText,
+  parseComplete,
+  statusLetter,
+  text,
+  WHOLE_SIZE_MAX,
+} from "../messages.ts";
+import { describeOf, syncMessage } from "../own_messages.ts";
+import { alreadyPrepared } from "../own_statements.ts";
+import { areSame, columnsChanged, columnsOf, mayChange } from "../statements/columns.ts";
+import { Portal } from "../statements/statements.ts";
+import { Batch } from "./batch.ts";
+import { Exchange, type Replica } from "./replica.ts";
+import type { Script, Values } from "./scripts.ts";
+import {
+  boundWith,
+  describeAnew,
+  forgets,
+  ReplicatedStatement,
+  rewrittenParse,
+  sameNodes,
+  unknown,
+} from "./segment_messages.ts";
+import type { SegmentsHost } from "./segments_host.ts";
+import { StatementCopies } from "./statement_copies.ts";
+
+type Place = { readonly replicas: readonly Replica[]; readonly why: RouteReason };
+
+export class Segments {
+  readonly #session: SegmentsHost;
+  readonly copies: StatementCopies;
+  readonly #batch: Batch;
+
+  constructor(session: SegmentsHost) {
+    this.#session = session;
+    this.copies = new StatementCopies(session);
+    this.#batch = new Batch(session, this.copies);
+  }
+
+  get isPending(): boolean {
+    return !this.#batch.isEmpty;
+  }
+
+  runPending(): Script {
+    return this.#batch.runPending();
+  }
+
+  // ---------------------------------------------------------------- messages
+
+  *parse(raw: Uint8Array): Script {
+    const session = this.#session;
+    const { router, names, destinations } = session;
+    const nameEnd = endOfText(raw, 5, raw.length);
+    const sqlEnd = endOfText(raw, nameEnd + 1, raw.length);
+    if (sqlEnd < 0) return session.violation(noEndOfText);
+    const name = text(raw, 5, nameEnd);
+    const isLong = raw.length > WHOLE_SIZE_MAX;
+    const sql = isLong ? beginningOf(raw, nameEnd + 1, sqlEnd) : text(raw, nameEnd + 1, sqlEnd);
+    if (yield* this.#batch.isCutOff()) return;
+    const facts = isLong ? router.factsOfBeginning(sql) : router.facts(sql);
+    if (isAnsweredByPgpool(facts) || names.ownDeallocated(facts) !== undefined) {
+      return yield* this.#parseOwn(name, facts, sql);
+    }
+    if (name !== "" && names.owns("S", name)) return yield* this.#refuse(alreadyPrepared(name));
+    if (!isLong && facts.reason === "unparsable") session.ports.notes.unparsable(sql);
+    const known = names.statements.parsedNamed(name) ?? this.copies.madeBySql(name);
+    if (known !== undefined) {
+      // PostgreSQL will report that the name exists. The old statement stays.
+      const why = "prepared_statement";
+      const pending = { bytes: raw, label: "Parse", statement: known, why } as const;
+      yield* this.#batch.add(pending, this.copies.knowing(known));
+      return;
+    }
+    const way =
+      destinations.decideAtOnce(facts, sql, "extended") ??
+      (yield* destinations.decide(facts, sql, "extended"));
+    if (way.kind === "unknown") return yield* this.#refuse(way.error);
+    const links = way.kind === "proxy" ? this.#main() : way.replicas;
+    const why = way.kind === "proxy" ? "read" : way.why;
+    destinations.renewPrepared(facts);
+    const rewriting = destinations.rewriting(facts, sql, links);
+    const rewritten = rewriting && rewrittenParse(raw, sql, rewriting);
+    // Copies the message, as a view would keep the whole received chunk in memory.
+    const message = name === "" ? raw : raw.slice();
+    const bytes = rewritten?.bytes ?? message;
+    const serial = names.nextSerial();
+    const statement = new ReplicatedStatement({ name, sql, facts, message, links, why, serial });
+    statement.parse = bytes;
+    statement.added = rewritten?.added;
+    statement.filled = router.texts.columnsFilled(facts);
+    statement.locks = destinations.locks(facts, sql, links);
+    const question = rewritten?.literal && {
+      asked: rewritten.literal.asked,
+      apply: (values: Values) => {
+        statement.parse = rewritten.literal?.apply(values) ?? message;
+        return statement.parse;
+      },
+    };
+    const placeOf = rewritten?.placeOf;
+    const pending = { bytes, question, label: "Parse", statement, why, placeOf } as const;
+    yield* this.#batch.add(pending, links, () => names.parse(statement));
+  }
+
+  *bind(raw: Uint8Array): Script {
+    const session = this.#session;
+    const { names } = session;
+    const portalEnd = endOfText(raw, 5, raw.length);
+    const nameEnd = endOfText(raw, portalEnd + 1, raw.length);
+    if (nameEnd < 0) return session.violation(noEndOfText);
+    const portalName = text(raw, 5, portalEnd);
+    const name = text(raw, portalEnd + 1, nameEnd);
+    if (yield* this.#batch.isCutOff(names.statements.parsed(name))) return;
+    if (names.owns("S", name)) return yield* this.#toOwn(raw);
+    names.own?.forgetPortal(portalName);
+    const statement = names.statements.parsed(name) ?? this.copies.madeBySql(name);
+    if (statement === undefined) {
+      yield* this.#batch.add(unknown(raw, "Bind", "S", name), this.#main());
+      return;
+    }
+    const place = yield* this.#placeOf(statement);
+    if (place === undefined || session.discarding) return;
+    const { replicas, why } = place;
+    const refusal = yield* this.#changedColumns(statement, replicas);
+    if (refusal !== undefined) return yield* this.#refuse(refusal);
+    const { added } = statement;
+    const question = added && {
+      asked: added.asked,
+      apply: (values: Values) => boundWith(raw, added.first, values),
+    };
+    const pending = { bytes: raw, question, label: "Bind", statement, why } as const;
+    yield* this.#batch.add(pending, replicas, () =>
+      names.bind(new Portal(portalName, statement, replicas, why, 0)),
+    );
+  }
+
+  /**
+   * Returns an error when a node without the statement would return other columns than those that the
+   * client knows (see ColumnCheck).
+   */
+  *#changedColumns(
+    { name, parse, on, facts }: ReplicatedStatement,
+    replicas: readonly Replica[],
+  ): Script<Uint8Array | undefined> {
+    const { group } = this.#session;
+    if (parse === undefined || !mayChange(facts) || group.failed) return undefined;
+    const lacking = replicas.find((each) => !on.includes(each));
+    const knowing = lacking && group.members.find((each) => on.includes(each));
+    if (lacking === undefined || knowing === undefined) return undefined;
+    yield* this.runPending();
+    if (this.#session.discarding) return undefined;
+    const described = describeOf(name);
+    const told = knowing.ask(new Exchange("kept"), Buffer.concat([described, syncMessage]));
+    const found = lacking.ask(new Exchange("kept"), describeAnew(parse));
+    yield "answers";
+    if (told.error !== undefined) return told.error;
+    const [before, now] = [told, found].map(({ kept }) => {
+      const last = kept.at(-1);
+      return last && columnsOf(last);
+    });
+    // When the node cannot parse the statement, it will report that at the Bind.
+    const isSame = found.error !== undefined || areSame(before, now, false);
+    return isSame ? undefined : columnsChanged;
+  }
+
+  /**
+   * The nodes for a Bind: those of the Parse if that was just sent, otherwise those that routing chooses
+   * now.
+   */
+  *#placeOf(statement: ReplicatedStatement): Script<Place | undefined> {
+    const { destinations } = this.#session;
+    const parsed = this.#batch.parseOf(statement);
+    if (parsed !== undefined) return { replicas: this.#batch.replicas, why: parsed.why };
+    const { facts, sql } = statement;
+    const way =
+      destinations.decideAtOnce(facts, sql, "extended") ??
+      (yield* destinations.decide(facts, sql, "extended"));
+    if (way.kind === "unknown") return yield* this.#refuse(way.error);
+    if (way.kind === "proxy") return { replicas: this.#main(), why: "read" };
+    statement.locks = destinations.locks(facts, sql, way.replicas);
+    if (statement.parse === undefined) this.copies.renewBySql(statement);
+    if (this.copies.isOutdated(statement)) {
+      // The gathered messages have bound the older form of the statement.
+      if (this.#batch.concerns(statement)) yield* this.runPending();
+      this.copies.renew(statement, way.replicas);
+    }
+    return way;
+  }
+
+  *describe(raw: Uint8Array): Script {
+    const session = this.#session;
+    const target = session.names.named(raw, 0, raw.length);
+    if (target === undefined) return session.violation(noEndOfText);
+    const { portal, kind, name } = target;
+    if (yield* this.#batch.isCutOff(portal?.statement)) return;
+    if (session.names.owns(kind, name)) return yield* this.#toOwn(raw);
+    const statement = target.statement ?? this.#bySql(kind, name);
+    const replicas = statement ? this.copies.knowing(statement) : (portal?.links ?? this.#main());
+    // A Describe joins the gathered messages if it needs the same nodes. Otherwise it goes to the node
+    // whose answer the client receives.
+    const isJoined = this.isPending && sameNodes(replicas, this.#batch.replicas);
+    const isKnown = statement !== undefined || portal !== undefined;
+    yield* this.#batch.add(
+      {
+        ...{ bytes: raw, label: undefined, statement, portal, why: "read" },
+        forget: isKnown ? undefined : forgets(kind, name),
+        hides: statement?.added?.first,
+      },
+      isJoined ? replicas : replicas.slice(0, 1),
+    );
+  }
+
+  *execute(raw: Uint8Array): Script {
+    const session = this.#session;
+    const { names, group } = session;
+    const nameEnd = endOfText(raw, 5, raw.length - 4); // the row limit follows the name
+    if (nameEnd < 0) return session.violation(noEndOfText);
+    const name = text(raw, 5, nameEnd);
+    if (yield* this.#batch.isCutOff(names.portals.get(name)?.statement)) return;
+    if (names.owns("P", name)) return yield* this.#toOwn(raw);
+    const portal = names.portals.get(name);
+    if (portal === undefined) {
+      // SQL's DECLARE may have made the cursor, and has done so on all nodes.
+      const replicas = name === "" ? this.#main() : group.members;
+      yield* this.#batch.add(unknown(raw, "Execute", "P", name), replicas);
+      this.#batch.executes(this.copies.foreign(name));
+      return;
+    }
+    const { statement, links, why } = portal;
+    yield* this.#batch.add({ bytes: raw, label: "Execute", statement, portal, why }, links);
+    this.#batch.executes(statement);
+    session.noteSent(statement.facts, statement.sql, false);
+    // The client may send COPY data at once, and the server ignores a Sync before them.
+    if (readsCopyData(statement.facts)) yield* this.runPending();
+  }
+
+  *close(raw: Uint8Array): Script {
+    const session = this.#session;
+    const { names, group } = session;
+    const target = names.named(raw, 0, raw.length);
+    if (target === undefined) return session.violation(noEndOfText);
+    if (yield* this.#batch.isCutOff()) return;
+    const { portal, kind, name } = target;
+    if (names.owns(kind, name)) return yield* this.#toOwn(raw);
+    const statement = target.statement ?? this.#bySql(kind, name);
+    const pending = { bytes: raw, label: undefined, statement, why: "read" } as const;
+    const known = statement ? this.copies.knowing(statement) : portal?.links;
+    if (known !== undefined) {
+      yield* this.#batch.add(pending, known, () => names.close(kind, name));
+    } else if (name === "" || group.failed) {
+      yield* this.runPending();
+      if (!session.discarding) session.toClient(closeComplete);
+    } else yield* this.#batch.add(pending, group.members);
+  }
+
+  *sync(): Script {
+    const session = this.#session;
+    const { group, router } = session;
+    const told = this.isPending && (yield* this.#batch.run(true));
+    session.discarding = false;
+    if (!told) {
+      const facts = this.#batch.lastFacts;
+      const error = yield* session.ends.finish("extended");
+      if (error !== undefined) {
+        session.toClient(error);
+        session.noteDone(facts ?? router.facts(""), true, group.members);
+      }
+      session.ready();
+    }
+    router.noteReady(statusLetter(group.status));
+    if (!group.inTransaction) session.names.transactionEnded();
+  }
+
+  #main(): readonly Replica[] {
+    return this.#session.group.members.slice(0, 1);
+  }
+
+  #bySql(kind: "S" | "P", name: string): ReplicatedStatement | undefined {
+    return kind === "S" ? this.copies.madeBySql(name) : undefined;
+  }
+
+  // ---------------------------------------------------------------- what pgpool answers itself
+
+  *#parseOwn(name: string, facts: StatementFacts, sql: string): Script {
+    const session = this.#session;
+    yield* this.runPending();
+    if (session.discarding) return;
+    const error = session.own.parse(name, sql, facts, session.group.failed);
+    if (error !== undefined) return yield* this.#refuse(error);
+    session.toClient(parseComplete);
+  }
+
+  *#toOwn(raw: Uint8Array): Script {
+    const session = this.#session;
+    yield* this.runPending();
+    if (session.discarding) return;
+    const answer = yield* session.destinations.known(() =>
+      session.own.answer(frameOf(raw), session.group.failed),
+    );
+    switch (answer.kind) {
+      case "unknown":
+        return yield* this.#refuse(answer.error);
+      case "error":
+        return yield* this.#refuse(answer.response);
+      case "broken":
+        return session.violation(answer.why);
+      case "done":
+        session.toClient(answer.bytes);
+    }
+  }
+
+  /**
+   * Answers with an error by pgpool. The work of the segment on the nodes is undone, as it is in the same
+   * transaction.
+   */
+  *#refuse(error: Uint8Array): Script<undefined> {
+    const session = this.#session;
+    yield* this.runPending();
+    if (session.discarding) return undefined;
+    session.toClient(error);
+    yield* session.group.failTogether();
+    session.noteDone(session.router.facts(""), true, session.group.members);
+    session.discarding = true;
+    return undefined;
+  }
+}

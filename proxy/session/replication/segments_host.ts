@@ -1,0 +1,32 @@
+/** The functions of a session in native replication that `Segments` uses. */
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { OwnAnswers } from "../own_answers.ts";
+import type { ClientNames } from "../statements/client_names.ts";
+import type { Destinations } from "./destinations.ts";
+import type { GroupEnds } from "./group_ends.ts";
+import type { Replica } from "./replica.ts";
+import type { ReplicaGroup } from "./replica_group.ts";
+import type { ReplicaGroupHost } from "./scripts.ts";
+import type { ReplicatedStatement } from "./segment_messages.ts";
+import type { UnitRuns } from "./unit_runs.ts";
+
+export interface SegmentsHost extends ReplicaGroupHost {
+  readonly group: ReplicaGroup;
+  readonly ends: GroupEnds;
+  readonly runs: UnitRuns;
+  readonly names: ClientNames<ReplicatedStatement, Replica>;
+  readonly own: OwnAnswers;
+  readonly destinations: Destinations;
+  /** The segment has failed, so messages are ignored until Sync. */
+  discarding: boolean;
+  /** `isParsed`: pgpool has tried to parse the text. */
+  noteSent(facts: StatementFacts, sql: string, isParsed?: boolean): void;
+  /** A statement has been answered. */
+  noteDone(facts: StatementFacts, failed: boolean, replicas: readonly Replica[]): void;
+  /** The client has the answer to a Query. */
+  queryDone(facts: StatementFacts, failed: boolean, replicas: readonly Replica[]): void;
+  /** Sends ReadyForQuery to the client. `last` is the message that has completed the statement. */
+  ready(last?: Uint8Array): void;
+  /** The client has broken the protocol. It gets an error, and the session ends. */
+  violation(message: string): void;
+}

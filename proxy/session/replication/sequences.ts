@@ -1,0 +1,107 @@
+/**
+ * Sets sequences to the same values on all nodes after a failed INSERT. Rows get the same numbers on all
+ * nodes because INSERTs into one table run one after the other (insert_lock). An INSERT that has failed on
+ * one node has used numbers there, but must not run on the others. The transaction still holds the lock, so
+ * no other session uses the sequences meanwhile.
+ */
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { quoteName } from "../../../core/sql/quoting.ts";
+import { catchUpSql, readSequenceLevels, sequenceLevelsSql } from "../../../core/sql/sequences.ts";
+import { FAILED, IDLE } from "../due_response.ts";
+import { mayHoldSeveral } from "../effects.ts";
+import { valuesOf } from "../messages.ts";
+import { fieldOf } from "../server_frames.ts";
+import type { Replica } from "./replica.ts";
+import type { OwnAnswer, Script } from "./scripts.ts";
+
+/** The savepoints of the open transaction, the innermost last; undefined when they are not known. */
+export class Savepoints {
+  #names: string[] | undefined = [];
+
+  /** The statement that returns to the innermost savepoint, or to the beginning of an equal transaction. */
+  get undo(): string | undefined {
+    if (this.#names === undefined) return undefined;
+    const last = this.#names.at(-1);
+    return last === undefined ? "ROLLBACK AND CHAIN" : `ROLLBACK TO ${quoteName(last)}`;
+  }
+
+  /**
+   * A statement has succeeded, or a query string has run up to an error. `status` is the transaction status
+   * afterwards.
+   */
+  note(facts: StatementFacts, sql: string, status: number, failed: boolean): void {
+    if (status === IDLE) {
+      this.#names = [];
+      return;
+    }
+    const { statement } = facts;
+    if (mayHoldSeveral(facts)) {
+      if (controlWords.test(sql)) this.#names = undefined;
+      return;
+    }
+    if (failed || statement.kind !== "transaction") return;
+    const { control } = statement;
+    switch (control.kind) {
+      case "savepoint":
+        this.#names?.push(control.name);
+        return;
+      case "release":
+        this.#leave(control.name, false);
+        return;
+      case "rollback_to":
+        this.#leave(control.name, true);
+        return;
+      case "commit":
+      case "rollback":
+        this.#names = []; // and a new transaction has begun
+        return;
+      case "begin":
+      case "two_phase":
+        return;
+    }
+  }
+
+  #leave(name: string, stays: boolean): void {
+    const names = this.#names;
+    const at = names?.lastIndexOf(name) ?? -1;
+    if (at >= 0) names?.splice(stays ? at + 1 : at);
+  }
+}
+
+const controlWords = /\b(?:savepoint|release|rollback|begin|start|commit|end|abort)\b/i;
+
+export type Levelling = {
+  /** The nodes in one transaction, which has failed on some. The main node is the first. */
+  readonly replicas: readonly Replica[];
+  /** The names are quoted and have schemas. */
+  readonly tables: readonly string[];
+  /** The statement after which a node with a failed transaction accepts statements again. */
+  readonly undo: string;
+  ask(replicas: readonly Replica[], sql: string): Script<readonly OwnAnswer[]>;
+};
+
+/** Returns the reason if not all sequences could be set. */
+export function* levelSequences(options: Levelling): Script<string | undefined> {
+  const { replicas, tables, undo, ask } = options;
+  const undone = yield* ask(
+    replicas.filter(({ status }) => status === FAILED),
+    undo,
+  );
+  if (undone.some(({ error }) => error !== undefined)) return errorOf(undone);
+  const [main, ...others] = replicas.filter(({ lost }) => !lost);
+  if (main === undefined || others.length === 0) return undefined;
+  const told = yield* ask([main], sequenceLevelsSql(tables));
+  if (told.some(({ error }) => error !== undefined)) return errorOf(told);
+  if (main.lost) return "the main node was lost";
+  const { levels, unsure } = readSequenceLevels(valuesOf(told[0]?.rows[0])?.[0]);
+  if (levels.length > 0) {
+    const taken = yield* ask(others, catchUpSql(levels));
+    if (taken.some(({ error }) => error !== undefined)) return errorOf(taken);
+  }
+  return unsure.length > 0 ? unsure.join(", ") : undefined;
+}
+
+function errorOf(answers: readonly OwnAnswer[]): string {
+  const error = answers.find((each) => each.error !== undefined)?.error;
+  return (error && fieldOf(error, "M")) ?? "unknown error";
+}

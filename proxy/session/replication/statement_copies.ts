@@ -1,0 +1,223 @@
+/**
+ * In native replication, tracks which nodes have which prepared statement, and prepares it on the others. A
+ * statement is prepared again when its tables have changed since its Parse.
+ */
+import type { NodeId } from "../../../core/cluster/state.ts";
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { quoteName } from "../../../core/sql/quoting.ts";
+import { FRONTEND } from "../../../core/wire/codes.ts";
+import { anyWriteSql } from "../effects.ts";
+import { closeOf, forgetOwn, parseOf, runOwn } from "../own_messages.ts";
+import { Closing, type NameChange } from "../statements/client_names.ts";
+import { namesUsed } from "../statements/names_used.ts";
+import type { Replica } from "./replica.ts";
+import type { MissingStatements } from "./scripts.ts";
+import { type Pending, ReplicatedStatement, rewrittenParse } from "./segment_messages.ts";
+import type { SegmentsHost } from "./segments_host.ts";
+
+const noMessage = new Uint8Array(0);
+
+export class StatementCopies {
+  readonly #session: SegmentsHost;
+  /**
+   * Nodes that have a name to close: they did not receive the client's Close, or the name was reserved there for
+   * one statement.
+   */
+  readonly #leftovers = new Map<string, readonly Replica[]>();
+
+  constructor(session: SegmentsHost) {
+    this.#session = session;
+  }
+
+  /** The nodes that have the statement, or the main node when none has. */
+  knowing({ on }: ReplicatedStatement): readonly Replica[] {
+    const { members } = this.#session.group;
+    const known = members.filter((each) => on.includes(each));
+    return known.length > 0 ? known : members.slice(0, 1);
+  }
+
+  nodesOf(statement: ReplicatedStatement): readonly NodeId[] {
+    return this.knowing(statement).map(({ id }) => id);
+  }
+
+  /** The statement of SQL's PREPARE with this name. A Bind of it has the effects of SQL's EXECUTE. */
+  madeBySql(name: string): ReplicatedStatement | undefined {
+    const { names, group, router } = this.#session;
+    const known = names.statements.bySql(name);
+    if (known === undefined) return undefined;
+    const links = group.members.filter((each) => known.isOn(each));
+    const sql = `EXECUTE ${quoteName(name)}`;
+    const facts = router.facts(sql);
+    const statement = unseen({ name, sql, facts, links });
+    statement.added = this.#addedBySql(name);
+    return statement;
+  }
+
+  #addedBySql(name: string): ReplicatedStatement["added"] {
+    const { added: asked = [], first = 0 } = this.#session.names.statements.bySql(name) ?? {};
+    return asked.length === 0 ? undefined : { asked, first };
+  }
+
+  /** A statement whose Parse pgpool has not seen, so it may have any effect. */
+  foreign(name: string): ReplicatedStatement {
+    return unseen({ name, sql: "", facts: this.#session.router.facts(anyWriteSql), links: [] });
+  }
+
+  /** Whether a node has a name to close. */
+  get hasLeftovers(): boolean {
+    return this.#leftovers.size > 0;
+  }
+
+  // ---------------------------------------------------------------- tables that have changed
+
+  /** Prepares the statement of SQL's PREPARE again if its tables have changed. */
+  renewBySql(statement: ReplicatedStatement): void {
+    this.#session.destinations.renewPrepared(statement.facts);
+    statement.added = this.#addedBySql(statement.name);
+  }
+
+  /** Whether the known columns of its tables have changed since its Parse. */
+  isOutdated({ facts, parse, filled }: ReplicatedStatement): boolean {
+    const { group, router } = this.#session;
+    if (facts.fills.length === 0 || parse === undefined || group.failed) return false;
+    return router.texts.columnsFilled(facts).some((table, i) => table !== filled[i]);
+  }
+
+  /**
+   * A table may have got a default with the current time since the Parse. Such a value must be added too,
+   * so the statement is prepared again.
+   */
+  renew(statement: ReplicatedStatement, replicas: readonly Replica[]): void {
+    const { router, destinations, discarding } = this.#session;
+    const { facts, sql, message } = statement;
+    if (discarding) return;
+    statement.filled = router.texts.columnsFilled(facts);
+    const rewriting = destinations.rewriting(facts, sql, replicas);
+    if (rewriting?.literalsOnly === true) return;
+    const rewritten = rewriting && rewrittenParse(message, sql, rewriting);
+    const bytes = rewritten?.bytes ?? message;
+    if (statement.parse !== undefined && Buffer.from(bytes).equals(statement.parse)) return;
+    statement.parse = bytes;
+    statement.added = rewritten?.added;
+    // they have an older form of the statement
+    for (const link of [...statement.on]) statement.moveAway(link);
+  }
+
+  // ---------------------------------------------------------------- what a node lacks
+
+  /** The statements that these messages bind and that this node lacks. */
+  lacking(pending: readonly Pending[], replica: Replica): MissingStatements {
+    const missing = this.#closingLeftovers(replica);
+    for (const { label, statement, forget, change, bytes } of pending) {
+      if (forget !== undefined) missing.messages.push(forget);
+      // A node refuses a Parse of a name that SQL's PREPARE has taken only if it has that statement.
+      if (statement && (label === "Bind" || (label === "Parse" && statement.hasNoParse))) {
+        this.#carry(statement.facts, statement.sql, replica, missing);
+      }
+      if (statement && label === "Execute")
+        this.#reserveOwnNames(statement.facts, replica, missing);
+      if (statement === undefined || bytes[0] === FRONTEND.Close) continue;
+      if (change !== statement) this.#bring(statement, replica, missing);
+      // one of the messages is its Parse
+      else if (!statement.on.includes(replica)) statement.on.push(replica);
+    }
+    return missing;
+  }
+
+  /** The statements that a text may execute and that this node lacks. They are prepared there. */
+  carried(facts: StatementFacts, sql: string, replica: Replica): MissingStatements {
+    const missing = this.#closingLeftovers(replica);
+    this.#carry(facts, sql, replica, missing);
+    this.#reserveOwnNames(facts, replica, missing);
+    return missing;
+  }
+
+  /**
+   * Prepares an empty statement for each one that pgpool answers itself and whose name the text needs. So the server
+   * refuses a PREPARE and accepts a DEALLOCATE.
+   */
+  #reserveOwnNames(facts: StatementFacts, replica: Replica, missing: MissingStatements): void {
+    for (const name of this.#session.names.statements.ownNamesIn(facts)) {
+      missing.messages.push(closeOf(name), parseOf(name, ""));
+      this.#leave(name, [...(this.#leftovers.get(name) ?? []), replica]);
+    }
+  }
+
+  #carry(facts: StatementFacts, sql: string, replica: Replica, missing: MissingStatements): void {
+    const { group, names } = this.#session;
+    if (group.failed) return;
+    for (const name of namesUsed(facts, sql)) {
+      const statement = names.statements.parsedNamed(name);
+      if (statement !== undefined) this.#bring(statement, replica, missing);
+      const known = names.statements.bySql(name);
+      if (known === undefined || known.isOn(replica)) continue;
+      known.addNode(replica.id);
+      missing.undo.push(() => known.removeNode(replica.id));
+      missing.messages.push(closeOf(name), forgetOwn, runOwn(known.text));
+    }
+  }
+
+  #bring(statement: ReplicatedStatement, replica: Replica, missing: MissingStatements): void {
+    const { parse, on } = statement;
+    if (parse === undefined || on.includes(replica)) return;
+    on.push(replica);
+    missing.undo.push(() => statement.forget(replica));
+    // The node may have another statement of this name.
+    if (statement.name !== "") missing.messages.push(closeOf(statement.name));
+    missing.messages.push(parse);
+  }
+
+  /**
+   * Closes left statements before anything else is sent to this node, as SQL's DEALLOCATE would find them.
+   */
+  #closingLeftovers(replica: Replica): MissingStatements {
+    const missing: MissingStatements = { messages: [], undo: [] };
+    for (const [name, on] of this.#leftovers) {
+      if (!on.includes(replica)) continue;
+      // One text may have deallocated a reserved name and prepared another statement under it.
+      const isPrepared = this.#session.names.statements.bySql(name)?.isOn(replica) === true;
+      if (!isPrepared) missing.messages.push(closeOf(name));
+      this.#leave(
+        name,
+        on.filter((each) => each !== replica),
+      );
+    }
+    return missing;
+  }
+
+  #leave(name: string, on: readonly Replica[]): void {
+    if (on.length > 0) this.#leftovers.set(name, on);
+    else this.#leftovers.delete(name);
+  }
+
+  /** These nodes have executed the message. Others did not receive it, as a later message has failed. */
+  doneBy(change: NameChange<ReplicatedStatement, Replica>, by: readonly Replica[]): void {
+    if (change instanceof ReplicatedStatement) {
+      change.on.splice(0, change.on.length, ...by);
+      return;
+    }
+    if (!(change instanceof Closing) || change.kind === "P") return;
+    const { name, statement } = change;
+    if (statement === undefined) return;
+    const before = this.#leftovers.get(name) ?? [];
+    const isThere = (each: Replica) => before.includes(each) || statement.isOn(each);
+    const { members } = this.#session.group;
+    this.#leave(
+      name,
+      members.filter((each) => isThere(each) && !by.includes(each)),
+    );
+  }
+}
+
+/** A statement whose Parse pgpool does not have. */
+function unseen(
+  given: Pick<ReplicatedStatement, "name" | "sql" | "facts" | "links">,
+): ReplicatedStatement {
+  const statement = new ReplicatedStatement({
+    ...given,
+    message: noMessage,
+    why: "prepared_statement",
+  });
+  statement.origin = "sql";
+  return statement;
+}

@@ -1,0 +1,105 @@
+/**
+ * Sends messages to the client in native replication. The client receives changed parameters and
+ * notifications just before ReadyForQuery, as PostgreSQL sends them.
+ */
+
+import { BACKEND } from "../../../core/wire/codes.ts";
+import { areEqual, readyWith } from "../messages.ts";
+import type { Observer } from "../ports.ts";
+import type { Exchange, Replica, ReplicaEvents } from "./replica.ts";
+import type { ReplicaGroup } from "./replica_group.ts";
+import type { ReplicaGroupHost } from "./scripts.ts";
+
+const none: readonly never[] = [];
+const nothing = new Uint8Array(0);
+
+export class ToldClient implements ReplicaEvents {
+  readonly #host: ReplicaGroupHost;
+  readonly #group: ReplicaGroup;
+  observer: Observer | undefined;
+  /** The client has left. */
+  isGone = false;
+  #isFull = false;
+  /** The ParameterStatus messages by name that the client has received. */
+  readonly #told: Map<string, Uint8Array>;
+  /** The parameters that have changed since the client's last ReadyForQuery. */
+  readonly #parameters = new Map<string, Uint8Array>();
+  /** Notifications that came during a statement, or with a COMMIT by pgpool. */
+  readonly #notifications: Uint8Array[] = [];
+
+  constructor(
+    host: ReplicaGroupHost,
+    group: ReplicaGroup,
+    parameters: ReadonlyMap<string, Uint8Array> | undefined,
+  ) {
+    this.#host = host;
+    this.#group = group;
+    this.#told = new Map(parameters);
+  }
+
+  toClient(bytes: Uint8Array): void {
+    if (this.isGone || this.#host.ports.client.send(bytes)) return;
+    this.#isFull = true;
+    for (const link of this.#group.links) link?.sink.pause();
+  }
+
+  drained(): void {
+    if (!this.#isFull) return;
+    this.#isFull = false;
+    for (const link of this.#group.links) link?.sink.resume();
+  }
+
+  /** `last` is the message that has completed the statement, if the client has not received it. */
+  ready(last: Uint8Array = nothing): void {
+    const ready = readyWith(this.#group.status);
+    this.toClient(Buffer.concat([last, ...this.beforeReady(), ready]));
+  }
+
+  /** Whether something must come before the next ReadyForQuery. */
+  get hasNews(): boolean {
+    return this.#parameters.size > 0 || this.#notifications.length > 0;
+  }
+
+  beforeReady(): readonly Uint8Array[] {
+    if (!this.hasNews) return none;
+    return [...this.#notifications.splice(0), ...this.#newParameters()];
+  }
+
+  /** A setting that a rollback of pgpool's own transaction has undone is not reported. */
+  #newParameters(): readonly Uint8Array[] {
+    const changed = [...this.#parameters].filter(([name, frame]) => {
+      const old = this.#told.get(name);
+      return old === undefined || !areEqual(old, frame);
+    });
+    for (const [name, frame] of changed) this.#told.set(name, frame);
+    this.#parameters.clear();
+    return changed.map(([, frame]) => frame);
+  }
+
+  // ---------------------------------------------------------------- what the nodes say
+
+  clientStatus(): number {
+    return this.#group.status;
+  }
+
+  noteError(replica: Replica, frame: Uint8Array): void {
+    this.#host.ports.notes.refused(replica, frame, false);
+  }
+
+  noteFrame(replica: Replica, type: number): void {
+    this.observer?.fromNode(replica.id, type);
+  }
+
+  aside(replica: Replica, frame: Uint8Array, exchange: Exchange | undefined): void {
+    const { ports } = this.#host;
+    const type = frame[0];
+    if (type === BACKEND.ParameterStatus) ports.parameterStatus(replica, frame);
+    if (replica !== this.#group.main) return;
+    const passes = exchange === undefined || exchange.audience === "all";
+    if (type === BACKEND.ParameterStatus) {
+      this.#parameters.set(this.#host.client.noteParameter(frame), frame.slice());
+      if (passes) for (const each of this.beforeReady()) this.toClient(each);
+    } else if (type === BACKEND.NotificationResponse && !passes) this.#notifications.push(frame);
+    else this.toClient(frame);
+  }
+}

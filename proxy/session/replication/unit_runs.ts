@@ -1,0 +1,444 @@
+/**
+ * Runs statements in native replication. A single node answers the client directly. Of several nodes the
+ * main node runs the statement first, then the others, and their answers are compared.
+ */
+
+import type { Agreement } from "../../../core/routing/agreement.ts";
+import { askedSql } from "../../../core/sql/rewrite.ts";
+import { errorResponse } from "../../../core/wire/backend.ts";
+import { IDLE, IN_TRANSACTION } from "../due_response.ts";
+import { begins, needsBlock } from "../effects.ts";
+import { connectionLost } from "../forwarding/lost_server.ts";
+import { valuesOf } from "../messages.ts";
+import { syncMessage } from "../own_messages.ts";
+import { commitOf, endOfLocks, endsPlainly, undoingSql } from "../transaction_ends.ts";
+import { AbandonedWork } from "./abandoned_work.ts";
+import { CopyToAll } from "./copy_to_all.ts";
+import type { GroupEnds } from "./group_ends.ts";
+import { isAborted, isSame, mayRunAtOnce } from "./node_requests.ts";
+import { type Audience, Exchange, type Replica } from "./replica.ts";
+import { askOwn, type OwnQuestion, ownMessages, type ReplicaGroup } from "./replica_group.ts";
+import {
+  type Asked,
+  type NodeRequest,
+  type Outcome,
+  over,
+  type PreludeSteps,
+  type ReplicaGroupHost,
+  type Script,
+} from "./scripts.ts";
+import { levelSequences, Savepoints } from "./sequences.ts";
+
+const none: readonly never[] = [];
+const ABORTED_BY = "deadlock, serialization failure or cancel";
+const same: Agreement = { kind: "same" };
+const noError = errorResponse({ severity: "ERROR", code: "XX000", message: "no error" });
+
+const failure = ({ completed }: { readonly completed: number }): Outcome => ({
+  failed: true,
+  completed,
+  untold: undefined,
+  readyTold: false,
+});
+/** The statement was not run at all. */
+const notBegun = failure({ completed: 0 });
+
+export class UnitRuns {
+  readonly #host: ReplicaGroupHost;
+  readonly #group: ReplicaGroup;
+  readonly #ends: GroupEnds;
+  readonly copyIn: CopyToAll;
+  readonly abandoned: AbandonedWork;
+
+  constructor(host: ReplicaGroupHost, group: ReplicaGroup, ends: GroupEnds) {
+    this.#host = host;
+    this.#group = group;
+    this.#ends = ends;
+    this.copyIn = new CopyToAll(host);
+    this.abandoned = new AbandonedWork(host);
+  }
+
+  *run(unit: NodeRequest, targets: readonly Replica[]): Script<Outcome> {
+    const outcome = yield* this.#run(unit, targets);
+    if (this.#brought.length > 0) {
+      for (const { exchange, undo } of this.#brought.splice(0)) {
+        if (exchange.error !== undefined) for (const each of undo) each();
+      }
+    }
+    // no BEGIN has made it the client's transaction
+    if (this.#isQuiet && outcome.failed) this.#group.ours = "doomed";
+    this.#isQuiet = false;
+    if (this.#group.main?.status === IDLE) this.#group.hasSnapshot = false;
+    if (unit.executes && !this.#group.internal) this.noteRun(unit, outcome.failed);
+    return outcome;
+  }
+
+  /** The client's statement was executed. */
+  noteRun({ facts, sql }: Pick<NodeRequest, "facts" | "sql">, failed: boolean): void {
+    this.#savepoints.note(facts, sql, this.#group.main?.status ?? IDLE, failed);
+  }
+
+  readonly #savepoints = new Savepoints();
+
+  *#run(unit: NodeRequest, targets: readonly Replica[]): Script<Outcome> {
+    if (this.#group.internal && unit.executes) {
+      const error = yield* this.#meetsOurs(unit);
+      if (error !== undefined) {
+        this.#host.toClient(error);
+        return notBegun;
+      }
+    }
+    if (this.#wraps(unit, targets)) this.#group.ours = "open";
+    if (this.#group.isSnapshotMode && unit.executes) yield* this.#group.takeSnapshot(unit, targets);
+    const only = targets[0];
+    if (only === undefined) return yield* this.#group.nobodyLeft();
+    if (targets.length === 1) return yield* this.#alone(unit, only);
+    const ends = unit.executes ? endOfLocks(unit.facts) : undefined;
+    if (ends !== undefined) return yield* this.#endByClient(unit, targets, ends);
+    this.#group.progress = unit.executes ? "bound" : "free";
+    const isOwn = !this.#group.internal && !this.#group.inTransaction;
+    const lasts = unit.executes && (isOwn || undoingSql(unit.facts) !== undefined);
+    const outcome = yield* this.#together(unit, targets, lasts);
+    this.#group.release();
+    return outcome;
+  }
+
+  /** Whether the messages must run in a transaction of pgpool, as the client has none. */
+  #wraps({ facts, executes, last, lasting }: NodeRequest, targets: readonly Replica[]): boolean {
+    if (this.#group.internal || this.#group.main?.status !== IDLE || facts.inBlock === "refused")
+      return false;
+    // the following messages belong to the same transaction, wherever they go
+    if (!last && lasting) return true;
+    return (
+      executes && facts.inBlock === "undone" && (targets.length > 1 || this.#group.isSnapshotMode)
+    );
+  }
+
+  /**
+   * Handles a transaction statement behind other work of its segment, where the client has no transaction
+   * block but pgpool has one. PostgreSQL lets BEGIN make that work part of the new block, and lets COMMIT
+   * commit it. A statement that needs a block is an error, which undoes the work. DISCARD, which cannot run
+   * in a block, and a query string with its own transactions end pgpool's transaction too. Returns the
+   * error of that end.
+   */
+  *#meetsOurs({ facts, protocol }: NodeRequest): Script<Uint8Array | undefined> {
+    if (begins(facts) && !facts.multiStatement) {
+      this.#group.forgetOurs();
+      this.#isQuiet = true;
+      return undefined;
+    }
+    if (facts.inBlock !== "refused" || facts.statement.kind === "unparsable") return undefined;
+    const isApart = facts.multiStatement || facts.statement.kind === "discard";
+    // PostgreSQL refuses the same statements in a block, and the error undoes the earlier work, as in a
+    // pipeline.
+    if (!isApart && facts.statement.kind !== "transaction" && !needsBlock(facts)) return undefined;
+    const lasts = isApart || (endsPlainly(facts) && commitOf(facts) === "may");
+    if (!lasts) this.#group.ours = "doomed";
+    const error = yield* this.#ends.finish(protocol);
+    return lasts ? error : undefined;
+  }
+
+  /**
+   * The notices of the next BEGIN are hidden, as they are about a transaction that the client does not
+   * know.
+   */
+  #isQuiet = false;
+
+  #ask(unit: NodeRequest, replica: Replica, audience: Audience): Exchange {
+    const opened = this.#group.open(replica, unit.protocol);
+    const brought = this.#bring(unit, replica, opened);
+    // When the preparation fails the client receives its error, and not the one that follows from it.
+    const passes = audience === "all" || audience === "answer";
+    const held = brought !== undefined && passes ? "rows" : audience;
+    const { parameters } = unit;
+    const options = { before: brought ?? opened, quiet: this.#isQuiet, parameters };
+    const exchange = replica.ask(new Exchange(held, options), unit.message(replica));
+    unit.note(replica, exchange);
+    return exchange;
+  }
+
+  #bring(unit: NodeRequest, replica: Replica, opened: Exchange | undefined): Exchange | undefined {
+    const lacking = unit.before(replica);
+    if (lacking === undefined || lacking.messages.length === 0) return undefined;
+    const messages = Buffer.concat([...lacking.messages, syncMessage]);
+    const exchange = replica.ask(new Exchange("nothing", { before: opened }), messages);
+    this.#brought.push({ exchange, undo: lacking.undo });
+    return exchange;
+  }
+
+  readonly #brought: { readonly exchange: Exchange; readonly undo: (() => void)[] }[] = [];
+
+  /** Runs the messages on one node, and passes on its answer as it comes. */
+  *#alone(unit: NodeRequest, replica: Replica): Script<Outcome> {
+    if (unit.prelude !== undefined) {
+      const prelude = yield* this.#prelude(unit.prelude, unit, [replica]);
+      if (prelude === undefined) {
+        const next = this.#group.main;
+        if (next === undefined) return yield* this.#group.nobodyLeft(replica.why);
+        if (unit.repeatable) return yield* this.#alone(unit, next);
+        return yield* this.#fail(connectionLost("ERROR", replica, replica.why));
+      }
+      if (prelude !== "done") return prelude;
+    }
+    // When a BEGIN within pgpool's transaction fails, the transaction stays pgpool's.
+    const isOver = unit.last && !this.#group.internal && !this.#isQuiet;
+    const exchange = this.#ask(unit, replica, isOver ? "all" : "answer");
+    yield "answers";
+    if (exchange.copying) yield* this.copyIn.run([{ replica, exchange }], unit);
+    if (exchange.lost) {
+      const next = this.#group.main;
+      if (next === undefined) return yield* this.#group.nobodyLeft(replica.why);
+      if (exchange.heard === 0 && unit.repeatable) return yield* this.#alone(unit, next);
+      return yield* this.#tellLost({ replica, exchange });
+    }
+    const isHeld = exchange.audience === "rows";
+    const error = exchange.failure;
+    if (error !== undefined) {
+      if (isHeld) this.#host.toClient(error);
+      yield* this.#group.failTogether();
+    }
+    return {
+      failed: error !== undefined,
+      completed: exchange.completed,
+      untold: isHeld && error === undefined ? exchange.outcome : undefined,
+      readyTold: exchange.audience === "all",
+    };
+  }
+
+  /** The main node was lost. The client receives the rest of the answer from another node. */
+  #tellKept(main: Exchange | undefined, asked: readonly Asked[]): void {
+    if (main?.lost === false) return;
+    const next = asked.find(({ exchange }) => !exchange.lost)?.exchange;
+    for (const frame of next?.kept.slice(main?.heard ?? 0) ?? []) this.#host.toClient(frame);
+  }
+
+  /** Sends the client the error, and makes its transaction fail on all nodes. */
+  *#fail(error: Uint8Array, answered: Pick<Exchange, "completed"> = notBegun): Script<Outcome> {
+    this.#host.toClient(error);
+    yield* this.#group.failTogether();
+    return failure(answered);
+  }
+
+  *#tellLost({ replica, exchange }: Asked): Script<Outcome> {
+    return yield* this.#fail(connectionLost("ERROR", replica, replica.why), exchange);
+  }
+
+  /** Runs the messages on the main node first, then on the others, and compares the answers. */
+  *#together(unit: NodeRequest, targets: readonly Replica[], lasts: boolean): Script<Outcome> {
+    const asked: Asked[] = [];
+    const isInBlock = this.#group.internal || this.#group.inTransaction;
+    this.abandoned.mainBegins();
+    const isAlone = this.#host.replication.settings().num_init_children === 1;
+    const isHarmless = mayRunAtOnce(unit);
+    const isReady = unit.prelude === undefined && unit.along === undefined;
+    if (isHarmless || (isAlone && isReady)) {
+      for (const replica of this.#group.alive(targets)) {
+        const audience = asked.length === 0 ? "rows" : isHarmless ? "kept" : "nothing";
+        asked.push({ replica, exchange: this.#ask(unit, replica, audience) });
+      }
+      yield "answers";
+      if (isHarmless) this.#tellKept(asked[0]?.exchange, asked);
+      else if (asked[0]?.exchange.lost === true) return yield* this.#tellLost(asked[0]);
+    } else {
+      const first = yield* this.#first(unit, targets);
+      if (!("replica" in first)) return first;
+      const { exchange } = first;
+      const isUnbrought = exchange.before?.error !== undefined;
+      const isOver = isUnbrought || (isAborted(exchange) && !unit.facts.endsWithin);
+      if (exchange.failure !== undefined && isOver) {
+        // When the preparation has failed on the main node, the messages have not run there, and must not
+        // run elsewhere.
+        if (!isUnbrought)
+          this.#host.replication.warn(
+            `received ${ABORTED_BY} error message from main node. query: ${unit.sql}`,
+          );
+        this.#host.toClient(exchange.failure);
+        if (!isUnbrought && isInBlock) yield* this.#level(unit, targets);
+        yield* this.#group.failTogether();
+        return failure(exchange);
+      }
+      asked.push(first);
+      if (lasts) this.#group.bind(targets);
+      if (unit.executes) this.#group.progress = "others_run";
+      for (const replica of this.#group.alive(targets)) {
+        if (replica !== first.replica) asked.push(this.#asking(unit, replica, false));
+      }
+      const isVain = exchange.failure !== undefined && !unit.facts.endsWithin;
+      this.abandoned.isDoneBy(isVain ? asked.slice(1).map(({ replica }) => replica) : none);
+      yield "answers";
+      this.abandoned.isDoneBy();
+    }
+    if (asked.some(({ exchange }) => exchange.copying)) yield* this.copyIn.run(asked, unit);
+    const heard = asked.filter(({ replica }) => !this.abandoned.wasCancelledOn(replica));
+    if (heard.length < asked.length) this.#warnOfNumbers(unit, "it was cancelled on some nodes");
+    return yield* this.#agree(unit, heard, isInBlock);
+  }
+
+  /** Undefined when the main node was lost. Then everything is repeated with the next one. */
+  *#prelude(
+    steps: PreludeSteps,
+    { protocol }: NodeRequest,
+    replicas: readonly Replica[],
+  ): Script<"done" | Outcome | undefined> {
+    for (const replica of replicas) this.#group.open(replica, protocol);
+    const [main, ...others] = replicas;
+    const prelude = main && (yield* steps(main, others));
+    if (prelude === "done" || prelude === undefined) return prelude;
+    return yield* this.#fail(prelude);
+  }
+
+  #asking(unit: NodeRequest, replica: Replica, isMain: boolean): Asked {
+    return { replica, exchange: this.#ask(unit, replica, isMain ? "rows" : "nothing") };
+  }
+
+  /**
+   * Runs the messages on the first node. When that is lost, the next node runs them, as no other one has.
+   */
+  *#first(unit: NodeRequest, targets: readonly Replica[]): Script<Asked | Outcome> {
+    for (;;) {
+      const alive = this.#group.alive(targets);
+      const [replica] = alive;
+      if (replica === undefined) return yield* this.#group.nobodyLeft();
+      if (unit.prelude !== undefined) {
+        const prelude = yield* this.#prelude(unit.prelude, unit, alive);
+        if (prelude === undefined) continue;
+        if (prelude !== "done") return prelude;
+      }
+      const told = this.#askAlong(unit, replica);
+      const asked = this.#asking(unit, replica, true);
+      yield "answers";
+      const { exchange } = asked;
+      if (told?.exchange.error !== undefined) {
+        return yield* this.#fail(told.exchange.error, exchange);
+      }
+      if (!exchange.lost) {
+        // The others run the same messages even after an error here, as the failed statement may have left
+        // effects, such as used numbers.
+        if (told !== undefined) unit.along?.answer(valuesOf(told.rows[0]) ?? []);
+        return asked;
+      }
+      if (exchange.heard > 0) return yield* this.#tellLost(asked);
+    }
+  }
+
+  /** `isInBlock`: the statement has run in a transaction that was open before, and so under its locks. */
+  *#agree(unit: NodeRequest, all: readonly Asked[], isInBlock: boolean): Script<Outcome> {
+    const asked = all.filter(({ exchange }) => !exchange.lost);
+    const main = asked[0]?.exchange;
+    if (main === undefined) return yield* this.#group.nobodyLeft();
+    const agreement = isSame(asked) ? same : this.#group.differences.agreementOf(asked);
+    switch (agreement.kind) {
+      case "same":
+        break;
+      case "rows": {
+        const error = this.#group.differences.rowsDiffer(unit.sql, agreement);
+        return yield* error === undefined ? over() : this.#fail(error, main);
+      }
+      case "kinds": {
+        const undo = undoingSql(unit.facts);
+        if (undo !== undefined) return yield* this.#undo(undo, unit, asked, agreement);
+        const aborted = asked.find(({ exchange }) => isAborted(exchange));
+        const mayFail =
+          endOfLocks(unit.facts) === undefined &&
+          (this.#group.internal || this.#group.inTransaction);
+        const others = asked.every(
+          ({ exchange }) => exchange.failure === undefined || isAborted(exchange),
+        );
+        if (!others || !mayFail || aborted === undefined) {
+          return yield* this.#group.differences.kindsDiffer(unit.sql, agreement);
+        }
+        // One node has undone the statement because of other sessions there, so it is undone on all nodes.
+        this.#host.toClient(aborted.exchange.failure ?? noError);
+        const replicas = all.map(({ replica }) => replica);
+        if (isInBlock) yield* this.#level(unit, replicas);
+        yield* this.#group.failTogether();
+        return failure(main);
+      }
+    }
+    if (main.failure === undefined) {
+      const { completed, outcome: untold } = main;
+      return { failed: false, completed, untold, readyTold: false };
+    }
+    return yield* this.#fail(main.failure, main);
+  }
+
+  /** One node has refused the statement, and the others can still undo it. */
+  *#undo(
+    sql: string,
+    unit: NodeRequest,
+    asked: readonly Asked[],
+    agreement: Extract<Agreement, { kind: "kinds" }>,
+  ): Script<Outcome> {
+    const refusal = asked.find(({ exchange }) => exchange.failure !== undefined)?.exchange;
+    const done = asked.filter(({ exchange }) => exchange.failure === undefined);
+    const replicas = done.map(({ replica }) => replica);
+    this.#group.progress = "bound";
+    this.#group.bind(replicas);
+    const undone = yield* this.#group.ask(replicas, sql, unit.protocol);
+    this.#group.release();
+    const left = replicas.filter((_, i) => undone[i]?.lost || undone[i]?.error !== undefined);
+    for (const { id } of left)
+      this.#host.replication.warn(`node ${id} has kept what others refused: ${unit.sql}`, sql);
+    if (refusal?.failure === undefined || undone.some(({ error }) => error !== undefined)) {
+      return yield* this.#group.differences.kindsDiffer(unit.sql, agreement);
+    }
+    this.#host.toClient(refusal.failure);
+    return failure(refusal);
+  }
+
+  /**
+   * The statement has used numbers of sequences on some nodes. They are used on all nodes before it fails
+   * on all.
+   */
+  *#level(unit: NodeRequest, replicas: readonly Replica[]): Script {
+    const { numbered: tables, protocol } = unit;
+    if (tables.length === 0) return;
+    const undo = this.#group.internal ? "ROLLBACK AND CHAIN" : this.#savepoints.undo;
+    if (undo === undefined) {
+      this.#warnOfNumbers(unit, "savepoints were set among other statements");
+      return;
+    }
+    const ask = (some: readonly Replica[], text: string) => this.#group.ask(some, text, protocol);
+    this.abandoned.mainBegins();
+    this.abandoned.isDoneBy(replicas);
+    const why = yield* levelSequences({ replicas, tables, undo, ask });
+    this.abandoned.isDoneBy();
+    this.abandoned.forgetCancelled();
+    if (why !== undefined) this.#warnOfNumbers(unit, why);
+  }
+
+  #warnOfNumbers({ numbered, sql }: NodeRequest, why: string): void {
+    if (numbered.length === 0) return;
+    const detail = `${why}: ${sql}`;
+    this.#host.replication.warn(
+      `sequences of ${numbered.join(", ")} may differ among the nodes`,
+      detail,
+    );
+  }
+
+  *#endByClient(
+    unit: NodeRequest,
+    targets: readonly Replica[],
+    end: "commit" | "rollback",
+  ): Script<Outcome> {
+    const commits = end === "commit" && this.#group.status === IN_TRANSACTION;
+    const main = targets[0];
+    const ask = (replica: Replica) => this.#ask(unit, replica, replica === main ? "rows" : "kept");
+    const rollback = ownMessages[unit.protocol].rollback;
+    const result = yield* this.#ends.conclude(targets, commits, ask, rollback);
+    if (result.refusal === undefined) {
+      this.#tellKept(result.asked.find(({ replica }) => replica === main)?.exchange, result.asked);
+      return yield* this.#agree(unit, result.asked, false);
+    }
+    const [refused] = result.asked;
+    for (const frame of refused?.exchange.kept ?? []) this.#host.toClient(frame);
+    this.#host.toClient(result.refusal);
+    return failure({ completed: refused?.exchange.completed ?? 0 });
+  }
+
+  #askAlong({ along, protocol }: NodeRequest, main: Replica): OwnQuestion | undefined {
+    if (along === undefined) return undefined;
+    this.#group.open(main, protocol);
+    return askOwn(main, askedSql(along.asked), protocol);
+  }
+}

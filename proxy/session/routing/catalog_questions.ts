@@ -1,0 +1,113 @@
+/**
+ * The questions to the catalogs on which a session's routing depends: the statement that asks them, what its
+ * answer tells the session, and how long that is valid.
+ */
+import type { NodeId } from "../../../core/cluster/state.ts";
+import type { Log } from "../../../core/ports.ts";
+import type { SessionCatalog } from "../../cache/relcache.ts";
+import type { CatalogQuestion } from "../../routing/catalog_lookups.ts";
+import { noteIsolation, type RoutingSession } from "../../routing/session_routing.ts";
+import type { SessionCluster } from "./session_cluster.ts";
+
+/** The default isolation level of transactions is asked again after this time. */
+const ISOLATION_EXPIRE_MS = 10_000;
+
+export class CatalogQuestions {
+  readonly #session: RoutingSession;
+  readonly #catalog: SessionCatalog;
+  readonly #cluster: SessionCluster;
+  readonly #clock: () => number;
+  readonly #log: Log | undefined;
+  #asked = false;
+  /** Answers for the last decision are still valid for further questions about the same statement. */
+  #decided = false;
+  /** The last question that was sent to a server. */
+  #sql = "";
+  #isolationAskedAt = 0;
+
+  constructor(options: {
+    readonly session: RoutingSession;
+    readonly catalog: SessionCatalog;
+    readonly cluster: SessionCluster;
+    readonly clock: () => number;
+    readonly log: Log | undefined;
+  }) {
+    this.#session = options.session;
+    this.#catalog = options.catalog;
+    this.#cluster = options.cluster;
+    this.#clock = options.clock;
+    this.#log = options.log;
+  }
+
+  /** Whether a question was sent for a decision. Its answer may be valid only once. */
+  get areOpen(): boolean {
+    return this.#asked || this.#decided;
+  }
+
+  /**
+   * One statement that answers all questions in one row. `mayLook`: the waiting statement takes a snapshot
+   * of the data, so this one may too.
+   */
+  sqlOf(questions: readonly CatalogQuestion[], mayLook = false): string {
+    this.#asked = true;
+    this.#sql = this.#catalog.ask(questions, mayLook);
+    return this.#sql;
+  }
+
+  /** `row` is the answer of this node; undefined when the question has failed. */
+  answered(
+    questions: readonly CatalogQuestion[],
+    row: readonly (string | null)[] | undefined,
+    node: NodeId | undefined = this.#cluster.primary,
+  ): void {
+    if (row === undefined) return;
+    const asked = questions.findIndex(({ kind }) => kind === "isolation");
+    const isolation = asked < 0 ? undefined : row[asked];
+    if (isolation) {
+      noteIsolation(this.#session, isolation);
+      this.#isolationAskedAt = this.#clock();
+    }
+    const standby = node !== this.#cluster.primary;
+    const source = { oldSnapshot: this.snapshotIsOld, standby };
+    if (this.#catalog.answer(questions, row, source) && this.#log?.enabled("DEBUG1")) {
+      const detail = `Query="${this.#sql}"`;
+      this.#log.write("DEBUG1", "committing relation cache to cache storage", { detail });
+    }
+  }
+
+  /**
+   * Whether the transaction's snapshot may lack recent commits of others, as its isolation level is above
+   * READ COMMITTED.
+   */
+  get snapshotIsOld(): boolean {
+    const { status, isolation } = this.#session;
+    return status !== "I" && isolation !== "read_committed";
+  }
+
+  /** The next statement is decided, for which answers about the last one are not valid. */
+  deciding(): void {
+    if (!this.#decided) return;
+    this.#decided = false;
+    this.#catalog.decided();
+  }
+
+  /** The decision was taken with the answers. */
+  decided(): void {
+    if (!this.#asked) return;
+    this.#asked = false;
+    this.#decided = true;
+  }
+
+  /** The answers were for an explanation only. */
+  explained(): void {
+    this.#asked = false;
+    this.#catalog.decided();
+  }
+
+  /** A reload of the server's configuration can change the default isolation level without a message. */
+  doubtIsolation(): void {
+    if (this.#session.defaultIsolation === "unknown") return;
+    const age = this.#clock() - this.#isolationAskedAt;
+    if (age > ISOLATION_EXPIRE_MS) this.#session.defaultIsolation = "unknown";
+  }
+}

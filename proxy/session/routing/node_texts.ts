@@ -1,0 +1,106 @@
+/**
+ * In native replication, changes the text of a statement before several nodes run it, and says which tables
+ * must be locked first.
+ */
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { type InsertLock, insertLockOf } from "../../../core/sql/insert_lock.ts";
+import { READ_AS_WRITTEN } from "../../../core/sql/read_bits.ts";
+import { needsRewriting } from "../../../core/sql/replicated_facts.ts";
+import { type RewriteContext, type Rewriting, withLiterals } from "../../../core/sql/rewrite.ts";
+import type { TableColumns } from "../../../core/sql/table_columns.ts";
+import type { SessionCatalog } from "../../cache/relcache.ts";
+import type { StatementParser } from "../../parser.ts";
+import type { RoutingRules } from "../../routing/rules.ts";
+import type { NodeText } from "../statements/settled_statements.ts";
+import type { StatementRegistry } from "../statements/statement_registry.ts";
+
+const nothing: readonly never[] = [];
+
+type Surroundings = {
+  readonly statements: StatementRegistry;
+  readonly catalog: SessionCatalog;
+  readonly parser: StatementParser;
+  rules(): RoutingRules;
+  facts(sql: string): StatementFacts;
+};
+
+export class NodeTexts {
+  readonly #with: Surroundings;
+  /** The PREPAREs in the present statement that pgpool has rewritten, by name. */
+  readonly rewritten = new Map<string, NodeText>();
+
+  constructor(surroundings: Surroundings) {
+    this.#with = surroundings;
+  }
+
+  /**
+   * The changes of the statement's text for several nodes (core/sql/rewrite.ts); undefined when there are
+   * none. Must be called after the decision on its route, and before the next decision.
+   */
+  rewriting(facts: StatementFacts, sql: string): Rewriting | undefined {
+    this.rewritten.clear();
+    if (!needsRewriting(facts, this.#rewriteContext)) return undefined;
+    const rewriting = this.#with.parser.rewriting(sql, facts, this.#rewriteContext);
+    for (const { name, sql } of rewriting === undefined ? [] : facts.prepares) {
+      this.rewritten.set(name, this.#preparedAs(sql));
+    }
+    return rewriting;
+  }
+
+  readonly #rewriteContext: RewriteContext = {
+    columnsOf: (table) => this.#with.catalog.columns(table),
+    addedTo: (name) => this.#with.statements.known(name)?.added ?? nothing,
+  };
+
+  /** The PREPARE for the nodes, and the values that each EXECUTE must add. */
+  #preparedAs(sql: string): NodeText {
+    const rewriting = this.#with.parser.rewriting(sql, this.#with.facts(sql), this.#rewriteContext);
+    const text = rewriting === undefined ? sql : withLiterals(sql, rewriting, nothing);
+    const { asked: added = nothing, first = 0 } = rewriting?.prepares[0] ?? {};
+    return { text, added, first };
+  }
+
+  /**
+   * The table of a prepared INSERT may have got a default with the current time since its PREPARE. Such a
+   * default must be filled in, too, so the statement is prepared again on every node.
+   */
+  renewPrepared(name: string): void {
+    const known = this.#with.statements.bySql(name);
+    if (known === undefined) return;
+    const filled = known.inserts.map((table) => this.#with.catalog.columns(table));
+    if (filled.includes(undefined) || filled.every((table, i) => table === known.filled[i])) return;
+    const renewed = this.#preparedAs(known.sql);
+    if (renewed.text !== known.text) known.nodes = nothing;
+    known.rewrite(renewed);
+    known.filled = filled;
+  }
+
+  /**
+   * The known columns of the tables into which the statement inserts. The objects stay the same until the
+   * definitions are asked again.
+   */
+  columnsFilled({ fills }: StatementFacts): readonly (TableColumns | undefined)[] {
+    return fills.map((table) => this.#with.catalog.columns(table));
+  }
+
+  /**
+   * The locks that the statement needs before it goes to several nodes, in the order in which all sessions
+   * take them (core/sql/insert_lock.ts). Must be called like `rewriting`.
+   */
+  insertLocks({ statement, inserts }: StatementFacts, sql: string): readonly InsertLock[] {
+    const executed =
+      statement.kind === "execute" ? this.#with.statements.known(statement.name) : undefined;
+    const targets = executed?.inserts ?? inserts;
+    if (targets.length === 0) return nothing;
+    const { insertLock: enabled, readBit } = this.#with.rules();
+    const locks: InsertLock[] = [];
+    for (const target of targets) {
+      const table = this.#with.catalog.columns(target);
+      if (table === undefined || table.columns.length === 0) continue;
+      const trimmed = readBit !== READ_AS_WRITTEN;
+      const lock = insertLockOf({ text: sql, trimmed, enabled, table });
+      if (lock !== undefined) locks.push(lock);
+    }
+    return locks.sort((a, b) => (a.table < b.table ? -1 : 1));
+  }
+}

@@ -1,0 +1,28 @@
+/** Pgpool-II's lines about load balancing, which the log has at the level DEBUG1. */
+import type { NodeId } from "../../../core/cluster/state.ts";
+import type { Log } from "../../../core/ports.ts";
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { RecentlyWritten } from "../../routing/recently_written.ts";
+import type { NodesRoute } from "../../routing/routes.ts";
+
+export function logChoice(log: Log | undefined, node: NodeId | undefined): void {
+  if (!log?.enabled("DEBUG1")) return;
+  log.write("DEBUG1", "selecting load balance node", { detail: `selected backend id is ${node}` });
+}
+
+/** `sql` is the statement as the log may show it. */
+export function logNotBalanced(
+  log: Log,
+  { why, notBalanced }: NodesRoute,
+  { readTables }: StatementFacts,
+  writes: RecentlyWritten,
+  sql: string,
+): void {
+  let because = notBalanced;
+  if (why === "written_lately") {
+    const written = readTables.find(({ name }) => writes.isStale(name));
+    because = `table "${written?.name ?? ""}" was recently written`;
+  }
+  const detail = `destination = PRIMARY for query= "${sql}"`;
+  log.write("DEBUG1", `could not load balance because ${because}`, { detail });
+}

@@ -1,0 +1,517 @@
+/**
+ * Routing for one session. It combines the decisions of proxy/routing with the state of the session, the
+ * current cluster and rules, and the known catalog entries.
+ */
+import type { RouteExplanation } from "../../../core/admin/show_route.ts";
+import { type ClusterState, type NodeId, roleOf } from "../../../core/cluster/state.ts";
+import type { Log, Random } from "../../../core/ports.ts";
+import { ownSet } from "../../../core/shared_empty.ts";
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { showsPrepared } from "../../../core/sql/session_objects.ts";
+import type { RecentWrites } from "../../cache/recent_writes.ts";
+import type { RelationCache, SessionCatalog } from "../../cache/relcache.ts";
+import type { StatementParser } from "../../parser.ts";
+import { chooseLoadBalanceNode } from "../../routing/balance.ts";
+import type { CatalogLookups, CatalogQuestion } from "../../routing/catalog_lookups.ts";
+import { explainRoute, RecordedLookups } from "../../routing/explain.ts";
+import type { Freshness } from "../../routing/freshness.ts";
+import { noteSnapshot, snapshotElsewhere } from "../../routing/one_snapshot.ts";
+import type { RecentlyWritten } from "../../routing/recently_written.ts";
+import { decideRoute, type Protocol } from "../../routing/route.ts";
+import type { NodesRoute, Route, RouteReason } from "../../routing/routes.ts";
+import type { RoutingRules } from "../../routing/rules.ts";
+import {
+  forgetsWrites,
+  noteError,
+  noteReady,
+  noteSuccess,
+  noteWriteSent,
+  RoutingSession,
+  type TransactionStatus,
+} from "../../routing/session_routing.ts";
+import type { RoutingView } from "../../routing/view.ts";
+import { noteSent, takeCommitted } from "../../routing/written_tables.ts";
+import { mayCreateTemporary } from "../effects.ts";
+import { StatementRegistry } from "../statements/statement_registry.ts";
+import { CatalogQuestions } from "./catalog_questions.ts";
+import { NodeTexts } from "./node_texts.ts";
+import {
+  areCurrent,
+  type FirstRoutes,
+  isSteady,
+  RememberedRoutes,
+  ROUTE_LIFE_MS,
+  type RouteGrounds,
+  type RoutingFacts,
+} from "./remembered_routes.ts";
+import { logChoice, logNotBalanced } from "./route_log.ts";
+import { routeOfPid, routeOfTakenName } from "./routes_ahead.ts";
+import { SessionCluster } from "./session_cluster.ts";
+
+/** The engine's facts for routing, which are read again for each decision. */
+export interface RoutingEngine {
+  readonly parser: StatementParser;
+  readonly state: ClusterState;
+  readonly rules: RoutingRules;
+  readonly relcache: RelationCache;
+  readonly writes: RecentWrites;
+  readonly random: Random;
+  /** The time of the last tick, in milliseconds. */
+  readonly coarseNow: number;
+  /** The node on which this server process serves a client of pgpool, or will serve the next one. */
+  nodeOfPid(pid: number): NodeId | undefined;
+  /** The routes that sessions share until their state changes. */
+  readonly firstRoutes?: FirstRoutes | undefined;
+  /** The statement as the log may show it, without passwords. */
+  shown?(sql: string): string;
+}
+
+/**
+ * The route that a statement would take, with an explanation; or the questions that must be asked first.
+ */
+export type RoutePreview =
+  | Extract<Route, { kind: "ask" }>
+  | {
+      readonly kind: "preview";
+      readonly route: Exclude<Route, { kind: "ask" }>;
+      readonly why: RouteExplanation;
+    };
+
+interface RoutedRequests {
+  /** Whether the session must stay with its node, as a running message may begin a transaction. */
+  readonly mustKeepNode: boolean;
+}
+
+export class SessionRouter {
+  readonly #engine: RoutingEngine;
+  readonly session: RoutingSession;
+  readonly statements = new StatementRegistry();
+  /** The known tables and functions, including those of this session. */
+  readonly catalog: SessionCatalog;
+  readonly #writes: RecentlyWritten;
+  readonly #cluster: SessionCluster;
+  readonly questions: CatalogQuestions;
+  /** The texts of statements for several nodes, in native replication. */
+  get texts(): NodeTexts {
+    this.#texts ??= new NodeTexts({
+      statements: this.statements,
+      catalog: this.catalog,
+      parser: this.#engine.parser,
+      rules: () => this.#rules,
+      facts: (sql) => this.facts(sql),
+    });
+    return this.#texts;
+  }
+  #texts: NodeTexts | undefined;
+
+  constructor(options: {
+    readonly engine: RoutingEngine;
+    readonly user: string;
+    readonly database: string;
+    readonly applicationName: string;
+    /** The nodes with a connection of the session. */
+    readonly nodes: readonly NodeId[];
+    /** The connections were reset, so they have no temporary tables. */
+    readonly reset?: boolean;
+    readonly log?: Log;
+  }) {
+    this.#log = options.log;
+    this.#engine = options.engine;
+    this.session = new RoutingSession(options, this.statements);
+    this.catalog = options.engine.relcache.session(options.database);
+    const mustKeepNode = () => this.session.status !== "I" || this.requests?.mustKeepNode === true;
+    this.#cluster = new SessionCluster(options.engine, mustKeepNode);
+    this.questions = new CatalogQuestions({
+      session: this.session,
+      catalog: this.catalog,
+      cluster: this.#cluster,
+      clock: options.engine.relcache.clock,
+      log: options.log,
+    });
+    this.#writes = options.engine.writes.of(options.database);
+    for (const { id } of options.engine.state.nodes) {
+      if (!options.nodes.includes(id)) this.#leaveOut(id);
+    }
+    const { state, rules, random } = options.engine;
+    if (state.mode !== "raw") {
+      this.session.loadBalanceNode = chooseLoadBalanceNode(this.session, state, rules, random);
+      logChoice(this.#log, this.session.loadBalanceNode);
+    }
+    this.catalog.temporariesPossible = options.reset !== true;
+    const { loadBalanceNode, lostNodes } = this.session;
+    const { firstRoutes } = options.engine;
+    const isLikeOthers = options.reset === true && lostNodes.size === 0;
+    const common =
+      isLikeOthers && loadBalanceNode !== undefined
+        ? firstRoutes?.of(options.database, loadBalanceNode)
+        : undefined;
+    this.#remembered = common ?? new RememberedRoutes();
+    this.#remembersAlone = common === undefined;
+  }
+
+  /** Undefined while `read_consistency` is `eventual`. */
+  freshness: Freshness | undefined;
+
+  /** Sets the client's own rules after PGPOOL SET; undefined for the common ones. */
+  useRules(rules: RoutingRules | undefined): void {
+    this.#forgetRoutes();
+    this.#ownRules = rules;
+  }
+  #ownRules: RoutingRules | undefined;
+
+  get #rules(): RoutingRules {
+    return this.#ownRules ?? this.#engine.rules;
+  }
+
+  get loadBalanceNode(): NodeId | undefined {
+    return this.session.loadBalanceNode;
+  }
+
+  get failed(): boolean {
+    return this.session.failed;
+  }
+
+  /** The latest state of the cluster, even in the middle of a transaction. */
+  get cluster(): ClusterState {
+    return this.#engine.state;
+  }
+
+  get primary(): NodeId | undefined {
+    return this.#cluster.primary;
+  }
+
+  /**
+   * The value of standard_conforming_strings on the primary. When it is off, a backslash in a string is an
+   * escape character.
+   */
+  standardStrings = true;
+
+  facts(sql: string): StatementFacts {
+    return this.#engine.parser.facts(sql, this.standardStrings);
+  }
+
+  /** The pattern of texts with the same route; undefined when there is none. */
+  patternOf(sql: string): Uint8Array | undefined {
+    return this.standardStrings ? this.#engine.parser.patternOf(sql) : undefined;
+  }
+
+  /** The facts about a long text, of which only the beginning is parsed. */
+  factsOfBeginning(beginning: string): StatementFacts {
+    return this.#engine.parser.factsOfBeginning(beginning);
+  }
+
+  decide(facts: StatementFacts, sql: string, protocol: Protocol): Route {
+    const cluster = this.#cluster.follow();
+    this.questions.deciding();
+    const view = this.#view(cluster, this.catalog);
+    const { choices } = this.session;
+    const route =
+      this.#ahead(facts, protocol) ?? decideRoute(facts, sql, protocol, this.session, view);
+    if (this.session.choices !== choices) {
+      this.#forgetRoutes();
+      logChoice(this.#log, this.session.loadBalanceNode);
+    }
+    if (
+      this.freshness?.isAhead &&
+      route.kind === "nodes" &&
+      route.nodes.some((id) => id === cluster.primary)
+    )
+      return primaryAwaited;
+    if (route.kind === "nodes" && route.notBalanced !== undefined) {
+      // The function may also be called by a view, of which the text of the statement shows nothing.
+      if (route.why === "writing_function") {
+        this.catalog.temporariesPossible = true;
+        this.#forgetRoutes();
+      }
+      if (this.#log?.enabled("DEBUG1"))
+        logNotBalanced(this.#log, route, facts, this.#writes, this.#engine.shown?.(sql) ?? sql);
+    }
+    if (route.kind !== "ask") this.questions.decided();
+    return route;
+  }
+
+  /** Everything beyond the session on which a decision depends. */
+  #view(cluster: ClusterState, catalog: CatalogLookups): RoutingView {
+    const { random } = this.#engine;
+    const { freshness } = this;
+    return { cluster, rules: this.#rules, random, catalog, writes: this.#writes, freshness };
+  }
+
+  /** Whether the settings may treat functions in a plain read as writes. */
+  get mindsCalls(): boolean {
+    const { onWrite, tracksWrites } = this.#rules;
+    return tracksWrites || onWrite === "always";
+  }
+
+  /** Whether the settings let a write change the routes of reads beyond its transaction, or by its tables. */
+  get mindsWrites(): boolean {
+    const rules = this.#rules;
+    return rules.tracksWrites || rules.dmlAdaptive || !forgetsWrites(rules);
+  }
+
+  /** Whether a BEGIN of its own has opened the transaction, nothing has failed, and its reads keep their node. */
+  get isInPlainTransaction(): boolean {
+    const { status, failed, multiStatementTransaction } = this.session;
+    return status === "T" && !failed && !multiStatementTransaction && !this.#rules.statementLevel;
+  }
+
+  /** What the routes of plain statements depend on; undefined when none may be remembered. */
+  get #grounds(): RoutingFacts | undefined {
+    const { state: cluster } = this.#engine;
+    const rules = this.#rules;
+    if (cluster !== this.#cluster.state || !isSteady(rules)) return undefined;
+    if (this.freshness?.alwaysAsks) return undefined;
+    const { database } = this.catalog;
+    return { cluster, rules, generation: database.generation, engine: this.#engine, database };
+  }
+
+  /** Like `decide`, for a plain statement. Its route is remembered outside of a transaction. */
+  decidePlain(facts: StatementFacts, sql: string, protocol: Protocol): Route {
+    if (this.session.status !== "I") return this.#decideInTransaction(facts, sql, protocol);
+    const grounds = this.#grounds;
+    if (grounds === undefined) return this.decide(facts, sql, protocol);
+    const now = this.#engine.relcache.clock();
+    const known = this.#remembered.find(facts, grounds, now);
+    if (known !== undefined) {
+      const shown = this.#isShown(facts, known);
+      if (shown === "shown") return known;
+      if (shown !== "missing") return { kind: "ask", questions: [], freshness: shown };
+    }
+    this.catalog.takeExpiry();
+    const route = this.decide(facts, sql, protocol);
+    if (known === undefined && route.kind === "nodes" && this.#isUsual(route)) {
+      if (!this.questions.areOpen && !showsPrepared(facts.readTables))
+        this.#remembered.keep(
+          facts,
+          route,
+          grounds,
+          Math.min(now + ROUTE_LIFE_MS, this.catalog.takeExpiry()),
+        );
+    }
+    return route;
+  }
+
+  /** The statement may be decided again before it is sent. So only `notePlainSent` records its snapshot. */
+  #decideInTransaction(facts: StatementFacts, sql: string, protocol: Protocol): Route {
+    const { snapshotNode } = this.session;
+    const route = this.decide(facts, sql, protocol);
+    this.session.snapshotNode = snapshotNode;
+    return route;
+  }
+
+  /** The node to which `decidePlain` would send such a statement again; undefined when it would decide or ask. */
+  knownNode(facts: StatementFacts): NodeId | undefined {
+    const grounds = this.#grounds;
+    if (grounds === undefined) return undefined;
+    const known = this.#remembered.find(facts, grounds, this.#engine.relcache.clock());
+    const node = known?.nodes.length === 1 ? known.nodes[0] : undefined;
+    if (node === undefined || this.freshness?.shows(facts, node) === false) return undefined;
+    return node;
+  }
+
+  /** The reason of the remembered route of such a statement. */
+  knownReason(facts: StatementFacts): RouteReason | undefined {
+    return this.#remembered.routeOf(facts)?.why;
+  }
+
+  /** What all remembered routes depend on. It is another object after each change. */
+  get currentGrounds(): RouteGrounds | undefined {
+    const { grounds } = this.#remembered;
+    return grounds !== undefined && areCurrent(grounds) ? grounds : undefined;
+  }
+
+  /** What the remembered route of such a statement depends on; undefined when it is decided anew each time. */
+  groundsOf(facts: StatementFacts): RouteGrounds | undefined {
+    return this.#remembered.groundsOf(facts);
+  }
+
+  /**
+   * Whether the next read of this kind may go to the same node, if that has all changes that the read must
+   * see.
+   */
+  #isUsual({ notBalanced, why, nodes }: NodesRoute): boolean {
+    if (this.freshness === undefined) return notBalanced === undefined;
+    return why === "load_balanced" && nodes[0] !== this.#cluster.state.primary;
+  }
+
+  #isShown(facts: StatementFacts, { nodes: [node] }: NodesRoute): ReturnType<Freshness["of"]> {
+    if (this.freshness === undefined || node === undefined) return "shown";
+    return this.freshness.of(facts, node);
+  }
+  /** At first the common ones of all new sessions. */
+  #remembered: RememberedRoutes;
+  #remembersAlone = false;
+
+  /** Frees the routes that no other session shares. */
+  forgetOwnRoutes(): void {
+    if (this.#remembersAlone) this.#remembered.forget();
+  }
+
+  /** The state of this session has changed. */
+  #forgetRoutes(): void {
+    if (this.#remembersAlone) {
+      this.#remembered.forget();
+      return;
+    }
+    this.#remembersAlone = true;
+    this.#remembered = new RememberedRoutes();
+  }
+
+  readonly #log: Log | undefined;
+
+  /**
+   * The decision that `decide` would take now, with an explanation. Changes nothing. Its questions are
+   * asked as for `decide`.
+   */
+  preview(facts: StatementFacts, sql: string, protocol: Protocol): RoutePreview {
+    const lookups = new RecordedLookups(this.catalog);
+    const cluster = this.#cluster.follow();
+    const view = this.#view(cluster, lookups);
+    // Properties are read from the session, but changes by the decision stay in this object.
+    const session: RoutingSession = Object.create(this.session);
+    const route = this.#ahead(facts, protocol) ?? decideRoute(facts, sql, protocol, session, view);
+    if (route.kind === "ask") return route;
+    const why = explainRoute(facts, sql, route, session, view, lookups);
+    this.questions.explained();
+    return { kind: "preview", route, why };
+  }
+
+  /** Whether the other nodes replay the WAL of the primary. */
+  get replaysWal(): boolean {
+    return this.#engine.state.mode === "streaming_replication";
+  }
+
+  /** The node with the transaction's only snapshot and its cursors, if it is not the primary. */
+  get snapshotNode(): NodeId | undefined {
+    return snapshotElsewhere(this.session, this.#cluster.state);
+  }
+
+  /**
+   * The node for a function call with unknown effects that may read data: the primary, unless the
+   * transaction has its only snapshot on another node.
+   */
+  placeOfCall(primary: NodeId): NodeId {
+    const elsewhere = this.snapshotNode;
+    if (elsewhere !== undefined) return elsewhere;
+    if (this.session.status !== "I") this.session.snapshotNode = primary;
+    return primary;
+  }
+
+  /** The role as SHOW pool_nodes shows it. */
+  roleOf(node: NodeId): string {
+    return roleOf(this.#engine.state, node);
+  }
+
+  #ahead(facts: StatementFacts, protocol: Protocol): Route | undefined {
+    if (this.session.failed) return undefined;
+    const { routes } = this.#rules;
+    return facts.terminatesPid === undefined
+      ? routeOfTakenName(facts, this.statements, this.#cluster.state, routes)
+      : routeOfPid(facts, protocol, this.#engine, routes);
+  }
+
+  /** The session's requests, as soon as there is a session. */
+  requests: RoutedRequests | undefined;
+
+  acceptAnyNode(): void {
+    this.#forgetRoutes();
+    this.#cluster.acceptAnyNode();
+  }
+
+  /** Whether statements outside of a transaction may go elsewhere because of this statement. */
+  #mayChangeRoutes({ isPlain, isPlainRead, calledFunctions }: StatementFacts): boolean {
+    if (isPlainRead && calledFunctions.length === 0 && this.session.status === "I") return false;
+    return !isPlain || this.mindsWrites || this.freshness !== undefined;
+  }
+
+  /** Like `noteSent`, for a plain statement on which this router may not have decided. */
+  notePlainSent(facts: StatementFacts, node: NodeId): void {
+    noteSnapshot(this.session, facts, node);
+    this.noteSent(facts);
+  }
+
+  noteSent(facts: StatementFacts): void {
+    const isFirstTemporary = !this.catalog.temporariesPossible && mayCreateTemporary(facts);
+    if (isFirstTemporary) this.catalog.temporariesPossible = true;
+    if (isFirstTemporary || this.#mayChangeRoutes(facts)) this.#forgetRoutes();
+    if (facts.statement.kind === "transaction") this.questions.doubtIsolation();
+    noteSent(this.session, facts, this.#rules);
+    noteWriteSent(this.session, facts, this.#rules);
+  }
+
+  /** The next statements are routed before this BEGIN has been answered. `noteDone` follows as usual. */
+  assumeBegun(facts: StatementFacts): void {
+    this.questions.doubtIsolation();
+    noteSuccess(this.session, facts, this.#rules, this.catalog, []);
+  }
+
+  noteReady(status: TransactionStatus): void {
+    noteReady(this.session, status);
+    // In a pipeline each statement can be a transaction of its own, with its own changes.
+    if (status === "I") this.catalog.transactionEnded();
+  }
+
+  /** No transaction is open after a Sync or an error, although no statement may have ended the last one. */
+  noteOver(): void {
+    const { session } = this;
+    if (!session.failed && !session.wasInTransaction && !session.multiStatementTransaction) return;
+    this.#forgetRoutes();
+    session.failure = "none";
+    session.wasInTransaction = false;
+    session.multiStatementTransaction = false;
+  }
+
+  noteDone(facts: StatementFacts, nodes: readonly NodeId[]): void {
+    if (this.#mayChangeRoutes(facts)) this.#forgetRoutes();
+    const rules = this.#rules;
+    const { failed } = this.session;
+    this.statements.sqlDone(facts, nodes, this.catalog, this.#texts?.rewritten);
+    noteSuccess(this.session, facts, rules, this.catalog, nodes);
+    if (rules.tracksWrites) {
+      const committed = takeCommitted(this.session, facts, rules, failed);
+      if (committed.length > 0) {
+        this.#engine.writes.record(this.session.database, committed);
+        this.#log?.write("DEBUG2", `track_table_mutation: marked written: ${committed.join(", ")}`);
+      }
+    }
+    this.catalog.noteSuccess(facts, this.session.status !== "I");
+  }
+
+  noteError(where: "primary" | "elsewhere", inTransaction: boolean): void {
+    this.#forgetRoutes();
+    noteError(this.session, where, inTransaction);
+  }
+
+  lost(node: NodeId): void {
+    this.#forgetRoutes();
+    this.#leaveOut(node);
+    if (this.session.loadBalanceNode === node) this.session.loadBalanceNode = undefined;
+  }
+
+  #leaveOut(node: NodeId): void {
+    this.session.lostNodes = ownSet(this.session.lostNodes);
+    this.session.lostNodes.add(node);
+  }
+
+  /** The session has a new connection to a node whose connection was lost. */
+  regained(node: NodeId): void {
+    this.#forgetRoutes();
+    this.session.lostNodes.delete(node);
+    this.statements.reconnected(node);
+  }
+
+  /**
+   * The node for questions to the catalogs (relcache_query_target); undefined for the primary. Only the
+   * primary knows uncommitted changes and the temporary tables of the session.
+   */
+  askedNode(questions: readonly CatalogQuestion[]): NodeId | undefined {
+    if (!this.#rules.asksReadingNode || !this.catalog.standbyKnows) return undefined;
+    // The question would take the transaction's snapshot before pgpool knows whether the standby is up to
+    // date.
+    if (this.freshness !== undefined && this.questions.snapshotIsOld) return undefined;
+    const own = questions.some(({ kind }) => kind !== "relation" && kind !== "function");
+    return own ? undefined : this.session.loadBalanceNode;
+  }
+}
+
+const primaryAwaited: Route = { kind: "ask", questions: [], freshness: "ahead" };

@@ -1,0 +1,40 @@
+/** The routes of statements about an object that exists on certain nodes only. They come before all rules. */
+import { type ClusterState, type NodeId, primaryOrMain } from "../../../core/cluster/state.ts";
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { Protocol } from "../../routing/route.ts";
+import type { Route, RouteTable } from "../../routing/routes.ts";
+import type { StatementRegistry } from "../statements/statement_registry.ts";
+
+/** pg_terminate_backend() goes to the node on which that server process serves a client of pgpool. */
+export function routeOfPid(
+  { terminatesPid, multiStatement }: StatementFacts,
+  protocol: Protocol,
+  engine: { nodeOfPid(pid: number): NodeId | undefined },
+  routes: RouteTable,
+): Route | undefined {
+  if (terminatesPid === undefined || protocol === "extended" || multiStatement) return undefined;
+  const node = engine.nodeOfPid(terminatesPid);
+  return node === undefined ? undefined : routes.one(node, "backend_pid");
+}
+
+/**
+ * A PREPARE with a name that is taken goes to a node that has the name, so that PostgreSQL reports the
+ * error. When no node has it, it is reserved on the primary.
+ */
+export function routeOfTakenName(
+  { statement }: StatementFacts,
+  statements: StatementRegistry,
+  cluster: ClusterState,
+  routes: RouteTable,
+): Route | undefined {
+  if (statement.kind !== "prepare") return undefined;
+  const { name } = statement;
+  const nodes = statements.isOwn(name) ? [] : statements.known(name)?.nodes;
+  if (nodes === undefined) return undefined;
+  const primary = primaryOrMain(cluster);
+  const first = nodes[0] ?? primary;
+  if (first === undefined) return undefined;
+  if (nodes.length === 0) return routes.one(first, "prepared_statement");
+  const main = primary !== undefined && nodes.includes(primary) ? primary : first;
+  return routes.several(nodes, main, "prepared_statement");
+}

@@ -1,0 +1,58 @@
+/**
+ * The state of the cluster as a session uses it. A transaction ends on the node where it began, even when
+ * another node is the primary by now.
+ */
+import {
+  type ClusterState,
+  type NodeId,
+  primaryOrMain,
+  settledPrimaryOrMain,
+} from "../../../core/cluster/state.ts";
+
+export class SessionCluster {
+  readonly #engine: { readonly state: ClusterState };
+  readonly #mustKeepNode: () => boolean;
+  /** The state that the last decision used. */
+  state: ClusterState;
+  #acceptsAnyNode = false;
+
+  /** `mustKeepNode`: whether the client is in a transaction, or a running message may begin one. */
+  constructor(engine: { readonly state: ClusterState }, mustKeepNode: () => boolean) {
+    this.#engine = engine;
+    this.#mustKeepNode = mustKeepNode;
+    this.state = engine.state;
+  }
+
+  /**
+   * The current primary (or main node), which may have changed since the session began. Undefined while a
+   * failover is looking for one.
+   */
+  get primary(): NodeId | undefined {
+    const { state } = this.#engine;
+    const settled = settledPrimaryOrMain(state);
+    if (settled !== undefined) this.#acceptsAnyNode = false;
+    return settled ?? (this.#acceptsAnyNode ? primaryOrMain(state) : undefined);
+  }
+
+  /**
+   * The state for the next decision. While the next primary is not known, the statements of a transaction
+   * wait for the old one.
+   */
+  follow(): ClusterState {
+    const { state } = this.#engine;
+    if (state === this.state) return state;
+    const moved = primaryOrMain(state) !== primaryOrMain(this.state);
+    const isOpen = !this.#acceptsAnyNode && settledPrimaryOrMain(state) === undefined;
+    if (moved && (isOpen || this.#mustKeepNode())) return this.state;
+    this.state = state;
+    return state;
+  }
+
+  /**
+   * The session has waited long enough for a primary. It uses any live node, although that may refuse
+   * writes.
+   */
+  acceptAnyNode(): void {
+    this.#acceptsAnyNode = true;
+  }
+}

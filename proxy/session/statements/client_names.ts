@@ -1,0 +1,192 @@
+/**
+ * The names that a client has given to prepared statements, portals and cursors, and what its messages do to
+ * them. This class knows which names a simple query replaces and which portals SQL closes. When a message turns
+ * out to be discarded, it restores the earlier meaning of the name.
+ */
+import { emptySet, ownSet } from "../../../core/shared_empty.ts";
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { NameTarget } from "../../../core/wire/frontend.ts";
+import type { NodeLink, Outcome } from "../due_response.ts";
+import { declares, portalsClosed } from "../effects.ts";
+import { endOfText, text } from "../messages.ts";
+import type { OwnStatements } from "../own_statements.ts";
+import type { StatementRegistry } from "./statement_registry.ts";
+import { type NamedStatement, Portal, PortalNames, Prepared } from "./statements.ts";
+
+/** A Close message, and the statement or portal that it has removed. */
+export class Closing<S extends Prepared = Prepared, L extends NodeLink = NodeLink> {
+  readonly kind: NameTarget;
+  readonly name: string;
+  readonly serial: number;
+  statement: NamedStatement<S> | undefined;
+  portal: Portal<S, L> | undefined;
+
+  constructor(kind: NameTarget, name: string, serial: number) {
+    this.kind = kind;
+    this.name = name;
+    this.serial = serial;
+  }
+}
+
+/** The change of a name by a Parse, Bind or Close message. */
+export type NameChange<S extends Prepared = Prepared, L extends NodeLink = NodeLink> =
+  | S
+  | Portal<S, L>
+  | Closing<S, L>;
+
+export const isChange = (subject: unknown): subject is NameChange =>
+  subject instanceof Prepared || subject instanceof Portal || subject instanceof Closing;
+
+export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = NodeLink> {
+  readonly statements: StatementRegistry<S>;
+  readonly portals = new PortalNames<S, L>();
+  /** Cursors of SQL's DECLARE. Some may have ended with their transaction. */
+  cursors: Set<string> = emptySet;
+  /** Is created with the first statement that pgpool answers itself, as few sessions have one. */
+  own: OwnStatements | undefined;
+  #serial = 0;
+  /** The serial numbers of the last simple queries that removed the unnamed statement and portal. */
+  #lastQuery = 0;
+  #lastExecuted = 0;
+  /** The number of Close messages for named statements that were not answered yet. */
+  #closings = 0;
+
+  constructor(statements: StatementRegistry<S>) {
+    this.statements = statements;
+  }
+
+  /** Returns a new number for each Parse and Close. */
+  nextSerial(): number {
+    return ++this.#serial;
+  }
+
+  /** The name in a Describe or Close message; undefined when the name has no end. */
+  named(bytes: Uint8Array, at: number, end: number) {
+    const nameEnd = endOfText(bytes, at + 6, end);
+    if (nameEnd < 0) return undefined;
+    const name = text(bytes, at + 6, nameEnd);
+    const kind: NameTarget = bytes[at + 5] === 0x53 ? "S" : "P";
+    const statement = kind === "S" ? this.statements.parsed(name) : undefined;
+    return { kind, name, statement, portal: kind === "P" ? this.portals.get(name) : undefined };
+  }
+
+  // ---------------------------------------------------------------- messages, sent on trust
+
+  parse(statement: S): S {
+    this.statements.make(statement);
+    return statement;
+  }
+
+  bind(portal: Portal<S, L>): Portal<S, L> {
+    this.portals.make(portal);
+    return portal;
+  }
+
+  close(kind: NameTarget, name: string): Closing<S, L> {
+    const closing = new Closing<S, L>(kind, name, this.nextSerial());
+    if (kind === "P") {
+      closing.portal = this.portals.get(name);
+      this.portals.delete(name);
+      return closing;
+    }
+    if (name !== "") this.#closings++;
+    closing.statement = this.statements.get(name);
+    this.statements.delete(name);
+    return closing;
+  }
+
+  /** The nodes `links` have answered the message that made the change. */
+  settled(change: NameChange<S, L>, links: readonly NodeLink[], outcome: Outcome): void {
+    if (change instanceof Closing) this.#closed(change, outcome);
+    else if (change instanceof Prepared) this.#parsed(change, links, outcome);
+    else if (outcome === "skipped" || change.state === "refused") this.portals.undo(change);
+    else {
+      change.state = "confirmed";
+      change.previous = undefined;
+    }
+  }
+
+  #parsed(statement: S, links: readonly NodeLink[], outcome: Outcome): void {
+    if (outcome === "good") statement.previous = undefined;
+    else this.statements.notParsed(statement, links, outcome === "skipped");
+    if (outcome === "good" || statement.exists) statement.state = "confirmed";
+  }
+
+  #closed(closing: Closing<S, L>, outcome: Outcome): void {
+    const { kind, name, serial, statement, portal } = closing;
+    if (kind === "S" && name !== "") this.#closings--;
+    if (outcome === "good") {
+      if (kind === "S") this.statements.closed(name, serial);
+      return;
+    }
+    const removed = kind === "S" ? this.#lastQuery : this.#lastExecuted;
+    if (name === "" && serial < removed) return; // a later query has removed it all the same
+    this.statements.notClosed(statement);
+    this.portals.reopen(portal);
+  }
+
+  // ---------------------------------------------------------------- SQL
+
+  /**
+   * A simple query was sent. It removes the unnamed statement, and the unnamed portal when it is executed.
+   * `isFailed`: the transaction has failed.
+   */
+  querySent({ statement }: StatementFacts, isFailed: boolean): void {
+    this.statements.delete("");
+    this.#lastQuery = this.nextSerial();
+    const isRefused = isFailed && statement.kind !== "transaction";
+    if (!isRefused && statement.kind !== "empty") {
+      this.portals.delete("");
+      this.#lastExecuted = this.#lastQuery;
+    }
+    this.own?.forgetPortal("");
+  }
+
+  /** A statement has succeeded, and may have opened or closed cursors and portals. */
+  sqlDone(facts: StatementFacts): void {
+    const { statement, cursor } = facts;
+    if (cursor !== undefined && declares(facts)) {
+      this.cursors = ownSet(this.cursors);
+      this.cursors.add(cursor);
+    }
+    this.#close(portalsClosed(facts), facts);
+    if (statement.kind === "discard" && statement.target === "all") {
+      this.portals.clear();
+      this.cursors.clear();
+      this.own?.clearPortals();
+      if (!this.owns("S", "")) this.own = undefined;
+    }
+  }
+
+  #close(closed: ReturnType<typeof portalsClosed>, by: StatementFacts): void {
+    if (closed === "none") return;
+    for (const portal of this.portals.values()) {
+      if (closed === "others" && portal.statement.facts === by) continue;
+      portal.isOpen = closed === "some" ? "maybe" : "no";
+    }
+  }
+
+  transactionEnded(): void {
+    this.portals.clear();
+    this.own?.clearPortals();
+  }
+
+  // ---------------------------------------------------------------- questions
+
+  /** Whether a name that was closed may be taken again: the server discards a Close behind an error. */
+  get mayReopen(): boolean {
+    return this.#closings > 0;
+  }
+
+  /** Whether pgpool answers messages about this name itself. */
+  owns(kind: NameTarget, name: string): boolean {
+    return this.own?.has(kind, name) === true;
+  }
+
+  /** The name in a DEALLOCATE if only pgpool knows that statement. */
+  ownDeallocated({ statement, multiStatement }: StatementFacts): string | undefined {
+    if (statement.kind !== "deallocate" || multiStatement) return undefined;
+    const { name } = statement;
+    return name !== undefined && this.owns("S", name) ? name : undefined;
+  }
+}

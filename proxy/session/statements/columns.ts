@@ -1,0 +1,93 @@
+/** The columns of a statement's result, and whether they are those that the client was told. */
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { decodeBackend, encodeBackend, type RowField } from "../../../core/wire/backend.ts";
+import { BACKEND } from "../../../core/wire/codes.ts";
+import { frameOf } from "../../../core/wire/frame.ts";
+import { int32 } from "../server_frames.ts";
+
+/** Has PostgreSQL's text, and the name of its function, which some drivers check. */
+export const columnsChanged = encodeBackend({
+  kind: "ErrorResponse",
+  fields: [
+    { code: "S", value: "ERROR" },
+    { code: "V", value: "ERROR" },
+    { code: "C", value: "0A000" },
+    { code: "M", value: "cached plan must not change result type" },
+    { code: "R", value: "RevalidateCachedQuery" },
+  ],
+});
+
+/**
+ * Compares names and types, as PostgreSQL does, but not the tables of the columns. `areCopies`: the servers
+ * are copies of each other, so that user-defined types have the same OIDs on all.
+ */
+export function areSame(told: Columns, found: Columns, areCopies: boolean): boolean {
+  if (told === undefined || found === undefined) return true;
+  const isOwnType = ({ typeId }: RowField) => typeId >= FIRST_OWN_OID && !areCopies;
+  return (
+    told.length === found.length &&
+    told.every((a, i) => {
+      const b = found[i];
+      if (b === undefined || a.name !== b.name) return false;
+      if (isOwnType(a) && isOwnType(b)) return true;
+      return a.typeId === b.typeId && a.typeModifier === b.typeModifier;
+    })
+  );
+}
+
+/** Types with a lower OID are built in, and the same on every server. */
+const FIRST_OWN_OID = 16384;
+
+/** Empty for a statement that returns no rows; undefined while they are not known. */
+export type Columns = readonly RowField[] | undefined;
+
+/** Returns a function that reads the columns in the answer to a Describe, and passes them to `told`. */
+export const columnsFor =
+  (told: (columns: Columns) => void) =>
+  (frame: Uint8Array): void => {
+    if (frame[0] !== BACKEND.ParameterDescription) told(columnsOf(frame));
+  };
+
+/** The answer to a Describe, undefined when it depends on more than the text and definitions. */
+export type Description = {
+  readonly answer: Uint8Array | undefined;
+  /** The number of changes of definitions when the statement was parsed. */
+  readonly generation: number;
+};
+
+/**
+ * Returns a function that reads the answer to a Describe of a statement. `told` receives both of its messages
+ * together, and the columns.
+ */
+export function descriptionFor(told: (description: Uint8Array, columns: Columns) => void) {
+  let parameters: Uint8Array | undefined;
+  return (frame: Uint8Array): void => {
+    if (frame[0] === BACKEND.ParameterDescription) parameters = frame.slice();
+    else if (parameters !== undefined) told(Buffer.concat([parameters, frame]), columnsOf(frame));
+  };
+}
+
+/** The columns in the answer to a Describe of a statement. */
+export const columnsIn = (description: Uint8Array): Columns =>
+  columnsOf(description.subarray(1 + int32(description, 1)));
+
+/** Whether the answer to a Describe of a statement has columns. */
+export const hasColumns = (description: Uint8Array): boolean =>
+  description[1 + int32(description, 1)] !== BACKEND.NoData;
+
+/** Reads a RowDescription or NoData message. */
+export function columnsOf(frame: Uint8Array): Columns {
+  const message = decodeBackend(frameOf(frame));
+  return message.kind === "RowDescription" ? message.fields : [];
+}
+
+/**
+ * Whether a change of definitions can change the columns. It cannot when the statement uses neither tables
+ * nor functions.
+ */
+export const mayChange = ({
+  readTables,
+  calledFunctions,
+  changedTables,
+}: StatementFacts): boolean =>
+  readTables.length + calledFunctions.length + changedTables.length > 0;

@@ -1,0 +1,103 @@
+/**
+ * Prepares a statement on a node that does not have it, by repeating the client's Parse message. The client
+ * sees only an error of that. Where clients share connections, another client may have prepared the same
+ * statement there.
+ */
+
+import type { DueResponse, NodeLink } from "../due_response.ts";
+import { sendClose } from "../own_messages.ts";
+import type { SessionContext } from "../ports.ts";
+import type { ClientNames } from "./client_names.ts";
+import type { ReservedNames } from "./reserved_names.ts";
+import type { SharedStatement } from "./shared_statements.ts";
+import { Prepared } from "./statements.ts";
+
+/** A shared statement is prepared on a node under the client's name as well. */
+export class OwnName {
+  readonly #link: NodeLink;
+  readonly #statement: Prepared;
+
+  constructor(link: NodeLink, statement: Prepared) {
+    this.#link = link;
+    this.#statement = statement;
+  }
+
+  /** The Parse has failed, or was discarded behind an error. */
+  undo(): void {
+    this.#statement.unnameOn(this.#link);
+  }
+}
+
+export class RepeatedParses {
+  readonly #session: SessionContext;
+  readonly #names: ClientNames;
+  readonly #reserved: ReservedNames;
+
+  constructor(session: SessionContext, names: ClientNames, reserved: ReservedNames) {
+    this.#session = session;
+    this.#names = names;
+    this.#reserved = reserved;
+  }
+
+  prepareOn(link: NodeLink, statement: Prepared): void {
+    const session = this.#session;
+    const { shared } = statement;
+    if (shared && session.ports.statements?.find(link, shared)) {
+      statement.on.push(link);
+      return;
+    }
+    if (shared === undefined) this.#reserved.free(link, statement.name);
+    else this.makeRoom(link, shared);
+    const { message, otherMessage = message } = statement;
+    const own = link === session.nodes.primaryLink ? message : otherMessage;
+    this.#parseOn(link, statement, shared?.messages ?? own, statement);
+    statement.on.push(link);
+    statement.state = "sent";
+    statement.parsedIn = session.segment.number;
+  }
+
+  /** Like `prepareOn`, but under the client's own name, so that SQL or another Parse finds it. */
+  nameOn(link: NodeLink, statement: Prepared): void {
+    if (statement.shared === undefined) {
+      this.prepareOn(link, statement);
+      return;
+    }
+    this.#reserved.free(link, statement.name);
+    this.#parseOn(link, statement, statement.message, new OwnName(link, statement));
+    statement.nameOn(link);
+  }
+
+  #parseOn(
+    link: NodeLink,
+    { sql }: Prepared,
+    message: Uint8Array,
+    subject: Prepared | OwnName,
+  ): void {
+    const { replies, nodes, observer, out } = this.#session;
+    replies.expect("Parse", link, nodes.only(link), subject).shows = "errors";
+    observer?.toNode(link.id, `Parse: ${sql}`);
+    out.send(link, message);
+  }
+
+  /** A shared statement will be parsed there, behind a Close of its name. */
+  makeRoom(link: NodeLink, statement: SharedStatement): void {
+    const { ports, replies } = this.#session;
+    const oldest = ports.statements?.renew(link, statement);
+    if (oldest !== undefined) {
+      for (const each of this.#names.statements.values())
+        if (each instanceof Prepared && each.shared === oldest) each.moveAway(link);
+      sendClose(this.#session, link, oldest.name);
+    }
+    replies.expectOwn("Close", link);
+  }
+
+  /** The Parse message of this statement has been answered. */
+  settled(statement: Prepared, { links, failed }: DueResponse): void {
+    const { shared } = statement;
+    const { statements } = this.#session.ports;
+    if (shared === undefined || statements === undefined) return;
+    let isCommon = !this.#session.router.catalog.mayHaveChanged(statement.generation);
+    for (const link of links) if (!statements.parsed(link, shared, failed)) isCommon = false;
+    statement.isDescriptionRight ??= isCommon;
+  }
+}

@@ -1,0 +1,54 @@
+/**
+ * The names of the client's statements that pgpool has reserved on a node. The node lacks the statement itself,
+ * but must refuse the name to another one, or accept a DEALLOCATE of it.
+ */
+import type { NodeLink } from "../due_response.ts";
+import { parseOf, type Sender, sendClose } from "../own_messages.ts";
+
+const noLinks: readonly NodeLink[] = [];
+const nothing: readonly never[] = [];
+
+export class ReservedNames {
+  readonly #session: Sender;
+  #reserved: readonly { readonly name: string; readonly link: NodeLink }[] = nothing;
+
+  constructor(session: Sender) {
+    this.#session = session;
+  }
+
+  /** The nodes where this name may be reserved. */
+  linksOf(name: string): readonly NodeLink[] {
+    if (this.#reserved.length === 0) return noLinks;
+    return this.#reserved.filter((each) => each.name === name).map(({ link }) => link);
+  }
+
+  /**
+   * Prepares an empty statement, so that DEALLOCATE, PREPARE or a Parse finds this name. A change of
+   * search_path cannot make it invalid.
+   */
+  reserve(link: NodeLink, name: string): void {
+    if (!this.#close(link, name)) this.#reserved = [...this.#reserved, { name, link }];
+    const { replies, out } = this.#session;
+    replies.expectOwn("Parse", link);
+    out.send(link, parseOf(name, ""));
+  }
+
+  /** Must be called before a statement of this name is prepared on the node. */
+  free(link: NodeLink, name: string): void {
+    this.#close(link, name);
+  }
+
+  /** The entry stays until the connection is given back, as the server may discard the Close. */
+  #close(link: NodeLink, name: string): boolean {
+    const isReserved = this.linksOf(name).includes(link);
+    if (isReserved) sendClose(this.#session, link, name);
+    return isReserved;
+  }
+
+  /** The connection to this node is given back. Returns whether names are reserved there. */
+  take(link: NodeLink): boolean {
+    const { length } = this.#reserved;
+    if (length > 0) this.#reserved = this.#reserved.filter((each) => each.link !== link);
+    return this.#reserved.length < length;
+  }
+}

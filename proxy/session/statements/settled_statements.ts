@@ -1,0 +1,108 @@
+/**
+ * The prepared statements that take their names only when they exist for certain: those of SQL's PREPARE, and
+ * those that pgpool answers itself. Unlike a Parse that was sent to a server, they are never undone.
+ */
+import type { NodeId } from "../../../core/cluster/state.ts";
+import type { Changes, RelationName, StatementFacts } from "../../../core/sql/facts.ts";
+import type { TableColumns } from "../../../core/sql/table_columns.ts";
+import type { KnownStatement } from "../../routing/prepared_statements.ts";
+import { isPrimarys } from "../../routing/session_routing.ts";
+import type { NodeLink } from "../due_response.ts";
+import type { Columns } from "./columns.ts";
+
+/** The form in which nodes get a PREPARE. Native replication may rewrite it. */
+export type NodeText = Pick<SqlStatement, "text" | "added" | "first">;
+
+const none: readonly never[] = [];
+
+abstract class SettledStatement {
+  readonly name: string;
+  previous: undefined;
+  readonly state = "confirmed";
+  /** It is older than any Parse or Close that is not answered yet. */
+  readonly serial = 0;
+
+  constructor(name: string) {
+    this.name = name;
+  }
+
+  /** Whether SQL finds the statement on this node. */
+  abstract isOn(link: NodeLink): boolean;
+}
+
+/** A statement of SQL's PREPARE, with the nodes that have it. */
+export class SqlStatement extends SettledStatement implements KnownStatement {
+  /** The list is replaced and never changed, as routes refer to it. */
+  nodes: readonly NodeId[];
+  readonly sql: string;
+  readonly reads: boolean;
+  readonly readTables: readonly RelationName[];
+  readonly changedTables: readonly string[];
+  readonly inserts: readonly RelationName[];
+  readonly changes: Changes;
+  readonly isPrimarys: boolean;
+  /** The columns of the tables into which it inserts. */
+  filled: readonly (TableColumns | undefined)[] = none;
+  /** The text with which it is prepared on another node. */
+  text: string;
+  added: readonly string[] = none;
+  /** The number of the first parameter in `added`. */
+  first = 0;
+  /** A server's answer to a Describe, and the columns in it; undefined when none was asked. */
+  told: { readonly description: Uint8Array; readonly columns: Columns } | undefined;
+
+  /** `facts` describe the whole text, of which `prepare` is one statement. */
+  constructor(
+    prepare: StatementFacts["prepares"][number],
+    facts: StatementFacts,
+    nodes: readonly NodeId[],
+  ) {
+    super(prepare.name);
+    this.nodes = nodes;
+    this.sql = this.text = prepare.sql;
+    this.reads = facts.destination === "either";
+    this.readTables = this.reads ? facts.maybeTemporary : none;
+    this.changedTables = prepare.changedTables;
+    this.inserts = prepare.inserts;
+    this.changes = prepare.changes;
+    this.isPrimarys = isPrimarys(facts);
+  }
+
+  rewrite({ text, added, first }: NodeText): void {
+    this.text = text;
+    this.added = added;
+    this.first = first;
+  }
+
+  override isOn({ id }: NodeLink): boolean {
+    return this.nodes.includes(id);
+  }
+
+  addNode(node: NodeId): void {
+    if (!this.nodes.includes(node)) this.nodes = [...this.nodes, node].sort((a, b) => a - b);
+  }
+
+  removeNode(node: NodeId): void {
+    if (this.nodes.includes(node)) this.nodes = this.nodes.filter((id) => id !== node);
+  }
+}
+
+export type OwnAction =
+  /** PGPOOL EXPLAIN ROUTE of `sql`. */
+  | { readonly kind: "explain"; readonly sql: string }
+  | { readonly kind: "command"; readonly sql: string; readonly facts: StatementFacts }
+  | { readonly kind: "deallocate"; readonly name: string };
+
+/** A statement of Parse that pgpool answers. */
+export class OwnStatement extends SettledStatement {
+  readonly action: OwnAction;
+
+  constructor(name: string, action: OwnAction) {
+    super(name);
+    this.action = action;
+  }
+
+  override isOn(): boolean {
+    return false;
+  }
+}

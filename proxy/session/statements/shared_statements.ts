@@ -1,0 +1,153 @@
+/**
+ * Prepared statements on server connections that clients share. A text with its parameter types has one
+ * name by pgpool there, whatever name the client uses. So it is parsed once on each connection, and other
+ * clients use it too.
+ */
+
+import type { NodeLink } from "../due_response.ts";
+import { byteText } from "../messages.ts";
+import { closeOf } from "../own_messages.ts";
+import type { Columns, Description } from "./columns.ts";
+
+export class SharedStatement {
+  readonly name: string;
+  /** The Parse behind a Close of the name, so that it works whether or not the statement exists. */
+  readonly messages: Uint8Array;
+  /** The settings that can change the meaning of the text. */
+  readonly settings: string;
+  /** Undefined when no server was asked yet. */
+  description: Description | undefined;
+
+  /** `parse` is the client's message. */
+  constructor(name: string, parse: Uint8Array, settings: string) {
+    this.name = name;
+    this.settings = settings;
+    const close = closeOf(name);
+    this.messages = Buffer.concat([close, renamed(parse, 5, name)]);
+  }
+}
+
+/** The shared statements as one session uses them. */
+export interface StatementSharing {
+  /** Returns the shared statement for this Parse message, whatever name the client has given. */
+  of(parse: Uint8Array): SharedStatement;
+  /**
+   * The columns of the statement if the connection to this node has it. `columns` is undefined when they
+   * were not asked for yet.
+   */
+  find(link: NodeLink, statement: SharedStatement): { readonly columns: Columns } | undefined;
+  /** The statement will be parsed there again. Returns another one that must be closed to make room. */
+  renew(link: NodeLink, statement: SharedStatement): SharedStatement | undefined;
+  /**
+   * The Parse was answered. Must be called in the order of `renew`. Returns whether the text has the same meaning for
+   * other clients.
+   */
+  parsed(link: NodeLink, statement: SharedStatement, hasFailed: boolean): boolean;
+  /** The server has sent the columns of the statement. */
+  describe(link: NodeLink, statement: SharedStatement, columns: Columns): void;
+  /** The statement may not exist there any more. */
+  doubt(link: NodeLink, statement: SharedStatement): void;
+}
+
+/** The number of remembered texts. A later text gets a new name each time. */
+const TEXTS_MAX = 10_000;
+
+/** The shared statements of one user and database. */
+export class SharedStatements {
+  readonly #byText = new Map<string, SharedStatement>();
+  #count = 0;
+
+  of(parse: Uint8Array, settings: string): SharedStatement {
+    const text = byteText(parse, parse.indexOf(0, 5) + 1, parse.length);
+    const key = `${settings}\0${text}`;
+    let statement = this.#byText.get(key);
+    if (statement === undefined) {
+      if (this.#byText.size >= TEXTS_MAX) this.#byText.clear();
+      statement = new SharedStatement(`pgpool_${++this.#count}`, parse, settings);
+      this.#byText.set(key, statement);
+    }
+    return statement;
+  }
+}
+
+/** The most statements on one server connection, as PostgreSQL keeps a plan for each. */
+const KEPT_MAX = 200;
+
+type Kept = {
+  /** Undefined when the statement of this name may have changed or may not exist. */
+  found: { readonly columns: Columns } | undefined;
+  /** The number of Parse messages without an answer. */
+  underWay: number;
+};
+
+export class KeptStatements {
+  /** In the order in which they were prepared. */
+  readonly #all = new Map<SharedStatement, Kept>();
+
+  get size(): number {
+    return this.#all.size;
+  }
+
+  find(statement: SharedStatement): { readonly columns: Columns } | undefined {
+    return this.#all.get(statement)?.found;
+  }
+
+  renew(statement: SharedStatement): SharedStatement | undefined {
+    const underWay = (this.#all.get(statement)?.underWay ?? 0) + 1;
+    this.#all.delete(statement);
+    this.#all.set(statement, { found: undefined, underWay });
+    if (this.#all.size <= KEPT_MAX) return undefined;
+    const [oldest] = this.#all.keys();
+    if (oldest !== undefined) this.#all.delete(oldest);
+    return oldest;
+  }
+
+  /** Only the last Parse shows whether the statement exists. It may have been closed since. */
+  parsed(statement: SharedStatement, isKept: boolean): void {
+    const kept = this.#all.get(statement);
+    if (kept === undefined) return;
+    kept.underWay--;
+    kept.found = isKept && kept.underWay === 0 ? { columns: undefined } : undefined;
+  }
+
+  describe(statement: SharedStatement, columns: Columns): void {
+    const kept = this.#all.get(statement);
+    if (kept?.found !== undefined) kept.found = { columns };
+  }
+
+  doubt(statement: SharedStatement): void {
+    const kept = this.#all.get(statement);
+    if (kept !== undefined) kept.found = undefined;
+  }
+
+  clear(): void {
+    this.#all.clear();
+  }
+}
+
+/** Returns the error with the client's name of the statement; undefined when the error does not name it. */
+export function inWordsOf(
+  name: string,
+  { name: ours }: SharedStatement,
+  error: Uint8Array,
+): Uint8Array | undefined {
+  const bytes = Buffer.from(error.buffer, error.byteOffset, error.length);
+  const at = bytes.indexOf(`"${ours}"`);
+  if (at < 0) return undefined;
+  const end = at + 1 + ours.length;
+  const said = Buffer.concat([bytes.subarray(0, at + 1), Buffer.from(name), bytes.subarray(end)]);
+  said.writeInt32BE(said.length - 1, 1);
+  return said;
+}
+
+/** Returns the message with another name at `at`. The end of the message may not have arrived yet. */
+export function renamed(message: Uint8Array, at: number, name: string): Uint8Array {
+  const rest = message.subarray(message.indexOf(0, at));
+  const bytes = Buffer.allocUnsafe(at + name.length + rest.length);
+  bytes.set(message.subarray(0, at));
+  bytes.write(name, at, "latin1");
+  bytes.set(rest, at + name.length);
+  const growth = bytes.length - message.length;
+  bytes.writeInt32BE(bytes.readInt32BE(1) + growth, 1);
+  return bytes;
+}

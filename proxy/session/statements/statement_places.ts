@@ -1,0 +1,323 @@
+/**
+ * Tracks which nodes have which prepared statement, made by Parse or by SQL's PREPARE. Prepares a statement
+ * on the primary before that executes it, and removes one from the other nodes when it was removed on one.
+ */
+import type { NodeId } from "../../../core/cluster/state.ts";
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { Protocol } from "../../routing/route.ts";
+import type { DueResponse, NodeLink } from "../due_response.ts";
+import { mayExecute, mayUseNames } from "../effects.ts";
+import { AWAITED, type Questions } from "../forwarding/questions.ts";
+import { transactionFailed } from "../messages.ts";
+import { sendClose, sendFlushOrSync, sendSync } from "../own_messages.ts";
+import type { SessionContext } from "../ports.ts";
+import type { ClientNames } from "./client_names.ts";
+import { columnsChanged } from "./columns.ts";
+import { namesUsed } from "./names_used.ts";
+import { PreparedColumns } from "./prepared_columns.ts";
+import type { RepeatedParses } from "./repeated_parses.ts";
+import type { ReservedNames } from "./reserved_names.ts";
+import type { StatementRegistry } from "./statement_registry.ts";
+import type { Prepared } from "./statements.ts";
+
+const noLinks: readonly NodeLink[] = [];
+
+export class StatementPlaces {
+  readonly #session: SessionContext;
+  readonly #names: ClientNames;
+  readonly #questions: Questions;
+  readonly #parses: RepeatedParses;
+  readonly #reserved: ReservedNames;
+  get #statements(): StatementRegistry {
+    return this.#names.statements;
+  }
+  /** Is created when it is first needed, as few sessions use PREPARE. */
+  get #columns(): PreparedColumns {
+    this.#knownColumns ??= new PreparedColumns(this.#session);
+    return this.#knownColumns;
+  }
+  #knownColumns: PreparedColumns | undefined;
+
+  constructor(
+    session: SessionContext,
+    names: ClientNames,
+    questions: Questions,
+    parses: RepeatedParses,
+    reserved: ReservedNames,
+  ) {
+    this.#session = session;
+    this.#names = names;
+    this.#questions = questions;
+    this.#parses = parses;
+    this.#reserved = reserved;
+  }
+
+  /** The client has executed this statement. Remembers what that has prepared. */
+  noteDone(facts: StatementFacts, links: readonly NodeLink[]): void {
+    if (facts.prepares.length > 0) this.#columns.learn(facts, links[0]);
+  }
+
+  /**
+   * The name of the statement that this one executes, if its columns have changed since it was prepared. Of a
+   * text with several statements only the first one counts, as PostgreSQL runs those before a refused one.
+   */
+  changedFor(facts: StatementFacts): string | undefined {
+    if (this.#knownColumns?.anyChanged !== true) return undefined;
+    const executing = [
+      facts,
+      ...this.#statements.executedBy(facts).map((executed) => executed.facts),
+    ];
+    return executing.map(nameExecuted).find((name) => this.hasChanged(name));
+  }
+
+  hasChanged(name = ""): boolean {
+    if (name === "" || this.#knownColumns?.anyChanged !== true) return false;
+    return this.#knownColumns.haveChanged(name, this.#statements.parsed(name));
+  }
+
+  /** Refuses to execute a statement that would return other columns now. */
+  refuseChanged(name: string): boolean {
+    const { replies, segment } = this.#session;
+    if (!replies.empty) return this.#session.waitDrained();
+    this.takeBack(name);
+    return segment.refuse(columnsChanged);
+  }
+
+  /** SQL's PREPARE must be repeated on the primary first, which a failed transaction does not allow. */
+  waitToPrepare(): boolean {
+    const { router, replies, segment } = this.#session;
+    if (!router.failed || !replies.empty) return this.#session.waitDrained();
+    return segment.refuse(transactionFailed);
+  }
+
+  takeBack(name: string): void {
+    this.#knownColumns?.takeBack(name);
+  }
+
+  /** The nodes on which SQL finds a statement of Parse; undefined when no node was sent its Parse. */
+  nodesOf({ on, named }: Prepared): readonly NodeId[] | undefined {
+    if (on.length === 0) return undefined;
+    const { links } = this.#session.replies;
+    const known = named.filter((link) => links[link.id] === link);
+    return known.map(({ id }) => id).sort((a, b) => a - b);
+  }
+
+  /**
+   * Prepares the statement of SQL's PREPARE on the primary, where it is bound. Returns false when that is
+   * not possible yet.
+   */
+  carriedBySql(name: string): boolean {
+    const { router, replies, primaryLink } = this.#session;
+    if (this.#statements.parsed(name) !== undefined) return true;
+    const known = this.#statements.bySql(name);
+    if (known === undefined || known.isOn(primaryLink)) return true;
+    if (router.failed || !replies.empty) return false;
+    if (!this.#session.nodes.mayFollow(this.#session.nodes.write, primaryLink)) return false;
+    if (this.#columns.askHolder(name, primaryLink, "extended")) return false;
+    this.#prepareBySql(primaryLink, name, known.sql);
+    primaryLink.inSegment = true;
+    return !this.#columns.compare(primaryLink, name);
+  }
+
+  /** The answer to a Describe of a statement of SQL's PREPARE that has no columns, if it is known. */
+  descriptionOf(name: string): Uint8Array | undefined {
+    return this.#knownColumns?.descriptionOf(name);
+  }
+
+  /** The nodes on which SQL's PREPARE has made a statement of this name. */
+  preparedBySql(name: string): readonly NodeLink[] | undefined {
+    const nodes = this.#statements.bySql(name)?.nodes;
+    return nodes && this.#session.nodes.linksOf(nodes);
+  }
+
+  /**
+   * Prepares on these nodes the statements that this one executes. Returns false when answers must be
+   * waited for first.
+   */
+  carry(
+    facts: StatementFacts,
+    sql: string,
+    protocol: Protocol,
+    links: readonly NodeLink[],
+  ): boolean {
+    const { primaryLink } = this.#session;
+    this.#toReserve = undefined;
+    if (links.includes(primaryLink)) return this.#carryTo(primaryLink, facts, sql, protocol);
+    // Only one node executes the statement unless all must. A standby does so only when it has the
+    // transaction's snapshot.
+    const [link] = links;
+    const executes = facts.statement.kind === "execute" || facts.executes !== undefined;
+    return link === undefined || !executes || this.#carryTo(link, facts, sql, protocol);
+  }
+
+  #carryTo(to: NodeLink, facts: StatementFacts, sql: string, protocol: Protocol): boolean {
+    const { replies, router } = this.#session;
+    if (!mayUseNames(facts, sql)) return true;
+    if (this.#names.mayReopen && !replies.empty) return false;
+    const missing = this.#missing(to, facts, sql);
+    if (missing.length === 0) return true;
+    // Only then is it known whether the transaction has failed: it may have ended before an error.
+    if (!replies.empty) return false;
+    const isNeeded = (name: string) => mayExecute(facts, name) && !this.#isRefused(facts);
+    const executed = router.failed ? [] : missing.filter(isNeeded);
+    const undone = missing.filter((name) => !isNeeded(name));
+    if (executed.length + undone.length === 0) return true;
+    if (!this.#session.nodes.mayFollow(this.#session.nodes.only(to), to)) return false;
+    if (executed.some((name) => this.#askHolder(name, to, protocol))) return false;
+    if (executed.length > 0) {
+      const inSegment = protocol === "extended" || to.inSegment;
+      const compared = executed.filter((name) => this.#prepareHere(to, name));
+      if (!inSegment) sendSync(this.#session, to, AWAITED);
+      to.inSegment = inSegment;
+      if (!inSegment || compared.length > 0) return false;
+    }
+    if (undone.length > 0) this.#toReserve = { link: to, names: undone, protocol };
+    return true;
+  }
+
+  /** The names that the present message needs on a node that lacks their statements. */
+  #toReserve:
+    | { readonly link: NodeLink; readonly names: readonly string[]; readonly protocol: Protocol }
+    | undefined;
+
+  /** Must be called when nothing can make the message wait any more, as it would reserve the names again. */
+  reserveNames(): void {
+    if (this.#toReserve === undefined) return;
+    const { link, names, protocol } = this.#toReserve;
+    this.#toReserve = undefined;
+    const missing = names.filter((name) => this.#statements.isMissingOn(link, name));
+    for (const name of missing) this.#reserved.reserve(link, name);
+    if (protocol === "extended" || link.inSegment) link.inSegment = true;
+    else if (missing.length > 0) sendSync(this.#session, link);
+  }
+
+  /**
+   * The statement is sent to run on these nodes next. Reserves the names that it needs of statements that pgpool
+   * answers itself, so that the server refuses a PREPARE and accepts a DEALLOCATE.
+   */
+  reserveOwnNames(facts: StatementFacts, links: readonly NodeLink[]): void {
+    const names = this.#statements.ownNamesIn(facts);
+    if (names.length === 0) return;
+    this.#ownNames ??= new Set();
+    for (const name of names) this.#ownNames.add(name);
+    for (const link of this.#session.nodes.begun(links)) {
+      for (const name of names) this.#reserved.reserve(link, name);
+      if (!link.inSegment) sendSync(this.#session, link);
+    }
+  }
+  #ownNames: Set<string> | undefined;
+
+  /**
+   * All answers have come. Those names are freed now, as the client's Close of such a statement reaches no server.
+   * A name that is not pgpool's any more was deallocated by the server.
+   */
+  freeOwnNames(): void {
+    const names = this.#ownNames;
+    if (names === undefined) return;
+    // A server that skips messages until the Sync would skip the Close, too.
+    if (this.#session.replies.links.some((link) => link?.skipping)) return;
+    this.#ownNames = undefined;
+    for (const name of names) {
+      if (!this.#statements.isOwn(name)) continue;
+      const links = this.#linksKnowing(name, this.#reserved.linksOf(name));
+      for (const link of links) this.#forgetOn(link, name);
+    }
+  }
+
+  /**
+   * Whether the statement is a PREPARE whose name is taken. Where clients share connections, the statement of
+   * that name may have to be prepared anew, and could fail for reasons of its own.
+   */
+  #isRefused({ statement, multiStatement }: StatementFacts): boolean {
+    return this.#session.nodes.areShared && statement.kind === "prepare" && !multiStatement;
+  }
+
+  /**
+   * The statements that this one may use and the node lacks, in an order in which each comes before those
+   * that execute it.
+   */
+  #missing(link: NodeLink, facts: StatementFacts, sql: string): readonly string[] {
+    const missing = new Set<string>();
+    for (const use of [{ facts, sql }, ...this.#statements.executedBy(facts)].reverse()) {
+      for (const name of namesUsed(use.facts, use.sql)) {
+        if (this.#statements.isMissingOn(link, name)) missing.add(name);
+      }
+    }
+    return [...missing];
+  }
+
+  /** Asks a node that has the statement for its columns if they are needed. Returns whether it was asked. */
+  #askHolder(name: string, to: NodeLink, protocol: Protocol): boolean {
+    const statement = this.#statements.parsed(name);
+    return statement === undefined
+      ? this.#columns.askHolder(name, to, protocol)
+      : this.#columns.askHolderOf(statement, to, protocol);
+  }
+
+  /** Returns whether the answer must be waited for, as the columns may have changed. */
+  #prepareHere(link: NodeLink, name: string): boolean {
+    const statement = this.#statements.parsed(name);
+    if (statement !== undefined) {
+      this.#parses.nameOn(link, statement);
+      return this.#columns.compareParsed(link, statement);
+    }
+    this.#prepareBySql(link, name, this.#statements.bySql(name)?.sql ?? "");
+    return this.#columns.compare(link, name);
+  }
+
+  /** Runs a PREPARE of the client on another node. */
+  #prepareBySql(link: NodeLink, name: string, sql: string): void {
+    this.#reserved.free(link, name);
+    this.#questions.run(link, sql, () => this.#statements.bySql(name)?.addNode(link.id));
+  }
+
+  /**
+   * DEALLOCATE has removed statements on the nodes that ran it: they are closed on the other nodes, too.
+   */
+  noteForgotten(facts: StatementFacts, { completed, links }: DueResponse): void {
+    const { statement, multiStatement, deallocates, deallocatesAfter } = facts;
+    if (statement.kind === "deallocate" && !multiStatement) {
+      if (completed > 0) this.#forget(statement.name ?? "", links);
+      return;
+    }
+    for (const [index, name] of deallocates.entries()) {
+      if (completed < (deallocatesAfter[index] ?? 0)) this.#leavePlace(name);
+      else this.#forget(name, links);
+    }
+  }
+
+  /** The text failed before its DEALLOCATE ran. */
+  #leavePlace(name: string): void {
+    const { primaryLink } = this.#session;
+    const on = this.#linksKnowing(name);
+    const isKnown = on.length > 0 || this.#statements.parsed(name)?.shared !== undefined;
+    if (isKnown && !on.includes(primaryLink)) this.#forgetOn(primaryLink, name);
+  }
+
+  /** An empty `name` means all statements. `done`: nodes that have removed them already. */
+  #forget(name: string, done: readonly NodeLink[]): void {
+    for (const each of name === "" ? this.#statements.names : [name]) {
+      for (const link of this.#linksKnowing(each, this.#reserved.linksOf(each))) {
+        if (!done.includes(link)) this.#forgetOn(link, each);
+      }
+      this.#statements.delete(each);
+    }
+  }
+
+  /** The nodes with this statement, and those of `reserved`, where only its name is taken. */
+  #linksKnowing(name: string, reserved = noLinks): readonly NodeLink[] {
+    const { links } = this.#session.replies;
+    return links.filter(
+      (link) => link && (this.#statements.isOn(link, name) || reserved.includes(link)),
+    ) as NodeLink[];
+  }
+
+  #forgetOn(link: NodeLink, name: string): void {
+    sendClose(this.#session, link, name);
+    // The client's next message may wait for the answer, which the server would keep in its buffer.
+    sendFlushOrSync(this.#session, link);
+  }
+}
+
+const nameExecuted = ({ statement, executes }: StatementFacts): string | undefined =>
+  statement.kind === "execute" ? statement.name : executes?.name;
