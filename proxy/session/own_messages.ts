@@ -66,16 +66,20 @@ export function sendClose({ replies, out }: Sender, link: NodeLink, name: string
 /** The kinds of answers to `runOwn`. */
 export const runKinds = ["Parse", "Bind", "Execute", "Close", "Close"] as const;
 
-/** Bind and Execute for a statement without parameters. Its portal has the same name. */
-export const runMessagesOf = (name: string): readonly Uint8Array[] => [
+/** The statement has no parameters. */
+export const bindOf = (portal: string, statement: string): Uint8Array =>
   encodeFrontend({
     kind: "Bind",
-    portal: name,
-    statement: name,
+    portal,
+    statement,
     parameterFormats: [],
     parameters: [],
     resultFormats: [],
-  }),
+  });
+
+/** Bind and Execute for such a statement. Its portal has the same name. */
+export const runMessagesOf = (name: string): readonly Uint8Array[] => [
+  bindOf(name, name),
   encodeFrontend({ kind: "Execute", portal: name, rowsMax: 0 }),
 ];
 

@@ -155,6 +155,8 @@ export class Extended {
       if (refused !== undefined) return refused;
     }
     if (!tells) this.places.reserveNames();
+    if (!tells && holders?.includes(main) === false && this.placement.isOpenPortal(portal))
+      this.reserved.reservePortal(main, portal);
     session.segment.binds(statement.facts, links);
     const { why } = statement;
     const bound = this.names.bind(

@@ -85,6 +85,11 @@ export class Placement {
     });
   }
 
+  /** Whether the name stands for an open portal of a Bind, and for no cursor. */
+  isOpenPortal(name: string): boolean {
+    return this.#names.portals.get(name)?.isOpen === "yes" && !this.#names.cursors.has(name);
+  }
+
   /** Whether a failed transaction has a portal of this name. */
   isLeftOpen(portal: string): boolean {
     if (portal === "" || !this.#session.transactions.hasFailed) return false;

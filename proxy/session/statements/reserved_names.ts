@@ -3,7 +3,7 @@
  * but must refuse the name to another one, or accept a DEALLOCATE of it.
  */
 import type { NodeLink } from "../due_response.ts";
-import { parseOf, type Sender, sendClose } from "../own_messages.ts";
+import { bindOf, closeOf, OWN_NAME, parseOf, type Sender, sendClose } from "../own_messages.ts";
 
 const noLinks: readonly NodeLink[] = [];
 const nothing: readonly never[] = [];
@@ -31,6 +31,18 @@ export class ReservedNames {
     const { replies, out } = this.#session;
     replies.expectOwn("Parse", link);
     out.send(link, parseOf(name, ""));
+  }
+
+  /**
+   * Binds an empty portal, so that the client's next Bind of this name fails on the node. That error ends the
+   * portal with its transaction.
+   */
+  reservePortal(link: NodeLink, portal: string): void {
+    const { replies, out } = this.#session;
+    for (const kind of ["Close", "Parse", "Bind", "Close"] as const)
+      replies.expectOwn(kind, link).shows = "errors";
+    const close = closeOf(OWN_NAME);
+    out.send(link, Buffer.concat([close, parseOf(OWN_NAME, ""), bindOf(portal, OWN_NAME), close]));
   }
 
   /** Must be called before a statement of this name is prepared on the node. */
