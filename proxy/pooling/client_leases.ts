@@ -227,13 +227,10 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   }
 
   #refused(lease: Lease, error: Error): void {
-    const isThere = error instanceof WaitedTooLong || error instanceof BackendRefused;
-    // The session can go on without a standby that is starting.
-    const isNeeded =
-      this.#host.activeSession?.primaryLink.id === lease.node ||
-      !(error instanceof BackendRefused && error.isTemporary);
-    if ((isThere && isNeeded) || lackOf(error) !== undefined)
-      this.#host.failed(error as PgpoolError);
+    // A server that is starting or stopping counts as one that is down.
+    const isThere =
+      error instanceof WaitedTooLong || (error instanceof BackendRefused && !error.isTemporary);
+    if (isThere || lackOf(error) !== undefined) this.#host.failed(error as PgpoolError);
     else {
       lease.close(error);
       this.#host.activeSession?.nodesChanged(); // its statement may go elsewhere, or waits for another server

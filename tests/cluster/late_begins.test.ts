@@ -140,6 +140,30 @@ test("a server is said to have got only what it has received", async () => {
   ]);
 });
 
+test("a transaction that begins while the primary is shutting down waits for it", async () => {
+  await using own = new Scope();
+  const pgpool = await startPgpool(own);
+  const client = await newClient(pgpool);
+  const others = `SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity
+    WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()`;
+  await eventually(
+    () => primary.value(others),
+    (count) => count === "0",
+  );
+  const direct = await RawClient.login(primary, login, 60_000);
+  const stopped = primary.stop("smart");
+  const refusal = () => RawClient.login(primary, login).then((each) => each.terminate(), String);
+  await eventually(refusal, (words) => /shutting down/.test(`${words}`));
+  const inserted = client.rows(insert);
+  inserted.catch(() => {}); // it is awaited below
+  await pgpool.logged(/DB node id: 0 is not used by this session/);
+  await direct.terminate();
+  await stopped;
+  await primary.start();
+  await inserted;
+  await client.terminate();
+}, 120_000);
+
 test("a transaction that begins while the primary is down waits for it", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own);

@@ -39,10 +39,11 @@ function outcome(node: NodeId, code: string): string {
   return told.join();
 }
 
-test("a standby that starts or stops is left out, and the node that takes writes is not", () => {
+test("a server that starts or stops fails no statement, which goes elsewhere or waits", () => {
   expect(outcome(standby, "57P03")).toBe("goes on");
   expect(outcome(standby, "57P01")).toBe("goes on");
-  expect(outcome(primary, "57P03")).toBe("fails");
+  expect(outcome(primary, "57P03")).toBe("goes on");
+  expect(outcome(primary, "28P01")).toBe("fails");
   expect(outcome(standby, "28P01")).toBe("fails");
 });
 
