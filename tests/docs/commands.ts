@@ -25,6 +25,7 @@ export const elsewhere: readonly (readonly [RegExp, string])[] = [
   [/^npm install --global --install-links git/, "it needs a repository on a server"],
   [/^npm install|^npm run build$/, "every test of dist/pgpool comes after these two"],
   [/^npm (run (ok|cluster|interop|fuzz)|test)$/, "these run the tests"],
+  [/^PGPOOL_TEST_WORKERS=.* npm run cluster /, "these run tests too"],
   [/^npm run bench/, "it measures for minutes; tests/bench/table.test.ts reads its results"],
   [/^dist\/pgpool install/, "tests/cluster/readme.test.ts"], // as in the README
   [/^docker build/, "tests/cluster/container_image.test.ts"],
