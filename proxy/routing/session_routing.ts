@@ -29,7 +29,10 @@ export class RoutingSession implements SettingsMade {
   loadBalanceNode: NodeId | undefined;
   /** How often it was chosen. */
   choices = 0;
-  /** Whether it may lack this transaction: it was chosen after the BEGIN, or has run a COMMIT that the primary skipped. */
+  /**
+   * Whether the node for reads may lack this transaction: it was chosen after the BEGIN, or it has run a COMMIT
+   * that the primary skipped.
+   */
   mayLackBegin = false;
   /**
    * The transaction status after the last statement that all its nodes have answered. It changes together with

@@ -25,7 +25,7 @@ export interface ReplyEvents {
   diverged(link: NodeLink, hasFailed: boolean): void;
   /** Whether a node keeps nothing of this message when its transaction has ended. */
   leavesNothing(due: DueResponse): boolean;
-  /** The node has refused a message that `DueResponse.begins`. Nothing more of it may be read. */
+  /** The node has refused a late BEGIN (`DueResponse.begins`). Its further answers must not be read. */
   notBegun(link: NodeLink): void;
   /** The node has sent bytes that are not a valid message. Its connection cannot be used any more. */
   broken(link: NodeLink): void;
@@ -75,7 +75,7 @@ export class DueOrder {
    * the session and its connections are as that request has left them.
    */
   isSteady = false;
-  /** Is set while all that is due belongs to such a transaction, until a node says something or is lost. */
+  /** A BEGIN with statements behind it. It is dropped as soon as a node answers or is lost. */
   unansweredBegin: UnansweredBegin | undefined;
   /** The session must hear of each answered read, as it knows what the client has seen. */
   tellsReads = false;
@@ -215,7 +215,7 @@ export class DueOrder {
   // ---------------------------------------------------------------- lost nodes
 
   /** Something else has happened than the usual answer to a plain request. */
-  protected disturbed(): void {
+  protected noteUnusual(): void {
     this.isSteady = false;
     this.unansweredBegin = undefined;
   }
@@ -225,7 +225,7 @@ export class DueOrder {
    * place. `proceed` must be called afterwards.
    */
   drop(link: NodeLink, error: Uint8Array = nothing): Lost {
-    this.disturbed();
+    this.noteUnusual();
     this.takeApart();
     this.links[link.id] = undefined;
     link.held = undefined;
@@ -273,7 +273,7 @@ export class DueOrder {
    * not read them. `proceed` must be called afterwards.
    */
   forget(link: NodeLink): void {
-    this.disturbed();
+    this.noteUnusual();
     this.links[link.id] = undefined;
     link.held = undefined;
     for (let due = link.queue.shift(); due !== undefined; due = link.queue.shift()) {
@@ -285,7 +285,7 @@ export class DueOrder {
 
   /** The server of this link is lost. `emulated` gives the missing answers from now on. */
   replace(link: NodeLink, emulated: ByteSink): void {
-    this.disturbed();
+    this.noteUnusual();
     this.takeApart();
     link.sink = emulated;
     link.connection = "lost";

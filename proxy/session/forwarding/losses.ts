@@ -112,7 +112,7 @@ export class Losses {
     this.#session.nodesChanged();
   }
 
-  /** The node has failed where the primary has not. The client's reads that it was sent behind that fail. */
+  /** The node has failed where the primary has not. So the reads that it was sent meanwhile fail too. */
   diverged(link: NodeLink): void {
     const error = connectionLost("ERROR", link, DIVERGED);
     const lost = this.#session.replies.distrust(link, error);

@@ -134,7 +134,7 @@ export class Replies extends DueOrder {
 
   receive(link: NodeLink, chunk: Uint8Array): void {
     if (this.order.size === 1 && this.#passPlain(link, chunk)) return;
-    this.disturbed();
+    this.noteUnusual();
     if (link.held !== undefined) {
       this.#hold(link, chunk);
       return;

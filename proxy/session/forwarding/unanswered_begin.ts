@@ -17,6 +17,7 @@ export class UnansweredBegin {
   readonly #primary: NodeLink;
   /** The node that was sent statements of the transaction. */
   #node: NodeLink | undefined;
+  /** The statement of the last `noteWhole`. */
   #whole: StatementFacts | undefined;
 
   constructor(links: readonly NodeLink[], primary: NodeLink) {

@@ -34,8 +34,10 @@ export class Unbegun extends EmulatedServer {
   /** The messages for the server. */
   readonly #kept: Uint8Array[] = [];
   #size = 0;
+  /** The number of statements that were executed here. */
   #executed = 0;
-  #isOnItsOwn = false;
+  /** Whether the main node skips the rest of this request, which this node reads. */
+  #mainSkips = false;
   /** The status of the transaction as the client knows it, without the Sync that would tell it. */
   status = IDLE;
   /** The last status that the server will tell when it receives what is kept; undefined if it tells none. */
@@ -106,12 +108,12 @@ export class Unbegun extends EmulatedServer {
     // The result is that of the node whose answer the client sees.
     if (main !== this.link && isIn(main.queue, due)) return undefined;
     // A server would not know that the main node skips messages behind a statement that has failed there alone.
-    if (due.outcome === "skipped") this.#isOnItsOwn = true;
-    const follows = main !== this.link && !this.#isOnItsOwn;
+    if (due.outcome === "skipped") this.#mainSkips = true;
+    const follows = main !== this.link && !this.#mainSkips;
     const answer = this.#answer(due, follows && due.failed);
     if (!endsRequest(due)) return answer;
     if (follows) this.status = main.status;
-    this.#isOnItsOwn = false;
+    this.#mainSkips = false;
     this.told = this.status;
     return Buffer.concat([answer, readyWith(this.status)]);
   }
