@@ -91,6 +91,8 @@ recoveryTest(
         // All have said for the last time that they hold their clients.
         await attaching.untilReached();
         expect(await count()).toBe(held);
+        // A pgpool that is killed between the commits of two nodes leaves them different.
+        const leaving = loads[leader]?.stop();
         attaching.open();
         expect(await recovering).toMatchObject({ code: 0 });
         // Whoever has attached it is gone before all have heard of it, perhaps.
@@ -101,6 +103,8 @@ recoveryTest(
         );
         await writeOn([asker, third]);
         await cluster.start([leader]);
+        await leaving;
+        loads[leader] = new Load(cluster.pgpool(leader), 2);
         await waiting;
         await untilAll(cluster.nodes, "up up");
         await writeOn([0, 1, 2]);

@@ -440,3 +440,70 @@ faultsTest(
   },
   120_000,
 );
+
+/** The numbers of rows on two nodes after pgpool has ended while node 1, which goes ahead, was committing. */
+async function rowsAfter(end: (team: Team, release: () => Promise<unknown>) => Promise<void>) {
+  let counts: (string | null)[] = [];
+  await withReplicas(2, {}, async (team) => {
+    const { pgpool, nodes } = team;
+    const ahead = nodes[1] as Postgres;
+    await pgpool.sql("CREATE TABLE late (n int)");
+    await ahead.sql(
+      `CREATE FUNCTION waits() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+         LOOP
+           BEGIN
+             PERFORM pg_advisory_xact_lock(1);
+             RETURN NULL;
+           EXCEPTION WHEN query_canceled THEN RAISE LOG 'the commit goes on';
+           END;
+         END LOOP;
+       END $$;
+       CREATE CONSTRAINT TRIGGER waits AFTER INSERT ON late DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION waits()`,
+    );
+    const holder = await RawClient.login({ host: "127.0.0.1", port: ahead.port }, login);
+    await holder.rows("SELECT pg_advisory_lock(1)");
+    const client = await connect(team);
+    const told = client.rows("INSERT INTO late VALUES (1)").catch(() => "no answer");
+    await eventually(
+      () => ahead.value("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'advisory'"),
+      (count) => count === "1",
+    );
+    await end(team, () => holder.terminate());
+    expect(await told).toBe("no answer");
+    await eventually(
+      () => valuesOn(nodes, "SELECT count(*) FROM pg_locks WHERE locktype = 'transactionid'"),
+      (open) => open.every((count) => count === "0"),
+    );
+    counts = await valuesOn(nodes, "SELECT count(*) FROM late");
+  });
+  return counts;
+}
+
+faultsTest(
+  "a pgpool that is killed between the commits leaves the row on one node",
+  async () => {
+    const counts = await rowsAfter(async ({ pgpool }, release) => {
+      await pgpool.kill();
+      await release();
+    });
+    expect(counts).toEqual(["0", "1"]);
+  },
+  60_000,
+);
+
+faultsTest(
+  "a fast shutdown between the commits lets the main node commit too",
+  async () => {
+    const counts = await rowsAfter(async ({ pgpool, nodes }, release) => {
+      const stopped = pgpool.stop("fast");
+      await eventually(
+        () => nodes[1]?.log() ?? "",
+        (log) => log.includes("LOG:  the commit goes on"),
+      );
+      await release();
+      expect(await stopped).toBe("exit 0");
+    });
+    expect(counts).toEqual(["1", "1"]);
+  },
+  60_000,
+);

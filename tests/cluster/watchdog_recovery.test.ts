@@ -105,6 +105,8 @@ for (const fate of ["stands still", "dies"] as const) {
           // All have been asked for the last time whether they hold their clients.
           await attaching.untilReached();
           late.signal("SIGSTOP");
+          // A pgpool that is killed between the commits of two nodes leaves them different.
+          const leaving = fate === "dies" ? loads[leader]?.stop() : undefined;
           attaching.open();
           expect(await recovering).toMatchObject({ code: 0 });
           // It hears of the end, and its leader does not say yet what has joined.
@@ -119,6 +121,8 @@ for (const fate of ["stands still", "dies"] as const) {
             );
             await writeOn([asker, third]);
             await cluster.start([leader]);
+            await leaving;
+            loads[leader] = new Load(cluster.pgpool(leader), 2);
           } else {
             expect((await late.pcp(["node_info", "-n", "1"])).stdout).toContain(" down ");
             cluster.pgpool(leader).signal("SIGCONT");
