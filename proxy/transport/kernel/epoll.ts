@@ -1,6 +1,6 @@
 /**
  * Sockets by epoll(7), for systems that do not permit io_uring. The kernel reports which sockets are ready,
- * and each is read and written by a system call of its own.
+ * and these are read and written in batches (`EpollTurn`).
  */
 import { EpollShared } from "./epoll_shared.ts";
 import { EpollSocket } from "./epoll_socket.ts";
@@ -11,7 +11,6 @@ import {
   EINTR,
   EPOLLIN,
   EPOLLOUT,
-  epollEvent,
   type Processor,
   SO_ERROR,
   SOCK_CLOEXEC,
@@ -35,7 +34,7 @@ export class EpollPoller implements Poller {
 
   /** `runtimeDescriptor` is the epoll descriptor on which the runtime waits for its own events. */
   constructor(runtimeDescriptor: number, processor: Processor) {
-    this.#shared = new EpollShared(epollEvent[processor]);
+    this.#shared = new EpollShared(processor);
     this.#shared.watch(runtimeDescriptor, EPOLLIN, {
       ready: () => {
         this.#runtimeReady = true;

@@ -1,20 +1,19 @@
 /**
- * The common parts of all sockets on one epoll descriptor: the handlers, and the buffers for reading and
- * sending.
+ * The common parts of all sockets on one epoll descriptor: their watchers, and the turn in which they are
+ * read and written.
  */
-import { markAsLent } from "../lent_memory.ts";
+import { EPOLL_BUFFER_SIZE, EpollTurn } from "./epoll_turn.ts";
 import {
   EPOLL_CTL_ADD,
   EPOLL_CTL_DEL,
   EPOLL_CTL_MOD,
-  type EpollEventLayout,
+  epollEvent,
+  type Processor,
   SOCK_CLOEXEC,
 } from "./layout.ts";
 import { addressOf, errno, errorOf, fixedMemory, type Libc, libc } from "./libc.ts";
 
 const EVENTS_MAX = 1024;
-export const EPOLL_BUFFER_SIZE = 64 * 1024;
-const VIEWED_SIZE_MAX = 2048;
 
 /** Is called when its descriptor can be read or written, or has an error. */
 export interface Watcher {
@@ -28,12 +27,8 @@ export class EpollShared {
   readonly #watchers: (Watcher | undefined)[] = [];
   watched = 0;
 
-  /** The data that were read last, which a handler may be using. */
-  readonly received = fixedMemory(EPOLL_BUFFER_SIZE);
-  /** The view of them that the handler was given. */
-  lent: Uint8Array | undefined;
-  /** The views of short data by length, as making one is slower. */
-  readonly #views: (Uint8Array | undefined)[] = new Array(VIEWED_SIZE_MAX + 1).fill(undefined);
+  readonly turn: EpollTurn;
+  /** Has a copy of the data that are being written outside of a batch. */
   readonly toSend = fixedMemory(EPOLL_BUFFER_SIZE);
 
   readonly #eventWords: number;
@@ -43,8 +38,9 @@ export class EpollShared {
   readonly #change: Int32Array;
   readonly #changeAt: ReturnType<typeof addressOf>;
 
-  constructor(layout: EpollEventLayout) {
-    markAsLent(this.received.bytes);
+  constructor(processor: Processor) {
+    const layout = epollEvent[processor];
+    this.turn = new EpollTurn(processor);
     this.#eventWords = layout.size / 4;
     this.#dataWord = layout.data / 4;
     this.#events = new Int32Array(EVENTS_MAX * this.#eventWords);
@@ -53,16 +49,6 @@ export class EpollShared {
     this.#changeAt = addressOf(this.#change);
     this.#descriptor = this.libc.epoll_create1(SOCK_CLOEXEC);
     if (this.#descriptor < 0) throw errorOf(errno(), "epoll_create1");
-  }
-
-  /** The first `length` bytes of `received`. */
-  view(length: number): Uint8Array {
-    const isShort = length <= VIEWED_SIZE_MAX;
-    const known = isShort ? this.#views[length] : undefined;
-    if (known !== undefined) return known;
-    const made = new Uint8Array(this.received.bytes.buffer, 0, length);
-    if (isShort) this.#views[length] = made;
-    return made;
   }
 
   watch(descriptor: number, events: number, watcher: Watcher): void {
@@ -97,6 +83,7 @@ export class EpollShared {
       const descriptor = this.#events[at + this.#dataWord] as number;
       this.#watchers[descriptor]?.ready(this.#events[at] as number);
     }
+    this.turn.serve();
     return Math.max(0, count);
   }
 }

@@ -1,10 +1,11 @@
 /**
- * A connected socket on epoll. It is read when it has data, and written at once as far as the kernel
- * accepts the data.
+ * A connected socket on epoll. It is read when it has data. What is sent while data are being handled is written
+ * at the end of that turn, and everything else at once, as far as the kernel accepts it.
  */
 import type { Pointer } from "bun:ffi";
 import { SendQueue } from "../send_queue.ts";
-import { EPOLL_BUFFER_SIZE, type EpollShared, type Watcher } from "./epoll_shared.ts";
+import type { EpollShared, Watcher } from "./epoll_shared.ts";
+import { type BatchedSocket, EPOLL_BUFFER_SIZE, type EpollTurn } from "./epoll_turn.ts";
 import {
   EAGAIN,
   EINTR,
@@ -24,56 +25,81 @@ const FLAGS = MSG_DONTWAIT | MSG_NOSIGNAL;
 const PAUSED_BYTES_MAX = 32 * 1024;
 const nothing = new Uint8Array(0);
 
-export class EpollSocket implements StreamSocket, Watcher {
+export class EpollSocket implements StreamSocket, Watcher, BatchedSocket {
   readonly #shared: EpollShared;
-  readonly #descriptor: number;
+  readonly #turn: EpollTurn;
+  readonly descriptor: number;
   readonly #owner: SocketOwner;
   readonly #delivery: SocketOwner["delivery"];
   #events = EPOLLIN;
   #isOpen = true;
   #paused = false;
   #pausedBytes = 0;
+  /** The socket was read, and `received` is still to come. */
+  #isBeingRead = false;
+  gatheredAt = 0;
+  gatheredSize = 0;
+  /** The data that the kernel has not accepted. While there are any, nothing is gathered. */
   #queue: SendQueue | undefined;
-  #detached: ((detached: Detached | undefined) => void) | undefined;
+  /** The owner waits for `onSent`. */
+  #isAwaited = false;
+  #detached: { resolve(detached: Detached | undefined): void; received: Uint8Array } | undefined;
 
   constructor(shared: EpollShared, descriptor: number, owner: SocketOwner) {
     this.#shared = shared;
-    this.#descriptor = descriptor;
+    this.#turn = shared.turn;
+    this.descriptor = descriptor;
     this.#owner = owner;
     this.#delivery = owner.delivery;
     shared.watch(descriptor, EPOLLIN, this);
   }
 
   get unsent(): number {
+    return this.gatheredSize + this.#queued;
+  }
+
+  get #queued(): number {
     return this.#queue?.bytes ?? 0;
   }
 
   // ---------------------------------------------------------------- sending
 
   send(bytes: Uint8Array): boolean {
-    const sent = this.unsent > 0 ? 0 : this.#write(bytes);
+    if (this.#queued === 0 && this.#turn.gather(this, bytes)) return true;
+    this.#writeGathered();
+    const sent = this.#queued > 0 ? 0 : this.#write(bytes);
     if (sent === bytes.length || !this.#isOpen) return true;
-    this.#queue ??= new SendQueue();
-    this.#queue.push(sent === 0 ? bytes : bytes.subarray(sent));
-    this.#want(this.#events | EPOLLOUT);
+    this.notSent(sent === 0 ? bytes : bytes.subarray(sent));
+    this.#isAwaited = true;
     return false;
+  }
+
+  /** If the connection is broken, the next attempt to write finds that. */
+  notSent(rest: Uint8Array): void {
+    this.#queue ??= new SendQueue();
+    this.#queue.push(rest);
+    this.#want(this.#events | EPOLLOUT);
+  }
+
+  /** The gathered data must not wait for the end of the turn, as something has to follow them. */
+  #writeGathered(): void {
+    if (this.gatheredSize > 0) this.#turn.write();
   }
 
   /** Writes as much as the kernel accepts, and returns the number of bytes. */
   #write(bytes: Uint8Array): number {
-    const { received, lent, toSend, libc } = this.#shared;
+    const { toSend, libc } = this.#shared;
     const { length } = bytes;
-    if (bytes === lent)
-      return this.#taken(libc.send(this.#descriptor, received.address, length, FLAGS));
-    if (length > 2048 && bytes.buffer === received.bytes.buffer) {
-      const address = (received.address + bytes.byteOffset) as Pointer;
-      return this.#taken(libc.send(this.#descriptor, address, length, FLAGS));
+    const place = this.#turn.placeOf(bytes);
+    if (place >= 0) {
+      const address = (this.#turn.memory.address + place) as Pointer;
+      return this.#taken(libc.send(this.descriptor, address, length, FLAGS));
     }
     let sent = 0;
     while (sent < length) {
       const end = Math.min(sent + EPOLL_BUFFER_SIZE, length);
       toSend.bytes.set(sent === 0 && end === length ? bytes : bytes.subarray(sent, end));
-      const taken = this.#taken(libc.send(this.#descriptor, toSend.address, end - sent, FLAGS));
+      const taken = this.#taken(libc.send(this.descriptor, toSend.address, end - sent, FLAGS));
       sent += taken;
       if (sent < end) break;
     }
@@ -88,33 +114,38 @@ export class EpollSocket implements StreamSocket, Watcher {
   }
 
   #flush(): void {
+    this.#writeGathered();
     const queue = this.#queue;
-    if (queue === undefined || queue.bytes === 0) return;
-    for (let chunk = queue.next(); chunk !== undefined; chunk = queue.next()) {
+    for (let chunk = queue?.next(); chunk !== undefined; chunk = queue?.next()) {
       const sent = this.#write(chunk);
       if (!this.#isOpen) return;
-      queue.consume(sent);
+      queue?.consume(sent);
       if (sent < chunk.length) return;
     }
     this.#want(this.#events & ~EPOLLOUT);
-    if (this.#detached !== undefined) this.#giveUp(this.#detached);
-    else this.#owner.onSent();
+    if (this.#detached !== undefined) this.#giveUpWhenDone();
+    else if (this.#isAwaited) {
+      this.#isAwaited = false;
+      this.#owner.onSent();
+    }
   }
 
-  /** Nothing to do here, since `onSent` is always called after buffered data were sent. */
-  tellWhenSent(): void {}
+  tellWhenSent(): void {
+    this.#isAwaited = true;
+    this.#want(this.#events | EPOLLOUT);
+  }
 
   shutDown(): void {
-    this.#shared.libc.shutdown(this.#descriptor, SHUT_WR);
+    this.#shared.libc.shutdown(this.descriptor, SHUT_WR);
   }
 
   // ---------------------------------------------------------------- receiving
 
   ready(events: number): void {
     const isGone = (events & (EPOLLHUP | EPOLLERR)) !== 0;
-    if (isGone || (events & EPOLLOUT) !== 0) this.#flush();
+    if ((this.#events & EPOLLOUT) !== 0 && (isGone || (events & EPOLLOUT) !== 0)) this.#flush();
     if (!this.#isOpen) return;
-    if ((this.#events & EPOLLIN) !== 0) this.#read();
+    if ((this.#events & EPOLLIN) !== 0) this.#turn.read(this);
     else if (isGone) this.#stopWatching();
   }
 
@@ -124,26 +155,30 @@ export class EpollSocket implements StreamSocket, Watcher {
    */
   #stopWatching(): void {
     this.#isWatched = false;
-    this.#shared.forget(this.#descriptor);
+    this.#shared.forget(this.descriptor);
   }
   #isWatched = true;
 
-  #read(): void {
-    const shared = this.#shared;
-    const { received, libc } = shared;
-    const length = libc.recv(this.#descriptor, received.address, EPOLL_BUFFER_SIZE, MSG_DONTWAIT);
-    if (length > 0) {
-      if (this.#paused) this.#receivedInPause(length);
-      shared.lent = shared.view(length);
-      this.#delivery.data(shared.lent);
-    } else if (length === 0) {
+  beginReading(): boolean {
+    this.#isBeingRead = this.#isOpen && (this.#events & EPOLLIN) !== 0;
+    return this.#isBeingRead;
+  }
+
+  received(result: number, buffer: number): void {
+    this.#isBeingRead = false;
+    if (!this.#isOpen) return;
+    if (result < 0 && result !== -EAGAIN && result !== -EINTR) this.#break(-result);
+    else if (this.#detached !== undefined) {
+      if (result > 0) this.#detached.received = this.#turn.lend(buffer, result).slice();
+      this.#giveUpWhenDone();
+    } else if (result > 0) {
+      if (this.#paused) this.#receivedInPause(result);
+      this.#delivery.data(this.#turn.lend(buffer, result));
+    } else if (result === 0) {
       this.#want(this.#events & ~EPOLLIN);
       // After the pause the socket is read again.
       if (this.#paused) this.#owner.onFinishedInPause();
       else this.#owner.onPeerFinished();
-    } else {
-      const error = errno();
-      if (error !== EAGAIN && error !== EINTR) this.#break(error);
     }
   }
 
@@ -167,8 +202,8 @@ export class EpollSocket implements StreamSocket, Watcher {
     if (!this.#isOpen) return;
     if (!this.#isWatched) {
       this.#isWatched = true;
-      this.#shared.watch(this.#descriptor, events, this);
-    } else if (events !== this.#events) this.#shared.change(this.#descriptor, events);
+      this.#shared.watch(this.descriptor, events, this);
+    } else if (events !== this.#events) this.#shared.change(this.descriptor, events);
     this.#events = events;
   }
 
@@ -182,30 +217,35 @@ export class EpollSocket implements StreamSocket, Watcher {
 
   close(): void {
     if (!this.#isOpen) return;
+    this.#writeGathered();
     this.#forget();
     this.#queue?.clear();
-    this.#shared.libc.close(this.#descriptor);
-    this.#detached?.(undefined);
+    this.#shared.libc.close(this.descriptor);
+    this.#detached?.resolve(undefined);
     this.#detached = undefined;
   }
 
   #forget(): void {
     this.#isOpen = false;
-    this.#shared.forget(this.#descriptor);
+    this.#shared.forget(this.descriptor);
   }
 
   detach(): Promise<Detached | undefined> {
     return new Promise((resolve) => {
       if (!this.#isOpen) return resolve(undefined);
       this.#want(this.#events & ~EPOLLIN);
-      if (this.unsent === 0) this.#giveUp(resolve);
-      else this.#detached = resolve;
+      this.#writeGathered();
+      this.#detached = { resolve, received: nothing };
+      this.#giveUpWhenDone();
     });
   }
 
-  #giveUp(resolve: (detached: Detached) => void): void {
+  /** Ends `detach` when all data were sent, and what was read is known. */
+  #giveUpWhenDone(): void {
+    const detached = this.#detached;
+    if (detached === undefined || this.unsent > 0 || this.#isBeingRead) return;
     this.#detached = undefined;
     this.#forget();
-    resolve({ descriptor: this.#descriptor, received: nothing });
+    detached.resolve({ descriptor: this.descriptor, received: detached.received });
   }
 }

@@ -70,6 +70,32 @@ export const epollEvent: Readonly<Record<Processor, EpollEventLayout>> = {
   arm64: { size: 16, data: 8 },
 };
 
+/** io_submit(2): <linux/aio_abi.h>. The numbers of its system calls differ between the processors. */
+export const IOCB_CMD_PREAD = 0;
+export const IOCB_CMD_PWRITE = 1;
+
+export const aioCalls: Readonly<Record<Processor, { setup: number; submit: number }>> = {
+  x64: { setup: 206, submit: 209 },
+  arm64: { setup: 0, submit: 2 },
+};
+export const iocb = {
+  size: 64,
+  data: 0,
+  opcode: 16,
+  descriptor: 20,
+  address: 24,
+  length: 32,
+} as const;
+export const ioEvent = { size: 32, data: 0, result: 16 } as const;
+/** The beginning of the ring of results, which the events follow. No header has it: see Linux's fs/aio.c. */
+export const aioRing = {
+  size: 32,
+  entries: 4,
+  head: 8,
+  magic: 16,
+  incompatibleFeatures: 24,
+} as const;
+
 /** io_uring(7), the same numbers on every processor: <linux/io_uring.h>, <asm-generic/unistd.h>. */
 export const SYS_io_uring_setup = 425;
 export const SYS_io_uring_enter = 426;

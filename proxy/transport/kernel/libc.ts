@@ -45,6 +45,9 @@ const setupForm = { syscall: { args: [T.i64, T.u32, T.ptr], returns: T.i32 } } a
 const enterForm = {
   syscall: { args: [T.i64, T.i32, T.u32, T.u32, T.u32, T.ptr, T.u64_fast], returns: T.i32 },
 } as const;
+const submitForm = {
+  syscall: { args: [T.i64, T.ptr, T.u64_fast, T.ptr], returns: T.i32 },
+} as const;
 const registerForm = {
   syscall: { args: [T.i64, T.i32, T.u32, T.ptr, T.u32], returns: T.i32 },
 } as const;
@@ -54,9 +57,12 @@ export type Libc = ReturnType<typeof open>;
 function open() {
   const name = names.find(exists);
   if (name === undefined) throw new Error(`none of ${names.join(", ")} can be loaded`);
+  const setup = dlopen(name, setupForm).symbols.syscall;
   return {
     ...dlopen(name, symbols).symbols,
-    ioUringSetup: dlopen(name, setupForm).symbols.syscall,
+    ioSetup: setup,
+    ioSubmit: dlopen(name, submitForm).symbols.syscall,
+    ioUringSetup: setup,
     ioUringEnter: dlopen(name, enterForm).symbols.syscall,
     ioUringRegister: dlopen(name, registerForm).symbols.syscall,
   };
@@ -116,3 +122,7 @@ export function addressOf(view: Int32Array | Uint8Array): Pointer {
   void view.buffer;
   return Number(ptr(view)) as Pointer;
 }
+
+/** An address as two numbers of 32 bits. */
+export const lowHalf = (address: number): number => address | 0;
+export const highHalf = (address: number): number => (address / 2 ** 32) | 0;

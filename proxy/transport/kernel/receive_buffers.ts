@@ -4,9 +4,10 @@
  * are being sent from it.
  */
 import { markAsLent } from "../lent_memory.ts";
+import { BufferViews } from "./buffer_views.ts";
 import { IORING_REGISTER_PBUF_RING, ioUringBuf, ioUringBufReg } from "./layout.ts";
-import { errorOf, type FixedMemory, fixedMemory } from "./libc.ts";
-import { highHalf, lowHalf, type Ring } from "./ring.ts";
+import { errorOf, type FixedMemory, fixedMemory, highHalf, lowHalf } from "./libc.ts";
+import type { Ring } from "./ring.ts";
 
 /** Large enough for what PostgreSQL and libpq write at once (8 KB and 16 KB). */
 export const RECEIVE_BUFFER_SIZE = 16 * 1024;
@@ -15,8 +16,6 @@ const COUNT = 512;
  * At first the kernel has only a few buffers. It uses them in turn, so they stay in the processor's cache.
  */
 const LENT_AT_FIRST = 64;
-/** The number of cached views for each buffer, for data of different lengths. */
-const VIEWS = 16;
 const WORDS = ioUringBuf.size / 4;
 
 export class ReceiveBuffers {
@@ -25,7 +24,7 @@ export class ReceiveBuffers {
   readonly #ringTail: Uint16Array;
   /** The number of users of each buffer, who read it or send from it. */
   readonly #uses = new Uint16Array(COUNT);
-  readonly #views: (Uint8Array | undefined)[] = new Array(COUNT * VIEWS).fill(undefined);
+  readonly views = new BufferViews(this.memory.bytes.buffer, COUNT, RECEIVE_BUFFER_SIZE);
   /** The address of each buffer, as two numbers of 32 bits. */
   readonly #addresses = new Int32Array(2 * COUNT);
   /** Free buffers that are not in the ring yet. */
@@ -66,16 +65,6 @@ export class ReceiveBuffers {
 
   addressOf(buffer: number): number {
     return this.memory.address + buffer * RECEIVE_BUFFER_SIZE;
-  }
-
-  /** The received data in a buffer. A cached view is used when possible, as making one is slower. */
-  view(buffer: number, length: number): Uint8Array {
-    const at = buffer * VIEWS + (length & (VIEWS - 1));
-    const known = this.#views[at];
-    if (known?.length === length) return known;
-    const made = new Uint8Array(this.memory.bytes.buffer, buffer * RECEIVE_BUFFER_SIZE, length);
-    this.#views[at] = made;
-    return made;
   }
 
   /** The kernel has filled this buffer. It returns to the ring after the last `release`. */

@@ -20,7 +20,16 @@ import {
   SYS_io_uring_register,
   SYS_io_uring_setup,
 } from "./layout.ts";
-import { addressOf, errno, errorOf, type Libc, libc, mapMemory } from "./libc.ts";
+import {
+  addressOf,
+  errno,
+  errorOf,
+  highHalf,
+  type Libc,
+  libc,
+  lowHalf,
+  mapMemory,
+} from "./libc.ts";
 
 /**
  * Without this flag the kernel counts the wait as time for disks (iowait), which alarms those who watch a
@@ -266,9 +275,5 @@ export class Ring {
 
 /** The flags and `ioprio` of a request, which are combined with its operation. */
 export const modifiers = (flags: number, ioprio = 0): number => (flags << 8) | (ioprio << 16);
-
-/** An address as two numbers of 32 bits. */
-export const lowHalf = (address: number): number => address | 0;
-export const highHalf = (address: number): number => (address / 2 ** 32) | 0;
 
 const param = (params: Int32Array, offset: number): number => params[offset / 4] as number;

@@ -108,6 +108,7 @@ function transportOn(poller: Poller, inherited?: InheritedSockets): Transport {
     },
 
     adopt({ descriptor, received }, kind, onConn) {
+      libc().fcntl(descriptor, F_SETFL, libc().fcntl(descriptor, F_GETFL, 0) | poller.socketFlags);
       accept(poller, descriptor, { kind }, (conn) => {
         onConn(conn);
         if (received.length > 0) conn.delivery.data(received);

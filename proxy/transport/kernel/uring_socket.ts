@@ -255,7 +255,7 @@ export class UringSocket implements StreamSocket, Subject, Sender {
 
   #tell(buffer: number, length: number): void {
     const shared = this.#shared;
-    const chunk = shared.buffers.view(buffer, length);
+    const chunk = shared.buffers.views.of(buffer, length);
     if (this.#phase === "open") {
       if (this.#paused) this.#receivedInPause(length);
       shared.lent = chunk;

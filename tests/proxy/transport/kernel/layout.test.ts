@@ -25,6 +25,7 @@ const headers = [
   "sys/syscall.h",
   "sys/uio.h",
   "sys/un.h",
+  "linux/aio_abi.h",
   "linux/io_uring.h",
 ];
 
@@ -39,6 +40,18 @@ const sums: Readonly<Record<string, string>> = {
 function structures(processor: layout.Processor) {
   return [
     ["struct epoll_event", layout.epollEvent[processor], { data: "data" }],
+    [
+      "struct iocb",
+      layout.iocb,
+      {
+        data: "aio_data",
+        opcode: "aio_lio_opcode",
+        descriptor: "aio_fildes",
+        address: "aio_buf",
+        length: "aio_nbytes",
+      },
+    ],
+    ["struct io_event", layout.ioEvent, { data: "data", result: "res" }],
     [
       "struct io_uring_params",
       layout.ioUringParams,
@@ -121,6 +134,8 @@ function assertionsOf(processor: layout.Processor): string[] {
     ...Object.entries(layout)
       .filter(([, value]) => typeof value === "number")
       .map(([name, value]) => `(${sums[name] ?? name}) == ${value}`),
+    `SYS_io_setup == ${layout.aioCalls[processor].setup}`,
+    `SYS_io_submit == ${layout.aioCalls[processor].submit}`,
     // Addresses are written by hand, field by field.
     "sizeof(struct sockaddr_in) == 16 && offsetof(struct sockaddr_in, sin_addr) == 4",
     "sizeof(struct sockaddr_in6) == 28 && offsetof(struct sockaddr_in6, sin6_addr) == 8",

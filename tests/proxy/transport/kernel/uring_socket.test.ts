@@ -28,7 +28,7 @@ function socketOf() {
   const buffers = {
     take() {},
     release() {},
-    view: (_: number, length: number) => Buffer.alloc(length),
+    views: { of: (_: number, length: number) => Buffer.alloc(length) },
   };
   const shared = {
     buffers,

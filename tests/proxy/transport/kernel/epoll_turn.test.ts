@@ -1,0 +1,173 @@
+/** Sockets that are ready in the same turn of epoll, with and without io_submit. */
+import { afterEach, beforeEach, describe, expect, mock, spyOn, test } from "bun:test";
+import { readSync, writeSync } from "node:fs";
+import { EpollPoller } from "../../../../proxy/transport/kernel/epoll.ts";
+import { libc, processor } from "../../../../proxy/transport/kernel/libc.ts";
+import { closeDescriptor, socketPair } from "../../../../proxy/transport/kernel/pair.ts";
+
+const bytesOf = (text: string) => new TextEncoder().encode(text);
+const cleanUps: (() => void)[] = [];
+let poller: EpollPoller;
+
+afterEach(() => {
+  for (const cleanUp of cleanUps.splice(0)) cleanUp();
+  mock.restore();
+});
+
+/** A socket of the poller, whose peer the test reads and writes directly. */
+function open(onData: (chunk: Uint8Array) => void = () => {}) {
+  const [ours, theirs] = socketPair();
+  const events: string[] = [];
+  const socket = poller.open(ours, {
+    delivery: { data: onData },
+    onSent: () => events.push("sent"),
+    onPeerFinished: () => events.push("finished"),
+    onFinishedInPause() {},
+    onBroken: (error) => events.push(error.message),
+  });
+  let isThere = true;
+  const leave = () => {
+    if (isThere) closeDescriptor(theirs);
+    isThere = false;
+  };
+  cleanUps.push(leave, () => socket.close());
+  const heard = () => {
+    const buffer = Buffer.alloc(1 << 20);
+    try {
+      return buffer.toString("latin1", 0, readSync(theirs, buffer));
+    } catch {
+      return "";
+    }
+  };
+  return { socket, events, heard, leave, say: (text: string) => writeSync(theirs, text) };
+}
+
+describe.each(["permitted", "refused", "failing"])("where io_submit is %s", (how) => {
+  beforeEach(() => {
+    if (how === "refused") spyOn(libc(), "ioSetup").mockReturnValue(-1);
+    if (how === "failing") spyOn(libc(), "ioSubmit").mockReturnValue(-1);
+    const [runtime, other] = socketPair();
+    cleanUps.push(() => [runtime, other].forEach(closeDescriptor));
+    poller = new EpollPoller(runtime, processor ?? "x64");
+  });
+
+  test("each of many peers gets its own answers in their order, turn after turn", () => {
+    const peers = Array.from({ length: 75 }, (_, index) => {
+      const peer = open((chunk) => {
+        peer.socket.send(chunk);
+        last.socket.send(bytesOf("."));
+        peer.socket.send(bytesOf(" from "));
+        peer.socket.send(bytesOf(String(index).repeat(index * 70)));
+        peer.socket.send(chunk.subarray(1));
+      });
+      return peer;
+    });
+    const last = open();
+    for (let turn = 0; turn < 20; turn++) {
+      for (const [index, { say }] of peers.entries()) say(`<${turn} ${index}>`);
+      poller.turn(0);
+      const expected = (index: number) =>
+        `<${turn} ${index}> from ${String(index).repeat(index * 70)}${turn} ${index}>`;
+      expect(peers.map(({ heard }) => heard())).toEqual(peers.map((_, index) => expected(index)));
+      expect(last.heard()).toBe(".".repeat(peers.length));
+    }
+  });
+
+  test("one message reaches more sockets than a batch holds", () => {
+    const listeners = Array.from({ length: 70 }, () => open());
+    open((chunk) => {
+      for (const { socket } of listeners) socket.send(chunk);
+    }).say("to all");
+    poller.turn(0);
+    expect(listeners.map(({ heard }) => heard())).toEqual(listeners.map(() => "to all"));
+  });
+
+  test("a slow peer gets everything, and the sender is told to stop and to go on", () => {
+    const slow = open();
+    let isFull = false;
+    const source = open((chunk) => {
+      isFull = !slow.socket.send(chunk);
+    });
+    const beside = open((chunk) => beside.socket.send(chunk));
+    let said = "";
+    for (let count = 0; !isFull && count < 1000; count++) {
+      const text = `${count},`.repeat(1500);
+      said += text;
+      source.say(text);
+      beside.say("x");
+      poller.turn(0);
+      expect(beside.heard()).toBe("x");
+    }
+    expect(isFull).toBe(true);
+    const heard = slow.heard();
+    poller.turn(0);
+    expect(heard + slow.heard()).toBe(said);
+    expect(slow.events).toEqual(["sent"]);
+  });
+
+  test("what is sent before a close arrives, and the closed socket reports nothing more", () => {
+    const reported: string[] = [];
+    const first = open(() => {
+      second.socket.send(bytesOf("goodbye"));
+      second.socket.close();
+    });
+    const second = open((chunk) => reported.push(String(chunk)));
+    first.say("x");
+    second.say("y");
+    poller.turn(0);
+    expect([second.heard(), reported]).toEqual(["goodbye", []]);
+  });
+
+  test("a socket that is detached after it was read takes its data along", async () => {
+    let detaching: ReturnType<typeof second.socket.detach> | undefined;
+    const first = open(() => {
+      second.socket.send(bytesOf("S"));
+      detaching = second.socket.detach();
+    });
+    const second = open(() => second.events.push("data"));
+    first.say("x");
+    second.say("hello");
+    poller.turn(0);
+    const detached = await detaching;
+    closeDescriptor(detached?.descriptor ?? -1);
+    expect(detached?.received).toEqual(bytesOf("hello"));
+    expect([second.heard(), second.events]).toEqual(["S", []]);
+  });
+
+  test("a peer that has left breaks its own connection alone", () => {
+    const [gone, there] = [open(), open()];
+    open((chunk) => {
+      gone.leave();
+      gone.socket.send(chunk);
+      there.socket.send(chunk);
+    }).say("x");
+    poller.turn(0);
+    poller.turn(0);
+    expect([gone.events, there.heard()]).toEqual([["connection lost: broken pipe"], "x"]);
+  });
+
+  test("the end of gathered data is told to whoever waits for it", () => {
+    const peer = open((chunk) => {
+      peer.socket.send(chunk);
+      peer.events.push(`${peer.socket.unsent} unsent`);
+      peer.socket.tellWhenSent();
+    });
+    peer.say("abc");
+    for (let turn = 0; turn < 3; turn++) poller.turn(0);
+    expect([peer.heard(), peer.events]).toEqual(["abc", ["3 unsent", "sent"]]);
+  });
+
+  if (how !== "permitted") return;
+  test("ten messages are passed on by two calls, without a copy", () => {
+    const peers = Array.from({ length: 10 }, () => {
+      const peer = open((chunk) => peer.socket.send(chunk));
+      peer.say("x");
+      return peer;
+    });
+    const calls = (["ioSubmit", "recv", "send"] as const).map((name) => spyOn(libc(), name));
+    const copies = spyOn(Object.getPrototypeOf(Uint8Array.prototype), "set");
+    poller.turn(0);
+    expect([...calls, copies].map((spy) => spy.mock.calls.length)).toEqual([2, 0, 0, 0]);
+    expect(peers.map(({ heard }) => heard()).join("")).toBe("x".repeat(10));
+  });
+});
