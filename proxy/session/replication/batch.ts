@@ -1,30 +1,21 @@
 /**
  * In native replication, gathers messages of the extended protocol and sends them to the nodes together. So
- * Parse, Bind, Describe, Execute and Sync of a driver need one exchange with each node. A change of the
- * client's names by a message applies to the following messages at once, and is undone when the message is
- * not executed.
+ * Parse, Bind, Describe, Execute and Sync of a driver need one exchange with each node, and so do statements
+ * that may follow each other (batch_rules.ts). A change of the client's names by a message applies to the
+ * following messages at once, and is undone when the message is not executed.
  */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { withPlace } from "../messages.ts";
-import { syncMessage } from "../own_messages.ts";
-import { preludeOf } from "./prelude.ts";
+import { BatchRequests } from "./batch_requests.ts";
+import { mayFollow, needsPreparation, opens, type StatementText } from "./batch_rules.ts";
 import { RepeatedBinds } from "./repeated_binds.ts";
-import type { Exchange, Replica } from "./replica.ts";
-import type { NodeRequest, Question, Script, Values } from "./scripts.ts";
-import { describedAs, type Pending, ReplicatedStatement, sameNodes } from "./segment_messages.ts";
+import type { Replica } from "./replica.ts";
+import type { Script } from "./scripts.ts";
+import { extendedForm, type Pending, ReplicatedStatement, sameNodes } from "./segment_messages.ts";
 import type { SegmentsHost } from "./segments_host.ts";
 import type { StatementCopies } from "./statement_copies.ts";
 
-/**
- * The most bytes that are gathered for executions of one statement, so that the client gets its answers in
- * time.
- */
+/** The most bytes that are gathered for several executions, so that the client gets its answers in time. */
 const GATHERED_BYTES_MAX = 16 * 1024;
-
-const binds = ({ label }: Pending): boolean => label === "Bind";
-/** Whether the message makes a portal that a transaction of pgpool can keep open. */
-const bindsInBlock = (each: Pending): boolean =>
-  binds(each) && each.statement?.facts.inBlock !== "refused";
 
 export class Batch {
   readonly #session: SegmentsHost;
@@ -32,12 +23,13 @@ export class Batch {
   readonly #binds: RepeatedBinds;
   #pending: Pending[] = [];
   #bytes = 0;
-  /**
-   * The statement of the last message, if that is an Execute. The next message shows whether the segment
-   * has ended.
-   */
-  #executed: ReplicatedStatement | undefined;
-  /** The nodes for the gathered messages. */
+  /** The statements of the gathered Execute messages. The next message shows whether the segment has ended. */
+  #executed: ReplicatedStatement[] = [];
+  /** The number of messages up to the Execute of a BEGIN, if later ones are routed as if it had succeeded. */
+  #beginCount = 0;
+  /** Runs that BEGIN by itself, if the client has sent it as a Query. */
+  #query: Script | undefined;
+  /** The nodes for the gathered messages. A BEGIN in front of them goes to all nodes. */
   replicas: readonly Replica[] = [];
   /** The facts about the statement that was run last. */
   lastFacts: StatementFacts | undefined;
@@ -62,49 +54,61 @@ export class Batch {
   }
 
   /**
-   * Runs the gathered messages if the last one is an Execute, unless the next message executes the same
-   * write again. Returns true when they have failed, and the next message is discarded.
+   * Runs the gathered messages if they execute something, unless the statement of the next message may follow
+   * them. Returns true when they have failed, and the next message is discarded.
    */
-  *isCutOff(next?: ReplicatedStatement): Script<boolean> {
-    if (this.#executed !== undefined && !this.#goesOn(next)) yield* this.runPending();
+  *isCutOff(next?: StatementText): Script<boolean> {
+    const executed = this.#executed.at(-1);
+    if (executed !== undefined && !(next && this.#goesOn(executed, next))) yield* this.runPending();
     return this.#session.discarding;
   }
 
-  /**
-   * Drivers execute one write many times to write many rows. Such executions are sent to a node together.
-   */
-  #goesOn(next: ReplicatedStatement | undefined): boolean {
-    const executed = this.#executed;
-    if (executed === undefined || next !== executed) return false;
-    const { facts, added } = executed;
-    return (
-      facts.statement.kind === "write" &&
-      facts.inBlock === "undone" &&
-      added === undefined &&
-      this.#bytes < GATHERED_BYTES_MAX
-    );
+  #goesOn(executed: ReplicatedStatement, next: StatementText): boolean {
+    const { group, router } = this.#session;
+    if (this.#bytes >= GATHERED_BYTES_MAX) return false;
+    if (!mayFollow(executed, next, this.replicas, group)) return false;
+    if (this.#beginCount > 0 || !opens(executed.facts, group)) return true;
+    // A portal of an earlier batch is bound again by further messages (`RepeatedBinds`).
+    const isNew = this.#pending.every(({ portal }) => (portal?.state ?? "sent") === "sent");
+    if (!isNew || !sameNodes(this.replicas, group.members)) return false;
+    this.#beginCount = this.#pending.length;
+    router.assumeBegun(executed.facts);
+    return true;
   }
 
   /** `change` applies the message to the client's names. */
   *add(pending: Pending, replicas: readonly Replica[], change?: () => Pending["change"]): Script {
-    const { statement } = pending;
-    // pgpool's own transaction may have to end before this message, but not before the gathered ones.
-    const isApart =
-      statement?.facts.inBlock === "refused" &&
-      this.#pending.some((each) => (each.statement ?? each.portal?.statement) !== statement);
-    if (this.#pending.length > 0 && (isApart || !sameNodes(replicas, this.replicas))) {
+    if (this.#pending.length > 0 && this.#isApart(pending, replicas)) {
       yield* this.runPending();
       if (this.#session.discarding) return;
     }
     this.replicas = replicas;
     this.#pending.push(pending);
     this.#bytes += pending.bytes.length;
+    if (pending.executes !== undefined) this.#executed.push(pending.executes);
     if (change !== undefined) pending.change = change();
   }
 
-  /** Notes that the message that was added last executes this statement. */
-  executes(statement: ReplicatedStatement): void {
-    this.#executed = statement;
+  /** Whether the gathered messages must be answered before this one is sent. */
+  #isApart(pending: Pending, replicas: readonly Replica[]): boolean {
+    const [first] = this.#executed;
+    if (first !== undefined && needsPreparation(pending, replicas, first)) return true;
+    if (this.#pending.length > this.#beginCount && !sameNodes(replicas, this.replicas)) return true;
+    // pgpool's own transaction may have to end before this message, but not before the gathered ones.
+    const { statement } = pending;
+    return (
+      statement?.facts.inBlock === "refused" &&
+      this.#pending.some((each) => (each.statement ?? each.portal?.statement) !== statement)
+    );
+  }
+
+  /**
+   * Gathers a BEGIN that the client has sent as a Query. The nodes get it in the extended protocol, so that they
+   * discard the following messages when it fails. `alone` runs it when no message joins it.
+   */
+  *addBegin(begin: StatementText, alone: Script): Script {
+    for (const each of extendedForm(begin)) yield* this.add(each, this.#session.group.members);
+    this.#query = alone;
   }
 
   /** Runs the gathered messages when more messages follow in their segment. */
@@ -116,100 +120,53 @@ export class Batch {
   *run(last: boolean): Script<boolean> {
     const session = this.#session;
     const { replicas } = this;
+    const count = this.#pending.length > this.#beginCount ? this.#beginCount : 0;
     const pending = this.#binds.complete(this.#pending);
-    const executed = this.#executed;
+    const query = this.#query;
     this.#pending = [];
-    this.#bytes = 0;
-    this.#executed = undefined;
-    const bound = (pending.find(bindsInBlock) ?? pending.find(binds))?.statement;
-    const subject = executed ?? bound ?? pending.find(({ statement }) => statement)?.statement;
-    const facts = subject?.facts ?? session.router.facts("");
-    this.lastFacts = facts;
-    const hidden = pending.map(({ hides }) => hides).filter((first) => first !== undefined);
-    const answers: [Replica, Exchange][] = [];
-    const unit: NodeRequest = {
-      sql: subject?.sql ?? "",
-      facts,
-      protocol: "extended",
-      executes: executed !== undefined,
-      // A portal that was bound in an earlier batch exists only on the node that bound it.
-      repeatable: facts.destination === "either" && (bound !== undefined || executed === undefined),
-      last,
-      lasting: executed !== undefined || bound !== undefined,
-      prelude: this.#prelude(pending, executed),
-      along: undefined,
-      numbered: executed?.locks.map(({ table }) => table) ?? [],
-      parameters: hidden.length === 0 ? undefined : (frame) => describedAs(frame, hidden.shift()),
-      message: () => Buffer.concat([...pending.map(({ bytes }) => bytes), syncMessage]),
-      before: (replica) => this.#copies.lacking(pending, replica),
-      note: (replica, exchange) => {
-        answers.push([replica, exchange]);
-        this.#note(pending, replica, exchange);
-      },
-    };
-    const outcome = yield* session.runs.run(unit, replicas);
-    const { failed, completed, untold, readyTold } = outcome;
-    this.#settle(pending, failed ? completed : pending.length, answers);
+    this.#executed = [];
+    this.#bytes = this.#beginCount = 0;
+    this.#query = undefined;
+    if (query !== undefined && count === 0) {
+      yield* query;
+      return false;
+    }
+    const requests = new BatchRequests(session, this.#copies, pending, last);
+    const unit = requests.request(count);
+    this.lastFacts = unit.facts;
+    const { failed, completed, untold, readyTold } = yield* session.runs.run(unit, replicas);
+    this.#settle(pending, failed ? completed : pending.length, requests);
+    // The last statement has failed also when only another node, or the commit, has refused it.
+    const executions = pending.filter(({ executes }) => executes).length;
+    const done = pending.slice(0, failed ? completed : undefined).flatMap((each) => each.executes ?? []);
+    for (const { facts } of new Set(done.slice(0, failed ? executions - 1 : undefined))) {
+      session.noteDone(facts, false, replicas);
+    }
     if (untold !== undefined) session.toClient(untold);
-    if (failed) session.discarding = !last;
-    if (executed !== undefined || failed) session.noteDone(facts, failed, replicas);
+    if (!failed) return readyTold;
+    session.discarding = !last;
+    session.noteDone(unit.facts, true, replicas);
+    // The Query ends here. The messages behind it were discarded, and fail with the same error.
+    const error = query !== undefined && completed < count ? requests.failure : undefined;
+    if (error !== undefined) {
+      session.ready();
+      session.toClient(error);
+    }
     return readyTold;
   }
 
-  #note(pending: readonly Pending[], replica: Replica, exchange: Exchange): void {
-    if (pending.some(({ placeOf }) => placeOf !== undefined)) {
-      exchange.instead = (error) => {
-        const placeOf = pending[exchange.completed]?.placeOf;
-        return placeOf && withPlace(error, placeOf);
-      };
-    }
-    if (pending.some(({ isOwn }) => isOwn)) exchange.hidden = pending.map(({ isOwn }) => isOwn);
-    const { ports } = this.#session;
-    for (const { label, statement, why } of pending) {
-      if (label === undefined || statement === undefined) continue;
-      ports.notes.sent(replica, label, statement.sql, statement.facts, why);
-    }
-  }
-
   /** `completed` messages were executed, the next one has failed, and the following ones were discarded. */
-  #settle(
-    pending: readonly Pending[],
-    completed: number,
-    answers: readonly [Replica, Exchange][],
-  ): void {
+  #settle(pending: readonly Pending[], completed: number, requests: BatchRequests): void {
     const { names } = this.#session;
     for (const [i, { change }] of pending.entries()) {
       if (change === undefined) continue;
       if (i < completed) {
         names.settled(change, this.replicas, "good");
-        this.#copies.doneBy(
-          change,
-          answers.flatMap(([replica, exchange]) => (exchange.completed > i ? [replica] : [])),
-        );
+        this.#copies.doneBy(change, requests.doneBy(i));
         continue;
       }
       if (change instanceof ReplicatedStatement) change.on.length = 0;
       names.settled(change, this.replicas, i === completed ? "failed" : "skipped");
     }
-  }
-
-  #prelude(
-    pending: readonly Pending[],
-    executed: ReplicatedStatement | undefined,
-  ): NodeRequest["prelude"] {
-    const questions = pending.flatMap((each): Question[] => {
-      const { question } = each;
-      if (question === undefined) return [];
-      const answer = (values: Values) => {
-        each.bytes = question.apply(values);
-      };
-      return [{ asked: question.asked, answer }];
-    });
-    return preludeOf({
-      group: this.#session.group,
-      protocol: "extended",
-      locks: executed?.locks ?? [],
-      questions,
-    });
   }
 }

@@ -49,9 +49,10 @@ export class Destinations {
     return route.kind === "unknown" ? route : this.#of(route);
   }
 
-  /** Like `decide`, but undefined when the catalogs must be asked first. */
+  /** Like `decide`, but undefined when the catalogs must be asked first, or the snapshot taken. */
   decideAtOnce(facts: StatementFacts, sql: string, protocol: Protocol): Destination | undefined {
-    if (this.#group.isSnapshotMode) return undefined;
+    const { isSnapshotMode, inTransaction, hasSnapshot } = this.#group;
+    if (isSnapshotMode && inTransaction && !hasSnapshot) return undefined;
     const route = this.#host.router.decide(facts, sql, protocol);
     return route.kind === "ask" ? undefined : this.#of(route);
   }

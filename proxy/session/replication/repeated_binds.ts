@@ -9,7 +9,7 @@ import { decodeFrontend, encodeFrontend } from "../../../core/wire/frontend.ts";
 import { closeOf, OWN_NAME } from "../own_messages.ts";
 import { Portal } from "../statements/statements.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
-import type { Pending } from "./segment_messages.ts";
+import { ownPending, type Pending } from "./segment_messages.ts";
 
 export class RepeatedBinds {
   readonly #group: ReplicaGroup;
@@ -63,11 +63,3 @@ function bindAnew({ bytes, statement }: Pending): readonly Uint8Array[] {
     closeOf(OWN_NAME),
   ];
 }
-
-const ownPending = (bytes: Uint8Array): Pending => ({
-  bytes,
-  label: undefined,
-  statement: undefined,
-  why: "read",
-  isOwn: true,
-});

@@ -11,7 +11,8 @@ import {
   frameSize,
   HEADER_SIZE,
 } from "../../../core/wire/frame.ts";
-import { IDLE, NodeLink } from "../due_response.ts";
+import { IDLE, IN_TRANSACTION, NodeLink } from "../due_response.ts";
+import { readyWith } from "../messages.ts";
 import { Ring } from "../ring.ts";
 import { isFatal } from "../server_frames.ts";
 
@@ -60,6 +61,11 @@ export class Exchange {
   instead: ((error: Uint8Array) => Uint8Array | undefined) | undefined;
   /** For each message, whether it is pgpool's own Parse, Bind or Close, whose success the client does not see. */
   hidden: readonly (boolean | undefined)[] | undefined;
+  /**
+   * The number of messages that stand for a Query of the client with a BEGIN. The client gets ReadyForQuery
+   * behind their answer.
+   */
+  queryEnd = 0;
   /** The CopyInResponse until the client has received it. */
   copyResponse: Uint8Array | undefined;
 
@@ -295,8 +301,13 @@ export class Replica extends NodeLink {
         if (type === BACKEND.CommandComplete) {
           exchange.rowCounts.push(rowsChanged(this.#chunk, from, to));
         }
+        if (exchange.completed === exchange.queryEnd) {
+          exchange.outcome = Buffer.concat([this.#raw(from, to), readyWith(IN_TRANSACTION)]);
+          if (audience === "answer") this.#tellOutcome(exchange, events);
+          return false;
+        }
         if (audience === "all" || audience === "answer") break;
-        if (audience === "rows") this.#tellOutcome(exchange, events);
+        if (audience === "rows" || audience === "kept") this.#tellOutcome(exchange, events);
         exchange.outcome = this.#raw(from, to);
         return false;
       case BACKEND.CopyInResponse:
@@ -321,10 +332,12 @@ export class Replica extends NodeLink {
     if (audience === "nothing") return false;
     if (type === BACKEND.NoticeResponse && exchange.quiet) return false;
     if (audience === "kept") {
+      this.#tellOutcome(exchange, events);
       exchange.kept.push(this.#raw(from, to));
       return false;
     }
     if (type === BACKEND.ParameterDescription && exchange.parameters !== undefined) {
+      this.#tellOutcome(exchange, events);
       this.#tell(events);
       events.toClient(exchange.parameters(this.#raw(from, to)));
       exchange.heard++;
@@ -346,7 +359,7 @@ export class Replica extends NodeLink {
       return false; // the connection ends, and pgpool then checks the server
     }
     events.noteError(this, raw);
-    if (audience === "rows") this.#tellOutcome(exchange, events);
+    if (audience === "rows" || audience === "kept") this.#tellOutcome(exchange, events);
     if (audience !== "all" && audience !== "answer") return false;
     exchange.heard++;
     if (exchange.error === raw) return true;
@@ -369,12 +382,17 @@ export class Replica extends NodeLink {
   /** The server had completed its work before this error. */
   hasCompleted = false;
 
-  /** After the result of one statement the answer to the next one of the same text begins. */
+  /** After the result of one statement the answer to the next one begins. */
   #tellOutcome(exchange: Exchange, events: ReplicaEvents): void {
-    if (exchange.outcome === undefined) return;
-    this.#tell(events);
-    events.toClient(exchange.outcome);
+    const { outcome } = exchange;
+    if (outcome === undefined) return;
     exchange.outcome = undefined;
+    if (exchange.audience === "kept") {
+      exchange.kept.push(outcome);
+      return;
+    }
+    this.#tell(events);
+    events.toClient(outcome);
     exchange.heard++;
   }
 

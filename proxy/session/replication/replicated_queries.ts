@@ -14,6 +14,7 @@ import {
   WHOLE_SIZE_MAX,
   withPlace,
 } from "../messages.ts";
+import { opens } from "./batch_rules.ts";
 import type { AskingFailed } from "./destinations.ts";
 import { LargeObjects } from "./large_objects.ts";
 import { preludeOf } from "./prelude.ts";
@@ -63,6 +64,23 @@ export class ReplicatedQueries {
     this.#session = session;
     this.#segments = segments;
     this.#largeObjects = new LargeObjects(session.group);
+  }
+
+  /** Runs a Query behind which a whole segment has been received. A BEGIN is sent together with that. */
+  *queryBeforeSegment(raw: Uint8Array): Script {
+    const { router, group, names } = this.#session;
+    if (!this.#segments.isPending && raw.length <= WHOLE_SIZE_MAX && raw[raw.length - 1] === 0) {
+      const sql = text(raw, 5, raw.length - 1);
+      const facts = router.facts(sql);
+      if (opens(facts, group)) {
+        names.querySent(facts, false);
+        this.#session.noteSent(facts, sql);
+        const way = { why: "replicated", replicas: group.members } as const;
+        const alone = this.run({ raw, sql, facts, ...way, rewriting: undefined, locks: none });
+        return yield* this.#segments.addBegin({ facts, sql }, alone);
+      }
+    }
+    yield* this.query(raw);
   }
 
   /** `said`: the text that the client sent, when pgpool has changed it. */

@@ -26,7 +26,7 @@ import { ReplicaGroup } from "./replica_group.ts";
 import { ReplicaLosses } from "./replica_losses.ts";
 import { type NodeQuery, ReplicatedQueries } from "./replicated_queries.ts";
 import type { Pause, Script } from "./scripts.ts";
-import type { ReplicatedStatement } from "./segment_messages.ts";
+import { hasSegmentAt, type ReplicatedStatement } from "./segment_messages.ts";
 import { Segments } from "./segments.ts";
 import type { SegmentsHost } from "./segments_host.ts";
 import { ToldClient } from "./told_client.ts";
@@ -132,6 +132,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
 
   query(bytes: Uint8Array, at: number, end: number): boolean {
     const raw = bytes.subarray(at, end);
+    if (hasSegmentAt(bytes, end)) return this.#start(this.#queries.queryBeforeSegment(raw));
     return this.#plain.start(raw) || this.#start(this.#queries.query(raw));
   }
 

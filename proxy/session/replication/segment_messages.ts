@@ -14,10 +14,20 @@ import {
   parseWithText,
 } from "../../../core/wire/added_parameters.ts";
 import { decodeBackend, encodeBackend } from "../../../core/wire/backend.ts";
-import { frameOf } from "../../../core/wire/frame.ts";
+import { FRONTEND } from "../../../core/wire/codes.ts";
+import { frameOf, HEADER_SIZE } from "../../../core/wire/frame.ts";
 import { decodeFrontend, encodeFrontend, type NameTarget } from "../../../core/wire/frontend.ts";
-import { closeOf, describeOf, forgetOwn, OWN_NAME, syncMessage } from "../own_messages.ts";
+import {
+  bindOf,
+  closeOf,
+  describeOf,
+  forgetOwn,
+  OWN_NAME,
+  parseOf,
+  syncMessage,
+} from "../own_messages.ts";
 import type { NodeStatementLabel } from "../ports.ts";
+import { int32 } from "../server_frames.ts";
 import type { NameChange } from "../statements/client_names.ts";
 import { type Portal, Prepared } from "../statements/statements.ts";
 import type { Replica } from "./replica.ts";
@@ -54,6 +64,8 @@ export type Pending = {
   readonly statement: ReplicatedStatement | undefined;
   /** The portal in a Describe or an Execute. */
   readonly portal?: Portal<ReplicatedStatement, Replica> | undefined;
+  /** The statement that the message executes. */
+  readonly executes?: ReplicatedStatement;
   /** pgpool has added the message, and the client sees only an error of it. */
   readonly isOwn?: boolean;
   readonly why: RouteReason;
@@ -74,6 +86,28 @@ export function unknown(
 ): Pending {
   const forget = forgets(kind, name);
   return { bytes, label, statement: undefined, why: "unknown_statement", forget };
+}
+
+export const ownPending = (bytes: Uint8Array): Pending => ({
+  bytes,
+  label: undefined,
+  statement: undefined,
+  why: "read",
+  isOwn: true,
+});
+
+/** Parse, Bind and Execute in place of a Query for all nodes. Like it, they replace the unnamed statement. */
+export function extendedForm({ facts, sql }: Pick<Prepared, "facts" | "sql">): readonly Pending[] {
+  const message = parseOf("", sql);
+  const why = "replicated";
+  const statement = new ReplicatedStatement({ name: "", sql, facts, message, links: none, why });
+  const bytes = encodeFrontend({ kind: "Execute", portal: "", rowsMax: 0 });
+  const execute = { bytes, label: "", statement, executes: statement, why } as const;
+  return [
+    { ...ownPending(message), statement },
+    { ...ownPending(bindOf("", "")), statement },
+    execute,
+  ];
 }
 
 /** Asks for the columns of a statement, and leaves nothing on the node. */
@@ -123,6 +157,24 @@ export function describedAs(frame: Uint8Array, first: number | undefined): Uint8
   if (first === undefined || description.kind !== "ParameterDescription") return frame;
   return encodeBackend(describedWithout(description, first));
 }
+
+/** Whether a Sync has been received behind `at`, with only Parse, Bind, Describe and Execute before it. */
+export function hasSegmentAt(bytes: Uint8Array, at: number): boolean {
+  for (let next = at; next + HEADER_SIZE <= bytes.length; ) {
+    const type = bytes[next] as number;
+    const length = int32(bytes, next + 1);
+    if (type === FRONTEND.Sync) return next > at && length === 4;
+    if (!gathered.includes(type) || length < 4) return false;
+    next += 1 + length;
+  }
+  return false;
+}
+const gathered: readonly number[] = [
+  FRONTEND.Parse,
+  FRONTEND.Bind,
+  FRONTEND.Describe,
+  FRONTEND.Execute,
+];
 
 export const sameNodes = (a: readonly Replica[], b: readonly Replica[]): boolean =>
   a.length === b.length && a.every((each, i) => each === b[i]);

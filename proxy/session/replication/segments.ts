@@ -24,6 +24,8 @@ import { alreadyPrepared } from "../own_statements.ts";
 import { areSame, columnsChanged, columnsOf, mayChange } from "../statements/columns.ts";
 import { Portal } from "../statements/statements.ts";
 import { Batch } from "./batch.ts";
+import type { StatementText } from "./batch_rules.ts";
+import type { Destination } from "./destinations.ts";
 import { Exchange, type Replica } from "./replica.ts";
 import type { Script, Values } from "./scripts.ts";
 import {
@@ -59,6 +61,11 @@ export class Segments {
     return this.#batch.runPending();
   }
 
+  /** See `Batch.addBegin`. */
+  addBegin(begin: StatementText, alone: Script): Script {
+    return this.#batch.addBegin(begin, alone);
+  }
+
   // ---------------------------------------------------------------- messages
 
   *parse(raw: Uint8Array): Script {
@@ -70,8 +77,13 @@ export class Segments {
     const name = text(raw, 5, nameEnd);
     const isLong = raw.length > WHOLE_SIZE_MAX;
     const sql = isLong ? beginningOf(raw, nameEnd + 1, sqlEnd) : text(raw, nameEnd + 1, sqlEnd);
-    if (yield* this.#batch.isCutOff()) return;
-    const facts = isLong ? router.factsOfBeginning(sql) : router.facts(sql);
+    // The gathered statements may change how the text is parsed, unless it may follow them.
+    const factsOf = () => (isLong ? router.factsOfBeginning(sql) : router.facts(sql));
+    const { standardStrings } = router;
+    let facts = factsOf();
+    const isNew = !isLong && !names.statements.isTaken(name);
+    if (yield* this.#batch.isCutOff(isNew ? { facts, sql } : undefined)) return;
+    if (router.standardStrings !== standardStrings) facts = factsOf();
     if (isAnsweredByPgpool(facts) || names.ownDeallocated(facts) !== undefined) {
       return yield* this.#parseOwn(name, facts, sql);
     }
@@ -86,8 +98,8 @@ export class Segments {
       return;
     }
     const way =
-      destinations.decideAtOnce(facts, sql, "extended") ??
-      (yield* destinations.decide(facts, sql, "extended"));
+      destinations.decideAtOnce(facts, sql, "extended") ?? (yield* this.#decide(facts, sql));
+    if (way === undefined) return;
     if (way.kind === "unknown") return yield* this.#refuse(way.error);
     const links = way.kind === "proxy" ? this.#main() : way.replicas;
     const why = way.kind === "proxy" ? "read" : way.why;
@@ -113,6 +125,12 @@ export class Segments {
     const placeOf = rewritten?.placeOf;
     const pending = { bytes, question, label: "Parse", statement, why, placeOf } as const;
     yield* this.#batch.add(pending, links, () => names.parse(statement));
+  }
+
+  /** The catalogs are asked behind the gathered statements. Undefined when these have failed. */
+  *#decide(facts: StatementFacts, sql: string): Script<Destination | undefined> {
+    if (yield* this.#batch.isCutOff()) return undefined;
+    return yield* this.#session.destinations.decide(facts, sql, "extended");
   }
 
   *bind(raw: Uint8Array): Script {
@@ -186,8 +204,8 @@ export class Segments {
     if (parsed !== undefined) return { replicas: this.#batch.replicas, why: parsed.why };
     const { facts, sql } = statement;
     const way =
-      destinations.decideAtOnce(facts, sql, "extended") ??
-      (yield* destinations.decide(facts, sql, "extended"));
+      destinations.decideAtOnce(facts, sql, "extended") ?? (yield* this.#decide(facts, sql));
+    if (way === undefined) return undefined;
     if (way.kind === "unknown") return yield* this.#refuse(way.error);
     if (way.kind === "proxy") return { replicas: this.#main(), why: "read" };
     statement.locks = destinations.locks(facts, sql, way.replicas);
@@ -205,7 +223,7 @@ export class Segments {
     const target = session.names.named(raw, 0, raw.length);
     if (target === undefined) return session.violation(noEndOfText);
     const { portal, kind, name } = target;
-    if (yield* this.#batch.isCutOff(portal?.statement)) return;
+    if (yield* this.#batch.isCutOff(portal?.statement ?? target.statement)) return;
     if (session.names.owns(kind, name)) return yield* this.#toOwn(raw);
     const statement = target.statement ?? this.#bySql(kind, name);
     const replicas = statement ? this.copies.knowing(statement) : (portal?.links ?? this.#main());
@@ -235,13 +253,13 @@ export class Segments {
     if (portal === undefined) {
       // SQL's DECLARE may have made the cursor, and has done so on all nodes.
       const replicas = name === "" ? this.#main() : group.members;
-      yield* this.#batch.add(unknown(raw, "Execute", "P", name), replicas);
-      this.#batch.executes(this.copies.foreign(name));
-      return;
+      const executes = this.copies.foreign(name);
+      return yield* this.#batch.add({ ...unknown(raw, "Execute", "P", name), executes }, replicas);
     }
     const { statement, links, why } = portal;
-    yield* this.#batch.add({ bytes: raw, label: "Execute", statement, portal, why }, links);
-    this.#batch.executes(statement);
+    const pending = { bytes: raw, label: "Execute", statement, portal, why } as const;
+    yield* this.#batch.add({ ...pending, executes: statement }, links);
+    if (session.discarding) return;
     session.noteSent(statement.facts, statement.sql, false);
     // The client may send COPY data at once, and the server ignores a Sync before them.
     if (readsCopyData(statement.facts)) yield* this.runPending();

@@ -16,11 +16,13 @@ import { AbandonedWork } from "./abandoned_work.ts";
 import { CopyToAll } from "./copy_to_all.ts";
 import type { GroupEnds } from "./group_ends.ts";
 import { isAborted, isSame, mayRunAtOnce } from "./node_requests.ts";
+import { beginWith } from "./opening_begin.ts";
 import { type Audience, Exchange, type Replica } from "./replica.ts";
 import { askOwn, type OwnQuestion, ownMessages, type ReplicaGroup } from "./replica_group.ts";
 import {
   type Asked,
   type NodeRequest,
+  type Opening,
   type Outcome,
   over,
   type PreludeSteps,
@@ -59,7 +61,8 @@ export class UnitRuns {
   }
 
   *run(unit: NodeRequest, targets: readonly Replica[]): Script<Outcome> {
-    const outcome = yield* this.#run(unit, targets);
+    const { opening } = unit;
+    const outcome = yield* opening ? this.#open(unit, opening, targets) : this.#run(unit, targets);
     if (this.#brought.length > 0) {
       for (const { exchange, undo } of this.#brought.splice(0)) {
         if (exchange.error !== undefined) for (const each of undo) each();
@@ -100,6 +103,31 @@ export class UnitRuns {
     const lasts = unit.executes && (isOwn || undoingSql(unit.facts) !== undefined);
     const outcome = yield* this.#together(unit, targets, lasts);
     this.#group.release();
+    return outcome;
+  }
+
+  /** Runs the messages together with the client's BEGIN in front of them. */
+  *#open(unit: NodeRequest, opening: Opening, targets: readonly Replica[]): Script<Outcome> {
+    const group = this.#group;
+    const [replica] = targets;
+    if (replica === undefined) return yield* group.nobodyLeft();
+    const isAlone = targets.length === 1;
+    if (!isAlone && unit.executes) group.progress = "bound";
+    let outcome: Outcome;
+    if (!isAlone && mayRunAtOnce(unit))
+      outcome = yield* this.#together(opening.whole, targets, false);
+    else {
+      this.abandoned.mainBegins();
+      const audience = isAlone ? "answer" : "rows";
+      const ask = this.#ask.bind(this);
+      const begun = yield* beginWith({ host: this.#host, group, opening, replica, audience, ask });
+      if (begun.kind === "refused") outcome = failure(begun);
+      else if (begun.first === undefined) outcome = yield* this.#run(unit, targets);
+      else if (isAlone) outcome = yield* this.#alone(unit, replica, begun.first.exchange);
+      else if (begun.first.exchange.lost) outcome = yield* this.#tellLost(begun.first);
+      else outcome = yield* this.#together(unit, targets, false, begun.first);
+    }
+    group.release();
     return outcome;
   }
 
@@ -168,8 +196,8 @@ export class UnitRuns {
 
   readonly #brought: { readonly exchange: Exchange; readonly undo: (() => void)[] }[] = [];
 
-  /** Runs the messages on one node, and passes on its answer as it comes. */
-  *#alone(unit: NodeRequest, replica: Replica): Script<Outcome> {
+  /** Runs the messages on one node, and passes on its answer as it comes. `sent`: it has run them. */
+  *#alone(unit: NodeRequest, replica: Replica, sent?: Exchange): Script<Outcome> {
     if (unit.prelude !== undefined) {
       const prelude = yield* this.#prelude(unit.prelude, unit, [replica]);
       if (prelude === undefined) {
@@ -182,7 +210,7 @@ export class UnitRuns {
     }
     // When a BEGIN within pgpool's transaction fails, the transaction stays pgpool's.
     const isOver = unit.last && !this.#group.internal && !this.#isQuiet;
-    const exchange = this.#ask(unit, replica, isOver ? "all" : "answer");
+    const exchange = sent ?? this.#ask(unit, replica, isOver ? "all" : "answer");
     yield "answers";
     if (exchange.copying) yield* this.copyIn.run([{ replica, exchange }], unit);
     if (exchange.lost) {
@@ -223,14 +251,22 @@ export class UnitRuns {
     return yield* this.#fail(connectionLost("ERROR", replica, replica.why), exchange);
   }
 
-  /** Runs the messages on the main node first, then on the others, and compares the answers. */
-  *#together(unit: NodeRequest, targets: readonly Replica[], lasts: boolean): Script<Outcome> {
+  /**
+   * Runs the messages on the main node first, then on the others, and compares the answers. `sent`: the main
+   * node has run them.
+   */
+  *#together(
+    unit: NodeRequest,
+    targets: readonly Replica[],
+    lasts: boolean,
+    sent?: Asked,
+  ): Script<Outcome> {
     const asked: Asked[] = [];
     const isInBlock = this.#group.internal || this.#group.inTransaction;
-    this.abandoned.mainBegins();
+    if (sent === undefined) this.abandoned.mainBegins();
     const isAlone = this.#host.replication.settings().num_init_children === 1;
     const isHarmless = mayRunAtOnce(unit);
-    const isReady = unit.prelude === undefined && unit.along === undefined;
+    const isReady = unit.prelude === undefined && unit.along === undefined && sent === undefined;
     if (isHarmless || (isAlone && isReady)) {
       for (const replica of this.#group.alive(targets)) {
         const audience = asked.length === 0 ? "rows" : isHarmless ? "kept" : "nothing";
@@ -240,7 +276,7 @@ export class UnitRuns {
       if (isHarmless) this.#tellKept(asked[0]?.exchange, asked);
       else if (asked[0]?.exchange.lost === true) return yield* this.#tellLost(asked[0]);
     } else {
-      const first = yield* this.#first(unit, targets);
+      const first = sent ?? (yield* this.#first(unit, targets));
       if (!("replica" in first)) return first;
       const { exchange } = first;
       const isUnbrought = exchange.before?.error !== undefined;
@@ -253,6 +289,8 @@ export class UnitRuns {
             `received ${ABORTED_BY} error message from main node. query: ${unit.sql}`,
           );
         this.#host.toClient(exchange.failure);
+        const earlier = isUnbrought ? undefined : unit.earlier?.(exchange.completed);
+        if (earlier !== undefined) yield* this.#catchUp(earlier, targets, first.replica);
         if (!isUnbrought && isInBlock) yield* this.#level(unit, targets);
         yield* this.#group.failTogether();
         return failure(exchange);
@@ -272,6 +310,17 @@ export class UnitRuns {
     const heard = asked.filter(({ replica }) => !this.abandoned.wasCancelledOn(replica));
     if (heard.length < asked.length) this.#warnOfNumbers(unit, "it was cancelled on some nodes");
     return yield* this.#agree(unit, heard, isInBlock);
+  }
+
+  /** The other nodes run statements that the main node has run before one that was aborted, for their effects. */
+  *#catchUp(unit: NodeRequest, targets: readonly Replica[], main: Replica): Script {
+    const others = this.#group.alive(targets).filter((each) => each !== main);
+    this.#group.progress = "others_run";
+    for (const replica of others) this.#ask(unit, replica, "nothing");
+    this.abandoned.isDoneBy(others);
+    yield "answers";
+    this.abandoned.isDoneBy();
+    this.abandoned.forgetCancelled();
   }
 
   /** Undefined when the main node was lost. Then everything is repeated with the next one. */
@@ -331,6 +380,12 @@ export class UnitRuns {
       case "same":
         break;
       case "rows": {
+        // The main node has released its locks at its error, so the others may have failed at another statement.
+        if (main.failure !== undefined && unit.protocol === "extended") {
+          const replicas = asked.map(({ replica }) => replica);
+          if (isInBlock) yield* this.#level(unit, replicas);
+          break;
+        }
         const error = this.#group.differences.rowsDiffer(unit.sql, agreement);
         return yield* error === undefined ? over() : this.#fail(error, main);
       }

@@ -1,0 +1,132 @@
+/** The messages of a batch as the nodes are asked them: all of them, or a part. */
+import { withPlace } from "../messages.ts";
+import { syncMessage } from "../own_messages.ts";
+import { preludeOf } from "./prelude.ts";
+import type { Exchange, Replica } from "./replica.ts";
+import type { Asked, NodeRequest, Question, Values } from "./scripts.ts";
+import { describedAs, type Pending, type ReplicatedStatement } from "./segment_messages.ts";
+import type { SegmentsHost } from "./segments_host.ts";
+import type { StatementCopies } from "./statement_copies.ts";
+
+const binds = ({ label }: Pending): boolean => label === "Bind";
+/** Whether the message makes a portal that a transaction of pgpool can keep open. */
+const bindsInBlock = (each: Pending): boolean =>
+  binds(each) && each.statement?.facts.inBlock !== "refused";
+/** A portal that was bound in an earlier batch exists only on the nodes that bound it. */
+const executesOldPortal = ({ executes, portal }: Pending): boolean =>
+  executes !== undefined && portal?.state !== "sent";
+
+export class BatchRequests {
+  readonly #session: SegmentsHost;
+  readonly #copies: StatementCopies;
+  readonly #pending: readonly Pending[];
+  readonly #last: boolean;
+  /** `from` is the index of the first message that the node was sent. */
+  readonly #asked: (Asked & { readonly from: number })[] = [];
+
+  /** `last`: the client's Sync follows the messages. */
+  constructor(
+    session: SegmentsHost,
+    copies: StatementCopies,
+    pending: readonly Pending[],
+    last: boolean,
+  ) {
+    this.#session = session;
+    this.#copies = copies;
+    this.#pending = pending;
+    this.#last = last;
+  }
+
+  /** The request for the batch. Its first `count` messages are those of a BEGIN, behind which others follow. */
+  request(count: number): NodeRequest {
+    const end = this.#pending.length;
+    const whole = this.#part(0, end);
+    if (count === 0) return whole;
+    return { ...this.#part(count, end), opening: { begin: this.#part(0, count), count, whole } };
+  }
+
+  /** The nodes that have executed the message at this index. */
+  doneBy(index: number): readonly Replica[] {
+    return this.#asked.flatMap(({ replica, exchange, from }) =>
+      from <= index && index < exchange.completed ? [replica] : [],
+    );
+  }
+
+  /** The error of the first node that has sent one and is not lost. */
+  get failure(): Uint8Array | undefined {
+    return this.#asked.find(({ exchange }) => exchange.failure && !exchange.lost)?.exchange.failure;
+  }
+
+  #part(from: number, to: number): NodeRequest {
+    const pending = this.#pending.slice(from, to);
+    const executed = pending.findLast(({ executes }) => executes)?.executes;
+    const bound = (pending.find(bindsInBlock) ?? pending.find(binds))?.statement;
+    const subject = executed ?? bound ?? pending.find(({ statement }) => statement)?.statement;
+    const facts = subject?.facts ?? this.#session.router.facts("");
+    // The later statements need no other locks than the first.
+    const locks = pending.find(({ executes }) => executes)?.executes?.locks ?? [];
+    const hidden = pending.map(({ hides }) => hides).filter((first) => first !== undefined);
+    return {
+      sql: subject?.sql ?? "",
+      facts,
+      protocol: "extended",
+      executes: executed !== undefined,
+      repeatable: facts.destination === "either" && !pending.some(executesOldPortal),
+      last: this.#last,
+      lasting: executed !== undefined || bound !== undefined,
+      prelude: this.#prelude(pending, locks),
+      along: undefined,
+      numbered: locks.map(({ table }) => table),
+      parameters: hidden.length === 0 ? undefined : (frame) => describedAs(frame, hidden.shift()),
+      message: () => Buffer.concat([...pending.map(({ bytes }) => bytes), syncMessage]),
+      before: (replica) => this.#copies.lacking(pending, replica),
+      note: (replica, exchange) => this.#note(pending, from, replica, exchange),
+      earlier: (failed) => this.#earlier(from, failed),
+    };
+  }
+
+  #earlier(from: number, failed: number): NodeRequest | undefined {
+    const { statement, portal } = this.#pending[failed] ?? {};
+    const failing = statement ?? portal?.statement;
+    const last = this.#pending.findLastIndex(
+      ({ executes }, i) => i < failed && executes !== undefined && executes !== failing,
+    );
+    return last < from ? undefined : this.#part(from, last + 1);
+  }
+
+  #note(pending: readonly Pending[], from: number, replica: Replica, exchange: Exchange): void {
+    const all = this.#pending;
+    this.#asked.push({ replica, exchange, from });
+    // The answer is counted as that of a node that gets the BEGIN in the same exchange.
+    exchange.completed = from;
+    if (from > 0) exchange.rowCounts.push(0);
+    if (pending.some(({ placeOf }) => placeOf !== undefined)) {
+      exchange.instead = (error) => {
+        const placeOf = all[exchange.completed]?.placeOf;
+        return placeOf && withPlace(error, placeOf);
+      };
+    }
+    if (pending.some(({ isOwn }) => isOwn)) exchange.hidden = all.map(({ isOwn }) => isOwn);
+    exchange.queryEnd = all.findIndex(({ label }) => label === "") + 1;
+    const { ports } = this.#session;
+    for (const { label, statement, why } of pending) {
+      if (label === undefined || statement === undefined) continue;
+      ports.notes.sent(replica, label, statement.sql, statement.facts, why);
+    }
+  }
+
+  #prelude(
+    pending: readonly Pending[],
+    locks: ReplicatedStatement["locks"],
+  ): NodeRequest["prelude"] {
+    const questions = pending.flatMap((each): Question[] => {
+      const { question } = each;
+      if (question === undefined) return [];
+      const answer = (values: Values) => {
+        each.bytes = question.apply(values);
+      };
+      return [{ asked: question.asked, answer }];
+    });
+    return preludeOf({ group: this.#session.group, protocol: "extended", locks, questions });
+  }
+}

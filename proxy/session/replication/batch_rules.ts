@@ -1,0 +1,68 @@
+/** In native replication, which statements may be sent to a node before the one in front of them is answered. */
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { mayUseNames } from "../effects.ts";
+import type { Replica } from "./replica.ts";
+import type { ReplicaGroup } from "./replica_group.ts";
+import type { Pending, ReplicatedStatement } from "./segment_messages.ts";
+
+export type StatementText = { readonly facts: StatementFacts; readonly sql: string };
+
+/** Whether the statement is a BEGIN that opens a transaction. */
+export const opens = ({ plainKind }: StatementFacts, group: ReplicaGroup): boolean =>
+  plainKind === "begin" && !group.internal && !group.inTransaction;
+
+/** Whether `next` can be routed and sent before `executed`, which goes to `replicas`, is answered. */
+export function mayFollow(
+  executed: StatementText,
+  next: StatementText,
+  replicas: readonly Replica[],
+  group: ReplicaGroup,
+): boolean {
+  const { facts } = executed;
+  // Drivers execute one write many times to write many rows.
+  if (next === executed && facts.statement.kind === "write") return facts.inBlock === "undone";
+  const kind = kindOf(next);
+  if (opens(facts, group)) {
+    // In snapshot isolation the snapshots are taken between BEGIN and a read or write.
+    return kind === "set" || (kind !== "other" && !group.isSnapshotMode);
+  }
+  if (kind === "read") return replicas.length === 1 && kindOf(executed) === "read";
+  return kind === "write" && insertsValues(executed);
+}
+
+function kindOf({ facts, sql }: StatementText): "read" | "write" | "set" | "other" {
+  const { statement, multiStatement, reason, isPlain, plainKind } = facts;
+  if (statement.kind === "set")
+    return multiStatement || reason === "snapshot_setting" ? "other" : "set";
+  if (!isPlain || mayUseNames(facts, sql)) return "other";
+  return plainKind === "read" || plainKind === "write" ? plainKind : "other";
+}
+
+/**
+ * Whether the statement is an INSERT whose text reads no rows. The main node may wait for another transaction in
+ * the next statement. The other nodes then run this one after that has committed, and would read other rows.
+ */
+function insertsValues(text: StatementText): boolean {
+  const { statement } = text.facts;
+  if (statement.kind !== "write" || statement.verb !== "insert") return false;
+  return kindOf(text) === "write" && !readingWords.test(text.sql);
+}
+const readingWords = /\b(?:select|table|with|conflict)\b/i;
+
+/**
+ * Whether pgpool must do something for this message that belongs behind the statements in front of it: ask for
+ * values, take a lock that `first` has not taken, or prepare the statement on a node.
+ */
+export function needsPreparation(
+  pending: Pending,
+  replicas: readonly Replica[],
+  first: ReplicatedStatement,
+): boolean {
+  const statement = pending.statement ?? pending.portal?.statement;
+  if (statement === undefined || pending.question !== undefined) return true;
+  if (statement === first) return false;
+  if (statement.added !== undefined || !statement.isOnAll(replicas)) return true;
+  return !statement.locks.every(({ kind, table }) =>
+    first.locks.some((taken) => taken.kind === kind && taken.table === table),
+  );
+}

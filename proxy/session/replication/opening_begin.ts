@@ -1,0 +1,75 @@
+/**
+ * In native replication, sends a client's BEGIN together with the messages behind it. The node that runs these
+ * first gets all of them before one Sync, so it discards them when the BEGIN fails. The other nodes get the
+ * BEGIN alone at the same time.
+ */
+import { BACKEND } from "../../../core/wire/codes.ts";
+import { IDLE } from "../due_response.ts";
+import { type Audience, Exchange, type Replica } from "./replica.ts";
+import type { ReplicaGroup } from "./replica_group.ts";
+import type { Asked, NodeRequest, Opening, ReplicaGroupHost, Script } from "./scripts.ts";
+
+export type Begun =
+  /** No node is in a transaction, and the client has the error. */
+  | { readonly kind: "refused"; readonly completed: number }
+  /**
+   * All nodes are in the transaction. `first` is undefined when its node was lost before the client had an
+   * answer to the messages behind the BEGIN.
+   */
+  | { readonly kind: "begun"; readonly first: Asked | undefined };
+
+export type OpeningOptions = {
+  readonly host: ReplicaGroupHost;
+  readonly group: ReplicaGroup;
+  readonly opening: Opening;
+  /** The node that gets all messages, and what the client receives of its answer. */
+  readonly replica: Replica;
+  readonly audience: Audience;
+  ask(unit: NodeRequest, replica: Replica, audience: Audience): Exchange;
+};
+
+export function* beginWith(options: OpeningOptions): Script<Begun> {
+  const { host, group, replica, audience, ask } = options;
+  const { begin, count, whole } = options.opening;
+  const exchange = ask(whole, replica, audience);
+  const asked = group.members
+    .filter((each) => each !== replica)
+    .map((each) => ({ replica: each, exchange: ask(begin, each, "kept") }));
+  yield "answers";
+  const others = asked.filter((each) => !each.exchange.lost);
+  const hasRefused = exchange.error !== undefined && !replica.fatal && exchange.completed < count;
+  let told = exchange;
+  let first: Asked | undefined = { replica, exchange };
+  if (exchange.lost && !hasRefused) {
+    // The client receives the rest of the answer to the BEGIN from another node.
+    const next = others[0]?.exchange ?? (yield* group.nobodyLeft(replica.why));
+    const frames = next.outcome === undefined ? next.kept : [...next.kept, next.outcome];
+    for (const frame of frames.slice(exchange.heard)) host.toClient(frame);
+    if (exchange.heard <= frames.length || exchange.completed < count) [first, told] = [undefined, next];
+  }
+  if (told.completed < count) {
+    if (told.audience !== "answer" && told.failure !== undefined) host.toClient(told.failure);
+    const open = group.members.filter(({ status }) => status !== IDLE);
+    yield* group.ask(open, "ROLLBACK");
+    return { kind: "refused", completed: told.completed };
+  }
+  // A cancel request may have ended the BEGIN on some nodes only.
+  const late = others.filter((each) => each.exchange.failure !== undefined);
+  const again = yield* group.ask(
+    late.map((each) => each.replica),
+    begin.sql,
+  );
+  const refusing = late.filter((_, i) => again[i]?.error !== undefined && !again[i].lost);
+  if (refusing.length > 0) {
+    // The answer of the first node may end with an error of a later message.
+    const begun = new Exchange("nothing");
+    begun.kind = BACKEND.CommandComplete;
+    const answers = group.members.map(
+      (each) => refusing.find((one) => one.replica === each) ?? { replica: each, exchange: begun },
+    );
+    const agreement = group.differences.agreementOf(answers);
+    if (agreement.kind === "kinds") yield* group.differences.kindsDiffer(begin.sql, agreement);
+    return yield* group.nobodyLeft();
+  }
+  return { kind: "begun", first };
+}
