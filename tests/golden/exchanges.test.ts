@@ -129,9 +129,18 @@ describe.each([
 });
 
 /**
- * Where pgpool replicates the main node runs a write before the others, and one node commits before the
- * others: a write costs one exchange more, and so does a COMMIT. One that is alone is both. The statements of a
- * pipeline run one after the other. In snapshot isolation each transaction first takes its snapshot.
+ * Where pgpool replicates, two further waits are needed. The main node runs a write before the others, so that
+ * locks are taken in one order: one exchange more. One node commits before the main node, which also rolls back
+ * last: one more for COMMIT and ROLLBACK. A write that is its own transaction has both, and its COMMIT cannot go
+ * with it, as the nodes' answers are compared first: four.
+ *
+ * A BEGIN goes with the statement behind it, and a snapshot with the statement that needs it. Reads for one node
+ * go together, and so do writes behind an INSERT of values. Behind other writes the wait is needed: the main node
+ * may wait for a lock in the next statement, and the others would then read what was committed meanwhile. A COMMIT
+ * waits until all nodes have agreed on the writes before it.
+ *
+ * These waits are not needed, and pgpool has them all the same: between a write and a read, behind a BEGIN with a
+ * Sync of its own, and in snapshot isolation behind a BEGIN and between reads with a Sync each.
  */
 describe.each([
   [
@@ -142,20 +151,20 @@ describe.each([
       [4, 1, 5, 6],
       [1, 4, 1, 2, 2, 2, 2, 1, 2],
       [1, 1, 1],
-      [1, 4, 1, 1, 2, 3, 2, 2, 8, 1, 1, 1],
+      [1, 4, 1, 1, 2, 3, 2, 1, 8, 1, 1, 1],
       [1, 2, 2, 2, 2, 1],
     ],
   ],
   [
     "snapshot_isolation",
     [
-      [3, 5, 1, 1, 2, 2, 1, 2, 3],
-      [3, 5, 1, 1, 2, 2, 1, 2, 3],
-      [5, 3, 7, 7],
-      [3, 5, 3, 2, 2, 4, 2, 1, 2],
-      [1, 3, 1],
-      [3, 5, 1, 2, 2, 3, 2, 6, 10, 1, 1, 1],
-      [3, 2, 2, 4, 2, 1],
+      [1, 4, 1, 1, 1, 2, 1, 2, 1],
+      [1, 4, 1, 1, 1, 2, 1, 2, 1],
+      [4, 1, 6, 6],
+      [1, 4, 2, 2, 2, 3, 2, 1, 2],
+      [1, 1, 1],
+      [1, 4, 1, 1, 2, 3, 2, 2, 8, 1, 1, 1],
+      [2, 2, 2, 3, 2, 1],
     ],
   ],
 ] as const)("in %s", (mode, byDriver) => {

@@ -5,8 +5,9 @@
  * following messages at once, and is undone when the message is not executed.
  */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { Closing } from "../statements/client_names.ts";
 import { BatchRequests } from "./batch_requests.ts";
-import { mayFollow, needsPreparation, opens, type StatementText } from "./batch_rules.ts";
+import { kindOf, mayFollow, needsPreparation, opens, type StatementText } from "./batch_rules.ts";
 import { RepeatedBinds } from "./repeated_binds.ts";
 import type { Replica } from "./replica.ts";
 import type { Script } from "./scripts.ts";
@@ -29,6 +30,9 @@ export class Batch {
   #beginCount = 0;
   /** Runs that BEGIN by itself, if the client has sent it as a Query. */
   #query: Script | undefined;
+  /** The scripts of earlier segments whose answers nobody has waited for (`sendAhead`), and their node. */
+  #ahead: Script[] = [];
+  #aheadOn: Replica | undefined;
   /** The nodes for the gathered messages. A BEGIN in front of them goes to all nodes. */
   replicas: readonly Replica[] = [];
   /** The facts about the statement that was run last. */
@@ -41,7 +45,12 @@ export class Batch {
   }
 
   get isEmpty(): boolean {
-    return this.#pending.length === 0;
+    return this.#pending.length === 0 && this.#ahead.length === 0;
+  }
+
+  /** Whether earlier segments were sent ahead. */
+  get isBehindOthers(): boolean {
+    return this.#ahead.length > 0;
   }
 
   /** The Parse message of this statement if it has been gathered. */
@@ -58,6 +67,7 @@ export class Batch {
    * them. Returns true when they have failed, and the next message is discarded.
    */
   *isCutOff(next?: StatementText): Script<boolean> {
+    if (this.#ahead.length > 0 && !(next && this.#isIndependent(next))) yield* this.hearAhead();
     const executed = this.#executed.at(-1);
     if (executed !== undefined && !(next && this.#goesOn(executed, next))) yield* this.runPending();
     return this.#session.discarding;
@@ -78,10 +88,8 @@ export class Batch {
 
   /** `change` applies the message to the client's names. */
   *add(pending: Pending, replicas: readonly Replica[], change?: () => Pending["change"]): Script {
-    if (this.#pending.length > 0 && this.#isApart(pending, replicas)) {
-      yield* this.runPending();
-      if (this.#session.discarding) return;
-    }
+    if (this.#pending.length > 0 && this.#isApart(pending, replicas)) yield* this.runPending();
+    if (this.#session.discarding) return;
     this.replicas = replicas;
     this.#pending.push(pending);
     this.#bytes += pending.bytes.length;
@@ -111,8 +119,51 @@ export class Batch {
     this.#query = alone;
   }
 
+  /** Whether this is a read that does not need a Parse of the unanswered segments. */
+  #isIndependent(next: StatementText): boolean {
+    if (kindOf(next) !== "read") return false;
+    if (!(next instanceof ReplicatedStatement)) return true;
+    return next.state === "confirmed" || this.parseOf(next) !== undefined;
+  }
+
+  /**
+   * Whether the gathered messages are a transaction that only reads, and that the node of the unanswered
+   * segments can answer by itself.
+   */
+  get mayGoAhead(): boolean {
+    const { group } = this.#session;
+    const { replicas } = this;
+    if (this.#executed.length === 0 || replicas.length > 1 || this.#copies.hasLeftovers)
+      return false;
+    if (group.internal || group.inTransaction || group.isSnapshotMode) return false;
+    if (this.#ahead.length > 0 && replicas[0] !== this.#aheadOn) return false;
+    return this.#pending.every((each) => {
+      const statement = each.statement ?? each.portal?.statement;
+      if (each.change instanceof Closing) return false;
+      return statement?.isOnAll(replicas) && kindOf(statement) === "read" && !each.question;
+    });
+  }
+
+  /** Continues the script that runs the gathered messages until it has sent them. `hearAhead` does the rest. */
+  sendAhead(script: Script): void {
+    const ahead = this.#ahead;
+    this.#ahead = [];
+    this.#aheadOn = this.replicas[0];
+    script.next();
+    ahead.push(script);
+    this.#ahead = ahead;
+  }
+
+  /** Waits for the answers to the segments that were sent ahead. */
+  *hearAhead(): Script {
+    if (this.#ahead.length === 0) return;
+    yield "answers";
+    for (const script of this.#ahead.splice(0)) yield* script;
+  }
+
   /** Runs the gathered messages when more messages follow in their segment. */
   *runPending(): Script {
+    if (this.#ahead.length > 0) yield* this.hearAhead();
     if (this.#pending.length > 0) yield* this.run(false);
   }
 
@@ -135,10 +186,12 @@ export class Batch {
     const unit = requests.request(count);
     this.lastFacts = unit.facts;
     const { failed, completed, untold, readyTold } = yield* session.runs.run(unit, replicas);
-    this.#settle(pending, failed ? completed : pending.length, requests);
+    this.#settle(pending, failed ? completed : pending.length, requests, replicas);
     // The last statement has failed also when only another node, or the commit, has refused it.
     const executions = pending.filter(({ executes }) => executes).length;
-    const done = pending.slice(0, failed ? completed : undefined).flatMap((each) => each.executes ?? []);
+    const done = pending
+      .slice(0, failed ? completed : undefined)
+      .flatMap((each) => each.executes ?? []);
     for (const { facts } of new Set(done.slice(0, failed ? executions - 1 : undefined))) {
       session.noteDone(facts, false, replicas);
     }
@@ -156,17 +209,22 @@ export class Batch {
   }
 
   /** `completed` messages were executed, the next one has failed, and the following ones were discarded. */
-  #settle(pending: readonly Pending[], completed: number, requests: BatchRequests): void {
+  #settle(
+    pending: readonly Pending[],
+    completed: number,
+    requests: BatchRequests,
+    replicas: readonly Replica[],
+  ): void {
     const { names } = this.#session;
     for (const [i, { change }] of pending.entries()) {
       if (change === undefined) continue;
       if (i < completed) {
-        names.settled(change, this.replicas, "good");
+        names.settled(change, replicas, "good");
         this.#copies.doneBy(change, requests.doneBy(i));
         continue;
       }
       if (change instanceof ReplicatedStatement) change.on.length = 0;
-      names.settled(change, this.replicas, i === completed ? "failed" : "skipped");
+      names.settled(change, replicas, i === completed ? "failed" : "skipped");
     }
   }
 }

@@ -30,7 +30,7 @@ export function mayFollow(
   return kind === "write" && insertsValues(executed);
 }
 
-function kindOf({ facts, sql }: StatementText): "read" | "write" | "set" | "other" {
+export function kindOf({ facts, sql }: StatementText): "read" | "write" | "set" | "other" {
   const { statement, multiStatement, reason, isPlain, plainKind } = facts;
   if (statement.kind === "set")
     return multiStatement || reason === "snapshot_setting" ? "other" : "set";

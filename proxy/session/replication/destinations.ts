@@ -37,7 +37,9 @@ export class Destinations {
   *decide(facts: StatementFacts, sql: string, protocol: Protocol): Script<Destination> {
     const group = this.#group;
     if (group.isSnapshotMode && group.inTransaction) {
-      yield* group.takeSnapshot({ facts, protocol }, group.members);
+      yield* group.takeSnapshot({ facts, protocol });
+      // The answer tells whether the transaction is read-only, which matters for functions that may write.
+      if (!facts.isPlain || facts.calledFunctions.length > 0) yield* group.turn.taken();
     }
     const { router } = this.#host;
     const route = yield* this.known(() => {

@@ -7,9 +7,20 @@ import type { Asked, Script } from "./scripts.ts";
 
 export class GroupEnds {
   readonly #group: ReplicaGroup;
+  /** The COMMIT of `endBehindRead`. */
+  #sent: Asked | undefined;
 
   constructor(group: ReplicaGroup) {
     this.#group = group;
+  }
+
+  /**
+   * Sends the COMMIT of pgpool's own transaction behind the reads that are all of it. No other node takes part,
+   * and no snapshot can miss anything, so it needs no turn. After an error it rolls back. `finish` must follow.
+   */
+  endBehindRead(replica: Replica, protocol: Protocol): void {
+    const exchange = replica.ask(new Exchange("nothing"), ownMessages[protocol].commit);
+    this.#sent = { replica, exchange };
   }
 
   /**
@@ -18,6 +29,12 @@ export class GroupEnds {
   *finish(protocol: Protocol): Script<Uint8Array | undefined> {
     const group = this.#group;
     if (!group.internal) return undefined;
+    const sent = this.#sent;
+    this.#sent = undefined;
+    if (sent?.exchange.isAnswered === true && sent.replica.status === IDLE) {
+      group.forgetOurs();
+      return sent.exchange.error;
+    }
     const open = group.opened;
     const messages = ownMessages[protocol];
     const commits =

@@ -45,7 +45,8 @@ export function* beginWith(options: OpeningOptions): Script<Begun> {
     const next = others[0]?.exchange ?? (yield* group.nobodyLeft(replica.why));
     const frames = next.outcome === undefined ? next.kept : [...next.kept, next.outcome];
     for (const frame of frames.slice(exchange.heard)) host.toClient(frame);
-    if (exchange.heard <= frames.length || exchange.completed < count) [first, told] = [undefined, next];
+    if (exchange.heard <= frames.length || exchange.completed < count)
+      [first, told] = [undefined, next];
   }
   if (told.completed < count) {
     if (told.audience !== "answer" && told.failure !== undefined) host.toClient(told.failure);

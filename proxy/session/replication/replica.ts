@@ -57,6 +57,8 @@ export class Exchange {
    * complete.
    */
   state: "sent" | "copying" | "lost" = "sent";
+  /** Whether its ReadyForQuery has come. */
+  isAnswered = false;
   /** Returns another error for the client in place of the server's, if needed. */
   instead: ((error: Uint8Array) => Uint8Array | undefined) | undefined;
   /** For each message, whether it is pgpool's own Parse, Bind or Close, whose success the client does not see. */
@@ -400,6 +402,7 @@ export class Replica extends NodeLink {
     const chunk = this.#chunk;
     this.status = chunk[from + HEADER_SIZE] as number;
     exchange.state = "sent";
+    exchange.isAnswered = true;
     this.#asked.shift();
     if (exchange.audience !== "all") return false;
     exchange.heard++;

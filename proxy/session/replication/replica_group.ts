@@ -188,27 +188,27 @@ export class ReplicaGroup {
 
   // ---------------------------------------------------------------- snapshot isolation
 
-  /** Takes the snapshot before the first statement of a transaction that reads data. */
+  /**
+   * Asks for the snapshot before the first statement of a transaction that reads data. It does not wait for the
+   * answers, so the statement can be sent in the same write. `nodes`: the transaction uses no others.
+   */
   *takeSnapshot(
     { facts, protocol }: Pick<NodeRequest, "facts" | "protocol">,
-    targets: readonly Replica[],
+    nodes?: readonly Replica[],
   ): Script {
     const givesOne = facts.reason === "snapshot_setting"; // before any other statement takes one
     if (this.hasSnapshot || givesOne || !looksAtData(facts)) return;
-    // A single statement in pgpool's own transaction needs a snapshot only on the nodes where it runs.
-    const nodes = this.internal ? targets : this.members;
     if (!this.internal && this.status !== IN_TRANSACTION) return;
     yield* this.turn.take("snapshot");
     const rows: Uint8Array[] = [];
-    for (const replica of nodes) {
+    const collect = (row: Uint8Array) => rows.push(row);
+    const asked = (nodes ?? this.members).map((replica) => {
       this.open(replica, protocol);
-      const collect = (row: Uint8Array) => rows.push(row);
-      replica.ask(new Exchange("nothing", { collect }), snapshotMessages);
-    }
-    yield "answers";
-    this.turn.leave();
+      const exchange = replica.ask(new Exchange("nothing", { collect }), snapshotMessages);
+      return { replica, exchange };
+    });
     this.hasSnapshot = true;
-    this.turn.noteSnapshot(rows.at(-1));
+    this.turn.endsWith(asked, rows);
   }
 
   // ---------------------------------------------------------------- questions of our own

@@ -104,7 +104,8 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   }
 
   get busy(): boolean {
-    return this.#script !== undefined || this.#plain.isRunning || this.group.internal;
+    const { internal, turn } = this.group;
+    return this.#script !== undefined || this.#plain.isRunning || internal || turn.isTaking;
   }
 
   get observer(): Observer | undefined {
@@ -165,8 +166,8 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     return this.#script !== undefined || this.#start(this.#segments.runPending());
   }
 
-  sync(): boolean {
-    return this.#script !== undefined || this.#start(this.#segments.sync());
+  sync(bytes: Uint8Array, _: number, end: number): boolean {
+    return this.#script !== undefined || this.#start(this.#segments.sync(hasSegmentAt(bytes, end)));
   }
 
   copyData(bytes: Uint8Array, at: number, end: number): void {
@@ -186,6 +187,8 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
 
   terminate(): boolean {
     if (this.#script !== undefined) return this.client.leftInCopy();
+    // The connections serve the next client, so nothing may be due on them.
+    if (this.group.turn.isTaking) return !this.#start(this.group.turn.taken());
     this.client.finish({ kind: "terminate" });
     return true;
   }
@@ -255,6 +258,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   /** Continues the current script, and then reads the client's next messages. */
   #proceed(): void {
     if (this.#running || this.client.ended) return;
+    this.group.turn.heard();
     this.#run();
     if (this.expects !== "nothing") this.client.answered();
     this.flush();

@@ -284,7 +284,21 @@ export class Segments {
     } else yield* this.#batch.add(pending, group.members);
   }
 
-  *sync(): Script {
+  /** `isFollowed`: the next segment has been received up to its Sync. */
+  *sync(isFollowed: boolean): Script {
+    const { group, names } = this.#session;
+    const batch = this.#batch;
+    if ((isFollowed || batch.isBehindOthers) && batch.mayGoAhead) {
+      batch.sendAhead(this.#endSegment());
+      if (!isFollowed) yield* batch.hearAhead();
+    } else {
+      if (batch.isBehindOthers) yield* batch.hearAhead();
+      yield* this.#endSegment();
+    }
+    if (!group.inTransaction) names.transactionEnded();
+  }
+
+  *#endSegment(): Script {
     const session = this.#session;
     const { group, router } = session;
     const told = this.isPending && (yield* this.#batch.run(true));
@@ -299,7 +313,6 @@ export class Segments {
       session.ready();
     }
     router.noteReady(statusLetter(group.status));
-    if (!group.inTransaction) session.names.transactionEnded();
   }
 
   #main(): readonly Replica[] {

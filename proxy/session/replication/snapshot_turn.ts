@@ -4,18 +4,24 @@
  */
 import type { GateUse, Turn } from "../../snapshots.ts";
 import { valuesOf } from "../messages.ts";
-import type { ReplicaGroupHost, Script } from "./scripts.ts";
+import type { Replica } from "./replica.ts";
+import type { Asked, ReplicaGroupHost, Script } from "./scripts.ts";
+
+const isDue = ({ exchange }: Asked): boolean => !exchange.isAnswered && !exchange.lost;
 
 export class SnapshotTurn {
   readonly #host: ReplicaGroupHost;
   #turn: Turn | undefined;
   #toldIsolation = false;
+  /** The nodes that were asked for their snapshots in this turn, and the rows of their answers. */
+  #taking: { readonly asked: readonly Asked[]; readonly rows: readonly Uint8Array[] } | undefined;
 
   constructor(host: ReplicaGroupHost) {
     this.#host = host;
   }
 
   *take(use: GateUse): Script {
+    yield* this.taken();
     const turn = this.#host.replication.enter(use);
     this.#turn = turn;
     turn.onTurn = () => this.#host.wake();
@@ -32,11 +38,40 @@ export class SnapshotTurn {
     this.#turn = undefined;
   }
 
+  /** The turn ends as soon as these nodes have answered, also when they run a statement behind that. */
+  endsWith(asked: readonly Asked[], rows: readonly Uint8Array[]): void {
+    this.#taking = { asked, rows };
+    this.heard();
+  }
+
+  get isTaking(): boolean {
+    return this.#taking !== undefined;
+  }
+
+  /** Waits until the nodes have their snapshots. */
+  *taken(): Script {
+    if (this.isTaking) yield "answers";
+  }
+
+  /** Whether other sessions may be waiting for this node's answer. */
+  needs(link: Replica): boolean {
+    return this.#taking?.asked.some((each) => each.replica === link && isDue(each)) === true;
+  }
+
+  /** A node has answered, or is lost. */
+  heard(): void {
+    const taking = this.#taking;
+    if (taking === undefined || taking.asked.some(isDue)) return;
+    this.#taking = undefined;
+    this.leave();
+    this.#noteSnapshot(taking.rows.at(-1));
+  }
+
   /**
    * Reads the server's answer with the snapshot: whether the transaction is read-only, and its isolation
    * level.
    */
-  noteSnapshot(row: Uint8Array | undefined): void {
+  #noteSnapshot(row: Uint8Array | undefined): void {
     const [readOnly, isolation] = valuesOf(row) ?? [];
     this.#host.router.session.readOnlyTransaction = readOnly === "on";
     if (this.#toldIsolation || isolation !== "read committed") return;

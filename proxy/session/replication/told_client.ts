@@ -40,7 +40,9 @@ export class ToldClient implements ReplicaEvents {
   toClient(bytes: Uint8Array): void {
     if (this.isGone || this.#host.ports.client.send(bytes)) return;
     this.#isFull = true;
-    for (const link of this.#group.links) link?.sink.pause();
+    const { links, turn } = this.#group;
+    // A client that reads slowly must not keep others from committing.
+    for (const link of links) if (link !== undefined && !turn.needs(link)) link.sink.pause();
   }
 
   drained(): void {

@@ -91,11 +91,22 @@ export class UnitRuns {
         return notBegun;
       }
     }
-    if (this.#wraps(unit, targets)) this.#group.ours = "open";
-    if (this.#group.isSnapshotMode && unit.executes) yield* this.#group.takeSnapshot(unit, targets);
+    const wraps = this.#wraps(unit, targets);
+    if (wraps) this.#group.ours = "open";
+    // A transaction of these messages alone needs a snapshot only on the nodes where they run.
+    const isWhole = wraps && unit.last;
+    if (this.#group.isSnapshotMode && unit.lasting) {
+      yield* this.#group.takeSnapshot(unit, isWhole ? targets : undefined);
+    }
     const only = targets[0];
     if (only === undefined) return yield* this.#group.nobodyLeft();
-    if (targets.length === 1) return yield* this.#alone(unit, only);
+    if (targets.length === 1) {
+      if (!isWhole || !unit.facts.isPlainRead || unit.prelude)
+        return yield* this.#alone(unit, only);
+      const sent = this.#ask(unit, only, "answer");
+      this.#ends.endBehindRead(only, unit.protocol);
+      return yield* this.#alone(unit, only, sent);
+    }
     const ends = unit.executes ? endOfLocks(unit.facts) : undefined;
     if (ends !== undefined) return yield* this.#endByClient(unit, targets, ends);
     this.#group.progress = unit.executes ? "bound" : "free";
@@ -196,7 +207,7 @@ export class UnitRuns {
 
   readonly #brought: { readonly exchange: Exchange; readonly undo: (() => void)[] }[] = [];
 
-  /** Runs the messages on one node, and passes on its answer as it comes. `sent`: it has run them. */
+  /** Runs the messages on one node, and passes on its answer as it comes. `sent`: it has them already. */
   *#alone(unit: NodeRequest, replica: Replica, sent?: Exchange): Script<Outcome> {
     if (unit.prelude !== undefined) {
       const prelude = yield* this.#prelude(unit.prelude, unit, [replica]);
@@ -290,7 +301,13 @@ export class UnitRuns {
           );
         this.#host.toClient(exchange.failure);
         const earlier = isUnbrought ? undefined : unit.earlier?.(exchange.completed);
-        if (earlier !== undefined) yield* this.#catchUp(earlier, targets, first.replica);
+        if (earlier !== undefined) {
+          // The statements before the aborted one may have used numbers of sequences too.
+          const others = this.#group.alive(targets).filter((each) => each !== first.replica);
+          this.#group.progress = "others_run";
+          for (const replica of others) this.#ask(earlier, replica, "nothing");
+          yield* this.abandoned.waitFor(others);
+        }
         if (!isUnbrought && isInBlock) yield* this.#level(unit, targets);
         yield* this.#group.failTogether();
         return failure(exchange);
@@ -310,17 +327,6 @@ export class UnitRuns {
     const heard = asked.filter(({ replica }) => !this.abandoned.wasCancelledOn(replica));
     if (heard.length < asked.length) this.#warnOfNumbers(unit, "it was cancelled on some nodes");
     return yield* this.#agree(unit, heard, isInBlock);
-  }
-
-  /** The other nodes run statements that the main node has run before one that was aborted, for their effects. */
-  *#catchUp(unit: NodeRequest, targets: readonly Replica[], main: Replica): Script {
-    const others = this.#group.alive(targets).filter((each) => each !== main);
-    this.#group.progress = "others_run";
-    for (const replica of others) this.#ask(unit, replica, "nothing");
-    this.abandoned.isDoneBy(others);
-    yield "answers";
-    this.abandoned.isDoneBy();
-    this.abandoned.forgetCancelled();
   }
 
   /** Undefined when the main node was lost. Then everything is repeated with the next one. */
