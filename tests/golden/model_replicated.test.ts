@@ -17,6 +17,7 @@ import {
   describeOf,
   execute,
   flush,
+  mostlyBatched,
   parse,
   query,
   runs,
@@ -120,6 +121,13 @@ const cases: readonly (readonly [title: string, script: Script])[] = [
     ],
   ],
   [
+    "a Bind behind an error is discarded, though its columns were to be compared first",
+    [
+      ...[query("BEGIN ISOLATION LEVEL SERIALIZABLE"), parse("s1", "SELECT 1"), sync],
+      ...[query("COMMIT"), parse("", "SELECT 1/0"), bind("", ""), execute(""), ...runs("s1")],
+    ],
+  ],
+  [
     "a portal of BEGIN ends with a COMMIT behind its Bind",
     [
       ...[parse("s1", "BEGIN"), bind("p1", "s1"), parse("", "COMMIT"), bind("", ""), execute("")],
@@ -140,13 +148,16 @@ describe("several servers that pgpool keeps the same answer as one", () => {
       test(`${title}: ${cluster.nodes} nodes in ${cluster.mode}`, () =>
         check(cluster, [...script, copyDone, sync], [], [0.5]));
     }
-    test(
-      `with ${cluster.nodes} nodes in ${cluster.mode}`,
-      () => {
+    test.each([
+      ["anything", block],
+      ["statements that are sent together", mostlyBatched],
+    ])(
+      `%s with ${cluster.nodes} nodes in ${cluster.mode}`,
+      (_, said) => {
         fc.assert(
           fc.property(
             // Ends that leave nobody waiting for data.
-            fc.array(block, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
+            fc.array(said, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
             fc.array(fc.nat(500), { maxLength: 60 }),
             fc.array(chance, { minLength: 1, maxLength: 4 }),
             (script, moves, draws) => check(cluster, script, moves, draws),
@@ -364,12 +375,15 @@ test("a session without a client ends when it has lost its nodes", () => {
   expect(ended?.kind).toBe("broken");
 });
 
-test(
-  "a client that leaves in the middle of anything leaves the nodes the same",
-  () => {
+test.each([
+  ["anything", single],
+  ["statements that are sent together", mostlyBatched],
+])(
+  "a client that leaves in the middle of %s leaves the nodes the same",
+  (_, said) => {
     fc.assert(
       fc.property(
-        fc.array(single, { minLength: 1, maxLength: 4 }).map((blocks) => blocks.flat()),
+        fc.array(said, { minLength: 1, maxLength: 4 }).map((blocks) => blocks.flat()),
         fc.array(fc.nat(20), { maxLength: 30 }),
         fc.array(chance, { minLength: 1, maxLength: 4 }),
         leave,

@@ -3,8 +3,9 @@
  * told it. If it is told of a loss, in the place of an answer, then that is an error like others, and
  * all that follows from it follows as it would from theirs.
  */
-import { test } from "bun:test";
+import { describe, test } from "bun:test";
 import fc from "fast-check";
+import type { ClusteringMode } from "../../core/cluster/state.ts";
 import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { FrameDecoder, frameOf } from "../../core/wire/frame.ts";
 import { decodeFrontend } from "../../core/wire/frontend.ts";
@@ -17,6 +18,7 @@ import {
   copyDone,
   execute,
   functionCall,
+  mostlyBatched,
   parse,
   query,
   runs,
@@ -31,6 +33,8 @@ const nodes = 3;
 type Move =
   | { readonly kind: "client"; readonly bytes: number }
   | { readonly kind: "node"; readonly id: number; readonly messages: number }
+  /** It works off all its messages, and nothing of the answers arrives yet. */
+  | { readonly kind: "work"; readonly id: number }
   /** Its connection ends, and of what it has said this many bytes still arrive. */
   | { readonly kind: "lose"; readonly id: number; readonly bytes: number }
   /** A node that is gone leaves the cluster. */
@@ -67,12 +71,17 @@ function detach(stage: Stage, node: StageNode): void {
   stage.session.nodeLost(node.link, "detached");
 }
 
-function check(script: Script, moves: readonly Move[], draws: readonly number[]): void {
+function check(
+  script: Script,
+  moves: readonly Move[],
+  draws: readonly number[],
+  mode: ClusteringMode = "native_replication",
+): void {
   const happened: string[] = [];
   let drawn = 0;
   const stage = new Stage({
     nodes,
-    mode: "native_replication",
+    mode,
     random: () => draws[drawn++ % draws.length] ?? 0.5,
     onNode: (node, bytes) => {
       for (const frame of new FrameDecoder({ bodySizeMax: 0x3fff_ffff }).push(bytes.slice()))
@@ -98,6 +107,7 @@ function check(script: Script, moves: readonly Move[], draws: readonly number[])
     if (move.kind === "detach" ? !node.gone : node.gone) continue;
     if (move.kind !== "node") happened.push(`${move.kind} ${move.id}`);
     if (move.kind === "node") stage.hear(node, move.messages);
+    else if (move.kind === "work") node.work();
     else if (move.kind === "lose") lose(stage, node, move.bytes);
     else detach(stage, node);
   }
@@ -225,15 +235,51 @@ const cases: readonly (readonly [title: string, script: Script, moves: readonly 
 ];
 for (const [title, script, moves] of cases) test(title, () => check(script, moves, [0]));
 
-test(
-  "whichever nodes are lost, the client is told what one server would have told it",
-  () => {
+const statement = (sql: string, name = "") => [parse(name, sql), bind("", name), execute("")];
+const insert = "INSERT INTO t VALUES (1)";
+const read = "SELECT n FROM t";
+
+describe.each([
+  ["Query", [query("BEGIN")]],
+  ["Execute", statement("BEGIN", "s1")],
+  ["nothing", []],
+])("a node is lost at each byte of its answer, with %s for BEGIN", (_, begin) => {
+  test.each([
+    ["reads", [...statement(read), ...statement(read, "s2")]],
+    ["reads with a Sync each", [...statement(read), sync, ...statement(read, "s2")]],
+    ["writes", [...statement(insert), ...statement(insert, "s2")]],
+    ["a setting", statement("SET statement_timeout = '7'")],
+  ])("%s", (_, work) => {
+    // The catalogs are asked in the first transaction.
+    const first = [query("BEGIN"), query(read), query(insert), query("COMMIT")];
+    const script = [...first, ...begin, ...work, sync, query(insert), query("COMMIT")];
+    const everyNode = [0, 1, 2].map((id): Move => ({ kind: "node", id, messages: 99 }));
+    const before: readonly Move[] = [
+      { kind: "client", bytes: concat(first).length },
+      ...Array.from({ length: 12 }, () => everyNode).flat(),
+      all,
+    ];
+    for (const id of [0, 1, 2]) {
+      for (let bytes = 0; bytes < 110; bytes++) {
+        check(script, [...before, { kind: "work", id }, { kind: "lose", id, bytes }], [0]);
+      }
+    }
+  });
+});
+
+test.each([
+  ["anything", "native_replication", single],
+  ["statements that are sent together", "native_replication", mostlyBatched],
+  ["statements that are sent together", "snapshot_isolation", mostlyBatched],
+] as const)(
+  "whichever nodes are lost, the client is told what one server would have told it: %s in %s",
+  (_, mode, said) => {
     fc.assert(
       fc.property(
-        fc.array(single, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
+        fc.array(said, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
         fc.array(anyMove, { minLength: 1, maxLength: 80 }),
         fc.array(chance, { minLength: 1, maxLength: 4 }),
-        check,
+        (script, moves, draws) => check(script, moves, draws, mode),
       ),
       { seed, numRuns, includeErrorInReport: true },
     );

@@ -327,3 +327,45 @@ export const steady = fc.oneof(...answered, steadyCopy);
 /** Each message has one statement at most. */
 export const single = fc.oneof(...plain, steadyCopy);
 export const block = fc.oneof(...whatever, { weight: 1, arbitrary: interrupted });
+
+const plainRead = pick(reads.slice(0, 2), reads.slice(0, 2), [
+  "SELECT 1/0",
+  "SELECT n FROM missing",
+]);
+const plainWrite = fc.oneof(
+  { weight: 5, arbitrary: pick(["INSERT INTO t VALUES (1)", "INSERT INTO t VALUES (2)"]) },
+  { weight: 2, arbitrary: pick(failures.slice(3)) },
+);
+/** One statement without a Sync, which is parsed now or was before. */
+const unsynced = (sql: fc.Arbitrary<string>) =>
+  fc
+    .tuple(sql, fc.constantFrom("", "", "", "s1", "s2"), fc.nat(4), fc.boolean())
+    .map(
+      ([text, name, parsed, described]): Script => [
+        ...(parsed > 0 ? [parse(name, text)] : []),
+        bind("", name),
+        ...(described ? [describeOf("P", "")] : []),
+        execute(""),
+      ],
+    );
+const runOf = (statement: fc.Arbitrary<Script>) =>
+  fc.array(statement, { minLength: 1, maxLength: 4 }).map((parts) => parts.flat());
+const statementRun = fc.oneof(
+  runOf(unsynced(plainRead)),
+  runOf(unsynced(plainWrite)),
+  runOf(unsynced(fc.oneof(plainRead, plainWrite, pick(settings)))),
+  runOf(unsynced(plainRead).map((each) => [...each, sync])),
+);
+/** Statements that are sent to a node together where pgpool replicates, with a BEGIN in front or without. */
+const batched = fc
+  .tuple(
+    fc.oneof(
+      fc.constant([]),
+      fc.constant([query("BEGIN")]),
+      unsynced(pick(boundaries.slice(0, 2))),
+    ),
+    statementRun,
+    fc.constantFrom([], [query("COMMIT")], [query("COMMIT")], [query("ROLLBACK")]),
+  )
+  .map(([begin, work, end]): Script => [...begin, ...work, sync, ...end]);
+export const mostlyBatched = fc.oneof({ weight: 5, arbitrary: batched }, single);

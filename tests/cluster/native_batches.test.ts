@@ -1,0 +1,163 @@
+/** Statements that go to a node together where pgpool replicates, with real servers. */
+// No second run: rows may be lost, or differ between servers.
+
+import { expect } from "bun:test";
+import type { Team } from "./failover_stage.ts";
+import {
+  bind,
+  cString,
+  eventually,
+  execute,
+  frame,
+  gatherResult,
+  parse,
+  RawClient,
+  superuser,
+  sync,
+  testNeeding,
+} from "./harness.ts";
+import { describePortal } from "./messages.ts";
+import { valuesOn, withReplicas } from "./replicated_stage.ts";
+
+const batchTest = await testNeeding("dist/pgpool", "postgres");
+const login = { user: superuser, database: "test" };
+const modes = [
+  ["native_replication", {}],
+  ["snapshot_isolation", { default_transaction_isolation: "repeatable read" }],
+] as const;
+
+/** `S` is a Sync, `Q ` begins a Query, and any other text is a statement of the extended protocol. */
+function messagesOf(step: string): Buffer {
+  if (step === "S") return sync;
+  if (step.startsWith("Q ")) return frame("Q", cString(step.slice(2)));
+  return Buffer.concat([parse("", step), bind(""), describePortal(), execute()]);
+}
+
+/** Sends all steps at once. Returns the types of the answers, and what they say, for each ReadyForQuery. */
+async function say(client: RawClient, steps: readonly string[]) {
+  client.send(Buffer.concat(steps.map(messagesOf)));
+  const answers = [];
+  for (const _ of steps.filter((step) => step === "S" || step.startsWith("Q "))) {
+    const frames = await client.until("Z");
+    const { rows, tags, errors, status } = gatherResult(frames);
+    const types = frames.map(({ type }) => type).join("");
+    answers.push({ types, rows, tags, status, codes: errors.map(({ C }) => C) });
+  }
+  return answers;
+}
+
+const tables = `
+  CREATE TABLE plain (n int PRIMARY KEY);
+  CREATE TABLE numbered (id serial, n int UNIQUE);
+  CREATE TABLE timed (n int, at timestamptz DEFAULT now());
+  CREATE TABLE audit (id serial, n int);
+  CREATE FUNCTION audited() RETURNS trigger LANGUAGE plpgsql AS
+    'BEGIN INSERT INTO audit (n) VALUES (NEW.n); RETURN NULL; END';
+  CREATE TRIGGER audited AFTER INSERT ON plain FOR EACH ROW EXECUTE FUNCTION audited();
+`;
+const rowsOf = (table: string) =>
+  `SELECT string_agg(t::text, ' ' ORDER BY t::text) FROM ${table} t`;
+const count = "SELECT count(*) FROM plain";
+
+async function expectSameRows({ nodes }: Team): Promise<void> {
+  for (const table of ["plain", "numbered", "timed", "audit"]) {
+    const [first, second] = await valuesOn(nodes, rowsOf(table));
+    expect([table, second]).toEqual([table, first ?? null]);
+  }
+}
+
+/** Each kind of work, whole and with an error in each position. */
+function* pipelines(): Generator<readonly string[]> {
+  let n = 0;
+  const into = (table: string) => () => `INSERT INTO ${table} (n) VALUES (${++n})`;
+  const [plain, numbered, timed] = [into("plain"), into("numbered"), into("timed")];
+  const reads = () => count;
+  const works = [
+    [[reads, reads], "SELECT 1 / (count(*) - count(*)) FROM plain"],
+    [[reads, () => "S", reads, () => "S", reads], "SELECT n FROM missing"],
+    [
+      [plain, plain, () => `UPDATE plain SET n = -n WHERE n = ${n}`],
+      "INSERT INTO plain VALUES (0)",
+    ],
+    [[numbered, numbered, plain, numbered], "INSERT INTO numbered (n) VALUES (0)"],
+    [[plain, timed, plain, timed, reads], "INSERT INTO plain VALUES ('x')"],
+    [[() => "SET LOCAL work_mem = '5MB'", () => "SHOW work_mem"], "SET work_mem = 'x'"],
+  ] as const;
+  for (const begin of [[], ["BEGIN"], ["Q BEGIN"], ["BEGIN READ ONLY"]]) {
+    for (const [work, failing] of works) {
+      for (let at = -1; at <= work.length; at++) {
+        const steps: string[] = work.map((make) => make());
+        if (begin.length === 0 && steps[0]?.startsWith("SET")) steps[0] = "SET work_mem = '6MB'";
+        if (at >= 0) steps.splice(at, 0, failing);
+        yield [...begin, ...steps, "S", ...(begin.length > 0 ? ["Q COMMIT"] : [])];
+      }
+    }
+  }
+}
+
+for (const [mode, settings] of modes) {
+  const config = { backend_clustering_mode: mode, backend_weight0: 0 };
+
+  batchTest(
+    `a pipeline is answered as by one server, wherever it fails: ${mode}`,
+    async () => {
+      const body = async (team: Team) => {
+        const [main] = team.nodes;
+        if (main === undefined) throw new Error("no main node");
+        await main.sql("CREATE DATABASE alone");
+        const { host, port } = main;
+        const direct = await RawClient.login({ host, port }, { ...login, database: "alone" });
+        const client = await RawClient.login(team.pgpool.tcp, login);
+        for (const each of [direct, client]) {
+          await each.rows(tables);
+          for (const table of ["plain", "numbered"])
+            await each.rows(`INSERT INTO ${table} (n) VALUES (0)`);
+        }
+        for (const steps of pipelines()) {
+          expect([steps, await say(client, steps)]).toEqual([steps, await say(direct, steps)]);
+        }
+        await expectSameRows(team);
+        for (const sql of ["plain", "numbered", "audit"].map(rowsOf)) {
+          expect(await client.rows(sql)).toEqual(await direct.rows(sql));
+        }
+        for (const each of [direct, client]) await each.terminate();
+      };
+      await withReplicas(2, config, body, settings);
+    },
+    120_000,
+  );
+
+  batchTest(
+    `others commit while a statement waits, and its cancel leaves the nodes the same: ${mode}`,
+    async () => {
+      const body = async (team: Team) => {
+        const { nodes, pgpool } = team;
+        await pgpool.sql(tables);
+        await pgpool.sql("INSERT INTO timed (n) VALUES (0)");
+        const holder = await RawClient.login(pgpool.tcp, login);
+        const client = await RawClient.login(pgpool.tcp, login);
+        const waiting = "FROM pg_stat_activity WHERE wait_event_type = 'Lock'";
+        const [insert, update] = ["INSERT INTO plain VALUES (1)", "UPDATE timed SET n = 1"];
+        await say(client, ["BEGIN", insert, update, "S", "Q ROLLBACK"]);
+        await say(holder, ["BEGIN", update, "S"]);
+        for (const [i, begin] of [[], ["BEGIN"], ["Q BEGIN"]].entries()) {
+          const answers = say(client, [...begin, insert, update, "S", "Q ROLLBACK"]);
+          await eventually(
+            async () => await nodes[0]?.value(`SELECT count(*) ${waiting}`),
+            (found) => found === "1",
+          );
+          await pgpool.sql(`INSERT INTO numbered (n) VALUES (${i})`);
+          await nodes[0]?.sql(`SELECT pg_cancel_backend(pid) ${waiting}`);
+          expect((await answers).flatMap(({ codes }) => codes)).toEqual(["57014"]);
+        }
+        await holder.rows("COMMIT");
+        await client.rows(insert);
+        expect(await valuesOn(nodes, rowsOf("audit"))).toEqual(["(5,1)", "(5,1)"]);
+        await expectSameRows(team);
+        for (const each of [holder, client]) await each.terminate();
+      };
+      await withReplicas(2, config, body, settings);
+    },
+    120_000,
+  );
+}

@@ -1,0 +1,228 @@
+/**
+ * Where pgpool replicates, statements that are sent to a node together: which ones are, what an error of a single
+ * node does to them, and how long a snapshot keeps others from committing.
+ */
+import { describe, expect, test } from "bun:test";
+import type { ClusteringMode } from "../../core/cluster/state.ts";
+import { errorResponse } from "../../core/wire/backend.ts";
+import { FrameDecoder } from "../../core/wire/frame.ts";
+import { mayFollow } from "../../proxy/session/replication/batch_rules.ts";
+import type { ReplicatedRequests } from "../../proxy/session/replication/replicated_requests.ts";
+import { messageOf } from "./conversation.ts";
+import { concat, Stage, type StageNode } from "./stage.ts";
+
+const run = (sql: string, name = '""') => `P ${name} ${sql} | B "" ${name} | E ""`;
+const read = "SELECT n FROM t";
+const insert = (value: number) => `INSERT INTO t VALUES (${value})`;
+const cancelled = errorResponse({ severity: "ERROR", code: "57014", message: "canceling" });
+
+/** Two nodes, of which node 1 reads. The catalogs have been asked. */
+class Cluster {
+  readonly stage: Stage;
+  readonly main: StageNode;
+  readonly other: StageNode;
+  #told = 0;
+
+  constructor(mode: ClusteringMode = "native_replication") {
+    this.stage = new Stage({ nodes: 2, mode });
+    [this.main, this.other] = this.stage.nodes as [StageNode, StageNode];
+    this.answer(`Q BEGIN | Q ${read} | Q ${insert(0)} | Q ROLLBACK | Q ${insert(0)}`);
+  }
+
+  get requests(): ReplicatedRequests {
+    return this.stage.session.requests as ReplicatedRequests;
+  }
+
+  /** The rows that each node has got since. */
+  get rows(): readonly number[] {
+    return this.stage.stores.map(({ rows }) => rows - 1);
+  }
+
+  get statuses(): string {
+    return this.stage.nodes.map(({ server }) => server.sql.status).join("");
+  }
+
+  say(line: string): void {
+    this.stage.say(concat(line.split(" | ").map(messageOf)));
+  }
+
+  /** The types of the messages that the client gets, with the status of each ReadyForQuery in lower case. */
+  answer(line?: string): string {
+    if (line !== undefined) this.say(line);
+    this.stage.settle();
+    const { seen } = this.stage;
+    const frames = new FrameDecoder({ bodySizeMax: 1 << 20 }).push(seen.slice(this.#told));
+    this.#told = seen.length;
+    const letterOf = (raw: Uint8Array) =>
+      String.fromCharCode(raw[0] === 0x5a ? (raw[5] ?? 0) + 0x20 : (raw[0] ?? 0));
+    return [...frames].map(({ raw }) => letterOf(raw)).join("");
+  }
+}
+
+test.each([
+  [insert(1), "UPDATE t SET n = 1", true],
+  [insert(1), "DELETE FROM t", true],
+  [insert(1), read, false],
+  [insert(1), "SAVEPOINT a", false],
+  [insert(1), "COPY t FROM STDIN", false],
+  ["UPDATE t SET n = 1", insert(1), false],
+  ["INSERT INTO t SELECT n FROM u", insert(1), false],
+  ["INSERT INTO t VALUES ((SELECT max(n) FROM t))", insert(1), false],
+  ["INSERT INTO t VALUES (next_number())", insert(1), false],
+  [`${insert(1)} ON CONFLICT DO NOTHING`, insert(1), false],
+  [read, "SELECT 1", true],
+  [read, `${read} FOR UPDATE`, false],
+  ["SELECT set_config('a.b', 'c', false)", read, false],
+  ["BEGIN", "SET TRANSACTION SNAPSHOT '1'", false],
+  ["BEGIN", "COMMIT", false],
+])("behind %s, %s is sent at once: %p", (first, next, follows) => {
+  const { router, group } = new Cluster().requests;
+  const textOf = (sql: string) => ({ sql, facts: router.facts(sql) });
+  expect(mayFollow(textOf(first), textOf(next), group.members.slice(1), group)).toBe(follows);
+});
+
+describe("a cancel request ends one message on one node", () => {
+  const writes = `${run(insert(1))} | ${run(insert(2), "w")} | S`;
+
+  test.each([0, 1, 2])("message %d of a BEGIN where the write runs first: nothing runs", (at) => {
+    const cluster = new Cluster();
+    cluster.main.server.failAfter(at, cancelled);
+    const told = cluster.answer(`${run("BEGIN")} | ${writes}`);
+    expect(told).toBe(`${"12".slice(0, at)}Ei`);
+    expect(cluster.stage.stores.map(({ executed }) => executed.size)).toEqual([1, 1]);
+    expect(cluster.other.server.sql.status).toBe("I");
+  });
+
+  test.each([0, 1])("a BEGIN in a Query, at %d: the statement behind it fails too", (at) => {
+    for (const [id, work] of [writes, `${run(read)} | S`].entries()) {
+      const cluster = new Cluster();
+      cluster.stage.nodes[id]?.server.failAfter(at, cancelled);
+      expect(cluster.answer(`Q BEGIN | ${work}`)).toBe("EiEi");
+      expect([cluster.statuses, cluster.rows]).toEqual(["II", [0, 0]]);
+      expect(cluster.answer(writes)).toBe("12C12Ci");
+      expect(cluster.rows).toEqual([2, 2]);
+    }
+  });
+
+  test.each([0, 1])("message %d of a BEGIN on another node: it begins again", (at) => {
+    const cluster = new Cluster();
+    cluster.other.server.failAfter(at, cancelled);
+    expect(cluster.answer(`${run("BEGIN", "b")} | ${writes}`)).toBe("12C12C12Ct");
+    expect(cluster.answer("Q ROLLBACK")).toBe("Ci");
+    expect(cluster.rows).toEqual([0, 0]);
+    expect(cluster.answer(`B "" b | E "" | B "" w | E "" | S | Q COMMIT`)).toBe("2C2CtCi");
+    expect(cluster.rows).toEqual([1, 1]);
+  });
+
+  test("a node that refuses the BEGIN twice ends the session before it gets a write", () => {
+    const cluster = new Cluster();
+    // The error and ReadyForQuery of the first one, and two answers to Close, come before the second.
+    for (const at of [0, 4]) cluster.other.server.failAfter(at, cancelled);
+    cluster.answer(`Q BEGIN | ${writes}`);
+    expect([cluster.stage.ended?.kind, cluster.rows]).toEqual(["broken", [0, 0]]);
+  });
+
+  test.each([0, 1, 2, 3, 4, 5])("message %d of two writes: the transaction fails on all", (at) => {
+    for (const id of [0, 1]) {
+      const cluster = new Cluster();
+      // The other node has answered the BEGIN with a ReadyForQuery.
+      cluster.stage.nodes[id]?.server.failAfter(3 + id + at, cancelled);
+      const before = "12C12".slice(0, id === 0 ? at : undefined);
+      expect(cluster.answer(`Q BEGIN | ${writes}`)).toBe(`Ct${before}Ee`);
+      expect(cluster.statuses).toBe("EE");
+      expect(cluster.answer("Q COMMIT")).toBe("Ci");
+      expect(cluster.rows).toEqual([0, 0]);
+    }
+  });
+});
+
+test("the other nodes run the writes in front of a deadlock, and none behind it", () => {
+  const cluster = new Cluster();
+  const line = `${run(insert(1))} | ${run("UPDATE busy SET n = 1")} | ${run(insert(2))} | S`;
+  expect(cluster.answer(line)).toBe("12C12Ei");
+  for (const { executed } of cluster.stage.stores) {
+    expect([...executed.keys()]).toEqual([insert(0), insert(1)]);
+  }
+  expect(cluster.rows).toEqual([0, 0]);
+});
+
+test("nodes that fail at different writes have not changed different numbers of rows", () => {
+  const cluster = new Cluster();
+  cluster.answer("Q BEGIN");
+  const duplicate = errorResponse({ severity: "ERROR", code: "23505", message: "duplicate" });
+  cluster.other.server.failAfter(2, duplicate);
+  expect(cluster.answer(`${run(insert(1))} | ${run("DELETE FROM missing")} | S`)).toBe("12CEe");
+  expect(Buffer.from(cluster.stage.seen).toString()).toContain("42P01");
+  expect(cluster.stage.noted).toEqual([]);
+});
+
+test("a Bind behind a discarded Parse of the segment before runs the older statement on all nodes", () => {
+  const cluster = new Cluster();
+  cluster.answer(`P "" ${insert(1)} | S`);
+  const failing = `${run("SELECT 1/0", "r")} | ${run(read)} | S`;
+  expect(cluster.answer(`${failing} | B "" "" | E "" | S`)).toBe("12Ei2Ci");
+  expect(cluster.rows).toEqual([1, 1]);
+});
+
+describe("in snapshot isolation", () => {
+  /** The messages of pgpool's BEGIN and of its question for the snapshot. */
+  const OWN_MESSAGES = 16;
+
+  test.each([
+    ["read", read, [1]],
+    ["write", insert(1), [0, 1]],
+  ])("others may commit when the nodes have their snapshots, while the %s runs", (_, sql, ids) => {
+    const cluster = new Cluster("snapshot_isolation");
+    const { stage, requests } = cluster;
+    cluster.say(`${run(sql)} | S`);
+    const commit = requests.replication.enter("commit");
+    for (const id of ids) {
+      expect(commit.state).toBe("waiting");
+      stage.hear(stage.nodes[id] as StageNode, OWN_MESSAGES);
+    }
+    expect(commit.state).toBe("inside");
+    expect(stage.nodes[ids[0] ?? 0]?.server.pending).toBeGreaterThan(0);
+    requests.replication.leave(commit);
+    expect(cluster.answer()).toMatch(/^12D?Ci$/);
+  });
+
+  test("no statement is sent while another session commits", () => {
+    const cluster = new Cluster("snapshot_isolation");
+    const { replication } = cluster.requests;
+    const commit = replication.enter("commit");
+    expect(cluster.answer(`Q ${read}`)).toBe("");
+    replication.leave(commit);
+    expect(cluster.answer()).toBe("TDCi");
+  });
+
+  test("a client that reads slowly keeps nobody from committing", () => {
+    const cluster = new Cluster("snapshot_isolation");
+    const { stage, main } = cluster;
+    stage.clientFull(true);
+    cluster.say(`${run(insert(1))} | S`);
+    const commit = cluster.requests.replication.enter("commit");
+    stage.hear(main);
+    expect(main.sink.paused).toBe(true);
+    stage.settle();
+    expect(commit.state).toBe("inside");
+  });
+
+  test("a transaction that reads and then writes has all its snapshots from one turn", () => {
+    const cluster = new Cluster("snapshot_isolation");
+    cluster.answer(`${run(read)} | H`);
+    expect(cluster.statuses).toBe("TT");
+    const { replication } = cluster.requests;
+    replication.enter("commit");
+    expect(cluster.answer(`${run(insert(1))} | S`)).toBe("12Ci");
+  });
+
+  test("a session ends with no answer due, though nothing has followed its snapshot", () => {
+    const cluster = new Cluster("snapshot_isolation");
+    cluster.answer("Q BEGIN");
+    cluster.say(`P "" ${read} | X`);
+    expect(cluster.stage.ended).toBeUndefined();
+    cluster.answer();
+    expect(cluster.stage.ended?.kind).toBe("terminate");
+    expect(cluster.stage.nodes.map(({ link }) => link.busy)).toEqual([false, false]);
+  });
+});
