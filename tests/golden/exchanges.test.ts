@@ -139,8 +139,9 @@ describe.each([
  * may wait for a lock in the next statement, and the others would then read what was committed meanwhile. A COMMIT
  * waits until all nodes have agreed on the writes before it.
  *
- * These waits are not needed, and pgpool has them all the same: between a write and a read, behind a BEGIN with a
- * Sync of its own, and in snapshot isolation behind a BEGIN and between reads with a Sync each.
+ * These waits are not needed, and pgpool has them all the same: between a write and a read, between a commit on
+ * the main node and the next statement, and behind a BEGIN with a Sync of its own. In snapshot isolation also:
+ * behind a BEGIN, between reads with a Sync each, and between any two writes, which read one snapshot.
  */
 describe.each([
   [
