@@ -216,6 +216,19 @@ describe("in snapshot isolation", () => {
     expect(cluster.answer(`${run(insert(1))} | S`)).toBe("12Ci");
   });
 
+  test.each(["COMMIT", "ROLLBACK"])(
+    "the transaction behind %s AND CHAIN has its own turn",
+    (end) => {
+      const cluster = new Cluster("snapshot_isolation");
+      cluster.answer(`Q BEGIN | Q ${read} | Q ${end} AND CHAIN`);
+      const { replication } = cluster.requests;
+      const commit = replication.enter("commit");
+      expect(cluster.answer(`Q ${insert(1)}`)).toBe("");
+      replication.leave(commit);
+      expect(cluster.answer()).toBe("Ct");
+    },
+  );
+
   test("a session ends with no answer due, though nothing has followed its snapshot", () => {
     const cluster = new Cluster("snapshot_isolation");
     cluster.answer("Q BEGIN");

@@ -5,6 +5,7 @@
 
 import type { Agreement } from "../../../core/routing/agreement.ts";
 import { askedSql } from "../../../core/sql/rewrite.ts";
+import { isChained } from "../../../core/sql/transaction_end.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import { IDLE, IN_TRANSACTION } from "../due_response.ts";
 import { begins, needsBlock } from "../effects.ts";
@@ -71,7 +72,9 @@ export class UnitRuns {
     // no BEGIN has made it the client's transaction
     if (this.#isQuiet && outcome.failed) this.#group.ours = "doomed";
     this.#isQuiet = false;
-    if (this.#group.main?.status === IDLE) this.#group.hasSnapshot = false;
+    const { statement, multiStatement } = unit.facts;
+    const hasEnded = unit.executes && !outcome.failed && !multiStatement && isChained(statement);
+    if (hasEnded || this.#group.main?.status === IDLE) this.#group.hasSnapshot = false;
     if (unit.executes && !this.#group.internal) this.noteRun(unit, outcome.failed);
     return outcome;
   }
