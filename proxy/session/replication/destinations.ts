@@ -37,7 +37,9 @@ export class Destinations {
   *decide(facts: StatementFacts, sql: string, protocol: Protocol): Script<Destination> {
     const group = this.#group;
     if (group.isSnapshotMode && group.inTransaction) {
-      yield* group.takeSnapshot({ facts, protocol }, group.members);
+      yield* group.takeSnapshot({ facts, protocol });
+      // The answer tells whether the transaction is read-only, which matters for functions that may write.
+      if (!facts.isPlain || facts.calledFunctions.length > 0) yield* group.turn.taken();
     }
     const { router } = this.#host;
     const route = yield* this.known(() => {
@@ -49,9 +51,10 @@ export class Destinations {
     return route.kind === "unknown" ? route : this.#of(route);
   }
 
-  /** Like `decide`, but undefined when the catalogs must be asked first. */
+  /** Like `decide`, but undefined when the catalogs must be asked first, or the snapshot taken. */
   decideAtOnce(facts: StatementFacts, sql: string, protocol: Protocol): Destination | undefined {
-    if (this.#group.isSnapshotMode) return undefined;
+    const { isSnapshotMode, inTransaction, hasSnapshot } = this.#group;
+    if (isSnapshotMode && inTransaction && !hasSnapshot) return undefined;
     const route = this.#host.router.decide(facts, sql, protocol);
     return route.kind === "ask" ? undefined : this.#of(route);
   }

@@ -5,6 +5,7 @@
 
 import type { Agreement } from "../../../core/routing/agreement.ts";
 import { askedSql } from "../../../core/sql/rewrite.ts";
+import { isChained } from "../../../core/sql/transaction_end.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import { IDLE, IN_TRANSACTION } from "../due_response.ts";
 import { begins, needsBlock } from "../effects.ts";
@@ -16,11 +17,13 @@ import { AbandonedWork } from "./abandoned_work.ts";
 import { CopyToAll } from "./copy_to_all.ts";
 import type { GroupEnds } from "./group_ends.ts";
 import { isAborted, isSame, mayRunAtOnce } from "./node_requests.ts";
+import { beginWith } from "./opening_begin.ts";
 import { type Audience, Exchange, type Replica } from "./replica.ts";
 import { askOwn, type OwnQuestion, ownMessages, type ReplicaGroup } from "./replica_group.ts";
 import {
   type Asked,
   type NodeRequest,
+  type Opening,
   type Outcome,
   over,
   type PreludeSteps,
@@ -59,7 +62,8 @@ export class UnitRuns {
   }
 
   *run(unit: NodeRequest, targets: readonly Replica[]): Script<Outcome> {
-    const outcome = yield* this.#run(unit, targets);
+    const { opening } = unit;
+    const outcome = yield* opening ? this.#open(unit, opening, targets) : this.#run(unit, targets);
     if (this.#brought.length > 0) {
       for (const { exchange, undo } of this.#brought.splice(0)) {
         if (exchange.error !== undefined) for (const each of undo) each();
@@ -68,7 +72,9 @@ export class UnitRuns {
     // no BEGIN has made it the client's transaction
     if (this.#isQuiet && outcome.failed) this.#group.ours = "doomed";
     this.#isQuiet = false;
-    if (this.#group.main?.status === IDLE) this.#group.hasSnapshot = false;
+    const { statement, multiStatement } = unit.facts;
+    const hasEnded = unit.executes && !outcome.failed && !multiStatement && isChained(statement);
+    if (hasEnded || this.#group.main?.status === IDLE) this.#group.hasSnapshot = false;
     if (unit.executes && !this.#group.internal) this.noteRun(unit, outcome.failed);
     return outcome;
   }
@@ -88,11 +94,22 @@ export class UnitRuns {
         return notBegun;
       }
     }
-    if (this.#wraps(unit, targets)) this.#group.ours = "open";
-    if (this.#group.isSnapshotMode && unit.executes) yield* this.#group.takeSnapshot(unit, targets);
+    const wraps = this.#wraps(unit, targets);
+    if (wraps) this.#group.ours = "open";
+    // A transaction of these messages alone needs a snapshot only on the nodes where they run.
+    const isWhole = wraps && unit.last;
+    if (this.#group.isSnapshotMode && unit.lasting) {
+      yield* this.#group.takeSnapshot(unit, isWhole ? targets : undefined);
+    }
     const only = targets[0];
     if (only === undefined) return yield* this.#group.nobodyLeft();
-    if (targets.length === 1) return yield* this.#alone(unit, only);
+    if (targets.length === 1) {
+      if (!isWhole || !unit.facts.isPlainRead || unit.prelude)
+        return yield* this.#alone(unit, only);
+      const sent = this.#ask(unit, only, "answer");
+      this.#ends.endBehindRead(only, unit.protocol);
+      return yield* this.#alone(unit, only, sent);
+    }
     const ends = unit.executes ? endOfLocks(unit.facts) : undefined;
     if (ends !== undefined) return yield* this.#endByClient(unit, targets, ends);
     this.#group.progress = unit.executes ? "bound" : "free";
@@ -100,6 +117,31 @@ export class UnitRuns {
     const lasts = unit.executes && (isOwn || undoingSql(unit.facts) !== undefined);
     const outcome = yield* this.#together(unit, targets, lasts);
     this.#group.release();
+    return outcome;
+  }
+
+  /** Runs the messages together with the client's BEGIN in front of them. */
+  *#open(unit: NodeRequest, opening: Opening, targets: readonly Replica[]): Script<Outcome> {
+    const group = this.#group;
+    const [replica] = targets;
+    if (replica === undefined) return yield* group.nobodyLeft();
+    const isAlone = targets.length === 1;
+    if (!isAlone && unit.executes) group.progress = "bound";
+    let outcome: Outcome;
+    if (!isAlone && mayRunAtOnce(unit))
+      outcome = yield* this.#together(opening.whole, targets, false);
+    else {
+      this.abandoned.mainBegins();
+      const audience = isAlone ? "answer" : "rows";
+      const ask = this.#ask.bind(this);
+      const begun = yield* beginWith({ host: this.#host, group, opening, replica, audience, ask });
+      if (begun.kind === "refused") outcome = failure(begun);
+      else if (begun.first === undefined) outcome = yield* this.#run(unit, targets);
+      else if (isAlone) outcome = yield* this.#alone(unit, replica, begun.first.exchange);
+      else if (begun.first.exchange.lost) outcome = yield* this.#tellLost(begun.first);
+      else outcome = yield* this.#together(unit, targets, false, begun.first);
+    }
+    group.release();
     return outcome;
   }
 
@@ -168,8 +210,8 @@ export class UnitRuns {
 
   readonly #brought: { readonly exchange: Exchange; readonly undo: (() => void)[] }[] = [];
 
-  /** Runs the messages on one node, and passes on its answer as it comes. */
-  *#alone(unit: NodeRequest, replica: Replica): Script<Outcome> {
+  /** Runs the messages on one node, and passes on its answer as it comes. `sent`: it has them already. */
+  *#alone(unit: NodeRequest, replica: Replica, sent?: Exchange): Script<Outcome> {
     if (unit.prelude !== undefined) {
       const prelude = yield* this.#prelude(unit.prelude, unit, [replica]);
       if (prelude === undefined) {
@@ -182,7 +224,7 @@ export class UnitRuns {
     }
     // When a BEGIN within pgpool's transaction fails, the transaction stays pgpool's.
     const isOver = unit.last && !this.#group.internal && !this.#isQuiet;
-    const exchange = this.#ask(unit, replica, isOver ? "all" : "answer");
+    const exchange = sent ?? this.#ask(unit, replica, isOver ? "all" : "answer");
     yield "answers";
     if (exchange.copying) yield* this.copyIn.run([{ replica, exchange }], unit);
     if (exchange.lost) {
@@ -223,14 +265,22 @@ export class UnitRuns {
     return yield* this.#fail(connectionLost("ERROR", replica, replica.why), exchange);
   }
 
-  /** Runs the messages on the main node first, then on the others, and compares the answers. */
-  *#together(unit: NodeRequest, targets: readonly Replica[], lasts: boolean): Script<Outcome> {
+  /**
+   * Runs the messages on the main node first, then on the others, and compares the answers. `sent`: the main
+   * node has run them.
+   */
+  *#together(
+    unit: NodeRequest,
+    targets: readonly Replica[],
+    lasts: boolean,
+    sent?: Asked,
+  ): Script<Outcome> {
     const asked: Asked[] = [];
     const isInBlock = this.#group.internal || this.#group.inTransaction;
-    this.abandoned.mainBegins();
+    if (sent === undefined) this.abandoned.mainBegins();
     const isAlone = this.#host.replication.settings().num_init_children === 1;
     const isHarmless = mayRunAtOnce(unit);
-    const isReady = unit.prelude === undefined && unit.along === undefined;
+    const isReady = unit.prelude === undefined && unit.along === undefined && sent === undefined;
     if (isHarmless || (isAlone && isReady)) {
       for (const replica of this.#group.alive(targets)) {
         const audience = asked.length === 0 ? "rows" : isHarmless ? "kept" : "nothing";
@@ -240,7 +290,7 @@ export class UnitRuns {
       if (isHarmless) this.#tellKept(asked[0]?.exchange, asked);
       else if (asked[0]?.exchange.lost === true) return yield* this.#tellLost(asked[0]);
     } else {
-      const first = yield* this.#first(unit, targets);
+      const first = sent ?? (yield* this.#first(unit, targets));
       if (!("replica" in first)) return first;
       const { exchange } = first;
       const isUnbrought = exchange.before?.error !== undefined;
@@ -253,6 +303,14 @@ export class UnitRuns {
             `received ${ABORTED_BY} error message from main node. query: ${unit.sql}`,
           );
         this.#host.toClient(exchange.failure);
+        const earlier = isUnbrought ? undefined : unit.earlier?.(exchange.completed);
+        if (earlier !== undefined) {
+          // The statements before the aborted one may have used numbers of sequences too.
+          const others = this.#group.alive(targets).filter((each) => each !== first.replica);
+          this.#group.progress = "others_run";
+          for (const replica of others) this.#ask(earlier, replica, "nothing");
+          yield* this.abandoned.waitFor(others);
+        }
         if (!isUnbrought && isInBlock) yield* this.#level(unit, targets);
         yield* this.#group.failTogether();
         return failure(exchange);
@@ -331,6 +389,12 @@ export class UnitRuns {
       case "same":
         break;
       case "rows": {
+        // The main node has released its locks at its error, so the others may have failed at another statement.
+        if (main.failure !== undefined && unit.protocol === "extended") {
+          const replicas = asked.map(({ replica }) => replica);
+          if (isInBlock) yield* this.#level(unit, replicas);
+          break;
+        }
         const error = this.#group.differences.rowsDiffer(unit.sql, agreement);
         return yield* error === undefined ? over() : this.#fail(error, main);
       }
