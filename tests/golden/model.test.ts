@@ -10,6 +10,7 @@ import { chance, check, checkInTurn, numRuns, seed, timeoutMs } from "./model_pl
 import {
   block,
   copyDone,
+  message,
   parse,
   query,
   reading,
@@ -156,6 +157,16 @@ describe("the client of a cluster sees what one PostgreSQL would have said", () 
     },
     timeoutMs,
   );
+
+  test("a statement without columns is described in a failed transaction on another connection", () => {
+    const parsed = [parse("s", "INSERT INTO t VALUES ($1)"), sync];
+    const described = [message({ kind: "Describe", target: "S", name: "s" }), sync];
+    checkInTurn(
+      { nodes: 2, shares: true },
+      [parsed, [query("BEGIN; SELECT 1/0")], described],
+      [0.5],
+    );
+  });
 
   const ends: readonly (readonly [title: string, ends: Script])[] = [
     ["a transaction", []],

@@ -4,7 +4,9 @@
  */
 import fc from "fast-check";
 import { FrameDecoder, frameOf } from "../../core/wire/frame.ts";
+import { KeptStatements } from "../../proxy/session/statements/shared_statements.ts";
 import { traceBackend, traceFrontend } from "../core/wire/trace.ts";
+import { sharingOn } from "./lending.ts";
 import { type Losses, ModelPostgres } from "./model_postgres.ts";
 import { message, type Script } from "./model_scripts.ts";
 import { ModelStore } from "./model_sql.ts";
@@ -135,8 +137,10 @@ function checkPlayed(
     decoders.set(who, decoder);
     for (const frame of decoder.push(bytes.slice())) happened.push(`${who} ${trace(frame)}`);
   };
+  const kept = Array.from({ length: cluster.nodes }, () => new KeptStatements());
   const stage = new Stage({
     ...cluster,
+    statements: cluster.shares ? sharingOn(kept) : undefined,
     random: () => draws[drawn++ % draws.length] ?? 0.5,
     onNode: (id, bytes) => log(`  to ${id}`, bytes, traceFrontend),
     onClient: (bytes) => log("to client", bytes, traceBackend),
