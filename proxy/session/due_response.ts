@@ -57,6 +57,8 @@ export class DueResponse {
   interrupted = false;
   /** The error for the client when the main node was lost. */
   instead: Uint8Array | undefined;
+  /** The part of the answer to the client's message that comes before an error of pgpool's own one. */
+  beforeError: Uint8Array | undefined;
   /** The message ends a request of which a part was lost with its node. */
   hasLost = false;
   /** The number of statements of a Query that the main node has completed. */

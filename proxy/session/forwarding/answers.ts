@@ -16,7 +16,7 @@ import { anyWriteSql } from "../effects.ts";
 import { statusLetter } from "../messages.ts";
 import { FAILING } from "../own_messages.ts";
 import type { SessionContext } from "../ports.ts";
-import { isBeforePortal } from "../server_frames.ts";
+import { fieldOf, isBeforePortal } from "../server_frames.ts";
 import { DescribedParse } from "../statements/descriptions.ts";
 import { inWordsOf } from "../statements/shared_statements.ts";
 import { Portal, Prepared, UNKNOWN } from "../statements/statements.ts";
@@ -176,6 +176,9 @@ export class Answers {
     }
     const where = link === primaryLink ? "primary" : "elsewhere";
     session.router.noteError(where, primaryLink.status !== IDLE || link.status !== IDLE);
+    // In a failed transaction PostgreSQL refuses a message before it answers any of it.
+    if (due.beforeError !== undefined && fieldOf(frame, "C") !== "25P02")
+      session.replies.aside(due.beforeError);
     const said = errorInstead(due, frame);
     if (said !== undefined) session.replies.aside(said);
     if (due.kind === "Sync" && due.shows === "errors") {

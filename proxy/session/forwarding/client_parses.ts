@@ -134,12 +134,12 @@ export class ClientParses {
         statement.shared = session.ports.statements?.of(statement.message);
       if (name === "" && isWhole && otherMessage === undefined) plain.parsed(statement);
       names.parse(statement);
+      const isAlone = session.replies.empty;
       if (statement.shared !== undefined)
         for (const link of links) repeatedParses.makeRoom(link, statement.shared);
       session.replies.expect("Parse", main, links, statement);
-      if (statement.shared !== undefined) {
-        const messages = descriptions.messagesFor(statement, statement.shared, links);
-        session.out.put(links, messages, end);
+      if (name !== "" && isWhole && otherMessage === undefined && session.ports.statements) {
+        session.out.put(links, descriptions.messagesFor(statement, links, isAlone), end);
         return true;
       }
       if (otherMessage !== undefined && links.length > 1) {

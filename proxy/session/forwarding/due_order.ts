@@ -104,6 +104,10 @@ export class DueOrder {
     return this.order.size;
   }
 
+  at(index: number): DueResponse | undefined {
+    return this.order.at(index);
+  }
+
   /**
    * Whether all expected answers come from `link` alone. That node then keeps the order with a further
    * message, too.
@@ -303,6 +307,7 @@ export class DueOrder {
     due.links = noLinks;
     due.collect = undefined;
     due.instead = undefined;
+    due.beforeError = undefined;
     due.hasLost = false;
     due.shows = "all";
     due.outcome = "good";

@@ -5,7 +5,6 @@
  */
 
 import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { encodeBackend } from "../../../core/wire/backend.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { type DueResponse, IDLE, type NodeLink } from "../due_response.ts";
 import { anyWriteSql, begins, forgets, looksLate, mindsReads, readsCopyData } from "../effects.ts";
@@ -20,6 +19,7 @@ import { ClientNames, isChange } from "../statements/client_names.ts";
 import { ColumnCheck } from "../statements/column_check.ts";
 import { columnsChanged } from "../statements/columns.ts";
 import { Descriptions } from "../statements/descriptions.ts";
+import { miscounts, parametersOf } from "../statements/parameters.ts";
 import { OwnName, RepeatedParses } from "../statements/repeated_parses.ts";
 import { ReservedNames } from "../statements/reserved_names.ts";
 import { renamed } from "../statements/shared_statements.ts";
@@ -35,10 +35,10 @@ import { observe } from "./sync.ts";
 import { beginLate } from "./unbegun_nodes.ts";
 
 const forgetStatement = closeOf("");
-const noParameters = encodeBackend({ kind: "ParameterDescription", parameterTypes: [] });
 const forgetPortal = closeOf("", "P");
 
 type Naming = "Bind" | "Describe" | "Execute";
+type Target = NonNullable<ReturnType<ClientNames["named"]>>;
 
 export class Extended {
   readonly questions: Questions;
@@ -115,7 +115,7 @@ export class Extended {
     const name = text(bytes, portalEnd + 1, nameEnd);
     if (this.names.owns("S", name)) return this.ownRequests.message(bytes, at, end);
     this.names.own?.forgetPortal(portal);
-    if (this.places.hasChanged(name)) return this.places.refuseChanged(name);
+    if (this.places.hasChanged(name)) return this.#refuseChanged(name);
     if (!this.places.carriedBySql(name)) return this.places.waitToPrepare();
     if (this.#mayBeReopened("S", name)) return session.waitDrained();
     const statement = this.names.statements.parsed(name) ?? this.#madeBySql(name);
@@ -178,6 +178,25 @@ export class Extended {
   describe(bytes: Uint8Array, at: number, end: number): boolean {
     const target = this.names.named(bytes, at, end);
     if (target === undefined) return this.#session.violation(noEndOfText);
+    const { replies } = this.#session;
+    const earlier = replies.size;
+    const isDone = this.#describe(target, bytes, at, end);
+    if (target.kind === "P") return isDone;
+    // PostgreSQL tells the parameters before it finds that the statement is not valid any more.
+    for (let i = earlier; i < replies.size; i++) {
+      const due = replies.at(i);
+      if (due?.shows === "errors") due.beforeError = this.#parametersOf(target.name);
+    }
+    return isDone;
+  }
+
+  #parametersOf(name: string): Uint8Array | undefined {
+    const { statements } = this.names;
+    const statement = statements.parsed(name);
+    return statement ? parametersOf(statement) : statements.bySql(name)?.parameters;
+  }
+
+  #describe(target: Target, bytes: Uint8Array, at: number, end: number): boolean {
     const session = this.#session;
     const { statement, portal, name, kind } = target;
     const { nodes } = session;
@@ -207,12 +226,13 @@ export class Extended {
     }
     if (this.#mayBeReopened(kind, name)) return session.waitDrained();
     if (kind === "S" && this.names.statements.isNowhere(name)) {
-      const known = this.places.descriptionOf(name);
+      const known = this.names.statements.bySql(name)?.descriptionWithoutColumns;
       if (known !== undefined) return this.ownRequests.describe(known);
       if (!this.places.carriedBySql(name)) return this.places.waitToPrepare();
     }
     const bySql = kind === "S" ? this.places.preparedBySql(name) : undefined;
     if (bySql !== undefined) {
+      if (this.places.hasChanged(name)) return this.#refuseChanged(name, name);
       const link = nodes.mainOf(bySql);
       // The node may lack the failed transaction, in which PostgreSQL describes no statement that returns rows.
       // Only these are prepared elsewhere than on the primary.
@@ -227,13 +247,27 @@ export class Extended {
    * PostgreSQL refuses to describe an EXECUTE whose statement returns other columns now. It has told the parameters
    * of the EXECUTE by then. Undefined when it would describe the statement.
    */
-  #refuseToDescribe({ facts }: Prepared, tellsParameters: boolean): boolean | undefined {
+  #refuseToDescribe({ facts, name }: Prepared, tellsParameters: boolean): boolean | undefined {
     if (facts.statement.kind !== "execute") return undefined;
     const changed = this.places.changedFor(facts);
     if (changed === undefined) return undefined;
+    return this.#refuseChanged(changed, tellsParameters ? name : undefined);
+  }
+
+  /** Refuses a message that uses the statement of this name, which returns other columns where SQL finds it. */
+  #refuseChanged(name: string, described?: string): boolean {
     if (!this.#session.replies.empty) return this.#session.waitDrained();
-    if (tellsParameters) this.#session.replies.toClient(noParameters);
-    return this.places.refuseChanged(changed);
+    this.places.takeBack(name);
+    return this.#refuseColumns(described);
+  }
+
+  /** `described`: the statement of a Describe, whose parameters come before the error. */
+  #refuseColumns(described: string | undefined): boolean {
+    const { replies, segment, transactions } = this.#session;
+    if (transactions.hasFailed) return segment.refuse(transactionFailed);
+    const parameters = described === undefined ? undefined : this.#parametersOf(described);
+    if (parameters !== undefined) replies.toClient(parameters);
+    return segment.refuse(columnsChanged);
   }
 
   execute(bytes: Uint8Array, at: number, end: number): boolean {
@@ -258,7 +292,7 @@ export class Extended {
     if (looksLate(facts) && !this.places.carry(facts, sql, "extended", bound))
       return session.waitDrained();
     const changed = this.places.changedFor(facts);
-    if (changed !== undefined) return this.places.refuseChanged(changed);
+    if (changed !== undefined) return this.#refuseChanged(changed);
     if (session.cache?.mayGo(facts) === false) return false;
     const main = session.nodes.mainOf(bound);
     if (!session.nodes.mayFollow(bound, main, facts)) return session.waitDrained();
@@ -452,7 +486,7 @@ export class Extended {
     if (verdict === "same") return undefined;
     if (verdict === "wait") return false;
     this.#columns.forget(statement, link);
-    return this.#session.segment.refuse(columnsChanged);
+    return this.#refuseColumns(isDescribed ? statement.name : undefined);
   }
 
   /** A Parse, Bind or Close was answered. */
@@ -471,20 +505,6 @@ export class Extended {
     if (earlier?.state !== "confirmed") return;
     for (const link of links) if (!link.skipping) earlier.moveAway(link);
   }
-}
-
-/**
- * Whether a Bind has another number of values than its statement has parameters, or than it has formats for
- * them. These begin at `at`.
- */
-function miscounts(bytes: Uint8Array, at: number, end: number, statement: Prepared): boolean {
-  const { parameterCount } = statement;
-  const numberAt = (place: number) => (bytes[place] ?? 0) * 256 + (bytes[place + 1] ?? 0);
-  const formats = numberAt(at);
-  const valuesAt = at + 2 + 2 * formats;
-  if (parameterCount === undefined || valuesAt + 2 > end) return false;
-  const values = numberAt(valuesAt);
-  return values !== parameterCount || (formats > 1 && formats !== values);
 }
 
 function ownAnswers(

@@ -349,7 +349,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.copyIn.drained();
     this.#leaving.drop();
     if (this.ended) return;
-    this.#extended.places.freeOwnNames();
+    this.#extended.places.drained();
     if (this.#session.stream.waitingType === undefined) this.segment.releaseLocks();
     this.followPrimary();
     if (!this.inTransaction) this.transactions.endElsewhere();

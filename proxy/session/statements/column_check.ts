@@ -69,6 +69,10 @@ export class ColumnCheck {
     if (statement.hasNoParse || isHere) return "same";
     const kept = keptVerdict(this.#session, statement, link);
     if (kept === "same") statement.on.push(link);
+    if (kept === "changed" && !this.#session.replies.empty) {
+      this.#session.waitDrained(); // the error must come behind the answers that are due
+      return "wait";
+    }
     if (kept !== undefined) return kept;
     const source = statement.on.find((each) => this.#session.nodes.canAsk(each));
     const isKnown = statement.columns !== undefined;

@@ -67,6 +67,10 @@ export function descriptionFor(told: (description: Uint8Array, columns: Columns)
   };
 }
 
+/** The ParameterDescription with which the answer to a Describe of a statement begins. */
+export const parametersIn = (description: Uint8Array): Uint8Array =>
+  description.subarray(0, 1 + int32(description, 1));
+
 /** The columns in the answer to a Describe of a statement. */
 export const columnsIn = (description: Uint8Array): Columns =>
   columnsOf(description.subarray(1 + int32(description, 1)));

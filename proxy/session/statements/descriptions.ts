@@ -4,9 +4,10 @@
  * PostgreSQL refuses another isolation level.
  */
 
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { encodeBackend } from "../../../core/wire/backend.ts";
 import type { NodeLink } from "../due_response.ts";
-import { mayReturnRows } from "../effects.ts";
-import { bareStatement } from "../messages.ts";
+import { fetches, mayReturnRows } from "../effects.ts";
 import { describeOf } from "../own_messages.ts";
 import type { SessionContext } from "../ports.ts";
 import {
@@ -17,18 +18,18 @@ import {
   hasColumns,
   mayChange,
 } from "./columns.ts";
-import type { SharedStatement } from "./shared_statements.ts";
+import { parametersOf } from "./parameters.ts";
 import type { Prepared } from "./statements.ts";
+
+const noData = encodeBackend({ kind: "NoData" });
 
 /** Marks the answer to pgpool's Describe behind a client's Parse. */
 export class DescribedParse {
   readonly statement: Prepared;
-  readonly shared: SharedStatement;
   description: Description | undefined;
 
-  constructor(statement: Prepared, shared: SharedStatement) {
+  constructor(statement: Prepared) {
     this.statement = statement;
-    this.shared = shared;
   }
 }
 
@@ -40,60 +41,75 @@ export class Descriptions {
   }
 
   /**
-   * Returns the messages that prepare the statement on these nodes. They ask one node for its description if that
-   * is not known, or if definitions have changed since. Must be called after the answer to the Parse is expected.
+   * Returns the messages that prepare a named statement on these nodes. They ask one node for its description unless
+   * that of another client holds for this one. Must be called after the answer to the Parse is expected.
+   * `isAlone`: nothing was under way before the Parse.
    */
-  messagesFor(
-    statement: Prepared,
-    shared: SharedStatement,
-    links: readonly NodeLink[],
-  ): Uint8Array {
+  messagesFor(statement: Prepared, links: readonly NodeLink[], isAlone: boolean): Uint8Array {
+    const { shared, message, nameThere } = statement;
+    const messages = shared?.messages ?? message;
     const [link] = links;
-    if (link === undefined || links.length > 1) return shared.messages;
-    const { catalog } = this.#session.router;
-    const { generation } = catalog;
-    const isKnown = shared.description && !catalog.mayHaveChanged(shared.description.generation);
-    const isAsked = !isKnown && isKnowable(statement);
-    if (!isKnown && !isAsked) shared.description = { answer: undefined, generation };
-    if (!isAsked) {
-      statement.description = shared.description;
-      return shared.messages;
+    if (link === undefined || links.length > 1 || !mayAsk(statement)) return messages;
+    const { ports, router, transactions, segment } = this.#session;
+    const { generation } = router.catalog;
+    const common = shared?.description;
+    // Settings of a transaction and temporary tables may give the text another meaning.
+    const isUsual =
+      isAlone && !transactions.isOpen && !segment.hasWork && ports.leases?.left !== "state";
+    if (isUsual && common !== undefined && !router.catalog.mayHaveChanged(common.generation)) {
+      statement.description = common;
+      return messages;
     }
-    const parse = new DescribedParse(statement, shared);
+    const parse = new DescribedParse(statement);
     const due = this.#session.replies.expectOwn("Describe", link, parse);
     due.shows = "errors";
     due.collect = descriptionFor((answer) => {
       parse.description = { answer, generation };
     });
-    const question = describeOf(shared.name);
-    return Buffer.concat([shared.messages, question]);
+    return Buffer.concat([messages, describeOf(nameThere)]);
   }
 
   /** The Describe was answered, as was the Parse before it. */
-  settled({ statement, shared, description }: DescribedParse, link: NodeLink | undefined): void {
+  settled({ statement, description }: DescribedParse, link: NodeLink | undefined): void {
     if (description === undefined) return;
     statement.description = description;
     statement.isDescriptionRight = true;
     const { ports, router } = this.#session;
+    const { shared } = statement;
     // Settings, temporary tables or uncommitted changes of this client may have given the text another meaning.
-    const isCommon = link && ports.statements?.find(link, shared) !== undefined;
+    const isCommon = link && shared && ports.statements?.find(link, shared) !== undefined;
     if (isCommon && router.catalog.standbyKnows) shared.description = description;
   }
 
   /** The answer to a Describe of the statement; undefined when a server must give it. */
   of(statement: Prepared): Uint8Array | undefined {
-    if (statement.isBare) return bareStatement;
-    const { description, facts, isDescriptionRight } = statement;
-    if (isDescriptionRight !== true) return undefined;
-    const answer = description?.answer;
-    if (description === undefined || answer === undefined) return undefined;
     // PostgreSQL describes a statement without columns in a failed transaction, too, and looks at no table.
-    if (!hasColumns(answer)) return answer;
-    if (this.#session.transactions.hasFailed) return undefined;
+    if (statement.isBare || this.#hasNoColumns(statement)) {
+      const parameters = parametersOf(statement);
+      return parameters && Buffer.concat([parameters, noData]);
+    }
+    const { description, facts, isDescriptionRight, generation } = statement;
+    const answer = isDescriptionRight === true ? description?.answer : undefined;
+    if (description === undefined || answer === undefined) return undefined;
+    const { router, transactions } = this.#session;
+    // The node that prepares the statement must then find the same columns.
+    if (router.catalog.mayHaveChanged(generation)) statement.columns ??= columnsIn(answer);
+    if (transactions.hasFailed || !isKnowable(facts)) return undefined;
     if (mayChange(facts) && !this.#isEarly(description)) return undefined;
     const columns = columnsIn(answer);
     statement.columns ??= columns;
     return areSame(statement.columns, columns, true) ? answer : undefined;
+  }
+
+  /** An EXECUTE has the columns of its statement. */
+  #hasNoColumns(statement: Prepared): boolean {
+    const { statements } = this.#session.router;
+    const { facts, sql, columns, description } =
+      statements.executedBy(statement.facts).at(-1) ?? statement;
+    if (description?.answer !== undefined) return !hasColumns(description.answer);
+    if (columns !== undefined) return columns.length === 0;
+    if (facts.statement.kind !== "execute") return !mayReturnRows(facts, sql);
+    return statements.bySql(facts.statement.name)?.descriptionWithoutColumns !== undefined;
   }
 
   /**
@@ -107,9 +123,15 @@ export class Descriptions {
   }
 }
 
-/** Whether the description depends only on the text and on definitions. That of FETCH depends on a cursor. */
-function isKnowable({ facts, sql, isBare }: Prepared): boolean {
-  if (isBare) return false;
+/**
+ * Whether a Describe tells something new, and cannot fail behind the Parse. The columns of EXECUTE and FETCH are
+ * those of another statement.
+ */
+function mayAsk({ facts, isBare }: Prepared): boolean {
   const { kind } = facts.statement;
-  return kind === "select" || kind === "show" || kind === "write" || !mayReturnRows(facts, sql);
+  return !isBare && kind !== "execute" && kind !== "unparsable" && !fetches(facts);
 }
+
+/** Whether the facts name all that the columns depend on. */
+const isKnowable = ({ statement: { kind } }: StatementFacts): boolean =>
+  kind === "select" || kind === "show" || kind === "write";

@@ -31,6 +31,8 @@ export class PreparedColumns {
   readonly #session: SessionContext;
   /** By name. */
   readonly #changed = new Map<string, Changed>();
+  /** The statements whose node could not be asked right behind their PREPARE, by name. */
+  readonly #unasked = new Map<string, NodeLink>();
 
   constructor(session: SessionContext) {
     this.#session = session;
@@ -42,10 +44,26 @@ export class PreparedColumns {
     for (const { name, sql, changedTables } of facts.prepares) {
       this.#changed.delete(name);
       const usesTables = mayChange(facts) || changedTables.length > 0;
-      if (!isShared || link === undefined || !usesTables || !mayAsk(facts, link)) continue;
-      sendDescribe(this.#session, link, name, this.#remembering(name, sql));
-      sendFlushOrSync(this.#session, link);
+      if (!isShared || link === undefined || !usesTables) continue;
+      if (mayAsk(facts, link)) this.#ask(link, name, sql);
+      else this.#unasked.set(name, link);
     }
+  }
+
+  /** All answers have come. Outside of a transaction a question may fail without harm. */
+  drained(): void {
+    for (const [name, link] of this.#unasked) {
+      if (link.status !== IDLE || link.inSegment) continue;
+      this.#unasked.delete(name);
+      const known = this.#session.router.statements.bySql(name);
+      const isThere = known?.isOn(link) === true && this.#session.nodes.canAsk(link);
+      if (isThere && known.told === undefined) this.#ask(link, name, known.sql);
+    }
+  }
+
+  #ask(link: NodeLink, name: string, sql: string): void {
+    sendDescribe(this.#session, link, name, this.#remembering(name, sql));
+    sendFlushOrSync(this.#session, link);
   }
 
   /** Reads the answer to a Describe. */
@@ -128,12 +146,6 @@ export class PreparedColumns {
       else this.#changed.set(name, where);
     });
     sendDescribe(this.#session, where.link, name, collect);
-  }
-
-  /** The answer to a Describe if the statement has no columns. */
-  descriptionOf(name: string): Uint8Array | undefined {
-    const told = this.#session.router.statements.bySql(name)?.told;
-    return told?.columns?.length === 0 ? told.description : undefined;
   }
 
   /** Whether a statement was found to return other columns. */

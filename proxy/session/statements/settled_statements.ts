@@ -8,12 +8,15 @@ import type { TableColumns } from "../../../core/sql/table_columns.ts";
 import type { KnownStatement } from "../../routing/prepared_statements.ts";
 import { isPrimarys } from "../../routing/session_routing.ts";
 import type { NodeLink } from "../due_response.ts";
-import type { Columns } from "./columns.ts";
+import { bareStatement } from "../messages.ts";
+import { type Columns, hasColumns, parametersIn } from "./columns.ts";
 
 /** The form in which nodes get a PREPARE. Native replication may rewrite it. */
 export type NodeText = Pick<SqlStatement, "text" | "added" | "first">;
 
 const none: readonly never[] = [];
+/** A PREPARE that declares no types and has no `$n`. The group is the first word of a write. */
+const withoutParameters = /^\s*PREPARE\s+\w+\s+AS\s(INSERT|UPDATE|DELETE|MERGE)?[^$]*$/i;
 
 abstract class SettledStatement {
   readonly name: string;
@@ -66,6 +69,20 @@ export class SqlStatement extends SettledStatement implements KnownStatement {
     this.inserts = prepare.inserts;
     this.changes = prepare.changes;
     this.isPrimarys = isPrimarys(facts);
+  }
+
+  /** Its ParameterDescription; undefined when it may have parameters and no server was asked. */
+  get parameters(): Uint8Array | undefined {
+    if (this.told !== undefined) return parametersIn(this.told.description);
+    return withoutParameters.test(this.sql) ? parametersIn(bareStatement) : undefined;
+  }
+
+  /** The answer to a Describe, if the statement is known to have no columns. */
+  get descriptionWithoutColumns(): Uint8Array | undefined {
+    const { told, sql } = this;
+    if (told !== undefined) return hasColumns(told.description) ? undefined : told.description;
+    const isWrite = withoutParameters.exec(sql)?.[1] !== undefined;
+    return isWrite && !/returning/i.test(sql) ? bareStatement : undefined;
   }
 
   rewrite({ text, added, first }: NodeText): void {

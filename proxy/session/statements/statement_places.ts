@@ -12,7 +12,6 @@ import { transactionFailed } from "../messages.ts";
 import { sendClose, sendFlushOrSync, sendSync } from "../own_messages.ts";
 import type { SessionContext } from "../ports.ts";
 import type { ClientNames } from "./client_names.ts";
-import { columnsChanged } from "./columns.ts";
 import { namesUsed } from "./names_used.ts";
 import { PreparedColumns } from "./prepared_columns.ts";
 import type { RepeatedParses } from "./repeated_parses.ts";
@@ -75,14 +74,6 @@ export class StatementPlaces {
     return this.#knownColumns.haveChanged(name, this.#statements.parsed(name));
   }
 
-  /** Refuses to execute a statement that would return other columns now. */
-  refuseChanged(name: string): boolean {
-    const { replies, segment } = this.#session;
-    if (!replies.empty) return this.#session.waitDrained();
-    this.takeBack(name);
-    return segment.refuse(columnsChanged);
-  }
-
   /** SQL's PREPARE must be repeated on the primary first, which a failed transaction does not allow. */
   waitToPrepare(): boolean {
     const { router, replies, segment } = this.#session;
@@ -117,11 +108,6 @@ export class StatementPlaces {
     this.#prepareBySql(primaryLink, name, known.sql);
     primaryLink.inSegment = true;
     return !this.#columns.compare(primaryLink, name);
-  }
-
-  /** The answer to a Describe of a statement of SQL's PREPARE that has no columns, if it is known. */
-  descriptionOf(name: string): Uint8Array | undefined {
-    return this.#knownColumns?.descriptionOf(name);
   }
 
   /** The nodes on which SQL's PREPARE has made a statement of this name. */
@@ -211,7 +197,8 @@ export class StatementPlaces {
    * All answers have come. Those names are freed now, as the client's Close of such a statement reaches no server.
    * A name that is not pgpool's any more was deallocated by the server.
    */
-  freeOwnNames(): void {
+  drained(): void {
+    this.#knownColumns?.drained();
     const names = this.#ownNames;
     if (names === undefined) return;
     // A server that skips messages until the Sync would skip the Close, too.

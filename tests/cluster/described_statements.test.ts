@@ -1,0 +1,150 @@
+/**
+ * A Describe of a prepared statement whose table has changed gets the same answer where clients share
+ * connections as from PostgreSQL alone, however the statement was made.
+ */
+import { afterAll, beforeAll, describe, expect, test } from "bun:test";
+import { frameOf } from "../../core/wire/frame.ts";
+import { traceBackend } from "../core/wire/trace.ts";
+import { frame, Pgpool, Postgres, RawClient, Scope, type Target } from "./harness.ts";
+import { bind, closeStatement, describeStatement, execute, parse, sync } from "./messages.ts";
+import { query } from "./pipelines_talk.ts";
+
+let scope: Scope;
+let primary: Postgres;
+let pgpool: Pgpool;
+const login = { user: "postgres", database: "test" };
+
+beforeAll(async () => {
+  scope = new Scope();
+  primary = await Postgres.create(scope);
+  pgpool = await Pgpool.create(scope, {
+    backends: [primary],
+    config: { pool_mode: "transaction", default_pool_size: 1 },
+  });
+  await pgpool.untilServing();
+}, 300_000);
+afterAll(() => scope.close());
+
+type Messages = readonly Uint8Array[];
+
+/** Sends the messages at once, and returns their answers without the places of errors in PostgreSQL's source. */
+async function answers(client: RawClient, messages: Messages): Promise<readonly string[]> {
+  client.send(...messages);
+  const lines: string[] = [];
+  for (const _ of messages.filter(([type]) => type === 0x51 || type === 0x53)) {
+    for (const { type, body } of await client.until("Z")) {
+      const line = traceBackend(frameOf(frame(type, body)), { regress: "ET".includes(type) });
+      lines.push(line.replace(/( F "SSSS" L "SSSS")? R "SSSS"/, ""));
+    }
+  }
+  return lines;
+}
+
+const typed = (name: string, sql: string) => parse(name, sql, sql.includes("$") ? [23] : []);
+
+/** The name of the statement, and the messages that make it. */
+const makings: Record<string, readonly [name: string, (sql: string) => Messages]> = {
+  "a Parse": ["s", (sql) => [parse("s", sql), sync]],
+  "a Parse with a Describe": ["s", (sql) => [parse("s", sql), describeStatement("s"), sync]],
+  "a Parse behind a SET LOCAL": [
+    "s",
+    (sql) => [
+      ...[query("BEGIN"), query("SET LOCAL search_path = public")],
+      ...[parse("s", sql), sync, query("COMMIT")],
+    ],
+  ],
+  "a Parse behind a PREPARE": [
+    "s",
+    (sql) => [query("PREPARE other AS SELECT 1"), parse("s", sql), sync],
+  ],
+  "a Parse without a name": ["", (sql) => [typed("", sql), sync]],
+  PREPARE: ["s", (sql) => [query(`PREPARE s AS ${sql}`)]],
+  "PREPARE in a pipeline": ["s", (sql) => [query(`PREPARE s AS ${sql}`), query("SELECT 1")]],
+  "a Parse of EXECUTE": [
+    "s",
+    (sql) => [
+      ...[parse("other", sql), sync],
+      ...[parse("s", `EXECUTE other${sql.includes("$") ? "(1)" : ""}`), sync],
+    ],
+  ],
+};
+
+const texts = [
+  "SELECT a FROM t",
+  "SELECT * FROM t WHERE b = $1",
+  "INSERT INTO t (a) VALUES ($1)",
+  "INSERT INTO t (a) VALUES (1)",
+  "UPDATE t SET b = $1 RETURNING a",
+  "EXPLAIN SELECT a FROM t WHERE b = $1",
+];
+const changesFor = (sql: string) => [
+  "ALTER TABLE t RENAME a TO z",
+  "DROP TABLE t",
+  ...(sql.includes("*") ? ["ALTER TABLE t ADD c int", "ALTER TABLE t ALTER b TYPE bigint"] : []),
+];
+
+/** Alone, behind other messages, in a transaction, and in a failed one. A Query would remove the unnamed statement. */
+function askings(name: string): readonly Messages[] {
+  const run = (sql: string) => [closeStatement("one"), parse("one", sql), bind("one"), execute()];
+  const asked = [describeStatement(name), sync];
+  return [
+    asked,
+    [...run("SELECT 1"), ...asked],
+    [...run("BEGIN"), sync, ...asked, ...run("ROLLBACK"), sync],
+    [...run("BEGIN"), ...run("SELECT 1/0"), sync, ...asked, ...run("ROLLBACK"), sync],
+  ];
+}
+
+/** What other clients do with the connection after the change. */
+const others: Record<string, (sql: string) => Messages> = {
+  "remove all statements": () => [query("DEALLOCATE ALL")],
+  "prepare the same text": (sql) => [
+    closeStatement("x"),
+    parse("x", sql),
+    describeStatement("x"),
+    sync,
+  ],
+};
+
+type Case = {
+  sql: string;
+  made: Messages;
+  change: string;
+  other: Messages;
+  asked: readonly Messages[];
+};
+
+async function told(target: Target, { sql, made, change, other, asked }: Case) {
+  const client = await RawClient.login(target, login);
+  const neighbour = await RawClient.login(target, login);
+  try {
+    await neighbour.rows("DROP TABLE IF EXISTS t; CREATE TABLE t (a int, b int)");
+    await answers(neighbour, [parse("first", sql), sync]);
+    await answers(client, made);
+    await neighbour.rows(change);
+    const lines: string[] = [];
+    for (const messages of asked) {
+      await answers(neighbour, other);
+      lines.push(...(await answers(client, messages)));
+    }
+    return lines;
+  } finally {
+    await Promise.all([client.terminate(), neighbour.terminate()]);
+  }
+}
+
+for (const [making, [name, make]] of Object.entries(makings)) {
+  describe(`a statement of ${making}`, () => {
+    test.each(texts)("%s", async (sql) => {
+      // Nobody is asked for the columns of the unnamed statement, which only this text would change.
+      const applied = name === "" && sql.includes("*") ? ["DROP TABLE t"] : changesFor(sql);
+      for (const change of applied)
+        for (const [doing, other] of Object.entries(others)) {
+          const each = { sql, made: make(sql), change, other: other(sql), asked: askings(name) };
+          const title = `${change}; others ${doing}`;
+          const expected = [title, ...(await told(primary, each))];
+          expect([title, ...(await told(pgpool.tcp, each))]).toEqual(expected);
+        }
+    });
+  });
+}
