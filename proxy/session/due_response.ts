@@ -144,6 +144,8 @@ export class NodeLink {
   /** The missing bytes of a message that is passed on or dropped in pieces. */
   bodyLeft = 0;
   bodyForward = false;
+  /** Reads the server's bytes in the place of the session, until it returns those that the session must read. */
+  filter: { receive(chunk: Uint8Array): Uint8Array | undefined } | undefined;
 
   constructor(id: NodeId, sink: ByteSink) {
     this.id = id;

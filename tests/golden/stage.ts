@@ -163,6 +163,7 @@ export class Stage {
   /** The statements as the log and the counters learn of them. */
   readonly statements: string[] = [];
   readonly #tasks: (() => void)[] = [];
+  readonly #timers: (() => void)[] = [];
   readonly #onNode: StageOptions["onNode"];
   readonly parameters: string[] = [];
   /** Undefined when the session has its own connections. */
@@ -327,6 +328,11 @@ export class Stage {
     for (let task = this.#tasks.shift(); task !== undefined; task = this.#tasks.shift()) task();
   }
 
+  /** All that the session has put off for some time becomes due. */
+  passTime(): void {
+    for (let task = this.#timers.shift(); task !== undefined; task = this.#timers.shift()) task();
+  }
+
   /** The control plane has taken a node in or out; the session has not heard of it. */
   setStatus(id: number, status: NodeStatus): void {
     const nodes = this.state.nodes.map((each) => (each.id === id ? { ...each, status } : each));
@@ -417,6 +423,7 @@ export class Stage {
         refused: ({ id }) => void this.statements.push(`node ${id} has refused it`),
       },
       soon: (task) => this.#tasks.push(task),
+      later: (task) => void this.#timers.push(task),
       saidGoodbye: (link) => {
         this.judging.push(link);
         this.noted.push(`node ${link.id} has said goodbye`);

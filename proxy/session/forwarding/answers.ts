@@ -23,7 +23,7 @@ import { Portal, Prepared, UNKNOWN } from "../statements/statements.ts";
 import { hasUndone } from "../transaction_ends.ts";
 import type { Extended } from "./extended.ts";
 import { AWAITED, isAsking } from "./questions.ts";
-import { Joining } from "./unbegun_nodes.ts";
+import { Joining } from "./unbegun.ts";
 
 const noNodes: readonly NodeLink["id"][] = [];
 

@@ -25,8 +25,11 @@ export interface ReplyEvents {
   diverged(link: NodeLink, hasFailed: boolean): void;
   /** Whether a node keeps nothing of this message when its transaction has ended. */
   leavesNothing(due: DueResponse): boolean;
-  /** The node has refused a late BEGIN (`DueResponse.begins`). Its further answers must not be read. */
-  notBegun(link: NodeLink): void;
+  /**
+   * The node has refused a message of pgpool's own. Returns whether that was part of a late BEGIN. Then only
+   * `NodeLink.filter` may read this answer and further ones.
+   */
+  notBegun(link: NodeLink, due: DueResponse, frame: Uint8Array): boolean;
   /** The node has sent bytes that are not a valid message. Its connection cannot be used any more. */
   broken(link: NodeLink): void;
   /**

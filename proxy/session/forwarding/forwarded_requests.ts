@@ -11,13 +11,7 @@ import type { Leaves, StatementFacts } from "../../../core/sql/facts.ts";
 import { KeptAnswers } from "../cache/kept_answers.ts";
 import { type CacheWorld, SessionCache } from "../cache/session_cache.ts";
 import type { ClientStream, Expected } from "../client_stream.ts";
-import {
-  type ByteSink,
-  type DueResponse,
-  IDLE,
-  IN_TRANSACTION,
-  type NodeLink,
-} from "../due_response.ts";
+import { type ByteSink, type DueResponse, IDLE, type NodeLink } from "../due_response.ts";
 import { mayHoldSeveral, mayReadCopyData } from "../effects.ts";
 import { runInOwnGuard } from "../guarded.ts";
 import type { RequestRelay } from "../plain/request_relay.ts";
@@ -38,7 +32,6 @@ import { SimpleQueries } from "./simple_queries.ts";
 import { flush, sync } from "./sync.ts";
 import { Transactions } from "./transactions.ts";
 import { Unanswered } from "./unanswered.ts";
-import { NOT_BEGUN } from "./unbegun_nodes.ts";
 
 export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionContext {
   readonly #session: HandledSession;
@@ -349,8 +342,11 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.copyIn.drained();
     this.#leaving.drop();
     if (this.ended) return;
+    const { waitingType } = this.#session.stream;
+    const cancelled = this.nodes.unbegun?.takeCancelled();
+    if (cancelled && waitingType !== undefined) this.refuseWaiting(waitingType, cancelled);
     this.#extended.places.drained();
-    if (this.#session.stream.waitingType === undefined) this.segment.releaseLocks();
+    if (waitingType === undefined) this.segment.releaseLocks();
     this.followPrimary();
     if (!this.inTransaction) this.transactions.endElsewhere();
     if (this.replies.empty) this.#session.answered();
@@ -421,9 +417,8 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     return leavesNothing(due);
   }
 
-  notBegun(link: NodeLink): void {
-    link.status = IN_TRANSACTION; // the client has been told that its BEGIN has succeeded
-    this.nodeLost(link, NOT_BEGUN);
+  notBegun(link: NodeLink, due: DueResponse, frame: Uint8Array): boolean {
+    return this.nodes.unbegun?.refused(link, due, frame) === true;
   }
 
   retire(link: NodeLink, atLeisure: boolean): void {

@@ -171,6 +171,7 @@ export class Replies extends DueOrder {
   receiveInstead(link: NodeLink, bytes: Uint8Array): void {
     link.partial = undefined;
     link.bodyLeft = 0;
+    link.filter = undefined;
     this.receive(link, bytes);
   }
 
@@ -275,7 +276,10 @@ export class Replies extends DueOrder {
     if (endsRequest(due)) this.toClient(readyWith(this.#statusAt(due)));
   }
 
-  #walk(link: NodeLink, chunk: Uint8Array): void {
+  #walk(link: NodeLink, received: Uint8Array): void {
+    const chunk = link.filter === undefined ? received : link.filter.receive(received);
+    if (chunk === undefined) return;
+    link.filter = undefined;
     this.#walking = true;
     const isWhole = link.bodyLeft === 0 && link.partial === undefined;
     const isStandby = isWhole && link !== this.primaryLink;
@@ -348,10 +352,14 @@ export class Replies extends DueOrder {
         last = type;
         break;
       }
-      if (type === 0x45 && due?.begins === true && !isFatal(bytes.subarray(at, frameEnd))) {
+      if (type === 0x45 && due?.shows === "nothing") {
         this.#flush(bytes, runStart, at, last);
-        this.events.notBegun(link);
-        return;
+        runStart = at;
+        const error = bytes.subarray(at, frameEnd);
+        if (!isFatal(error) && this.events.notBegun(link, due, error)) {
+          link.filter?.receive(bytes.subarray(at));
+          return;
+        }
       }
       if (this.observer !== undefined) this.observer.fromNode(link.id, type);
       else if (passesInPieces(type) && mine && due !== undefined && due.collect === undefined) {

@@ -6,7 +6,7 @@ import { mayHoldOwn, type TextPart } from "../../../core/admin/in_text.ts";
 import type { ProxyReason } from "../../../core/routing/reasons.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import type { KeptAnswers } from "../cache/kept_answers.ts";
-import type { NodeLink } from "../due_response.ts";
+import { FAILED, type NodeLink } from "../due_response.ts";
 import { begins, forgets, takesSnapshot } from "../effects.ts";
 import { beginningOf, noEndOfText, queryMessage, text } from "../messages.ts";
 import { isQuestion } from "../own_answers.ts";
@@ -231,10 +231,13 @@ export class SimpleQueries {
 
   /** Answers a Query with an error of pgpool's own. */
   refuse(error: Uint8Array): void {
-    const { replies, segment, transactions, primaryLink } = this.#session;
+    const { replies, router, segment, transactions, primaryLink } = this.#session;
     replies.toClient(error);
+    // No ReadyForQuery has shown a transaction that has begun in the segment.
+    const isBegun = primaryLink.inSegment && !transactions.isOpen && router.session.status !== "I";
     if (segment.isOpen) segment.abandon(); // the Query would have ended the segment
     if (transactions.isOpen && !primaryLink.lost) transactions.failEverywhere("elsewhere");
+    if (isBegun && !primaryLink.lost) primaryLink.status = FAILED;
     replies.ready();
   }
 }

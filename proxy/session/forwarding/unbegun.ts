@@ -28,6 +28,30 @@ import { acceptanceOf, EmulatedServer, type EmulationOptions, factsOf } from "./
 /** In bytes. A node gets a connection before pgpool keeps more than this for it. */
 const KEPT_MAX = 8 * 1024;
 
+/** Marks the answers of a server to what it receives late. */
+export class Joining {
+  /** The messages for the server. */
+  readonly bytes: Uint8Array;
+  /** The status of the transaction as the client knows it. */
+  readonly status: number;
+  /** The last status that the server must tell. A COMMIT may have followed in an open segment. */
+  readonly told: number;
+  /** The status behind the last of the messages. */
+  readonly reached: number;
+  /** Whether the server has not received the end of the segment. After an error it skips what follows. */
+  readonly isOpen: boolean;
+  /** The last of these answers. */
+  last: DueResponse | undefined;
+
+  constructor(unbegun: Unbegun, status: number, bytes: Uint8Array, isOpen: boolean) {
+    this.bytes = bytes;
+    this.status = status;
+    this.told = unbegun.told ?? status;
+    this.reached = unbegun.status;
+    this.isOpen = isOpen;
+  }
+}
+
 export class Unbegun extends EmulatedServer {
   /** The way to the server. */
   readonly server: ByteSink;
@@ -165,7 +189,7 @@ const started = commandComplete("START TRANSACTION");
 const committed = commandComplete("COMMIT");
 const rolledBack = commandComplete("ROLLBACK");
 
-function messagesIn(bytes: Uint8Array): Uint8Array[] {
+export function messagesIn(bytes: Uint8Array): Uint8Array[] {
   const messages: Uint8Array[] = [];
   for (let at = 0, end = 0; at < bytes.length; at = end) {
     end = at + 1 + int32(bytes, at + 1);

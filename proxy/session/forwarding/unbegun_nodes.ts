@@ -6,19 +6,21 @@
 
 import type { NodeId } from "../../../core/cluster/state.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { type DueResponse, IDLE, type NodeLink } from "../due_response.ts";
+import { type DueResponse, IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
 import { begins } from "../effects.ts";
 import { flushMessage } from "../own_messages.ts";
+import { fieldOf } from "../server_frames.ts";
 import { endsPlainly } from "../transaction_ends.ts";
+import { CancelledBegin } from "./cancelled_begin.ts";
 import type { Outbound } from "./outbound.ts";
 import type { Replies } from "./replies.ts";
 import { UnansweredBegin } from "./unanswered_begin.ts";
-import { Unbegun } from "./unbegun.ts";
+import { Joining, Unbegun } from "./unbegun.ts";
 
 /** The session as far as this module needs it. */
 interface Session {
   readonly ports: Ports;
-  readonly nodes: { unbegun: UnbegunNodes | undefined };
+  readonly nodes: { unbegun: UnbegunNodes | undefined; holdNext(what: "all"): void };
   readonly router: { readonly session: { readonly readOnlyTransaction: boolean } };
   readonly primaryLink: NodeLink;
   readonly replies: Replies;
@@ -51,31 +53,14 @@ interface Ports {
  */
 const BEGINS_AFTER_MS = 10;
 
-export const NOT_BEGUN = "it could not begin the transaction";
+const QUERY_CANCELED = "57014";
+const NOT_BEGUN = "it could not begin the transaction";
 
 /**
  * What a message needs of a node: the facts about its statement; "nothing" for Sync and Close; or undefined,
  * when only a server can answer.
  */
 export type Need = StatementFacts | "nothing" | undefined;
-
-/** Marks the answers of a server to what it receives late. */
-export class Joining {
-  /** The status of the transaction as the client knows it. */
-  readonly status: number;
-  /** The last status that the server must tell. A COMMIT may have followed in an open segment. */
-  readonly told: number;
-  /** Whether the server has not received the end of the segment. After an error it skips what follows. */
-  readonly isOpen: boolean;
-  /** The last of these answers. */
-  last: DueResponse | undefined;
-
-  constructor(status: number, told: number, isOpen: boolean) {
-    this.status = status;
-    this.told = told;
-    this.isOpen = isOpen;
-  }
-}
 
 /** Whether pgpool sends nothing before this statement that would end the segment of a late BEGIN. */
 function mayFollowBegin(need: Need): boolean {
@@ -109,6 +94,8 @@ export class UnbegunNodes {
   #isWatching = false;
   /** Whether a Sync was sent since a node has last joined. */
   #isSynced = false;
+  /** The error of a cancelled BEGIN, for the message that waits for that. */
+  #cancelled: Uint8Array | undefined;
 
   constructor(session: Session) {
     this.#session = session;
@@ -173,8 +160,10 @@ export class UnbegunNodes {
     const isReader = (link: NodeLink) => link !== primaryLink && replies.links[link.id] === link;
     const reader = router.session.readOnlyTransaction && [...this.#nodes.keys()].find(isReader);
     const link = reader || primaryLink;
-    if (ports.leases?.hold([link]) === true) this.#join(link, false);
-    else ports.leases?.hold([]); // the client does not wait for this
+    if (ports.leases?.hold([link]) !== true)
+      ports.leases?.hold([]); // the client does not wait for this
+    // If the BEGIN failed, a statement behind it would run outside of the transaction.
+    else if (!this.#join(link, false)) this.#session.nodes.holdNext("all");
   }
 
   /**
@@ -281,7 +270,7 @@ export class UnbegunNodes {
     const { replies, out } = this.#session;
     for (const note of unbegun.notes) note(link);
     const isOpen = kinds.at(-1) !== "Query" && kinds.at(-1) !== "Sync";
-    const joining = new Joining(link.status, unbegun.told ?? link.status, isOpen);
+    const joining = new Joining(unbegun, link.status, bytes, isOpen);
     for (const kind of kinds) {
       joining.last = replies.expectOwn(kind, link, joining);
       joining.last.begins = isFollowed;
@@ -305,6 +294,35 @@ export class UnbegunNodes {
     const hasBegun = link.status === told && !(isOpen && due.failed);
     link.status = status;
     if (!hasBegun) this.#session.nodeLost(link, NOT_BEGUN);
+  }
+
+  /** A server has answered a message of pgpool's own with an error. Returns whether its transaction has not begun. */
+  refused(link: NodeLink, { subject, begins }: DueResponse, error: Uint8Array): boolean {
+    if (!(subject instanceof Joining)) return false;
+    const { nodes, out } = this.#session;
+    const lose = () => {
+      link.status = begins ? IN_TRANSACTION : subject.status; // the client's BEGIN has succeeded
+      this.#session.nodeLost(link, NOT_BEGUN);
+    };
+    const isCancelled = fieldOf(error, "C") === QUERY_CANCELED;
+    const cancelled = isCancelled ? new CancelledBegin(subject, error, lose) : undefined;
+    const repair = cancelled?.repair(link);
+    if (cancelled === undefined || repair === undefined) {
+      if (begins) lose();
+      return begins;
+    }
+    link.filter = cancelled;
+    this.#cancelled ??= cancelled.untold;
+    nodes.holdNext("all");
+    out.send(link, repair);
+    return true;
+  }
+
+  /** The error that no answer had. It belongs to the message that waits, if one does. */
+  takeCancelled(): Uint8Array | undefined {
+    const error = this.#cancelled;
+    this.#cancelled = undefined;
+    return error;
   }
 
   /** The transaction has ended on this node without having begun there. Returns false if it has begun. */

@@ -8,7 +8,7 @@ const quiet: ReplyEvents = {
   settled() {},
   failed: () => true,
   diverged() {},
-  notBegun() {},
+  notBegun: () => false,
   leavesNothing: () => false,
   broken() {},
   unasked: () => false,

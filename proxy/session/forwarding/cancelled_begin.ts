@@ -1,0 +1,134 @@
+/**
+ * A cancel request has hit a late BEGIN, of which the client was told that it has succeeded. The server has no
+ * transaction then. It skips the messages behind the BEGIN, and runs the reads behind the next Sync. So its answers
+ * are dropped, and it is sent what leaves it as if the request had hit the client's first statement. When it has
+ * confirmed that, the session gets the answers that it would have sent then.
+ */
+import { commandComplete } from "../../../core/wire/backend.ts";
+import { BACKEND, FRONTEND } from "../../../core/wire/codes.ts";
+import { backendBodySizeMax, FrameDecoder } from "../../../core/wire/frame.ts";
+import { type DueResponse, endsRequest, FAILED, IDLE, type NodeLink } from "../due_response.ts";
+import { queryMessage, readyWith, text, transactionFailed } from "../messages.ts";
+import { closeOf, FAILING, OWN_NAME, parseOf, runAnew, syncMessage } from "../own_messages.ts";
+import { Closing } from "../statements/client_names.ts";
+import { Prepared } from "../statements/statements.ts";
+import { endsPlainly } from "../transaction_ends.ts";
+import { acceptanceOf, factsOf } from "./emulated_server.ts";
+import { type Joining, messagesIn } from "./unbegun.ts";
+
+const failing = parseOf(OWN_NAME, "pgpool: the BEGIN of this transaction was cancelled");
+/** The request may also have hit a savepoint or a setting behind the BEGIN. */
+const undo = Buffer.concat([syncMessage, queryMessage("ROLLBACK")]);
+const rollback = runAnew("ROLLBACK");
+const rolledBack = commandComplete("ROLLBACK");
+/** The last messages of the answers to Parse, Bind, Close, Describe and Execute. */
+const completions = Buffer.from("123TnCIs");
+
+export class CancelledBegin {
+  readonly #joining: Joining;
+  readonly #refused: () => void;
+  /** The server's error, until an answer has it. */
+  untold: Uint8Array | undefined;
+  /** The status of the transaction behind the answers. */
+  #status: number;
+  #isSkipping = false;
+  /** Whether a COMMIT or ROLLBACK is bound and not executed. */
+  #hasPortal = false;
+  readonly #answers: Uint8Array[] = [];
+  /** What the server gets before and behind the repeated BEGIN, so that it has the names that the answers tell of. */
+  readonly #before: Uint8Array[] = [];
+  readonly #behind: Uint8Array[] = [];
+  /** The types of the messages that the server has not answered. */
+  readonly #unanswered: (number | undefined)[] = [];
+  readonly #decoder = new FrameDecoder({ bodySizeMax: backendBodySizeMax });
+
+  /** `refused` is called when the server does not begin the transaction the second time either. */
+  constructor(joining: Joining, error: Uint8Array, refused: () => void) {
+    this.#joining = joining;
+    this.#refused = refused;
+    this.untold = error.slice();
+    this.#status = joining.reached;
+  }
+
+  /** Returns the messages for the server; undefined when none can bring it to the state of the session. */
+  repair({ queue }: NodeLink): Uint8Array | undefined {
+    for (let i = 0; i < queue.size; i++) {
+      const due = queue.at(i) as DueResponse;
+      if (this.#status === IDLE && due.kind !== "Sync") return undefined;
+      this.#unanswered.push(FRONTEND[due.kind]);
+      this.#answer(due);
+    }
+    if (this.#hasPortal) return undefined;
+    const { bytes, reached } = this.#joining;
+    for (const message of messagesIn(bytes))
+      if (message[0] === FRONTEND.Parse) this.#before.push(closeOf(nameIn(message)));
+    if (this.#status !== reached) this.#behind.push(this.#status === IDLE ? rollback : failing);
+    const parts = [undo, ...this.#before, bytes, ...this.#behind, syncMessage];
+    const messages = Buffer.concat(parts);
+    for (const [type] of messagesIn(messages)) this.#unanswered.push(type);
+    return messages;
+  }
+
+  #answer(due: DueResponse): void {
+    const { kind, subject } = due;
+    const isJoining = subject === this.#joining;
+    if (kind === "Parse" && subject instanceof Prepared && subject.shared === undefined)
+      this.#before.push(closeOf(subject.name));
+    if (kind === "Sync") this.#isSkipping = false;
+    else if (this.#isSkipping) return;
+    else if (isJoining || !this.#fails(due)) this.#accept(due);
+    else {
+      this.#answers.push(this.untold ?? transactionFailed);
+      this.untold = undefined;
+      this.#status = FAILED;
+      this.#isSkipping = !endsRequest(due);
+    }
+    const status = isJoining ? this.#joining.told : this.#status;
+    if (endsRequest(due)) this.#answers.push(readyWith(status));
+  }
+
+  /** The first error is kept for a message whose answer the client sees. */
+  #fails(due: DueResponse): boolean {
+    if (due.kind === "Close") return false;
+    if (this.untold !== undefined)
+      return due.shows !== "nothing" || due.failed || due.subject === FAILING;
+    const facts = factsOf(due);
+    return facts === undefined || !endsPlainly(facts);
+  }
+
+  #accept(due: DueResponse): void {
+    const { kind, subject } = due;
+    const runs = kind === "Query" || kind === "Execute";
+    this.#answers.push(runs ? rolledBack : acceptanceOf(due)); // the client sees no other tag
+    if (subject instanceof Closing) this.#behind.push(closeOf(subject.name, subject.kind));
+    if (factsOf(due) === undefined) return;
+    if (kind === "Parse" && subject instanceof Prepared)
+      this.#behind.push(subject.shared?.messages ?? subject.message);
+    if (kind === "Bind" || runs) this.#hasPortal = !runs;
+    if (runs) this.#status = IDLE;
+  }
+
+  /**
+   * Reads the server's bytes from its error on. When all is answered, returns the bytes for the session in their
+   * place.
+   */
+  receive(chunk: Uint8Array): Uint8Array | undefined {
+    const unanswered = this.#unanswered;
+    for (const { type, raw } of this.#decoder.push(new Uint8Array(chunk))) {
+      while (unanswered[0] === FRONTEND.Flush) unanswered.shift();
+      const isRequest = unanswered[0] === FRONTEND.Query || unanswered[0] === FRONTEND.Sync;
+      if (isRequest ? type === BACKEND.ReadyForQuery : completions.includes(type))
+        unanswered.shift();
+      else if (!isRequest && type === BACKEND.ErrorResponse)
+        unanswered.splice(0, unanswered.indexOf(FRONTEND.Sync));
+      if (unanswered.length > 0) continue;
+      const rest = chunk.subarray(chunk.length - this.#decoder.buffered);
+      if (raw[5] === this.#status) return Buffer.concat([...this.#answers, rest]);
+      this.#refused();
+      break;
+    }
+    return undefined;
+  }
+}
+
+const nameIn = (parse: Uint8Array): string => text(parse, 5, parse.indexOf(0, 5));

@@ -1,0 +1,130 @@
+/**
+ * A cancel request hits a BEGIN that a shared connection gets late. The client sees what it would see if the request
+ * had hit its statement on PostgreSQL alone, and the connection stays.
+ */
+import { describe, expect, test } from "bun:test";
+import { errorResponse } from "../../core/wire/backend.ts";
+import { messagesIn } from "../../proxy/session/forwarding/unbegun.ts";
+import { KeptStatements } from "../../proxy/session/statements/shared_statements.ts";
+import { messageOf } from "./conversation.ts";
+import { sharingOn } from "./lending.ts";
+import { traceOf } from "./model_play.ts";
+import { ModelPostgres } from "./model_postgres.ts";
+import { ModelStore } from "./model_sql.ts";
+import { concat, Stage, type StageNode } from "./stage.ts";
+
+const cancelled = errorResponse({ severity: "ERROR", code: "57014", message: "canceled" });
+const bytesOf = (line: string) => concat(line.split(" | ").map(messageOf));
+const run = (sql: string, name = "") => `P "${name}" ${sql} | B "" "${name}" | E ""`;
+const write = "INSERT INTO t VALUES (1)";
+const read = "SELECT n FROM t";
+
+/** The session learns what it asks the catalogs, so that a statement follows its BEGIN at once. */
+const first = [
+  "Q BEGIN",
+  `Q ${read}`,
+  `Q ${write}`,
+  "Q ROLLBACK",
+  `P "w" ${write} | P "r" ${read} | S`,
+];
+const openings = [
+  ["Q BEGIN"],
+  [`${run("BEGIN")} | S`],
+  [`${run("BEGIN", "b")} | S`],
+  [run("BEGIN")],
+];
+/** The transaction has failed and can be ended, and each name can be used as on PostgreSQL. */
+const afterwards = [
+  ...["S", `Q ${write}`, "Q COMMIT", `Q ${read}`],
+  ...['P "n" SELECT 1 | S', 'B "" "b" | E "" | S', "Q ROLLBACK"],
+];
+
+function alone(before: readonly string[], said: string): readonly string[] {
+  const server = new ModelPostgres({ store: new ModelStore() });
+  for (const line of before) server.feed(bytesOf(line));
+  server.run();
+  server.failAfter(0, cancelled);
+  for (const line of [said, ...afterwards]) server.feed(bytesOf(line));
+  return traceOf(server.run());
+}
+
+function newStage(isSharing: boolean) {
+  const statements = isSharing
+    ? sharingOn([new KeptStatements(), new KeptStatements()])
+    : undefined;
+  const stage = new Stage({ nodes: 2, shares: true, statements });
+  const say = (lines: readonly string[]) => {
+    for (const line of lines) {
+      stage.say(bytesOf(line));
+      stage.settle();
+    }
+  };
+  return { stage, say };
+}
+
+describe.each([
+  `Q ${write}`,
+  `Q ${write} | Q ${write} | Q ${write}`,
+  `Q ${write} | Q COMMIT | Q ${write}`,
+  `Q ${write} | ${run(write)} | S`,
+  `${run(write)} | H`,
+  `${run(write)} | Q ${write} | S`,
+  `${run(write, "n")} | S | ${run(write)} | S`,
+  `${run(write)} | S | ${run("COMMIT")} | S | B "" "" | E "" | S`,
+  `${run(write)} | S | C S "b" | S | Q ROLLBACK`,
+  'B "" "w" | E "" | S',
+  "Q SAVEPOINT a",
+  `Q ${write}; ${write}`,
+  "Q SET work_mem = '1MB'",
+  `Q ${read}`,
+  `Q ${read} | Q ${read} | Q COMMIT`,
+  `${run(read)} | S | ${run(read, "n")} | S | Q ${read}`,
+  'B "" "r" | E "" | S',
+])("before %s", (said) => {
+  test.each(openings.map((opening) => [opening]))("%j", (opening) => {
+    const expected = alone([...first, ...opening], said);
+    for (const isSharing of [true, false])
+      for (const after of [0, 1, 2])
+        for (const size of [undefined, 3]) {
+          const { stage, say } = newStage(isSharing);
+          say([...first, ...opening]);
+          const from = stage.seen.length;
+          stage.say(bytesOf(said));
+          stage.runTasks();
+          const node = stage.nodes.find(({ idle }) => !idle) as StageNode;
+          // BEGIN as a Query has only one answer before its ReadyForQuery.
+          node.server.failAfter(node.link.queue.peek()?.kind === "Query" ? 0 : after, cancelled);
+          while (!node.idle) stage.hear(node, undefined, size);
+          stage.settle();
+          say(afterwards);
+          expect(stage.dropped).toEqual([]);
+          expect(traceOf(messagesIn(stage.seen.subarray(from)))).toEqual([...expected]);
+        }
+  });
+});
+
+test("the connection is given up when the repeated BEGIN is cancelled too", () => {
+  const { stage, say } = newStage(true);
+  say([...first, "Q BEGIN"]);
+  const [primary] = stage.nodes as [StageNode];
+  stage.say(bytesOf(`Q ${write}`));
+  primary.server.failAfter(0, cancelled);
+  stage.hear(primary);
+  primary.server.failAfter(4, cancelled);
+  stage.settle();
+  expect(stage.dropped).toEqual(["0: it could not begin the transaction"]);
+  expect(Buffer.from(stage.seen).toString("latin1")).toMatch(/C57P01\0.*Z\0\0\0.E$/s);
+});
+
+test("a write waits for a BEGIN that was sent without a statement", () => {
+  const { stage, say } = newStage(true);
+  say([...first, "Q BEGIN"]);
+  const [primary] = stage.nodes as [StageNode];
+  stage.passTime();
+  primary.server.failAfter(0, cancelled);
+  say([`Q ${write}`, "Q ROLLBACK"]);
+  const from = stage.seen.length;
+  say([`Q ${read}`]);
+  expect(traceOf(messagesIn(stage.seen.subarray(from)))).toContain("B\t11\tDataRow\t 1 1 '0'");
+  expect(stage.dropped).toEqual([]);
+});
