@@ -4,6 +4,7 @@
  */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { frameOf } from "../../core/wire/frame.ts";
+import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { traceBackend } from "../core/wire/trace.ts";
 import { frame, Pgpool, Postgres, RawClient, Scope, type Target } from "./harness.ts";
 import { bind, closeStatement, describeStatement, execute, parse, sync } from "./messages.ts";
@@ -77,10 +78,11 @@ const texts = [
   "UPDATE t SET b = $1 RETURNING a",
   "EXPLAIN SELECT a FROM t WHERE b = $1",
 ];
-const changesFor = (sql: string) => [
+const changesFor = (sql: string, keepsTypes: boolean) => [
   "ALTER TABLE t RENAME a TO z",
   "DROP TABLE t",
-  ...(sql.includes("*") ? ["ALTER TABLE t ADD c int", "ALTER TABLE t ALTER b TYPE bigint"] : []),
+  ...(sql.includes("*") ? ["ALTER TABLE t ADD c int"] : []),
+  ...(keepsTypes ? ["ALTER TABLE t ALTER b TYPE bigint"] : []),
 ];
 
 /** Alone, behind other messages, in a transaction, and in a failed one. A Query would remove the unnamed statement. */
@@ -137,7 +139,10 @@ for (const [making, [name, make]] of Object.entries(makings)) {
   describe(`a statement of ${making}`, () => {
     test.each(texts)("%s", async (sql) => {
       // Nobody is asked for the columns of the unnamed statement, which only this text would change.
-      const applied = name === "" && sql.includes("*") ? ["DROP TABLE t"] : changesFor(sql);
+      const applied =
+        name === "" && sql.includes("*")
+          ? ["DROP TABLE t"]
+          : changesFor(sql, !making.startsWith("PREPARE"));
       for (const change of applied)
         for (const [doing, other] of Object.entries(others)) {
           const each = { sql, made: make(sql), change, other: other(sql), asked: askings(name) };
@@ -148,3 +153,40 @@ for (const [making, [name, make]] of Object.entries(makings)) {
     });
   });
 }
+
+const binary = (statement: string, hex: string): Messages => [
+  encodeFrontend({
+    kind: "Bind",
+    portal: "",
+    statement,
+    parameterFormats: [1],
+    parameters: [Buffer.from(hex, "hex")],
+    resultFormats: [],
+  }),
+  execute(),
+];
+
+test.each([
+  ["through pgpool", () => pgpool.tcp],
+  ["on the server", () => primary],
+])("a parameter keeps its type when that of its column is changed %s", async (title, where) => {
+  const sql = `INSERT INTO p VALUES ($1) /* ${title} */`;
+  const [asInteger, asReal] = ["00000007", "40e00000"];
+  const change = (text: string) => RawClient.session(where(), login, (each) => each.rows(text));
+  await change("DROP TABLE IF EXISTS p; CREATE TABLE p (n int)");
+  await RawClient.session(pgpool.tcp, login, (early) =>
+    RawClient.session(pgpool.tcp, login, async (late) => {
+      await answers(early, [parse("s", sql), sync]);
+      await change("ALTER TABLE p ALTER n TYPE real");
+      await answers(late, [parse("s", sql), ...binary("s", asReal), sync]);
+      for (let round = 0; round < 4; round++) {
+        await answers(early, [...binary("s", asInteger), sync]);
+        await answers(late, [...binary("s", asReal), sync]);
+      }
+      await answers(early, [query("BEGIN"), parse("again", sql), sync]);
+      await answers(early, [...binary("s", asInteger), ...binary("again", asReal), sync]);
+      await early.rows("COMMIT");
+    }),
+  );
+  expect(await primary.value("SELECT string_agg(n::text, '') FROM p")).toBe("7".repeat(11));
+});

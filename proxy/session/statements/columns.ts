@@ -36,7 +36,7 @@ export function areSame(told: Columns, found: Columns, areCopies: boolean): bool
 }
 
 /** Types with a lower OID are built in, and the same on every server. */
-const FIRST_OWN_OID = 16384;
+export const FIRST_OWN_OID = 16384;
 
 /** Empty for a statement that returns no rows; undefined while they are not known. */
 export type Columns = readonly RowField[] | undefined;
@@ -48,9 +48,9 @@ export const columnsFor =
     if (frame[0] !== BACKEND.ParameterDescription) told(columnsOf(frame));
   };
 
-/** The answer to a Describe, undefined when it depends on more than the text and definitions. */
+/** The answer to a Describe of a statement. */
 export type Description = {
-  readonly answer: Uint8Array | undefined;
+  readonly answer: Uint8Array;
   /** The number of changes of definitions when the statement was parsed. */
   readonly generation: number;
 };

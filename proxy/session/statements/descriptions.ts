@@ -8,6 +8,7 @@ import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { encodeBackend } from "../../../core/wire/backend.ts";
 import type { NodeLink } from "../due_response.ts";
 import { fetches, mayReturnRows } from "../effects.ts";
+import { areEqual } from "../messages.ts";
 import { describeOf } from "../own_messages.ts";
 import type { SessionContext } from "../ports.ts";
 import {
@@ -17,8 +18,9 @@ import {
   descriptionFor,
   hasColumns,
   mayChange,
+  parametersIn,
 } from "./columns.ts";
-import { parametersOf } from "./parameters.ts";
+import { infersTypes, parametersOf, typedParse } from "./parameters.ts";
 import type { Prepared } from "./statements.ts";
 
 const noData = encodeBackend({ kind: "NoData" });
@@ -56,7 +58,8 @@ export class Descriptions {
     // Settings of a transaction and temporary tables may give the text another meaning.
     const isUsual =
       isAlone && !transactions.isOpen && !segment.hasWork && ports.leases?.left !== "state";
-    if (isUsual && common !== undefined && !router.catalog.mayHaveChanged(common.generation)) {
+    const isKnown = common !== undefined && !router.catalog.mayHaveChanged(common.generation);
+    if (isUsual && isKnown && !hasLooseTypes(statement)) {
       statement.description = common;
       return messages;
     }
@@ -71,13 +74,27 @@ export class Descriptions {
 
   /** The Describe was answered, as was the Parse before it. */
   settled({ statement, description }: DescribedParse, link: NodeLink | undefined): void {
-    if (description === undefined) return;
-    statement.description = description;
-    statement.isDescriptionRight = true;
     const { ports, router } = this.#session;
     const { shared } = statement;
+    if (description !== undefined) {
+      statement.description = description;
+      statement.isDescriptionRight = true;
+    }
+    if (shared === undefined || link === undefined) return;
+    if (description === undefined) {
+      ports.statements?.doubt(link, shared);
+      return;
+    }
+    const parameters = parametersIn(description.answer);
+    shared.parameters ??= parameters;
+    if (!areEqual(shared.parameters, parameters)) {
+      // Earlier clients send values of other types under this name, so this statement needs another one.
+      ports.statements?.doubt(link, shared);
+      router.statements.loseShared(link, shared);
+      statement.shared = ports.statements?.of(typedParse(statement, router.replaysWal));
+    }
     // Settings, temporary tables or uncommitted changes of this client may have given the text another meaning.
-    const isCommon = link && shared && ports.statements?.find(link, shared) !== undefined;
+    const isCommon = ports.statements?.find(link, shared) !== undefined;
     if (isCommon && router.catalog.standbyKnows) shared.description = description;
   }
 
@@ -89,8 +106,8 @@ export class Descriptions {
       return parameters && Buffer.concat([parameters, noData]);
     }
     const { description, facts, isDescriptionRight, generation } = statement;
-    const answer = isDescriptionRight === true ? description?.answer : undefined;
-    if (description === undefined || answer === undefined) return undefined;
+    if (description === undefined || isDescriptionRight !== true) return undefined;
+    const { answer } = description;
     const { router, transactions } = this.#session;
     // The node that prepares the statement must then find the same columns.
     if (router.catalog.mayHaveChanged(generation)) statement.columns ??= columnsIn(answer);
@@ -106,7 +123,7 @@ export class Descriptions {
     const { statements } = this.#session.router;
     const { facts, sql, columns, description } =
       statements.executedBy(statement.facts).at(-1) ?? statement;
-    if (description?.answer !== undefined) return !hasColumns(description.answer);
+    if (description !== undefined) return !hasColumns(description.answer);
     if (columns !== undefined) return columns.length === 0;
     if (facts.statement.kind !== "execute") return !mayReturnRows(facts, sql);
     return statements.bySql(facts.statement.name)?.descriptionWithoutColumns !== undefined;
@@ -131,6 +148,10 @@ function mayAsk({ facts, isBare }: Prepared): boolean {
   const { kind } = facts.statement;
   return !isBare && kind !== "execute" && kind !== "unparsable" && !fetches(facts);
 }
+
+/** Whether the types of its parameters depend on definitions, which may have been changed without pgpool. */
+const hasLooseTypes = (statement: Prepared): boolean =>
+  infersTypes(statement) && (mayChange(statement.facts) || !isKnowable(statement.facts));
 
 /** Whether the facts name all that the columns depend on. */
 const isKnowable = ({ statement: { kind } }: StatementFacts): boolean =>

@@ -1,6 +1,7 @@
 /** The parameters of a prepared statement. Their types are fixed by its first Parse. */
 import { encodeBackend } from "../../../core/wire/backend.ts";
-import { parametersIn } from "./columns.ts";
+import { int32 } from "../server_frames.ts";
+import { FIRST_OWN_OID, parametersIn } from "./columns.ts";
 import type { Prepared } from "./statements.ts";
 
 /** PostgreSQL infers the type of a parameter that is declared as 0 or as `unknown`. */
@@ -12,6 +13,27 @@ export function parametersOf(statement: Prepared): Uint8Array | undefined {
   if (answer !== undefined) return parametersIn(answer);
   const parameterTypes = declaredTypes(statement);
   return parameterTypes && encodeBackend({ kind: "ParameterDescription", parameterTypes });
+}
+
+/** Whether a server infers the type of a parameter. */
+export const infersTypes = (statement: Prepared): boolean => declaredTypes(statement) === undefined;
+
+/**
+ * The statement's Parse with the types that its first server has inferred. Another one would infer other types when
+ * a column has changed, and misread binary values. `areCopies`: user-defined types have the same OIDs on all servers.
+ */
+export function typedParse(statement: Prepared, areCopies: boolean): Uint8Array {
+  const { message, description, parameterTypes } = statement;
+  if (description === undefined || !infersTypes(statement)) return message;
+  const typesAt = message.length - parameterTypes.length;
+  const types = parametersIn(description.answer).subarray(5);
+  const parse = Buffer.concat([message.subarray(0, typesAt), types]);
+  parse.writeInt32BE(parse.length - 1, 1);
+  for (let at = typesAt + 2; at < parse.length && !areCopies; at += 4) {
+    if (parse.readUInt32BE(at) < FIRST_OWN_OID) continue;
+    parse.writeInt32BE(at < message.length ? int32(message, at) : 0, at);
+  }
+  return parse;
 }
 
 /** Undefined unless the Parse declares the type of each parameter. */

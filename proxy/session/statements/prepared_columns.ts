@@ -182,7 +182,7 @@ export class PreparedColumns {
 /** The columns that a statement of Parse had; undefined when they are not known. */
 function toldOf({ columns, description, isDescriptionRight }: Prepared): Columns {
   if (columns !== undefined || isDescriptionRight !== true) return columns;
-  return description?.answer && columnsIn(description.answer);
+  return description && columnsIn(description.answer);
 }
 
 /**

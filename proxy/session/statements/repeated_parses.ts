@@ -8,9 +8,10 @@ import type { DueResponse, NodeLink } from "../due_response.ts";
 import { sendClose } from "../own_messages.ts";
 import type { SessionContext } from "../ports.ts";
 import type { ClientNames } from "./client_names.ts";
+import { typedParse } from "./parameters.ts";
 import type { ReservedNames } from "./reserved_names.ts";
 import type { SharedStatement } from "./shared_statements.ts";
-import { Prepared } from "./statements.ts";
+import type { Prepared } from "./statements.ts";
 
 /** A shared statement is prepared on a node under the client's name as well. */
 export class OwnName {
@@ -48,9 +49,10 @@ export class RepeatedParses {
     }
     if (shared === undefined) this.#reserved.free(link, statement.name);
     else this.makeRoom(link, shared);
-    const { message, otherMessage = message } = statement;
+    const message = typedParse(statement, session.router.replaysWal);
+    const { otherMessage = message } = statement;
     const own = link === session.nodes.primaryLink ? message : otherMessage;
-    this.#parseOn(link, statement, shared?.messages ?? own, statement);
+    this.#parseOn(link, statement, shared?.messagesOf(message) ?? own, statement);
     statement.on.push(link);
     statement.state = "sent";
     statement.parsedIn = session.segment.number;
@@ -63,7 +65,8 @@ export class RepeatedParses {
       return;
     }
     this.#reserved.free(link, statement.name);
-    this.#parseOn(link, statement, statement.message, new OwnName(link, statement));
+    const message = typedParse(statement, this.#session.router.replaysWal);
+    this.#parseOn(link, statement, message, new OwnName(link, statement));
     statement.nameOn(link);
   }
 
@@ -84,8 +87,7 @@ export class RepeatedParses {
     const { ports, replies } = this.#session;
     const oldest = ports.statements?.renew(link, statement);
     if (oldest !== undefined) {
-      for (const each of this.#names.statements.values())
-        if (each instanceof Prepared && each.shared === oldest) each.moveAway(link);
+      this.#names.statements.loseShared(link, oldest);
       sendClose(this.#session, link, oldest.name);
     }
     replies.expectOwn("Close", link);

@@ -17,13 +17,19 @@ export class SharedStatement {
   readonly settings: string;
   /** Undefined when no server was asked yet. */
   description: Description | undefined;
+  /** The first ParameterDescription of a server. A statement of this name is kept only where it has these types. */
+  parameters: Uint8Array | undefined;
 
   /** `parse` is the client's message. */
   constructor(name: string, parse: Uint8Array, settings: string) {
     this.name = name;
     this.settings = settings;
-    const close = closeOf(name);
-    this.messages = Buffer.concat([close, renamed(parse, 5, name)]);
+    this.messages = this.messagesOf(parse);
+  }
+
+  /** Like `messages`, for another Parse of the same statement. */
+  messagesOf(parse: Uint8Array): Uint8Array {
+    return Buffer.concat([closeOf(this.name), renamed(parse, 5, this.name)]);
   }
 }
 

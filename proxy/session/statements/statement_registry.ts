@@ -163,6 +163,12 @@ export class StatementRegistry<S extends Prepared = Prepared>
     return hadNames;
   }
 
+  /** The node does not have this shared statement any more. */
+  loseShared(link: NodeLink, shared: S["shared"]): void {
+    for (const each of this.values())
+      if (each instanceof Prepared && each.shared === shared) each.loseOn(link);
+  }
+
   /** The session has a new connection to this node. Statements of Parse refer to the old one. */
   reconnected(node: NodeId): void {
     for (const statement of this.values()) sqlIn(statement)?.removeNode(node);

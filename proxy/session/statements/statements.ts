@@ -195,13 +195,18 @@ export class Prepared {
    * node had it under a client's name.
    */
   moveAway(link: NodeLink): boolean {
-    const index = this.on.indexOf(link);
-    if (index >= 0) {
-      if (this.on.includes(nowhere)) this.on.splice(index, 1);
-      else this.on[index] = nowhere;
-    }
-    if (this.shared === undefined) return index >= 0 && this.name !== "";
+    const wasThere = this.loseOn(link);
+    if (this.shared === undefined) return wasThere && this.name !== "";
     return this.unnameOn(link);
+  }
+
+  /** A Bind will not find the statement on the node, though SQL may. Returns whether it did. */
+  loseOn(link: NodeLink): boolean {
+    const index = this.on.indexOf(link);
+    if (index < 0) return false;
+    if (this.on.includes(nowhere)) this.on.splice(index, 1);
+    else this.on[index] = nowhere;
+    return true;
   }
 
   /** Returns whether the node knew a shared statement by the client's name. */
