@@ -57,6 +57,8 @@ export class DueResponse {
   interrupted = false;
   /** The error for the client when the main node was lost. */
   instead: Uint8Array | undefined;
+  /** The part of the answer to the client's message that comes before an error of pgpool's own one. */
+  beforeError: Uint8Array | undefined;
   /** The message ends a request of which a part was lost with its node. */
   hasLost = false;
   /** The number of statements of a Query that the main node has completed. */
@@ -142,6 +144,8 @@ export class NodeLink {
   /** The missing bytes of a message that is passed on or dropped in pieces. */
   bodyLeft = 0;
   bodyForward = false;
+  /** Reads the server's bytes in the place of the session, until it returns those that the session must read. */
+  filter: { receive(chunk: Uint8Array): Uint8Array | undefined } | undefined;
 
   constructor(id: NodeId, sink: ByteSink) {
     this.id = id;

@@ -36,7 +36,7 @@ export function areSame(told: Columns, found: Columns, areCopies: boolean): bool
 }
 
 /** Types with a lower OID are built in, and the same on every server. */
-const FIRST_OWN_OID = 16384;
+export const FIRST_OWN_OID = 16384;
 
 /** Empty for a statement that returns no rows; undefined while they are not known. */
 export type Columns = readonly RowField[] | undefined;
@@ -48,9 +48,9 @@ export const columnsFor =
     if (frame[0] !== BACKEND.ParameterDescription) told(columnsOf(frame));
   };
 
-/** The answer to a Describe, undefined when it depends on more than the text and definitions. */
+/** The answer to a Describe of a statement. */
 export type Description = {
-  readonly answer: Uint8Array | undefined;
+  readonly answer: Uint8Array;
   /** The number of changes of definitions when the statement was parsed. */
   readonly generation: number;
 };
@@ -66,6 +66,10 @@ export function descriptionFor(told: (description: Uint8Array, columns: Columns)
     else if (parameters !== undefined) told(Buffer.concat([parameters, frame]), columnsOf(frame));
   };
 }
+
+/** The ParameterDescription with which the answer to a Describe of a statement begins. */
+export const parametersIn = (description: Uint8Array): Uint8Array =>
+  description.subarray(0, 1 + int32(description, 1));
 
 /** The columns in the answer to a Describe of a statement. */
 export const columnsIn = (description: Uint8Array): Columns =>
