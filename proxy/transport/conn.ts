@@ -9,7 +9,7 @@
 export interface ConnHandler {
   /**
    * `chunk` is valid until this function returns, because its memory may be used again. Copy what is needed
-   * longer. The handler may change it, and pass it to `Conn.send`.
+   * longer. The handler may pass it to `Conn.send`, and may change it before that.
    */
   onData(chunk: Uint8Array): void;
   /** All that `send` had buffered has been handed to the kernel. */

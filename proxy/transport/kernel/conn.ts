@@ -65,7 +65,7 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
   }
 
   send(bytes: Uint8Array): boolean {
-    if (this.#phase === "open" && bytes.length > 0) return this.#socket.send(bytes);
+    if (this.#phase === "open") return bytes.length === 0 || this.#socket.send(bytes);
     return this.#secured?.send(bytes) ?? this.buffered === 0;
   }
 
@@ -113,6 +113,7 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
     }
     if (this.#phase === "securing") this.#abort(undefined);
     if (this.#phase !== "open") return;
+    this.#socket.writeGathered();
     if (peerLeaves && this.#socket.unsent === 0) {
       this.#close();
       return;
@@ -159,6 +160,7 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
       this.#phase = "ending";
       this.delivery.close();
     }
+    this.#socket.writeGathered();
     if (this.#socket.unsent === 0) this.#close();
     else if (wasOpen) {
       this.#socket.tellWhenSent();

@@ -30,7 +30,6 @@ export class EpollPoller implements Poller {
   readonly socketFlags = SOCK_NONBLOCK;
   readonly #shared: EpollShared;
   #runtimeReady = false;
-  onWork: () => void = () => {};
 
   /** `runtimeDescriptor` is the epoll descriptor on which the runtime waits for its own events. */
   constructor(runtimeDescriptor: number, processor: Processor) {
@@ -46,6 +45,10 @@ export class EpollPoller implements Poller {
     return this.#shared.watched - 1;
   }
 
+  set onWork(onWork: () => void) {
+    this.#shared.onWork = onWork;
+  }
+
   turn(limitMs: number): number {
     this.#runtimeReady = false;
     return this.#shared.wait(limitMs);
@@ -56,9 +59,7 @@ export class EpollPoller implements Poller {
   }
 
   open(descriptor: number, owner: SocketOwner): StreamSocket {
-    const socket = new EpollSocket(this.#shared, descriptor, owner);
-    this.onWork();
-    return socket;
+    return new EpollSocket(this.#shared, descriptor, owner);
   }
 
   accept(descriptor: number, onAccepted: (descriptor: number) => void): Acceptor {
@@ -84,7 +85,6 @@ export class EpollPoller implements Poller {
     const begin = () => {
       retry = undefined;
       shared.watch(descriptor, EPOLLIN, watcher);
-      this.onWork();
     };
     begin();
     return {
@@ -119,7 +119,6 @@ export class EpollPoller implements Poller {
         resolve();
       };
       shared.watch(descriptor, EPOLLOUT, { ready });
-      this.onWork();
     });
   }
 }

@@ -26,6 +26,7 @@ export class EpollShared {
   /** By descriptor. */
   readonly #watchers: (Watcher | undefined)[] = [];
   watched = 0;
+  onWork: () => void = () => {};
 
   readonly turn: EpollTurn;
   /** Has a copy of the data that are being written outside of a batch. */
@@ -55,6 +56,7 @@ export class EpollShared {
     this.#watchers[descriptor] = watcher;
     this.watched++;
     this.#control(EPOLL_CTL_ADD, descriptor, events);
+    this.onWork();
   }
 
   change(descriptor: number, events: number): void {

@@ -1,6 +1,6 @@
 /**
- * A connected socket on epoll. It is read when it has data. What is sent while data are being handled is written
- * at the end of that turn, and everything else at once, as far as the kernel accepts it.
+ * A connected socket on epoll. It is read when it has data. Short data that are sent while handlers run are
+ * written in a batch behind them, and all others at once, as far as the kernel accepts them.
  */
 import type { Pointer } from "bun:ffi";
 import { SendQueue } from "../send_queue.ts";
@@ -41,6 +41,8 @@ export class EpollSocket implements StreamSocket, Watcher, BatchedSocket {
   gatheredSize = 0;
   /** The data that the kernel has not accepted. While there are any, nothing is gathered. */
   #queue: SendQueue | undefined;
+  /** The error of a write, or 0. It is reported when all that the peer has sent was read. */
+  #failure = 0;
   /** The owner waits for `onSent`. */
   #isAwaited = false;
   #detached: { resolve(detached: Detached | undefined): void; received: Uint8Array } | undefined;
@@ -66,23 +68,26 @@ export class EpollSocket implements StreamSocket, Watcher, BatchedSocket {
 
   send(bytes: Uint8Array): boolean {
     if (this.#queued === 0 && this.#turn.gather(this, bytes)) return true;
-    this.#writeGathered();
+    this.writeGathered();
     const sent = this.#queued > 0 ? 0 : this.#write(bytes);
-    if (sent === bytes.length || !this.#isOpen) return true;
+    if (sent === bytes.length) return true;
     this.notSent(sent === 0 ? bytes : bytes.subarray(sent));
     this.#isAwaited = true;
     return false;
   }
 
-  /** If the connection is broken, the next attempt to write finds that. */
-  notSent(rest: Uint8Array): void {
+  notSent(rest: Uint8Array, error = 0): void {
+    this.#noteError(error);
     this.#queue ??= new SendQueue();
     this.#queue.push(rest);
     this.#want(this.#events | EPOLLOUT);
   }
 
-  /** The gathered data must not wait for the end of the turn, as something has to follow them. */
-  #writeGathered(): void {
+  #noteError(error: number): void {
+    if (this.#failure === 0 && error !== EAGAIN && error !== EINTR) this.#failure = error;
+  }
+
+  writeGathered(): void {
     if (this.gatheredSize > 0) this.#turn.write();
   }
 
@@ -108,17 +113,14 @@ export class EpollSocket implements StreamSocket, Watcher, BatchedSocket {
 
   #taken(result: number): number {
     if (result >= 0) return result;
-    const error = errno();
-    if (error !== EAGAIN && error !== EINTR) this.#break(error);
+    this.#noteError(errno());
     return 0;
   }
 
   #flush(): void {
-    this.#writeGathered();
     const queue = this.#queue;
     for (let chunk = queue?.next(); chunk !== undefined; chunk = queue?.next()) {
       const sent = this.#write(chunk);
-      if (!this.#isOpen) return;
       queue?.consume(sent);
       if (sent < chunk.length) return;
     }
@@ -146,6 +148,7 @@ export class EpollSocket implements StreamSocket, Watcher, BatchedSocket {
     if ((this.#events & EPOLLOUT) !== 0 && (isGone || (events & EPOLLOUT) !== 0)) this.#flush();
     if (!this.#isOpen) return;
     if ((this.#events & EPOLLIN) !== 0) this.#turn.read(this);
+    else if (this.#failure !== 0) this.#break(this.#failure);
     else if (isGone) this.#stopWatching();
   }
 
@@ -167,7 +170,8 @@ export class EpollSocket implements StreamSocket, Watcher, BatchedSocket {
   received(result: number, buffer: number): void {
     this.#isBeingRead = false;
     if (!this.#isOpen) return;
-    if (result < 0 && result !== -EAGAIN && result !== -EINTR) this.#break(-result);
+    if (result < 0) this.#noteError(-result);
+    if (result <= 0 && this.#failure !== 0) this.#break(this.#failure);
     else if (this.#detached !== undefined) {
       if (result > 0) this.#detached.received = this.#turn.lend(buffer, result).slice();
       this.#giveUpWhenDone();
@@ -210,14 +214,18 @@ export class EpollSocket implements StreamSocket, Watcher, BatchedSocket {
   // ---------------------------------------------------------------- the end
 
   #break(error: number): void {
+    this.fail(errorOf(error, "connection lost"));
+  }
+
+  fail(error: Error): void {
     const isOwned = this.#detached === undefined;
     this.close();
-    if (isOwned) this.#owner.onBroken(errorOf(error, "connection lost"));
+    if (isOwned) this.#owner.onBroken(error);
   }
 
   close(): void {
     if (!this.#isOpen) return;
-    this.#writeGathered();
+    this.writeGathered();
     this.#forget();
     this.#queue?.clear();
     this.#shared.libc.close(this.descriptor);
@@ -234,7 +242,7 @@ export class EpollSocket implements StreamSocket, Watcher, BatchedSocket {
     return new Promise((resolve) => {
       if (!this.#isOpen) return resolve(undefined);
       this.#want(this.#events & ~EPOLLIN);
-      this.#writeGathered();
+      this.writeGathered();
       this.#detached = { resolve, received: nothing };
       this.#giveUpWhenDone();
     });

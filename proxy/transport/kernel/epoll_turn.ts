@@ -1,7 +1,8 @@
 /**
- * Serves the sockets that epoll has found readable: one batch reads them all, then their owners get the data,
- * and a second batch writes what these have sent meanwhile.
+ * Serves the sockets that epoll has found readable, up to 32 at a time: one batch reads them, then their owners
+ * get the data, and a second batch writes what these have sent meanwhile.
  */
+import { asError } from "../delivery.ts";
 import { markAsLent } from "../lent_memory.ts";
 import { BufferViews } from "./buffer_views.ts";
 import { BATCH_MAX, CallBatch } from "./call_batch.ts";
@@ -27,8 +28,10 @@ export interface BatchedSocket {
   beginReading(): boolean;
   /** `result` is the number of bytes in `buffer`, or a negated error. */
   received(result: number, buffer: number): void;
-  /** The kernel has not accepted these data. This must not call the socket's owner. */
-  notSent(rest: Uint8Array): void;
+  /** `received` has thrown, so the socket's data are lost. */
+  fail(error: Error): void;
+  /** The kernel has not accepted these data; `error` is 0 when it has accepted others. This must not call the owner. */
+  notSent(rest: Uint8Array, error: number): void;
 }
 
 export class EpollTurn {
@@ -77,7 +80,11 @@ export class EpollTurn {
     for (let buffer = 0; buffer < count; buffer++) {
       const socket = readers[buffer] as BatchedSocket;
       readers[buffer] = undefined;
-      socket.received(this.#reads.results[buffer] as number, buffer);
+      try {
+        socket.received(this.#reads.results[buffer] as number, buffer);
+      } catch (error) {
+        socket.fail(asError(error)); // the data of the other sockets are only in these buffers
+      }
     }
     this.#isGathering = false;
     this.write();
@@ -139,11 +146,12 @@ export class EpollTurn {
     for (let index = 0; index < count; index++) {
       const socket = writers[index] as BatchedSocket;
       const { gatheredAt, gatheredSize } = socket;
-      const sent = Math.max(0, this.#writes.results[index] as number);
+      const result = this.#writes.results[index] as number;
+      const sent = Math.max(0, result);
       writers[index] = undefined;
       socket.gatheredSize = 0;
-      if (sent < gatheredSize)
-        socket.notSent(bytes.subarray(gatheredAt + sent, gatheredAt + gatheredSize));
+      if (sent === gatheredSize) continue;
+      socket.notSent(bytes.subarray(gatheredAt + sent, gatheredAt + gatheredSize), sent - result);
     }
     this.#writerCount = 0;
     this.#copiesEnd = COPIES_AT;

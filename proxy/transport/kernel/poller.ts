@@ -7,6 +7,8 @@
 export interface StreamSocket {
   /** Sends bytes, like `Conn.send`. Returns false when much is buffered: stop until `onSent`. */
   send(bytes: Uint8Array): boolean;
+  /** Gives the kernel the bytes that wait for the end of the turn, if the socket can do so now. */
+  writeGathered(): void;
   /** The number of buffered bytes. */
   readonly unsent: number;
   /** Stops reading soon. Data that were read meanwhile are still reported. */

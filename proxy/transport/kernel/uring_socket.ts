@@ -197,6 +197,9 @@ export class UringSocket implements StreamSocket, Subject, Sender {
     if (this.#phase === "open") this.#owner.onSent();
   }
 
+  /** The ring takes requests only at the end of the turn, and reports their results. */
+  writeGathered(): void {}
+
   tellWhenSent(): void {
     this.#isAwaited = true;
   }

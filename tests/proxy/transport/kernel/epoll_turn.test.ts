@@ -1,6 +1,7 @@
 /** Sockets that are ready in the same turn of epoll, with and without io_submit. */
 import { afterEach, beforeEach, describe, expect, mock, spyOn, test } from "bun:test";
 import { readSync, writeSync } from "node:fs";
+import { KernelConn } from "../../../../proxy/transport/kernel/conn.ts";
 import { EpollPoller } from "../../../../proxy/transport/kernel/epoll.ts";
 import { libc, processor } from "../../../../proxy/transport/kernel/libc.ts";
 import { closeDescriptor, socketPair } from "../../../../proxy/transport/kernel/pair.ts";
@@ -144,6 +145,54 @@ describe.each(["permitted", "refused", "failing"])("where io_submit is %s", (how
     poller.turn(0);
     poller.turn(0);
     expect([gone.events, there.heard()]).toEqual([["connection lost: broken pipe"], "x"]);
+  });
+
+  test("the last message of a peer is read before a failed write is reported", () => {
+    const server = open((chunk) => server.events.push(Buffer.from(chunk).toString()));
+    open((chunk) => {
+      server.say("FATAL");
+      server.leave();
+      server.socket.send(chunk);
+    }).say("x");
+    for (let turn = 0; turn < 3; turn++) poller.turn(0);
+    expect(server.events).toEqual(["FATAL", "connection lost: broken pipe"]);
+  });
+
+  test("an owner that throws loses its own connection, and the others keep their data", () => {
+    const echoing = () => {
+      const peer = open((chunk) => peer.socket.send(chunk));
+      return peer;
+    };
+    const throwing = () => {
+      throw new Error("out of memory");
+    };
+    const peers = [echoing(), open(throwing), echoing()];
+    for (const [index, { say }] of peers.entries()) say(String(index));
+    poller.turn(0);
+    expect(peers.map(({ heard, events }) => heard() + events)).toEqual(["0", "out of memory", "2"]);
+  });
+
+  test("a connection that ends behind a last message does not wait for the peer to read", () => {
+    const [ours, theirs] = socketPair();
+    const conn = new KernelConn(poller, ours, { kind: "unix" });
+    cleanUps.push(
+      () => closeDescriptor(theirs),
+      () => conn.destroy(),
+    );
+    const mayGoOn: boolean[] = [];
+    conn.handler = {
+      onData() {
+        mayGoOn.push(conn.send(bytesOf("FATAL")), conn.send(bytesOf("")));
+        conn.end();
+      },
+      onDrain() {},
+      onClose() {},
+    };
+    conn.send(new Uint8Array(80_000)); // epoll does not call the socket writable any more
+    const shutdown = spyOn(libc(), "shutdown");
+    writeSync(theirs, "x");
+    poller.turn(0);
+    expect([mayGoOn, shutdown.mock.calls.length]).toEqual([[true, true], 1]);
   });
 
   test("the end of gathered data is told to whoever waits for it", () => {
