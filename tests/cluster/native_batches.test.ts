@@ -58,6 +58,7 @@ const tables = `
 const rowsOf = (table: string) =>
   `SELECT string_agg(t::text, ' ' ORDER BY t::text) FROM ${table} t`;
 const count = "SELECT count(*) FROM plain";
+const waiting = "FROM pg_stat_activity WHERE wait_event_type = 'Lock'";
 
 async function expectSameRows({ nodes }: Team): Promise<void> {
   for (const table of ["plain", "numbered", "timed", "audit"]) {
@@ -136,7 +137,6 @@ for (const [mode, settings] of modes) {
         await pgpool.sql("INSERT INTO timed (n) VALUES (0)");
         const holder = await RawClient.login(pgpool.tcp, login);
         const client = await RawClient.login(pgpool.tcp, login);
-        const waiting = "FROM pg_stat_activity WHERE wait_event_type = 'Lock'";
         const [insert, update] = ["INSERT INTO plain VALUES (1)", "UPDATE timed SET n = 1"];
         await say(client, ["BEGIN", insert, update, "S", "Q ROLLBACK"]);
         await say(holder, ["BEGIN", update, "S"]);
@@ -154,6 +154,34 @@ for (const [mode, settings] of modes) {
         await client.rows(insert);
         expect(await valuesOn(nodes, rowsOf("audit"))).toEqual(["(5,1)", "(5,1)"]);
         await expectSameRows(team);
+        for (const each of [holder, client]) await each.terminate();
+      };
+      await withReplicas(2, config, body, settings);
+    },
+    120_000,
+  );
+
+  batchTest(
+    `a trigger takes the same numbers on all nodes when the next write waits for a lock: ${mode}`,
+    async () => {
+      const body = async (team: Team) => {
+        const { nodes, pgpool } = team;
+        await pgpool.sql(tables);
+        await pgpool.sql("INSERT INTO timed (n) VALUES (0)");
+        const holder = await RawClient.login(pgpool.tcp, login);
+        const client = await RawClient.login(pgpool.tcp, login);
+        const [insert, update] = ["INSERT INTO plain VALUES (1)", "UPDATE timed SET n = 1"];
+        await say(client, ["BEGIN", insert, update, "S", "Q ROLLBACK"]);
+        await say(holder, ["BEGIN", update, "S"]);
+        const answers = say(client, [insert, update, "S"]);
+        await eventually(
+          async () => await nodes[0]?.value(`SELECT count(*) ${waiting}`),
+          (found) => found === "1",
+        );
+        await pgpool.sql("INSERT INTO plain VALUES (2)");
+        await holder.rows("ROLLBACK");
+        expect((await answers).flatMap(({ codes }) => codes)).toEqual([]);
+        expect(await valuesOn(nodes, rowsOf("audit"))).toEqual(["(2,1) (3,2)", "(2,1) (3,2)"]);
         for (const each of [holder, client]) await each.terminate();
       };
       await withReplicas(2, config, body, settings);

@@ -135,13 +135,13 @@ describe.each([
  * with it, as the nodes' answers are compared first: four.
  *
  * A BEGIN goes with the statement behind it, and a snapshot with the statement that needs it. Reads for one node
- * go together, and so do writes behind an INSERT of values. Behind other writes the wait is needed: the main node
- * may wait for a lock in the next statement, and the others would then read what was committed meanwhile. A COMMIT
- * waits until all nodes have agreed on the writes before it.
+ * go together. Between two different writes the wait is needed: the main node may wait for a lock in the second,
+ * and the first would then see newer rows and sequence values on the others. A COMMIT waits until all nodes have
+ * agreed on the writes before it.
  *
  * These waits are not needed, and pgpool has them all the same: between a write and a read, between a commit on
  * the main node and the next statement, and behind a BEGIN with a Sync of its own. In snapshot isolation also:
- * behind a BEGIN, between reads with a Sync each, and between any two writes, which read one snapshot.
+ * behind a BEGIN, and between reads with a Sync each.
  */
 describe.each([
   [
@@ -149,7 +149,7 @@ describe.each([
     [
       [1, 4, 1, 1, 1, 2, 1, 2, 1],
       [1, 4, 1, 1, 1, 2, 1, 2, 1],
-      [4, 1, 5, 6],
+      [6, 1, 5, 6],
       [1, 4, 1, 2, 2, 2, 2, 1, 2],
       [1, 1, 1],
       [1, 4, 1, 1, 2, 3, 2, 1, 8, 1, 1, 1],
@@ -161,7 +161,7 @@ describe.each([
     [
       [1, 4, 1, 1, 1, 2, 1, 2, 1],
       [1, 4, 1, 1, 1, 2, 1, 2, 1],
-      [4, 1, 6, 6],
+      [6, 1, 6, 6],
       [1, 4, 2, 2, 2, 3, 2, 1, 2],
       [1, 1, 1],
       [1, 4, 1, 1, 2, 3, 2, 2, 8, 1, 1, 1],

@@ -5,7 +5,7 @@
  * detect such a deadlock. So statements that take long are cancelled.
  */
 import type { Replica } from "./replica.ts";
-import type { ReplicaGroupHost, Script } from "./scripts.ts";
+import type { ReplicaGroupHost } from "./scripts.ts";
 
 const none: readonly never[] = [];
 
@@ -34,14 +34,6 @@ export class AbandonedWork {
   isDoneBy(replicas: readonly Replica[] = none): void {
     this.#replicas = replicas;
     this.#seconds = 0;
-  }
-
-  /** Waits for nodes whose answers do not matter. */
-  *waitFor(replicas: readonly Replica[]): Script {
-    this.isDoneBy(replicas);
-    yield "answers";
-    this.isDoneBy();
-    this.forgetCancelled();
   }
 
   /**

@@ -81,17 +81,7 @@ export class BatchRequests {
       message: () => Buffer.concat([...pending.map(({ bytes }) => bytes), syncMessage]),
       before: (replica) => this.#copies.lacking(pending, replica),
       note: (replica, exchange) => this.#note(pending, from, replica, exchange),
-      earlier: (failed) => this.#earlier(from, failed),
     };
-  }
-
-  #earlier(from: number, failed: number): NodeRequest | undefined {
-    const { statement, portal } = this.#pending[failed] ?? {};
-    const failing = statement ?? portal?.statement;
-    const last = this.#pending.findLastIndex(
-      ({ executes }, i) => i < failed && executes !== undefined && executes !== failing,
-    );
-    return last < from ? undefined : this.#part(from, last + 1);
   }
 
   #note(pending: readonly Pending[], from: number, replica: Replica, exchange: Exchange): void {

@@ -26,10 +26,12 @@ export function mayFollow(
     // In snapshot isolation the snapshots are taken between BEGIN and a read or write.
     return kind === "set" || (kind !== "other" && !group.isSnapshotMode);
   }
-  if (kind === "read") return replicas.length === 1 && kindOf(executed) === "read";
-  return kind === "write" && insertsValues(executed);
+  // No other statement follows a write. It might wait for a lock on the main node, and the other nodes would run
+  // the write only after that wait. Even the triggers of an INSERT would then see other rows and sequence values.
+  return kind === "read" && replicas.length === 1 && kindOf(executed) === "read";
 }
 
+/** The kind of a statement for these rules. `other` is never sent together with another statement. */
 export function kindOf({ facts, sql }: StatementText): "read" | "write" | "set" | "other" {
   const { statement, multiStatement, reason, isPlain, plainKind } = facts;
   if (statement.kind === "set")
@@ -39,19 +41,8 @@ export function kindOf({ facts, sql }: StatementText): "read" | "write" | "set" 
 }
 
 /**
- * Whether the statement is an INSERT whose text reads no rows. The main node may wait for another transaction in
- * the next statement. The other nodes then run this one after that has committed, and would read other rows.
- */
-function insertsValues(text: StatementText): boolean {
-  const { statement } = text.facts;
-  if (statement.kind !== "write" || statement.verb !== "insert") return false;
-  return kindOf(text) === "write" && !readingWords.test(text.sql);
-}
-const readingWords = /\b(?:select|table|with|conflict)\b/i;
-
-/**
- * Whether pgpool must do something for this message that belongs behind the statements in front of it: ask for
- * values, take a lock that `first` has not taken, or prepare the statement on a node.
+ * Whether pgpool must first ask for values, take a lock that `first` has not taken, or prepare the statement on a
+ * node. That must happen after the gathered statements have run, of which `first` is the earliest.
  */
 export function needsPreparation(
   pending: Pending,

@@ -52,8 +52,6 @@ export type NodeRequest = {
   before(replica: Replica): MissingStatements | undefined;
   /** The messages will be sent to this node. `exchange` will have the answer. */
   note(replica: Replica, exchange: Exchange): void;
-  /** The other statements that have run before the message at this index, if there are any. */
-  earlier?(failed: number): NodeRequest | undefined;
   /** The client's BEGIN in front of the messages, which no node has been sent yet. */
   readonly opening?: Opening;
 };

@@ -303,14 +303,6 @@ export class UnitRuns {
             `received ${ABORTED_BY} error message from main node. query: ${unit.sql}`,
           );
         this.#host.toClient(exchange.failure);
-        const earlier = isUnbrought ? undefined : unit.earlier?.(exchange.completed);
-        if (earlier !== undefined) {
-          // The statements before the aborted one may have used numbers of sequences too.
-          const others = this.#group.alive(targets).filter((each) => each !== first.replica);
-          this.#group.progress = "others_run";
-          for (const replica of others) this.#ask(earlier, replica, "nothing");
-          yield* this.abandoned.waitFor(others);
-        }
         if (!isUnbrought && isInBlock) yield* this.#level(unit, targets);
         yield* this.#group.failTogether();
         return failure(exchange);
@@ -389,7 +381,7 @@ export class UnitRuns {
       case "same":
         break;
       case "rows": {
-        // The main node has released its locks at its error, so the others may have failed at another statement.
+        // The main node has released its locks at its error, so the others may have failed at another execution.
         if (main.failure !== undefined && unit.protocol === "extended") {
           const replicas = asked.map(({ replica }) => replica);
           if (isInBlock) yield* this.#level(unit, replicas);
