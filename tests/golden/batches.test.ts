@@ -161,6 +161,14 @@ test("a Bind behind a discarded Parse of the segment before runs the older state
   expect(cluster.rows).toEqual([1, 1]);
 });
 
+test("of many reads with a Sync each, only some are sent before the first is answered", () => {
+  const cluster = new Cluster();
+  cluster.answer(`P r ${read} | S`);
+  cluster.say(Array.from({ length: 1000 }, () => `B "" r | E "" | S`).join(" | "));
+  expect(cluster.other.server.pending / 3).toBeWithin(100, 300);
+  expect(cluster.answer()).toBe("2DCi".repeat(1000));
+});
+
 describe("in snapshot isolation", () => {
   /** The messages of pgpool's BEGIN and of its question for the snapshot. */
   const OWN_MESSAGES = 16;

@@ -17,6 +17,8 @@ import type { StatementCopies } from "./statement_copies.ts";
 
 /** The most bytes that are gathered for several executions, so that the client gets its answers in time. */
 const GATHERED_BYTES_MAX = 16 * 1024;
+/** The most segments that are sent before the first is answered. Each needs memory until then. */
+const AHEAD_MAX = 256;
 
 export class Batch {
   readonly #session: SegmentsHost;
@@ -48,7 +50,12 @@ export class Batch {
     return this.#pending.length === 0 && this.#ahead.length === 0;
   }
 
-  /** Whether earlier segments were sent ahead. */
+  /** Whether no further segment may be sent before the answers have come. */
+  get isFarAhead(): boolean {
+    return this.#ahead.length >= AHEAD_MAX;
+  }
+
+  /** Whether earlier segments were sent and are not answered yet. */
   get isBehindOthers(): boolean {
     return this.#ahead.length > 0;
   }

@@ -290,7 +290,7 @@ export class Segments {
     const batch = this.#batch;
     if ((isFollowed || batch.isBehindOthers) && batch.mayGoAhead) {
       batch.sendAhead(this.#endSegment());
-      if (!isFollowed) yield* batch.hearAhead();
+      if (!isFollowed || batch.isFarAhead) yield* batch.hearAhead();
     } else {
       if (batch.isBehindOthers) yield* batch.hearAhead();
       yield* this.#endSegment();
