@@ -169,6 +169,29 @@ test("of many reads with a Sync each, only some are sent before the first is ans
   expect(cluster.answer()).toBe("2DCi".repeat(1000));
 });
 
+describe.each(["native_replication", "snapshot_isolation"] as const)("a portal in %s", (mode) => {
+  const prepared = `P r ${read} | P w ${insert(1)} | S | Q BEGIN`;
+
+  test.each([
+    ["r", "w"],
+    ["w", "r"],
+  ])("of %s keeps its name when %s is bound to it", (first, second) => {
+    const cluster = new Cluster(mode);
+    cluster.answer(`${prepared} | B p ${first} | S | Q SAVEPOINT a`);
+    expect(cluster.answer(`B p ${second} | E p | S`)).toBe("Ee");
+    expect(Buffer.from(cluster.stage.seen).toString()).toContain("42P03");
+    expect(cluster.answer("Q ROLLBACK TO a | E p | S | Q COMMIT")).toMatch(/^CtD?CtCi$/);
+    expect(cluster.rows).toEqual(first === "w" ? [1, 1] : [0, 0]);
+  });
+
+  test("gives its name to a write for all nodes when a rollback has closed it", () => {
+    const cluster = new Cluster(mode);
+    cluster.answer(`${prepared} | Q SAVEPOINT a | B p r | S | Q ROLLBACK TO a`);
+    expect(cluster.answer("B p w | E p | S | Q COMMIT")).toBe("2CtCi");
+    expect(cluster.rows).toEqual([1, 1]);
+  });
+});
+
 describe("in snapshot isolation", () => {
   /** The messages of pgpool's BEGIN and of its question for the snapshot. */
   const OWN_MESSAGES = 16;

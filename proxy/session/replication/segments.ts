@@ -19,7 +19,7 @@ import {
   text,
   WHOLE_SIZE_MAX,
 } from "../messages.ts";
-import { describeOf, syncMessage } from "../own_messages.ts";
+import { closeOf, describeOf, syncMessage } from "../own_messages.ts";
 import { alreadyPrepared } from "../own_statements.ts";
 import { areSame, columnsChanged, columnsOf, mayChange } from "../statements/columns.ts";
 import { Portal } from "../statements/statements.ts";
@@ -32,6 +32,8 @@ import {
   boundWith,
   describeAnew,
   forgets,
+  ownPending,
+  type Pending,
   ReplicatedStatement,
   rewrittenParse,
   sameNodes,
@@ -160,9 +162,26 @@ export class Segments {
       apply: (values: Values) => boundWith(raw, added.first, values),
     };
     const pending = { bytes: raw, question, label: "Bind", statement, why } as const;
+    if (portalName !== "" && (yield* this.#isRefusedName(portalName, pending))) return;
     yield* this.#batch.add(pending, replicas, () =>
       names.bind(new Portal(portalName, statement, replicas, why, 0)),
     );
+  }
+
+  /**
+   * A portal of this name may still be open, and only its own nodes would refuse the Bind. So one of them gets the
+   * Bind first. If it accepts, the new portal is closed again, and the client sees nothing of that.
+   */
+  *#isRefusedName(name: string, bind: Pending): Script<boolean> {
+    const session = this.#session;
+    const portal = session.names.portals.get(name);
+    if (portal === undefined || portal.isOpen === "no") return false;
+    const holder = session.group.alive(portal.links).slice(0, 1);
+    if (holder.length === 0) return false;
+    yield* this.#batch.add({ ...bind, isOwn: true }, holder);
+    yield* this.#batch.add(ownPending(closeOf(name, "P")), holder);
+    yield* this.runPending();
+    return session.discarding;
   }
 
   /**
