@@ -235,6 +235,37 @@ describe("in snapshot isolation", () => {
     expect(commit.state).toBe("inside");
   });
 
+  test.each([
+    ["a snapshot", "commit", `Q ${read}`, `Q ${read}`, "TDCi"],
+    ["a commit", "snapshot", `Q BEGIN | Q ${insert(1)}`, "Q COMMIT", "Ci"],
+  ] as const)(
+    "a client that does not read gets no turn for %s",
+    (_, use, first, second, answers) => {
+      const cluster = new Cluster("snapshot_isolation");
+      const { stage, requests } = cluster;
+      cluster.answer(first);
+      stage.clientFull(true);
+      cluster.answer(`Q SHOW pool_version | ${second}`);
+      const turn = requests.replication.enter(use);
+      expect(turn.state).toBe("inside");
+      requests.replication.leave(turn);
+      stage.clientFull(false);
+      expect(cluster.answer()).toBe(answers);
+    },
+  );
+
+  test("a commit ends its turn though its answers fill the client's socket", () => {
+    const cluster = new Cluster("snapshot_isolation");
+    const { stage, requests, main, other } = cluster;
+    cluster.answer(`Q BEGIN | Q ${insert(1)}`);
+    cluster.say(`${run("COMMIT")} | S`);
+    stage.clientFull(true);
+    stage.hear(other);
+    stage.hear(main, 1);
+    stage.settle();
+    expect(requests.replication.enter("snapshot").state).toBe("inside");
+  });
+
   test("a transaction that reads and then writes has all its snapshots from one turn", () => {
     const cluster = new Cluster("snapshot_isolation");
     cluster.answer(`${run(read)} | H`);

@@ -62,7 +62,7 @@ export class ReplicaGroup {
 
   constructor(host: ReplicaGroupHost) {
     this.#host = host;
-    this.turn = new SnapshotTurn(host);
+    this.turn = new SnapshotTurn(host, this.links);
     this.differences = new Disagreements(host, this.links);
   }
 

@@ -250,6 +250,8 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
           this.runs.abandoned.isCancelling ||
           this.group.members.some(({ rests }) => !rests)
         );
+      case "reader":
+        return this.isClientFull;
       case "turn":
         return this.group.turn.isAwaited;
     }
@@ -282,8 +284,13 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     this.#told.ready(last);
   }
 
+  get isClientFull(): boolean {
+    return this.#told.isFull;
+  }
+
   clientDrained(): void {
     this.#told.drained();
+    if (this.#pause === "reader") this.#proceed();
   }
 
   // ---------------------------------------------------------------- the nodes

@@ -11,9 +11,9 @@ import type { Exchange, Replica } from "./replica.ts";
 
 /**
  * A script waits for `answers` (all nodes have answered, and the state of lost ones is known), for the
- * `client`, or for its `turn`.
+ * data of the `client`, for a slow `reader` to take what it was sent, or for its `turn`.
  */
-export type Pause = "answers" | "client" | "turn";
+export type Pause = "answers" | "client" | "reader" | "turn";
 export type Script<T = void> = Generator<Pause, T, void>;
 
 /** Messages of the client that run together, on one node or on several. */
@@ -109,6 +109,8 @@ export interface ReplicaGroupHost {
   readonly ports: SessionPorts;
   readonly replication: ReplicationPorts;
   readonly router: SessionRouter;
+  /** Whether the client has not read what it was sent, so that its socket takes no more. */
+  readonly isClientFull: boolean;
   toClient(bytes: Uint8Array): void;
   /** The session's turn has come. */
   wake(): void;

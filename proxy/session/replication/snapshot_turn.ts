@@ -11,21 +11,31 @@ const isDue = ({ exchange }: Asked): boolean => !exchange.isAnswered && !exchang
 
 export class SnapshotTurn {
   readonly #host: ReplicaGroupHost;
+  readonly #links: readonly (Replica | undefined)[];
   #turn: Turn | undefined;
   #toldIsolation = false;
   /** The nodes that were asked for their snapshots in this turn, and the rows of their answers. */
   #taking: { readonly asked: readonly Asked[]; readonly rows: readonly Uint8Array[] } | undefined;
 
-  constructor(host: ReplicaGroupHost) {
+  /** `links` are the session's connections by node id. */
+  constructor(host: ReplicaGroupHost, links: readonly (Replica | undefined)[]) {
     this.#host = host;
+    this.#links = links;
   }
 
+  /**
+   * Waits for the turn. pgpool stops reading from the nodes while the client does not read, and a turn could not
+   * end then. So the session first waits for its client, and reads from the nodes as long as the turn `needs` them.
+   */
   *take(use: GateUse): Script {
     yield* this.taken();
+    while (this.#host.isClientFull) yield "reader";
     const turn = this.#host.replication.enter(use);
     this.#turn = turn;
     turn.onTurn = () => this.#host.wake();
     while (turn.state === "waiting") yield "turn";
+    // A notification may have filled the client's socket meanwhile.
+    if (this.#host.isClientFull) for (const link of this.#links) link?.sink.resume();
   }
 
   get isAwaited(): boolean {
@@ -38,12 +48,16 @@ export class SnapshotTurn {
     this.#turn = undefined;
   }
 
-  /** The turn ends as soon as these nodes have answered, also when they run a statement behind that. */
+  /**
+   * The turn ends as soon as these nodes have answered the query for the snapshot, even if they are running the
+   * client's statement by then.
+   */
   endsWith(asked: readonly Asked[], rows: readonly Uint8Array[]): void {
     this.#taking = { asked, rows };
     this.heard();
   }
 
+  /** Whether a node has not answered the query for the snapshot yet. */
   get isTaking(): boolean {
     return this.#taking !== undefined;
   }
@@ -55,10 +69,11 @@ export class SnapshotTurn {
 
   /** Whether other sessions may be waiting for this node's answer. */
   needs(link: Replica): boolean {
+    if (this.#turn?.use === "commit") return this.#turn.state === "inside";
     return this.#taking?.asked.some((each) => each.replica === link && isDue(each)) === true;
   }
 
-  /** A node has answered, or is lost. */
+  /** A node has answered, or is lost. Ends the turn if all nodes have their snapshots. */
   heard(): void {
     const taking = this.#taking;
     if (taking === undefined || taking.asked.some(isDue)) return;

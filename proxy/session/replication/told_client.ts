@@ -45,6 +45,10 @@ export class ToldClient implements ReplicaEvents {
     for (const link of links) if (link !== undefined && !turn.needs(link)) link.sink.pause();
   }
 
+  get isFull(): boolean {
+    return this.#isFull;
+  }
+
   drained(): void {
     if (!this.#isFull) return;
     this.#isFull = false;
