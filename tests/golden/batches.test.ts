@@ -266,6 +266,16 @@ describe("in snapshot isolation", () => {
     expect(requests.replication.enter("snapshot").state).toBe("inside");
   });
 
+  test("a statement behind a SET of its segment is not parsed before its snapshots", () => {
+    const cluster = new Cluster("snapshot_isolation");
+    const { replication } = cluster.requests;
+    cluster.answer(`${run("SET statement_timeout = '7'")} | H`);
+    const commit = replication.enter("commit");
+    expect(cluster.answer(`P "" ${insert(1)} | H`)).toBe("");
+    replication.leave(commit);
+    expect(cluster.answer(`B "" "" | E "" | S`)).toBe("12Ci");
+  });
+
   test("a transaction that reads and then writes has all its snapshots from one turn", () => {
     const cluster = new Cluster("snapshot_isolation");
     cluster.answer(`${run(read)} | H`);

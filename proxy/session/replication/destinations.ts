@@ -36,11 +36,9 @@ export class Destinations {
 
   *decide(facts: StatementFacts, sql: string, protocol: Protocol): Script<Destination> {
     const group = this.#group;
-    if (group.isSnapshotMode && group.inTransaction) {
-      yield* group.takeSnapshot({ facts, protocol });
-      // The answer tells whether the transaction is read-only, which matters for functions that may write.
-      if (!facts.isPlain || facts.calledFunctions.length > 0) yield* group.turn.taken();
-    }
+    if (this.#lacksSnapshot) yield* group.takeSnapshot({ facts, protocol });
+    // The answer tells whether the transaction is read-only, which matters for functions that may write.
+    if (!facts.isPlain || facts.calledFunctions.length > 0) yield* group.turn.taken();
     const { router } = this.#host;
     const route = yield* this.known(() => {
       const decided = router.decide(facts, sql, protocol);
@@ -53,10 +51,18 @@ export class Destinations {
 
   /** Like `decide`, but undefined when the catalogs must be asked first, or the snapshot taken. */
   decideAtOnce(facts: StatementFacts, sql: string, protocol: Protocol): Destination | undefined {
-    const { isSnapshotMode, inTransaction, hasSnapshot } = this.#group;
-    if (isSnapshotMode && inTransaction && !hasSnapshot) return undefined;
+    if (this.#lacksSnapshot) return undefined;
     const route = this.#host.router.decide(facts, sql, protocol);
     return route.kind === "ask" ? undefined : this.#of(route);
+  }
+
+  /**
+   * Whether a transaction is open, the client's or pgpool's, that has no snapshots yet. A Parse or a question to the
+   * catalogs would make a node take one by itself.
+   */
+  get #lacksSnapshot(): boolean {
+    const { isSnapshotMode, inTransaction, internal, hasSnapshot } = this.#group;
+    return isSnapshotMode && (inTransaction || internal) && !hasSnapshot;
   }
 
   #of(route: Exclude<Route, { kind: "ask" }>): Destination {
