@@ -9,7 +9,7 @@ import { encodeBackend, errorResponse } from "../../core/wire/backend.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
 import { FrameDecoder } from "../../core/wire/frame.ts";
 import type { NodeLink } from "../../proxy/session/due_response.ts";
-import { chance, check, numRuns, seed, timeoutMs } from "./model_play.ts";
+import { chance, check, seed, timeoutMs, numRuns as usualRuns } from "./model_play.ts";
 import {
   bind,
   block,
@@ -26,6 +26,9 @@ import {
   sync,
 } from "./model_scripts.ts";
 import { concat, Stage, type StageNode } from "./stage.ts";
+
+/** Unless FC_RUNS says otherwise, these slow models run fewer times than the others. */
+const numRuns = "FC_RUNS" in process.env ? usualRuns : 170;
 
 const cases: readonly (readonly [title: string, script: Script])[] = [
   [

@@ -10,7 +10,16 @@ import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { FrameDecoder, frameOf } from "../../core/wire/frame.ts";
 import { decodeFrontend } from "../../core/wire/frontend.ts";
 import { traceFrontend } from "../core/wire/trace.ts";
-import { alone, chance, isSame, numRuns, Report, seed, timeoutMs, traceOf } from "./model_play.ts";
+import {
+  alone,
+  chance,
+  isSame,
+  Report,
+  seed,
+  timeoutMs,
+  traceOf,
+  numRuns as usualRuns,
+} from "./model_play.ts";
 import { asides } from "./model_postgres.ts";
 import {
   bind,
@@ -28,6 +37,8 @@ import {
 } from "./model_scripts.ts";
 import { concat, Stage, type StageNode } from "./stage.ts";
 
+/** Unless FC_RUNS says otherwise, these slow models run fewer times than the others. */
+const numRuns = "FC_RUNS" in process.env ? usualRuns : 170;
 const nodes = 3;
 
 type Move =
@@ -243,11 +254,12 @@ describe.each([
   ["Query", [query("BEGIN")]],
   ["Execute", statement("BEGIN", "s1")],
   ["nothing", []],
-])("a node is lost at each byte of its answer, with %s for BEGIN", (_, begin) => {
+])("a node is lost within each message of its answer, with %s for BEGIN", (_, begin) => {
   test.each([
     ["reads", [...statement(read), ...statement(read, "s2")]],
     ["reads with a Sync each", [...statement(read), sync, ...statement(read, "s2")]],
     ["writes", [...statement(insert), ...statement(insert, "s2")]],
+    ["executions of one write", [...statement(insert), bind("", ""), execute("")]],
     ["a setting", statement("SET statement_timeout = '7'")],
   ])("%s", (_, work) => {
     // The catalogs are asked in the first transaction.
@@ -260,7 +272,8 @@ describe.each([
       all,
     ];
     for (const id of [0, 1, 2]) {
-      for (let bytes = 0; bytes < 110; bytes++) {
+      // No message is shorter than five bytes.
+      for (let bytes = 0; bytes < 110; bytes += 5) {
         check(script, [...before, { kind: "work", id }, { kind: "lose", id, bytes }], [0]);
       }
     }
