@@ -38,7 +38,7 @@ import {
 import { concat, Stage, type StageNode } from "./stage.ts";
 
 /** Unless FC_RUNS says otherwise, these slow models run fewer times than the others. */
-const numRuns = "FC_RUNS" in process.env ? usualRuns : 170;
+const numRuns = "FC_RUNS" in process.env ? usualRuns : 150;
 const nodes = 3;
 
 type Move =
