@@ -4,7 +4,7 @@
  */
 import { describe, expect, test } from "bun:test";
 import type { ClusteringMode } from "../../core/cluster/state.ts";
-import { errorResponse } from "../../core/wire/backend.ts";
+import { errorResponse, noticeResponse } from "../../core/wire/backend.ts";
 import { FrameDecoder } from "../../core/wire/frame.ts";
 import { mayFollow } from "../../proxy/session/replication/batch_rules.ts";
 import type { ReplicatedRequests } from "../../proxy/session/replication/replicated_requests.ts";
@@ -253,6 +253,18 @@ describe("in snapshot isolation", () => {
       expect(cluster.answer()).toBe(answers);
     },
   );
+
+  test("a turn ends though a notice has filled the client's socket during the wait for it", () => {
+    const cluster = new Cluster("snapshot_isolation");
+    const { stage, requests } = cluster;
+    const commit = requests.replication.enter("commit");
+    cluster.say(`Q ${read}`);
+    stage.clientFull(true);
+    stage.session.aside(noticeResponse({ severity: "NOTICE", code: "00000", message: "news" }));
+    requests.replication.leave(commit);
+    stage.settle();
+    expect(requests.replication.enter("commit").state).toBe("inside");
+  });
 
   test("a commit ends its turn though its answers fill the client's socket", () => {
     const cluster = new Cluster("snapshot_isolation");
