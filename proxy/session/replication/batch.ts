@@ -28,11 +28,14 @@ export class Batch {
   #bytes = 0;
   /** The statements of the gathered Execute messages. The next message shows whether the segment has ended. */
   #executed: ReplicatedStatement[] = [];
-  /** The number of messages up to the Execute of a BEGIN, if later ones are routed as if it had succeeded. */
+  /**
+   * When a BEGIN is gathered together with a later statement: the number of messages up to its Execute. Otherwise 0.
+   * The later statement is routed as if the BEGIN had succeeded.
+   */
   #beginCount = 0;
   /** Runs that BEGIN by itself, if the client has sent it as a Query. */
   #query: Script | undefined;
-  /** The scripts of earlier segments whose answers nobody has waited for (`sendAhead`), and their node. */
+  /** The suspended scripts of segments that were sent and are not answered yet (`sendAhead`), and their node. */
   #ahead: Script[] = [];
   #aheadOn: Replica | undefined;
   /** The nodes for the gathered messages. A BEGIN in front of them goes to all nodes. */
@@ -80,6 +83,7 @@ export class Batch {
     return this.#session.discarding;
   }
 
+  /** Whether `next` joins the batch behind `executed`. If that is a BEGIN, the router takes it as done. */
   #goesOn(executed: ReplicatedStatement, next: StatementText): boolean {
     const { group, router } = this.#session;
     if (this.#bytes >= GATHERED_BYTES_MAX) return false;
@@ -126,7 +130,7 @@ export class Batch {
     this.#query = alone;
   }
 
-  /** Whether this is a read that does not need a Parse of the unanswered segments. */
+  /** Whether this is a read that does not depend on a Parse in an unanswered segment, which may still fail. */
   #isIndependent(next: StatementText): boolean {
     if (kindOf(next) !== "read") return false;
     if (!(next instanceof ReplicatedStatement)) return true;
@@ -134,8 +138,8 @@ export class Batch {
   }
 
   /**
-   * Whether the gathered messages are a transaction that only reads, and that the node of the unanswered
-   * segments can answer by itself.
+   * Whether the gathered segment may be sent before the earlier ones are answered. It must be a transaction of its
+   * own that only reads, on the same node as those, and the node must have all its statements.
    */
   get mayGoAhead(): boolean {
     const { group } = this.#session;
@@ -151,7 +155,7 @@ export class Batch {
     });
   }
 
-  /** Continues the script that runs the gathered messages until it has sent them. `hearAhead` does the rest. */
+  /** Runs the script of the gathered segment until it has sent the messages. `hearAhead` runs the rest of it. */
   sendAhead(script: Script): void {
     const ahead = this.#ahead;
     this.#ahead = [];
@@ -194,7 +198,8 @@ export class Batch {
     this.lastFacts = unit.facts;
     const { failed, completed, untold, readyTold } = yield* session.runs.run(unit, replicas);
     this.#settle(pending, failed ? completed : pending.length, requests, replicas);
-    // The last statement has failed also when only another node, or the commit, has refused it.
+    // After a failure the last statement does not count as done, even if the main node has completed it: another
+    // node may have refused it.
     const executions = pending.filter(({ executes }) => executes).length;
     const done = pending
       .slice(0, failed ? completed : undefined)
@@ -206,7 +211,8 @@ export class Batch {
     if (!failed) return readyTold;
     session.discarding = !last;
     session.noteDone(unit.facts, true, replicas);
-    // The Query ends here. The messages behind it were discarded, and fail with the same error.
+    // A BEGIN that came as a Query has failed, and needs its own ReadyForQuery. The server has discarded the segment
+    // behind it, for which the client receives the same error again.
     const error = query !== undefined && completed < count ? requests.failure : undefined;
     if (error !== undefined) {
       session.ready();

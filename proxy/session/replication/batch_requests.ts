@@ -1,4 +1,7 @@
-/** The messages of a batch as the nodes are asked them: all of them, or a part. */
+/**
+ * Turns the messages of a batch into requests for the nodes. A batch that begins with a BEGIN has three: the BEGIN
+ * alone, the messages behind it, and both together (opening_begin.ts).
+ */
 import { withPlace } from "../messages.ts";
 import { syncMessage } from "../own_messages.ts";
 import { preludeOf } from "./prelude.ts";
@@ -87,7 +90,8 @@ export class BatchRequests {
   #note(pending: readonly Pending[], from: number, replica: Replica, exchange: Exchange): void {
     const all = this.#pending;
     this.#asked.push({ replica, exchange, from });
-    // The answer is counted as that of a node that gets the BEGIN in the same exchange.
+    // This node may have got the BEGIN in an earlier exchange. It is counted here too, so that the answers of all
+    // nodes can be compared.
     exchange.completed = from;
     if (from > 0) exchange.rowCounts.push(0);
     if (pending.some(({ placeOf }) => placeOf !== undefined)) {

@@ -15,8 +15,8 @@ export class GroupEnds {
   }
 
   /**
-   * Sends the COMMIT of pgpool's own transaction behind the reads that are all of it. No other node takes part,
-   * and no snapshot can miss anything, so it needs no turn. After an error it rolls back. `finish` must follow.
+   * Sends the COMMIT of pgpool's own transaction right behind its reads, when it consists of nothing else. It changes
+   * no rows, so it needs no turn. After an error the server rolls back instead. `finish` must follow.
    */
   endBehindRead(replica: Replica, protocol: Protocol): void {
     const exchange = replica.ask(new Exchange("nothing"), ownMessages[protocol].commit);

@@ -28,6 +28,7 @@ export type OpeningOptions = {
   ask(unit: NodeRequest, replica: Replica, audience: Audience): Exchange;
 };
 
+/** Sends the messages, and returns when either all nodes are in the transaction or none is. */
 export function* beginWith(options: OpeningOptions): Script<Begun> {
   const { host, group, replica, audience, ask } = options;
   const { begin, count, whole } = options.opening;
@@ -62,7 +63,7 @@ export function* beginWith(options: OpeningOptions): Script<Begun> {
   );
   const refusing = late.filter((_, i) => again[i]?.error !== undefined && !again[i].lost);
   if (refusing.length > 0) {
-    // The answer of the first node may end with an error of a later message.
+    // Only the BEGIN is compared. The first node's own answer may end with the error of a later message.
     const begun = new Exchange("nothing");
     begun.kind = BACKEND.CommandComplete;
     const answers = group.members.map(

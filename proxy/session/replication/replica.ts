@@ -64,8 +64,8 @@ export class Exchange {
   /** For each message, whether it is pgpool's own Parse, Bind or Close, whose success the client does not see. */
   hidden: readonly (boolean | undefined)[] | undefined;
   /**
-   * The number of messages that stand for a Query of the client with a BEGIN. The client gets ReadyForQuery
-   * behind their answer.
+   * When the client's BEGIN came as a Query and is sent as Parse, Bind and Execute: the number of these messages.
+   * pgpool adds the Query's ReadyForQuery behind their answer. Otherwise 0.
    */
   queryEnd = 0;
   /** The CopyInResponse until the client has received it. */

@@ -96,7 +96,7 @@ export class UnitRuns {
     }
     const wraps = this.#wraps(unit, targets);
     if (wraps) this.#group.ours = "open";
-    // A transaction of these messages alone needs a snapshot only on the nodes where they run.
+    // When these messages are the whole transaction, only their nodes need a snapshot.
     const isWhole = wraps && unit.last;
     if (this.#group.isSnapshotMode && unit.lasting) {
       yield* this.#group.takeSnapshot(unit, isWhole ? targets : undefined);
