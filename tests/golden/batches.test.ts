@@ -4,7 +4,7 @@
  */
 import { describe, expect, test } from "bun:test";
 import type { ClusteringMode } from "../../core/cluster/state.ts";
-import { errorResponse } from "../../core/wire/backend.ts";
+import { errorResponse, noticeResponse } from "../../core/wire/backend.ts";
 import { FrameDecoder } from "../../core/wire/frame.ts";
 import { mayFollow } from "../../proxy/session/replication/batch_rules.ts";
 import type { ReplicatedRequests } from "../../proxy/session/replication/replicated_requests.ts";
@@ -60,16 +60,12 @@ class Cluster {
 }
 
 test.each([
-  [insert(1), "UPDATE t SET n = 1", true],
-  [insert(1), "DELETE FROM t", true],
+  [insert(1), "UPDATE t SET n = 1", false],
+  [insert(1), insert(2), false],
   [insert(1), read, false],
-  [insert(1), "SAVEPOINT a", false],
-  [insert(1), "COPY t FROM STDIN", false],
   ["UPDATE t SET n = 1", insert(1), false],
-  ["INSERT INTO t SELECT n FROM u", insert(1), false],
-  ["INSERT INTO t VALUES ((SELECT max(n) FROM t))", insert(1), false],
-  ["INSERT INTO t VALUES (next_number())", insert(1), false],
-  [`${insert(1)} ON CONFLICT DO NOTHING`, insert(1), false],
+  ["BEGIN", insert(1), true],
+  ["BEGIN", "COPY t FROM STDIN", false],
   [read, "SELECT 1", true],
   [read, `${read} FOR UPDATE`, false],
   ["SELECT set_config('a.b', 'c', false)", read, false],
@@ -82,7 +78,7 @@ test.each([
 });
 
 describe("a cancel request ends one message on one node", () => {
-  const writes = `${run(insert(1))} | ${run(insert(2), "w")} | S`;
+  const writes = `${run(insert(1), "w")} | B "" w | E "" | S`;
 
   test.each([0, 1, 2])("message %d of a BEGIN where the write runs first: nothing runs", (at) => {
     const cluster = new Cluster();
@@ -99,7 +95,7 @@ describe("a cancel request ends one message on one node", () => {
       cluster.stage.nodes[id]?.server.failAfter(at, cancelled);
       expect(cluster.answer(`Q BEGIN | ${work}`)).toBe("EiEi");
       expect([cluster.statuses, cluster.rows]).toEqual(["II", [0, 0]]);
-      expect(cluster.answer(writes)).toBe("12C12Ci");
+      expect(cluster.answer(writes)).toBe("12C2Ci");
       expect(cluster.rows).toEqual([2, 2]);
     }
   });
@@ -107,7 +103,7 @@ describe("a cancel request ends one message on one node", () => {
   test.each([0, 1])("message %d of a BEGIN on another node: it begins again", (at) => {
     const cluster = new Cluster();
     cluster.other.server.failAfter(at, cancelled);
-    expect(cluster.answer(`${run("BEGIN", "b")} | ${writes}`)).toBe("12C12C12Ct");
+    expect(cluster.answer(`${run("BEGIN", "b")} | ${writes}`)).toBe("12C12C2Ct");
     expect(cluster.answer("Q ROLLBACK")).toBe("Ci");
     expect(cluster.rows).toEqual([0, 0]);
     expect(cluster.answer(`B "" b | E "" | B "" w | E "" | S | Q COMMIT`)).toBe("2C2CtCi");
@@ -122,12 +118,12 @@ describe("a cancel request ends one message on one node", () => {
     expect([cluster.stage.ended?.kind, cluster.rows]).toEqual(["broken", [0, 0]]);
   });
 
-  test.each([0, 1, 2, 3, 4, 5])("message %d of two writes: the transaction fails on all", (at) => {
+  test.each([0, 1, 2, 3, 4])("message %d of two writes: the transaction fails on all", (at) => {
     for (const id of [0, 1]) {
       const cluster = new Cluster();
       // The other node has answered the BEGIN with a ReadyForQuery.
       cluster.stage.nodes[id]?.server.failAfter(3 + id + at, cancelled);
-      const before = "12C12".slice(0, id === 0 ? at : undefined);
+      const before = "12C2".slice(0, id === 0 ? at : undefined);
       expect(cluster.answer(`Q BEGIN | ${writes}`)).toBe(`Ct${before}Ee`);
       expect(cluster.statuses).toBe("EE");
       expect(cluster.answer("Q COMMIT")).toBe("Ci");
@@ -146,13 +142,14 @@ test("the other nodes run the writes in front of a deadlock, and none behind it"
   expect(cluster.rows).toEqual([0, 0]);
 });
 
-test("nodes that fail at different writes have not changed different numbers of rows", () => {
+test("nodes that fail at different executions have not changed different numbers of rows", () => {
   const cluster = new Cluster();
   cluster.answer("Q BEGIN");
   const duplicate = errorResponse({ severity: "ERROR", code: "23505", message: "duplicate" });
   cluster.other.server.failAfter(2, duplicate);
-  expect(cluster.answer(`${run(insert(1))} | ${run("DELETE FROM missing")} | S`)).toBe("12CEe");
-  expect(Buffer.from(cluster.stage.seen).toString()).toContain("42P01");
+  const rows = `P w INSERT INTO t VALUES ($1) | B "" w 1 | E "" | B "" w bad | E "" | S`;
+  expect(cluster.answer(rows)).toMatch(/^12C2?Ee$/);
+  expect(Buffer.from(cluster.stage.seen).toString()).not.toContain("23505");
   expect(cluster.stage.noted).toEqual([]);
 });
 
@@ -162,6 +159,37 @@ test("a Bind behind a discarded Parse of the segment before runs the older state
   const failing = `${run("SELECT 1/0", "r")} | ${run(read)} | S`;
   expect(cluster.answer(`${failing} | B "" "" | E "" | S`)).toBe("12Ei2Ci");
   expect(cluster.rows).toEqual([1, 1]);
+});
+
+test("of many reads with a Sync each, only some are sent before the first is answered", () => {
+  const cluster = new Cluster();
+  cluster.answer(`P r ${read} | S`);
+  cluster.say(Array.from({ length: 1000 }, () => `B "" r | E "" | S`).join(" | "));
+  expect(cluster.other.server.pending / 3).toBeWithin(100, 300);
+  expect(cluster.answer()).toBe("2DCi".repeat(1000));
+});
+
+describe.each(["native_replication", "snapshot_isolation"] as const)("a portal in %s", (mode) => {
+  const prepared = `P r ${read} | P w ${insert(1)} | S | Q BEGIN`;
+
+  test.each([
+    ["r", "w"],
+    ["w", "r"],
+  ])("of %s keeps its name when %s is bound to it", (first, second) => {
+    const cluster = new Cluster(mode);
+    cluster.answer(`${prepared} | B p ${first} | S | Q SAVEPOINT a`);
+    expect(cluster.answer(`B p ${second} | E p | S`)).toBe("Ee");
+    expect(Buffer.from(cluster.stage.seen).toString()).toContain("42P03");
+    expect(cluster.answer("Q ROLLBACK TO a | E p | S | Q COMMIT")).toMatch(/^CtD?CtCi$/);
+    expect(cluster.rows).toEqual(first === "w" ? [1, 1] : [0, 0]);
+  });
+
+  test("gives its name to a write for all nodes when a rollback has closed it", () => {
+    const cluster = new Cluster(mode);
+    cluster.answer(`${prepared} | Q SAVEPOINT a | B p r | S | Q ROLLBACK TO a`);
+    expect(cluster.answer("B p w | E p | S | Q COMMIT")).toBe("2CtCi");
+    expect(cluster.rows).toEqual([1, 1]);
+  });
 });
 
 describe("in snapshot isolation", () => {
@@ -205,6 +233,59 @@ describe("in snapshot isolation", () => {
     expect(main.sink.paused).toBe(true);
     stage.settle();
     expect(commit.state).toBe("inside");
+  });
+
+  test.each([
+    ["a snapshot", "commit", `Q ${read}`, `Q ${read}`, "TDCi"],
+    ["a commit", "snapshot", `Q BEGIN | Q ${insert(1)}`, "Q COMMIT", "Ci"],
+  ] as const)(
+    "a client that does not read gets no turn for %s",
+    (_, use, first, second, answers) => {
+      const cluster = new Cluster("snapshot_isolation");
+      const { stage, requests } = cluster;
+      cluster.answer(first);
+      stage.clientFull(true);
+      cluster.answer(`Q SHOW pool_version | ${second}`);
+      const turn = requests.replication.enter(use);
+      expect(turn.state).toBe("inside");
+      requests.replication.leave(turn);
+      stage.clientFull(false);
+      expect(cluster.answer()).toBe(answers);
+    },
+  );
+
+  test("a turn ends though a notice has filled the client's socket during the wait for it", () => {
+    const cluster = new Cluster("snapshot_isolation");
+    const { stage, requests } = cluster;
+    const commit = requests.replication.enter("commit");
+    cluster.say(`Q ${read}`);
+    stage.clientFull(true);
+    stage.session.aside(noticeResponse({ severity: "NOTICE", code: "00000", message: "news" }));
+    requests.replication.leave(commit);
+    stage.settle();
+    expect(requests.replication.enter("commit").state).toBe("inside");
+  });
+
+  test("a commit ends its turn though its answers fill the client's socket", () => {
+    const cluster = new Cluster("snapshot_isolation");
+    const { stage, requests, main, other } = cluster;
+    cluster.answer(`Q BEGIN | Q ${insert(1)}`);
+    cluster.say(`${run("COMMIT")} | S`);
+    stage.clientFull(true);
+    stage.hear(other);
+    stage.hear(main, 1);
+    stage.settle();
+    expect(requests.replication.enter("snapshot").state).toBe("inside");
+  });
+
+  test("a statement behind a SET of its segment is not parsed before its snapshots", () => {
+    const cluster = new Cluster("snapshot_isolation");
+    const { replication } = cluster.requests;
+    cluster.answer(`${run("SET statement_timeout = '7'")} | H`);
+    const commit = replication.enter("commit");
+    expect(cluster.answer(`P "" ${insert(1)} | H`)).toBe("");
+    replication.leave(commit);
+    expect(cluster.answer(`B "" "" | E "" | S`)).toBe("12Ci");
   });
 
   test("a transaction that reads and then writes has all its snapshots from one turn", () => {

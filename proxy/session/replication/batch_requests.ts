@@ -1,4 +1,7 @@
-/** The messages of a batch as the nodes are asked them: all of them, or a part. */
+/**
+ * Turns the messages of a batch into requests for the nodes. A batch that begins with a BEGIN has three: the BEGIN
+ * alone, the messages behind it, and both together (opening_begin.ts).
+ */
 import { withPlace } from "../messages.ts";
 import { syncMessage } from "../own_messages.ts";
 import { preludeOf } from "./prelude.ts";
@@ -81,23 +84,14 @@ export class BatchRequests {
       message: () => Buffer.concat([...pending.map(({ bytes }) => bytes), syncMessage]),
       before: (replica) => this.#copies.lacking(pending, replica),
       note: (replica, exchange) => this.#note(pending, from, replica, exchange),
-      earlier: (failed) => this.#earlier(from, failed),
     };
-  }
-
-  #earlier(from: number, failed: number): NodeRequest | undefined {
-    const { statement, portal } = this.#pending[failed] ?? {};
-    const failing = statement ?? portal?.statement;
-    const last = this.#pending.findLastIndex(
-      ({ executes }, i) => i < failed && executes !== undefined && executes !== failing,
-    );
-    return last < from ? undefined : this.#part(from, last + 1);
   }
 
   #note(pending: readonly Pending[], from: number, replica: Replica, exchange: Exchange): void {
     const all = this.#pending;
     this.#asked.push({ replica, exchange, from });
-    // The answer is counted as that of a node that gets the BEGIN in the same exchange.
+    // This node may have got the BEGIN in an earlier exchange. It is counted here too, so that the answers of all
+    // nodes can be compared.
     exchange.completed = from;
     if (from > 0) exchange.rowCounts.push(0);
     if (pending.some(({ placeOf }) => placeOf !== undefined)) {

@@ -11,9 +11,9 @@ import type { Exchange, Replica } from "./replica.ts";
 
 /**
  * A script waits for `answers` (all nodes have answered, and the state of lost ones is known), for the
- * `client`, or for its `turn`.
+ * data of the `client`, for a slow `reader` to take what it was sent, or for its `turn`.
  */
-export type Pause = "answers" | "client" | "turn";
+export type Pause = "answers" | "client" | "reader" | "turn";
 export type Script<T = void> = Generator<Pause, T, void>;
 
 /** Messages of the client that run together, on one node or on several. */
@@ -52,8 +52,6 @@ export type NodeRequest = {
   before(replica: Replica): MissingStatements | undefined;
   /** The messages will be sent to this node. `exchange` will have the answer. */
   note(replica: Replica, exchange: Exchange): void;
-  /** The other statements that have run before the message at this index, if there are any. */
-  earlier?(failed: number): NodeRequest | undefined;
   /** The client's BEGIN in front of the messages, which no node has been sent yet. */
   readonly opening?: Opening;
 };
@@ -111,6 +109,8 @@ export interface ReplicaGroupHost {
   readonly ports: SessionPorts;
   readonly replication: ReplicationPorts;
   readonly router: SessionRouter;
+  /** Whether the client has not read what it was sent, so that its socket takes no more. */
+  readonly isClientFull: boolean;
   toClient(bytes: Uint8Array): void;
   /** The session's turn has come. */
   wake(): void;
