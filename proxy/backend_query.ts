@@ -1,19 +1,17 @@
 /** Runs statements of pgpool itself on a server connection without a session. */
 import type { BackendRefused } from "../core/auth/client.ts";
 import { decodeBackend } from "../core/wire/backend.ts";
-import { backendBodySizeMax } from "../core/wire/frame.ts";
+import { BACKEND } from "../core/wire/codes.ts";
+import { backendBodySizeMax, type Frame, FrameDecoder } from "../core/wire/frame.ts";
 import { encodeFrontend, type FrontendMessage } from "../core/wire/frontend.ts";
 import { encodeText } from "../core/wire/text.ts";
 import type { Backend } from "./backend.ts";
 import { refused } from "./backend_login.ts";
-import { Channel } from "./channel.ts";
+import { ChannelClosed } from "./channel.ts";
+import type { ConnHandler } from "./transport/conn.ts";
+import { asError } from "./transport/delivery.ts";
 
-/** The connection reports its end only once, which may have happened already. */
-function channelTo(backend: Backend): Channel {
-  const channel = new Channel(backend.conn, { bodySizeMax: backendBodySizeMax });
-  if (backend.closed) channel.onClose();
-  return channel;
-}
+type Row = readonly (string | undefined)[];
 
 /**
  * Runs a statement on a connection without a session, and resolves to its rows as texts (undefined for
@@ -21,25 +19,17 @@ function channelTo(backend: Backend): Channel {
  * the connection can still be used. Without an answer within `timeoutMs` it rejects too, and the connection
  * cannot be used any more.
  */
-export async function queryRows(
+export function queryRows(
   backend: Backend,
   sql: string,
   timeoutMs?: number,
   values?: readonly string[],
-): Promise<readonly (readonly (string | undefined)[])[]> {
-  const channel = channelTo(backend);
-  const giveUp = () => channel.giveUp(new Error(`no answer within ${timeoutMs} ms`));
-  const timer = timeoutMs === undefined ? undefined : setTimeout(giveUp, timeoutMs);
-  try {
-    backend.conn.resume(); // a client that read slowly may have left it paused
-    backend.conn.send(
-      values === undefined ? encodeFrontend({ kind: "Query", sql }) : withValues(sql, values),
-    );
-    return await rowsFrom(channel, backend);
-  } finally {
-    clearTimeout(timer);
-    channel.handOver(backend);
-  }
+): Promise<readonly Row[]> {
+  return new Promise((resolve, reject) => {
+    const messages =
+      values === undefined ? encodeFrontend({ kind: "Query", sql }) : withValues(sql, values);
+    new RowReader(backend, resolve, reject).ask(messages, timeoutMs);
+  });
 }
 
 function withValues(sql: string, values: readonly string[]): Uint8Array {
@@ -59,23 +49,81 @@ function withValues(sql: string, values: readonly string[]): Uint8Array {
   return Buffer.concat(messages.map(encodeFrontend));
 }
 
-async function rowsFrom(channel: Channel, backend: Backend) {
-  const rows: (string | undefined)[][] = [];
-  let failure: BackendRefused | undefined;
-  for (;;) {
-    const frame = await channel.frame();
-    const message = decodeBackend(frame);
-    if (message.kind === "DataRow") {
-      rows.push(
-        message.values.map((value) => (value === null ? undefined : Buffer.from(value).toString())),
-      );
-    } else if (message.kind === "ErrorResponse") {
-      failure = refused(frame, "a server has refused a statement of pgpool's own");
-    } else if (message.kind === "ParameterStatus") {
-      backend.rememberParameter(frame.raw);
-    } else if (message.kind === "ReadyForQuery") {
-      if (failure !== undefined) throw failure;
-      return rows;
+/** Receives one answer, and then gives the connection back to its `Backend`. Log-ins wait for this, so it is lean. */
+class RowReader implements ConnHandler {
+  readonly #backend: Backend;
+  readonly #resolve: (rows: readonly Row[]) => void;
+  readonly #reject: (error: Error) => void;
+  readonly #decoder = new FrameDecoder({ bodySizeMax: backendBodySizeMax });
+  readonly #rows: Row[] = [];
+  #failure: BackendRefused | undefined;
+  #timer: ReturnType<typeof setTimeout> | undefined;
+
+  constructor(
+    backend: Backend,
+    resolve: (rows: readonly Row[]) => void,
+    reject: (error: Error) => void,
+  ) {
+    this.#backend = backend;
+    this.#resolve = resolve;
+    this.#reject = reject;
+  }
+
+  ask(messages: Uint8Array, timeoutMs: number | undefined): void {
+    const { conn, closed } = this.#backend;
+    // The connection reports its end only once, which may have happened already.
+    if (closed) {
+      this.onClose(undefined);
+      return;
+    }
+    const giveUp = () => this.#end(new Error(`no answer within ${timeoutMs} ms`));
+    if (timeoutMs !== undefined) this.#timer = setTimeout(giveUp, timeoutMs);
+    conn.handler = this;
+    conn.resume(); // a client that read slowly may have left it paused
+    conn.send(messages);
+  }
+
+  onData(chunk: Uint8Array): void {
+    try {
+      this.#decoder.add(chunk.slice());
+      for (let frame = this.#decoder.next(); frame !== undefined; frame = this.#decoder.next()) {
+        if (frame.type === BACKEND.ReadyForQuery) {
+          this.#end(this.#failure);
+          return;
+        }
+        this.#read(frame);
+      }
+    } catch (error) {
+      this.#end(asError(error));
     }
   }
+
+  #read(frame: Frame): void {
+    if (frame.type === BACKEND.ParameterStatus) this.#backend.rememberParameter(frame.raw);
+    else if (frame.type === BACKEND.ErrorResponse)
+      this.#failure = refused(frame, "a server has refused a statement of pgpool's own");
+    else if (frame.type === BACKEND.DataRow) this.#rows.push(rowOf(frame));
+  }
+
+  onDrain(): void {}
+
+  onClose(error: Error | undefined): void {
+    this.#end(new ChannelClosed(error?.message ?? "connection closed", { cause: error }));
+    this.#backend.onClose();
+  }
+
+  #end(error: Error | undefined): void {
+    clearTimeout(this.#timer);
+    this.#backend.conn.handler = this.#backend;
+    if (error === undefined) this.#resolve(this.#rows);
+    else this.#reject(error);
+  }
+}
+
+const utf8 = new TextDecoder("utf-8", { ignoreBOM: true });
+
+function rowOf(frame: Frame): Row {
+  const message = decodeBackend(frame);
+  const values = message.kind === "DataRow" ? message.values : [];
+  return values.map((value) => (value === null ? undefined : utf8.decode(value)));
 }

@@ -162,13 +162,15 @@ function joined(known: Unchanged | undefined, from: number, to: number): Unchang
 /** How often this process has searched pg_authid_rolname_index, whose oid is the same everywhere. */
 const searches = "pg_catalog.pg_stat_get_xact_numscans(2676)";
 
-/** The columns with facts that may change. `role` and `database` are OIDs, or columns with them. */
+/** The rows of the settings for a role in a database. Both are OIDs, or columns with them. */
+const settingsOf = (role: string, database: string): string =>
+  `pg_catalog.pg_db_role_setting s
+    WHERE setdatabase = ANY (ARRAY['0', ${database}]) AND setrole = ANY (ARRAY['0', ${role}])`;
+
+/** The columns with facts that may change. They need no aggregate and no sorting, which take long to plan. */
 const changeable = (role: string, database: string): string =>
   `${searches}, pg_catalog.has_database_privilege(session_user, ${database}, 'CONNECT'), ${searches},
-   extract(epoch FROM pg_catalog.pg_conf_load_time()),
-   (SELECT pg_catalog.string_agg(setconfig::pg_catalog.text, ' ' ORDER BY setdatabase = 0, setrole = 0)
-      FROM pg_catalog.pg_db_role_setting
-     WHERE setdatabase IN (0, ${database}) AND setrole IN (0, ${role}))`;
+   extract(epoch FROM pg_catalog.pg_conf_load_time()), ARRAY(SELECT s FROM ${settingsOf(role, database)})`;
 
 /**
  * The first query on a new connection. It looks up a role that does not exist, so that the server's index
@@ -177,7 +179,9 @@ const changeable = (role: string, database: string): string =>
 const firstQuestion = `SELECT r.oid, d.oid, extract(epoch FROM r.rolvaliduntil),
    extract(epoch FROM pg_catalog.clock_timestamp()),
    ${searches}, pg_catalog.to_regrole('"pgpool: no such role"'), ${searches},
-   ${changeable("r.oid", "d.oid")}
+   ${changeable("r.oid", "d.oid")},
+   (SELECT pg_catalog.string_agg(setconfig::pg_catalog.text, ' ' ORDER BY setdatabase = 0, setrole = 0)
+      FROM ${settingsOf("r.oid", "d.oid")})
   FROM pg_catalog.pg_roles r, pg_catalog.pg_database d
  WHERE r.rolname = session_user AND d.datname = pg_catalog.current_database()`;
 
@@ -186,6 +190,7 @@ type Row = readonly (string | undefined)[];
 type Told = {
   readonly question: string | undefined;
   readonly answer: string;
+  /** The settings in their order and without OIDs, which differ between servers that pgpool replicates. */
   readonly settings: string | undefined;
   /** How long the role's password is still valid. */
   readonly validMs: number;
@@ -199,9 +204,12 @@ async function askFirst(backend: Backend): Promise<Told> {
   const [role, database, until, now, before, , after, ...rest] = row;
   const validMs = until === undefined ? Infinity : (Number(until) - Number(now)) * 1000;
   const counts = Number(after) - Number(before) === 1;
-  const question = counts ? `SELECT ${changeable(`${role}`, `${database}`)}` : undefined;
-  return { question, answer: answerIn(rest), settings: rest[4], validMs };
+  const question = counts ? `SELECT ${changeable(oid(role), oid(database))}` : undefined;
+  const settings = rest.pop();
+  return { question, answer: answerIn(rest), settings, validMs };
 }
+
+const oid = (number: string | undefined): string => `'${number}'::pg_catalog.oid`;
 
 async function answerOf(backend: Backend, question: string): Promise<string | undefined> {
   const row = await rowOf(backend, question);

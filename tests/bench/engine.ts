@@ -100,7 +100,7 @@ const rowOf = (...values: readonly (string | null)[]) =>
   ]);
 /** What the server says of a role on a new connection, and before the connection's next client. */
 const changeable = ["1", "t", "1", "0", null] as const;
-const firstFacts = rowOf("10", "5", null, "0", "0", null, "1", ...changeable);
+const firstFacts = rowOf("10", "5", null, "0", "0", null, "1", ...changeable, null);
 const presentFacts = rowOf(...changeable);
 const done = Buffer.concat([commandComplete("DISCARD ALL"), readyForQuery("I")]);
 const row = rowOf("1");

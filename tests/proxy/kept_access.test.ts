@@ -25,6 +25,7 @@ const unchanged: readonly Value[] = ["0", "t", "0", "100.5", "{work_mem=7MB}"];
 const first = (now: readonly Value[] = unchanged, until: Value = null, counted = "5"): Value[] => [
   ...["16384", "5", until, "1000", "4", null, counted],
   ...now,
+  now[4] ?? null,
 ];
 
 const node = nodeId(0);
