@@ -23,7 +23,7 @@ type CapName = "max_db_connections" | "max_user_connections";
 /** The pools of one server that have the same database, or the same user. */
 type Cap = { readonly name: CapName; readonly pools: Set<ServerPool>; returnedAt: number };
 
-type CapsEngine = { readonly limits: Pick<Limits, CapName>; clock(): number };
+type CapsEngine = { readonly limits: Pick<Limits, CapName>; steadyClock(): number };
 type PoolName = { readonly node: NodeId; readonly user: string; readonly database: string };
 
 export class ConnectionCaps implements PoolCaps {
@@ -87,7 +87,7 @@ export class ConnectionCaps implements PoolCaps {
   }
 
   mustClose(pool: ServerPool, server: ServerConnection): boolean {
-    const now = this.#engine.clock();
+    const now = this.#engine.steadyClock();
     const caps = this.#capsOf(pool);
     for (const cap of caps) cap.returnedAt = now;
     if (this.#isExceeded && caps.some((cap) => this.#roomIn(cap) < 0)) return true;
@@ -152,7 +152,7 @@ export class ConnectionCaps implements PoolCaps {
   #isOwedToOther(cap: Cap, pool: ServerPool): boolean {
     const before = this.#since(pool) - TURN_MS;
     const moves = (each: Cap) =>
-      this.#engine.clock() - each.returnedAt < STALLED_MS || this.#canHaveRoom(each);
+      this.#engine.steadyClock() - each.returnedAt < STALLED_MS || this.#canHaveRoom(each);
     for (const other of this.#blocked) {
       if (!cap.pools.has(other) || this.#since(other) > before || other.isOpening) continue;
       if (other.wantsMore && this.#capsOf(other).every(moves)) return true;
@@ -194,7 +194,7 @@ export class ConnectionCaps implements PoolCaps {
   /** The pool with the connection that has been idle longest, if that is for a pause or more. */
   #longestIdle({ pools }: Cap): ServerPool | undefined {
     let found: ServerPool | undefined;
-    let earliest = this.#engine.clock() - PAUSE_MS;
+    let earliest = this.#engine.steadyClock() - PAUSE_MS;
     for (const pool of pools) {
       const { idleSince } = pool;
       if (idleSince === undefined || idleSince > earliest) continue;
@@ -205,7 +205,7 @@ export class ConnectionCaps implements PoolCaps {
   }
 
   #since(pool: ServerPool): number {
-    return pool.waitingSince ?? this.#engine.clock();
+    return pool.waitingSince ?? this.#engine.steadyClock();
   }
 
   #capsOf(pool: ServerPool): readonly Cap[] {

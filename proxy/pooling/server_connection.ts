@@ -33,7 +33,7 @@ export class ServerConnection {
   readonly backend: Backend;
   /** Undefined when no other client may get this connection. */
   readonly openedAs: OpenedAs | undefined;
-  /** Milliseconds, by the engine's clock. */
+  /** Milliseconds, by the engine's steady clock. */
   readonly openedAt: number;
   idleSince: number;
   settings: SessionSettings = noSettings;

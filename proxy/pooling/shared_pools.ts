@@ -67,7 +67,8 @@ export class SharedPools {
 
   /** For SHOW pool_server_pools. */
   view(): readonly ServerPoolView[] {
-    const now = this.#engine.clock();
+    const now = this.#engine.steadyClock();
+    const startedAt = this.#engine.clock() - now;
     return [...this.all()].map(({ node, pools, pool }) => ({
       node,
       database: pools.database,
@@ -79,7 +80,11 @@ export class SharedPools {
       longestWaitSeconds: Math.floor((now - (pool.waitingSince ?? now)) / 1000),
       timeouts: pool.timeouts,
       connections: [...pool.connections()].map(({ backend, openedAt }, at) => {
-        return { pid: backend.processId, openedAt, isIdle: at < pool.idleCount };
+        return {
+          pid: backend.processId,
+          openedAt: startedAt + openedAt,
+          isIdle: at < pool.idleCount,
+        };
       }),
     }));
   }

@@ -85,7 +85,7 @@ export class UserPools {
     this.database = options.database;
     this.#startup = options.startup;
     this.#world = options.world;
-    this.hiddenCode = new HiddenCode(() => options.world.engine.clock());
+    this.hiddenCode = new HiddenCode(() => options.world.engine.steadyClock());
   }
 
   pool(node: NodeId): ServerPool {
@@ -94,7 +94,7 @@ export class UserPools {
       const world = this.#world;
       pool = new ServerPool({
         limits: () => world.limits(),
-        clock: () => world.engine.clock(),
+        clock: () => world.engine.steadyClock(),
         caps: world.caps,
         isServing: () => world.isServing(node),
         open: () => this.#open(node),
@@ -130,7 +130,7 @@ export class UserPools {
     const backend = await openNode(engine, log, node, login);
     const { demand } = backend;
     const openedAs = await engine.keptAccess.note(at(node, backend), { node, since, demand });
-    return new ServerConnection(backend, openedAs, engine.clock());
+    return new ServerConnection(backend, openedAs, engine.steadyClock());
   }
 
   #watch(node: NodeId, server: ServerConnection): void {

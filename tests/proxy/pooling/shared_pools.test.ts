@@ -29,6 +29,8 @@ const tooMany = errorResponse({
 
 class Stage {
   now = 0;
+  /** By how much the machine's clock has been set. */
+  clockStepMs = 0;
   opened = 0;
   /** The servers have no room for this user. */
   refusedUser: string | undefined;
@@ -60,7 +62,7 @@ class Stage {
       control: { connected() {}, lost() {} },
       backendWorld: { ...world, transport: { ...world.transport, connect } },
       addressOf: (id: number) => ({ id, hostname: "", port: 5432, connectTimeoutMs: 0 }),
-      clock: () => this.now,
+      clock: () => this.now + this.clockStepMs,
       steadyClock: () => this.now,
     };
     this.shared = new SharedPools(this.#engine as unknown as PoolingEngine, undefined as never);
@@ -329,4 +331,21 @@ test("a pool that its server refuses tries once a second, and leaves the room to
   await stage.run(3000);
   expect(stage.opened).toBeLessThan(20);
   expect(busy.served).toBeGreaterThan(800);
+});
+
+test("a step of the machine's clock ends no wait and no connection", async () => {
+  const stage = new Stage({
+    default_pool_size: "1",
+    query_wait_timeout: "10",
+    server_lifetime: "60",
+  });
+  const [pool] = await stage.enter("app@shop");
+  const clients = [stage.client(pool, 1500), stage.client(pool, 1500)];
+  await stage.run(500);
+  stage.clockStepMs = 3_600_000;
+  await stage.run(3000);
+  expect(clients.map(({ error }) => error)).toEqual([undefined, undefined]);
+  expect(stage.opened).toBe(1);
+  const [view] = stage.shared.view();
+  expect(view).toMatchObject({ longestWaitSeconds: 0, connections: [{ openedAt: 3_600_000 }] });
 });
