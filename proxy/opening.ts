@@ -90,8 +90,8 @@ export async function openEverywhere(
       continue;
     }
     const failure = opening.failures.get(failed.id);
-    until ??= cluster.clock() + DETACHED_WITHIN_MS;
-    if (!(failure instanceof BackendUnavailable) || cluster.clock() >= until) throw failure;
+    until ??= cluster.steadyClock() + DETACHED_WITHIN_MS;
+    if (!(failure instanceof BackendUnavailable) || cluster.steadyClock() >= until) throw failure;
     await cluster.stateChanged(LOOK_AGAIN_MS);
   }
   opening.abandonRest();

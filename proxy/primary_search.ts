@@ -24,7 +24,7 @@ const ATTEMPT_MS = 5000;
 /** What the search uses of the engine. */
 export interface ClusterWatch {
   readonly state: ClusterState;
-  readonly clock: Clock;
+  readonly steadyClock: Clock;
   /**
    * Another program promotes a standby. That takes as long as the program needs to notice that the primary
    * has failed.
@@ -54,13 +54,13 @@ export async function findPrimary(
   client: WaitingClient,
   cluster: ClusterWatch,
 ): Promise<PgpoolError | undefined> {
-  let until = cluster.clock() + PRIMARY_WAIT_MS;
+  let until = cluster.steadyClock() + PRIMARY_WAIT_MS;
   let failure: PgpoolError | undefined;
   for (;;) {
-    if (isDraining(cluster.state)) until = cluster.clock() + PRIMARY_WAIT_MS;
+    if (isDraining(cluster.state)) until = cluster.steadyClock() + PRIMARY_WAIT_MS;
     client.follow();
     if (client.isOver()) return undefined;
-    const leftMs = until - cluster.clock();
+    const leftMs = until - cluster.steadyClock();
     if (leftMs <= 0) {
       client.acceptAnyNode();
       return client.isOver() ? undefined : (failure ?? nobodyTakesWrites());
@@ -85,12 +85,12 @@ export async function findPrimary(
 
 /** Waits, before a log-in, for the end of a failover. */
 export async function awaitPrimary(cluster: ClusterWatch, signal: AbortSignal): Promise<void> {
-  let until = cluster.clock() + PRIMARY_WAIT_MS;
+  let until = cluster.steadyClock() + PRIMARY_WAIT_MS;
   const isExpected = ({ ongoing, lostPrimary }: ClusterState) =>
     ongoing !== undefined || (cluster.othersPromote === true && lostPrimary !== undefined);
   while (settledPrimaryOrMain(cluster.state) === undefined && isExpected(cluster.state)) {
-    if (isDraining(cluster.state)) until = cluster.clock() + PRIMARY_WAIT_MS;
-    if (cluster.clock() >= until || signal.aborted) return;
+    if (isDraining(cluster.state)) until = cluster.steadyClock() + PRIMARY_WAIT_MS;
+    if (cluster.steadyClock() >= until || signal.aborted) return;
     await cluster.stateChanged(RETRY_MS);
   }
 }

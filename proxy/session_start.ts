@@ -126,10 +126,11 @@ async function judge(
   session: Session,
   engine: EngineServices,
 ): Promise<void> {
-  const until = engine.clock() + LEAVES_WITHIN_MS;
+  const until = engine.steadyClock() + LEAVES_WITHIN_MS;
   const isMember = () => engine.state.nodes.some((node) => node.id === link.id && isLive(node));
   if (!(await engine.servers.takesConnections(link.id, packet))) {
-    while (isMember() && !session.ended && engine.clock() < until) await engine.stateChanged(1000);
+    while (isMember() && !session.ended && engine.steadyClock() < until)
+      await engine.stateChanged(1000);
   }
   if (isMember()) session.verdict(link, true);
 }

@@ -28,7 +28,7 @@ class Play {
     this.#changes = changes;
   }
 
-  clock = () => this.now;
+  steadyClock = () => this.now;
   async stateChanged(timeoutMs: number): Promise<void> {
     this.now += timeoutMs;
     for (const [ms, state] of this.#changes) if (ms <= this.now) this.state = state;

@@ -24,7 +24,7 @@ class Watch {
     this.state = this.#later.get(0) ?? failing;
   }
 
-  clock = () => this.now;
+  steadyClock = () => this.now;
   async stateChanged(timeoutMs: number): Promise<void> {
     this.now += timeoutMs;
     this.state = this.#later.get(this.now) ?? this.state;
