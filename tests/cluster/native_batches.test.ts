@@ -96,6 +96,18 @@ function* pipelines(): Generator<readonly string[]> {
   }
 }
 
+/** `holder` has locked the row that `update` changes. `client` has run both statements before. */
+async function lockRow({ pgpool }: Team) {
+  await pgpool.sql(tables);
+  await pgpool.sql("INSERT INTO timed (n) VALUES (0)");
+  const holder = await RawClient.login(pgpool.tcp, login);
+  const client = await RawClient.login(pgpool.tcp, login);
+  const [insert, update] = ["INSERT INTO plain VALUES (1)", "UPDATE timed SET n = 1"];
+  await say(client, ["BEGIN", insert, update, "S", "Q ROLLBACK"]);
+  await say(holder, ["BEGIN", update, "S"]);
+  return { holder, client, insert, update };
+}
+
 for (const [mode, settings] of modes) {
   const config = { backend_clustering_mode: mode, backend_weight0: 0 };
 
@@ -133,13 +145,7 @@ for (const [mode, settings] of modes) {
     async () => {
       const body = async (team: Team) => {
         const { nodes, pgpool } = team;
-        await pgpool.sql(tables);
-        await pgpool.sql("INSERT INTO timed (n) VALUES (0)");
-        const holder = await RawClient.login(pgpool.tcp, login);
-        const client = await RawClient.login(pgpool.tcp, login);
-        const [insert, update] = ["INSERT INTO plain VALUES (1)", "UPDATE timed SET n = 1"];
-        await say(client, ["BEGIN", insert, update, "S", "Q ROLLBACK"]);
-        await say(holder, ["BEGIN", update, "S"]);
+        const { holder, client, insert, update } = await lockRow(team);
         for (const [i, begin] of [[], ["BEGIN"], ["Q BEGIN"]].entries()) {
           const answers = say(client, [...begin, insert, update, "S", "Q ROLLBACK"]);
           await eventually(
@@ -166,13 +172,7 @@ for (const [mode, settings] of modes) {
     async () => {
       const body = async (team: Team) => {
         const { nodes, pgpool } = team;
-        await pgpool.sql(tables);
-        await pgpool.sql("INSERT INTO timed (n) VALUES (0)");
-        const holder = await RawClient.login(pgpool.tcp, login);
-        const client = await RawClient.login(pgpool.tcp, login);
-        const [insert, update] = ["INSERT INTO plain VALUES (1)", "UPDATE timed SET n = 1"];
-        await say(client, ["BEGIN", insert, update, "S", "Q ROLLBACK"]);
-        await say(holder, ["BEGIN", update, "S"]);
+        const { holder, client, insert, update } = await lockRow(team);
         const answers = say(client, [insert, update, "S"]);
         await eventually(
           async () => await nodes[0]?.value(`SELECT count(*) ${waiting}`),
