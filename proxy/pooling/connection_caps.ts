@@ -168,7 +168,7 @@ export class ConnectionCaps implements PoolCaps {
     const pools = new Set([...this.#capsOfPool.keys()].filter((pool) => pool.waitingCount > 0));
     const isHeldUp = (pool: ServerPool) =>
       pool.leasedCount === pool.size &&
-      [...pool.lessees].every(({ awaits }) => awaits !== undefined && pools.has(awaits));
+      pool.lessees.every(({ awaits }) => awaits !== undefined && pools.has(awaits));
     for (let before = 0; before !== pools.size; ) {
       before = pools.size;
       const jammed = [...this.#caps.values()].filter(

@@ -120,10 +120,11 @@ export class Lease implements Conn, Lessee, ConnHandler {
   #prepare(server: ServerConnection): void {
     this.server = server;
     const { settings, learning } = this.#tenant;
-    if (learning === undefined && server.settings.key === settings.key) {
-      this.#begin(server);
-      return;
-    }
+    if (learning === undefined && server.settings.key === settings.key) this.#begin(server);
+    else this.#beginAdapted(server);
+  }
+
+  #beginAdapted(server: ServerConnection): void {
     this.ownWork = "adapting";
     this.#adapt(server).then(
       () => {

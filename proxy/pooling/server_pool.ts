@@ -70,7 +70,8 @@ export class ServerPool {
   readonly #world: PoolWorld;
   /** The connection that was used last is the last one. */
   readonly #idle: ServerConnection[] = [];
-  readonly #leased = new Map<ServerConnection, Lessee>();
+  /** Who has each connection. An idle one keeps its entry, as a Map allocates when entries come and go. */
+  readonly #all = new Map<ServerConnection, Lessee | undefined>();
   readonly #waiting = new WaitQueue<Lessee>();
   #opening = 0;
   /** Whether a returned connection may be one too many. It is a field, as each transaction reads it. */
@@ -88,19 +89,19 @@ export class ServerPool {
   }
 
   get size(): number {
-    return this.#idle.length + this.#leased.size + this.#opening;
+    return this.#all.size + this.#opening;
   }
   get idleCount(): number {
     return this.#idle.length;
   }
   get leasedCount(): number {
-    return this.#leased.size;
+    return this.#all.size - this.#idle.length;
   }
   get waitingCount(): number {
     return this.#waiting.size;
   }
   get hasConnections(): boolean {
-    return this.#idle.length + this.#leased.size > 0;
+    return this.#all.size > 0;
   }
   /** Whether a connection to the server is open, here or in a pool with which this one takes turns. */
   get isServed(): boolean {
@@ -118,9 +119,10 @@ export class ServerPool {
     return this.size === 0 && this.#waiting.size === 0;
   }
 
+  /** The idle ones come first. */
   *connections(): Generator<ServerConnection> {
     yield* this.#idle;
-    yield* this.#leased.keys();
+    for (const [server, lessee] of this.#all) if (lessee !== undefined) yield server;
   }
 
   /** Since when the client that came first waits. */
@@ -147,7 +149,7 @@ export class ServerPool {
     if (server === undefined) return undefined;
     if (at === idle.length - 1) idle.pop();
     else idle.splice(at, 1);
-    this.#leased.set(server, lessee);
+    this.#all.set(server, lessee);
     return server;
   }
 
@@ -212,6 +214,7 @@ export class ServerPool {
   #keep(server: ServerConnection): void {
     server.idleSince = this.#world.clock();
     this.#idle.push(server);
+    this.#all.set(server, undefined);
     this.#world.watch(server);
   }
 
@@ -221,7 +224,7 @@ export class ServerPool {
    */
   #notOpened(error: Error): void {
     const isThere = error instanceof BackendRefused;
-    this.#isRefused = isThere && (this.#leased.size > 0 || error.code === TOO_MANY_CONNECTIONS);
+    this.#isRefused = isThere && (this.leasedCount > 0 || error.code === TOO_MANY_CONNECTIONS);
     if (this.#isRefused) return;
     const all = this.#waiting.all();
     for (const lessee of all) this.#waiting.remove(lessee);
@@ -230,7 +233,7 @@ export class ServerPool {
 
   /** Returns a connection to the pool, or passes it on to the lessee that has waited longest. */
   give(server: ServerConnection): void {
-    if (!this.#leased.has(server)) return;
+    if (this.#all.get(server) === undefined) return;
     const { lifeMs } = this.#world.limits();
     const isOld = lifeMs > 0 && this.#world.clock() - server.openedAt > lifeMs;
     const isUnfit =
@@ -241,14 +244,13 @@ export class ServerPool {
     }
     const next = this.#waiting.first;
     if (next === undefined || this.#idle.length > 0) {
-      this.#leased.delete(server);
       this.#keep(server);
       if (next !== undefined) this.serve();
       return;
     }
     this.#world.watch(server);
     this.#waiting.remove(next);
-    this.#leased.set(server, next);
+    this.#all.set(server, next);
     next.granted(server);
   }
 
@@ -264,9 +266,9 @@ export class ServerPool {
 
   /** Removes a connection that is closed or must be closed. */
   drop(server: ServerConnection): void {
+    if (!this.#all.delete(server)) return;
     const at = this.#idle.indexOf(server);
     if (at >= 0) this.#idle.splice(at, 1);
-    else if (!this.#leased.delete(server)) return;
     server.backend.close();
     this.#isRefused = false;
     this.#world.caps?.admit();
@@ -306,7 +308,10 @@ export class ServerPool {
 
   /** Closes the connection that has been idle longest, to make room for another pool. */
   closeOneIdle(): void {
-    this.#idle.shift()?.backend.close();
+    const server = this.#idle.shift();
+    if (server === undefined) return;
+    this.#all.delete(server);
+    server.backend.close();
   }
 
   /**
@@ -331,12 +336,12 @@ export class ServerPool {
 
   /** Closes idle connections now, and the others when their clients return them. */
   renew(): void {
-    for (const server of this.#leased.keys()) server.isOutdated = true;
+    for (const server of this.#all.keys()) server.isOutdated = true;
     for (const server of [...this.#idle]) this.drop(server);
   }
 
-  get lessees(): Iterable<Lessee> {
-    return this.#leased.values();
+  get lessees(): readonly Lessee[] {
+    return [...this.#all.values()].filter((lessee) => lessee !== undefined);
   }
 }
 

@@ -107,7 +107,7 @@ const row = rowOf("1");
 /** What a shared connection answers when pgpool asks what its client has left: nothing. */
 const nothingLeft = rowOf(
   Buffer.from(
-    JSON.stringify({ set: null, role: "none", user: "ann", own: {}, statements: 0 }),
+    JSON.stringify({ set: null, role: "none", user: "ann", own: {}, statements: 0, hidden: false }),
   ).toString("hex"),
 );
 
@@ -127,6 +127,9 @@ const answers: { readonly [type: number]: Uint8Array } = {
   [FRONTEND.Close]: encodeBackend({ kind: "CloseComplete" }),
   [FRONTEND.Sync]: readyForQuery("I"),
 };
+
+const STATEMENT = "S".charCodeAt(0);
+const oneInteger = encodeBackend({ kind: "ParameterDescription", parameterTypes: [23] });
 
 /** The answers to the questions of the query cache, by a part of their text. */
 const cacheAnswers = [
@@ -154,6 +157,7 @@ export function answerTo(bytes: Uint8Array): Uint8Array {
   const parts: Uint8Array[] = [];
   for (let at = 0; at < bytes.length; at += 1 + int32At(bytes, at + 1)) {
     const type = bytes[at] as number;
+    if (type === FRONTEND.Describe && bytes[at + 5] === STATEMENT) parts.push(oneInteger);
     parts.push(type === FRONTEND.Execute ? executed(bytes) : (answers[type] ?? row));
   }
   return Buffer.concat(parts);

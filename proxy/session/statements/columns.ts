@@ -23,16 +23,18 @@ export const columnsChanged = encodeBackend({
  */
 export function areSame(told: Columns, found: Columns, areCopies: boolean): boolean {
   if (told === undefined || found === undefined) return true;
-  const isOwnType = ({ typeId }: RowField) => typeId >= FIRST_OWN_OID && !areCopies;
-  return (
-    told.length === found.length &&
-    told.every((a, i) => {
-      const b = found[i];
-      if (b === undefined || a.name !== b.name) return false;
-      if (isOwnType(a) && isOwnType(b)) return true;
-      return a.typeId === b.typeId && a.typeModifier === b.typeModifier;
-    })
-  );
+  if (told.length !== found.length) return false;
+  // A loop allocates nothing. This runs for each Bind on a shared connection.
+  for (let at = 0; at < told.length; at++) {
+    if (!isSameColumn(told[at] as RowField, found[at] as RowField, areCopies)) return false;
+  }
+  return true;
+}
+
+function isSameColumn(a: RowField, b: RowField, areCopies: boolean): boolean {
+  if (a.name !== b.name) return false;
+  if (!areCopies && a.typeId >= FIRST_OWN_OID && b.typeId >= FIRST_OWN_OID) return true;
+  return a.typeId === b.typeId && a.typeModifier === b.typeModifier;
 }
 
 /** Types with a lower OID are built in, and the same on every server. */

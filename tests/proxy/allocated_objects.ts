@@ -1,0 +1,104 @@
+/**
+ * Prints how many objects an engine allocates for a request that it has seen before, as JSON by case. It must run
+ * with BUN_JSC_useGC=0, or the collector would remove some of them before they are counted.
+ */
+import { heapStats } from "bun:jsc";
+import { BACKEND } from "../../core/wire/codes.ts";
+import { encodeFrontend } from "../../core/wire/frontend.ts";
+import { AnsweringConn, answerTo, engineOf } from "../bench/engine.ts";
+
+const COUNTED = 20_000;
+const select = "SELECT abalance FROM pgbench_accounts WHERE aid = ";
+const update = "UPDATE pgbench_accounts SET abalance = 0 WHERE aid = ";
+
+const filled = (text: string, value: string) => text.replace(/= $/, `= ${value}`);
+const parse = (statement: string, text: string) =>
+  encodeFrontend({ kind: "Parse", statement, sql: filled(text, "$1"), parameterTypes: [] });
+const run = (statement: string, value: string) => [
+  encodeFrontend({
+    ...{ kind: "Bind", portal: "", statement },
+    ...{ parameterFormats: [], parameters: [Buffer.from(value)], resultFormats: [] },
+  }),
+  encodeFrontend({ kind: "Describe", target: "P", name: "" }),
+  encodeFrontend({ kind: "Execute", portal: "", rowsMax: 0 }),
+  encodeFrontend({ kind: "Sync" }),
+];
+const protocols = {
+  simple: (text: string, value: string) => [
+    encodeFrontend({ kind: "Query", sql: filled(text, value) }),
+  ],
+  extended: (text: string, value: string) => [parse("", text), ...run("", value)],
+  prepared: (text: string, value: string) => run(text.slice(0, 6), value),
+};
+const works = { read: [select], write: [update], transaction: ["BEGIN", update, select, "COMMIT"] };
+
+/** Answers by itself until `isSilent`, and then only counts. */
+class CountingConn extends AnsweringConn {
+  isSilent = false;
+  sent = 0;
+  override send(bytes: Uint8Array): boolean {
+    this.sent++;
+    return this.isSilent || super.send(bytes);
+  }
+}
+
+const settled = () => new Promise((resolve) => setImmediate(resolve));
+const objects = () => Object.values(heapStats().objectTypeCounts).reduce((sum, n) => sum + n, 0);
+
+async function count(
+  poolMode: string,
+  requestOf: typeof protocols.simple,
+  texts: readonly string[],
+): Promise<number> {
+  let status = "I";
+  const answerOf = (request: Uint8Array) => {
+    const answer = Buffer.from(answerTo(request));
+    if (answer.at(-6) === BACKEND.ReadyForQuery) answer.write(status, answer.length - 1);
+    return answer;
+  };
+  const server = new CountingConn(answerOf);
+  const client = new CountingConn(() => undefined);
+  engineOf({ pool_mode: poolMode, default_pool_size: "1" }, () => server).accept(client);
+  const say = async (bytes: Uint8Array) => {
+    client.hear(bytes);
+    await settled();
+  };
+  const parameters = new Map([["user", "ann"]]);
+  await say(encodeFrontend({ kind: "StartupMessage", major: 3, minor: 0, parameters }));
+  for (const text of texts)
+    await say(Buffer.concat([parse(text.slice(0, 6), text), encodeFrontend({ kind: "Sync" })]));
+  const requests: Uint8Array[] = [];
+  const answers: Uint8Array[] = [];
+  for (let at = 0; at < 100; at++) {
+    const request = Buffer.concat(requestOf(texts[at % texts.length] as string, `${1000 + at}`));
+    status = (at + 1) % texts.length === 0 ? "I" : "T";
+    await say(request);
+    requests.push(request);
+    answers.push(answerOf(request));
+  }
+  client.isSilent = server.isSilent = true;
+  client.sent = server.sent = 0;
+  const before = objects();
+  for (let at = 0; at < COUNTED; at++) {
+    client.handler.onData(requests[at % requests.length] as Uint8Array);
+    server.handler.onData(answers[at % answers.length] as Uint8Array);
+  }
+  const allocated = objects() - before;
+  if (client.sent !== COUNTED || server.sent !== COUNTED)
+    throw new Error(`${server.sent} requests and ${client.sent} answers were passed on`);
+  return allocated / COUNTED;
+}
+
+const counts: Record<string, number> = {};
+for (const poolMode of ["session", "transaction"]) {
+  for (const [protocol, requestOf] of Object.entries(protocols)) {
+    for (const [work, texts] of Object.entries(works))
+      counts[`${work}, ${protocol}, pool_mode ${poolMode}`] = await count(
+        poolMode,
+        requestOf,
+        texts,
+      );
+  }
+}
+console.log(JSON.stringify(counts));
+process.exit(0);
