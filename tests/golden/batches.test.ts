@@ -89,14 +89,21 @@ describe("a cancel request ends one message on one node", () => {
     expect(cluster.other.server.sql.status).toBe("I");
   });
 
-  test.each([0, 1])("a BEGIN in a Query, at %d: the statement behind it fails too", (at) => {
-    for (const [id, work] of [writes, `${run(read)} | S`].entries()) {
+  test.each([
+    ["Q BEGIN", 0, ""],
+    ["Q BEGIN", 1, ""],
+    [`${run("BEGIN")} | S`, 0, ""],
+    [`${run("BEGIN")} | S`, 1, "1"],
+  ])("%s, at %d: the segment behind it is a transaction of its own", (begin, at, before) => {
+    const works = [
+      [writes, "12C2Ci", 2],
+      [`${run(read)} | S`, "12DCi", 0],
+    ] as const;
+    for (const [id, [work, answer, rows]] of works.entries()) {
       const cluster = new Cluster();
       cluster.stage.nodes[id]?.server.failAfter(at, cancelled);
-      expect(cluster.answer(`Q BEGIN | ${work}`)).toBe("EiEi");
-      expect([cluster.statuses, cluster.rows]).toEqual(["II", [0, 0]]);
-      expect(cluster.answer(writes)).toBe("12C2Ci");
-      expect(cluster.rows).toEqual([2, 2]);
+      expect(cluster.answer(`${begin} | ${work}`)).toBe(`${before}Ei${answer}`);
+      expect([cluster.statuses, cluster.rows]).toEqual(["II", [rows, rows]]);
     }
   });
 

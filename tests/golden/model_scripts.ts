@@ -363,6 +363,9 @@ const batched = fc
       fc.constant([]),
       fc.constant([query("BEGIN")]),
       unsynced(pick(boundaries.slice(0, 2))),
+      unsynced(pick(boundaries.slice(0, 2))).map((begin) => [...begin, sync]),
+      // This BEGIN fails, as it has no parameter.
+      fc.constant([parse("", "BEGIN"), bind("", "", ["0"]), execute(""), sync]),
     ),
     statementRun,
     fc.constantFrom([], [query("COMMIT")], [query("COMMIT")], [query("ROLLBACK")]),

@@ -5,6 +5,7 @@
  * following messages at once, and is undone when the message is not executed.
  */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { flushMessage } from "../own_messages.ts";
 import { Closing } from "../statements/client_names.ts";
 import { BatchRequests } from "./batch_requests.ts";
 import { kindOf, mayFollow, needsPreparation, opens, type StatementText } from "./batch_rules.ts";
@@ -33,8 +34,8 @@ export class Batch {
    * The later statement is routed as if the BEGIN had succeeded.
    */
   #beginCount = 0;
-  /** Runs that BEGIN by itself, if the client has sent it as a Query. */
-  #query: Script | undefined;
+  /** Runs that BEGIN by itself, if it has its own ReadyForQuery: it came as a Query, or with a Sync. */
+  #alone: Script | undefined;
   /** The suspended scripts of segments that were sent and are not answered yet (`sendAhead`), and their node. */
   #ahead: Script[] = [];
   #aheadOn: Replica | undefined;
@@ -127,7 +128,21 @@ export class Batch {
    */
   *addBegin(begin: StatementText, alone: Script): Script {
     for (const each of extendedForm(begin)) yield* this.add(each, this.#session.group.members);
-    this.#query = alone;
+    this.#alone = alone;
+  }
+
+  /**
+   * Keeps a gathered BEGIN for the segment behind its Sync, as `addBegin` does. A Flush takes the place of the Sync.
+   * Returns false when anything else is gathered.
+   */
+  keepBegin(alone: Script): boolean {
+    const { group } = this.#session;
+    const last = this.#pending.at(-1);
+    if (last?.executes === undefined || last.portal?.name !== "") return false;
+    if (!opens(last.executes.facts, group) || this.#ahead.length > 0) return false;
+    last.bytes = Buffer.concat([last.bytes, flushMessage]);
+    this.#alone = alone;
+    return true;
   }
 
   /** Whether this is a read that does not depend on a Parse in an unanswered segment, which may still fail. */
@@ -183,20 +198,27 @@ export class Batch {
     const session = this.#session;
     const { replicas } = this;
     const count = this.#pending.length > this.#beginCount ? this.#beginCount : 0;
-    const pending = this.#binds.complete(this.#pending);
-    const query = this.#query;
-    this.#pending = [];
-    this.#executed = [];
-    this.#bytes = this.#beginCount = 0;
-    this.#query = undefined;
-    if (query !== undefined && count === 0) {
-      yield* query;
+    const alone = this.#alone;
+    this.#alone = undefined;
+    if (alone !== undefined && count === 0) {
+      if (this.#pending.at(-1)?.label === "") this.#take(); // the Query is sent as it came
+      yield* alone;
       return false;
     }
-    const requests = new BatchRequests(session, this.#copies, pending, last);
+    const pending = this.#binds.complete(this.#take());
+    const readyAfter = alone === undefined ? 0 : count;
+    const requests = new BatchRequests(session, this.#copies, pending, { last, readyAfter });
     const unit = requests.request(count);
     this.lastFacts = unit.facts;
     const { failed, completed, untold, readyTold } = yield* session.runs.run(unit, replicas);
+    if (failed && completed < readyAfter) {
+      // The server has discarded the segment behind the BEGIN, which PostgreSQL runs as a transaction of its own.
+      this.#settle(pending.slice(0, count), completed, requests, replicas);
+      session.noteDone(unit.facts, true, replicas);
+      session.ready();
+      this.#pending = pending.slice(count);
+      return yield* this.run(last);
+    }
     this.#settle(pending, failed ? completed : pending.length, requests, replicas);
     // After a failure the last statement does not count as done, even if the main node has completed it: another
     // node may have refused it.
@@ -211,14 +233,14 @@ export class Batch {
     if (!failed) return readyTold;
     session.discarding = !last;
     session.noteDone(unit.facts, true, replicas);
-    // A BEGIN that came as a Query has failed, and needs its own ReadyForQuery. The server has discarded the segment
-    // behind it, for which the client receives the same error again.
-    const error = query !== undefined && completed < count ? requests.failure : undefined;
-    if (error !== undefined) {
-      session.ready();
-      session.toClient(error);
-    }
     return readyTold;
+  }
+
+  /** Empties the batch, and returns its messages. */
+  #take(): readonly Pending[] {
+    this.#executed = [];
+    this.#bytes = this.#beginCount = 0;
+    return this.#pending.splice(0);
   }
 
   /** `completed` messages were executed, the next one has failed, and the following ones were discarded. */

@@ -19,25 +19,31 @@ const bindsInBlock = (each: Pending): boolean =>
 const executesOldPortal = ({ executes, portal }: Pending): boolean =>
   executes !== undefined && portal?.state !== "sent";
 
+type BatchEnds = {
+  /** The client's Sync follows the messages. */
+  readonly last: boolean;
+  /** See `Exchange.readyAfter`. */
+  readonly readyAfter: number;
+};
+
 export class BatchRequests {
   readonly #session: SegmentsHost;
   readonly #copies: StatementCopies;
   readonly #pending: readonly Pending[];
-  readonly #last: boolean;
+  readonly #ends: BatchEnds;
   /** `from` is the index of the first message that the node was sent. */
   readonly #asked: (Asked & { readonly from: number })[] = [];
 
-  /** `last`: the client's Sync follows the messages. */
   constructor(
     session: SegmentsHost,
     copies: StatementCopies,
     pending: readonly Pending[],
-    last: boolean,
+    ends: BatchEnds,
   ) {
     this.#session = session;
     this.#copies = copies;
     this.#pending = pending;
-    this.#last = last;
+    this.#ends = ends;
   }
 
   /** The request for the batch. Its first `count` messages are those of a BEGIN, behind which others follow. */
@@ -55,11 +61,6 @@ export class BatchRequests {
     );
   }
 
-  /** The error of the first node that has sent one and is not lost. */
-  get failure(): Uint8Array | undefined {
-    return this.#asked.find(({ exchange }) => exchange.failure && !exchange.lost)?.exchange.failure;
-  }
-
   #part(from: number, to: number): NodeRequest {
     const pending = this.#pending.slice(from, to);
     const executed = pending.findLast(({ executes }) => executes)?.executes;
@@ -75,7 +76,7 @@ export class BatchRequests {
       protocol: "extended",
       executes: executed !== undefined,
       repeatable: facts.destination === "either" && !pending.some(executesOldPortal),
-      last: this.#last,
+      last: this.#ends.last,
       lasting: executed !== undefined || bound !== undefined,
       prelude: this.#prelude(pending, locks),
       along: undefined,
@@ -101,7 +102,7 @@ export class BatchRequests {
       };
     }
     if (pending.some(({ isOwn }) => isOwn)) exchange.hidden = all.map(({ isOwn }) => isOwn);
-    exchange.queryEnd = all.findIndex(({ label }) => label === "") + 1;
+    exchange.readyAfter = this.#ends.readyAfter;
     const { ports } = this.#session;
     for (const { label, statement, why } of pending) {
       if (label === undefined || statement === undefined) continue;

@@ -64,10 +64,10 @@ export class Exchange {
   /** For each message, whether it is pgpool's own Parse, Bind or Close, whose success the client does not see. */
   hidden: readonly (boolean | undefined)[] | undefined;
   /**
-   * When the client's BEGIN came as a Query and is sent as Parse, Bind and Execute: the number of these messages.
-   * pgpool adds the Query's ReadyForQuery behind their answer. Otherwise 0.
+   * When the client's BEGIN came as a Query or with a Sync, and is sent without either: the number of its messages.
+   * pgpool adds the ReadyForQuery behind their answer. Otherwise 0.
    */
-  queryEnd = 0;
+  readyAfter = 0;
   /** The CopyInResponse until the client has received it. */
   copyResponse: Uint8Array | undefined;
 
@@ -303,9 +303,9 @@ export class Replica extends NodeLink {
         if (type === BACKEND.CommandComplete) {
           exchange.rowCounts.push(rowsChanged(this.#chunk, from, to));
         }
-        if (exchange.completed === exchange.queryEnd) {
+        if (exchange.completed === exchange.readyAfter) {
           exchange.outcome = Buffer.concat([this.#raw(from, to), readyWith(IN_TRANSACTION)]);
-          if (audience === "answer") this.#tellOutcome(exchange, events);
+          if (audience === "answer" || audience === "rows") this.#tellOutcome(exchange, events);
           return false;
         }
         if (audience === "all" || audience === "answer") break;

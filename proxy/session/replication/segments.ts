@@ -307,6 +307,7 @@ export class Segments {
   *sync(isFollowed: boolean): Script {
     const { group, names } = this.#session;
     const batch = this.#batch;
+    if (isFollowed && batch.keepBegin(this.sync(false))) return;
     if ((isFollowed || batch.isBehindOthers) && batch.mayGoAhead) {
       batch.sendAhead(this.#endSegment());
       if (!isFollowed || batch.isFarAhead) yield* batch.hearAhead();
