@@ -221,6 +221,53 @@ describe("in snapshot isolation", () => {
     expect(cluster.answer()).toMatch(/^12D?Ci$/);
   });
 
+  describe.each(["Q BEGIN", run("BEGIN"), `${run("BEGIN")} | S`])("behind %s", (begin) => {
+    test.each([
+      ["read", read, 1],
+      ["write", insert(1), 0],
+    ])("the turn lasts until all nodes have their snapshots, before the %s runs", (_, sql, id) => {
+      for (const isFirstLast of [true, false]) {
+        const cluster = new Cluster("snapshot_isolation");
+        const { stage, requests } = cluster;
+        const [first, second] = [id, 1 - id].map((each) => stage.nodes[each] as StageNode);
+        cluster.say(`${begin} | ${run(sql)} | S`);
+        const commit = requests.replication.enter("commit");
+        /** Parse, Bind, Execute and Sync of the statement remain. */
+        const hearFirst = () => stage.hear(first as StageNode, (first?.server.pending ?? 0) - 4);
+        const steps = [hearFirst, () => stage.hear(second as StageNode)];
+        for (const step of isFirstLast ? steps.reverse() : steps) {
+          expect(commit.state).toBe("waiting");
+          step();
+        }
+        expect([commit.state, first?.server.pending]).toEqual(["inside", 4]);
+        requests.replication.leave(commit);
+        expect(cluster.answer()).toMatch(/Ct?12D?Ct$/);
+      }
+    });
+
+    test.each([
+      ["a write", `${run(insert(1))} | S`],
+      ["a Parse in front of a SET", `P w ${insert(1)} | ${run("SET statement_timeout = '7'")} | S`],
+      ["a Parse that is sent apart", `P w INSERT INTO t VALUES (CURRENT_TIMESTAMP) | S`],
+    ])("%s waits while another session commits", (_, work) => {
+      const cluster = new Cluster("snapshot_isolation");
+      const { replication } = cluster.requests;
+      cluster.answer("Q INSERT INTO t VALUES (CURRENT_TIMESTAMP)");
+      const commit = replication.enter("commit");
+      expect(cluster.answer(`${begin} | ${work}`)).toMatch(/^((12)?Ct?)?$/);
+      replication.leave(commit);
+      expect(cluster.answer()).toMatch(/^[^E]*1[^E]*t$/);
+    });
+
+    test("a node that has refused it does not take its snapshot after the turn", () => {
+      const cluster = new Cluster("snapshot_isolation");
+      cluster.other.server.failAfter(0, cancelled);
+      cluster.answer(`${begin} | ${run(insert(1))} | S`);
+      expect([cluster.stage.ended?.kind, cluster.rows]).toEqual(["broken", [0, 0]]);
+      expect(cluster.requests.replication.enter("commit").state).toBe("inside");
+    });
+  });
+
   test("no statement is sent while another session commits", () => {
     const cluster = new Cluster("snapshot_isolation");
     const { replication } = cluster.requests;

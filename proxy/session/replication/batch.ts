@@ -12,7 +12,14 @@ import { kindOf, mayFollow, needsPreparation, opens, type StatementText } from "
 import { RepeatedBinds } from "./repeated_binds.ts";
 import type { Replica } from "./replica.ts";
 import type { Script } from "./scripts.ts";
-import { extendedForm, type Pending, ReplicatedStatement, sameNodes } from "./segment_messages.ts";
+import {
+  extendedForm,
+  needsSnapshot,
+  type Pending,
+  ReplicatedStatement,
+  sameNodes,
+  snapshotInSegment,
+} from "./segment_messages.ts";
 import type { SegmentsHost } from "./segments_host.ts";
 import type { StatementCopies } from "./statement_copies.ts";
 
@@ -100,7 +107,9 @@ export class Batch {
 
   /** `change` applies the message to the client's names. */
   *add(pending: Pending, replicas: readonly Replica[], change?: () => Pending["change"]): Script {
-    if (this.#pending.length > 0 && this.#isApart(pending, replicas)) yield* this.runPending();
+    if (this.#pending.length > 0 && this.#isApart(pending, replicas)) {
+      yield* this.runPendingBefore(needsSnapshot(pending) ? pending.statement : undefined);
+    }
     if (this.#session.discarding) return;
     this.replicas = replicas;
     this.#pending.push(pending);
@@ -193,6 +202,14 @@ export class Batch {
     if (this.#pending.length > 0) yield* this.run(false);
   }
 
+  /** Like `runPending`. If that begins a transaction, `next` has been routed without the snapshots that it needs. */
+  *runPendingBefore(next: StatementText | undefined): Script {
+    const { group } = this.#session;
+    yield* this.runPending();
+    if (next === undefined || !group.isSnapshotMode || this.#session.discarding) return;
+    yield* group.takeSnapshot({ facts: next.facts, protocol: "extended" });
+  }
+
   /** Returns whether the client has received ReadyForQuery. */
   *run(last: boolean): Script<boolean> {
     const session = this.#session;
@@ -205,10 +222,12 @@ export class Batch {
       yield* alone;
       return false;
     }
-    const pending = this.#binds.complete(this.#take());
+    const gathered = this.#binds.complete(this.#take());
+    const looks = count > 0 && session.group.isSnapshotMode && gathered.some(needsSnapshot);
+    const pending = looks ? gathered.toSpliced(count, 0, ...snapshotInSegment) : gathered;
     const readyAfter = alone === undefined ? 0 : count;
     const requests = new BatchRequests(session, this.#copies, pending, { last, readyAfter });
-    const unit = requests.request(count);
+    const unit = requests.request(count, looks ? count + snapshotInSegment.length : 0);
     this.lastFacts = unit.facts;
     const { failed, completed, untold, readyTold } = yield* session.runs.run(unit, replicas);
     if (failed && completed < readyAfter) {
@@ -216,7 +235,7 @@ export class Batch {
       this.#settle(pending.slice(0, count), completed, requests, replicas);
       session.noteDone(unit.facts, true, replicas);
       session.ready();
-      this.#pending = pending.slice(count);
+      this.#pending = gathered.slice(count);
       return yield* this.run(last);
     }
     this.#settle(pending, failed ? completed : pending.length, requests, replicas);
@@ -229,6 +248,7 @@ export class Batch {
     for (const { facts } of new Set(done.slice(0, failed ? executions - 1 : undefined))) {
       session.noteDone(facts, false, replicas);
     }
+    if (looks) session.group.turn.tellRouter(); // `noteDone` of the BEGIN has reset it
     if (untold !== undefined) session.toClient(untold);
     if (!failed) return readyTold;
     session.discarding = !last;

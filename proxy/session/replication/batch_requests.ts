@@ -46,12 +46,16 @@ export class BatchRequests {
     this.#ends = ends;
   }
 
-  /** The request for the batch. Its first `count` messages are those of a BEGIN, behind which others follow. */
-  request(count: number): NodeRequest {
+  /**
+   * The request for the batch. Its first `count` messages are those of a BEGIN, behind which others follow. See
+   * `Opening` for `snapshotAfter`.
+   */
+  request(count: number, snapshotAfter: number): NodeRequest {
     const end = this.#pending.length;
     const whole = this.#part(0, end);
     if (count === 0) return whole;
-    return { ...this.#part(count, end), opening: { begin: this.#part(0, count), count, whole } };
+    const opening = { begin: this.#part(0, count), count, whole, snapshotAfter };
+    return { ...this.#part(count, end), opening };
   }
 
   /** The nodes that have executed the message at this index. */

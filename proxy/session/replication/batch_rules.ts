@@ -23,8 +23,9 @@ export function mayFollow(
   if (next === executed && facts.statement.kind === "write") return facts.inBlock === "undone";
   const kind = kindOf(next);
   if (opens(facts, group)) {
-    // In snapshot isolation the snapshots are taken between BEGIN and a read or write.
-    return kind === "set" || (kind !== "other" && !group.isSnapshotMode);
+    // In snapshot isolation the route of a read with functions depends on the answer with the snapshot.
+    const callsFunctions = kind === "read" && next.facts.calledFunctions.length > 0;
+    return kind !== "other" && !(callsFunctions && group.isSnapshotMode);
   }
   // No other statement follows a write. It might wait for a lock on the main node, and the other nodes would run
   // the write only after that wait. Even the triggers of an INSERT would then see other rows and sequence values.

@@ -1,7 +1,7 @@
 /**
  * In native replication, sends a client's BEGIN together with the messages behind it. The node that runs these
  * first gets all of them before one Sync, so it discards them when the BEGIN fails. The other nodes get the
- * BEGIN alone at the same time.
+ * BEGIN alone at the same time. In snapshot isolation all nodes take their snapshots right behind it.
  */
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { IDLE } from "../due_response.ts";
@@ -31,11 +31,12 @@ export type OpeningOptions = {
 /** Sends the messages, and returns when either all nodes are in the transaction or none is. */
 export function* beginWith(options: OpeningOptions): Script<Begun> {
   const { host, group, replica, audience, ask } = options;
-  const { begin, count, whole } = options.opening;
+  const { begin, count, whole, snapshotAfter } = options.opening;
+  if (snapshotAfter > 0) yield* group.turn.take("snapshot");
   const exchange = ask(whole, replica, audience);
-  const asked = group.members
-    .filter((each) => each !== replica)
-    .map((each) => ({ replica: each, exchange: ask(begin, each, "kept") }));
+  const rest = group.members.filter((each) => each !== replica);
+  const asked = rest.map((each) => ({ replica: each, exchange: ask(begin, each, "kept") }));
+  if (snapshotAfter > 0) group.askSnapshots(rest, { replica, exchange, after: snapshotAfter });
   yield "answers";
   const others = asked.filter((each) => !each.exchange.lost);
   const hasRefused = exchange.error !== undefined && !replica.fatal && exchange.completed < count;
@@ -57,11 +58,8 @@ export function* beginWith(options: OpeningOptions): Script<Begun> {
   }
   // A cancel request may have ended the BEGIN on some nodes only.
   const late = others.filter((each) => each.exchange.failure !== undefined);
-  const again = yield* group.ask(
-    late.map((each) => each.replica),
-    begin.sql,
-  );
-  const refusing = late.filter((_, i) => again[i]?.error !== undefined && !again[i].lost);
+  // After the turn they would get other snapshots than the first node.
+  const refusing = snapshotAfter > 0 ? late : yield* beginAgain(group, late, begin.sql);
   if (refusing.length > 0) {
     // Only the BEGIN is compared. The first node's own answer may end with the error of a later message.
     const begun = new Exchange("nothing");
@@ -74,4 +72,15 @@ export function* beginWith(options: OpeningOptions): Script<Begun> {
     return yield* group.nobodyLeft();
   }
   return { kind: "begun", first };
+}
+
+/** Returns those that refuse the BEGIN once more. */
+function* beginAgain(
+  group: ReplicaGroup,
+  late: readonly Asked[],
+  sql: string,
+): Script<readonly Asked[]> {
+  const replicas = late.map(({ replica }) => replica);
+  const again = yield* group.ask(replicas, sql);
+  return late.filter((_, i) => again[i]?.error !== undefined && !again[i].lost);
 }

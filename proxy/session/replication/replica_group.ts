@@ -15,7 +15,7 @@ import {
   type Script,
   type Values,
 } from "./scripts.ts";
-import { SnapshotTurn } from "./snapshot_turn.ts";
+import { SnapshotTurn, type Taking } from "./snapshot_turn.ts";
 
 /** Makes the transaction on a node fail. */
 export const failingMessages = Buffer.concat([
@@ -200,15 +200,20 @@ export class ReplicaGroup {
     if (this.hasSnapshot || givesOne || !looksAtData(facts)) return;
     if (!this.internal && this.status !== IN_TRANSACTION) return;
     yield* this.turn.take("snapshot");
+    for (const replica of nodes ?? this.members) this.open(replica, protocol);
+    this.askSnapshots(nodes ?? this.members);
+  }
+
+  /** The session's turn has come. `others` take their snapshots by messages that they have been sent. */
+  askSnapshots(nodes: readonly Replica[], ...others: readonly Taking[]): void {
     const rows: Uint8Array[] = [];
     const collect = (row: Uint8Array) => rows.push(row);
-    const asked = (nodes ?? this.members).map((replica) => {
-      this.open(replica, protocol);
+    const asked = nodes.map((replica) => {
       const exchange = replica.ask(new Exchange("nothing", { collect }), snapshotMessages);
       return { replica, exchange };
     });
     this.hasSnapshot = true;
-    this.turn.endsWith(asked, rows);
+    this.turn.endsWith([...asked, ...others], rows);
   }
 
   // ---------------------------------------------------------------- questions of our own

@@ -62,6 +62,8 @@ export type Opening = {
   readonly count: number;
   /** The BEGIN with the messages behind it. */
   readonly whole: NodeRequest;
+  /** In snapshot isolation: the number of these messages after which a node has its snapshot; 0 when none takes it. */
+  readonly snapshotAfter: number;
 };
 
 export type MissingStatements = {

@@ -21,6 +21,7 @@ import {
   bindOf,
   closeOf,
   describeOf,
+  flushMessage,
   forgetOwn,
   OWN_NAME,
   parseOf,
@@ -30,6 +31,7 @@ import type { NodeStatementLabel } from "../ports.ts";
 import { int32 } from "../server_frames.ts";
 import type { NameChange } from "../statements/client_names.ts";
 import { type Portal, Prepared } from "../statements/statements.ts";
+import { looksAtData } from "./node_requests.ts";
 import type { Replica } from "./replica.ts";
 import type { Values } from "./scripts.ts";
 
@@ -95,6 +97,19 @@ export const ownPending = (bytes: Uint8Array): Pending => ({
   why: "read",
   isOwn: true,
 });
+
+/** Whether the message makes a server take its snapshot, if the transaction has none. */
+export const needsSnapshot = ({ label, statement }: Pending): boolean =>
+  (label === "Parse" || label === "Bind") &&
+  statement !== undefined &&
+  looksAtData(statement.facts);
+
+/** Makes a server take its snapshot within a segment, as the Parse of a query does, and say so at once. */
+export const snapshotInSegment: readonly Pending[] = [
+  closeOf(OWN_NAME),
+  parseOf(OWN_NAME, "SELECT 1"),
+  Buffer.concat([closeOf(OWN_NAME), flushMessage]),
+].map(ownPending);
 
 /** Parse, Bind and Execute in place of a Query for all nodes. Like it, they replace the unnamed statement. */
 export function extendedForm({ facts, sql }: Pick<Prepared, "facts" | "sql">): readonly Pending[] {

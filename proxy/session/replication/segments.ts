@@ -189,15 +189,16 @@ export class Segments {
    * client knows (see ColumnCheck).
    */
   *#changedColumns(
-    { name, parse, on, facts }: ReplicatedStatement,
+    statement: ReplicatedStatement,
     replicas: readonly Replica[],
   ): Script<Uint8Array | undefined> {
     const { group } = this.#session;
+    const { name, parse, on, facts } = statement;
     if (parse === undefined || !mayChange(facts) || group.failed) return undefined;
     const lacking = replicas.find((each) => !on.includes(each));
     const knowing = lacking && group.members.find((each) => on.includes(each));
     if (lacking === undefined || knowing === undefined) return undefined;
-    yield* this.runPending();
+    yield* this.#batch.runPendingBefore(statement);
     if (this.#session.discarding) return undefined;
     const described = describeOf(name);
     const told = knowing.ask(new Exchange("kept"), Buffer.concat([described, syncMessage]));

@@ -7,15 +7,20 @@ import { valuesOf } from "../messages.ts";
 import type { Replica } from "./replica.ts";
 import type { Asked, ReplicaGroupHost, Script } from "./scripts.ts";
 
-const isDue = ({ exchange }: Asked): boolean => !exchange.isAnswered && !exchange.lost;
+/** The node has its snapshot when it has answered `after` messages of the exchange, or else all of them. */
+export type Taking = Asked & { readonly after?: number };
+
+const isDue = ({ exchange, after = Number.POSITIVE_INFINITY }: Taking): boolean =>
+  !exchange.isAnswered && !exchange.lost && exchange.completed < after;
 
 export class SnapshotTurn {
   readonly #host: ReplicaGroupHost;
   readonly #links: readonly (Replica | undefined)[];
   #turn: Turn | undefined;
   #toldIsolation = false;
+  #isReadOnly = false;
   /** The nodes that were asked for their snapshots in this turn, and the rows of their answers. */
-  #taking: { readonly asked: readonly Asked[]; readonly rows: readonly Uint8Array[] } | undefined;
+  #taking: { readonly asked: readonly Taking[]; readonly rows: readonly Uint8Array[] } | undefined;
 
   /** `links` are the session's connections by node id. */
   constructor(host: ReplicaGroupHost, links: readonly (Replica | undefined)[]) {
@@ -52,7 +57,7 @@ export class SnapshotTurn {
    * The turn ends as soon as these nodes have answered the query for the snapshot, even if they are running the
    * client's statement by then.
    */
-  endsWith(asked: readonly Asked[], rows: readonly Uint8Array[]): void {
+  endsWith(asked: readonly Taking[], rows: readonly Uint8Array[]): void {
     this.#taking = { asked, rows };
     this.heard();
   }
@@ -88,11 +93,17 @@ export class SnapshotTurn {
    */
   #noteSnapshot(row: Uint8Array | undefined): void {
     const [readOnly, isolation] = valuesOf(row) ?? [];
-    this.#host.router.session.readOnlyTransaction = readOnly === "on";
+    this.#isReadOnly = readOnly === "on";
+    this.tellRouter();
     if (this.#toldIsolation || isolation !== "read committed") return;
     this.#toldIsolation = true;
     const detail =
       "the servers of a cluster in snapshot isolation mode need default_transaction_isolation = 'repeatable read'";
     this.#host.replication.warn("transaction isolation level is read committed", detail);
+  }
+
+  /** Tells the router whether the transaction with the last snapshot is read-only. */
+  tellRouter(): void {
+    this.#host.router.session.readOnlyTransaction = this.#isReadOnly;
   }
 }

@@ -128,7 +128,7 @@ export class UnitRuns {
     const isAlone = targets.length === 1;
     if (!isAlone && unit.executes) group.progress = "bound";
     let outcome: Outcome;
-    if (!isAlone && mayRunAtOnce(unit))
+    if (!isAlone && mayRunAtOnce(unit) && opening.snapshotAfter === 0)
       outcome = yield* this.#together(opening.whole, targets, false);
     else {
       this.abandoned.mainBegins();
@@ -279,7 +279,7 @@ export class UnitRuns {
     const isInBlock = this.#group.internal || this.#group.inTransaction;
     if (sent === undefined) this.abandoned.mainBegins();
     const isAlone = this.#host.replication.settings().num_init_children === 1;
-    const isHarmless = mayRunAtOnce(unit);
+    const isHarmless = sent === undefined && mayRunAtOnce(unit);
     const isReady = unit.prelude === undefined && unit.along === undefined && sent === undefined;
     if (isHarmless || (isAlone && isReady)) {
       for (const replica of this.#group.alive(targets)) {
