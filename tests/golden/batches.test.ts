@@ -117,6 +117,14 @@ describe("a cancel request ends one message on one node", () => {
     expect(cluster.rows).toEqual([1, 1]);
   });
 
+  test("a BEGIN by itself on another node: no write of the failed transaction lasts there", () => {
+    const cluster = new Cluster();
+    cluster.other.server.failAfter(0, cancelled);
+    expect(cluster.answer(`${run("BEGIN")} | S`)).toMatch(/Ee$/);
+    expect(cluster.answer(`Q ${insert(1)} | Q COMMIT`)).toBe("EeCi");
+    expect([cluster.statuses, cluster.rows]).toEqual(["II", [0, 0]]);
+  });
+
   test("a node that refuses the BEGIN twice ends the session before it gets a write", () => {
     const cluster = new Cluster();
     // The error and ReadyForQuery of the first one, and two answers to Close, come before the second.

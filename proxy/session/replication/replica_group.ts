@@ -158,9 +158,11 @@ export class ReplicaGroup {
       this.ours = "doomed";
       return;
     }
-    const open = this.members.filter(({ status }) => status === IN_TRANSACTION);
-    const isOpen = this.members.some(({ status }) => status !== IDLE);
-    if (!isOpen || open.length === 0) return;
+    // A node that has refused the BEGIN would commit the statements that the others refuse.
+    const idle = this.inTransaction ? this.members.filter(({ status }) => status === IDLE) : [];
+    const open = [...idle, ...this.members.filter(({ status }) => status === IN_TRANSACTION)];
+    if (open.length === 0) return;
+    for (const replica of idle) replica.ask(new Exchange("nothing"), ownMessages.extended.begin);
     for (const replica of open) replica.ask(new Exchange("nothing"), failingMessages);
     yield "answers";
   }
