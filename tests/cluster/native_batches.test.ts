@@ -10,6 +10,7 @@ import {
   execute,
   frame,
   gatherResult,
+  type Postgres,
   parse,
   RawClient,
   superuser,
@@ -60,6 +61,12 @@ const rowsOf = (table: string) =>
 const count = "SELECT count(*) FROM plain";
 const waiting = "FROM pg_stat_activity WHERE wait_event_type = 'Lock'";
 
+const untilWaiting = (node: Postgres | undefined) =>
+  eventually(
+    async () => await node?.value(`SELECT count(*) ${waiting}`),
+    (found) => found === "1",
+  );
+
 async function expectSameRows({ nodes }: Team): Promise<void> {
   for (const table of ["plain", "numbered", "timed", "audit"]) {
     const [first, second] = await valuesOn(nodes, rowsOf(table));
@@ -84,7 +91,7 @@ function* pipelines(): Generator<readonly string[]> {
     [[plain, timed, plain, timed, reads], "INSERT INTO plain VALUES ('x')"],
     [[() => "SET LOCAL work_mem = '5MB'", () => "SHOW work_mem"], "SET work_mem = 'x'"],
   ] as const;
-  for (const begin of [[], ["BEGIN"], ["Q BEGIN"], ["BEGIN READ ONLY"]]) {
+  for (const begin of [[], ["BEGIN"], ["Q BEGIN"], ["BEGIN", "S"], ["BEGIN READ ONLY"]]) {
     for (const [work, failing] of works) {
       for (let at = -1; at <= work.length; at++) {
         const steps: string[] = work.map((make) => make());
@@ -148,10 +155,7 @@ for (const [mode, settings] of modes) {
         const { holder, client, insert, update } = await lockRow(team);
         for (const [i, begin] of [[], ["BEGIN"], ["Q BEGIN"]].entries()) {
           const answers = say(client, [...begin, insert, update, "S", "Q ROLLBACK"]);
-          await eventually(
-            async () => await nodes[0]?.value(`SELECT count(*) ${waiting}`),
-            (found) => found === "1",
-          );
+          await untilWaiting(nodes[0]);
           await pgpool.sql(`INSERT INTO numbered (n) VALUES (${i})`);
           await nodes[0]?.sql(`SELECT pg_cancel_backend(pid) ${waiting}`);
           expect((await answers).flatMap(({ codes }) => codes)).toEqual(["57014"]);
@@ -174,10 +178,7 @@ for (const [mode, settings] of modes) {
         const { nodes, pgpool } = team;
         const { holder, client, insert, update } = await lockRow(team);
         const answers = say(client, [insert, update, "S"]);
-        await eventually(
-          async () => await nodes[0]?.value(`SELECT count(*) ${waiting}`),
-          (found) => found === "1",
-        );
+        await untilWaiting(nodes[0]);
         await pgpool.sql("INSERT INTO plain VALUES (2)");
         await holder.rows("ROLLBACK");
         expect((await answers).flatMap(({ codes }) => codes)).toEqual([]);
@@ -189,3 +190,69 @@ for (const [mode, settings] of modes) {
     120_000,
   );
 }
+
+const directly = ({ host, port }: Postgres) => RawClient.login({ host, port }, login);
+
+batchTest(
+  "a read that fails does not release the locks of the write before it until all nodes have run that",
+  async () => {
+    const body = async (team: Team) => {
+      const [main, other] = team.nodes as [Postgres, Postgres];
+      const [update, failing, remove] = [
+        "UPDATE plain SET n = n",
+        "SELECT 1/0",
+        "DELETE FROM plain",
+      ];
+      await team.pgpool.sql(tables);
+
+      // If the main node got the read with the write, another client could delete the row before the other node has it.
+      await team.pgpool.sql("INSERT INTO plain VALUES (1)");
+      const [first, second] = [await directly(main), await directly(other)];
+      const [onMain] = await say(first, [update, failing, "S"]);
+      await team.pgpool.sql(remove);
+      const [onOther] = await say(second, [update, "S"]);
+      expect([onMain?.tags, onOther?.tags]).toEqual([["UPDATE 1"], ["UPDATE 0"]]);
+
+      // The same clients through pgpool, while the other node is slow to begin the write.
+      await team.pgpool.sql("INSERT INTO plain VALUES (1)");
+      await other.sql(`
+        CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS
+          'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NULL; END';
+        CREATE TRIGGER slow BEFORE UPDATE ON plain EXECUTE FUNCTION slow()`);
+      await second.rows("SELECT pg_advisory_lock(1)");
+      const client = await RawClient.login(team.pgpool.tcp, login);
+      const answers = say(client, ["BEGIN", update, failing, "S", "Q ROLLBACK"]);
+      await untilWaiting(other);
+      const removing = team.pgpool.sql(remove);
+      await untilWaiting(main);
+      await second.rows("SELECT pg_advisory_unlock(1)");
+      expect((await answers)[0]).toMatchObject({ tags: ["BEGIN", "UPDATE 1"], codes: ["22012"] });
+      await removing;
+      expect(await valuesOn(team.nodes, count)).toEqual(["0", "0"]);
+      for (const each of [first, second, client]) await each.terminate();
+    };
+    await withReplicas(2, {}, body);
+  },
+  120_000,
+);
+
+// Within one turn for both snapshots the COMMIT would wait for the first read, which waits for the COMMIT.
+batchTest(
+  "of two reads with a Sync each, the second sees the commit for which the first has waited",
+  async () => {
+    const [mode, settings] = modes[1];
+    const body = async ({ nodes, pgpool }: Team) => {
+      await pgpool.sql(tables);
+      const holder = await RawClient.login(pgpool.tcp, login);
+      const client = await RawClient.login(pgpool.tcp, login);
+      await say(holder, ["BEGIN", "INSERT INTO plain VALUES (1)", "LOCK plain", "S"]);
+      const answers = say(client, ["TABLE plain", "S", "TABLE plain", "S"]);
+      await untilWaiting(nodes[1]);
+      await holder.rows("COMMIT");
+      expect((await answers).map(({ rows }) => rows)).toEqual([[], [["1"]]]);
+      for (const each of [holder, client]) await each.terminate();
+    };
+    await withReplicas(2, { backend_clustering_mode: mode, backend_weight0: 0 }, body, settings);
+  },
+  120_000,
+);

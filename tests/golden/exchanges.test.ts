@@ -135,13 +135,18 @@ describe.each([
  * with it, as the nodes' answers are compared first: four.
  *
  * A BEGIN goes with the statement behind it, and a snapshot with the statement that needs it. Reads for one node
- * go together. Between two different writes the wait is needed: the main node may wait for a lock in the second,
- * and the first would then see newer rows and sequence values on the others. A COMMIT waits until all nodes have
- * agreed on the writes before it.
+ * go together. A COMMIT waits until all nodes have agreed on the writes before it. These waits in a pipeline are
+ * needed too, as tests/cluster/native_batches.test.ts shows on real servers:
  *
- * These waits are not needed, and pgpool has them all the same: between a write and a read, between a commit on
- * the main node and the next statement, and behind a BEGIN with a Sync of its own. In snapshot isolation also:
- * behind a BEGIN, and between reads with a Sync each.
+ * - Between two different writes. The main node may wait for a lock in the second, and the first would then see
+ *   newer rows and sequence values on the others.
+ * - Between a write and a read on the main node. If the read fails, that node releases the locks of the write, and
+ *   another client could change its rows on the others first.
+ * - In snapshot isolation between reads with a Sync each. Nobody could commit until the second has its snapshot,
+ *   and the first may wait for the lock of a transaction that wants to.
+ *
+ * One wait is not needed, and pgpool has it all the same: between a commit on the main node and the next
+ * statement. So two writes with a Sync each take eight exchanges, where seven would do.
  */
 describe.each([
   [

@@ -29,6 +29,7 @@ export function mayFollow(
   }
   // No other statement follows a write. It might wait for a lock on the main node, and the other nodes would run
   // the write only after that wait. Even the triggers of an INSERT would then see other rows and sequence values.
+  // Or it might fail there, which releases the locks of the write before the other nodes have taken them.
   return kind === "read" && replicas.length === 1 && kindOf(executed) === "read";
 }
 
