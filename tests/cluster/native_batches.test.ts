@@ -2,6 +2,7 @@
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
+import { snapshotInSegment } from "../../proxy/session/replication/segment_messages.ts";
 import type { Team } from "./failover_stage.ts";
 import {
   bind,
@@ -253,6 +254,25 @@ batchTest(
       for (const each of [holder, client]) await each.terminate();
     };
     await withReplicas(2, { backend_clustering_mode: mode, backend_weight0: 0 }, body, settings);
+  },
+  120_000,
+);
+
+batchTest(
+  "a server has its snapshot when it has answered the messages for it behind a BEGIN",
+  async () => {
+    const [mode, settings] = modes[1];
+    const body = async ({ nodes, pgpool }: Team) => {
+      await pgpool.sql(tables);
+      const direct = await directly(nodes[0] as Postgres);
+      const messages = snapshotInSegment.map(({ bytes }) => bytes);
+      direct.send(Buffer.concat([messagesOf("BEGIN"), ...messages]));
+      for (const type of "313") await direct.until(type);
+      await pgpool.sql("INSERT INTO plain VALUES (1)");
+      expect((await say(direct, [count, "S"]))[0]?.rows).toEqual([["0"]]);
+      await direct.terminate();
+    };
+    await withReplicas(1, { backend_clustering_mode: mode }, body, settings);
   },
   120_000,
 );
