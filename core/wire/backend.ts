@@ -9,7 +9,7 @@ import { AUTHENTICATION, BACKEND } from "./codes.ts";
 import { CANCEL_KEY_SIZE_MAX, CANCEL_KEY_SIZE_MIN, type Frame } from "./frame.ts";
 
 /** Idle, in a transaction block, or in a failed one. */
-type TransactionStatus = "I" | "T" | "E";
+export type TransactionStatus = "I" | "T" | "E";
 
 /** One field of an ErrorResponse; codes are in the manual, "Error and Notice Message Fields". */
 export type ErrorField = { readonly code: string; readonly value: string };

@@ -16,7 +16,7 @@ import type { RoutingView } from "./view.ts";
 const maySettleElsewhere = (session: RoutingSession): boolean =>
   session.isolation === "repeatable_read" &&
   session.readOnlyTransaction &&
-  !session.multiStatementTransaction;
+  session.begunOn !== "primary";
 
 /** The node with the transaction's snapshot, if it is not the primary. */
 export function snapshotElsewhere(
@@ -47,11 +47,6 @@ export function boundBySnapshot(
 
 const executedBy = ({ statement, executes }: StatementFacts): string | undefined =>
   statement.kind === "execute" ? statement.name : executes?.name;
-
-/** The statement goes to this node, which takes the transaction's snapshot if no other node has. */
-export function noteSnapshot(session: RoutingSession, facts: StatementFacts, node: NodeId): void {
-  if (session.status !== "I" && looksAtData(facts)) session.snapshotNode ??= node;
-}
 
 /** Whether the statement makes PostgreSQL take the transaction's snapshot. */
 export function looksAtData({ statement, destination, reason }: StatementFacts): boolean {

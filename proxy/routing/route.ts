@@ -14,7 +14,7 @@ import type { CatalogLookups, CatalogQuestion } from "./catalog_lookups.ts";
 import { callsWriter, isWriter, setByFunctions } from "./functions.ts";
 import {
   boundBySnapshot,
-  noteSnapshot,
+  looksAtData,
   questionsOfSnapshot,
   readsOnPrimary,
 } from "./one_snapshot.ts";
@@ -77,7 +77,7 @@ function decideStreaming(
   const bound = boundBySnapshot(facts, session, cluster);
   if (bound !== undefined) return rules.routes.one(bound, "one_snapshot");
   const route = decideByKind(facts, sql, session, view);
-  if (route.kind === "nodes") noteSnapshot(session, facts, route.main);
+  if (route.kind === "nodes" && looksAtData(facts)) session.noteSnapshot(route.main);
   return route;
 }
 
@@ -94,7 +94,7 @@ function decideByKind(
     return decidePrepared(facts, statement, session, view);
   }
   // Several settings of a driver in one query string go to all nodes. (In Pgpool-II only to the primary.)
-  const everyNodes = facts.onlySettings && !session.multiStatementTransaction;
+  const everyNodes = facts.onlySettings && session.begunOn !== "primary";
   if (everyNodes) return everywhere(session, view, "session_setting");
   if (facts.multiStatement) return rules.routes.one(primary, "multi_statement");
   if (facts.executes !== undefined) return decideExecuting(facts, facts.executes, session, view);
@@ -102,7 +102,7 @@ function decideByKind(
     case "primary":
       return explainedWriter(facts, session, view) ?? rules.routes.one(primary, facts.reason);
     case "both":
-      return session.multiStatementTransaction
+      return session.begunOn === "primary"
         ? rules.routes.one(primary, "multi_statement_transaction")
         : everywhere(session, view, facts.reason, otherNodesSql(facts));
     case "either":
@@ -433,7 +433,7 @@ function decidePrepared(
   const primary = primaryOf(cluster);
   const { name } = statement;
   if (name === undefined) {
-    const several = facts.multiStatement || session.multiStatementTransaction;
+    const several = facts.multiStatement || session.begunOn === "primary";
     return several
       ? rules.routes.one(primary, "multi_statement")
       : everywhere(session, view, "session_setting");

@@ -18,7 +18,7 @@ export function noteSent(
   rules: RoutingRules,
 ): void {
   const mayGoOn = facts.endsWithin && !facts.onlySettings;
-  if (mayGoOn && session.status !== "I") session.multiStatementTransaction = true;
+  if (mayGoOn && session.status !== "I") session.noteBegunInText(true);
   if (!rules.dmlAdaptive) return;
   const { statement } = facts;
   if (statement.kind === "transaction") {
@@ -44,7 +44,7 @@ function noteDmlTransaction(session: RoutingSession, control: TransactionControl
   switch (control.kind) {
     case "begin":
       session.dmlTransaction = true;
-      if (!session.wasInTransaction) session.dmlTables.clear();
+      if (session.begunOn === "none") session.dmlTables.clear();
       return;
     case "commit":
     case "rollback":
@@ -53,7 +53,7 @@ function noteDmlTransaction(session: RoutingSession, control: TransactionControl
       return;
     case "rollback_to":
       // Pgpool-II forgets all writes here, but those before the savepoint are still valid.
-      if (!session.wroteBeforeSavepoint) session.dmlTables.clear();
+      if (session.written !== "saved") session.dmlTables.clear();
       return;
     case "savepoint":
     case "release":

@@ -3,6 +3,7 @@
  * order.
  */
 import type { NodeId } from "../../core/cluster/state.ts";
+import type { TransactionStatus } from "../../core/wire/backend.ts";
 import type { PartialFrame } from "./partial_frame.ts";
 import { Ring } from "./ring.ts";
 
@@ -77,6 +78,8 @@ export class DueResponse {
   form: "usual" | "plain" | "unit" = "usual";
   /** pgpool's own message begins the client's transaction, and the client's statements were sent behind it. */
   begins = false;
+  /** The client's BEGIN follows statements of its own segment, which become part of its transaction. */
+  joinsWork = false;
   /** A value of the session that belongs to this answer. `Replies` does not read it. */
   subject: unknown;
   /**
@@ -117,8 +120,8 @@ export class NodeLink {
   connection: "sound" | "ending" | "lost" = "sound";
   readonly queue = new Ring<DueResponse>();
   /**
-   * The transaction status of the last ReadyForQuery: IDLE, IN_TRANSACTION or FAILED. It changes from
-   * FAILED when a segment ends the failed transaction.
+   * The transaction status of this server's last ReadyForQuery: IDLE, IN_TRANSACTION or FAILED. It changes from
+   * FAILED when a segment ends the failed transaction. `ClientTransaction` has that of the client.
    */
   status = IDLE;
   /** Whether the session has sent anything, so that the connection must be reset for the next client. */
@@ -150,6 +153,10 @@ export class NodeLink {
   constructor(id: NodeId, sink: ByteSink) {
     this.id = id;
     this.sink = sink;
+  }
+
+  get statusLetter(): TransactionStatus {
+    return this.status === IDLE ? "I" : this.status === FAILED ? "E" : "T";
   }
 
   get lost(): boolean {

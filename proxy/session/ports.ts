@@ -5,15 +5,16 @@ import type { Config } from "../../core/config/schema.ts";
 import type { RouteReason } from "../../core/routing/reasons.ts";
 import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
 import type { QuestionWaits } from "../question_waits.ts";
+import type { ClientTransaction } from "../routing/client_transaction.ts";
 import type { GateUse, Turn } from "../snapshots.ts";
 import type { SessionCache } from "./cache/session_cache.ts";
 import type { ByteSink, DueResponse, NodeLink } from "./due_response.ts";
 import type { CopyIn } from "./forwarding/copy_in.ts";
+import type { NodeTransactions } from "./forwarding/node_transactions.ts";
 import type { SessionNodes } from "./forwarding/nodes.ts";
 import type { Outbound } from "./forwarding/outbound.ts";
 import type { Replies } from "./forwarding/replies.ts";
 import type { Segment } from "./forwarding/segment.ts";
-import type { Transactions } from "./forwarding/transactions.ts";
 import type { Unanswered } from "./forwarding/unanswered.ts";
 import type { RepetitionCounter, RequestRelay } from "./plain/request_relay.ts";
 import type { SessionRouter } from "./routing/router.ts";
@@ -164,13 +165,13 @@ export interface SessionContext {
   readonly unanswered: Unanswered;
   readonly out: Outbound;
   readonly nodes: SessionNodes;
-  readonly transactions: Transactions;
+  readonly transaction: ClientTransaction;
+  readonly nodeTransactions: NodeTransactions;
   readonly segment: Segment;
   readonly observer: Observer | undefined;
   /** Undefined while the query cache is off. */
   readonly cache: SessionCache | undefined;
   readonly primaryLink: NodeLink;
-  readonly inTransaction: boolean;
   /** The state of COPY … FROM STDIN. */
   readonly copyIn: CopyIn;
   /** The client's next request is given to this object first. */

@@ -107,8 +107,8 @@ export class KeptAnswers {
   /** The statement of a unit if the query cache can answer it now. */
   #statementOf(unit: StatementRequest, bytes: Uint8Array): Prepared | undefined {
     const { names } = this.#extended;
-    const { inTransaction, segment, router, cache } = this.#session;
-    if (inTransaction || segment.isOpen) return undefined;
+    const { transaction, segment, router, cache } = this.#session;
+    if (transaction.isOpen || segment.isOpen) return undefined;
     const { parse, nameAt, valuesAt } = unit;
     const name = text(bytes, nameAt, valuesAt - 1);
     if (names.owns("S", name)) return undefined;
@@ -158,8 +158,8 @@ export class KeptAnswers {
 
   /** Sends a stored answer, which ends with ReadyForQuery and the status "idle". */
   #answer(bytes: Uint8Array): void {
-    const { replies, inTransaction } = this.#session;
-    if (!inTransaction) {
+    const { replies, transaction } = this.#session;
+    if (!transaction.isOpen) {
       replies.toClient(bytes);
       return;
     }

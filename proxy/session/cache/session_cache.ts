@@ -29,7 +29,7 @@ import { type ReadingSession, StrictReads } from "../../cache/strict_reads.ts";
 import type { ReadMark } from "../../cache/table_versions.ts";
 import type { FreshnessQuestions } from "../../routing/freshness.ts";
 import type { Protocol } from "../../routing/route.ts";
-import { type DueResponse, FAILED, IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
+import type { DueResponse, NodeLink } from "../due_response.ts";
 import { commitOf } from "../transaction_ends.ts";
 import { keepable } from "./answer_frames.ts";
 import { type Asker, CacheKnowledge } from "./cache_knowledge.ts";
@@ -191,12 +191,11 @@ export class SessionCache {
 
   /** Whether the cache may answer this session now, and store results for it. */
   #isOpen(protocol: Protocol): "open" | "pass" | "stall" {
-    const { replies, router, primaryLink } = this.#session;
+    const { replies, transaction, primaryLink } = this.#session;
     if (replies.clientFull || primaryLink.lost || primaryLink.inSegment) return "pass";
-    const { status } = primaryLink;
-    if (status === FAILED || !this.#changes.none) return "pass";
-    if (status !== IN_TRANSACTION) return "open";
-    const { isolation, failed } = router.session;
+    const { told, isolation, failed } = transaction;
+    if (told === "E" || !this.#changes.none) return "pass";
+    if (told === "I") return "open";
     if (failed) return "pass";
     if (isolation === "unknown")
       return this.#ask.catalog([{ kind: "isolation" }], protocol) || "stall";
@@ -222,7 +221,7 @@ export class SessionCache {
     this.#world.noteHit(sql);
     this.freshness?.sawPrimary(); // the result may be newer than a standby
     this.freshness?.answered(); // no standby is reading, although the route was to one
-    if (this.#session.inTransaction) this.#readUnseen = true;
+    if (this.#session.transaction.isOpen) this.#readUnseen = true;
     return found;
   }
 
@@ -422,7 +421,7 @@ export class SessionCache {
    */
   #unsettle(among: boolean): void {
     this.#known.spaces.length = 0;
-    if (among || this.#session.primaryLink.status !== IDLE || !this.#session.replies.empty)
+    if (among || this.#session.transaction.isOpen || !this.#session.replies.empty)
       this.#unsettledHere = true;
   }
 
@@ -434,9 +433,9 @@ export class SessionCache {
   /** All answers have come. If a transaction has ended, its changes are committed. */
   drained(): void {
     this.freshness?.answered();
-    const { primaryLink } = this.#session;
+    const { primaryLink, transaction } = this.#session;
     if (primaryLink.inSegment) return; // the following Sync will commit the work of the segment
-    const isOver = primaryLink.status === IDLE;
+    const isOver = !transaction.isOpen;
     (this.#position ?? this.#changes).drained(isOver);
     if (this.#asksPrimary) this.freshness?.sawPrimary();
     this.#asksPrimary = false;

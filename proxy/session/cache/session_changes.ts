@@ -12,7 +12,8 @@ import type { QueryCache } from "../../cache/query_cache.ts";
 import type { SharedResults } from "../../cache/shared_results.ts";
 import type { Flux } from "../../cache/table_versions.ts";
 import type { QuestionWaits } from "../../question_waits.ts";
-import { IN_TRANSACTION, type NodeLink } from "../due_response.ts";
+import type { ClientTransaction } from "../../routing/client_transaction.ts";
+import type { NodeLink } from "../due_response.ts";
 import type { Replies } from "../forwarding/replies.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import { commitOf } from "../transaction_ends.ts";
@@ -23,7 +24,7 @@ export interface CachedSession {
   readonly router: SessionRouter;
   readonly replies: Replies;
   readonly primaryLink: NodeLink;
-  readonly inTransaction: boolean;
+  readonly transaction: ClientTransaction;
   /**
    * A message can be read again, as the information that it waited for has come from elsewhere than a node.
    */
@@ -85,7 +86,7 @@ export class SessionChanges {
 
   /** Whether a transaction is open that no running statement ends. */
   get #commitsLater(): boolean {
-    return this.#session.primaryLink.status === IN_TRANSACTION && !this.#mayEnd;
+    return this.#session.transaction.told === "T" && !this.#mayEnd;
   }
 
   /**
@@ -170,7 +171,7 @@ export class SessionChanges {
     if (this.natureOf(facts) === "writes") changes = mergedChanges(changes, unknownWrite);
     if (cache.fetches) changes = mergedChanges(changes, this.#cursorChanges);
     if (statement.kind === "execute" && !facts.multiStatement) {
-      const known = this.#session.router.session.statements.known(statement.name);
+      const known = this.#session.router.statements.known(statement.name);
       changes = mergedChanges(changes, known?.changes ?? unknownWrite);
     }
     if (this.#cache.heedsWrites || concernsDefinitions(changes)) return changes;

@@ -7,13 +7,11 @@ import { isForSession } from "../../routing/session_routing.ts";
 import {
   type DueResponse,
   endsRequest,
-  FAILED,
   IDLE,
   IN_TRANSACTION,
   type NodeLink,
 } from "../due_response.ts";
 import { anyWriteSql } from "../effects.ts";
-import { statusLetter } from "../messages.ts";
 import { FAILING } from "../own_messages.ts";
 import type { SessionContext } from "../ports.ts";
 import { fieldOf, isBeforePortal } from "../server_frames.ts";
@@ -43,27 +41,24 @@ export class Answers {
       this.#session.nodes.unbegun?.joined(due, due.subject);
       return;
     }
-    const { cache, copyIn, router, nodes, segment, transactions } = this.#session;
+    const { cache, copyIn, router, nodes, segment, transaction, nodeTransactions } = this.#session;
     cache?.settled(due);
     copyIn.settled(due);
-    const { status } = nodes.primaryLink;
+    const status = nodes.primaryLink.statusLetter;
+    if (endsRequest(due)) router.noteReady(status);
     switch (due.kind) {
       case "Query":
-        router.noteReady(statusLetter(status));
         this.#queryDone(due);
         break;
       case "FunctionCall":
-        router.noteReady(statusLetter(status));
         if (!due.failed) this.#noteWrite(due);
         break;
       case "Sync":
-        router.noteReady(statusLetter(status));
         if (due.isRead === "maybe") segment.syncOthers(due.links);
         break;
       case "Execute":
         if (!due.failed) this.#executed(due);
-        else if (due.outcome === "skipped" && due.asked > 1) router.session.mayLackBegin = true;
-        this.#noteLateBegin(due);
+        else if (due.outcome === "skipped" && due.asked > 1) transaction.mayLackBegin = true;
         return;
       case "Parse":
       case "Bind":
@@ -75,27 +70,27 @@ export class Answers {
           this.#extended.descriptions.settled(due.subject, due.main);
         return;
     }
-    if (status === IDLE) {
+    if (status === "I") {
       if (due.failed || due.kind === "Sync") router.noteOver();
       this.#transactionEnded(due.shows === "all");
-    } else if (due.subject !== FAILING && transactions.isShownFailed) {
-      transactions.failEverywhere(status === FAILED ? "primary" : "elsewhere");
+    } else if (due.subject !== FAILING && transaction.told === "E") {
+      nodeTransactions.failEverywhere(status === "E" ? "primary" : "elsewhere");
     }
   }
 
   /** A plain statement that was sent as a whole request has had its usual answer. */
   succeededPlainly(facts: StatementFacts, links: readonly NodeLink[]): void {
-    const { router, primaryLink } = this.#session;
-    router.noteReady(statusLetter(primaryLink.status));
+    const { router, primaryLink, transaction } = this.#session;
+    router.noteReady(primaryLink.statusLetter);
     this.#note(links, facts);
-    if (primaryLink.status === IDLE) this.#transactionEnded(true);
+    if (!transaction.isOpen) this.#transactionEnded(true);
   }
 
   #transactionEnded(isClients: boolean): void {
-    const { nodes, transactions } = this.#session;
+    const { nodes, nodeTransactions } = this.#session;
     this.#extended.transactionEnded(isClients);
-    transactions.noteOver();
-    transactions.endElsewhere();
+    nodeTransactions.noteOver();
+    nodeTransactions.endElsewhere();
     nodes.unbegun?.over();
   }
 
@@ -104,11 +99,10 @@ export class Answers {
     if (due.shows === "all") {
       const facts = due.subject as StatementFacts;
       isUndone = hasUndone(facts, due);
-      this.#session.transactions.textEnded(facts, due);
+      this.#session.nodeTransactions.textEnded(facts, due);
       this.#extended.places.noteForgotten(facts, due);
       if (!due.failed) this.#noteDone(due, facts);
     }
-    this.#noteLateBegin(due);
     this.#session.segment.queryEnded(isUndone);
   }
 
@@ -119,28 +113,22 @@ export class Answers {
     else if (subject instanceof Prepared) {
       const { facts } = subject;
       subject.definitions = subject.sentUnder;
-      if (facts.statement.kind === "transaction") this.#session.transactions.revived(links);
+      if (facts.statement.kind === "transaction") this.#session.nodeTransactions.revived(links);
       if (facts.statement.kind === "deallocate") this.#extended.places.noteForgotten(facts, due);
       this.#noteDone(due, facts);
     }
   }
 
-  /** The work before such a BEGIN may have written. */
-  #noteLateBegin(due: DueResponse): void {
-    const { transactions } = this.#session;
-    if (due !== transactions.lateBegin) return;
-    transactions.lateBegin = undefined; // the object will stand for another answer
-    if (!due.failed) this.#noteWrite(due);
-  }
-
   /** A statement with unknown effects has run, so later reads of the transaction go to the same node. */
-  #noteWrite(due: DueResponse): void {
-    this.#noteDone(due, this.#session.router.facts(anyWriteSql));
+  #noteWrite({ links }: DueResponse): void {
+    this.#note(links, this.#session.router.facts(anyWriteSql));
   }
 
   /** A statement of the client has succeeded. */
-  #noteDone({ links }: DueResponse, facts: StatementFacts): void {
+  #noteDone(due: DueResponse, facts: StatementFacts): void {
+    const { links } = due;
     this.#note(links, facts);
+    if (due.joinsWork) this.#noteWrite(due); // the work before the BEGIN may have written
     if (facts.statement.kind !== "execute" || facts.multiStatement) return;
     for (const executed of this.#extended.names.statements.executedBy(facts))
       this.#note(links, executed.facts);
@@ -154,7 +142,7 @@ export class Answers {
     router.noteDone(facts, isKept ? links.map(({ id }) => id) : noNodes);
     if (facts.counter === "select") cache?.noteSelect();
     this.#session.noteLeft(facts);
-    this.#session.transactions.noteDone(facts, links);
+    this.#session.nodeTransactions.noteDone(facts, links);
   }
 
   // ---------------------------------------------------------------- errors
@@ -172,10 +160,10 @@ export class Answers {
       due.subject.state = "refused";
     const { primaryLink } = session;
     if (link !== primaryLink && primaryLink.status === IN_TRANSACTION && !primaryLink.skipping) {
-      session.transactions.fail(primaryLink);
+      session.nodeTransactions.fail(primaryLink);
     }
     const where = link === primaryLink ? "primary" : "elsewhere";
-    session.router.noteError(where, primaryLink.status !== IDLE || link.status !== IDLE);
+    session.router.noteError(where, session.transaction.isOpen || link.status !== IDLE);
     // In a failed transaction PostgreSQL refuses a message before it answers any of it.
     if (due.beforeError !== undefined && fieldOf(frame, "C") !== "25P02")
       session.replies.aside(due.beforeError);

@@ -81,7 +81,7 @@ export class ClientParses {
     // The earlier Parse of this name may have been discarded after an error.
     if (known !== undefined && placement.isDoubtful(known)) return session.waitDrained();
     // PostgreSQL reports that the name is taken, or first that the transaction has failed.
-    const { hasFailed } = session.transactions;
+    const hasFailed = session.transaction.refusesStatements;
     const failed = hasFailed && !endsTransaction(facts);
     // Statements that may run in a failed transaction are parsed there, but the node may lack the statement
     // that has the name, and could not prepare it now.

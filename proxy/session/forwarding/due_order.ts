@@ -319,6 +319,7 @@ export class DueOrder {
     due.othersFailed = undefined;
     due.isRead = "yes";
     due.begins = false;
+    due.joinsWork = false;
     this.keepSpare(due);
   }
 

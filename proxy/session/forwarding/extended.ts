@@ -236,7 +236,7 @@ export class Extended {
       const link = nodes.mainOf(bySql);
       // The node may lack the failed transaction, in which PostgreSQL describes no statement that returns rows.
       // Only these are prepared elsewhere than on the primary.
-      if (session.transactions.hasFailed && link.status === IDLE)
+      if (session.transaction.refusesStatements && link.status === IDLE)
         return this.ownRequests.refuse(transactionFailed);
       return this.#toOne("Describe", link, at, end);
     }
@@ -263,8 +263,8 @@ export class Extended {
 
   /** `described`: the statement of a Describe, whose parameters come before the error. */
   #refuseColumns(described: string | undefined): boolean {
-    const { replies, segment, transactions } = this.#session;
-    if (transactions.hasFailed) return segment.refuse(transactionFailed);
+    const { replies, segment, transaction } = this.#session;
+    if (transaction.refusesStatements) return segment.refuse(transactionFailed);
     const parameters = described === undefined ? undefined : this.#parametersOf(described);
     if (parameters !== undefined) replies.toClient(parameters);
     return segment.refuse(columnsChanged);
@@ -284,7 +284,7 @@ export class Extended {
       // It must be certain whether the client sends data next. The portal may have been closed with its
       // transaction.
       if (!session.replies.empty) return session.waitDrained();
-      if (!session.inTransaction) return this.#unknown("Execute", "P", name, at, end);
+      if (!session.transaction.isOpen) return this.#unknown("Execute", "P", name, at, end);
     }
     const { statement } = portal;
     const { facts, sql } = statement;
@@ -299,7 +299,7 @@ export class Extended {
     session.nodes.unbegun?.executes();
     // The nodes have not confirmed yet a transaction that began in this segment.
     const isNew = main.status === IDLE;
-    const links = isNew ? bound : session.transactions.targetsOf(facts, bound, main);
+    const links = isNew ? bound : session.nodeTransactions.targetsOf(facts, bound, main);
     const { staysOnPrimary } = session.segment;
     if (bytes.length > end + syncMessage.length) pipelineBehind(session, facts, links);
     session.segment.executes(facts, links);
@@ -308,7 +308,7 @@ export class Extended {
       session.ports.notes.sent(link, "Execute", sql, facts, portal.why),
     );
     session.router.noteSent(facts);
-    session.transactions.showReads(facts, links);
+    session.nodeTransactions.showReads(facts, links);
     if (session.cache !== undefined) {
       session.cache.sent(facts, session.nodes.begun(links));
       statement.sentUnder = session.cache.definitions;
@@ -316,10 +316,10 @@ export class Extended {
     this.parses.ran(facts);
     this.places.reserveOwnNames(facts, links);
     const due = session.replies.expect("Execute", main, links, statement);
-    if (staysOnPrimary && begins(facts)) session.transactions.lateBegin = due;
+    due.joinsWork = staysOnPrimary && begins(facts);
     session.out.passAll(links, at, end);
     // The primary alone may refuse this. The others must fail with it before a Sync ends their segment.
-    if ((staysOnPrimary || session.inTransaction) && links.length > 1 && mindsReads(facts))
+    if ((staysOnPrimary || session.transaction.isOpen) && links.length > 1 && mindsReads(facts))
       session.nodes.holdNext("all");
     else if (forgets(facts)) session.nodes.holdNext();
     session.noteCopy(due, facts, links);
@@ -358,7 +358,7 @@ export class Extended {
 
   querySent(facts: StatementFacts): void {
     this.parses.ran(facts);
-    this.names.querySent(facts, this.#session.transactions.isShownFailed);
+    this.names.querySent(facts, this.#session.transaction.told === "E");
   }
 
   /**

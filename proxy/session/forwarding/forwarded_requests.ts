@@ -8,6 +8,7 @@
  * (messages up to a Sync, one implicit transaction) has reached the primary, the rest of it stays there.
  */
 import type { Leaves, StatementFacts } from "../../../core/sql/facts.ts";
+import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import { KeptAnswers } from "../cache/kept_answers.ts";
 import { type CacheWorld, SessionCache } from "../cache/session_cache.ts";
 import type { ClientStream, Expected } from "../client_stream.ts";
@@ -24,13 +25,13 @@ import type { ReplyEvents } from "./due_order.ts";
 import { Extended } from "./extended.ts";
 import { LeavingNodes, leavesNothing } from "./leaving_nodes.ts";
 import { Losses } from "./losses.ts";
+import { NodeTransactions } from "./node_transactions.ts";
 import { SessionNodes } from "./nodes.ts";
 import { Outbound } from "./outbound.ts";
 import { Replies } from "./replies.ts";
 import { Segment } from "./segment.ts";
 import { SimpleQueries } from "./simple_queries.ts";
 import { flush, sync } from "./sync.ts";
-import { Transactions } from "./transactions.ts";
 import { Unanswered } from "./unanswered.ts";
 
 export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionContext {
@@ -40,7 +41,8 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   readonly replies: Replies;
   readonly out: Outbound;
   readonly nodes: SessionNodes;
-  readonly transactions: Transactions;
+  readonly transaction: ClientTransaction;
+  readonly nodeTransactions: NodeTransactions;
   readonly segment: Segment;
   readonly copyIn = new CopyIn(this);
   readonly #extended: Extended;
@@ -60,7 +62,8 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.#session = session;
     this.ports = ports;
     this.router = router;
-    this.replies = new Replies(ports.client, this);
+    this.transaction = router.transaction;
+    this.replies = new Replies(ports.client, this, this.transaction);
     this.out = new Outbound(session);
     for (const node of options.nodes) this.replies.attach(node.id, node.sink);
     const primaryLink = this.replies.links[options.primary];
@@ -68,7 +71,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.replies.primaryLink = primaryLink;
     this.#losses = new Losses(this, session);
     this.nodes = new SessionNodes(this.replies, ports, this.#losses);
-    this.transactions = new Transactions(this);
+    this.nodeTransactions = new NodeTransactions(this);
     this.segment = new Segment(this);
     this.#transparent = options.transparent === true;
     this.#extended = new Extended(this);
@@ -84,7 +87,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   get mustKeepNode(): boolean {
     const { lost, inSegment } = this.primaryLink;
-    return !this.replies.empty || this.inTransaction || (lost && inSegment);
+    return !this.replies.empty || this.transaction.isOpen || (lost && inSegment);
   }
 
   #newCache(world: CacheWorld): SessionCache {
@@ -116,7 +119,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   }
 
   get inTransaction(): boolean {
-    return this.transactions.isOpen;
+    return this.transaction.isOpen;
   }
 
   get busy(): boolean {
@@ -251,7 +254,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   }
 
   sync(_: Uint8Array, at: number, end: number): boolean {
-    if (!this.inTransaction) this.#extended.names.own?.clearPortals();
+    if (!this.transaction.isOpen) this.#extended.names.own?.clearPortals();
     return sync(this, at, end);
   }
 
@@ -317,7 +320,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     const { replies } = this;
     const { stream } = this.#session;
     if (replies.isMidRequest || !replies.isOnlyDueFrom(link)) return false;
-    if (this.inTransaction || link.status !== IDLE || stream.isMidMessage) return false;
+    if (this.transaction.isOpen || link.status !== IDLE || stream.isMidMessage) return false;
     const bytes = this.unanswered.last(replies.requestsOf(link));
     if (bytes === undefined || bytes.length === 0) return false;
     replies.forget(link);
@@ -348,7 +351,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.#extended.places.drained();
     if (waitingType === undefined) this.segment.releaseLocks();
     this.followPrimary();
-    if (!this.inTransaction) this.transactions.endElsewhere();
+    if (!this.transaction.isOpen) this.nodeTransactions.endElsewhere();
     if (this.replies.empty) this.#session.answered();
   }
 
@@ -360,7 +363,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   followPrimary(): void {
     const { primary } = this.router;
     const from = this.primaryLink;
-    if (primary === undefined || primary === from.id || this.inTransaction) return;
+    if (primary === undefined || primary === from.id || this.transaction.isOpen) return;
     const link = this.replies.links[primary];
     if (link === undefined || link.lost || (from.lost && from.inSegment)) return;
     if (from.lost) this.replies.drop(from);

@@ -121,11 +121,11 @@ export class Losses {
 
   /** A part of the transaction is lost, so it fails. */
   #failTransaction(lost: Lost): void {
-    const { primaryLink, router, segment } = this.#session;
+    const { primaryLink, transaction, segment } = this.#session;
     if (lost === "open") segment.discarding = true;
     // The BEGIN may not have been answered yet.
-    if (primaryLink.status === IN_TRANSACTION || router.session.status === "T")
-      this.#session.transactions.failOnPrimary();
+    if (primaryLink.status === IN_TRANSACTION || transaction.status === "T")
+      this.#session.nodeTransactions.failOnPrimary();
   }
 
   #primaryLost(link: NodeLink, message: string): void {

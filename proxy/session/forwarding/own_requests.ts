@@ -22,9 +22,9 @@ export class OwnRequests {
   }
 
   parse(name: string, facts: StatementFacts, sql: string): boolean {
-    const { replies, transactions } = this.#session;
+    const { replies, transaction } = this.#session;
     if (!replies.empty) return this.#session.waitDrained();
-    const error = this.#own.parse(name, sql, facts, transactions.isShownFailed);
+    const error = this.#own.parse(name, sql, facts, transaction.told === "E");
     if (error !== undefined) return this.refuse(error);
     this.#tell(parseComplete);
     return true;
@@ -33,9 +33,9 @@ export class OwnRequests {
   /** Handles a Bind, Describe, Execute or Close of such a statement or portal. */
   message(bytes: Uint8Array, at: number, end: number): boolean {
     const session = this.#session;
-    const { replies, transactions } = session;
+    const { replies, transaction } = session;
     if (!replies.empty) return session.waitDrained();
-    const answer = this.#own.answer(frameOf(bytes.slice(at, end)), transactions.isShownFailed);
+    const answer = this.#own.answer(frameOf(bytes.slice(at, end)), transaction.told === "E");
     switch (answer.kind) {
       case "ask":
         return this.#questions.first(answer, "extended", false);

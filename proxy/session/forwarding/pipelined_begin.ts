@@ -14,11 +14,11 @@ export function pipelineBehind(
   facts: StatementFacts,
   links: readonly NodeLink[],
 ): void {
-  const { cache, nodes, replies, router, segment } = session;
+  const { cache, nodes, replies, router, segment, transaction } = session;
   if (links.length === 1 || !begins(facts) || !facts.isPlain) return;
   // Shared connections begin later (`UnbegunNodes`), and the query cache may know the result of the next read.
   if (nodes.areShared || cache?.mustSeeReads === true) return;
-  if (router.session.status !== "I" || segment.hasWork || !links.every(isAtRest)) return;
+  if (transaction.status !== "I" || segment.hasWork || !links.every(isAtRest)) return;
   if (!replies.isOnlyDueFromAll(links)) return;
   replies.unansweredBegin = new UnansweredBegin(links, nodes.primaryLink);
   router.assumeBegun(facts);

@@ -43,8 +43,8 @@ export class Placement {
   holdersFor({ cursor }: StatementFacts, protocol: Protocol): ReturnType<Placement["holdersOf"]> {
     if (cursor === undefined) return undefined;
     if (cursor !== "") return this.holdersOf(cursor, protocol);
-    const { replies, transactions, primaryLink, router } = this.#session;
-    if (!transactions.isOpen || transactions.isShownFailed) return undefined;
+    const { replies, transaction, primaryLink, router } = this.#session;
+    if (transaction.told !== "T") return undefined;
     if (!replies.empty) return "wait";
     const portals = [...this.#names.portals.values()].filter(({ isOpen }) => isOpen !== "no");
     return replies.links.filter(
@@ -61,8 +61,8 @@ export class Placement {
    * will show whether it is still open.
    */
   holdersOf(portal: string, protocol: Protocol): readonly NodeLink[] | "wait" | undefined {
-    const { replies, router, nodes, segment, transactions } = this.#session;
-    if (portal === "" || transactions.isShownFailed) return undefined;
+    const { replies, router, nodes, segment, transaction } = this.#session;
+    if (portal === "" || transaction.told === "E") return undefined;
     if (this.#names.cursors.has(portal)) {
       const elsewhere = router.snapshotNode;
       return elsewhere === undefined ? nodes.write : nodes.linksOf([elsewhere]);
@@ -71,7 +71,7 @@ export class Placement {
     if (known === undefined || known.isOpen === "no") return undefined;
     const isHere = known.segment === segment.number;
     if (!isHere && !replies.empty) return "wait";
-    if (!isHere && !transactions.isOpen) return undefined;
+    if (!isHere && !transaction.isOpen) return undefined;
     const links = nodes.alive(known.links);
     if (known.isOpen === "yes") return links;
     this.#askWhetherOpen(known, nodes.mainOf(links), protocol);
@@ -92,7 +92,7 @@ export class Placement {
 
   /** Whether a failed transaction has a portal of this name. */
   isLeftOpen(portal: string): boolean {
-    if (portal === "" || !this.#session.transactions.hasFailed) return false;
+    if (portal === "" || !this.#session.transaction.refusesStatements) return false;
     const known = this.#names.portals.get(portal);
     return known?.isOpen === "yes";
   }
@@ -146,10 +146,10 @@ export class Placement {
    * at the end of its segment. The transaction can only be ended on the primary.
    */
   #inTransaction(facts: StatementFacts, links: readonly NodeLink[]): readonly NodeLink[] {
-    if (!this.#session.transactions.isOpen) return links;
+    if (!this.#session.transaction.isOpen) return links;
     const outside = links.some(({ status }) => status === IDLE);
     if (!outside || (links.length > 1 && !endsTransaction(facts))) return links;
-    const { mayLackBegin } = this.#session.router.session;
+    const { mayLackBegin } = this.#session.transaction;
     this.why = mayLackBegin ? "not_begun" : "multi_statement_transaction";
     return this.#session.nodes.write;
   }
@@ -159,10 +159,9 @@ export class Placement {
    * transaction. A process id has a meaning only on its own server.
    */
   lacksTransaction(links: readonly NodeLink[], why: RouteReason): boolean {
-    const { inTransaction, replies, router } = this.#session;
-    if (!inTransaction || !replies.empty || why === "backend_pid") return false;
-    const { mayLackBegin, multiStatementTransaction } = router.session;
-    if (!mayLackBegin || multiStatementTransaction) return false;
+    const { transaction, replies } = this.#session;
+    if (!transaction.isOpen || !replies.empty || why === "backend_pid") return false;
+    if (!transaction.mayLackBegin || transaction.begunOn === "primary") return false;
     return links.length === 1 && links[0]?.status === IDLE;
   }
 
@@ -202,7 +201,7 @@ export class Placement {
 
   /** The node that answers a Describe of this statement. "wait": as for `holdersOf`. */
   describing(statement: Prepared): NodeLink | "wait" {
-    const { nodes, segment, transactions } = this.#session;
+    const { nodes, segment, transaction } = this.#session;
     const { on, links, facts, segment: decidedIn } = statement;
     // PostgreSQL takes the columns of a FETCH from its cursor, which may be on another node by now.
     const holders = fetches(facts) ? this.holdersFor(facts, "extended") : undefined;
@@ -210,18 +209,18 @@ export class Placement {
     const link = nodes.mainOf(nodes.alive(decidedIn === segment.number ? links : on));
     // The node may lack a transaction that began within a query string of several statements. The
     // transaction may also have failed.
-    return transactions.isOpen && link.status === IDLE ? nodes.primaryLink : link;
+    return transaction.isOpen && link.status === IDLE ? nodes.primaryLink : link;
   }
 
   // ---------------------------------------------------------------- PGPOOL EXPLAIN ROUTE
 
   /** The nodes for a statement with this route at the moment. */
   targetsOf(facts: StatementFacts, route: NodesRoute, protocol: Protocol): Targets {
-    const { nodes, transactions } = this.#session;
+    const { nodes, nodeTransactions } = this.#session;
     const bound = this.#boundTo(facts, route, protocol);
     const links = bound?.links ?? nodes.linksOf(route.nodes);
     const main = nodes.mainOf(links);
-    const targets = transactions.targetsOf(facts, links, main);
+    const targets = nodeTransactions.targetsOf(facts, links, main);
     return { nodes: targets.map(({ id }) => id), main: main.id, why: bound?.why };
   }
 

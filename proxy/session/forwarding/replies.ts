@@ -11,6 +11,7 @@
  */
 
 import type { NodeId } from "../../../core/cluster/state.ts";
+import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import { copyOfChunk } from "../../transport/garbage.ts";
 import {
   type ByteSink,
@@ -18,7 +19,6 @@ import {
   endsRequest,
   FAILED,
   IDLE,
-  IN_TRANSACTION,
   type NodeLink,
   nowhere,
 } from "../due_response.ts";
@@ -43,6 +43,7 @@ const nothing = new Uint8Array(0);
 
 export class Replies extends DueOrder {
   readonly #client: ByteSink;
+  readonly #transaction: ClientTransaction;
   /** The client reads too slowly, so the sockets of nodes are paused. */
   #clientFull = false;
   #advancing = false;
@@ -62,21 +63,16 @@ export class Replies extends DueOrder {
   /** The transaction status in the usual answer to the plain request that was sent last. */
   plainStatus = IDLE;
 
-  constructor(client: ByteSink, events: ReplyEvents) {
+  constructor(client: ByteSink, events: ReplyEvents, transaction: ClientTransaction) {
     super(events);
+    this.#transaction = transaction;
+    transaction.servers = this;
     this.#client = client;
   }
 
   /** Whether the client reads more slowly than the answers come. */
   get clientFull(): boolean {
     return this.#clientFull;
-  }
-
-  /** The transaction status for the client: that of the primary, or failed when any node has failed. */
-  status(): number {
-    const status = this.primaryLink.status;
-    if (status === IDLE) return IDLE; // the transactions on other nodes will be ended
-    return this.links.some((link) => link?.hasFailed) ? FAILED : status;
   }
 
   /** The client's socket accepts bytes again, so the paused nodes may go on. */
@@ -106,7 +102,7 @@ export class Replies extends DueOrder {
 
   /** Ends a request that pgpool has answered itself. */
   ready(): void {
-    this.toClient(readyWith(this.status()));
+    this.toClient(readyWith(this.#statusAt(undefined)));
   }
 
   /**
@@ -264,10 +260,10 @@ export class Replies extends DueOrder {
     }
   }
 
-  #statusAt({ hasLost }: DueResponse): number {
-    const status = this.status();
+  #statusAt(due: DueResponse | undefined): number {
+    const { told } = this.#transaction;
     // The transaction will fail on the remaining nodes.
-    return hasLost && status === IN_TRANSACTION ? FAILED : status;
+    return due?.hasLost === true && told === "T" ? FAILED : told.charCodeAt(0);
   }
 
   #tellLost(due: DueResponse): void {

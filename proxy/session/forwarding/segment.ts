@@ -4,6 +4,7 @@
  * query or an error.
  */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import { IDLE, type NodeLink } from "../due_response.ts";
 import { concernsAll, mayLockTables, mindsQueries, takesSnapshot } from "../effects.ts";
 import {
@@ -19,10 +20,10 @@ import {
 } from "../own_messages.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import { isTwoPhase } from "../transaction_ends.ts";
+import type { NodeTransactions } from "./node_transactions.ts";
 import type { SessionNodes } from "./nodes.ts";
 import type { Outbound } from "./outbound.ts";
 import type { Replies } from "./replies.ts";
-import type { Transactions } from "./transactions.ts";
 
 const lookMessages = Buffer.concat([forgetOwn, parseOf(OWN_NAME, "SELECT 1"), closeOf(OWN_NAME)]);
 
@@ -53,7 +54,8 @@ interface Session {
   readonly out: Outbound;
   readonly router: SessionRouter;
   readonly nodes: SessionNodes;
-  readonly transactions: Transactions;
+  readonly transaction: ClientTransaction;
+  readonly nodeTransactions: NodeTransactions;
 }
 
 const noLinks: readonly NodeLink[] = [];
@@ -180,9 +182,9 @@ export class Segment {
    * or COMMIT PREPARED.
    */
   #runHere(): boolean {
-    const { transactions, nodes, replies, out } = this.#session;
+    const { transaction, nodes, replies, out } = this.#session;
     const work = this.#elsewhere;
-    if (transactions.isOpen || work === "nothing") return false;
+    if (transaction.isOpen || work === "nothing") return false;
     this.#elsewhere = "nothing";
     const { kinds, messages } = likes[work];
     for (const kind of kinds) replies.expectOwn(kind, nodes.primaryLink);
@@ -234,10 +236,10 @@ export class Segment {
    */
   queryEnded(isUndone: boolean): void {
     if (this.#leftOpen.length === 0) return;
-    const { replies, transactions } = this.#session;
+    const { replies, nodeTransactions } = this.#session;
     for (const link of this.#leftOpen) {
       if (replies.links[link.id] !== link) continue;
-      if (isUndone && !link.skipping) transactions.fail(link);
+      if (isUndone && !link.skipping) nodeTransactions.fail(link);
       this.#endOn(link);
     }
     this.#leftOpen = noLinks;
@@ -286,7 +288,7 @@ export class Segment {
   /** Makes the segment fail on all of its nodes but `spared`, which undoes its work. */
   fail(spared?: NodeLink): void {
     for (const link of this.links) {
-      if (link !== spared && !link.skipping) this.#session.transactions.fail(link);
+      if (link !== spared && !link.skipping) this.#session.nodeTransactions.fail(link);
     }
   }
 
@@ -302,11 +304,11 @@ export class Segment {
    * due.
    */
   refuse(error: Uint8Array): true {
-    const { replies, nodes, transactions } = this.#session;
+    const { replies, nodes, transaction, nodeTransactions } = this.#session;
     replies.toClient(error);
     this.discarding = true;
     this.fail();
-    if (transactions.isOpen && !nodes.primaryLink.skipping) transactions.failOnPrimary();
+    if (transaction.isOpen && !nodes.primaryLink.skipping) nodeTransactions.failOnPrimary();
     return true;
   }
 

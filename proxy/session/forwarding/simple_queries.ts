@@ -66,7 +66,7 @@ export class SimpleQueries {
   ): boolean {
     const isWhole = bytes !== undefined;
     const session = this.#session;
-    const { cache, nodes, ports, replies, router, segment } = session;
+    const { cache, nodes, ports, replies, router, segment, transaction } = session;
     const { names, places, placement, questions } = this.#extended;
     const joined = segment.beforeQuery(facts);
     if (joined === "wait") return session.waitDrained();
@@ -93,12 +93,12 @@ export class SimpleQueries {
     if (holders === "wait") return session.waitDrained();
     links = holders ?? links;
     if (placement.lacksTransaction(links, why)) {
-      if (router.session.snapshotNode === links[0]?.id)
-        router.session.snapshotNode = session.primaryLink.id;
+      if (transaction.snapshotNode === links[0]?.id)
+        transaction.snapshotNode = session.primaryLink.id;
       links = nodes.write;
       why = "not_begun";
     }
-    if (joined !== undefined && !links.includes(joined) && router.session.status !== "I") {
+    if (joined !== undefined && !links.includes(joined) && transaction.status !== "I") {
       // Without a Sync the primary does not tell that the segment has begun this transaction.
       segment.close(true);
       return session.waitDrained();
@@ -122,14 +122,14 @@ export class SimpleQueries {
     if (isWhole) replies.unansweredBegin?.noteWhole(facts);
     if (!nodes.mayFollow(links, main, isWhole ? facts : undefined)) return session.waitDrained();
     places.reserveNames();
-    const targets = session.transactions.targetsOf(facts, links, main);
+    const targets = session.nodeTransactions.targetsOf(facts, links, main);
     places.reserveOwnNames(facts, targets);
     const joinsWork = joined !== undefined && segment.staysOnPrimary && begins(facts);
     if (isWhole && bytes.length > end && joined === undefined)
       pipelineBehind(session, facts, targets);
-    session.transactions.showReads(facts, targets);
+    session.nodeTransactions.showReads(facts, targets);
     if (joined !== undefined) segment.querySent(targets, facts);
-    if (facts.endsWithin && !facts.onlySettings) session.transactions.endByText(facts);
+    if (facts.endsWithin && !facts.onlySettings) session.nodeTransactions.endByText(facts);
     this.#extended.querySent(facts);
     router.noteSent(facts);
     // the number means another process on another server
@@ -139,7 +139,7 @@ export class SimpleQueries {
     if (isWhole && facts.reason === "unparsable") ports.notes.unparsable(sql);
     nodes.note(targets, (link) => ports.notes.sent(link, "", sql, facts, why));
     const due = replies.expect("Query", main, targets, facts);
-    if (joinsWork) session.transactions.lateBegin = due;
+    due.joinsWork = joinsWork;
     cache?.listen();
     cache?.follow(due);
     this.#send(targets, main, route.otherNodesSql, at, end);
@@ -231,12 +231,12 @@ export class SimpleQueries {
 
   /** Answers a Query with an error of pgpool's own. */
   refuse(error: Uint8Array): void {
-    const { replies, router, segment, transactions, primaryLink } = this.#session;
+    const { replies, segment, transaction, nodeTransactions, primaryLink } = this.#session;
     replies.toClient(error);
     // No ReadyForQuery has shown a transaction that has begun in the segment.
-    const isBegun = primaryLink.inSegment && !transactions.isOpen && router.session.status !== "I";
+    const isBegun = primaryLink.inSegment && !transaction.isOpen && transaction.status !== "I";
     if (segment.isOpen) segment.abandon(); // the Query would have ended the segment
-    if (transactions.isOpen && !primaryLink.lost) transactions.failEverywhere("elsewhere");
+    if (transaction.isOpen && !primaryLink.lost) nodeTransactions.failEverywhere("elsewhere");
     if (isBegun && !primaryLink.lost) primaryLink.status = FAILED;
     replies.ready();
   }

@@ -6,6 +6,7 @@
 
 import type { NodeId } from "../../../core/cluster/state.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import { type DueResponse, IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
 import { begins } from "../effects.ts";
 import { flushMessage } from "../own_messages.ts";
@@ -21,13 +22,12 @@ import { Joining, Unbegun } from "./unbegun.ts";
 interface Session {
   readonly ports: Ports;
   readonly nodes: { unbegun: UnbegunNodes | undefined; holdNext(what: "all"): void };
-  readonly router: { readonly session: { readonly readOnlyTransaction: boolean } };
+  readonly transaction: ClientTransaction;
   readonly primaryLink: NodeLink;
   readonly replies: Replies;
   readonly out: Outbound;
   readonly cache: { readonly mustSeeReads: boolean } | undefined;
   readonly segment: { readonly isOpen: boolean };
-  readonly inTransaction: boolean;
   readonly ended: boolean;
   /** Calls `UnbegunNodes.nodesChanged`, unless a message of the client waits. */
   nodesChanged(): void;
@@ -75,10 +75,10 @@ export function beginLate(
   facts: StatementFacts,
   links: readonly NodeLink[],
 ): void {
-  const { nodes, ports, replies, segment, inTransaction } = session;
+  const { nodes, ports, replies, segment, transaction } = session;
   if (links.length === 1 || !begins(facts) || facts.multiStatement || ports.leases === undefined)
     return;
-  if (!replies.empty || segment.isOpen || inTransaction) return;
+  if (!replies.empty || segment.isOpen || transaction.isOpen) return;
   nodes.unbegun ??= new UnbegunNodes(session);
   nodes.unbegun.begin(links);
 }
@@ -151,14 +151,14 @@ export class UnbegunNodes {
 
   /** The transaction begins on one node without a statement, if that has a free connection. */
   nodesChanged(): void {
-    const { ports, replies, primaryLink, router, inTransaction, ended } = this.#session;
+    const { ports, replies, primaryLink, transaction, ended } = this.#session;
     if (this.#isWatching || this.#nodes.size === 0) return;
-    if (ended || !inTransaction || !replies.empty) return;
+    if (ended || !transaction.isOpen || !replies.empty) return;
     const hasBegun = (link: NodeLink | undefined) =>
       link !== undefined && link.status !== IDLE && !this.has(link);
     if (replies.links.some(hasBegun)) return;
     const isReader = (link: NodeLink) => link !== primaryLink && replies.links[link.id] === link;
-    const reader = router.session.readOnlyTransaction && [...this.#nodes.keys()].find(isReader);
+    const reader = transaction.readOnlyTransaction && [...this.#nodes.keys()].find(isReader);
     const link = reader || primaryLink;
     if (ports.leases?.hold([link]) !== true)
       ports.leases?.hold([]); // the client does not wait for this

@@ -54,12 +54,13 @@ export class PlainRequests implements RequestSender {
 
   /** Whether no answer is expected, and the session has begun nothing on which a read could depend. */
   get isQuiet(): boolean {
-    return !this.#session.inTransaction && this.#isAtRest;
+    return !this.#session.transaction.isOpen && this.#isAtRest;
   }
 
   /** The same, except that a transaction may be open in which nothing has failed. */
   get #isAtRest(): boolean {
-    const { replies, router, segment, copyIn, inTransaction } = this.#session;
+    const { replies, router, segment, copyIn, transaction } = this.#session;
+    const inTransaction = transaction.isOpen;
     if (!replies.empty || segment.discarding || (inTransaction && !router.isInPlainTransaction))
       return false;
     if (router.questions.areOpen || !router.standardStrings || this.#names.statements.hasBySql)
@@ -86,8 +87,8 @@ export class PlainRequests implements RequestSender {
   }
 
   get #stage(): Stage {
-    const { inTransaction, router } = this.#session;
-    return inTransaction ? stageOf(router.session) : OUTSIDE;
+    const { transaction, router } = this.#session;
+    return transaction.isOpen ? stageOf(router.session) : OUTSIDE;
   }
 
   /** Handles a Query. */
@@ -173,7 +174,7 @@ export class PlainRequests implements RequestSender {
   }
 
   expect(request: PlainRequest): void {
-    const { nodes, replies, transactions } = this.#session;
+    const { nodes, replies, nodeTransactions } = this.#session;
     const { facts, link, stage, unit } = request;
     if (unit === undefined) replies.expect("Query", link, nodes.only(link), facts).form = "plain";
     else replies.expect("Sync", link, nodes.only(link), undefined).form = "unit";
@@ -189,7 +190,7 @@ export class PlainRequests implements RequestSender {
     replies.plainStatus = begins(facts) || (stage !== OUTSIDE && !ends) ? IN_TRANSACTION : IDLE;
     replies.isSteady = false; // the session must hear of the answer
     if (!ends) return;
-    transactions.showReads(facts, nodes.only(link));
+    nodeTransactions.showReads(facts, nodes.only(link));
     nodes.holdNext();
   }
 
@@ -217,7 +218,7 @@ export class PlainRequests implements RequestSender {
   #noteAnswered({ facts, link, why, unit }: PlainRequest): void {
     const session = this.#session;
     const links = session.nodes.only(link);
-    if (unit !== undefined && session.inTransaction) {
+    if (unit !== undefined && session.transaction.isOpen) {
       const portal = new Portal("", unit.statement, links, why, 0);
       portal.state = "confirmed";
       this.#names.portals.set("", portal);
@@ -233,7 +234,7 @@ export class PlainRequests implements RequestSender {
 
   /** In a transaction the state of the session was checked at the BEGIN. */
   mayRepeat({ facts, link, stage, unit }: PlainRequest): boolean {
-    if (stage === OUTSIDE && (this.#session.inTransaction || !this.#isPossible)) return false;
+    if (stage === OUTSIDE && (this.#session.transaction.isOpen || !this.#isPossible)) return false;
     if (!this.#isPlain(facts, stage)) return false;
     if (unit === undefined || unit.request.parse !== undefined) return true;
     const { statement } = unit;

@@ -8,26 +8,25 @@ import type { Log, Random } from "../../../core/ports.ts";
 import { ownSet } from "../../../core/shared_empty.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { showsPrepared } from "../../../core/sql/session_objects.ts";
+import type { TransactionStatus } from "../../../core/wire/backend.ts";
 import type { RecentWrites } from "../../cache/recent_writes.ts";
 import type { RelationCache, SessionCatalog } from "../../cache/relcache.ts";
 import type { StatementParser } from "../../parser.ts";
 import { chooseLoadBalanceNode } from "../../routing/balance.ts";
 import type { CatalogLookups, CatalogQuestion } from "../../routing/catalog_lookups.ts";
+import type { ClientTransaction, FailurePlace } from "../../routing/client_transaction.ts";
 import { explainRoute, RecordedLookups } from "../../routing/explain.ts";
 import type { Freshness } from "../../routing/freshness.ts";
-import { noteSnapshot, snapshotElsewhere } from "../../routing/one_snapshot.ts";
+import { looksAtData, snapshotElsewhere } from "../../routing/one_snapshot.ts";
 import type { RecentlyWritten } from "../../routing/recently_written.ts";
 import { decideRoute, type Protocol } from "../../routing/route.ts";
 import type { NodesRoute, Route, RouteReason } from "../../routing/routes.ts";
 import type { RoutingRules } from "../../routing/rules.ts";
 import {
   forgetsWrites,
-  noteError,
-  noteReady,
   noteSuccess,
   noteWriteSent,
   RoutingSession,
-  type TransactionStatus,
 } from "../../routing/session_routing.ts";
 import type { RoutingView } from "../../routing/view.ts";
 import { noteSent, takeCommitted } from "../../routing/written_tables.ts";
@@ -167,8 +166,8 @@ export class SessionRouter {
     return this.session.loadBalanceNode;
   }
 
-  get failed(): boolean {
-    return this.session.failed;
+  get transaction(): ClientTransaction {
+    return this.session;
   }
 
   /** The latest state of the cluster, even in the middle of a transaction. */
@@ -251,8 +250,8 @@ export class SessionRouter {
 
   /** Whether a BEGIN of its own has opened the transaction, nothing has failed, and its reads keep their node. */
   get isInPlainTransaction(): boolean {
-    const { status, failed, multiStatementTransaction } = this.session;
-    return status === "T" && !failed && !multiStatementTransaction && !this.#rules.statementLevel;
+    const { status, failed, begunOn } = this.session;
+    return status === "T" && !failed && begunOn !== "primary" && !this.#rules.statementLevel;
   }
 
   /** What the routes of plain statements depend on; undefined when none may be remembered. */
@@ -426,7 +425,7 @@ export class SessionRouter {
 
   /** Like `noteSent`, for a plain statement on which this router may not have decided. */
   notePlainSent(facts: StatementFacts, node: NodeId): void {
-    noteSnapshot(this.session, facts, node);
+    if (looksAtData(facts)) this.session.noteSnapshot(node);
     this.noteSent(facts);
   }
 
@@ -446,19 +445,14 @@ export class SessionRouter {
   }
 
   noteReady(status: TransactionStatus): void {
-    noteReady(this.session, status);
+    this.session.noteReady(status);
     // In a pipeline each statement can be a transaction of its own, with its own changes.
     if (status === "I") this.catalog.transactionEnded();
   }
 
-  /** No transaction is open after a Sync or an error, although no statement may have ended the last one. */
   noteOver(): void {
-    const { session } = this;
-    if (!session.failed && !session.wasInTransaction && !session.multiStatementTransaction) return;
-    this.#forgetRoutes();
-    session.failure = "none";
-    session.wasInTransaction = false;
-    session.multiStatementTransaction = false;
+    if (this.session.failed || this.session.begunOn !== "none") this.#forgetRoutes();
+    this.session.noteOver();
   }
 
   noteDone(facts: StatementFacts, nodes: readonly NodeId[]): void {
@@ -477,9 +471,9 @@ export class SessionRouter {
     this.catalog.noteSuccess(facts, this.session.status !== "I");
   }
 
-  noteError(where: "primary" | "elsewhere", inTransaction: boolean): void {
+  noteError(where: FailurePlace, inTransaction: boolean): void {
     this.#forgetRoutes();
-    noteError(this.session, where, inTransaction);
+    this.session.noteError(where, inTransaction);
   }
 
   lost(node: NodeId): void {

@@ -52,12 +52,12 @@ export class Descriptions {
     const messages = shared?.messages ?? message;
     const [link] = links;
     if (link === undefined || links.length > 1 || !mayAsk(statement)) return messages;
-    const { ports, router, transactions, segment } = this.#session;
+    const { ports, router, transaction, segment } = this.#session;
     const { generation } = router.catalog;
     const common = shared?.description;
     // Settings of a transaction and temporary tables may give the text another meaning.
     const isUsual =
-      isAlone && !transactions.isOpen && !segment.hasWork && ports.leases?.left !== "state";
+      isAlone && !transaction.isOpen && !segment.hasWork && ports.leases?.left !== "state";
     const isKnown = common !== undefined && !router.catalog.mayHaveChanged(common.generation);
     if (isUsual && isKnown && !hasLooseTypes(statement)) {
       statement.description = common;
@@ -108,10 +108,10 @@ export class Descriptions {
     const { description, facts, isDescriptionRight, generation } = statement;
     if (description === undefined || isDescriptionRight !== true) return undefined;
     const { answer } = description;
-    const { router, transactions } = this.#session;
+    const { router, transaction } = this.#session;
     // The node that prepares the statement must then find the same columns.
     if (router.catalog.mayHaveChanged(generation)) statement.columns ??= columnsIn(answer);
-    if (transactions.hasFailed || !isKnowable(facts)) return undefined;
+    if (transaction.refusesStatements || !isKnowable(facts)) return undefined;
     if (mayChange(facts) && !this.#isEarly(description)) return undefined;
     const columns = columnsIn(answer);
     statement.columns ??= columns;
@@ -134,9 +134,9 @@ export class Descriptions {
    * does not know of, the next Bind will find out.
    */
   #isEarly({ generation }: Description): boolean {
-    const { transactions, router } = this.#session;
-    const hasLooked = router.session.snapshotNode !== undefined;
-    return transactions.isOpen && !hasLooked && generation === router.catalog.generation;
+    const { transaction, router } = this.#session;
+    const hasLooked = transaction.snapshotNode !== undefined;
+    return transaction.isOpen && !hasLooked && generation === router.catalog.generation;
   }
 }
 

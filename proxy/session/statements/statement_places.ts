@@ -76,8 +76,8 @@ export class StatementPlaces {
 
   /** SQL's PREPARE must be repeated on the primary first, which a failed transaction does not allow. */
   waitToPrepare(): boolean {
-    const { router, replies, segment } = this.#session;
-    if (!router.failed || !replies.empty) return this.#session.waitDrained();
+    const { transaction, replies, segment } = this.#session;
+    if (!transaction.failed || !replies.empty) return this.#session.waitDrained();
     return segment.refuse(transactionFailed);
   }
 
@@ -98,11 +98,11 @@ export class StatementPlaces {
    * not possible yet.
    */
   carriedBySql(name: string): boolean {
-    const { router, replies, primaryLink } = this.#session;
+    const { transaction, replies, primaryLink } = this.#session;
     if (this.#statements.parsed(name) !== undefined) return true;
     const known = this.#statements.bySql(name);
     if (known === undefined || known.isOn(primaryLink)) return true;
-    if (router.failed || !replies.empty) return false;
+    if (transaction.failed || !replies.empty) return false;
     if (!this.#session.nodes.mayFollow(this.#session.nodes.write, primaryLink)) return false;
     if (this.#columns.askHolder(name, primaryLink, "extended")) return false;
     this.#prepareBySql(primaryLink, name, known.sql);
@@ -137,7 +137,7 @@ export class StatementPlaces {
   }
 
   #carryTo(to: NodeLink, facts: StatementFacts, sql: string, protocol: Protocol): boolean {
-    const { replies, router } = this.#session;
+    const { replies, transaction } = this.#session;
     if (!mayUseNames(facts, sql)) return true;
     if (this.#names.mayReopen && !replies.empty) return false;
     const missing = this.#missing(to, facts, sql);
@@ -145,7 +145,7 @@ export class StatementPlaces {
     // Only then is it known whether the transaction has failed: it may have ended before an error.
     if (!replies.empty) return false;
     const isNeeded = (name: string) => mayExecute(facts, name) && !this.#isRefused(facts);
-    const executed = router.failed ? [] : missing.filter(isNeeded);
+    const executed = transaction.failed ? [] : missing.filter(isNeeded);
     const undone = missing.filter((name) => !isNeeded(name));
     if (executed.length + undone.length === 0) return true;
     if (!this.#session.nodes.mayFollow(this.#session.nodes.only(to), to)) return false;

@@ -5,15 +5,11 @@
 
 import { beforeAll, beforeEach, expect, test } from "bun:test";
 import { nodeId } from "../../../core/cluster/state.ts";
+import type { TransactionStatus } from "../../../core/wire/backend.ts";
 import type { RecentWrites } from "../../../proxy/cache/recent_writes.ts";
 import { StatementParser } from "../../../proxy/parser.ts";
 import { decideRoute } from "../../../proxy/routing/route.ts";
-import {
-  noteReady,
-  noteSuccess,
-  RoutingSession,
-  type TransactionStatus,
-} from "../../../proxy/routing/session_routing.ts";
+import { noteSuccess, RoutingSession } from "../../../proxy/routing/session_routing.ts";
 import type { RoutingView } from "../../../proxy/routing/view.ts";
 import { noteSent, takeCommitted } from "../../../proxy/routing/written_tables.ts";
 import { StatementRegistry } from "../../../proxy/session/statements/statement_registry.ts";
@@ -57,7 +53,7 @@ function run(session: RoutingSession, steps: readonly Step[]): void {
     const facts = parser.facts(sql);
     const { failed } = session;
     noteSent(session, facts, rules);
-    noteReady(session, status);
+    session.noteReady(status);
     statementsOf(session).sqlDone(facts, [nodeId(0)], view.catalog);
     noteSuccess(session, facts, rules, view.catalog, [nodeId(0)]);
     writes.record("d", takeCommitted(session, facts, rules, failed));

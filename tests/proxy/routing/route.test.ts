@@ -2,6 +2,7 @@
 
 import { beforeAll, beforeEach, describe, expect, test } from "bun:test";
 import { type BackendNode, type ClusterState, nodeId } from "../../../core/cluster/state.ts";
+import type { TransactionStatus } from "../../../core/wire/backend.ts";
 import { StatementParser } from "../../../proxy/parser.ts";
 import type { CatalogLookups } from "../../../proxy/routing/catalog_lookups.ts";
 import type { Freshness } from "../../../proxy/routing/freshness.ts";
@@ -9,12 +10,9 @@ import type { RecentlyWritten } from "../../../proxy/routing/recently_written.ts
 import { decideRoute } from "../../../proxy/routing/route.ts";
 import type { NodesRoute, Route } from "../../../proxy/routing/routes.ts";
 import {
-  noteError,
   noteIsolation,
-  noteReady,
   noteSuccess,
   RoutingSession,
-  type TransactionStatus,
 } from "../../../proxy/routing/session_routing.ts";
 import type { RoutingView } from "../../../proxy/routing/view.ts";
 import { noteSent } from "../../../proxy/routing/written_tables.ts";
@@ -84,7 +82,7 @@ function succeed(
     const facts = parser.facts(sql);
     const route = decideRoute(facts, sql, "simple", session, view);
     noteSent(session, facts, view.rules);
-    noteReady(session, status);
+    session.noteReady(status);
     registry.sqlDone(facts, nodesOf(route).nodes, view.catalog);
     noteSuccess(session, facts, view.rules, view.catalog, nodesOf(route).nodes);
   }
@@ -173,7 +171,7 @@ describe("questions", () => {
 
   test("come all at once, and before any chance is drawn", () => {
     session.isolation = "unknown";
-    noteReady(session, "T");
+    session.noteReady("T");
     const route = decide("SELECT f(), s.g() FROM a, s.b", {
       catalog: unknown,
       random: () => {
@@ -350,13 +348,13 @@ describe("a failed transaction", () => {
   beforeEach(() => succeed([["BEGIN", "T"]]));
 
   test("that failed on the standby is refused here, whether or not the primary failed with it", () => {
-    noteError(session, "elsewhere", true);
+    session.noteError("elsewhere", true);
     expect(decide("INSERT INTO t VALUES (1)")).toEqual({
       kind: "proxy",
       why: "failed_transaction",
     });
-    noteReady(session, "E");
-    noteError(session, "primary", true);
+    session.noteReady("E");
+    session.noteError("primary", true);
     expect(decide("SELECT 1").kind).toBe("proxy");
     expect(nodesOf(decide("ROLLBACK")).nodes).toEqual([nodeId(0), nodeId(1)]);
   });
@@ -367,19 +365,19 @@ describe("a failed transaction", () => {
     ["that a PREPARE TRANSACTION ends", "elsewhere", "PREPARE TRANSACTION 'x'", "simple"],
     ["in the extended protocol", "elsewhere", "SELECT 1", "extended"],
   ] as const)("%s is for the primary to answer, in its words", (_, where, sql, protocol) => {
-    noteReady(session, "E");
-    noteError(session, where, true);
+    session.noteReady("E");
+    session.noteError(where, true);
     const route = nodesOf(decideRoute(parser.facts(sql), sql, protocol, session, viewOf({})));
     expect([route.nodes, route.why]).toEqual([[nodeId(0)], "failed_transaction"]);
   });
 
   test("lets an empty query pass, to the primary", () => {
-    noteError(session, "elsewhere", true);
+    session.noteError("elsewhere", true);
     expect(nodesOf(decide("")).nodes).toEqual([nodeId(0)]);
   });
 
   test("is forgotten when it ends", () => {
-    noteError(session, "elsewhere", true);
+    session.noteError("elsewhere", true);
     succeed([["ROLLBACK", "I"]]);
     expect(nodesOf(decide("SELECT 1")).why).toBe("load_balanced");
   });
@@ -556,7 +554,7 @@ describe("what functions leave where they ran", () => {
   const ran = (sql: string, status: TransactionStatus, settings: Settings = {}) => {
     const facts = parser.facts(sql);
     noteSent(session, facts, view(settings).rules);
-    noteReady(session, status);
+    session.noteReady(status);
     noteSuccess(session, facts, view(settings).rules, catalog, [nodeId(0)]);
   };
   const why = (sql: string, settings: Settings = {}) =>
@@ -1005,7 +1003,7 @@ describe("where pgpool replicates", () => {
   test("what only looks leaves the reads of its transaction where they are", () => {
     const view = viewOf(around);
     for (const sql of ["BEGIN", "SELECT pg_relation_size('t')"]) {
-      noteReady(session, "T");
+      session.noteReady("T");
       noteSuccess(session, parser.facts(sql), view.rules, view.catalog, [nodeId(1)]);
     }
     expect(nodesOf(decide("SELECT 1", around)).why).toBe("load_balanced");

@@ -5,16 +5,14 @@
 
 import { beforeAll, describe, expect, test } from "bun:test";
 import { type ClusterState, type NodeId, nodeId } from "../../../core/cluster/state.ts";
+import type { TransactionStatus } from "../../../core/wire/backend.ts";
 import { StatementParser } from "../../../proxy/parser.ts";
 import { decideRoute } from "../../../proxy/routing/route.ts";
 import type { Route } from "../../../proxy/routing/routes.ts";
 import {
-  noteError,
   noteIsolation,
-  noteReady,
   noteSuccess,
   RoutingSession,
-  type TransactionStatus,
 } from "../../../proxy/routing/session_routing.ts";
 import type { RoutingView } from "../../../proxy/routing/view.ts";
 import { noteSent } from "../../../proxy/routing/written_tables.ts";
@@ -99,9 +97,9 @@ class Walk {
       for (const [node, status] of this.#status.entries()) {
         if (status === "T") this.#status[node] = "E";
       }
-      noteReady(session, this.#status[0] ?? "I");
+      session.noteReady(this.#status[0] ?? "I");
       const where = route.nodes.includes(nodeId(0)) ? "primary" : "elsewhere";
-      noteError(session, where, this.#status.includes("E"));
+      session.noteError(where, this.#status.includes("E"));
       return;
     }
     for (const node of route.nodes)
@@ -109,7 +107,7 @@ class Walk {
     if (/^CREATE TEMP TABLE (\w+)/.test(sql)) this.#temporary.add(sql.split(/[ (]/)[3] ?? "");
     if (/^ROLLBACK$/.test(sql)) this.#temporary.clear();
     this.#serializable = /SERIALIZABLE/.test(sql) && /^(?:BEGIN|SET TRANSACTION)/.test(sql);
-    noteReady(session, this.#status[0] ?? "I");
+    session.noteReady(this.#status[0] ?? "I");
     this.#statements.sqlDone(facts, route.nodes, view.catalog);
     noteSuccess(session, facts, view.rules, view.catalog, route.nodes);
   }
@@ -154,6 +152,6 @@ function commitTargets(
   session: RoutingSession,
   nodes: readonly NodeId[],
 ): readonly NodeId[] {
-  const standbyIdle = session.status === "I" || session.multiStatementTransaction;
+  const standbyIdle = session.status === "I" || session.begunOn === "primary";
   return sql === "COMMIT" && standbyIdle ? nodes.slice(0, 1) : nodes;
 }

@@ -1,6 +1,7 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../core/cluster/state.ts";
 import { noticeResponse } from "../../../core/wire/backend.ts";
+import { ClientTransaction } from "../../../proxy/routing/client_transaction.ts";
 import type { ReplyEvents } from "../../../proxy/session/forwarding/due_order.ts";
 import { Replies } from "../../../proxy/session/forwarding/replies.ts";
 
@@ -34,6 +35,7 @@ test("a message of our own never stands inside of a server's", () => {
   const replies = new Replies(
     sink((bytes) => void seen.push(bytes.slice())),
     quiet,
+    new ClientTransaction(),
   );
   const link = replies.attach(
     nodeId(0),

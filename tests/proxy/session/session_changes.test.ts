@@ -24,15 +24,15 @@ function play(steps: readonly Step[]): string {
   const space = cache.space(database, "settings");
   const mark = versions.begin(versions.reads(database, ["t"]));
   if (mark !== undefined) cache.keep(space, "t", new Uint8Array(6), mark);
-  const primaryLink = { status: "I".charCodeAt(0) };
+  const transaction = { told: "I" };
   const catalog = {
     relation: ({ name }: RelationName) => ({ callsVolatile: name === "calling" }),
   };
-  const session = { primaryLink, router: { catalog } } as unknown as CachedSession;
+  const session = { transaction, router: { catalog } } as unknown as CachedSession;
   const changes = new SessionChanges(cache, database, session);
   for (const step of steps) {
     if (step.length === 1) {
-      primaryLink.status = step.charCodeAt(0);
+      transaction.told = step;
       changes.drained(step === "I");
     } else if (step === "a function by its number") changes.sentUnknown();
     else if (step === "the server is lost") changes.abandoned(7);

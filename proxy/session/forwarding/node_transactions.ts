@@ -4,6 +4,7 @@
  */
 import type { NodeId } from "../../../core/cluster/state.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { ClientTransaction, FailurePlace } from "../../routing/client_transaction.ts";
 import { type DueResponse, FAILED, IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
 import { maySet, mindsReads } from "../effects.ts";
 import { queryMessage } from "../messages.ts";
@@ -27,6 +28,7 @@ interface Session {
   readonly replies: Replies;
   readonly out: Outbound;
   readonly router: SessionRouter;
+  readonly transaction: ClientTransaction;
   readonly nodes: SessionNodes;
   readonly cache: { takeUnseen(): boolean } | undefined;
   readonly observer: { toNode(node: NodeId, statement: string): void } | undefined;
@@ -34,31 +36,11 @@ interface Session {
   queried(link: NodeLink): void;
 }
 
-export class Transactions {
+export class NodeTransactions {
   readonly #session: Session;
-  /** The answer to a BEGIN that follows statements of its own segment. They become part of its transaction. */
-  lateBegin: DueResponse | undefined;
 
   constructor(session: Session) {
     this.#session = session;
-  }
-
-  /** Whether the client is in a transaction block, be it failed or not. */
-  get isOpen(): boolean {
-    return this.#session.nodes.primaryLink.status !== IDLE;
-  }
-
-  /** Whether the last ReadyForQuery of a node, or an error since, shows a failed transaction. */
-  get isShownFailed(): boolean {
-    return this.#session.replies.status() === FAILED;
-  }
-
-  /**
-   * Whether PostgreSQL refuses the next statement because the transaction has failed. A message that is
-   * still running may end the transaction.
-   */
-  get hasFailed(): boolean {
-    return this.isShownFailed && this.#session.router.failed;
   }
 
   // ---------------------------------------------------------------- failing
@@ -87,7 +69,7 @@ export class Transactions {
    * A statement of the transaction has failed on the node that `where` says. Makes the transaction fail on
    * all other nodes.
    */
-  failEverywhere(where: "primary" | "elsewhere"): void {
+  failEverywhere(where: FailurePlace): void {
     const { router, replies } = this.#session;
     router.noteError(where, true);
     for (const link of replies.links) {
@@ -133,12 +115,9 @@ export class Transactions {
   showReads(facts: StatementFacts, links: readonly NodeLink[]): void {
     const ends = endsTransaction(facts) || isTwoPhase(facts);
     if (!ends && !mindsReads(facts)) return;
-    const { cache, router, replies, out } = this.#session;
-    const { session } = router;
+    const { cache, transaction, replies, out } = this.#session;
     const wasCached = cache?.takeUnseen() === true;
-    const readOn = session.areReadsShown ? undefined : session.snapshotNode;
-    // Reads that follow the end at once belong to another transaction.
-    session.areReadsShown = ends || readOn !== undefined;
+    const readOn = transaction.takeUnshownRead(ends);
     if (ends) return;
     for (const link of links) {
       const mustRun = wasCached || (readOn !== undefined && readOn !== link.id);
@@ -162,7 +141,7 @@ export class Transactions {
     main: NodeLink,
   ): readonly NodeLink[] {
     const ends = endsTransaction(facts);
-    if (links.length === 1 || !(this.isOpen || ends)) return links;
+    if (links.length === 1 || !(this.#session.transaction.isOpen || ends)) return links;
     if (this.#session.replies.unansweredBegin !== undefined) return links; // no status shows it yet
     if (ends && facts.onlySettings) return links; // the statements behind the ROLLBACK are for all nodes
     return links.filter(
@@ -176,9 +155,10 @@ export class Transactions {
    * on statements before the COMMIT, which may fail.
    */
   endByText(facts: StatementFacts): void {
-    const { hasSet, multiStatementTransaction: isAlone } = this.#session.router.session;
+    const { hasSet, begunOn } = this.#session.transaction;
     if (facts.undoesFirst) this.endElsewhere("rollback", true);
-    else if (endsTransaction(facts) || !hasSet || isAlone) this.endElsewhere("commit", true);
+    else if (endsTransaction(facts) || !hasSet || begunOn === "primary")
+      this.endElsewhere("commit", true);
     else this.#awaited = facts;
   }
   #awaited: StatementFacts | undefined;
@@ -188,7 +168,7 @@ export class Transactions {
     if (this.#awaited !== facts) return;
     this.#awaited = undefined;
     if (completed > facts.endsAfter) this.endElsewhere("commit", true);
-    else this.#session.router.session.multiStatementTransaction = false;
+    else this.#session.transaction.noteBegunInText(false);
   }
 
   /**

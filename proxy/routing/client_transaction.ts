@@ -1,0 +1,181 @@
+/**
+ * The state of the client's transaction, which all parts of a session ask. It has two statuses: `told` is that of
+ * a ReadyForQuery for the client, and `status` is the one in which the next statement is routed. They differ while
+ * a request is under way. `told` changes first when the primary answers before other nodes, and last when BEGIN,
+ * COMMIT or ROLLBACK is executed without a Sync.
+ */
+import type { NodeId } from "../../core/cluster/state.ts";
+import type { StatementFacts, TransactionControl } from "../../core/sql/facts.ts";
+import { endOf, isBegin, isChained } from "../../core/sql/transaction_end.ts";
+import type { TransactionStatus } from "../../core/wire/backend.ts";
+
+type Isolation = "unknown" | "read_committed" | "repeatable_read" | "serializable";
+export type FailurePlace = "primary" | "elsewhere";
+
+/** What the session's servers have said last. */
+interface Servers {
+  /** The primary or main node; undefined when it cannot have a transaction of the client. */
+  readonly primaryLink: { readonly statusLetter: TransactionStatus } | undefined;
+  readonly links: readonly ({ readonly hasFailed: boolean } | undefined)[];
+}
+
+export class ClientTransaction {
+  servers: Servers | undefined;
+  /** The status after the last statement that all its nodes have answered. The fields below change with it. */
+  status: TransactionStatus = "I";
+  /** Where the first error occurred. */
+  failure: "none" | FailurePlace = "none";
+  /**
+   * The nodes that had the transaction after the last statement. Only the primary has one that began within a
+   * query string of several statements.
+   */
+  begunOn: "none" | "all" | "primary" = "none";
+  /** What ROLLBACK TO depends on. `savepoint`: only SAVEPOINT or RELEASE. `saved`: a savepoint follows data. */
+  written: "nothing" | "savepoint" | "data" | "saved" = "nothing";
+  isolation: Isolation = "unknown";
+  /** Whether that is the default level of the session. */
+  isolationByDefault = true;
+  /** BEGIN READ ONLY and its like. */
+  readOnlyTransaction = false;
+  /** Where the first statement went that looks at data. */
+  snapshotNode: NodeId | undefined;
+  /** The other nodes need not be told of that statement. */
+  areReadsShown = false;
+  /** SET has changed something that stays when the transaction commits. */
+  hasSet = false;
+  /**
+   * Whether the node for reads may lack the transaction: it was chosen after the BEGIN, or it has run a COMMIT
+   * that the primary skipped.
+   */
+  mayLackBegin = false;
+
+  /** The status of the primary, or failed when the transaction has failed on any node. */
+  get told(): TransactionStatus {
+    const status = this.servers?.primaryLink?.statusLetter ?? "I";
+    return status === "T" && this.servers?.links.some((link) => link?.hasFailed) ? "E" : status;
+  }
+
+  /** Whether `told` shows a transaction block, be it failed or not. */
+  get isOpen(): boolean {
+    return (this.servers?.primaryLink?.statusLetter ?? "I") !== "I";
+  }
+
+  get failed(): boolean {
+    return this.failure !== "none";
+  }
+
+  /** Whether PostgreSQL refuses the next statement. A message that is still running may end the transaction. */
+  get refusesStatements(): boolean {
+    return this.failed && this.told === "E";
+  }
+
+  get wroteData(): boolean {
+    return this.written === "data" || this.written === "saved";
+  }
+
+  // ---------------------------------------------------------------- transitions
+
+  /** Call this at each ReadyForQuery of the primary, before `noteSuccess` for the statement. */
+  noteReady(status: TransactionStatus): void {
+    this.status = status;
+  }
+
+  /** In a pipeline the next statement is routed before the ReadyForQuery with the status. */
+  noteBoundary(statement: StatementFacts["statement"]): void {
+    const end = endOf(statement);
+    if (end === "commit" || end === "rollback") this.status = isChained(statement) ? "T" : "I";
+    else if (end === "none" && this.status === "I" && isBegin(statement)) this.status = "T";
+  }
+
+  /** A statement has succeeded or failed, and has left a transaction block open or not. */
+  noteStatement(inTransaction: boolean): void {
+    if (!inTransaction) this.begunOn = "none";
+    else if (this.begunOn === "none") this.begunOn = "all";
+  }
+
+  /** `inTransaction`: whether the primary or the node with the error is in a transaction block. */
+  noteError(where: FailurePlace, inTransaction: boolean): void {
+    if (this.begunOn !== "primary") this.noteStatement(inTransaction);
+    if (inTransaction && this.failure === "none") this.failure = where;
+  }
+
+  /** No transaction is open after a Sync or an error, although no statement may have ended the last one. */
+  noteOver(): void {
+    this.failure = "none";
+    this.begunOn = "none";
+  }
+
+  /** A query string may have begun a transaction that only the primary has. `false`: it turns out that it has not. */
+  noteBegunInText(hasBegun: boolean): void {
+    if (hasBegun) this.begunOn = "primary";
+    else if (this.begunOn === "primary") this.begunOn = "all";
+  }
+
+  noteBegin(modes: Extract<TransactionControl, { kind: "begin" }>, byDefault: Isolation): void {
+    this.#forgetWork();
+    this.isolationByDefault = modes.isolation === undefined;
+    this.isolation = modes.isolation === undefined ? byDefault : levelOf(modes.isolation);
+    this.readOnlyTransaction = modes.readOnly;
+    this.mayLackBegin = false;
+  }
+
+  /** A chained transaction keeps the characteristics and the nodes of its predecessor. */
+  noteEnd(chain: boolean, byDefault: Isolation): void {
+    this.#forgetWork();
+    if (chain) return;
+    this.noteBegunInText(false);
+    this.isolationByDefault = true;
+    this.isolation = byDefault;
+    this.readOnlyTransaction = false;
+    this.mayLackBegin = false;
+  }
+
+  #forgetWork(): void {
+    this.failure = "none";
+    this.written = "nothing";
+    this.snapshotNode = undefined;
+    this.areReadsShown = false;
+    this.hasSet = false;
+  }
+
+  noteWritten(what: "data" | "savepoint" | "release"): void {
+    if (what === "savepoint" && this.wroteData) this.written = "saved";
+    else if (!this.wroteData) this.written = what === "data" ? "data" : "savepoint";
+  }
+
+  noteRollbackTo(): void {
+    this.failure = "none";
+    if (this.written !== "saved") this.written = "nothing";
+  }
+
+  /** SET has changed the characteristics, or a server has told them. Undefined ones stay. */
+  noteModes(level: string | undefined, readOnly: boolean | undefined): void {
+    if (level !== undefined) this.isolation = levelOf(level);
+    // After a savepoint READ ONLY may be undone.
+    if (readOnly !== undefined) this.readOnlyTransaction = readOnly && this.written === "nothing";
+  }
+
+  /** A statement that looks at data goes to this node, which takes the snapshot if no other node has. */
+  noteSnapshot(node: NodeId): void {
+    if (this.status !== "I") this.snapshotNode ??= node;
+  }
+
+  /** Returns the node that has read without the knowledge of the others. `ends`: they never need to know. */
+  takeUnshownRead(ends: boolean): NodeId | undefined {
+    const node = this.areReadsShown ? undefined : this.snapshotNode;
+    // Reads that follow the end at once belong to another transaction.
+    this.areReadsShown = ends || node !== undefined;
+    return node;
+  }
+}
+
+function levelOf(level: string): Isolation {
+  switch (level.toLowerCase()) {
+    case "serializable":
+      return "serializable";
+    case "repeatable read":
+      return "repeatable_read";
+    default:
+      return "read_committed";
+  }
+}
