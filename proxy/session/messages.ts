@@ -3,7 +3,6 @@ import { Buffer } from "node:buffer";
 import { decodeBackend, encodeBackend, errorResponse } from "../../core/wire/backend.ts";
 import { frameOf } from "../../core/wire/frame.ts";
 import { decodeText } from "../../core/wire/text.ts";
-import { FAILED, IN_TRANSACTION } from "./due_response.ts";
 
 /** Methods of Buffer that work on any bytes. They cost a third of TextDecoder and need no view. */
 const { utf8Slice, latin1Slice } = Buffer.prototype as unknown as {
@@ -57,10 +56,6 @@ export function queryMessage(sql: string): Uint8Array {
   const message = new Uint8Array(buffer, byteOffset, length);
   for (let at = 4, size = length - 1; size > 0; at--, size >>>= 8) message[at] = size;
   return message;
-}
-
-export function statusLetter(status: number): "I" | "T" | "E" {
-  return status === IN_TRANSACTION ? "T" : status === FAILED ? "E" : "I";
 }
 
 /** Returns new bytes each time, as `Replies` writes the client's status into those of a node. */

@@ -62,7 +62,6 @@ export interface RequestHandler extends MessageReader {
   /** By node id. */
   readonly links: readonly (NodeLink | undefined)[];
   readonly primaryLink: NodeLink;
-  readonly inTransaction: boolean;
   /** Whether the client still waits for an answer to something that was sent. */
   readonly busy: boolean;
   /** Is told of all messages of the nodes while it is set. */

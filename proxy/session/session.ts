@@ -72,7 +72,7 @@ export class Session implements HandledSession {
 
   get inTransaction(): boolean {
     if (this.relayed?.bypassesSession === true) return this.relayed.inTransaction;
-    return this.#requests.inTransaction;
+    return this.router.transaction.isOpen;
   }
 
   /**

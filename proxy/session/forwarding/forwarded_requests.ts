@@ -118,10 +118,6 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     return this.replies.primaryLink;
   }
 
-  get inTransaction(): boolean {
-    return this.transaction.isOpen;
-  }
-
   get busy(): boolean {
     return !this.replies.empty;
   }

@@ -1,7 +1,8 @@
 /** The servers of a session in native replication, and the state of the transaction on them. */
 import { errorResponse } from "../../../core/wire/backend.ts";
+import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import type { Protocol } from "../../routing/route.ts";
-import { FAILED, IDLE, IN_TRANSACTION } from "../due_response.ts";
+import { IDLE, IN_TRANSACTION } from "../due_response.ts";
 import { queryMessage, valuesOf } from "../messages.ts";
 import { OWN_NAME, parseOf, runOwnSync, syncMessage } from "../own_messages.ts";
 import { Disagreements } from "./disagreements.ts";
@@ -42,6 +43,7 @@ export const ownMessages = {
 
 export class ReplicaGroup {
   readonly #host: ReplicaGroupHost;
+  readonly #transaction: ClientTransaction;
   readonly links: (Replica | undefined)[] = [];
   /**
    * A transaction that pgpool has begun, and that the client does not know. `doomed`: a statement in it has
@@ -62,6 +64,8 @@ export class ReplicaGroup {
 
   constructor(host: ReplicaGroupHost) {
     this.#host = host;
+    this.#transaction = host.router.transaction;
+    this.#transaction.servers = this;
     this.turn = new SnapshotTurn(host, this.links);
     this.differences = new Disagreements(host, this.links);
   }
@@ -91,16 +95,19 @@ export class ReplicaGroup {
     return this.#members[0];
   }
 
+  /** The node that tells the status of the client's transaction; undefined while pgpool's own one is open. */
+  get primaryLink(): Replica | undefined {
+    return this.internal ? undefined : this.main;
+  }
+
   /** Whether the client has an open transaction. */
   get inTransaction(): boolean {
-    return !this.internal && (this.main?.status ?? IDLE) !== IDLE;
+    return this.#transaction.isOpen;
   }
 
   /** The transaction status for the client. */
   get status(): number {
-    const main = this.main;
-    if (this.internal || main === undefined || main.status === IDLE) return IDLE;
-    return this.members.some(({ status }) => status === FAILED) ? FAILED : main.status;
+    return this.#transaction.told.charCodeAt(0);
   }
 
   get isSnapshotMode(): boolean {
@@ -109,7 +116,7 @@ export class ReplicaGroup {
 
   /** Whether the transaction has failed. */
   get failed(): boolean {
-    return this.status === FAILED;
+    return this.#transaction.told === "E";
   }
 
   /** The parameter lobj_lock_table. */

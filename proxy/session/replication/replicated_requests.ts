@@ -11,7 +11,6 @@ import { copyOfChunk } from "../../transport/garbage.ts";
 import type { Expected } from "../client_stream.ts";
 import type { ByteSink } from "../due_response.ts";
 import { runInOwnGuard } from "../guarded.ts";
-import { statusLetter } from "../messages.ts";
 import { OwnAnswers } from "../own_answers.ts";
 import type { Observer, ReplicationPorts, SessionPorts } from "../ports.ts";
 import type { HandledSession, RequestHandler, SessionOptions } from "../request_handler.ts";
@@ -97,10 +96,6 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     const link = this.group.main ?? this.links.find((each) => each !== undefined);
     if (link === undefined) throw new Error("no connection to any node");
     return link;
-  }
-
-  get inTransaction(): boolean {
-    return this.group.inTransaction;
   }
 
   get busy(): boolean {
@@ -236,7 +231,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   }
 
   #dropRetired(): void {
-    if (!this.busy && !this.inTransaction) this.#losses.dropRetired();
+    if (!this.busy && !this.group.inTransaction) this.#losses.dropRetired();
   }
 
   #mustWait(): boolean {
@@ -359,7 +354,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   /** A statement has been answered. */
   noteDone(facts: StatementFacts, failed: boolean, replicas: readonly Replica[]): void {
     const { router, group } = this;
-    router.noteReady(statusLetter(group.status));
+    router.noteReady(router.transaction.told);
     if (failed) {
       router.noteError("primary", group.inTransaction);
       if (!group.inTransaction) router.noteOver();

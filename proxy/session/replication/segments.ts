@@ -15,7 +15,6 @@ import {
   endOfText,
   noEndOfText,
   parseComplete,
-  statusLetter,
   text,
   WHOLE_SIZE_MAX,
 } from "../messages.ts";
@@ -333,7 +332,7 @@ export class Segments {
       }
       session.ready();
     }
-    router.noteReady(statusLetter(group.status));
+    router.noteReady(router.transaction.told);
   }
 
   #main(): readonly Replica[] {
