@@ -2,29 +2,16 @@
  * A Describe of a prepared statement whose table has changed gets the same answer where clients share
  * connections as from PostgreSQL alone, however the statement was made.
  */
-import { afterAll, beforeAll, describe, expect, test } from "bun:test";
+import { describe, expect, test } from "bun:test";
 import { frameOf } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { traceBackend } from "../core/wire/trace.ts";
-import { frame, Pgpool, Postgres, RawClient, Scope, type Target } from "./harness.ts";
+import { frame, RawClient, type Target } from "./harness.ts";
 import { bind, closeStatement, describeStatement, execute, parse, sync } from "./messages.ts";
+import { login, oneConnection } from "./one_connection.ts";
 import { query } from "./pipelines_talk.ts";
 
-let scope: Scope;
-let primary: Postgres;
-let pgpool: Pgpool;
-const login = { user: "postgres", database: "test" };
-
-beforeAll(async () => {
-  scope = new Scope();
-  primary = await Postgres.create(scope);
-  pgpool = await Pgpool.create(scope, {
-    backends: [primary],
-    config: { pool_mode: "transaction", default_pool_size: 1 },
-  });
-  await pgpool.untilServing();
-}, 300_000);
-afterAll(() => scope.close());
+const servers = oneConnection();
 
 type Messages = readonly Uint8Array[];
 
@@ -147,8 +134,8 @@ for (const [making, [name, make]] of Object.entries(makings)) {
         for (const [doing, other] of Object.entries(others)) {
           const each = { sql, made: make(sql), change, other: other(sql), asked: askings(name) };
           const title = `${change}; others ${doing}`;
-          const expected = [title, ...(await told(primary, each))];
-          expect([title, ...(await told(pgpool.tcp, each))]).toEqual(expected);
+          const expected = [title, ...(await told(servers.primary, each))];
+          expect([title, ...(await told(servers.pgpool.tcp, each))]).toEqual(expected);
         }
     });
   });
@@ -167,15 +154,15 @@ const binary = (statement: string, hex: string): Messages => [
 ];
 
 test.each([
-  ["through pgpool", () => pgpool.tcp],
-  ["on the server", () => primary],
+  ["through pgpool", () => servers.pgpool.tcp],
+  ["on the server", () => servers.primary],
 ])("a parameter keeps its type when that of its column is changed %s", async (title, where) => {
   const sql = `INSERT INTO p VALUES ($1) /* ${title} */`;
   const [asInteger, asReal] = ["00000007", "40e00000"];
   const change = (text: string) => RawClient.session(where(), login, (each) => each.rows(text));
   await change("DROP TABLE IF EXISTS p; CREATE TABLE p (n int)");
-  await RawClient.session(pgpool.tcp, login, (early) =>
-    RawClient.session(pgpool.tcp, login, async (late) => {
+  await RawClient.session(servers.pgpool.tcp, login, (early) =>
+    RawClient.session(servers.pgpool.tcp, login, async (late) => {
       await answers(early, [parse("s", sql), sync]);
       await change("ALTER TABLE p ALTER n TYPE real");
       await answers(late, [parse("s", sql), ...binary("s", asReal), sync]);
@@ -188,5 +175,5 @@ test.each([
       await early.rows("COMMIT");
     }),
   );
-  expect(await primary.value("SELECT string_agg(n::text, '') FROM p")).toBe("7".repeat(11));
+  expect(await servers.primary.value("SELECT string_agg(n::text, '') FROM p")).toBe("7".repeat(11));
 });

@@ -1,8 +1,8 @@
 /** Prepared statements of clients that share server connections: parsed once, and nobody else's. */
 // No second run: a client may have got the answer to another statement.
 
-import { afterAll, afterEach, beforeAll, beforeEach, expect, test } from "bun:test";
-import { cString, frame, Pgpool, Postgres, RawClient, Scope } from "./harness.ts";
+import { afterEach, beforeEach, expect, test } from "bun:test";
+import { cString, frame, RawClient } from "./harness.ts";
 import {
   type BoundValue,
   bind,
@@ -12,27 +12,16 @@ import {
   parse,
   sync,
 } from "./messages.ts";
+import { login, oneConnection } from "./one_connection.ts";
 
-let scope: Scope;
-let primary: Postgres;
-let pgpool: Pgpool;
+const servers = oneConnection();
 let clients: RawClient[];
-const login = { user: "postgres", database: "test" };
-
-beforeAll(async () => {
-  scope = new Scope();
-  primary = await Postgres.create(scope);
-  pgpool = await Pgpool.create(scope, {
-    backends: [primary],
-    config: { pool_mode: "transaction", default_pool_size: 1 },
-  });
-  await pgpool.untilServing();
-}, 300_000);
-afterAll(() => scope.close());
 
 /** All of them use the one connection. */
 beforeEach(async () => {
-  clients = await Promise.all(Array.from({ length: 4 }, () => RawClient.login(pgpool.tcp, login)));
+  clients = await Promise.all(
+    Array.from({ length: 4 }, () => RawClient.login(servers.pgpool.tcp, login)),
+  );
   await clients[0]?.rows("DEALLOCATE ALL");
 });
 afterEach(() => {

@@ -1,0 +1,24 @@
+/** A server, and a pgpool whose clients all share one connection to it. */
+import { afterAll, beforeAll } from "bun:test";
+import { Pgpool, Postgres, Scope } from "./harness.ts";
+
+export const login = { user: "postgres", database: "test" };
+
+type Servers = { primary: Postgres; pgpool: Pgpool };
+
+/** Both run from the first test of the calling file to its last one. The result is empty before. */
+export function oneConnection(): Readonly<Servers> {
+  const servers = {} as Servers;
+  let scope: Scope;
+  beforeAll(async () => {
+    scope = new Scope();
+    servers.primary = await Postgres.create(scope);
+    servers.pgpool = await Pgpool.create(scope, {
+      backends: [servers.primary],
+      config: { pool_mode: "transaction", default_pool_size: 1 },
+    });
+    await servers.pgpool.untilServing();
+  }, 300_000);
+  afterAll(() => scope.close());
+  return servers;
+}
