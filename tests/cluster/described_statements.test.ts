@@ -65,11 +65,11 @@ const texts = [
   "UPDATE t SET b = $1 RETURNING a",
   "EXPLAIN SELECT a FROM t WHERE b = $1",
 ];
-const changesFor = (sql: string, keepsTypes: boolean) => [
+const changesFor = (sql: string) => [
   "ALTER TABLE t RENAME a TO z",
   "DROP TABLE t",
   ...(sql.includes("*") ? ["ALTER TABLE t ADD c int"] : []),
-  ...(keepsTypes ? ["ALTER TABLE t ALTER b TYPE bigint"] : []),
+  "ALTER TABLE t ALTER b TYPE bigint",
 ];
 
 /** Alone, behind other messages, in a transaction, and in a failed one. A Query would remove the unnamed statement. */
@@ -97,7 +97,7 @@ const others: Record<string, (sql: string) => Messages> = {
 
 type Case = {
   sql: string;
-  made: Messages;
+  made: readonly Messages[];
   change: string;
   other: Messages;
   asked: readonly Messages[];
@@ -109,7 +109,7 @@ async function told(target: Target, { sql, made, change, other, asked }: Case) {
   try {
     await neighbour.rows("DROP TABLE IF EXISTS t; CREATE TABLE t (a int, b int)");
     await answers(neighbour, [parse("first", sql), sync]);
-    await answers(client, made);
+    for (const messages of made) await answers(client, messages);
     await neighbour.rows(change);
     const lines: string[] = [];
     for (const messages of asked) {
@@ -126,13 +126,10 @@ for (const [making, [name, make]] of Object.entries(makings)) {
   describe(`a statement of ${making}`, () => {
     test.each(texts)("%s", async (sql) => {
       // Nobody is asked for the columns of the unnamed statement, which only this text would change.
-      const applied =
-        name === "" && sql.includes("*")
-          ? ["DROP TABLE t"]
-          : changesFor(sql, !making.startsWith("PREPARE"));
+      const applied = name === "" && sql.includes("*") ? ["DROP TABLE t"] : changesFor(sql);
       for (const change of applied)
         for (const [doing, other] of Object.entries(others)) {
-          const each = { sql, made: make(sql), change, other: other(sql), asked: askings(name) };
+          const each = { sql, made: [make(sql)], change, other: other(sql), asked: askings(name) };
           const title = `${change}; others ${doing}`;
           const expected = [title, ...(await told(servers.primary, each))];
           expect([title, ...(await told(servers.pgpool.tcp, each))]).toEqual(expected);
@@ -176,4 +173,54 @@ test.each([
     }),
   );
   expect(await servers.primary.value("SELECT string_agg(n::text, '') FROM p")).toBe("7".repeat(11));
+});
+
+const seven = "00000007";
+const once = (sql: string) => [parse("", sql), ...binary("", seven), sync];
+const executing = [query("EXECUTE s(7.4)")];
+
+/** How a statement with a parameter is made, and how it is run after its column has got another type. */
+const forms: Record<string, readonly [made: (sql: string) => readonly Messages[], run: Messages]> =
+  {
+    "PREPARE, run by EXECUTE": [(sql) => [[query(`PREPARE s AS ${sql}`)]], executing],
+    "PREPARE, run by a Bind": [
+      (sql) => [[query(`PREPARE s AS ${sql}`)]],
+      [...binary("s", seven), sync],
+    ],
+    "PREPARE among other statements": [
+      (sql) => [[query(`BEGIN; /* as */ PREPARE "s" (unknown) AS ${sql}; SELECT 1`), query("END")]],
+      [parse("", "EXECUTE s(7.4)"), bind(""), execute(), sync],
+    ],
+    "a Parse without a name": [(sql) => [[parse("", sql), sync]], [...binary("", seven), sync]],
+    "a Parse without a name that is described": [
+      (sql) => [[parse("", sql), describeStatement(""), sync]],
+      [...binary("", seven), sync],
+    ],
+    "a Parse without a name that has run": [(sql) => [once(sql)], [...binary("", seven), sync]],
+    "a Parse without a name that was often repeated": [
+      (sql) => [[parse("", sql), bind("", [7]), execute(), sync], ...Array(4).fill(once(sql))],
+      [...binary("", seven), sync],
+    ],
+  };
+
+describe.each(Object.entries(forms))("a parameter of %s", (_, [make, asked]) => {
+  // The second text cannot be parsed anew, as its columns have two types then.
+  test.each(["INSERT INTO t (b) VALUES ($1)", "INSERT INTO t VALUES ($1, $1) RETURNING a"])(
+    "keeps its type in %s",
+    async (sql) => {
+      const stored = async (target: Target) => {
+        const change = "ALTER TABLE t ALTER b TYPE real";
+        const other = [query("DEALLOCATE ALL")];
+        const lines = await told(target, {
+          ...{ sql, change, other },
+          made: make(sql),
+          asked: [asked, asked],
+        });
+        return [...lines, await servers.primary.value("SELECT string_agg(b::text, ' ') FROM t")];
+      };
+      const expected = await stored(servers.primary);
+      expect(expected.at(-1)).toMatch(/^7( 7)+$/);
+      expect(await stored(servers.pgpool.tcp)).toEqual(expected);
+    },
+  );
 });

@@ -15,7 +15,8 @@ import type { PlainRequests } from "../plain/plain_requests.ts";
 import { statementRequestAt } from "../plain/statement_request.ts";
 import type { SessionContext } from "../ports.ts";
 import type { ClientNames } from "../statements/client_names.ts";
-import type { Descriptions } from "../statements/descriptions.ts";
+import { type Descriptions, hasLooseTypes } from "../statements/descriptions.ts";
+import { isBoundAsText } from "../statements/parameters.ts";
 import type { RepeatedParses } from "../statements/repeated_parses.ts";
 import type { ReservedNames } from "../statements/reserved_names.ts";
 import type { StatementPlaces } from "../statements/statement_places.ts";
@@ -132,13 +133,15 @@ export class ClientParses {
       // The same FETCH of another client has the columns of another cursor.
       if (name !== "" && !isTaken && isWhole && otherMessage === undefined && !fetches(facts))
         statement.shared = session.ports.statements?.of(statement.message);
-      if (name === "" && isWhole && otherMessage === undefined) plain.parsed(statement);
+      const isKept = isWhole && otherMessage === undefined;
+      const isDescribed = isKept && this.#isDescribed(statement, bytes, at, end);
+      if (name === "" && isKept && !isDescribed) plain.parsed(statement);
       names.parse(statement);
       const isAlone = session.replies.empty;
       if (statement.shared !== undefined)
         for (const link of links) repeatedParses.makeRoom(link, statement.shared);
       session.replies.expect("Parse", main, links, statement);
-      if (name !== "" && isWhole && otherMessage === undefined && session.ports.statements) {
+      if (isDescribed) {
         session.out.put(links, descriptions.messagesFor(statement, links, isAlone), end);
         return true;
       }
@@ -162,6 +165,12 @@ export class ClientParses {
     }
     session.out.passAll(links, at, end);
     return true;
+  }
+
+  /** Whether the statement may be prepared on another connection, for which pgpool needs its description. */
+  #isDescribed(statement: Prepared, bytes: Uint8Array, at: number, end: number): boolean {
+    if (this.#session.ports.statements === undefined) return false;
+    return statement.name !== "" || (!isBoundAsText(bytes, at, end) && hasLooseTypes(statement));
   }
 
   /**

@@ -493,7 +493,7 @@ export class Extended {
   settled(due: DueResponse): void {
     const { subject, links, outcome } = due;
     if (subject instanceof Prepared) this.repeatedParses.settled(subject, due);
-    if (subject instanceof OwnName && due.failed) subject.undo();
+    if (subject instanceof OwnName) subject.settled(due.failed);
     if (isChange(subject)) this.names.settled(subject, links, outcome);
     if (outcome === "skipped" && subject instanceof Prepared && subject.name === "")
       this.#forgetUnnamedElsewhere(due);

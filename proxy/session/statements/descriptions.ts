@@ -43,7 +43,7 @@ export class Descriptions {
   }
 
   /**
-   * Returns the messages that prepare a named statement on these nodes. They ask one node for its description unless
+   * Returns the messages that prepare a statement on these nodes. They ask one node for its description unless
    * that of another client holds for this one. Must be called after the answer to the Parse is expected.
    * `isAlone`: nothing was under way before the Parse.
    */
@@ -150,7 +150,7 @@ function mayAsk({ facts, isBare }: Prepared): boolean {
 }
 
 /** Whether the types of its parameters depend on definitions, which may have been changed without pgpool. */
-const hasLooseTypes = (statement: Prepared): boolean =>
+export const hasLooseTypes = (statement: Prepared): boolean =>
   infersTypes(statement) && (mayChange(statement.facts) || !isKnowable(statement.facts));
 
 /** Whether the facts name all that the columns depend on. */

@@ -1,7 +1,11 @@
 /** The parameters of a prepared statement. Their types are fixed by its first Parse. */
+import { TokenText } from "../../../core/sql/tokens.ts";
 import { encodeBackend } from "../../../core/wire/backend.ts";
+import { FRONTEND } from "../../../core/wire/codes.ts";
+import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { int32 } from "../server_frames.ts";
 import { FIRST_OWN_OID, parametersIn } from "./columns.ts";
+import type { SqlStatement } from "./settled_statements.ts";
 import type { Prepared } from "./statements.ts";
 
 /** PostgreSQL infers the type of a parameter that is declared as 0 or as `unknown`. */
@@ -36,6 +40,56 @@ export function typedParse(statement: Prepared, areCopies: boolean): Uint8Array 
   return parse;
 }
 
+/**
+ * The same for a statement of SQL's PREPARE, which could declare types only by their names. Undefined when its own
+ * text must be repeated: it leaves no type to the server, or a declared one has another OID there.
+ */
+export function typedParseOfSql(
+  { name, sql, told }: Pick<SqlStatement, "name" | "sql" | "told">,
+  areCopies: boolean,
+): Uint8Array | undefined {
+  if (told === undefined) return undefined;
+  const { description } = told;
+  const count = int16(description, 5);
+  const types = Array.from({ length: count }, (_, i) => int32(description, 7 + 4 * i) >>> 0);
+  const parameterTypes = types.map((type) => (areCopies || type < FIRST_OWN_OID ? type : 0));
+  // PREPARE name [ ( type [, ...] ) ] AS statement
+  const text = new TokenText(sql);
+  const open = text.is(2, "uescape") ? 4 : 2;
+  const asAt = text.is(open, "(") ? text.close(open) + 1 : open;
+  const declared = text.items(open + 1, asAt - 1).map(({ from }) => !text.is(from, "unknown"));
+  if (types.every((_, i) => declared[i])) return undefined;
+  if (parameterTypes.some((type, i) => type === 0 && declared[i])) return undefined;
+  // Blanks keep the positions in errors.
+  const queryAt = text.toOf(asAt);
+  const query = sql.slice(0, queryAt).replace(/./gsu, " ") + sql.slice(queryAt);
+  return encodeFrontend({ kind: "Parse", statement: name, sql: query, parameterTypes });
+}
+
+/**
+ * Whether a Bind follows the unnamed Parse at [at, end), and has a text for each parameter whose type the server
+ * infers. This is how drivers run a statement once, so pgpool does not ask for the types.
+ */
+export function isBoundAsText(bytes: Uint8Array, at: number, end: number): boolean {
+  const isBound = bytes[end] === FRONTEND.Bind && end + 1 + int32(bytes, end + 1) <= bytes.length;
+  if (!isBound) return false;
+  const formatsAt = bytes.indexOf(0, end + 5) + 2;
+  if (formatsAt < end || bytes[formatsAt - 1] !== 0) return false;
+  const formats = int16(bytes, formatsAt);
+  if (formats === 0) return true;
+  const values = int16(bytes, formatsAt + 2 + 2 * formats);
+  const typesAt = bytes.indexOf(0, at + 6) + 1;
+  for (let i = 0; i < values; i++) {
+    if (int16(bytes, formatsAt + 2 + (formats === 1 ? 0 : 2 * i)) === 0) continue;
+    const isDeclared = i < int16(bytes, typesAt);
+    if (!isDeclared || INFERRED.includes(int32(bytes, typesAt + 2 + 4 * i))) return false;
+  }
+  return true;
+}
+
+const int16 = (bytes: Uint8Array, at: number): number =>
+  (bytes[at] ?? 0) * 256 + (bytes[at + 1] ?? 0);
+
 /** Undefined unless the Parse declares the type of each parameter. */
 function declaredTypes({ parameterCount, parameterTypes }: Prepared): number[] | undefined {
   const bytes = Buffer.from(parameterTypes, "latin1");
@@ -55,10 +109,9 @@ export function miscounts(
   statement: Prepared,
 ): boolean {
   const { parameterCount } = statement;
-  const numberAt = (place: number) => (bytes[place] ?? 0) * 256 + (bytes[place + 1] ?? 0);
-  const formats = numberAt(at);
+  const formats = int16(bytes, at);
   const valuesAt = at + 2 + 2 * formats;
   if (parameterCount === undefined || valuesAt + 2 > end) return false;
-  const values = numberAt(valuesAt);
+  const values = int16(bytes, valuesAt);
   return values !== parameterCount || (formats > 1 && formats !== values);
 }

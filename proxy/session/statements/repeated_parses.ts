@@ -8,24 +8,19 @@ import type { DueResponse, NodeLink } from "../due_response.ts";
 import { sendClose } from "../own_messages.ts";
 import type { SessionContext } from "../ports.ts";
 import type { ClientNames } from "./client_names.ts";
-import { typedParse } from "./parameters.ts";
+import { typedParse, typedParseOfSql } from "./parameters.ts";
 import type { ReservedNames } from "./reserved_names.ts";
+import type { SqlStatement } from "./settled_statements.ts";
 import type { SharedStatement } from "./shared_statements.ts";
 import type { Prepared } from "./statements.ts";
 
-/** A shared statement is prepared on a node under the client's name as well. */
+/** Marks pgpool's Parse under a name of the client, by which SQL finds the statement. */
 export class OwnName {
-  readonly #link: NodeLink;
-  readonly #statement: Prepared;
+  /** `hasFailed`: the Parse has failed, or was discarded behind an error. */
+  readonly settled: (hasFailed: boolean) => void;
 
-  constructor(link: NodeLink, statement: Prepared) {
-    this.#link = link;
-    this.#statement = statement;
-  }
-
-  /** The Parse has failed, or was discarded behind an error. */
-  undo(): void {
-    this.#statement.unnameOn(this.#link);
+  constructor(settled: OwnName["settled"]) {
+    this.settled = settled;
   }
 }
 
@@ -66,13 +61,31 @@ export class RepeatedParses {
     }
     this.#reserved.free(link, statement.name);
     const message = typedParse(statement, this.#session.router.replaysWal);
-    this.#parseOn(link, statement, message, new OwnName(link, statement));
+    const named = new OwnName((hasFailed) => {
+      if (hasFailed) statement.unnameOn(link);
+    });
+    this.#parseOn(link, statement, message, named);
     statement.nameOn(link);
+  }
+
+  /**
+   * Makes a statement of SQL's PREPARE on a shared connection with the types that its first server has inferred.
+   * Returns false when the PREPARE itself must be repeated.
+   */
+  parseTyped(link: NodeLink, statement: SqlStatement): boolean {
+    const { nodes, router } = this.#session;
+    const message = nodes.areShared ? typedParseOfSql(statement, router.replaysWal) : undefined;
+    if (message === undefined) return false;
+    const named = new OwnName((hasFailed) => {
+      if (!hasFailed) statement.addNode(link.id);
+    });
+    this.#parseOn(link, statement, message, named);
+    return true;
   }
 
   #parseOn(
     link: NodeLink,
-    { sql }: Prepared,
+    { sql }: Prepared | SqlStatement,
     message: Uint8Array,
     subject: Prepared | OwnName,
   ): void {

@@ -105,7 +105,7 @@ export class StatementPlaces {
     if (transaction.failed || !replies.empty) return false;
     if (!this.#session.nodes.mayFollow(this.#session.nodes.write, primaryLink)) return false;
     if (this.#columns.askHolder(name, primaryLink, "extended")) return false;
-    this.#prepareBySql(primaryLink, name, known.sql);
+    this.#prepareBySql(primaryLink, name);
     primaryLink.inSegment = true;
     return !this.#columns.compare(primaryLink, name);
   }
@@ -248,14 +248,16 @@ export class StatementPlaces {
       this.#parses.nameOn(link, statement);
       return this.#columns.compareParsed(link, statement);
     }
-    this.#prepareBySql(link, name, this.#statements.bySql(name)?.sql ?? "");
+    this.#prepareBySql(link, name);
     return this.#columns.compare(link, name);
   }
 
-  /** Runs a PREPARE of the client on another node. */
-  #prepareBySql(link: NodeLink, name: string, sql: string): void {
+  /** Repeats a PREPARE of the client on another node. */
+  #prepareBySql(link: NodeLink, name: string): void {
+    const statement = this.#statements.bySql(name);
     this.#reserved.free(link, name);
-    this.#questions.run(link, sql, () => this.#statements.bySql(name)?.addNode(link.id));
+    if (statement === undefined || this.#parses.parseTyped(link, statement)) return;
+    this.#questions.run(link, statement.sql, () => statement.addNode(link.id));
   }
 
   /**
