@@ -8,7 +8,7 @@ import type { QuestionWaits } from "../question_waits.ts";
 import type { ClientTransaction } from "../routing/client_transaction.ts";
 import type { GateUse, Turn } from "../snapshots.ts";
 import type { SessionCache } from "./cache/session_cache.ts";
-import type { ByteSink, DueResponse, NodeLink } from "./due_response.ts";
+import type { ByteSink, NodeLink } from "./due_response.ts";
 import type { CopyIn } from "./forwarding/copy_in.ts";
 import type { NodeTransactions } from "./forwarding/node_transactions.ts";
 import type { SessionNodes } from "./forwarding/nodes.ts";
@@ -158,6 +158,7 @@ export interface SessionContext {
   /** The session's `ClientStream`. */
   readonly stream: {
     readonly isAtRest: boolean;
+    readonly isMidMessage: boolean;
     readAgain(bytes: Uint8Array): void;
     pauseForNodes(): void;
   };
@@ -199,6 +200,4 @@ export interface SessionContext {
   violation(message: string): true;
   /** A statement of the client has succeeded, and may have left something on its servers. */
   noteLeft(facts: StatementFacts): void;
-  /** Expects data for `links` if the statement that was just sent is a COPY … FROM STDIN. */
-  noteCopy(due: DueResponse, facts: StatementFacts, links: readonly NodeLink[]): void;
 }

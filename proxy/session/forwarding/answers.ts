@@ -15,7 +15,9 @@ import { anyWriteSql } from "../effects.ts";
 import { FAILING } from "../own_messages.ts";
 import type { SessionContext } from "../ports.ts";
 import { fieldOf, isBeforePortal } from "../server_frames.ts";
+import { isChange } from "../statements/client_names.ts";
 import { DescribedParse } from "../statements/descriptions.ts";
+import { OwnName } from "../statements/repeated_parses.ts";
 import { inWordsOf } from "../statements/shared_statements.ts";
 import { Portal, Prepared, UNKNOWN } from "../statements/statements.ts";
 import { hasUndone } from "../transaction_ends.ts";
@@ -63,7 +65,7 @@ export class Answers {
       case "Parse":
       case "Bind":
       case "Close":
-        this.#extended.settled(due);
+        this.#nameSettled(due);
         return;
       case "Describe":
         if (due.subject instanceof DescribedParse)
@@ -86,9 +88,26 @@ export class Answers {
     if (!transaction.isOpen) this.#transactionEnded(true);
   }
 
+  /** A Parse, Bind or Close was answered. */
+  #nameSettled(due: DueResponse): void {
+    const { subject, links, outcome } = due;
+    const { names, repeatedParses } = this.#extended;
+    if (subject instanceof Prepared) repeatedParses.settled(subject, due);
+    if (subject instanceof OwnName) subject.settled(due.failed);
+    if (isChange(subject)) names.settled(subject, links, outcome);
+    if (outcome !== "skipped" || !(subject instanceof Prepared) || subject.name !== "") return;
+    // A node that has not failed has read the skipped Parse, and lacks the earlier unnamed statement.
+    const earlier = names.statements.parsed("");
+    if (earlier?.state !== "confirmed") return;
+    for (const link of links) if (!link.skipping) earlier.moveAway(link);
+  }
+
+  /** `isClients`: the client has ended it, and not a message of pgpool's own while the client's segment is open. */
   #transactionEnded(isClients: boolean): void {
-    const { nodes, nodeTransactions } = this.#session;
-    this.#extended.transactionEnded(isClients);
+    const { nodes, nodeTransactions, replies, segment } = this.#session;
+    const { portals } = this.#extended.names;
+    if (replies.empty && !segment.isOpen) portals.clear();
+    else if (isClients) portals.transactionEnded();
     nodeTransactions.noteOver();
     nodeTransactions.endElsewhere();
     nodes.unbegun?.over();

@@ -3,7 +3,9 @@
  * messages are passed on before it is certain that a COPY reads them, since PostgreSQL ignores them
  * otherwise. Other messages must wait until it is certain.
  */
+import type { StatementFacts } from "../../../core/sql/facts.ts";
 import type { DueResponse, NodeLink } from "../due_response.ts";
+import { mayHoldSeveral, mayReadCopyData } from "../effects.ts";
 import { queryMessage } from "../messages.ts";
 import type { SessionNodes } from "./nodes.ts";
 import type { Outbound } from "./outbound.ts";
@@ -48,11 +50,12 @@ export class CopyIn {
     return this.#several && !this.reading;
   }
 
-  /** The statement that was just sent may read data. `several`: it may do so more than once. */
-  expect(due: DueResponse, links: readonly NodeLink[], several: boolean): void {
+  /** Expects data for `links` if the statement that was just sent may read some. */
+  expect(due: DueResponse, facts: StatementFacts, links: readonly NodeLink[]): void {
+    if (!mayReadCopyData(facts)) return;
     this.links = links;
     this.#due = due;
-    this.#several = several;
+    this.#several = mayHoldSeveral(facts);
     this.#begun = 0;
     this.#ended = 0;
   }

@@ -15,12 +15,12 @@ import { alreadyOpen } from "../own_statements.ts";
 import { PlainRequests } from "../plain/plain_requests.ts";
 import { statementRequestAt } from "../plain/statement_request.ts";
 import type { SessionContext } from "../ports.ts";
-import { ClientNames, isChange } from "../statements/client_names.ts";
+import { ClientNames } from "../statements/client_names.ts";
 import { ColumnCheck } from "../statements/column_check.ts";
 import { columnsChanged } from "../statements/columns.ts";
 import { Descriptions } from "../statements/descriptions.ts";
 import { miscounts, parametersOf } from "../statements/parameters.ts";
-import { OwnName, RepeatedParses } from "../statements/repeated_parses.ts";
+import { RepeatedParses } from "../statements/repeated_parses.ts";
 import { ReservedNames } from "../statements/reserved_names.ts";
 import { renamed } from "../statements/shared_statements.ts";
 import { StatementPlaces } from "../statements/statement_places.ts";
@@ -322,7 +322,7 @@ export class Extended {
     if ((staysOnPrimary || session.transaction.isOpen) && links.length > 1 && mindsReads(facts))
       session.nodes.holdNext("all");
     else if (forgets(facts)) session.nodes.holdNext();
-    session.noteCopy(due, facts, links);
+    session.copyIn.expect(due, facts, links);
     return true;
   }
 
@@ -378,13 +378,6 @@ export class Extended {
   queried(link: NodeLink): void {
     link.unexamined = "nothing";
     this.names.statements.parsed("")?.moveAway(link);
-  }
-
-  /** `isClients`: the client has ended it, and not a message of pgpool's own while the client's segment is open. */
-  transactionEnded(isClients: boolean): void {
-    const { replies, segment } = this.#session;
-    if (replies.empty && !segment.isOpen) this.names.portals.clear();
-    else if (isClients) this.names.portals.transactionEnded();
   }
 
   /**
@@ -487,23 +480,6 @@ export class Extended {
     if (verdict === "wait") return false;
     this.#columns.forget(statement, link);
     return this.#refuseColumns(isDescribed ? statement.name : undefined);
-  }
-
-  /** A Parse, Bind or Close was answered. */
-  settled(due: DueResponse): void {
-    const { subject, links, outcome } = due;
-    if (subject instanceof Prepared) this.repeatedParses.settled(subject, due);
-    if (subject instanceof OwnName) subject.settled(due.failed);
-    if (isChange(subject)) this.names.settled(subject, links, outcome);
-    if (outcome === "skipped" && subject instanceof Prepared && subject.name === "")
-      this.#forgetUnnamedElsewhere(due);
-  }
-
-  /** A Parse was skipped for the client. A node that has not failed has read it, and lacks the earlier statement. */
-  #forgetUnnamedElsewhere({ links }: DueResponse): void {
-    const earlier = this.names.statements.parsed("");
-    if (earlier?.state !== "confirmed") return;
-    for (const link of links) if (!link.skipping) earlier.moveAway(link);
   }
 }
 

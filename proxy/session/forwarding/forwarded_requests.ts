@@ -12,8 +12,7 @@ import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import { KeptAnswers } from "../cache/kept_answers.ts";
 import { type CacheWorld, SessionCache } from "../cache/session_cache.ts";
 import type { ClientStream, Expected } from "../client_stream.ts";
-import { type ByteSink, type DueResponse, IDLE, type NodeLink } from "../due_response.ts";
-import { mayHoldSeveral, mayReadCopyData } from "../effects.ts";
+import type { ByteSink, DueResponse, NodeLink } from "../due_response.ts";
 import { runInOwnGuard } from "../guarded.ts";
 import type { RequestRelay } from "../plain/request_relay.ts";
 import type { Observer, SessionContext, SessionPorts } from "../ports.ts";
@@ -26,6 +25,7 @@ import type { ReplyEvents } from "./due_order.ts";
 import { Extended } from "./extended.ts";
 import { LeavingNodes, leavesNothing } from "./leaving_nodes.ts";
 import { Losses } from "./losses.ts";
+import { adopt, followPrimary } from "./node_changes.ts";
 import { NodeTransactions } from "./node_transactions.ts";
 import { SessionNodes } from "./nodes.ts";
 import { Outbound } from "./outbound.ts";
@@ -158,7 +158,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   received(chunk: Uint8Array): boolean {
     if (this.#transparent) this.out.send(this.primaryLink, chunk);
-    else if (this.replies.empty) this.followPrimary();
+    else if (this.replies.empty) followPrimary(this);
     else this.replies.takeApart();
     return this.#transparent;
   }
@@ -293,10 +293,6 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     return this.copyIn.misplaced(type, at, end);
   }
 
-  noteCopy(due: DueResponse, facts: StatementFacts, links: readonly NodeLink[]): void {
-    if (mayReadCopyData(facts)) this.copyIn.expect(due, links, mayHoldSeveral(facts));
-  }
-
   // ---------------------------------------------------------------- waiting
 
   waitDrained(): false {
@@ -310,22 +306,6 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   keepHere(): void {
     this.unanswered.spoil();
-  }
-
-  /**
-   * Repeats on another node the requests that only this standby was to answer, if the client has received no
-   * part of the answers. Returns whether that will happen when `Replies.proceed` is called.
-   */
-  askAnother(link: NodeLink): boolean {
-    const { replies } = this;
-    const { stream } = this.#session;
-    if (replies.isMidRequest || !replies.isOnlyDueFrom(link)) return false;
-    if (this.transaction.isOpen || link.status !== IDLE || stream.isMidMessage) return false;
-    const bytes = this.unanswered.last(replies.requestsOf(link));
-    if (bytes === undefined || bytes.length === 0) return false;
-    replies.forget(link);
-    stream.readAgain(bytes);
-    return true;
   }
 
   refuseWaiting(type: number, error: Uint8Array): boolean {
@@ -350,30 +330,13 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     if (cancelled && waitingType !== undefined) this.refuseWaiting(waitingType, cancelled);
     this.#extended.places.drained();
     if (waitingType === undefined) this.segment.releaseLocks();
-    this.followPrimary();
+    followPrimary(this);
     if (!this.transaction.isOpen) this.nodeTransactions.endElsewhere();
     if (this.replies.empty) this.#session.answered();
   }
 
   resume(): void {
     if (!this.ended) runInOwnGuard(this.ports, () => this.#session.stream.goOn());
-  }
-
-  /** Changes to the new primary, between transactions. */
-  followPrimary(): void {
-    const { primary } = this.router;
-    const from = this.primaryLink;
-    if (primary === undefined || primary === from.id || this.transaction.isOpen) return;
-    const link = this.replies.links[primary];
-    if (link === undefined || link.lost || (from.lost && from.inSegment)) return;
-    if (from.lost) this.replies.drop(from);
-    this.#writesGoTo(link);
-  }
-
-  #writesGoTo(link: NodeLink): void {
-    const from = this.primaryLink;
-    this.replies.primaryLink = link;
-    this.ports.primaryMoved(from, link);
   }
 
   // ---------------------------------------------------------------- what the nodes say
@@ -477,20 +440,13 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     const { stream } = this.#session;
     if (!this.replies.empty) this.replies.isSteady = false; // `drained` must follow the answer
     if (this.ended || !this.replies.empty || stream.isReading) return;
-    this.followPrimary();
+    followPrimary(this);
     stream.goOn();
     if (!stream.isBusy) this.nodes.unbegun?.nodesChanged();
   }
 
-  /** Only allowed between transactions when no answer is expected. */
   adopt(id: NodeLink["id"], sink: ByteSink): NodeLink {
-    const before = this.replies.links[id];
-    if (before !== undefined) this.replies.drop(before);
-    const link = this.replies.attach(id, sink);
-    this.router.regained(id);
-    this.cache?.connected(link);
-    if (before === this.primaryLink) this.#writesGoTo(link);
-    return link;
+    return adopt(this, id, sink);
   }
 
   released(link: NodeLink): boolean {

@@ -7,7 +7,7 @@
  */
 import { emptyMap, ownMap } from "../../../core/shared_empty.ts";
 import type { Leaves } from "../../../core/sql/facts.ts";
-import { IN_TRANSACTION, type NodeLink, nobody } from "../due_response.ts";
+import { IDLE, IN_TRANSACTION, type NodeLink, nobody } from "../due_response.ts";
 import type { SessionContext, SessionEnd } from "../ports.ts";
 import type { Lost } from "./due_order.ts";
 import { DIVERGED } from "./leaving_nodes.ts";
@@ -18,11 +18,6 @@ export interface LosingSession extends SessionContext {
   readonly ended: boolean;
   /** What the session has left on the primary alone. */
   readonly left: Leaves;
-  /**
-   * Sends the requests that only this standby was answering to another node, if the client has received no
-   * part of the answers. Returns whether they will be sent at the next `Replies.proceed`.
-   */
-  askAnother(link: NodeLink): boolean;
   nodeDrained(): void;
   nodesChanged(): void;
 }
@@ -100,7 +95,7 @@ export class Losses {
     this.#judged.delete(link);
     const saidGoodbye = this.#farewells.delete(link);
     const { replies } = this.#session;
-    if (saidGoodbye && this.#session.askAnother(link)) {
+    if (saidGoodbye && this.#askAnother(link)) {
       replies.proceed();
       return;
     }
@@ -110,6 +105,21 @@ export class Losses {
     replies.proceed();
     this.#session.nodes.unbegun?.heard();
     this.#session.nodesChanged();
+  }
+
+  /**
+   * Repeats on another node the requests that only this standby was to answer, if the client has received no
+   * part of the answers. Returns whether that will happen when `Replies.proceed` is called.
+   */
+  #askAnother(link: NodeLink): boolean {
+    const { replies, stream, transaction, unanswered } = this.#session;
+    if (replies.isMidRequest || !replies.isOnlyDueFrom(link)) return false;
+    if (transaction.isOpen || link.status !== IDLE || stream.isMidMessage) return false;
+    const bytes = unanswered.last(replies.requestsOf(link));
+    if (bytes === undefined || bytes.length === 0) return false;
+    replies.forget(link);
+    stream.readAgain(bytes);
+    return true;
   }
 
   /** The node has failed where the primary has not. So the reads that it was sent meanwhile fail too. */

@@ -35,6 +35,7 @@ import {
   withoutBegunAnswer,
 } from "../server_frames.ts";
 import { DueOrder, type ReplyEvents } from "./due_order.ts";
+import { headOf, ignoreSyncs, noteAnswered, skipToSync } from "./node_queue.ts";
 
 /** When this many bytes of one node wait, its socket is paused. */
 const HELD_BYTES_MAX = 256 * 1024;
@@ -238,7 +239,7 @@ export class Replies extends DueOrder {
 
   /** Whether the node's bytes must wait for an earlier answer of another node. */
   #waitsFor(link: NodeLink, next: DueResponse): boolean {
-    return link.held !== undefined && (link.queue.size === 0 || this.#head(link) === next);
+    return link.held !== undefined && (link.queue.size === 0 || headOf(link) === next);
   }
 
   #settle(): void {
@@ -316,7 +317,7 @@ export class Replies extends DueOrder {
         this.events.broken(link);
         return;
       }
-      const due = this.#head(link);
+      const due = headOf(link);
       const mine =
         due === undefined ||
         (due.main === link && (due.shows === "all" || (due.shows === "errors" && type === 0x45)));
@@ -389,19 +390,6 @@ export class Replies extends DueOrder {
     this.#flush(bytes, runStart, at, last);
   }
 
-  /**
-   * The answer that this node is giving. A Sync that COPY has ignored is skipped, as it is never answered.
-   */
-  #head(link: NodeLink): DueResponse | undefined {
-    let due = link.queue.peek();
-    while (due?.isRead === "no") {
-      link.queue.shift();
-      due.left--;
-      due = link.queue.peek();
-    }
-    return due;
-  }
-
   /** Handles the meaning of a message. Returns false when the client must not receive it from any node. */
   #note(
     link: NodeLink,
@@ -419,20 +407,20 @@ export class Replies extends DueOrder {
         return this.#noteReady(link, due, bytes, at);
       case 0x43: // CommandComplete
         if (due?.main === link) due.completed++;
-        if (due?.kind === "Execute") this.#done(link, due);
+        if (due?.kind === "Execute") noteAnswered(link, due);
         return true;
       case 0x49: // EmptyQueryResponse
       case 0x73: // PortalSuspended
-        if (due?.kind === "Execute") this.#done(link, due);
+        if (due?.kind === "Execute") noteAnswered(link, due);
         return true;
       case 0x31: // ParseComplete
-        if (due?.kind === "Parse") this.#done(link, due);
+        if (due?.kind === "Parse") noteAnswered(link, due);
         return true;
       case 0x32: // BindComplete
-        if (due?.kind === "Bind") this.#done(link, due);
+        if (due?.kind === "Bind") noteAnswered(link, due);
         return true;
       case 0x33: // CloseComplete
-        if (due?.kind === "Close") this.#done(link, due);
+        if (due?.kind === "Close") noteAnswered(link, due);
         return true;
       case 0x74: // ParameterDescription
         if (due?.kind === "Describe") due.collect?.(bytes.subarray(at, end));
@@ -441,7 +429,7 @@ export class Replies extends DueOrder {
       case 0x6e: // NoData
         if (due?.kind !== "Describe") return true;
         due.collect?.(bytes.subarray(at, end));
-        this.#done(link, due);
+        noteAnswered(link, due);
         return true;
       case 0x45: // ErrorResponse
         return this.#noteError(link, due, bytes.subarray(at, end));
@@ -451,7 +439,9 @@ export class Replies extends DueOrder {
         this.events.notified(link);
         return true;
       case 0x47: // CopyInResponse
-        if (due !== undefined) this.#noteCopyIn(link, due);
+        if (due === undefined) return true;
+        if (due.main === link) this.events.copyBegan(due);
+        ignoreSyncs(link);
         return true;
       default:
         return true;
@@ -462,7 +452,7 @@ export class Replies extends DueOrder {
     link.status = bytes[at + 5] as number;
     link.skipping = false;
     if (due === undefined || !endsRequest(due)) return false;
-    this.#done(link, due);
+    noteAnswered(link, due);
     if (due.asked > 1) return false; // #settle answers it when the last node is ready
     bytes[at + 5] = this.#statusAt(due);
     return true;
@@ -489,34 +479,9 @@ export class Replies extends DueOrder {
       link.skipping = true;
       // An error that the client does not see, such as that of a statement of pgpool's own, ends nothing.
       if (due.main === link && due.shows !== "nothing") this.skipElsewhere(link);
-      this.#skipToSync(link);
+      skipToSync(link);
     }
     return isShown;
-  }
-
-  /** After an error PostgreSQL reads and discards messages until Sync (manual: "Extended Query"). */
-  #skipToSync(link: NodeLink): void {
-    const failing = link.queue.peek();
-    for (let due = this.#head(link); due && due.kind !== "Sync"; due = this.#head(link)) {
-      if (due.main === link) due.outcome = due === failing ? "failed" : "skipped";
-      this.#done(link, due);
-    }
-  }
-
-  #noteCopyIn(link: NodeLink, due: DueResponse): void {
-    if (due.main === link) this.events.copyBegan(due);
-    // The messages of a later COPY are not meant.
-    for (let i = 1; ; i++) {
-      const sync = link.queue.at(i);
-      if (sync === undefined || sync.isRead === "yes") return;
-      sync.isRead = "no";
-    }
-  }
-
-  #done(link: NodeLink, due: DueResponse): void {
-    link.queue.shift();
-    due.left--;
-    this.#head(link); // removes ignored messages now, as no further answer may come
   }
 
   /** `last` is the type of the message that ends at `to`. */

@@ -143,7 +143,7 @@ export class SimpleQueries {
     cache?.listen();
     cache?.follow(due);
     this.#send(targets, main, route.otherNodesSql, at, end);
-    session.noteCopy(due, facts, targets);
+    session.copyIn.expect(due, facts, targets);
     if (isWhole && session.copyIn.links.length === 0) cache?.askPosition(targets, end);
     if (forgets(facts)) nodes.holdNext();
     return true;

@@ -2,7 +2,6 @@
  * Routing for one session. It combines the decisions of proxy/routing with the state of the session, the
  * current cluster and rules, and the known catalog entries.
  */
-import type { RouteExplanation } from "../../../core/admin/show_route.ts";
 import { type ClusterState, type NodeId, roleOf } from "../../../core/cluster/state.ts";
 import type { Log, Random } from "../../../core/ports.ts";
 import { ownSet } from "../../../core/shared_empty.ts";
@@ -13,11 +12,11 @@ import type { RecentWrites } from "../../cache/recent_writes.ts";
 import type { RelationCache, SessionCatalog } from "../../cache/relcache.ts";
 import type { StatementParser } from "../../parser.ts";
 import { chooseLoadBalanceNode } from "../../routing/balance.ts";
-import type { CatalogLookups, CatalogQuestion } from "../../routing/catalog_lookups.ts";
+import type { CatalogQuestion } from "../../routing/catalog_lookups.ts";
 import type { ClientTransaction, FailurePlace } from "../../routing/client_transaction.ts";
-import { explainRoute, RecordedLookups } from "../../routing/explain.ts";
 import type { Freshness } from "../../routing/freshness.ts";
 import { looksAtData, snapshotElsewhere } from "../../routing/one_snapshot.ts";
+import { previewRoute, type RoutePreview } from "../../routing/preview.ts";
 import type { RecentlyWritten } from "../../routing/recently_written.ts";
 import { decideRoute, type Protocol } from "../../routing/route.ts";
 import type { NodesRoute, Route, RouteReason } from "../../routing/routes.ts";
@@ -64,17 +63,6 @@ export interface RoutingEngine {
   /** The statement as the log may show it, without passwords. */
   shown?(sql: string): string;
 }
-
-/**
- * The route that a statement would take, with an explanation; or the questions that must be asked first.
- */
-export type RoutePreview =
-  | Extract<Route, { kind: "ask" }>
-  | {
-      readonly kind: "preview";
-      readonly route: Exclude<Route, { kind: "ask" }>;
-      readonly why: RouteExplanation;
-    };
 
 interface RoutedRequests {
   /** Whether the session must stay with its node, as a running message may begin a transaction. */
@@ -202,7 +190,7 @@ export class SessionRouter {
   decide(facts: StatementFacts, sql: string, protocol: Protocol): Route {
     const cluster = this.#cluster.follow();
     this.questions.deciding();
-    const view = this.#view(cluster, this.catalog);
+    const view = this.#view(cluster);
     const { choices } = this.session;
     const route =
       this.#ahead(facts, protocol) ?? decideRoute(facts, sql, protocol, this.session, view);
@@ -230,9 +218,9 @@ export class SessionRouter {
   }
 
   /** Everything beyond the session on which a decision depends. */
-  #view(cluster: ClusterState, catalog: CatalogLookups): RoutingView {
+  #view(cluster: ClusterState): RoutingView {
     const { random } = this.#engine;
-    const { freshness } = this;
+    const { catalog, freshness } = this;
     return { cluster, rules: this.#rules, random, catalog, writes: this.#writes, freshness };
   }
 
@@ -363,16 +351,11 @@ export class SessionRouter {
    * asked as for `decide`.
    */
   preview(facts: StatementFacts, sql: string, protocol: Protocol): RoutePreview {
-    const lookups = new RecordedLookups(this.catalog);
-    const cluster = this.#cluster.follow();
-    const view = this.#view(cluster, lookups);
-    // Properties are read from the session, but changes by the decision stay in this object.
-    const session: RoutingSession = Object.create(this.session);
-    const route = this.#ahead(facts, protocol) ?? decideRoute(facts, sql, protocol, session, view);
-    if (route.kind === "ask") return route;
-    const why = explainRoute(facts, sql, route, session, view, lookups);
-    this.questions.explained();
-    return { kind: "preview", route, why };
+    const view = this.#view(this.#cluster.follow());
+    const ahead = this.#ahead(facts, protocol);
+    const preview = previewRoute(facts, sql, protocol, this.session, view, ahead);
+    if (preview.kind !== "ask") this.questions.explained();
+    return preview;
   }
 
   /** Whether the other nodes replay the WAL of the primary. */

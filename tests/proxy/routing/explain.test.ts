@@ -8,8 +8,9 @@ import { nodeId } from "../../../core/cluster/state.ts";
 import { RelationCache } from "../../../proxy/cache/relcache.ts";
 import { StatementParser } from "../../../proxy/parser.ts";
 import type { CatalogQuestion } from "../../../proxy/routing/catalog_lookups.ts";
+import type { RoutePreview } from "../../../proxy/routing/preview.ts";
 import type { AskRoute } from "../../../proxy/routing/routes.ts";
-import { type RoutePreview, SessionRouter } from "../../../proxy/session/routing/router.ts";
+import { SessionRouter } from "../../../proxy/session/routing/router.ts";
 import groups from "./routing_cases.json";
 import { clusterOf, rulesOf, type Settings, trackingOf } from "./rules.ts";
 

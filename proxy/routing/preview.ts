@@ -1,0 +1,36 @@
+/** Decides on a statement for PGPOOL EXPLAIN ROUTE, and leaves the session as it was. */
+import type { RouteExplanation } from "../../core/admin/show_route.ts";
+import type { StatementFacts } from "../../core/sql/facts.ts";
+import { explainRoute, RecordedLookups } from "./explain.ts";
+import { decideRoute, type Protocol } from "./route.ts";
+import type { AskRoute, Route } from "./routes.ts";
+import type { RoutingSession } from "./session_routing.ts";
+import type { RoutingView } from "./view.ts";
+
+/** The route that a statement would take, with an explanation; or the questions that must be asked first. */
+export type RoutePreview =
+  | AskRoute
+  | {
+      readonly kind: "preview";
+      readonly route: Exclude<Route, AskRoute>;
+      readonly why: RouteExplanation;
+    };
+
+/** `ahead`: the route, if it is known without a decision. */
+export function previewRoute(
+  facts: StatementFacts,
+  sql: string,
+  protocol: Protocol,
+  session: RoutingSession,
+  view: RoutingView,
+  ahead: Route | undefined,
+): RoutePreview {
+  const lookups = new RecordedLookups(view.catalog);
+  const recording = { ...view, catalog: lookups };
+  // Properties are read from the session, but changes by the decision stay in this object.
+  const after: RoutingSession = Object.create(session);
+  const route = ahead ?? decideRoute(facts, sql, protocol, after, recording);
+  if (route.kind === "ask") return route;
+  const why = explainRoute(facts, sql, route, after, recording, lookups);
+  return { kind: "preview", route, why };
+}
