@@ -216,7 +216,7 @@ async function runCase(
   for (const contender of one.fresh ? [] : contenders) {
     progress(`${one.name}: warming ${contender.name} up`);
     try {
-      await one.warmServers?.(contender, context);
+      await one.age?.(contender, context);
       await warmUp(() => one.run(contender, context));
     } catch (error) {
       failures.set(contender.name, firstLine(error));

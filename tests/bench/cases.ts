@@ -32,8 +32,8 @@ export type Case = {
   readonly inTurns: boolean;
   /** The length of the turns, if it is not the usual one. */
   readonly pace?: Pace;
-  /** Brings the server processes of a contender to the state that they have after long use. */
-  readonly warmServers?: (contender: Contender, context: BenchContext) => Promise<unknown>;
+  /** Brings a contender and its server processes to the state that they have after long use. */
+  readonly age?: (contender: Contender, context: BenchContext) => Promise<unknown>;
   readonly run: (contender: Contender, round: Round) => Promise<Sample>;
 };
 
@@ -87,20 +87,38 @@ function queries(setting: Setting, mode: (typeof modes)[number], clients: number
     fresh: false,
     inTurns: true,
     direct: !setting.tls,
-    warmServers: (contender, context) => readAllPages(contender, context, setting),
+    age: (contender, context) => age(contender, context, setting),
     run: (contender, context) => runPgbench(contender, context, setting, { mode, clients }),
   };
 }
 
-const touched = new WeakSet<Contender>();
+const aged = new WeakSet<Contender>();
+
+async function age(contender: Contender, context: BenchContext, setting: Setting): Promise<void> {
+  if (aged.has(contender)) return;
+  aged.add(contender);
+  await readAllPages(contender, context, setting);
+  if (contender.name.startsWith("ours")) await runShortSessions(contender, context, setting);
+}
+
+/**
+ * pgpool compiles the code of log-ins and of a session's first requests once in its life, within its first 20,000
+ * clients. The few clients of the rounds would spread that work over all rounds.
+ */
+async function runShortSessions(contender: Contender, context: BenchContext, setting: Setting) {
+  const read = "SELECT abalance FROM pgbench_accounts WHERE aid = :aid;\n";
+  const script = `\\set aid random(1, 1000000)\n${read.repeat(3)}`;
+  for (const mode of modes) {
+    const what = { mode, clients: 8, reconnect: true, script };
+    await runPgbench(contender, { ...context, seconds: 6 }, setting, what);
+  }
+}
 
 /**
  * A server process has a page fault when it first reads a part of the shared buffers. With single reads these
  * would go on for minutes, which slows a contender with many server processes most.
  */
 async function readAllPages(contender: Contender, context: BenchContext, setting: Setting) {
-  if (touched.has(contender)) return;
-  touched.add(contender);
   const script = `\\set first random(1, 300)
 SELECT sum(abalance) FROM pgbench_accounts WHERE aid = ANY (ARRAY(SELECT generate_series(:first, 1000000, 300)));
 `;
@@ -177,6 +195,7 @@ function connections(setting: Setting): Case {
     fresh: false,
     inTurns: true,
     direct: !setting.tls,
+    age: (contender, context) => age(contender, context, setting),
     run: (contender, context) =>
       runPgbench(contender, context, setting, { mode: "simple", clients: 8, reconnect: true }),
   };

@@ -7,7 +7,7 @@ import { type Pgpool, type Postgres, superuser } from "../cluster/harness.ts";
 import { type PgbenchOptions, pgbench } from "./measure.ts";
 import type { CaseResult, Sample } from "./table.ts";
 import { Turns } from "./turns.ts";
-import { warmUp } from "./warming.ts";
+import { runUntilCompiled, warmUp } from "./warming.ts";
 
 export type PairedCase = Pick<PgbenchOptions, "mode" | "script" | "reconnect"> & {
   readonly name: string;
@@ -45,7 +45,10 @@ export async function runPaired(options: {
       return measure(contender, server, { ...options.run, ...what, clients, turns });
     };
     for (const contender of contenders) {
-      await warmUp(() => run(contender)).catch((error) => leaveOut(contender.name, error));
+      const runOnce = () => run(contender);
+      await runUntilCompiled(runOnce, options.run.seconds)
+        .then(() => warmUp(runOnce))
+        .catch((error) => leaveOut(contender.name, error));
     }
     for (let round = 0; round < options.rounds; round++) {
       const order = round % 2 === 0 ? contenders : [...contenders].reverse();

@@ -2,11 +2,22 @@
 import type { Sample } from "./table.ts";
 
 const RUNS_MAX = 12;
+/** The just-in-time compiler has made its fastest code when a function has run about so often. */
+const COMPILED_AFTER = 20_000;
 
 /**
- * A just-in-time compiler needs some ten thousand requests of a kind. So a case is first run without
- * counting, until two runs in a row have saved no processor time.
+ * Runs enough transactions for the compiler. Its work comes in waves, so where transactions are slow, `warmUp`
+ * alone ends between two of them. `seconds` is the length of a run.
  */
+export async function runUntilCompiled(run: () => Promise<Sample>, seconds: number): Promise<void> {
+  for (let done = 0; done < COMPILED_AFTER; ) {
+    const { rate } = await run();
+    if (rate === undefined) return;
+    done += rate * seconds;
+  }
+}
+
+/** Runs a case without counting, until two runs in a row have saved no processor time. */
 export async function warmUp(run: () => Promise<Sample>): Promise<void> {
   let least = Number.POSITIVE_INFINITY;
   let without = 0;
