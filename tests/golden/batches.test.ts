@@ -8,6 +8,7 @@ import { errorResponse, noticeResponse } from "../../core/wire/backend.ts";
 import { FrameDecoder } from "../../core/wire/frame.ts";
 import { mayFollow } from "../../proxy/session/replication/batch_rules.ts";
 import type { ReplicatedRequests } from "../../proxy/session/replication/replicated_requests.ts";
+import type { Settings } from "../proxy/routing/rules.ts";
 import { messageOf } from "./conversation.ts";
 import { concat, Stage, type StageNode } from "./stage.ts";
 
@@ -15,6 +16,7 @@ const run = (sql: string, name = '""') => `P ${name} ${sql} | B "" ${name} | E "
 const read = "SELECT n FROM t";
 const insert = (value: number) => `INSERT INTO t VALUES (${value})`;
 const cancelled = errorResponse({ severity: "ERROR", code: "57014", message: "canceling" });
+const left = { kind: "broken", why: "the client closed the connection" } as const;
 
 /** Two nodes, of which node 1 reads. The catalogs have been asked. */
 class Cluster {
@@ -23,8 +25,8 @@ class Cluster {
   readonly other: StageNode;
   #told = 0;
 
-  constructor(mode: ClusteringMode = "native_replication") {
-    this.stage = new Stage({ nodes: 2, mode });
+  constructor(mode: ClusteringMode = "native_replication", settings: Settings = {}) {
+    this.stage = new Stage({ nodes: 2, mode, settings });
     [this.main, this.other] = this.stage.nodes as [StageNode, StageNode];
     this.answer(`Q BEGIN | Q ${read} | Q ${insert(0)} | Q ROLLBACK | Q ${insert(0)}`);
   }
@@ -144,6 +146,33 @@ describe("a cancel request ends one message on one node", () => {
       expect(cluster.answer("Q COMMIT")).toBe("Ci");
       expect(cluster.rows).toEqual([0, 0]);
     }
+  });
+});
+
+describe.each(["native_replication", "snapshot_isolation"] as const)("a BEGIN in %s", (mode) => {
+  test.each(["Q BEGIN", `${run("BEGIN")} | S`])(
+    "%s is cancelled as the client leaves: the write behind it is not committed",
+    (begin) => {
+      const cluster = new Cluster(mode);
+      const { stage } = cluster;
+      for (const { server } of stage.nodes) server.failAfter(0, cancelled);
+      cluster.say(`${begin} | ${run(insert(1))} | S`);
+      stage.session.end(left);
+      expect(stage.noted).toContain("node 0 is to cancel");
+      stage.settle();
+      expect([stage.ended, cluster.rows]).toEqual([left, [0, 0]]);
+    },
+  );
+
+  const set = `${run("SET statement_timeout = '7'")} | S`;
+  test.each([
+    [`${run("BEGIN")} | S`, "Ei"],
+    [`${run("BEGIN")} | ${set}`, "Ei"],
+    [`${run("BEGIN")} | S | ${set}`, "Ei12Ci"],
+  ])("%s is cancelled on the main node only: the others roll back", (line, answer) => {
+    const cluster = new Cluster(mode);
+    cluster.main.server.failAfter(0, cancelled);
+    expect([cluster.answer(line), cluster.statuses]).toEqual([answer, "II"]);
   });
 });
 
@@ -267,13 +296,47 @@ describe("in snapshot isolation", () => {
       expect(cluster.answer()).toMatch(/^[^E]*1[^E]*t$/);
     });
 
-    test("a node that has refused it does not take its snapshot after the turn", () => {
-      const cluster = new Cluster("snapshot_isolation");
-      cluster.other.server.failAfter(0, cancelled);
-      cluster.answer(`${begin} | ${run(insert(1))} | S`);
-      expect([cluster.stage.ended?.kind, cluster.rows]).toEqual(["broken", [0, 0]]);
-      expect(cluster.requests.replication.enter("commit").state).toBe("inside");
+    test.each([
+      ["write", insert(1), 1, "12Ee"],
+      ["read", read, 0, "12DCEe"],
+    ])("a cancel request on the node without the %s fails the transaction", (_, sql, id, end) => {
+      // It ends the BEGIN, or the query for the snapshot behind it.
+      for (const at of [0, 7]) {
+        const cluster = new Cluster("snapshot_isolation");
+        cluster.stage.nodes[id]?.server.failAfter(at, cancelled);
+        expect(cluster.answer(`${begin} | ${run(sql)} | S`)).toEndWith(end);
+        expect(Buffer.from(cluster.stage.seen).toString()).toContain("57014");
+        expect(cluster.statuses).toBe("EE");
+        expect(cluster.answer(`Q COMMIT | Q ${insert(1)}`)).toBe("CiCi");
+        expect(cluster.rows).toEqual([1, 1]);
+        expect(cluster.requests.replication.enter("commit").state).toBe("inside");
+      }
     });
+
+    test("a client that leaves during the wait for its turn has nothing run", () => {
+      const cluster = new Cluster("snapshot_isolation");
+      const { stage, requests } = cluster;
+      const commit = requests.replication.enter("commit");
+      cluster.answer(`${begin} | ${run(insert(1))} | S`);
+      stage.session.end(left);
+      expect(stage.ended).toEqual(left);
+      requests.replication.leave(commit);
+      expect(stage.nodes.map(({ idle }) => idle)).toEqual([true, true]);
+    });
+  });
+
+  test("a function that writes runs on all nodes when BEGIN READ ONLY has failed", () => {
+    const cluster = new Cluster("snapshot_isolation", { write_function_list: "generate_series" });
+    const [begin, call] = [
+      "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY",
+      "SELECT generate_series(1, 1)",
+    ];
+    cluster.answer(`Q ${call}`);
+    const { nodes, statements } = cluster.stage;
+    for (const { server } of nodes) server.failAfter(0, cancelled);
+    expect(cluster.answer(`Q ${begin} | ${run(read)} | ${run(call)} | S`)).toBe("Ei12DC12DCi");
+    for (const { id } of nodes)
+      expect(statements).toContain(`node ${id}: Execute ${call} (replicated)`);
   });
 
   test("no statement is sent while another session commits", () => {

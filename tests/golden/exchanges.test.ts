@@ -145,8 +145,10 @@ describe.each([
  * - In snapshot isolation between reads with a Sync each. Nobody could commit until the second has its snapshot,
  *   and the first may wait for the lock of a transaction that wants to.
  *
- * One wait is not needed, and pgpool has it all the same: between a commit on the main node and the next
- * statement. So two writes with a Sync each take eight exchanges, where seven would do.
+ * A statement also waits for the main node's answer to the commit before it, so two writes with a Sync each take
+ * eight exchanges and not seven. In snapshot isolation that is needed: the second would take its snapshots in the
+ * turn of the commit, in which other sessions commit too. In native replication it is not needed. Neither is the
+ * wait between a write and a read on another node than the main one.
  */
 describe.each([
   [

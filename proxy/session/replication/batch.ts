@@ -8,7 +8,14 @@ import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { flushMessage } from "../own_messages.ts";
 import { Closing } from "../statements/client_names.ts";
 import { BatchRequests } from "./batch_requests.ts";
-import { kindOf, mayFollow, needsPreparation, opens, type StatementText } from "./batch_rules.ts";
+import {
+  awaitsSnapshot,
+  kindOf,
+  mayFollow,
+  needsPreparation,
+  opens,
+  type StatementText,
+} from "./batch_rules.ts";
 import { RepeatedBinds } from "./repeated_binds.ts";
 import type { Replica } from "./replica.ts";
 import type { Script } from "./scripts.ts";
@@ -96,7 +103,8 @@ export class Batch {
     const { group, router } = this.#session;
     if (this.#bytes >= GATHERED_BYTES_MAX) return false;
     if (!mayFollow(executed, next, this.replicas, group)) return false;
-    if (this.#beginCount > 0 || !opens(executed.facts, group)) return true;
+    if (this.#beginCount > 0) return !awaitsSnapshot(next, group);
+    if (!opens(executed.facts, group)) return true;
     // A portal of an earlier batch is bound again by further messages (`RepeatedBinds`).
     const isNew = this.#pending.every(({ portal }) => (portal?.state ?? "sent") === "sent");
     if (!isNew || !sameNodes(this.replicas, group.members)) return false;
@@ -230,7 +238,8 @@ export class Batch {
     const unit = requests.request(count, looks ? count + snapshotInSegment.length : 0);
     this.lastFacts = unit.facts;
     const { failed, completed, untold, readyTold } = yield* session.runs.run(unit, replicas);
-    if (failed && completed < readyAfter) {
+    // When the client has left, pgpool's own cancel request may have ended the BEGIN, and nothing may be committed.
+    if (failed && completed < readyAfter && !session.isClientGone) {
       // The server has discarded the segment behind the BEGIN, which PostgreSQL runs as a transaction of its own.
       this.#settle(pending.slice(0, count), completed, requests, replicas);
       session.noteDone(unit.facts, true, replicas);

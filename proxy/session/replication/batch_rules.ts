@@ -11,6 +11,15 @@ export type StatementText = { readonly facts: StatementFacts; readonly sql: stri
 export const opens = ({ plainKind }: StatementFacts, group: ReplicaGroup): boolean =>
   plainKind === "begin" && !group.internal && !group.inTransaction;
 
+/**
+ * Whether the route depends on the answer with the transaction's snapshot. In snapshot isolation a single node may run
+ * a read with any function, but only when the transaction is read-only.
+ */
+export const awaitsSnapshot = (statement: StatementText, group: ReplicaGroup): boolean =>
+  group.isSnapshotMode &&
+  kindOf(statement) === "read" &&
+  statement.facts.calledFunctions.length > 0;
+
 /** Whether `next` can be routed and sent before `executed`, which goes to `replicas`, is answered. */
 export function mayFollow(
   executed: StatementText,
@@ -22,11 +31,7 @@ export function mayFollow(
   // Drivers execute one write many times to write many rows.
   if (next === executed && facts.statement.kind === "write") return facts.inBlock === "undone";
   const kind = kindOf(next);
-  if (opens(facts, group)) {
-    // In snapshot isolation the route of a read with functions depends on the answer with the snapshot.
-    const callsFunctions = kind === "read" && next.facts.calledFunctions.length > 0;
-    return kind !== "other" && !(callsFunctions && group.isSnapshotMode);
-  }
+  if (opens(facts, group)) return kind !== "other" && !awaitsSnapshot(next, group);
   // No other statement follows a write. It might wait for a lock on the main node, and the other nodes would run
   // the write only after that wait. Even the triggers of an INSERT would then see other rows and sequence values.
   // Or it might fail there, which releases the locks of the write before the other nodes have taken them.

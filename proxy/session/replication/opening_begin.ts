@@ -5,13 +5,14 @@
  */
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { IDLE } from "../due_response.ts";
+import { isAborted } from "./node_requests.ts";
 import { type Audience, Exchange, type Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
 import type { Asked, NodeRequest, Opening, ReplicaGroupHost, Script } from "./scripts.ts";
 
 export type Begun =
-  /** No node is in a transaction, and the client has the error. */
-  | { readonly kind: "refused"; readonly completed: number }
+  /** No node is in a transaction, or it has failed on all. The client has the error. */
+  | { readonly kind: "failed"; readonly completed: number }
   /**
    * All nodes are in the transaction. `first` is undefined when its node was lost before the client had an
    * answer to the messages behind the BEGIN.
@@ -28,15 +29,18 @@ export type OpeningOptions = {
   ask(unit: NodeRequest, replica: Replica, audience: Audience): Exchange;
 };
 
-/** Sends the messages, and returns when either all nodes are in the transaction or none is. */
+/**
+ * Sends the messages, and returns when either all nodes are in the transaction or none is. If they take snapshots,
+ * the session must have its turn.
+ */
 export function* beginWith(options: OpeningOptions): Script<Begun> {
   const { host, group, replica, audience, ask } = options;
   const { begin, count, whole, snapshotAfter } = options.opening;
-  if (snapshotAfter > 0) yield* group.turn.take("snapshot");
   const exchange = ask(whole, replica, audience);
   const rest = group.members.filter((each) => each !== replica);
   const asked = rest.map((each) => ({ replica: each, exchange: ask(begin, each, "kept") }));
-  if (snapshotAfter > 0) group.askSnapshots(rest, { replica, exchange, after: snapshotAfter });
+  const snapshots =
+    snapshotAfter > 0 ? group.askSnapshots(rest, { replica, exchange, after: snapshotAfter }) : [];
   yield "answers";
   const others = asked.filter((each) => !each.exchange.lost);
   const hasRefused = exchange.error !== undefined && !replica.fatal && exchange.completed < count;
@@ -54,12 +58,11 @@ export function* beginWith(options: OpeningOptions): Script<Begun> {
     if (told.audience !== "answer" && told.failure !== undefined) host.toClient(told.failure);
     const open = group.members.filter(({ status }) => status !== IDLE);
     yield* group.ask(open, "ROLLBACK");
-    return { kind: "refused", completed: told.completed };
+    return { kind: "failed", completed: told.completed };
   }
   // A cancel request may have ended the BEGIN on some nodes only.
   const late = others.filter((each) => each.exchange.failure !== undefined);
-  // After the turn they would get other snapshots than the first node.
-  const refusing = snapshotAfter > 0 ? late : yield* beginAgain(group, late, begin.sql);
+  const refusing = yield* beginAgain(group, late, begin.sql);
   if (refusing.length > 0) {
     // Only the BEGIN is compared. The first node's own answer may end with the error of a later message.
     const begun = new Exchange("nothing");
@@ -71,7 +74,15 @@ export function* beginWith(options: OpeningOptions): Script<Begun> {
     if (agreement.kind === "kinds") yield* group.differences.kindsDiffer(begin.sql, agreement);
     return yield* group.nobodyLeft();
   }
-  return { kind: "begun", first };
+  // The turn is over, so a node that lacks its snapshot would get another one than the first node.
+  const lacking = snapshotAfter > 0 ? [...late, ...snapshots] : [];
+  const error = lacking.find(({ exchange }) => exchange.failure && !exchange.lost)?.exchange
+    .failure;
+  if (error === undefined) return { kind: "begun", first };
+  const ownError = told.lost ? undefined : told.failure;
+  if (ownError === undefined || told.audience !== "answer") host.toClient(ownError ?? error);
+  yield* group.failTogether();
+  return { kind: "failed", completed: told.completed };
 }
 
 /** Returns those that refuse the BEGIN once more. */
@@ -83,4 +94,18 @@ function* beginAgain(
   const replicas = late.map(({ replica }) => replica);
   const again = yield* group.ask(replicas, sql);
   return late.filter((_, i) => again[i]?.error !== undefined && !again[i].lost);
+}
+
+/**
+ * Rolls back on the other nodes when all have got a BEGIN at once, and a cancel request has ended it on the main node,
+ * which is the first of `asked`. Returns false when the answers differ for another reason.
+ */
+export function* undoBegin(group: ReplicaGroup, asked: readonly Asked[]): Script<boolean> {
+  const [main] = asked;
+  if (main === undefined || !isAborted(main.exchange) || group.inTransaction) return false;
+  const idle = asked.filter(({ replica }) => replica.status === IDLE);
+  if (idle.some(({ exchange }) => exchange.failure === undefined)) return false;
+  const open = group.members.filter(({ status }) => status !== IDLE);
+  yield* group.ask(open, "ROLLBACK");
+  return true;
 }

@@ -9,6 +9,7 @@ import { Disagreements } from "./disagreements.ts";
 import { looksAtData } from "./node_requests.ts";
 import { Exchange, type Replica } from "./replica.ts";
 import {
+  type Asked,
   type NodeRequest,
   type OwnAnswer,
   over,
@@ -213,8 +214,11 @@ export class ReplicaGroup {
     this.askSnapshots(nodes ?? this.members);
   }
 
-  /** The session's turn has come. `others` take their snapshots by messages that they have been sent. */
-  askSnapshots(nodes: readonly Replica[], ...others: readonly Taking[]): void {
+  /**
+   * The session's turn has come. `others` take their snapshots by messages that they have been sent. Returns the
+   * exchanges with `nodes`.
+   */
+  askSnapshots(nodes: readonly Replica[], ...others: readonly Taking[]): readonly Asked[] {
     const rows: Uint8Array[] = [];
     const collect = (row: Uint8Array) => rows.push(row);
     const asked = nodes.map((replica) => {
@@ -223,6 +227,7 @@ export class ReplicaGroup {
     });
     this.hasSnapshot = true;
     this.turn.endsWith([...asked, ...others], rows);
+    return asked;
   }
 
   // ---------------------------------------------------------------- questions of our own

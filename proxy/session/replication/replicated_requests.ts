@@ -283,6 +283,10 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     return this.#told.isFull;
   }
 
+  get isClientGone(): boolean {
+    return this.#told.isGone;
+  }
+
   clientDrained(): void {
     this.#told.drained();
     if (this.#pause === "reader") this.#proceed();

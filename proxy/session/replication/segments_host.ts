@@ -19,6 +19,8 @@ export interface SegmentsHost extends ReplicaGroupHost {
   readonly destinations: Destinations;
   /** The segment has failed, so messages are ignored until Sync. */
   discarding: boolean;
+  /** The client has left, and the session only finishes what some nodes have begun. */
+  readonly isClientGone: boolean;
   /** `isParsed`: pgpool has tried to parse the text. */
   noteSent(facts: StatementFacts, sql: string, isParsed?: boolean): void;
   /** A statement has been answered. */

@@ -17,7 +17,7 @@ import { AbandonedWork } from "./abandoned_work.ts";
 import { CopyToAll } from "./copy_to_all.ts";
 import type { GroupEnds } from "./group_ends.ts";
 import { isAborted, isSame, mayRunAtOnce } from "./node_requests.ts";
-import { beginWith } from "./opening_begin.ts";
+import { beginWith, undoBegin } from "./opening_begin.ts";
 import { type Audience, Exchange, type Replica } from "./replica.ts";
 import { askOwn, type OwnQuestion, ownMessages, type ReplicaGroup } from "./replica_group.ts";
 import {
@@ -125,6 +125,7 @@ export class UnitRuns {
     const group = this.#group;
     const [replica] = targets;
     if (replica === undefined) return yield* group.nobodyLeft();
+    if (opening.snapshotAfter > 0) yield* group.turn.take("snapshot");
     const isAlone = targets.length === 1;
     if (!isAlone && unit.executes) group.progress = "bound";
     let outcome: Outcome;
@@ -135,7 +136,7 @@ export class UnitRuns {
       const audience = isAlone ? "answer" : "rows";
       const ask = this.#ask.bind(this);
       const begun = yield* beginWith({ host: this.#host, group, opening, replica, audience, ask });
-      if (begun.kind === "refused") outcome = failure(begun);
+      if (begun.kind === "failed") outcome = failure(begun);
       else if (begun.first === undefined) outcome = yield* this.#run(unit, targets);
       else if (isAlone) outcome = yield* this.#alone(unit, replica, begun.first.exchange);
       else if (begun.first.exchange.lost) outcome = yield* this.#tellLost(begun.first);
@@ -393,6 +394,7 @@ export class UnitRuns {
       case "kinds": {
         const undo = undoingSql(unit.facts);
         if (undo !== undefined) return yield* this.#undo(undo, unit, asked, agreement);
+        if (!isInBlock && mayRunAtOnce(unit) && (yield* undoBegin(this.#group, asked))) break;
         const aborted = asked.find(({ exchange }) => isAborted(exchange));
         const mayFail =
           endOfLocks(unit.facts) === undefined &&
