@@ -109,7 +109,7 @@ describe("a cancel request ends one message on one node", () => {
     }
   });
 
-  test.each([0, 1])("message %d of a BEGIN on another node: it begins again", (at) => {
+  test.each([0, 1, 2, 3])("message %d of a BEGIN on another node: it begins again", (at) => {
     const cluster = new Cluster();
     cluster.other.server.failAfter(at, cancelled);
     expect(cluster.answer(`${run("BEGIN", "b")} | ${writes}`)).toBe("12C12C2Ct");

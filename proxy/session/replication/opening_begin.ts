@@ -92,6 +92,9 @@ function* beginAgain(
   sql: string,
 ): Script<readonly Asked[]> {
   const replicas = late.map(({ replica }) => replica);
+  // A cancel request that comes at the very end of the BEGIN leaves a failed transaction.
+  const failed = replicas.filter(({ status }) => status !== IDLE);
+  if (failed.length > 0) yield* group.ask(failed, "ROLLBACK");
   const again = yield* group.ask(replicas, sql);
   return late.filter((_, i) => again[i]?.error !== undefined && !again[i].lost);
 }
