@@ -197,8 +197,8 @@ const forms: Record<string, readonly [made: (sql: string) => readonly Messages[]
       [...binary("", seven), sync],
     ],
     "a Parse without a name that has run": [(sql) => [once(sql)], [...binary("", seven), sync]],
-    "a Parse without a name that was often repeated": [
-      (sql) => [[parse("", sql), bind("", [7]), execute(), sync], ...Array(4).fill(once(sql))],
+    "a Parse without a name that has run twice": [
+      (sql) => [once(sql), [...binary("", seven), sync]],
       [...binary("", seven), sync],
     ],
   };
@@ -223,4 +223,20 @@ describe.each(Object.entries(forms))("a parameter of %s", (_, [make, asked]) => 
       expect(await stored(servers.pgpool.tcp)).toEqual(expected);
     },
   );
+});
+
+test("the same unnamed Parse after a change has the new types and columns", async () => {
+  const sql = "INSERT INTO t (b) VALUES ($1) RETURNING *";
+  const asReal = [...binary("", "40e00000"), sync];
+  const described = [describeStatement(""), sync];
+  const each = {
+    sql,
+    made: [once(sql), [query("SELECT 1")], once(sql), described],
+    change: "ALTER TABLE t ALTER b TYPE real, ADD c int",
+    other: [query("DEALLOCATE ALL")],
+    asked: Array(4)
+      .fill([[parse("", sql), ...asReal], asReal, described])
+      .flat(),
+  };
+  expect(await told(servers.pgpool.tcp, each)).toEqual(await told(servers.primary, each));
 });

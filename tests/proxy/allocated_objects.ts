@@ -14,10 +14,10 @@ const update = "UPDATE pgbench_accounts SET abalance = 0 WHERE aid = ";
 const filled = (text: string, value: string) => text.replace(/= $/, `= ${value}`);
 const parse = (statement: string, text: string) =>
   encodeFrontend({ kind: "Parse", statement, sql: filled(text, "$1"), parameterTypes: [] });
-const run = (statement: string, value: string) => [
+const run = (statement: string, value: string, parameterFormats: readonly 1[] = []) => [
   encodeFrontend({
     ...{ kind: "Bind", portal: "", statement },
-    ...{ parameterFormats: [], parameters: [Buffer.from(value)], resultFormats: [] },
+    ...{ parameterFormats, parameters: [Buffer.from(value)], resultFormats: [] },
   }),
   encodeFrontend({ kind: "Describe", target: "P", name: "" }),
   encodeFrontend({ kind: "Execute", portal: "", rowsMax: 0 }),
@@ -28,6 +28,8 @@ const protocols = {
     encodeFrontend({ kind: "Query", sql: filled(text, value) }),
   ],
   extended: (text: string, value: string) => [parse("", text), ...run("", value)],
+  // node-postgres sends a Buffer like this: in binary format, and without a declared type.
+  binary: (text: string, value: string) => [parse("", text), ...run("", value, [1])],
   prepared: (text: string, value: string) => run(text.slice(0, 6), value),
 };
 const works = { read: [select], write: [update], transaction: ["BEGIN", update, select, "COMMIT"] };

@@ -134,14 +134,13 @@ export class ClientParses {
       if (name !== "" && !isTaken && isWhole && otherMessage === undefined && !fetches(facts))
         statement.shared = session.ports.statements?.of(statement.message);
       const isKept = isWhole && otherMessage === undefined;
-      const isDescribed = isKept && this.#isDescribed(statement, bytes, at, end);
-      if (name === "" && isKept && !isDescribed) plain.parsed(statement);
+      if (name === "" && isKept) plain.parsed(statement);
       names.parse(statement);
       const isAlone = session.replies.empty;
       if (statement.shared !== undefined)
         for (const link of links) repeatedParses.makeRoom(link, statement.shared);
       session.replies.expect("Parse", main, links, statement);
-      if (isDescribed) {
+      if (isKept && this.#isDescribed(statement, bytes, at, end)) {
         session.out.put(links, descriptions.messagesFor(statement, links, isAlone), end);
         return true;
       }
@@ -167,7 +166,10 @@ export class ClientParses {
     return true;
   }
 
-  /** Whether the statement may be prepared on another connection, for which pgpool needs its description. */
+  /**
+   * Whether the statement may be prepared on another connection, for which pgpool needs its description. A plain
+   * request gets none: a client that repeats the Parse before its Bind is taken to do so each time.
+   */
   #isDescribed(statement: Prepared, bytes: Uint8Array, at: number, end: number): boolean {
     if (this.#session.ports.statements === undefined) return false;
     return statement.name !== "" || (!isBoundAsText(bytes, at, end) && hasLooseTypes(statement));

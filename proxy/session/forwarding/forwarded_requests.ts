@@ -18,7 +18,6 @@ import type { RequestRelay } from "../plain/request_relay.ts";
 import type { Observer, SessionContext, SessionPorts } from "../ports.ts";
 import type { HandledSession, RequestHandler, SessionOptions } from "../request_handler.ts";
 import type { SessionRouter } from "../routing/router.ts";
-import { isBoundAsText } from "../statements/parameters.ts";
 import { Answers } from "./answers.ts";
 import { CopyIn } from "./copy_in.ts";
 import type { ReplyEvents } from "./due_order.ts";
@@ -209,10 +208,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   }
 
   parse(bytes: Uint8Array, at: number, end: number, isWhole: boolean): boolean {
-    // A plain request has no room for the Describe that asks for the types of binary values.
-    const asksTypes = this.nodes.areShared && !isBoundAsText(bytes, at, end);
-    const mayBeUnit = isWhole && (!asksTypes || this.cache?.keepsResults === true);
-    const sent = mayBeUnit ? this.#unit(bytes, at, end) : undefined;
+    const sent = isWhole ? this.#unit(bytes, at, end) : undefined;
     return sent ?? this.#extended.parses.parse(bytes, at, end, isWhole);
   }
 

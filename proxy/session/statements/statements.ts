@@ -108,13 +108,14 @@ export class Prepared {
     for (const link of options.links) this.on.push(link);
   }
 
-  /** The same Parse was sent to these nodes only. */
+  /** The same Parse was sent to these nodes only. It may find other types and columns than the earlier one. */
   parsedAnew(links: readonly NodeLink[], why: RouteReason): void {
     this.links = links;
     this.why = why;
     this.previous = undefined;
     this.state = "confirmed";
     this.parsedIn = this.segment = 0;
+    this.description = this.isDescriptionRight = this.columns = undefined;
     if (this.on.length === 1 && this.on[0] === links[0]) return;
     this.on.length = 0;
     for (const link of links) this.on.push(link);
