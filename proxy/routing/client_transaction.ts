@@ -26,8 +26,8 @@ export class ClientTransaction {
   /** Where the first error occurred. */
   failure: "none" | FailurePlace = "none";
   /**
-   * The nodes that had the transaction after the last statement. Only the primary has one that began within a
-   * query string of several statements.
+   * Whether a transaction was open after the last statement. `primary`: it began within a query string of several
+   * statements, so no other node has it. With `all` a node may still lack it, which its link's status shows.
    */
   begunOn: "none" | "all" | "primary" = "none";
   /** What ROLLBACK TO depends on. `savepoint`: only SAVEPOINT or RELEASE. `saved`: a savepoint follows data. */
