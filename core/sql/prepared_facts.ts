@@ -1,4 +1,5 @@
 /** The prepared statements that a text makes, executes and removes. */
+import { decodeText } from "../wire/text.ts";
 import { type Changes, changesWhenRun } from "./cache_facts.ts";
 import { changedTables, noTables } from "./changed_tables.ts";
 import {
@@ -62,11 +63,18 @@ export function preparesOf(sql: string, all: readonly RawStatement[]): readonly 
   if (!all.some((raw) => raw.tag === "PrepareStmt")) return none;
   // Offsets of the parser count bytes of UTF-8, not characters.
   const bytes = new TextEncoder().encode(sql);
+  let [byte, index] = [0, 0];
+  const advanceTo = (offset: number): number => {
+    index += decodeText(bytes.subarray(byte, offset)).length;
+    byte = offset;
+    return index;
+  };
   return all
     .filter((raw) => raw.tag === "PrepareStmt")
     .map((raw) => {
       const end = raw.length === 0 ? bytes.length : raw.offset + raw.length;
-      const text = new TextDecoder().decode(bytes.subarray(raw.offset, end));
+      // The text itself is cut, as `bytes` has U+FFFD for what is not UTF-8.
+      const text = sql.slice(advanceTo(raw.offset), advanceTo(end));
       const query = tagged(anyField(raw.node, "query"));
       const changed = query === undefined ? noTables : changedTables([query]);
       const inserts = query === undefined ? none : insertsOf(query);

@@ -1,5 +1,6 @@
 /** Functions for both query protocols: reading texts from messages, and making pgpool's own messages. */
 import { Buffer } from "node:buffer";
+import type { StatementFacts } from "../../core/sql/facts.ts";
 import { decodeBackend, encodeBackend, errorResponse } from "../../core/wire/backend.ts";
 import { frameOf } from "../../core/wire/frame.ts";
 import { decodeText } from "../../core/wire/text.ts";
@@ -15,6 +16,22 @@ const { utf8Slice, latin1Slice } = Buffer.prototype as unknown as {
 
 export function text(bytes: Uint8Array, from: number, to: number): string {
   return from === to ? "" : utf8Slice.call(bytes, from, to);
+}
+
+/**
+ * The facts about `sql`, which `text` has read at [from, to). pgpool may repeat a PREPARE, so there the bytes of
+ * another encoding than UTF-8 are kept.
+ */
+export function factsAt(
+  router: { facts(sql: string): StatementFacts },
+  sql: string,
+  bytes: Uint8Array,
+  from: number,
+  to: number,
+): StatementFacts {
+  const facts = router.facts(sql);
+  if (facts.prepares.length === 0 || !sql.includes("\ufffd")) return facts;
+  return router.facts(decodeText(bytes.subarray(from, to)));
 }
 
 /**

@@ -57,10 +57,12 @@ export function typedParseOfSql(
   const text = new TokenText(sql);
   const open = text.is(2, "uescape") ? 4 : 2;
   const asAt = text.is(open, "(") ? text.close(open) + 1 : open;
-  const declared = text.items(open + 1, asAt - 1).map(({ from }) => !text.is(from, "unknown"));
+  const declared = text
+    .items(open + 1, asAt - 1)
+    .map(({ to }) => !/^"?unknown"?$/i.test(sql.slice(text.fromOf(to - 1), text.toOf(to - 1))));
   if (types.every((_, i) => declared[i])) return undefined;
   if (parameterTypes.some((type, i) => type === 0 && declared[i])) return undefined;
-  // Blanks keep the positions in errors.
+  // Blanks keep the positions in errors, counted from the word PREPARE.
   const queryAt = text.toOf(asAt);
   const query = sql.slice(0, queryAt).replace(/./gsu, " ") + sql.slice(queryAt);
   return encodeFrontend({ kind: "Parse", statement: name, sql: query, parameterTypes });
