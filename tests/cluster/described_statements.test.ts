@@ -191,6 +191,10 @@ const forms: Record<string, readonly [made: (sql: string) => readonly Messages[]
       (sql) => [[query(`BEGIN; /* as */ PREPARE "s" (unknown) AS ${sql}; SELECT 1`), query("END")]],
       [parse("", "EXECUTE s(7.4)"), bind(""), execute(), sync],
     ],
+    "PREPARE that declares it as unknown": [
+      (sql) => [[query(`PREPARE s (pg_catalog."unknown") AS ${sql}`)]],
+      executing,
+    ],
     "a Parse without a name": [(sql) => [[parse("", sql), sync]], [...binary("", seven), sync]],
     "a Parse without a name that is described": [
       (sql) => [[parse("", sql), describeStatement(""), sync]],
@@ -233,10 +237,79 @@ test("the same unnamed Parse after a change has the new types and columns", asyn
     sql,
     made: [once(sql), [query("SELECT 1")], once(sql), described],
     change: "ALTER TABLE t ALTER b TYPE real, ADD c int",
-    other: [query("DEALLOCATE ALL")],
     asked: Array(4)
       .fill([[parse("", sql), ...asReal], asReal, described])
       .flat(),
   };
-  expect(await told(servers.pgpool.tcp, each)).toEqual(await told(servers.primary, each));
+  await expectSame(each);
+});
+
+/** Expects the same answers through pgpool as from the server, while others remove all statements. */
+async function expectSame(each: Omit<Case, "other">): Promise<readonly string[]> {
+  const whole = { ...each, other: [query("DEALLOCATE ALL")] };
+  const expected = await told(servers.primary, whole);
+  expect(await told(servers.pgpool.tcp, whole)).toEqual(expected);
+  return expected;
+}
+
+describe("a PREPARE that is repeated as a Parse", () => {
+  const [name, quoted] = ['S "1"', '"S ""1"""'];
+  const run = query(`EXECUTE ${quoted}(7)`);
+  const text = (sql: string) => query(`EXECUTE ${quoted}(7); ${sql}`);
+  const [begin, fail, end] = [query("BEGIN"), query("SELECT 1/0"), query("END")];
+
+  test.each<[string, readonly Messages[]]>([
+    ["is removed by DEALLOCATE", [[text(`DEALLOCATE ${quoted}`)], [run]]],
+    ["keeps its name taken", [[text(`PREPARE ${quoted} AS SELECT 1`)], [run]]],
+    ["outlives failed transactions", [[begin, fail, run, end, begin, run, fail, run, end, run]]],
+    ["is bound in a pipeline", [[...binary(name, seven), ...binary(name, seven), sync, run]]],
+  ])("%s", async (_, asked) => {
+    for (const sql of ["SELECT a FROM t WHERE b = $1", "INSERT INTO t (b) VALUES ($1)"]) {
+      const made = [[query(`PREPARE /* é😀 */\n${quoted} AS ${sql};`)]];
+      for (const change of ["SELECT 1", "ALTER TABLE t RENAME b TO z", "DROP TABLE t"])
+        await expectSame({ sql, made, change, asked });
+    }
+  });
+});
+
+describe.each(["a Parse", "PREPARE"])("a statement of %s whose table was dropped", (making) => {
+  const sql = "SELECT a FROM t WHERE b = $1";
+  const deallocate = query("DEALLOCATE s");
+
+  test.each<[string, Messages]>([
+    ["a Query", [deallocate]],
+    ["an Execute", [parse("", "DEALLOCATE s"), bind(""), execute(), sync]],
+    ["a transaction", [query("BEGIN"), deallocate, query("COMMIT")]],
+    ["a failed transaction", [query("BEGIN; SELECT 1/0"), deallocate, query("END"), deallocate]],
+  ])("is deallocated in or behind %s", async (_, removal) => {
+    const made = [makings[making]?.[1](sql) ?? []];
+    const asked = [removal, [deallocate], [query("PREPARE s AS SELECT 1"), query("EXECUTE s")]];
+    const lines = await expectSame({ sql, made, change: "DROP TABLE t", asked });
+    expect(lines.join()).toContain('CommandComplete\t "DEALLOCATE"');
+  });
+});
+
+test("a DEALLOCATE leaves the shared statements of its connection prepared", () =>
+  RawClient.session(servers.pgpool.tcp, login, async (client) => {
+    await answers(client, [parse("kept", "SELECT 1 AS kept"), parse("s", "SELECT 1"), sync]);
+    await client.rows("DEALLOCATE s");
+    const kept = "SELECT name FROM pg_prepared_statements WHERE statement LIKE '%kept'";
+    expect(await client.rows(kept)).toHaveLength(1);
+  }));
+
+describe("a PREPARE keeps the bytes of another encoding than UTF-8", () => {
+  const latin1 = (type: string, body: string) => frame(type, Buffer.from(body, "latin1"));
+
+  test.each<[string, (sql: string) => Messages]>([
+    ["in a Query", (sql) => [latin1("Q", `${sql}\0`)]],
+    ["among other statements", (sql) => [latin1("Q", `SELECT 'ä' = ''; ${sql}; SELECT 1\0`)]],
+    ["in a Parse", (sql) => [latin1("P", `\0${sql}\0\0\0`), bind(""), execute(), sync]],
+  ])("%s", async (_, make) => {
+    for (const type of ["", "(int)"]) {
+      const sql = `PREPARE s ${type} AS SELECT ascii('é')::text, count(*) FROM t WHERE b = $1`;
+      const made = [[query("SET client_encoding = latin1")], make(sql)];
+      const lines = await expectSame({ sql, made, change: "SELECT 1", asked: [executing] });
+      expect(lines.join()).toContain("'233'");
+    }
+  });
 });

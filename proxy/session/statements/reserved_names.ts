@@ -57,6 +57,12 @@ export class ReservedNames {
     return isReserved;
   }
 
+  /** The node has run a DEALLOCATE of this name, so nothing is left to remove there. */
+  deallocated(link: NodeLink, name: string): void {
+    if (this.#reserved.length === 0) return;
+    this.#reserved = this.#reserved.filter((each) => each.link !== link || each.name !== name);
+  }
+
   /** The connection to this node is given back. Returns whether names are reserved there. */
   take(link: NodeLink): boolean {
     const { length } = this.#reserved;

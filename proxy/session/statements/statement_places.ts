@@ -144,7 +144,7 @@ export class StatementPlaces {
     if (missing.length === 0) return true;
     // Only then is it known whether the transaction has failed: it may have ended before an error.
     if (!replies.empty) return false;
-    const isNeeded = (name: string) => mayExecute(facts, name) && !this.#isRefused(facts);
+    const isNeeded = (name: string) => mayExecute(facts, name) && !this.#needsOnlyName(facts);
     const executed = transaction.failed ? [] : missing.filter(isNeeded);
     const undone = missing.filter((name) => !isNeeded(name));
     if (executed.length + undone.length === 0) return true;
@@ -212,11 +212,12 @@ export class StatementPlaces {
   }
 
   /**
-   * Whether the statement is a PREPARE whose name is taken. Where clients share connections, the statement of
-   * that name may have to be prepared anew, and could fail for reasons of its own.
+   * Whether the statement is a DEALLOCATE, or a PREPARE whose name is taken. Where clients share connections, the
+   * statement of that name may have to be prepared anew, and could fail for reasons of its own.
    */
-  #isRefused({ statement, multiStatement }: StatementFacts): boolean {
-    return this.#session.nodes.areShared && statement.kind === "prepare" && !multiStatement;
+  #needsOnlyName({ statement: { kind }, multiStatement }: StatementFacts): boolean {
+    const isAboutName = kind === "prepare" || kind === "deallocate";
+    return this.#session.nodes.areShared && isAboutName && !multiStatement;
   }
 
   /**
@@ -263,10 +264,12 @@ export class StatementPlaces {
   /**
    * DEALLOCATE has removed statements on the nodes that ran it: they are closed on the other nodes, too.
    */
-  noteForgotten(facts: StatementFacts, { completed, links }: DueResponse): void {
+  noteForgotten(facts: StatementFacts, { completed, links, main }: DueResponse): void {
     const { statement, multiStatement, deallocates, deallocatesAfter } = facts;
     if (statement.kind === "deallocate" && !multiStatement) {
-      if (completed > 0) this.#forget(statement.name ?? "", links);
+      if (completed === 0) return;
+      this.#forget(statement.name ?? "", links);
+      if (main && statement.name) this.#reserved.deallocated(main, statement.name);
       return;
     }
     for (const [index, name] of deallocates.entries()) {
