@@ -1,8 +1,8 @@
 /** Functions for both query protocols: reading texts from messages, and making pgpool's own messages. */
 import { Buffer } from "node:buffer";
-import type { StatementFacts } from "../../core/sql/facts.ts";
 import { decodeBackend, encodeBackend, errorResponse } from "../../core/wire/backend.ts";
 import { frameOf } from "../../core/wire/frame.ts";
+import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { decodeText } from "../../core/wire/text.ts";
 
 /** Methods of Buffer that work on any bytes. They cost a third of TextDecoder and need no view. */
@@ -14,24 +14,11 @@ const { utf8Slice, latin1Slice } = Buffer.prototype as unknown as {
   ) => string;
 };
 
+/** Decodes without loss, as `decodeText` does: pgpool may send the text again, whatever the client's encoding is. */
 export function text(bytes: Uint8Array, from: number, to: number): string {
-  return from === to ? "" : utf8Slice.call(bytes, from, to);
-}
-
-/**
- * The facts about `sql`, which `text` has read at [from, to). pgpool may repeat a PREPARE, so there the bytes of
- * another encoding than UTF-8 are kept.
- */
-export function factsAt(
-  router: { facts(sql: string): StatementFacts },
-  sql: string,
-  bytes: Uint8Array,
-  from: number,
-  to: number,
-): StatementFacts {
-  const facts = router.facts(sql);
-  if (facts.prepares.length === 0 || !sql.includes("\ufffd")) return facts;
-  return router.facts(decodeText(bytes.subarray(from, to)));
+  if (from === to) return "";
+  const decoded = utf8Slice.call(bytes, from, to);
+  return decoded.includes("\ufffd") ? decodeText(bytes.subarray(from, to)) : decoded;
 }
 
 /**
@@ -69,6 +56,7 @@ export function areEqual(left: Uint8Array, right: Uint8Array): boolean {
 }
 
 export function queryMessage(sql: string): Uint8Array {
+  if (!sql.isWellFormed()) return encodeFrontend({ kind: "Query", sql });
   const { buffer, byteOffset, length } = Buffer.from(`Q\0\0\0\0${sql}\0`);
   const message = new Uint8Array(buffer, byteOffset, length);
   for (let at = 4, size = length - 1; size > 0; at--, size >>>= 8) message[at] = size;

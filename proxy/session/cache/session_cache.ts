@@ -234,7 +234,7 @@ export class SessionCache {
     space: ResultSpace,
     reads: Reads,
   ): Found | "pass" | "stall" {
-    if (key.includes(unreadable)) return "pass";
+    if (!isUtf8(key)) return "pass";
     if (hint !== "force" && !(isSteadyText(sql) && isSteadyValue(values))) return "pass";
     const mark = this.#cache.versions.begin(reads);
     if (mark === undefined) return "pass";
@@ -482,7 +482,7 @@ export class SessionCache {
 const changesNothing = ({ isPlainRead, cache }: StatementFacts): boolean =>
   isPlainRead && cache.functions.length === 0;
 
-/** Replaces bytes that are not valid UTF-8. Different texts would become equal. */
-const unreadable = "\ufffd";
+/** The parser and the keys of memcached do not tell texts apart that differ only in bytes of another encoding. */
+const isUtf8 = (text: string): boolean => text.isWellFormed() && !text.includes("\ufffd");
 /** The bytes of an answer that do not count as its result. */
 const MESSAGES_BESIDE = 16;

@@ -8,7 +8,7 @@ import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { otherNodesSql } from "../../routing/route.ts";
 import type { NodeLink } from "../due_response.ts";
 import { fetches, mayPrepare, mayUseNames } from "../effects.ts";
-import { beginningOf, endOfText, factsAt, noEndOfText, text } from "../messages.ts";
+import { beginningOf, endOfText, noEndOfText, text } from "../messages.ts";
 import { parseOf } from "../own_messages.ts";
 import { alreadyPrepared } from "../own_statements.ts";
 import type { PlainRequests } from "../plain/plain_requests.ts";
@@ -73,9 +73,7 @@ export class ClientParses {
     const sql = isWhole
       ? text(bytes, nameEnd + 1, sqlEnd)
       : beginningOf(bytes, nameEnd + 1, sqlEnd);
-    const facts = isWhole
-      ? factsAt(session.router, sql, bytes, nameEnd + 1, sqlEnd)
-      : session.router.factsOfBeginning(sql);
+    const facts = isWhole ? session.router.facts(sql) : session.router.factsOfBeginning(sql);
     const isOwn = isAnsweredByPgpool(facts) || names.ownDeallocated(facts) !== undefined;
     if (isOwn) return this.#extended.ownRequests.parse(name, facts, sql);
     if (name !== "" && names.owns("S", name))

@@ -8,7 +8,7 @@ import type { StatementFacts } from "../../../core/sql/facts.ts";
 import type { KeptAnswers } from "../cache/kept_answers.ts";
 import { FAILED, type NodeLink } from "../due_response.ts";
 import { begins, forgets, takesSnapshot } from "../effects.ts";
-import { beginningOf, factsAt, noEndOfText, queryMessage, text } from "../messages.ts";
+import { beginningOf, noEndOfText, queryMessage, text } from "../messages.ts";
 import { isQuestion } from "../own_answers.ts";
 import type { SessionContext } from "../ports.ts";
 import { columnsChanged } from "../statements/columns.ts";
@@ -32,7 +32,7 @@ export class SimpleQueries {
     const session = this.#session;
     const sql = text(bytes, at + 5, end - 1);
     if (bytes[end - 1] !== 0) return session.violation(noEndOfText);
-    const facts = factsAt(session.router, sql, bytes, at + 5, end - 1);
+    const facts = session.router.facts(sql);
     if (said === undefined) {
       if (facts.isPlain) {
         const outcome = this.#extended.plain.query(sql, facts, bytes, at, end);

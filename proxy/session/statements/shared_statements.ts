@@ -4,6 +4,7 @@
  * clients use it too.
  */
 
+import { encodeText } from "../../../core/wire/text.ts";
 import type { NodeLink } from "../due_response.ts";
 import { byteText } from "../messages.ts";
 import { closeOf } from "../own_messages.ts";
@@ -141,7 +142,7 @@ export function inWordsOf(
   const at = bytes.indexOf(`"${ours}"`);
   if (at < 0) return undefined;
   const end = at + 1 + ours.length;
-  const said = Buffer.concat([bytes.subarray(0, at + 1), Buffer.from(name), bytes.subarray(end)]);
+  const said = Buffer.concat([bytes.subarray(0, at + 1), encodeText(name), bytes.subarray(end)]);
   said.writeInt32BE(said.length - 1, 1);
   return said;
 }

@@ -1,0 +1,68 @@
+/** Statements that pgpool rewrites for native replication, from clients whose encoding is not UTF-8. */
+// No second run: rows may differ between servers.
+
+import { expect } from "bun:test";
+import {
+  bind,
+  execute,
+  frame,
+  gatherResult,
+  RawClient,
+  superuser,
+  sync,
+  testNeeding,
+} from "./harness.ts";
+import { valuesOn, withReplicas } from "./replicated_stage.ts";
+
+const encodingTest = await testNeeding("dist/pgpool", "postgres");
+
+/** Each character of these texts stands for one byte. */
+const bytesOf = (text: string) => Buffer.from(`${text}\0`, "latin1");
+const query = (sql: string) => frame("Q", bytesOf(sql));
+const run = (sql: string) =>
+  Buffer.concat([
+    frame("P", bytesOf(""), bytesOf(sql), Buffer.alloc(2)),
+    bind(""),
+    execute(),
+    sync,
+  ]);
+
+/** An encoding, a word in it, and the word as the servers must store it. */
+const words = [
+  ["LATIN1", "caf\xe9", "café"],
+  ["SJIS", "\x93\xfa\x96\x7b", "日本"],
+  ["EUC_JP", "\xc6\xfc\xcb\xdc", "日本"],
+] as const;
+
+const requestsWith = (word: string) => [
+  query(`INSERT INTO notes VALUES ('${word}', now())`),
+  query(`INSERT INTO notes (word) VALUES ('${word}')`),
+  run(`INSERT INTO notes VALUES ('${word}', now())`),
+  run(`INSERT INTO notes (word) VALUES ('${word}')`),
+  query("BEGIN"),
+  query(`INSERT INTO notes VALUES ('${word}', now())`),
+  query(`INSERT INTO notes VALUES ('${word}', now())`),
+  query("COMMIT"),
+  query(`PREPARE note AS INSERT INTO notes VALUES ('${word}', now())`),
+  query("EXECUTE note"),
+];
+const ROWS = 7;
+
+encodingTest("all servers store the client's letters, with the same time", async () => {
+  await withReplicas(2, {}, async ({ pgpool, nodes }) => {
+    await pgpool.sql("CREATE TABLE notes (word text, at timestamptz DEFAULT now())");
+    for (const [encoding, word, stored] of words) {
+      await pgpool.sql("TRUNCATE notes");
+      await RawClient.session(pgpool.tcp, { user: superuser, database: "test" }, async (client) => {
+        for (const request of [query(`SET client_encoding = ${encoding}`), ...requestsWith(word)]) {
+          client.send(request);
+          expect(gatherResult(await client.until("Z")).errors).toEqual([]);
+        }
+      });
+      const all = Array.from({ length: ROWS }, () => stored).join(" ");
+      expect(await valuesOn(nodes, "SELECT string_agg(word, ' ') FROM notes")).toEqual([all, all]);
+      const [first, second] = await valuesOn(nodes, "SELECT array_agg(at ORDER BY at) FROM notes");
+      expect(second).toBe(first ?? null);
+    }
+  });
+});
