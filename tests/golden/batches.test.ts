@@ -445,3 +445,73 @@ describe("in snapshot isolation", () => {
     expect(cluster.stage.nodes.map(({ link }) => link.busy)).toEqual([false, false]);
   });
 });
+
+describe.each(["native_replication", "snapshot_isolation"] as const)(
+  "in %s a cancel request ends a message of pgpool in front of",
+  (mode) => {
+    const timed = "INSERT INTO t VALUES (CURRENT_TIMESTAMP)";
+    const works = [
+      [`Q ${insert(1)}`, 1],
+      [`Q ${timed}`, 1],
+      [`Q ${read}`, 0],
+      [`${run(insert(1))} | S`, 1],
+      [`${run(read)} | S`, 0],
+      [`${run(read)} | ${run(insert(1))} | S`, 1],
+      [`${run(insert(1))} | ${run(insert(2))} | S`, 2],
+    ] as const;
+
+    /** Cancels each answer of each node in turn that comes before the one to the client's first message. */
+    function check(begin: string, work: string, rows: number, ownAnswers: number): void {
+      for (const id of [0, 1]) {
+        for (let at = 0; at < ownAnswers; at++) {
+          const cluster = new Cluster(mode);
+          const { stage } = cluster;
+          if (begin !== "") cluster.answer(begin);
+          stage.nodes[id]?.server.failAfter(at, cancelled);
+          const told = cluster.answer(work);
+          const place = `answer ${at} of node ${id}: ${told}`;
+          const text = Buffer.from(stage.seen).toString();
+          const hasFailed = told.includes("E");
+          const status = begin === "" ? "i" : hasFailed ? "e" : "t";
+          expect(stage.ended, place).toBeUndefined();
+          expect(told, place).toMatch(new RegExp(`^[12TDC]*${hasFailed ? "E" : "C"}${status}$`));
+          expect(text.includes("57014"), place).toBe(hasFailed);
+          expect(cluster.statuses, place).toBe(status.toUpperCase().repeat(2));
+          if (!hasFailed) continue;
+          if (begin !== "") expect(cluster.answer("Q COMMIT"), place).toBe("Ci");
+          expect(cluster.rows, place).toEqual([0, 0]);
+          expect(cluster.answer(work), place).toEndWith("Ci");
+          expect(cluster.rows, place).toEqual([rows, rows]);
+          expect(cluster.requests.replication.enter("commit").state, place).toBe("inside");
+        }
+      }
+    }
+
+    test.each(works)("%s, a transaction of its own", (work, rows) => {
+      check("", work, rows, mode === "snapshot_isolation" ? 15 : 7);
+    });
+
+    if (mode === "snapshot_isolation") {
+      test.each(works)("%s, behind an answered BEGIN", (work, rows) => {
+        check("Q BEGIN", work, rows, 8);
+      });
+
+      test.each([0, 1])("a query string that commits, on node %d: no node runs it", (id) => {
+        const cluster = new Cluster(mode);
+        cluster.answer("Q BEGIN");
+        cluster.stage.nodes[id]?.server.failAfter(2, cancelled);
+        expect(cluster.answer(`Q ${insert(1)}; COMMIT`)).toBe("Ee");
+        expect([cluster.statuses, cluster.rows]).toEqual(["EE", [0, 0]]);
+      });
+    }
+
+    test.each([0, 1])("a write whose client leaves, on node %d: no node commits it", (id) => {
+      const cluster = new Cluster(mode);
+      cluster.stage.nodes[id]?.server.failAfter(0, cancelled);
+      cluster.say(`Q ${insert(1)}`);
+      cluster.stage.session.end(left);
+      cluster.stage.settle();
+      expect([cluster.stage.ended, cluster.rows]).toEqual([left, [0, 0]]);
+    });
+  },
+);

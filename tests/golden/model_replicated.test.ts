@@ -195,7 +195,7 @@ test("one write for many rows is asked of a node as one, and stops where a row i
   stage.say(rows(["1", "bad", "2"]));
   stage.settle();
   expect(stage.stores.map((store) => store.rows)).toEqual([50, 50]);
-  expect(syncs[1]).toBe(before + 6); // of BEGIN, the rows and COMMIT or ROLLBACK, twice
+  expect(syncs[1]).toBe(before + 4); // of the rows and of COMMIT or ROLLBACK, twice
 });
 
 /** The client says all of it at once, nodes move in turn, and then it is gone. */

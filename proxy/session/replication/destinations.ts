@@ -14,7 +14,7 @@ import type { Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
 import type { ReplicaGroupHost, Script } from "./scripts.ts";
 
-/** A question to the catalogs has failed, so the effect of the statement on the nodes is not known. */
+/** The query for the snapshot or a question to the catalogs has failed, so the effect of the statement on the nodes is not known. */
 export type AskingFailed = { readonly kind: "unknown"; readonly error: Uint8Array };
 
 /** The destination of a statement that pgpool does not answer itself. */
@@ -39,6 +39,8 @@ export class Destinations {
     if (this.#lacksSnapshot) yield* group.takeSnapshot({ facts, protocol });
     // The answer tells whether the transaction is read-only, which matters for functions that may write.
     if (!facts.isPlain || facts.calledFunctions.length > 0) yield* group.turn.taken();
+    const error = group.turn.isTaking ? undefined : group.ownError();
+    if (error !== undefined) return { kind: "unknown", error };
     const { router } = this.#host;
     const route = yield* this.known(() => {
       const decided = router.decide(facts, sql, protocol);
@@ -106,8 +108,9 @@ export class Destinations {
       if (answer === undefined) continue;
       if (answer.error !== undefined) {
         waits.forget();
+        const error = group.ownError() ?? answer.error;
         yield* group.failTogether();
-        return { kind: "unknown", error: answer.error };
+        return { kind: "unknown", error };
       }
       router.questions.answered(questions, answer.values, main.id);
       return undefined;

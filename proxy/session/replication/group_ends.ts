@@ -1,16 +1,19 @@
 /** Ends a transaction on several nodes so that either all of them commit it or none does. */
+import type { Agreement } from "../../../core/routing/agreement.ts";
 import type { Protocol } from "../../routing/route.ts";
 import { FAILED, IDLE, IN_TRANSACTION } from "../due_response.ts";
 import { Exchange, type Replica } from "./replica.ts";
 import { failingMessages, ownMessages, type ReplicaGroup } from "./replica_group.ts";
-import type { Asked, Script } from "./scripts.ts";
+import type { Asked, NodeRequest, ReplicaGroupHost, Script } from "./scripts.ts";
 
 export class GroupEnds {
+  readonly #host: ReplicaGroupHost;
   readonly #group: ReplicaGroup;
   /** The COMMIT of `endBehindRead`. */
   #sent: Asked | undefined;
 
-  constructor(group: ReplicaGroup) {
+  constructor(host: ReplicaGroupHost, group: ReplicaGroup) {
+    this.#host = host;
     this.#group = group;
   }
 
@@ -110,5 +113,29 @@ export class GroupEnds {
     if (group.main?.status === IDLE) group.hasSnapshot = false;
     group.turn.leave();
     return { asked, refusal };
+  }
+
+  /** One node has refused the statement, and the others can still undo it. Returns its exchange. */
+  *undo(
+    sql: string,
+    unit: NodeRequest,
+    asked: readonly Asked[],
+    agreement: Extract<Agreement, { kind: "kinds" }>,
+  ): Script<Exchange> {
+    const refusal = asked.find(({ exchange }) => exchange.failure !== undefined)?.exchange;
+    const done = asked.filter(({ exchange }) => exchange.failure === undefined);
+    const replicas = done.map(({ replica }) => replica);
+    this.#group.progress = "bound";
+    this.#group.bind(replicas);
+    const undone = yield* this.#group.ask(replicas, sql, unit.protocol);
+    this.#group.release();
+    const left = replicas.filter((_, i) => undone[i]?.lost || undone[i]?.error !== undefined);
+    for (const { id } of left)
+      this.#host.replication.warn(`node ${id} has kept what others refused: ${unit.sql}`, sql);
+    if (refusal?.failure === undefined || undone.some(({ error }) => error !== undefined)) {
+      return yield* this.#group.differences.kindsDiffer(unit.sql, agreement);
+    }
+    this.#host.toClient(refusal.failure);
+    return refusal;
   }
 }

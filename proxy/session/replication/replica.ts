@@ -3,7 +3,7 @@
  * messages of which the last one is answered with ReadyForQuery: this is an exchange. The answer is passed
  * to the client or not, and is kept as far as it must be compared.
  */
-import { BACKEND } from "../../../core/wire/codes.ts";
+import { BACKEND, FRONTEND } from "../../../core/wire/codes.ts";
 import {
   type BodySizeMax,
   backendBodySizeMax,
@@ -13,6 +13,7 @@ import {
 } from "../../../core/wire/frame.ts";
 import { IDLE, IN_TRANSACTION, NodeLink } from "../due_response.ts";
 import { readyWith } from "../messages.ts";
+import { syncMessage } from "../own_messages.ts";
 import { Ring } from "../ring.ts";
 import { isFatal } from "../server_frames.ts";
 
@@ -68,6 +69,13 @@ export class Exchange {
    * pgpool adds the ReadyForQuery behind their answer. Otherwise 0.
    */
   readyAfter = 0;
+  /**
+   * When pgpool's messages in its own transaction end with a Flush and not with a Sync: the number of their answers,
+   * which end the exchange. After an error the server then discards the following exchanges up to a Sync. Otherwise 0.
+   */
+  endsAfter = 0;
+  /** Whether the last message is a Sync. */
+  hasSync = false;
   /** The CopyInResponse until the client has received it. */
   copyResponse: Uint8Array | undefined;
 
@@ -121,6 +129,7 @@ export class Replica extends NodeLink {
   readonly #decoder = new FrameDecoder({ bodySizeMax: knownSizeMax });
   readonly #asked = new Ring<Exchange>();
   #unsent: Uint8Array[] = [];
+  #lastWithSync: Exchange | undefined;
 
   override get busy(): boolean {
     return this.#asked.size > 0 || this.passed > this.answered;
@@ -172,6 +181,9 @@ export class Replica extends NodeLink {
       return exchange;
     }
     this.#asked.push(exchange);
+    const end = messages.length;
+    exchange.hasSync = messages[end - 1] === 4 && messages[end - HEADER_SIZE] === FRONTEND.Sync;
+    if (exchange.hasSync) this.#lastWithSync = exchange;
     if (this.passed === 0) this.#unsent.push(messages);
     else this.passed--;
     return exchange;
@@ -303,6 +315,7 @@ export class Replica extends NodeLink {
         if (type === BACKEND.CommandComplete) {
           exchange.rowCounts.push(rowsChanged(this.#chunk, from, to));
         }
+        if (exchange.completed === exchange.endsAfter) return this.#endWithoutSync(exchange);
         if (exchange.completed === exchange.readyAfter) {
           exchange.outcome = Buffer.concat([this.#raw(from, to), readyWith(IN_TRANSACTION)]);
           if (audience === "answer" || audience === "rows") this.#tellOutcome(exchange, events);
@@ -324,6 +337,7 @@ export class Replica extends NodeLink {
       case BACKEND.FunctionCallResponse:
         exchange.kind = type;
         exchange.completed++;
+        if (exchange.completed === exchange.endsAfter) return this.#endWithoutSync(exchange);
         if (exchange.hidden?.[exchange.completed - 1] === true) return false;
         break;
       case BACKEND.DataRow:
@@ -361,6 +375,8 @@ export class Replica extends NodeLink {
       return false; // the connection ends, and pgpool then checks the server
     }
     events.noteError(this, raw);
+    if (exchange.endsAfter > 0 && this.#lastWithSync?.isAnswered !== false)
+      this.ask(new Exchange("nothing"), syncMessage);
     if (audience === "rows" || audience === "kept") this.#tellOutcome(exchange, events);
     if (audience !== "all" && audience !== "answer") return false;
     exchange.heard++;
@@ -398,12 +414,30 @@ export class Replica extends NodeLink {
     exchange.heard++;
   }
 
+  #endWithoutSync(exchange: Exchange): false {
+    this.status = IN_TRANSACTION;
+    exchange.isAnswered = true;
+    this.#asked.shift();
+    return false;
+  }
+
+  /** The server has discarded the exchanges up to the next Sync, so they have failed with this error. */
+  #discard(error: Uint8Array | undefined): void {
+    for (let each = this.#asked.shift(); each !== undefined; each = this.#asked.shift()) {
+      each.kind = BACKEND.ErrorResponse;
+      each.error = error;
+      each.isAnswered = true;
+      if (each.hasSync) return;
+    }
+  }
+
   #ready(exchange: Exchange, from: number, events: ReplicaEvents): boolean {
     const chunk = this.#chunk;
     this.status = chunk[from + HEADER_SIZE] as number;
     exchange.state = "sent";
     exchange.isAnswered = true;
     this.#asked.shift();
+    if (exchange.endsAfter > 0) this.#discard(exchange.error);
     if (exchange.audience !== "all") return false;
     exchange.heard++;
     const before = events.beforeReady();

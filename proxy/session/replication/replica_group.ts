@@ -4,7 +4,15 @@ import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import type { Protocol } from "../../routing/route.ts";
 import { IDLE, IN_TRANSACTION } from "../due_response.ts";
 import { queryMessage, valuesOf } from "../messages.ts";
-import { OWN_NAME, parseOf, runOwnSync, syncMessage } from "../own_messages.ts";
+import {
+  flushMessage,
+  OWN_NAME,
+  parseOf,
+  runAnew,
+  runOwnSync,
+  syncMessage,
+} from "../own_messages.ts";
+import { int32 } from "../server_frames.ts";
 import { Disagreements } from "./disagreements.ts";
 import { looksAtData } from "./node_requests.ts";
 import { Exchange, type Replica } from "./replica.ts";
@@ -25,10 +33,11 @@ export const failingMessages = Buffer.concat([
   syncMessage,
 ]);
 /** Makes the server take its snapshot. The answer has the isolation level too. */
-const snapshotMessages = runOwnSync(
+const snapshotMessages = runAnew(
   "SELECT pg_catalog.current_setting('transaction_read_only'), " +
     "pg_catalog.current_setting('transaction_isolation')",
 );
+const beginMessages = runAnew("BEGIN");
 export const ownMessages = {
   simple: {
     begin: queryMessage("BEGIN"),
@@ -146,14 +155,60 @@ export class ReplicaGroup {
     if (this.internal) this.ours = "doomed";
   }
 
-  /** Sends BEGIN to a node that pgpool's transaction does not include yet. */
-  open(replica: Replica, protocol: Protocol): Exchange | undefined {
-    if (!this.internal || replica.status !== IDLE || this.#opening.has(replica)) return undefined;
-    this.#opening.add(replica);
-    return replica.ask(new Exchange("nothing"), ownMessages[protocol].begin);
+  /**
+   * Sends BEGIN to a node that pgpool's transaction does not include yet. It has no Sync, so when a cancel request ends
+   * it, the server discards the statement behind it, and does not commit that as a transaction of its own.
+   * `readProtocol`: only a plain read in this protocol follows, which may run in any case.
+   */
+  open(replica: Replica, readProtocol?: Protocol): void {
+    if (!this.internal || replica.status !== IDLE || this.#isOpening(replica)) return;
+    const exchange = new Exchange("nothing");
+    if (readProtocol === undefined) askWithFlush(replica, exchange, beginMessages);
+    else replica.ask(exchange, ownMessages[readProtocol].begin);
+    this.#begins.set(replica, exchange);
+    this.#unchecked.push({ replica, exchange });
   }
-  /** Nodes that were sent the BEGIN of the current transaction. */
-  readonly #opening = new Set<Replica>();
+  /** The BEGIN of pgpool's transaction on each node. */
+  readonly #begins = new Map<Replica, Exchange>();
+
+  #isOpening(replica: Replica): boolean {
+    return this.#begins.get(replica)?.isAnswered === false;
+  }
+
+  /** Sends pgpool's messages in front of a statement. No Sync comes between an unanswered BEGIN and that statement. */
+  askInFront(replica: Replica, exchange: Exchange, messages: Uint8Array): Exchange {
+    const begin = this.#begins.get(replica);
+    if (begin?.isAnswered === false && begin.endsAfter > 0)
+      return askWithFlush(replica, exchange, messages);
+    return replica.ask(exchange, Buffer.concat([messages, syncMessage]));
+  }
+
+  /** pgpool's BEGINs and queries for snapshots, until the client has the outcome of the messages behind them. */
+  readonly #unchecked: Asked[] = [];
+
+  get hasUnchecked(): boolean {
+    return this.#unchecked.length > 0;
+  }
+
+  /** The error of such a BEGIN or query, on any node or on this one. The client's messages fail with it. */
+  ownError(on?: Replica): Uint8Array | undefined {
+    for (const { replica, exchange } of this.#unchecked) {
+      if (exchange.error && exchange.isAnswered && replica === (on ?? replica))
+        return exchange.error;
+    }
+    return undefined;
+  }
+
+  checked(): void {
+    if (this.hasUnchecked) this.#unchecked.length = 0;
+  }
+
+  /** Sends the client the error, or the one from which it follows, and makes the transaction fail on all nodes. */
+  *fail(error: Uint8Array): Script {
+    yield* this.turn.taken();
+    this.#host.toClient(this.ownError() ?? error);
+    yield* this.failTogether();
+  }
 
   alive(targets: readonly Replica[]): readonly Replica[] {
     return targets.every(this.#isAlive) ? targets : targets.filter(this.#isAlive);
@@ -162,6 +217,7 @@ export class ReplicaGroup {
 
   /** The client's transaction has failed on one node, so it must fail on all. */
   *failTogether(): Script {
+    this.checked();
     if (this.internal) {
       this.ours = "doomed";
       return;
@@ -188,12 +244,12 @@ export class ReplicaGroup {
   /** pgpool's own transaction has ended, or a BEGIN of the client has taken it over. */
   forgetOurs(): void {
     this.ours = "none";
-    this.#opening.clear();
+    this.#begins.clear();
   }
 
   /** The nodes on which the transaction has begun, or will begin with what was sent. */
   get opened(): readonly Replica[] {
-    return this.members.filter((each) => each.status !== IDLE || this.#opening.has(each));
+    return this.members.filter((each) => each.status !== IDLE || this.#isOpening(each));
   }
 
   // ---------------------------------------------------------------- snapshot isolation
@@ -210,8 +266,9 @@ export class ReplicaGroup {
     if (this.hasSnapshot || givesOne || !looksAtData(facts)) return;
     if (!this.internal && this.status !== IN_TRANSACTION) return;
     yield* this.turn.take("snapshot");
-    for (const replica of nodes ?? this.members) this.open(replica, protocol);
-    this.askSnapshots(nodes ?? this.members);
+    const isRead = nodes?.length === 1 && facts.isPlainRead;
+    for (const replica of nodes ?? this.members) this.open(replica, isRead ? protocol : undefined);
+    this.#unchecked.push(...this.askSnapshots(nodes ?? this.members));
   }
 
   /**
@@ -222,7 +279,11 @@ export class ReplicaGroup {
     const rows: Uint8Array[] = [];
     const collect = (row: Uint8Array) => rows.push(row);
     const asked = nodes.map((replica) => {
-      const exchange = replica.ask(new Exchange("nothing", { collect }), snapshotMessages);
+      const exchange = this.askInFront(
+        replica,
+        new Exchange("nothing", { collect }),
+        snapshotMessages,
+      );
       return { replica, exchange };
     });
     this.hasSnapshot = true;
@@ -253,6 +314,12 @@ export class ReplicaGroup {
     yield "answers";
     return exchange.lost ? undefined : { values: valuesOf(rows[0]), error: exchange.failure };
   }
+}
+
+/** Each of the messages must have one answer, apart from rows. */
+function askWithFlush(replica: Replica, exchange: Exchange, messages: Uint8Array): Exchange {
+  for (let at = 0; at < messages.length; at += 1 + int32(messages, at + 1)) exchange.endsAfter++;
+  return replica.ask(exchange, Buffer.concat([messages, flushMessage]));
 }
 
 type Row = { readonly values: Values | undefined; readonly error: Uint8Array | undefined };

@@ -223,7 +223,7 @@ export class ReplicatedQueries {
   *#answer(answer: Uint8Array | AskingFailed, facts: StatementFacts): Script {
     this.#session.names.querySent(facts, this.#session.group.failed);
     if (!(answer instanceof Uint8Array)) {
-      this.#session.toClient(answer.error);
+      yield* this.#session.group.fail(answer.error);
       yield* this.#conclude(facts, notRun, this.#session.group.members, "simple");
       return;
     }

@@ -62,7 +62,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     this.replication = replication;
     this.router = router;
     this.group = new ReplicaGroup(this);
-    this.ends = new GroupEnds(this.group);
+    this.ends = new GroupEnds(this, this.group);
     this.runs = new UnitRuns(this, this.group, this.ends);
     // Only this handler parses statements in the session.
     this.names = new ClientNames(router.statements as StatementRegistry<ReplicatedStatement>);

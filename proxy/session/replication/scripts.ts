@@ -70,8 +70,10 @@ export type MissingStatements = {
   /** The messages that prepare the missing statements, without a Sync. */
   readonly messages: Uint8Array[];
   /** These are called when the messages have failed, so that the statements are still missing. */
-  readonly undo: (() => void)[];
+  readonly undo: Undo[];
 };
+
+export type Undo = (failed: Exchange) => void;
 
 /** `done`, or the error of pgpool's own statement; undefined when the main node was lost. */
 export type Prelude = "done" | Uint8Array | undefined;

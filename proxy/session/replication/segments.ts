@@ -381,8 +381,7 @@ export class Segments {
     const session = this.#session;
     yield* this.runPending();
     if (session.discarding) return undefined;
-    session.toClient(error);
-    yield* session.group.failTogether();
+    yield* session.group.fail(error);
     session.noteDone(session.router.facts(""), true, session.group.members);
     session.discarding = true;
     return undefined;

@@ -177,6 +177,11 @@ export class StatementCopies {
       // One text may have deallocated a reserved name and prepared another statement under it.
       const isPrepared = this.#session.names.statements.bySql(name)?.isOn(replica) === true;
       if (!isPrepared) missing.messages.push(closeOf(name));
+      // Behind a BEGIN of pgpool that has failed, the server discards the Close too.
+      missing.undo.push(({ endsAfter, completed }) => {
+        if (endsAfter > 0 && completed === 0)
+          this.#leave(name, [...(this.#leftovers.get(name) ?? []), replica]);
+      });
       this.#leave(
         name,
         on.filter((each) => each !== replica),

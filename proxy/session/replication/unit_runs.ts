@@ -6,12 +6,10 @@
 import type { Agreement } from "../../../core/routing/agreement.ts";
 import { askedSql } from "../../../core/sql/rewrite.ts";
 import { isChained } from "../../../core/sql/transaction_end.ts";
-import { errorResponse } from "../../../core/wire/backend.ts";
 import { IDLE, IN_TRANSACTION } from "../due_response.ts";
 import { begins, needsBlock } from "../effects.ts";
 import { connectionLost } from "../forwarding/lost_server.ts";
 import { valuesOf } from "../messages.ts";
-import { syncMessage } from "../own_messages.ts";
 import { commitOf, endOfLocks, endsPlainly, undoingSql } from "../transaction_ends.ts";
 import { AbandonedWork } from "./abandoned_work.ts";
 import { CopyToAll } from "./copy_to_all.ts";
@@ -29,13 +27,13 @@ import {
   type PreludeSteps,
   type ReplicaGroupHost,
   type Script,
+  type Undo,
 } from "./scripts.ts";
 import { levelSequences, Savepoints } from "./sequences.ts";
 
 const none: readonly never[] = [];
 const ABORTED_BY = "deadlock, serialization failure or cancel";
 const same: Agreement = { kind: "same" };
-const noError = errorResponse({ severity: "ERROR", code: "XX000", message: "no error" });
 
 const failure = ({ completed }: { readonly completed: number }): Outcome => ({
   failed: true,
@@ -66,9 +64,10 @@ export class UnitRuns {
     const outcome = yield* opening ? this.#open(unit, opening, targets) : this.#run(unit, targets);
     if (this.#brought.length > 0) {
       for (const { exchange, undo } of this.#brought.splice(0)) {
-        if (exchange.error !== undefined) for (const each of undo) each();
+        if (exchange.error !== undefined) for (const each of undo) each(exchange);
       }
     }
+    this.#group.checked();
     // no BEGIN has made it the client's transaction
     if (this.#isQuiet && outcome.failed) this.#group.ours = "doomed";
     this.#isQuiet = false;
@@ -87,6 +86,8 @@ export class UnitRuns {
   readonly #savepoints = new Savepoints();
 
   *#run(unit: NodeRequest, targets: readonly Replica[]): Script<Outcome> {
+    const ownError = this.#group.ownError();
+    if (ownError !== undefined) return yield* this.#fail(ownError);
     if (this.#group.internal && unit.executes) {
       const error = yield* this.#meetsOurs(unit);
       if (error !== undefined) {
@@ -188,33 +189,32 @@ export class UnitRuns {
   #isQuiet = false;
 
   #ask(unit: NodeRequest, replica: Replica, audience: Audience): Exchange {
-    const opened = this.#group.open(replica, unit.protocol);
-    const brought = this.#bring(unit, replica, opened);
+    this.#group.open(replica);
+    const before = this.#bring(unit, replica);
     // When the preparation fails the client receives its error, and not the one that follows from it.
     const passes = audience === "all" || audience === "answer";
-    const held = brought !== undefined && passes ? "rows" : audience;
-    const { parameters } = unit;
-    const options = { before: brought ?? opened, quiet: this.#isQuiet, parameters };
+    const held = passes && (before !== undefined || this.#group.hasUnchecked) ? "rows" : audience;
+    const options = { before, quiet: this.#isQuiet, parameters: unit.parameters };
     const exchange = replica.ask(new Exchange(held, options), unit.message(replica));
     unit.note(replica, exchange);
     return exchange;
   }
 
-  #bring(unit: NodeRequest, replica: Replica, opened: Exchange | undefined): Exchange | undefined {
+  #bring(unit: NodeRequest, replica: Replica): Exchange | undefined {
     const lacking = unit.before(replica);
     if (lacking === undefined || lacking.messages.length === 0) return undefined;
-    const messages = Buffer.concat([...lacking.messages, syncMessage]);
-    const exchange = replica.ask(new Exchange("nothing", { before: opened }), messages);
+    const messages = Buffer.concat(lacking.messages);
+    const exchange = this.#group.askInFront(replica, new Exchange("nothing"), messages);
     this.#brought.push({ exchange, undo: lacking.undo });
     return exchange;
   }
 
-  readonly #brought: { readonly exchange: Exchange; readonly undo: (() => void)[] }[] = [];
+  readonly #brought: { readonly exchange: Exchange; readonly undo: Undo[] }[] = [];
 
   /** Runs the messages on one node, and passes on its answer as it comes. `sent`: it has them already. */
   *#alone(unit: NodeRequest, replica: Replica, sent?: Exchange): Script<Outcome> {
     if (unit.prelude !== undefined) {
-      const prelude = yield* this.#prelude(unit.prelude, unit, [replica]);
+      const prelude = yield* this.#prelude(unit.prelude, [replica]);
       if (prelude === undefined) {
         const next = this.#group.main;
         if (next === undefined) return yield* this.#group.nobodyLeft(replica.why);
@@ -235,7 +235,7 @@ export class UnitRuns {
       return yield* this.#tellLost({ replica, exchange });
     }
     const isHeld = exchange.audience === "rows";
-    const error = exchange.failure;
+    const error = this.#group.ownError() ?? exchange.failure;
     if (error !== undefined) {
       if (isHeld) this.#host.toClient(error);
       yield* this.#group.failTogether();
@@ -257,8 +257,7 @@ export class UnitRuns {
 
   /** Sends the client the error, and makes its transaction fail on all nodes. */
   *#fail(error: Uint8Array, answered: Pick<Exchange, "completed"> = notBegun): Script<Outcome> {
-    this.#host.toClient(error);
-    yield* this.#group.failTogether();
+    yield* this.#group.fail(error);
     return failure(answered);
   }
 
@@ -294,7 +293,8 @@ export class UnitRuns {
       const first = sent ?? (yield* this.#first(unit, targets));
       if (!("replica" in first)) return first;
       const { exchange } = first;
-      const isUnbrought = exchange.before?.error !== undefined;
+      const ownError = this.#group.ownError(first.replica);
+      const isUnbrought = (ownError ?? exchange.before?.error) !== undefined;
       const isOver = isUnbrought || (isAborted(exchange) && !unit.facts.endsWithin);
       if (exchange.failure !== undefined && isOver) {
         // When the preparation has failed on the main node, the messages have not run there, and must not
@@ -303,7 +303,7 @@ export class UnitRuns {
           this.#host.replication.warn(
             `received ${ABORTED_BY} error message from main node. query: ${unit.sql}`,
           );
-        this.#host.toClient(exchange.failure);
+        this.#host.toClient(ownError ?? exchange.failure);
         if (!isUnbrought && isInBlock) yield* this.#level(unit, targets);
         yield* this.#group.failTogether();
         return failure(exchange);
@@ -328,10 +328,9 @@ export class UnitRuns {
   /** Undefined when the main node was lost. Then everything is repeated with the next one. */
   *#prelude(
     steps: PreludeSteps,
-    { protocol }: NodeRequest,
     replicas: readonly Replica[],
   ): Script<"done" | Outcome | undefined> {
-    for (const replica of replicas) this.#group.open(replica, protocol);
+    for (const replica of replicas) this.#group.open(replica);
     const [main, ...others] = replicas;
     const prelude = main && (yield* steps(main, others));
     if (prelude === "done" || prelude === undefined) return prelude;
@@ -351,7 +350,7 @@ export class UnitRuns {
       const [replica] = alive;
       if (replica === undefined) return yield* this.#group.nobodyLeft();
       if (unit.prelude !== undefined) {
-        const prelude = yield* this.#prelude(unit.prelude, unit, alive);
+        const prelude = yield* this.#prelude(unit.prelude, alive);
         if (prelude === undefined) continue;
         if (prelude !== "done") return prelude;
       }
@@ -377,6 +376,8 @@ export class UnitRuns {
     const asked = all.filter(({ exchange }) => !exchange.lost);
     const main = asked[0]?.exchange;
     if (main === undefined) return yield* this.#group.nobodyLeft();
+    const ownError = this.#group.ownError();
+    if (ownError !== undefined) return yield* this.#abort(ownError, unit, all, isInBlock, main);
     const agreement = isSame(asked) ? same : this.#group.differences.agreementOf(asked);
     switch (agreement.kind) {
       case "same":
@@ -393,7 +394,8 @@ export class UnitRuns {
       }
       case "kinds": {
         const undo = undoingSql(unit.facts);
-        if (undo !== undefined) return yield* this.#undo(undo, unit, asked, agreement);
+        if (undo !== undefined)
+          return failure(yield* this.#ends.undo(undo, unit, asked, agreement));
         if (!isInBlock && mayRunAtOnce(unit) && (yield* undoBegin(this.#group, asked))) break;
         const aborted = asked.find(({ exchange }) => isAborted(exchange));
         const mayFail =
@@ -402,15 +404,11 @@ export class UnitRuns {
         const others = asked.every(
           ({ exchange }) => exchange.failure === undefined || isAborted(exchange),
         );
-        if (!others || !mayFail || aborted === undefined) {
+        const error = aborted?.exchange.failure;
+        if (!others || !mayFail || error === undefined) {
           return yield* this.#group.differences.kindsDiffer(unit.sql, agreement);
         }
-        // One node has undone the statement because of other sessions there, so it is undone on all nodes.
-        this.#host.toClient(aborted.exchange.failure ?? noError);
-        const replicas = all.map(({ replica }) => replica);
-        if (isInBlock) yield* this.#level(unit, replicas);
-        yield* this.#group.failTogether();
-        return failure(main);
+        return yield* this.#abort(error, unit, all, isInBlock, main);
       }
     }
     if (main.failure === undefined) {
@@ -420,28 +418,19 @@ export class UnitRuns {
     return yield* this.#fail(main.failure, main);
   }
 
-  /** One node has refused the statement, and the others can still undo it. */
-  *#undo(
-    sql: string,
+  /** One node has undone the statement because of other sessions or a cancel request, so it is undone on all. */
+  *#abort(
+    error: Uint8Array,
     unit: NodeRequest,
-    asked: readonly Asked[],
-    agreement: Extract<Agreement, { kind: "kinds" }>,
+    all: readonly Asked[],
+    isInBlock: boolean,
+    main: Exchange,
   ): Script<Outcome> {
-    const refusal = asked.find(({ exchange }) => exchange.failure !== undefined)?.exchange;
-    const done = asked.filter(({ exchange }) => exchange.failure === undefined);
-    const replicas = done.map(({ replica }) => replica);
-    this.#group.progress = "bound";
-    this.#group.bind(replicas);
-    const undone = yield* this.#group.ask(replicas, sql, unit.protocol);
-    this.#group.release();
-    const left = replicas.filter((_, i) => undone[i]?.lost || undone[i]?.error !== undefined);
-    for (const { id } of left)
-      this.#host.replication.warn(`node ${id} has kept what others refused: ${unit.sql}`, sql);
-    if (refusal?.failure === undefined || undone.some(({ error }) => error !== undefined)) {
-      return yield* this.#group.differences.kindsDiffer(unit.sql, agreement);
-    }
-    this.#host.toClient(refusal.failure);
-    return failure(refusal);
+    this.#host.toClient(error);
+    const replicas = all.map(({ replica }) => replica);
+    if (isInBlock) yield* this.#level(unit, replicas);
+    yield* this.#group.failTogether();
+    return failure(main);
   }
 
   /**
@@ -456,6 +445,7 @@ export class UnitRuns {
       this.#warnOfNumbers(unit, "savepoints were set among other statements");
       return;
     }
+    for (const replica of replicas) this.#group.open(replica);
     const ask = (some: readonly Replica[], text: string) => this.#group.ask(some, text, protocol);
     this.abandoned.mainBegins();
     this.abandoned.isDoneBy(replicas);
@@ -496,7 +486,7 @@ export class UnitRuns {
 
   #askAlong({ along, protocol }: NodeRequest, main: Replica): OwnQuestion | undefined {
     if (along === undefined) return undefined;
-    this.#group.open(main, protocol);
+    this.#group.open(main);
     return askOwn(main, askedSql(along.asked), protocol);
   }
 }
