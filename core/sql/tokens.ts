@@ -208,7 +208,7 @@ function textIndexes(sql: string): Uint32Array | null {
   for (let at = 0; at < sql.length; at++) {
     indexes[byte] = at;
     const code = sql.codePointAt(at) ?? 0;
-    // A lone surrogate, which represents another byte, was passed to the parser as U+FFFD.
+    // A lone surrogate, which represents another byte, was passed to the parser as three bytes.
     byte += code < 0x80 ? 1 : code < 0x800 ? 2 : code < 0x1_0000 ? 3 : 4;
     if (code >= 0x1_0000) at++;
   }

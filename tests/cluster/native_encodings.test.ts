@@ -66,3 +66,33 @@ encodingTest("all servers store the client's letters, with the same time", async
     }
   });
 });
+
+encodingTest("SQL and the protocol mean the same statement by a name in LATIN1", async () => {
+  await withReplicas(2, {}, async ({ pgpool, nodes }) => {
+    await pgpool.sql("CREATE TABLE notes (word text, at timestamptz DEFAULT now())");
+    const parsed = (name: string, sql: string) =>
+      Buffer.concat([frame("P", bytesOf(name), bytesOf(sql), Buffer.alloc(2)), sync]);
+    const bound = (name: string) =>
+      Buffer.concat([frame("B", bytesOf(""), bytesOf(name), Buffer.alloc(6)), execute(), sync]);
+    const insert = "INSERT INTO notes (word) VALUES ('a')";
+    const requests = [
+      query("SET client_encoding = LATIN1"),
+      parsed("caf\xe9", "SELECT 1"),
+      query("DEALLOCATE caf\xe9"),
+      parsed("caf\xe9", insert),
+      bound("caf\xe9"),
+      query("EXECUTE caf\xe9"),
+      query(`PREPARE caf\xe8 AS ${insert}`),
+      bound("caf\xe8"),
+    ];
+    await RawClient.session(pgpool.tcp, { user: superuser, database: "test" }, async (client) => {
+      for (const request of requests) {
+        client.send(request);
+        expect(gatherResult(await client.until("Z")).errors).toEqual([]);
+      }
+    });
+    expect(await valuesOn(nodes, "SELECT count(*) FROM notes")).toEqual(["3", "3"]);
+    const [first, second] = await valuesOn(nodes, "SELECT array_agg(at ORDER BY at) FROM notes");
+    expect(second).toBe(first ?? null);
+  });
+});

@@ -114,3 +114,12 @@ describe("StatementParser", () => {
     expect(parser.facts(sql, false).reason).toBe("not_analysed");
   });
 });
+
+test("names of statements and cursors keep bytes that are not UTF-8, and those of tables do not", () => {
+  const name = "caf\udce9\u{1f480}";
+  expect(parser.facts(`EXECUTE ${name}`).statement).toEqual({ kind: "execute", name });
+  expect(parser.facts(`DEALLOCATE "${name}"""`).statement).toMatchObject({ name: `${name}"` });
+  expect(parser.facts(`DECLARE ${name} CURSOR FOR SELECT 1`).cursor).toBe(name);
+  const sql = `PREPARE ${name} AS INSERT INTO t\udce9 VALUES (1)`;
+  expect(parser.facts(sql).prepares).toMatchObject([{ name, sql, inserts: [{ name: "t\ufffd" }] }]);
+});
