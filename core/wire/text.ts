@@ -26,20 +26,27 @@ export function encodeText(text: string): Uint8Array {
   return text.isWellFormed() ? encoder.encode(text) : encodeEscaped(text);
 }
 
-function decodeEscaping(bytes: Uint8Array): string {
-  const pieces: string[] = [];
-  let validFrom = 0;
-  let at = 0;
-  while (at < bytes.length) {
+/** The number of UTF-16 code units that become a string in one call. */
+const PIECE_LENGTH = 4096;
+
+/** Like `decodeText`, for bytes that are probably not UTF-8. A native call for each would take seconds for a long text. */
+export function decodeEscaping(bytes: Uint8Array): string {
+  const units = new Uint16Array(bytes.length);
+  let length = 0;
+  for (let at = 0; at < bytes.length; ) {
+    const first = bytes[at] ?? 0;
     const size = sequenceSize(bytes, at);
-    if (size === 0) {
-      pieces.push(decoder.decode(bytes.subarray(validFrom, at)));
-      pieces.push(String.fromCharCode(ESCAPE_BASE + (bytes[at] ?? 0)));
-      validFrom = at + 1;
-    }
+    let code = size === 0 ? ESCAPE_BASE + first : size === 1 ? first : first & (0x7f >> size);
+    for (let i = 1; i < size; i++) code = (code << 6) | ((bytes[at + i] ?? 0) & 0x3f);
+    if (size === 4) units[length++] = 0xd7c0 + (code >> 10);
+    units[length++] = size === 4 ? 0xdc00 + (code & 0x3ff) : code;
     at += size || 1;
   }
-  pieces.push(decoder.decode(bytes.subarray(validFrom)));
+  const pieces: string[] = [];
+  for (let at = 0; at < length; at += PIECE_LENGTH) {
+    const piece = units.subarray(at, Math.min(at + PIECE_LENGTH, length));
+    pieces.push(Reflect.apply(String.fromCharCode, undefined, piece));
+  }
   return pieces.join("");
 }
 
@@ -61,16 +68,20 @@ function sequenceSize(bytes: Uint8Array, at: number): number {
 }
 
 function encodeEscaped(text: string): Uint8Array {
-  const bytes = new Uint8Array(text.length * 3);
+  // The encoder has written the three bytes of U+FFFD for each lone surrogate. The bytes are moved up in place.
+  const bytes = encoder.encode(text);
   let length = 0;
-  // By code points, so that the low half of a proper pair is never taken for an escaped byte.
-  for (const character of text) {
-    const code = character.charCodeAt(0);
+  for (let at = 0, from = 0; at < text.length; at++) {
+    // By code points, so that the low half of a proper pair is never taken for an escaped byte.
+    const code = text.codePointAt(at) ?? 0;
+    const size = code < 0x80 ? 1 : code < 0x800 ? 2 : code < 0x1_0000 ? 3 : 4;
     if (code >= ESCAPE_BASE + 0x80 && code <= ESCAPE_BASE + 0xff) {
       bytes[length++] = code - ESCAPE_BASE;
     } else {
-      length += encoder.encodeInto(character, bytes.subarray(length)).written;
+      for (let i = 0; i < size; i++) bytes[length++] = bytes[from + i] ?? 0;
     }
+    from += size;
+    if (size === 4) at++;
   }
   return bytes.subarray(0, length);
 }

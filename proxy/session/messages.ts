@@ -3,7 +3,7 @@ import { Buffer } from "node:buffer";
 import { decodeBackend, encodeBackend, errorResponse } from "../../core/wire/backend.ts";
 import { frameOf } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
-import { decodeText } from "../../core/wire/text.ts";
+import { decodeEscaping, decodeText } from "../../core/wire/text.ts";
 
 /** Methods of Buffer that work on any bytes. They cost a third of TextDecoder and need no view. */
 const { utf8Slice, latin1Slice } = Buffer.prototype as unknown as {
@@ -18,7 +18,7 @@ const { utf8Slice, latin1Slice } = Buffer.prototype as unknown as {
 export function text(bytes: Uint8Array, from: number, to: number): string {
   if (from === to) return "";
   const decoded = utf8Slice.call(bytes, from, to);
-  return decoded.includes("\ufffd") ? decodeText(bytes.subarray(from, to)) : decoded;
+  return decoded.includes("\ufffd") ? decodeEscaping(bytes.subarray(from, to)) : decoded;
 }
 
 /**

@@ -48,3 +48,12 @@ test("a byte order mark is kept", () => {
 test("a surrogate that stands for no byte is replaced, never sent as it is", () => {
   expect(encodeText("\ud800a\udc00")).toEqual(encodeText("\ufffda\ufffd"));
 });
+
+test("megabytes of another encoding hold up nobody", () => {
+  const bytes = Buffer.alloc(4_000_000, Uint8Array.of(0xe9, 0xe8, 0xe4, 0xf0, 0x9f, 0x98, 0x80));
+  const before = process.cpuUsage();
+  const again = encodeText(decodeText(bytes));
+  const { user, system } = process.cpuUsage(before);
+  expect(bytes.equals(again)).toBe(true);
+  expect(user + system).toBeLessThan(1_500_000);
+});
