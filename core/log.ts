@@ -167,5 +167,9 @@ function jsonLine(
     hint,
     context,
   };
-  return `${JSON.stringify(entry)}\n`;
+  return `${JSON.stringify(entry, wellFormed)}\n`;
 }
+
+/** Bytes that are not UTF-8 are lone surrogates in a text, and strict parsers of JSON refuse those. */
+const wellFormed = (_key: string, value: unknown): unknown =>
+  typeof value === "string" ? value.toWellFormed() : value;

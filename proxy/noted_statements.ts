@@ -49,10 +49,10 @@ export class NotedStatements implements StatementNotes {
     this.#engine = engine;
   }
 
-  /** For SHOW pool_pools. */
+  /** For SHOW pool_pools. Bytes that are not UTF-8 become U+FFFD, as other clients could not decode them. */
   lastOn(node: NodeId): string | undefined {
     this.#client.session.relayed?.catchUp();
-    return this.#last[node];
+    return this.#last[node]?.toWellFormed();
   }
 
   /** Receives all messages of the session while its configuration wants that. */

@@ -210,3 +210,8 @@ test("a source with settings of its own obeys them as long as it has some", () =
   log.write("DEBUG1", "not heard");
   expect(out).toBe("7 DEBUG:  heard\n");
 });
+
+test("JSON has no lone surrogates for bytes that are not UTF-8, as strict parsers refuse them", () => {
+  const out = written({ log_format: "json" }, child, [["LOG", "caf\udce9", { detail: "\udc80" }]]);
+  expect(JSON.parse(out)).toMatchObject({ message: "caf\ufffd", detail: "\ufffd" });
+});

@@ -24,3 +24,12 @@ test.each([
   notes.sent(link, "", sql, parser.facts(sql), "write");
   expect(set.isOutdated).toBe(isOutdated);
 });
+
+test("other clients are shown the last statement in UTF-8, whatever its encoding was", () => {
+  const notes = new NotedStatements(
+    { session: {} } as Arguments[0],
+    { steadyClock: () => 0 } as Arguments[1],
+  );
+  notes.setLastStatement({ id: nodeId(0) } as NodeLink, "SELECT 'caf\udce9'");
+  expect(notes.lastOn(nodeId(0))).toBe("SELECT 'caf\ufffd'");
+});
