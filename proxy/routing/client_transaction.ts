@@ -33,13 +33,13 @@ export class ClientTransaction {
   /** What ROLLBACK TO depends on. `savepoint`: only SAVEPOINT or RELEASE. `saved`: a savepoint follows data. */
   written: "nothing" | "savepoint" | "data" | "saved" = "nothing";
   isolation: Isolation = "unknown";
-  /** Whether that is the default level of the session. */
+  /** Whether `isolation` is the session's default, as BEGIN has named no level. */
   isolationByDefault = true;
-  /** BEGIN READ ONLY and its like. */
+  /** Whether BEGIN or SET has made the transaction read-only. */
   readOnlyTransaction = false;
   /** Where the first statement went that looks at data. */
   snapshotNode: NodeId | undefined;
-  /** The other nodes need not be told of that statement. */
+  /** Whether the nodes besides `snapshotNode` know that the transaction has read, or need not know it. */
   areReadsShown = false;
   /** SET has changed something that stays when the transaction commits. */
   hasSet = false;
