@@ -18,6 +18,16 @@ const plays = [
 /** What the node that is left sees of one that ended so. */
 const seen = { stop: "SHUTDOWN", kill: "LOST" } as const;
 
+/**
+ * Pgpool-II dials a node that has joined up to ten seconds later, and from then on sends on that connection.
+ * Its notice of a stop is lost if it comes there before ADD NODE, which it sends just after it has logged the
+ * connection. It answers a question only when it has done so.
+ */
+async function untilDialled(by: WatchdogNode, { pgpool, wdPort }: WatchdogNode): Promise<void> {
+  await by.pgpool.logged(new RegExp(`new outbound connection to ${pgpool.host}:${wdPort}`), 20_000);
+  await by.untilState("LEADER");
+}
+
 for (const [title, most, single, firstEnds, secondEnds] of plays) {
   mixedTest(
     title,
@@ -61,6 +71,7 @@ for (const [title, most, single, firstEnds, secondEnds] of plays) {
         await untilSeen("up up");
         await loseAndRegain(first, last);
 
+        if (most === real) await untilDialled(first, last);
         await first.pgpool[firstEnds]();
         await cluster.untilAgreed([second.id, 2]);
         await second.pgpool[secondEnds]();
