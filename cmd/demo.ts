@@ -32,6 +32,7 @@ const flags = {
     arg: "MODE",
     brief: "streaming (the default), native, snapshot, logical, slony or raw; or setup's letters",
   },
+  "no-build": { brief: "build dist/pgpool only if it is missing" },
   help: { short: "h", brief: "print this help" },
 } as const;
 
@@ -98,8 +99,10 @@ async function demo(values: Values<typeof flags>, letter: string): Promise<numbe
   const signals = ["SIGINT", "SIGTERM", "SIGHUP"] as const;
   for (const signal of signals) process.on(signal, () => stopping.abort(new Error("interrupted")));
 
-  heading("Building the binary");
-  if ((await run([process.execPath, join(root, "build.ts")])) !== 0) return 1;
+  if (values["no-build"] !== true || !existsSync(binary)) {
+    heading("Building the binary");
+    if ((await run([process.execPath, join(root, "build.ts")])) !== 0) return 1;
+  }
 
   const { signal } = stopping;
   const stage: Stage = {

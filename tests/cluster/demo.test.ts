@@ -4,11 +4,13 @@ import { expect } from "bun:test";
 import { copyFileSync, existsSync } from "node:fs";
 import { join } from "node:path";
 import {
+  type CommandOptions,
   findPostgres,
   mustRun,
   repositoryRoot,
   runCommand,
   Scope,
+  scratchDir,
   testNeeding,
 } from "./harness.ts";
 
@@ -17,6 +19,13 @@ const systemTest = await testNeeding("postgres (system)");
 const demoTest = (title: string, body: () => Promise<void>) => anyTest(title, body, 120_000);
 
 const demo = [process.execPath, join(repositoryRoot, "cmd/demo.ts")] as const;
+
+/** Only the first test builds the binary, and works in the usual temporary directory. */
+const runDemo = (words: readonly string[], options: CommandOptions = {}) =>
+  runCommand([...demo, "--no-build", ...words], {
+    ...options,
+    env: { TMPDIR: scratchDir, ...options.env },
+  });
 
 /** The directory it worked in, by what it said. */
 const directoryOf = (output: string): string => / and a pgpool, in (\S+)\n/.exec(output)?.[1] ?? "";
@@ -31,6 +40,7 @@ demoTest("--check shows the tour, exits 0 and leaves nothing", async () => {
   const { code, stdout, stderr } = await runCommand([...demo, "--check"], { deadlineMs: 100_000 });
   if (code !== 0) throw new Error(`exit code ${code}\n${stdout.slice(-3000)}\n${stderr}`);
   expect(stderr).not.toContain("not as it should be");
+  expect(stdout).toContain("Building the binary");
   expect(stdout).toContain("10 reads, each in a new session");
   expect(stdout).toMatch(/went to port \d+: node 0 \(primary\)/);
   expect(stdout).toContain("and all 3 nodes have it");
@@ -42,7 +52,7 @@ systemTest(
   "--mode native: what createdb and pgbench make through pgpool is the same on every server",
   async () => {
     const words = ["--mode", "native", "--check"];
-    const { code, stdout, stderr } = await runCommand([...demo, ...words], { deadlineMs: 150_000 });
+    const { code, stdout, stderr } = await runDemo(words, { deadlineMs: 150_000 });
     if (code !== 0) throw new Error(`exit code ${code}\n${stdout.slice(-3000)}\n${stderr}`);
     expect(stderr).not.toContain("not as it should be");
     expect(stdout).toMatch(/went to every node; the answer is that of port \d+: node 0 \(main\)/);
@@ -56,7 +66,7 @@ systemTest(
   "--mode logical: rows reach every server by publication and subscription",
   async () => {
     const words = ["--mode", "logical", "--check"];
-    const { code, stdout } = await runCommand([...demo, ...words], { deadlineMs: 100_000 });
+    const { code, stdout } = await runDemo(words, { deadlineMs: 100_000 });
     expect(code).toBe(0);
     expect(stdout).toMatch(/went to port \d+: node 0 \(primary\)\n {2}and all 3 nodes have it/);
     await expectNothingLeft(directoryOf(stdout));
@@ -66,7 +76,7 @@ systemTest(
 
 demoTest("without --check it stays, tells how to connect, and Ctrl-C takes all down", async () => {
   let seen = "";
-  const { code, stdout } = await runCommand([...demo], {
+  const { code, stdout } = await runDemo([], {
     deadlineMs: 100_000,
     onStart: (child) => {
       child.stdout?.on("data", (chunk: Buffer) => {
@@ -84,7 +94,7 @@ demoTest("without --check it stays, tells how to connect, and Ctrl-C takes all d
 demoTest(
   "--watchdog --check has a client go on writing when the leader of three dies",
   async () => {
-    const { code, stdout, stderr } = await runCommand([...demo, "--watchdog", "--check"], {
+    const { code, stdout, stderr } = await runDemo(["--watchdog", "--check"], {
       deadlineMs: 115_000,
     });
     if (code !== 0) throw new Error(`exit code ${code}\n${stdout.slice(-3000)}\n${stderr}`);
@@ -120,7 +130,7 @@ function expectHealed(stdout: string): void {
 systemTest(
   "--failover --check: the cluster heals, nothing acknowledged is lost, the old primary comes back",
   async () => {
-    const { code, stdout, stderr } = await runCommand([...demo, "--failover", "--check"], {
+    const { code, stdout, stderr } = await runDemo(["--failover", "--check"], {
       deadlineMs: 100_000,
     });
     if (code !== 0) throw new Error(`exit code ${code}\n${stdout.slice(-3000)}\n${stderr}`);
@@ -142,7 +152,7 @@ systemTest(
     for (const name of ["initdb", "pg_ctl", "postgres"]) {
       copyFileSync(join(bin, name), join(few, name));
     }
-    const { code, stdout, stderr } = await runCommand([...demo, "--failover", "--check"], {
+    const { code, stdout, stderr } = await runDemo(["--failover", "--check"], {
       env: { PGBIN: few },
       deadlineMs: 100_000,
     });
@@ -158,7 +168,7 @@ systemTest(
 
 demoTest("Ctrl-C in the middle of a failover takes all down", async () => {
   let seen = "";
-  const { code, stdout } = await runCommand([...demo, "--failover"], {
+  const { code, stdout } = await runDemo(["--failover"], {
     deadlineMs: 100_000,
     onStart: (child) => {
       child.stdout?.on("data", (chunk: Buffer) => {

@@ -25,7 +25,10 @@ import { tmpdir, userInfo } from "node:os";
 import { delimiter, join } from "node:path";
 import { inspect } from "node:util";
 
-const { PATH: searchPath = "" } = process.env;
+const { PATH: searchPath = "", PGPOOL_TEST_SCRATCH } = process.env;
+
+/** Where the directories of tests are made. The gate names a file system in memory if there is one. */
+export const scratchDir = PGPOOL_TEST_SCRATCH ?? tmpdir();
 
 /** The root of the repository. */
 export const repositoryRoot = join(import.meta.dirname, "../..");
@@ -462,7 +465,7 @@ export class Scope {
 
   constructor() {
     this.owner = serverOwner();
-    this.dir = mkdtempSync(join(tmpdir(), "pgpool-test-"));
+    this.dir = mkdtempSync(join(scratchDir, "pgpool-test-"));
     chmodSync(this.dir, 0o755);
     openScopes.add(this);
     watchExit();
