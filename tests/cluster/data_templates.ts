@@ -14,13 +14,22 @@ const { PGPOOL_TEST_TEMPLATES: folder } = process.env;
  */
 const inUse = new Set<string>();
 
-/** Makes `dataDir` as `initdb` does. Directories of the same `kind` are made by the same command. */
+/**
+ * A segment of WAL is copied with each directory, and making a standby fills two more. With the usual 16 MB
+ * that is most of the bytes. Benchmarks use no templates, and keep the usual size.
+ */
+const smallSegments = ["--wal-segsize=1"];
+
+/**
+ * Makes `dataDir` as `initdb` does, which gets further options for a template. Directories of the same `kind`
+ * are made by the same command.
+ */
 export async function makeDataDir(
   scope: Scope,
   { dataDir, kind }: { readonly dataDir: string; readonly kind: string },
-  initdb: (dataDir: string) => Promise<void>,
+  initdb: (dataDir: string, options: readonly string[]) => Promise<void>,
 ): Promise<void> {
-  if (folder === undefined) return await initdb(dataDir);
+  if (folder === undefined) return await initdb(dataDir, []);
   let number = 0;
   while (inUse.has(join(folder, `${kind}-${number}`))) number++;
   const template = join(folder, `${kind}-${number}`);
@@ -30,7 +39,7 @@ export async function makeDataDir(
     const unfinished = mkdtempSync(`${template}-`);
     scope.giveToOwner(unfinished);
     try {
-      await initdb(unfinished);
+      await initdb(unfinished, smallSegments);
       renameSync(unfinished, template);
     } catch (error) {
       rmSync(unfinished, { recursive: true, force: true });

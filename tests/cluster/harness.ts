@@ -134,8 +134,16 @@ async function runs(name: string, argument: string): Promise<boolean> {
   return program !== undefined && (await runCommand([program, argument])).code === 0;
 }
 
+const pythons = new Map<string, Promise<string | undefined>>();
+
 /** A Python with this module. Another Python on the PATH may hide Debian's. */
-export async function findPython(module: string): Promise<string | undefined> {
+export function findPython(module: string): Promise<string | undefined> {
+  const found = pythons.get(module) ?? searchPython(module);
+  pythons.set(module, found);
+  return found;
+}
+
+async function searchPython(module: string): Promise<string | undefined> {
   for (const python of [findProgram("python3"), "/usr/bin/python3"]) {
     if (python === undefined || !isExecutable(python)) continue;
     if ((await runCommand([python, "-c", `import ${module}`])).code === 0) return python;

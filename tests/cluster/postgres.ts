@@ -53,7 +53,15 @@ export async function findContainerPostgres(): Promise<PostgresInstall | undefin
     : { ...system, kind: "container", image };
 }
 
-async function findSystemPostgres(): Promise<PostgresInstall | undefined> {
+let systemPostgres: Promise<PostgresInstall | undefined> | undefined;
+
+/** Looks only once, as that runs two programs. */
+function findSystemPostgres(): Promise<PostgresInstall | undefined> {
+  systemPostgres ??= searchSystemPostgres();
+  return systemPostgres;
+}
+
+async function searchSystemPostgres(): Promise<PostgresInstall | undefined> {
   const folders: string[] = [];
   const { PGBIN } = process.env;
   if (PGBIN) folders.push(PGBIN);
@@ -149,7 +157,8 @@ export class Postgres {
     server.#writeHba(options.hba ?? trustAll);
     await server.start();
     for (const database of options.databases ?? ["test"]) {
-      await server.sql(`CREATE DATABASE "${database}"`, "postgres");
+      // The default strategy would write all pages to the WAL too.
+      await server.sql(`CREATE DATABASE "${database}" STRATEGY FILE_COPY`, "postgres");
     }
     return server;
   }
@@ -164,8 +173,8 @@ export class Postgres {
       ] as const;
     if (kind !== "container") {
       const wanted = { dataDir: this.dataDir, kind: `${kind}-${major}` };
-      await makeDataDir(this.#scope, wanted, async (dataDir) => {
-        await mustRun(argv(dataDir), { owner: this.#scope.owner });
+      await makeDataDir(this.#scope, wanted, async (dataDir, options) => {
+        await mustRun([...argv(dataDir), ...options], { owner: this.#scope.owner });
       });
       return;
     }
@@ -238,6 +247,7 @@ export class Postgres {
       unix_socket_directories: this.socketDir,
       shared_buffers: "32MB",
       fsync: "off",
+      jit: "off",
       max_connections: 300, // several pgpools keep connections for each user and database
       wal_keep_size: "64MB",
       max_wal_senders: 8,
