@@ -62,7 +62,7 @@ npmTest(
     const checkout = join(scope.dir, "checkout"); // git wants it to be ours
     mkdirSync(checkout);
     const git = (...words: readonly string[]) =>
-      mustRun(["git", "-C", checkout, ...words], { env });
+      mustRun(["git", "-C", checkout, "-c", "core.compression=0", ...words], { env });
     const files = join(scope.dir, "files.tar");
     await mustRun(["git", "-C", repositoryRoot, "archive", "-o", files, "HEAD"], { env });
     await mustRun(["tar", "-xf", files, "-C", checkout]);
@@ -81,6 +81,8 @@ debianTest(
   async () => {
     await using scope = new Scope();
     const made = await mustRun([process.execPath, join(repositoryRoot, "cmd/package.ts")], {
+      // The fastest level of compression takes a fraction of the time, and makes the same format.
+      env: { DPKG_DEB_COMPRESSOR_LEVEL: "1", GZIP: "-1" },
       deadlineMs: 60_000,
     });
     const [tarball = "", deb = ""] = made.trim().split("\n");
