@@ -36,24 +36,49 @@ beforeAll(async () => {
   certificate = await serverCertificate(scope);
 }, 300_000);
 
-afterAll(() => scope.close());
+afterAll(async () => {
+  await kept?.own.close();
+  await scope.close();
+});
 
-/** Runs a fault against a pgpool of its own and holds the ledger against it. */
+type Options = Omit<PgpoolOptions, "backends">;
+const plain: Options = {};
+
+/** The pgpool of the last test, if its ledger has balanced. */
+let kept: { readonly options: Options; readonly own: Scope; readonly pgpool: Pgpool } | undefined;
+
+/**
+ * Runs a fault against a pgpool and holds the ledger against it. Tests in a row that pass the same object
+ * share the pgpool, so one that reads the log or needs an empty pool passes its own.
+ */
 async function inLedger(
-  options: Omit<PgpoolOptions, "backends">,
+  options: Options,
   fault: (pgpool: Pgpool, ledger: Ledger) => Promise<void>,
 ): Promise<void> {
-  await using own = new Scope();
+  const same = kept?.options === options ? kept : undefined;
+  if (same === undefined) await kept?.own.close();
+  kept = undefined;
+  const own = same?.own ?? new Scope();
+  try {
+    const pgpool = same?.pgpool ?? (await start(own, options));
+    const ledger = await Ledger.open(pgpool, server);
+    await fault(pgpool, ledger);
+    await ledger.balanced();
+    await ledger.close();
+    kept = { options, own, pgpool };
+  } finally {
+    if (kept === undefined) await own.close();
+  }
+}
+
+async function start(own: Scope, options: Options): Promise<Pgpool> {
   const pgpool = await Pgpool.create(own, {
     ...options,
     backends: [server],
     config: { num_init_children: 4, max_pool: 2, sr_check_user: monitor, ...options.config },
   });
   await pgpool.untilServing();
-  const ledger = await Ledger.open(pgpool, server);
-  await fault(pgpool, ledger);
-  await ledger.balanced();
-  await ledger.close();
+  return pgpool;
 }
 
 const connect = (pgpool: Pgpool) => RawClient.connect(pgpool.tcp);
@@ -81,20 +106,20 @@ describe("the start-up packet", () => {
     ["a negative length", int32s(0x80000000)],
     ["the highest length", int32s(0xffffffff)],
   ])("with %s is closed without an answer, and its body is not waited for", async (_, bytes) => {
-    await inLedger({}, async (pgpool) => {
+    await inLedger(plain, async (pgpool) => {
       expect(await answerTo(pgpool, bytes)).toEqual([]);
     });
   });
 
   test("of another major version is closed", async () => {
-    await inLedger({}, async (pgpool) => {
+    await inLedger(plain, async (pgpool) => {
       const packet = startupPacket({ user: "postgres" }, protocolVersion(4, 0));
       expect(types(await answerTo(pgpool, packet))).not.toContain("Z");
     });
   });
 
   test("without a user is FATAL 28000", async () => {
-    await inLedger({}, async (pgpool) => {
+    await inLedger(plain, async (pgpool) => {
       expect(firstError(await answerTo(pgpool, startupPacket({ database: "test" })))).toMatchObject(
         {
           S: "FATAL",
@@ -120,7 +145,7 @@ describe("the start-up packet", () => {
   });
 
   test("with a name of 64 kB is closed without an answer", async () => {
-    await inLedger({}, async (pgpool) => {
+    await inLedger(plain, async (pgpool) => {
       const long = "n".repeat(65_536);
       expect(await answerTo(pgpool, startupPacket({ user: long, database: "test" }))).toEqual([]);
       expect(await answerTo(pgpool, startupPacket({ user: "postgres", database: long }))).toEqual(
@@ -130,7 +155,7 @@ describe("the start-up packet", () => {
   });
 
   test("with the longest name that fits is PostgreSQL's to refuse", async () => {
-    await inLedger({}, async (pgpool) => {
+    await inLedger(plain, async (pgpool) => {
       const long = "n".repeat(9_900);
       const frames = await answerTo(pgpool, startupPacket({ user: "postgres", database: long }));
       expect(firstError(frames)).toMatchObject({ C: "3D000" });
@@ -138,7 +163,7 @@ describe("the start-up packet", () => {
   });
 
   test("cut off by the client's end leaves nothing", async () => {
-    await inLedger({}, async (pgpool) => {
+    await inLedger(plain, async (pgpool) => {
       const client = await connect(pgpool);
       client.send(startupPacket(login).subarray(0, 6));
       client.destroy();
@@ -157,7 +182,7 @@ describe("logging in", () => {
   };
 
   test("as a role that PostgreSQL does not know shows PostgreSQL's own error", async () => {
-    await inLedger({}, async (pgpool) => {
+    await inLedger(plain, async (pgpool) => {
       const client = await connect(pgpool);
       const { error } = await client.login({ user: "nobody_here", database: "test" });
       expect(error).toMatchObject({
@@ -170,7 +195,7 @@ describe("logging in", () => {
   });
 
   test("to a database that does not exist shows PostgreSQL's own error", async () => {
-    await inLedger({}, async (pgpool) => {
+    await inLedger(plain, async (pgpool) => {
       const client = await connect(pgpool);
       const { error } = await client.login({ user: "postgres", database: "nowhere" });
       expect(error).toMatchObject({ C: "3D000", M: 'database "nowhere" does not exist' });
@@ -209,7 +234,7 @@ describe("logging in", () => {
   ])(
     "by %s with a wrong password fails, on a fresh connection and on a pooled one",
     async (_, options, message) => {
-      await inLedger(options, async (pgpool) => {
+      await inLedger({ ...options }, async (pgpool) => {
         const attempt = async (password: string) => {
           const client = await connect(pgpool);
           const { error } = await client.login({ user: "alice", database: "test", password });
@@ -293,7 +318,7 @@ describe("encryption", () => {
   });
 
   test("that is asked for and not configured is answered N, and the login goes on", async () => {
-    await inLedger({}, async (pgpool) => {
+    await inLedger(plain, async (pgpool) => {
       const client = await connect(pgpool);
       expect(await client.requestTls()).toBe("N");
       expect((await client.login(login)).error).toBeUndefined();
@@ -302,7 +327,7 @@ describe("encryption", () => {
   });
 
   test("by GSSAPI is answered N, and the login goes on", async () => {
-    await inLedger({}, async (pgpool) => {
+    await inLedger(plain, async (pgpool) => {
       const client = await connect(pgpool);
       client.send(int32s(8, 80877104));
       expect((await client.bytes(1)).toString()).toBe("N");
@@ -364,7 +389,7 @@ describe("after login", () => {
     ["a long message of a short kind", Buffer.concat([Buffer.from("S"), int32s(20_000)])],
   ];
   test.each(broken)("a frame with %s is FATAL 08P01", async (_, bytes) => {
-    await inLedger({}, async (pgpool) => {
+    await inLedger(plain, async (pgpool) => {
       const client = await RawClient.login(pgpool.tcp, login);
       client.send(bytes);
       expect(firstError(await client.closed())).toMatchObject({ S: "FATAL", C: "08P01" });
@@ -396,7 +421,7 @@ describe("after login", () => {
     direct.send(bytes, frame("S"), frame("X"));
     const expected = firstError(await direct.closed());
     expect(expected?.C).toMatch(/^08P01|26000$/);
-    await inLedger({}, async (pgpool) => {
+    await inLedger(plain, async (pgpool) => {
       const client = await RawClient.login(pgpool.tcp, login);
       client.send(bytes, frame("S"), frame("X"));
       expect(firstError(await client.closed())?.C).toBe(expected?.C);
@@ -404,7 +429,7 @@ describe("after login", () => {
   });
 
   test("identifiers and literals of 64 kB pass through", async () => {
-    await inLedger({}, async (pgpool) => {
+    await inLedger(plain, async (pgpool) => {
       const client = await RawClient.login(pgpool.tcp, login);
       const long = "n".repeat(65_536);
       const result = await client.query(`SELECT '${long}' AS "${long}"`);
@@ -419,7 +444,7 @@ describe("after login", () => {
     ["in", "COPY copied FROM STDIN", "G"],
   ])("a client gone in the middle of COPY %s takes its backend with it", async (_, sql, type) => {
     await server.sql("CREATE TABLE IF NOT EXISTS copied (x text)");
-    await inLedger({}, async (pgpool) => {
+    await inLedger(plain, async (pgpool) => {
       const client = await RawClient.login(pgpool.tcp, login);
       client.send(frame("Q", cString(sql)));
       await client.until(type);
@@ -432,7 +457,7 @@ describe("after login", () => {
 
   test("a client gone in the middle of a transaction leaves no lock", async () => {
     await server.sql("CREATE TABLE IF NOT EXISTS locked (x int)");
-    await inLedger({}, async (pgpool) => {
+    await inLedger(plain, async (pgpool) => {
       const client = await RawClient.login(pgpool.tcp, login);
       await client.rows("BEGIN; LOCK TABLE locked; INSERT INTO locked VALUES (1)");
       client.destroy();
@@ -441,7 +466,7 @@ describe("after login", () => {
   });
 
   test("a cancel request with a wrong key cancels nothing", async () => {
-    await inLedger({}, async (pgpool, { bystander }) => {
+    await inLedger(plain, async (pgpool, { bystander }) => {
       const client = await connect(pgpool);
       client.send(int32s(16, 80877102, 4_242, 4_242));
       expect(await client.closed()).toEqual([]);
@@ -452,7 +477,7 @@ describe("after login", () => {
   test.each([9, 11, 15, 12 + 257])(
     "a cancel request of %d bytes is closed without an answer",
     async (size) => {
-      await inLedger({}, async (pgpool) => {
+      await inLedger(plain, async (pgpool) => {
         const packet = Buffer.alloc(size);
         int32s(size, 80877102).copy(packet);
         expect(await answerTo(pgpool, packet)).toEqual([]);
