@@ -1,6 +1,6 @@
 /**
  * The gate every change passes: `bun tests/gate.ts ok|cluster|interop|workers|all [filter…]`, the
- * filters being parts of test file names. Prints a line as each step ends and, last of all, the sums.
+ * filters being parts of test file names. Prints a line for each step and, last of all, the sums.
  *
  *   ok       format, lint, types, unit tests, fuzz smoke: under a minute
  *   cluster  build, then the tests with real PostgreSQL servers
@@ -16,8 +16,19 @@
  * With CI=true a skipped test is a failure: there everything must be installed.
  */
 import { execFileSync, spawn } from "node:child_process";
-import { chmodSync, existsSync, mkdtempSync, readdirSync, readFileSync, rmSync } from "node:fs";
-import { tmpdir } from "node:os";
+import {
+  accessSync,
+  chmodSync,
+  constants,
+  existsSync,
+  mkdtempSync,
+  readdirSync,
+  readFileSync,
+  rmSync,
+  statfsSync,
+  writeFileSync,
+} from "node:fs";
+import { tmpdir, totalmem } from "node:os";
 import { delimiter, join } from "node:path";
 import {
   afterSecondRun,
@@ -29,10 +40,15 @@ import {
   unsteady,
 } from "./report.ts";
 
-type Step = { readonly name: string; readonly run: () => Promise<StepResult> };
+type Step = {
+  readonly name: string;
+  readonly run: () => Promise<StepResult>;
+  /** Runs files that have failed once more. Without it a failure is final. */
+  readonly again?: (files: readonly string[]) => Promise<StepResult>;
+};
 
-/** One step, or several that run at the same time. */
-type Stage = Step | readonly Step[];
+/** One step, or several sequences of steps that run at the same time. */
+type Stage = Step | readonly (readonly Step[])[];
 
 const root = join(import.meta.dirname, "..");
 const bin = join(root, "node_modules/.bin");
@@ -55,11 +71,22 @@ type Pace = {
 };
 const timings = "--timings=tests/durations.json";
 const longestFirst = [timings, ...(DURATIONS === "write" ? ["--update-timings"] : [])];
-const computing: Pace = { seconds: 60, files: 2 };
+/** Files share their modules, which are then loaded and compiled only once in each process. */
+const computing: Pace = { seconds: 60, files: 2, options: ["--no-isolate"] };
 /** Tests that start servers mostly wait for them. */
 const serving: Pace = { seconds: 300, files: 3, options: longestFirst };
-/** For each of three steps that run at the same time. */
+/** For files that run one by one beside others. */
 const beside: Pace = { seconds: 300, files: 1, isHeldBack: true };
+
+/** A unit test that replaces functions, clocks or variables gets globals and modules of its own. */
+const needsIsolation = (file: string): boolean =>
+  /\b(spyOn|useFakeTimers|setSystemTime|mock\.module|process\.env\[)/.test(textOf(file));
+/**
+ * These files mostly wait for elections and heartbeats, and would leave a core idle in the place of another
+ * file. With filters they may be all that runs, and are not set apart.
+ */
+const mostlyWaits = (file: string): boolean =>
+  filters.length === 0 && /watchdog|wd_cli|etcd|patroni/.test(file);
 
 type Environment = Readonly<Record<string, string>>;
 /** All tests use io_uring. These run again with each other kind of socket. */
@@ -74,23 +101,50 @@ const workerTests = ["faults_backend", "faults_routing", "faults_service", "pipe
 );
 /** Their durations are not recorded. */
 const withFourWorkers = (files: readonly string[]) =>
-  bunTest(files, { ...serving, options: [timings] }, { PGPOOL_TEST_WORKERS: "4", FC_RUNS: "40" });
+  bunTest(
+    files,
+    { ...serving, files: 2, options: [timings] },
+    { PGPOOL_TEST_WORKERS: "4", FC_RUNS: "40" },
+  );
 const [target = "ok", ...filters] = process.argv.slice(2);
 
 async function main(): Promise<number> {
   installMissing();
-  shareTemplates();
+  shareFolders();
   const steps = stepsOf(target);
   if (steps !== undefined) return await runAll(steps);
   console.error("usage: gate.ts ok|cluster|interop|workers|all [part of a test file's name]...");
   return 2;
 }
 
-/** Gives all test files one folder for what initdb makes (tests/cluster/data_templates.ts). */
-function shareTemplates(): void {
-  const folder = mkdtempSync(join(tmpdir(), "pgpool-templates-"));
+/** Tests make and remove thousands of files for each server, which costs less in memory than on a disk. */
+function chooseScratch(): string {
+  const memory = "/dev/shm";
+  const neededBytes = 6 * 2 ** 30;
+  const probe = join(memory, `pgpool-probe-${process.pid}`);
+  try {
+    const { bavail, bsize } = statfsSync(memory);
+    const limit = process.constrainedMemory() || Number.POSITIVE_INFINITY;
+    if (Math.min(bavail * bsize, totalmem() / 2, limit / 2) < neededBytes) return tmpdir();
+    writeFileSync(probe, "", { mode: 0o755 });
+    accessSync(probe, constants.X_OK);
+    return memory;
+  } catch {
+    return tmpdir(); // it is missing, or programs may not run from it
+  } finally {
+    rmSync(probe, { force: true });
+  }
+}
+
+/**
+ * Tells all test files where to make their directories, and gives them one folder for what initdb makes
+ * (tests/cluster/data_templates.ts).
+ */
+function shareFolders(): void {
+  const { PGPOOL_TEST_SCRATCH = chooseScratch() } = process.env;
+  const folder = mkdtempSync(join(PGPOOL_TEST_SCRATCH, "pgpool-templates-"));
   chmodSync(folder, 0o755); // the servers may run as another user
-  Object.assign(process.env, { PGPOOL_TEST_TEMPLATES: folder });
+  Object.assign(process.env, { PGPOOL_TEST_SCRATCH, PGPOOL_TEST_TEMPLATES: folder });
   process.once("exit", () => rmSync(folder, { recursive: true, force: true, maxRetries: 20 }));
   for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"]) process.once(signal, () => process.exit(1));
 }
@@ -107,29 +161,35 @@ function installMissing(): void {
 }
 
 function stepsOf(name: string): Stage[] | undefined {
-  const ok = [
-    tool("format and lint", ["biome", "check", "."]),
-    tool("types of the dashboard", ["tsc", "-p", "pcp/http/page"]),
-    tool("types", ["tsc", "-p", "."]),
-    tests("unit", (folder) => !["cluster", "interop", "runtime"].includes(folder), computing),
-    tool("fuzz smoke", ["bun", "tests/fuzz/fuzz.ts", "smoke"]),
+  const checks = [
+    [
+      tool("format and lint", ["biome", "check", "."]),
+      tool("types of the dashboard", ["tsc", "-p", "pcp/http/page"]),
+      tool("fuzz smoke", ["bun", "tests/fuzz/fuzz.ts", "smoke"]),
+    ],
+    [tool("types", ["tsc", "-p", "."])],
   ];
+  const isUnit = (folder: string) => !["cluster", "interop", "runtime"].includes(folder);
+  const unit = tests("unit", isUnit, computing, needsIsolation);
   const build = tool("build", ["bun", "build.ts"]);
   const runtime = tests("runtime", (folder) => folder === "runtime", beside);
   const sockets = otherSockets.map(({ name, env }) => ({
     name: `cluster, by ${name}`,
     run: () => bunTest(socketTests, beside, env),
   }));
-  const workers = steadied(
-    { name: "cluster, with four workers", run: () => withFourWorkers(workerTests) },
-    withFourWorkers,
-  );
+  const workers = {
+    name: "cluster, with four workers",
+    run: () => withFourWorkers(workerTests),
+    again: withFourWorkers,
+  };
   // The files of several folders form one run, so that no core waits for the last file of each.
-  const withServers = (...folders: readonly string[]) =>
-    steadied(tests(folders.join(" and "), (folder) => folders.includes(folder), serving));
+  const withServers = (...folders: readonly string[]) => ({
+    ...tests(folders.join(" and "), (folder) => folders.includes(folder), serving, mostlyWaits),
+    again: (files: readonly string[]) => bunTest(files, serving),
+  });
   switch (name) {
     case "ok":
-      return ok;
+      return [checks, unit];
     case "cluster":
     case "interop":
       return [build, withServers(name)];
@@ -137,21 +197,33 @@ function stepsOf(name: string): Stage[] | undefined {
       return [build, workers];
     case "all": {
       const last = withServers("cluster", "interop");
-      return [...ok, build, denoCheck(), [runtime, ...sockets], workers, last];
+      return [[...checks, [denoCheck()]], unit, build, [[runtime], sockets, [workers]], last];
     }
     default:
       return undefined;
   }
 }
 
-async function runAll(todo: readonly Stage[]): Promise<number> {
-  const sum = { passed: 0, failed: 0, skipped: 0 };
-  const lines: string[] = [];
-  const runOne = async (step: Step): Promise<StepResult> => {
+type Done = { readonly step: Step; readonly result: StepResult; readonly ms: number };
+
+async function runInTurn(steps: readonly Step[]): Promise<Done[]> {
+  const done: Done[] = [];
+  for (const step of steps) {
     console.log(`… ${step.name}`);
     const start = performance.now();
     const result = await step.run();
-    const seconds = ((performance.now() - start) / 1000).toFixed(1);
+    done.push({ step, result, ms: performance.now() - start });
+  }
+  return done;
+}
+
+async function runAll(todo: readonly Stage[]): Promise<number> {
+  const sum = { passed: 0, failed: 0, skipped: 0 };
+  const lines: string[] = [];
+  const conclude = async ({ step, result: first, ms }: Done): Promise<void> => {
+    const start = performance.now();
+    const result = await steadied(step, first);
+    const seconds = ((ms + performance.now() - start) / 1000).toFixed(1);
     const mark = result.failed > 0 ? "✗" : "✓";
     const line = `${mark} ${step.name}: ${sums(result)} (${seconds} s)`;
     const notes = result.notes.map((note) => `    ${note}`);
@@ -160,13 +232,13 @@ async function runAll(todo: readonly Stage[]): Promise<number> {
     sum.passed += result.passed;
     sum.failed += result.failed;
     sum.skipped += result.skipped;
-    return result;
   };
   for (const stage of todo) {
-    const steps = [stage].flat();
-    const [first] = await Promise.all(steps.map(runOne));
+    const sequences = "run" in stage ? [[stage]] : stage;
+    const done = (await Promise.all(sequences.map(runInTurn))).flat();
+    for (const each of done) await conclude(each);
     // Tests of an old binary would show nothing about the current source.
-    if (steps[0]?.name === "build" && first?.failed !== 0) break;
+    if (done.some(({ step, result }) => step.name === "build" && result.failed > 0)) break;
   }
   const refused = mustNotSkip && sum.skipped > 0;
   console.log(["", "Summary", ...lines].join("\n"));
@@ -199,8 +271,16 @@ function tool(name: string, argv: readonly [string, ...string[]], minutes = 5): 
   };
 }
 
-/** All test files in the wanted folders under tests/, so that no new folder is forgotten. */
-function tests(name: string, wanted: (folder: string) => boolean, pace: Pace): Step {
+/**
+ * All test files in the wanted folders under tests/, so that no new folder is forgotten. Those that are set
+ * apart run one by one beside the others.
+ */
+function tests(
+  name: string,
+  wanted: (folder: string) => boolean,
+  pace: Pace,
+  isApart: (file: string) => boolean = () => false,
+): Step {
   return {
     name,
     run: async () => {
@@ -213,9 +293,12 @@ function tests(name: string, wanted: (folder: string) => boolean, pace: Pace): S
       // A test that measures time or uses the whole machine must run alone. Its file name says so.
       const alone = files.filter((file) => file.endsWith(".serial.test.ts"));
       const together = files.filter((file) => !alone.includes(file));
-      const runs = [together, ...alone.map((file) => [file])].filter((run) => run.length > 0);
-      const results: StepResult[] = [];
-      for (const run of runs) results.push(await bunTest(run, pace));
+      const runs = [
+        { part: together.filter((file) => !isApart(file)), pace },
+        { part: together.filter(isApart), pace: { ...beside, seconds: pace.seconds } },
+      ].filter(({ part }) => part.length > 0);
+      const results = await Promise.all(runs.map((run) => bunTest(run.part, run.pace)));
+      for (const file of alone) results.push(await bunTest([file], pace));
       const total = (key: keyof Tally) => results.reduce((sum, result) => sum + result[key], 0);
       return {
         passed: total("passed"),
@@ -228,20 +311,18 @@ function tests(name: string, wanted: (folder: string) => boolean, pace: Pace): S
   };
 }
 
-/** Runs the step, and repeats files that have failed. */
-function steadied(step: Step, again = (files: readonly string[]) => bunTest(files, serving)): Step {
-  return {
-    name: step.name,
-    run: async () => {
-      let result = await step.run();
-      for (const file of unsteady(result, (path) => readFileSync(join(root, path), "utf8"))) {
-        console.log(`… ${file} once more, alone`);
-        result = afterSecondRun(result, file, await again([file]));
-      }
-      return result;
-    },
-  };
+/** Repeats the files of the step that have failed. Nothing else may run meanwhile. */
+async function steadied({ again }: Step, first: StepResult): Promise<StepResult> {
+  if (again === undefined) return first;
+  let result = first;
+  for (const file of unsteady(first, textOf)) {
+    console.log(`… ${file} once more, alone`);
+    result = afterSecondRun(result, file, await again([file]));
+  }
+  return result;
 }
+
+const textOf = (file: string): string => readFileSync(join(root, file), "utf8");
 
 function testFiles(folder: string): string[] {
   const entries = readdirSync(join(root, folder), { withFileTypes: true });
