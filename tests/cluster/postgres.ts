@@ -248,6 +248,7 @@ export class Postgres {
       shared_buffers: "32MB",
       fsync: "off",
       jit: "off",
+      dynamic_shared_memory_type: "mmap", // a killed server would leave its segments in /dev/shm
       max_connections: 300, // several pgpools keep connections for each user and database
       wal_keep_size: "64MB",
       max_wal_senders: 8,
