@@ -4,8 +4,9 @@
  */
 import { withPlace } from "../messages.ts";
 import { syncMessage } from "../own_messages.ts";
+import type { Exchange } from "./exchange.ts";
 import { preludeOf } from "./prelude.ts";
-import type { Exchange, Replica } from "./replica.ts";
+import type { Replica } from "./replica.ts";
 import type { Asked, NodeRequest, Question, Values } from "./scripts.ts";
 import { describedAs, type Pending, type ReplicatedStatement } from "./segment_messages.ts";
 import type { SegmentsHost } from "./segments_host.ts";
@@ -22,7 +23,7 @@ const executesOldPortal = ({ executes, portal }: Pending): boolean =>
 type BatchEnds = {
   /** The client's Sync follows the messages. */
   readonly last: boolean;
-  /** See `Exchange.readyAfter`. */
+  /** See `ExchangeEnd`. It is 0 when pgpool adds no ReadyForQuery. */
   readonly readyAfter: number;
 };
 
@@ -106,7 +107,8 @@ export class BatchRequests {
       };
     }
     if (pending.some(({ isOwn }) => isOwn)) exchange.hidden = all.map(({ isOwn }) => isOwn);
-    exchange.readyAfter = this.#ends.readyAfter;
+    const { readyAfter } = this.#ends;
+    if (readyAfter > 0) exchange.end = { kind: "sync", readyAfter };
     const { ports } = this.#session;
     for (const { label, statement, why } of pending) {
       if (label === undefined || statement === undefined) continue;

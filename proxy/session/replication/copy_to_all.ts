@@ -6,7 +6,7 @@ import { errorResponse } from "../../../core/wire/backend.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { syncMessage } from "../own_messages.ts";
 import { fieldOf } from "../server_frames.ts";
-import type { Exchange } from "./replica.ts";
+import type { Exchange } from "./exchange.ts";
 import type { Asked, NodeRequest, ReplicaGroupHost, Script } from "./scripts.ts";
 
 const copyFail = encodeFrontend({ kind: "CopyFail", reason: "COPY has failed on another node" });

@@ -2,7 +2,8 @@
 import type { Agreement } from "../../../core/routing/agreement.ts";
 import type { Protocol } from "../../routing/route.ts";
 import { FAILED, IDLE, IN_TRANSACTION } from "../due_response.ts";
-import { Exchange, type Replica } from "./replica.ts";
+import { Exchange } from "./exchange.ts";
+import type { Replica } from "./replica.ts";
 import { failingMessages, ownMessages, type ReplicaGroup } from "./replica_group.ts";
 import type { Asked, NodeRequest, ReplicaGroupHost, Script } from "./scripts.ts";
 

@@ -7,7 +7,7 @@ import { ABORTING } from "../../../core/routing/agreement.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { takesSnapshot } from "../effects.ts";
 import { fieldOf } from "../server_frames.ts";
-import type { Exchange } from "./replica.ts";
+import type { Exchange } from "./exchange.ts";
 import type { Asked, NodeRequest } from "./scripts.ts";
 
 /** Whether all nodes have succeeded with the same result. This is the usual case, and needs no text. */

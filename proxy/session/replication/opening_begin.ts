@@ -5,8 +5,9 @@
  */
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { IDLE } from "../due_response.ts";
+import { type Audience, Exchange } from "./exchange.ts";
 import { isAborted } from "./node_requests.ts";
-import { type Audience, Exchange, type Replica } from "./replica.ts";
+import type { Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
 import type { Asked, NodeRequest, Opening, ReplicaGroupHost, Script } from "./scripts.ts";
 

@@ -1,9 +1,8 @@
 /**
- * The connection to one of several servers with the same data, in native replication. pgpool sends a server
- * messages of which the last one is answered with ReadyForQuery: this is an exchange. The answer is passed
- * to the client or not, and is kept as far as it must be compared.
+ * The connection to one of several servers with the same data, in native replication. It sends the messages
+ * of each `Exchange`, and reads the answer into it.
  */
-import { BACKEND, FRONTEND } from "../../../core/wire/codes.ts";
+import { BACKEND } from "../../../core/wire/codes.ts";
 import {
   type BodySizeMax,
   backendBodySizeMax,
@@ -16,97 +15,7 @@ import { readyWith } from "../messages.ts";
 import { syncMessage } from "../own_messages.ts";
 import { Ring } from "../ring.ts";
 import { isFatal } from "../server_frames.ts";
-
-/**
- * The part of an answer that the client receives. `all`: everything, from the only node that is asked.
- * `answer`: the same without the ReadyForQuery, as more follows. `rows`: what cannot wait, but not the
- * result, which the client receives when all nodes agree. `notices`: notices of the main node during a
- * COMMIT by pgpool. `nothing`: for other nodes and for pgpool's own questions. `kept`: nothing, but the
- * answer is kept in case the main node is lost.
- */
-export type Audience = "all" | "answer" | "rows" | "notices" | "nothing" | "kept";
-
-export class Exchange {
-  readonly audience: Audience;
-  /** Receives the rows, which the client then does not get. */
-  readonly collect: ((row: Uint8Array) => void) | undefined;
-  /** Changes a ParameterDescription for the client. */
-  readonly parameters: ((frame: Uint8Array) => Uint8Array) | undefined;
-  /** The client does not get notices of this exchange. */
-  readonly quiet: boolean;
-  /**
-   * An earlier exchange by pgpool that this one needs on the same node. When that has failed, so has this
-   * one.
-   */
-  readonly before: Exchange | undefined;
-  /** The type of the last message that completed something, or E for an error. */
-  kind = 0;
-  /** The number of messages of the extended protocol that were answered before an error. */
-  completed = 0;
-  /** The number of changed rows for each CommandComplete. */
-  readonly rowCounts: number[] = [];
-  /** The last CommandComplete or similar message, which was not sent to the client yet. */
-  outcome: Uint8Array | undefined;
-  /** The ErrorResponse. */
-  error: Uint8Array | undefined;
-  /** The number of messages that the client has received. */
-  heard = 0;
-  /** The messages for the client without the result. */
-  readonly kept: Uint8Array[] = [];
-  /**
-   * `copying`: the server is reading data for COPY. `lost`: the connection was lost before the answer was
-   * complete.
-   */
-  state: "sent" | "copying" | "lost" = "sent";
-  /** Whether its ReadyForQuery has come. */
-  isAnswered = false;
-  /** Returns another error for the client in place of the server's, if needed. */
-  instead: ((error: Uint8Array) => Uint8Array | undefined) | undefined;
-  /** For each message, whether it is pgpool's own Parse, Bind or Close, whose success the client does not see. */
-  hidden: readonly (boolean | undefined)[] | undefined;
-  /**
-   * When the client's BEGIN came as a Query or with a Sync, and is sent without either: the number of its messages.
-   * pgpool adds the ReadyForQuery behind their answer. Otherwise 0.
-   */
-  readyAfter = 0;
-  /**
-   * When pgpool's messages in its own transaction end with a Flush and not with a Sync: the number of their answers,
-   * which end the exchange. After an error the server then discards the following exchanges up to a Sync. Otherwise 0.
-   */
-  endsAfter = 0;
-  /** Whether the last message is a Sync. */
-  hasSync = false;
-  /** The CopyInResponse until the client has received it. */
-  copyResponse: Uint8Array | undefined;
-
-  constructor(
-    audience: Audience,
-    options: {
-      readonly collect?: ((row: Uint8Array) => void) | undefined;
-      readonly before?: Exchange | undefined;
-      readonly quiet?: boolean;
-      readonly parameters?: ((frame: Uint8Array) => Uint8Array) | undefined;
-    } = {},
-  ) {
-    this.audience = audience;
-    this.collect = options.collect;
-    this.before = options.before;
-    this.quiet = options.quiet ?? false;
-    this.parameters = options.parameters;
-  }
-
-  get lost(): boolean {
-    return this.state === "lost";
-  }
-
-  get copying(): boolean {
-    return this.state === "copying";
-  }
-
-  get failure(): Uint8Array | undefined {
-    return this.before?.error ?? this.error;
-  }
-}
+import { Exchange, endOf } from "./exchange.ts";
 
 /** The events of a replica. They are called while received bytes are being read, and must not call back. */
 export interface ReplicaEvents {
@@ -181,9 +90,8 @@ export class Replica extends NodeLink {
       return exchange;
     }
     this.#asked.push(exchange);
-    const end = messages.length;
-    exchange.hasSync = messages[end - 1] === 4 && messages[end - HEADER_SIZE] === FRONTEND.Sync;
-    if (exchange.hasSync) this.#lastWithSync = exchange;
+    exchange.end = endOf(messages);
+    if (exchange.end.kind === "sync") this.#lastWithSync = exchange;
     if (this.passed === 0) this.#unsent.push(messages);
     else this.passed--;
     return exchange;
@@ -303,7 +211,7 @@ export class Replica extends NodeLink {
       return false;
     }
     if (type === BACKEND.ReadyForQuery) return this.#ready(exchange, from, events);
-    const { audience } = exchange;
+    const { audience, end } = exchange;
     switch (type) {
       case BACKEND.ErrorResponse:
         return this.#failed(exchange, this.#raw(from, to), events);
@@ -315,8 +223,8 @@ export class Replica extends NodeLink {
         if (type === BACKEND.CommandComplete) {
           exchange.rowCounts.push(rowsChanged(this.#chunk, from, to));
         }
-        if (exchange.completed === exchange.endsAfter) return this.#endWithoutSync(exchange);
-        if (exchange.completed === exchange.readyAfter) {
+        if (this.#endsWithoutSync(exchange)) return false;
+        if (end.kind === "sync" && exchange.completed === end.readyAfter) {
           exchange.outcome = Buffer.concat([this.#raw(from, to), readyWith(IN_TRANSACTION)]);
           if (audience === "answer" || audience === "rows") this.#tellOutcome(exchange, events);
           return false;
@@ -337,7 +245,7 @@ export class Replica extends NodeLink {
       case BACKEND.FunctionCallResponse:
         exchange.kind = type;
         exchange.completed++;
-        if (exchange.completed === exchange.endsAfter) return this.#endWithoutSync(exchange);
+        if (this.#endsWithoutSync(exchange)) return false;
         if (exchange.hidden?.[exchange.completed - 1] === true) return false;
         break;
       case BACKEND.DataRow:
@@ -375,7 +283,7 @@ export class Replica extends NodeLink {
       return false; // the connection ends, and pgpool then checks the server
     }
     events.noteError(this, raw);
-    if (exchange.endsAfter > 0 && this.#lastWithSync?.isAnswered !== false)
+    if (exchange.end.kind === "flush" && this.#lastWithSync?.isAnswered !== false)
       this.ask(new Exchange("nothing"), syncMessage);
     if (audience === "rows" || audience === "kept") this.#tellOutcome(exchange, events);
     if (audience !== "all" && audience !== "answer") return false;
@@ -414,11 +322,14 @@ export class Replica extends NodeLink {
     exchange.heard++;
   }
 
-  #endWithoutSync(exchange: Exchange): false {
+  /** Ends the exchange if this was the last answer in front of its Flush. */
+  #endsWithoutSync(exchange: Exchange): boolean {
+    const { end } = exchange;
+    if (end.kind !== "flush" || exchange.completed !== end.answers) return false;
     this.status = IN_TRANSACTION;
     exchange.isAnswered = true;
     this.#asked.shift();
-    return false;
+    return true;
   }
 
   /** The server has discarded the exchanges up to the next Sync, so they have failed with this error. */
@@ -427,7 +338,7 @@ export class Replica extends NodeLink {
       each.kind = BACKEND.ErrorResponse;
       each.error = error;
       each.isAnswered = true;
-      if (each.hasSync) return;
+      if (each.end.kind === "sync") return;
     }
   }
 
@@ -437,7 +348,7 @@ export class Replica extends NodeLink {
     exchange.state = "sent";
     exchange.isAnswered = true;
     this.#asked.shift();
-    if (exchange.endsAfter > 0) this.#discard(exchange.error);
+    if (exchange.end.kind === "flush") this.#discard(exchange.error);
     if (exchange.audience !== "all") return false;
     exchange.heard++;
     const before = events.beforeReady();

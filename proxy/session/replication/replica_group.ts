@@ -12,10 +12,10 @@ import {
   runOwnSync,
   syncMessage,
 } from "../own_messages.ts";
-import { int32 } from "../server_frames.ts";
 import { Disagreements } from "./disagreements.ts";
+import { Exchange } from "./exchange.ts";
 import { looksAtData } from "./node_requests.ts";
-import { Exchange, type Replica } from "./replica.ts";
+import type { Replica } from "./replica.ts";
 import {
   type Asked,
   type NodeRequest,
@@ -37,7 +37,7 @@ const snapshotMessages = runAnew(
   "SELECT pg_catalog.current_setting('transaction_read_only'), " +
     "pg_catalog.current_setting('transaction_isolation')",
 );
-const beginMessages = runAnew("BEGIN");
+const beginMessages = Buffer.concat([runAnew("BEGIN"), flushMessage]);
 export const ownMessages = {
   simple: {
     begin: queryMessage("BEGIN"),
@@ -163,8 +163,7 @@ export class ReplicaGroup {
   open(replica: Replica, readProtocol?: Protocol): void {
     if (!this.internal || replica.status !== IDLE || this.#isOpening(replica)) return;
     const exchange = new Exchange("nothing");
-    if (readProtocol === undefined) askWithFlush(replica, exchange, beginMessages);
-    else replica.ask(exchange, ownMessages[readProtocol].begin);
+    replica.ask(exchange, readProtocol ? ownMessages[readProtocol].begin : beginMessages);
     this.#begins.set(replica, exchange);
     this.#unchecked.push({ replica, exchange });
   }
@@ -178,9 +177,8 @@ export class ReplicaGroup {
   /** Sends pgpool's messages in front of a statement. No Sync comes between an unanswered BEGIN and that statement. */
   askInFront(replica: Replica, exchange: Exchange, messages: Uint8Array): Exchange {
     const begin = this.#begins.get(replica);
-    if (begin?.isAnswered === false && begin.endsAfter > 0)
-      return askWithFlush(replica, exchange, messages);
-    return replica.ask(exchange, Buffer.concat([messages, syncMessage]));
+    const flushes = begin?.isAnswered === false && begin.end.kind === "flush";
+    return replica.ask(exchange, Buffer.concat([messages, flushes ? flushMessage : syncMessage]));
   }
 
   /** pgpool's BEGINs and queries for snapshots, until the client has the outcome of the messages behind them. */
@@ -314,12 +312,6 @@ export class ReplicaGroup {
     yield "answers";
     return exchange.lost ? undefined : { values: valuesOf(rows[0]), error: exchange.failure };
   }
-}
-
-/** Each of the messages must have one answer, apart from rows. */
-function askWithFlush(replica: Replica, exchange: Exchange, messages: Uint8Array): Exchange {
-  for (let at = 0; at < messages.length; at += 1 + int32(messages, at + 1)) exchange.endsAfter++;
-  return replica.ask(exchange, Buffer.concat([messages, flushMessage]));
 }
 
 type Row = { readonly values: Values | undefined; readonly error: Uint8Array | undefined };

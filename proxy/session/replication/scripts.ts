@@ -7,7 +7,8 @@ import type { Protocol } from "../../routing/route.ts";
 import type { ReplicationPorts, SessionPorts } from "../ports.ts";
 import type { HandledSession } from "../request_handler.ts";
 import type { SessionRouter } from "../routing/router.ts";
-import type { Exchange, Replica } from "./replica.ts";
+import type { Exchange } from "./exchange.ts";
+import type { Replica } from "./replica.ts";
 
 /**
  * A script waits for `answers` (all nodes have answered, and the state of lost ones is known), for the

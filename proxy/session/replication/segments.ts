@@ -25,7 +25,8 @@ import { Portal } from "../statements/statements.ts";
 import { Batch } from "./batch.ts";
 import type { StatementText } from "./batch_rules.ts";
 import type { Destination } from "./destinations.ts";
-import { Exchange, type Replica } from "./replica.ts";
+import { Exchange } from "./exchange.ts";
+import type { Replica } from "./replica.ts";
 import type { Script, Values } from "./scripts.ts";
 import {
   boundWith,

@@ -178,8 +178,8 @@ export class StatementCopies {
       const isPrepared = this.#session.names.statements.bySql(name)?.isOn(replica) === true;
       if (!isPrepared) missing.messages.push(closeOf(name));
       // Behind a BEGIN of pgpool that has failed, the server discards the Close too.
-      missing.undo.push(({ endsAfter, completed }) => {
-        if (endsAfter > 0 && completed === 0)
+      missing.undo.push(({ end, completed }) => {
+        if (end.kind === "flush" && completed === 0)
           this.#leave(name, [...(this.#leftovers.get(name) ?? []), replica]);
       });
       this.#leave(

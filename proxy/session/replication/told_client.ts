@@ -6,7 +6,8 @@
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { areEqual, readyWith } from "../messages.ts";
 import type { Observer } from "../ports.ts";
-import type { Exchange, Replica, ReplicaEvents } from "./replica.ts";
+import type { Exchange } from "./exchange.ts";
+import type { Replica, ReplicaEvents } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
 import type { ReplicaGroupHost } from "./scripts.ts";
 

@@ -13,10 +13,11 @@ import { valuesOf } from "../messages.ts";
 import { commitOf, endOfLocks, endsPlainly, undoingSql } from "../transaction_ends.ts";
 import { AbandonedWork } from "./abandoned_work.ts";
 import { CopyToAll } from "./copy_to_all.ts";
+import { type Audience, Exchange } from "./exchange.ts";
 import type { GroupEnds } from "./group_ends.ts";
 import { isAborted, isSame, mayRunAtOnce } from "./node_requests.ts";
 import { beginWith, undoBegin } from "./opening_begin.ts";
-import { type Audience, Exchange, type Replica } from "./replica.ts";
+import type { Replica } from "./replica.ts";
 import { askOwn, type OwnQuestion, ownMessages, type ReplicaGroup } from "./replica_group.ts";
 import {
   type Asked,

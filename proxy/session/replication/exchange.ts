@@ -1,0 +1,116 @@
+/**
+ * The messages that one server is sent together in native replication, and its answer. The answer is passed to the
+ * client or not, and is kept as far as it must be compared.
+ */
+import { FRONTEND } from "../../../core/wire/codes.ts";
+import { HEADER_SIZE } from "../../../core/wire/frame.ts";
+import { int32 } from "../server_frames.ts";
+
+/**
+ * The part of an answer that the client receives. `all`: everything, from the only node that is asked.
+ * `answer`: the same without the ReadyForQuery, as more follows. `rows`: what cannot wait, but not the
+ * result, which the client receives when all nodes agree. `notices`: notices of the main node during a
+ * COMMIT by pgpool. `nothing`: for other nodes and for pgpool's own questions. `kept`: nothing, but the
+ * answer is kept in case the main node is lost.
+ */
+export type Audience = "all" | "answer" | "rows" | "notices" | "nothing" | "kept";
+
+/** The kind of the last message of an exchange, which says how its answer ends. */
+export type ExchangeEnd =
+  /** A Query or a FunctionCall. The answer ends with ReadyForQuery. */
+  | { readonly kind: "query" }
+  /**
+   * The answer ends with ReadyForQuery. When the client's BEGIN came as a Query or with a Sync, and is sent without
+   * either, `readyAfter` is the number of its messages. pgpool adds a ReadyForQuery behind their answer.
+   */
+  | { readonly kind: "sync"; readonly readyAfter?: number }
+  /**
+   * pgpool's messages in its own transaction. The exchange ends with the last of their `answers`. After an error the
+   * server discards the following exchanges up to a Sync.
+   */
+  | { readonly kind: "flush"; readonly answers: number };
+
+const byQuery: ExchangeEnd = { kind: "query" };
+const bySync: ExchangeEnd = { kind: "sync" };
+
+/** Each message in front of a Flush must have one answer, apart from rows. */
+export function endOf(messages: Uint8Array): ExchangeEnd {
+  if (messages[0] === FRONTEND.Query || messages[0] === FRONTEND.FunctionCall) return byQuery;
+  const last = messages.length - HEADER_SIZE;
+  if (messages[last] === FRONTEND.Sync) return bySync;
+  let answers = 0;
+  for (let at = 0; at < last; at += 1 + int32(messages, at + 1)) answers++;
+  return { kind: "flush", answers };
+}
+
+export class Exchange {
+  readonly audience: Audience;
+  /** Receives the rows, which the client then does not get. */
+  readonly collect: ((row: Uint8Array) => void) | undefined;
+  /** Changes a ParameterDescription for the client. */
+  readonly parameters: ((frame: Uint8Array) => Uint8Array) | undefined;
+  /** The client does not get notices of this exchange. */
+  readonly quiet: boolean;
+  /**
+   * An earlier exchange by pgpool that this one needs on the same node. When that has failed, so has this
+   * one.
+   */
+  readonly before: Exchange | undefined;
+  /** The type of the last message that completed something, or E for an error. */
+  kind = 0;
+  /** The number of messages of the extended protocol that were answered before an error. */
+  completed = 0;
+  /** The number of changed rows for each CommandComplete. */
+  readonly rowCounts: number[] = [];
+  /** The last CommandComplete or similar message, which was not sent to the client yet. */
+  outcome: Uint8Array | undefined;
+  /** The ErrorResponse. */
+  error: Uint8Array | undefined;
+  /** The number of messages that the client has received. */
+  heard = 0;
+  /** The messages for the client without the result. */
+  readonly kept: Uint8Array[] = [];
+  /**
+   * `copying`: the server is reading data for COPY. `lost`: the connection was lost before the answer was
+   * complete.
+   */
+  state: "sent" | "copying" | "lost" = "sent";
+  /** Whether its ReadyForQuery has come. */
+  isAnswered = false;
+  /** Returns another error for the client in place of the server's, if needed. */
+  instead: ((error: Uint8Array) => Uint8Array | undefined) | undefined;
+  /** For each message, whether it is pgpool's own Parse, Bind or Close, whose success the client does not see. */
+  hidden: readonly (boolean | undefined)[] | undefined;
+  /** `Replica.ask` sets it from the messages. */
+  end: ExchangeEnd = byQuery;
+  /** The CopyInResponse until the client has received it. */
+  copyResponse: Uint8Array | undefined;
+
+  constructor(
+    audience: Audience,
+    options: {
+      readonly collect?: ((row: Uint8Array) => void) | undefined;
+      readonly before?: Exchange | undefined;
+      readonly quiet?: boolean;
+      readonly parameters?: ((frame: Uint8Array) => Uint8Array) | undefined;
+    } = {},
+  ) {
+    this.audience = audience;
+    this.collect = options.collect;
+    this.before = options.before;
+    this.quiet = options.quiet ?? false;
+    this.parameters = options.parameters;
+  }
+
+  get lost(): boolean {
+    return this.state === "lost";
+  }
+
+  get copying(): boolean {
+    return this.state === "copying";
+  }
+
+  get failure(): Uint8Array | undefined {
+    return this.before?.error ?? this.error;
+  }
+}
