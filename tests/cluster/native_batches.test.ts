@@ -104,16 +104,31 @@ function* pipelines(): Generator<readonly string[]> {
   }
 }
 
-/** `holder` has locked the row that `update` changes. `client` has run both statements before. */
-async function lockRow({ pgpool }: Team) {
-  await pgpool.sql(tables);
-  await pgpool.sql("INSERT INTO timed (n) VALUES (0)");
-  const holder = await RawClient.login(pgpool.tcp, login);
-  const client = await RawClient.login(pgpool.tcp, login);
-  const [insert, update] = ["INSERT INTO plain VALUES (1)", "UPDATE timed SET n = 1"];
-  await say(client, ["BEGIN", insert, update, "S", "Q ROLLBACK"]);
-  await say(holder, ["BEGIN", update, "S"]);
-  return { holder, client, insert, update };
+const [insert, update] = ["INSERT INTO plain VALUES (1)", "UPDATE timed SET n = 1"];
+
+/**
+ * A test in each mode, in which `holder` has locked the row that `update` changes. `client` has run `insert` and
+ * `update` before.
+ */
+function lockedRowTest(
+  title: string,
+  play: (team: Team, holder: RawClient, client: RawClient) => Promise<void>,
+): void {
+  const body = async (team: Team) => {
+    const { pgpool } = team;
+    await pgpool.sql(tables);
+    await pgpool.sql("INSERT INTO timed (n) VALUES (0)");
+    const holder = await RawClient.login(pgpool.tcp, login);
+    const client = await RawClient.login(pgpool.tcp, login);
+    await say(client, ["BEGIN", insert, update, "S", "Q ROLLBACK"]);
+    await say(holder, ["BEGIN", update, "S"]);
+    await play(team, holder, client);
+    for (const each of [holder, client]) await each.terminate();
+  };
+  for (const [mode, settings] of modes) {
+    const config = { backend_clustering_mode: mode, backend_weight0: 0 };
+    batchTest(`${title}: ${mode}`, () => withReplicas(2, config, body, settings), 120_000);
+  }
 }
 
 for (const [mode, settings] of modes) {
@@ -147,50 +162,37 @@ for (const [mode, settings] of modes) {
     },
     120_000,
   );
-
-  batchTest(
-    `others commit while a statement waits, and its cancel leaves the nodes the same: ${mode}`,
-    async () => {
-      const body = async (team: Team) => {
-        const { nodes, pgpool } = team;
-        const { holder, client, insert, update } = await lockRow(team);
-        for (const [i, begin] of [[], ["BEGIN"], ["Q BEGIN"]].entries()) {
-          const answers = say(client, [...begin, insert, update, "S", "Q ROLLBACK"]);
-          await untilWaiting(nodes[0]);
-          await pgpool.sql(`INSERT INTO numbered (n) VALUES (${i})`);
-          await nodes[0]?.sql(`SELECT pg_cancel_backend(pid) ${waiting}`);
-          expect((await answers).flatMap(({ codes }) => codes)).toEqual(["57014"]);
-        }
-        await holder.rows("COMMIT");
-        await client.rows(insert);
-        expect(await valuesOn(nodes, rowsOf("audit"))).toEqual(["(5,1)", "(5,1)"]);
-        await expectSameRows(team);
-        for (const each of [holder, client]) await each.terminate();
-      };
-      await withReplicas(2, config, body, settings);
-    },
-    120_000,
-  );
-
-  batchTest(
-    `a trigger takes the same numbers on all nodes when the next write waits for a lock: ${mode}`,
-    async () => {
-      const body = async (team: Team) => {
-        const { nodes, pgpool } = team;
-        const { holder, client, insert, update } = await lockRow(team);
-        const answers = say(client, [insert, update, "S"]);
-        await untilWaiting(nodes[0]);
-        await pgpool.sql("INSERT INTO plain VALUES (2)");
-        await holder.rows("ROLLBACK");
-        expect((await answers).flatMap(({ codes }) => codes)).toEqual([]);
-        expect(await valuesOn(nodes, rowsOf("audit"))).toEqual(["(2,1) (3,2)", "(2,1) (3,2)"]);
-        for (const each of [holder, client]) await each.terminate();
-      };
-      await withReplicas(2, config, body, settings);
-    },
-    120_000,
-  );
 }
+
+lockedRowTest(
+  "others commit while a statement waits, and its cancel leaves the nodes the same",
+  async (team, holder, client) => {
+    const { nodes, pgpool } = team;
+    for (const [i, begin] of [[], ["BEGIN"], ["Q BEGIN"]].entries()) {
+      const answers = say(client, [...begin, insert, update, "S", "Q ROLLBACK"]);
+      await untilWaiting(nodes[0]);
+      await pgpool.sql(`INSERT INTO numbered (n) VALUES (${i})`);
+      await nodes[0]?.sql(`SELECT pg_cancel_backend(pid) ${waiting}`);
+      expect((await answers).flatMap(({ codes }) => codes)).toEqual(["57014"]);
+    }
+    await holder.rows("COMMIT");
+    await client.rows(insert);
+    expect(await valuesOn(nodes, rowsOf("audit"))).toEqual(["(5,1)", "(5,1)"]);
+    await expectSameRows(team);
+  },
+);
+
+lockedRowTest(
+  "a trigger takes the same numbers on all nodes when the next write waits for a lock",
+  async ({ nodes, pgpool }, holder, client) => {
+    const answers = say(client, [insert, update, "S"]);
+    await untilWaiting(nodes[0]);
+    await pgpool.sql("INSERT INTO plain VALUES (2)");
+    await holder.rows("ROLLBACK");
+    expect((await answers).flatMap(({ codes }) => codes)).toEqual([]);
+    expect(await valuesOn(nodes, rowsOf("audit"))).toEqual(["(2,1) (3,2)", "(2,1) (3,2)"]);
+  },
+);
 
 const directly = ({ host, port }: Postgres) => RawClient.login({ host, port }, login);
 
