@@ -3,63 +3,10 @@
  * node does to them, and how long a snapshot keeps others from committing.
  */
 import { describe, expect, test } from "bun:test";
-import type { ClusteringMode } from "../../core/cluster/state.ts";
 import { errorResponse, noticeResponse } from "../../core/wire/backend.ts";
-import { FrameDecoder } from "../../core/wire/frame.ts";
 import { mayFollow } from "../../proxy/session/replication/batch_rules.ts";
-import type { ReplicatedRequests } from "../../proxy/session/replication/replicated_requests.ts";
-import type { Settings } from "../proxy/routing/rules.ts";
-import { messageOf } from "./conversation.ts";
-import { concat, Stage, type StageNode } from "./stage.ts";
-
-const run = (sql: string, name = '""') => `P ${name} ${sql} | B "" ${name} | E ""`;
-const read = "SELECT n FROM t";
-const insert = (value: number) => `INSERT INTO t VALUES (${value})`;
-const cancelled = errorResponse({ severity: "ERROR", code: "57014", message: "canceling" });
-const left = { kind: "broken", why: "the client closed the connection" } as const;
-
-/** Two nodes, of which node 1 reads. The catalogs have been asked. */
-class Cluster {
-  readonly stage: Stage;
-  readonly main: StageNode;
-  readonly other: StageNode;
-  #told = 0;
-
-  constructor(mode: ClusteringMode = "native_replication", settings: Settings = {}) {
-    this.stage = new Stage({ nodes: 2, mode, settings });
-    [this.main, this.other] = this.stage.nodes as [StageNode, StageNode];
-    this.answer(`Q BEGIN | Q ${read} | Q ${insert(0)} | Q ROLLBACK | Q ${insert(0)}`);
-  }
-
-  get requests(): ReplicatedRequests {
-    return this.stage.session.requests as ReplicatedRequests;
-  }
-
-  /** The rows that each node has got since. */
-  get rows(): readonly number[] {
-    return this.stage.stores.map(({ rows }) => rows - 1);
-  }
-
-  get statuses(): string {
-    return this.stage.nodes.map(({ server }) => server.sql.status).join("");
-  }
-
-  say(line: string): void {
-    this.stage.say(concat(line.split(" | ").map(messageOf)));
-  }
-
-  /** The types of the messages that the client gets, with the status of each ReadyForQuery in lower case. */
-  answer(line?: string): string {
-    if (line !== undefined) this.say(line);
-    this.stage.settle();
-    const { seen } = this.stage;
-    const frames = new FrameDecoder({ bodySizeMax: 1 << 20 }).push(seen.slice(this.#told));
-    this.#told = seen.length;
-    const letterOf = (raw: Uint8Array) =>
-      String.fromCharCode(raw[0] === 0x5a ? (raw[5] ?? 0) + 0x20 : (raw[0] ?? 0));
-    return [...frames].map(({ raw }) => letterOf(raw)).join("");
-  }
-}
+import { Cluster, cancelled, insert, left, read, run } from "./replicating_pair.ts";
+import type { StageNode } from "./stage.ts";
 
 test.each([
   [insert(1), "UPDATE t SET n = 1", false],
@@ -238,7 +185,7 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("a portal i
 
 describe("in snapshot isolation", () => {
   /** The messages of pgpool's BEGIN and of its question for the snapshot. */
-  const OWN_MESSAGES = 16;
+  const OWN_MESSAGES = 17;
 
   test.each([
     ["read", read, [1]],
@@ -488,7 +435,7 @@ describe.each(["native_replication", "snapshot_isolation"] as const)(
     }
 
     test.each(works)("%s, a transaction of its own", (work, rows) => {
-      check("", work, rows, mode === "snapshot_isolation" ? 15 : 7);
+      check("", work, rows, mode === "snapshot_isolation" ? 16 : 7);
     });
 
     if (mode === "snapshot_isolation") {

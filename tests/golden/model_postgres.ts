@@ -53,6 +53,7 @@ export class ModelPostgres {
   #copied = false;
   readonly #told = new Map<string, string>();
   readonly #losses: Map<number, Uint8Array>;
+  #late: { after: number; readonly error: Uint8Array } | undefined;
   #count = 0;
   terminated = false;
 
@@ -83,6 +84,14 @@ export class ModelPostgres {
   /** This error comes in the place of a later message. `after` messages come before it. */
   failAfter(after: number, error: Uint8Array): void {
     this.#losses.set(this.#count + after, error);
+  }
+
+  /**
+   * This error comes behind the answer to a later Parse, Bind or Execute, as that of a cancel request does while the
+   * server logs the duration. `after` such answers come before that one.
+   */
+  failBehind(after: number, error: Uint8Array): void {
+    this.#late = { after, error };
   }
 
   /** Works off up to `count` messages and gives what it has said, by message. */
@@ -244,6 +253,9 @@ export class ModelPostgres {
         default:
           throw new Error(`${message.kind} has no business here`);
       }
+      const isTimed = message.kind !== "Describe" && message.kind !== "Close";
+      if (isTimed && this.#late !== undefined && this.#late.after-- === 0)
+        throw new Lost(this.#late.error);
     } catch (error) {
       this.#fail(error);
       this.#ignoring = true;

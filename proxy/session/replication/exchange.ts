@@ -26,7 +26,8 @@ export type ExchangeEnd =
   | { readonly kind: "sync"; readonly readyAfter?: number }
   /**
    * pgpool's messages in its own transaction. The exchange ends with the last of their `answers`. After an error the
-   * server discards the following exchanges up to a Sync.
+   * server discards the following exchanges up to a Sync. The last message must be a Close: a cancel request can end
+   * a Parse, Bind or Execute behind its answer, and that error would be taken for one of the next exchange.
    */
   | { readonly kind: "flush"; readonly answers: number };
 

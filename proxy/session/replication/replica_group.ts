@@ -5,6 +5,7 @@ import type { Protocol } from "../../routing/route.ts";
 import { IDLE, IN_TRANSACTION } from "../due_response.ts";
 import { queryMessage, valuesOf } from "../messages.ts";
 import {
+  closeOf,
   flushMessage,
   OWN_NAME,
   parseOf,
@@ -38,6 +39,8 @@ const snapshotMessages = runAnew(
     "pg_catalog.current_setting('transaction_isolation')",
 );
 const beginMessages = Buffer.concat([runAnew("BEGIN"), flushMessage]);
+/** See `ExchangeEnd` for the Close. */
+const closeAndFlush = Buffer.concat([closeOf(OWN_NAME), flushMessage]);
 export const ownMessages = {
   simple: {
     begin: queryMessage("BEGIN"),
@@ -178,7 +181,7 @@ export class ReplicaGroup {
   askInFront(replica: Replica, exchange: Exchange, messages: Uint8Array): Exchange {
     const begin = this.#begins.get(replica);
     const flushes = begin?.isAnswered === false && begin.end.kind === "flush";
-    return replica.ask(exchange, Buffer.concat([messages, flushes ? flushMessage : syncMessage]));
+    return replica.ask(exchange, Buffer.concat([messages, flushes ? closeAndFlush : syncMessage]));
   }
 
   /** pgpool's BEGINs and queries for snapshots, until the client has the outcome of the messages behind them. */
