@@ -3,7 +3,7 @@
  * it logs the duration. The server then discards everything up to a Sync, a Query too.
  */
 import { describe, expect, test } from "bun:test";
-import { Cluster, cancelled, insert } from "./replicating_pair.ts";
+import { Cluster, cancelled, insert, run } from "./replicating_pair.ts";
 
 describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (mode) => {
   /** Parse, Bind and Execute of pgpool's BEGIN, and those of its query for the snapshot. */
@@ -19,5 +19,26 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     expect(Buffer.from(cluster.stage.seen).toString()).toContain("57014");
     expect([cluster.statuses, cluster.rows]).toEqual(["II", [0, 0]]);
     expect([cluster.answer(query), cluster.rows]).toEqual(["CCi", [1, 1]]);
+  });
+
+  test.each([0, 1])("pgpool's COMMIT on node %d: all nodes commit", (id) => {
+    const cluster = new Cluster(mode);
+    // The messages of the write come before Parse and Bind of the COMMIT.
+    cluster.stage.nodes[id]?.server.failBehind(opening + 5, cancelled);
+    expect(cluster.answer(`${run(insert(1))} | S`)).toBe("12Ci");
+    expect(cluster.stage.statements).toContain(`node ${id} has refused it`);
+    expect([cluster.answer(`${run(insert(1))} | S`), cluster.rows]).toEqual(["12Ci", [2, 2]]);
+  });
+
+  test.each([
+    ["COMMIT", 0, "12Ci"],
+    ["COMMIT", 1, "12Ci"],
+    // The next transaction has failed on one node only, which ends the session.
+    ["COMMIT AND CHAIN", 1, "12NE"],
+  ])("the client's %s on node %d: all nodes commit", (commit, id, answer) => {
+    const cluster = new Cluster(mode);
+    cluster.answer(`Q BEGIN | Q ${insert(1)}`);
+    cluster.stage.nodes[id]?.server.failBehind(2, cancelled);
+    expect([cluster.answer(`${run(commit)} | S`), cluster.rows]).toEqual([answer, [1, 1]]);
   });
 });

@@ -84,6 +84,8 @@ export class Exchange {
   hidden: readonly (boolean | undefined)[] | undefined;
   /** `Replica.ask` sets it from the messages. */
   end: ExchangeEnd = byQuery;
+  /** The messages execute only a COMMIT or a ROLLBACK. */
+  endsTransaction = false;
   /** The CopyInResponse until the client has received it. */
   copyResponse: Uint8Array | undefined;
 
@@ -109,6 +111,11 @@ export class Exchange {
 
   get copying(): boolean {
     return this.state === "copying";
+  }
+
+  /** Whether the server has sent a CommandComplete. A cancel request may cause an error behind it. */
+  get hasExecuted(): boolean {
+    return this.rowCounts.length > 0;
   }
 
   get failure(): Uint8Array | undefined {

@@ -77,16 +77,21 @@ export class GroupEnds {
     group.progress = "bound";
     const [main, ...others] = targets;
     const asked: Asked[] = [];
-    const asking = (replica: Replica) => asked.push({ replica, exchange: ask(replica) });
+    const asking = (replica: Replica): Asked => {
+      const exchange = ask(replica);
+      exchange.endsTransaction = true;
+      return { replica, exchange };
+    };
     let refusal: Uint8Array | undefined;
     const ahead = commits ? others.shift() : undefined;
     if (ahead !== undefined) {
       ahead.commit = "ahead";
-      asking(ahead);
+      asked.push(asking(ahead));
       yield "answers";
       ahead.commit = "free";
       const first = asked[0]?.exchange;
-      refusal = first?.lost === true ? undefined : first?.failure; // a lost node has not refused
+      // A node that is lost, or has failed behind its commit, has not refused.
+      refusal = first?.lost || first?.hasExecuted ? undefined : first?.failure;
       // A node whose connection has ended meanwhile lacks the commit. Detached nodes are not in `links` any
       // more.
       const parted = refusal === undefined ? targets.filter((each) => each.lost) : [];
@@ -94,12 +99,11 @@ export class GroupEnds {
     }
     group.bind(targets);
     if (refusal === undefined) {
-      for (const replica of group.alive(others)) asking(replica);
+      for (const replica of group.alive(others)) asked.push(asking(replica));
       if (others.length > 0) yield "answers";
       if (main !== undefined && group.alive([main]).length > 0) {
-        const exchange = ask(main);
+        asked.unshift(asking(main));
         yield "answers";
-        asked.unshift({ replica: main, exchange });
       }
     } else {
       // When the transaction still exists on that node, it has not tried to commit. So the transaction has

@@ -279,7 +279,7 @@ export class Replica extends NodeLink {
     exchange.error = exchange.instead?.(raw) ?? raw;
     exchange.state = "sent";
     if (isFatal(raw)) {
-      this.#endsWith(raw, exchange.rowCounts.length > 0);
+      this.#endsWith(raw, exchange.hasExecuted);
       return false; // the connection ends, and pgpool then checks the server
     }
     events.noteError(this, raw);
@@ -349,6 +349,11 @@ export class Replica extends NodeLink {
     exchange.isAnswered = true;
     this.#asked.shift();
     if (exchange.end.kind === "flush") this.#discard(exchange.error);
+    if (exchange.endsTransaction && exchange.hasExecuted && this.status === IDLE) {
+      // An error behind the end of the transaction has undone nothing.
+      exchange.error = undefined;
+      exchange.kind = BACKEND.CommandComplete;
+    }
     if (exchange.audience !== "all") return false;
     exchange.heard++;
     const before = events.beforeReady();
