@@ -21,7 +21,7 @@ export function decideReplicated(
 ): Route {
   const { cluster, rules } = view;
   const { statement } = facts;
-  if (statement.kind === "execute" || statement.kind === "deallocate") {
+  if (!facts.multiStatement && (statement.kind === "execute" || statement.kind === "deallocate")) {
     const { name } = statement;
     const prepared = name === undefined ? undefined : session.statements.known(name);
     if (prepared === undefined) return onAll(view, "replicated");

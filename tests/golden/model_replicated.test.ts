@@ -259,6 +259,16 @@ test("a Parse is refused the name of a PREPARE whose only node is lost", () => {
   expect(Buffer.from(stage.seen).toString()).toContain('prepared statement "r" already exists');
 });
 
+test.each(["EXECUTE r", "DEALLOCATE r"])(
+  "a write behind %s in one text runs on every node, also where only one knows the statement",
+  (first) => {
+    const stage = new Stage({ nodes: 2, mode: "native_replication" });
+    stage.say(concat([parse("r", "SELECT 1"), sync, query(`${first}; INSERT INTO t VALUES (1)`)]));
+    stage.settle();
+    expect([stage.ended, stage.stores.map(({ rows }) => rows)]).toEqual([undefined, [1, 1]]);
+  },
+);
+
 test("EXECUTE of what writes runs on every node, also where only some know the statement", () => {
   const stage = new Stage({ nodes: 3, mode: "native_replication", random: () => 0.5 });
   stage.say(query("PREPARE r AS INSERT INTO t VALUES (1)"));
