@@ -194,6 +194,19 @@ lockedRowTest(
   },
 );
 
+lockedRowTest(
+  "a read behind a write of its segment runs on the main node, which sees their deadlock with another client",
+  async (team, holder, client) => {
+    const [main] = team.nodes;
+    await holder.rows("LOCK numbered");
+    const answers = say(client, [insert, "TABLE numbered", "S"]);
+    await untilWaiting(main);
+    const outcomes = await Promise.all([answers, say(holder, [`Q ${insert}`, "Q COMMIT"])]);
+    expect(outcomes.flat().flatMap(({ codes }) => codes)).toEqual(["40P01"]);
+    expect(await valuesOn(team.nodes, count)).toEqual(["1", "1"]);
+  },
+);
+
 const directly = ({ host, port }: Postgres) => RawClient.login({ host, port }, login);
 
 batchTest(

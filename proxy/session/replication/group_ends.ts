@@ -33,6 +33,7 @@ export class GroupEnds {
   *finish(protocol: Protocol): Script<Uint8Array | undefined> {
     const group = this.#group;
     if (!group.internal) return undefined;
+    group.hasOwnWrite = false;
     const sent = this.#sent;
     this.#sent = undefined;
     if (sent?.exchange.isAnswered === true && sent.replica.status === IDLE) {

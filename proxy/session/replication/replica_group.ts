@@ -71,6 +71,8 @@ export class ReplicaGroup {
   progress: "free" | "bound" | "others_run" = "free";
   /** In snapshot isolation: all nodes have taken the snapshot of this transaction. */
   hasSnapshot = false;
+  /** The transaction has written while it was pgpool's own, which routing does not see. */
+  hasOwnWrite = false;
 
   readonly turn: SnapshotTurn;
   readonly differences: Disagreements;

@@ -81,7 +81,9 @@ export class UnitRuns {
 
   /** The client's statement was executed. */
   noteRun({ facts, sql }: Pick<NodeRequest, "facts" | "sql">, failed: boolean): void {
-    this.#savepoints.note(facts, sql, this.#group.main?.status ?? IDLE, failed);
+    const status = this.#group.main?.status ?? IDLE;
+    this.#savepoints.note(facts, sql, status, failed);
+    if (status === IDLE) this.#group.hasOwnWrite = false;
   }
 
   readonly #savepoints = new Savepoints();
@@ -115,6 +117,7 @@ export class UnitRuns {
     const ends = unit.executes ? endOfLocks(unit.facts) : undefined;
     if (ends !== undefined) return yield* this.#endByClient(unit, targets, ends);
     this.#group.progress = unit.executes ? "bound" : "free";
+    if (unit.executes && this.#group.internal && !mayRunAtOnce(unit)) this.#group.hasOwnWrite = true;
     const isOwn = !this.#group.internal && !this.#group.inTransaction;
     const lasts = unit.executes && (isOwn || undoingSql(unit.facts) !== undefined);
     const outcome = yield* this.#together(unit, targets, lasts);
