@@ -88,6 +88,10 @@ function* pipelines(): Generator<readonly string[]> {
       [plain, plain, () => `UPDATE plain SET n = -n WHERE n = ${n}`],
       "INSERT INTO plain VALUES (0)",
     ],
+    [
+      [plain, () => "S", numbered, () => "S", timed, () => "S", reads],
+      "INSERT INTO plain VALUES (0)",
+    ],
     [[numbered, numbered, plain, numbered], "INSERT INTO numbered (n) VALUES (0)"],
     [[plain, timed, plain, timed, reads], "INSERT INTO plain VALUES ('x')"],
     [[() => "SET LOCAL work_mem = '5MB'", () => "SHOW work_mem"], "SET work_mem = 'x'"],
@@ -248,6 +252,50 @@ batchTest(
       for (const each of [first, second, client]) await each.terminate();
     };
     await withReplicas(2, {}, body);
+  },
+  120_000,
+);
+
+lockedRowTest(
+  "the client hears of a commit while its next write waits for a lock",
+  async (team, holder, client) => {
+    client.send(Buffer.concat([insert, "S", update, "S"].map(messagesOf)));
+    expect(gatherResult(await client.until("Z")).tags).toEqual(["INSERT 0 1"]);
+    await untilWaiting(team.nodes[0]);
+    expect(await valuesOn(team.nodes, count)).toEqual(["1", "1"]);
+    await holder.rows("ROLLBACK");
+    expect(gatherResult(await client.until("Z")).tags).toEqual(["UPDATE 1"]);
+    await expectSameRows(team);
+  },
+);
+
+// If the other node got the read at once, the LOCK would wait for it there, and the commit for the LOCK.
+batchTest(
+  "a read for another node takes no lock while the commit before it waits on the main node",
+  async () => {
+    const body = async ({ nodes, pgpool }: Team) => {
+      const [main, other] = nodes as [Postgres, Postgres];
+      await pgpool.sql(tables);
+      await pgpool.sql(`
+        CREATE CONSTRAINT TRIGGER late AFTER INSERT ON timed INITIALLY DEFERRED
+          FOR EACH ROW EXECUTE FUNCTION audited()`);
+      const locker = await RawClient.login(pgpool.tcp, login);
+      const client = await RawClient.login(pgpool.tcp, login);
+      const steps = ["INSERT INTO timed (n) VALUES (1)", "S", "BEGIN", "TABLE audit", "S"];
+      await say(client, [...steps, "Q COMMIT"]);
+      // The LOCK has run on the main node, and the other node is slow to begin it.
+      const direct = await directly(other);
+      await direct.rows("SELECT pg_advisory_lock(1)");
+      const lock = "DO 'BEGIN PERFORM pg_advisory_xact_lock(1); LOCK audit; END'";
+      const locking = say(locker, ["Q BEGIN", `Q ${lock}`, "Q COMMIT"]);
+      await untilWaiting(other);
+      const answers = say(client, [...steps, "Q COMMIT"]);
+      await untilWaiting(main);
+      await direct.rows("SELECT pg_advisory_unlock(1)");
+      expect([...(await locking), ...(await answers)].flatMap(({ codes }) => codes)).toEqual([]);
+      for (const each of [locker, client, direct]) await each.terminate();
+    };
+    await withReplicas(2, { backend_weight0: 0 }, body);
   },
   120_000,
 );

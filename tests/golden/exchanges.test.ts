@@ -142,13 +142,14 @@ describe.each([
  *   newer rows and sequence values on the others.
  * - Between a write and a read on the main node. If the read fails, that node releases the locks of the write, and
  *   another client could change its rows on the others first.
+ * - Between a commit and a read for another node than the main one. The read could keep a lock from a client for
+ *   which the commit waits on the main node.
  * - In snapshot isolation between reads with a Sync each. Nobody could commit until the second has its snapshot,
  *   and the first may wait for the lock of a transaction that wants to.
  *
- * A statement also waits for the main node's answer to the commit before it, so two writes with a Sync each take
- * eight exchanges and not seven. In snapshot isolation that is needed: the second would take its snapshots in the
- * turn of the commit, in which other sessions commit too. In native replication it is not needed. Neither is the
- * wait between a write and a read on another node than the main one.
+ * In native replication the main node gets the next statement right behind pgpool's COMMIT, so two writes with a Sync
+ * each take seven exchanges. In snapshot isolation they need eight: the second would take its snapshots in the turn of
+ * the commit, in which other sessions commit too. docs/developing/replication.md lists the waits that are not needed.
  */
 describe.each([
   [
@@ -159,7 +160,7 @@ describe.each([
       [6, 1, 5, 5],
       [1, 4, 1, 2, 2, 2, 2, 1, 2],
       [1, 1, 1],
-      [1, 4, 1, 1, 2, 3, 2, 1, 8, 1, 1, 1],
+      [1, 4, 1, 1, 2, 3, 2, 1, 7, 1, 1, 1],
       [1, 2, 2, 2, 2, 1],
     ],
   ],

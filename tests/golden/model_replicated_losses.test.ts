@@ -281,6 +281,27 @@ describe.each([
 });
 
 test.each([
+  ["a write", statement(insert)],
+  ["a read", statement(read)],
+  ["a BEGIN", [...statement("BEGIN"), sync, ...statement(insert)]],
+])("a node is lost while the main node has a commit and %s behind it", (_, work) => {
+  const first = [query(read), query(insert)];
+  const script = [...first, ...statement(insert), sync, ...work, sync, query("COMMIT")];
+  const hear = (id: number): Move => ({ kind: "node", id, messages: 99 });
+  const before: readonly Move[] = [
+    { kind: "client", bytes: concat(first).length },
+    ...Array.from({ length: 12 }, () => [0, 1, 2].map(hear)).flat(),
+    all,
+    ...[0, 1, 2, 1, 2].map(hear),
+  ];
+  for (const id of [0, 1, 2]) {
+    for (let bytes = 0; bytes < 140; bytes += 5) {
+      check(script, [...before, { kind: "work", id }, { kind: "lose", id, bytes }], [0]);
+    }
+  }
+});
+
+test.each([
   ["anything", "native_replication", single],
   ["statements that are sent together", "native_replication", mostlyBatched],
   ["statements that are sent together", "snapshot_isolation", mostlyBatched],

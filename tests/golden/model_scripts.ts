@@ -355,6 +355,7 @@ const statementRun = fc.oneof(
   runOf(unsynced(plainWrite)),
   runOf(unsynced(fc.oneof(plainRead, plainWrite, pick(settings)))),
   runOf(unsynced(plainRead).map((each) => [...each, sync])),
+  runOf(unsynced(fc.oneof(plainWrite, plainWrite, plainRead)).map((each) => [...each, sync])),
 );
 /** Statements that are sent to a node together where pgpool replicates, with a BEGIN in front or without. */
 const batched = fc

@@ -51,8 +51,10 @@ export class Batch {
   /** Runs that BEGIN by itself, if it has its own ReadyForQuery: it came as a Query, or with a Sync. */
   #alone: Script | undefined;
   /** The suspended scripts of segments that were sent and are not answered yet (`sendAhead`), and their node. */
-  #ahead: Script[] = [];
+  #ahead: Script<unknown>[] = [];
   #aheadOn: Replica | undefined;
+  /** Whether the only suspended script is the one that waits for the `LastCommit`. */
+  #followsCommit = false;
   /** The nodes for the gathered messages. A BEGIN in front of them goes to all nodes. */
   replicas: readonly Replica[] = [];
   /** The facts about the statement that was run last. */
@@ -156,15 +158,21 @@ export class Batch {
     const { group } = this.#session;
     const last = this.#pending.at(-1);
     if (last?.executes === undefined || last.portal?.name !== "") return false;
-    if (!opens(last.executes.facts, group) || this.#ahead.length > 0) return false;
+    if (!opens(last.executes.facts, group)) return false;
+    if (this.#ahead.length > 0 && !this.#followsCommit) return false;
     last.bytes = Buffer.concat([last.bytes, flushMessage]);
     this.#alone = alone;
     return true;
   }
 
-  /** Whether this is a read that does not depend on a Parse in an unanswered segment, which may still fail. */
+  /**
+   * Whether this is a read that does not depend on a Parse in an unanswered segment, which may still fail. A write
+   * or a BEGIN may follow a commit too.
+   */
   #isIndependent(next: StatementText): boolean {
-    if (kindOf(next) !== "read") return false;
+    const kind = kindOf(next);
+    const mayFollowCommit = kind === "write" || opens(next.facts, this.#session.group);
+    if (kind !== "read" && !(this.#followsCommit && mayFollowCommit)) return false;
     if (!(next instanceof ReplicatedStatement)) return true;
     return next.state === "confirmed" || this.parseOf(next) !== undefined;
   }
@@ -188,26 +196,46 @@ export class Batch {
   }
 
   /** Runs the script of the gathered segment until it has sent the messages. `hearAhead` runs the rest of it. */
-  sendAhead(script: Script): void {
+  sendAhead(script: Script<unknown>, replica = this.replicas[0]): void {
     const ahead = this.#ahead;
     this.#ahead = [];
-    this.#aheadOn = this.replicas[0];
+    this.#aheadOn = replica;
+    this.#followsCommit = false;
     script.next();
     ahead.push(script);
     this.#ahead = ahead;
   }
 
+  /** The next messages are gathered while the main node has not answered the `LastCommit`. */
+  followCommit(): void {
+    this.sendAhead(this.#session.lastCommit.hear(), this.#session.group.main);
+    this.#followsCommit = true;
+  }
+
+  /**
+   * Runs the script of the gathered messages when the earlier segments are answered. Behind a commit it begins at once
+   * if the main node runs the messages first.
+   */
+  *behindOthers(script: Script<unknown>): Script {
+    const isNow =
+      this.#followsCommit && this.#pending.length > 0 && this.replicas[0] === this.#aheadOn;
+    if (isNow) this.sendAhead(script);
+    yield* this.hearAhead();
+    if (!isNow) yield* script;
+  }
+
   /** Waits for the answers to the segments that were sent ahead. */
   *hearAhead(): Script {
     if (this.#ahead.length === 0) return;
+    this.#followsCommit = false;
     yield "answers";
     for (const script of this.#ahead.splice(0)) yield* script;
   }
 
   /** Runs the gathered messages when more messages follow in their segment. */
   *runPending(): Script {
-    if (this.#ahead.length > 0) yield* this.hearAhead();
-    if (this.#pending.length > 0) yield* this.run(false);
+    if (this.#pending.length > 0) yield* this.behindOthers(this.run(false));
+    else yield* this.hearAhead();
   }
 
   /** Like `runPending`. If that begins a transaction, `next` has been routed without the snapshots that it needs. */

@@ -49,11 +49,16 @@ export class Disagreements {
     return undefined;
   }
 
+  *kindsDiffer(sql: string, agreement: Extract<Agreement, { kind: "kinds" }>): Script<never> {
+    this.endSession(sql, agreement);
+    return yield* over();
+  }
+
   /** Ends the session, as pgpool cannot know which node is right. */
-  *kindsDiffer(
+  endSession(
     sql: string,
     { wrong, right, byMajority, details }: Extract<Agreement, { kind: "kinds" }>,
-  ): Script<never> {
+  ): void {
     const host = this.#host;
     for (const node of wrong) {
       const who = byMajority ? "majority" : "main";
@@ -76,7 +81,6 @@ export class Disagreements {
       { kind: "broken", why: detail },
       errorResponse({ severity: "FATAL", code: "XX000", message, detail, hint }),
     );
-    return yield* over();
   }
 
   #disagreed(wrong: readonly NodeId[], why: string): void {

@@ -78,6 +78,8 @@ export class Exchange {
   state: "sent" | "copying" | "lost" = "sent";
   /** Whether its ReadyForQuery has come. */
   isAnswered = false;
+  /** Is called at its ReadyForQuery, before the answers behind that are read. */
+  onAnswered: (() => void) | undefined;
   /** Returns another error for the client in place of the server's, if needed. */
   instead: ((error: Uint8Array) => Uint8Array | undefined) | undefined;
   /** For each message, whether it is pgpool's own Parse, Bind or Close, whose success the client does not see. */

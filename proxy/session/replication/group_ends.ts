@@ -3,9 +3,12 @@ import type { Agreement } from "../../../core/routing/agreement.ts";
 import type { Protocol } from "../../routing/route.ts";
 import { FAILED, IDLE, IN_TRANSACTION } from "../due_response.ts";
 import { Exchange } from "./exchange.ts";
+import type { LastCommit } from "./last_commit.ts";
 import type { Replica } from "./replica.ts";
 import { failingMessages, ownMessages, type ReplicaGroup } from "./replica_group.ts";
 import type { Asked, NodeRequest, ReplicaGroupHost, Script } from "./scripts.ts";
+
+const hasSucceeded = ({ exchange }: Asked): boolean => !exchange.lost && !exchange.failure;
 
 export class GroupEnds {
   readonly #host: ReplicaGroupHost;
@@ -29,8 +32,9 @@ export class GroupEnds {
 
   /**
    * Ends pgpool's own transaction, if there is one, by commit or rollback. Returns the error of that end.
+   * When `last` is given, the main node's answer to the commit may still be due afterwards.
    */
-  *finish(protocol: Protocol): Script<Uint8Array | undefined> {
+  *finish(protocol: Protocol, last?: LastCommit): Script<Uint8Array | undefined> {
     const group = this.#group;
     if (!group.internal) return undefined;
     group.hasOwnWrite = false;
@@ -49,9 +53,9 @@ export class GroupEnds {
         new Exchange(replica === group.main ? "notices" : "nothing"),
         commits ? messages.commit : messages.rollback,
       );
-    const result = yield* this.conclude(open, commits, ask, messages.rollback);
+    const result = yield* this.conclude(open, commits, ask, messages.rollback, last);
     group.forgetOurs();
-    if (result.refusal !== undefined) return result.refusal;
+    if (result.refusal !== undefined || last?.isDue) return result.refusal;
     // Lost nodes have left the cluster, and do not count.
     const asked = result.asked.filter(({ exchange }) => !exchange.lost);
     if (asked.length < result.asked.length && group.main === undefined) {
@@ -72,6 +76,7 @@ export class GroupEnds {
     commits: boolean,
     ask: (replica: Replica) => Exchange,
     rollback: Uint8Array,
+    last?: LastCommit,
   ): Script<{ readonly asked: readonly Asked[]; readonly refusal: Uint8Array | undefined }> {
     const group = this.#group;
     if (group.hasSnapshot) yield* group.turn.take("commit");
@@ -103,7 +108,14 @@ export class GroupEnds {
       for (const replica of group.alive(others)) asked.push(asking(replica));
       if (others.length > 0) yield "answers";
       if (main !== undefined && group.alive([main]).length > 0) {
-        asked.unshift(asking(main));
+        const isSure = ahead !== undefined && main === group.main && asked.every(hasSucceeded);
+        const sent = asking(main);
+        asked.unshift(sent);
+        if (isSure && last?.mayBeLeft) {
+          group.release();
+          last.leave(sent, asked);
+          return { asked, refusal };
+        }
         yield "answers";
       }
     } else {

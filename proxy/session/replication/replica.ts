@@ -354,6 +354,10 @@ export class Replica extends NodeLink {
       exchange.error = undefined;
       exchange.kind = BACKEND.CommandComplete;
     }
+    if (exchange.onAnswered !== undefined) {
+      this.#tell(events);
+      exchange.onAnswered();
+    }
     if (exchange.audience !== "all") return false;
     exchange.heard++;
     const before = events.beforeReady();

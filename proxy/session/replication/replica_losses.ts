@@ -84,8 +84,8 @@ export class ReplicaLosses {
       session.client.end(end);
       return;
     }
-    if (group.members.some(({ commit }) => commit === "ahead")) {
-      // The answer of that node decides for all, so the others finish the work.
+    if (group.members.some(({ commit }) => commit !== "free")) {
+      // Another node is committing, so the others finish the work.
       session.client.end(end);
       return;
     }

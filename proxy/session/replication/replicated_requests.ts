@@ -19,6 +19,7 @@ import { ClientNames } from "../statements/client_names.ts";
 import type { StatementRegistry } from "../statements/statement_registry.ts";
 import { Destinations } from "./destinations.ts";
 import { GroupEnds } from "./group_ends.ts";
+import { LastCommit } from "./last_commit.ts";
 import { PlainStatements } from "./plain_statements.ts";
 import { Replica } from "./replica.ts";
 import { ReplicaGroup } from "./replica_group.ts";
@@ -38,6 +39,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   readonly router: SessionRouter;
   readonly group: ReplicaGroup;
   readonly ends: GroupEnds;
+  readonly lastCommit: LastCommit = new LastCommit(this);
   readonly runs: UnitRuns;
   readonly names: ClientNames<ReplicatedStatement, Replica>;
   readonly own: OwnAnswers;
@@ -100,7 +102,8 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
 
   get busy(): boolean {
     const { internal, turn } = this.group;
-    return this.#script !== undefined || this.#plain.isRunning || internal || turn.isTaking;
+    if (internal || turn.isTaking || this.lastCommit.isDue) return true;
+    return this.#script !== undefined || this.#plain.isRunning;
   }
 
   get observer(): Observer | undefined {
@@ -200,7 +203,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
       this.#segments.copies.hasLeftovers
     )
       return false;
-    return this.observer === undefined && !this.#told.hasNews;
+    return this.observer === undefined && !this.hasNews;
   }
 
   takeOver(query: NodeQuery, sent: readonly Replica[]): void {
@@ -220,14 +223,27 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     if (this.#running) return;
     this.#running = true;
     while (this.#script !== undefined && !this.#mustWait()) {
-      const step = this.#script.next();
+      const script = this.#script;
+      const pause = this.#step(script);
       if (this.client.ended) break;
-      if (step.done === true) this.#script = this.#pause = undefined;
-      else this.#pause = step.value;
+      if (this.#script !== script) continue; // `leave` has replaced it
+      this.#pause = pause;
+      if (pause === undefined) this.#script = undefined;
       if (this.#pause === "client") break;
     }
     this.#running = false;
     this.#dropRetired();
+  }
+
+  /** Returns what the script waits for; undefined when it has ended. */
+  #step(script: Script): Pause | undefined {
+    try {
+      return script.next().value ?? undefined;
+    } catch (error) {
+      if (!(error instanceof ProtocolViolation)) throw error;
+      this.violation(error.message);
+      return undefined;
+    }
   }
 
   #dropRetired(): void {
@@ -285,6 +301,10 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
 
   get isClientGone(): boolean {
     return this.#told.isGone;
+  }
+
+  get hasNews(): boolean {
+    return this.#told.hasNews;
   }
 
   clientDrained(): void {
@@ -394,7 +414,12 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     for (const replica of progress === "others_run" ? [] : members) {
       if (replica.isCancellable) void this.replication.cancel(replica);
     }
-    if (progress === "free" || this.#running || this.#pause === "client") return true;
+    if (progress === "free" || this.#running || this.#pause === "client") {
+      if (!this.lastCommit.isDue) return true;
+      // The script is given up, but the main node must finish its commit.
+      this.#script = this.lastCommit.hear();
+      this.#pause = "answers";
+    }
     this.#told.isGone = true;
     this.group.abandon();
     this.clientDrained();

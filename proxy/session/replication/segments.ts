@@ -313,25 +313,26 @@ export class Segments {
       batch.sendAhead(this.#endSegment());
       if (!isFollowed || batch.isFarAhead) yield* batch.hearAhead();
     } else {
-      if (batch.isBehindOthers) yield* batch.hearAhead();
-      yield* this.#endSegment();
+      const end = this.#endSegment(isFollowed);
+      yield* batch.isBehindOthers ? batch.behindOthers(end) : end;
     }
     if (!group.inTransaction) names.transactionEnded();
   }
 
-  *#endSegment(): Script {
+  *#endSegment(isFollowed = false): Script {
     const session = this.#session;
-    const { group, router } = session;
+    const { group, router, lastCommit } = session;
     const told = this.isPending && (yield* this.#batch.run(true));
     session.discarding = false;
     if (!told) {
       const facts = this.#batch.lastFacts;
-      const error = yield* session.ends.finish("extended");
+      const error = yield* session.ends.finish("extended", isFollowed ? lastCommit : undefined);
       if (error !== undefined) {
         session.toClient(error);
         session.noteDone(facts ?? router.facts(""), true, group.members);
       }
-      session.ready();
+      if (lastCommit.isDue) this.#batch.followCommit();
+      else session.ready();
     }
     router.noteReady(router.transaction.told);
   }

@@ -4,6 +4,7 @@ import type { OwnAnswers } from "../own_answers.ts";
 import type { ClientNames } from "../statements/client_names.ts";
 import type { Destinations } from "./destinations.ts";
 import type { GroupEnds } from "./group_ends.ts";
+import type { LastCommit } from "./last_commit.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
 import type { ReplicaGroupHost } from "./scripts.ts";
@@ -13,6 +14,7 @@ import type { UnitRuns } from "./unit_runs.ts";
 export interface SegmentsHost extends ReplicaGroupHost {
   readonly group: ReplicaGroup;
   readonly ends: GroupEnds;
+  readonly lastCommit: LastCommit;
   readonly runs: UnitRuns;
   readonly names: ClientNames<ReplicatedStatement, Replica>;
   readonly own: OwnAnswers;

@@ -117,7 +117,8 @@ export class UnitRuns {
     const ends = unit.executes ? endOfLocks(unit.facts) : undefined;
     if (ends !== undefined) return yield* this.#endByClient(unit, targets, ends);
     this.#group.progress = unit.executes ? "bound" : "free";
-    if (unit.executes && this.#group.internal && !mayRunAtOnce(unit)) this.#group.hasOwnWrite = true;
+    if (unit.executes && this.#group.internal && !mayRunAtOnce(unit))
+      this.#group.hasOwnWrite = true;
     const isOwn = !this.#group.internal && !this.#group.inTransaction;
     const lasts = unit.executes && (isOwn || undoingSql(unit.facts) !== undefined);
     const outcome = yield* this.#together(unit, targets, lasts);

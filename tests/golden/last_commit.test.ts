@@ -1,0 +1,126 @@
+/** In native replication the main node gets the next segment right behind pgpool's COMMIT of the one before. */
+import { expect, test } from "bun:test";
+import { encodeFrontend } from "../../core/wire/frontend.ts";
+import { parseOf } from "../../proxy/session/own_messages.ts";
+import type { Settings } from "../proxy/routing/rules.ts";
+import { messageOf } from "./conversation.ts";
+import { Cluster, cancelled, insert, left, read, run } from "./replicating_pair.ts";
+import { concat } from "./stage.ts";
+
+const write = `${run(insert(1))} | S`;
+const reading = `${run(read)} | S`;
+const onMain: Settings = { load_balance_mode: "off" };
+/** The messages of pgpool's COMMIT with its Sync. */
+const COMMIT_MESSAGES = 8;
+const bytesOf = (line: string) => concat(line.split(" | ").map(messageOf));
+
+/** The other node has committed the first segment, and the main node has not looked at its COMMIT. */
+function committing(said: string | Uint8Array, settings: Settings = onMain): Cluster {
+  const cluster = new Cluster("native_replication", settings);
+  const { stage, main, other } = cluster;
+  stage.say(typeof said === "string" ? bytesOf(said) : said);
+  while (cluster.rows[1] === 0) stage.hear(main.idle ? other : main);
+  return cluster;
+}
+
+test.each([
+  [`${write} | ${write} | ${write}`, 10, "12Ci12Ci12Ci", 3],
+  [`${write} | ${reading} | ${reading}`, 4, "12Ci12DCi12DCi", 1],
+  [`${write} | ${run(insert(1))} | ${run(insert(2))} | S`, 9, "12Ci12C12Ci", 3],
+  [`${write} | ${run("BEGIN")} | S | ${write} | Q COMMIT`, 7, "12Ci12Ct12CtCi", 2],
+])("%s takes %d exchanges", (line, exchanges, answer, rows) => {
+  const cluster = new Cluster("native_replication", onMain);
+  cluster.say(line);
+  expect(cluster.stage.countExchanges()).toBe(exchanges);
+  expect([cluster.answer(), cluster.rows]).toEqual([answer, [rows, rows]]);
+});
+
+test.each([
+  ["a read for another node", `${write} | ${reading}`],
+  ["the same behind a BEGIN", `${write} | ${run("BEGIN")} | ${reading}`],
+  ["a statement that no transaction undoes", `${write} | ${run("DISCARD ALL")} | S`],
+  ["an answer of pgpool", `${write} | ${run("SHOW pool_version")} | S`],
+  [
+    "a write behind a changed parameter",
+    `${run("SET application_name = 'a'")} | ${write} | ${write}`,
+  ],
+  [
+    "a write behind a changed definition",
+    `${run(insert(1))} | ${run("ALTER TABLE t ALTER n TYPE int")} | S | ${write}`,
+  ],
+])("%s waits for the commit", (_, line) => {
+  const { stage, main, other } = committing(line, {});
+  expect([main.server.pending, other.server.pending]).toEqual([COMMIT_MESSAGES, 0]);
+  expect(Buffer.from(stage.seen).toString()).toEndWith("\0");
+});
+
+test("the client hears of the commit while the next write runs, which it can cancel from then on", () => {
+  const cluster = committing(`${write} | ${write}`);
+  const { stage, main } = cluster;
+  expect(main.link.isCancellable).toBe(false);
+  stage.hear(main, COMMIT_MESSAGES);
+  expect(Buffer.from(stage.seen).toString()).toEndWith("INSERT 0 1\0Z\0\0\0\x05I");
+  expect(main.link.isCancellable).toBe(true);
+  main.server.failAfter(9, cancelled);
+  expect([cluster.answer(), cluster.statuses, cluster.rows]).toEqual(["12Ci12Ei", "II", [1, 1]]);
+});
+
+test("a notification of the commit comes before its ReadyForQuery", () => {
+  const cluster = new Cluster();
+  cluster.answer("Q LISTEN a");
+  expect(cluster.answer(`${run("NOTIFY a")} | ${write} | ${write}`)).toBe("12C12CAi12Ci");
+});
+
+test.each([write, reading, `${run("BEGIN")} | S | ${write}`])(
+  "when the main node refuses the commit, the session ends and nothing is told or kept of %s",
+  (next) => {
+    for (const at of [2, 3]) {
+      const cluster = committing(`${write} | ${next}`);
+      cluster.main.server.failAfter(at, cancelled);
+      expect([cluster.answer(), cluster.rows]).toEqual(["12CNE", [0, 1]]);
+      expect(cluster.stage.ended?.kind).toBe("broken");
+    }
+  },
+);
+
+test.each([
+  [write, true],
+  [reading, true],
+  [`${run("DISCARD ALL")} | S`, false],
+])("a client leaves: the commit is completed, and %s does not last", (next, isSent) => {
+  const cluster = committing(`${write} | ${next}`);
+  const { stage, main } = cluster;
+  stage.session.end(left);
+  expect([stage.ended, stage.noted]).toEqual([undefined, []]);
+  stage.hear(main, COMMIT_MESSAGES);
+  expect(stage.noted).toEqual(isSent ? ["node 0 is to cancel"] : []);
+  expect([cluster.answer(), stage.ended, cluster.rows]).toEqual(["12C", left, [1, 1]]);
+});
+
+test.each([
+  ["has no end of its text", Uint8Array.of(0x50, 0, 0, 0, 5, 0x61)],
+  // It announces a type of a parameter, and has none.
+  ["is too short", parseOf("", "INSERT INTO t VALUES (CURRENT_TIMESTAMP)").with(-1, 1)],
+])("the next Parse %s: the session ends when the commit is completed", (_, parse) => {
+  const cluster = committing(concat([bytesOf(write), parse, encodeFrontend({ kind: "Sync" })]));
+  expect(cluster.stage.ended).toBeUndefined();
+  expect([cluster.answer(), cluster.rows]).toEqual(["12CE", [1, 1]]);
+  expect(Buffer.from(cluster.stage.seen).toString()).toContain("08P01");
+  expect(cluster.stage.ended?.kind).toBe("broken");
+});
+
+test.each([
+  [0, ["node 0 is lost", "node 0 may lack what other nodes have committed: gone"], [0, 1]],
+  [1, ["node 1 is lost", "node 0 is to cancel"], [1, 1]],
+])(
+  "the connection to the running node %d ends: the next write does not last",
+  (id, noted, rows) => {
+    const cluster = committing(`${write} | ${write}`);
+    const { stage } = cluster;
+    const { link } = id === 0 ? cluster.main : cluster.other;
+    stage.session.nodeLost(link, "gone");
+    stage.session.verdict(link, true);
+    stage.settle();
+    expect([stage.noted, stage.ended?.kind, cluster.rows]).toEqual([noted, "broken", rows]);
+  },
+);
