@@ -71,6 +71,13 @@ test("a notification of the commit comes before its ReadyForQuery", () => {
   expect(cluster.answer(`${run("NOTIFY a")} | ${write} | ${write}`)).toBe("12C12CAi12Ci");
 });
 
+test("when the other node refuses the commit, the next write runs after the rollback", () => {
+  const cluster = new Cluster();
+  // The answers to the BEGIN and the write come first, and three to the COMMIT.
+  cluster.other.server.failAfter(14, cancelled);
+  expect([cluster.answer(`${write} | ${write}`), cluster.rows]).toEqual(["12CEi12Ci", [1, 1]]);
+});
+
 test.each([write, reading, `${run("BEGIN")} | S | ${write}`])(
   "when the main node refuses the commit, the session ends and nothing is told or kept of %s",
   (next) => {

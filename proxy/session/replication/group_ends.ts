@@ -54,6 +54,9 @@ export class GroupEnds {
         commits ? messages.commit : messages.rollback,
       );
     const result = yield* this.conclude(open, commits, ask, messages.rollback, last);
+    // A cancel request may have ended the COMMIT before it was executed. The client must not find that transaction.
+    const failed = group.members.filter(({ status }) => status === FAILED);
+    if (failed.length > 0) yield* group.ask(failed, "ROLLBACK", protocol);
     group.forgetOurs();
     if (result.refusal !== undefined || last?.isDue) return result.refusal;
     // Lost nodes have left the cluster, and do not count.
