@@ -161,6 +161,7 @@ export class Workers implements ClientService {
     this.#workers[index] = worker;
     void worker.ended.then((how) => this.#hasEnded(index, worker, { how, startedAt }));
     this.#giveWaiting();
+    this.#slots.balance(this.#workers); // clients of other workers may wait for its slots
   }
 
   #hasEnded(

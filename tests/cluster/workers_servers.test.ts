@@ -116,6 +116,17 @@ pgTest("when workers die one by one, only their clients notice, and nothing is l
   ),
 );
 
+pgTest("a client that waits for a slot gets that of a worker which was replaced meanwhile", () =>
+  withCluster({ pgpool: { config: { workers: 2, num_init_children: 2 } } }, async ({ pgpool }) => {
+    for (const pid of workersOf(pgpool).slice(1)) process.kill(pid, "SIGKILL");
+    await pgpool.logged(/has ended/);
+    const login = () => RawClient.login(pgpool.tcp, { user: "postgres", database: "test" });
+    const clients = await Promise.all([login(), login()]);
+    for (const client of clients) expect(await client.rows("SELECT 1 AS n")).toEqual([{ n: "1" }]);
+    await Promise.all(clients.map((client) => client.terminate()));
+  }),
+);
+
 /** One client for each worker. The main process may still count a client that has just left. */
 const enterEach = (pgpool: Pgpool, ...users: [string, string]) =>
   eventually(() => enterBoth(pgpool, ...users));
