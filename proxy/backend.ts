@@ -53,7 +53,8 @@ type IdleListener = (backend: Backend) => void;
 
 export class Backend implements ConnHandler {
   readonly node: NodeId;
-  readonly conn: Conn;
+  /** A `LateReset` takes its place for a while. */
+  conn: Conn;
   readonly target: ConnectTarget;
   readonly demand: SetDemand;
   readonly #processId: number;
@@ -124,6 +125,13 @@ export class Backend implements ConnHandler {
     return this.#standardStrings;
   }
   #standardStrings: boolean | undefined;
+
+  /** The major version of the server; 0 when it has not told it. */
+  get major(): number {
+    this.#major ??= majorIn(this.parameters);
+    return this.#major;
+  }
+  #major: number | undefined;
 
   get closed(): boolean {
     return this.#closed;
@@ -201,6 +209,13 @@ export class Backend implements ConnHandler {
 export function hasStandardStrings(parameters: ReadonlyMap<string, Uint8Array>): boolean {
   const frame = parameters.get("standard_conforming_strings");
   return frame === undefined || !Buffer.from(frame).toString("latin1").endsWith("\0off\0");
+}
+
+/** Reads the major version from the ParameterStatus of server_version. */
+export function majorIn(parameters: ReadonlyMap<string, Uint8Array> | undefined): number {
+  const frame = parameters?.get("server_version");
+  if (frame === undefined) return 0;
+  return Number.parseInt(Buffer.from(frame).toString().split("\0").at(-2) ?? "", 10);
 }
 
 /** The messages for a client that goes over to another server, such as in_hot_standby and server_version. */

@@ -18,6 +18,7 @@ import { type Channel, ChannelClosed } from "./channel.ts";
 import { type ClientSource, logDisconnection, logError, logMistake } from "./client_log.ts";
 import type { EngineServices } from "./engine_services.ts";
 import { greetingOf } from "./greeting.ts";
+import { type LateResets, mayBeResetLate } from "./late_resets.ts";
 import { Meter } from "./meter.ts";
 import { NotedStatements } from "./noted_statements.ts";
 import { BackendSet } from "./pool.ts";
@@ -26,6 +27,7 @@ import { Reconnection } from "./reconnection.ts";
 import { SessionReset, usedIn } from "./reset.ts";
 import { resetQueriesOf } from "./reset_queries.ts";
 import { routingRules } from "./routing/rules.ts";
+import { ServerHandler } from "./server_handler.ts";
 import { IDLE, type NodeLink } from "./session/due_response.ts";
 import type { StartupRequest } from "./session/login/startup.ts";
 import type { SessionEnd } from "./session/ports.ts";
@@ -39,6 +41,7 @@ import { type Conn, type ConnHandler, deaf } from "./transport/conn.ts";
 /** What the engine does for clients in a session. */
 export interface ClientServices extends EngineServices {
   readonly cancelKeys: CancelKeys<Client>;
+  readonly lateResets: LateResets;
   readonly clients: { gone(client: Client): void };
   /** Answers SHOW pool_nodes and its kin, and PGPOOL commands. */
   answer(client: Client, facts: StatementFacts): AdminAnswer;
@@ -87,6 +90,8 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   readonly #held: Uint8Array[] = [];
   /** Is created when a server is lost. */
   #reconnection: Reconnection | undefined;
+  /** Whether a server has reported a new value, which the next client must not be greeted with. */
+  #hasChangedParameters = false;
   #done = false;
   /** The clean-up of the server connections after the session. */
   #reset: SessionReset | undefined;
@@ -270,6 +275,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   }
 
   parameterStatus(link: NodeLink, frame: Uint8Array): void {
+    this.#hasChangedParameters = true;
     this.set.backends[link.id]?.rememberParameter(frame);
   }
 
@@ -433,6 +439,11 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
       for (const sql of texts) log.write("LOG", `statement: ${sql}`);
     }
     for (const { node } of used) this.notes.reset(node, queriesFor(node).texts);
+    if (!links.some(isOpen) && this.#mayResetLate(used)) {
+      for (const backend of used) this.#engine.lateResets.add(backend);
+      this.#passOn();
+      return true;
+    }
     this.#reset = new SessionReset(used, queriesFor, this.#engine.coarseNow, (isClean) =>
       this.session.run(() => {
         // A cancel request that is still on its way could cancel the next client's statement.
@@ -441,6 +452,14 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
       }),
     );
     return true;
+  }
+
+  /** Whether the next client will come at once, and nothing is known that the reset would have to undo. */
+  #mayResetLate(used: readonly Backend[]): boolean {
+    const { config, keptAccess } = this.#engine;
+    if (!this.session.leftNothing || this.#hasChangedParameters) return false;
+    if (!resetQueriesOf(config, false).isDiscardAll || !used.every(mayBeResetLate)) return false;
+    return keptAccess.areLoginsFrequent(this.set);
   }
 
   /** Gives the connections back for the next client, who would otherwise have to wait for a check of its role. */
@@ -465,35 +484,3 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
 /** How long the requests of an idle client are remembered, in milliseconds. */
 const REQUESTS_KEPT_MS = 5000;
 const lostByEof = "EOF encountered with backend";
-
-/** Gives the session what one of its servers says. */
-class ServerHandler implements ConnHandler {
-  readonly #client: Client;
-  readonly #meter: Meter;
-  readonly #link: NodeLink;
-  readonly #backend: Backend;
-
-  constructor(client: Client, link: NodeLink, backend: Backend) {
-    this.#client = client;
-    this.#meter = client.meter;
-    this.#link = link;
-    this.#backend = backend;
-  }
-
-  onData(chunk: Uint8Array): void {
-    try {
-      this.#meter.fromNode(this.#link, chunk);
-    } catch (error) {
-      this.#client.session.fail(error); // the server is not to blame
-    }
-  }
-
-  onDrain(): void {
-    this.#client.session.nodeDrained();
-  }
-
-  onClose(error: Error | undefined): void {
-    this.#backend.markClosed();
-    this.#client.serverClosed(this.#link, error);
-  }
-}

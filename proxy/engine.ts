@@ -28,6 +28,7 @@ import { Draining } from "./draining.ts";
 import type { EngineControl } from "./engine_control.ts";
 import { Gate } from "./gate.ts";
 import { KeptAccess } from "./kept_access.ts";
+import { LateResets } from "./late_resets.ts";
 import { LoginDelays } from "./login_delays.ts";
 import { Meters } from "./meter.ts";
 import type { OtherEngines } from "./other_engines.ts";
@@ -113,6 +114,7 @@ export class Engine implements LoginEngine {
   readonly clock: Clock;
   readonly steadyClock: Clock;
   readonly keptAccess: KeptAccess;
+  readonly lateResets = new LateResets();
   readonly loginDelays = new LoginDelays(this);
   readonly random: Random;
   readonly pid: number;

@@ -46,12 +46,12 @@ type Kept = {
 
 /**
  * When log-ins follow each other within CLOSE_MS, one check serves several, but none that begins more than
- * FRESH_MS after it. Whoever alters a role and then tests a log-in needs more time.
+ * FRESH_MS after it. A check costs the server as much as three short statements.
  */
 const CLOSE_MS = 5;
-const FRESH_MS = 20;
+const FRESH_MS = 100;
 /** Then the next check is made after this time, by a client that leaves, so that no log-in waits for it. */
-const RENEW_MS = 16;
+const RENEW_MS = 90;
 /**
  * How long a connection may be reused if its server cannot report changes: a server that asks for a
  * password in clear text may check it elsewhere (LDAP, PAM, RADIUS).
@@ -117,6 +117,13 @@ export class KeptAccess {
     if (!known) return false;
     const now = this.#clock();
     return now - known.cameAt < CLOSE_MS && now - known.askedAt >= RENEW_MS;
+  }
+
+  /** Whether log-ins follow each other so closely that the last check has served one more of them. */
+  areLoginsFrequent({ identity }: Kept): boolean {
+    const known = this.#unchanged.get(nameOf(identity));
+    if (known === undefined || known.cameAt <= known.askedAt) return false;
+    return this.#clock() - known.cameAt < CLOSE_MS;
   }
 
   /** Asks the server whether another client may get these connections. */

@@ -3,7 +3,7 @@ import { type ClusterState, isLive, primaryOrMain, replicates } from "../core/cl
 import type { Config } from "../core/config/schema.ts";
 import { BackendUnavailable, NotAccepting } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
-import type { Backend } from "./backend.ts";
+import { type Backend, majorIn } from "./backend.ts";
 import { cancelOn } from "./cancel_keys.ts";
 import type { EngineServices } from "./engine_services.ts";
 import type { BackendSet } from "./pool.ts";
@@ -82,7 +82,7 @@ function cacheWorldOf(owner: SessionOwner, engine: EngineServices): CacheWorld |
     readConsistency,
     connectionOf: (link) => backends[link.id]?.youngest ?? link,
     pidOf: ({ id }) => backends[id]?.processId ?? 0,
-    majorOf: ({ id }) => majorOf(backends[id]?.parameters.get("server_version")),
+    majorOf: ({ id }) => majorIn(backends[id]?.parameters),
     noteHit: (sql) => {
       if (!owner.config.log_per_node_statement) return;
       const detail = `query result fetched from cache. statement: ${engine.shown(sql)}`;
@@ -90,12 +90,6 @@ function cacheWorldOf(owner: SessionOwner, engine: EngineServices): CacheWorld |
     },
   };
 }
-
-/** Reads the major version from the ParameterStatus of server_version. */
-const majorOf = (frame: Uint8Array | undefined): number =>
-  frame === undefined
-    ? 0
-    : Number.parseInt(Buffer.from(frame).toString().split("\0").at(-2) ?? "", 10);
 
 function replicationPorts(
   owner: SessionOwner,

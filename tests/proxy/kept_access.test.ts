@@ -119,7 +119,7 @@ describe("a kept connection", () => {
     let now = 0;
     const access = new KeptAccess(() => now);
     const set = await kept(access, [row(first()), row(unchanged), refusal]);
-    for (; now < 20; now++) expect(await access.isCurrent(set)).toBe(true);
+    for (; now < 100; now++) expect(await access.isCurrent(set)).toBe(true);
     expect(await access.isCurrent(set)).toBe(false);
   });
 
@@ -129,7 +129,7 @@ describe("a kept connection", () => {
     const set = await kept(access, [row(first()), row(unchanged), row(unchanged), refusal]);
     expect(await access.isCurrent(set)).toBe(true);
     const renewals: [at: number, isSame: boolean][] = [];
-    for (; now <= 32; now++) {
+    for (; now <= 180; now++) {
       expect(access.isKnownToBeCurrent(set)).toBe(true);
       if (!access.needsRenewal(set)) continue;
       const asked = access.ask(set);
@@ -137,8 +137,8 @@ describe("a kept connection", () => {
       renewals.push([now, await asked]);
     }
     expect(renewals).toEqual([
-      [16, true],
-      [32, false],
+      [90, true],
+      [180, false],
     ]);
     expect(access.isKnownToBeCurrent(set)).toBe(false);
   });
@@ -149,7 +149,20 @@ describe("a kept connection", () => {
     const set = await kept(access, [row(first()), row(unchanged)]);
     expect(access.needsRenewal(set)).toBe(false);
     await access.isCurrent(set);
-    now = 17;
+    now = 95;
     expect(access.needsRenewal(set)).toBe(false);
+  });
+
+  test("has frequent log-ins from the second one that a check has served, until there is a pause", async () => {
+    let now = 0;
+    const access = new KeptAccess(() => now);
+    const set = await kept(access, [row(first()), row(unchanged)]);
+    await access.isCurrent(set);
+    now = 1;
+    expect(access.areLoginsFrequent(set)).toBe(false);
+    await access.isCurrent(set);
+    expect(access.areLoginsFrequent(set)).toBe(true);
+    now = 6;
+    expect(access.areLoginsFrequent(set)).toBe(false);
   });
 });

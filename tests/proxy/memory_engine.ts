@@ -15,7 +15,7 @@ export function memoryEngine(options: {
   readonly clock: Clock;
   readonly steadyClock: Clock;
   /** Gives the connections to the servers. */
-  readonly connect: (target: ConnectTarget) => Conn;
+  readonly connect: (target: ConnectTarget) => Conn | Promise<Conn>;
   /** The number of servers, of which the first is the primary. The default is one. */
   readonly nodes?: number;
   /** Encrypts them. */
