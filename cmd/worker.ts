@@ -264,6 +264,7 @@ class Worker {
       },
       vacate: (database) => engine.vacate(database),
       rolesAltered: () => {
+        engine.keptAccess.doubt();
         engine.sharedPools.mustProve();
         worlds.serverPasswords?.forget();
       },

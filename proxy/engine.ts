@@ -281,6 +281,7 @@ export class Engine implements LoginEngine {
     }
     if (!altersRoles) return;
     this.others?.rolesAltered();
+    this.keptAccess.doubt();
     this.sharedPools.mustProve();
     this.login.serverPasswords?.forget();
   }

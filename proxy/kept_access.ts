@@ -57,6 +57,8 @@ const RENEW_MS = 90;
  * password in clear text may check it elsewhere (LDAP, PAM, RADIUS).
  */
 const UNTOLD_MS = 10_000;
+/** After a statement that alters roles each log-in has its own check for this time, in which that usually commits. */
+const DOUBTED_MS = 1000;
 const ANSWER_WITHIN_MS = 10_000;
 const REMEMBERED_MAX = 10_000;
 
@@ -64,6 +66,7 @@ export class KeptAccess {
   readonly #clock: Clock;
   /** By user and database. */
   readonly #unchanged = new Map<string, Unchanged>();
+  #doubtedUntil = Number.NEGATIVE_INFINITY;
 
   /** `clock` does not jump when the machine's clock is set. */
   constructor(clock: Clock) {
@@ -98,9 +101,15 @@ export class KeptAccess {
     if (openedAs === undefined || now >= openedAs.expiresAt) return false;
     if (openedAs.question === undefined) return true;
     const known = this.#unchanged.get(nameOf(identity));
-    if (known === undefined || !isFresh(known, openedAs, now)) return false;
+    if (known === undefined || now < this.#doubtedUntil || !isFresh(known, openedAs, now))
+      return false;
     known.cameAt = now;
     return true;
+  }
+
+  /** A client has sent a statement that alters roles. */
+  doubt(): void {
+    this.#doubtedUntil = this.#clock() + DOUBTED_MS;
   }
 
   /** Whether another client may get these connections. Asks the server if necessary. */

@@ -123,6 +123,15 @@ describe("a kept connection", () => {
     expect(await access.isCurrent(set)).toBe(false);
   });
 
+  test("is asked for each log-in when a client is altering roles", async () => {
+    const access = new KeptAccess(() => 0);
+    const set = await kept(access, [row(first()), row(unchanged), row(unchanged), refusal]);
+    expect(await access.isCurrent(set)).toBe(true);
+    access.doubt();
+    expect(await access.isCurrent(set)).toBe(true);
+    expect(await access.isCurrent(set)).toBe(false);
+  });
+
   test("is asked ahead while log-ins follow each other closely, so that none of them waits", async () => {
     let now = 0;
     const access = new KeptAccess(() => now);
