@@ -14,7 +14,7 @@ import {
   type Transport,
 } from "./transport/conn.ts";
 
-const terminateMessage = encodeFrontend({ kind: "Terminate" });
+export const terminateMessage = encodeFrontend({ kind: "Terminate" });
 
 /** The facts for all connections to servers. */
 export type BackendWorld = {

@@ -454,10 +454,14 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     return true;
   }
 
-  /** Whether the next client will come at once, and nothing is known that the reset would have to undo. */
+  /**
+   * Whether log-ins are frequent, and the reset probably has nothing to undo. Otherwise it could take long or fail,
+   * and the next client must not wait for it.
+   */
   #mayResetLate(used: readonly Backend[]): boolean {
     const { config, keptAccess } = this.#engine;
-    if (!this.session.leftNothing || this.#hasChangedParameters) return false;
+    const hasOnlyRead = this.notes.areAllPlainReads && !this.session.hasCalledFunction;
+    if (!hasOnlyRead || this.#hasChangedParameters) return false;
     if (!resetQueriesOf(config, false).isDiscardAll || !used.every(mayBeResetLate)) return false;
     return keptAccess.areLoginsFrequent(this.set);
   }

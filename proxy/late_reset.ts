@@ -3,12 +3,15 @@
  * the server one of the two exchanges of a short session.
  *
  * Nothing runs on the connection unless the reset has succeeded. DISCARD ALL goes in the extended protocol
- * without a Sync, so the server skips the request when it fails. All other messages wait for its answer.
+ * without a Sync, so the server skips the request when it fails. Further messages wait for its answer, which
+ * usually comes together with that of the request.
  */
 import { decodeBackend, encodeBackend, errorField } from "../core/wire/backend.ts";
 import { BACKEND, FRONTEND } from "../core/wire/codes.ts";
 import { backendBodySizeMax, type Frame, FrameDecoder } from "../core/wire/frame.ts";
 import { encodeFrontend, type FrontendMessage } from "../core/wire/frontend.ts";
+import { terminateMessage } from "./backend.ts";
+import { RESET_TIMEOUT_MS } from "./reset.ts";
 import { DISCARD_ALL } from "./reset_queries.ts";
 import { int32 } from "./session/server_frames.ts";
 import type { Conn, ConnHandler, PeerAddress, TlsInfo } from "./transport/conn.ts";
@@ -41,10 +44,10 @@ type State =
   | { readonly kind: "unsent" }
   /** It was sent in front of this request. */
   | { readonly kind: "ahead"; readonly request: Uint8Array }
-  /** That has failed, maybe by a cancel request. It is sent alone after the server's ReadyForQuery. */
-  | { readonly kind: "skipping" }
   | { readonly kind: "alone" }
-  /** It has failed alone, and the connection is being closed. */
+  /** It has failed, maybe by a cancel request. It is sent alone after the server's ReadyForQuery. */
+  | { readonly kind: "skipping" }
+  /** It has failed again or taken too long, and the connection is being closed. */
   | { readonly kind: "failed" }
   | { readonly kind: "done" };
 
@@ -53,6 +56,8 @@ export class LateReset implements Conn, ConnHandler {
   readonly #conn: Conn;
   #handler: ConnHandler;
   #state: State = { kind: "unsent" };
+  #hasFailed = false;
+  #timer: ReturnType<typeof setTimeout> | undefined;
   /** The messages that wait for the answer. */
   #held: Uint8Array[] | undefined;
   /** Is created when the answer is not the usual one, or has not come in one piece. */
@@ -75,12 +80,14 @@ export class LateReset implements Conn, ConnHandler {
 
   #sendAlone(): void {
     this.#state = { kind: "alone" };
+    this.#timer ??= setTimeout(() => this.#giveUp(), RESET_TIMEOUT_MS);
     this.#conn.send(alone);
   }
 
+  /** Returns false when the bytes must wait for the reset. Then `onDrain` follows when they were sent. */
   send(bytes: Uint8Array): boolean {
     const { kind } = this.#state;
-    if (kind === "done" || bytes[0] === FRONTEND.Terminate) return this.#conn.send(bytes);
+    if (kind === "done" || bytes === terminateMessage) return this.#conn.send(bytes);
     if (kind === "unsent" && isOneRequest(bytes)) {
       const both = new Uint8Array(ahead.length + bytes.length);
       both.set(ahead);
@@ -104,43 +111,47 @@ export class LateReset implements Conn, ConnHandler {
     this.#decoder ??= new FrameDecoder({ bodySizeMax: backendBodySizeMax });
     const decoder = this.#decoder;
     for (const frame of decoder.push(chunk.slice())) {
-      if (!this.#isLast(frame)) continue;
+      if (this.#read(frame) === "goes on") continue;
       this.#finish(decoder.rest());
       return;
     }
   }
 
-  /** Reads a message, and returns whether the reset has succeeded with it. Notifications are of the last client. */
-  #isLast(frame: Frame): boolean {
+  /** Notifications and notices are dropped, as they are for the last client. */
+  #read(frame: Frame): "goes on" | "succeeded" {
     const { kind } = this.#state;
     switch (frame.type) {
       case BACKEND.CloseComplete:
-        return kind === "ahead";
+        if (kind === "ahead") return "succeeded";
+        break;
       case BACKEND.ReadyForQuery:
+        if (kind === "alone") return "succeeded";
         if (kind === "skipping") this.#sendAlone();
-        return kind === "alone";
+        break;
       case BACKEND.ParameterStatus:
         this.#handler.onData(frame.raw);
-        return false;
+        break;
       case BACKEND.ErrorResponse:
         if (endsConnection(frame)) this.#handler.onData(frame.raw);
-        else this.#failed();
-        return false;
-      default:
-        return false;
+        else if (this.#hasFailed) this.#giveUp();
+        else this.#repeat();
     }
+    return "goes on";
   }
 
-  #failed(): void {
+  #repeat(): void {
     const state = this.#state;
-    if (state.kind !== "ahead") {
-      this.#state = { kind: "failed" };
-      this.destroy();
-      return;
-    }
+    this.#hasFailed = true;
     this.#state = { kind: "skipping" };
+    if (state.kind !== "ahead") return;
     this.#held = [state.request, ...(this.#held ?? [])];
+    // The server skips a Query too. Any other request ends with a Sync.
     if (state.request[0] === FRONTEND.Query) this.#conn.send(sync);
+  }
+
+  #giveUp(): void {
+    this.#state = { kind: "failed" };
+    this.destroy();
   }
 
   #finish(rest: Uint8Array): void {
@@ -159,6 +170,7 @@ export class LateReset implements Conn, ConnHandler {
   #leave(): void {
     if (this.#state.kind === "done") return;
     this.#state = { kind: "done" };
+    clearTimeout(this.#timer);
     this.#held = this.#decoder = undefined;
     this.#conn.handler = this.#handler;
     this.#owner.conn = this.#conn;

@@ -2,7 +2,7 @@
 import type { Backend } from "./backend.ts";
 import { LateReset } from "./late_reset.ts";
 
-/** A reset waits for one to two such periods, in milliseconds. */
+/** A reset waits for one or two timers of so many milliseconds. Under load each of them may take 20. */
 const PERIOD_MS = 10;
 /** Older servers may leave DISCARD ALL uncommitted until the next Sync, so that a rollback would undo it. */
 const MAJOR_MIN = 15;
@@ -12,6 +12,7 @@ export class LateResets {
   #old: LateReset[] = [];
   #isTimed = false;
 
+  /** Replaces `backend.conn` until the reset is done. */
   add(backend: Backend): void {
     this.#young.push(new LateReset(backend));
     if (!this.#isTimed) this.#awaitPeriod();
@@ -31,7 +32,10 @@ export class LateResets {
   }
 }
 
-/** A cancel request that is still on its way could end the next client's request. */
+/**
+ * Whether the server is new enough, no cancel request is on its way that could end the next client's request, and
+ * the reset after the client before is done.
+ */
 export function mayBeResetLate(
   backend: Pick<Backend, "conn" | "major" | "mayBeCancelled">,
 ): boolean {

@@ -34,6 +34,9 @@ const schema = `
   END $$;
   CREATE FUNCTION change_zone() RETURNS text LANGUAGE sql
     RETURN set_config('TimeZone', 'Asia/Tokyo', false);
+  CREATE VIEW leaving AS SELECT leave_things()::text;
+  CREATE VIEW own_pid AS SELECT pg_backend_pid();
+  CREATE VIEW zone AS SELECT change_zone();
   CREATE VIEW remains AS SELECT concat_ws(' ', 'left:',
     CASE current_setting('work_mem') WHEN '77MB' THEN 'setting' END,
     (SELECT locktype FROM pg_locks WHERE locktype = 'advisory'),
@@ -102,7 +105,7 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
   afterAll(() => scope.close());
 
   /** An engine with one connection, on which a client is about to leave after this statement. */
-  async function stageOf(sql = "SELECT leave_things()", settings = {}) {
+  async function stageOf(sql = "SELECT * FROM leaving", settings = {}) {
     await eventually(
       () => server.value("TABLE remains"),
       (remains) => remains === "left:",
@@ -126,7 +129,7 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
     const enter = () => new Visitor().enter(engine);
     for (let count = 0; count < 3; count++) (await enter()).leave();
     const last = await enter();
-    const pid = (await last.say("Q SELECT pg_backend_pid()")).split(" ")[1] ?? "";
+    const pid = (await last.say("Q SELECT * FROM own_pid")).split(" ")[1] ?? "";
     expect(await last.say(`Q ${sql}`)).toEndWith("Z");
     return {
       engine,
@@ -177,7 +180,9 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
   test.each([
     ["a SET", "SET work_mem = '77MB'", {}],
     ["an open transaction", "BEGIN", {}],
-    ["a parameter that the server has reported", "SELECT change_zone()", {}],
+    ["a parameter that the server has reported", "SELECT * FROM zone", {}],
+    ["a function of users", "SELECT leave_things()", {}],
+    ["a write", look, {}],
     ["another reset_query_list", "SELECT 1", { reset_query_list: "DISCARD ALL; SELECT 1" }],
   ])("the reset is sent at once with %s", async (_, sql, settings) => {
     await using stage = await stageOf(sql, settings);

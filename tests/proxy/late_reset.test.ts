@@ -1,11 +1,12 @@
 /** What a connection with a late reset passes on. tests/cluster/late_reset.test.ts has real servers. */
-import { expect, test } from "bun:test";
+import { expect, jest, test } from "bun:test";
 import {
   commandComplete,
   encodeBackend,
   errorResponse,
   readyForQuery,
 } from "../../core/wire/backend.ts";
+import { terminateMessage } from "../../proxy/backend.ts";
 import { LateReset } from "../../proxy/late_reset.ts";
 import { mayBeResetLate } from "../../proxy/late_resets.ts";
 import { messageOf } from "../golden/conversation.ts";
@@ -59,9 +60,10 @@ test("further messages wait for the reset, and their sender is told to wait too"
   const { conn, reset, sent, events } = stageOf();
   expect(reset.send(query)).toBe(true);
   expect(reset.send(query)).toBe(false);
+  expect(reset.send(messageOf("X"))).toBe(false); // these may be data from the middle of a message
   expect(sent).toHaveLength(1);
   conn.handler.onData(wasReset);
-  expect(sent.slice(1)).toEqual([query]);
+  expect(sent.slice(1)).toEqual([query, messageOf("X")]);
   expect(events).toEqual(["drain"]);
 });
 
@@ -79,6 +81,32 @@ test.each([
   expect(heard).toEqual([]);
 });
 
+test("a reset that was sent alone is repeated once, and then the connection is closed", () => {
+  const { conn, reset, sent } = stageOf();
+  const cancelled = errorResponse({ severity: "ERROR", code: "57014", message: "canceling" });
+  reset.send(messageOf("F"));
+  for (const isClosed of [false, true]) {
+    conn.handler.onData(Buffer.concat([cancelled, readyForQuery("I")]));
+    expect(conn.closed).toBe(isClosed);
+  }
+  expect(sent).toEqual([messageOf("Q DISCARD ALL"), messageOf("Q DISCARD ALL")]);
+  conn.handler.onClose();
+});
+
+test("a connection whose reset has no answer is closed after ten seconds", () => {
+  jest.useFakeTimers();
+  try {
+    const { conn, reset } = stageOf();
+    reset.sendNow();
+    jest.advanceTimersByTime(9999);
+    expect(conn.closed).toBe(false);
+    jest.advanceTimersByTime(1);
+    expect(conn.closed).toBe(true);
+  } finally {
+    jest.useRealTimers();
+  }
+});
+
 test("the error with which a server shuts down is passed on", () => {
   const { conn, reset, sent, heard, events } = stageOf();
   const fatal = errorResponse({ severity: "FATAL", code: "57P01", message: "terminating" });
@@ -90,7 +118,7 @@ test("the error with which a server shuts down is passed on", () => {
 
 test("a connection that is closed gets no reset", () => {
   const { reset, sent } = stageOf();
-  reset.send(messageOf("X"));
+  reset.send(terminateMessage);
   reset.end();
   reset.sendNow();
   expect(sent).toEqual([messageOf("X")]);
