@@ -211,6 +211,28 @@ lockedRowTest(
   },
 );
 
+/** A test with one client, after which the nodes must have the same rows. */
+function oneClientTest(
+  title: string,
+  play: (client: RawClient, team: Team) => Promise<void>,
+): void {
+  const body = async (team: Team) => {
+    await team.pgpool.sql(tables);
+    const client = await RawClient.login(team.pgpool.tcp, login);
+    await play(client, team);
+    await expectSameRows(team);
+    await client.terminate();
+  };
+  const settings = { max_prepared_transactions: 1 };
+  batchTest(title, () => withReplicas(2, { backend_weight0: 0 }, body, settings), 120_000);
+}
+
+oneClientTest("a definition that its segment has rolled back is not remembered", async (client) => {
+  const timed = "INSERT INTO timed (n) VALUES (1)";
+  await say(client, ["ALTER TABLE timed ALTER at DROP DEFAULT", count, timed, "SELECT 1/0", "S"]);
+  await client.rows(timed);
+});
+
 const directly = ({ host, port }: Postgres) => RawClient.login({ host, port }, login);
 
 batchTest(

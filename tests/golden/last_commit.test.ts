@@ -65,6 +65,15 @@ test("the client hears of the commit while the next write runs, which it can can
   expect([cluster.answer(), cluster.statuses, cluster.rows]).toEqual(["12Ci12Ei", "II", [1, 1]]);
 });
 
+test("what other sessions have learnt of definitions before the commit is forgotten after it", () => {
+  const cluster = committing(`${run("ALTER TABLE t ALTER n TYPE int")} | ${write}`);
+  const { catalog } = cluster.stage.router;
+  const { generation } = catalog;
+  expect(cluster.answer()).toBe("12C12Ci");
+  expect(catalog.generation).toBeGreaterThan(generation);
+  expect(catalog.mayHaveChanged(catalog.generation)).toBe(false);
+});
+
 test("a notification of the commit comes before its ReadyForQuery", () => {
   const cluster = new Cluster();
   cluster.answer("Q LISTEN a");

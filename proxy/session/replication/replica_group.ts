@@ -1,4 +1,5 @@
 /** The servers of a session in native replication, and the state of the transaction on them. */
+import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import type { Protocol } from "../../routing/route.ts";
@@ -73,6 +74,8 @@ export class ReplicaGroup {
   hasSnapshot = false;
   /** The transaction has written while it was pgpool's own, which routing does not see. */
   hasOwnWrite = false;
+  /** A statement that has changed definitions in pgpool's own transaction. */
+  ownRedefinition: StatementFacts | undefined;
 
   readonly turn: SnapshotTurn;
   readonly differences: Disagreements;
@@ -247,6 +250,7 @@ export class ReplicaGroup {
   /** pgpool's own transaction has ended, or a BEGIN of the client has taken it over. */
   forgetOurs(): void {
     this.ours = "none";
+    this.ownRedefinition = undefined;
     this.#begins.clear();
   }
 
