@@ -39,7 +39,7 @@ export function decideReplicated(
     if (first === undefined) return onAll(view, "replicated");
     return rules.routes.several(prepared.nodes, first, "prepared_statement");
   }
-  const columns = columnQuestions(facts.fills, session, view);
+  const columns = columnQuestions(tablesFilled(facts, session), session, view);
   if (columns.length > 0) return { kind: "ask", questions: columns };
   if (facts.multiStatement) return onAll(view, "multi_statement");
   const main = primaryOf(cluster);
@@ -79,6 +79,15 @@ function heldByTransaction(
   if (isolation === "serializable") return "serializable";
   const isSame = cluster.mode === "snapshot_isolation" && snapshotNode === undefined;
   return isolation === "repeatable_read" && !isSame ? "one_snapshot" : undefined;
+}
+
+/** The tables whose defaults the text may use, also by the prepared statements that it executes. */
+function tablesFilled(
+  { fills, executed }: StatementFacts,
+  { statements }: RoutingSession,
+): readonly RelationName[] {
+  if (executed.length === 0) return fills;
+  return [...fills, ...executed.flatMap((name) => statements.known(name)?.inserts ?? [])];
 }
 
 /** The facts about tables that are needed before an INSERT. */

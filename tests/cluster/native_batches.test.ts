@@ -233,6 +233,15 @@ oneClientTest("a definition that its segment has rolled back is not remembered",
   await client.rows(timed);
 });
 
+oneClientTest("an EXECUTE among other statements gets a default that is new", async (client) => {
+  await client.rows("PREPARE w AS INSERT INTO plain (n) VALUES ($1)");
+  for (const [i, text] of ["EXECUTE w(1); SELECT 1", "SELECT 1; EXECUTE w(2)"].entries()) {
+    await client.rows(`ALTER TABLE plain ADD at${i} timestamptz`);
+    await client.rows(`ALTER TABLE plain ALTER at${i} SET DEFAULT now()`);
+    await client.rows(text);
+  }
+});
+
 const directly = ({ host, port }: Postgres) => RawClient.login({ host, port }, login);
 
 batchTest(
