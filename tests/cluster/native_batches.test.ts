@@ -242,6 +242,25 @@ oneClientTest("an EXECUTE among other statements gets a default that is new", as
   }
 });
 
+oneClientTest(
+  "a PREPARE TRANSACTION that is cancelled on the main node ends the transaction on all",
+  async (client, { nodes }) => {
+    const [main] = nodes as [Postgres];
+    await client.rows(`
+      CREATE CONSTRAINT TRIGGER late AFTER INSERT ON timed INITIALLY DEFERRED
+        FOR EACH ROW EXECUTE FUNCTION audited()`);
+    const locker = await directly(main);
+    await locker.rows("BEGIN; LOCK audit");
+    await say(client, ["BEGIN", "INSERT INTO timed (n) VALUES (1)", "S"]);
+    const answers = say(client, ["Q PREPARE TRANSACTION 'a'"]);
+    await untilWaiting(main);
+    await main.sql(`SELECT pg_cancel_backend(pid) ${waiting}`);
+    expect(await answers).toMatchObject([{ codes: ["57014"], status: "I" }]);
+    expect(await client.rows(count)).toEqual([{ count: "0" }]);
+    await locker.terminate();
+  },
+);
+
 const directly = ({ host, port }: Postgres) => RawClient.login({ host, port }, login);
 
 batchTest(

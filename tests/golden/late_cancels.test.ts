@@ -41,4 +41,12 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     cluster.stage.nodes[id]?.server.failBehind(2, cancelled);
     expect([cluster.answer(`${run(commit)} | S`), cluster.rows]).toEqual([answer, [1, 1]]);
   });
+
+  test.each([0, 1])("PREPARE TRANSACTION on node %d: it is prepared on all nodes", (id) => {
+    const cluster = new Cluster(mode);
+    cluster.answer(`Q BEGIN | Q ${insert(1)}`);
+    cluster.stage.nodes[id]?.server.failBehind(2, cancelled);
+    expect(cluster.answer(`${run("PREPARE TRANSACTION 'a'")} | S`)).toBe("12Ci");
+    expect([cluster.statuses, cluster.stage.ended]).toEqual(["II", undefined]);
+  });
 });

@@ -86,7 +86,7 @@ export class Exchange {
   hidden: readonly (boolean | undefined)[] | undefined;
   /** `Replica.ask` sets it from the messages. */
   end: ExchangeEnd = byQuery;
-  /** The messages execute only a COMMIT or a ROLLBACK. */
+  /** The messages execute only a COMMIT, a ROLLBACK or a PREPARE TRANSACTION. */
   endsTransaction = false;
   /** The CopyInResponse until the client has received it. */
   copyResponse: Uint8Array | undefined;

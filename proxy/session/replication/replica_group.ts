@@ -228,8 +228,14 @@ export class ReplicaGroup {
       this.ours = "doomed";
       return;
     }
+    if (!this.inTransaction) {
+      // A PREPARE TRANSACTION that fails ends the transaction, and the other nodes may not have run it.
+      const open = this.members.filter(({ status }) => status !== IDLE);
+      if (open.length > 0) yield* this.ask(open, "ROLLBACK");
+      return;
+    }
     // A node that has refused the BEGIN would commit the statements that the others refuse.
-    const idle = this.inTransaction ? this.members.filter(({ status }) => status === IDLE) : [];
+    const idle = this.members.filter(({ status }) => status === IDLE);
     const open = [...idle, ...this.members.filter(({ status }) => status === IN_TRANSACTION)];
     if (open.length === 0) return;
     for (const replica of idle) replica.ask(new Exchange("nothing"), ownMessages.extended.begin);

@@ -201,6 +201,7 @@ export class UnitRuns {
     const held = passes && (before !== undefined || this.#group.hasUnchecked) ? "rows" : audience;
     const options = { before, quiet: this.#isQuiet, parameters: unit.parameters };
     const exchange = replica.ask(new Exchange(held, options), unit.message(replica));
+    exchange.endsTransaction = unit.executes && undoingSql(unit.facts) !== undefined;
     unit.note(replica, exchange);
     return exchange;
   }
