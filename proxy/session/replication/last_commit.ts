@@ -59,7 +59,7 @@ export class LastCommit {
     if (!replica.flush()) session.client.stream.pauseForNodes();
   }
 
-  /** Waits for the answers of the nodes. The transaction lasts on the others if the main node was lost. */
+  /** Waits for the answers of the nodes. If the main node was lost, the others have committed all the same. */
   *hear(): Script {
     yield "answers";
     if (this.#sent?.exchange.lost === true) this.#session.toClient(readyWith(IDLE));
