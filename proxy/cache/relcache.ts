@@ -361,10 +361,11 @@ export class SessionCatalog implements CatalogLookups {
 
   /** A statement has succeeded; it may have changed definitions, or ended the transaction. */
   noteSuccess(facts: StatementFacts, inTransaction: boolean): void {
-    if (!inTransaction) this.transactionEnded();
+    // Other statements outside of a block may be part of a segment, which is one transaction up to its Sync.
+    if (!inTransaction && facts.statement.kind === "transaction") this.transactionEnded();
     if (facts.redefines === "nothing") return;
     this.#forgetTemporaries();
-    this.#temporariesChanged = inTransaction;
+    this.#temporariesChanged = true;
     if (facts.redefines === "temporary") return;
     if (facts.redefines === "databases") this.#cache.noteRedefined(undefined);
     // Other sessions may read the catalogs between this statement and its commit, which in a pipeline is

@@ -110,6 +110,23 @@ describe("the relation cache", () => {
     expect(other.function(called)?.volatile).toBeUndefined();
   });
 
+  test("a further statement before that Sync does not end the transaction", () => {
+    mine.noteSuccess(succeeded("catalog"), false);
+    mine.noteSuccess(succeeded("nothing"), false);
+    learn(mine, askFunction, "v");
+    expect(other.function(called)).toBeUndefined();
+    learn(other, askFunction, "e");
+    mine.transactionEnded();
+    expect(other.function(called)).toBeUndefined();
+  });
+
+  test("a temporary table that a pipeline has dropped may be back after its Sync", () => {
+    mine.noteSuccess(succeeded("temporary"), false);
+    learn(mine, askTemporary, "-");
+    mine.transactionEnded();
+    expect(mine.temporary("t")).toBeUndefined();
+  });
+
   test("nothing is known of any database when one is made or dropped: its name may be another's", () => {
     const elsewhere = cache.session("elsewhere");
     learn(elsewhere, askTable, "e");
