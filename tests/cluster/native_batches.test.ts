@@ -261,6 +261,23 @@ oneClientTest(
   },
 );
 
+oneClientTest(
+  "an insert beside an EXECUTE takes the lock for its sequence",
+  async (client, team) => {
+    await client.rows("CREATE TABLE counted (id serial)");
+    await client.rows("PREPARE r AS SELECT 1");
+    await client.rows("PREPARE w AS INSERT INTO counted DEFAULT VALUES");
+    const locks = `SELECT count(*) FROM pg_locks
+    WHERE relation = 'counted'::regclass AND mode = 'ShareRowExclusiveLock'`;
+    for (const text of ["EXECUTE r; INSERT INTO counted DEFAULT VALUES", "SELECT 1; EXECUTE w"]) {
+      await client.rows("BEGIN");
+      await client.rows(text);
+      expect(await team.nodes[0]?.value(locks)).toBe("1");
+      await client.rows("COMMIT");
+    }
+  },
+);
+
 const directly = ({ host, port }: Postgres) => RawClient.login({ host, port }, login);
 
 batchTest(

@@ -87,10 +87,9 @@ export class NodeTexts {
    * The locks that the statement needs before it goes to several nodes, in the order in which all sessions
    * take them (core/sql/insert_lock.ts). Must be called like `rewriting`.
    */
-  insertLocks({ statement, inserts }: StatementFacts, sql: string): readonly InsertLock[] {
-    const executed =
-      statement.kind === "execute" ? this.#with.statements.known(statement.name) : undefined;
-    const targets = executed?.inserts ?? inserts;
+  insertLocks({ executed, inserts }: StatementFacts, sql: string): readonly InsertLock[] {
+    const prepared = (name: string) => this.#with.statements.known(name)?.inserts ?? nothing;
+    const targets = executed.length === 0 ? inserts : [...inserts, ...executed.flatMap(prepared)];
     if (targets.length === 0) return nothing;
     const { insertLock: enabled, readBit } = this.#with.rules();
     const locks: InsertLock[] = [];
