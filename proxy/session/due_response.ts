@@ -60,6 +60,8 @@ export class DueResponse {
   instead: Uint8Array | undefined;
   /** The part of the answer to the client's message that comes before an error of pgpool's own one. */
   beforeError: Uint8Array | undefined;
+  /** The error of the client's message, which PostgreSQL would report before that of pgpool's own one. */
+  insteadOfError: Uint8Array | undefined;
   /** The message ends a request of which a part was lost with its node. */
   hasLost = false;
   /** The number of statements of a Query that the main node has completed. */

@@ -138,6 +138,38 @@ for (const [making, [name, make]] of Object.entries(makings)) {
   });
 }
 
+test.each([
+  ["too few values", [], []],
+  ["too many formats", [0, 0], [null]],
+])(
+  "a Bind with %s is refused for that, although its table is gone",
+  async (_, parameterFormats, parameters) => {
+    const sql = "DELETE FROM t WHERE a = $1";
+    const names = { portal: "", statement: "s" };
+    const miscounted = encodeFrontend({
+      kind: "Bind",
+      ...names,
+      parameterFormats,
+      parameters,
+      resultFormats: [],
+    });
+    const asked = [
+      [miscounted, sync],
+      [query("BEGIN"), miscounted, sync, query("ROLLBACK")],
+    ];
+    for (const other of Object.values(others)) {
+      const each = {
+        sql,
+        made: [[parse("s", sql), sync]],
+        change: "DROP TABLE t",
+        other: other(sql),
+        asked,
+      };
+      expect(await told(servers.pgpool.tcp, each)).toEqual(await told(servers.primary, each));
+    }
+  },
+);
+
 const binary = (statement: string, hex: string): Messages => [
   encodeFrontend({
     kind: "Bind",

@@ -220,8 +220,10 @@ export class Answers {
   }
 }
 
-/** Returns the error with the client's name of the statement if it has the shared name. */
-function errorInstead({ subject }: DueResponse, error: Uint8Array): Uint8Array | undefined {
+/** The error that comes first in PostgreSQL, or this one with the client's name of a shared statement. */
+function errorInstead(due: DueResponse, error: Uint8Array): Uint8Array | undefined {
+  const { subject, insteadOfError } = due;
+  if (insteadOfError !== undefined && fieldOf(error, "V") === "ERROR") return insteadOfError;
   if (!(subject instanceof Portal)) return undefined;
   const { name, shared } = subject.statement;
   return shared && inWordsOf(name, shared, error);

@@ -311,6 +311,7 @@ export class DueOrder {
     due.collect = undefined;
     due.instead = undefined;
     due.beforeError = undefined;
+    due.insteadOfError = undefined;
     due.hasLost = false;
     due.shows = "all";
     due.outcome = "good";

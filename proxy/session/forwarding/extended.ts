@@ -19,7 +19,7 @@ import { ClientNames } from "../statements/client_names.ts";
 import { ColumnCheck } from "../statements/column_check.ts";
 import { columnsChanged } from "../statements/columns.ts";
 import { Descriptions } from "../statements/descriptions.ts";
-import { miscounts, parametersOf } from "../statements/parameters.ts";
+import { miscountError, parametersOf } from "../statements/parameters.ts";
 import { RepeatedParses } from "../statements/repeated_parses.ts";
 import { ReservedNames } from "../statements/reserved_names.ts";
 import { renamed } from "../statements/shared_statements.ts";
@@ -121,8 +121,9 @@ export class Extended {
     const statement = this.names.statements.parsed(name) ?? this.#madeBySql(name);
     if (statement === undefined) return this.#unknown("Bind", "S", name, at, end);
     if (this.placement.isDoubtful(statement)) return session.waitDrained();
+    const miscount = miscountError(bytes, nameEnd + 1, end, statement);
     // PostgreSQL counts the values before it looks for the portal. Any node with the statement tells of them.
-    const isMiscounted = portal !== "" && miscounts(bytes, nameEnd + 1, end, statement);
+    const isMiscounted = portal !== "" && miscount !== undefined;
     // What ends the failed transaction runs on all nodes, but the portal may be open on one.
     if (!isMiscounted && this.placement.isLeftOpen(portal) && mayFollowFailure(statement.facts)) {
       return this.ownRequests.refuse(alreadyOpen(portal));
@@ -151,7 +152,10 @@ export class Extended {
     }
     for (const link of links) {
       if (statement.on.includes(link) && this.#columnCheck?.isAsking !== true) continue;
+      const earlier = session.replies.size;
       const refused = this.#bring(statement, link, false);
+      // It also counts them before it finds that the statement is not valid any more.
+      if (miscount) for (const due of this.#ownSince(earlier)) due.insteadOfError = miscount;
       if (refused !== undefined) return refused;
     }
     if (!tells) this.places.reserveNames();
@@ -178,16 +182,21 @@ export class Extended {
   describe(bytes: Uint8Array, at: number, end: number): boolean {
     const target = this.names.named(bytes, at, end);
     if (target === undefined) return this.#session.violation(noEndOfText);
-    const { replies } = this.#session;
-    const earlier = replies.size;
+    const earlier = this.#session.replies.size;
     const isDone = this.#describe(target, bytes, at, end);
     if (target.kind === "P") return isDone;
     // PostgreSQL tells the parameters before it finds that the statement is not valid any more.
-    for (let i = earlier; i < replies.size; i++) {
-      const due = replies.at(i);
-      if (due?.shows === "errors") due.beforeError = this.#parametersOf(target.name);
-    }
+    for (const due of this.#ownSince(earlier)) due.beforeError = this.#parametersOf(target.name);
     return isDone;
+  }
+
+  /** The answers to pgpool's own messages whose errors the client sees, behind the first `count` that are due. */
+  *#ownSince(count: number): Generator<DueResponse> {
+    const { replies } = this.#session;
+    for (let i = count; i < replies.size; i++) {
+      const due = replies.at(i);
+      if (due?.shows === "errors") yield due;
+    }
   }
 
   #parametersOf(name: string): Uint8Array | undefined {

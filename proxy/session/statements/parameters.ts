@@ -1,6 +1,6 @@
 /** The parameters of a prepared statement. Their types are fixed by its first Parse. */
 import { TokenText } from "../../../core/sql/tokens.ts";
-import { encodeBackend } from "../../../core/wire/backend.ts";
+import { encodeBackend, errorResponse } from "../../../core/wire/backend.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { int32 } from "../server_frames.ts";
@@ -101,19 +101,23 @@ function declaredTypes({ parameterCount, parameterTypes }: Prepared): number[] |
 }
 
 /**
- * Whether a Bind has another number of values than its statement has parameters, or than it has formats for
- * them. These begin at `at`.
+ * PostgreSQL's error when a Bind has another number of values than it has formats for them, or than its statement
+ * has parameters. The formats begin at `at`.
  */
-export function miscounts(
+export function miscountError(
   bytes: Uint8Array,
   at: number,
   end: number,
-  statement: Prepared,
-): boolean {
-  const { parameterCount } = statement;
+  { name, parameterCount }: Prepared,
+): Uint8Array | undefined {
   const formats = int16(bytes, at);
   const valuesAt = at + 2 + 2 * formats;
-  if (parameterCount === undefined || valuesAt + 2 > end) return false;
+  if (parameterCount === undefined || valuesAt + 2 > end) return undefined;
   const values = int16(bytes, valuesAt);
-  return values !== parameterCount || (formats > 1 && formats !== values);
+  const fitsFormats = formats <= 1 || formats === values;
+  if (fitsFormats && values === parameterCount) return undefined;
+  const message = fitsFormats
+    ? `bind message supplies ${values} parameters, but prepared statement "${name}" requires ${parameterCount}`
+    : `bind message has ${formats} parameter formats but ${values} parameters`;
+  return errorResponse({ severity: "ERROR", code: "08P01", message });
 }
