@@ -1,9 +1,10 @@
 /**
  * Measures the duration of requests and the amount of data, at almost no cost: bytes and requests are
- * counted for each database, but at most some 500 requests per second are timed. Each of these represents
- * the others around it.
+ * counted for each database, but only some 500 requests per second are timed. Each of these represents
+ * the others before it.
  */
 import type { DatabaseTraffic, Histogram, TimesView } from "../core/admin/view.ts";
+import { RequestSample } from "./request_sample.ts";
 import type { NodeLink } from "./session/due_response.ts";
 import { add, namedSums, newSums, TRAFFIC } from "./sums.ts";
 
@@ -37,9 +38,7 @@ export class Meters implements TimesView {
   perSecond: ReadonlyMap<string, DatabaseTraffic> = new Map();
   #seconds = 0;
   #before: ReadonlyMap<string, Float64Array> = new Map();
-  /** One of this number of requests is timed. It is a power of 2. */
-  #stride = 1;
-  #seen = 0;
+  readonly #sample = new RequestSample();
 
   constructor(steadyClock: () => number) {
     this.now = steadyClock;
@@ -68,14 +67,12 @@ export class Meters implements TimesView {
 
   /** How many requests the next measurement stands for; 0 when the next request is not measured. */
   weigh(): number {
-    return (++this.#seen & (this.#stride - 1)) === 0 ? this.#stride : 0;
+    return this.#sample.weigh();
   }
 
   /** Called once a second. */
   tick(): void {
-    const wanted = this.#seen / TIMED_PER_SECOND;
-    this.#stride = wanted <= 1 ? 1 : 2 ** Math.ceil(Math.log2(wanted));
-    this.#seen = 0;
+    this.#sample.tick();
     this.#seconds++;
     const isFirst = this.#before.size === 0;
     if (isFirst) this.perSecond = this.#rates();
@@ -97,7 +94,6 @@ export class Meters implements TimesView {
   }
 }
 
-const TIMED_PER_SECOND = 500;
 /** Terminate, the client's last message, is no request. */
 const TERMINATE = "X".charCodeAt(0);
 

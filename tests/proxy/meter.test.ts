@@ -53,12 +53,30 @@ test("a transaction lasts from its first request to its last answer", () => {
 
 test("of very many requests few are timed, and each stands for several", () => {
   const { meters } = stage();
-  const weights = () => Array.from({ length: 32_000 }, () => meters.weigh());
-  weights();
+  const second = (length: number) => {
+    const timed = Array.from({ length }, () => meters.weigh()).filter((weight) => weight > 0);
+    meters.tick();
+    expect(timed.reduce((sum, weight) => sum + weight) / length).toBeCloseTo(1, 2);
+    return timed.length;
+  };
+  expect(second(500)).toBe(500);
+  expect(second(32_000)).toBeLessThan(3000); // the load has risen within this second
+  expect(second(32_000) / 500).toBeCloseTo(1, 1);
   meters.tick();
-  const later = weights();
-  expect(later.filter((weight) => weight > 0).length).toBe(500);
-  expect(later.reduce((sum, weight) => sum + weight)).toBe(32_000);
+  expect(second(3)).toBe(3);
+});
+
+test.each([2, 4, 7, 8])("transactions of %d statements are timed under load", (statements) => {
+  const { meters, meter, answer, traffic } = stage();
+  for (let transaction = 1; transaction <= 5000; transaction++) {
+    for (let left = statements - 1; left >= 0; left--) {
+      meter.fromClient(query);
+      answer(7, left > 0);
+    }
+    if (transaction % 1000 === 0) meters.tick();
+  }
+  const { transactionMs = 0 } = traffic() ?? {};
+  expect(Math.abs(transactionMs / (5000 * statements * 10) - 1)).toBeLessThan(0.1);
 });
 
 test("a goodbye is no transaction", () => {
