@@ -8,6 +8,7 @@
  */
 import { decodeBackend, encodeBackend, errorField } from "../core/wire/backend.ts";
 import { BACKEND, FRONTEND } from "../core/wire/codes.ts";
+import { hasAt } from "../core/wire/compare.ts";
 import { backendBodySizeMax, type Frame, FrameDecoder } from "../core/wire/frame.ts";
 import { encodeFrontend, type FrontendMessage } from "../core/wire/frontend.ts";
 import { terminateMessage } from "./backend.ts";
@@ -104,7 +105,11 @@ export class LateReset implements Conn, ConnHandler {
   // ---------------------------------------------------------------- what the server says
 
   onData(chunk: Uint8Array): void {
-    if (this.#state.kind === "ahead" && this.#decoder === undefined && isUsual(chunk)) {
+    if (
+      this.#state.kind === "ahead" &&
+      this.#decoder === undefined &&
+      hasAt(chunk, 0, usualAnswer)
+    ) {
       this.#finish(chunk.subarray(usualAnswer.length));
       return;
     }
@@ -244,11 +249,6 @@ function isOneRequest(bytes: Uint8Array): boolean {
     at = end;
   }
   return false;
-}
-
-function isUsual(chunk: Uint8Array): boolean {
-  for (let at = 0; at < usualAnswer.length; at++) if (chunk[at] !== usualAnswer[at]) return false;
-  return true;
 }
 
 function endsConnection(frame: Frame): boolean {

@@ -45,15 +45,22 @@ export function bytePatternOf(
   return Uint8Array.from(pattern, (character) => character.charCodeAt(0));
 }
 
-/** Whether the text in `bytes` that begins at `from` and ends at `to` has this pattern. */
+/** The number of bytes in front of the pattern's first placeholder with which the text at `from` begins too. */
+export function fixedLength(pattern: Uint8Array, bytes: Uint8Array, from: number): number {
+  const end = pattern.findIndex((byte, index) => byte >= STRING || byte !== bytes[from + index]);
+  return end < 0 ? pattern.length : end;
+}
+
+/** Whether the text in `bytes` that begins at `from` and ends at `to` has the pattern from `patternFrom` on. */
 export function matchesBytes(
   pattern: Uint8Array,
   bytes: Uint8Array,
   from: number,
   to: number,
+  patternFrom = 0,
 ): boolean {
   let at = from;
-  for (let index = 0; index < pattern.length; index++) {
+  for (let index = patternFrom; index < pattern.length; index++) {
     const expected = pattern[index] as number;
     if (expected < STRING) {
       if (bytes[at++] !== expected) return false;

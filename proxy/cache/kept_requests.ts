@@ -4,6 +4,7 @@
  * the same statement. Requests for which there is no room here are answered by the text of their statement.
  */
 import type { StatementFacts } from "../../core/sql/facts.ts";
+import { areEqual } from "../../core/wire/compare.ts";
 import type { KeptResult } from "./result_store.ts";
 
 export type KeptRequest = {
@@ -30,7 +31,7 @@ export class KeptRequests {
   find(bytes: Uint8Array): KeptRequest | undefined {
     if (this.#places === undefined || bytes.length > SIZE_MAX) return undefined;
     const kept = this.#places[placeOf(bytes)];
-    return kept !== undefined && isEqual(kept.bytes, bytes) ? kept : undefined;
+    return kept !== undefined && areEqual(kept.bytes, bytes) ? kept : undefined;
   }
 
   /** `bytes` may be changed afterwards. */
@@ -58,10 +59,4 @@ function placeOf(bytes: Uint8Array): number {
     hash = Math.imul(hash ^ (bytes[at] as number), 0x01000193);
   }
   return (hash ^ (hash >>> 15)) & (PLACES - 1);
-}
-
-function isEqual(a: Uint8Array, b: Uint8Array): boolean {
-  if (a.length !== b.length) return false;
-  for (let at = 0; at < a.length; at++) if (a[at] !== b[at]) return false;
-  return true;
 }

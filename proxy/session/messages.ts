@@ -5,6 +5,8 @@ import { frameOf } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { decodeEscaping, decodeText } from "../../core/wire/text.ts";
 
+export { areEqual } from "../../core/wire/compare.ts";
+
 /** Methods of Buffer that work on any bytes. They cost a third of TextDecoder and need no view. */
 const { utf8Slice, latin1Slice } = Buffer.prototype as unknown as {
   readonly [name in "utf8Slice" | "latin1Slice"]: (
@@ -45,14 +47,6 @@ export const beginningOf = (bytes: Uint8Array, from: number, to: number): string
 /** Decodes each byte to one character, so that any bytes can be compared. */
 export function byteText(bytes: Uint8Array, from: number, to: number): string {
   return latin1Slice.call(bytes, from, to);
-}
-
-/** Compares without native code, which costs more for short arrays. */
-export function areEqual(left: Uint8Array, right: Uint8Array): boolean {
-  const { length } = left;
-  if (length !== right.length) return false;
-  for (let at = 0; at < length; at++) if (left[at] !== right[at]) return false;
-  return true;
 }
 
 export function queryMessage(sql: string): Uint8Array {

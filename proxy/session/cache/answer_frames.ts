@@ -4,6 +4,7 @@
  */
 
 import { BACKEND } from "../../../core/wire/codes.ts";
+import { hasAt } from "../../../core/wire/compare.ts";
 import { IDLE } from "../due_response.ts";
 import { joined } from "../partial_frame.ts";
 import { int32 } from "../server_frames.ts";
@@ -44,7 +45,7 @@ function endOfAnswer(bytes: Uint8Array): number | undefined {
         if (isComplete) return undefined;
         break;
       case BACKEND.CommandComplete:
-        if (isComplete || !startsWith(bytes, at + 5, SELECT_TAG)) return undefined;
+        if (isComplete || !hasAt(bytes, at + 5, SELECT_TAG)) return undefined;
         isComplete = true;
         break;
       case BACKEND.ReadyForQuery:
@@ -55,9 +56,4 @@ function endOfAnswer(bytes: Uint8Array): number | undefined {
     at = end;
   }
   return undefined;
-}
-
-function startsWith(bytes: Uint8Array, at: number, text: Uint8Array): boolean {
-  for (let i = 0; i < text.length; i++) if (bytes[at + i] !== text[i]) return false;
-  return true;
 }

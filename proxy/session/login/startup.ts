@@ -37,12 +37,12 @@ import {
   type ClientProof,
 } from "../../../core/auth/server.ts";
 import { AuthenticationFailed, ProtocolViolation } from "../../../core/errors.ts";
+import { areEqual } from "../../../core/wire/compare.ts";
 import type { StartupPacket } from "../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import type { ServerPasswords, StoredAtServer } from "../../auth_query.ts";
 import type { Channel } from "../../channel.ts";
 import type { Conn, ServerTls } from "../../transport/conn.ts";
-import { areEqual } from "../messages.ts";
 import { type LoginChecks, meetRule } from "./rule.ts";
 import { hbaClientOf, settledRule } from "./settled_rule.ts";
 

@@ -2,6 +2,7 @@
  * Remembers the last unnamed statements of a client. Drivers repeat the same Parse before each Bind. Its
  * bytes are compared, so that no text must be decoded.
  */
+import { hasAt } from "../../../core/wire/compare.ts";
 import type { Prepared } from "../statements/statements.ts";
 
 const COUNT_MAX = 16;
@@ -38,15 +39,9 @@ export class RecentParses {
     const statements = this.#statements;
     if (statements === undefined) return -1;
     for (let at = 0; at < statements.length; at++) {
-      if (isSame((statements[at] as Prepared).message, bytes, from, to)) return at;
+      const { message } = statements[at] as Prepared;
+      if (message.length === to - from && hasAt(bytes, from, message)) return at;
     }
     return -1;
   }
-}
-
-function isSame(message: Uint8Array, bytes: Uint8Array, from: number, to: number): boolean {
-  const { length } = message;
-  if (length !== to - from) return false;
-  for (let at = 0; at < length; at++) if (message[at] !== bytes[from + at]) return false;
-  return true;
 }

@@ -1,6 +1,7 @@
 /** Recognizes a request that differs from an earlier one only in its constants, or in the values of its Bind. */
-import { matchesBytes, mayBeginConstant } from "../../../core/sql/byte_pattern.ts";
+import { fixedLength, matchesBytes, mayBeginConstant } from "../../../core/sql/byte_pattern.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
+import { areEqualAt } from "../../../core/wire/compare.ts";
 import { int32 } from "../server_frames.ts";
 import { renamed } from "../statements/shared_statements.ts";
 import type { StatementRequest } from "./statement_request.ts";
@@ -8,11 +9,15 @@ import type { StatementRequest } from "./statement_request.ts";
 /** The pattern of the text of a Query (`bytePatternOf`), or the messages of the extended protocol. */
 export type RequestForm = Uint8Array | StatementRequest;
 
+/** The bytes of a message's type and length. */
+const HEADER_SIZE = 5;
+
 export class RequestPattern {
   /** Undefined in the extended protocol. */
   readonly #text: Uint8Array | undefined;
-  /** The position of the Bind, and the numbers of bytes in front of its values and behind them; 0 for a Query. */
-  readonly #bindAt: number = 0;
+  /** The position of the message that has the values: the Bind, or the Query. */
+  readonly #messageAt: number = 0;
+  /** The numbers of bytes in front of the first value or constant, and behind that message. */
   readonly #headSize: number = 0;
   readonly #tailSize: number = 0;
   /** Begins with a copy of the last request, which has `#size` bytes. */
@@ -22,28 +27,36 @@ export class RequestPattern {
   constructor(request: Uint8Array, form: RequestForm) {
     this.#copy = new Uint8Array(request);
     this.#size = request.length;
-    if (form instanceof Uint8Array) this.#text = form;
-    else {
-      this.#bindAt = form.bindAt;
+    if (form instanceof Uint8Array) {
+      this.#text = form;
+      this.#headSize = HEADER_SIZE + fixedLength(form, request, HEADER_SIZE);
+    } else {
+      this.#messageAt = form.bindAt;
       this.#headSize = form.valuesAt;
       this.#tailSize = form.end - form.bindEnd;
     }
   }
 
   matches(bytes: Uint8Array): boolean {
-    if (this.#text !== undefined) return isQueryOf(this.#text, bytes);
     const before = this.#copy;
-    const bindAt = this.#bindAt;
+    const messageAt = this.#messageAt;
+    const bodyAt = messageAt + HEADER_SIZE;
     const headSize = this.#headSize;
-    // The length of the Bind, which follows its type, depends on the values.
-    const bindEnd = bytes.length - this.#tailSize;
-    if (bindEnd < headSize || int32(bytes, bindAt + 1) !== bindEnd - bindAt - 1) return false;
-    for (let at = 0; at <= bindAt; at++) if (bytes[at] !== before[at]) return false;
-    for (let at = bindAt + 5; at < headSize; at++) if (bytes[at] !== before[at]) return false;
-    const shift = this.#size - bytes.length;
-    for (let at = bindEnd; at < bytes.length; at++)
-      if (bytes[at] !== before[at + shift]) return false;
-    return true;
+    const tailSize = this.#tailSize;
+    // The length of the message, which follows its type, depends on the values.
+    const end = bytes.length - tailSize;
+    if (end < headSize || int32(bytes, messageAt + 1) !== end - messageAt - 1) return false;
+    if (bytes[messageAt] !== before[messageAt]) return false;
+    if (!areEqualAt(bytes, bodyAt, before, bodyAt, headSize - bodyAt)) return false;
+    const text = this.#text;
+    if (text !== undefined)
+      return (
+        bytes[end - 1] === 0 && matchesBytes(text, bytes, headSize, end - 1, headSize - bodyAt)
+      );
+    return (
+      areEqualAt(bytes, 0, before, 0, messageAt) &&
+      areEqualAt(bytes, end, before, this.#size - tailSize, tailSize)
+    );
   }
 
   /** Copies the bytes of a matching request that may differ. For so few a loop is faster than the runtime. */
@@ -51,7 +64,9 @@ export class RequestPattern {
     const { length } = bytes;
     if (length > this.#copy.length) this.#copy = new Uint8Array(bytes);
     const copy = this.#copy;
-    for (let at = this.#bindAt; at < length; at++) copy[at] = bytes[at] as number;
+    const messageAt = this.#messageAt;
+    for (let at = messageAt + 1; at < messageAt + HEADER_SIZE; at++) copy[at] = bytes[at] as number;
+    for (let at = this.#headSize; at < length; at++) copy[at] = bytes[at] as number;
     this.#size = length;
   }
 
@@ -91,13 +106,6 @@ export class Renaming {
       sent[at + growth] = request[at] as number;
     return sent;
   }
-}
-
-function isQueryOf(text: Uint8Array, bytes: Uint8Array): boolean {
-  const textEnd = bytes.length - 1;
-  if (bytes[0] !== FRONTEND.Query || int32(bytes, 1) !== textEnd || bytes[textEnd] !== 0)
-    return false;
-  return matchesBytes(text, bytes, 5, textEnd);
 }
 
 /**

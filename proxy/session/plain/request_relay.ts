@@ -69,6 +69,8 @@ class KnownRequest<Kind extends RequestKind> extends RequestPattern {
   next: Stage = OUTSIDE;
   /** The relay's `#transaction` in which such a request has last succeeded. */
   transaction = -1;
+  /** The kind that has followed this one last time, and so is compared first. */
+  successor: KnownRequest<Kind> | undefined;
 
   constructor(kind: Kind, request: Uint8Array, form: RequestForm, nameThere: string | undefined) {
     super(request, form);
@@ -131,6 +133,8 @@ export class RequestRelay<Kind extends RequestKind = RequestKind> {
 
   /** Requests like this one are relayed from now on. `nameThere` is the name of their statement if it is shared. */
   learn(kind: Kind, request: Uint8Array, form: RequestForm, nameThere?: string): void {
+    // An older kind may have the same bytes, when the client has given its name to another statement.
+    for (const known of this.#known) known.successor = undefined;
     this.#last = new KnownRequest(kind, request, form, nameThere);
     this.#known.push(this.#last);
     this.#keys.push(requestKey(request) + kind.stage);
@@ -169,9 +173,16 @@ export class RequestRelay<Kind extends RequestKind = RequestKind> {
   }
 
   #find(bytes: Uint8Array): KnownRequest<Kind> | undefined {
-    const stage = this.#stage;
     const last = this.#last;
-    if (last?.stage === stage && last.matches(bytes)) return last;
+    const expected = last?.successor;
+    if (expected?.stage === this.#stage && expected.matches(bytes)) return expected;
+    const found = this.#search(bytes);
+    if (last !== undefined && found !== undefined) last.successor = found;
+    return found;
+  }
+
+  #search(bytes: Uint8Array): KnownRequest<Kind> | undefined {
+    const stage = this.#stage;
     const keys = this.#keys;
     const key = requestKey(bytes) + stage;
     // The search begins with the newest kind, as the client may have given a name to another statement.

@@ -6,9 +6,9 @@
 
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { encodeBackend } from "../../../core/wire/backend.ts";
+import { areEqual } from "../../../core/wire/compare.ts";
 import type { NodeLink } from "../due_response.ts";
 import { fetches, mayReturnRows } from "../effects.ts";
-import { areEqual } from "../messages.ts";
 import { describeOf } from "../own_messages.ts";
 import type { SessionContext } from "../ports.ts";
 import {

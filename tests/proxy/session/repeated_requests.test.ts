@@ -243,6 +243,13 @@ describe("several kinds of reads", () => {
     expect(relayedOf(session, inTurn(30, 3))).toBe(30);
   });
 
+  test("also in another order than before", () => {
+    const session = stage();
+    relayedOf(session, inTurn(30, 3));
+    expect(relayedOf(session, inTurn(30, 3).reverse())).toBe(30);
+    expect(session.world.said).toBe(ofTable(0, 0));
+  });
+
   test("up to a limit", () => {
     const session = stage();
     relayedOf(session, inTurn(40, 20));

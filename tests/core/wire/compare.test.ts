@@ -1,0 +1,21 @@
+import { expect, test } from "bun:test";
+import { areEqual, areEqualAt, hasAt } from "../../../core/wire/compare.ts";
+
+const counted = (length: number) => Uint8Array.from({ length }, (_, at) => at);
+
+test("a difference is found at each position, and only within the range", () => {
+  for (let count = 0; count <= 25; count++) {
+    for (let changed = 0; changed < 30; changed++) {
+      const other = counted(30);
+      other[changed] ^= 0x80;
+      const isOutside = changed < 3 || changed >= 3 + count;
+      expect(areEqualAt(counted(30).subarray(1), 2, other, 3, count)).toBe(isOutside);
+    }
+  }
+});
+
+test("missing bytes are not taken for zeros", () => {
+  const [short, long] = [new Uint8Array(8), new Uint8Array(16)];
+  expect([hasAt(short, 0, long), hasAt(long, 9, short), areEqual(short, long)]).not.toContain(true);
+  expect(hasAt(long, 8, short)).toBe(true);
+});
