@@ -23,7 +23,6 @@ const alone: Contenders = { subject: "ours", peer: "PgBouncer" };
 const byUring: Contenders = { ...alone, relay: "relay" };
 const byEpoll: Contenders = { ...alone, subject: "ours by epoll", relay: "relay by epoll" };
 const toPgpool: Contenders = { ...byUring, peer: "Pgpool-II" };
-const replicating: Contenders = { ...alone, peer: "Pgpool-II" };
 const withStandby: Contenders = {
   subject: "ours with a standby",
   peer: "ours",
@@ -70,7 +69,7 @@ export const aims: readonly Aim[] = [
   row("log-ins, SCRAM / TLS", provenLogins, "rate", alone, 1),
   row("query cache hits, 8 clients, simple", ["cache hits simple c=8"], "rate", toPgpool, 2.5),
   row("query cache hits, 8 clients, prepared", ["cache hits prepared c=8"], "rate", toPgpool, 6),
-  row("native replication, TPC-B, simple", ["native TPC-B simple"], "rate", replicating, 1.2),
+  row("native replication, TPC-B, simple", ["native TPC-B simple"], "rate", toPgpool, 1.2),
 ];
 
 /** The programs that must run this case for the table; none when no aim is about it. */

@@ -17,7 +17,7 @@ import {
   installed,
   startContender,
 } from "./contenders.ts";
-import { nativeCases, runNative } from "./native.ts";
+import { nativeCases, nativeContenders, runNative } from "./native.ts";
 import { type CaseResult, renderReport, type Sample } from "./table.ts";
 import { Turns } from "./turns.ts";
 import { warmUp } from "./warming.ts";
@@ -34,6 +34,7 @@ const usage = `usage: npm run bench -- [options]
   --seconds N        length of one pgbench run (default 4)
   --rounds N         paired rounds (default 5)
   --copy-mb N        size of the COPY cases (default 1024)
+  --copy-rounds N    their rounds, and those of the million rows (default: as --rounds)
   --idle N           clients of the idle case (default 500)
   --contenders LIST  who runs, of ${contenderNames.join(", ")}
                      (default: those that the aims compare; in other cases ${usual.join(", ")})
@@ -48,6 +49,7 @@ const { values: args } = parseArgs({
     seconds: { type: "string", default: "4" },
     rounds: { type: "string", default: "5" },
     "copy-mb": { type: "string", default: "1024" },
+    "copy-rounds": { type: "string" },
     idle: { type: "string", default: "500" },
     contenders: { type: "string" },
     all: { type: "boolean", default: false },
@@ -73,7 +75,9 @@ async function main(): Promise<number> {
   }
   const takesPart = (name: ContenderName) =>
     cases.some((one) => runs(name, one)) ||
-    (native.length > 0 && replicating.includes(name) && (args.contenders?.includes(name) ?? true));
+    (native.length > 0 &&
+      nativeContenders.includes(name) &&
+      (args.contenders?.includes(name) ?? true));
   const chosen = installed().filter(takesPart);
   if (!chosen.some((name) => name === args.subject)) {
     console.error(`${args.subject} is not there to be measured: npm run build makes dist/pgpool`);
@@ -212,7 +216,9 @@ async function runCase(
 ): Promise<CaseResult> {
   const rounds = new Map<string, Sample[]>();
   const failures = new Map(absent);
-  const count = one.fresh ? 1 : Number(args.rounds);
+  // Transfers cannot work in turns, so their rounds differ more.
+  const wanted = (one.inTurns ? undefined : args["copy-rounds"]) ?? args.rounds;
+  const count = one.fresh ? 1 : Number(wanted);
   for (const contender of one.fresh ? [] : contenders) {
     progress(`${one.name}: warming ${contender.name} up`);
     try {

@@ -33,7 +33,7 @@ const contenders = await Promise.all(
       config: { read_consistency: name, backend_weight0: 0, num_init_children: 64 },
     });
     await pgpool.untilServing();
-    return { name, pgpool };
+    return { name, proxy: pgpool };
   }),
 );
 const modes = ["simple", "extended", "prepared"] as const;

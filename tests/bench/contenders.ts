@@ -52,6 +52,8 @@ export type Setting = {
   readonly cache?: true;
   /** Clients share this many connections (`pool_mode = transaction`) on the programs that can do so. */
   readonly shared?: number;
+  /** The relay sends each write to both servers. */
+  readonly replicates?: true;
 };
 
 /** The role and password of all benches. The setting decides whether the password is needed. */
@@ -111,7 +113,7 @@ function both(backend: Postgres, standby: Postgres | undefined): readonly Postgr
   return [backend, standby];
 }
 
-async function startRelay(
+export async function startRelay(
   scope: Scope,
   servers: readonly Postgres[],
   name: ContenderName,
@@ -131,6 +133,7 @@ async function startRelay(
       `--port=${port}`,
       ...servers.map((server) => `--server=${server.port}`),
       ...(setting.cache ? ["--repeat"] : []),
+      ...(setting.replicates ? ["--replicate"] : []),
       ...(setting.shared ? [`--share=${setting.shared}`] : []),
     ],
     logPath: join(scope.makeDir("relay"), "relay.log"),

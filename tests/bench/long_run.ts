@@ -4,6 +4,7 @@
  */
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { AnsweringConn, answerTo, engineOf } from "./engine.ts";
+import { percentile } from "./table.ts";
 
 const CLIENTS = 1000;
 const QUERIES_OF_CLIENT = 1000;
@@ -64,4 +65,11 @@ export async function longRun(
   const queries = [...engine.meters.databases.values()][0]?.queries ?? 0;
   if (queries < CLIENTS * QUERIES_OF_CLIENT) throw new Error(`only ${queries} queries were sent`);
   return (user + system) / queries;
+}
+
+/** The median of five runs. The first of them has most of the compiler's work for a new kind of statement. */
+export async function medianOfLongRuns(...run: Parameters<typeof longRun>): Promise<number> {
+  const costs: number[] = [];
+  while (costs.length < 5) costs.push(await longRun(...run));
+  return percentile(costs, 0.5) ?? Number.NaN;
 }

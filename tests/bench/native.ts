@@ -1,6 +1,6 @@
 /**
  * Compares pgpool with Pgpool-II in native replication, on the same two servers, in paired rounds like bench.ts.
- * Each has a database of its own.
+ * Each has a database of its own, and so has the relay, which shows what a proxy can have at best.
  */
 import {
   mustRun,
@@ -11,6 +11,7 @@ import {
   type Program,
   Scope,
 } from "../cluster/harness.ts";
+import { startRelay } from "./contenders.ts";
 import { type PairedCase, type PairedContender, runPaired } from "./paired.ts";
 import type { CaseResult } from "./table.ts";
 
@@ -33,7 +34,7 @@ export const nativeCases: readonly PairedCase[] = [
   ...modes.map((mode) => ({ name: `native TPC-B ${mode}`, mode, script: tpcb })),
   ...modes.map((mode) => ({ name: `native -S ${mode}`, mode })),
 ];
-const databases = { ours: "ours", "Pgpool-II": "theirs" } as const;
+const databases = { ours: "ours", "Pgpool-II": "theirs", relay: "relayed" } as const;
 export const nativeContenders = Object.keys(databases);
 
 export async function runNative(
@@ -52,9 +53,16 @@ export async function runNative(
       await mustRun([node.program("pgbench"), "-i", "-q", "-s", "10", database], options);
     }
   }
+  const relaying = { tls: false, auth: "trust", clients: run.clients, replicates: true } as const;
   const contenders = [
     await startContender(scope, nodes, "ours", ourBinary()),
     await startContender(scope, nodes, "Pgpool-II", originalPgpool()),
+    {
+      name: "relay",
+      proxy: await startRelay(scope, nodes, "relay", relaying),
+      database: databases.relay,
+      onlyCase: "native TPC-B simple",
+    },
   ];
   const dir = scope.makeDir("work", 0o777);
   return await runPaired({ cases, contenders, server: nodes[0], rounds, run: { ...run, dir } });
@@ -77,5 +85,5 @@ async function startContender(
     },
   });
   await pgpool.untilServing();
-  return { name, pgpool, database: databases[name] };
+  return { name, proxy: pgpool, database: databases[name] };
 }

@@ -1,9 +1,9 @@
 /**
  * Measures several pgpools before the same servers with pgbench. They are warmed up first, and then each
- * round runs all of them: one after the other or, when each has a database of its own, in turns of a fraction
- * of a second.
+ * round runs all of them: in turns of a fraction of a second or, when they write the same database, one after
+ * the other.
  */
-import { type Pgpool, type Postgres, superuser } from "../cluster/harness.ts";
+import { type Postgres, superuser } from "../cluster/harness.ts";
 import { type PgbenchOptions, pgbench } from "./measure.ts";
 import type { CaseResult, Sample } from "./table.ts";
 import { Turns } from "./turns.ts";
@@ -14,9 +14,11 @@ export type PairedCase = Pick<PgbenchOptions, "mode" | "script" | "reconnect"> &
 };
 export type PairedContender = {
   readonly name: string;
-  readonly pgpool: Pgpool;
-  /** Its number of clients, if the contenders do not have the same. */
-  readonly clients?: number;
+  readonly proxy: { readonly port: number; readonly pid: number | undefined };
+  /** Each of them gets the run's number of clients, and compiles its own code. The default is one. */
+  readonly workers?: number;
+  /** The name of the only case that it can run. The default is all. */
+  readonly onlyCase?: string;
   /** Only this contender uses it. The default is one for all. */
   readonly database?: string;
 };
@@ -29,11 +31,13 @@ export async function runPaired(options: {
   readonly rounds: number;
   readonly run: Pick<PgbenchOptions, "clients" | "seconds" | "dir">;
 }): Promise<CaseResult[]> {
-  const { cases, contenders, server } = options;
-  // A program that is stopped in a transaction would keep locks that the others wait for.
-  const inTurns = contenders.every(({ database }) => database !== undefined);
+  const { cases, server } = options;
   const results: CaseResult[] = [];
   for (const { name, ...what } of cases) {
+    const contenders = options.contenders.filter(({ onlyCase = name }) => onlyCase === name);
+    // A program that is stopped in a write would keep locks that the others wait for.
+    const inTurns =
+      what.script === undefined || contenders.every(({ database }) => database !== undefined);
     const rounds = new Map<string, Sample[]>();
     const failures = new Map<string, string>();
     const leaveOut = (name: string, error: unknown) => {
@@ -41,12 +45,12 @@ export async function runPaired(options: {
       rounds.delete(name);
     };
     const run = (contender: PairedContender, turns?: Turns) => {
-      const { clients = options.run.clients } = contender;
+      const clients = options.run.clients * (contender.workers ?? 1);
       return measure(contender, server, { ...options.run, ...what, clients, turns });
     };
     for (const contender of contenders) {
       const runOnce = () => run(contender);
-      await runUntilCompiled(runOnce, options.run.seconds)
+      await runUntilCompiled(runOnce, options.run.seconds, contender.workers)
         .then(() => warmUp(runOnce))
         .catch((error) => leaveOut(contender.name, error));
     }
@@ -71,14 +75,13 @@ export async function runPaired(options: {
 }
 
 async function measure(
-  { pgpool, database = "test" }: PairedContender,
+  { proxy: { pid, port }, database = "test" }: PairedContender,
   server: Postgres,
   options: Omit<PgbenchOptions, "env" | "proxy">,
 ): Promise<Sample> {
-  const { pid } = pgpool;
   if (pid === undefined) throw new Error("nothing runs");
   const env = {
-    ...{ PGHOST: "127.0.0.1", PGPORT: String(pgpool.port), PGUSER: superuser },
+    ...{ PGHOST: "127.0.0.1", PGPORT: String(port), PGUSER: superuser },
     ...{ PGDATABASE: database, PGSSLMODE: "disable" },
   };
   return pgbench(server.program("pgbench"), { ...options, env, proxy: pid });

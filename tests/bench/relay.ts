@@ -3,13 +3,17 @@
  * connection without reading them. So the bench shows which part of a figure belongs to the session, and
  * which to the kernel, the servers and the clients.
  *
- *   bun tests/bench/relay.ts --port PORT --server PORT [--server PORT] [--repeat | --share CONNECTIONS]
+ *   bun tests/bench/relay.ts --port PORT --server PORT [--server PORT] [--repeat | --share CONNECTIONS | --replicate]
  *
  * Several servers get the same number of connections. With `--repeat` each client's first request is passed
  * on, and the following ones get the same answer at once: no query cache can do less. With `--share` a client
  * has a connection only from its request to the next ReadyForQuery: no pooling by transaction can do less.
+ * With `--replicate` two servers get the simple queries of TPC-B in the order of native replication. The first one is
+ * also asked for the time with the INSERT, as the second would need it.
  */
 import { parseArgs } from "node:util";
+import { commandComplete, readyForQuery } from "../../core/wire/backend.ts";
+import { hasAt } from "../../core/wire/compare.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { type Waiter, WaitQueue } from "../../proxy/pooling/wait_queue.ts";
 import type { Conn, ConnHandler } from "../../proxy/transport/conn.ts";
@@ -29,6 +33,7 @@ const { values: args } = parseArgs({
     server: { type: "string", multiple: true, default: [] },
     repeat: { type: "boolean", default: false },
     share: { type: "string" },
+    replicate: { type: "boolean", default: false },
   },
 });
 const { PGPOOL_IO_URING } = process.env;
@@ -174,9 +179,60 @@ async function serveSharing(client: Conn, startup: Uint8Array): Promise<void> {
   client.send(await sharedGreeting);
 }
 
+// ---------------------------------------------------------------- two servers that get the same writes
+
+/** The servers that get a Query together, one group after the other. */
+type Order = readonly (readonly number[])[];
+
+/** By the first letter of the Query: BEGIN, SELECT and END. */
+const orders: Readonly<Record<string, Order>> = { B: [[0, 1]], S: [[0]], E: [[1], [0]] };
+const orderOfWrites: Order = [[0], [1]];
+const timeQuestion = encodeFrontend({
+  kind: "Query",
+  sql: "SELECT pg_catalog.to_char(pg_catalog.now(), 'YYYY-MM-DD HH24:MI:SS.USOF')",
+});
+const endOfTime = Buffer.concat([commandComplete("SELECT 1"), readyForQuery("T")]);
+const idlePairs: (readonly [Kept, Kept])[] = [];
+
+async function serveReplicating(client: Conn, startup: Uint8Array): Promise<void> {
+  const pair = idlePairs.pop() ?? (await Promise.all([open(startup), open(startup)]));
+  let query: Uint8Array = refusal;
+  let letter = "";
+  let step = 0;
+  let due = 0;
+  const askNext = (): boolean => {
+    const servers = (orders[letter] ?? orderOfWrites)[step++];
+    if (servers === undefined) return false;
+    due = servers.length;
+    if (letter === "I" && step === 1) pair[0].conn.send(timeQuestion);
+    for (const server of servers) pair[server]?.conn.send(query);
+    return true;
+  };
+  for (const { conn } of pair) {
+    conn.handler = handler((answer) => {
+      if (!isReady(answer)) throw new Error("an answer has come in pieces");
+      if (letter === "I" && hasAt(answer, answer.length - endOfTime.length, endOfTime)) return;
+      if (--due === 0 && !askNext()) client.send(answer);
+    });
+  }
+  client.handler = {
+    onData(chunk) {
+      if (chunk[0] === TERMINATE) return client.end(true);
+      letter = String.fromCharCode(chunk[5] ?? 0);
+      query = chunk.slice();
+      step = 0;
+      askNext();
+    },
+    onDrain() {},
+    onClose: () => idlePairs.push(pair),
+  };
+  client.send(pair[0].greeting);
+}
+
 // ---------------------------------------------------------------- listening
 
-const serve = args.share === undefined ? serveAlone : serveSharing;
+const serveWhole = args.replicate ? serveReplicating : serveAlone;
+const serve = args.share === undefined ? serveWhole : serveSharing;
 const port = Number(args.port);
 await transport.listen({ kind: "tcp", host: "127.0.0.1", port, backlog: 2048 }, (client) => {
   client.handler = handler((chunk) => {

@@ -15,7 +15,7 @@ import { SessionRouter } from "../../proxy/session/routing/router.ts";
 import { Session } from "../../proxy/session/session.ts";
 import { cacheParams } from "../proxy/cache/cache_params.ts";
 import { clusterOf, rulesOf, trackingOf } from "../proxy/routing/rules.ts";
-import { type Exchange, longRun } from "./long_run.ts";
+import { type Exchange, longRun, medianOfLongRuns } from "./long_run.ts";
 import { percentile } from "./table.ts";
 
 const parser = await StatementParser.load();
@@ -321,9 +321,9 @@ async function printLongRuns(): Promise<void> {
       console.log(`The first million reads of a new engine cost ${cost} µs, with its compilation.`);
       isCompiled = true;
     }
-    const simple = await longRun(first, queries);
+    const simple = await medianOfLongRuns(first, queries);
     const binds = texts.map((_, at): Exchange => [bindToSync(`p${at}`), statusAt(at)]);
-    const prepared = await longRun([...first, ...parses], binds);
+    const prepared = await medianOfLongRuns([...first, ...parses], binds);
     const costs = `${simple.toFixed(2)} µs simple, ${prepared.toFixed(2)} µs prepared`;
     console.log(`With log-ins and garbage collection ${kind} costs the engine ${costs}.`);
   }

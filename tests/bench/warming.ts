@@ -9,8 +9,12 @@ const COMPILED_AFTER = 20_000;
  * Runs enough transactions for the compiler. Its work comes in waves, so where transactions are slow, `warmUp`
  * alone ends between two of them. `seconds` is the length of a run.
  */
-export async function runUntilCompiled(run: () => Promise<Sample>, seconds: number): Promise<void> {
-  for (let done = 0; done < COMPILED_AFTER; ) {
+export async function runUntilCompiled(
+  run: () => Promise<Sample>,
+  seconds: number,
+  workers = 1,
+): Promise<void> {
+  for (let done = 0; done < COMPILED_AFTER * workers; ) {
     const { rate } = await run();
     if (rate === undefined) return;
     done += rate * seconds;

@@ -29,17 +29,18 @@ const contenders = await Promise.all(
       config: { workers, num_init_children: 64 },
     });
     await pgpool.untilServing();
-    return { name: `${workers}`, pgpool, clients: workers * Number(args.clients) };
+    return { name: `${workers}`, proxy: pgpool, workers };
   }),
 );
-for (const { name, pgpool } of contenders) {
-  console.log(`workers = ${name}: ${memoryMb(pgpool.pid).toFixed(0)} MB before the first round`);
+for (const { name, proxy } of contenders) {
+  console.log(`workers = ${name}: ${memoryMb(proxy.pid).toFixed(0)} MB before the first round`);
 }
 const results = await runPaired({
+  // The log-ins come first, so that their code is not compiled during the rounds of the queries.
   cases: [
+    { name: "-S simple, a new connection each", mode: "simple", reconnect: true },
     { name: "-S simple", mode: "simple" },
     { name: "-S prepared", mode: "prepared" },
-    { name: "-S simple, a new connection each", mode: "simple", reconnect: true },
   ],
   contenders,
   server,
