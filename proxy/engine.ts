@@ -22,6 +22,7 @@ import { type CancelKey, CancelKeys } from "./cancel_keys.ts";
 import type { Client } from "./client.ts";
 import type { LoginEngine } from "./client_login.ts";
 import { Clients } from "./clients.ts";
+import { CompiledCode } from "./compiled_code.ts";
 import type { ConsoleAnswer } from "./console.ts";
 import { Counters } from "./counters.ts";
 import { Draining } from "./draining.ts";
@@ -146,6 +147,7 @@ export class Engine implements LoginEngine {
   readonly cancelKeys = new CancelKeys<Client>(randomBytes);
   #state: ClusterState;
   isClosing = false;
+  readonly #compiledCode = new CompiledCode();
   #ticker: ReturnType<typeof setInterval> | undefined;
 
   constructor(options: EngineOptions) {
@@ -427,6 +429,7 @@ export class Engine implements LoginEngine {
     this.coarseNow = this.clock();
     this.changes?.tick();
     this.meters.tick();
+    this.#compiledCode.tick();
     this.others?.tick();
     this.snapshots.tick();
     this.sharedPools.tick();
