@@ -45,7 +45,8 @@ export async function runNative(
   }: { readonly rounds: number; readonly clients: number; readonly seconds: number },
 ): Promise<CaseResult[]> {
   await using scope = new Scope();
-  const nodes = [await Postgres.create(scope), await Postgres.create(scope)] as const;
+  const create = () => Postgres.create(scope, { settings: { autovacuum: "off" } });
+  const nodes = [await create(), await create()] as const;
   for (const node of nodes) {
     const options = { env: node.env, deadlineMs: 60_000 };
     for (const database of Object.values(databases)) {
@@ -65,7 +66,18 @@ export async function runNative(
     },
   ];
   const dir = scope.makeDir("work", 0o777);
-  return await runPaired({ cases, contenders, server: nodes[0], rounds, run: { ...run, dir } });
+  const beforeRound = () => vacuum(nodes);
+  const [server] = nodes;
+  return await runPaired({ cases, contenders, server, rounds, beforeRound, run: { ...run, dir } });
+}
+
+/** Each UPDATE of these small tables reads all their dead rows, of which a faster program has left more. */
+async function vacuum(nodes: readonly Postgres[]): Promise<void> {
+  for (const node of nodes) {
+    for (const database of Object.values(databases)) {
+      await node.sql("VACUUM FULL ANALYZE pgbench_branches, pgbench_tellers", database);
+    }
+  }
 }
 
 async function startContender(

@@ -29,6 +29,7 @@ export async function runPaired(options: {
   /** The installation whose pgbench is used. */
   readonly server: Postgres;
   readonly rounds: number;
+  readonly beforeRound?: () => Promise<void>;
   readonly run: Pick<PgbenchOptions, "clients" | "seconds" | "dir">;
 }): Promise<CaseResult[]> {
   const { cases, server } = options;
@@ -55,6 +56,7 @@ export async function runPaired(options: {
         .catch((error) => leaveOut(contender.name, error));
     }
     for (let round = 0; round < options.rounds; round++) {
+      await options.beforeRound?.();
       const order = round % 2 === 0 ? contenders : [...contenders].reverse();
       const present = order.filter(({ name }) => !failures.has(name));
       const turns = inTurns ? new Turns(present.length) : undefined;

@@ -226,7 +226,12 @@ export class PatroniCluster {
   /** JSON is valid YAML. */
   #settingsOf({ name, host, port, restPort, dataDir }: PatroniMember): object {
     const { bootstrap, postgresql, ...others } = settingsOfManual();
-    const parameters = { shared_buffers: "16MB", fsync: "off", max_connections: 100 };
+    const parameters = {
+      shared_buffers: "16MB",
+      fsync: "off",
+      max_connections: 100,
+      dynamic_shared_memory_type: "mmap",
+    };
     return {
       ...others,
       name,
