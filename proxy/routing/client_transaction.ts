@@ -23,6 +23,11 @@ export class ClientTransaction {
   servers: Servers | undefined;
   /** The status after the last statement that all its nodes have answered. The fields below change with it. */
   status: TransactionStatus = "I";
+  /**
+   * Where pgpool replicates, the block in which it runs the client's implicit transaction. No status shows it.
+   * `doomed`: it must be rolled back. `adopted`: a BEGIN of the client is running, which makes it the client's block.
+   */
+  own: "none" | "open" | "doomed" | "adopted" = "none";
   /** Where the first error occurred. */
   failure: "none" | FailurePlace = "none";
   /**
@@ -58,6 +63,11 @@ export class ClientTransaction {
   /** Whether `told` shows a transaction block, be it failed or not. */
   get isOpen(): boolean {
     return (this.servers?.primaryLink?.statusLetter ?? "I") !== "I";
+  }
+
+  /** Whether the next statement runs in a transaction that has begun, be it the client's block or pgpool's. */
+  get hasBegun(): boolean {
+    return this.status !== "I" || this.own !== "none";
   }
 
   get failed(): boolean {
@@ -112,11 +122,18 @@ export class ClientTransaction {
   }
 
   noteBegin(modes: Extract<TransactionControl, { kind: "begin" }>, byDefault: Isolation): void {
-    this.#forgetWork();
+    if (this.own === "adopted") this.own = "none";
+    else this.#forgetWork();
     this.isolationByDefault = modes.isolation === undefined;
     this.isolation = modes.isolation === undefined ? byDefault : levelOf(modes.isolation);
     this.readOnlyTransaction = modes.readOnly;
     this.mayLackBegin = false;
+  }
+
+  /** pgpool begins or ends its own block. */
+  noteOwn(own: "open" | "none", byDefault: Isolation): void {
+    this.own = own;
+    this.noteEnd(false, byDefault);
   }
 
   /** A chained transaction keeps the characteristics and the nodes of its predecessor. */

@@ -34,6 +34,16 @@ export interface PreparedStatements {
   lastPreparedOn(): readonly NodeId[];
 }
 
+/** `tables`, and those into which the prepared statements with the names `executed` insert. */
+export function withExecuted(
+  tables: readonly RelationName[],
+  executed: readonly string[],
+  statements: PreparedStatements,
+): readonly RelationName[] {
+  if (executed.length === 0) return tables;
+  return [...tables, ...executed.flatMap((name) => statements.known(name)?.inserts ?? [])];
+}
+
 export const noStatements: PreparedStatements = {
   known: () => undefined,
   lastPreparedOn: () => [],

@@ -10,6 +10,7 @@ import { chooseLoadBalanceNode, primaryOf } from "./balance.ts";
 import type { CatalogQuestion } from "./catalog_lookups.ts";
 import { callsWriter, isWriter } from "./functions.ts";
 import { tellsTransaction } from "./looking_functions.ts";
+import { withExecuted } from "./prepared_statements.ts";
 import type { NodesRoute, Route, RouteReason } from "./routes.ts";
 import { isRead, type RoutingSession } from "./session_routing.ts";
 import type { RoutingView } from "./view.ts";
@@ -21,17 +22,18 @@ export function decideReplicated(
 ): Route {
   const { cluster, rules } = view;
   const { statement } = facts;
+  const filled = withExecuted(facts.fills, facts.executed, session.statements);
+  const columns = columnQuestions(filled, session, view);
+  if (columns.length > 0) return ask(columns, session);
   if (!facts.multiStatement && (statement.kind === "execute" || statement.kind === "deallocate")) {
     const { name } = statement;
     const prepared = name === undefined ? undefined : session.statements.known(name);
     if (prepared === undefined) return onAll(view, "replicated");
     if (statement.kind === "execute") {
-      const columns = columnQuestions(prepared.inserts, session, view);
-      if (columns.length > 0) return { kind: "ask", questions: columns };
       // A statement that writes runs on all nodes, and is prepared first where it is missing.
       if (!prepared.reads) return onAll(view, "replicated");
       const questions = questionsOf(facts, session, view);
-      if (questions.length > 0) return { kind: "ask", questions };
+      if (questions.length > 0) return ask(questions, session);
       const held = heldByTransaction(session, view);
       if (held !== undefined) return rules.routes.one(primaryOf(cluster), held);
     }
@@ -39,8 +41,6 @@ export function decideReplicated(
     if (first === undefined) return onAll(view, "replicated");
     return rules.routes.several(prepared.nodes, first, "prepared_statement");
   }
-  const columns = columnQuestions(tablesFilled(facts, session), session, view);
-  if (columns.length > 0) return { kind: "ask", questions: columns };
   if (facts.multiStatement) return onAll(view, "multi_statement");
   const main = primaryOf(cluster);
   if (facts.reason === "snapshot_setting") {
@@ -50,19 +50,20 @@ export function decideReplicated(
   if (!isRead(facts, rules)) return onAll(view, "replicated");
   if (rules.loadBalance && readsSnapshot(facts, session, view)) return balanced(session, view);
   const questions = questionsOf(facts, session, view);
-  if (questions.length > 0) return { kind: "ask", questions };
+  if (questions.length > 0) return ask(questions, session);
   const writes = callsWriter(facts.calledFunctions, rules, view.catalog) !== false;
   if (!writes && facts.calledFunctions.some(tellsTransaction)) {
     return rules.routes.one(main, "transaction_id");
   }
   if (rules.replicateSelect || writes) return onAll(view, "replicated");
   if (!rules.loadBalance) return rules.routes.one(main, "load_balance_off");
-  const held =
-    session.status !== "I" && session.writing
-      ? "wrote_in_transaction"
-      : heldByTransaction(session, view);
+  const held = hasWritten(session) ? "wrote_in_transaction" : heldByTransaction(session, view);
   return held === undefined ? balanced(session, view) : rules.routes.one(main, held);
 }
+
+/** On another node a read could wait for a client that waits for the write's locks, and no server would see it. */
+const hasWritten = (session: RoutingSession): boolean =>
+  session.own === "none" ? session.status !== "I" && session.writing : session.wroteData;
 
 /**
  * Why the transaction must read on the main node; undefined when it need not. Above READ COMMITTED all
@@ -81,13 +82,11 @@ function heldByTransaction(
   return isolation === "repeatable_read" && !isSame ? "one_snapshot" : undefined;
 }
 
-/** The tables whose defaults the text may use, also by the prepared statements that it executes. */
-function tablesFilled(
-  { fills, executed }: StatementFacts,
-  { statements }: RoutingSession,
-): readonly RelationName[] {
-  if (executed.length === 0) return fills;
-  return [...fills, ...executed.flatMap((name) => statements.known(name)?.inserts ?? [])];
+/** Only in READ COMMITTED can the answers be cached beyond the transaction, so its level is asked with them. */
+function ask(questions: readonly CatalogQuestion[], session: RoutingSession): Route {
+  const isAsked = questions.some(({ kind }) => kind === "isolation");
+  const isUnknown = session.hasBegun && session.isolation === "unknown" && !isAsked;
+  return { kind: "ask", questions: isUnknown ? [...questions, { kind: "isolation" }] : questions };
 }
 
 /** The facts about tables that are needed before an INSERT. */
@@ -105,9 +104,6 @@ function columnQuestions(
     if (catalog.temporary(name) === undefined) questions.push({ kind: "temporary", name });
     questions.push({ kind: "columns", relation });
   }
-  // Only in READ COMMITTED can the answer be cached beyond the transaction.
-  const isUnknown = session.status !== "I" && session.isolation === "unknown";
-  if (questions.length > 0 && isUnknown) questions.push({ kind: "isolation" });
   return questions;
 }
 

@@ -176,6 +176,7 @@ function noteTransaction(
       if (session.begunOn !== "none") return;
       if (forgetsWrites(rules)) session.writing = false;
       session.noteBegin(control, session.defaultIsolation);
+      if (session.wroteData) markWriting(session, rules);
       return;
     case "commit":
     case "rollback":
@@ -217,7 +218,7 @@ function markWriting(
   const inTransaction = session.status !== "I";
   const countsInIt = onWrite === "transaction" || onWrite === "trans_transaction";
   if (onWrite === "always" || (inTransaction && countsInIt)) session.writing = true;
-  if (inTransaction) session.noteWritten(what);
+  if (session.hasBegun) session.noteWritten(what);
 }
 
 function noteWrite(
@@ -229,7 +230,8 @@ function noteWrite(
   const { statement } = facts;
   if (statement.kind === "set") {
     noteOwnModes(session, statement);
-    if (statement.effect === "read_only") return;
+    const isInOwn = session.own !== "none" && rules.onWrite !== "always";
+    if (statement.effect === "read_only" || isInOwn) return;
   }
   if (statement.kind === "empty") return;
   // An unknown function counts as writing, so that reads stay on the primary.
@@ -244,7 +246,7 @@ function noteOwnModes(
   { name, effect, isolation }: Extract<StatementFacts["statement"], { kind: "set" }>,
 ): void {
   const concernsLater = name === "session characteristics" || name.startsWith("default_");
-  if (session.status === "I" || concernsLater) return;
+  if (!session.hasBegun || concernsLater) return;
   const setsAccess = effect === "read_only" || effect === "read_write";
   session.noteModes(isolation, setsAccess ? effect === "read_only" : undefined);
 }

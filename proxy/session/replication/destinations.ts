@@ -70,10 +70,6 @@ export class Destinations {
   #of(route: Exclude<Route, { kind: "ask" }>): Destination {
     if (route.kind === "proxy") return route;
     const { why } = route;
-    const { hasOwnWrite, main } = this.#group;
-    // On another node the read could wait for a session that waits for the write's locks, and no server would see it.
-    if (hasOwnWrite && why === "load_balanced" && main !== undefined)
-      return { kind: "replicas", replicas: [main], why: "wrote_in_transaction" };
     return { kind: "replicas", replicas: this.#replicasOf(route.nodes, why), why };
   }
 

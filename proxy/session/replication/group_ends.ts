@@ -37,17 +37,16 @@ export class GroupEnds {
   *finish(protocol: Protocol, last?: LastCommit): Script<Uint8Array | undefined> {
     const group = this.#group;
     if (!group.internal) return undefined;
-    group.hasOwnWrite = false;
     const sent = this.#sent;
     this.#sent = undefined;
     if (sent?.exchange.isAnswered === true && sent.replica.status === IDLE) {
-      group.forgetOurs();
+      group.noteOwn("none");
       return sent.exchange.error;
     }
     const open = group.opened;
     const messages = ownMessages[protocol];
-    const commits =
-      group.ours !== "doomed" && open.every(({ status }) => status === IN_TRANSACTION);
+    const { own } = this.#host.router.transaction;
+    const commits = own === "open" && open.every(({ status }) => status === IN_TRANSACTION);
     const ask = (replica: Replica) =>
       replica.ask(
         new Exchange(replica === group.main ? "notices" : "nothing"),
@@ -57,7 +56,7 @@ export class GroupEnds {
     // A cancel request may have ended the COMMIT before it was executed. The client must not find that transaction.
     const failed = group.members.filter(({ status }) => status === FAILED);
     if (failed.length > 0) yield* group.ask(failed, "ROLLBACK", protocol);
-    group.forgetOurs();
+    group.noteOwn("none");
     if (result.refusal !== undefined || last?.isDue) return result.refusal;
     // Lost nodes have left the cluster, and do not count.
     const asked = result.asked.filter(({ exchange }) => !exchange.lost);

@@ -1,5 +1,4 @@
 /** The servers of a session in native replication, and the state of the transaction on them. */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import type { Protocol } from "../../routing/route.ts";
@@ -60,11 +59,6 @@ export class ReplicaGroup {
   readonly #transaction: ClientTransaction;
   readonly links: (Replica | undefined)[] = [];
   /**
-   * A transaction that pgpool has begun, and that the client does not know. `doomed`: a statement in it has
-   * failed, so it must be rolled back.
-   */
-  ours: "none" | "open" | "doomed" = "none";
-  /**
    * Whether the running statement may be given up when the client disconnects. `bound`: it may not, as a
    * node may have committed it or taken numbers from a sequence. `others_run`: the main node has finished
    * it, and the other nodes are running it.
@@ -72,10 +66,6 @@ export class ReplicaGroup {
   progress: "free" | "bound" | "others_run" = "free";
   /** In snapshot isolation: all nodes have taken the snapshot of this transaction. */
   hasSnapshot = false;
-  /** The transaction has written while it was pgpool's own, which routing does not see. */
-  hasOwnWrite = false;
-  /** A statement that has changed definitions in pgpool's own transaction. */
-  ownRedefinition: StatementFacts | undefined;
 
   readonly turn: SnapshotTurn;
   readonly differences: Disagreements;
@@ -92,7 +82,8 @@ export class ReplicaGroup {
 
   /** Whether the open transaction is pgpool's own. */
   get internal(): boolean {
-    return this.ours !== "none";
+    const { own } = this.#transaction;
+    return own === "open" || own === "doomed";
   }
 
   /** The nodes with a connection, by id. */
@@ -158,9 +149,9 @@ export class ReplicaGroup {
     for (const replica of this.members) replica.commit = "free";
   }
 
-  /** The client has left, so pgpool's own transaction is not committed. */
+  /** pgpool's own transaction, if there is one, will not be committed. */
   abandon(): void {
-    if (this.internal) this.ours = "doomed";
+    if (this.internal) this.#transaction.own = "doomed";
   }
 
   /**
@@ -224,10 +215,8 @@ export class ReplicaGroup {
   /** The client's transaction has failed on one node, so it must fail on all. */
   *failTogether(): Script {
     this.checked();
-    if (this.internal) {
-      this.ours = "doomed";
-      return;
-    }
+    this.abandon();
+    if (this.internal) return;
     if (!this.inTransaction) {
       // A PREPARE TRANSACTION that fails ends the transaction, and the other nodes may not have run it.
       const open = this.members.filter(({ status }) => status !== IDLE);
@@ -253,11 +242,12 @@ export class ReplicaGroup {
     return yield* over();
   }
 
-  /** pgpool's own transaction has ended, or a BEGIN of the client has taken it over. */
-  forgetOurs(): void {
-    this.ours = "none";
-    this.ownRedefinition = undefined;
+  /** pgpool's own transaction begins, or has ended. */
+  noteOwn(own: "open" | "none"): void {
+    const { router } = this.#host;
     this.#begins.clear();
+    router.session.noteOwn(own, router.session.defaultIsolation);
+    router.noteReady("I");
   }
 
   /** The nodes on which the transaction has begun, or will begin with what was sent. */

@@ -390,18 +390,6 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
       replicas.map(({ id }) => id),
     );
     this.client.noteLeft(facts);
-    if (group.internal) this.#keepRedefined(facts);
-  }
-
-  /**
-   * Routing takes each statement in pgpool's own transaction for a whole transaction. But changed definitions are not
-   * valid for other sessions before the commit.
-   */
-  #keepRedefined(facts: StatementFacts): void {
-    const { router, group } = this;
-    if (facts.redefines === "catalog" || facts.redefines === "databases")
-      group.ownRedefinition = facts;
-    if (group.ownRedefinition) router.catalog.noteSuccess(group.ownRedefinition, true);
   }
 
   queryDone(facts: StatementFacts, failed: boolean, replicas: readonly Replica[]): void {

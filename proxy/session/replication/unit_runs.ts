@@ -70,8 +70,7 @@ export class UnitRuns {
     }
     this.#group.checked();
     // no BEGIN has made it the client's transaction
-    if (this.#isQuiet && outcome.failed) this.#group.ours = "doomed";
-    this.#isQuiet = false;
+    if (this.#isQuiet && outcome.failed) this.#host.router.transaction.own = "doomed";
     const { statement, multiStatement } = unit.facts;
     const hasEnded = unit.executes && !outcome.failed && !multiStatement && isChained(statement);
     if (hasEnded || this.#group.main?.status === IDLE) this.#group.hasSnapshot = false;
@@ -81,9 +80,7 @@ export class UnitRuns {
 
   /** The client's statement was executed. */
   noteRun({ facts, sql }: Pick<NodeRequest, "facts" | "sql">, failed: boolean): void {
-    const status = this.#group.main?.status ?? IDLE;
-    this.#savepoints.note(facts, sql, status, failed);
-    if (status === IDLE) this.#group.hasOwnWrite = false;
+    this.#savepoints.note(facts, sql, this.#group.main?.status ?? IDLE, failed);
   }
 
   readonly #savepoints = new Savepoints();
@@ -99,7 +96,7 @@ export class UnitRuns {
       }
     }
     const wraps = this.#wraps(unit, targets);
-    if (wraps) this.#group.ours = "open";
+    if (wraps) this.#group.noteOwn("open");
     // When these messages are the whole transaction, only their nodes need a snapshot.
     const isWhole = wraps && unit.last;
     if (this.#group.isSnapshotMode && unit.lasting) {
@@ -117,8 +114,6 @@ export class UnitRuns {
     const ends = unit.executes ? endOfLocks(unit.facts) : undefined;
     if (ends !== undefined) return yield* this.#endByClient(unit, targets, ends);
     this.#group.progress = unit.executes ? "bound" : "free";
-    if (unit.executes && this.#group.internal && !mayRunAtOnce(unit))
-      this.#group.hasOwnWrite = true;
     const isOwn = !this.#group.internal && !this.#group.inTransaction;
     const lasts = unit.executes && (isOwn || undoingSql(unit.facts) !== undefined);
     const outcome = yield* this.#together(unit, targets, lasts);
@@ -172,8 +167,7 @@ export class UnitRuns {
    */
   *#meetsOurs({ facts, protocol }: NodeRequest): Script<Uint8Array | undefined> {
     if (begins(facts) && !facts.multiStatement) {
-      this.#group.forgetOurs();
-      this.#isQuiet = true;
+      this.#host.router.transaction.own = "adopted";
       return undefined;
     }
     if (facts.inBlock !== "refused" || facts.statement.kind === "unparsable") return undefined;
@@ -182,16 +176,15 @@ export class UnitRuns {
     // pipeline.
     if (!isApart && facts.statement.kind !== "transaction" && !needsBlock(facts)) return undefined;
     const lasts = isApart || (endsPlainly(facts) && commitOf(facts) === "may");
-    if (!lasts) this.#group.ours = "doomed";
+    if (!lasts) this.#group.abandon();
     const error = yield* this.#ends.finish(protocol);
     return lasts ? error : undefined;
   }
 
-  /**
-   * The notices of the next BEGIN are hidden, as they are about a transaction that the client does not
-   * know.
-   */
-  #isQuiet = false;
+  /** Whether the notices of a BEGIN are hidden, as they are about a transaction that the client does not know. */
+  get #isQuiet(): boolean {
+    return this.#host.router.transaction.own === "adopted";
+  }
 
   #ask(unit: NodeRequest, replica: Replica, audience: Audience): Exchange {
     this.#group.open(replica);

@@ -80,8 +80,8 @@ export class CatalogQuestions {
    * READ COMMITTED.
    */
   get snapshotIsOld(): boolean {
-    const { status, isolation } = this.#session;
-    return status !== "I" && isolation !== "read_committed";
+    const { hasBegun, isolation } = this.#session;
+    return hasBegun && isolation !== "read_committed";
   }
 
   /** The next statement is decided, for which answers about the last one are not valid. */

@@ -10,6 +10,7 @@ import { type RewriteContext, type Rewriting, withLiterals } from "../../../core
 import type { TableColumns } from "../../../core/sql/table_columns.ts";
 import type { SessionCatalog } from "../../cache/relcache.ts";
 import type { StatementParser } from "../../parser.ts";
+import { withExecuted } from "../../routing/prepared_statements.ts";
 import type { RoutingRules } from "../../routing/rules.ts";
 import type { NodeText } from "../statements/settled_statements.ts";
 import type { StatementRegistry } from "../statements/statement_registry.ts";
@@ -88,8 +89,7 @@ export class NodeTexts {
    * take them (core/sql/insert_lock.ts). Must be called like `rewriting`.
    */
   insertLocks({ executed, inserts }: StatementFacts, sql: string): readonly InsertLock[] {
-    const prepared = (name: string) => this.#with.statements.known(name)?.inserts ?? nothing;
-    const targets = executed.length === 0 ? inserts : [...inserts, ...executed.flatMap(prepared)];
+    const targets = withExecuted(inserts, executed, this.#with.statements);
     if (targets.length === 0) return nothing;
     const { insertLock: enabled, readBit } = this.#with.rules();
     const locks: InsertLock[] = [];

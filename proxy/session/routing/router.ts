@@ -430,7 +430,7 @@ export class SessionRouter {
   noteReady(status: TransactionStatus): void {
     this.session.noteReady(status);
     // In a pipeline each statement can be a transaction of its own, with its own changes.
-    if (status === "I") this.catalog.transactionEnded();
+    if (!this.session.hasBegun) this.catalog.transactionEnded();
   }
 
   noteOver(): void {
@@ -451,7 +451,7 @@ export class SessionRouter {
         this.#log?.write("DEBUG2", `track_table_mutation: marked written: ${committed.join(", ")}`);
       }
     }
-    this.catalog.noteSuccess(facts, this.session.status !== "I");
+    this.catalog.noteSuccess(facts, this.session.hasBegun);
   }
 
   noteError(where: FailurePlace, inTransaction: boolean): void {

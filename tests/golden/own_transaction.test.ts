@@ -1,0 +1,42 @@
+/** Where pgpool replicates, routing takes the statements in pgpool's own block for one transaction. */
+import { expect, test } from "bun:test";
+import { Cluster, insert, read, run } from "./replicating_pair.ts";
+
+const alter = "ALTER TABLE t ALTER n TYPE int";
+
+test.each([
+  ["a write", run(insert(1)), {}, 0],
+  ["a write", run(insert(1)), { disable_load_balance_on_write: "off" }, 0],
+  ["a write and a BEGIN", `${run(insert(1))} | ${run("BEGIN")}`, {}, 0],
+  ["a SET", run("SET statement_timeout = '7'"), {}, 1],
+  ["a write with a Sync", `${run(insert(1))} | S`, {}, 1],
+])("a read behind %s: %s with %j on node %d", (_, before, settings, node) => {
+  const cluster = new Cluster("native_replication", settings);
+  cluster.answer(`${before} | ${run(read)} | S`);
+  expect(cluster.stage.statements.at(-1)).toStartWith(`node ${node}: Execute ${read}`);
+});
+
+test.each(["S", "Q SHOW pool_version", `Q ${read}`])(
+  "changed definitions are the session's own until %s commits them",
+  (end) => {
+    const cluster = new Cluster();
+    const { catalog } = cluster.stage.router;
+    cluster.answer(`${run(alter)} | ${run(read)} | ${run(insert(1))} | H`);
+    const { generation } = catalog;
+    expect(catalog.mayHaveChanged(generation)).toBe(true);
+    cluster.answer(end);
+    expect(catalog.generation).toBeGreaterThan(generation);
+    expect(catalog.mayHaveChanged(catalog.generation)).toBe(false);
+  },
+);
+
+test.each([
+  ["SET statement_timeout = '7'", true],
+  ["SET TRANSACTION ISOLATION LEVEL REPEATABLE READ", false],
+])("behind %s, what the catalogs say outlasts the transaction: %p", (set, outlasts) => {
+  const cluster = new Cluster();
+  const { router } = cluster.stage;
+  cluster.answer(`Q ${alter} | ${run(set)} | ${run(insert(1))} | S | Q SELECT 1`);
+  const known = router.texts.columnsFilled(router.facts(insert(1)));
+  expect(known.map((columns) => columns !== undefined)).toEqual([outlasts]);
+});
