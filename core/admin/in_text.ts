@@ -52,7 +52,7 @@ export function partsToAnswer(
 }
 
 /** Splits at semicolons, except within strings, quoted names, comments and function bodies. */
-function statementsIn(sql: string): readonly string[] {
+export function statementsIn(sql: string): readonly string[] {
   const texts: string[] = [];
   let from = 0;
   const cut = (to: number) => {

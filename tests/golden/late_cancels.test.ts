@@ -4,6 +4,7 @@
  */
 import { describe, expect, test } from "bun:test";
 import { Cluster, cancelled, insert, run } from "./replicating_pair.ts";
+import type { StageNode } from "./stage.ts";
 
 describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (mode) => {
   /** Parse, Bind and Execute of pgpool's BEGIN, and those of its query for the snapshot. */
@@ -33,13 +34,68 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
   test.each([
     ["COMMIT", 0, "12Ci"],
     ["COMMIT", 1, "12Ci"],
-    // The next transaction has failed on one node only, which ends the session.
-    ["COMMIT AND CHAIN", 1, "12NE"],
+    ["COMMIT AND CHAIN", 0, "12Ct"],
+    ["COMMIT AND CHAIN", 1, "12Ct"],
   ])("the client's %s on node %d: all nodes commit", (commit, id, answer) => {
     const cluster = new Cluster(mode);
     cluster.answer(`Q BEGIN | Q ${insert(1)}`);
     cluster.stage.nodes[id]?.server.failBehind(2, cancelled);
     expect([cluster.answer(`${run(commit)} | S`), cluster.rows]).toEqual([answer, [1, 1]]);
+  });
+
+  test.each([
+    ["COMMIT AND CHAIN", 3],
+    ["ROLLBACK AND CHAIN", 1],
+    ["ROLLBACK TO a", 2],
+  ])("%s: the transaction behind it goes on on all nodes", (end, rows) => {
+    for (const ids of [[0], [1], [0, 1]]) {
+      const cluster = new Cluster(mode);
+      cluster.answer(`Q BEGIN | Q ${insert(1)} | Q SAVEPOINT a | Q ${insert(1)}`);
+      for (const id of ids) cluster.stage.nodes[id]?.server.failAfter(1, cancelled);
+      expect([cluster.answer(`Q ${end}`), cluster.statuses]).toEqual(["Ct", "TT"]);
+      expect(cluster.answer(`Q ${insert(1)} | Q COMMIT`)).toBe("CtCi");
+      expect(cluster.rows).toEqual([rows, rows]);
+    }
+  });
+
+  describe.each([0, 1])("outside of a block, on node %d", (id) => {
+    test.each([
+      "CREATE DATABASE d",
+      "CREATE INDEX CONCURRENTLY ON t (n)",
+      "DROP INDEX CONCURRENTLY i",
+      "ALTER DATABASE d SET TABLESPACE s",
+    ])("%s lasts on all nodes", (sql) => {
+      const cluster = new Cluster(mode);
+      const { server } = cluster.stage.nodes[id] as StageNode;
+      server.failAfter(1, cancelled);
+      expect([cluster.answer(`Q ${sql}`), cluster.rows]).toEqual(["Ci", [1, 1]]);
+      server.failBehind(2, cancelled);
+      expect([cluster.answer(`${run(sql)} | S`), cluster.rows]).toEqual(["12Ci", [2, 2]]);
+    });
+
+    test.each([
+      [`${insert(1)}; COMMIT;`, "CNCi", 1],
+      [`${insert(1)}; CREATE DATABASE d`, "CCi", 2],
+      ["PREPARE q AS INSERT INTO t VALUES (1); LISTEN c", "CCi", 0],
+    ])("the query string %s lasts on all nodes", (sql, answer, rows) => {
+      const cluster = new Cluster(mode);
+      cluster.stage.nodes[id]?.server.failAfter(2, cancelled);
+      expect([cluster.answer(`Q ${sql}`), cluster.rows]).toEqual([answer, [rows, rows]]);
+    });
+  });
+
+  test.each([
+    ["the first of two statements", `Q ${insert(1)}; CREATE DATABASE d`, 1, "CEi"],
+    [
+      "an Execute that only its Sync commits",
+      `${run("ALTER DATABASE tablespace IS_TEMPLATE true")} | S`,
+      3,
+      "12CEi",
+    ],
+  ])("%s: the other node does not run it", (_, line, at, answer) => {
+    const cluster = new Cluster(mode);
+    cluster.main.server.failAfter(at, cancelled);
+    expect([cluster.answer(line), cluster.rows[1]]).toEqual([answer, 0]);
   });
 
   test.each([0, 1])("PREPARE TRANSACTION on node %d: it is prepared on all nodes", (id) => {

@@ -44,6 +44,7 @@ export type Plan = {
     | "deadlock"
     | "alter"
     | "create_as"
+    | "lasting"
     | "begin"
     | "commit"
     | "rollback"
@@ -92,6 +93,7 @@ const grammar: readonly Row[] = [
   ["deadlock", /^UPDATE busy SET n = 1$/],
   ["alter", /^ALTER TABLE t ALTER n TYPE \w+$/],
   ["create_as", /^CREATE TABLE copy AS EXECUTE (\w+)$/],
+  ["lasting", /^(?:(?:CREATE|ALTER) DATABASE|(?:CREATE|DROP) INDEX CONCURRENTLY) .*$/],
   ["begin", /^BEGIN(?: ISOLATION LEVEL (SERIALIZABLE|REPEATABLE READ READ ONLY))?$/],
   ["commit", /^COMMIT( AND CHAIN)?$/, "ends"],
   ["rollback", /^ROLLBACK( AND CHAIN)?$/, "ends"],
@@ -343,6 +345,9 @@ export class SqlSession {
       case "alter":
         this.#write("ALTER TABLE");
         return done("ALTER TABLE");
+      case "lasting": // It is committed at once, and the tests count it as a row.
+        this.#store.rows++;
+        return done(plan.sql.split(" ", 2).join(" "));
       case "create_as":
         this.#write("CREATE TABLE AS");
         return done(`SELECT ${this.#execute(word).rows.length}`);

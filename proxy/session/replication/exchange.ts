@@ -2,7 +2,7 @@
  * The messages that one server is sent together in native replication, and its answer. The answer is passed to the
  * client or not, and is kept as far as it must be compared.
  */
-import { FRONTEND } from "../../../core/wire/codes.ts";
+import { BACKEND, FRONTEND } from "../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import { int32 } from "../server_frames.ts";
 
@@ -118,6 +118,12 @@ export class Exchange {
   /** Whether the server has sent a CommandComplete. A cancel request may cause an error behind it. */
   get hasExecuted(): boolean {
     return this.rowCounts.length > 0;
+  }
+
+  /** The error has come behind the CommandComplete, and has undone nothing. */
+  forgetError(): void {
+    this.error = undefined;
+    this.kind = BACKEND.CommandComplete;
   }
 
   get failure(): Uint8Array | undefined {

@@ -349,11 +349,8 @@ export class Replica extends NodeLink {
     exchange.isAnswered = true;
     this.#asked.shift();
     if (exchange.end.kind === "flush") this.#discard(exchange.error);
-    if (exchange.endsTransaction && exchange.hasExecuted && this.status === IDLE) {
-      // An error behind the end of the transaction has undone nothing.
-      exchange.error = undefined;
-      exchange.kind = BACKEND.CommandComplete;
-    }
+    if (exchange.endsTransaction && exchange.hasExecuted && this.status === IDLE)
+      exchange.forgetError();
     if (exchange.onAnswered !== undefined) {
       this.#tell(events);
       exchange.onAnswered();

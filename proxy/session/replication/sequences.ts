@@ -11,8 +11,10 @@ import { FAILED, IDLE } from "../due_response.ts";
 import { mayHoldSeveral } from "../effects.ts";
 import { valuesOf } from "../messages.ts";
 import { fieldOf } from "../server_frames.ts";
+import type { AbandonedWork } from "./abandoned_work.ts";
 import type { Replica } from "./replica.ts";
-import type { OwnAnswer, Script } from "./scripts.ts";
+import type { ReplicaGroup } from "./replica_group.ts";
+import type { NodeRequest, OwnAnswer, ReplicaGroupHost, Script } from "./scripts.ts";
 
 /** The savepoints of the open transaction, the innermost last; undefined when they are not known. */
 export class Savepoints {
@@ -70,35 +72,64 @@ export class Savepoints {
 
 const controlWords = /\b(?:savepoint|release|rollback|begin|start|commit|end|abort)\b/i;
 
-export type Levelling = {
-  /** The nodes in one transaction, which has failed on some. The main node is the first. */
-  readonly replicas: readonly Replica[];
-  /** The names are quoted and have schemas. */
-  readonly tables: readonly string[];
-  /** The statement after which a node with a failed transaction accepts statements again. */
-  readonly undo: string;
-  ask(replicas: readonly Replica[], sql: string): Script<readonly OwnAnswer[]>;
-};
+/** The numbers that a session's failed statements have used on some nodes only. */
+export class UsedNumbers {
+  readonly #host: ReplicaGroupHost;
+  readonly #group: ReplicaGroup;
+  readonly #abandoned: AbandonedWork;
+  readonly savepoints = new Savepoints();
 
-/** Returns the reason if not all sequences could be set. */
-export function* levelSequences(options: Levelling): Script<string | undefined> {
-  const { replicas, tables, undo, ask } = options;
-  const undone = yield* ask(
-    replicas.filter(({ status }) => status === FAILED),
-    undo,
-  );
-  if (undone.some(({ error }) => error !== undefined)) return errorOf(undone);
-  const [main, ...others] = replicas.filter(({ lost }) => !lost);
-  if (main === undefined || others.length === 0) return undefined;
-  const told = yield* ask([main], sequenceLevelsSql(tables));
-  if (told.some(({ error }) => error !== undefined)) return errorOf(told);
-  if (main.lost) return "the main node was lost";
-  const { levels, unsure } = readSequenceLevels(valuesOf(told[0]?.rows[0])?.[0]);
-  if (levels.length > 0) {
-    const taken = yield* ask(others, catchUpSql(levels));
-    if (taken.some(({ error }) => error !== undefined)) return errorOf(taken);
+  constructor(host: ReplicaGroupHost, group: ReplicaGroup, abandoned: AbandonedWork) {
+    this.#host = host;
+    this.#group = group;
+    this.#abandoned = abandoned;
   }
-  return unsure.length > 0 ? unsure.join(", ") : undefined;
+
+  /** Uses the numbers on all these nodes, whose transaction has failed on some. The main node is the first. */
+  *level(unit: NodeRequest, replicas: readonly Replica[]): Script {
+    if (unit.numbered.length === 0) return;
+    const undo = this.#group.internal ? "ROLLBACK AND CHAIN" : this.savepoints.undo;
+    if (undo === undefined) {
+      this.warn(unit, "savepoints were set among other statements");
+      return;
+    }
+    for (const replica of replicas) this.#group.open(replica);
+    this.#abandoned.mainBegins();
+    this.#abandoned.isDoneBy(replicas);
+    const why = yield* this.#catchUp(unit, replicas, undo);
+    this.#abandoned.isDoneBy();
+    this.#abandoned.forgetCancelled();
+    if (why !== undefined) this.warn(unit, why);
+  }
+
+  /** After `undo` a failed transaction accepts statements again. Returns the reason if not all sequences were set. */
+  *#catchUp(
+    { numbered, protocol }: NodeRequest,
+    replicas: readonly Replica[],
+    undo: string,
+  ): Script<string | undefined> {
+    const ask = (some: readonly Replica[], sql: string) => this.#group.ask(some, sql, protocol);
+    const failed = replicas.filter(({ status }) => status === FAILED);
+    const undone = yield* ask(failed, undo);
+    if (undone.some(({ error }) => error !== undefined)) return errorOf(undone);
+    const [main, ...others] = replicas.filter(({ lost }) => !lost);
+    if (main === undefined || others.length === 0) return undefined;
+    const told = yield* ask([main], sequenceLevelsSql(numbered));
+    if (told.some(({ error }) => error !== undefined)) return errorOf(told);
+    if (main.lost) return "the main node was lost";
+    const { levels, unsure } = readSequenceLevels(valuesOf(told[0]?.rows[0])?.[0]);
+    if (levels.length > 0) {
+      const taken = yield* ask(others, catchUpSql(levels));
+      if (taken.some(({ error }) => error !== undefined)) return errorOf(taken);
+    }
+    return unsure.length > 0 ? unsure.join(", ") : undefined;
+  }
+
+  warn({ numbered, sql }: NodeRequest, why: string): void {
+    if (numbered.length === 0) return;
+    const message = `sequences of ${numbered.join(", ")} may differ among the nodes`;
+    this.#host.replication.warn(message, `${why}: ${sql}`);
+  }
 }
 
 function errorOf(answers: readonly OwnAnswer[]): string {

@@ -15,6 +15,7 @@ import { AbandonedWork } from "./abandoned_work.ts";
 import { CopyToAll } from "./copy_to_all.ts";
 import { type Audience, Exchange } from "./exchange.ts";
 import type { GroupEnds } from "./group_ends.ts";
+import { forgetLateError, undoLateErrors } from "./late_errors.ts";
 import { isAborted, isSame, mayRunAtOnce } from "./node_requests.ts";
 import { beginWith, undoBegin } from "./opening_begin.ts";
 import type { Replica } from "./replica.ts";
@@ -30,7 +31,7 @@ import {
   type Script,
   type Undo,
 } from "./scripts.ts";
-import { levelSequences, Savepoints } from "./sequences.ts";
+import { UsedNumbers } from "./sequences.ts";
 
 const none: readonly never[] = [];
 const ABORTED_BY = "deadlock, serialization failure or cancel";
@@ -49,6 +50,7 @@ export class UnitRuns {
   readonly #host: ReplicaGroupHost;
   readonly #group: ReplicaGroup;
   readonly #ends: GroupEnds;
+  readonly #numbers: UsedNumbers;
   readonly copyIn: CopyToAll;
   readonly abandoned: AbandonedWork;
 
@@ -58,6 +60,7 @@ export class UnitRuns {
     this.#ends = ends;
     this.copyIn = new CopyToAll(host);
     this.abandoned = new AbandonedWork(host);
+    this.#numbers = new UsedNumbers(host, group, this.abandoned);
   }
 
   *run(unit: NodeRequest, targets: readonly Replica[]): Script<Outcome> {
@@ -80,10 +83,8 @@ export class UnitRuns {
 
   /** The client's statement was executed. */
   noteRun({ facts, sql }: Pick<NodeRequest, "facts" | "sql">, failed: boolean): void {
-    this.#savepoints.note(facts, sql, this.#group.main?.status ?? IDLE, failed);
+    this.#numbers.savepoints.note(facts, sql, this.#group.main?.status ?? IDLE, failed);
   }
-
-  readonly #savepoints = new Savepoints();
 
   *#run(unit: NodeRequest, targets: readonly Replica[]): Script<Outcome> {
     const ownError = this.#group.ownError();
@@ -277,6 +278,7 @@ export class UnitRuns {
     const asked: Asked[] = [];
     const isInBlock = this.#group.internal || this.#group.inTransaction;
     if (sent === undefined) this.abandoned.mainBegins();
+    const { standardStrings } = this.#host.router;
     const isAlone = this.#host.replication.settings().num_init_children === 1;
     const isHarmless = sent === undefined && mayRunAtOnce(unit);
     const isReady = unit.prelude === undefined && unit.along === undefined && sent === undefined;
@@ -291,6 +293,7 @@ export class UnitRuns {
     } else {
       const first = sent ?? (yield* this.#first(unit, targets));
       if (!("replica" in first)) return first;
+      forgetLateError(unit, first, standardStrings);
       const { exchange } = first;
       const ownError = this.#group.ownError(first.replica);
       const isUnbrought = (ownError ?? exchange.before?.error) !== undefined;
@@ -303,7 +306,7 @@ export class UnitRuns {
             `received ${ABORTED_BY} error message from main node. query: ${unit.sql}`,
           );
         this.#host.toClient(ownError ?? exchange.failure);
-        if (!isUnbrought && isInBlock) yield* this.#level(unit, targets);
+        if (!isUnbrought && isInBlock) yield* this.#numbers.level(unit, targets);
         yield* this.#group.failTogether();
         return failure(exchange);
       }
@@ -319,8 +322,9 @@ export class UnitRuns {
       this.abandoned.isDoneBy();
     }
     if (asked.some(({ exchange }) => exchange.copying)) yield* this.copyIn.run(asked, unit);
+    for (const each of asked) forgetLateError(unit, each, standardStrings);
     const heard = asked.filter(({ replica }) => !this.abandoned.wasCancelledOn(replica));
-    if (heard.length < asked.length) this.#warnOfNumbers(unit, "it was cancelled on some nodes");
+    if (heard.length < asked.length) this.#numbers.warn(unit, "it was cancelled on some nodes");
     return yield* this.#agree(unit, heard, isInBlock);
   }
 
@@ -385,7 +389,7 @@ export class UnitRuns {
         // The main node has released its locks at its error, so the others may have failed at another execution.
         if (main.failure !== undefined && unit.protocol === "extended") {
           const replicas = asked.map(({ replica }) => replica);
-          if (isInBlock) yield* this.#level(unit, replicas);
+          if (isInBlock) yield* this.#numbers.level(unit, replicas);
           break;
         }
         const error = this.#group.differences.rowsDiffer(unit.sql, agreement);
@@ -427,40 +431,9 @@ export class UnitRuns {
   ): Script<Outcome> {
     this.#host.toClient(error);
     const replicas = all.map(({ replica }) => replica);
-    if (isInBlock) yield* this.#level(unit, replicas);
+    if (isInBlock) yield* this.#numbers.level(unit, replicas);
     yield* this.#group.failTogether();
     return failure(main);
-  }
-
-  /**
-   * The statement has used numbers of sequences on some nodes. They are used on all nodes before it fails
-   * on all.
-   */
-  *#level(unit: NodeRequest, replicas: readonly Replica[]): Script {
-    const { numbered: tables, protocol } = unit;
-    if (tables.length === 0) return;
-    const undo = this.#group.internal ? "ROLLBACK AND CHAIN" : this.#savepoints.undo;
-    if (undo === undefined) {
-      this.#warnOfNumbers(unit, "savepoints were set among other statements");
-      return;
-    }
-    for (const replica of replicas) this.#group.open(replica);
-    const ask = (some: readonly Replica[], text: string) => this.#group.ask(some, text, protocol);
-    this.abandoned.mainBegins();
-    this.abandoned.isDoneBy(replicas);
-    const why = yield* levelSequences({ replicas, tables, undo, ask });
-    this.abandoned.isDoneBy();
-    this.abandoned.forgetCancelled();
-    if (why !== undefined) this.#warnOfNumbers(unit, why);
-  }
-
-  #warnOfNumbers({ numbered, sql }: NodeRequest, why: string): void {
-    if (numbered.length === 0) return;
-    const detail = `${why}: ${sql}`;
-    this.#host.replication.warn(
-      `sequences of ${numbered.join(", ")} may differ among the nodes`,
-      detail,
-    );
   }
 
   *#endByClient(
@@ -474,6 +447,7 @@ export class UnitRuns {
     const rollback = ownMessages[unit.protocol].rollback;
     const result = yield* this.#ends.conclude(targets, commits, ask, rollback);
     if (result.refusal === undefined) {
+      yield* undoLateErrors(this.#group, unit, result.asked);
       this.#tellKept(result.asked.find(({ replica }) => replica === main)?.exchange, result.asked);
       return yield* this.#agree(unit, result.asked, false);
     }

@@ -1,0 +1,76 @@
+/**
+ * A cancel request that arrives while a server logs the duration of a statement causes an error behind the
+ * CommandComplete. Outside of a transaction block the statement may be committed by then, so all nodes must run it.
+ */
+import { statementsIn } from "../../../core/admin/in_text.ts";
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { isChained, undoesPart } from "../../../core/sql/transaction_end.ts";
+import { FAILED, IDLE } from "../due_response.ts";
+import { text, WHOLE_SIZE_MAX } from "../messages.ts";
+import { fieldOf } from "../server_frames.ts";
+import type { ReplicaGroup } from "./replica_group.ts";
+import type { Asked, NodeRequest, Script } from "./scripts.ts";
+
+/**
+ * Of the statements with these tags, those that cannot run in a block are committed by their Execute. Others, such as
+ * CALL, wait for the Sync, so an error in front of that undoes them.
+ */
+const committing: ReadonlySet<string> = new Set([
+  ...["CreatedbStmt", "DropdbStmt", "CreateTableSpaceStmt", "DropTableSpaceStmt"],
+  ...["AlterSystemStmt", "IndexStmt", "DropStmt", "AlterTableStmt"],
+]);
+const movesDatabase = /database\s+(?:"[^"]*"|[^\s"]+)\s+(?:(?:set|with)\s+)?tablespace\b/i;
+
+function commitsAtExecute({ statement, inBlock }: StatementFacts, sql: string): boolean {
+  if (statement.kind === "discard") return statement.target === "all";
+  if (statement.kind !== "other" || inBlock !== "refused") return false;
+  const { tag } = statement;
+  return tag === "AlterDatabaseStmt" ? movesDatabase.test(sql) : committing.has(tag);
+}
+
+/** The number of statements in a Query. Where its tokens are not read, semicolons in strings make it too high. */
+function statementCount(query: Uint8Array, standardStrings: boolean): number {
+  const sql = text(query, 5, query.length - 1);
+  if (standardStrings && query.length <= WHOLE_SIZE_MAX) return statementsIn(sql).length;
+  return sql.split(";").filter((part) => /\S/.test(part)).length;
+}
+
+/** Takes the answer for a success if the node has committed all of `unit` before its error. */
+export function forgetLateError(
+  unit: NodeRequest,
+  { replica, exchange }: Asked,
+  standardStrings: boolean,
+): void {
+  const { error, rowCounts } = exchange;
+  if (error === undefined || !exchange.hasExecuted || replica.status !== IDLE) return;
+  if (exchange.lost || fieldOf(error, "C") !== "57014") return;
+  // A Query is committed before the CommandComplete of its last statement.
+  const isCommitted =
+    unit.protocol === "simple"
+      ? rowCounts.length === statementCount(unit.message(replica), standardStrings)
+      : commitsAtExecute(unit.facts, unit.sql);
+  if (isCommitted) exchange.forgetError();
+}
+
+/**
+ * Behind AND CHAIN or ROLLBACK TO such an error fails a transaction that has done nothing since. So that node
+ * rolls back to the same place once more.
+ */
+export function* undoLateErrors(
+  group: ReplicaGroup,
+  { facts: { statement }, sql }: NodeRequest,
+  asked: readonly Asked[],
+): Script {
+  if (!isChained(statement) && !undoesPart(statement)) return;
+  const late = asked.filter(
+    ({ replica, exchange }) => replica.status === FAILED && exchange.hasExecuted,
+  );
+  if (late.length === 0) return;
+  const replicas = late.map(({ replica }) => replica);
+  group.bind(replicas);
+  const again = yield* group.ask(replicas, isChained(statement) ? "ROLLBACK AND CHAIN" : sql);
+  group.release();
+  for (const [i, { exchange }] of late.entries()) {
+    if (again[i]?.error === undefined || again[i].lost) exchange.forgetError();
+  }
+}
