@@ -1,5 +1,5 @@
 /** In native replication the main node gets the next segment right behind pgpool's COMMIT of the one before. */
-import { expect, test } from "bun:test";
+import { describe, expect, test } from "bun:test";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { parseOf } from "../../proxy/session/own_messages.ts";
 import type { Settings } from "../proxy/routing/rules.ts";
@@ -19,7 +19,7 @@ function committing(said: string | Uint8Array, settings: Settings = onMain): Clu
   const cluster = new Cluster("native_replication", settings);
   const { stage, main, other } = cluster;
   stage.say(typeof said === "string" ? bytesOf(said) : said);
-  while (cluster.rows[1] === 0) stage.hear(main.idle ? other : main);
+  while (cluster.rows[1] === 0 && !(main.idle && other.idle)) stage.hear(main.idle ? other : main);
   return cluster;
 }
 
@@ -113,16 +113,27 @@ test.each([
   expect([cluster.answer(), stage.ended, cluster.rows]).toEqual(["12C", left, [1, 1]]);
 });
 
-test.each([
-  ["has no end of its text", Uint8Array.of(0x50, 0, 0, 0, 5, 0x61)],
+describe.each([
+  ["a Parse without an end of its text", Uint8Array.of(0x50, 0, 0, 0, 5, 0x61)],
   // It announces a type of a parameter, and has none.
-  ["is too short", parseOf("", "INSERT INTO t VALUES (CURRENT_TIMESTAMP)").with(-1, 1)],
-])("the next Parse %s: the session ends when the commit is completed", (_, parse) => {
-  const cluster = committing(concat([bytesOf(write), parse, encodeFrontend({ kind: "Sync" })]));
-  expect(cluster.stage.ended).toBeUndefined();
-  expect([cluster.answer(), cluster.rows]).toEqual(["12CE", [1, 1]]);
-  expect(Buffer.from(cluster.stage.seen).toString()).toContain("08P01");
-  expect(cluster.stage.ended?.kind).toBe("broken");
+  ["a short Parse", parseOf("", "INSERT INTO t VALUES (CURRENT_TIMESTAMP)").with(-1, 1)],
+  ["a long Describe", encodeFrontend({ kind: "Describe", target: "S", name: "a".repeat(20_000) })],
+])("%s ends the session", (_, malformed) => {
+  const segment = concat([malformed, encodeFrontend({ kind: "Sync" })]);
+
+  test("behind the ReadyForQuery of the commit", () => {
+    const cluster = committing(concat([bytesOf(write), segment]));
+    expect(cluster.stage.ended).toBeUndefined();
+    expect([cluster.answer(), cluster.rows]).toEqual(["12CiE", [1, 1]]);
+    expect(Buffer.from(cluster.stage.seen).toString()).toContain("08P01");
+    expect(cluster.stage.ended?.kind).toBe("broken");
+  });
+
+  test("behind the answers to reads that were sent ahead", () => {
+    const cluster = new Cluster();
+    cluster.stage.say(concat([bytesOf(`${reading} | ${reading}`), segment]));
+    expect([cluster.answer(), cluster.stage.ended?.kind]).toEqual(["12DCi12DCiE", "broken"]);
+  });
 });
 
 test.each([

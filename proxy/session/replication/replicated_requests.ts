@@ -15,6 +15,7 @@ import { OwnAnswers } from "../own_answers.ts";
 import type { Observer, ReplicationPorts, SessionPorts } from "../ports.ts";
 import type { HandledSession, RequestHandler, SessionOptions } from "../request_handler.ts";
 import type { SessionRouter } from "../routing/router.ts";
+import { fieldOf } from "../server_frames.ts";
 import { ClientNames } from "../statements/client_names.ts";
 import type { StatementRegistry } from "../statements/statement_registry.ts";
 import { Destinations } from "./destinations.ts";
@@ -56,6 +57,8 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   #script: Script | undefined;
   #pause: Pause | undefined;
   #running = false;
+  /** What is wrong with a message of the client. The session ends when the messages before it are answered. */
+  #violation: string | undefined;
 
   constructor(client: HandledSession, replication: ReplicationPorts, options: SessionOptions) {
     const { ports, router } = client;
@@ -115,6 +118,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   }
 
   get expects(): Expected {
+    if (this.#violation !== undefined) return "nothing";
     if (this.#script !== undefined) return this.#pause === "client" ? "data" : "nothing";
     if (this.#plain.isRunning) return "nothing";
     return this.discarding ? "sync" : "request";
@@ -273,6 +277,11 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     if (this.#running || this.client.ended) return;
     this.group.turn.heard();
     this.#run();
+    const violation = this.#violation;
+    if (violation !== undefined && !this.#isAnswering) {
+      this.#violation = undefined;
+      this.violation(violation);
+    }
     if (this.expects !== "nothing") this.client.answered();
     this.flush();
   }
@@ -405,10 +414,20 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     this.client.violation(message);
   }
 
+  /** Whether earlier messages than the present one still wait for the nodes. */
+  get #isAnswering(): boolean {
+    if (this.#script !== undefined && !this.#running) return this.#pause !== "client";
+    return this.group.members.some(({ rests }) => !rests);
+  }
+
   /** All nodes run what some have run, although the client has left. */
   leave(error: Uint8Array | undefined): boolean {
     if (this.#told.isGone) return this.#running; // a script that runs now cannot continue
     this.#plain.stop();
+    if (error !== undefined && fieldOf(error, "C") === "08P01" && this.#isAnswering) {
+      this.#violation ??= fieldOf(error, "M");
+      return false;
+    }
     if (error !== undefined) this.toClient(error);
     const { progress, members } = this.group;
     for (const replica of progress === "others_run" ? [] : members) {
