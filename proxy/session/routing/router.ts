@@ -7,6 +7,7 @@ import type { Log, Random } from "../../../core/ports.ts";
 import { ownSet } from "../../../core/shared_empty.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { showsPrepared } from "../../../core/sql/session_objects.ts";
+import { isChained } from "../../../core/sql/transaction_end.ts";
 import type { TransactionStatus } from "../../../core/wire/backend.ts";
 import type { RecentWrites } from "../../cache/recent_writes.ts";
 import type { RelationCache, SessionCatalog } from "../../cache/relcache.ts";
@@ -451,7 +452,7 @@ export class SessionRouter {
         this.#log?.write("DEBUG2", `track_table_mutation: marked written: ${committed.join(", ")}`);
       }
     }
-    this.catalog.noteSuccess(facts, this.session.hasBegun);
+    this.catalog.noteSuccess(facts, this.session.hasBegun && !isChained(facts.statement));
   }
 
   noteError(where: FailurePlace, inTransaction: boolean): void {
