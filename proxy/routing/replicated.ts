@@ -57,7 +57,7 @@ export function decideReplicated(
   }
   if (rules.replicateSelect || writes) return onAll(view, "replicated");
   if (!rules.loadBalance) return rules.routes.one(main, "load_balance_off");
-  const held = hasWritten(session) ? "wrote_in_transaction" : heldByTransaction(session, view);
+  const held = heldByTransaction(session, view);
   return held === undefined ? balanced(session, view) : rules.routes.one(main, held);
 }
 
@@ -75,6 +75,7 @@ function heldByTransaction(
   { cluster }: RoutingView,
 ): RouteReason | undefined {
   const { status, failed, isolation, snapshotNode } = session;
+  if (hasWritten(session)) return "wrote_in_transaction";
   if (status === "I") return undefined;
   if (failed) return "failed_transaction";
   if (isolation === "serializable") return "serializable";

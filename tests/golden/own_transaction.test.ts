@@ -1,5 +1,6 @@
 /** Where pgpool replicates, routing takes the statements in pgpool's own block for one transaction. */
 import { expect, test } from "bun:test";
+import { errorResponse } from "../../core/wire/backend.ts";
 import { Cluster, insert, read, run } from "./replicating_pair.ts";
 
 const alter = "ALTER TABLE t ALTER n TYPE int";
@@ -14,6 +15,33 @@ test.each([
   const cluster = new Cluster("native_replication", settings);
   cluster.answer(`${before} | ${run(read)} | S`);
   expect(cluster.stage.statements.at(-1)).toStartWith(`node ${node}: Execute ${read}`);
+});
+
+test.each(["Q BEGIN", "S"])(
+  "EXECUTE of a read behind %s and a write runs on the main node",
+  (before) => {
+    const cluster = new Cluster();
+    cluster.answer(
+      `Q PREPARE r AS ${read} | ${before} | ${run(insert(1))} | ${run("EXECUTE r")} | S`,
+    );
+    expect(cluster.stage.statements.at(-1)).toStartWith("node 0: Execute EXECUTE r");
+  },
+);
+
+test("lock_timeout on another node fails the transaction on all, and the session goes on", () => {
+  const cluster = new Cluster();
+  cluster.answer("Q BEGIN");
+  const timeout = errorResponse({ severity: "ERROR", code: "55P03", message: "lock timeout" });
+  cluster.other.server.failAfter(0, timeout);
+  expect([cluster.answer(`Q ${alter}`), cluster.statuses]).toEqual(["Ee", "EE"]);
+});
+
+test("COMMIT AND CHAIN makes changed definitions valid for all sessions", () => {
+  const cluster = new Cluster();
+  const { catalog } = cluster.stage.router;
+  const { generation } = catalog;
+  cluster.answer(`Q BEGIN | Q ${alter} | Q COMMIT AND CHAIN`);
+  expect(catalog.generation).toBeGreaterThan(generation);
 });
 
 test.each(["S", "Q SHOW pool_version", `Q ${read}`])(

@@ -25,6 +25,11 @@ const sqlstateOf = (error: Uint8Array): string => fieldOf(error, "C") ?? "";
 export const isAborted = ({ failure: error }: Exchange): boolean =>
   error !== undefined && ABORTING.has(sqlstateOf(error));
 
+/** The same, or lock_timeout has ended the statement, which may wait for a read that only this node has run. */
+export const isGivenUp = (exchange: Exchange): boolean =>
+  isAborted(exchange) ||
+  (exchange.failure !== undefined && sqlstateOf(exchange.failure) === "55P03");
+
 /**
  * Whether all nodes may run the messages at once, as they take no locks for which other sessions could
  * wait.

@@ -16,7 +16,7 @@ import { CopyToAll } from "./copy_to_all.ts";
 import { type Audience, Exchange } from "./exchange.ts";
 import type { GroupEnds } from "./group_ends.ts";
 import { forgetLateError, undoLateErrors } from "./late_errors.ts";
-import { isAborted, isSame, mayRunAtOnce } from "./node_requests.ts";
+import { isAborted, isGivenUp, isSame, mayRunAtOnce } from "./node_requests.ts";
 import { beginWith, undoBegin } from "./opening_begin.ts";
 import type { Replica } from "./replica.ts";
 import { askOwn, type OwnQuestion, ownMessages, type ReplicaGroup } from "./replica_group.ts";
@@ -400,12 +400,12 @@ export class UnitRuns {
         if (undo !== undefined)
           return failure(yield* this.#ends.undo(undo, unit, asked, agreement));
         if (!isInBlock && mayRunAtOnce(unit) && (yield* undoBegin(this.#group, asked))) break;
-        const aborted = asked.find(({ exchange }) => isAborted(exchange));
+        const aborted = asked.find(({ exchange }) => isGivenUp(exchange));
         const mayFail =
           endOfLocks(unit.facts) === undefined &&
           (this.#group.internal || this.#group.inTransaction);
         const others = asked.every(
-          ({ exchange }) => exchange.failure === undefined || isAborted(exchange),
+          ({ exchange }) => exchange.failure === undefined || isGivenUp(exchange),
         );
         const error = aborted?.exchange.failure;
         if (!others || !mayFail || error === undefined) {
