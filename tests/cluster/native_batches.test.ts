@@ -92,6 +92,10 @@ function* pipelines(): Generator<readonly string[]> {
       [plain, () => "S", numbered, () => "S", timed, () => "S", reads],
       "INSERT INTO plain VALUES (0)",
     ],
+    [
+      [plain, () => "COMMIT", () => "BEGIN", numbered, () => "ROLLBACK", timed],
+      "INSERT INTO plain VALUES (0)",
+    ],
     [[numbered, numbered, plain, numbered], "INSERT INTO numbered (n) VALUES (0)"],
     [[plain, timed, plain, timed, reads], "INSERT INTO plain VALUES ('x')"],
     [[() => "SET LOCAL work_mem = '5MB'", () => "SHOW work_mem"], "SET work_mem = 'x'"],

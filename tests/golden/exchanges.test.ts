@@ -147,9 +147,9 @@ describe.each([
  * - In snapshot isolation between reads with a Sync each. Nobody could commit until the second has its snapshot,
  *   and the first may wait for the lock of a transaction that wants to.
  *
- * In native replication the main node gets the next statement right behind pgpool's COMMIT, so two writes with a Sync
+ * In native replication the main node gets the next statement right behind a COMMIT, so two writes with a Sync
  * each take seven exchanges. In snapshot isolation they need eight: the second would take its snapshots in the turn of
- * the commit, in which other sessions commit too. docs/developing/replication.md lists the waits that are not needed.
+ * the commit, in which other sessions commit too. docs/developing/replication.md lists the other waits.
  */
 describe.each([
   [
@@ -181,5 +181,44 @@ describe.each([
     const exchanges = byDriver[talks.indexOf(talk)] ?? [];
     const expected = talk.said.map((line, i) => `${exchanges[i]}: ${line}`);
     expect(count({ mode, nodes: 2 }, talk)).toEqual(expected);
+  });
+});
+
+const block = (end: string) => `${run("BEGIN")} | ${run(write)} | ${run(end)}`;
+const bound = (name: string) => `B "" "${name}" | D P "" | E ""`;
+const boundBlock = `${bound("b")} | ${bound("w")} | ${bound("c")}`;
+const failing = `P "" INSERT INTO t VALUES ($1) | B "" "" bad | E ""`;
+const twice = (line: string) => `${line} | ${line}`;
+
+/** Only in native replication does the main node get a statement right behind the end of the transaction before it. */
+describe.each([
+  ["native_replication", 0],
+  ["snapshot_isolation", 1],
+] as const)("transactions in one pipeline, in %s", (mode, waits) => {
+  const first = [`P "b" BEGIN | P "w" ${write} | P "c" COMMIT | S`];
+
+  test.each([
+    ["libpq and psycopg 3, with one Sync", 7, `${twice(block("COMMIT"))} | S`],
+    ["libpq and psycopg 3, with a Sync each", 7, twice(`${block("COMMIT")} | S`)],
+    ["libpq and psycopg 3, behind a ROLLBACK", 7, `${block("ROLLBACK")} | ${block("COMMIT")} | S`],
+    ["libpq, behind a write that fails", 7, `${failing} | S | ${run(write)} | S`],
+    ["libpq, a function that writes", 7, twice(`${run("SELECT nextval('s')")} | S`)],
+    ["libpq, a SET", 4, `${run(write)} | S | ${run("SET statement_timeout = '7'")} | S`],
+    ["libpq, a Close", 5, `${run(write)} | S | C S "none" | S`],
+    ["pgx, a batch", 7, `${twice(boundBlock)} | S`],
+    [
+      "Npgsql, a batch with error barriers",
+      7,
+      twice(`${run("BEGIN")} | S | ${run(write)} | S | ${run("COMMIT")} | S`),
+    ],
+    ["postgres.js, a new statement", 4, `${bound("w")} | S | P "" ${write} | D S "" | H`],
+    ["postgres.js, simple queries", 7, twice(`Q ${write}`)],
+    ["postgres.js, a simple query and a prepared one", 7, `Q ${write} | ${bound("w")} | S`],
+    ["postgres.js, a prepared query and a simple one", 7, `${bound("w")} | S | Q ${write}`],
+    ["postgres.js, a reserved connection", 7, twice(`Q BEGIN | ${bound("w")} | S | Q COMMIT`)],
+    ["postgres.js, the same with simple queries", 9, twice(`Q BEGIN | Q ${write} | Q COMMIT`)],
+  ])("%s", (driver, exchanges, line) => {
+    const counted = count({ mode, nodes: 2 }, { driver, first, said: [line] });
+    expect(counted).toEqual([`${exchanges + waits}: ${line}`]);
   });
 });

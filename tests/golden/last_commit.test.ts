@@ -1,4 +1,4 @@
-/** In native replication the main node gets the next segment right behind pgpool's COMMIT of the one before. */
+/** In native replication the main node gets the next request right behind the COMMIT or ROLLBACK before it. */
 import { describe, expect, test } from "bun:test";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { parseOf } from "../../proxy/session/own_messages.ts";
@@ -28,6 +28,10 @@ test.each([
   [`${write} | ${reading} | ${reading}`, 4, "12Ci12DCi12DCi", 1],
   [`${write} | ${run(insert(1))} | ${run(insert(2))} | S`, 9, "12Ci12C12Ci", 3],
   [`${write} | ${run("BEGIN")} | S | ${write} | Q COMMIT`, 7, "12Ci12Ct12CtCi", 2],
+  [`Q ${insert(1)} | Q ${read} | Q ${insert(1)}`, 8, "CiTDCiCi", 2],
+  [`${write} | Q SELECT nextval('s')`, 8, "12CiTDCi", 1],
+  [`${write} | ${run("SELECT nextval('s')")} | S`, 8, "12Ci12DCi", 1],
+  [`Q BEGIN | ${write} | ${run("COMMIT")} | ${reading}`, 4, "Ct12Ct12C12DCi", 1],
 ])("%s takes %d exchanges", (line, exchanges, answer, rows) => {
   const cluster = new Cluster("native_replication", onMain);
   cluster.say(line);
@@ -39,6 +43,10 @@ test.each([
   ["a read for another node", `${write} | ${reading}`],
   ["the same behind a BEGIN", `${write} | ${run("BEGIN")} | ${reading}`],
   ["a statement that no transaction undoes", `${write} | ${run("DISCARD ALL")} | S`],
+  ["a query string with its own commit", `${write} | Q ${insert(1)}; COMMIT`],
+  ["a read for another node in a Query", `${write} | Q ${read}`],
+  ["a Query that pgpool answers", `${write} | Q SHOW pool_version`],
+  ["a query string that pgpool answers in part", `${write} | Q SELECT 1; SHOW pool_version`],
   ["an answer of pgpool", `${write} | ${run("SHOW pool_version")} | S`],
   [
     "a write behind a changed parameter",
@@ -52,6 +60,62 @@ test.each([
   const { stage, main, other } = committing(line, {});
   expect([main.server.pending, other.server.pending]).toEqual([COMMIT_MESSAGES, 0]);
   expect(Buffer.from(stage.seen).toString()).toEndWith("\0");
+});
+
+test.each([
+  ["a changed definition in a Query", `Q ${insert(1)}; ALTER TABLE t ALTER n TYPE int`],
+  ["COMMIT AND CHAIN", `Q BEGIN | Q ${insert(1)} | Q COMMIT AND CHAIN`],
+  [
+    "a COMMIT that restores a parameter",
+    `Q BEGIN | Q SET LOCAL application_name = 'a' | Q ${insert(1)} | Q COMMIT`,
+  ],
+])("a write waits for the main node behind %s", (_, line) => {
+  expect(committing(`${line} | ${write}`).main.server.pending).toBe(1);
+});
+
+test("a ROLLBACK that only the main node runs is repeated before the next write when it is cancelled", () => {
+  const cluster = new Cluster();
+  // The seven answers to the BEGIN, and two to the write, come first. Then an error, ReadyForQuery and two Closes.
+  cluster.main.server.failAfter(13, cancelled);
+  const told = cluster.answer(`${run("UPDATE busy SET n = 1")} | S | ${write}`);
+  expect([told, cluster.rows]).toEqual(["12EEi12Ci", [1, 1]]);
+});
+
+describe.each([
+  ["Q COMMIT", 0, "Ci"],
+  [`${run("COMMIT")} | S`, 2, "12Ci"],
+  [run("COMMIT"), 2, "12C"],
+])("the client's %s", (commit, at, answer) => {
+  const before = `Q BEGIN | Q ${insert(1)} | ${commit}`;
+
+  test.each([write, `${run("BEGIN")} | ${write} | Q COMMIT`, `${run("SELECT nextval('s')")} | S`])(
+    "is refused by the main node: the session ends, and nothing is told or kept of %s",
+    (next) => {
+      const cluster = committing(`${before} | ${next}`);
+      cluster.main.server.sql.abort();
+      cluster.main.server.failAfter(at, cancelled);
+      expect([cluster.answer(), cluster.rows]).toEqual([`CtCt${"12".slice(0, at)}NE`, [0, 1]]);
+      expect(cluster.stage.ended?.kind).toBe("broken");
+    },
+  );
+
+  test("has a late error on the main node, which undoes nothing", () => {
+    const cluster = committing(`${before} | ${write}`);
+    cluster.main.server.failAfter(at + 1, cancelled);
+    expect([cluster.answer(), cluster.rows]).toEqual([`CtCt${answer}12Ci`, [2, 2]]);
+  });
+
+  test("is completed when the client leaves, and the write behind it does not last", () => {
+    const cluster = committing(`${before} | ${write}`);
+    cluster.stage.session.end(left);
+    expect([cluster.answer(), cluster.stage.ended, cluster.rows]).toEqual(["CtCt", left, [1, 1]]);
+  });
+});
+
+test("a COMMIT that is parsed in front of the next write has its name on all nodes", () => {
+  const cluster = new Cluster();
+  cluster.answer(`Q BEGIN | ${run("COMMIT", "c")} | ${write}`);
+  expect(cluster.answer(`Q DEALLOCATE c | P c ${insert(1)} | S`)).toBe("Ci1i");
 });
 
 test("the client hears of the commit while the next write runs, which it can cancel from then on", () => {

@@ -280,25 +280,34 @@ describe.each([
   });
 });
 
-test.each([
-  ["a write", statement(insert)],
-  ["a read", statement(read)],
-  ["a BEGIN", [...statement("BEGIN"), sync, ...statement(insert)]],
-])("a node is lost while the main node has a commit and %s behind it", (_, work) => {
-  const first = [query(read), query(insert)];
-  const script = [...first, ...statement(insert), sync, ...work, sync, query("COMMIT")];
-  const hear = (id: number): Move => ({ kind: "node", id, messages: 99 });
-  const before: readonly Move[] = [
-    { kind: "client", bytes: concat(first).length },
-    ...Array.from({ length: 12 }, () => [0, 1, 2].map(hear)).flat(),
-    all,
-    ...[0, 1, 2, 1, 2].map(hear),
-  ];
-  for (const id of [0, 1, 2]) {
+describe.each([
+  ["pgpool's commit", [], [...statement(insert), sync]],
+  ["pgpool's commit of a Query", [], [query(insert)]],
+  ["COMMIT as a Query", [query("BEGIN")], [query(insert), query("COMMIT")]],
+  ["COMMIT without a Sync", [query("BEGIN")], [query(insert), ...statement("COMMIT", "s1")]],
+  ["ROLLBACK", [query("BEGIN")], [query(insert), ...statement("ROLLBACK"), sync]],
+])("a node is lost while the main node has %s", (_, begin, ended) => {
+  test.each([
+    ["a write", statement(insert)],
+    ["a read", statement(read)],
+    ["a BEGIN", [...statement("BEGIN"), sync, ...statement(insert)]],
+    ["a Query", [query(insert)]],
+  ])("and %s behind it", (_, work) => {
+    const first = [query(read), query(insert), ...begin];
+    const script = [...first, ...ended, ...work, sync, query("COMMIT")];
+    const hear = (id: number): Move => ({ kind: "node", id, messages: 99 });
+    const before: readonly Move[] = [
+      { kind: "client", bytes: concat(first).length },
+      ...Array.from({ length: 12 }, () => [0, 1, 2].map(hear)).flat(),
+      all,
+      ...[0, 1, 2, 1, 2].map(hear),
+    ];
     for (let bytes = 0; bytes < 140; bytes += 5) {
-      check(script, [...before, { kind: "work", id }, { kind: "lose", id, bytes }], [0]);
+      // Only the main node has something to say.
+      for (const id of bytes === 0 ? [0, 1, 2] : [0])
+        check(script, [...before, { kind: "work", id }, { kind: "lose", id, bytes }], [0]);
     }
-  }
+  });
 });
 
 test.each([

@@ -372,4 +372,20 @@ const batched = fc
     fc.constantFrom([], [query("COMMIT")], [query("COMMIT")], [query("ROLLBACK")]),
   )
   .map(([begin, work, end]): Script => [...begin, ...work, sync, ...end]);
-export const mostlyBatched = fc.oneof({ weight: 5, arbitrary: batched }, single);
+/** Transactions in one pipeline, so that a statement follows the end of the one before. */
+const transactions = fc
+  .array(
+    fc.tuple(
+      fc.option(pipelined(pick(["BEGIN"])), { freq: 3 }),
+      pipelined(fc.oneof(plainWrite, plainWrite, anySql)),
+      fc.option(pipelined(pick(["COMMIT", "COMMIT", "ROLLBACK"])), { freq: 3 }),
+    ),
+    { minLength: 2, maxLength: 3 },
+  )
+  .map((parts) => [...parts.flat().flatMap((part) => part ?? []), sync])
+  .map((script) => script.flatMap((each, i) => (mayBeSkipped(script, i) ? [sync, each] : [each])));
+export const mostlyBatched = fc.oneof(
+  { weight: 5, arbitrary: batched },
+  { weight: 3, arbitrary: transactions },
+  single,
+);

@@ -12,6 +12,7 @@ import {
   awaitsSnapshot,
   kindOf,
   mayFollow,
+  mayFollowCommit,
   needsPreparation,
   opens,
   type StatementText,
@@ -70,6 +71,11 @@ export class Batch {
     return this.#pending.length === 0 && this.#ahead.length === 0;
   }
 
+  /** Whether nothing is gathered, and nothing but the `LastCommit` is due. */
+  get isAtStart(): boolean {
+    return this.#pending.length === 0 && (this.#ahead.length === 0 || this.#followsCommit);
+  }
+
   /** Whether no further segment may be sent before the answers have come. */
   get isFarAhead(): boolean {
     return this.#ahead.length >= AHEAD_MAX;
@@ -94,9 +100,10 @@ export class Batch {
    * them. Returns true when they have failed, and the next message is discarded.
    */
   *isCutOff(next?: StatementText): Script<boolean> {
-    if (this.#ahead.length > 0 && !(next && this.#isIndependent(next))) yield* this.hearAhead();
     const executed = this.#executed.at(-1);
-    if (executed !== undefined && !(next && this.#goesOn(executed, next))) yield* this.runPending();
+    if (executed !== undefined && !(next && this.#goesOn(executed, next)))
+      yield* this.runPending(next);
+    else if (this.#mustHear(next)) yield* this.hearAhead();
     return this.#session.discarding;
   }
 
@@ -166,15 +173,17 @@ export class Batch {
   }
 
   /**
-   * Whether this is a read that does not depend on a Parse in an unanswered segment, which may still fail. A write
-   * or a BEGIN may follow a commit too.
+   * Whether the statement must wait for the segments that were sent ahead. Only a read may follow reads, and nothing
+   * that depends on a Parse among them, which may still fail.
    */
-  #isIndependent(next: StatementText): boolean {
-    const kind = kindOf(next);
-    const mayFollowCommit = kind === "write" || opens(next.facts, this.#session.group);
-    if (kind !== "read" && !(this.#followsCommit && mayFollowCommit)) return false;
-    if (!(next instanceof ReplicatedStatement)) return true;
-    return next.state === "confirmed" || this.parseOf(next) !== undefined;
+  #mustHear(next: StatementText | undefined): boolean {
+    if (this.#ahead.length === 0) return false;
+    if (next === undefined) return true;
+    const { group } = this.#session;
+    if (!(this.#followsCommit ? mayFollowCommit(next.facts, group) : kindOf(next) === "read"))
+      return true;
+    if (!(next instanceof ReplicatedStatement)) return false;
+    return next.state !== "confirmed" && this.parseOf(next) === undefined;
   }
 
   /**
@@ -213,13 +222,15 @@ export class Batch {
   }
 
   /**
-   * Runs the script of the gathered messages when the earlier segments are answered. Behind a commit it begins at once
-   * if the main node runs the messages first.
+   * Runs a script when the earlier segments are answered. Behind a commit it begins at once if `first`, the node that
+   * runs its messages first, is the main node.
    */
-  *behindOthers(script: Script<unknown>): Script {
-    const isNow =
-      this.#followsCommit && this.#pending.length > 0 && this.replicas[0] === this.#aheadOn;
-    if (isNow) this.sendAhead(script);
+  *behindOthers(
+    script: Script<unknown>,
+    first = this.#pending.length > 0 ? this.replicas[0] : undefined,
+  ): Script {
+    const isNow = this.#followsCommit && first === this.#aheadOn;
+    if (isNow) this.sendAhead(script, first);
     yield* this.hearAhead();
     if (!isNow) yield* script;
   }
@@ -232,10 +243,10 @@ export class Batch {
     for (const script of this.#ahead.splice(0)) yield* script;
   }
 
-  /** Runs the gathered messages when more messages follow in their segment. */
-  *runPending(): Script {
+  /** Runs the gathered messages when more follow in their segment. A commit may still be due if `next` can follow it. */
+  *runPending(next?: StatementText): Script {
     if (this.#pending.length > 0) yield* this.behindOthers(this.run(false));
-    else yield* this.hearAhead();
+    if (this.#mustHear(next)) yield* this.hearAhead();
   }
 
   /** Like `runPending`. If that begins a transaction, `next` has been routed without the snapshots that it needs. */

@@ -38,6 +38,13 @@ export function mayFollow(
   return kind === "read" && replicas.length === 1 && kindOf(executed) === "read";
 }
 
+/**
+ * Whether the main node may get the statement before it has answered the `LastCommit`. If it refuses that, the
+ * statement must not last there alone.
+ */
+export const mayFollowCommit = (facts: StatementFacts, group: ReplicaGroup): boolean =>
+  facts.inBlock !== "refused" || opens(facts, group);
+
 /** The kind of a statement for these rules. `other` is never sent together with another statement. */
 export function kindOf({ facts, sql }: StatementText): "read" | "write" | "set" | "other" {
   const { statement, multiStatement, reason, isPlain, plainKind } = facts;

@@ -88,6 +88,8 @@ export class Exchange {
   end: ExchangeEnd = byQuery;
   /** The messages execute only a COMMIT, a ROLLBACK or a PREPARE TRANSACTION. */
   endsTransaction = false;
+  /** The server has sent a ParameterStatus in its answer. */
+  hasChangedParameter = false;
   /** The CopyInResponse until the client has received it. */
   copyResponse: Uint8Array | undefined;
 

@@ -8,8 +8,6 @@ import type { Replica } from "./replica.ts";
 import { failingMessages, ownMessages, type ReplicaGroup } from "./replica_group.ts";
 import type { Asked, NodeRequest, ReplicaGroupHost, Script } from "./scripts.ts";
 
-const hasSucceeded = ({ exchange }: Asked): boolean => !exchange.lost && !exchange.failure;
-
 export class GroupEnds {
   readonly #host: ReplicaGroupHost;
   readonly #group: ReplicaGroup;
@@ -32,7 +30,7 @@ export class GroupEnds {
 
   /**
    * Ends pgpool's own transaction, if there is one, by commit or rollback. Returns the error of that end.
-   * When `last` is given, the main node's answer to the commit may still be due afterwards.
+   * When `last` is given, the main node's answer may still be due afterwards.
    */
   *finish(protocol: Protocol, last?: LastCommit): Script<Uint8Array | undefined> {
     const group = this.#group;
@@ -71,7 +69,7 @@ export class GroupEnds {
   /**
    * Commits on the other nodes first and on the main node last, because other sessions wait for the main
    * node's locks. One of the other nodes commits before all: when it refuses, no node has committed, and
-   * none will.
+   * none will. When `last` is due afterwards, `asked` lacks the main node.
    */
   *conclude(
     targets: readonly Replica[],
@@ -110,14 +108,13 @@ export class GroupEnds {
       for (const replica of group.alive(others)) asked.push(asking(replica));
       if (others.length > 0) yield "answers";
       if (main !== undefined && group.alive([main]).length > 0) {
-        const isSure = ahead !== undefined && main === group.main && asked.every(hasSucceeded);
         const sent = asking(main);
-        asked.unshift(sent);
-        if (isSure && last?.mayBeLeft) {
+        if (main === group.main && last?.mayBeLeft(asked)) {
           group.release();
           last.leave(sent, asked);
           return { asked, refusal };
         }
+        asked.unshift(sent);
         yield "answers";
       }
     } else {

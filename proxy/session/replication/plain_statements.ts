@@ -48,8 +48,8 @@ export class PlainStatements {
     return this.#running !== undefined;
   }
 
-  /** Sends a Query if it is such a statement. */
-  start(raw: Uint8Array): boolean {
+  /** Sends a Query if it is such a statement. `isFollowed`: the next request has been received. */
+  start(raw: Uint8Array, isFollowed: boolean): boolean {
     const session = this.#session;
     const status = this.#status;
     if (status === undefined || !session.isSteady || raw.length > WHOLE_SIZE_MAX) return false;
@@ -57,7 +57,8 @@ export class PlainStatements {
     const sql = text(raw, 5, raw.length - 1);
     const facts = session.router.facts(sql);
     const { plainKind } = facts;
-    if (plainKind === "other") return false;
+    // Only a script lets the next request follow a commit at once.
+    if (plainKind === "other" || (plainKind === "commit" && isFollowed)) return false;
     // A script prepares these statements where they are missing.
     if (mayUseNames(facts, sql)) return false;
     if (plainKind !== "read" && status !== (plainKind === "begin" ? IDLE : IN_TRANSACTION))

@@ -69,7 +69,11 @@ export class ReplicatedQueries {
   /** Runs a Query behind which a whole segment has been received. A BEGIN is sent together with that. */
   *queryBeforeSegment(raw: Uint8Array): Script {
     const { router, group, names } = this.#session;
-    if (!this.#segments.isPending && raw.length <= WHOLE_SIZE_MAX && raw[raw.length - 1] === 0) {
+    if (
+      this.#segments.batch.isAtStart &&
+      raw.length <= WHOLE_SIZE_MAX &&
+      raw[raw.length - 1] === 0
+    ) {
       const sql = text(raw, 5, raw.length - 1);
       const facts = router.facts(sql);
       if (opens(facts, group)) {
@@ -77,7 +81,7 @@ export class ReplicatedQueries {
         this.#session.noteSent(facts, sql);
         const way = { why: "replicated", replicas: group.members } as const;
         const alone = this.run({ raw, sql, facts, ...way, rewriting: undefined, locks: none });
-        return yield* this.#segments.addBegin({ facts, sql }, alone);
+        return yield* this.#segments.batch.addBegin({ facts, sql }, alone);
       }
     }
     yield* this.query(raw);
@@ -91,31 +95,32 @@ export class ReplicatedQueries {
       this.#session.violation(noEndOfText);
       return;
     }
-    if (this.#segments.isPending) yield* this.#segments.runPending();
+    const { router, destinations, names, own } = this.#session;
+    const { batch } = this.#segments;
+    const factsOf = () => (isLong ? router.factsOfBeginning(sql) : router.facts(sql));
+    if (!batch.isEmpty) yield* batch.runPending({ facts: factsOf(), sql });
     if (this.#session.discarding) return;
-    const facts = isLong
-      ? this.#session.router.factsOfBeginning(sql)
-      : this.#session.router.facts(sql);
-    const parts = said === undefined && !isLong ? this.#session.own.partsOf(sql, facts) : undefined;
+    const facts = factsOf();
+    const parts = said === undefined && !isLong ? own.partsOf(sql, facts) : undefined;
     if (parts !== undefined) return yield* this.#answerParts(parts, sql, facts);
-    const { destinations } = this.#session;
     const way =
       destinations.decideAtOnce(facts, sql, "simple") ??
       (yield* destinations.decide(facts, sql, "simple"));
     if (way.kind === "unknown") return yield* this.#answer(way, facts);
-    if (way.kind === "proxy" || this.#session.names.ownDeallocated(facts) !== undefined) {
+    if (way.kind === "proxy" || names.ownDeallocated(facts) !== undefined) {
       const refused = this.#session.group.failed ? "failed_transaction" : undefined;
       const why = way.kind === "proxy" ? way.why : refused;
       yield* this.#reply(why, sql, facts);
       return;
     }
-    this.#session.names.querySent(facts, this.#session.group.failed);
+    names.querySent(facts, this.#session.group.failed);
     destinations.renewPrepared(facts);
     const { why, replicas } = way;
     const rewriting = destinations.rewriting(facts, sql, replicas);
     const locks = destinations.locks(facts, sql, replicas);
     this.#session.noteSent(facts, said ?? sql, !isLong);
-    yield* this.run({ raw, sql, facts, why, replicas, rewriting, locks });
+    const run = this.run({ raw, sql, facts, why, replicas, rewriting, locks });
+    yield* batch.isEmpty ? run : batch.behindOthers(run, replicas[0]);
   }
 
   /** Runs a query on its nodes. `PlainStatements` has sent it to the nodes in `sent`. */
@@ -193,13 +198,16 @@ export class ReplicatedQueries {
   ): Script {
     let error: Uint8Array | undefined;
     if (!readyTold) {
-      if (this.#session.group.internal) error = yield* this.#session.ends.finish(protocol);
+      // The router hears of changed definitions only below.
+      const last = facts.redefines === "nothing" ? this.#session.lastCommit : undefined;
+      if (this.#session.group.internal) error = yield* this.#session.ends.finish(protocol, last);
       this.#session.ready(failed ? undefined : (error ?? untold));
     }
     this.#session.queryDone(facts, failed || error !== undefined, replicas);
   }
 
   *#reply(why: ProxyReason | undefined, sql: string, facts: StatementFacts): Script {
+    yield* this.#segments.runPending();
     yield* this.#answer(
       yield* this.#session.destinations.known(() => this.#session.own.reply(why, sql, facts)),
       facts,
@@ -208,6 +216,7 @@ export class ReplicatedQueries {
 
   /** Answers a text of several statements of which pgpool answers some by itself. */
   *#answerParts(parts: readonly TextPart[], sql: string, facts: StatementFacts): Script {
+    yield* this.#segments.runPending();
     const answer = yield* this.#session.destinations.known(() =>
       this.#session.own.replyToParts(parts),
     );
@@ -223,12 +232,13 @@ export class ReplicatedQueries {
   *#answer(answer: Uint8Array | AskingFailed, facts: StatementFacts): Script {
     this.#session.names.querySent(facts, this.#session.group.failed);
     if (!(answer instanceof Uint8Array)) {
+      yield* this.#segments.runPending();
       yield* this.#session.group.fail(answer.error);
       yield* this.#conclude(facts, notRun, this.#session.group.members, "simple");
       return;
     }
     this.#session.toClient(answer);
-    const error = yield* this.#session.ends.finish("simple");
+    const error = yield* this.#session.ends.finish("simple", this.#session.lastCommit);
     if (error !== undefined) this.#session.toClient(error);
     this.#session.ready();
   }

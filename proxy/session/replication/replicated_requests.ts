@@ -27,7 +27,7 @@ import { ReplicaGroup } from "./replica_group.ts";
 import { ReplicaLosses } from "./replica_losses.ts";
 import { type NodeQuery, ReplicatedQueries } from "./replicated_queries.ts";
 import type { Pause, Script } from "./scripts.ts";
-import { hasSegmentAt, type ReplicatedStatement } from "./segment_messages.ts";
+import { hasRequestAt, hasSegmentAt, type ReplicatedStatement } from "./segment_messages.ts";
 import { Segments } from "./segments.ts";
 import type { SegmentsHost } from "./segments_host.ts";
 import { ToldClient } from "./told_client.ts";
@@ -57,6 +57,9 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   #script: Script | undefined;
   #pause: Pause | undefined;
   #running = false;
+  /** The received bytes while a script runs, and where the request begins that could follow a commit in it. */
+  #received: Uint8Array | undefined;
+  #nextAt = 0;
   /** What is wrong with a message of the client. The session ends when the messages before it are answered. */
   #violation: string | undefined;
 
@@ -135,8 +138,10 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
 
   query(bytes: Uint8Array, at: number, end: number): boolean {
     const raw = bytes.subarray(at, end);
-    if (hasSegmentAt(bytes, end)) return this.#start(this.#queries.queryBeforeSegment(raw));
-    return this.#plain.start(raw) || this.#start(this.#queries.query(raw));
+    if (hasSegmentAt(bytes, end))
+      return this.#start(this.#queries.queryBeforeSegment(raw), bytes, end);
+    if (this.#plain.start(raw, hasRequestAt(bytes, end))) return true;
+    return this.#start(this.#queries.query(raw), bytes, end);
   }
 
   functionCall(bytes: Uint8Array, at: number, end: number): boolean {
@@ -144,11 +149,11 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   }
 
   parse(bytes: Uint8Array, at: number, end: number): boolean {
-    return this.#start(this.#segments.parse(bytes.subarray(at, end)));
+    return this.#start(this.#segments.parse(bytes.subarray(at, end)), bytes, at);
   }
 
   bind(bytes: Uint8Array, at: number, end: number): boolean {
-    return this.#start(this.#segments.bind(bytes.subarray(at, end)));
+    return this.#start(this.#segments.bind(bytes.subarray(at, end)), bytes, at);
   }
 
   describe(bytes: Uint8Array, at: number, end: number): boolean {
@@ -160,7 +165,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   }
 
   close(bytes: Uint8Array, at: number, end: number): boolean {
-    return this.#start(this.#segments.close(bytes.subarray(at, end)));
+    return this.#start(this.#segments.close(bytes.subarray(at, end)), bytes, at);
   }
 
   /** PostgreSQL ignores a Flush or a Sync while COPY reads. */
@@ -169,7 +174,8 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   }
 
   sync(bytes: Uint8Array, _: number, end: number): boolean {
-    return this.#script !== undefined || this.#start(this.#segments.sync(hasSegmentAt(bytes, end)));
+    if (this.#script !== undefined) return true;
+    return this.#start(this.#segments.sync(hasSegmentAt(bytes, end)), bytes, end);
   }
 
   copyData(bytes: Uint8Array, at: number, end: number): void {
@@ -216,8 +222,18 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
 
   // ---------------------------------------------------------------- scripts
 
-  #start(script: Script): true {
+  get isFollowed(): boolean {
+    return this.#received !== undefined && hasRequestAt(this.#received, this.#nextAt);
+  }
+
+  followCommit(): void {
+    this.#segments.batch.followCommit();
+  }
+
+  #start(script: Script, received?: Uint8Array, nextAt = 0): true {
     this.#script = script;
+    this.#received = received;
+    this.#nextAt = nextAt;
     this.#run();
     return true;
   }
@@ -232,7 +248,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
       if (this.client.ended) break;
       if (this.#script !== script) continue; // `leave` has replaced it
       this.#pause = pause;
-      if (pause === undefined) this.#script = undefined;
+      if (pause === undefined) this.#script = this.#received = undefined;
       if (this.#pause === "client") break;
     }
     this.#running = false;
@@ -301,7 +317,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   }
 
   ready(last?: Uint8Array): void {
-    this.#told.ready(last);
+    if (!this.lastCommit.defersReady(last)) this.#told.ready(last);
   }
 
   get isClientFull(): boolean {

@@ -173,23 +173,30 @@ export function describedAs(frame: Uint8Array, first: number | undefined): Uint8
   return encodeBackend(describedWithout(description, first));
 }
 
-/** Whether a Sync has been received behind `at`, with only Parse, Bind, Describe and Execute before it. */
-export function hasSegmentAt(bytes: Uint8Array, at: number): boolean {
+/** The type of the first message from `at` on that is none of `types`; undefined when it has not been received whole. */
+function typeBehind(types: readonly number[], bytes: Uint8Array, at: number): number | undefined {
   for (let next = at; next + HEADER_SIZE <= bytes.length; ) {
     const type = bytes[next] as number;
     const length = int32(bytes, next + 1);
-    if (type === FRONTEND.Sync) return next > at && length === 4;
-    if (!gathered.includes(type) || length < 4) return false;
     next += 1 + length;
+    if (length < 4 || next > bytes.length) return undefined;
+    if (!types.includes(type)) return type;
   }
-  return false;
+  return undefined;
 }
-const gathered: readonly number[] = [
-  FRONTEND.Parse,
-  FRONTEND.Bind,
-  FRONTEND.Describe,
-  FRONTEND.Execute,
-];
+const { Parse, Bind, Describe, Execute, Close, Flush, Query, Sync } = FRONTEND;
+const executing: readonly number[] = [Parse, Bind, Describe, Execute];
+const gathered: readonly number[] = [...executing, Close];
+
+/** Whether a Sync has been received behind `at`, with only Parse, Bind, Describe and Execute before it. */
+export const hasSegmentAt = (bytes: Uint8Array, at: number): boolean =>
+  bytes[at] !== Sync && typeBehind(executing, bytes, at) === Sync;
+
+/** Whether all messages from `at` on have been received, up to one that makes the session wait for the nodes. */
+export function hasRequestAt(bytes: Uint8Array, at: number): boolean {
+  const type = typeBehind(gathered, bytes, at);
+  return type === Sync || type === Flush || type === Query;
+}
 
 export const sameNodes = (a: readonly Replica[], b: readonly Replica[]): boolean =>
   a.length === b.length && a.every((each, i) => each === b[i]);

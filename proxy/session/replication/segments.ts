@@ -23,7 +23,6 @@ import { alreadyPrepared } from "../own_statements.ts";
 import { areSame, columnsChanged, columnsOf, mayChange } from "../statements/columns.ts";
 import { Portal } from "../statements/statements.ts";
 import { Batch } from "./batch.ts";
-import type { StatementText } from "./batch_rules.ts";
 import type { Destination } from "./destinations.ts";
 import { Exchange } from "./exchange.ts";
 import type { Replica } from "./replica.ts";
@@ -47,25 +46,20 @@ type Place = { readonly replicas: readonly Replica[]; readonly why: RouteReason 
 export class Segments {
   readonly #session: SegmentsHost;
   readonly copies: StatementCopies;
-  readonly #batch: Batch;
+  readonly batch: Batch;
 
   constructor(session: SegmentsHost) {
     this.#session = session;
     this.copies = new StatementCopies(session);
-    this.#batch = new Batch(session, this.copies);
+    this.batch = new Batch(session, this.copies);
   }
 
   get isPending(): boolean {
-    return !this.#batch.isEmpty;
+    return !this.batch.isEmpty;
   }
 
   runPending(): Script {
-    return this.#batch.runPending();
-  }
-
-  /** See `Batch.addBegin`. */
-  addBegin(begin: StatementText, alone: Script): Script {
-    return this.#batch.addBegin(begin, alone);
+    return this.batch.runPending();
   }
 
   // ---------------------------------------------------------------- messages
@@ -84,7 +78,7 @@ export class Segments {
     const { standardStrings } = router;
     let facts = factsOf();
     const isNew = !isLong && !names.statements.isTaken(name);
-    if (yield* this.#batch.isCutOff(isNew ? { facts, sql } : undefined)) return;
+    if (yield* this.batch.isCutOff(isNew ? { facts, sql } : undefined)) return;
     if (router.standardStrings !== standardStrings) facts = factsOf();
     if (isAnsweredByPgpool(facts) || names.ownDeallocated(facts) !== undefined) {
       return yield* this.#parseOwn(name, facts, sql);
@@ -96,7 +90,7 @@ export class Segments {
       // PostgreSQL will report that the name exists. The old statement stays.
       const why = "prepared_statement";
       const pending = { bytes: raw, label: "Parse", statement: known, why } as const;
-      yield* this.#batch.add(pending, this.copies.knowing(known));
+      yield* this.batch.add(pending, this.copies.knowing(known));
       return;
     }
     const way =
@@ -126,12 +120,12 @@ export class Segments {
     };
     const placeOf = rewritten?.placeOf;
     const pending = { bytes, question, label: "Parse", statement, why, placeOf } as const;
-    yield* this.#batch.add(pending, links, () => names.parse(statement));
+    yield* this.batch.add(pending, links, () => names.parse(statement));
   }
 
   /** The catalogs are asked behind the gathered statements. Undefined when these have failed. */
   *#decide(facts: StatementFacts, sql: string): Script<Destination | undefined> {
-    if (yield* this.#batch.isCutOff()) return undefined;
+    if (!this.batch.isAtStart && (yield* this.batch.isCutOff())) return undefined;
     return yield* this.#session.destinations.decide(facts, sql, "extended");
   }
 
@@ -143,12 +137,12 @@ export class Segments {
     if (nameEnd < 0) return session.violation(noEndOfText);
     const portalName = text(raw, 5, portalEnd);
     const name = text(raw, portalEnd + 1, nameEnd);
-    if (yield* this.#batch.isCutOff(names.statements.parsed(name))) return;
+    if (yield* this.batch.isCutOff(names.statements.parsed(name))) return;
     if (names.owns("S", name)) return yield* this.#toOwn(raw);
     names.own?.forgetPortal(portalName);
     const statement = names.statements.parsed(name) ?? this.copies.madeBySql(name);
     if (statement === undefined) {
-      yield* this.#batch.add(unknown(raw, "Bind", "S", name), this.#main());
+      yield* this.batch.add(unknown(raw, "Bind", "S", name), this.#main());
       return;
     }
     const place = yield* this.#placeOf(statement);
@@ -163,7 +157,7 @@ export class Segments {
     };
     const pending = { bytes: raw, question, label: "Bind", statement, why } as const;
     if (portalName !== "" && (yield* this.#isRefusedName(portalName, pending))) return;
-    yield* this.#batch.add(pending, replicas, () =>
+    yield* this.batch.add(pending, replicas, () =>
       names.bind(new Portal(portalName, statement, replicas, why, 0)),
     );
   }
@@ -178,8 +172,8 @@ export class Segments {
     if (portal === undefined || portal.isOpen === "no") return false;
     const holder = session.group.alive(portal.links).slice(0, 1);
     if (holder.length === 0) return false;
-    yield* this.#batch.add({ ...bind, isOwn: true }, holder);
-    yield* this.#batch.add(ownPending(closeOf(name, "P")), holder);
+    yield* this.batch.add({ ...bind, isOwn: true }, holder);
+    yield* this.batch.add(ownPending(closeOf(name, "P")), holder);
     yield* this.runPending();
     return session.discarding;
   }
@@ -198,7 +192,7 @@ export class Segments {
     const lacking = replicas.find((each) => !on.includes(each));
     const knowing = lacking && group.members.find((each) => on.includes(each));
     if (lacking === undefined || knowing === undefined) return undefined;
-    yield* this.#batch.runPendingBefore(statement);
+    yield* this.batch.runPendingBefore(statement);
     if (this.#session.discarding) return undefined;
     const described = describeOf(name);
     const told = knowing.ask(new Exchange("kept"), Buffer.concat([described, syncMessage]));
@@ -220,8 +214,8 @@ export class Segments {
    */
   *#placeOf(statement: ReplicatedStatement): Script<Place | undefined> {
     const { destinations } = this.#session;
-    const parsed = this.#batch.parseOf(statement);
-    if (parsed !== undefined) return { replicas: this.#batch.replicas, why: parsed.why };
+    const parsed = this.batch.parseOf(statement);
+    if (parsed !== undefined) return { replicas: this.batch.replicas, why: parsed.why };
     const { facts, sql } = statement;
     const way =
       destinations.decideAtOnce(facts, sql, "extended") ?? (yield* this.#decide(facts, sql));
@@ -232,7 +226,7 @@ export class Segments {
     if (statement.parse === undefined) this.copies.renewBySql(statement);
     if (this.copies.isOutdated(statement)) {
       // The gathered messages have bound the older form of the statement.
-      if (this.#batch.concerns(statement)) yield* this.runPending();
+      if (this.batch.concerns(statement)) yield* this.runPending();
       this.copies.renew(statement, way.replicas);
     }
     return way;
@@ -243,15 +237,15 @@ export class Segments {
     const target = session.names.named(raw, 0, raw.length);
     if (target === undefined) return session.violation(noEndOfText);
     const { portal, kind, name } = target;
-    if (yield* this.#batch.isCutOff(portal?.statement ?? target.statement)) return;
+    if (yield* this.batch.isCutOff(portal?.statement ?? target.statement)) return;
     if (session.names.owns(kind, name)) return yield* this.#toOwn(raw);
     const statement = target.statement ?? this.#bySql(kind, name);
     const replicas = statement ? this.copies.knowing(statement) : (portal?.links ?? this.#main());
     // A Describe joins the gathered messages if it needs the same nodes. Otherwise it goes to the node
     // whose answer the client receives.
-    const isJoined = this.isPending && sameNodes(replicas, this.#batch.replicas);
+    const isJoined = this.isPending && sameNodes(replicas, this.batch.replicas);
     const isKnown = statement !== undefined || portal !== undefined;
-    yield* this.#batch.add(
+    yield* this.batch.add(
       {
         ...{ bytes: raw, label: undefined, statement, portal, why: "read" },
         forget: isKnown ? undefined : forgets(kind, name),
@@ -267,18 +261,18 @@ export class Segments {
     const nameEnd = endOfText(raw, 5, raw.length - 4); // the row limit follows the name
     if (nameEnd < 0) return session.violation(noEndOfText);
     const name = text(raw, 5, nameEnd);
-    if (yield* this.#batch.isCutOff(names.portals.get(name)?.statement)) return;
+    if (yield* this.batch.isCutOff(names.portals.get(name)?.statement)) return;
     if (names.owns("P", name)) return yield* this.#toOwn(raw);
     const portal = names.portals.get(name);
     if (portal === undefined) {
       // SQL's DECLARE may have made the cursor, and has done so on all nodes.
       const replicas = name === "" ? this.#main() : group.members;
       const executes = this.copies.foreign(name);
-      return yield* this.#batch.add({ ...unknown(raw, "Execute", "P", name), executes }, replicas);
+      return yield* this.batch.add({ ...unknown(raw, "Execute", "P", name), executes }, replicas);
     }
     const { statement, links, why } = portal;
     const pending = { bytes: raw, label: "Execute", statement, portal, why } as const;
-    yield* this.#batch.add({ ...pending, executes: statement }, links);
+    yield* this.batch.add({ ...pending, executes: statement }, links);
     if (session.discarding) return;
     session.noteSent(statement.facts, statement.sql, false);
     // The client may send COPY data at once, and the server ignores a Sync before them.
@@ -290,49 +284,49 @@ export class Segments {
     const { names, group } = session;
     const target = names.named(raw, 0, raw.length);
     if (target === undefined) return session.violation(noEndOfText);
-    if (yield* this.#batch.isCutOff()) return;
+    // A Close may follow whatever an empty statement may follow.
+    if (yield* this.batch.isCutOff({ facts: session.router.facts(""), sql: "" })) return;
     const { portal, kind, name } = target;
     if (names.owns(kind, name)) return yield* this.#toOwn(raw);
     const statement = target.statement ?? this.#bySql(kind, name);
     const pending = { bytes: raw, label: undefined, statement, why: "read" } as const;
     const known = statement ? this.copies.knowing(statement) : portal?.links;
     if (known !== undefined) {
-      yield* this.#batch.add(pending, known, () => names.close(kind, name));
+      yield* this.batch.add(pending, known, () => names.close(kind, name));
     } else if (name === "" || group.failed) {
       yield* this.runPending();
       if (!session.discarding) session.toClient(closeComplete);
-    } else yield* this.#batch.add(pending, group.members);
+    } else yield* this.batch.add(pending, group.members);
   }
 
   /** `isFollowed`: the next segment has been received up to its Sync. */
   *sync(isFollowed: boolean): Script {
     const { group, names } = this.#session;
-    const batch = this.#batch;
+    const batch = this.batch;
     if (isFollowed && batch.keepBegin(this.sync(false))) return;
     if ((isFollowed || batch.isBehindOthers) && batch.mayGoAhead) {
       batch.sendAhead(this.#endSegment());
       if (!isFollowed || batch.isFarAhead) yield* batch.hearAhead();
     } else {
-      const end = this.#endSegment(isFollowed);
+      const end = this.#endSegment();
       yield* batch.isBehindOthers ? batch.behindOthers(end) : end;
     }
     if (!group.inTransaction) names.transactionEnded();
   }
 
-  *#endSegment(isFollowed = false): Script {
+  *#endSegment(): Script {
     const session = this.#session;
     const { group, router, lastCommit } = session;
-    const told = this.isPending && (yield* this.#batch.run(true));
+    const told = this.isPending && (yield* this.batch.run(true));
     session.discarding = false;
     if (!told) {
-      const facts = this.#batch.lastFacts;
-      const error = yield* session.ends.finish("extended", isFollowed ? lastCommit : undefined);
+      const facts = this.batch.lastFacts;
+      const error = yield* session.ends.finish("extended", lastCommit);
       if (error !== undefined) {
         session.toClient(error);
         session.noteDone(facts ?? router.facts(""), true, group.members);
       }
-      if (lastCommit.isDue) this.#batch.followCommit();
-      else session.ready();
+      session.ready();
     }
     router.noteReady(router.transaction.told);
   }

@@ -101,6 +101,7 @@ export class ToldClient implements ReplicaEvents {
     const { ports } = this.#host;
     const type = frame[0];
     if (type === BACKEND.ParameterStatus) ports.parameterStatus(replica, frame);
+    if (type === BACKEND.ParameterStatus && exchange) exchange.hasChangedParameter = true;
     if (replica !== this.#group.main) return;
     const passes = exchange === undefined || exchange.audience === "all";
     if (type === BACKEND.ParameterStatus) {

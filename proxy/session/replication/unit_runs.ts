@@ -15,6 +15,7 @@ import { AbandonedWork } from "./abandoned_work.ts";
 import { CopyToAll } from "./copy_to_all.ts";
 import { type Audience, Exchange } from "./exchange.ts";
 import type { GroupEnds } from "./group_ends.ts";
+import type { LastCommit } from "./last_commit.ts";
 import { forgetLateError, undoLateErrors } from "./late_errors.ts";
 import { isAborted, isGivenUp, isSame, mayRunAtOnce } from "./node_requests.ts";
 import { beginWith, undoBegin } from "./opening_begin.ts";
@@ -46,15 +47,19 @@ const failure = ({ completed }: { readonly completed: number }): Outcome => ({
 /** The statement was not run at all. */
 const notBegun = failure({ completed: 0 });
 
+interface Session extends ReplicaGroupHost {
+  readonly lastCommit: LastCommit;
+}
+
 export class UnitRuns {
-  readonly #host: ReplicaGroupHost;
+  readonly #host: Session;
   readonly #group: ReplicaGroup;
   readonly #ends: GroupEnds;
   readonly #numbers: UsedNumbers;
   readonly copyIn: CopyToAll;
   readonly abandoned: AbandonedWork;
 
-  constructor(host: ReplicaGroupHost, group: ReplicaGroup, ends: GroupEnds) {
+  constructor(host: Session, group: ReplicaGroup, ends: GroupEnds) {
     this.#host = host;
     this.#group = group;
     this.#ends = ends;
@@ -445,7 +450,12 @@ export class UnitRuns {
     const main = targets[0];
     const ask = (replica: Replica) => this.#ask(unit, replica, replica === main ? "rows" : "kept");
     const rollback = ownMessages[unit.protocol].rollback;
-    const result = yield* this.#ends.conclude(targets, commits, ask, rollback);
+    const last = this.#host.lastCommit;
+    const result = yield* this.#ends.conclude(targets, commits, ask, rollback, last);
+    if (last.isDue) {
+      const completed = result.asked[0]?.exchange.completed ?? 0;
+      return { failed: false, completed, untold: undefined, readyTold: false };
+    }
     if (result.refusal === undefined) {
       yield* undoLateErrors(this.#group, unit, result.asked);
       this.#tellKept(result.asked.find(({ replica }) => replica === main)?.exchange, result.asked);
