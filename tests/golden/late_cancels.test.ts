@@ -59,36 +59,41 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
   });
 
   describe.each([0, 1])("outside of a block, on node %d", (id) => {
-    test.each([
-      "CREATE DATABASE d",
-      "CREATE INDEX CONCURRENTLY ON t (n)",
-      "DROP INDEX CONCURRENTLY i",
-      "ALTER DATABASE d SET TABLESPACE s",
-    ])("%s lasts on all nodes", (sql) => {
-      const cluster = new Cluster(mode);
-      const { server } = cluster.stage.nodes[id] as StageNode;
-      server.failAfter(1, cancelled);
-      expect([cluster.answer(`Q ${sql}`), cluster.rows]).toEqual(["Ci", [1, 1]]);
-      server.failBehind(2, cancelled);
-      expect([cluster.answer(`${run(sql)} | S`), cluster.rows]).toEqual(["12Ci", [2, 2]]);
-    });
+    test.each(["CREATE DATABASE d", "DROP DATABASE d", "ALTER DATABASE d SET TABLESPACE s"])(
+      "%s lasts on all nodes",
+      (sql) => {
+        const cluster = new Cluster(mode);
+        const { server } = cluster.stage.nodes[id] as StageNode;
+        server.failAfter(1, cancelled);
+        expect([cluster.answer(`Q ${sql}`), cluster.rows]).toEqual(["Ci", [1, 1]]);
+        server.failBehind(2, cancelled);
+        expect([cluster.answer(`${run(sql)} | S`), cluster.rows]).toEqual(["12Ci", [2, 2]]);
+      },
+    );
 
     test.each([
       [`${insert(1)}; COMMIT;`, "CNCi", 1],
-      [`${insert(1)}; CREATE DATABASE d`, "CCi", 2],
+      ["CREATE INDEX CONCURRENTLY ON t (n)", "Ci", 1],
+      ["DO 'BEGIN END'; DO 'BEGIN END'", "CCi", 2],
       ["PREPARE q AS INSERT INTO t VALUES (1); LISTEN c", "CCi", 0],
     ])("the query string %s lasts on all nodes", (sql, answer, rows) => {
       const cluster = new Cluster(mode);
-      cluster.stage.nodes[id]?.server.failAfter(2, cancelled);
+      cluster.stage.nodes[id]?.server.failAfter(answer.match(/C/g)?.length ?? 0, cancelled);
       expect([cluster.answer(`Q ${sql}`), cluster.rows]).toEqual([answer, [rows, rows]]);
     });
   });
 
   test.each([
-    ["the first of two statements", `Q ${insert(1)}; CREATE DATABASE d`, 1, "CEi"],
+    ["the first of two statements", `Q ${insert(1)}; DO 'BEGIN END'`, 1, "CEi"],
     [
       "an Execute that only its Sync commits",
       `${run("ALTER DATABASE tablespace IS_TEMPLATE true")} | S`,
+      3,
+      "12CEi",
+    ],
+    [
+      "an index that its Sync makes valid",
+      `${run("CREATE INDEX CONCURRENTLY ON t (n)")} | S`,
       3,
       "12CEi",
     ],

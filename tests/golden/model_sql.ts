@@ -93,7 +93,7 @@ const grammar: readonly Row[] = [
   ["deadlock", /^UPDATE busy SET n = 1$/],
   ["alter", /^ALTER TABLE t ALTER n TYPE \w+$/],
   ["create_as", /^CREATE TABLE copy AS EXECUTE (\w+)$/],
-  ["lasting", /^(?:(?:CREATE|ALTER) DATABASE|(?:CREATE|DROP) INDEX CONCURRENTLY) .*$/],
+  ["lasting", /^(?:\w+ DATABASE|CREATE INDEX CONCURRENTLY|DO) .*$/],
   ["begin", /^BEGIN(?: ISOLATION LEVEL (SERIALIZABLE|REPEATABLE READ READ ONLY))?$/],
   ["commit", /^COMMIT( AND CHAIN)?$/, "ends"],
   ["rollback", /^ROLLBACK( AND CHAIN)?$/, "ends"],
@@ -345,7 +345,7 @@ export class SqlSession {
       case "alter":
         this.#write("ALTER TABLE");
         return done("ALTER TABLE");
-      case "lasting": // It is committed at once, and the tests count it as a row.
+      case "lasting": // No rollback undoes it, and the tests count it as a row.
         this.#store.rows++;
         return done(plan.sql.split(" ", 2).join(" "));
       case "create_as":

@@ -40,7 +40,7 @@ export function mayFollow(
 
 /**
  * Whether the main node may get the statement before it has answered the `LastCommit`. If it refuses that, the
- * statement must not last there alone.
+ * session ends, and a rollback must undo the statement.
  */
 export const mayFollowCommit = (facts: StatementFacts, group: ReplicaGroup): boolean =>
   facts.inBlock !== "refused" || opens(facts, group);

@@ -12,18 +12,21 @@ import type { ReplicaGroup } from "./replica_group.ts";
 import type { Asked, NodeRequest, Script } from "./scripts.ts";
 
 /**
- * Of the statements with these tags, those that cannot run in a block are committed by their Execute. Others, such as
- * CALL, wait for the Sync, so an error in front of that undoes them.
+ * PostgreSQL commits these at their Execute. CALL, DO and the last step of CREATE INDEX CONCURRENTLY and its like wait
+ * for the Sync, so an error in front of that undoes them.
  */
 const committing: ReadonlySet<string> = new Set([
-  ...["CreatedbStmt", "DropdbStmt", "CreateTableSpaceStmt", "DropTableSpaceStmt"],
-  ...["AlterSystemStmt", "IndexStmt", "DropStmt", "AlterTableStmt"],
+  "CreatedbStmt",
+  "DropdbStmt",
+  "CreateTableSpaceStmt",
+  "DropTableSpaceStmt",
+  "AlterSystemStmt",
 ]);
 const movesDatabase = /database\s+(?:"[^"]*"|[^\s"]+)\s+(?:(?:set|with)\s+)?tablespace\b/i;
 
-function commitsAtExecute({ statement, inBlock }: StatementFacts, sql: string): boolean {
+function commitsAtExecute({ statement }: StatementFacts, sql: string): boolean {
   if (statement.kind === "discard") return statement.target === "all";
-  if (statement.kind !== "other" || inBlock !== "refused") return false;
+  if (statement.kind !== "other") return false;
   const { tag } = statement;
   return tag === "AlterDatabaseStmt" ? movesDatabase.test(sql) : committing.has(tag);
 }
