@@ -131,6 +131,19 @@ const cases: readonly (readonly [title: string, script: Script])[] = [
     ],
   ],
   [
+    "a Parse that is refused the name of a COMMIT undoes the write before it",
+    [
+      ...[
+        parse("s1", "COMMIT"),
+        sync,
+        parse("", "INSERT INTO t VALUES (1)"),
+        bind("", ""),
+        execute(""),
+      ],
+      ...[parse("s1", "SELECT 1"), ...runs("s1"), query("SELECT n FROM t")],
+    ],
+  ],
+  [
     "a portal of BEGIN ends with a COMMIT behind its Bind",
     [
       ...[parse("s1", "BEGIN"), bind("p1", "s1"), parse("", "COMMIT"), bind("", ""), execute("")],

@@ -91,7 +91,8 @@ export class Segments {
       const why = "prepared_statement";
       const pending = { bytes: raw, label: "Parse", statement: known, why } as const;
       yield* this.batch.add(pending, this.copies.knowing(known));
-      return;
+      // The next messages must not be taken for those of the old statement, which may be a COMMIT.
+      return yield* this.runPending();
     }
     const way =
       destinations.decideAtOnce(facts, sql, "extended") ?? (yield* this.#decide(facts, sql));
