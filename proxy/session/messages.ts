@@ -5,8 +5,6 @@ import { frameOf } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { decodeEscaping, decodeText } from "../../core/wire/text.ts";
 
-export { areEqual } from "../../core/wire/compare.ts";
-
 /** Methods of Buffer that work on any bytes. They cost a third of TextDecoder and need no view. */
 const { utf8Slice, latin1Slice } = Buffer.prototype as unknown as {
   readonly [name in "utf8Slice" | "latin1Slice"]: (

@@ -8,9 +8,10 @@
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { askedSql, type Rewriting, withLiterals } from "../../../core/sql/rewrite.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
+import { areEqual } from "../../../core/wire/compare.ts";
 import { FAILED, IDLE, IN_TRANSACTION } from "../due_response.ts";
 import { mayUseNames } from "../effects.ts";
-import { areEqual, queryMessage, text, WHOLE_SIZE_MAX } from "../messages.ts";
+import { queryMessage, text, WHOLE_SIZE_MAX } from "../messages.ts";
 import { isUsualAnswer } from "../plain/usual_answer.ts";
 import { int32 } from "../server_frames.ts";
 import type { Destination } from "./destinations.ts";

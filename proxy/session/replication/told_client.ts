@@ -4,7 +4,8 @@
  */
 
 import { BACKEND } from "../../../core/wire/codes.ts";
-import { areEqual, readyWith } from "../messages.ts";
+import { areEqual } from "../../../core/wire/compare.ts";
+import { readyWith } from "../messages.ts";
 import type { Observer } from "../ports.ts";
 import type { Exchange } from "./exchange.ts";
 import type { Replica, ReplicaEvents } from "./replica.ts";
