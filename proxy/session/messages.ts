@@ -47,13 +47,7 @@ export function byteText(bytes: Uint8Array, from: number, to: number): string {
   return latin1Slice.call(bytes, from, to);
 }
 
-export function queryMessage(sql: string): Uint8Array {
-  if (!sql.isWellFormed()) return encodeFrontend({ kind: "Query", sql });
-  const { buffer, byteOffset, length } = Buffer.from(`Q\0\0\0\0${sql}\0`);
-  const message = new Uint8Array(buffer, byteOffset, length);
-  for (let at = 4, size = length - 1; size > 0; at--, size >>>= 8) message[at] = size;
-  return message;
-}
+export const queryMessage = (sql: string): Uint8Array => encodeFrontend({ kind: "Query", sql });
 
 /** Returns new bytes each time, as `Replies` writes the client's status into those of a node. */
 export const readyWith = (status: number): Uint8Array => Uint8Array.of(0x5a, 0, 0, 0, 5, status);

@@ -17,17 +17,31 @@ const texts = [
   "SELECT pg_catalog.upper('execute s1')",
 ];
 const plain = fc.constantFrom(...texts).map((sql): Script => [query(sql)]);
+/** Routing hears of such a transaction only when something else happens in it. */
+const transaction = fc
+  .array(
+    fc.oneof(
+      { weight: 3, arbitrary: fc.constant<Script>([query("UPDATE t SET n = 1")]) },
+      { weight: 3, arbitrary: fc.constant<Script>([query("SELECT n FROM t")]) },
+      { weight: 2, arbitrary: plain },
+    ),
+    { maxLength: 5 },
+  )
+  .map((statements): Script => [query("BEGIN"), ...statements.flat(), query("COMMIT")]);
 
 type Played = {
+  /** The parameter disable_load_balance_on_write. */
+  readonly onWrite?: string;
   readonly script: Script;
   /** Between two messages these nodes answer in pieces of this size. */
   readonly moves: readonly (readonly [node: number, size: number])[];
   /** A second passes, a node is detached, or the client leaves before this message is answered. */
-  readonly event: readonly [at: number, kind: "tick" | "lost" | "left" | "none"];
+  readonly event: readonly [at: number, kind: "tick" | "lost" | "retired" | "left" | "none"];
 };
 
 /** What was said to whom, in order, and what the log and the counters have learned. */
-function toldIn(nodes: number, byScripts: boolean, { script, moves, event }: Played): string[] {
+function toldIn(nodes: number, byScripts: boolean, played: Played): string[] {
+  const { script, moves, event, onWrite = "transaction" } = played;
   const told: [whom: string, text: string][] = [];
   const note = (whom: string, bytes: Uint8Array) => {
     const last = told.at(-1);
@@ -38,6 +52,7 @@ function toldIn(nodes: number, byScripts: boolean, { script, moves, event }: Pla
   const stage = new Stage({
     nodes,
     mode: "native_replication",
+    settings: { disable_load_balance_on_write: onWrite },
     onNode: (node, bytes) => note(`node ${node}`, bytes),
     onClient: (bytes) => note("client", bytes),
   });
@@ -61,6 +76,11 @@ function happens(stage: Stage, kind: Played["event"][1]): void {
   const last = stage.nodes.at(-1);
   if (kind === "tick") stage.session.tick();
   if (kind === "left") stage.session.end({ kind: "broken", why: "the client has gone" });
+  const [main] = stage.nodes;
+  if (kind === "retired" && main !== undefined && main !== last) {
+    stage.setStatus(main.id, "down");
+    stage.session.retire(main.link);
+  }
   if (kind !== "lost" || last === undefined) return;
   stage.setStatus(last.id, "down");
   stage.session.nodeLost(last.link, "detached");
@@ -92,6 +112,15 @@ describe("statements without a script are told as by one", () => {
     }
   });
 
+  test.each(["tick", "lost", "retired", "left"] as const)("repeated transactions: %s", (kind) => {
+    const texts = ["BEGIN", "UPDATE t SET n = 1", "SELECT n FROM t", "COMMIT", "SELECT n FROM t"];
+    const script = [...texts, ...texts, ...texts].map(query);
+    for (let at = 0; at < script.length; at++) {
+      const played: Played = { script, moves: [], event: [at, kind] };
+      expect(toldIn(3, false, played)).toEqual(toldIn(3, true, played));
+    }
+  });
+
   for (const nodes of [1, 2, 3]) {
     test(
       `${nodes} nodes`,
@@ -100,16 +129,24 @@ describe("statements without a script are told as by one", () => {
           fc.property(
             fc.record({
               script: fc
-                .array(fc.oneof({ weight: 8, arbitrary: plain }, { weight: 1, arbitrary: block }), {
-                  maxLength: 12,
-                })
+                .array(
+                  fc.oneof(
+                    { weight: 6, arbitrary: plain },
+                    { weight: 3, arbitrary: transaction },
+                    { weight: 1, arbitrary: block },
+                  ),
+                  {
+                    maxLength: 12,
+                  },
+                )
                 .map((blocks) => [...blocks.flat(), sync]),
+              onWrite: fc.constantFrom("transaction", "transaction", "off", "trans_transaction"),
               moves: fc.array(fc.tuple(fc.nat(2), fc.integer({ min: 1, max: 60 })), {
                 maxLength: 4,
               }),
               event: fc.tuple(
-                fc.nat(10),
-                fc.constantFrom("tick" as const, "lost" as const, "left" as const, "none" as const),
+                fc.nat(16),
+                fc.constantFrom(...(["tick", "lost", "retired", "left", "none"] as const)),
               ),
             }),
             (played) => {

@@ -15,6 +15,7 @@ import { queryMessage, text, WHOLE_SIZE_MAX } from "../messages.ts";
 import { isUsualAnswer } from "../plain/usual_answer.ts";
 import { int32 } from "../server_frames.ts";
 import type { Destination } from "./destinations.ts";
+import { PlainNotes } from "./plain_notes.ts";
 import type { Replica } from "./replica.ts";
 import { isAskedAlong, type NodeQuery } from "./replicated_queries.ts";
 import type { SegmentsHost } from "./segments_host.ts";
@@ -32,6 +33,7 @@ interface Session extends SegmentsHost {
 
 export class PlainStatements {
   readonly #session: Session;
+  readonly notes: PlainNotes;
   #running: NodeQuery | undefined;
   /** How many nodes were sent the statement, and how many have answered. */
   #sent = 0;
@@ -43,6 +45,7 @@ export class PlainStatements {
 
   constructor(session: Session) {
     this.#session = session;
+    this.notes = new PlainNotes(session);
   }
 
   get isRunning(): boolean {
@@ -75,8 +78,7 @@ export class PlainStatements {
       query = { ...query, rewriting };
       if (rewriting !== undefined && !isAskedAlong(query)) return false;
     }
-    session.names.querySent(facts, false);
-    session.noteSent(facts, sql);
+    this.notes.sent(query);
     this.#running = query;
     this.#sent = this.#answered = 0;
     this.#send(query);
@@ -84,12 +86,12 @@ export class PlainStatements {
   }
 
   #decide(facts: StatementFacts, sql: string, status: number): Destination | undefined {
-    const { group, destinations } = this.#session;
+    const { group } = this.#session;
     // No setting and no catalog entry changes this.
     const isSure = facts.plainKind !== "read" && status === IN_TRANSACTION;
     if (isSure && facts.fills.length === 0)
       return { kind: "replicas", replicas: group.members, why: "replicated" };
-    return destinations.decideAtOnce(facts, sql, "simple");
+    return this.notes.decide(facts, sql);
   }
 
   /** The transaction status of all nodes; undefined when it has failed, or when one differs or is not ready. */
@@ -151,14 +153,11 @@ export class PlainStatements {
     }
     replica.answered++;
     this.#answered++;
-    const count = running.replicas.length;
-    if (count === 1) {
-      this.#end(running, chunk);
-      return true;
+    if (this.#answered === running.replicas.length) this.#end(running, chunk);
+    else {
+      this.#answer ??= copyOfAnswer(chunk);
+      if (this.#answered === this.#sent) this.#send(running);
     }
-    this.#answer ??= chunk.slice();
-    if (this.#answered === count) this.#end(running, this.#answer);
-    else if (this.#answered === this.#sent) this.#send(running);
     return true;
   }
 
@@ -187,23 +186,21 @@ export class PlainStatements {
     return isUsualAnswer(chunk, next);
   }
 
-  #end({ sql, facts, replicas }: NodeQuery, answer: Uint8Array): void {
-    const session = this.#session;
+  #end(query: NodeQuery, answer: Uint8Array): void {
     this.#running = this.#answer = this.#told = undefined;
     const status = answer[answer.length - 1] as number;
-    for (const replica of replicas) {
+    for (const replica of query.replicas) {
       replica.forgetPassed();
       replica.status = status;
       replica.commit = "free";
     }
-    session.toClient(answer);
-    if (facts.plainKind === "read" && facts.calledFunctions.length === 0) return; // it has changed nothing
-    session.runs.noteRun({ facts, sql }, false);
-    session.queryDone(facts, false, replicas);
+    this.#session.toClient(answer);
+    this.notes.done(query);
   }
 
   /** Lets a script continue the present statement, if there is one. */
   stop(): void {
+    this.notes.catchUp();
     const running = this.#running;
     if (running === undefined) return;
     const { replicas, facts } = running;
@@ -220,6 +217,19 @@ export class PlainStatements {
     this.#session.takeOver(running, sent);
     for (const { replica, answer } of heard) if (answer) this.#session.fromNode(replica, answer);
   }
+}
+
+/** Answers without rows, by their length. Nearly all are the same again and again, such as `UPDATE 1`. */
+const shortAnswers = new Array<Uint8Array | undefined>(32).fill(undefined);
+
+function copyOfAnswer(answer: Uint8Array): Uint8Array {
+  const { length } = answer;
+  if (length >= shortAnswers.length) return answer.slice();
+  const known = shortAnswers[length];
+  if (known !== undefined && areEqual(known, answer)) return known;
+  const copy = new Uint8Array(answer);
+  shortAnswers[length] = copy;
+  return copy;
 }
 
 /** The main node commits last, as other sessions wait for its locks (`GroupEnds`). */

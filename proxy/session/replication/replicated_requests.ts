@@ -93,7 +93,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   }
 
   get mustKeepNode(): boolean {
-    return this.busy;
+    return this.busy || this.group.inTransaction;
   }
 
   get links(): readonly (Replica | undefined)[] {
@@ -137,7 +137,8 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   // ---------------------------------------------------------------- the client's messages
 
   query(bytes: Uint8Array, at: number, end: number): boolean {
-    const raw = bytes.subarray(at, end);
+    // The first view of an array makes the runtime move its bytes.
+    const raw = end - at === bytes.length ? bytes : bytes.subarray(at, end);
     if (hasSegmentAt(bytes, end))
       return this.#start(this.#queries.queryBeforeSegment(raw), bytes, end);
     if (this.#plain.start(raw, hasRequestAt(bytes, end))) return true;
@@ -231,6 +232,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   }
 
   #start(script: Script, received?: Uint8Array, nextAt = 0): true {
+    this.#plain.notes.catchUp();
     this.#script = script;
     this.#received = received;
     this.#nextAt = nextAt;
@@ -347,6 +349,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
       this.client.answered();
       return;
     }
+    this.#plain.notes.catchUp();
     try {
       link.receive(copyOfChunk(chunk), this.#told);
     } catch (error) {
@@ -364,6 +367,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   }
 
   retire(link: Replica): void {
+    this.#plain.notes.catchUp();
     this.#losses.retire(link);
     this.#proceed();
   }
@@ -375,6 +379,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   }
 
   nodesChanged(): void {
+    this.#plain.notes.catchUp();
     this.#proceed();
   }
 
@@ -462,6 +467,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   }
 
   finished(): void {
+    this.#plain.notes.catchUp();
     this.#told.isGone = true;
     this.group.turn.leave();
   }
