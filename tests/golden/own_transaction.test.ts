@@ -1,5 +1,5 @@
 /** Where pgpool replicates, routing takes the statements in pgpool's own block for one transaction. */
-import { expect, test } from "bun:test";
+import { describe, expect, test } from "bun:test";
 import { errorResponse } from "../../core/wire/backend.ts";
 import { Cluster, insert, read, run } from "./replicating_pair.ts";
 
@@ -67,4 +67,19 @@ test.each([
   cluster.answer(`Q ${alter} | ${run(set)} | ${run(insert(1))} | S | Q SELECT 1`);
   const known = router.texts.columnsFilled(router.facts(insert(1)));
   expect(known.map((columns) => columns !== undefined)).toEqual([outlasts]);
+});
+
+describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (mode) => {
+  const write = run(insert(1));
+
+  test.each([
+    [`${write} | P "" COMMIT | B "" "" 1 | E ""`, "12C1Ei"],
+    [`${write} | P "" DISCARD ALL | B "" "" 1 | E ""`, "12C1Ei"],
+    [`P c COMMIT | ${write} | B p c | B p c | E p`, "112C2Ei"],
+    [`P c COMMIT | B p c | E p | ${write} | E p`, "12NC12CEi"],
+    [`P c COMMIT | B p c | ${run("ROLLBACK")} | ${write} | E p`, "1212NC12CEi"],
+  ])("a portal that does not exist commits nothing: %s", (line, answer) => {
+    const cluster = new Cluster(mode);
+    expect([cluster.answer(`${line} | S`), cluster.rows]).toEqual([answer, [0, 0]]);
+  });
 });

@@ -7,6 +7,7 @@ import { ABORTING } from "../../../core/routing/agreement.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { takesSnapshot } from "../effects.ts";
 import { fieldOf } from "../server_frames.ts";
+import { commitOf, endsPlainly } from "../transaction_ends.ts";
 import type { Exchange } from "./exchange.ts";
 import type { Asked, NodeRequest } from "./scripts.ts";
 
@@ -41,6 +42,14 @@ export function mayRunAtOnce({ facts, executes }: NodeRequest): boolean {
   if (statement.kind !== "transaction") return false;
   const { kind } = statement.control;
   return kind === "begin" || kind === "savepoint" || kind === "release";
+}
+
+/** Whether pgpool commits its own transaction before it lets the nodes execute this text. */
+export function commitsOwn(facts: StatementFacts): boolean {
+  const { statement, multiStatement, inBlock } = facts;
+  if (inBlock !== "refused" || statement.kind === "unparsable") return false;
+  if (multiStatement || statement.kind === "discard") return true;
+  return endsPlainly(facts) && commitOf(facts) === "may";
 }
 
 /** Whether the statement reads data, so that the transaction needs its snapshot first. */

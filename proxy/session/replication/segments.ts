@@ -25,6 +25,7 @@ import { Portal } from "../statements/statements.ts";
 import { Batch } from "./batch.ts";
 import type { Destination } from "./destinations.ts";
 import { Exchange } from "./exchange.ts";
+import { commitsOwn } from "./node_requests.ts";
 import type { Replica } from "./replica.ts";
 import type { Script, Values } from "./scripts.ts";
 import {
@@ -265,7 +266,11 @@ export class Segments {
     if (yield* this.batch.isCutOff(names.portals.get(name)?.statement)) return;
     if (names.owns("P", name)) return yield* this.#toOwn(raw);
     const portal = names.portals.get(name);
-    if (portal === undefined) {
+    // pgpool commits its own transaction before such an Execute, so the portal must be known to exist by then.
+    const commits = portal !== undefined && group.internal && commitsOwn(portal.statement.facts);
+    if (commits) yield* this.runPending();
+    if (session.discarding) return;
+    if (portal === undefined || (commits && portal.isOpen === "no")) {
       // SQL's DECLARE may have made the cursor, and has done so on all nodes.
       const replicas = name === "" ? this.#main() : group.members;
       const executes = this.copies.foreign(name);

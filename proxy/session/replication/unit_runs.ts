@@ -10,14 +10,14 @@ import { IDLE, IN_TRANSACTION } from "../due_response.ts";
 import { begins, needsBlock } from "../effects.ts";
 import { connectionLost } from "../forwarding/lost_server.ts";
 import { valuesOf } from "../messages.ts";
-import { commitOf, endOfLocks, endsPlainly, undoingSql } from "../transaction_ends.ts";
+import { endOfLocks, undoingSql } from "../transaction_ends.ts";
 import { AbandonedWork } from "./abandoned_work.ts";
 import { CopyToAll } from "./copy_to_all.ts";
 import { type Audience, Exchange } from "./exchange.ts";
 import type { GroupEnds } from "./group_ends.ts";
 import type { LastCommit } from "./last_commit.ts";
 import { forgetLateError, undoLateErrors } from "./late_errors.ts";
-import { isAborted, isGivenUp, isSame, mayRunAtOnce } from "./node_requests.ts";
+import { commitsOwn, isAborted, isGivenUp, isSame, mayRunAtOnce } from "./node_requests.ts";
 import { beginWith, undoBegin } from "./opening_begin.ts";
 import type { Replica } from "./replica.ts";
 import { askOwn, type OwnQuestion, ownMessages, type ReplicaGroup } from "./replica_group.ts";
@@ -177,11 +177,10 @@ export class UnitRuns {
       return undefined;
     }
     if (facts.inBlock !== "refused" || facts.statement.kind === "unparsable") return undefined;
-    const isApart = facts.multiStatement || facts.statement.kind === "discard";
+    const lasts = commitsOwn(facts);
     // PostgreSQL refuses the same statements in a block, and the error undoes the earlier work, as in a
     // pipeline.
-    if (!isApart && facts.statement.kind !== "transaction" && !needsBlock(facts)) return undefined;
-    const lasts = isApart || (endsPlainly(facts) && commitOf(facts) === "may");
+    if (!lasts && facts.statement.kind !== "transaction" && !needsBlock(facts)) return undefined;
     if (!lasts) this.#group.abandon();
     const error = yield* this.#ends.finish(protocol);
     return lasts ? error : undefined;
