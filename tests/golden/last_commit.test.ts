@@ -112,6 +112,16 @@ describe.each([
   });
 });
 
+test.each(["H", "S"])(
+  "%s among the data of COPY is no request: the client gets its answer when the main node is lost in the commit",
+  (ignored) => {
+    const cluster = committing(`Q COPY t FROM STDIN | ${ignored} | d 1 | c`);
+    cluster.stage.setStatus(0, "down");
+    cluster.stage.session.nodeLost(cluster.main.link, "detached");
+    expect(cluster.answer()).toBe("GCi");
+  },
+);
+
 test("a COMMIT that is parsed in front of the next write has its name on all nodes", () => {
   const cluster = new Cluster();
   cluster.answer(`Q BEGIN | ${run("COMMIT", "c")} | ${write}`);

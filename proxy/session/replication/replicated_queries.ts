@@ -5,7 +5,7 @@ import type { StatementFacts } from "../../../core/sql/facts.ts";
 import type { InsertLock } from "../../../core/sql/insert_lock.ts";
 import { literals, placeBefore, type Rewriting, withLiterals } from "../../../core/sql/rewrite.ts";
 import type { Protocol } from "../../routing/route.ts";
-import { anyWriteSql } from "../effects.ts";
+import { anyWriteSql, mayReadCopyData } from "../effects.ts";
 import {
   beginningOf,
   noEndOfText,
@@ -198,8 +198,9 @@ export class ReplicatedQueries {
   ): Script {
     let error: Uint8Array | undefined;
     if (!readyTold) {
-      // The router hears of changed definitions only below.
-      const last = facts.redefines === "nothing" ? this.#session.lastCommit : undefined;
+      // The router hears of changed definitions only below. COPY may have consumed the Sync or Flush behind the Query.
+      const mustWait = facts.redefines !== "nothing" || mayReadCopyData(facts);
+      const last = mustWait ? undefined : this.#session.lastCommit;
       if (this.#session.group.internal) error = yield* this.#session.ends.finish(protocol, last);
       this.#session.ready(failed ? undefined : (error ?? untold));
     }
