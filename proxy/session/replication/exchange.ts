@@ -63,6 +63,8 @@ export class Exchange {
   completed = 0;
   /** The number of changed rows for each CommandComplete. */
   readonly rowCounts: number[] = [];
+  /** How many of these have the tag COMMIT or PREPARE TRANSACTION. */
+  commits = 0;
   /** The last CommandComplete or similar message, which was not sent to the client yet. */
   outcome: Uint8Array | undefined;
   /** The ErrorResponse. */

@@ -3,6 +3,7 @@
  * of each `Exchange`, and reads the answer into it.
  */
 import { BACKEND } from "../../../core/wire/codes.ts";
+import { hasAt } from "../../../core/wire/compare.ts";
 import {
   type BodySizeMax,
   backendBodySizeMax,
@@ -222,6 +223,7 @@ export class Replica extends NodeLink {
         exchange.completed++;
         if (type === BACKEND.CommandComplete) {
           exchange.rowCounts.push(rowsChanged(this.#chunk, from, to));
+          if (isCommit(this.#chunk, from + HEADER_SIZE)) exchange.commits++;
         }
         if (this.#endsWithoutSync(exchange)) return false;
         if (end.kind === "sync" && exchange.completed === end.readyAfter) {
@@ -378,6 +380,11 @@ function join(before: Uint8Array, after: Uint8Array): Uint8Array | undefined {
   if (before.byteOffset + before.length !== after.byteOffset) return undefined;
   return new Uint8Array(before.buffer, before.byteOffset, before.length + after.length);
 }
+
+const commitTag = Buffer.from("COMMIT\0");
+const preparedTag = Buffer.from("PREPARE TRANSACTION");
+const isCommit = (chunk: Uint8Array, tagAt: number): boolean =>
+  hasAt(chunk, tagAt, commitTag) || hasAt(chunk, tagAt, preparedTag);
 
 /** The number of rows in the command tag of INSERT, UPDATE or DELETE; otherwise 0. */
 function rowsChanged(chunk: Uint8Array, from: number, to: number): number {

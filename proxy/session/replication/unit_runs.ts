@@ -17,7 +17,7 @@ import { type Audience, Exchange } from "./exchange.ts";
 import type { GroupEnds } from "./group_ends.ts";
 import type { LastCommit } from "./last_commit.ts";
 import { forgetLateError, undoLateErrors } from "./late_errors.ts";
-import { commitsOwn, isAborted, isGivenUp, isSame, mayRunAtOnce } from "./node_requests.ts";
+import { commitsOwn, isGivenUp, isSame, mayRunAtOnce } from "./node_requests.ts";
 import { beginWith, undoBegin } from "./opening_begin.ts";
 import type { Replica } from "./replica.ts";
 import { askOwn, type OwnQuestion, ownMessages, type ReplicaGroup } from "./replica_group.ts";
@@ -33,9 +33,11 @@ import {
   type Undo,
 } from "./scripts.ts";
 import { UsedNumbers } from "./sequences.ts";
+import { forOthers } from "./stopped_queries.ts";
 
 const none: readonly never[] = [];
 const ABORTED_BY = "deadlock, serialization failure or cancel";
+const STOPPED = "it was stopped on the main node";
 const same: Agreement = { kind: "same" };
 
 const failure = ({ completed }: { readonly completed: number }): Outcome => ({
@@ -301,8 +303,8 @@ export class UnitRuns {
       const { exchange } = first;
       const ownError = this.#group.ownError(first.replica);
       const isUnbrought = (ownError ?? exchange.before?.error) !== undefined;
-      const isOver = isUnbrought || (isAborted(exchange) && !unit.facts.endsWithin);
-      if (exchange.failure !== undefined && isOver) {
+      const rest = forOthers(unit, first);
+      if (exchange.failure !== undefined && (isUnbrought || rest === undefined)) {
         // When the preparation has failed on the main node, the messages have not run there, and must not
         // run elsewhere.
         if (!isUnbrought)
@@ -311,16 +313,19 @@ export class UnitRuns {
           );
         this.#host.toClient(ownError ?? exchange.failure);
         if (!isUnbrought && isInBlock) yield* this.#numbers.level(unit, targets);
+        else if (!isUnbrought) this.#numbers.warn(unit, STOPPED);
         yield* this.#group.failTogether();
         return failure(exchange);
       }
+      if (rest !== unit) this.#numbers.warn(unit, STOPPED);
       asked.push(first);
       if (lasts) this.#group.bind(targets);
       if (unit.executes) this.#group.progress = "others_run";
       for (const replica of this.#group.alive(targets)) {
-        if (replica !== first.replica) asked.push(this.#asking(unit, replica, false));
+        if (replica !== first.replica) asked.push(this.#asking(rest ?? unit, replica, false));
       }
-      const isVain = exchange.failure !== undefined && !unit.facts.endsWithin;
+      const isVain =
+        exchange.failure !== undefined && !unit.facts.endsWithin && exchange.commits === 0;
       this.abandoned.isDoneBy(isVain ? asked.slice(1).map(({ replica }) => replica) : none);
       yield "answers";
       this.abandoned.isDoneBy();
@@ -407,6 +412,7 @@ export class UnitRuns {
         const aborted = asked.find(({ exchange }) => isGivenUp(exchange));
         const mayFail =
           endOfLocks(unit.facts) === undefined &&
+          asked.every(({ exchange }) => exchange.commits === main.commits) &&
           (this.#group.internal || this.#group.inTransaction);
         const others = asked.every(
           ({ exchange }) => exchange.failure === undefined || isGivenUp(exchange),

@@ -1,0 +1,53 @@
+/**
+ * A deadlock, a cancel request or lock_timeout stops a statement on the main node only. When that is in a query string
+ * with its own COMMIT, the other nodes must commit what the main node has committed, and nothing behind it.
+ */
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { TokenText } from "../../../core/sql/tokens.ts";
+import { queryMessage, text } from "../messages.ts";
+import { isAborted, isGivenUp } from "./node_requests.ts";
+import type { Asked, NodeRequest } from "./scripts.ts";
+
+/** The grammar accepts this statement, so it fails only when those before it have run. */
+const failingSql = "SELECT CAST('the main node has stopped here' AS pg_catalog.int4)";
+
+/**
+ * What the other nodes run when the main node has given this answer; undefined when they must run nothing. After a
+ * success or an error of another kind they run all of `unit`.
+ */
+export function forOthers(
+  unit: NodeRequest,
+  { replica, exchange }: Asked,
+): NodeRequest | undefined {
+  if (unit.protocol !== "simple" || !isGivenUp(exchange))
+    return isAborted(exchange) ? undefined : unit;
+  const { facts } = unit;
+  const count = exchange.rowCounts.length;
+  // The answer shows the commits also of a text that pgpool has not parsed.
+  if (exchange.commits === 0 && !(facts.endsWithin && count > facts.endsAfter))
+    return isAborted(exchange) || mayCommit(facts) ? undefined : unit;
+  const query = unit.message(replica);
+  const sql = text(query, 5, query.length - 1);
+  const message = queryMessage(`${sql.slice(0, endOfStatements(sql, count))}\n;${failingSql}`);
+  return { ...unit, message: () => message };
+}
+
+/** A write is refused a block only when it is so long that pgpool has read just its beginning. */
+const mayCommit = ({ endsWithin, statement: { kind }, inBlock }: StatementFacts): boolean =>
+  endsWithin || kind === "unparsable" || (kind === "write" && inBlock === "refused");
+
+/** The index behind the first `count` statements. Semicolons in CREATE RULE and BEGIN ATOMIC end none of them. */
+export function endOfStatements(sql: string, count: number): number {
+  const tokens = new TokenText(sql);
+  let left = count;
+  let depth = 0;
+  for (let at = 0; at < tokens.tokens.length; at++) {
+    if (tokens.is(at, "(")) at = tokens.close(at);
+    else if (tokens.is(at, "begin") && tokens.is(at + 1, "atomic")) depth++;
+    else if (depth > 0 && tokens.is(at, "case")) depth++;
+    else if (depth > 0 && tokens.is(at, "end")) depth--;
+    else if (depth === 0 && at > 0 && tokens.is(at, ";") && !tokens.is(at - 1, ";") && --left === 0)
+      return tokens.fromOf(at);
+  }
+  return sql.length;
+}

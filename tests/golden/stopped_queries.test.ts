@@ -1,0 +1,70 @@
+/** Where pgpool replicates, one node stops in a query string that has its own COMMIT. */
+import { describe, expect, test } from "bun:test";
+import { errorResponse } from "../../core/wire/backend.ts";
+import { WHOLE_SIZE_MAX } from "../../proxy/session/messages.ts";
+import { endOfStatements } from "../../proxy/session/replication/stopped_queries.ts";
+import { Cluster, insert } from "./replicating_pair.ts";
+
+const write = insert(1);
+const block = `BEGIN; ${write}; COMMIT`;
+const errorOf = (code: string) => errorResponse({ severity: "ERROR", code, message: "stopped" });
+
+describe.each([
+  ["native_replication", "57014"],
+  ["native_replication", "55P03"],
+  ["snapshot_isolation", "40P01"],
+] as const)("in %s with %s", (mode, code) => {
+  test.each([
+    [block, 1, "CEe", 0],
+    [`${block}; ${block}`, 4, "CCCCEe", 1],
+    [`${block}; ${write}; ${write}`, 4, "CCCCEi", 1],
+    [`BEGIN; ROLLBACK; ${block}`, 3, "CCCEe", 0],
+    [`${block}; BEGIN`, 4, "CCCCEe", 1],
+  ])(
+    "the main node stops %s behind %d statements, and so does the other one",
+    (sql, at, answer, rows) => {
+      const cluster = new Cluster(mode);
+      cluster.main.server.failAfter(at, errorOf(code));
+      expect([cluster.answer(`Q ${sql}`), cluster.rows]).toEqual([answer, [rows, rows]]);
+      expect(cluster.statuses).toBe(answer.slice(-1).toUpperCase().repeat(2));
+      expect(Buffer.from(cluster.stage.seen).toString()).toContain(code);
+    },
+  );
+
+  test("another node stops before a COMMIT that the main node has run: the difference is reported", () => {
+    const cluster = new Cluster(mode);
+    cluster.other.server.failAfter(1, errorOf(code));
+    cluster.answer(`Q ${block}; BEGIN`);
+    expect(cluster.stage.noted).toContain("failed to read kind from backend");
+    expect(cluster.stage.ended?.kind).toBe("broken");
+  });
+
+  test("another node stops behind the last COMMIT: the transaction fails on all", () => {
+    const cluster = new Cluster(mode);
+    cluster.other.server.failAfter(4, errorOf(code));
+    expect(cluster.answer(`Q ${block}; BEGIN; ${write}`)).toBe("CCCCEe");
+    expect([cluster.rows, cluster.statuses]).toEqual([[1, 1], "EE"]);
+  });
+});
+
+test.each([
+  [1, "CEe", 0],
+  [4, "CCCCEe", 1],
+])(
+  "both nodes stop behind %d statements of a text that is too long to be parsed",
+  (at, answer, rows) => {
+    const cluster = new Cluster();
+    cluster.main.server.failAfter(at, errorOf("55P03"));
+    const told = cluster.answer(`Q ${block};${" ".repeat(WHOLE_SIZE_MAX)}${block}`);
+    expect([told, cluster.rows]).toEqual([answer, [rows, rows]]);
+  },
+);
+
+test.each([
+  ";SELECT ';' -- ;\n;; COMMIT ",
+  "CREATE RULE r AS ON INSERT TO t DO (NOTIFY a; NOTIFY b); END",
+  "BEGIN; CREATE FUNCTION f() RETURNS int BEGIN ATOMIC SELECT CASE WHEN true THEN 1 END; SELECT 2; END",
+])("%j has two statements", (two) => {
+  expect(endOfStatements(`${two}; SELECT 1; COMMIT`, 2)).toBe(two.length);
+  expect(endOfStatements(two, 2)).toBe(two.length);
+});
