@@ -92,7 +92,7 @@ export class Segments {
       const why = "prepared_statement";
       const pending = { bytes: raw, label: "Parse", statement: known, why } as const;
       yield* this.batch.add(pending, this.copies.knowing(known));
-      // The next messages must not be taken for those of the old statement, which may be a COMMIT.
+      // The Parse must fail before a Bind is routed as one of the old statement, which may be a COMMIT.
       return yield* this.runPending();
     }
     const way =
