@@ -27,50 +27,14 @@ import type {
   RelationAnswer,
 } from "../routing/catalog_lookups.ts";
 import { catalogOid, EQUALS, relationExists, relationFrom } from "./catalog_names.ts";
+import { DatabaseFacts, type Entry } from "./database_facts.ts";
 import { functionAnswer, functionSql } from "./function_question.ts";
-import { TwoGenerations } from "./two_generations.ts";
 
 /**
  * How long the fact is cached that a name does not exist. New objects that were not created through pgpool
  * are noticed soon, and names of WITH queries are not looked up again and again.
  */
 const ABSENT_EXPIRE_MS = 10_000;
-
-type Entry<T> = { readonly value: T; readonly expiresAt: number };
-
-/** The facts about one database. `generation` counts how often they were removed. */
-class DatabaseFacts {
-  readonly relations: TwoGenerations<Entry<RelationAnswer>>;
-  readonly functions: TwoGenerations<Entry<FunctionAnswer>>;
-  readonly columns: TwoGenerations<Entry<TableColumns>>;
-  readonly name: string;
-  generation = 0;
-
-  constructor(name: string, sizeMax: number) {
-    this.name = name;
-    this.relations = new TwoGenerations({ countMax: sizeMax });
-    this.functions = new TwoGenerations({ countMax: sizeMax });
-    this.columns = new TwoGenerations({ countMax: sizeMax });
-  }
-
-  invalidate(): void {
-    this.generation++;
-    this.#clear();
-  }
-
-  /** For the facts of one session: removes them when the common ones were removed. */
-  follow(generation: number): void {
-    if (this.generation === generation) return;
-    this.generation = generation;
-    this.#clear();
-  }
-
-  #clear(): void {
-    this.relations.clear();
-    this.functions.clear();
-    this.columns.clear();
-  }
-}
 
 /** The relation cache of one engine. */
 export class RelationCache {
@@ -168,6 +132,8 @@ export class SessionCatalog implements CatalogLookups {
   #transaction: Answers | undefined;
   /** The present transaction has changed definitions, so the common facts are not valid for it. */
   #redefined = false;
+  /** The same since the last PREPARE TRANSACTION, whose success may be noted after its transaction's end. */
+  #redefinedSincePrepare = false;
   #temporariesChanged = false;
   #askedGeneration = 0;
 
@@ -363,6 +329,7 @@ export class SessionCatalog implements CatalogLookups {
   noteSuccess(facts: StatementFacts, inTransaction: boolean): void {
     // Other statements outside of a block may be part of a segment, which is one transaction up to its Sync.
     if (!inTransaction && facts.statement.kind === "transaction") this.transactionEnded();
+    this.#noteTwoPhase(facts);
     if (facts.redefines === "nothing") return;
     this.#forgetTemporaries();
     this.#temporariesChanged = true;
@@ -371,8 +338,20 @@ export class SessionCatalog implements CatalogLookups {
     // Other sessions may read the catalogs between this statement and its commit, which in a pipeline is
     // the Sync. So the facts are removed now, and once more at the end.
     this.#redefined = true;
+    this.#redefinedSincePrepare = true;
     this.#transaction = undefined;
     if (!inTransaction) this.#cache.noteRedefined(this.#shared.name);
+  }
+
+  /** The definitions of a prepared transaction become visible with COMMIT PREPARED, which any session may run. */
+  #noteTwoPhase({ statement, multiStatement }: StatementFacts): void {
+    if (statement.kind !== "transaction" || statement.control.kind !== "two_phase") return;
+    const { step, gid } = statement.control;
+    const isHarmless = this.#shared.takeHarmless(gid);
+    if (step === "commit_prepared" && !isHarmless) this.#cache.noteRedefined(this.#shared.name);
+    if (step !== "prepare" || multiStatement) return;
+    if (!this.#redefinedSincePrepare) this.#shared.noteHarmless(gid);
+    this.#redefinedSincePrepare = false;
   }
 
   /** ReadyForQuery has the status "idle": a transaction has ended. */

@@ -1,0 +1,62 @@
+/** What the relation cache holds about one database. */
+
+import type { TableColumns } from "../../core/sql/table_columns.ts";
+import type { FunctionAnswer, RelationAnswer } from "../routing/catalog_lookups.ts";
+import { TwoGenerations } from "./two_generations.ts";
+
+/** Limits the names of prepared transactions, which stay when the transactions end on another engine. */
+const HARMLESS_MAX = 4096;
+
+export type Entry<T> = { readonly value: T; readonly expiresAt: number };
+
+/** The facts about one database. `generation` counts how often they were removed. */
+export class DatabaseFacts {
+  readonly relations: TwoGenerations<Entry<RelationAnswer>>;
+  readonly functions: TwoGenerations<Entry<FunctionAnswer>>;
+  readonly columns: TwoGenerations<Entry<TableColumns>>;
+  readonly name: string;
+  generation = 0;
+  /**
+   * The names of prepared transactions that are known to have changed no definitions. They are removed with
+   * the facts, since a transaction that does change some may have got such a name on another engine.
+   */
+  #harmless: Set<string> | undefined;
+
+  constructor(name: string, sizeMax: number) {
+    this.name = name;
+    this.relations = new TwoGenerations({ countMax: sizeMax });
+    this.functions = new TwoGenerations({ countMax: sizeMax });
+    this.columns = new TwoGenerations({ countMax: sizeMax });
+  }
+
+  invalidate(): void {
+    this.generation++;
+    this.#clear();
+  }
+
+  /** For the facts of one session: removes them when the common ones were removed. */
+  follow(generation: number): void {
+    if (this.generation === generation) return;
+    this.generation = generation;
+    this.#clear();
+  }
+
+  /** A transaction that has changed no definitions was prepared under this name. */
+  noteHarmless(gid: string): void {
+    this.#harmless ??= new Set();
+    if (this.#harmless.size >= HARMLESS_MAX) this.#harmless.clear();
+    this.#harmless.add(gid);
+  }
+
+  /** The prepared transaction has ended. Returns whether it is known to have changed no definitions. */
+  takeHarmless(gid: string): boolean {
+    return this.#harmless?.delete(gid) === true;
+  }
+
+  #clear(): void {
+    this.#harmless = undefined;
+    this.relations.clear();
+    this.functions.clear();
+    this.columns.clear();
+  }
+}
