@@ -83,6 +83,7 @@ export class Unbegun extends EmulatedServer {
 
   /** The client has sent a Sync, which needs no answer from here. A server that has failed must get it. */
   sync(): void {
+    this.#mainSkips = false;
     if (this.status !== FAILED) return;
     this.#kept.push(syncMessage);
     this.told = FAILED;
