@@ -8,8 +8,10 @@ import { QueryCache } from "../../proxy/cache/query_cache.ts";
 import { cacheParams } from "../proxy/cache/cache_params.ts";
 import { chance, check, checkInTurn, numRuns, seed, timeoutMs } from "./model_play.ts";
 import {
+  bind,
   block,
   copyDone,
+  execute,
   message,
   parse,
   query,
@@ -166,6 +168,12 @@ describe("the client of a cluster sees what one PostgreSQL would have said", () 
       [parsed, [query("BEGIN; SELECT 1/0")], described],
       [0.5],
     );
+  });
+
+  test("CLOSE ALL leaves its own portal, also for a statement that no server has parsed", () => {
+    const parsed = [query("BEGIN"), parse("s", "COMMIT"), ...runs("s")];
+    const closed = [parse("", "CLOSE ALL"), bind("p", ""), execute("p")];
+    check({ nodes: 2, shares: true }, [...parsed, ...closed, bind("p", "s"), sync], [], [0]);
   });
 
   const ends: readonly (readonly [title: string, ends: Script])[] = [

@@ -324,6 +324,8 @@ export class ModelPostgres {
     }
     const result: Result =
       portal.rows === undefined ? sql.run(plan, portal.parameters) : { rows: portal.rows, tag: "" };
+    // CLOSE ALL leaves the portal that runs it.
+    if (plan.kind === "close" && plan.words[0] === "ALL") sql.portals.set(name, portal);
     this.#warnings();
     portal.ran = true;
     if (!plan.returnsRows || rowsMax === 0) {
