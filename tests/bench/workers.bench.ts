@@ -6,8 +6,8 @@
 import { parseArgs } from "node:util";
 import { mustRun, Pgpool, Postgres, Scope } from "../cluster/harness.ts";
 import { memoryMb } from "./measure.ts";
-import { runPaired } from "./paired.ts";
-import { renderReport } from "./table.ts";
+import { type PairedCase, runPaired } from "./paired.ts";
+import { absolute, type CaseResult, cell, renderReport } from "./table.ts";
 
 const { values: args } = parseArgs({
   options: {
@@ -35,28 +35,27 @@ const contenders = await Promise.all(
 for (const { name, proxy } of contenders) {
   console.log(`workers = ${name}: ${memoryMb(proxy.pid).toFixed(0)} MB before the first round`);
 }
-const results = await runPaired({
-  // The log-ins come first, so that their code is not compiled during the rounds of the queries.
-  cases: [
-    { name: "-S simple, a new connection each", mode: "simple", reconnect: true },
-    { name: "-S simple", mode: "simple" },
-    { name: "-S prepared", mode: "prepared" },
-  ],
-  contenders,
-  server,
-  rounds: Number(args.rounds),
-  run: {
-    dir: scope.makeDir("work", 0o777),
-    clients: Number(args.clients),
-    seconds: Number(args.seconds),
-  },
-});
-for (const { name, rounds } of results) {
-  const medians = [...rounds].map(([workers, samples]) => {
-    const sorted = samples.map(({ cpuUs = 0 }) => cpuUs).sort((a, b) => a - b);
-    return `${workers}: ${sorted[Math.floor(sorted.length / 2)]?.toFixed(1)}`;
-  });
-  console.log(`${name}: µs of processor time a transaction, by workers: ${medians.join(", ")}`);
+/** The log-ins come first, so that their code is not compiled during the rounds of the queries. */
+const cases: readonly PairedCase[] = [
+  { name: "-S simple, a new connection each", mode: "simple", reconnect: true },
+  { name: "-S simple", mode: "simple" },
+  { name: "-S prepared", mode: "prepared" },
+];
+const run = {
+  dir: scope.makeDir("work", 0o777),
+  clients: Number(args.clients),
+  seconds: Number(args.seconds),
+};
+const results: CaseResult[] = [];
+for (const one of cases) {
+  const rounds = Number(args.rounds);
+  for (const result of await runPaired({ cases: [one], contenders, server, rounds, run })) {
+    const costs = contenders.map(
+      ({ name }) => `${name}: ${cell(absolute(result, "cpuUs", name), 1)}`,
+    );
+    console.log(`${one.name}: µs of processor time a transaction, by workers: ${costs.join(", ")}`);
+    results.push(result);
+  }
 }
 console.log(
   renderReport(
