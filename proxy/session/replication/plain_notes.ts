@@ -24,6 +24,11 @@ export class PlainNotes {
     this.#session = session;
   }
 
+  /** Whether a transaction is open since whose BEGIN nothing but plain statements has happened. */
+  get areLeftOut(): boolean {
+    return this.#begin !== undefined;
+  }
+
   /** Routes a statement. Only a read depends on what its transaction has done. */
   decide(facts: StatementFacts, sql: string): Destination | undefined {
     const { destinations, group } = this.#session;

@@ -56,7 +56,8 @@ export class PlainStatements {
   start(raw: Uint8Array, isFollowed: boolean): boolean {
     const session = this.#session;
     const status = this.#status;
-    if (status === undefined || !session.isSteady || raw.length > WHOLE_SIZE_MAX) return false;
+    if (status === undefined || raw.length > WHOLE_SIZE_MAX) return false;
+    if (!this.notes.areLeftOut && !session.isSteady) return false;
     if (raw[raw.length - 1] !== 0) return false;
     const sql = text(raw, 5, raw.length - 1);
     const facts = session.router.facts(sql);
