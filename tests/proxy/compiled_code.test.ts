@@ -9,6 +9,7 @@ const env = {
   BUN_GC_TIMER_INTERVAL: "100",
   BUN_JSC_optimizedCodeAgingQuietSeconds: "1",
   BUN_JSC_useConcurrentJIT: "0",
+  BUN_JSC_maximumInliningDepth: "1",
 };
 
 function start(...args: string[]) {

@@ -2,13 +2,12 @@
  * Has a function compiled, and then does nothing. It answers each line on its input with whether the function still has
  * that code. With the argument `keep` it runs `CompiledCode` a hundred times as fast as pgpool does.
  */
-import { noInline, numberOfDFGCompiles } from "bun:jsc";
+import { numberOfDFGCompiles } from "bun:jsc";
 import { CompiledCode } from "../../proxy/compiled_code.ts";
 
 function twice(value: number): number {
   return value * 2;
 }
-noInline(twice);
 for (let call = 0; call < 3_000_000; call++) twice(call);
 
 if (process.argv[2] === "keep") {

@@ -7,7 +7,7 @@ test("a difference is found at each position, and only within the range", () => 
   for (let count = 0; count <= 25; count++) {
     for (let changed = 0; changed < 30; changed++) {
       const other = counted(30);
-      other[changed] ^= 0x80;
+      other[changed] = 0xff;
       const isOutside = changed < 3 || changed >= 3 + count;
       expect(areEqualAt(counted(30).subarray(1), 2, other, 3, count)).toBe(isOutside);
     }
