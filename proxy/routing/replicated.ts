@@ -76,7 +76,8 @@ function heldByTransaction(
 ): RouteReason | undefined {
   const { status, failed, isolation, snapshotNode } = session;
   if (hasWritten(session)) return "wrote_in_transaction";
-  if (status === "I") return undefined;
+  // In pgpool's own block only a level from SET counts, since an earlier read may have its snapshot on another node.
+  if (status === "I" && (!session.hasBegun || session.isolationByDefault)) return undefined;
   if (failed) return "failed_transaction";
   if (isolation === "serializable") return "serializable";
   const isSame = cluster.mode === "snapshot_isolation" && snapshotNode === undefined;

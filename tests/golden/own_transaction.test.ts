@@ -83,3 +83,24 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     expect([cluster.answer(`${line} | S`), cluster.rows]).toEqual([answer, [0, 0]]);
   });
 });
+
+test.each([
+  ["native_replication", "SERIALIZABLE", 0],
+  ["native_replication", "REPEATABLE READ", 0],
+  ["snapshot_isolation", "SERIALIZABLE", 0],
+  ["snapshot_isolation", "REPEATABLE READ", 1],
+] as const)("in %s a read behind SET TRANSACTION with %s runs on node %d", (mode, level, node) => {
+  const cluster = new Cluster(mode);
+  cluster.answer(`${run(`SET TRANSACTION ISOLATION LEVEL ${level}`)} | ${run(read)} | S`);
+  expect(cluster.stage.statements.at(-1)).toStartWith(`node ${node}: Execute ${read}`);
+  cluster.answer(`${run(read)} | S`);
+  expect(cluster.stage.statements.at(-1)).toStartWith(`node 1: Execute ${read}`);
+});
+
+test("a default level does not move the second read of a segment away from the snapshot of the first", () => {
+  const cluster = new Cluster();
+  cluster.stage.router.session.defaultIsolation = "repeatable_read";
+  cluster.answer(`${run(read)} | H`);
+  cluster.answer(`${run(read)} | S`);
+  expect(cluster.stage.statements.at(-1)).toStartWith(`node 1: Execute ${read}`);
+});
