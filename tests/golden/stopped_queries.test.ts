@@ -1,9 +1,9 @@
-/** Where pgpool replicates, one node stops in a query string that has its own COMMIT. */
+/** Where pgpool replicates, one node stops in a text that commits by itself. */
 import { describe, expect, test } from "bun:test";
 import { errorResponse } from "../../core/wire/backend.ts";
 import { WHOLE_SIZE_MAX } from "../../proxy/session/messages.ts";
 import { endOfStatements } from "../../proxy/session/replication/stopped_queries.ts";
-import { Cluster, insert } from "./replicating_pair.ts";
+import { Cluster, insert, run } from "./replicating_pair.ts";
 
 const write = insert(1);
 const block = `BEGIN; ${write}; COMMIT`;
@@ -67,4 +67,36 @@ test.each([
 ])("%j has two statements", (two) => {
   expect(endOfStatements(`${two}; SELECT 1; COMMIT`, 2)).toBe(two.length);
   expect(endOfStatements(two, 2)).toBe(two.length);
+});
+
+describe.each([
+  ["a Query", (sql: string) => `Q ${sql}`],
+  ["an Execute", (sql: string) => `${run(sql)} | S`],
+])("%s outside of a block", (_, lineOf) => {
+  const index = "CREATE INDEX CONCURRENTLY ON t (n)";
+
+  function stopped(sql: string, code: string) {
+    const cluster = new Cluster();
+    cluster.main.server.failAfter(0, errorOf(code));
+    const answer = cluster.answer(lineOf(sql));
+    const { noted, ended } = cluster.stage;
+    const warns = noted.some((line) => line.startsWith("the nodes may differ"));
+    return { answer, hasOtherRun: cluster.rows[1] !== 0, warns, ended };
+  }
+
+  test.each([
+    ["DROP DATABASE d", "55P03", false],
+    ["DO 'x'", "55P03", false],
+    [index, "55P03", true],
+    [index, "57014", true],
+    ["DO 'COMMIT'", "57014", true],
+  ])("the main node stops %s with %s, and no other node runs it", (sql, code, warns) => {
+    const answer = expect.stringMatching(/Ei$/);
+    expect(stopped(sql, code)).toEqual({ answer, hasOtherRun: false, warns, ended: undefined });
+  });
+
+  test("after lock_timeout the others run code that may have committed, and the difference is reported", () => {
+    const { warns, ended } = stopped("DO 'COMMIT'", "55P03");
+    expect([warns, ended?.kind]).toEqual([true, "broken"]);
+  });
 });

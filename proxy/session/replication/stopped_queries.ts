@@ -4,8 +4,11 @@
  */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { TokenText } from "../../../core/sql/tokens.ts";
+import { IDLE } from "../due_response.ts";
+import { mayHoldSeveral } from "../effects.ts";
 import { queryMessage, text } from "../messages.ts";
 import { isAborted, isGivenUp } from "./node_requests.ts";
+import type { Replica } from "./replica.ts";
 import type { Asked, NodeRequest } from "./scripts.ts";
 
 /** The grammar accepts this statement, so it fails only when those before it have run. */
@@ -19,8 +22,10 @@ export function forOthers(
   unit: NodeRequest,
   { replica, exchange }: Asked,
 ): NodeRequest | undefined {
-  if (unit.protocol !== "simple" || !isGivenUp(exchange))
-    return isAborted(exchange) ? undefined : unit;
+  if (!isGivenUp(exchange)) return unit;
+  // Code with its own COMMIT usually waits for the same lock on the other nodes, behind the same commits.
+  if (isOutsideOfBlock(unit, replica) && !mayCommitInCode(unit)) return undefined;
+  if (unit.protocol !== "simple") return isAborted(exchange) ? undefined : unit;
   const { facts } = unit;
   const count = exchange.rowCounts.length;
   // The answer shows the commits also of a text that pgpool has not parsed.
@@ -30,6 +35,22 @@ export function forOthers(
   const sql = text(query, 5, query.length - 1);
   const message = queryMessage(`${sql.slice(0, endOfStatements(sql, count))}\n;${failingSql}`);
   return { ...unit, message: () => message };
+}
+
+/** Whether the main node was stopped in a statement of which it may have committed some steps. */
+export function mayHaveLeftSteps(unit: NodeRequest, { replica, exchange }: Asked): boolean {
+  if (!isGivenUp(exchange) || !isOutsideOfBlock(unit, replica)) return false;
+  return mayCommitInCode(unit) || /\bconcurrently\b/i.test(unit.sql);
+}
+
+/** Whether a single statement has run without a transaction block, so that no rollback undoes it on another node. */
+const isOutsideOfBlock = ({ executes, facts }: NodeRequest, { status }: Replica): boolean =>
+  executes && status === IDLE && facts.inBlock === "refused" && !mayHoldSeveral(facts);
+
+function mayCommitInCode({ facts: { statement }, sql }: NodeRequest): boolean {
+  if (statement.kind !== "other") return false;
+  if (statement.tag === "DoStmt") return /commit|rollback|\bcall\b/i.test(sql);
+  return statement.tag === "CallStmt";
 }
 
 /** A write is refused a block only when it is so long that pgpool has read just its beginning. */

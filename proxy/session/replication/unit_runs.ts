@@ -33,11 +33,12 @@ import {
   type Undo,
 } from "./scripts.ts";
 import { UsedNumbers } from "./sequences.ts";
-import { forOthers } from "./stopped_queries.ts";
+import { forOthers, mayHaveLeftSteps } from "./stopped_queries.ts";
 
 const none: readonly never[] = [];
 const ABORTED_BY = "deadlock, serialization failure or cancel";
 const STOPPED = "it was stopped on the main node";
+const STEPS_LEFT = "the nodes may differ after a statement that commits in steps";
 const same: Agreement = { kind: "same" };
 
 const failure = ({ completed }: { readonly completed: number }): Outcome => ({
@@ -304,6 +305,8 @@ export class UnitRuns {
       const ownError = this.#group.ownError(first.replica);
       const isUnbrought = (ownError ?? exchange.before?.error) !== undefined;
       const rest = forOthers(unit, first);
+      if (!isUnbrought && mayHaveLeftSteps(unit, first))
+        this.#host.replication.warn(STEPS_LEFT, `${STOPPED}: ${unit.sql}`);
       if (exchange.failure !== undefined && (isUnbrought || rest === undefined)) {
         // When the preparation has failed on the main node, the messages have not run there, and must not
         // run elsewhere.
