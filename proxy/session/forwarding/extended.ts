@@ -26,6 +26,7 @@ import { renamed } from "../statements/shared_statements.ts";
 import { StatementPlaces } from "../statements/statement_places.ts";
 import { Portal, Prepared, UNKNOWN } from "../statements/statements.ts";
 import { mayFollowFailure } from "../transaction_ends.ts";
+import { sendClose } from "./client_closes.ts";
 import { ClientParses } from "./client_parses.ts";
 import { OwnRequests } from "./own_requests.ts";
 import { pipelineBehind } from "./pipelined_begin.ts";
@@ -336,33 +337,7 @@ export class Extended {
   }
 
   close(bytes: Uint8Array, at: number, end: number): boolean {
-    const session = this.#session;
-    const target = this.names.named(bytes, at, end);
-    if (target === undefined) return this.#session.violation(noEndOfText);
-    const { statement, portal, name, kind } = target;
-    if (this.names.owns(kind, name)) return this.ownRequests.message(bytes, at, end);
-    const isKnown = statement !== undefined || portal !== undefined || name === "";
-    // The earlier Close may have been discarded.
-    if (!isKnown && !session.replies.empty) return session.waitDrained();
-    const bySql = kind === "S" ? this.places.preparedBySql(name) : undefined;
-    // Of a shared statement only the client's own name is closed.
-    const holders = statement && statement.named.length > 0 ? statement.named : statement?.on;
-    const known = holders ?? portal?.links ?? bySql;
-    const reserved = kind === "S" ? this.reserved.linksOf(name) : [];
-    const all = known && reserved.length > 0 ? [...new Set([...known, ...reserved])] : known;
-    const links =
-      all === undefined || all.length === 0 ? session.nodes.write : session.nodes.alive(all);
-    const main = session.nodes.mainOf(links);
-    if (!session.nodes.mayFollow(links, main, "nothing")) return session.waitDrained();
-    session.segment.join(links);
-    observe(this.#session, links, "C message");
-    session.replies.expect("Close", main, links, this.names.close(kind, name));
-    // A shared statement stays, as other clients may use it. PostgreSQL accepts a Close of a name that does
-    // not exist.
-    session.out.passAll(links.slice(), at, end);
-    // The answer shows whether the next Parse may use the name.
-    if (bySql !== undefined) session.nodes.holdNext();
-    return true;
+    return sendClose(this.#session, this, bytes, at, end);
   }
 
   querySent(facts: StatementFacts): void {
