@@ -46,7 +46,9 @@ export class PlainNotes {
     if (!facts.isPlain) this.catchUp();
     if (this.#begin === undefined) {
       names.querySent(facts, false);
-      if (facts.plainKind === "begin" && facts.isPlain && !router.mindsWrites) this.#begin = facts;
+      // The session's first write is recorded, as its triggers may create temporary tables.
+      const opens = facts.plainKind === "begin" && facts.isPlain;
+      if (opens && !router.mindsWrites && router.catalog.temporariesPossible) this.#begin = facts;
       else router.noteSent(facts);
     }
     if (this.#begin !== undefined) this.#running = facts;
@@ -64,7 +66,10 @@ export class PlainNotes {
     }
     this.#running = undefined;
     if (facts.plainKind === "write") this.#write ??= facts;
-    if (facts.plainKind === "commit") this.#begin = this.#write = undefined;
+    if (facts.plainKind !== "commit") return;
+    this.#begin = this.#write = undefined;
+    // A portal may have been bound before the BEGIN, without a Sync.
+    this.#session.names.transactionEnded();
   }
 
   /** Must be called before anything else reads or changes the session's state. */
