@@ -31,6 +31,15 @@ describe.each([
     },
   );
 
+  test("the main node stops behind a new savepoint: a rollback to it keeps the same rows on all nodes", () => {
+    const cluster = new Cluster(mode);
+    for (const sql of ["BEGIN", "SAVEPOINT a", write]) cluster.answer(`Q ${sql}`);
+    cluster.main.server.failAfter(2, errorOf(code));
+    expect(cluster.answer(`Q RELEASE a; SAVEPOINT a; ${write}`)).toBe("CCEe");
+    for (const sql of ["ROLLBACK TO a", "COMMIT"]) cluster.answer(`Q ${sql}`);
+    expect(cluster.rows).toEqual([1, 1]);
+  });
+
   test("another node stops before a COMMIT that the main node has run: the difference is reported", () => {
     const cluster = new Cluster(mode);
     cluster.other.server.failAfter(1, errorOf(code));

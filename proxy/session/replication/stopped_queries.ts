@@ -1,6 +1,7 @@
 /**
  * A deadlock, a cancel request or lock_timeout stops a statement on the main node only. When that is in a query string
- * with its own COMMIT, the other nodes must commit what the main node has committed, and nothing behind it.
+ * with its own COMMIT, the other nodes must commit what the main node has committed, and nothing behind it. They must
+ * also get the savepoints that it has set.
  */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { TokenText } from "../../../core/sql/tokens.ts";
@@ -13,6 +14,7 @@ import type { Asked, NodeRequest } from "./scripts.ts";
 
 /** The grammar accepts this statement, so it fails only when those before it have run. */
 const failingSql = "SELECT CAST('the main node has stopped here' AS pg_catalog.int4)";
+const savepointWords = /\b(?:savepoint|release|rollback)\b/i;
 
 /**
  * What the other nodes run when the main node has given this answer; undefined when they must run nothing. After a
@@ -29,7 +31,9 @@ export function forOthers(
   const { facts } = unit;
   const count = exchange.rowCounts.length;
   // The answer shows the commits also of a text that pgpool has not parsed.
-  if (exchange.commits === 0 && !(facts.endsWithin && count > facts.endsAfter))
+  const hasEnded = exchange.commits > 0 || (facts.endsWithin && count > facts.endsAfter);
+  const mayHaveSavepoint = count > 0 && replica.status !== IDLE && savepointWords.test(unit.sql);
+  if (!hasEnded && !mayHaveSavepoint)
     return isAborted(exchange) || mayCommit(facts) ? undefined : unit;
   const query = unit.message(replica);
   const sql = text(query, 5, query.length - 1);
