@@ -53,6 +53,13 @@ export class DatabaseFacts {
     return this.#harmless?.delete(gid) === true;
   }
 
+  /** Runs a task that removes the facts for a reason that tells nothing about other prepared transactions. */
+  keepingHarmless(task: () => void): void {
+    const harmless = this.#harmless;
+    task();
+    this.#harmless = harmless;
+  }
+
   #clear(): void {
     this.#harmless = undefined;
     this.relations.clear();

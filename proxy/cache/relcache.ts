@@ -348,7 +348,8 @@ export class SessionCatalog implements CatalogLookups {
     if (statement.kind !== "transaction" || statement.control.kind !== "two_phase") return;
     const { step, gid } = statement.control;
     const isHarmless = this.#shared.takeHarmless(gid);
-    if (step === "commit_prepared" && !isHarmless) this.#cache.noteRedefined(this.#shared.name);
+    if (step === "commit_prepared" && !isHarmless)
+      this.#shared.keepingHarmless(() => this.#cache.noteRedefined(this.#shared.name));
     if (step !== "prepare" || multiStatement) return;
     if (!this.#redefinedSincePrepare) this.#shared.noteHarmless(gid);
     this.#redefinedSincePrepare = false;

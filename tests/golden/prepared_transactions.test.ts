@@ -16,7 +16,7 @@ const written = ["BEGIN", insert, prepare];
 function withoutSecondPhase(bytes: Uint8Array): Uint8Array {
   const text = Buffer.from(bytes).toString("latin1");
   const harmless = (sql: string) => "NOTIFY ".padEnd(sql.length, "c");
-  return Buffer.from(text.replace(/\w+ PREPARED 'x'/, harmless), "latin1");
+  return Buffer.from(text.replace(/\w+ PREPARED '.'/, harmless), "latin1");
 }
 
 describe.each([
@@ -56,6 +56,7 @@ describe.each([
   test.each([
     ["the commit of a transaction that has only written rows", written, commit],
     ["such a commit behind one with definitions", [...altered, commit, ...written], commit],
+    ["such a commit behind that of an unknown one", [...written, "COMMIT PREPARED 'y'"], commit],
     ["a rollback", altered, rollback],
   ])("is kept after %s", (_, before, end) => {
     expect(keepsFacts(before, end)).toBe(true);
