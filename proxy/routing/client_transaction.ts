@@ -40,6 +40,8 @@ export class ClientTransaction {
   isolation: Isolation = "unknown";
   /** Whether `isolation` is the session's default, as BEGIN has named no level. */
   isolationByDefault = true;
+  /** Whether a SET of this transaction has named its level. */
+  isLevelSet = false;
   /** Whether BEGIN or SET has made the transaction read-only. */
   readOnlyTransaction = false;
   /** Where the first statement went that looks at data. */
@@ -142,6 +144,7 @@ export class ClientTransaction {
     if (chain) return;
     this.noteBegunInText(false);
     this.isolationByDefault = true;
+    this.isLevelSet = false;
     this.isolation = byDefault;
     this.readOnlyTransaction = false;
     this.mayLackBegin = false;

@@ -77,7 +77,7 @@ function heldByTransaction(
   const { status, failed, isolation, snapshotNode } = session;
   if (hasWritten(session)) return "wrote_in_transaction";
   // In pgpool's own block only a level from SET counts, since an earlier read may have its snapshot on another node.
-  if (status === "I" && (!session.hasBegun || session.isolationByDefault)) return undefined;
+  if (status === "I" && !(session.hasBegun && session.isLevelSet)) return undefined;
   if (failed) return "failed_transaction";
   if (isolation === "serializable") return "serializable";
   const isSame = cluster.mode === "snapshot_isolation" && snapshotNode === undefined;

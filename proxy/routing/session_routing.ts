@@ -248,6 +248,7 @@ function noteOwnModes(
   const concernsLater = name === "session characteristics" || name.startsWith("default_");
   if (!session.hasBegun || concernsLater) return;
   const setsAccess = effect === "read_only" || effect === "read_write";
+  if (isolation !== undefined) session.isLevelSet = true;
   session.noteModes(isolation, setsAccess ? effect === "read_only" : undefined);
 }
 

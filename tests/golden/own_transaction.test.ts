@@ -97,10 +97,15 @@ test.each([
   expect(cluster.stage.statements.at(-1)).toStartWith(`node 1: Execute ${read}`);
 });
 
-test("a default level does not move the second read of a segment away from the snapshot of the first", () => {
-  const cluster = new Cluster();
-  cluster.stage.router.session.defaultIsolation = "repeatable_read";
-  cluster.answer(`${run(read)} | H`);
-  cluster.answer(`${run(read)} | S`);
-  expect(cluster.stage.statements.at(-1)).toStartWith(`node 1: Execute ${read}`);
-});
+test.each([read, "SELECT pg_catalog.upper(f())"])(
+  "a default level does not move the second read of a segment away from the snapshot of %s",
+  (first) => {
+    const cluster = new Cluster("native_replication", {
+      read_only_function_list: "f,pg_catalog.upper,upper",
+    });
+    cluster.stage.router.session.defaultIsolation = "repeatable_read";
+    cluster.answer(`${run(first)} | H`);
+    cluster.answer(`${run(read)} | S`);
+    expect(cluster.stage.statements.at(-1)).toStartWith(`node 1: Execute ${read}`);
+  },
+);
