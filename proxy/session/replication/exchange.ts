@@ -34,13 +34,14 @@ export type ExchangeEnd =
 const byQuery: ExchangeEnd = { kind: "query" };
 const bySync: ExchangeEnd = { kind: "sync" };
 
-/** Each message in front of a Flush must have one answer, apart from rows. */
+/** Without a Sync each message but the Flush must have one answer, apart from rows. */
 export function endOf(messages: Uint8Array): ExchangeEnd {
   if (messages[0] === FRONTEND.Query || messages[0] === FRONTEND.FunctionCall) return byQuery;
-  const last = messages.length - HEADER_SIZE;
-  if (messages[last] === FRONTEND.Sync) return bySync;
+  if (messages[messages.length - HEADER_SIZE] === FRONTEND.Sync) return bySync;
   let answers = 0;
-  for (let at = 0; at < last; at += 1 + int32(messages, at + 1)) answers++;
+  for (let at = 0; at < messages.length; at += 1 + int32(messages, at + 1)) {
+    if (messages[at] !== FRONTEND.Flush) answers++;
+  }
   return { kind: "flush", answers };
 }
 

@@ -9,9 +9,11 @@ import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { askedSql, type Rewriting, withLiterals } from "../../../core/sql/rewrite.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { areEqual } from "../../../core/wire/compare.ts";
+import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import { FAILED, IDLE, IN_TRANSACTION } from "../due_response.ts";
 import { mayUseNames } from "../effects.ts";
 import { queryMessage, text, WHOLE_SIZE_MAX } from "../messages.ts";
+import { runBeforeQuery } from "../own_messages.ts";
 import { isUsualAnswer } from "../plain/usual_answer.ts";
 import { int32 } from "../server_frames.ts";
 import type { Destination } from "./destinations.ts";
@@ -135,7 +137,7 @@ export class PlainStatements {
 
   /** The question for the values of the other nodes, which is usually that of the last such statement. */
   #questionOf({ asked }: Rewriting): Uint8Array {
-    if (this.#asked !== asked) this.#question = queryMessage(askedSql(asked));
+    if (this.#asked !== asked) this.#question = runBeforeQuery(askedSql(asked));
     this.#asked = asked;
     return this.#question;
   }
@@ -162,22 +164,17 @@ export class PlainStatements {
     return true;
   }
 
-  /** Reads what the main node tells the others, and possibly its answer to the statement. */
+  /** Reads what the main node tells the others. Its answer to the statement usually comes in the same chunk. */
   #hearsTwo(replica: Replica, chunk: Uint8Array): boolean {
-    const end = endOfAnswer(chunk);
-    if (end > 0 && end < chunk.length) {
-      // Each part is read like a chunk of its own, by this class or by a script.
-      const rest = chunk.slice(end);
-      this.#session.fromNode(replica, chunk.subarray(0, end));
-      this.#session.fromNode(replica, rest);
-      return true;
-    }
-    if (!isUsualAnswer(chunk, IN_TRANSACTION)) {
+    const end = endOfTold(chunk);
+    if (end === 0) {
       this.stop();
       return false;
     }
     replica.answered++;
-    this.#told = chunk.slice();
+    this.#told = chunk.slice(0, end);
+    // The rest is read like a chunk of its own, by this class or by a script.
+    if (end < chunk.length) this.#session.fromNode(replica, chunk.subarray(end));
     return true;
   }
 
@@ -242,21 +239,30 @@ function inOrder(
   return replicas[plainKind === "commit" ? (index + 1) % replicas.length : index] as Replica;
 }
 
-/** Where the first ReadyForQuery ends; 0 when it has not arrived. */
-function endOfAnswer(bytes: Uint8Array): number {
-  for (let at = 0; at + 5 <= bytes.length; ) {
+/** The usual answer to `runBeforeQuery`. */
+const toldTypes: readonly number[] = [
+  BACKEND.ParseComplete,
+  BACKEND.BindComplete,
+  BACKEND.DataRow,
+  BACKEND.CommandComplete,
+  BACKEND.CloseComplete,
+];
+
+/** Where that answer ends; 0 when the bytes do not begin with all of it. */
+function endOfTold(bytes: Uint8Array): number {
+  let at = 0;
+  for (const type of toldTypes) {
     const next = at + 1 + int32(bytes, at + 1);
-    if (bytes[at] === BACKEND.ReadyForQuery) return next;
-    if (next <= at) return 0;
+    if (bytes[at] !== type || next < at + HEADER_SIZE || next > bytes.length) return 0;
     at = next;
   }
-  return 0;
+  return at;
 }
 
-/** The columns of the row in an answer, which begins with RowDescription and DataRow. */
+/** The columns of the row in that answer. */
 function valuesIn(answer: Uint8Array | undefined): readonly (string | null)[] {
   if (answer === undefined) return none;
-  const row = 1 + int32(answer, 1);
+  const row = 2 * HEADER_SIZE;
   const end = row + 1 + int32(answer, row + 1);
   const values: (string | null)[] = [];
   for (let at = row + 7; at < end; ) {

@@ -302,7 +302,7 @@ export class ReplicaGroup {
     sql: string,
     protocol: Protocol = "extended",
   ): Script<readonly OwnAnswer[]> {
-    const asked = replicas.map((replica) => askOwn(replica, sql, protocol));
+    const asked = replicas.map((replica) => askOwn(replica, requestOf(sql, protocol)));
     yield "answers";
     return asked.map(({ rows, exchange }) => ({
       rows,
@@ -313,7 +313,7 @@ export class ReplicaGroup {
 
   /** Asks one node for one row. Undefined when the node was lost. */
   *askRow(replica: Replica, sql: string, protocol: Protocol = "extended"): Script<Row | undefined> {
-    const { rows, exchange } = askOwn(replica, sql, protocol);
+    const { rows, exchange } = askOwn(replica, requestOf(sql, protocol));
     yield "answers";
     return exchange.lost ? undefined : { values: valuesOf(rows[0]), error: exchange.failure };
   }
@@ -323,9 +323,11 @@ type Row = { readonly values: Values | undefined; readonly error: Uint8Array | u
 
 export type OwnQuestion = { readonly rows: readonly Uint8Array[]; readonly exchange: Exchange };
 
+const requestOf = (sql: string, protocol: Protocol): Uint8Array =>
+  protocol === "simple" ? queryMessage(sql) : runOwnSync(sql);
+
 /** Runs a statement of pgpool's own and collects its rows. */
-export function askOwn(replica: Replica, sql: string, protocol: Protocol): OwnQuestion {
-  const message = protocol === "simple" ? queryMessage(sql) : runOwnSync(sql);
+export function askOwn(replica: Replica, message: Uint8Array): OwnQuestion {
   const rows: Uint8Array[] = [];
   const collect = (row: Uint8Array) => rows.push(row);
   return { rows, exchange: replica.ask(new Exchange("nothing", { collect }), message) };

@@ -20,6 +20,7 @@ import { forgetLateError, undoLateErrors } from "./late_errors.ts";
 import { commitsOwn, isGivenUp, isSame, mayRunAtOnce } from "./node_requests.ts";
 import { beginWith, undoBegin } from "./opening_begin.ts";
 import type { Replica } from "./replica.ts";
+import { runBeforeQuery } from "../own_messages.ts";
 import { askOwn, type OwnQuestion, ownMessages, type ReplicaGroup } from "./replica_group.ts";
 import {
   type Asked,
@@ -475,9 +476,9 @@ export class UnitRuns {
     return failure({ completed: refused?.exchange.completed ?? 0 });
   }
 
-  #askAlong({ along, protocol }: NodeRequest, main: Replica): OwnQuestion | undefined {
+  #askAlong({ along }: NodeRequest, main: Replica): OwnQuestion | undefined {
     if (along === undefined) return undefined;
     this.#group.open(main);
-    return askOwn(main, askedSql(along.asked), protocol);
+    return askOwn(main, runBeforeQuery(askedSql(along.asked)));
   }
 }
