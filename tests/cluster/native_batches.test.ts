@@ -371,6 +371,69 @@ batchTest(
   120_000,
 );
 
+/** Logs in until a session has this load-balance node, which is chosen at random. */
+async function readingOn({ pgpool }: Team, { port }: Postgres): Promise<RawClient> {
+  for (let tries = 0; tries < 100; tries++) {
+    const client = await RawClient.login(pgpool.tcp, login);
+    const [answer] = await say(client, ["Q SELECT inet_server_port()"]);
+    if (answer?.rows[0]?.[0] === String(port)) return client;
+    await client.terminate();
+  }
+  throw new Error(`no session reads on port ${port}`);
+}
+
+for (const onWrite of ["off", "dml_adaptive"]) {
+  batchTest(
+    `a read for another node takes no lock while the write before it waits on a third node: ${onWrite}`,
+    async () => {
+      const body = async (team: Team) => {
+        const { nodes, pgpool } = team;
+        const [, second, third] = nodes as [Postgres, Postgres, Postgres];
+        await pgpool.sql(`${tables}
+          CREATE MATERIALIZED VIEW total AS ${count};
+          CREATE FUNCTION refreshed() RETURNS trigger LANGUAGE plpgsql AS
+            'BEGIN REFRESH MATERIALIZED VIEW total; RETURN NULL; END';
+          CREATE TRIGGER refreshed AFTER INSERT ON plain EXECUTE FUNCTION refreshed()`);
+        const [client, locker] = [await readingOn(team, second), await readingOn(team, third)];
+        const [write, read, lock] = [["BEGIN", insert], "TABLE timed", "Q LOCK timed"] as const;
+
+        // If the second node got the read with the write, each client would wait for the other on another node.
+        await say(locker, ["Q BEGIN", "Q TABLE total"]);
+        const direct = await Promise.all(nodes.map(directly));
+        const [toMain, toSecond, toThird] = direct as [RawClient, RawClient, RawClient];
+        await say(toMain, [...write, "S"]);
+        await say(toSecond, [...write, read, "S"]);
+        const writing = say(toThird, [...write, "S"]);
+        await untilWaiting(third);
+        const locking = say(locker, [lock, "Q COMMIT"]);
+        await untilWaiting(second);
+        await toSecond.rows("ROLLBACK");
+        await Promise.all([locking, writing]);
+        for (const each of [toMain, toThird]) await each.rows("ROLLBACK");
+
+        // The same clients through pgpool, when the second node has answered all that it was sent.
+        await say(client, [...write, read, "S", "Q ROLLBACK"]); // the catalogs are asked here
+        await say(locker, ["Q BEGIN", "Q TABLE total"]);
+        const answers = say(client, [...write, read, "S"]);
+        await untilWaiting(third);
+        const holders = (table: string) => `SELECT count(DISTINCT pid) FROM pg_locks
+          JOIN pg_stat_activity USING (pid) WHERE relation = '${table}'::regclass AND state <> 'active'`;
+        await eventually(
+          () => second.value(holders("total")),
+          (found) => found === "1",
+        );
+        const outcomes = [...(await say(locker, [lock, "Q COMMIT"])), ...(await answers)];
+        expect(outcomes.flatMap(({ codes }) => codes)).toEqual([]);
+        expect(await valuesOn(nodes, holders("timed"))).toEqual(["0", "1", "0"]);
+        for (const each of [client, locker, ...direct]) await each.terminate();
+      };
+      const config = { disable_load_balance_on_write: onWrite, backend_weight0: 0 };
+      await withReplicas(3, config, body);
+    },
+    120_000,
+  );
+}
+
 // Within one turn for both snapshots the COMMIT would wait for the first read, which waits for the COMMIT.
 batchTest(
   "of two reads with a Sync each, the second sees the commit for which the first has waited",
