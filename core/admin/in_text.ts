@@ -5,9 +5,9 @@
  * and all statements run in one transaction.
  */
 import type { StatementFacts } from "../sql/facts.ts";
+import { statementRanges } from "../sql/query_string.ts";
 import { literal, quoteName } from "../sql/quoting.ts";
 import { isPoolShow } from "../sql/statement.ts";
-import { tokensOf } from "../sql/tokens.ts";
 import { type AdminAnswer, encodeAnswer } from "./answer.ts";
 import type { Table } from "./table.ts";
 
@@ -37,35 +37,19 @@ export const mayHoldOwn = ({ statement, multiStatement }: StatementFacts): boole
 export function partsToAnswer(
   sql: string,
   { statement }: StatementFacts,
-  factsOf: (sql: string) => StatementFacts,
+  reader: { readonly standardStrings: boolean; facts(sql: string): StatementFacts },
 ): readonly TextPart[] | undefined {
   if (sql.length > TEXT_LENGTH_MAX || !names.test(sql)) return undefined;
   // EXPLAIN ROUTE explains the whole rest of the query string.
   if (statement.kind === "pgpool" && statement.command.kind === "explain_route") return undefined;
-  const texts = statementsIn(sql);
-  if (texts.length < 2) return undefined;
-  const parts = texts.map((text) => {
-    const facts = factsOf(text);
+  const ranges = statementRanges(sql, reader.standardStrings);
+  if (ranges.length < 2) return undefined;
+  const parts = ranges.map(({ from, to }) => {
+    const text = sql.slice(from, to).trim();
+    const facts = reader.facts(text);
     return { sql: text, facts, isOwn: isAnsweredByPgpool(facts) };
   });
   return parts.some(({ isOwn }) => isOwn) ? parts : undefined;
-}
-
-/** Splits at semicolons, except within strings, quoted names, comments and function bodies. */
-export function statementsIn(sql: string): readonly string[] {
-  const texts: string[] = [];
-  let from = 0;
-  const cut = (to: number) => {
-    const text = sql.slice(from, to);
-    if (tokensOf(text).length > 0) texts.push(text.trim());
-  };
-  for (const token of tokensOf(sql)) {
-    if (token.kind !== "sign" || sql[token.from] !== ";") continue;
-    cut(token.from);
-    from = token.to;
-  }
-  cut(sql.length);
-  return texts;
 }
 
 /**

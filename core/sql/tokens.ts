@@ -1,7 +1,7 @@
 /**
- * Finds the tokens of a statement by PostgreSQL's lexical rules (manual section "Lexical Structure",
- * standard_conforming_strings on). The parse tree tells only where an expression begins; the tokens tell
- * where it ends.
+ * Finds the tokens of a statement by PostgreSQL's lexical rules (manual section "Lexical Structure").
+ * standard_conforming_strings is on, unless a caller says otherwise. The parse tree tells only where an
+ * expression begins; the tokens tell where it ends.
  */
 
 type Token = {
@@ -19,6 +19,8 @@ const dollarQuote = /\$(?:[A-Za-z_\u0080-\uffff][\w\u0080-\uffff]*)?\$/y;
 const quotedName = /(?:[uU]&)?"(?:[^"]|"")*"/y;
 const plainString = /(?:[bBxXnN]|[uU]&)?'(?:[^']|'')*'/y;
 const escapeString = /[eE]'(?:[^'\\]|''|\\[\s\S])*'/y;
+/** Without standard_conforming_strings a backslash escapes in these strings too. */
+const anyEscapeString = /[eEnN]?'(?:[^'\\]|''|\\[\s\S])*'/y;
 /** A string continues after blanks that contain a line break. */
 const continuation =
   /(?:[^\S\n\r]|--[^\n\r]*(?![^\n\r]))*[\n\r](?:\s|--[^\n\r]*(?![^\n\r]))*(?=')/y;
@@ -58,8 +60,8 @@ function commentEnd(sql: string, open: number): number {
   return at;
 }
 
-function stringEnd(sql: string, at: number): number | undefined {
-  const escaped = matchEnd(escapeString, sql, at);
+function stringEnd(sql: string, at: number, standardStrings: boolean): number | undefined {
+  const escaped = matchEnd(standardStrings ? escapeString : anyEscapeString, sql, at);
   let end = escaped ?? matchEnd(plainString, sql, at);
   while (end !== undefined) {
     const next = matchEnd(continuation, sql, end);
@@ -80,9 +82,9 @@ function dollarEnd(sql: string, at: number): number | undefined {
 }
 
 /** The token at the index `at`, where there is no blank. */
-function tokenAt(sql: string, at: number): Token {
+function tokenAt(sql: string, at: number, standardStrings: boolean): Token {
   const found = (kind: Token["kind"], to: number): Token => ({ kind, from: at, to });
-  const string = stringEnd(sql, at) ?? dollarEnd(sql, at);
+  const string = stringEnd(sql, at, standardStrings) ?? dollarEnd(sql, at);
   if (string !== undefined) return found("string", string);
   const quoted = matchEnd(quotedName, sql, at);
   if (quoted !== undefined) return found("quoted", quoted);
@@ -97,10 +99,10 @@ function tokenAt(sql: string, at: number): Token {
 }
 
 /** The tokens of a text without syntax errors. For other texts the result has no meaning. */
-export function tokensOf(sql: string): readonly Token[] {
+export function tokensOf(sql: string, standardStrings = true): readonly Token[] {
   const tokens: Token[] = [];
   for (let at = skipBlank(sql, 0); at < sql.length; ) {
-    const token = tokenAt(sql, at);
+    const token = tokenAt(sql, at, standardStrings);
     tokens.push(token);
     at = skipBlank(sql, token.to);
   }
@@ -120,9 +122,9 @@ export class TokenText {
    */
   #bytes: Uint32Array | null | undefined;
 
-  constructor(sql: string) {
+  constructor(sql: string, standardStrings = true) {
     this.sql = sql;
-    this.tokens = tokensOf(sql);
+    this.tokens = tokensOf(sql, standardStrings);
   }
 
   /** The index of the token that begins at this byte; undefined when none does. */

@@ -80,7 +80,7 @@ export class OwnAnswers {
   /** The statements of a query string when it has several and pgpool answers one of them. */
   partsOf(sql: string, facts: StatementFacts): readonly TextPart[] | undefined {
     if (!mayHoldOwn(facts)) return undefined;
-    return partsToAnswer(sql, facts, (part) => this.#session.router.facts(part));
+    return partsToAnswer(sql, facts, this.#session.router);
   }
 
   /**
@@ -116,7 +116,7 @@ export class OwnAnswers {
     const { ports, names, router } = this.#session;
     if (isFailed) return transactionFailed;
     if (names.statements.isTaken(name)) return alreadyPrepared(name);
-    if (partsToAnswer(sql, facts, (part) => router.facts(part)) !== undefined) {
+    if (partsToAnswer(sql, facts, router) !== undefined) {
       return severalCommands;
     }
     const deallocated = names.ownDeallocated(facts);

@@ -73,9 +73,24 @@ test.each([
   ";SELECT ';' -- ;\n;; COMMIT ",
   "CREATE RULE r AS ON INSERT TO t DO (NOTIFY a; NOTIFY b); END",
   "BEGIN; CREATE FUNCTION f() RETURNS int BEGIN ATOMIC SELECT CASE WHEN true THEN 1 END; SELECT 2; END",
+  "BEGIN; CREATE FUNCTION f() RETURNS int BEGIN ATOMIC SELECT t.end FROM t; SELECT 2; END",
+  "BEGIN; CREATE FUNCTION f() RETURNS int BEGIN ATOMIC SELECT t.case FROM t; END",
+  "BEGIN; CREATE OR REPLACE PROCEDURE p() BEGIN ATOMIC SELECT 1 AS end; SELECT 2 end; END",
+  "BEGIN; CREATE PROCEDURE p() BEGIN ATOMIC SELECT 1 AS case, 2 case; END",
+  "BEGIN; CREATE PROCEDURE p() BEGIN ATOMIC SELECT t.begin atomic FROM t; END",
+  "BEGIN; CREATE PROCEDURE p() BEGIN ATOMIC SELECT atomic end FROM t;; END",
+  "CREATE PROCEDURE p() BEGIN ATOMIC END; END",
+  "SELECT begin atomic FROM t; CREATE VIEW v AS SELECT t.begin atomic FROM t",
 ])("%j has two statements", (two) => {
-  expect(endOfStatements(`${two}; SELECT 1; COMMIT`, 2)).toBe(two.length);
-  expect(endOfStatements(two, 2)).toBe(two.length);
+  expect(endOfStatements(`${two}; SELECT 1; COMMIT`, 2, true)).toBe(two.length);
+  expect(endOfStatements(two, 2, true)).toBe(two.length);
+});
+
+test.each([
+  [true, "SELECT 'a\\'"],
+  [false, "SELECT 'a\\';', N'\\';'\n'\\';'"],
+])("with standard_conforming_strings %p, %j is one statement", (standardStrings, one) => {
+  expect(endOfStatements(`${one}; SELECT ';'`, 1, standardStrings)).toBe(one.length);
 });
 
 describe.each([

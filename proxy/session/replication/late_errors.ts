@@ -2,8 +2,8 @@
  * A cancel request that arrives while a server logs the duration of a statement causes an error behind the
  * CommandComplete. Outside of a transaction block the statement may be committed by then, so all nodes must run it.
  */
-import { statementsIn } from "../../../core/admin/in_text.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { statementRanges } from "../../../core/sql/query_string.ts";
 import { isChained, undoesPart } from "../../../core/sql/transaction_end.ts";
 import { FAILED, IDLE } from "../due_response.ts";
 import { text, WHOLE_SIZE_MAX } from "../messages.ts";
@@ -34,7 +34,7 @@ function commitsAtExecute({ statement }: StatementFacts, sql: string): boolean {
 /** The number of statements in a Query. Where its tokens are not read, semicolons in strings make it too high. */
 function statementCount(query: Uint8Array, standardStrings: boolean): number {
   const sql = text(query, 5, query.length - 1);
-  if (standardStrings && query.length <= WHOLE_SIZE_MAX) return statementsIn(sql).length;
+  if (query.length <= WHOLE_SIZE_MAX) return statementRanges(sql, standardStrings).length;
   return sql.split(";").filter((part) => /\S/.test(part)).length;
 }
 

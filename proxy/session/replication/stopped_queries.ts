@@ -4,7 +4,7 @@
  * also get the savepoints that it has set.
  */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { TokenText } from "../../../core/sql/tokens.ts";
+import { statementRanges } from "../../../core/sql/query_string.ts";
 import { IDLE } from "../due_response.ts";
 import { mayHoldSeveral } from "../effects.ts";
 import { queryMessage, text } from "../messages.ts";
@@ -23,6 +23,7 @@ const savepointWords = /\b(?:savepoint|release|rollback)\b/i;
 export function forOthers(
   unit: NodeRequest,
   { replica, exchange }: Asked,
+  standardStrings: boolean,
 ): NodeRequest | undefined {
   if (!isGivenUp(exchange)) return unit;
   // Code with its own COMMIT usually waits for the same lock on the other nodes, behind the same commits.
@@ -37,7 +38,8 @@ export function forOthers(
     return isAborted(exchange) || mayCommit(facts) ? undefined : unit;
   const query = unit.message(replica);
   const sql = text(query, 5, query.length - 1);
-  const message = queryMessage(`${sql.slice(0, endOfStatements(sql, count))}\n;${failingSql}`);
+  const done = sql.slice(0, endOfStatements(sql, count, standardStrings));
+  const message = queryMessage(`${done}\n;${failingSql}`);
   return { ...unit, message: () => message };
 }
 
@@ -61,18 +63,6 @@ function mayCommitInCode({ facts: { statement }, sql }: NodeRequest): boolean {
 const mayCommit = ({ endsWithin, statement: { kind }, inBlock }: StatementFacts): boolean =>
   endsWithin || kind === "unparsable" || (kind === "write" && inBlock === "refused");
 
-/** The index behind the first `count` statements. Semicolons in CREATE RULE and BEGIN ATOMIC end none of them. */
-export function endOfStatements(sql: string, count: number): number {
-  const tokens = new TokenText(sql);
-  let left = count;
-  let depth = 0;
-  for (let at = 0; at < tokens.tokens.length; at++) {
-    if (tokens.is(at, "(")) at = tokens.close(at);
-    else if (tokens.is(at, "begin") && tokens.is(at + 1, "atomic")) depth++;
-    else if (depth > 0 && tokens.is(at, "case")) depth++;
-    else if (depth > 0 && tokens.is(at, "end")) depth--;
-    else if (depth === 0 && at > 0 && tokens.is(at, ";") && !tokens.is(at - 1, ";") && --left === 0)
-      return tokens.fromOf(at);
-  }
-  return sql.length;
-}
+/** The index behind the first `count` statements. */
+export const endOfStatements = (sql: string, count: number, standardStrings: boolean): number =>
+  statementRanges(sql, standardStrings)[count - 1]?.to ?? sql.length;

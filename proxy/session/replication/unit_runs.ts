@@ -304,7 +304,7 @@ export class UnitRuns {
       const { exchange } = first;
       const ownError = this.#group.ownError(first.replica);
       const isUnbrought = (ownError ?? exchange.before?.error) !== undefined;
-      const rest = forOthers(unit, first);
+      const rest = forOthers(unit, first, standardStrings);
       if (!isUnbrought && mayHaveLeftSteps(unit, first))
         this.#host.replication.warn(STEPS_LEFT, `${STOPPED}: ${unit.sql}`);
       if (exchange.failure !== undefined && (isUnbrought || rest === undefined)) {

@@ -3,8 +3,12 @@ import { partsToAnswer, textForServers } from "../../../core/admin/in_text.ts";
 import { PgpoolError } from "../../../core/errors.ts";
 import { parser } from "../../golden/stage.ts";
 
-const partsOf = (sql: string) =>
-  partsToAnswer(sql, parser.facts(sql), (part) => parser.facts(part))?.map(
+const readerOf = (standardStrings: boolean) => ({
+  standardStrings,
+  facts: (sql: string) => parser.facts(sql, standardStrings),
+});
+const partsOf = (sql: string, reader = readerOf(true)) =>
+  partsToAnswer(sql, reader.facts(sql), reader)?.map(
     (part) => `${part.isOwn ? "pgpool" : "servers"}: ${part.sql}`,
   );
 
@@ -25,11 +29,20 @@ describe("partsWithOwn", () => {
     ["PGPOOL EXPLAIN ROUTE SELECT 1; SHOW pool_nodes", undefined],
     ["SELECT pool_id FROM pgpool_log; SELECT 1", undefined],
   ])("%s", (sql, parts) => expect(partsOf(sql)).toEqual(parts as string[] | undefined));
+
+  test.each([
+    ["CREATE PROCEDURE p() BEGIN ATOMIC SELECT t.end FROM t; SELECT 2; END", true],
+    ["CREATE RULE r AS ON INSERT TO t DO (NOTIFY a; NOTIFY b)", true],
+    ["SELECT 'a\\'; SHOW pool_nodes; \\''", false],
+  ])("%s stays whole", (sql, standardStrings) => {
+    const parts = partsOf(`${sql}; SHOW pool_nodes`, readerOf(standardStrings));
+    expect(parts).toEqual([`servers: ${sql}`, "pgpool: SHOW pool_nodes"]);
+  });
 });
 
 test("servers are given statements that answer the same", () => {
   const sql = "SELECT 1; SHOW pool_nodes; SHOW pool_cache; PGPOOL SHOW nosuch";
-  const parts = partsToAnswer(sql, parser.facts(sql), (part) => parser.facts(part)) ?? [];
+  const parts = partsToAnswer(sql, parser.facts(sql), readerOf(true)) ?? [];
   const text = textForServers(parts, [
     undefined,
     { kind: "table", table: { columns: ["a", 'b"'], rows: [["it's", "C:\\"]] } },

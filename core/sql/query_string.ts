@@ -1,0 +1,47 @@
+/** Finds the statements of a query string by its tokens, so the grammar need not accept all of them. */
+import { TokenText } from "./tokens.ts";
+
+/** Indexes in the text. A statement includes the comments around it, and not its semicolon. */
+type StatementRange = { readonly from: number; readonly to: number };
+
+/** The statements that are not empty. Semicolons in CREATE RULE and BEGIN ATOMIC end none of them. */
+export function statementRanges(sql: string, standardStrings: boolean): readonly StatementRange[] {
+  const text = new TokenText(sql, standardStrings);
+  const ranges: StatementRange[] = [];
+  for (let first = 0; first < text.tokens.length; ) {
+    const end = statementEnd(text, first);
+    const from = first === 0 ? 0 : text.toOf(first - 1);
+    if (end > first) ranges.push({ from, to: text.fromOf(end) });
+    first = end + 1;
+  }
+  return ranges;
+}
+
+/** The index of the semicolon behind the statement at the token `first`, or one behind the last token. */
+function statementEnd(text: TokenText, first: number): number {
+  const isRoutine = createsRoutine(text, first);
+  let at = first;
+  for (; at < text.tokens.length && !text.is(at, ";"); at++) {
+    if (text.is(at, "(")) at = text.close(at);
+    else if (isRoutine && text.is(at, "begin") && text.is(at + 1, "atomic"))
+      at = bodyEnd(text, at + 2);
+  }
+  return at;
+}
+
+function createsRoutine(text: TokenText, first: number): boolean {
+  if (!text.is(first, "create")) return false;
+  const kind = text.word(first + (text.is(first + 1, "or") ? 3 : 1));
+  return kind === "function" || kind === "procedure";
+}
+
+/**
+ * The index of the END of a body, which stands where a statement would begin. Elsewhere that word ends a CASE, or names
+ * a column. PostgreSQL creates no routine whose body has another CREATE.
+ */
+function bodyEnd(text: TokenText, first: number): number {
+  let at = first;
+  while (at < text.tokens.length && !(text.is(at, "end") && (at === first || text.is(at - 1, ";"))))
+    at++;
+  return at;
+}
