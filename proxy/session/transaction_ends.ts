@@ -24,6 +24,10 @@ export const mayFollowFailure = ({ statement }: StatementFacts): boolean => ends
 export const mayEnd = ({ statement, endsWithin }: StatementFacts): boolean =>
   endsWithin || endOf(statement) !== "none";
 
+/** Outside of a block VACUUM, CALL and the like may commit by themselves, which closes all other portals. */
+export const mayCommitByItself = ({ statement, inBlock }: StatementFacts): boolean =>
+  inBlock === "refused" && statement.kind !== "transaction";
+
 /**
  * PREPARE TRANSACTION, COMMIT PREPARED and ROLLBACK PREPARED, which only the primary or main node executes.
  */

@@ -25,7 +25,7 @@ import { ReservedNames } from "../statements/reserved_names.ts";
 import { renamed } from "../statements/shared_statements.ts";
 import { StatementPlaces } from "../statements/statement_places.ts";
 import { Portal, Prepared, UNKNOWN } from "../statements/statements.ts";
-import { mayFollowFailure } from "../transaction_ends.ts";
+import { mayCommitByItself, mayFollowFailure } from "../transaction_ends.ts";
 import { sendClose } from "./client_closes.ts";
 import { ClientParses } from "./client_parses.ts";
 import { OwnRequests } from "./own_requests.ts";
@@ -324,6 +324,8 @@ export class Extended {
       statement.sentUnder = session.cache.definitions;
     }
     this.parses.ran(facts);
+    this.names.executeSent(name);
+    if (isNew && mayCommitByItself(facts)) this.names.portals.doubtOthers(portal);
     this.places.reserveOwnNames(facts, links);
     const due = session.replies.expect("Execute", main, links, statement);
     due.joinsWork = staysOnPrimary && begins(facts);

@@ -8,13 +8,18 @@ import { frameOf } from "../../../core/wire/frame.ts";
 import { decodeFrontend, encodeFrontend } from "../../../core/wire/frontend.ts";
 import { closeOf, OWN_NAME } from "../own_messages.ts";
 import { Portal } from "../statements/statements.ts";
+import { mayCommitByItself } from "../transaction_ends.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
 import { ownPending, type Pending } from "./segment_messages.ts";
+
+type Binds = WeakMap<object, { readonly bind: Pending; readonly commits: number }>;
 
 export class RepeatedBinds {
   readonly #group: ReplicaGroup;
   /** The Bind of each such portal that was not executed yet. Few sessions ever have one. */
-  #binds: WeakMap<object, Pending> | undefined;
+  #binds: Binds | undefined;
+  /** The number of batches with a statement that may have committed by itself. */
+  #commits = 0;
 
   constructor(group: ReplicaGroup) {
     this.#group = group;
@@ -22,7 +27,7 @@ export class RepeatedBinds {
 
   /**
    * Returns the messages of a batch that runs now, with pgpool's own before the first one that needs such a
-   * portal. Remembers the portals that the batch binds and does not execute.
+   * portal, or binds its name again. Remembers the portals that the batch binds and does not execute.
    */
   complete(batch: readonly Pending[]): readonly Pending[] {
     const all = this.#binds === undefined ? batch : this.#repeat(batch, this.#binds);
@@ -32,20 +37,24 @@ export class RepeatedBinds {
       if (statement?.facts.inBlock !== "refused" || !(change instanceof Portal)) continue;
       if (batch.some(({ label, portal }) => label === "Execute" && portal === change)) continue;
       this.#binds ??= new WeakMap();
-      this.#binds.set(change, each);
+      this.#binds.set(change, { bind: each, commits: this.#commits });
     }
+    if (batch.some(({ executes }) => executes && mayCommitByItself(executes.facts)))
+      this.#commits++;
     return all;
   }
 
-  #repeat(batch: readonly Pending[], binds: WeakMap<object, Pending>): readonly Pending[] {
+  #repeat(batch: readonly Pending[], binds: Binds): readonly Pending[] {
     return batch.flatMap((each, index) => {
       const { portal, label } = each;
-      const bind = portal && binds.get(portal);
-      if (portal === undefined || bind === undefined) return [each];
+      const known = portal && binds.get(portal);
+      if (portal === undefined || known === undefined) return [each];
+      // A Bind is refused only when the name is certainly taken.
+      if (label === "Bind" && known.commits !== this.#commits) return [each];
       if (label === "Execute") binds.delete(portal);
       const isFirst = batch.findIndex((other) => other.portal === portal) === index;
       if (!isFirst || portal.isOpen !== "yes" || this.#group.failed) return [each];
-      return [...bindAnew(bind).map(ownPending), each];
+      return [...bindAnew(known.bind).map(ownPending), each];
     });
   }
 }

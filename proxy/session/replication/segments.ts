@@ -174,7 +174,7 @@ export class Segments {
     if (portal === undefined || portal.isOpen === "no") return false;
     const holder = session.group.alive(portal.links).slice(0, 1);
     if (holder.length === 0) return false;
-    yield* this.batch.add({ ...bind, isOwn: true }, holder);
+    yield* this.batch.add({ ...bind, portal, isOwn: true }, holder);
     yield* this.batch.add(ownPending(closeOf(name, "P")), holder);
     yield* this.runPending();
     return session.discarding;
@@ -280,6 +280,7 @@ export class Segments {
     const pending = { bytes: raw, label: "Execute", statement, portal, why } as const;
     yield* this.batch.add({ ...pending, executes: statement }, links);
     if (session.discarding) return;
+    names.executeSent(name);
     session.noteSent(statement.facts, statement.sql, false);
     // The client may send COPY data at once, and the server ignores a Sync before them.
     if (readsCopyData(statement.facts)) yield* this.runPending();

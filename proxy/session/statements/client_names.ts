@@ -48,6 +48,8 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
   /** The serial numbers of the last simple queries that removed the unnamed statement and portal. */
   #lastQuery = 0;
   #lastExecuted = 0;
+  /** The portal of the last Execute, unless a simple query has followed. Nothing is sent while CLOSE ALL runs. */
+  #running: string | undefined;
   /** The number of Close messages for named statements that were not answered yet. */
   #closings = 0;
 
@@ -132,6 +134,7 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
    * `isFailed`: the transaction has failed.
    */
   querySent({ statement }: StatementFacts, isFailed: boolean): void {
+    this.#running = undefined;
     this.statements.delete("");
     this.#lastQuery = this.nextSerial();
     const isRefused = isFailed && statement.kind !== "transaction";
@@ -142,6 +145,11 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
     this.own?.forgetPortal("");
   }
 
+  /** The Execute of this portal was sent. */
+  executeSent(portal: string): void {
+    this.#running = portal;
+  }
+
   /** A statement has succeeded, and may have opened or closed cursors and portals. */
   sqlDone(facts: StatementFacts): void {
     const { statement, cursor } = facts;
@@ -149,7 +157,7 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
       this.cursors = ownSet(this.cursors);
       this.cursors.add(cursor);
     }
-    this.#close(portalsClosed(facts), facts);
+    this.#close(portalsClosed(facts));
     if (statement.kind === "discard" && statement.target === "all") {
       this.portals.clear();
       this.cursors.clear();
@@ -158,10 +166,10 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
     }
   }
 
-  #close(closed: ReturnType<typeof portalsClosed>, by: StatementFacts): void {
+  #close(closed: ReturnType<typeof portalsClosed>): void {
     if (closed === "none") return;
     for (const portal of this.portals.values()) {
-      if (closed === "others" && portal.statement.facts === by) continue;
+      if (closed === "others" && portal.name === this.#running) continue;
       portal.isOpen = closed === "some" ? "maybe" : "no";
     }
   }

@@ -345,6 +345,13 @@ export class TrustedNames<T extends Trusted<T>> extends Names<T> {
 export class PortalNames<S extends Prepared, L extends NodeLink> extends TrustedNames<
   Portal<S, L>
 > {
+  /** The statement of this portal may close the other ones. */
+  doubtOthers(running: Portal<S, L>): void {
+    for (const portal of this.values()) {
+      if (portal !== running && portal.isOpen === "yes") portal.isOpen = "maybe";
+    }
+  }
+
   /** A transaction has ended, and its portals with it. Messages behind its end may have made others. */
   transactionEnded(): void {
     for (const portal of this.values()) {
