@@ -3,19 +3,18 @@
  * with statements, and runs until Ctrl-C. `--failover` kills the primary under load. At the end all
  * servers are stopped and their files removed.
  */
-import { spawnSync } from "node:child_process";
-import { existsSync, mkdtempSync, readFileSync, rmSync } from "node:fs";
+import { existsSync, mkdtempSync, rmSync } from "node:fs";
 import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { fileURLToPath } from "node:url";
 import { showFailover } from "./demo_failover.ts";
+import { forgetDead, killAll } from "./demo_remains.ts";
 import { heading, nodeCount, paint, run, type Stage } from "./demo_stage.ts";
 import { tour } from "./demo_tour.ts";
 import { showWatchdog } from "./demo_watchdog.ts";
 import { type Command, defineCommand, refuse, runCommand, type Values } from "./options.ts";
 import { serverOwner } from "./owner.ts";
-import { isAlive, parsePid } from "./pid_file.ts";
 import { setupModes } from "./setup_files.ts";
 
 const root = fileURLToPath(new URL("..", import.meta.url).href);
@@ -175,36 +174,11 @@ async function takeDown({ dir }: Stage): Promise<void> {
   forgetDead(dir);
   const script = join(dir, "shutdownall");
   if (existsSync(script)) await run(["sh", script], { cwd: dir, apart: true, limitMs: 30_000 });
-  for (const { pid } of pidFiles(dir)) if (isRunning(pid)) process.kill(pid, "SIGKILL");
+  killAll(dir);
   forgetDead(dir);
   rmSync(dir, { recursive: true, force: true, maxRetries: 20 });
   console.log("  nothing is left behind");
 }
-
-/** The pid files of pgpool and PostgreSQL. Servers that were stopped in order have removed theirs. */
-function pidFiles(dir: string) {
-  const clusters = Array.from({ length: nodeCount }, (_, node) => `data${node}/postmaster.pid`);
-  const paths = ["run/pgpool.pid", ...clusters].map((name) => join(dir, name));
-  return paths.filter(existsSync).map((path) => {
-    const lines = readFileSync(path, "latin1").split("\n");
-    return { path, lines, pid: parsePid(lines[0] ?? "") ?? 0 };
-  });
-}
-
-/**
- * Removes what killed servers have left: the pid file, because pg_ctl would wait for it, and a small
- * segment of System V shared memory, whose key and id are in the seventh line of postmaster.pid. Without
- * the program ipcrm that segment stays.
- */
-function forgetDead(dir: string): void {
-  for (const { path, lines } of pidFiles(dir).filter(({ pid }) => !isRunning(pid))) {
-    const id = /^\s*\d+\s+(\d+)/.exec(lines[6] ?? "")?.[1];
-    if (id !== undefined) spawnSync("ipcrm", ["-m", id], { stdio: "ignore" });
-    rmSync(path, { force: true });
-  }
-}
-
-const isRunning = (pid: number): boolean => pid > 0 && isAlive(pid);
 
 /** The first of `count` free ports in a row, below those that the system takes for outgoing connections. */
 async function freePorts(count: number): Promise<number> {

@@ -5,6 +5,7 @@
 import { appendFileSync, existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { Reader, Writer } from "./demo_clients.ts";
+import { forgetDead } from "./demo_remains.ts";
 import {
   ask,
   heading,
@@ -196,6 +197,7 @@ async function bringBack(stage: Stage): Promise<readonly string[]> {
     console.log("  So it stays down.");
     return [];
   }
+  forgetDead(stage.dir); // the recovery removes the pid file, which names the shared memory
   const pcp = ["-h", "localhost", "-p", String(stage.port + 1), "-U", stage.user, "-w"];
   console.log(`  pcp_recovery_node ${pcp.join(" ")} -n 0`);
   const startedAt = performance.now();

@@ -172,6 +172,7 @@ export function postgresSettings(plan: SetupPlan, node: number): string {
       : []),
     `${plan.useRewind ? "" : "#"}wal_log_hints = on`,
     "fsync = off # a test installation need not outlive the machine",
+    "dynamic_shared_memory_type = mmap # a killed server would leave its segments in /dev/shm",
     "log_line_prefix = '%m [%p] %q%u@%d %a '",
   );
 }

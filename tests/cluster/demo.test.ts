@@ -1,7 +1,7 @@
 /** `npm run demo` as a newcomer runs it: build, cluster, tour, and nothing left behind. */
 // No second run: rows may be lost.
 import { expect } from "bun:test";
-import { copyFileSync, existsSync } from "node:fs";
+import { copyFileSync, existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import {
   type CommandOptions,
@@ -110,6 +110,19 @@ demoTest(
   },
 );
 
+/** The id of a running server's System V segment, and the files of its dynamic shared memory. */
+function sharedMemoryOf(dataDir: string): readonly string[] {
+  const lines = readFileSync(join(dataDir, "postmaster.pid"), "latin1").split("\n");
+  const maps = readFileSync(`/proc/${lines[0]}/maps`, "latin1");
+  const files = maps.match(/\/\S*(?:PostgreSQL|mmap)\.\d+$/gm) ?? [];
+  return [/\d+$/.exec(lines[6] ?? "")?.[0] ?? "", ...files];
+}
+
+const isLeft = (segment: string): boolean =>
+  segment.startsWith("/")
+    ? existsSync(segment)
+    : new RegExp(`^ *\\S+ +${segment} `, "m").test(readFileSync("/proc/sysvipc/shm", "latin1"));
+
 /** What every failover must show, whatever PostgreSQL it is. */
 function expectHealed(stdout: string): void {
   const [before = "", after = ""] = stdout.split(/^kill -9 \d+: the primary is gone$/m);
@@ -130,14 +143,25 @@ function expectHealed(stdout: string): void {
 systemTest(
   "--failover --check: the cluster heals, nothing acknowledged is lost, the old primary comes back",
   async () => {
+    let seen = "";
+    let memory: readonly string[] = [];
     const { code, stdout, stderr } = await runDemo(["--failover", "--check"], {
       deadlineMs: 100_000,
+      onStart: (child) => {
+        child.stdout?.on("data", (chunk: Buffer) => {
+          seen += chunk.toString();
+          if (memory.length === 0 && seen.includes("Setting up failover"))
+            memory = sharedMemoryOf(join(directoryOf(seen), "data0"));
+        });
+      },
     });
     if (code !== 0) throw new Error(`exit code ${code}\n${stdout.slice(-3000)}\n${stderr}`);
     expect(stderr).not.toContain("not as it should be");
     expectHealed(stdout);
     expect(stdout.split("Bringing the old primary back")[1]).toMatch(/ 0 .*\| up +\|.*\| standby /);
     expect(stdout).not.toContain("\x1b["); // no terminal, no colours
+    expect(memory.length).toBeGreaterThan(1);
+    expect(memory.filter(isLeft)).toEqual([]);
     await expectNothingLeft(directoryOf(stdout));
   },
   120_000,
