@@ -1,0 +1,103 @@
+/** Decides where SQL's EXECUTE and DEALLOCATE go when the servers replicate. */
+
+import { isLive, type NodeId } from "../../core/cluster/state.ts";
+import type { StatementFacts } from "../../core/sql/facts.ts";
+import { primaryOf } from "./balance.ts";
+import { setByFunctions } from "./functions.ts";
+import { questionsOfSnapshot, readsOnPrimary } from "./one_snapshot.ts";
+import type { KnownStatement } from "./prepared_statements.ts";
+import { writtenLately, wroteTable } from "./reads.ts";
+import type { Route } from "./routes.ts";
+import { everywhere } from "./session_nodes.ts";
+import type { RoutingSession } from "./session_routing.ts";
+import type { RoutingView } from "./view.ts";
+
+/** EXECUTE and DEALLOCATE go to the node where the statement was prepared. */
+export function decidePrepared(
+  facts: StatementFacts,
+  statement: Extract<StatementFacts["statement"], { kind: "execute" | "deallocate" }>,
+  session: RoutingSession,
+  view: RoutingView,
+): Route {
+  const { cluster, rules } = view;
+  const primary = primaryOf(cluster);
+  const { name } = statement;
+  if (name === undefined) {
+    const several = facts.multiStatement || session.begunOn === "primary";
+    return several
+      ? rules.routes.one(primary, "multi_statement")
+      : everywhere(session, view, "session_setting");
+  }
+  const known = session.statements.known(name);
+  if (known === undefined) {
+    return rules.routes.one(primary, "unknown_statement");
+  }
+  const { nodes } = known;
+  const first = nodes[0] ?? primary;
+  const isHere = nodes.includes(primary);
+  const executes = statement.kind === "execute";
+  const isRead = known.reads && executes;
+  // After DEALLOCATE the query string may have any statement, and only with one node is it known how many
+  // have run.
+  const isPrimarys = executes ? known.usesNames : facts.multiStatement;
+  const reader = isRead ? nodes.find((node) => node !== primary) : undefined;
+  const shown = reader === undefined ? undefined : view.freshness?.of(undefined, reader);
+  if (typeof shown === "object") return { kind: "ask", questions: [], freshness: shown };
+  const moves =
+    shown === "missing" || ((!isHere || isRead) && mustMove(facts, known, session, view));
+  if (isPrimarys || moves) {
+    const route = rules.routes.one(primary, isHere ? "prepared_statement" : "prepared_again");
+    return isHere ? route : { ...route, reprepare: { name, sql: known.sql } };
+  }
+  const isElsewhere = isRead && (!isHere || nodes.length > 1);
+  const questions = isElsewhere ? questionsOfSnapshot(session, view.catalog) : [];
+  if (questions.length > 0) return { kind: "ask", questions };
+  if (isRead && nodes.length > 1) {
+    const elsewhere = nodes.find((node) => node !== primary) ?? primary;
+    return rules.routes.one(elsewhere, "prepared_statement");
+  }
+  return rules.routes.several(nodes, isHere ? primary : first, "prepared_statement");
+}
+
+/** EXPLAIN EXECUTE goes where EXECUTE would. CREATE TABLE AS goes to the primary. */
+export function decideExecuting(
+  facts: StatementFacts,
+  { name, creates }: NonNullable<StatementFacts["executes"]>,
+  session: RoutingSession,
+  view: RoutingView,
+): Route {
+  if (!creates) return decidePrepared(facts, { kind: "execute", name }, session, view);
+  const primary = primaryOf(view.cluster);
+  const route = view.rules.routes.one(primary, facts.reason);
+  const known = session.statements.known(name);
+  if (known === undefined || known.nodes.includes(primary)) return route;
+  return { ...route, reprepare: { name, sql: known.sql } };
+}
+
+/**
+ * Whether the node with the prepared statement cannot run it now: there was a write before, or the node is
+ * down.
+ */
+function mustMove(
+  facts: StatementFacts,
+  { nodes, readTables }: KnownStatement,
+  session: RoutingSession,
+  view: RoutingView,
+): boolean {
+  const { cluster, rules, writes } = view;
+  const isGone = (id: NodeId) => {
+    const node = cluster.nodes[id];
+    return node === undefined || !isLive(node) || session.lostNodes.has(id);
+  };
+  if (nodes.every(isGone)) return true;
+  if (facts.multiStatement) return true;
+  if (facts.statement.kind === "deallocate") return false;
+  if (nodes.some(isGone)) return true;
+  if (!rules.loadBalance) return false;
+  if (session.status !== "I" && readsOnPrimary(session, view)) return true;
+  if (session.setOnPrimary !== "nothing") return true;
+  if (session.ran.size > 0 && setByFunctions(session, view.catalog) !== false) return true;
+  if (session.writing && session.status === "T" && rules.onWrite !== "off") return true;
+  if (session.dmlTransaction && readTables.some((table) => wroteTable(session, table))) return true;
+  return rules.tracksWrites && writtenLately(readTables, writes) !== undefined;
+}

@@ -1,0 +1,263 @@
+/**
+ * Decides where a read goes when the servers replicate, and which facts from the catalogs that needs. The first
+ * reason for the primary decides, in Pgpool-II's order (docs/routing.md).
+ */
+
+import type { NodeId } from "../../core/cluster/state.ts";
+import type { FunctionName, RelationName, StatementFacts } from "../../core/sql/facts.ts";
+import { showsPrepared, showsTransaction } from "../../core/sql/session_objects.ts";
+import { isTooLate, primaryOf } from "./balance.ts";
+import type { CatalogLookups, CatalogQuestion } from "./catalog_lookups.ts";
+import { callsWriter, isWriter, setByFunctions } from "./functions.ts";
+import { questionsOfSnapshot, readsOnPrimary } from "./one_snapshot.ts";
+import { otherStandby } from "./other_standby.ts";
+import type { RecentlyWritten } from "./recently_written.ts";
+import type { Route, RouteReason } from "./routes.ts";
+import type { RoutingRules } from "./rules.ts";
+import { chooseAnew, readingNode } from "./session_nodes.ts";
+import { isRead, isTraced, type RoutingSession } from "./session_routing.ts";
+import type { RoutingView } from "./view.ts";
+
+export function decideRead(
+  facts: StatementFacts,
+  sql: string,
+  session: RoutingSession,
+  view: RoutingView,
+): Route {
+  const { cluster, rules } = view;
+  const primary = primaryOf(cluster);
+  const early = beforeCatalog(facts, session, view);
+  if (early === undefined && showsPrepared(facts.readTables)) {
+    const node = readingNode(session, view);
+    if (knowsPrepared(session, node)) return rules.routes.one(node, "prepared_statement");
+  }
+  if (early !== undefined) return rules.routes.one(primary, early);
+  const questions = questionsOf(facts, session, view);
+  if (questions !== undefined) return { kind: "ask", questions };
+  const reason = afterCatalog(facts, sql, session, view);
+  if (reason !== undefined) return rules.routes.one(primary, reason);
+  // The node is chosen only when all facts from the catalogs are known, so that their queries do not
+  // distort the distribution.
+  let node = rules.statementLevel ? chooseAnew(session, view) : readingNode(session, view);
+  if (isTooLate(cluster, rules, node)) {
+    if (!rules.preferLowerDelay) return rules.routes.one(primary, "delayed");
+    node = chooseAnew(session, view);
+  }
+  const shown = node === primary ? "shown" : (view.freshness?.of(facts, node) ?? "shown");
+  if (shown === "shown") return rules.routes.one(node, "load_balanced");
+  if (shown === "missing") {
+    const other = otherStandby(node, session, view);
+    if (other !== undefined) return rules.routes.one(other, "other_standby");
+    return rules.routes.one(primary, "not_replayed");
+  }
+  return { kind: "ask", questions: [], freshness: shown };
+}
+
+/** Reasons to read on the primary that need no catalogs. */
+function beforeCatalog(
+  facts: StatementFacts,
+  session: RoutingSession,
+  view: RoutingView,
+): RouteReason | undefined {
+  const { rules } = view;
+  if (session.writing && rules.onWrite === "always") return "wrote_earlier";
+  if (!rules.loadBalance) return "load_balance_off";
+  if (!isRead(facts, rules)) return "not_a_read";
+  if (session.protocolMajor < 3) return "old_protocol";
+  if (facts.asksSession) return "asks_session";
+  if (facts.needsPrimary) return "primary_only";
+  if (session.setOnPrimary !== "nothing") return "set_on_primary";
+  if (session.ran.size > 0 && setByFunctions(session, view.catalog)) return "set_on_primary";
+  const hasCharacteristics = session.status !== "I" || session.mayHaveDefaults;
+  if (hasCharacteristics && showsTransaction(facts.statement)) return "asks_session";
+  if (session.status === "I") return undefined;
+  if (session.writing) return "wrote_in_transaction";
+  if (session.failed) return "failed_transaction";
+  if (!readsOnPrimary(session, view)) return undefined;
+  return session.isolation === "serializable" ? "serializable" : "one_snapshot";
+}
+
+/**
+ * Reasons to read on the primary that need the catalogs, in Pgpool-II's order. All facts are known here.
+ */
+function afterCatalog(
+  facts: StatementFacts,
+  sql: string,
+  session: RoutingSession,
+  view: RoutingView,
+): RouteReason | undefined {
+  const { rules, catalog } = view;
+  for (const table of facts.readTables) {
+    if (isInformationSchema(table)) return "system_catalog";
+    if (catalog.relation(table)?.systemCatalog === true) return "system_catalog";
+  }
+  for (const table of facts.readTables) {
+    if (catalog.relation(table)?.sequence === true) return "sequence";
+  }
+  if (rules.checkTemporary !== "none") {
+    for (const table of facts.maybeTemporary) {
+      const temporary =
+        rules.checkTemporary === "trace"
+          ? isTraced(session, table.name)
+          : catalog.temporary(table.name);
+      if (temporary === true) return "temporary_table";
+    }
+  }
+  if (rules.checkUnlogged) {
+    for (const table of facts.readTables) {
+      if (catalog.relation(table)?.unlogged === true) return "unlogged_table";
+    }
+  }
+  if (rules.primaryPatterns.length > 0 && matchesPattern(sql, rules)) return "query_pattern";
+  if (callsWriter(facts.calledFunctions, rules, catalog) !== false) return "writing_function";
+  if (viewCallsWriter(facts, rules, catalog)) return "writing_function";
+  if (reachesTemporaries(facts, session, view)) return "temporary_table";
+  if (session.dmlTransaction && readsWritten(facts, session, rules)) return "dml_adaptive";
+  return rules.tracksWrites ? writtenLately(facts.readTables, view.writes) : undefined;
+}
+
+/** Only with this schema in the statement, since users' own tables may have names such as "columns". */
+const isInformationSchema = ({ schema }: RelationName): boolean => schema === "information_schema";
+
+/**
+ * Whether the statement may use the session's temporary objects through a type, a function or an OID.
+ * (Pgpool-II does not check this, and such a read fails on the standby.)
+ */
+function reachesTemporaries(
+  facts: StatementFacts,
+  session: RoutingSession,
+  { rules, catalog }: RoutingView,
+): boolean {
+  if (rules.checkTemporary === "none" || !mayReach(facts, rules)) return false;
+  if (rules.checkTemporary === "trace") return session.tracedTables.size > 0;
+  return catalog.anyTemporary() === true;
+}
+
+/** Functions that the lists allow on standbys are trusted here. */
+function mayReach({ reachesUnnamed }: StatementFacts, rules: RoutingRules): boolean {
+  if (reachesUnnamed !== "functions") return reachesUnnamed === "types";
+  return rules.readOnlyFunctions === undefined && rules.writeFunctions === undefined;
+}
+
+/**
+ * Whether the node has the prepared statements of the session. Those prepared by SQL are on the last node,
+ * others may not be.
+ */
+function knowsPrepared(session: RoutingSession, node: NodeId): boolean {
+  return session.statements.lastPreparedOn().includes(node);
+}
+
+/**
+ * Whether a table that the statement reads was written lately by any session (dml_adaptive_global).
+ * A statement that reads no table cannot be stale.
+ */
+export function writtenLately(
+  tables: readonly RelationName[],
+  writes: RecentlyWritten,
+): RouteReason | undefined {
+  if (writes.isCold) return "cold_start";
+  for (const table of tables) if (writes.isStale(table.name)) return "written_lately";
+  return undefined;
+}
+
+/** Only the catalogs tell which functions a view calls, so the lists of functions do not apply to views. */
+function viewCallsWriter(
+  facts: StatementFacts,
+  rules: RoutingRules,
+  catalog: CatalogLookups,
+): boolean {
+  if (rules.readOnlyFunctions !== undefined || rules.writeFunctions !== undefined) return false;
+  for (const table of facts.readTables) {
+    if (catalog.relation(table)?.callsVolatile === true) return true;
+  }
+  return false;
+}
+
+function matchesPattern(sql: string, rules: RoutingRules): boolean {
+  const text = sql.includes('"') ? sql.replaceAll('"', "") : sql;
+  for (const pattern of rules.primaryPatterns) if (pattern.test(text)) return true;
+  return false;
+}
+
+export const wroteTable = (session: RoutingSession, { name }: RelationName): boolean =>
+  session.dmlTables.has(name.toLowerCase());
+
+/**
+ * Whether the statement reads a table that was written in this transaction, or that depends on a function
+ * in the statement (dml_adaptive_object_relationship_list).
+ */
+function readsWritten(
+  facts: StatementFacts,
+  session: RoutingSession,
+  rules: RoutingRules,
+): boolean {
+  for (const table of facts.readTables) {
+    if (wroteTable(session, table)) return true;
+    const name = table.name.toLowerCase();
+    for (const called of facts.calledFunctions) {
+      if (rules.dependentsOfFunction.get(called.name.toLowerCase()) === name) return true;
+    }
+  }
+  return false;
+}
+
+/**
+ * The most look-ups in one query. Each is a column, of which PostgreSQL allows 1664. The rest follows in
+ * another query.
+ */
+const QUESTIONS_MAX = 500;
+
+/** All missing facts for this statement, so that one query reads them; undefined when all are known. */
+function questionsOf(
+  facts: StatementFacts,
+  session: RoutingSession,
+  view: RoutingView,
+): readonly CatalogQuestion[] | undefined {
+  const { rules, catalog } = view;
+  let questions: CatalogQuestion[] | undefined;
+  const ask = (question: CatalogQuestion): void => {
+    questions ??= [];
+    if (questions.length < QUESTIONS_MAX) questions.push(question);
+  };
+  for (const question of questionsOfSnapshot(session, catalog)) ask(question);
+  for (const relation of facts.readTables) {
+    if (catalog.relation(relation) === undefined) ask({ kind: "relation", relation });
+  }
+  if (rules.checkTemporary === "catalog") {
+    if (mayReach(facts, rules) && catalog.anyTemporary() === undefined) {
+      ask({ kind: "any_temporary" });
+    }
+    for (const { name } of facts.maybeTemporary) {
+      if (catalog.temporary(name) === undefined) ask({ kind: "temporary", name });
+    }
+  }
+  askFunctions(facts.calledFunctions, rules, catalog, ask);
+  for (const { called } of session.ran.values()) {
+    if (catalog.function(called) === undefined) ask({ kind: "function", function: called });
+  }
+  return questions;
+}
+
+function askFunctions(
+  functions: readonly FunctionName[],
+  rules: RoutingRules,
+  catalog: CatalogLookups,
+  ask: (question: CatalogQuestion) => void,
+): void {
+  for (const called of functions) {
+    if (isWriter(called, rules, catalog) === undefined) ask({ kind: "function", function: called });
+  }
+}
+
+/** EXPLAIN ANALYZE stays on the primary; whether it counts as a write depends on its functions. */
+export function explainedWriter(
+  facts: StatementFacts,
+  session: RoutingSession,
+  view: RoutingView,
+): Route | undefined {
+  if (facts.statement.kind !== "explain" || facts.calledFunctions.length === 0) return undefined;
+  if (session.status === "I" && view.rules.onWrite !== "always") return undefined;
+  const questions: CatalogQuestion[] = [];
+  askFunctions(facts.calledFunctions, view.rules, view.catalog, (each) => questions.push(each));
+  return questions.length > 0 ? { kind: "ask", questions } : undefined;
+}

@@ -1,0 +1,52 @@
+/** The nodes of a session where the servers replicate: the one for its reads, and those that get its settings. */
+
+import type { NodeId } from "../../core/cluster/state.ts";
+import { chooseLoadBalanceNode, isUsable, primaryOf } from "./balance.ts";
+import { nodesWithSettings } from "./other_standby.ts";
+import type { NodesRoute, RouteReason } from "./routes.ts";
+import type { RoutingSession } from "./session_routing.ts";
+import type { RoutingView } from "./view.ts";
+
+/** The nodes that get BEGIN, SET and the like: the primary and the session's load-balance node. */
+export function everywhere(
+  session: RoutingSession,
+  view: RoutingView,
+  why: RouteReason,
+  otherSql?: string,
+): NodesRoute {
+  const { cluster, rules } = view;
+  const primary = primaryOf(cluster);
+  if (!rules.loadBalance) return rules.routes.one(primary, why);
+  if (rules.statementLevel) {
+    const live: NodeId[] = [];
+    for (const node of cluster.nodes) {
+      if (node.id === primary || isUsable(session, node)) live.push(node.id);
+    }
+    return rules.routes.several(live, primary, why, otherSql);
+  }
+  const reader = readingNode(session, view);
+  if (why === "session_setting" && view.freshness !== undefined && session.status === "I") {
+    const nodes = nodesWithSettings(primary, reader, session, cluster);
+    return rules.routes.several(nodes, primary, why, otherSql);
+  }
+  return rules.routes.pair(primary, reader, why, otherSql);
+}
+
+/** The session's load-balance node. It is chosen now if there is none, or if it is down. */
+export function readingNode(session: RoutingSession, view: RoutingView): NodeId {
+  const { cluster } = view;
+  const noted = session.loadBalanceNode;
+  const node = noted === undefined ? undefined : cluster.nodes[noted];
+  if (node !== undefined && (isUsable(session, node) || node.id === primaryOf(cluster))) {
+    return node.id;
+  }
+  return chooseAnew(session, view);
+}
+
+export function chooseAnew(session: RoutingSession, view: RoutingView): NodeId {
+  const chosen = chooseLoadBalanceNode(session, view.cluster, view.rules, view.random);
+  session.loadBalanceNode = chosen;
+  session.choices++;
+  session.mayLackBegin = session.status !== "I";
+  return chosen;
+}
