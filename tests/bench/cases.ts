@@ -285,6 +285,9 @@ function idle(setting: Setting, clients: number): Case {
     inTurns: false,
     direct: false,
     run: async (contender) => {
+      const { pid } = contender;
+      if (pid === undefined) return {};
+      const ownMemoryBeforeMb = await leastOwnMemoryMb(pid);
       const open: RawClient[] = [];
       try {
         while (open.length < clients) {
@@ -292,15 +295,25 @@ function idle(setting: Setting, clients: number): Case {
           open.push(client);
           for (const sql of idleReads) await client.rows(sql);
         }
-        const { pid } = contender;
-        if (pid === undefined) return {};
         await untilSettled(pid);
-        return { memoryMb: memoryMb(pid), ownMemoryMb: ownMemoryMb(pid) };
+        const own = ownMemoryMb(pid);
+        const clientKb = (1024 * (own - ownMemoryBeforeMb)) / clients;
+        return { memoryMb: memoryMb(pid), ownMemoryMb: own, ownMemoryBeforeMb, clientKb };
       } finally {
         for (const client of open) client.destroy();
       }
     },
   };
+}
+
+/** The garbage of pgpool's start is collected within twelve seconds. It would make the clients seem smaller. */
+async function leastOwnMemoryMb(pid: number): Promise<number> {
+  let least = ownMemoryMb(pid);
+  for (let seconds = 0; seconds < 15; seconds++) {
+    await Bun.sleep(1000);
+    least = Math.min(least, ownMemoryMb(pid));
+  }
+  return least;
 }
 
 /** What log-ins have left is collected when nobody comes any more: for ten seconds nothing was freed. */

@@ -30,6 +30,10 @@ export type Sample = {
   readonly memoryMb?: number | undefined;
   /** What of it is no page of a file: without the executable. */
   readonly ownMemoryMb?: number | undefined;
+  /** The same before the first client has connected. */
+  readonly ownMemoryBeforeMb?: number | undefined;
+  /** The difference of these two for each client, in kilobytes of 1024 bytes. */
+  readonly clientKb?: number | undefined;
   /** The most megabytes during a transfer, less those before it. */
   readonly growthMb?: number | undefined;
   /** Percent of a core that the client, the proxy and PostgreSQL have used during a transfer. */
@@ -83,6 +87,8 @@ const titles: Readonly<Record<Metric, string>> = {
   cpuUs: "CPU",
   memoryMb: "memory",
   ownMemoryMb: "memory without files",
+  ownMemoryBeforeMb: "memory without clients",
+  clientKb: "memory of a client",
   growthMb: "growth",
   clientPercent: "psql",
   proxyPercent: "the proxy",
@@ -113,6 +119,10 @@ export function renderReport(
     perContender(results, contenders, "memoryMb"),
     "### Without the pages of files, as the executable, MB: median (min–max)",
     perContender(results, contenders, "ownMemoryMb"),
+    "### The same before the clients connect, MB: median (min–max)",
+    perContender(results, contenders, "ownMemoryBeforeMb"),
+    "### The difference for each client, kB: median (min–max)",
+    perContender(results, contenders, "clientKb"),
     "### Growth during a transfer, the peak less the size before, MB: median (min–max)",
     perContender(results, contenders, "growthMb"),
     ...(["clientPercent", "proxyPercent", "serverPercent"] as const).flatMap((metric) => [
