@@ -43,6 +43,13 @@ export class ChangingSet<T extends Member> implements Iterable<T> {
     }
   }
 
+  /** Visits the same members as the iterator, which allocates an object for each. */
+  each(work: (member: T) => void): void {
+    for (const member of this.#members.slice()) {
+      if (member !== undefined && this.has(member)) work(member);
+    }
+  }
+
   #closeGaps(): void {
     const members = this.#members;
     let count = 0;

@@ -1,11 +1,11 @@
 /**
- * Collects garbage each time the number of clients has grown by some hundreds. A log-in leaves several
+ * Collects garbage each time the number of clients has grown by `STEP`. A log-in leaves several
  * times as much garbage as a session keeps. The engine collects it late, and then the objects of the
  * sessions lie far apart in memory that cannot be given back.
  */
 import { collectGarbage } from "./transport/garbage.ts";
 
-const STEP = 512;
+const STEP = 128;
 
 export class ClientGrowth {
   readonly #collect: () => void;

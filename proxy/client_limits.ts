@@ -24,7 +24,7 @@ export function idleTooLong(
   now: number,
   mustAllLeave: boolean,
 ): ClientIdle | undefined {
-  const exceeds = (limit: number) => limit > 0 && !session.busy && now - lastHeardAt > limit * 1000;
+  const idleMs = session.busy ? 0 : now - lastHeardAt;
   const {
     client_idle_limit: limit,
     client_idle_limit_in_recovery: inRecovery,
@@ -32,14 +32,18 @@ export function idleTooLong(
   } = config;
   if (mustAllLeave) {
     if (inRecovery < 0) return new ClientIdle("connection terminated due to online recovery");
-    if (exceeds(inRecovery)) return overLimit(`client_idle_limit_in_recovery:${inRecovery}`);
+    if (exceeds(idleMs, inRecovery))
+      return overLimit(`client_idle_limit_in_recovery:${inRecovery}`);
   }
-  if (!isHeld && exceeds(limit)) return overLimit(`client_idle_limit:${limit}`);
-  if (leases?.bond === undefined || !exceeds(kept)) return undefined;
+  if (!isHeld && exceeds(idleMs, limit)) return overLimit(`client_idle_limit:${limit}`);
+  if (leases?.bond === undefined || !exceeds(idleMs, kept)) return undefined;
   return new ClientIdle("terminating connection that kept a shared server connection", {
     detail: `It was idle for kept_connection_timeout (${kept} s), and keeps the connection for this: ${leases.bond}.`,
   });
 }
+
+/** A limit of 0 seconds is no limit. */
+const exceeds = (idleMs: number, limit: number) => limit > 0 && idleMs > limit * 1000;
 
 class ClientIdle extends PgpoolError {
   override readonly sqlstate = "57000";

@@ -84,7 +84,13 @@ export class Clients {
 
   /** An exception in the work for one client does not stop the work for the others. */
   each(work: (client: Client) => void): void {
-    for (const client of this.#inSession) client.session.guard(() => work(client));
+    this.#inSession.each((client) => {
+      try {
+        work(client);
+      } catch (error) {
+        client.session.fail(error);
+      }
+    });
   }
 
   // ---------------------------------------------------------------- coming and going

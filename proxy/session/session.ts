@@ -321,12 +321,11 @@ export class Session implements HandledSession {
 
   /** Runs a task that belongs to the session, whoever calls it. Undefined when it has failed. */
   run<T>(task: () => T): T | undefined {
-    this.guard(() => this.relayed?.catchUp());
-    return this.guard(task);
+    this.#guard(() => this.relayed?.catchUp());
+    return this.#guard(task);
   }
 
-  /** Like `run` without `catchUp`, for a task that reaches the session only by the methods of this class. */
-  guard<T>(task: () => T): T | undefined {
+  #guard<T>(task: () => T): T | undefined {
     try {
       return task();
     } catch (error) {

@@ -24,12 +24,25 @@ test("it has the members of a Set in the same order, however long it is used", (
   }
 });
 
-test("a loop over it leaves out those who leave, and visits the others once though many come and go", () => {
+type Numbered = ReturnType<typeof membersOf>[number];
+type Loop = (set: ChangingSet<Numbered>, work: (member: Numbered) => void) => void;
+
+const loops: [string, Loop][] = [
+  ["each()", (set, work) => set.each(work)],
+  [
+    "a loop",
+    (set, work) => {
+      for (const member of set) work(member);
+    },
+  ],
+];
+
+test.each(loops)("%s leaves out those who leave, and visits the others once", (_, loop) => {
   const members = membersOf(6);
-  const set = new ChangingSet<(typeof members)[number]>();
+  const set = new ChangingSet<Numbered>();
   for (const member of members) set.add(member);
   const visited: number[] = [];
-  for (const member of set) {
+  loop(set, (member) => {
     visited.push(member.id);
     set.delete(member);
     set.delete(members[member.id + 1] ?? member);
@@ -37,6 +50,6 @@ test("a loop over it leaves out those who leave, and visits the others once thou
       set.add(passing);
       set.delete(passing);
     }
-  }
+  });
   expect([visited, set.size]).toEqual([[0, 2, 4], 0]);
 });

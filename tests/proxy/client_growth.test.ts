@@ -7,14 +7,14 @@ test("garbage is collected while clients become more, and not while they come an
   const growTo = (from: number, to: number) => {
     for (let count = from; count <= to; count++) growth.grown(count);
   };
-  growTo(1, 511);
+  growTo(1, 127);
   expect(collections).toBe(0);
-  growTo(512, 5200);
+  growTo(128, 1300);
   expect(collections).toBe(10);
-  for (let client = 0; client < 5000; client++) growth.grown(5200);
-  growth.tick(5200);
+  for (let client = 0; client < 5000; client++) growth.grown(1300);
+  growth.tick(1300);
   expect(collections).toBe(10);
   growth.tick(100); // the others have gone
-  growTo(101, 1200);
+  growTo(101, 400);
   expect(collections).toBe(12);
 });

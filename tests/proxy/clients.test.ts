@@ -65,3 +65,15 @@ test("a client that has long been idle keeps nothing for its reads, and learns t
   const second = await relayedAfterReads();
   expect([second === first, second?.bypassesSession]).toEqual([false, true]);
 });
+
+test("an exception in the work for one client ends only its session", async () => {
+  const { engine, enter } = engineStage();
+  await enter();
+  await enter();
+  const clients = [...engine.clients.inSession];
+  let visits = 0;
+  engine.clients.each(() => {
+    if (visits++ === 0) throw new Error("a mistake");
+  });
+  expect([visits, clients.map(({ session }) => session.ended)]).toEqual([2, [true, false]]);
+});
