@@ -22,3 +22,10 @@ export const emptySet: Set<never> = new SharedEmptySet();
 /** The map itself, or a new one in the place of the shared one. */
 export const ownMap = <K, V>(map: Map<K, V>): Map<K, V> => (map === emptyMap ? new Map() : map);
 export const ownSet = <T>(set: Set<T>): Set<T> => (set === emptySet ? new Set() : set);
+
+/** Adds the item to a list that is undefined until it has one, as an empty array takes 64 bytes. */
+export function withItem<T>(list: T[] | undefined, item: T): T[] {
+  if (list === undefined) return [item];
+  list.push(item);
+  return list;
+}

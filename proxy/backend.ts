@@ -51,6 +51,8 @@ export type SetDemand = BackendDemand | "trust";
 /** Called when an idle connection can no longer be used. */
 type IdleListener = (backend: Backend) => void;
 
+const noNotices: readonly Uint8Array[] = [];
+
 export class Backend implements ConnHandler {
   readonly node: NodeId;
   /** A `LateReset` takes its place for a while. */
@@ -190,7 +192,7 @@ export class Backend implements ConnHandler {
   /** Notices that the server sent during the log-in, for the first client of the connection. */
   takeNotices(): readonly Uint8Array[] {
     const notices = this.#notices;
-    this.#notices = [];
+    this.#notices = noNotices;
     return notices;
   }
 

@@ -9,6 +9,7 @@ import type { Config } from "../core/config/schema.ts";
 import { rebase } from "../core/config/session.ts";
 import type { PgpoolError } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
+import { withItem } from "../core/shared_empty.ts";
 import type { StatementFacts } from "../core/sql/facts.ts";
 import { toErrorResponse } from "../core/wire/backend.ts";
 import { FRONTEND } from "../core/wire/codes.ts";
@@ -87,7 +88,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   #own: Config | undefined;
   #cancelKey: CancelKey | undefined;
   /** The client's messages while its database is paused. */
-  readonly #held: Uint8Array[] = [];
+  #held: Uint8Array[] | undefined;
   /** Is created when a server is lost. */
   #reconnection: Reconnection | undefined;
   /** Whether a server has reported a new value, which the next client must not be greeted with. */
@@ -204,7 +205,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     const { session, request } = this;
     if (session.busy || session.inTransaction || chunk[0] === FRONTEND.Terminate) return false;
     if (!this.#engine.gate.isPaused(request.database)) return false;
-    this.#held.push(chunk.slice());
+    this.#held = withItem(this.#held, chunk.slice());
     this.conn.pause();
     return true;
   }
@@ -213,13 +214,13 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   goOn(): void {
     if (!this.isHeld || this.#engine.gate.isPaused(this.request.database)) return;
     this.lastHeardAt = this.#engine.coarseNow;
-    for (const chunk of this.#held.splice(0)) this.meter.fromClient(chunk);
+    for (const chunk of this.#held?.splice(0) ?? []) this.meter.fromClient(chunk);
     if (!this.#done) this.conn.resume();
   }
 
   /** Whether messages of the client wait. */
   get isHeld(): boolean {
-    return this.#held.length > 0;
+    return this.#held !== undefined && this.#held.length > 0;
   }
 
   // ---------------------------------------------------------------- tasks of the session

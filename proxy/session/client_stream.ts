@@ -3,6 +3,7 @@
  * wait, this class stores it with all bytes behind it, and reads it again later. Long messages and the data
  * of COPY are sent on in pieces.
  */
+import { withItem } from "../../core/shared_empty.ts";
 import { copyOfChunk } from "../transport/garbage.ts";
 import { BEGINNING_SIZE, WHOLE_SIZE_MAX } from "./messages.ts";
 import { PartialFrame } from "./partial_frame.ts";
@@ -72,7 +73,8 @@ export class ClientStream {
   readonly #session: Session;
   readonly #wholeSizeMax: number;
   #state: State = "ready";
-  #backlog: Uint8Array[] = [];
+  /** Is created when the first message must wait. */
+  #backlog: Uint8Array[] | undefined;
   /** Whether a node receives bytes more slowly than the client sends them. */
   #nodesFull = false;
   /** The beginning of a message whose end has not arrived. */
@@ -119,7 +121,7 @@ export class ClientStream {
 
   /** The type of the waiting message, if there is one. */
   get waitingType(): number | undefined {
-    return this.#state === "stalled" ? this.#backlog[0]?.[0] : undefined;
+    return this.#state === "stalled" ? this.#backlog?.[0]?.[0] : undefined;
   }
 
   get isReading(): boolean {
@@ -144,7 +146,7 @@ export class ClientStream {
     const state = this.#state;
     if (state === "ended" || state === "leaving") return;
     if (state !== "ready") {
-      this.#backlog.push(copyOfChunk(chunk));
+      this.#backlog = withItem(this.#backlog, copyOfChunk(chunk));
       this.#session.ports.client.pause();
       return;
     }
@@ -280,6 +282,7 @@ export class ClientStream {
   #stall(rest: Uint8Array): void {
     const { ports, requests } = this.#session;
     this.#state = "stalled";
+    this.#backlog ??= [];
     if (requests.keepsMessages) {
       this.#backlog.unshift(rest);
       return; // the client is paused when it sends more
@@ -293,7 +296,7 @@ export class ClientStream {
     if (this.#state !== "stalled") return;
     this.#state = "ready";
     while (this.#isReady) {
-      const chunk = this.#backlog.shift();
+      const chunk = this.#backlog?.shift();
       if (chunk === undefined) break;
       if (!this.#repeats(chunk)) this.#walk(chunk);
     }
@@ -311,10 +314,11 @@ export class ClientStream {
   /** Removes the waiting message, as it has been answered. */
   dropStalled(): void {
     if (this.#observed > 0) this.#observed--;
-    const rest = this.#backlog[0];
+    const backlog = this.#backlog ?? [];
+    const rest = backlog[0];
     if (rest === undefined) return;
     const size = 1 + int32(rest, 1);
-    this.#backlog[0] = rest.subarray(size);
+    backlog[0] = rest.subarray(size);
     if (size <= rest.length) return;
     this.#bodyLeft = size - rest.length;
     this.#isPassed = false;
@@ -335,7 +339,7 @@ export class ClientStream {
   /** These messages were received before, and must be read before all others. */
   readAgain(bytes: Uint8Array): void {
     if (this.#observer !== undefined) this.#observed += messagesIn(bytes);
-    if (this.#partial !== undefined) this.#backlog.push(this.#partial.bytes);
+    if (this.#partial !== undefined) this.#backlog = withItem(this.#backlog, this.#partial.bytes);
     this.#partial = undefined;
     this.#stall(bytes);
   }

@@ -33,12 +33,14 @@ export type ResponseKind =
   | "Close"
   | "Sync";
 
+const noLinks: readonly NodeLink[] = [];
+
 /** One expected answer. The objects are reused, so nobody may keep one after its answer has come. */
 export class DueResponse {
   kind: ResponseKind = "Query";
   main: NodeLink | undefined;
   /** All nodes that were sent the message. */
-  links: readonly NodeLink[] = [];
+  links: readonly NodeLink[] = noLinks;
   /** The number of nodes that have not answered yet. */
   left = 0;
   /** The number of nodes that were sent the message. */
@@ -121,6 +123,8 @@ export class NodeLink {
    */
   connection: "sound" | "ending" | "lost" = "sound";
   readonly queue = new Ring<DueResponse>();
+  /** The list with only this node. It is created once, so that the usual request allocates none. */
+  readonly alone: readonly NodeLink[] = [this];
   /**
    * The transaction status of this server's last ReadyForQuery: IDLE, IN_TRANSACTION or FAILED. It changes from
    * FAILED when a segment ends the failed transaction. `ClientTransaction` has that of the client.

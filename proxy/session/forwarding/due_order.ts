@@ -2,7 +2,9 @@
  * The answers that are due, in the order in which the client must receive them. Each is in this queue and
  * in the queue of every node that was asked.
  */
+
 import type { NodeId } from "../../../core/cluster/state.ts";
+import { withItem } from "../../../core/shared_empty.ts";
 import {
   type ByteSink,
   DueResponse,
@@ -84,7 +86,7 @@ export class DueOrder {
   tellsReads = false;
   /** Entries that are not in use: the next one, and others. Most sessions have only one. */
   #spare: DueResponse | undefined;
-  readonly #spares: DueResponse[] = [];
+  #spares: DueResponse[] | undefined;
   /** Whether an answer was expected since the last call of `drained`. */
   protected wasDue = false;
 
@@ -164,7 +166,7 @@ export class DueOrder {
     subject: unknown,
   ): DueResponse {
     if (this.order.size === 1) this.takeApart();
-    const due = this.#spare ?? this.#spares.pop() ?? new DueResponse();
+    const due = this.#spare ?? this.#spares?.pop() ?? new DueResponse();
     this.#spare = undefined;
     due.kind = kind;
     due.main = main;
@@ -328,7 +330,13 @@ export class DueOrder {
   protected keepSpare(due: DueResponse): void {
     due.form = "usual";
     if (this.#spare === undefined) this.#spare = due;
-    else if (this.#spares.length < 64) this.#spares.push(due);
+    else if ((this.#spares?.length ?? 0) < 64) this.#spares = withItem(this.#spares, due);
+  }
+
+  /** An idle session needs no entries. */
+  forgetSpares(): void {
+    this.#spare = undefined;
+    this.#spares = undefined;
   }
 
   /**

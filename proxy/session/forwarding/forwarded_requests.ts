@@ -46,11 +46,13 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   readonly segment: Segment;
   readonly copyIn = new CopyIn(this);
   readonly #extended: Extended;
-  readonly #kept: KeptAnswers;
+  /** Undefined when `cache` is. */
+  readonly #kept: KeptAnswers | undefined;
   readonly #queries: SimpleQueries;
   readonly #answers: Answers;
   readonly #losses: Losses;
-  readonly #leaving: LeavingNodes;
+  /** Is created when the first node has to leave. */
+  #leaving: LeavingNodes | undefined;
   readonly unanswered = new Unanswered();
   readonly keepsMessages = false;
   /** Undefined while the query cache is off. */
@@ -75,10 +77,9 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.segment = new Segment(this);
     this.#transparent = options.transparent === true;
     this.#extended = new Extended(this);
-    this.#kept = new KeptAnswers(this, this.#extended);
+    this.#kept = options.cache && new KeptAnswers(this, this.#extended);
     this.#queries = new SimpleQueries(this, this.#extended, this.#kept);
     this.#answers = new Answers(this, this.#extended);
-    this.#leaving = new LeavingNodes(this);
     this.cache = options.cache && this.#newCache(options.cache);
     this.replies.tellsReads = this.cache !== undefined;
     router.requests = this;
@@ -149,10 +150,11 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.#session.relayed = undefined;
     this.#extended.plain.forget();
     this.router.forgetOwnRoutes();
+    this.replies.forgetSpares();
   }
 
   repeats(chunk: Uint8Array): boolean {
-    return this.cache?.keepsResults === true && this.#kept.repeated.answer(chunk);
+    return this.cache?.keepsResults === true && this.#kept?.repeated.answer(chunk) === true;
   }
 
   received(chunk: Uint8Array): boolean {
@@ -222,7 +224,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
    * possible. Undefined when it is not.
    */
   #unit(bytes: Uint8Array, at: number, end: number): boolean | undefined {
-    const way = this.cache?.keepsResults === true ? this.#kept : this.#extended.plain;
+    const way = this.#kept && this.cache?.keepsResults ? this.#kept : this.#extended.plain;
     switch (way.unit(bytes, at)) {
       case "sent":
         this.#session.stream.skip(way.end - end);
@@ -319,7 +321,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.nodes.drained();
     this.#extended.parses.drained();
     this.copyIn.drained();
-    this.#leaving.drop();
+    this.#leaving?.drop();
     if (this.ended) return;
     const { waitingType } = this.#session.stream;
     const cancelled = this.nodes.unbegun?.takeCancelled();
@@ -371,6 +373,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   }
 
   diverged(link: NodeLink, hasFailed: boolean): void {
+    this.#leaving ??= new LeavingNodes(this);
     this.#leaving.diverged(link);
     if (hasFailed) this.#losses.diverged(link);
   }
@@ -385,6 +388,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   retire(link: NodeLink, atLeisure: boolean): void {
     this.replies.isSteady = false;
+    this.#leaving ??= new LeavingNodes(this);
     this.#leaving.retire(link, atLeisure);
   }
 

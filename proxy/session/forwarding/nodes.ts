@@ -23,8 +23,6 @@ export class SessionNodes {
   readonly #losses: Judged;
   /** The messages that must wait until all answers have come. */
   #held: "nothing" | "statements" | "all" = "nothing";
-  /** Lists with one node, which are created once, so that the usual case allocates nothing. */
-  readonly #alones: (readonly NodeLink[] | undefined)[] = [];
   /** Is created with the first transaction that need not begin on all nodes at once. */
   unbegun: UnbegunNodes | undefined;
 
@@ -49,11 +47,7 @@ export class SessionNodes {
   }
 
   only(link: NodeLink): readonly NodeLink[] {
-    const known = this.#alones[link.id];
-    if (known !== undefined && known[0] === link) return known;
-    const alone = [link];
-    this.#alones[link.id] = alone;
-    return alone;
+    return link.alone;
   }
 
   /** The list that has only the node for writes. */

@@ -2,6 +2,7 @@
  * Sends client messages to the servers. Messages that follow each other in one received chunk and go to the
  * same node are sent in one write, without a copy.
  */
+import { withItem } from "../../../core/shared_empty.ts";
 import type { NodeLink } from "../due_response.ts";
 
 const noLinks: readonly NodeLink[] = [];
@@ -19,7 +20,7 @@ export class Outbound {
   #from = 0;
   #to = 0;
   /** Bytes for the same node that must be sent before those of the chunk. */
-  readonly #before: Uint8Array[] = [];
+  #before: Uint8Array[] | undefined;
   readonly #client: Client;
 
   constructor(client: Client) {
@@ -56,9 +57,10 @@ export class Outbound {
       return;
     }
     if (this.#link !== only) this.flush();
-    else if (this.#to > this.#from) this.#before.push(this.#chunk.subarray(this.#from, this.#to));
+    else if (this.#to > this.#from)
+      this.#before = withItem(this.#before, this.#chunk.subarray(this.#from, this.#to));
     this.#link = only;
-    this.#before.push(bytes);
+    this.#before = withItem(this.#before, bytes);
     this.#from = this.#to = to;
   }
 
@@ -89,7 +91,7 @@ export class Outbound {
   }
   /** Nodes that have received a part of a message. */
   #reading: readonly NodeLink[] = noLinks;
-  readonly #held: { readonly link: NodeLink; readonly bytes: Uint8Array }[] = [];
+  #held: { readonly link: NodeLink; readonly bytes: Uint8Array }[] | undefined;
 
   /** The first `size` bytes of the chunk continue this message. */
   passRest(size: number, isLast: boolean): void {
@@ -99,13 +101,13 @@ export class Outbound {
 
   #endMessage(): void {
     this.#reading = noLinks;
-    for (const { link, bytes } of this.#held.splice(0)) this.send(link, bytes);
+    for (const { link, bytes } of this.#held?.splice(0) ?? []) this.send(link, bytes);
   }
 
   /** Sends pgpool's own bytes to a node, behind the bytes that were passed before. */
   send(link: NodeLink, bytes: Uint8Array): void {
     if (this.#reading.length > 0 && this.#reading.includes(link)) {
-      this.#held.push({ link, bytes });
+      this.#held = withItem(this.#held, { link, bytes });
       return;
     }
     this.flush();
@@ -118,12 +120,14 @@ export class Outbound {
     this.#link = undefined;
     const whole = this.#from === 0 && this.#to === this.#chunk.length;
     const bytes = whole ? this.#chunk : this.#chunk.subarray(this.#from, this.#to);
-    if (this.#before.length === 0) {
+    const before = this.#before;
+    if (before === undefined) {
       this.#write(link, bytes);
       return;
     }
-    this.#before.push(bytes);
-    this.#write(link, Buffer.concat(this.#before.splice(0)));
+    this.#before = undefined;
+    before.push(bytes);
+    this.#write(link, Buffer.concat(before));
   }
 
   #write(link: NodeLink, bytes: Uint8Array): void {

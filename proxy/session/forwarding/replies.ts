@@ -11,6 +11,7 @@
  */
 
 import type { NodeId } from "../../../core/cluster/state.ts";
+import { withItem } from "../../../core/shared_empty.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import { copyOfChunk } from "../../transport/garbage.ts";
 import {
@@ -49,7 +50,7 @@ export class Replies extends DueOrder {
   #clientFull = false;
   #advancing = false;
   /** Notifications and notices that came during another answer, and must wait. */
-  #later: Uint8Array[] = [];
+  #later: Uint8Array[] | undefined;
   /** Receives each message once while it is set. */
   observer: { fromNode(node: NodeId, type: number): void } | undefined;
   /** Receives all bytes for the client while it is set. The query cache stores results in this way. */
@@ -111,22 +112,24 @@ export class Replies extends DueOrder {
    * part.
    */
   aside(frame: Uint8Array): void {
-    if (this.#walking) this.#asides.push(frame);
-    else if (this.midMessage) this.#later.push(frame);
+    if (this.#walking) this.#asides = withItem(this.#asides, frame);
+    else if (this.midMessage) this.#later = withItem(this.#later, frame);
     else this.toClient(frame);
   }
   /**
    * Such messages that came while received bytes were being read. The client may still have to receive some
    * of these bytes.
    */
-  readonly #asides: Uint8Array[] = [];
+  #asides: Uint8Array[] | undefined;
   #walking = false;
   /** The received bytes begin with the end of a message that the client has not received yet. */
   #endsBody = false;
 
   #tellAsides(): void {
     this.#walking = false;
-    for (const frame of this.#asides.splice(0)) this.aside(frame);
+    const asides = this.#asides ?? [];
+    this.#asides = undefined;
+    for (const frame of asides) this.aside(frame);
   }
 
   receive(link: NodeLink, chunk: Uint8Array): void {
@@ -222,7 +225,7 @@ export class Replies extends DueOrder {
   }
 
   #tellDrained(): void {
-    if (this.#later.length > 0) for (const frame of this.#later.splice(0)) this.toClient(frame);
+    if (this.#later?.length) for (const frame of this.#later.splice(0)) this.toClient(frame);
     if (!this.wasDue) return;
     this.wasDue = false;
     this.events.drained();
@@ -282,7 +285,7 @@ export class Replies extends DueOrder {
     const isStandby = isWhole && link !== this.primaryLink;
     this.#walkFrames(link, isStandby ? withoutBegunAnswer(chunk, this.isMidRequest) : chunk);
     this.#walking = false;
-    if (this.#asides.length > 0) this.#tellAsides();
+    if (this.#asides !== undefined) this.#tellAsides();
   }
 
   /**
@@ -366,14 +369,14 @@ export class Replies extends DueOrder {
       }
       let forward = this.#note(link, due, type, bytes, at, frameEnd) && mine;
       const mayHaveAsides = type === 0x45 || this.observer !== undefined;
-      if (mayHaveAsides && this.#asides.length > 0) {
+      if (mayHaveAsides && this.#asides !== undefined) {
         this.#flush(bytes, runStart, at, last);
         runStart = at;
         this.#tellAsides();
         this.#walking = true;
       }
       if (forward && due === undefined && this.order.size > 0) {
-        this.#later.push(bytes.slice(at, frameEnd));
+        this.#later = withItem(this.#later, bytes.slice(at, frameEnd));
         forward = false;
       }
       if (!forward) {

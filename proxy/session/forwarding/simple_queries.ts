@@ -19,9 +19,9 @@ import { beginLate } from "./unbegun_nodes.ts";
 export class SimpleQueries {
   readonly #session: SessionContext;
   readonly #extended: Extended;
-  readonly #kept: KeptAnswers;
+  readonly #kept: KeptAnswers | undefined;
 
-  constructor(session: SessionContext, extended: Extended, kept: KeptAnswers) {
+  constructor(session: SessionContext, extended: Extended, kept: KeptAnswers | undefined) {
     this.#session = session;
     this.#extended = extended;
     this.#kept = kept;
@@ -70,7 +70,7 @@ export class SimpleQueries {
     const { names, places, placement, questions } = this.#extended;
     const joined = segment.beforeQuery(facts);
     if (joined === "wait") return session.waitDrained();
-    const isQuiet = cache?.keepsResults === true && this.#kept.isQuietFor(facts);
+    const isQuiet = cache?.keepsResults === true && this.#kept?.isQuietFor(facts) === true;
     const route = isQuiet
       ? router.decidePlain(facts, sql, "simple")
       : router.decide(facts, sql, "simple");
@@ -103,7 +103,7 @@ export class SimpleQueries {
       segment.close(true);
       return session.waitDrained();
     }
-    if (cache?.keepsResults && joined === undefined) {
+    if (this.#kept && cache?.keepsResults && joined === undefined) {
       const isAlone = isQuiet && said === sql && at === 0 && end === bytes?.length;
       const found = this.#kept.query(cache, facts, sql, links, isAlone ? bytes : undefined);
       if (found !== "pass") return found === "answered";

@@ -107,8 +107,7 @@ export class SessionRouter {
     this.#engine = options.engine;
     this.session = new RoutingSession(options, this.statements);
     this.catalog = options.engine.relcache.session(options.database);
-    const mustKeepNode = () => this.session.status !== "I" || this.requests?.mustKeepNode === true;
-    this.#cluster = new SessionCluster(options.engine, mustKeepNode);
+    this.#cluster = new SessionCluster(options.engine, this);
     this.questions = new CatalogQuestions({
       session: this.session,
       catalog: this.catalog,
@@ -153,6 +152,10 @@ export class SessionRouter {
 
   get loadBalanceNode(): NodeId | undefined {
     return this.session.loadBalanceNode;
+  }
+
+  get mustKeepNode(): boolean {
+    return this.session.status !== "I" || this.requests?.mustKeepNode === true;
   }
 
   get transaction(): ClientTransaction {

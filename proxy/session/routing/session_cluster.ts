@@ -9,17 +9,21 @@ import {
   settledPrimaryOrMain,
 } from "../../../core/cluster/state.ts";
 
+interface RoutedClient {
+  /** Whether the client is in a transaction, or a running message may begin one. */
+  readonly mustKeepNode: boolean;
+}
+
 export class SessionCluster {
   readonly #engine: { readonly state: ClusterState };
-  readonly #mustKeepNode: () => boolean;
+  readonly #client: RoutedClient;
   /** The state that the last decision used. */
   state: ClusterState;
   #acceptsAnyNode = false;
 
-  /** `mustKeepNode`: whether the client is in a transaction, or a running message may begin one. */
-  constructor(engine: { readonly state: ClusterState }, mustKeepNode: () => boolean) {
+  constructor(engine: { readonly state: ClusterState }, client: RoutedClient) {
     this.#engine = engine;
-    this.#mustKeepNode = mustKeepNode;
+    this.#client = client;
     this.state = engine.state;
   }
 
@@ -43,7 +47,7 @@ export class SessionCluster {
     if (state === this.state) return state;
     const moved = primaryOrMain(state) !== primaryOrMain(this.state);
     const isOpen = !this.#acceptsAnyNode && settledPrimaryOrMain(state) === undefined;
-    if (moved && (isOpen || this.#mustKeepNode())) return this.state;
+    if (moved && (isOpen || this.#client.mustKeepNode)) return this.state;
     this.state = state;
     return state;
   }
