@@ -73,7 +73,7 @@ export class Counters {
     node: NodeId,
     kind: StatementCounter,
     why: RouteReason,
-    traffic: Float64Array,
+    traffic: Float64Array | undefined,
   ): Repetitions {
     return new Repetitions(this.#sumsOf(node), KIND_INDEX[kind], REASON_INDEX[why], traffic);
   }
@@ -88,9 +88,9 @@ class Repetitions {
   readonly #node: NodeSums;
   readonly #kind: number;
   readonly #reason: number;
-  readonly #traffic: Float64Array;
+  readonly #traffic: Float64Array | undefined;
 
-  constructor(node: NodeSums, kind: number, reason: number, traffic: Float64Array) {
+  constructor(node: NodeSums, kind: number, reason: number, traffic: Float64Array | undefined) {
     this.#node = node;
     this.#kind = kind;
     this.#reason = reason;
@@ -100,6 +100,6 @@ class Repetitions {
   add(): void {
     add(this.#node.kinds, this.#kind, 1);
     add(this.#node.reasons, this.#reason, 1);
-    add(this.#traffic, TRAFFIC.queries, 1);
+    if (this.#traffic !== undefined) add(this.#traffic, TRAFFIC.queries, 1);
   }
 }

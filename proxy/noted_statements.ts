@@ -29,7 +29,7 @@ interface NotedClient {
   readonly set: BackendSet;
   readonly leases: ClientLeases | undefined;
   readonly meter: Meter;
-  readonly session: Pick<Session, "relayed">;
+  readonly session: Pick<Session, "noteLastStatements">;
   /** Sends the client a message that answers nothing. */
   notice(notice: Uint8Array): void;
 }
@@ -53,7 +53,7 @@ export class NotedStatements implements StatementNotes {
 
   /** For SHOW pool_pools. Bytes that are not UTF-8 become U+FFFD, as other clients could not decode them. */
   lastOn(node: NodeId): string | undefined {
-    this.#client.session.relayed?.catchUp();
+    this.#client.session.noteLastStatements();
     return this.#last[node]?.toWellFormed();
   }
 
@@ -126,9 +126,11 @@ export class NotedStatements implements StatementNotes {
     sql: string,
     facts: StatementFacts,
     why: RouteReason,
+    isFurtherNode = false,
   ): RepetitionCounter {
     const { leases, meter } = this.#client;
-    const counter = this.#engine.counters.repetitionsOf(id, facts.counter, why, meter.traffic);
+    const traffic = isFurtherNode ? undefined : meter.traffic;
+    const counter = this.#engine.counters.repetitionsOf(id, facts.counter, why, traffic);
     if (leases === undefined || facts.isPlainRead) return counter;
     // A trigger that was created since the last write may leave something on a shared connection.
     return {

@@ -1,9 +1,9 @@
 /**
  * The bytes of a text with placeholders for its integers and plain strings. A message can be compared with them
- * without being decoded. A string may be a word such as 'now' in one matching text and not in another, so a pattern
- * does not tell whether a statement depends on the time.
+ * without being decoded. A word such as 'now' matches no placeholder, as it makes a statement depend on the time.
  */
 import { DIGITS_MAX, integers, isDigit } from "./text_pattern.ts";
+import { mayBeTimeWord } from "./time_of_day.ts";
 
 /** These bytes stand for a number and for what is between the quotes of a string. They are not ASCII. */
 const NUMBER = 0xff;
@@ -66,10 +66,23 @@ export function matchesBytes(
       if (bytes[at++] !== expected) return false;
       continue;
     }
-    at = expected === STRING ? endOfString(bytes, at, to) : endOfNumber(bytes, at);
-    if (at < 0) return false;
+    const end = endOfConstant(expected, bytes, at, to);
+    if (end < 0 || (expected === STRING && mayBeTimeWord(bytes, at, end))) return false;
+    at = end;
   }
   return at === to;
+}
+
+export const isPlaceholder = (byte: number): boolean => byte >= STRING;
+
+/** Where the constant for this placeholder ends; negative when there is none. */
+export function endOfConstant(
+  placeholder: number,
+  bytes: Uint8Array,
+  from: number,
+  to: number,
+): number {
+  return placeholder === STRING ? endOfString(bytes, from, to) : endOfNumber(bytes, from);
 }
 
 /** Negative when no integer begins here that fits int4. */

@@ -38,6 +38,20 @@ type TimeSpot = {
 const momentSql = (expression: string): string =>
   `pg_catalog.to_char(${expression}, 'YYYY-MM-DD HH24:MI:SS.USOF')`;
 
+/** PostgreSQL counts time from the year 2000. */
+const EPOCH_MS = Date.UTC(2000, 0, 1);
+let lastSecond = { second: Number.NaN, text: "" };
+
+/** The same text in UTC, for the binary value of a timestamptz. Most calls are for the second of the one before. */
+export function momentText(microseconds: number): string {
+  const second = Math.floor(microseconds / 1e6);
+  if (second !== lastSecond.second) {
+    const iso = new Date(EPOCH_MS + 1000 * second).toISOString();
+    lastSecond = { second, text: `${iso.slice(0, 10)} ${iso.slice(11, 19)}` };
+  }
+  return `${lastSecond.text}.${String(microseconds - 1e6 * second).padStart(6, "0")}+00`;
+}
+
 const now = momentSql("pg_catalog.now()");
 const timestamptz = "pg_catalog.timestamptz";
 
@@ -66,6 +80,28 @@ const timeWords: ReadonlySet<string> = new Set(["now", "today", "tomorrow", "yes
 export function isTimeWord(sql: string, from = 0, to = sql.length): boolean {
   if (to - from < 3 || to - from > 16) return false;
   return timeWords.has(sql.slice(from, to).trim().toLowerCase());
+}
+
+const timeWordBytes = [...timeWords].map((word) =>
+  Uint8Array.from(word, (each) => each.charCodeAt(0)),
+);
+const mayBeSpace = (byte: number): boolean => byte <= 0x20 || byte >= 0x80;
+
+/** True for the bytes of each such constant, in any encoding, and for few others. */
+export function mayBeTimeWord(bytes: Uint8Array, from: number, to: number): boolean {
+  // Spaces beyond ASCII have up to three bytes.
+  if (to - from < 3 || to - from > 3 * 16) return false;
+  let first = from;
+  let end = to;
+  while (first < end && mayBeSpace(bytes[first] as number)) first++;
+  while (first < end && mayBeSpace(bytes[end - 1] as number)) end--;
+  for (const word of timeWordBytes) {
+    if (word.length !== end - first) continue;
+    let at = 0;
+    while (at < word.length && ((bytes[first + at] as number) | 0x20) === word[at]) at++;
+    if (at === word.length) return true;
+  }
+  return false;
 }
 
 /** The expression in the node with this tag, if it is the current time or date. */

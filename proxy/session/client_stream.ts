@@ -22,7 +22,7 @@ export interface MessageReader {
   readonly expects: Expected;
   /** Messages are used after they were handled. They must be whole, and nobody may change them. */
   readonly keepsMessages: boolean;
-  /** Answers bytes with which a message begins, if the query cache knows them. Returns whether it has. */
+  /** Handles bytes with which a message begins, if they are a request that is known. Returns whether it has. */
   repeats?(chunk: Uint8Array): boolean;
   /**
    * Bytes have arrived while no message waits. Returns true when they were passed on unread, as those of a

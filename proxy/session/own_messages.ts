@@ -87,13 +87,6 @@ export const runMessagesOf = (name: string): readonly Uint8Array[] => [
 export const runOwn = (sql: string): Uint8Array =>
   Buffer.concat([parseOf(OWN_NAME, sql), ...runMessagesOf(OWN_NAME), forgetOwn]);
 
-/**
- * Runs a statement in front of a Query, which removes the unnamed statement and portal anyway. No Flush follows,
- * so the server sends both answers in one write.
- */
-export const runBeforeQuery = (sql: string): Uint8Array =>
-  Buffer.concat([parseOf("", sql), ...runMessagesOf(""), closeOf("", "P")]);
-
 export const forgetOwn = Buffer.concat([closeOf(OWN_NAME, "P"), closeOf(OWN_NAME)]);
 
 /** The kinds of answers to `runAnew`. */

@@ -105,8 +105,13 @@ export interface StatementNotes {
     facts: StatementFacts,
     why: RouteReason,
   ): void;
-  /** Returns what counts further plain statements like this one, in place of `statement` and `sent`. */
-  counterOf?(...statement: Parameters<StatementNotes["sent"]>): RepetitionCounter;
+  /**
+   * Returns what counts further plain statements like this one, in place of `statement` and `sent`. For a further node
+   * of the same statement it replaces only `sent`.
+   */
+  counterOf?(
+    ...statement: [...Parameters<StatementNotes["sent"]>, isFurtherNode?: boolean]
+  ): RepetitionCounter;
   /** Records the text of the last statement that such a counter has counted. */
   setLastStatement?(link: NodeLink, sql: string): void;
   /** A node has answered the client's statement with this ErrorResponse. `simple`: it was a Query. */

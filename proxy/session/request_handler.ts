@@ -106,6 +106,7 @@ export interface RequestHandler extends MessageReader {
   finished(): void;
   /** A second has passed. */
   tick?(): void;
+  noteLastStatements?(): void;
   /** The client has long been idle, so the memory for its relayed requests is freed. */
   forgetRequests?(): void;
 

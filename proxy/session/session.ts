@@ -99,6 +99,11 @@ export class Session implements HandledSession {
     return this.left === "nothing";
   }
 
+  /** Tells `ports.notes` the last statement of each node, if that was only counted. */
+  noteLastStatements(): void {
+    this.requests.noteLastStatements?.();
+  }
+
   /** Receives all messages while it is set. */
   get observer(): Observer | undefined {
     return this.stream.observer;

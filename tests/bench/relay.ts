@@ -9,13 +9,17 @@
  * on, and the following ones get the same answer at once: no query cache can do less. With `--share` a client
  * has a connection only from its request to the next ReadyForQuery: no pooling by transaction can do less.
  * With `--replicate` two servers get the simple queries of TPC-B in the order of native replication. The first one is
- * also asked for the time with the INSERT, as the second would need it.
+ * also asked for the time with the INSERT, which the second one gets with that time.
  */
 import { parseArgs } from "node:util";
-import { commandComplete, readyForQuery } from "../../core/wire/backend.ts";
-import { hasAt } from "../../core/wire/compare.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { type Waiter, WaitQueue } from "../../proxy/pooling/wait_queue.ts";
+import {
+  beginsWithTime,
+  TIME_ANSWER_SIZE,
+  timeIn,
+  withTimeQuestion,
+} from "../../proxy/session/replication/time_question.ts";
 import type { Conn, ConnHandler } from "../../proxy/transport/conn.ts";
 import { openKernelTransport } from "../../proxy/transport/kernel/transport.ts";
 
@@ -187,12 +191,18 @@ type Order = readonly (readonly number[])[];
 /** By the first letter of the Query: BEGIN, SELECT and END. */
 const orders: Readonly<Record<string, Order>> = { B: [[0, 1]], S: [[0]], E: [[1], [0]] };
 const orderOfWrites: Order = [[0], [1]];
-const timeQuestion = encodeFrontend({
-  kind: "Query",
-  sql: "SELECT pg_catalog.to_char(pg_catalog.now(), 'YYYY-MM-DD HH24:MI:SS.USOF')",
-});
-const endOfTime = Buffer.concat([commandComplete("SELECT 1"), readyForQuery("T")]);
+const keyword = "CURRENT_TIMESTAMP";
+/** What follows the keyword in the INSERT, with the zero at the end of the text. */
+const tail = ");\0";
 const idlePairs: (readonly [Kept, Kept])[] = [];
+
+/** The INSERT with the time in the place of its keyword. */
+function withTime(insert: Uint8Array, time: string): Uint8Array {
+  const head = insert.subarray(0, insert.length - tail.length - keyword.length);
+  const made = Buffer.concat([head, Buffer.from(`'${time}'${tail}`)]);
+  made.writeInt32BE(made.length - 1, 1);
+  return made;
+}
 
 async function serveReplicating(client: Conn, startup: Uint8Array): Promise<void> {
   const pair = idlePairs.pop() ?? (await Promise.all([open(startup), open(startup)]));
@@ -204,14 +214,17 @@ async function serveReplicating(client: Conn, startup: Uint8Array): Promise<void
     const servers = (orders[letter] ?? orderOfWrites)[step++];
     if (servers === undefined) return false;
     due = servers.length;
-    if (letter === "I" && step === 1) pair[0].conn.send(timeQuestion);
-    for (const server of servers) pair[server]?.conn.send(query);
+    const message = letter === "I" && step === 1 ? withTimeQuestion(query) : query;
+    for (const server of servers) pair[server]?.conn.send(message);
     return true;
   };
   for (const { conn } of pair) {
     conn.handler = handler((answer) => {
       if (!isReady(answer)) throw new Error("an answer has come in pieces");
-      if (letter === "I" && hasAt(answer, answer.length - endOfTime.length, endOfTime)) return;
+      if (beginsWithTime(answer)) {
+        query = withTime(query, timeIn(answer));
+        if (answer.length === TIME_ANSWER_SIZE) return;
+      }
       if (--due === 0 && !askNext()) client.send(answer);
     });
   }

@@ -22,6 +22,10 @@ import {
   unknownStatement,
 } from "./model_sql.ts";
 
+export const MODEL_TIME = "2024-02-29 23:59:58.000042+00";
+const binaryTime = Buffer.alloc(8);
+binaryTime.writeBigInt64BE(762_566_398_000_042n);
+
 type Of<Kind extends FrontendMessage["kind"]> = Extract<FrontendMessage, { kind: Kind }>;
 
 /** A dialogue that is given one message each time it asks. */
@@ -132,7 +136,7 @@ export class ModelPostgres {
           yield* this.#query(message);
           break;
         case "FunctionCall":
-          this.#functionCall();
+          this.#functionCall(message.functionId);
           break;
         case "Sync":
           this.#ignoring = false;
@@ -348,16 +352,17 @@ export class ModelPostgres {
     return portal;
   }
 
-  /** The one function there is adds a row. */
-  #functionCall(): void {
+  /** The function with the OID of now() tells `MODEL_TIME`, and any other one adds a row. */
+  #functionCall(functionId: number): void {
+    const isNow = functionId === 1299;
     const { sql } = this;
     try {
       sql.start();
       const insert = planOf("INSERT INTO t VALUES (1)");
       sql.refuseWhenFailed(insert);
-      sql.run(insert, []);
+      if (!isNow) sql.run(insert, []);
       sql.endImplicit();
-      this.#say({ kind: "FunctionCallResponse", value: encodeText("1") });
+      this.#say({ kind: "FunctionCallResponse", value: isNow ? binaryTime : encodeText("1") });
     } catch (error) {
       this.#fail(error);
     }

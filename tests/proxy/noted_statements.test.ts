@@ -27,7 +27,7 @@ test.each([
 
 test("other clients are shown the last statement in UTF-8, whatever its encoding was", () => {
   const notes = new NotedStatements(
-    { session: {} } as Arguments[0],
+    { session: { noteLastStatements() {} } } as Arguments[0],
     { steadyClock: () => 0 } as Arguments[1],
   );
   notes.setLastStatement({ id: nodeId(0) } as NodeLink, "SELECT 'caf\udce9'");

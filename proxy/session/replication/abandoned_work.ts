@@ -25,9 +25,9 @@ export class AbandonedWork {
     this.#host = host;
   }
 
-  /** The main node begins to run a statement. */
-  mainBegins(): void {
-    this.#mainSeconds = 0;
+  /** The main node begins to run a statement, or has begun so many seconds ago. */
+  mainBegins(seconds = 0): void {
+    this.#mainSeconds = seconds;
   }
 
   /** Sets the nodes that still run the statement; none when it has ended. */

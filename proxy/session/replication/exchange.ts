@@ -34,20 +34,19 @@ export type ExchangeEnd =
 const byQuery: ExchangeEnd = { kind: "query" };
 const bySync: ExchangeEnd = { kind: "sync" };
 
-/** Without a Sync each message but the Flush must have one answer, apart from rows. */
+/** Each message in front of a Flush must have one answer, apart from rows. */
 export function endOf(messages: Uint8Array): ExchangeEnd {
   if (messages[0] === FRONTEND.Query || messages[0] === FRONTEND.FunctionCall) return byQuery;
-  if (messages[messages.length - HEADER_SIZE] === FRONTEND.Sync) return bySync;
+  const last = messages.length - HEADER_SIZE;
+  if (messages[last] === FRONTEND.Sync) return bySync;
   let answers = 0;
-  for (let at = 0; at < messages.length; at += 1 + int32(messages, at + 1)) {
-    if (messages[at] !== FRONTEND.Flush) answers++;
-  }
+  for (let at = 0; at < last; at += 1 + int32(messages, at + 1)) answers++;
   return { kind: "flush", answers };
 }
 
 export class Exchange {
   readonly audience: Audience;
-  /** Receives the rows, which the client then does not get. */
+  /** Receives the rows, or the result of a function, which the client then does not get. */
   readonly collect: ((row: Uint8Array) => void) | undefined;
   /** Changes a ParameterDescription for the client. */
   readonly parameters: ((frame: Uint8Array) => Uint8Array) | undefined;

@@ -12,6 +12,8 @@ const isMereRead = ({ plainKind, calledFunctions }: StatementFacts): boolean =>
 
 export class PlainNotes {
   readonly #session: SegmentsHost;
+  /** Grows whenever something happens in the session that may change the route of a plain statement. */
+  period = 0;
   /** The BEGIN of the transaction that is not recorded, and its first write. Further writes would change nothing. */
   #begin: StatementFacts | undefined;
   #write: StatementFacts | undefined;
@@ -29,6 +31,12 @@ export class PlainNotes {
     return this.#begin !== undefined;
   }
 
+  /** Whether a statement of this kind leaves the transaction unrecorded, or may begin such a one. */
+  allows(plainKind: StatementFacts["plainKind"]): boolean {
+    if (plainKind === "read") return this.#write !== undefined;
+    return this.areLeftOut !== (plainKind === "begin");
+  }
+
   /** Routes a statement. Only a read depends on what its transaction has done. */
   decide(facts: StatementFacts, sql: string): Destination | undefined {
     const { destinations, group } = this.#session;
@@ -41,8 +49,8 @@ export class PlainNotes {
     return way;
   }
 
-  sent({ facts, sql }: NodeQuery): void {
-    const { names, router, ports } = this.#session;
+  sent(facts: StatementFacts): void {
+    const { names, router } = this.#session;
     if (!facts.isPlain) this.catchUp();
     if (this.#begin === undefined) {
       names.querySent(facts, false);
@@ -52,7 +60,6 @@ export class PlainNotes {
       else router.noteSent(facts);
     }
     if (this.#begin !== undefined) this.#running = facts;
-    ports.notes.statement(sql);
   }
 
   /** All nodes have given the usual answer. */
@@ -60,6 +67,7 @@ export class PlainNotes {
     const { facts, replicas } = query;
     if (this.#begin === undefined) {
       if (isMereRead(facts)) return;
+      this.period++;
       this.#session.runs.noteRun(query, false);
       this.#session.queryDone(facts, false, replicas);
       return;
@@ -74,6 +82,8 @@ export class PlainNotes {
 
   /** Must be called before anything else reads or changes the session's state. */
   catchUp(): void {
+    this.period++;
+    this.noteLastStatements();
     const begin = this.#begin;
     const write = this.#write;
     const running = this.#running;
@@ -81,6 +91,15 @@ export class PlainNotes {
     if (begin !== undefined && begin !== running) this.#record(begin);
     if (write !== undefined) this.#record(write);
     if (running !== undefined) this.#session.router.noteSent(running);
+  }
+
+  noteLastStatements(): void {
+    const { group, ports } = this.#session;
+    for (const replica of group.members) {
+      if (replica.counted !== undefined)
+        ports.notes.setLastStatement?.(replica, replica.counted.sql);
+      replica.counted = undefined;
+    }
   }
 
   #record(facts: StatementFacts): void {

@@ -6,37 +6,37 @@
  * itself. Scripts call many more functions, which are slow when the processor has to load their code.
  */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { askedSql, type Rewriting, withLiterals } from "../../../core/sql/rewrite.ts";
-import { BACKEND } from "../../../core/wire/codes.ts";
+import { type Rewriting, withLiterals } from "../../../core/sql/rewrite.ts";
+import { FRONTEND } from "../../../core/wire/codes.ts";
 import { areEqual } from "../../../core/wire/compare.ts";
-import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import { FAILED, IDLE, IN_TRANSACTION } from "../due_response.ts";
 import { mayUseNames } from "../effects.ts";
 import { queryMessage, text, WHOLE_SIZE_MAX } from "../messages.ts";
-import { runBeforeQuery } from "../own_messages.ts";
 import { isUsualAnswer } from "../plain/usual_answer.ts";
-import { int32 } from "../server_frames.ts";
 import type { Destination } from "./destinations.ts";
+import { KnownStatement, KnownStatements } from "./known_statements.ts";
 import { PlainNotes } from "./plain_notes.ts";
 import type { Replica } from "./replica.ts";
 import { isAskedAlong, type NodeQuery } from "./replicated_queries.ts";
 import type { SegmentsHost } from "./segments_host.ts";
+import { beginsWithTime, TIME_ANSWER_SIZE, timeIn, withTimeQuestion } from "./time_question.ts";
 
 const none: readonly never[] = [];
-const nothing = new Uint8Array(0);
 
 interface Session extends SegmentsHost {
   /** Whether a statement can be sent, and its answer passed on, without a look at anything else. */
   readonly isSteady: boolean;
-  /** A script continues the query, which these nodes were sent. */
-  takeOver(query: NodeQuery, sent: readonly Replica[]): void;
+  /** A script continues the query, which these nodes were sent so many seconds ago. */
+  takeOver(query: NodeQuery, sent: readonly Replica[], seconds: number): void;
   fromNode(link: Replica, chunk: Uint8Array): void;
 }
 
 export class PlainStatements {
   readonly #session: Session;
   readonly notes: PlainNotes;
+  readonly known: KnownStatements;
   #running: NodeQuery | undefined;
+  #seconds = 0;
   /** How many nodes were sent the statement, and how many have answered. */
   #sent = 0;
   #answered = 0;
@@ -48,10 +48,24 @@ export class PlainStatements {
   constructor(session: Session) {
     this.#session = session;
     this.notes = new PlainNotes(session);
+    this.known = new KnownStatements(session);
   }
 
   get isRunning(): boolean {
     return this.#running !== undefined;
+  }
+
+  /** Sends a chunk if it is a single Query that is known. */
+  repeats(chunk: Uint8Array): boolean {
+    const { notes } = this;
+    if (this.#running !== undefined || chunk[0] !== FRONTEND.Query) return false;
+    const known = this.known.find(chunk, notes.period);
+    if (known === undefined || !notes.allows(known.facts.plainKind)) return false;
+    known.keep(chunk);
+    notes.sent(known.facts);
+    if (known.counters === undefined) this.#session.ports.notes.statement(known.sql);
+    this.#begin(known, chunk);
+    return true;
   }
 
   /** Sends a Query if it is such a statement. `isFollowed`: the next request has been received. */
@@ -81,11 +95,17 @@ export class PlainStatements {
       query = { ...query, rewriting };
       if (rewriting !== undefined && !isAskedAlong(query)) return false;
     }
-    this.notes.sent(query);
-    this.#running = query;
-    this.#sent = this.#answered = 0;
-    this.#send(query);
+    this.notes.sent(facts);
+    session.ports.notes.statement(sql);
+    if (this.notes.areLeftOut) this.known.decided(query, this.notes.period);
+    this.#begin(query, raw);
     return true;
+  }
+
+  #begin(query: NodeQuery, raw: Uint8Array): void {
+    this.#running = query;
+    this.#sent = this.#answered = this.#seconds = 0;
+    this.#send(query, raw);
   }
 
   #decide(facts: StatementFacts, sql: string, status: number): Destination | undefined {
@@ -106,43 +126,36 @@ export class PlainStatements {
     return status;
   }
 
-  /** Sends the statement to the nodes that may run it now. */
-  #send(query: NodeQuery): void {
-    const { ports, client, group } = this.#session;
-    const { sql, facts, why, replicas, rewriting } = query;
+  /** Sends the statement to the nodes that may run it now. `message` is the Query for these. */
+  #send(query: NodeQuery, message: Uint8Array): void {
+    const { facts, replicas } = query;
     const { plainKind } = facts;
     const count = replicas.length;
-    let message = query.raw;
-    let queries = 1;
+    let asksTime = false;
     let to = count;
     if (plainKind === "write" && this.#sent === 0) {
       to = 1;
-      if (rewriting !== undefined && count > 1) {
-        message = Buffer.concat([this.#questionOf(rewriting), message]);
-        queries = 2;
-      }
-    } else if (rewriting !== undefined) {
-      message = queryMessage(withLiterals(sql, rewriting, valuesIn(this.#told)));
+      asksTime = count > 1 && isRewritten(query);
     }
     if (plainKind === "commit" && count > 1) {
       to = this.#sent === 0 ? 1 : Math.max(count - 1, this.#sent + 1);
-      if (this.#sent > 0) group.bind(replicas);
+      if (this.#sent > 0) this.#session.group.bind(replicas);
     }
     for (; this.#sent < to; this.#sent++) {
-      const replica = inOrder(plainKind, replicas, this.#sent);
-      ports.notes.sent(replica, "", sql, facts, why);
-      if (!replica.pass(message, queries)) client.stream.pauseForNodes();
+      const at = inOrder(plainKind, count, this.#sent);
+      const replica = replicas[at] as Replica;
+      this.#note(query, replica, at);
+      const accepts = asksTime ? replica.pass(withTimeQuestion(message), 2) : replica.pass(message);
+      if (!accepts) this.#session.client.stream.pauseForNodes();
     }
   }
 
-  /** The question for the values of the other nodes, which is usually that of the last such statement. */
-  #questionOf({ asked }: Rewriting): Uint8Array {
-    if (this.#asked !== asked) this.#question = runBeforeQuery(askedSql(asked));
-    this.#asked = asked;
-    return this.#question;
+  #note(query: NodeQuery, replica: Replica, at: number): void {
+    const counter = query instanceof KnownStatement ? query.counters?.[at] : undefined;
+    replica.counted = counter && query;
+    if (counter !== undefined) counter.add();
+    else this.#session.ports.notes.sent(replica, "", query.sql, query.facts, query.why);
   }
-  #asked: Rewriting["asked"] = none;
-  #question: Uint8Array = nothing;
 
   /** Returns false when a script must read this answer. */
   hears(replica: Replica, chunk: Uint8Array): boolean {
@@ -159,22 +172,22 @@ export class PlainStatements {
     if (this.#answered === running.replicas.length) this.#end(running, chunk);
     else {
       this.#answer ??= copyOfAnswer(chunk);
-      if (this.#answered === this.#sent) this.#send(running);
+      if (this.#answered === this.#sent) this.#send(running, queryForOthers(running, this.#told));
     }
     return true;
   }
 
-  /** Reads what the main node tells the others. Its answer to the statement usually comes in the same chunk. */
+  /** Reads the time that the main node tells, and possibly its answer to the statement. */
   #hearsTwo(replica: Replica, chunk: Uint8Array): boolean {
-    const end = endOfTold(chunk);
-    if (end === 0) {
+    if (!beginsWithTime(chunk)) {
       this.stop();
       return false;
     }
     replica.answered++;
-    this.#told = chunk.slice(0, end);
+    this.#told = chunk.slice(0, TIME_ANSWER_SIZE);
     // The rest is read like a chunk of its own, by this class or by a script.
-    if (end < chunk.length) this.#session.fromNode(replica, chunk.subarray(end));
+    if (chunk.length > TIME_ANSWER_SIZE)
+      this.#session.fromNode(replica, chunk.subarray(TIME_ANSWER_SIZE));
     return true;
   }
 
@@ -196,6 +209,12 @@ export class PlainStatements {
     this.notes.done(query);
   }
 
+  /** A second has passed. */
+  tick(): void {
+    this.#seconds++;
+    this.known.tick();
+  }
+
   /** Lets a script continue the present statement, if there is one. */
   stop(): void {
     this.notes.catchUp();
@@ -205,16 +224,28 @@ export class PlainStatements {
     const heard: { readonly replica: Replica; readonly answer: Uint8Array | undefined }[] = [];
     const sent: Replica[] = [];
     for (let index = 0; index < this.#sent; index++) {
-      const replica = inOrder(facts.plainKind, replicas, index);
+      const replica = replicas[inOrder(facts.plainKind, replicas.length, index)] as Replica;
       sent.push(replica);
       if (index === 0 && this.#told !== undefined) heard.push({ replica, answer: this.#told });
       if (replica.answered === replica.passed) heard.push({ replica, answer: this.#answer });
       replica.answered = 0;
     }
     this.#running = this.#answer = this.#told = undefined;
-    this.#session.takeOver(running, sent);
+    this.#session.takeOver(running, sent, this.#seconds);
     for (const { replica, answer } of heard) if (answer) this.#session.fromNode(replica, answer);
   }
+}
+
+const isRewritten = (query: NodeQuery): boolean =>
+  (query instanceof KnownStatement ? query.template : query.rewriting) !== undefined;
+
+/** The Query for the nodes behind the first one. `told` is its answer to the question for the time, if there was one. */
+function queryForOthers(query: NodeQuery, told: Uint8Array | undefined): Uint8Array {
+  if (told === undefined) return query.raw;
+  const time = timeIn(told);
+  const template = query instanceof KnownStatement ? query.template : undefined;
+  if (template !== undefined) return template.queryOf(query.raw, time);
+  return queryMessage(withLiterals(query.sql, query.rewriting as Rewriting, [time]));
 }
 
 /** Answers without rows, by their length. Nearly all are the same again and again, such as `UPDATE 1`. */
@@ -231,45 +262,5 @@ function copyOfAnswer(answer: Uint8Array): Uint8Array {
 }
 
 /** The main node commits last, as other sessions wait for its locks (`GroupEnds`). */
-function inOrder(
-  plainKind: StatementFacts["plainKind"],
-  replicas: readonly Replica[],
-  index: number,
-): Replica {
-  return replicas[plainKind === "commit" ? (index + 1) % replicas.length : index] as Replica;
-}
-
-/** The usual answer to `runBeforeQuery`. */
-const toldTypes: readonly number[] = [
-  BACKEND.ParseComplete,
-  BACKEND.BindComplete,
-  BACKEND.DataRow,
-  BACKEND.CommandComplete,
-  BACKEND.CloseComplete,
-];
-
-/** Where that answer ends; 0 when the bytes do not begin with all of it. */
-function endOfTold(bytes: Uint8Array): number {
-  let at = 0;
-  for (const type of toldTypes) {
-    const next = at + 1 + int32(bytes, at + 1);
-    if (bytes[at] !== type || next < at + HEADER_SIZE || next > bytes.length) return 0;
-    at = next;
-  }
-  return at;
-}
-
-/** The columns of the row in that answer. */
-function valuesIn(answer: Uint8Array | undefined): readonly (string | null)[] {
-  if (answer === undefined) return none;
-  const row = 2 * HEADER_SIZE;
-  const end = row + 1 + int32(answer, row + 1);
-  const values: (string | null)[] = [];
-  for (let at = row + 7; at < end; ) {
-    const size = int32(answer, at);
-    at += 4;
-    values.push(size < 0 ? null : text(answer, at, at + size));
-    if (size > 0) at += size;
-  }
-  return values;
-}
+const inOrder = (plainKind: StatementFacts["plainKind"], count: number, index: number): number =>
+  plainKind === "commit" ? (index + 1) % count : index;

@@ -64,6 +64,9 @@ export class Replica extends NodeLink {
     return this.sink.send(queries);
   }
 
+  /** The statement that was sent last, if it was only counted. */
+  counted: { readonly sql: string } | undefined;
+
   /** All answers were read, or a script has taken over. */
   forgetPassed(): void {
     this.passed = this.answered = 0;
@@ -245,6 +248,7 @@ export class Replica extends NodeLink {
       case BACKEND.NoData:
       case BACKEND.RowDescription:
       case BACKEND.FunctionCallResponse:
+        if (type === BACKEND.FunctionCallResponse) exchange.collect?.(this.#raw(from, to));
         exchange.kind = type;
         exchange.completed++;
         if (this.#endsWithoutSync(exchange)) return false;

@@ -136,6 +136,10 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
 
   // ---------------------------------------------------------------- the client's messages
 
+  repeats(chunk: Uint8Array): boolean {
+    return this.#plain.repeats(chunk);
+  }
+
   query(bytes: Uint8Array, at: number, end: number): boolean {
     // The first view of an array makes the runtime move its bytes.
     const raw = end - at === bytes.length ? bytes : bytes.subarray(at, end);
@@ -217,8 +221,17 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     return this.observer === undefined && !this.hasNews;
   }
 
-  takeOver(query: NodeQuery, sent: readonly Replica[]): void {
+  takeOver(query: NodeQuery, sent: readonly Replica[], seconds: number): void {
     this.#start(this.#queries.run(query, sent));
+    this.runs.abandoned.mainBegins(seconds);
+  }
+
+  noteLastStatements(): void {
+    this.#plain.notes.noteLastStatements();
+  }
+
+  forgetRequests(): void {
+    this.#plain.known.forget();
   }
 
   // ---------------------------------------------------------------- scripts
@@ -392,7 +405,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   }
 
   tick(): void {
-    this.#plain.stop();
+    this.#plain.tick();
     this.runs.abandoned.tick();
   }
 

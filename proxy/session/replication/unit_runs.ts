@@ -4,12 +4,10 @@
  */
 
 import type { Agreement } from "../../../core/routing/agreement.ts";
-import { askedSql } from "../../../core/sql/rewrite.ts";
 import { isChained } from "../../../core/sql/transaction_end.ts";
 import { IDLE, IN_TRANSACTION } from "../due_response.ts";
 import { begins, needsBlock } from "../effects.ts";
 import { connectionLost } from "../forwarding/lost_server.ts";
-import { valuesOf } from "../messages.ts";
 import { endOfLocks, undoingSql } from "../transaction_ends.ts";
 import { AbandonedWork } from "./abandoned_work.ts";
 import { CopyToAll } from "./copy_to_all.ts";
@@ -20,7 +18,6 @@ import { forgetLateError, undoLateErrors } from "./late_errors.ts";
 import { commitsOwn, isGivenUp, isSame, mayRunAtOnce } from "./node_requests.ts";
 import { beginWith, undoBegin } from "./opening_begin.ts";
 import type { Replica } from "./replica.ts";
-import { runBeforeQuery } from "../own_messages.ts";
 import { askOwn, type OwnQuestion, ownMessages, type ReplicaGroup } from "./replica_group.ts";
 import {
   type Asked,
@@ -35,6 +32,7 @@ import {
 } from "./scripts.ts";
 import { UsedNumbers } from "./sequences.ts";
 import { forOthers, mayHaveLeftSteps } from "./stopped_queries.ts";
+import { timeIn, timeQuestion } from "./time_question.ts";
 
 const none: readonly never[] = [];
 const ABORTED_BY = "deadlock, serialization failure or cancel";
@@ -380,7 +378,8 @@ export class UnitRuns {
       if (!exchange.lost) {
         // The others run the same messages even after an error here, as the failed statement may have left
         // effects, such as used numbers.
-        if (told !== undefined) unit.along?.answer(valuesOf(told.rows[0]) ?? []);
+        const time = told?.rows[0];
+        if (time !== undefined) unit.along?.answer([timeIn(time)]);
         return asked;
       }
       if (exchange.heard > 0) return yield* this.#tellLost(asked);
@@ -479,6 +478,6 @@ export class UnitRuns {
   #askAlong({ along }: NodeRequest, main: Replica): OwnQuestion | undefined {
     if (along === undefined) return undefined;
     this.#group.open(main);
-    return askOwn(main, runBeforeQuery(askedSql(along.asked)));
+    return askOwn(main, timeQuestion);
   }
 }
