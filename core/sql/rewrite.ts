@@ -8,7 +8,7 @@
  *     if (needsRewriting(facts, context)) {
  *       const rewriting = parser.rewriting(sql, facts, context); // undefined: nothing to change
  *       // Ask the main node in the statement's transaction, for one row with a column for each value.
- *       // (If it is `steady`, the main node can run the original text together with this query.)
+ *       // (If it is `steady`, the main node is only asked for now(), and runs the original text.)
  *       const row = rewriting.asked.length > 0 ? await ask(askedSql(rewriting.asked)) : [];
  *       send(withLiterals(sql, rewriting, row));
  *     }

@@ -106,8 +106,9 @@ export interface RequestHandler extends MessageReader {
   finished(): void;
   /** A second has passed. */
   tick?(): void;
+  /** Tells `ports.notes` the texts of the last statements, if they were only counted. */
   noteLastStatements?(): void;
-  /** The client has long been idle, so the memory for its relayed requests is freed. */
+  /** The client has long been idle, so the memory for its known requests is freed. */
   forgetRequests?(): void;
 
   // ---------------------------------------------------------------- the nodes

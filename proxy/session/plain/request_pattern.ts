@@ -70,7 +70,7 @@ export class RequestPattern {
     this.#size = length;
   }
 
-  /** The request that was kept last. */
+  /** The request that was kept last. The next `keep` may change these bytes, so servers must have answered by then. */
   get request(): Uint8Array {
     const copy = this.#copy;
     return copy.length === this.#size ? copy : copy.slice(0, this.#size);

@@ -12,8 +12,8 @@ import type { NodeQuery } from "./replicated_queries.ts";
 import type { SegmentsHost } from "./segments_host.ts";
 
 /**
- * Statements are learned from a client's 16th to its 48th miss, so that short sessions pay nothing. After 256 misses
- * learning begins anew.
+ * A miss is a statement that matches no known pattern. Statements are learned from a client's 16th to its 48th miss, so
+ * that short sessions pay nothing. After 256 misses learning begins anew.
  */
 const MISSES_MIN = 16;
 const MISSES_LEARNED_MAX = 48;
@@ -22,7 +22,7 @@ const MISSES_MAX = 256;
 const none: readonly never[] = [];
 const NEVER = -1;
 
-/** The Queries that match one pattern. As a `NodeQuery` it is the last of them. */
+/** The Queries that match one pattern. `raw` and `sql` are those of the last one. */
 export class KnownStatement extends RequestPattern implements NodeQuery {
   readonly facts: StatementFacts;
   readonly locks = none;
@@ -59,8 +59,8 @@ export class KnownStatement extends RequestPattern implements NodeQuery {
     return this.template?.rewritingOf(this.sql);
   }
 
-  /** Takes the result of a decision. Returns false when other texts of the pattern may need other edits. */
-  follow({ sql, why, replicas, rewriting }: NodeQuery): boolean {
+  /** Returns false, now and for all later decisions, when other texts of the pattern may need other edits. */
+  keepDecision({ sql, why, replicas, rewriting }: NodeQuery): boolean {
     if (this.#pattern === undefined) return false;
     this.why = why;
     this.replicas = replicas;
@@ -113,7 +113,7 @@ export class KnownStatements {
     // The strings among the arguments of a function may name prepared statements.
     if (facts.calledFunctions.length > 0 || raw.length > RELAYED_SIZE_MAX) return;
     const known = this.#matching(raw) ?? this.#learn(query);
-    if (known === undefined || !known.follow(query)) return;
+    if (known === undefined || !known.keepDecision(query)) return;
     known.period = period;
     const usesCatalogs = facts.fills.length > 0 || facts.inserts.length > 0;
     known.generation = usesCatalogs ? this.#generation : undefined;
@@ -126,6 +126,8 @@ export class KnownStatements {
     const pattern = this.#session.router.patternOf(query.sql);
     if (pattern === undefined) return undefined;
     const known = new KnownStatement(query, pattern);
+    // A string with a backslash does not match the placeholder that was made of it.
+    if (!known.matches(query.raw)) return undefined;
     this.#known.push(known);
     this.#keys.push(requestKey(query.raw));
     return known;

@@ -34,7 +34,7 @@ export class PlainNotes {
   /** Whether a statement of this kind leaves the transaction unrecorded, or may begin such a one. */
   allows(plainKind: StatementFacts["plainKind"]): boolean {
     if (plainKind === "read") return this.#write !== undefined;
-    return this.areLeftOut !== (plainKind === "begin");
+    return plainKind === "begin" ? !this.areLeftOut : this.areLeftOut;
   }
 
   /** Routes a statement. Only a read depends on what its transaction has done. */

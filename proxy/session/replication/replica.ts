@@ -64,7 +64,7 @@ export class Replica extends NodeLink {
     return this.sink.send(queries);
   }
 
-  /** The statement that was sent last, if it was only counted. */
+  /** The statement that was sent last, while `ports.notes` has counted it but lacks its text. */
   counted: { readonly sql: string } | undefined;
 
   /** All answers were read, or a script has taken over. */

@@ -149,7 +149,7 @@ export class ReplicatedQueries {
         facts,
         repeatable: facts.destination === "either",
         prelude,
-        along: isSteady ? question : undefined,
+        along: isSteady ? question?.answer : undefined,
         numbered: locks.map(({ table }) => table),
         message: () => message,
         before: (replica) => this.#segments.copies.carried(facts, sql, replica),

@@ -116,6 +116,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     return this.#told.observer;
   }
   set observer(observer: Observer | undefined) {
+    // Each reload sets the observer, and so ends the decisions on known statements.
     this.#plain.stop();
     this.#told.observer = observer;
   }

@@ -41,10 +41,10 @@ export type NodeRequest = {
    */
   readonly numbered: readonly string[];
   /**
-   * The questions to the main node just before the messages, in the same write. The messages for the other
-   * nodes contain the answers.
+   * Receives the start time of the transaction, for which the main node is asked in the same write as the messages.
+   * The messages for the other nodes contain it.
    */
-  readonly along: Question | undefined;
+  readonly along: Question["answer"] | undefined;
   /** The messages for this node, up to one that is answered with ReadyForQuery. */
   message(replica: Replica): Uint8Array;
   /** Changes a ParameterDescription for the client. */

@@ -379,7 +379,7 @@ export class UnitRuns {
         // The others run the same messages even after an error here, as the failed statement may have left
         // effects, such as used numbers.
         const time = told?.rows[0];
-        if (time !== undefined) unit.along?.answer([timeIn(time)]);
+        if (time !== undefined) unit.along?.([timeIn(time)]);
         return asked;
       }
       if (exchange.heard > 0) return yield* this.#tellLost(asked);
