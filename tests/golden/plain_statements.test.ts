@@ -2,12 +2,14 @@
  * Frequent statements run without a script where pgpool replicates. Servers and client are told the same in
  * the same order as by scripts, which run everything while the log has lines for all messages.
  */
-import { describe, expect, test } from "bun:test";
+import { describe, expect, spyOn, test } from "bun:test";
 import fc from "fast-check";
+import { encodeBackend } from "../../core/wire/backend.ts";
 import type { Observer } from "../../proxy/session/ports.ts";
 import { numRuns, seed, timeoutMs } from "./model_play.ts";
+import { MODEL_TIME } from "./model_postgres.ts";
 import { bind, block, describeOf, parse, query, runs, type Script, sync } from "./model_scripts.ts";
-import { Stage } from "./stage.ts";
+import { Stage, type StageNode } from "./stage.ts";
 
 const observer: Observer = { fromClient() {}, fromNode() {}, toNode() {} };
 const texts = [
@@ -29,19 +31,54 @@ const transaction = fc
   )
   .map((statements): Script => [query("BEGIN"), ...statements.flat(), query("COMMIT")]);
 
+const INSERT = "INSERT INTO t VALUES (CURRENT_TIMESTAMP)";
+/** Its numbers have one to four digits. */
+const usualTexts = (n: number) => [
+  ...["BEGIN", `UPDATE t SET n = ${7 ** (n % 5)}`, "SELECT n FROM t", INSERT, "COMMIT"],
+];
+const usual = (n: number): Script => usualTexts(n).map(query);
+/** After these transactions their statements are known by their bytes. */
+const warmUp: Script = Array.from({ length: 8 }, (_, n) => usual(n)).flat();
+
+const events = ["reloaded", "tick", "lost", "retired", "left"] as const;
+
 type Played = {
+  /** Whether `warmUp` runs undisturbed before the script. */
+  readonly isWarm?: boolean;
   /** The parameter disable_load_balance_on_write. */
   readonly onWrite?: string;
   readonly script: Script;
   /** Between two messages these nodes answer in pieces of this size. */
   readonly moves: readonly (readonly [node: number, size: number])[];
-  /** A second passes, a node is detached, or the client leaves before this message is answered. */
-  readonly event: readonly [at: number, kind: "tick" | "lost" | "retired" | "left" | "none"];
+  /**
+   * The configuration is reloaded, a second passes, a node is detached, or the client leaves before this message is
+   * answered.
+   */
+  readonly event: readonly [at: number, kind: (typeof events)[number] | "none"];
+  /** From this message on, the node says `after` messages and then an error. */
+  readonly error?: Readonly<{ at: number; node: number; after: number; code: string }>;
 };
+
+/** The other nodes still run a statement after the first of these errors, but not after the second. */
+const [DUPLICATE, CANCELLED] = ["23505", "57014"];
+const errorOf = (code: string) =>
+  encodeBackend({
+    kind: "ErrorResponse",
+    fields: Object.entries({ S: "ERROR", V: "ERROR", C: code, M: "refused" }).map(
+      ([code, value]) => ({ code, value }),
+    ),
+  });
+
+function sayAll(stage: Stage, script: Script): void {
+  for (const message of script) {
+    stage.say(message);
+    stage.settle();
+  }
+}
 
 /** What was said to whom, in order, and what the log and the counters have learned. */
 function toldIn(nodes: number, byScripts: boolean, played: Played): string[] {
-  const { script, moves, event, onWrite = "transaction" } = played;
+  const { script, moves, event, error, onWrite = "transaction" } = played;
   const told: [whom: string, text: string][] = [];
   const note = (whom: string, bytes: Uint8Array) => {
     const last = told.at(-1);
@@ -57,8 +94,11 @@ function toldIn(nodes: number, byScripts: boolean, played: Played): string[] {
     onClient: (bytes) => note("client", bytes),
   });
   if (byScripts) stage.session.observer = observer;
+  if (played.isWarm === true) sayAll(stage, warmUp);
   script.forEach((message, index) => {
     if (stage.ended !== undefined) return;
+    if (error?.at === index)
+      stage.nodes[error.node]?.server.failAfter(error.after, errorOf(error.code));
     stage.say(message);
     for (const [id, size] of moves) {
       const node = stage.nodes[id % nodes];
@@ -74,6 +114,8 @@ function toldIn(nodes: number, byScripts: boolean, played: Played): string[] {
 
 function happens(stage: Stage, kind: Played["event"][1]): void {
   const last = stage.nodes.at(-1);
+  const { observer } = stage.session;
+  if (kind === "reloaded") stage.session.observer = observer;
   if (kind === "tick") stage.session.tick();
   if (kind === "left") stage.session.end({ kind: "broken", why: "the client has gone" });
   const [main] = stage.nodes;
@@ -107,12 +149,12 @@ const cases: readonly (readonly [title: string, script: Script])[] = [
 describe("statements without a script are told as by one", () => {
   test.each(cases)("%s", (_, script) => {
     for (let at = 0; at < script.length; at++) {
-      const played: Played = { script, moves: [], event: [at, "tick"] };
+      const played: Played = { script, moves: [], event: [at, "reloaded"] };
       expect(toldIn(2, false, played)).toEqual(toldIn(2, true, played));
     }
   });
 
-  test.each(["tick", "lost", "retired", "left"] as const)("repeated transactions: %s", (kind) => {
+  test.each([...events])("repeated transactions: %s", (kind) => {
     const texts = ["BEGIN", "UPDATE t SET n = 1", "SELECT n FROM t", "COMMIT", "SELECT n FROM t"];
     const script = [...texts, ...texts, ...texts].map(query);
     for (let at = 0; at < script.length; at++) {
@@ -128,11 +170,13 @@ describe("statements without a script are told as by one", () => {
         fc.assert(
           fc.property(
             fc.record({
+              isWarm: fc.integer({ min: 0, max: 7 }).map((n) => n === 4),
               script: fc
                 .array(
                   fc.oneof(
                     { weight: 6, arbitrary: plain },
                     { weight: 3, arbitrary: transaction },
+                    { weight: 1, arbitrary: fc.nat(4).map(usual) },
                     { weight: 1, arbitrary: block },
                   ),
                   {
@@ -144,10 +188,7 @@ describe("statements without a script are told as by one", () => {
               moves: fc.array(fc.tuple(fc.nat(2), fc.integer({ min: 1, max: 60 })), {
                 maxLength: 4,
               }),
-              event: fc.tuple(
-                fc.nat(16),
-                fc.constantFrom(...(["tick", "lost", "retired", "left", "none"] as const)),
-              ),
+              event: fc.tuple(fc.nat(16), fc.constantFrom(...events, "none" as const)),
             }),
             (played) => {
               expect(toldIn(nodes, false, played)).toEqual(toldIn(nodes, true, played));
@@ -159,4 +200,122 @@ describe("statements without a script are told as by one", () => {
       timeoutMs,
     );
   }
+});
+
+describe("statements that are known by their bytes", () => {
+  const WHOLE = 1000;
+  /** How far the nodes have come with a statement, and whether an answer arrives in pieces. */
+  const progress: readonly Played["moves"][] = [
+    ...[[], [0], [1], [0, 0], [0, 0, 1], [1, 2]].map((ids) =>
+      ids.map((id) => [id, WHOLE] as const),
+    ),
+    [[0, 7]],
+  ];
+  /** The second transaction shows what the first one has left. */
+  const script = [...usual(3), ...usual(1)];
+  const places = usual(0).map((_, at) => at);
+
+  function expectSame(nodes: number, played: Omit<Played, "isWarm">): void {
+    const warm = { ...played, isWarm: true };
+    expect(toldIn(nodes, false, warm)).toEqual(toldIn(nodes, true, warm));
+  }
+
+  function warmStage(nodes: number): Stage {
+    const stage = new Stage({ nodes, mode: "native_replication" });
+    sayAll(stage, warmUp);
+    return stage;
+  }
+
+  /** The texts whose facts the session looks up while it runs this script. */
+  function lookedUp(stage: Stage, script: Script): string[] {
+    const facts = spyOn(stage.router, "facts");
+    sayAll(stage, script);
+    const texts = facts.mock.calls.map(([sql]) => sql);
+    facts.mockRestore();
+    return texts;
+  }
+
+  test.each([2, 3])("are not looked up, with %d nodes", (nodes) => {
+    expect(lookedUp(warmStage(nodes), script)).toEqual([]);
+  });
+
+  test("are looked up in a short session", () => {
+    const stage = new Stage({ nodes: 2, mode: "native_replication" });
+    sayAll(stage, [...usual(0), ...usual(1)]);
+    expect(lookedUp(stage, usual(2))).toEqual(usualTexts(2));
+  });
+
+  test("are looked up after a reload, and then known again", () => {
+    const stage = warmStage(2);
+    happens(stage, "reloaded");
+    expect(lookedUp(stage, usual(0))).toEqual(usualTexts(0));
+    sayAll(stage, usual(1));
+    expect(lookedUp(stage, script)).toEqual([]);
+  });
+
+  test("after a second, only one that depends on the catalogs is looked up", () => {
+    const stage = warmStage(2);
+    happens(stage, "tick");
+    expect(lookedUp(stage, script)).toEqual([INSERT]);
+  });
+
+  test("the other nodes get the time of the main node, as they did before it was known", () => {
+    const stage = warmStage(3);
+    sayAll(stage, script);
+    const timed = `INSERT INTO t VALUES (CAST('${MODEL_TIME}'::pg_catalog.text AS pg_catalog.timestamptz))`;
+    const executed = stage.stores.map((store) => [...store.executed]);
+    expect(executed).toEqual([[[INSERT, 10]], [[timed, 10]], [[timed, 10]]]);
+  });
+
+  test.each([0, 1, 3])(
+    "one that fails after %d seconds is cancelled on the other node as by a script",
+    (seconds) => {
+      const notedIn = (byScripts: boolean) => {
+        const stage = warmStage(2);
+        if (byScripts) stage.session.observer = observer;
+        sayAll(stage, usual(0).slice(0, 1));
+        stage.say(query("UPDATE t SET n = 1"));
+        for (let second = 0; second < seconds; second++) happens(stage, "tick");
+        const main = stage.nodes[0] as StageNode;
+        main.server.failAfter(0, errorOf(DUPLICATE));
+        stage.hear(main);
+        return Array.from({ length: 15 }, () => {
+          happens(stage, "tick");
+          return [...stage.noted];
+        });
+      };
+      const noted = notedIn(false);
+      expect(noted.at(-1)).toContain("node 1 is to cancel");
+      expect(noted).toEqual(notedIn(true));
+    },
+  );
+
+  test.each([...events])("are told as by a script: %s", (kind) => {
+    for (const at of places)
+      for (const moves of progress) expectSame(3, { script, moves, event: [at, kind] });
+  });
+
+  const refusals = [0, 1, 2].flatMap((node) =>
+    [DUPLICATE, CANCELLED].map((code) => [node, code] as const),
+  );
+  test.each(refusals)("are told as by a script when node %d answers %s", (node, code) => {
+    for (const at of places) {
+      // The main node answers the question for the time with two messages.
+      for (const after of node === 0 && usualTexts(0)[at] === INSERT ? [0, 2] : [0])
+        for (const moves of progress.slice(0, 2))
+          expectSame(3, { script, moves, event: [at, "none"], error: { at, node, after, code } });
+    }
+  });
+
+  test.each(["SELECT 1/0", "UPDATE busy SET n = 1", "ROLLBACK", "SAVEPOINT a", "BEGIN", "COMMIT"])(
+    "are told as by a script around %s",
+    (sql) => {
+      for (const at of places)
+        expectSame(2, {
+          script: script.toSpliced(at, 0, query(sql)),
+          moves: [],
+          event: [0, "none"],
+        });
+    },
+  );
 });
