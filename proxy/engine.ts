@@ -25,6 +25,7 @@ import { Clients } from "./clients.ts";
 import { CompiledCode } from "./compiled_code.ts";
 import type { ConsoleAnswer } from "./console.ts";
 import { Counters } from "./counters.ts";
+import { DeadlockSearch } from "./deadlock_search.ts";
 import { Draining } from "./draining.ts";
 import type { EngineControl } from "./engine_control.ts";
 import { Gate } from "./gate.ts";
@@ -148,6 +149,7 @@ export class Engine implements LoginEngine {
   #state: ClusterState;
   isClosing = false;
   readonly #compiledCode = new CompiledCode();
+  readonly #deadlocks = new DeadlockSearch(this);
   #ticker: ReturnType<typeof setInterval> | undefined;
 
   constructor(options: EngineOptions) {
@@ -432,6 +434,7 @@ export class Engine implements LoginEngine {
     this.#compiledCode.tick();
     this.others?.tick();
     this.snapshots.tick();
+    this.#deadlocks.tick();
     this.sharedPools.tick();
     this.clients.tick(this.draining.mustAllLeave);
     const { connection_life_time: lifeSeconds } = this.config;

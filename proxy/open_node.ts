@@ -9,6 +9,8 @@ import type { Backend, BackendAddress, BackendLogin, BackendWorld } from "./back
 import { openBackend } from "./backend_login.ts";
 import type { EngineControl } from "./engine_control.ts";
 import { ownLack } from "./own_lack.ts";
+import type { BackendSet } from "./pool.ts";
+import type { StartupRequest } from "./session/login/startup.ts";
 
 /** The secret with which connections were opened, for another one. */
 export async function secretOf({
@@ -21,6 +23,19 @@ export async function secretOf({
     detail: "it asks for a password, and the one before did not",
   });
 }
+
+/** The log-in for further connections of a client's user. */
+export const furtherLogin = ({
+  request,
+  set,
+}: {
+  readonly request: StartupRequest;
+  readonly set: BackendSet;
+}): BackendLogin => ({
+  startup: request.packet,
+  user: request.user,
+  secretFor: () => secretOf(set),
+});
 
 export interface NodeOpener {
   readonly config: Config;

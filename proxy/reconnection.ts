@@ -5,10 +5,10 @@
 import type { NodeId } from "../core/cluster/state.ts";
 import type { PgpoolError } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
-import { type Backend, type BackendLogin, changedParameters } from "./backend.ts";
+import { type Backend, changedParameters } from "./backend.ts";
 import { openBackend } from "./backend_login.ts";
 import type { EngineServices } from "./engine_services.ts";
-import { openNode, secretOf } from "./open_node.ts";
+import { furtherLogin, openNode } from "./open_node.ts";
 import type { BackendSet } from "./pool.ts";
 import type { ClientLeases } from "./pooling/client_leases.ts";
 import { findPrimary } from "./primary_search.ts";
@@ -52,16 +52,15 @@ export class Reconnection {
       !(await servers.isStartedSince(openedAt, link.id, async (signal, question) => {
         if (leases !== undefined) return await leases.ask(link.id, signal, question);
         const address = this.#engine.addressOf(link.id);
-        const backend = await openBackend(backendWorld, address, this.#login, signal);
+        const backend = await openBackend(
+          backendWorld,
+          address,
+          furtherLogin(this.#client),
+          signal,
+        );
         return await question(backend).finally(() => backend.close());
       }));
     session.verdict(link, isAlive);
-  }
-
-  /** Opens further connections of the same user. */
-  get #login(): BackendLogin {
-    const { request, set } = this.#client;
-    return { startup: request.packet, user: request.user, secretFor: () => secretOf(set) };
   }
 
   get isSearching(): boolean {
@@ -98,7 +97,7 @@ export class Reconnection {
   async #open(node: NodeId, signal: AbortSignal): Promise<Backend> {
     const { leases, log } = this.#client;
     if (leases !== undefined) return await leases.reach(node, signal);
-    return await openNode(this.#engine, log, node, this.#login, signal);
+    return await openNode(this.#engine, log, node, furtherLogin(this.#client), signal);
   }
 
   #adopt(backend: Backend): void {

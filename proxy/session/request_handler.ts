@@ -104,6 +104,8 @@ export interface RequestHandler extends MessageReader {
   leave(error: Uint8Array | undefined): boolean;
   /** The session is over. */
   finished(): void;
+  /** Cancels what runs on this node, and lets it fail with this error. Returns false when nothing may be cancelled. */
+  cancelWith?(node: NodeId, error: Uint8Array): boolean;
   /** A second has passed. */
   tick?(): void;
   /** Tells `ports.notes` the texts of the last statements, if they were only counted. */

@@ -4,6 +4,7 @@
  * may have continued there, and may now wait for this one elsewhere while it waits for them. No server can
  * detect such a deadlock. So statements that take long are cancelled.
  */
+import type { OwnCancels } from "./own_cancels.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroupHost } from "./scripts.ts";
 
@@ -14,15 +15,16 @@ const SECONDS_MAX = 10;
 
 export class AbandonedWork {
   readonly #host: ReplicaGroupHost;
+  readonly #cancels: OwnCancels;
   #replicas: readonly Replica[] = none;
   /** The seconds that the other nodes have run, and that the main node had run the statement. */
   #seconds = 0;
   #mainSeconds = 0;
   readonly #cancelled = new Set<Replica>();
-  #cancels = 0;
 
-  constructor(host: ReplicaGroupHost) {
+  constructor(host: ReplicaGroupHost, cancels: OwnCancels) {
     this.#host = host;
+    this.#cancels = cancels;
   }
 
   /** The main node begins to run a statement, or has begun so many seconds ago. */
@@ -34,14 +36,6 @@ export class AbandonedWork {
   isDoneBy(replicas: readonly Replica[] = none): void {
     this.#replicas = replicas;
     this.#seconds = 0;
-  }
-
-  /**
-   * Whether a cancel request is on its way to a node. The next statement must wait, as the request could
-   * cancel it.
-   */
-  get isCancelling(): boolean {
-    return this.#cancels > 0;
   }
 
   /** Returns whether the statement was cancelled on this node, and forgets it. */
@@ -68,10 +62,6 @@ export class AbandonedWork {
       const what = `what failed on the main node still runs on node ${replica.id}: canceling it`;
       replication.warn(what);
     }
-    this.#cancels++;
-    void replication.cancel(replica).then(() => {
-      this.#cancels--;
-      this.#host.wake();
-    });
+    this.#cancels.send(replica);
   }
 }

@@ -22,6 +22,8 @@ const committing: ReadonlySet<string> = new Set([
   "DropTableSpaceStmt",
   "AlterSystemStmt",
 ]);
+/** The error of pgpool's own cancel request may be that of a deadlock (`OwnCancels`). */
+const byCancel: ReadonlySet<string | undefined> = new Set(["57014", "40P01"]);
 const movesDatabase = /database\s+(?:"[^"]*"|[^\s"]+)\s+(?:(?:set|with)\s+)?tablespace\b/i;
 
 function commitsAtExecute({ statement }: StatementFacts, sql: string): boolean {
@@ -46,7 +48,7 @@ export function forgetLateError(
 ): void {
   const { error, rowCounts } = exchange;
   if (error === undefined || !exchange.hasExecuted || replica.status !== IDLE) return;
-  if (exchange.lost || fieldOf(error, "C") !== "57014") return;
+  if (exchange.lost || !byCancel.has(fieldOf(error, "C"))) return;
   // A Query is committed before the CommandComplete of its last statement.
   const isCommitted =
     unit.protocol === "simple"

@@ -15,7 +15,7 @@ import { IDLE, IN_TRANSACTION, NodeLink } from "../due_response.ts";
 import { readyWith } from "../messages.ts";
 import { syncMessage } from "../own_messages.ts";
 import { Ring } from "../ring.ts";
-import { isFatal } from "../server_frames.ts";
+import { fieldOf, isFatal } from "../server_frames.ts";
 import { Exchange, endOf } from "./exchange.ts";
 
 /** The events of a replica. They are called while received bytes are being read, and must not call back. */
@@ -81,6 +81,9 @@ export class Replica extends NodeLink {
   override get isCancellable(): boolean {
     return this.busy && this.commit !== "bound";
   }
+
+  /** pgpool has cancelled what the server is running, which fails with this error instead. */
+  insteadOfCancel: Uint8Array | undefined;
 
   /** Whether the server has answered everything, or waits for data of COPY. */
   get rests(): boolean {
@@ -282,7 +285,8 @@ export class Replica extends NodeLink {
   #failed(exchange: Exchange, raw: Uint8Array, events: ReplicaEvents): boolean {
     const { audience } = exchange;
     exchange.kind = BACKEND.ErrorResponse;
-    exchange.error = exchange.instead?.(raw) ?? raw;
+    const own = this.insteadOfCancel && isCancel(raw) ? this.insteadOfCancel : undefined;
+    exchange.error = exchange.instead?.(raw) ?? own ?? raw;
     exchange.state = "sent";
     if (isFatal(raw)) {
       this.#endsWith(raw, exchange.hasExecuted);
@@ -355,6 +359,7 @@ export class Replica extends NodeLink {
     exchange.isAnswered = true;
     this.#asked.shift();
     if (exchange.end.kind === "flush") this.#discard(exchange.error);
+    if (this.#asked.size === 0) this.insteadOfCancel = undefined;
     if (exchange.endsTransaction && exchange.hasExecuted && this.status === IDLE)
       exchange.forgetError();
     if (exchange.onAnswered !== undefined) {
@@ -384,6 +389,8 @@ function join(before: Uint8Array, after: Uint8Array): Uint8Array | undefined {
   if (before.byteOffset + before.length !== after.byteOffset) return undefined;
   return new Uint8Array(before.buffer, before.byteOffset, before.length + after.length);
 }
+
+const isCancel = (error: Uint8Array): boolean => fieldOf(error, "C") === "57014";
 
 const commitTag = Buffer.from("COMMIT\0");
 const preparedTag = Buffer.from("PREPARE TRANSACTION");

@@ -16,6 +16,7 @@ import {
 import { Disagreements } from "./disagreements.ts";
 import { Exchange } from "./exchange.ts";
 import { looksAtData } from "./node_requests.ts";
+import { OwnCancels } from "./own_cancels.ts";
 import type { Replica } from "./replica.ts";
 import {
   type Asked,
@@ -69,6 +70,7 @@ export class ReplicaGroup {
 
   readonly turn: SnapshotTurn;
   readonly differences: Disagreements;
+  readonly cancels: OwnCancels;
 
   constructor(host: ReplicaGroupHost) {
     this.#host = host;
@@ -76,6 +78,7 @@ export class ReplicaGroup {
     this.#transaction.servers = this;
     this.turn = new SnapshotTurn(host, this.links);
     this.differences = new Disagreements(host, this.links);
+    this.cancels = new OwnCancels(host);
   }
 
   // ---------------------------------------------------------------- who they are

@@ -215,7 +215,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     if (this.discarding || this.group.internal || this.#segments.isPending) return false;
     if (
       this.#losses.areJudged ||
-      this.runs.abandoned.isCancelling ||
+      this.group.cancels.areUnderWay ||
       this.#segments.copies.hasLeftovers
     )
       return false;
@@ -294,7 +294,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
       case "answers":
         return (
           this.#losses.areJudged ||
-          this.runs.abandoned.isCancelling ||
+          this.group.cancels.areUnderWay ||
           this.group.members.some(({ rests }) => !rests)
         );
       case "reader":
@@ -403,6 +403,14 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     this.group.changed();
     this.router.regained(id);
     return link;
+  }
+
+  cancelWith(node: NodeId, error: Uint8Array): boolean {
+    const link = this.links[node];
+    if (link?.isCancellable !== true) return false;
+    this.#plain.stop();
+    this.group.cancels.send(link, error);
+    return true;
   }
 
   tick(): void {

@@ -66,7 +66,7 @@ export class UnitRuns {
     this.#group = group;
     this.#ends = ends;
     this.copyIn = new CopyToAll(host);
-    this.abandoned = new AbandonedWork(host);
+    this.abandoned = new AbandonedWork(host, group.cancels);
     this.#numbers = new UsedNumbers(host, group, this.abandoned);
   }
 

@@ -1,0 +1,94 @@
+/**
+ * Finds deadlocks that span several nodes in native replication. A server sees only its own part of such a cycle,
+ * as it does not know which of its processes belong to the same session as those of another server.
+ */
+import type { NodeId } from "../cluster/state.ts";
+
+/** On this node the process `pid` waits for a lock, and pg_blocking_pids() names `blocker`. */
+export type LockWait = { readonly node: NodeId; readonly pid: number; readonly blocker: number };
+
+export interface WaitingSession {
+  /** The session's server processes, by node. */
+  readonly pids: readonly (number | undefined)[];
+  /** The nodes on which its statement may be cancelled. */
+  readonly cancellable: readonly NodeId[];
+}
+
+export type Deadlock<Session> = {
+  /** The deadlock ends when the statement of this session is cancelled on this node. */
+  readonly victim: Session;
+  readonly node: NodeId;
+  /** The waits, beginning with that of the victim. */
+  readonly cycle: readonly LockWait[];
+};
+
+/** A session, or a key for a process of no known session. */
+type Owner = WaitingSession | string;
+type Edge = { readonly wait: LockWait; readonly from: Owner; readonly to: Owner };
+
+/**
+ * A victim waits on one node, and is waited for on another. Cancelling a session that only stands in the queue of a
+ * lock would leave the cycle. Waits on the main node, which has the lowest id, are cancelled first, since no other node
+ * has run those statements. Among them the first of `sessions` is chosen.
+ */
+export function deadlocksOf<Session extends WaitingSession>(
+  waits: readonly LockWait[],
+  sessions: readonly Session[],
+): Deadlock<Session>[] {
+  const edges = edgesOf(waits, sessions);
+  const outgoing = Map.groupBy(edges, ({ from }) => from);
+  const incoming = Map.groupBy(edges, ({ to }) => to);
+  const nodes = [...new Set(waits.map(({ node }) => node))].sort((a, b) => a - b);
+  const found: Deadlock<Session>[] = [];
+  for (const node of nodes) {
+    const isElsewhere = ({ wait }: Edge) => wait.node !== node;
+    for (const victim of sessions) {
+      if (!victim.cancellable.includes(node) || !incoming.get(victim)?.some(isElsewhere)) continue;
+      const cycle = cycleFrom(victim, node, outgoing);
+      if (cycle === undefined) continue;
+      found.push({ victim, node, cycle });
+      outgoing.set(victim, outgoing.get(victim)?.filter(isElsewhere) ?? []);
+    }
+  }
+  return found;
+}
+
+function edgesOf(waits: readonly LockWait[], sessions: readonly WaitingSession[]): Edge[] {
+  const owners = new Map<string, WaitingSession>();
+  for (const session of sessions) {
+    for (const [node, pid] of session.pids.entries()) owners.set(`${node} ${pid}`, session);
+  }
+  const ownerOf = (key: string): Owner => owners.get(key) ?? key;
+  return waits.map((wait) => ({
+    wait,
+    from: ownerOf(`${wait.node} ${wait.pid}`),
+    to: ownerOf(`${wait.node} ${wait.blocker}`),
+  }));
+}
+
+/** The shortest cycle that leaves the session on this node, and returns to it on another one. */
+function cycleFrom(
+  session: Owner,
+  node: NodeId,
+  outgoing: ReadonlyMap<Owner, readonly Edge[]>,
+): LockWait[] | undefined {
+  // The loop also visits the entries that it adds, which makes the search breadth-first.
+  const paths = new Map<Owner, LockWait[]>([[session, []]]);
+  for (const [owner, path] of paths) {
+    for (const { wait, to } of outgoing.get(owner) ?? []) {
+      if (owner === session && wait.node !== node) continue;
+      if (to === session && wait.node !== node) return [...path, wait];
+      if (!paths.has(to)) paths.set(to, [...path, wait]);
+    }
+  }
+  return undefined;
+}
+
+/** The waits that two looks at the servers have both shown. */
+export function lastingWaits(first: readonly LockWait[], second: readonly LockWait[]): LockWait[] {
+  const earlier = new Set(first.map(describeWait));
+  return second.filter((wait) => earlier.has(describeWait(wait)));
+}
+
+export const describeWait = ({ node, pid, blocker }: LockWait): string =>
+  `Process ${pid} on node ${node} is blocked by process ${blocker}.`;
