@@ -5,11 +5,11 @@
 import { type ClusterState, type NodeId, replicates } from "../core/cluster/state.ts";
 import type { Log } from "../core/ports.ts";
 import {
+  confirmedBy,
   type Deadlock,
   deadlocksOf,
   describeWait,
   type LockWait,
-  lastingWaits,
   type WaitingSession,
 } from "../core/routing/deadlocks.ts";
 import { errorResponse } from "../core/wire/backend.ts";
@@ -19,21 +19,24 @@ import { queryRows } from "./backend_query.ts";
 import type { Client } from "./client.ts";
 import { furtherLogin } from "./open_node.ts";
 import { within } from "./server_questions.ts";
+import type { NodeWait } from "./session/replication/node_wait.ts";
 import { asError } from "./transport/delivery.ts";
 
-/** By the coarse clock, so a client has waited for one to two seconds. PostgreSQL's deadlock_timeout is one. */
-const WAITED_MS = 1500;
-/** A statement may begin to wait for a lock at any time, so the search is repeated for the same clients. */
-const REPEATED_AFTER_MS = 5000;
+/** So a client has waited for one to two seconds. PostgreSQL's default of deadlock_timeout is one. */
+const WAITED_TICKS = 2;
+/** The pause after a search in vain. Any slow statements cause searches, and each of these logs in to servers. */
+const PAUSE_TICKS = 5;
 const ANSWER_WITHIN_MS = 5000;
 
-/** Every user may ask this. */
-const lockWaitsSql = `SELECT pid, pg_catalog.unnest(pg_catalog.pg_blocking_pids(pid))
+/**
+ * Every user may ask this. All blockers of a queue of 1,000 processes would be half a million rows, so only the first
+ * ones are read. When those are in no deadlock, they finish, and a later search reads the next ones.
+ */
+const lockWaitsSql = `SELECT pid, pg_catalog.unnest((pg_catalog.pg_blocking_pids(pid))[1:16])
   FROM pg_catalog.pg_locks WHERE NOT granted`;
 
 interface SearchingEngine {
   readonly state: ClusterState;
-  readonly coarseNow: number;
   readonly backendWorld: BackendWorld;
   readonly log: Log;
   readonly clients: { readonly inSession: Iterable<Client> };
@@ -42,90 +45,97 @@ interface SearchingEngine {
 
 interface WaitingClient extends WaitingSession {
   readonly client: Client;
-  readonly since: number;
-  /** The nodes whose answers are due. */
-  readonly nodes: readonly NodeId[];
+  readonly wait: NodeWait;
+  /** The value of `wait.ticks` at the beginning of the search. */
+  readonly ticks: number;
 }
 
 export class DeadlockSearch {
   readonly #engine: SearchingEngine;
-  #isRunning = false;
-  #begunAt = 0;
+  /** The ticks until the next search may begin; infinite during a search. */
+  #pause = 0;
   #failures = 0;
 
   constructor(engine: SearchingEngine) {
     this.#engine = engine;
   }
 
-  /** Is called once a second. */
+  /** Is called once a second, after the ticks of the sessions. */
   tick(): void {
-    const { state, coarseNow: now, log } = this.#engine;
-    if (this.#isRunning || !replicates(state)) return;
+    if (!replicates(this.#engine.state) || --this.#pause > 0) return;
     const waiting = this.#waitingClients();
-    const nodes = [...new Set(waiting.flatMap(({ nodes }) => nodes))].sort((a, b) => a - b);
-    if (waiting.length < 2 || nodes.length < 2) return;
-    const areKnown = waiting.every(({ since }) => since + WAITED_MS <= this.#begunAt);
-    if (areKnown && Math.abs(now - this.#begunAt) < REPEATED_AFTER_MS) return;
-    this.#isRunning = true;
-    this.#begunAt = now;
-    this.#search(waiting, nodes)
-      .catch((error: unknown) => {
-        this.#failures++;
-        const detail = asError(error).message;
-        log.write("LOG", "could not ask the nodes for a deadlock among them", { detail });
-      })
-      .finally(() => {
-        this.#isRunning = false;
-      });
+    const nodes = [...new Set(waiting.flatMap(({ wait }) => wait.nodes))].sort((a, b) => a - b);
+    if (waiting.length >= 2 && nodes.length >= 2) void this.#endDeadlocks(waiting, nodes);
   }
 
   /** The latest comes first, since it has probably closed the cycle. */
   #waitingClients(): WaitingClient[] {
-    const { clients, coarseNow } = this.#engine;
     const waiting: WaitingClient[] = [];
-    for (const client of clients.inSession) {
-      const { activeSession: session, lastHeardAt: since, set } = client;
-      if (session === undefined || coarseNow - since < WAITED_MS || !session.busy) continue;
-      const links = session.links.filter((link) => link !== undefined).filter(({ busy }) => busy);
-      waiting.push({
-        client,
-        since,
-        nodes: links.map(({ id }) => id),
-        pids: set.backends.map((backend) => backend?.processId),
-        cancellable: links.filter(({ isCancellable }) => isCancellable).map(({ id }) => id),
-      });
+    for (const client of this.#engine.clients.inSession) {
+      const wait = client.activeSession?.requests.wait;
+      if (wait === undefined || wait.ticks < WAITED_TICKS) continue;
+      const pids = client.set.backends.map((backend) => backend?.processId);
+      waiting.push({ client, wait, ticks: wait.ticks, pids, cancellable: wait.cancellable });
     }
-    return waiting.sort((a, b) => b.since - a.since);
+    return waiting.sort((a, b) => a.ticks - b.ticks);
   }
 
-  async #search(waiting: readonly WaitingClient[], nodes: readonly NodeId[]): Promise<void> {
+  async #endDeadlocks(waiting: readonly WaitingClient[], nodes: readonly NodeId[]): Promise<void> {
+    this.#pause = Number.POSITIVE_INFINITY;
     // After a failure another client's user logs in, as the first one may have reached its limit of connections.
     const { client } = waiting[this.#failures % waiting.length] as WaitingClient;
     const views = new LockViews(this.#engine, furtherLogin(client));
+    let hasCancelled = false;
     try {
-      // Waits on the first node alone are common, and span no nodes.
-      const onOthers = await views.waitsOn(nodes.slice(1));
-      if (onOthers.length === 0) return;
-      const seen = [...onOthers, ...(await views.waitsOn(nodes.slice(0, 1)))];
-      if (deadlocksOf(seen, waiting).length === 0) return;
-      // The nodes have answered at different moments. Waits that are still there have existed at the same time.
-      const lasting = lastingWaits(seen, await views.waitsOn(nodes));
-      const stillWaiting = waiting.filter(({ client, since }) => client.lastHeardAt === since);
-      for (const deadlock of deadlocksOf(lasting, stillWaiting)) end(deadlock);
+      for (const deadlock of await search(views, waiting, nodes))
+        hasCancelled = cancelVictim(deadlock) || hasCancelled;
+    } catch (error) {
+      this.#failures++;
+      const detail = asError(error).message;
+      this.#engine.log.write("LOG", "could not ask the nodes for a deadlock among them", {
+        detail,
+      });
     } finally {
+      this.#pause = hasCancelled ? 0 : PAUSE_TICKS;
       views.close();
     }
   }
 }
 
-function end({ victim: { client }, node, cycle }: Deadlock<WaitingClient>): void {
+/** `nodes` ascend. */
+async function search(
+  views: LockViews,
+  waiting: readonly WaitingClient[],
+  nodes: readonly NodeId[],
+): Promise<readonly Deadlock<WaitingClient>[]> {
+  // A cycle needs waits on two nodes. The lowest one is asked last, as it is usually the main node with most waits.
+  const onOthers = await views.waitsOn(nodes.slice(1));
+  if (onOthers.length === 0) return [];
+  const waits = [...onOthers, ...(await views.waitsOn(nodes.slice(0, 1)))];
+  let found = deadlocksOf(waits, waiting);
+  if (found.length === 0) {
+    // The log must also tell of a deadlock in which nothing may be cancelled.
+    const anybody = waiting.map((each) => ({ ...each, cancellable: nodes }));
+    found = deadlocksOf(waits, anybody);
+  }
+  // The nodes have answered at different moments. Waits that are still there have existed at the same time.
+  return found.length === 0 ? [] : confirmedBy(await views.waitsOn(nodes), found);
+}
+
+/** Returns false when the statement has gone on meanwhile, or must not be cancelled. */
+function cancelVictim({ victim, node, cycle }: Deadlock<WaitingClient>): boolean {
+  const { client, wait, ticks } = victim;
+  if (client.activeSession === undefined || wait.ticks < ticks) return false;
+  const mayCancel = wait.cancellable.includes(node);
   const message = "deadlock detected";
   const detail = cycle.map(describeWait).join("\n");
-  const hint = "The deadlock spans several nodes, so pgpool has canceled the statement.";
+  const hint = mayCancel
+    ? "The deadlock spans several nodes, so pgpool cancels the statement."
+    : "The deadlock spans several nodes. pgpool cancels nothing, as the nodes could then differ.";
+  client.log.write("WARNING", message, { detail, hint });
   const error = errorResponse({ severity: "ERROR", code: "40P01", message, detail, hint });
-  const session = client.activeSession;
-  if (session?.run(() => session.requests.cancelWith?.(node, error)) === true)
-    client.log.write("WARNING", message, { detail, hint });
+  if (mayCancel) client.session.run(() => wait.cancel(node, error));
+  return mayCancel;
 }
 
 /** Reads pg_locks on connections of its own, since those of the sessions are busy. */

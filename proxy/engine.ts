@@ -434,9 +434,9 @@ export class Engine implements LoginEngine {
     this.#compiledCode.tick();
     this.others?.tick();
     this.snapshots.tick();
-    this.#deadlocks.tick();
     this.sharedPools.tick();
     this.clients.tick(this.draining.mustAllLeave);
+    this.#deadlocks.tick();
     const { connection_life_time: lifeSeconds } = this.config;
     if (lifeSeconds === 0) return;
     const before = this.coarseNow - lifeSeconds * 1000;

@@ -29,7 +29,7 @@ type Edge = { readonly wait: LockWait; readonly from: Owner; readonly to: Owner 
 /**
  * A victim waits on one node, and is waited for on another. Cancelling a session that only stands in the queue of a
  * lock would leave the cycle. Waits on the main node, which has the lowest id, are cancelled first, since no other node
- * has run those statements. Among them the first of `sessions` is chosen.
+ * has run those statements. On one node the order of `sessions` decides.
  */
 export function deadlocksOf<Session extends WaitingSession>(
   waits: readonly LockWait[],
@@ -47,6 +47,7 @@ export function deadlocksOf<Session extends WaitingSession>(
       const cycle = cycleFrom(victim, node, outgoing);
       if (cycle === undefined) continue;
       found.push({ victim, node, cycle });
+      // The victim's wait ends, so its cycle gets no second victim.
       outgoing.set(victim, outgoing.get(victim)?.filter(isElsewhere) ?? []);
     }
   }
@@ -84,10 +85,13 @@ function cycleFrom(
   return undefined;
 }
 
-/** The waits that two looks at the servers have both shown. */
-export function lastingWaits(first: readonly LockWait[], second: readonly LockWait[]): LockWait[] {
-  const earlier = new Set(first.map(describeWait));
-  return second.filter((wait) => earlier.has(describeWait(wait)));
+/** The deadlocks whose waits a later look at the servers has shown again. */
+export function confirmedBy<Found extends Pick<Deadlock<unknown>, "cycle">>(
+  waits: readonly LockWait[],
+  deadlocks: readonly Found[],
+): Found[] {
+  const shown = new Set(waits.map(describeWait));
+  return deadlocks.filter(({ cycle }) => cycle.every((wait) => shown.has(describeWait(wait))));
 }
 
 export const describeWait = ({ node, pid, blocker }: LockWait): string =>

@@ -10,6 +10,7 @@ import type { ClientStream, MessageReader } from "./client_stream.ts";
 import type { ByteSink, NodeLink } from "./due_response.ts";
 import type { RequestRelay } from "./plain/request_relay.ts";
 import type { Observer, ReplicationPorts, SessionEnd, SessionPorts } from "./ports.ts";
+import type { NodeWait } from "./replication/node_wait.ts";
 import type { SessionRouter } from "./routing/router.ts";
 
 export type SessionOptions = {
@@ -66,6 +67,8 @@ export interface RequestHandler extends MessageReader {
   readonly busy: boolean;
   /** Is told of all messages of the nodes while it is set. */
   observer: Observer | undefined;
+  /** Only native replication and snapshot isolation have it. */
+  readonly wait?: NodeWait;
 
   // ---------------------------------------------------------------- the client's messages
 
@@ -104,8 +107,6 @@ export interface RequestHandler extends MessageReader {
   leave(error: Uint8Array | undefined): boolean;
   /** The session is over. */
   finished(): void;
-  /** Cancels what runs on this node, and lets it fail with this error. Returns false when nothing may be cancelled. */
-  cancelWith?(node: NodeId, error: Uint8Array): boolean;
   /** A second has passed. */
   tick?(): void;
   /** Tells `ports.notes` the texts of the last statements, if they were only counted. */

@@ -2,7 +2,7 @@
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
-import { untilStatuses } from "./failover_stage.ts";
+import { type Team, untilStatuses } from "./failover_stage.ts";
 import {
   bind,
   cString,
@@ -18,6 +18,7 @@ import {
   Scope,
   superuser,
   sync,
+  type Target,
   testNeeding,
 } from "./harness.ts";
 import { valuesOn, withReplicas } from "./replicated_stage.ts";
@@ -28,7 +29,7 @@ const table = "CREATE TABLE t (n int PRIMARY KEY, v int); INSERT INTO t VALUES (
 const contents = "SELECT string_agg(n || ':' || v, ' ' ORDER BY n) FROM t";
 
 const codesOf = ({ errors }: QueryResult) => errors.map(({ C }) => C);
-const connect = (to: { host: string; port: number }) => RawClient.login(to, login, 20_000);
+const connect = (to: Target) => RawClient.login(to, login, 20_000);
 
 async function run(client: RawClient, ...statements: readonly string[]): Promise<void> {
   for (const sql of statements) expect([sql, codesOf(await client.query(sql))]).toEqual([sql, []]);
@@ -157,34 +158,56 @@ deadlockTest(
   120_000,
 );
 
+/** Two clients copy the same key, and each of them is first on another node. */
+async function crossCopies({ pgpool, nodes }: Team, sql: string): Promise<RawClient[]> {
+  const delays = await Promise.all(nodes.map(connect));
+  const clients: RawClient[] = [];
+  for (const [id, delay] of delays.entries()) {
+    await run(delay, `SELECT pg_advisory_lock(${id})`);
+    const client = await connect(pgpool.tcp);
+    client.send(frame("Q", cString(sql)));
+    await client.until("G");
+    client.send(frame("d", Buffer.from(`2\t${id}\n`)));
+    clients.push(client);
+  }
+  const copied = "SELECT count(*) FROM pg_locks WHERE locktype = 'transactionid'";
+  await eventually(
+    () => valuesOn(nodes, copied),
+    (counts) => counts.join() === "1,1",
+  );
+  for (const delay of delays) await delay.terminate();
+  return clients;
+}
+
 deadlockTest(
-  "of two COPYs that have won the same key on different nodes, one fails",
+  "of two COPYs that have won the same key on different nodes, one fails unless it commits itself",
   async () => {
-    await withReplicas(2, {}, async ({ pgpool, nodes }) => {
+    await withReplicas(2, {}, async (team) => {
+      const { pgpool, nodes } = team;
       // A row waits on the node on which the advisory lock with its value is held.
       await pgpool.sql(`${table};
         CREATE FUNCTION delayed() RETURNS trigger LANGUAGE plpgsql AS
           'BEGIN PERFORM pg_advisory_xact_lock_shared(NEW.v); RETURN NEW; END';
         CREATE TRIGGER delayed BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION delayed()`);
-      const delays = await Promise.all(nodes.map(connect));
-      for (const [id, delay] of delays.entries())
-        await run(delay, `SELECT pg_advisory_lock(${id})`);
-      const copies = nodes.map(async (_, id) => {
-        const client = await connect(pgpool.tcp);
-        client.send(frame("Q", cString("COPY t FROM STDIN")));
-        await client.until("G");
-        client.send(frame("d", Buffer.from(`2\t${id}\n`)), frame("c"));
-        return codesOf(gatherResult(await client.until("Z")));
-      });
-      const isCopied = `SELECT count(*) FROM pg_stat_activity
-        WHERE query LIKE 'COPY%' AND state = 'idle in transaction'`;
+      for (const sql of ["COPY t FROM STDIN", "BEGIN; COPY t FROM STDIN"]) {
+        const outcomes = (await crossCopies(team, sql)).map(async (client) => {
+          client.send(frame("c"));
+          const codes = codesOf(gatherResult(await client.until("Z")));
+          await run(client, "COMMIT");
+          return codes;
+        });
+        expect(await Promise.all(outcomes)).toEqual([["40P01"], []]);
+        expect(await valuesOn(nodes, contents)).toEqual(["1:1 2:1", "1:1 2:1"]);
+        await pgpool.sql("DELETE FROM t WHERE n = 2");
+      }
+
+      const clients = await crossCopies(team, "BEGIN; COPY t FROM STDIN; COMMIT");
       await eventually(
-        () => valuesOn(nodes, isCopied),
-        (counts) => counts.join() === "1,1",
+        () => pgpool.log(),
+        (log) => log.includes("pgpool cancels nothing"),
+        { deadlineMs: 20_000 },
       );
-      for (const delay of delays) await delay.terminate();
-      expect(await Promise.all(copies)).toEqual([["40P01"], []]);
-      expect(await valuesOn(nodes, contents)).toEqual(["1:1 2:1", "1:1 2:1"]);
+      for (const client of clients) client.destroy();
     });
   },
   120_000,

@@ -22,7 +22,7 @@ const committing: ReadonlySet<string> = new Set([
   "DropTableSpaceStmt",
   "AlterSystemStmt",
 ]);
-/** The error of pgpool's own cancel request may be that of a deadlock (`OwnCancels`). */
+/** pgpool replaces 57014 by 40P01 when it has cancelled the victim of a deadlock. */
 const byCancel: ReadonlySet<string | undefined> = new Set(["57014", "40P01"]);
 const movesDatabase = /database\s+(?:"[^"]*"|[^\s"]+)\s+(?:(?:set|with)\s+)?tablespace\b/i;
 

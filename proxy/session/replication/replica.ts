@@ -292,7 +292,7 @@ export class Replica extends NodeLink {
       this.#endsWith(raw, exchange.hasExecuted);
       return false; // the connection ends, and pgpool then checks the server
     }
-    events.noteError(this, raw);
+    events.noteError(this, own ?? raw);
     if (exchange.end.kind === "flush" && this.#lastWithSync?.isAnswered !== false)
       this.ask(new Exchange("nothing"), syncMessage);
     if (audience === "rows" || audience === "kept") this.#tellOutcome(exchange, events);

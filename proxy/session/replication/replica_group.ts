@@ -65,6 +65,8 @@ export class ReplicaGroup {
    * it, and the other nodes are running it.
    */
   progress: "free" | "bound" | "others_run" = "free";
+  /** While `others_run`: the main node has committed nothing of the statement, and will not. */
+  mayUndoMain = false;
   /** In snapshot isolation: all nodes have taken the snapshot of this transaction. */
   hasSnapshot = false;
 

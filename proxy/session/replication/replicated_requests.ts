@@ -21,6 +21,7 @@ import type { StatementRegistry } from "../statements/statement_registry.ts";
 import { Destinations } from "./destinations.ts";
 import { GroupEnds } from "./group_ends.ts";
 import { LastCommit } from "./last_commit.ts";
+import { NodeWait } from "./node_wait.ts";
 import { PlainStatements } from "./plain_statements.ts";
 import { Replica } from "./replica.ts";
 import { ReplicaGroup } from "./replica_group.ts";
@@ -45,6 +46,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   readonly names: ClientNames<ReplicatedStatement, Replica>;
   readonly own: OwnAnswers;
   readonly destinations: Destinations;
+  readonly wait: NodeWait;
   readonly #told: ToldClient;
   readonly #losses: ReplicaLosses;
   readonly #segments: Segments;
@@ -86,6 +88,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     this.#segments = new Segments(this);
     this.#queries = new ReplicatedQueries(this, this.#segments);
     this.#plain = new PlainStatements(this);
+    this.wait = new NodeWait(this.group, this.#plain);
     for (const { id, sink } of options.nodes) this.group.links[id] = new Replica(id, sink);
     this.group.changed();
     router.requests = this;
@@ -357,6 +360,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
 
   fromNode(link: Replica, chunk: Uint8Array): void {
     if (link.lost) return;
+    this.wait.ticks = 0;
     if (this.#plain.hears(link, chunk)) {
       if (this.#plain.isRunning || this.client.ended) return;
       this.#dropRetired();
@@ -405,16 +409,9 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     return link;
   }
 
-  cancelWith(node: NodeId, error: Uint8Array): boolean {
-    const link = this.links[node];
-    if (link?.isCancellable !== true) return false;
-    this.#plain.stop();
-    this.group.cancels.send(link, error);
-    return true;
-  }
-
   tick(): void {
     this.#plain.tick();
+    this.wait.tick();
     this.runs.abandoned.tick();
   }
 

@@ -323,11 +323,12 @@ export class UnitRuns {
       asked.push(first);
       if (lasts) this.#group.bind(targets);
       if (unit.executes) this.#group.progress = "others_run";
+      const hasNoEnd = !unit.facts.endsWithin && exchange.commits === 0;
+      this.#group.mayUndoMain = hasNoEnd && (!lasts || begins(unit.facts));
       for (const replica of this.#group.alive(targets)) {
         if (replica !== first.replica) asked.push(this.#asking(rest ?? unit, replica, false));
       }
-      const isVain =
-        exchange.failure !== undefined && !unit.facts.endsWithin && exchange.commits === 0;
+      const isVain = exchange.failure !== undefined && hasNoEnd;
       this.abandoned.isDoneBy(isVain ? asked.slice(1).map(({ replica }) => replica) : none);
       yield "answers";
       this.abandoned.isDoneBy();

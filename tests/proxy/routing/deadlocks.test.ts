@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import { deadlocksOf, lastingWaits } from "../../../core/routing/deadlocks.ts";
+import { confirmedBy, deadlocksOf } from "../../../core/routing/deadlocks.ts";
 
 /** A letter names a session, whose process has the same number on each node. Capital letters are of no session. */
 const pidOf = (name: string) => name.charCodeAt(0);
@@ -49,6 +49,7 @@ test("a statement that must be completed is not cancelled", () => {
   expect(cyclesOf("a0b b1a", "ab")).toEqual([]);
 });
 
-test("a wait counts only when it was seen twice", () => {
-  expect(lastingWaits(waitsOf("a0b b1a c0a"), waitsOf("a0b b2a c0b"))).toEqual(waitsOf("a0b"));
+test("a deadlock counts only when each of its waits was seen again", () => {
+  const found = ["a0b b1a", "c0d d1c"].map((text) => ({ cycle: waitsOf(text) }));
+  expect(confirmedBy(waitsOf("a0b b2a d1c c0d"), found)).toEqual(found.slice(1));
 });

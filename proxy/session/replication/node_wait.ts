@@ -1,0 +1,48 @@
+/** A session's wait for its nodes, as the search for deadlocks sees it (proxy/deadlock_search.ts). */
+import type { NodeId } from "../../../core/cluster/state.ts";
+import type { Replica } from "./replica.ts";
+
+/** The parts of `ReplicaGroup` that are used here. */
+interface Group {
+  readonly links: readonly (Replica | undefined)[];
+  readonly members: readonly Replica[];
+  readonly progress: "free" | "bound" | "others_run";
+  readonly mayUndoMain: boolean;
+  readonly cancels: { send(replica: Replica, error: Uint8Array): void };
+}
+
+export class NodeWait {
+  /** The number of ticks in a row at which an answer was due, without a byte from any node in between. */
+  ticks = 0;
+  readonly #group: Group;
+  readonly #plain: { stop(): void };
+
+  constructor(group: Group, plain: { stop(): void }) {
+    this.#group = group;
+    this.#plain = plain;
+  }
+
+  tick(): void {
+    this.ticks = this.#group.members.some(({ busy }) => busy) ? this.ticks + 1 : 0;
+  }
+
+  /** The nodes whose answers are due. */
+  get nodes(): readonly NodeId[] {
+    return this.#group.members.filter(({ busy }) => busy).map(({ id }) => id);
+  }
+
+  /** The nodes on which a cancel request leaves all nodes with the same data. */
+  get cancellable(): readonly NodeId[] {
+    const { members, progress, mayUndoMain } = this.#group;
+    const mayFail = ({ busy, isCancellable }: Replica) =>
+      progress === "others_run" ? busy && mayUndoMain : isCancellable;
+    return members.filter(mayFail).map(({ id }) => id);
+  }
+
+  /** Cancels what runs on one of the `cancellable` nodes, and lets it fail with this error. */
+  cancel(node: NodeId, error: Uint8Array): void {
+    const { links, cancels } = this.#group;
+    this.#plain.stop();
+    cancels.send(links[node] as Replica, error);
+  }
+}
