@@ -3,9 +3,9 @@
  * attackers.
  */
 import { createSign, X509Certificate } from "node:crypto";
-import { chmodSync, readFileSync, writeFileSync } from "node:fs";
+import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
-import type { ServerCertificate } from "./certificate.ts";
+import { type ServerCertificate, writeNewKey } from "./certificate.ts";
 import { mustRun, type Scope } from "./machine.ts";
 
 export class Authority {
@@ -25,8 +25,9 @@ export class Authority {
 
   static async create(scope: Scope, name: string): Promise<Authority> {
     const made = new Authority(scope, scope.makeDir(name));
-    const files = ["-keyout", made.#key, "-out", made.cert] as const;
-    await made.#openssl("req", "-x509", ...newKey, ...files, "-days", "2", "-subj", `/CN=${name}`);
+    writeNewKey(scope, made.#key);
+    const files = ["-key", made.#key, "-out", made.cert] as const;
+    await made.#openssl("req", "-x509", "-new", ...files, "-days", "2", "-subj", `/CN=${name}`);
     return made;
   }
 
@@ -40,22 +41,13 @@ export class Authority {
     const extensions = `${stem}.ext`;
     writeFileSync(extensions, "subjectAltName=DNS:localhost,IP:127.0.0.1\n");
     const subject = ["-subj", commonName === "" ? "/O=test" : `/CN=${commonName}`] as const;
-    await this.#openssl(
-      "req",
-      "-new",
-      ...newKey,
-      "-keyout",
-      key,
-      "-out",
-      `${stem}.csr`,
-      ...subject,
-    );
+    writeNewKey(this.#scope, key);
+    await this.#openssl("req", "-new", "-key", key, "-out", `${stem}.csr`, ...subject);
     await this.#openssl(
       ...(["x509", "-req", "-in", `${stem}.csr`, "-out", cert, "-days", "2"] as const),
       ...(["-CA", this.cert, "-CAkey", this.#key, "-CAcreateserial"] as const),
       ...["-extfile", extensions],
     );
-    chmodSync(key, 0o600);
     return { key, cert };
   }
 
@@ -85,5 +77,3 @@ export class Authority {
     await mustRun(["openssl", ...args], { owner: this.#scope.owner });
   }
 }
-
-const newKey = ["-newkey", "rsa:2048", "-nodes"] as const;

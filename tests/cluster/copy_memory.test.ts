@@ -83,7 +83,7 @@ describe.each([
     "%s needs little memory",
     async (_, settings) => {
       await using mine = new Scope();
-      const { key, cert } = await serverCertificate(mine);
+      const { key, cert } = await serverCertificate(scope);
       const config = { ...settings, ssl_key: key, ssl_cert: cert };
       const pgpool = await Pgpool.create(mine, { backends: [server], config });
       await pgpool.untilServing();
