@@ -47,6 +47,12 @@ export function programUnderTest(): Program | undefined {
 /** A line of pcp.conf for an administrator with the password `secret`. */
 export const pcpAdmin = "admin:5ebe2294ecd0e0f08eab7690d2a6ee69";
 
+/**
+ * Each check of a node opens a connection to it, and tests check each second. A pgpool that runs for long,
+ * and whose tests wait for no check, can have the period that users have.
+ */
+export const usualChecks = { sr_check_period: 10 } as const;
+
 export type Backend = { readonly host: string; readonly port: number; readonly weight?: number };
 export type ConfigValue = string | number | boolean;
 

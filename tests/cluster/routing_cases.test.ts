@@ -47,12 +47,15 @@ function playAll(install: PostgresInstall, ways: readonly Way[]): void {
     "%s",
     (_, group) => {
       let stage: RoutingStage;
+      let own: Scope;
       beforeAll(async () => {
+        own = new Scope();
         const isLogical = group.mode === "logical_replication";
         const shared = isReplicated(group.mode) ? replicated : streaming;
-        stage = isLogical ? await RoutingStage.logical(scope, install) : shared;
+        stage = isLogical ? await RoutingStage.logical(own, install) : shared;
         await stage.configure(group);
       }, 300_000);
+      afterAll(() => own.close());
 
       if (group.mode === "logical_replication") {
         test("no delay is measured where each server writes a WAL of its own", async () => {

@@ -25,6 +25,7 @@ import {
   type RawFrame,
   type Scope,
   sync,
+  usualChecks,
 } from "./harness.ts";
 import { StatementLog, statementLogSettings } from "./statement_log.ts";
 
@@ -189,10 +190,11 @@ export class RoutingStage {
       backends: this.#nodes.map(({ host, port }, i) => ({ host, port, weight: weights[i] ?? 0 })),
       config: {
         ...start,
-        // When every server accepts writes, only the test can say which one is the primary.
-        ...(start.backend_clustering_mode === "logical_replication" && {
-          backend_flag0: "ALWAYS_PRIMARY|DISALLOW_TO_FAILOVER",
-        }),
+        // When every server accepts writes, only the test can say which one is the primary. The test of the
+        // delays needs frequent checks.
+        ...(start.backend_clustering_mode === "logical_replication"
+          ? { backend_flag0: "ALWAYS_PRIMARY|DISALLOW_TO_FAILOVER" }
+          : usualChecks),
         // There is only one slot, so the next client is accepted when the reset of the last one has ended.
         num_init_children: 1,
         // The texts differ from the ABORT and DISCARD ALL in the cases.

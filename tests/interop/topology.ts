@@ -11,6 +11,7 @@ import {
   type PostgresInstall,
   type Scope,
   superuser,
+  usualChecks,
 } from "../cluster/harness.ts";
 
 export type Topology = {
@@ -86,7 +87,7 @@ export async function startRoute(
 ): Promise<Topology["proxied"][number]> {
   const pgpool = await Pgpool.create(scope, {
     backends: nodes.map(({ host, port }, i) => ({ host, port, weight: weights[i] ?? 0 })),
-    config: { num_init_children: 16, ...config },
+    config: { ...usualChecks, num_init_children: 16, ...config },
   });
   await pgpool.untilServing();
   await eventually(
