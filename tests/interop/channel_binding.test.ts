@@ -15,7 +15,9 @@ import {
   Scope,
   serverCertificate,
   testNeeding,
+  usualChecks,
 } from "../cluster/harness.ts";
+import { compileJava } from "./java.ts";
 
 const hba = ["host all postgres all trust", "hostssl all all all scram-sha-256"];
 
@@ -77,25 +79,19 @@ const nodePostgres = oneByOne(async ({ host, port }, password) => {
   }
 });
 
+let programs: Scope;
+let javaLogin: ReturnType<typeof compileJava> | undefined;
+
+beforeAll(() => {
+  programs = new Scope();
+});
+afterAll(() => programs.close());
+
 /** Debian's version of it cannot bind itself, and gets in without. */
 const pgjdbc: Driver = async ({ host, port }, passwords) => {
-  const jar = "/usr/share/java/postgresql.jar";
   const url = `jdbc:postgresql://${host}:${port}/test?sslmode=require`;
-  const program = join(import.meta.dirname, "Login.java");
-  return (
-    await mustRun([
-      "java",
-      "-XX:TieredStopAtLevel=1",
-      "-XX:-UsePerfData",
-      "-cp",
-      jar,
-      program,
-      url,
-      ...passwords,
-    ])
-  )
-    .trim()
-    .split("\n");
+  javaLogin ??= compileJava(programs, join(import.meta.dirname, "Login.java"));
+  return (await mustRun([...(await javaLogin), url, ...passwords])).trim().split("\n");
 };
 
 const drivers = [
@@ -122,7 +118,13 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
     await server.setHba(hba);
     for (const pool_mode of ["session", "transaction"]) {
       const tls = { ssl: true, ssl_cert: cert, ssl_key: key };
-      const config = { ...tls, pool_mode, auth_user: "checker", auth_password: "secret" };
+      const config = {
+        ...usualChecks,
+        ...tls,
+        pool_mode,
+        auth_user: "checker",
+        auth_password: "secret",
+      };
       pgpools.push(await Pgpool.create(scope, { backends: [server], hba, config }));
     }
   }, 300_000);

@@ -7,6 +7,7 @@
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { join } from "node:path";
 import { findPython, mustRun, patient, Scope, testNeeding } from "../cluster/harness.ts";
+import { compileJava } from "./java.ts";
 import { nodePostgres } from "./sharing/node_postgres.ts";
 import { postgresJs } from "./sharing/postgres_js.ts";
 import { type Route, routeEnv, startRoute, startServers, type Topology } from "./topology.ts";
@@ -32,11 +33,12 @@ const inPython =
     return await lines([python ?? "python3", path(script), String(clients)], port);
   };
 
-const inJava: Driver = (port) => {
+let javaClients: ReturnType<typeof compileJava> | undefined;
+
+const inJava: Driver = async (port) => {
   const url = `jdbc:postgresql://127.0.0.1:${port}/test?user=postgres&sslmode=disable`;
-  const options = ["-XX:TieredStopAtLevel=1", "-XX:-UsePerfData"];
-  const classes = ["-cp", "/usr/share/java/postgresql.jar"];
-  return lines(["java", ...options, ...classes, path("JdbcClients.java"), url, `${clients}`], port);
+  javaClients ??= compileJava(scope, path("JdbcClients.java"));
+  return await lines([...(await javaClients), url, `${clients}`], port);
 };
 
 const path = (name: string) => join(import.meta.dirname, "sharing", name);

@@ -1,0 +1,22 @@
+/** Compiles the Java programs of the tests, which use pgjdbc. */
+import { basename, delimiter } from "node:path";
+import { mustRun, type Scope } from "../cluster/harness.ts";
+
+const jar = "/usr/share/java/postgresql.jar";
+/** These suit a program that runs for seconds. */
+const options = ["-XX:TieredStopAtLevel=1", "-XX:-UsePerfData", "-XX:+UseSerialGC"];
+
+/**
+ * Returns the command that runs the program, until the end of the scope. `java` can run a source file, but
+ * compiles it each time.
+ */
+export async function compileJava(
+  scope: Scope,
+  source: string,
+): Promise<readonly [string, ...string[]]> {
+  const name = basename(source, ".java");
+  const classes = scope.makeDir(`java-${name}`);
+  const forCompiler = options.map((option) => `-J${option}`);
+  await mustRun(["javac", ...forCompiler, "-proc:none", "-cp", jar, "-d", classes, source]);
+  return ["java", ...options, "-cp", `${jar}${delimiter}${classes}`, name];
+}
