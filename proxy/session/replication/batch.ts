@@ -276,7 +276,8 @@ export class Batch {
     const requests = new BatchRequests(session, this.#copies, pending, { last, readyAfter });
     const unit = requests.request(count, looks ? count + snapshotInSegment.length : 0);
     this.lastFacts = unit.facts;
-    const { failed, completed, untold, readyTold } = yield* session.runs.run(unit, replicas);
+    const outcome = yield* session.runs.run(unit, replicas);
+    const { failed, completed, untold, readyTold, lostAfter } = outcome;
     // When the client has left, pgpool's own cancel request may have ended the BEGIN, and nothing may be committed.
     if (failed && completed < readyAfter && !session.isClientGone) {
       // The server has discarded the segment behind the BEGIN, which PostgreSQL runs as a transaction of its own.
@@ -287,6 +288,7 @@ export class Batch {
       return yield* this.run(last);
     }
     this.#settle(pending, failed ? completed : pending.length, requests, replicas);
+    if (lostAfter) this.#copies.doneByLost(unit, lostAfter);
     // After a failure the last statement does not count as done, even if the main node has completed it: another
     // node may have refused it.
     const executions = pending.filter(({ executes }) => executes).length;

@@ -4,7 +4,7 @@
  */
 import { BACKEND, FRONTEND } from "../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
-import { int32 } from "../server_frames.ts";
+import { fieldOf, int32 } from "../server_frames.ts";
 
 /**
  * The part of an answer that the client receives. `all`: everything, from the only node that is asked.
@@ -44,6 +44,8 @@ export function endOf(messages: Uint8Array): ExchangeEnd {
   return { kind: "flush", answers };
 }
 
+export const isNotice = (frame: Uint8Array): boolean => frame[0] === BACKEND.NoticeResponse;
+
 export class Exchange {
   readonly audience: Audience;
   /** Receives the rows, or the result of a function, which the client then does not get. */
@@ -69,8 +71,10 @@ export class Exchange {
   outcome: Uint8Array | undefined;
   /** The ErrorResponse. */
   error: Uint8Array | undefined;
-  /** The number of messages that the client has received. */
+  /** The number of messages that the client has received, apart from notices, in which nodes may differ. */
   heard = 0;
+  /** The last notices that the client has received, counted by SQLSTATE, and the value of `heard` at that time. */
+  #notices: { readonly at: number; readonly counts: Map<string | undefined, number> } | undefined;
   /** The messages for the client without the result. */
   readonly kept: Uint8Array[] = [];
   /**
@@ -122,6 +126,43 @@ export class Exchange {
   /** Whether the server has sent a CommandComplete. A cancel request may cause an error behind it. */
   get hasExecuted(): boolean {
     return this.rowCounts.length > 0;
+  }
+
+  /** The client receives this notice. */
+  noteNotice(frame: Uint8Array): void {
+    if (this.#notices?.at !== this.heard) this.#notices = { at: this.heard, counts: new Map() };
+    const { counts } = this.#notices;
+    const code = fieldOf(frame, "C");
+    counts.set(code, (counts.get(code) ?? 0) + 1);
+  }
+
+  /** Whether the client has received anything behind the first `count` messages that are no notices. */
+  isHeardBehind(count: number): boolean {
+    return this.heard > count || this.#notices?.at === count;
+  }
+
+  /** The number of CommandComplete messages that the client has received, if it receives this answer. */
+  get statementsHeard(): number {
+    return this.rowCounts.length - (this.outcome?.[0] === BACKEND.CommandComplete ? 1 : 0);
+  }
+
+  /** The `kept` messages and the outcome. */
+  get whole(): readonly Uint8Array[] {
+    return this.outcome === undefined ? this.kept : [...this.kept, this.outcome];
+  }
+
+  /** The messages of another node's answer that the client has not received from this one. */
+  unheardOf(frames: readonly Uint8Array[]): Uint8Array[] {
+    const notices = new Map(this.#notices?.at === this.heard ? this.#notices.counts : undefined);
+    let at = 0;
+    return frames.filter((frame) => {
+      if (!isNotice(frame)) return ++at > this.heard;
+      if (at !== this.heard) return at > this.heard;
+      const code = fieldOf(frame, "C");
+      const count = notices.get(code) ?? 0;
+      notices.set(code, count - 1);
+      return count <= 0;
+    });
   }
 
   /** The error has come behind the CommandComplete, and has undone nothing. */

@@ -99,9 +99,9 @@ export class LastCommit {
     if (this.#due === undefined) return;
     const { main, others, ready } = this.#due;
     this.#due = undefined;
-    const { kept = [], outcome } = others[0]?.exchange ?? {};
-    const { audience, heard } = main.exchange;
-    const rest = audience === "rows" ? [...kept, outcome].slice(heard) : [];
+    const { exchange } = main;
+    const rest: (Uint8Array | undefined)[] =
+      exchange.audience === "rows" ? exchange.unheardOf(others[0]?.exchange.whole ?? []) : [];
     if (ready !== undefined) rest.push(ready.last, readyWith(IDLE));
     for (const frame of rest) if (frame !== undefined) this.#session.toClient(frame);
   }

@@ -5,7 +5,7 @@
  */
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { IDLE } from "../due_response.ts";
-import { type Audience, Exchange } from "./exchange.ts";
+import { type Audience, Exchange, isNotice } from "./exchange.ts";
 import { isAborted } from "./node_requests.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
@@ -50,9 +50,10 @@ export function* beginWith(options: OpeningOptions): Script<Begun> {
   if (exchange.lost && !hasRefused) {
     // The client receives the rest of the answer to the BEGIN from another node.
     const next = others[0]?.exchange ?? (yield* group.nobodyLeft(replica.why));
-    const frames = next.outcome === undefined ? next.kept : [...next.kept, next.outcome];
-    for (const frame of frames.slice(exchange.heard)) host.toClient(frame);
-    if (exchange.heard <= frames.length || exchange.completed < count)
+    const frames = next.whole;
+    for (const frame of exchange.unheardOf(frames)) host.toClient(frame);
+    const answers = frames.filter((frame) => !isNotice(frame)).length;
+    if (!exchange.isHeardBehind(answers) || exchange.completed < count)
       [first, told] = [undefined, next];
   }
   if (told.completed < count) {

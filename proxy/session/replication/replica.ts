@@ -15,7 +15,7 @@ import { IDLE, IN_TRANSACTION, NodeLink } from "../due_response.ts";
 import { readyWith } from "../messages.ts";
 import { syncMessage } from "../own_messages.ts";
 import { Ring } from "../ring.ts";
-import { isFatal } from "../server_frames.ts";
+import { isFarewell, isFatal } from "../server_frames.ts";
 import { Exchange, endOf } from "./exchange.ts";
 
 /** The events of a replica. They are called while received bytes are being read, and must not call back. */
@@ -205,6 +205,8 @@ export class Replica extends NodeLink {
 
   /** Returns whether the client receives the message unchanged. */
   #note(type: number, from: number, to: number, events: ReplicaEvents): boolean {
+    // The warning of a crash or an immediate shutdown is not for the client, whose session goes on with other nodes.
+    if (type === BACKEND.NoticeResponse && isFarewell(this.#raw(from, to))) return false;
     const exchange = this.#asked.peek();
     if (exchange === undefined) {
       if (type === BACKEND.NoticeResponse) events.aside(this, this.#raw(from, to), exchange);
@@ -275,7 +277,8 @@ export class Replica extends NodeLink {
     }
     if (audience === "notices") return type === BACKEND.NoticeResponse;
     this.#tellOutcome(exchange, events);
-    exchange.heard++;
+    if (type === BACKEND.NoticeResponse) exchange.noteNotice(this.#raw(from, to));
+    else exchange.heard++;
     return true;
   }
 

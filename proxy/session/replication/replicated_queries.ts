@@ -161,6 +161,7 @@ export class ReplicatedQueries {
       },
       replicas,
     );
+    if (outcome.lostAfter) this.#segments.copies.doneByLost(query, outcome.lostAfter);
     yield* this.#conclude(facts, outcome, replicas, "simple");
   }
 

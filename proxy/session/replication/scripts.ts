@@ -87,6 +87,8 @@ export type Outcome = {
   readonly untold: Uint8Array | undefined;
   /** The client has received ReadyForQuery too. */
   readonly readyTold: boolean;
+  /** The only node that has run the messages was lost when the client had received so many CommandComplete messages. */
+  readonly lostAfter?: number;
 };
 
 /** Runs the preparation on the main node and the others. */

@@ -4,12 +4,14 @@
  */
 import type { NodeId } from "../../../core/cluster/state.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { statementRanges } from "../../../core/sql/query_string.ts";
 import { quoteName } from "../../../core/sql/quoting.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { anyWriteSql } from "../effects.ts";
 import { closeOf, forgetOwn, parseOf, runOwn } from "../own_messages.ts";
 import { Closing, type NameChange } from "../statements/client_names.ts";
 import { namesUsed } from "../statements/names_used.ts";
+import type { StatementText } from "./batch_rules.ts";
 import type { Replica } from "./replica.ts";
 import type { MissingStatements } from "./scripts.ts";
 import { type Pending, ReplicatedStatement, rewrittenParse } from "./segment_messages.ts";
@@ -110,8 +112,9 @@ export class StatementCopies {
     const missing = this.#closingLeftovers(replica);
     for (const { label, statement, forget, change, bytes } of pending) {
       if (forget !== undefined) missing.messages.push(forget);
-      // A node refuses a Parse of a name that SQL's PREPARE has taken only if it has that statement.
-      if (statement && (label === "Bind" || (label === "Parse" && statement.hasNoParse))) {
+      // A node describes a statement of SQL's PREPARE, or refuses a Parse of its name, only if it has that statement.
+      const isNamed = label === "Parse" || bytes[0] === FRONTEND.Describe;
+      if (statement && (label === "Bind" || (isNamed && statement.hasNoParse))) {
         this.#carry(statement.facts, statement.sql, replica, missing);
       }
       if (statement && label === "Execute")
@@ -212,7 +215,27 @@ export class StatementCopies {
       members.filter((each) => isThere(each) && !by.includes(each)),
     );
   }
+
+  /**
+   * Only a lost node has run the first `count` statements of the text, and the client knows that they are complete. No
+   * error undoes a PREPARE or a DEALLOCATE among them, so the other nodes catch up when they are next used.
+   */
+  doneByLost({ facts, sql }: StatementText, count: number): void {
+    if (facts.prepares.length === 0 && facts.deallocates.length === 0 && !removesNames(facts))
+      return;
+    const { router, names, group } = this.#session;
+    const { statements } = names;
+    for (const { from, to } of statementRanges(sql, router.standardStrings).slice(0, count)) {
+      const before = statements.names;
+      const done = router.facts(sql.slice(from, to));
+      statements.sqlDone(done, [], router.catalog, router.texts.rewritten);
+      for (const name of before) if (!statements.isTaken(name)) this.#leave(name, group.members);
+    }
+  }
 }
+
+const removesNames = ({ statement: { kind } }: StatementFacts): boolean =>
+  kind === "deallocate" || kind === "discard";
 
 /** A statement whose Parse pgpool does not have. */
 function unseen(

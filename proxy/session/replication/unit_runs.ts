@@ -237,7 +237,7 @@ export class UnitRuns {
     if (exchange.lost) {
       const next = this.#group.main;
       if (next === undefined) return yield* this.#group.nobodyLeft(replica.why);
-      if (exchange.heard === 0 && unit.repeatable) return yield* this.#alone(unit, next);
+      if (!exchange.isHeardBehind(0) && unit.repeatable) return yield* this.#alone(unit, next);
       return yield* this.#tellLost({ replica, exchange });
     }
     const isHeld = exchange.audience === "rows";
@@ -258,7 +258,11 @@ export class UnitRuns {
   #tellKept(main: Exchange | undefined, asked: readonly Asked[]): void {
     if (main?.lost === false) return;
     const next = asked.find(({ exchange }) => !exchange.lost)?.exchange;
-    for (const frame of next?.kept.slice(main?.heard ?? 0) ?? []) this.#host.toClient(frame);
+    if (next === undefined) return;
+    const rest = main?.unheardOf(next.whole) ?? [...next.whole];
+    // The outcome is told when all nodes agree, unless a notice behind it has brought it to the client already.
+    next.outcome = rest.at(-1) === next.outcome ? rest.pop() : undefined;
+    for (const frame of rest) this.#host.toClient(frame);
   }
 
   /** Sends the client the error, and makes its transaction fail on all nodes. */
@@ -268,7 +272,8 @@ export class UnitRuns {
   }
 
   *#tellLost({ replica, exchange }: Asked): Script<Outcome> {
-    return yield* this.#fail(connectionLost("ERROR", replica, replica.why), exchange);
+    const outcome = yield* this.#fail(connectionLost("ERROR", replica, replica.why), exchange);
+    return { ...outcome, lostAfter: exchange.statementsHeard };
   }
 
   /**
@@ -382,7 +387,7 @@ export class UnitRuns {
         if (time !== undefined) unit.along?.([timeIn(time)]);
         return asked;
       }
-      if (exchange.heard > 0) return yield* this.#tellLost(asked);
+      if (exchange.isHeardBehind(0)) return yield* this.#tellLost(asked);
     }
   }
 
