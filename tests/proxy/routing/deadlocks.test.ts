@@ -1,4 +1,5 @@
 import { expect, test } from "bun:test";
+import { nodeId } from "../../../core/cluster/state.ts";
 import { confirmedBy, deadlocksOf } from "../../../core/routing/deadlocks.ts";
 
 /** A letter names a session, whose process has the same number on each node. Capital letters are of no session. */
@@ -7,7 +8,7 @@ const pidOf = (name: string) => name.charCodeAt(0);
 /** `a0b` says that a waits on node 0 for b. */
 const waitsOf = (text: string) =>
   text.split(" ").map(([waiter = "", node, blocker = ""]) => ({
-    node: Number(node),
+    node: nodeId(Number(node)),
     pid: pidOf(waiter),
     blocker: pidOf(blocker),
   }));
@@ -16,7 +17,7 @@ const waitsOf = (text: string) =>
 function cyclesOf(waits: string, bound = ""): string[] {
   const sessions = [..."abcd"].map((name) => ({
     pids: [0, 1, 2].map(() => pidOf(name)),
-    cancellable: bound.includes(name) ? [] : [0, 1, 2],
+    cancellable: bound.includes(name) ? [] : [0, 1, 2].map((id) => nodeId(id)),
   }));
   const { fromCharCode } = String;
   return deadlocksOf(waitsOf(waits), sessions).map(({ victim, node, cycle }) => {
