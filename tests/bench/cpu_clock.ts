@@ -9,9 +9,9 @@ const open = () =>
   }).symbols;
 let libc: ReturnType<typeof open> | undefined;
 
-/** Returns a function that tells the processor seconds so far of this process and the children that it has now. */
-export function cpuClockOf(pid: number): () => number {
-  const clocks = processTree(pid).map(clockOf);
+/** Returns a function that tells the processor seconds so far of these processes and the children that they have now. */
+export function cpuClockOf(...pids: readonly number[]): () => number {
+  const clocks = pids.flatMap(processTree).map(clockOf);
   return () => clocks.reduce((sum, clock) => sum + clock(), 0);
 }
 

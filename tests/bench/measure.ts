@@ -95,8 +95,8 @@ export type PgbenchOptions = {
   readonly script?: string;
   /** A directory for its log files, which are removed afterwards. */
   readonly dir: string;
-  /** The process whose time is measured with that of its children; undefined without a proxy. */
-  readonly proxy: number | undefined;
+  /** The processes whose time is measured with that of their children; undefined without a proxy. */
+  readonly proxy: number | readonly number[] | undefined;
   /** The others that run in turns with it. */
   readonly turns?: Turns | undefined;
 };
@@ -128,7 +128,8 @@ export async function pgbench(program: string, options: PgbenchOptions): Promise
       onStart: async (child) => {
         if (child.pid === undefined) return;
         if (!options.reconnect) await untilItHasFiles(child.pid, clients + threads);
-        const cpuClock = options.proxy === undefined ? undefined : cpuClockOf(options.proxy);
+        const cpuClock =
+          options.proxy === undefined ? undefined : cpuClockOf(...[options.proxy].flat());
         ran = await turns.take(child.pid, seconds * 1000, cpuClock);
         child.kill("SIGALRM"); // by which pgbench tells itself that its time is over
         child.kill("SIGCONT");

@@ -14,9 +14,11 @@ export type PairedCase = Pick<PgbenchOptions, "mode" | "script" | "reconnect"> &
 };
 export type PairedContender = {
   readonly name: string;
-  readonly proxy: { readonly port: number; readonly pid: number | undefined };
+  readonly proxy: { readonly port: number; readonly pid: PgbenchOptions["proxy"] };
   /** Each of them gets the run's number of clients, and compiles its own code. The default is one. */
   readonly workers?: number;
+  /** It needs no runs for a just-in-time compiler. */
+  readonly hasNoCompiler?: boolean;
   /** The name of the only case that it can run. The default is all. */
   readonly onlyCase?: string;
   /** Only this contender uses it. The default is one for all. */
@@ -51,7 +53,8 @@ export async function runPaired(options: {
     };
     for (const contender of contenders) {
       const runOnce = () => run(contender);
-      await runUntilCompiled(runOnce, options.run.seconds, contender.workers)
+      const compilers = contender.hasNoCompiler ? 0 : contender.workers;
+      await runUntilCompiled(runOnce, options.run.seconds, compilers)
         .then(() => warmUp(runOnce))
         .catch((error) => leaveOut(contender.name, error));
     }

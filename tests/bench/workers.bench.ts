@@ -1,13 +1,22 @@
 /**
  * `npm run bench:workers [-- --seconds N --rounds N --clients N]`: processor time and memory of one pgpool
  * with 1, 2 and 4 `workers`. Each worker has the same number of clients, as the cost of a query falls with
- * the number of messages that a worker finds when it wakes up.
+ * the number of messages that a worker finds when it wakes up. As many processes of PgBouncer on one port
+ * show what several processes cost on this machine.
  */
 import { parseArgs } from "node:util";
-import { mustRun, Pgpool, Postgres, Scope } from "../cluster/harness.ts";
+import {
+  freePort,
+  mustRun,
+  Pgbouncer,
+  Pgpool,
+  Postgres,
+  Scope,
+  usualChecks,
+} from "../cluster/harness.ts";
 import { memoryMb } from "./measure.ts";
-import { type PairedCase, runPaired } from "./paired.ts";
-import { absolute, type CaseResult, cell, renderReport } from "./table.ts";
+import { type PairedCase, type PairedContender, runPaired } from "./paired.ts";
+import { absolute, cell, type Metric, markdown, ratios } from "./table.ts";
 
 const { values: args } = parseArgs({
   options: {
@@ -18,22 +27,27 @@ const { values: args } = parseArgs({
 });
 
 await using scope = new Scope();
-const server = await Postgres.create(scope);
+const server = await Postgres.create(scope, { settings: { max_connections: 400 } });
 const env = { ...server.env, PGDATABASE: "test" };
 await mustRun([server.program("pgbench"), "-i", "-q", "-s", "10"], { env, deadlineMs: 60_000 });
 
-const contenders = await Promise.all(
-  [1, 2, 4].map(async (workers) => {
-    const pgpool = await Pgpool.create(scope, {
-      backends: [server],
-      config: { workers, num_init_children: 64 },
-    });
-    await pgpool.untilServing();
-    return { name: `${workers}`, proxy: pgpool, workers };
-  }),
-);
-for (const { name, proxy } of contenders) {
-  console.log(`workers = ${name}: ${memoryMb(proxy.pid).toFixed(0)} MB before the first round`);
+const counts = [1, 2, 4];
+const contenders: PairedContender[] = [];
+for (const workers of counts) {
+  const pgpool = await Pgpool.create(scope, {
+    backends: [server],
+    config: { ...usualChecks, workers, num_init_children: 64 },
+  });
+  await pgpool.untilServing();
+  console.log(`workers = ${workers}: ${memoryMb(pgpool.pid).toFixed(0)} MB before the first round`);
+  const port = await freePort();
+  const options = { backend: server, port, settings: { so_reuseport: 1 } };
+  const bouncers = Array.from({ length: workers }, () => Pgbouncer.create(scope, options));
+  const pid = (await Promise.all(bouncers)).map(({ pid }) => pid);
+  contenders.push(
+    { name: `ours ${workers}`, proxy: pgpool, workers },
+    { name: `PgBouncer ${workers}`, proxy: { port, pid }, workers, hasNoCompiler: true },
+  );
 }
 /** The log-ins come first, so that their code is not compiled during the rounds of the queries. */
 const cases: readonly PairedCase[] = [
@@ -46,21 +60,24 @@ const run = {
   clients: Number(args.clients),
   seconds: Number(args.seconds),
 };
-const results: CaseResult[] = [];
 for (const one of cases) {
   const rounds = Number(args.rounds);
   for (const result of await runPaired({ cases: [one], contenders, server, rounds, run })) {
-    const costs = contenders.map(
-      ({ name }) => `${name}: ${cell(absolute(result, "cpuUs", name), 1)}`,
-    );
-    console.log(`${one.name}: µs of processor time a transaction, by workers: ${costs.join(", ")}`);
-    results.push(result);
+    const row = (title: string, textFor: (count: number) => string) => [
+      title,
+      ...counts.map(textFor),
+    ];
+    const costs = (name: string) =>
+      row(`${name}, µs`, (count) => cell(absolute(result, "cpuUs", `${name} ${count}`), 1));
+    const toBouncer = (title: string, metric: Metric) =>
+      row(title, (count) => cell(ratios(result, metric, `ours ${count}`, `PgBouncer ${count}`)));
+    const rows = [
+      costs("ours"),
+      costs("PgBouncer"),
+      toBouncer("processor time to PgBouncer", "cpuUs"),
+      toBouncer("throughput to PgBouncer", "rate"),
+    ];
+    console.log(`\n${markdown([`${one.name}, by processes`, ...counts.map(String)], rows)}`);
+    for (const [name, why] of result.failures) console.log(`${name} has failed: ${why}`);
   }
 }
-console.log(
-  renderReport(
-    results,
-    "1",
-    contenders.map(({ name }) => name),
-  ),
-);

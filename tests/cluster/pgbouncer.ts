@@ -9,12 +9,16 @@ export const pgbouncerProgram = (): string | undefined => findProgram("pgbouncer
 
 export type PgbouncerOptions = {
   readonly backend: Backend;
+  /** The default is a free one. */
+  readonly port?: number;
   readonly poolMode?: "session" | "transaction";
   readonly settings?: Readonly<Record<string, string | number>>;
   /** `trust` accepts every client; `scram-sha-256` needs the passwords in `users`. */
   readonly auth?: "trust" | "scram-sha-256";
   readonly users?: Readonly<Record<string, string>>;
 };
+
+let createdCount = 0;
 
 export class Pgbouncer {
   readonly host = "127.0.0.1";
@@ -29,8 +33,8 @@ export class Pgbouncer {
   static async create(scope: Scope, options: PgbouncerOptions): Promise<Pgbouncer> {
     const program = pgbouncerProgram();
     if (program === undefined) throw new Error("pgbouncer is not installed");
-    const port = await freePort();
-    const dir = scope.makeDir(`pgbouncer-${port}`);
+    const port = options.port ?? (await freePort());
+    const dir = scope.makeDir(`pgbouncer-${port}-${++createdCount}`);
     writeFileSync(join(dir, "users.txt"), renderUsers(options.users ?? { postgres: "" }));
     writeFileSync(join(dir, "pgbouncer.ini"), renderIni(options, dir, port));
     const started = scope.start({
