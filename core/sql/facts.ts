@@ -168,7 +168,7 @@ export type ParseOutcome =
  * must always be that of the original text, as it decides whether a SELECT is a read.
  */
 export function factsOf(sql: string, outcome: ParseOutcome): StatementFacts {
-  if (sql === "" || sql.startsWith(";")) return emptyFacts(sql, outcome);
+  if (sql === "") return emptyFacts(sql);
   const command = pgpoolCommandOf(sql);
   if (command !== undefined) return pgpoolFacts(command);
   if (outcome.kind === "error") return unparsable("unparsable", false);
@@ -178,7 +178,7 @@ export function factsOf(sql: string, outcome: ParseOutcome): StatementFacts {
   }
   const statements = statementsOf(outcome.tree);
   const first = statements[0];
-  if (first === undefined) return emptyFacts(sql, outcome);
+  if (first === undefined) return emptyFacts(sql);
   return parsedFacts(sql, first, statements);
 }
 
@@ -231,13 +231,7 @@ const blank: StatementFacts = {
  * For a text with only blanks, `;` or comments. The routing rules treat it as a constant SELECT, and the
  * client gets EmptyQueryResponse.
  */
-function emptyFacts(sql: string, outcome: ParseOutcome): StatementFacts {
-  const several =
-    outcome.kind === "tree"
-      ? statementsOf(outcome.tree).length > 1
-      : outcome.kind === "not_analysed";
-  return { ...blank, readBits: readBitsByText(sql), multiStatement: several };
-}
+const emptyFacts = (sql: string): StatementFacts => ({ ...blank, readBits: readBitsByText(sql) });
 
 /** In the extended protocol the command may reach the primary, which reports a syntax error. */
 function pgpoolFacts(command: PgpoolCommand): StatementFacts {

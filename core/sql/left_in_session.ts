@@ -132,7 +132,7 @@ export function setsHereBy(all: readonly TaggedNode[], below: TreeFindings): Set
 const setsInBlock = (block: TreeNode): boolean => codeOf(block).some(setsInCode);
 
 /** The code of a DO block, without the name of its language. */
-const codeOf = (block: TreeNode): readonly string[] =>
+export const codeOf = (block: TreeNode): readonly string[] =>
   childList(block, "args").flatMap((option) => {
     const element = unwrap(option, "DefElem") ?? {};
     const code = constantOfText(anyField(element, "arg"));

@@ -2,11 +2,12 @@
  * Whether pgpool can run a text in a transaction block of its own, so that it can be undone on all nodes
  * until each has run it. PostgreSQL accepts all statements in a block that are not in these lists.
  */
+import { codeOf } from "./left_in_session.ts";
 import { anyField, childList, flagField, isNode, type TaggedNode, unwrap } from "./parse_tree.ts";
 
 /**
- * PostgreSQL refuses these in a block (PreventInTransactionBlock), or may refuse them: procedures and DO
- * blocks that commit, partitioned tables of REINDEX and CLUSTER. The list also has the statements that
+ * PostgreSQL refuses these in a block (PreventInTransactionBlock), or may refuse them: procedures
+ * that commit, partitioned tables of REINDEX and CLUSTER. The list also has the statements that
  * begin or end a block.
  */
 const refused: ReadonlySet<string> = new Set([
@@ -24,7 +25,6 @@ const refused: ReadonlySet<string> = new Set([
   "AlterSubscriptionStmt",
   "DropSubscriptionStmt",
   "CallStmt",
-  "DoStmt",
   "DiscardStmt",
 ]);
 
@@ -65,8 +65,12 @@ export function inBlock(statements: readonly TaggedNode[]): InBlock {
   return statements.some(({ tag }) => !pointless.has(tag)) ? "undone" : "idle";
 }
 
+/** Code ends its transaction only by these words, in each procedural language of PostgreSQL. */
+const endingWords = /\b(?:spi_)?(?:commit|rollback|call)\b/i;
+
 function isRefused({ tag, node }: TaggedNode): boolean {
   if (refused.has(tag)) return true;
+  if (tag === "DoStmt") return codeOf(node).some((code) => endingWords.test(code));
   if (tag === "IndexStmt" || tag === "DropStmt") return flagField(node, "concurrent");
   if (tag !== "AlterTableStmt") return false;
   return childList(node, "cmds").some((each) => {

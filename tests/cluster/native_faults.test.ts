@@ -352,7 +352,9 @@ faultsTest(
       // What cannot be undone is done on all, though nobody is there to hear of it.
       await blocker.query("BEGIN; LOCK TABLE t IN SHARE MODE");
       const second = await connect({ pgpool });
-      second.send(query("DO $$ BEGIN PERFORM pg_sleep(1); INSERT INTO t VALUES (3); END $$"));
+      second.send(
+        query("DO $$ BEGIN PERFORM pg_sleep(1); INSERT INTO t VALUES (3); COMMIT; END $$"),
+      );
       await eventually(waiting, (count) => count === "1");
       second.destroy();
       await blocker.query("ROLLBACK");

@@ -7,6 +7,8 @@ import { Cluster, insert, run } from "./replicating_pair.ts";
 
 const write = insert(1);
 const block = `BEGIN; ${write}; COMMIT`;
+/** pgpool does not cut a string with this statement into parts. */
+const whole = "SET backslash_quote = 'on'";
 const errorOf = (code: string) => errorResponse({ severity: "ERROR", code, message: "stopped" });
 
 describe.each([
@@ -24,8 +26,9 @@ describe.each([
     "the main node stops %s behind %d statements, and so does the other one",
     (sql, at, answer, rows) => {
       const cluster = new Cluster(mode);
-      cluster.main.server.failAfter(at, errorOf(code));
-      expect([cluster.answer(`Q ${sql}`), cluster.rows]).toEqual([answer, [rows, rows]]);
+      cluster.main.server.failAfter(at + 1, errorOf(code));
+      const told = cluster.answer(`Q ${whole}; ${sql}`);
+      expect([told, cluster.rows]).toEqual([`C${answer}`, [rows, rows]]);
       expect(cluster.statuses).toBe(answer.slice(-1).toUpperCase().repeat(2));
       expect(Buffer.from(cluster.stage.seen).toString()).toContain(code);
     },
@@ -42,16 +45,16 @@ describe.each([
 
   test("another node stops before a COMMIT that the main node has run: the difference is reported", () => {
     const cluster = new Cluster(mode);
-    cluster.other.server.failAfter(1, errorOf(code));
-    cluster.answer(`Q ${block}; BEGIN`);
+    cluster.other.server.failAfter(2, errorOf(code));
+    cluster.answer(`Q ${whole}; ${block}; BEGIN`);
     expect(cluster.stage.noted).toContain("failed to read kind from backend");
     expect(cluster.stage.ended?.kind).toBe("broken");
   });
 
   test("another node stops behind the last COMMIT: the transaction fails on all", () => {
     const cluster = new Cluster(mode);
-    cluster.other.server.failAfter(4, errorOf(code));
-    expect(cluster.answer(`Q ${block}; BEGIN; ${write}`)).toBe("CCCCEe");
+    cluster.other.server.failAfter(5, errorOf(code));
+    expect(cluster.answer(`Q ${whole}; ${block}; BEGIN; ${write}`)).toBe("CCCCCEe");
     expect([cluster.rows, cluster.statuses]).toEqual([[1, 1], "EE"]);
   });
 });
@@ -110,7 +113,6 @@ describe.each([
 
   test.each([
     ["DROP DATABASE d", "55P03", false],
-    ["DO 'x'", "55P03", false],
     [index, "55P03", true],
     [index, "57014", true],
     ["DO 'COMMIT'", "57014", true],

@@ -53,11 +53,9 @@ export function mayHaveLeftSteps(unit: NodeRequest, { replica, exchange }: Asked
 const isOutsideOfBlock = ({ executes, facts }: NodeRequest, { status }: Replica): boolean =>
   executes && status === IDLE && facts.inBlock === "refused" && !mayHoldSeveral(facts);
 
-function mayCommitInCode({ facts: { statement }, sql }: NodeRequest): boolean {
-  if (statement.kind !== "other") return false;
-  if (statement.tag === "DoStmt") return /commit|rollback|\bcall\b/i.test(sql);
-  return statement.tag === "CallStmt";
-}
+/** Whether a statement that runs outside of a block is a CALL or a DO. Only a DO that may commit runs there. */
+const mayCommitInCode = ({ facts: { statement } }: NodeRequest): boolean =>
+  statement.kind === "other" && (statement.tag === "DoStmt" || statement.tag === "CallStmt");
 
 /** A write is refused a block only when it is so long that pgpool has read just its beginning. */
 const mayCommit = ({ endsWithin, statement: { kind }, inBlock }: StatementFacts): boolean =>

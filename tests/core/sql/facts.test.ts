@@ -152,6 +152,13 @@ describe("names below a statement", () => {
 });
 
 describe("several statements", () => {
+  test.each(["INSERT INTO t VALUES (1)", "SET a.b TO 1", "BEGIN", "SELEC", "SELECT 1; COMMIT"])(
+    "semicolons in front of %s change nothing",
+    (sql) => {
+      expect(parser.facts(`;; ${sql}`)).toEqual(parser.facts(sql));
+    },
+  );
+
   test.each([
     ["SET a.b TO 1; SET LOCAL c.d TO 2; RESET e.f", true],
     ["SET a.b TO 1", false],
@@ -262,6 +269,16 @@ describe("pg_terminate_backend", () => {
   ])("%s names %p", (sql, pid) => {
     expect(parser.facts(sql).terminatesPid).toBe(pid as number);
   });
+});
+
+test.each([
+  ["DO 'BEGIN UPDATE t SET committed_at = last_commit; END'", "undone"],
+  ["DO E'BEGIN\\nCOMMIT; END'", "refused"],
+  ["DO 'BEGIN CALL p(); END'", "refused"],
+  ["DO LANGUAGE plperl 'spi_rollback();'", "refused"],
+  ["DO LANGUAGE plpython3u 'plpy.commit()'", "refused"],
+] as const)("a transaction block around %s: %s", (sql, inBlock) => {
+  expect(parser.facts(sql).inBlock).toBe(inBlock);
 });
 
 test("a DO block runs whatever its code may call", () => {
