@@ -90,6 +90,8 @@ class Plan {
   readonly #edits = new Map<number, Edit>();
   readonly #insertions = new Map<number, Edit>();
   readonly #prepares: PrepareMore[] = [];
+  /** The values that were added to each PREPARE of this text so far. The session does not know them yet. */
+  readonly #addedHere = new Map<string, readonly string[]>();
   readonly #outer: Values = { asked: [], firstParameter: undefined };
   #values: Values = this.#outer;
   #literalsOnly = false;
@@ -142,14 +144,16 @@ class Plan {
     this.#below(part);
     const { asked } = this.#values;
     const first = given + 1;
-    if (asked.length > 0) this.#prepares.push({ name: textField(node, "name"), asked, first });
+    const name = textField(node, "name");
+    if (asked.length > 0) this.#prepares.push({ name, asked, first });
+    this.#addedHere.set(name, asked);
     this.#values = this.#outer;
   }
 
   /** The values of the added parameters follow the client's arguments. */
   #execute(node: TreeNode, offset: number): void {
     const name = textField(node, "name");
-    const added = this.#context.addedTo(name);
+    const added = this.#addedHere.get(name) ?? this.#context.addedTo(name);
     if (added.length === 0) return;
     this.#steady = false;
     const text = this.#text;

@@ -1,6 +1,6 @@
 /** What routing knows of the prepared statements of a session. It only reads them. */
 import type { NodeId } from "../../core/cluster/state.ts";
-import type { Changes, RelationName } from "../../core/sql/facts.ts";
+import type { Changes, FunctionName, RelationName } from "../../core/sql/facts.ts";
 
 /** A prepared statement. A read on several nodes is executed on one of them. */
 export type KnownStatement = {
@@ -11,6 +11,8 @@ export type KnownStatement = {
   readonly reads: boolean;
   /** The tables that each execution reads, if it only reads. */
   readonly readTables: readonly RelationName[];
+  /** The functions that such a read calls, which may write all the same. */
+  readonly calledFunctions: readonly FunctionName[];
   /** The tables that each execution changes. */
   readonly changedTables: readonly string[];
   /** The tables into which each execution inserts. */

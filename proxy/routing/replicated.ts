@@ -32,8 +32,10 @@ export function decideReplicated(
     if (statement.kind === "execute") {
       // A statement that writes runs on all nodes, and is prepared first where it is missing.
       if (!prepared.reads) return onAll(view, "replicated");
-      const questions = questionsOf(facts, session, view);
+      const questions = questionsOf(prepared, session, view);
       if (questions.length > 0) return ask(questions, session);
+      if (callsWriter(prepared.calledFunctions, rules, view.catalog) !== false)
+        return onAll(view, "replicated");
       const held = heldByTransaction(session, view);
       if (held !== undefined) return rules.routes.one(primaryOf(cluster), held);
     }
@@ -125,7 +127,7 @@ const readsSnapshot = (
   !calledFunctions.some(({ name }) => keepingFunctions.has(name));
 
 function questionsOf(
-  facts: StatementFacts,
+  facts: Pick<StatementFacts, "calledFunctions">,
   session: RoutingSession,
   { rules, catalog }: RoutingView,
 ): readonly CatalogQuestion[] {

@@ -88,8 +88,10 @@ export class NodeTexts {
    * The locks that the statement needs before it goes to several nodes, in the order in which all sessions
    * take them (core/sql/insert_lock.ts). Must be called like `rewriting`.
    */
-  insertLocks({ executed, inserts }: StatementFacts, sql: string): readonly InsertLock[] {
-    const targets = withExecuted(inserts, executed, this.#with.statements);
+  insertLocks({ executed, inserts, prepares }: StatementFacts, sql: string): readonly InsertLock[] {
+    let targets = withExecuted(inserts, executed, this.#with.statements);
+    for (const here of prepares)
+      if (executed.includes(here.name)) targets = [...targets, ...here.inserts];
     if (targets.length === 0) return nothing;
     const { insertLock: enabled, readBit } = this.#with.rules();
     const locks: InsertLock[] = [];

@@ -3,7 +3,12 @@
  * those that pgpool answers itself. Unlike a Parse that was sent to a server, they are never undone.
  */
 import type { NodeId } from "../../../core/cluster/state.ts";
-import type { Changes, RelationName, StatementFacts } from "../../../core/sql/facts.ts";
+import type {
+  Changes,
+  FunctionName,
+  RelationName,
+  StatementFacts,
+} from "../../../core/sql/facts.ts";
 import type { TableColumns } from "../../../core/sql/table_columns.ts";
 import type { KnownStatement } from "../../routing/prepared_statements.ts";
 import { isPrimarys } from "../../routing/session_routing.ts";
@@ -40,6 +45,7 @@ export class SqlStatement extends SettledStatement implements KnownStatement {
   readonly sql: string;
   readonly reads: boolean;
   readonly readTables: readonly RelationName[];
+  readonly calledFunctions: readonly FunctionName[];
   readonly changedTables: readonly string[];
   readonly inserts: readonly RelationName[];
   readonly changes: Changes;
@@ -63,7 +69,8 @@ export class SqlStatement extends SettledStatement implements KnownStatement {
     super(prepare.name);
     this.nodes = nodes;
     this.sql = this.text = prepare.sql;
-    this.reads = facts.destination === "either";
+    this.reads = facts.destination === "either" && !facts.multiStatement;
+    this.calledFunctions = facts.calledFunctions;
     this.readTables = this.reads ? facts.maybeTemporary : none;
     this.changedTables = prepare.changedTables;
     this.inserts = prepare.inserts;

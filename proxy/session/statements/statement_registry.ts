@@ -262,6 +262,7 @@ const knownAs = ({ facts, sql, added }: Prepared, nodes: readonly NodeId[]): Kno
   nodes,
   reads: facts.destination === "either",
   readTables: facts.maybeTemporary,
+  calledFunctions: facts.calledFunctions,
   changedTables: facts.changedTables,
   inserts: facts.inserts,
   added: added?.asked ?? none,
