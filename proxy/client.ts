@@ -387,6 +387,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
       if (session.stream.waitingType === undefined) this.leases?.giveUp();
       return;
     }
+    session.requests.noteCancel?.();
     const busy = set.backends.filter((each) => each && session.links[each.node]?.isCancellable);
     await Promise.all(busy.map((each) => cancelOn(each, this.#engine.backendWorld, log)));
   }

@@ -2,7 +2,12 @@
 import { TokenText } from "./tokens.ts";
 
 /** Indexes in the text. A statement includes the comments around it, and not its semicolon. */
-type StatementRange = { readonly from: number; readonly to: number };
+type StatementRange = {
+  readonly from: number;
+  readonly to: number;
+  /** Its first word in lower case; empty when it begins otherwise. */
+  readonly word: string;
+};
 
 /** The statements that are not empty. Semicolons in CREATE RULE and BEGIN ATOMIC end none of them. */
 export function statementRanges(sql: string, standardStrings: boolean): readonly StatementRange[] {
@@ -11,7 +16,7 @@ export function statementRanges(sql: string, standardStrings: boolean): readonly
   for (let first = 0; first < text.tokens.length; ) {
     const end = statementEnd(text, first);
     const from = first === 0 ? 0 : text.toOf(first - 1);
-    if (end > first) ranges.push({ from, to: text.fromOf(end) });
+    if (end > first) ranges.push({ from, to: text.fromOf(end), word: text.word(first) });
     first = end + 1;
   }
   return ranges;

@@ -107,6 +107,8 @@ export interface RequestHandler extends MessageReader {
   leave(error: Uint8Array | undefined): boolean;
   /** The session is over. */
   finished(): void;
+  /** The client has sent a cancel request. */
+  noteCancel?(): void;
   /** A second has passed. */
   tick?(): void;
   /** Tells `ports.notes` the texts of the last statements, if they were only counted. */

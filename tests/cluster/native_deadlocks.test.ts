@@ -16,35 +16,19 @@ import {
   type QueryResult,
   RawClient,
   Scope,
-  superuser,
   sync,
-  type Target,
   testNeeding,
 } from "./harness.ts";
-import { valuesOn, withReplicas } from "./replicated_stage.ts";
+import { codesOf, connect, run, untilWaiting, valuesOn, withReplicas } from "./replicated_stage.ts";
 
 const deadlockTest = await testNeeding("dist/pgpool", "postgres");
-const login = { user: superuser, database: "test" };
 const table = "CREATE TABLE t (n int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 1)";
 const contents = "SELECT string_agg(n || ':' || v, ' ' ORDER BY n) FROM t";
-
-const codesOf = ({ errors }: QueryResult) => errors.map(({ C }) => C);
-const connect = (to: Target) => RawClient.login(to, login, 20_000);
-
-async function run(client: RawClient, ...statements: readonly string[]): Promise<void> {
-  for (const sql of statements) expect([sql, codesOf(await client.query(sql))]).toEqual([sql, []]);
-}
 
 async function extended(client: RawClient, sql: string): Promise<QueryResult> {
   client.send(parse("", sql), bind(""), execute(), sync);
   return gatherResult(await client.until("Z"));
 }
-
-const untilWaiting = (node: Postgres | undefined) =>
-  eventually(
-    async () => await node?.value("SELECT count(*) FROM pg_locks WHERE NOT granted"),
-    (found) => found === "1",
-  );
 
 deadlockTest(
   "a reader that writes behind another client's LOCK fails, also for a user without privileges",
@@ -74,7 +58,7 @@ deadlockTest(
       await run(locker, "BEGIN");
       const locked = run(locker, "LOCK t", "UPDATE t SET v = v + 1", "COMMIT");
       await untilWaiting(nodes[1]);
-      const { errors, status } = await say("UPDATE t SET v = 0");
+      const { errors, status } = await say("UPDATE t SET v = extract(day FROM clock_timestamp())");
       expect([errors.map(({ C, M }) => `${C} ${M}`), status]).toEqual([
         ["40P01 deadlock detected"],
         "E",
@@ -160,7 +144,7 @@ deadlockTest(
 
 /** Two clients copy the same key, and each of them is first on another node. */
 async function crossCopies({ pgpool, nodes }: Team, sql: string): Promise<RawClient[]> {
-  const delays = await Promise.all(nodes.map(connect));
+  const delays = await Promise.all(nodes.map((node) => connect(node)));
   const clients: RawClient[] = [];
   for (const [id, delay] of delays.entries()) {
     await run(delay, `SELECT pg_advisory_lock(${id})`);
@@ -189,7 +173,7 @@ deadlockTest(
         CREATE FUNCTION delayed() RETURNS trigger LANGUAGE plpgsql AS
           'BEGIN PERFORM pg_advisory_xact_lock_shared(NEW.v); RETURN NEW; END';
         CREATE TRIGGER delayed BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION delayed()`);
-      for (const sql of ["COPY t FROM STDIN", "BEGIN; COPY t FROM STDIN"]) {
+      for (const sql of ["COPY t FROM STDIN", "BEGIN; COPY t FROM STDIN; COMMIT"]) {
         const outcomes = (await crossCopies(team, sql)).map(async (client) => {
           client.send(frame("c"));
           const codes = codesOf(gatherResult(await client.until("Z")));
@@ -201,13 +185,44 @@ deadlockTest(
         await pgpool.sql("DELETE FROM t WHERE n = 2");
       }
 
-      const clients = await crossCopies(team, "BEGIN; COPY t FROM STDIN; COMMIT");
+      const clients = await crossCopies(team, "COPY t FROM STDIN; COMMIT");
       await eventually(
         () => pgpool.log(),
         (log) => log.includes("pgpool cancels nothing"),
         { deadlineMs: 20_000 },
       );
       for (const client of clients) client.destroy();
+    });
+  },
+  120_000,
+);
+
+deadlockTest(
+  "a COPY that fails on another node than the main one has the error of that node, unless that is FATAL",
+  async () => {
+    await withReplicas(2, {}, async ({ pgpool, nodes }) => {
+      await pgpool.sql(table);
+      const other = nodes[1] as Postgres;
+      await other.sql("ALTER TABLE t ADD CHECK (v < 2)");
+      const client = await connect(pgpool.tcp);
+      client.send(frame("Q", cString("COPY t FROM STDIN")));
+      await client.until("G");
+      client.send(frame("d", Buffer.from("2\t2\n")));
+      expect(codesOf(gatherResult(await client.until("Z")))).toEqual(["23514"]);
+
+      const locker = await connect(other);
+      await run(locker, "BEGIN", "LOCK t");
+      await run(client, "SET lock_timeout = 100");
+      expect(codesOf(await client.query("COPY t FROM STDIN"))).toEqual(["55P03"]);
+      await run(locker, "COMMIT");
+      expect(await valuesOn(nodes, contents)).toEqual(["1:1", "1:1"]);
+
+      client.send(frame("Q", cString("COPY t FROM STDIN")));
+      await client.until("G");
+      await other.stop("fast");
+      client.send(frame("c"));
+      const { errors } = gatherResult(await client.until("Z"));
+      expect(errors.filter(({ S }) => S !== "ERROR")).toEqual([]);
     });
   },
   120_000,

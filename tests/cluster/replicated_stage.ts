@@ -1,6 +1,32 @@
 /** Helpers for the tests of native replication and snapshot isolation. */
+import { expect } from "bun:test";
 import { type Config, type Team, withPgpool } from "./failover_stage.ts";
-import { Postgres, Scope } from "./harness.ts";
+import {
+  eventually,
+  Postgres,
+  type QueryResult,
+  RawClient,
+  Scope,
+  superuser,
+  type Target,
+} from "./harness.ts";
+
+export const codesOf = ({ errors }: QueryResult) => errors.map(({ C }) => C);
+
+export const connect = (to: Target, database = "test") =>
+  RawClient.login(to, { user: superuser, database }, 20_000);
+
+/** Runs one Query after the other, and expects no error. */
+export async function run(client: RawClient, ...statements: readonly string[]): Promise<void> {
+  for (const sql of statements) expect([sql, codesOf(await client.query(sql))]).toEqual([sql, []]);
+}
+
+/** Waits until one process of this server waits for a lock. */
+export const untilWaiting = (node: Postgres | undefined) =>
+  eventually(
+    async () => await node?.value("SELECT count(*) FROM pg_locks WHERE NOT granted"),
+    (found) => found === "1",
+  );
 
 /** One value from each node. */
 export const valuesOn = (nodes: readonly Postgres[], sql: string): Promise<(string | null)[]> =>

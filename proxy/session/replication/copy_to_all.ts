@@ -5,11 +5,12 @@
 import { errorResponse } from "../../../core/wire/backend.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { syncMessage } from "../own_messages.ts";
-import { fieldOf } from "../server_frames.ts";
+import { fieldOf, isFatal } from "../server_frames.ts";
 import type { Exchange } from "./exchange.ts";
 import type { Asked, NodeRequest, ReplicaGroupHost, Script } from "./scripts.ts";
 
-const copyFail = encodeFrontend({ kind: "CopyFail", reason: "COPY has failed on another node" });
+const FAILED_ELSEWHERE = "COPY has failed on another node";
+const copyFail = encodeFrontend({ kind: "CopyFail", reason: FAILED_ELSEWHERE });
 const MISPLACED = "pgpool: a message that is no data";
 const none: readonly never[] = [];
 
@@ -32,13 +33,12 @@ export class CopyToAll {
       if (main === undefined) break;
       this.#began = began;
       if (protocol === "extended") this.#unsynced = began;
-      // When some nodes have refused the COPY, the comparison of the answers reports that.
-      const isCommon = began.length === asked.filter(({ exchange }) => !exchange.lost).length;
-      if (isCommon) this.#tellCopy(main.exchange);
-      else this.end(copyFail);
+      const refusing = asked.find(({ exchange }) => !exchange.lost && !exchange.copying);
+      if (refusing === undefined) this.#tellCopy(main.exchange);
+      else this.#failLike(refusing.exchange);
       while (this.#began.length > 0) {
-        const hasFailed = began.some(({ exchange }) => exchange.state === "sent");
-        if (hasFailed) this.end(copyFail);
+        const failed = began.find(({ exchange }) => exchange.state === "sent");
+        if (failed !== undefined) this.#failLike(failed.exchange);
         else yield "client";
       }
       this.#sync();
@@ -53,6 +53,18 @@ export class CopyToAll {
     if (copyResponse !== undefined) this.#host.toClient(copyResponse);
     exchange.outcome = undefined;
     exchange.heard++;
+  }
+
+  /** Ends COPY on the other nodes, and lets it fail there with this node's error, which tells the cause. */
+  #failLike({ error: itsError }: Exchange): void {
+    // The FATAL of a dying node is not for the client, whose session goes on.
+    const cause = itsError && !isFatal(itsError) ? itsError : undefined;
+    for (const { exchange } of this.#began) {
+      const { instead } = exchange;
+      exchange.instead = (error) =>
+        fieldOf(error, "M")?.includes(FAILED_ELSEWHERE) ? cause : instead?.(error);
+    }
+    this.end(copyFail);
   }
 
   #sync(): void {

@@ -289,7 +289,7 @@ export class Replica extends NodeLink {
     const { audience } = exchange;
     exchange.kind = BACKEND.ErrorResponse;
     const own = this.insteadOfCancel && isCancel(raw) ? this.insteadOfCancel : undefined;
-    exchange.error = exchange.instead?.(raw) ?? own ?? raw;
+    exchange.error = own ?? exchange.instead?.(raw) ?? raw;
     exchange.state = "sent";
     if (isFatal(raw)) {
       this.#endsWith(raw, exchange.hasExecuted);

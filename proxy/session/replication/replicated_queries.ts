@@ -3,7 +3,9 @@ import type { TextPart } from "../../../core/admin/in_text.ts";
 import type { ProxyReason, RouteReason } from "../../../core/routing/reasons.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import type { InsertLock } from "../../../core/sql/insert_lock.ts";
+import { needsParts, type QueryPart, queryParts } from "../../../core/sql/query_parts.ts";
 import { literals, placeBefore, type Rewriting, withLiterals } from "../../../core/sql/rewrite.ts";
+import { errorResponse } from "../../../core/wire/backend.ts";
 import type { Protocol } from "../../routing/route.ts";
 import { anyWriteSql, mayReadCopyData } from "../effects.ts";
 import {
@@ -34,6 +36,11 @@ const simpleUnit = {
   before: () => undefined,
   parameters: undefined,
 } as const;
+const cancelled = errorResponse({
+  severity: "ERROR",
+  code: "57014",
+  message: "canceling statement due to user request",
+});
 const notRun: Outcome = { failed: true, completed: 0, untold: undefined, readyTold: false };
 
 /** A simple query, and what it needs on its nodes. */
@@ -46,6 +53,8 @@ export type NodeQuery = {
   readonly replicas: readonly Replica[];
   readonly rewriting: Rewriting | undefined;
   readonly locks: readonly InsertLock[];
+  /** The text is a part of the client's query string, behind the text `before`. */
+  readonly part?: { readonly before: string; readonly isLast: boolean };
 };
 
 /**
@@ -55,10 +64,20 @@ export type NodeQuery = {
 export const isAskedAlong = ({ rewriting, facts }: NodeQuery): boolean =>
   rewriting?.steady === true && facts.inBlock === "undone";
 
+type PlaceOf = (place: number) => number;
+
+/** The position of an error in the whole query string, which PostgreSQL counts in characters. */
+const behind =
+  (before: string, inPart: PlaceOf = (place) => place): PlaceOf =>
+  (place) =>
+    [...before].length + inPart(place);
+
 export class ReplicatedQueries {
   readonly #session: SegmentsHost;
   readonly #segments: Segments;
   readonly #largeObjects: LargeObjects;
+  /** The client has sent a cancel request since the present query string began. It may have found the nodes idle. */
+  isCancelled = false;
 
   constructor(session: SegmentsHost, segments: Segments) {
     this.#session = session;
@@ -101,8 +120,10 @@ export class ReplicatedQueries {
     if (!batch.isEmpty) yield* batch.runPending({ facts: factsOf(), sql });
     if (this.#session.discarding) return;
     const facts = factsOf();
-    const parts = said === undefined && !isLong ? own.partsOf(sql, facts) : undefined;
-    if (parts !== undefined) return yield* this.#answerParts(parts, sql, facts);
+    const withCommands = said === undefined && !isLong ? own.partsOf(sql, facts) : undefined;
+    if (withCommands !== undefined) return yield* this.#answerParts(withCommands, sql, facts);
+    const parts = this.#cut(sql, facts);
+    if (parts.length > 1) return yield* this.#runParts(sql, parts, said);
     const way =
       destinations.decideAtOnce(facts, sql, "simple") ??
       (yield* destinations.decide(facts, sql, "simple"));
@@ -113,21 +134,71 @@ export class ReplicatedQueries {
       yield* this.#reply(why, sql, facts);
       return;
     }
-    names.querySent(facts, this.#session.group.failed);
+    const query = this.#queryFor(raw, sql, facts, way);
+    this.#session.noteSent(facts, said ?? sql, !isLong);
+    const run = this.run(query);
+    yield* batch.isEmpty ? run : batch.behindOthers(run, way.replicas[0]);
+  }
+
+  #cut(sql: string, facts: StatementFacts): readonly QueryPart[] {
+    const { router, group, names } = this.#session;
+    const status = router.transaction.told;
+    if (!needsParts(facts, sql, status) || group.internal || group.members.length === 1)
+      return none;
+    // Only in a query string do the nodes get the names of the statements that pgpool answers itself.
+    if (names.statements.ownNamesIn(facts).length > 0) return none;
+    return queryParts(sql, { status, factsOf: (part) => router.facts(part) });
+  }
+
+  /** Runs each part of a query string on all nodes before the next one, up to the first error. */
+  *#runParts(whole: string, parts: readonly QueryPart[], said = whole): Script {
+    const session = this.#session;
+    const { router, group, destinations } = session;
+    this.isCancelled = false;
+    session.forgetNextRequest();
+    session.ports.notes.statement(said);
+    for (const [index, { from, to }] of parts.entries()) {
+      const sql = whole.slice(from, to);
+      const facts = router.facts(sql);
+      const way = yield* destinations.decide(facts, sql, "simple");
+      if (way.kind === "unknown") return yield* this.#answer(way, facts);
+      if (this.isCancelled)
+        return yield* this.#answer({ kind: "unknown", error: cancelled }, facts);
+      // Pgpool-II sends a query string to all nodes, and clients rely on that for reads that have effects.
+      const nodes = { why: "multi_statement", replicas: group.members } as const;
+      const part = { before: whole.slice(0, from), isLast: index === parts.length - 1 };
+      const query = this.#queryFor(queryMessage(sql), sql, facts, nodes);
+      router.noteSent(facts);
+      const hasFailed = yield* this.#run({ ...query, part }, none);
+      if (hasFailed || session.isClientGone) return;
+    }
+  }
+
+  #queryFor(
+    raw: Uint8Array,
+    sql: string,
+    facts: StatementFacts,
+    { why, replicas }: Pick<NodeQuery, "why" | "replicas">,
+  ): NodeQuery {
+    const { destinations, names, group } = this.#session;
+    names.querySent(facts, group.failed);
     destinations.renewPrepared(facts);
-    const { why, replicas } = way;
     const rewriting = destinations.rewriting(facts, sql, replicas);
     const locks = destinations.locks(facts, sql, replicas);
-    this.#session.noteSent(facts, said ?? sql, !isLong);
-    const run = this.run({ raw, sql, facts, why, replicas, rewriting, locks });
-    yield* batch.isEmpty ? run : batch.behindOthers(run, replicas[0]);
+    return { raw, sql, facts, why, replicas, rewriting, locks };
   }
 
   /** Runs a query on its nodes. `PlainStatements` has sent it to the nodes in `sent`. */
   *run(query: NodeQuery, sent: readonly Replica[] = none): Script {
-    const { raw, sql, facts, why, replicas, rewriting, locks } = query;
+    yield* this.#run(query, sent);
+  }
+
+  /** Returns whether the query has failed. */
+  *#run(query: NodeQuery, sent: readonly Replica[]): Script<boolean> {
+    const { raw, sql, facts, why, replicas, rewriting, locks, part } = query;
+    const last = part?.isLast ?? true;
     let message = raw;
-    let placeOf: ((place: number) => number) | undefined;
+    let placeOf: PlaceOf | undefined;
     const question = rewriting && {
       asked: rewriting.asked,
       answer: (values: Values) => {
@@ -147,6 +218,7 @@ export class ReplicatedQueries {
         ...simpleUnit,
         sql,
         facts,
+        last,
         repeatable: facts.destination === "either",
         prelude,
         along: isSteady ? question?.answer : undefined,
@@ -154,7 +226,7 @@ export class ReplicatedQueries {
         message: () => message,
         before: (replica) => this.#segments.copies.carried(facts, sql, replica),
         note: (replica, exchange) => {
-          const changed = placeOf;
+          const changed = part === undefined ? placeOf : behind(part.before, placeOf);
           if (changed !== undefined) exchange.instead = (error) => withPlace(error, changed);
           if (!sent.includes(replica)) this.#session.ports.notes.sent(replica, "", sql, facts, why);
         },
@@ -162,7 +234,12 @@ export class ReplicatedQueries {
       replicas,
     );
     if (outcome.lostAfter) this.#segments.copies.doneByLost(query, outcome.lostAfter);
-    yield* this.#conclude(facts, outcome, replicas, "simple");
+    if (last || outcome.failed) yield* this.#conclude(facts, outcome, replicas, "simple");
+    else {
+      if (outcome.untold !== undefined) this.#session.toClient(outcome.untold);
+      this.#session.queryDone(facts, false, replicas);
+    }
+    return outcome.failed;
   }
 
   *functionCall(raw: Uint8Array): Script {

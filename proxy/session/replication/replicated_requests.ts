@@ -244,6 +244,10 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     return this.#received !== undefined && hasRequestAt(this.#received, this.#nextAt);
   }
 
+  forgetNextRequest(): void {
+    this.#received = undefined;
+  }
+
   followCommit(): void {
     this.#segments.batch.followCommit();
   }
@@ -407,6 +411,10 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     this.group.changed();
     this.router.regained(id);
     return link;
+  }
+
+  noteCancel(): void {
+    this.#queries.isCancelled = true;
   }
 
   tick(): void {

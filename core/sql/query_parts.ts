@@ -1,0 +1,89 @@
+/**
+ * Cuts a query string that begins or ends transactions into parts that PostgreSQL runs in the same way when each is a
+ * Query of its own, up to the first error. In native replication the main node would otherwise commit the string and
+ * release its locks before the other nodes run it, and another client's write could overtake it there.
+ */
+import type { StatementFacts } from "./facts.ts";
+import { statementRanges } from "./query_string.ts";
+import { endOf, isBegin, isChained } from "./transaction_end.ts";
+
+/** Indexes in the query string. */
+export type QueryPart = { readonly from: number; readonly to: number };
+
+export type PartsContext = {
+  /** The transaction status before the string. */
+  readonly status: "I" | "T" | "E";
+  factsOf(sql: string): StatementFacts;
+};
+
+/** PostgreSQL parses a whole string first, so these settings must not change how its later statements are read. */
+const lexerSettings =
+  /client_encoding|standard_conforming_strings|backslash_quote|\b(?:(?:set|local|session)\s+names\b(?!\s*=)|reset\s+all\b)/i;
+
+/**
+ * Whether the string may commit writes, or has writes that need locks or values of the main node in a transaction that
+ * it opens or repairs itself.
+ */
+export function needsParts(
+  facts: StatementFacts,
+  sql: string,
+  status: PartsContext["status"],
+): boolean {
+  if (!facts.multiStatement || facts.onlySettings || facts.inBlock !== "refused") return false;
+  if (lexerSettings.test(sql)) return false;
+  if (facts.endsWithin)
+    return status === "T" || facts.laterWrites || facts.statement.kind !== "transaction";
+  const { tellsTime, fills, inserts, executed } = facts;
+  return status !== "T" && (tellsTime || fills.length + inserts.length + executed.length > 0);
+}
+
+/**
+ * In a transaction block each transaction statement is a part, and so are SET and LOCK, which must come before
+ * any query of pgpool takes the snapshot. Outside of a block a part includes the next statement that begins or ends a transaction, as the statements
+ * before that belong to this transaction.
+ */
+export function queryParts(sql: string, context: PartsContext): readonly QueryPart[] {
+  // Without standard_conforming_strings a text with a backslash is not parsed, and so is not cut.
+  const statements = statementRanges(sql, true);
+  const parts: { from: number; to: number }[] = [];
+  let isInBlock = context.status !== "I";
+  let isPartOpen = false;
+  for (const statement of statements) {
+    const { from, to, word } = statement;
+    const text = sql.slice(from, to);
+    const role = controlWords.has(word) ? roleOf(context.factsOf(text)) : "work";
+    const isLeftAlone = !isInBlock && statement === statements.at(-1) && role !== "begin";
+    const joins: boolean = isPartOpen
+      ? !isInBlock || role === "work"
+      : isLeftAlone && noticesBlock(text, context.factsOf(text));
+    const previous = parts.at(-1);
+    if (joins && previous !== undefined) previous.to = to;
+    else parts.push({ from, to });
+    isPartOpen = role === "work" || (role === "control" && !isInBlock);
+    if (role === "begin" || role === "end") isInBlock = role === "begin";
+  }
+  return parts;
+}
+
+const controlWords: ReadonlySet<string> = new Set([
+  ...["begin", "start", "commit", "end", "rollback", "abort"],
+  ...["prepare", "savepoint", "release", "set", "lock"],
+]);
+
+/** `control`: a statement that is a part of its own in a block, and leaves the block open. */
+function roleOf({ statement }: StatementFacts): "begin" | "end" | "control" | "work" {
+  if (statement.kind === "set") return "control";
+  if (statement.kind === "other" && statement.tag === "LockStmt") return "control";
+  if (statement.kind !== "transaction") return "work";
+  if (isBegin(statement)) return "begin";
+  const { control } = statement;
+  if (control.kind === "two_phase") return control.step === "prepare" ? "end" : "work";
+  return endOf(statement) === "none" || isChained(statement) ? "control" : "end";
+}
+
+/**
+ * Whether the statement may have another answer as a Query of its own than in the implicit block of a query string.
+ * VACUUM fails only in that block, and LOCK only outside of it, where SET LOCAL warns.
+ */
+const noticesBlock = (text: string, { inBlock }: StatementFacts): boolean =>
+  inBlock === "refused" || (inBlock === "idle" && /local|transaction|constraints/i.test(text));

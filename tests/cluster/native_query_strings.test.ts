@@ -1,0 +1,153 @@
+/** Query strings with their own BEGIN and COMMIT where pgpool replicates, with real servers. */
+// No second run: rows may be lost, or differ between servers.
+
+import { expect } from "bun:test";
+import { cString, eventually, frame, gatherResult, type Postgres, testNeeding } from "./harness.ts";
+import { codesOf, connect, run, untilWaiting, valuesOn, withReplicas } from "./replicated_stage.ts";
+
+const stringTest = await testNeeding("dist/pgpool", "postgres");
+const modes = [
+  ["native_replication", {}],
+  ["snapshot_isolation", { default_transaction_isolation: "repeatable read" }],
+] as const;
+const tables = `
+  CREATE TABLE t (id serial, n int UNIQUE, at timestamptz DEFAULT now());
+  CREATE TABLE late (n int UNIQUE DEFERRABLE INITIALLY DEFERRED);
+  CREATE TABLE one AS SELECT 1 AS v;
+  CREATE FUNCTION doubled() RETURNS void LANGUAGE sql AS 'UPDATE one SET v = v * 2'`;
+const contents = "SELECT (SELECT string_agg(t::text, ' ' ORDER BY n) FROM t) || (TABLE one)";
+const delayed = "WHERE pg_advisory_xact_lock_shared(1) IS NOT NULL";
+const block = (sql: string) => `BEGIN; ${sql}; COMMIT`;
+
+async function expectSame(nodes: readonly Postgres[]): Promise<void> {
+  const [first, second] = await valuesOn(nodes, contents);
+  expect([first === null, second]).toEqual([false, first ?? null]);
+}
+
+stringTest(
+  "no write overtakes a string or a DO on another node, and a cancelled one leaves the same sequences",
+  async () => {
+    await withReplicas(2, {}, async ({ pgpool, nodes }) => {
+      const [main, other] = nodes as [Postgres, Postgres];
+      await pgpool.sql(`${tables}; INSERT INTO t VALUES (0, 0, '2000-01-01')`);
+      const [first, next] = [await connect(pgpool.tcp), await connect(pgpool.tcp)];
+      const delay = await connect(other);
+      for (const [slow, fast] of [
+        [block(`UPDATE one SET v = v + 10 ${delayed}`), block("UPDATE one SET v = v * 2")],
+        [block(`INSERT INTO t (n) SELECT 1 ${delayed}`), block("INSERT INTO t (n) VALUES (2)")],
+        [
+          `PREPARE p AS INSERT INTO t (n) SELECT 6 ${delayed}; EXECUTE p`,
+          "INSERT INTO t (n) VALUES (7)",
+        ],
+        [`DO 'BEGIN UPDATE one SET v = v + 10 ${delayed}; END'`, "UPDATE one SET v = v * 2"],
+      ] as const) {
+        await run(delay, "SELECT pg_advisory_lock(1)");
+        const overtaken = run(first, slow);
+        await untilWaiting(other);
+        let isOver = false;
+        const overtaking = run(next, fast).then(() => {
+          isOver = true;
+        });
+        await eventually(
+          () => main.value("SELECT count(*) FROM pg_locks WHERE NOT granted"),
+          (waiting) => isOver || waiting === "1",
+        );
+        await run(delay, "SELECT pg_advisory_unlock(1)");
+        await Promise.all([overtaken, overtaking]);
+        await expectSame(nodes);
+      }
+
+      const holder = await connect(main);
+      await run(holder, "SELECT pg_advisory_lock(1)");
+      const cancelled = first.query(
+        `BEGIN; INSERT INTO t (n) VALUES (3); INSERT INTO t (n) SELECT 4 ${delayed}`,
+      );
+      await untilWaiting(main);
+      await run(holder, "SELECT pg_cancel_backend(pid) FROM pg_locks WHERE NOT granted");
+      expect(codesOf(await cancelled)).toEqual(["57014"]);
+      await run(first, "ROLLBACK", "INSERT INTO t (n) VALUES (5)");
+      await expectSame(nodes);
+    });
+  },
+  120_000,
+);
+
+/** The strings of a list are sent without a wait between them. W inserts a new row. */
+const conversations = [
+  ["BEGIN; W; COMMIT", "BEGIN; W; ROLLBACK", "BEGIN; W RETURNING id; SELECT count(*) FROM t; END;"],
+  ["BEGIN; W; COMMIT; BEGIN; W; SELECT 1 / 0; COMMIT; W", "W; COMMIT", "ROLLBACK; W"],
+  ["BEGIN; W; SELECT 'é😀'; COMMIT; BEGIN; INSERT INTO t (at, x) VALUES (now(), 1)", "ROLLBACK"],
+  ["BEGIN; W; COMMIT; SELEC", "BEGIN; BEGIN; W; COMMIT; COMMIT", "COMMIT; W", "W; COMMIT; W"],
+  ["BEGIN; INSERT INTO late VALUES (1), (1); COMMIT; W", "W; BEGIN; W; ROLLBACK; W; W"],
+  ["BEGIN; SAVEPOINT a; W; SELECT 1 / 0", "ROLLBACK TO a; W", "W; COMMIT AND CHAIN; W", "END"],
+  [
+    "BEGIN; W; COMMIT; VACUUM",
+    "BEGIN; W; COMMIT; LOCK t",
+    "BEGIN; W; END; SET LOCAL work_mem = 99",
+  ],
+  ["BEGIN; SET LOCAL work_mem = 99; SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; W; COMMIT"],
+  ["BEGIN; SET application_name = a; W; COMMIT", "BEGIN; SET application_name = b; W; ABORT"],
+  ["BEGIN READ ONLY; W; COMMIT", "COMMIT", "BEGIN; LISTEN c; NOTIFY c; W; COMMIT; SELECT 1"],
+  ["BEGIN; PREPARE p AS W; EXECUTE p; COMMIT", "BEGIN; EXECUTE p; DEALLOCATE p; END", "END"],
+  ["BEGIN; DEALLOCATE p; COMMIT; BEGIN; DECLARE c CURSOR FOR SELECT 1; W; FETCH c; COMMIT"],
+  ["PREPARE r AS SELECT 1", "BEGIN; W; SAVEPOINT a; DEALLOCATE r; COMMIT; RESET ROLE", "EXECUTE r"],
+  [
+    "PREPARE f AS SELECT doubled()",
+    "BEGIN; W; SET LOCAL work_mem = 99; EXECUTE f; COMMIT; SHOW work_mem",
+  ],
+  [
+    "SELECT 1; PREPARE w AS UPDATE one SET v = v + 1",
+    "BEGIN",
+    "W",
+    "EXECUTE f",
+    "EXECUTE w",
+    "COMMIT; BEGIN",
+    "END",
+  ],
+  ["BEGIN; CREATE TABLE u (id serial); COMMIT; BEGIN; INSERT INTO u DEFAULT VALUES; COMMIT"],
+  [
+    "BEGIN; DO 'BEGIN RAISE NOTICE ''a''; COMMIT; END'; END",
+    "END",
+    "SELECT id, n FROM t ORDER BY n",
+  ],
+];
+
+for (const [mode, settings] of modes) {
+  stringTest(
+    `${mode}: strings get the answers of PostgreSQL`,
+    async () => {
+      await withReplicas(
+        2,
+        { backend_clustering_mode: mode },
+        async ({ pgpool, nodes }) => {
+          await nodes[0]?.sql("CREATE DATABASE direct");
+          const answers = [];
+          for (const client of [
+            await connect(nodes[0] as Postgres, "direct"),
+            await connect(pgpool.tcp),
+          ]) {
+            await run(client, tables);
+            let n = 0;
+            const told = [];
+            for (const strings of conversations) {
+              const write = () => `INSERT INTO t (n) VALUES (${++n})`;
+              for (const sql of strings)
+                client.send(frame("Q", cString(sql.replaceAll(/\bW\b/g, write))));
+              for (const sql of strings) {
+                const frames = await client.until("Z");
+                const { rows, tags, errors, status } = gatherResult(frames);
+                const types = frames.map(({ type }) => type).join("");
+                told.push({ sql, types, rows, tags, errors, status });
+              }
+            }
+            answers.push(told);
+          }
+          expect(answers[1]).toEqual(answers[0]);
+          await expectSame(nodes);
+        },
+        settings,
+      );
+    },
+    120_000,
+  );
+}
