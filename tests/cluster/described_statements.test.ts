@@ -321,6 +321,18 @@ describe.each(["a Parse", "PREPARE"])("a statement of %s whose table was dropped
   });
 });
 
+test.each([
+  ["is missing", []],
+  ["has no columns", [parse("other", "INSERT INTO t VALUES (1)"), sync]],
+])("a Parse of EXECUTE whose statement %s gets no columns from a later one", async (_, before) => {
+  const sql = "SELECT a FROM t";
+  for (const name of ["", "s"]) {
+    const made = [before, [parse(name, "EXECUTE other"), sync]];
+    const asked = [[closeStatement("other"), parse("other", sql), sync], ...askings(name)];
+    expect((await expectSame({ sql, made, change: "SELECT 1", asked })).join()).toContain("NoData");
+  }
+});
+
 test("a DEALLOCATE leaves the shared statements of its connection prepared", () =>
   RawClient.session(servers.pgpool.tcp, login, async (client) => {
     await answers(client, [parse("kept", "SELECT 1 AS kept"), parse("s", "SELECT 1"), sync]);

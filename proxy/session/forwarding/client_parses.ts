@@ -135,6 +135,7 @@ export class ClientParses {
         statement.shared = session.ports.statements?.of(statement.message);
       const isKept = isWhole && otherMessage === undefined;
       if (name === "" && isKept) plain.parsed(statement);
+      if (!this.#mayTakeNames && !names.mayReopen) descriptions.noteParsed(statement);
       names.parse(statement);
       const isAlone = session.replies.empty;
       if (statement.shared !== undefined)

@@ -118,8 +118,18 @@ export class Descriptions {
     return areSame(statement.columns, columns, true) ? answer : undefined;
   }
 
+  /** An EXECUTE whose statement is missing or has no columns at its Parse never gets any, whatever takes that name later. */
+  noteParsed(statement: Prepared): void {
+    const executed = statement.facts.statement;
+    if (executed.kind !== "execute") return;
+    const isMissing = !this.#session.router.statements.isTaken(executed.name);
+    if (isMissing || this.#hasNoColumns(statement)) statement.columns = [];
+  }
+
   /** An EXECUTE has the columns of its statement. */
   #hasNoColumns(statement: Prepared): boolean {
+    if (statement.facts.statement.kind === "execute" && statement.columns?.length === 0)
+      return true;
     const { statements } = this.#session.router;
     const { facts, sql, columns, description } =
       statements.executedBy(statement.facts).at(-1) ?? statement;
