@@ -5,6 +5,8 @@
  */
 import type { StatementFacts } from "./facts.ts";
 import { statementRanges } from "./query_string.ts";
+import { TokenText } from "./tokens.ts";
+import { precedesSnapshot } from "./transaction_block.ts";
 import { endOf, isBegin, isChained } from "./transaction_end.ts";
 
 /** Indexes in the query string. */
@@ -32,7 +34,7 @@ export function needsParts(
   if (!facts.multiStatement || facts.onlySettings || facts.inBlock !== "refused") return false;
   if (lexerSettings.test(sql)) return false;
   if (facts.endsWithin)
-    return status === "T" || facts.laterWrites || facts.statement.kind !== "transaction";
+    return status !== "I" || facts.laterWrites || facts.statement.kind !== "transaction";
   const { tellsTime, fills, inserts, executed } = facts;
   return status !== "T" && (tellsTime || fills.length + inserts.length + executed.length > 0);
 }
@@ -72,8 +74,7 @@ const controlWords: ReadonlySet<string> = new Set([
 
 /** `control`: a statement that is a part of its own in a block, and leaves the block open. */
 function roleOf({ statement }: StatementFacts): "begin" | "end" | "control" | "work" {
-  if (statement.kind === "set") return "control";
-  if (statement.kind === "other" && statement.tag === "LockStmt") return "control";
+  if (statement.kind === "set" || precedesSnapshot(statement)) return "control";
   if (statement.kind !== "transaction") return "work";
   if (isBegin(statement)) return "begin";
   const { control } = statement;
@@ -85,5 +86,10 @@ function roleOf({ statement }: StatementFacts): "begin" | "end" | "control" | "w
  * Whether the statement may have another answer as a Query of its own than in the implicit block of a query string.
  * VACUUM fails only in that block, and LOCK only outside of it, where SET LOCAL warns.
  */
-const noticesBlock = (text: string, { inBlock }: StatementFacts): boolean =>
-  inBlock === "refused" || (inBlock === "idle" && /local|transaction|constraints/i.test(text));
+function noticesBlock(text: string, { inBlock }: StatementFacts): boolean {
+  if (inBlock === "refused") return true;
+  const tokens = new TokenText(text);
+  const second = tokens.word(tokens.is(1, "session") ? 2 : 1);
+  if (tokens.is(0, "reset")) return second === "transaction" || second === "transaction_isolation";
+  return tokens.is(0, "set") && ["local", "transaction", "constraints"].includes(second);
+}

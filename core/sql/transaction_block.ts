@@ -4,6 +4,7 @@
  */
 import { codeOf } from "./left_in_session.ts";
 import { anyField, childList, flagField, isNode, type TaggedNode, unwrap } from "./parse_tree.ts";
+import type { Statement } from "./statement.ts";
 
 /**
  * PostgreSQL refuses these in a block (PreventInTransactionBlock), or may refuse them: procedures
@@ -79,3 +80,8 @@ function isRefused({ tag, node }: TaggedNode): boolean {
     return isNode(partition) && flagField(partition, "concurrent");
   });
 }
+
+/** LOCK and SET CONSTRAINTS take no snapshot. So a transaction sees what others commit while its LOCK waits. */
+export const precedesSnapshot = (statement: Statement): boolean =>
+  statement.kind === "other" &&
+  (statement.tag === "LockStmt" || statement.tag === "ConstraintsSetStmt");

@@ -2,6 +2,7 @@
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
+import type { Team } from "./failover_stage.ts";
 import { cString, eventually, frame, gatherResult, type Postgres, testNeeding } from "./harness.ts";
 import { codesOf, connect, run, untilWaiting, valuesOn, withReplicas } from "./replicated_stage.ts";
 
@@ -104,6 +105,9 @@ const conversations = [
     "COMMIT; BEGIN",
     "END",
   ],
+  [
+    "BEGIN; LOCK t; SET CONSTRAINTS ALL DEFERRED; SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; W; END",
+  ],
   ["BEGIN; CREATE TABLE u (id serial); COMMIT; BEGIN; INSERT INTO u DEFAULT VALUES; COMMIT"],
   [
     "BEGIN; DO 'BEGIN RAISE NOTICE ''a''; COMMIT; END'; END",
@@ -151,3 +155,25 @@ for (const [mode, settings] of modes) {
     120_000,
   );
 }
+
+stringTest(
+  "snapshot_isolation: a transaction sees the commit for which its LOCK has waited",
+  async () => {
+    const [mode, settings] = modes[1];
+    const body = async ({ pgpool, nodes }: Team) => {
+      await pgpool.sql(tables);
+      const [writer, locker] = [await connect(pgpool.tcp), await connect(pgpool.tcp)];
+      const statements = ["BEGIN", "LOCK one", "UPDATE one SET v = v * 2", "COMMIT"];
+      for (const queries of [[statements.join("; ")], statements]) {
+        await run(writer, "BEGIN", "UPDATE one SET v = v + 1");
+        const locked = run(locker, ...queries);
+        await untilWaiting(nodes[0]);
+        await run(writer, "COMMIT");
+        await locked;
+      }
+      expect(await valuesOn(nodes, "TABLE one")).toEqual(["10", "10"]);
+    };
+    await withReplicas(2, { backend_clustering_mode: mode }, body, settings);
+  },
+  120_000,
+);

@@ -5,6 +5,7 @@
 
 import { ABORTING } from "../../../core/routing/agreement.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { precedesSnapshot } from "../../../core/sql/transaction_block.ts";
 import { takesSnapshot } from "../effects.ts";
 import { fieldOf } from "../server_frames.ts";
 import { commitOf, endsPlainly } from "../transaction_ends.ts";
@@ -54,4 +55,4 @@ export function commitsOwn(facts: StatementFacts): boolean {
 
 /** Whether the statement reads data, so that the transaction needs its snapshot first. */
 export const looksAtData = (facts: StatementFacts): boolean =>
-  facts.multiStatement || takesSnapshot(facts, "Execute");
+  facts.multiStatement || (takesSnapshot(facts, "Execute") && !precedesSnapshot(facts.statement));

@@ -20,6 +20,9 @@ test.each([
   ["I", "BEGIN|CREATE PROCEDURE p() BEGIN ATOMIC SELECT 1; END|END"],
   ["T", "W|COMMIT"],
   ["T", "COMMIT|BEGIN"],
+  ["E", "ROLLBACK TO a|COMMIT"],
+  ["I", "BEGIN|SET CONSTRAINTS ALL DEFERRED|W|COMMIT|SHOW transaction_isolation"],
+  ["T", "COMMIT|SET application_name = 'local'"],
   ["I", "BEGIN|UPDATE names SET names = 1|COMMIT|RESET ROLE"],
   ["E", "ROLLBACK TO a|W"],
   // Statements outside of a block stay with the one that decides on their transaction.
