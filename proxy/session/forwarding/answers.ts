@@ -46,6 +46,8 @@ export class Answers {
     const { cache, copyIn, router, nodes, segment, transaction, nodeTransactions } = this.#session;
     cache?.settled(due);
     copyIn.settled(due);
+    // A Sync that COPY has ignored ends nothing, and the node's status is still that of an earlier request.
+    if (due.kind === "Sync" && due.isRead === "no") return;
     const status = nodes.primaryLink.statusLetter;
     if (endsRequest(due)) router.noteReady(status);
     switch (due.kind) {
