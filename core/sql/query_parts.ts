@@ -40,9 +40,9 @@ export function needsParts(
 }
 
 /**
- * In a transaction block each transaction statement is a part, and so are SET and LOCK, which must come before
- * any query of pgpool takes the snapshot. Outside of a block a part includes the next statement that begins or ends a transaction, as the statements
- * before that belong to this transaction.
+ * In a transaction block each transaction statement is a part. So are SET and LOCK, which must run before a query of
+ * pgpool takes the snapshot. Outside of a block a part includes the next statement that begins or ends a transaction,
+ * as the statements before that belong to this transaction.
  */
 export function queryParts(sql: string, context: PartsContext): readonly QueryPart[] {
   // Without standard_conforming_strings a text with a backslash is not parsed, and so is not cut.

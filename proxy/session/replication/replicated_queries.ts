@@ -164,7 +164,7 @@ export class ReplicatedQueries {
       if (way.kind === "unknown") return yield* this.#answer(way, facts);
       if (this.isCancelled)
         return yield* this.#answer({ kind: "unknown", error: cancelled }, facts);
-      // Pgpool-II sends a query string to all nodes, and clients rely on that for reads that have effects.
+      // All nodes run a whole query string, also its reads, which may have effects that pgpool cannot see.
       const nodes = { why: "multi_statement", replicas: group.members } as const;
       const part = { before: whole.slice(0, from), isLast: index === parts.length - 1 };
       const query = this.#queryFor(queryMessage(sql), sql, facts, nodes);
