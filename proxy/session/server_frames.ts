@@ -84,6 +84,10 @@ export function isFarewell(frame: Uint8Array): boolean {
   return code === "57P01" || code === "57P02";
 }
 
+/** Whether the notice announces a crash or an immediate shutdown. A user's RAISE names another routine. */
+export const isLastWarning = (notice: Uint8Array): boolean =>
+  isFarewell(notice) && (fieldOf(notice, "R") ?? "quickdie") === "quickdie";
+
 /**
  * Whether a Bind has failed before PostgreSQL made its portal: the statement or the transaction did not allow it,
  * the name was taken, or the number of values was wrong.

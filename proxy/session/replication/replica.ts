@@ -15,7 +15,7 @@ import { IDLE, IN_TRANSACTION, NodeLink } from "../due_response.ts";
 import { readyWith } from "../messages.ts";
 import { syncMessage } from "../own_messages.ts";
 import { Ring } from "../ring.ts";
-import { fieldOf, isFarewell, isFatal } from "../server_frames.ts";
+import { fieldOf, isFatal, isLastWarning } from "../server_frames.ts";
 import { Exchange, endOf } from "./exchange.ts";
 
 /** The events of a replica. They are called while received bytes are being read, and must not call back. */
@@ -209,7 +209,7 @@ export class Replica extends NodeLink {
   /** Returns whether the client receives the message unchanged. */
   #note(type: number, from: number, to: number, events: ReplicaEvents): boolean {
     // The warning of a crash or an immediate shutdown is not for the client, whose session goes on with other nodes.
-    if (type === BACKEND.NoticeResponse && isFarewell(this.#raw(from, to))) return false;
+    if (type === BACKEND.NoticeResponse && isLastWarning(this.#raw(from, to))) return false;
     const exchange = this.#asked.peek();
     if (exchange === undefined) {
       if (type === BACKEND.NoticeResponse) events.aside(this, this.#raw(from, to), exchange);
