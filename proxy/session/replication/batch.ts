@@ -288,7 +288,7 @@ export class Batch {
       return yield* this.run(last);
     }
     this.#settle(pending, failed ? completed : pending.length, requests, replicas);
-    if (lostAfter) this.#copies.doneByLost(unit, lostAfter);
+    if (lostAfter) this.#copies.doneBeforeError(unit, lostAfter, []);
     // After a failure the last statement does not count as done, even if the main node has completed it: another
     // node may have refused it.
     const executions = pending.filter(({ executes }) => executes).length;

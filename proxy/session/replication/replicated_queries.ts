@@ -21,7 +21,7 @@ import type { AskingFailed } from "./destinations.ts";
 import { LargeObjects } from "./large_objects.ts";
 import { preludeOf } from "./prelude.ts";
 import type { Replica } from "./replica.ts";
-import type { Outcome, Script, Values } from "./scripts.ts";
+import type { Asked, Outcome, Script, Values } from "./scripts.ts";
 import type { Segments } from "./segments.ts";
 import type { SegmentsHost } from "./segments_host.ts";
 
@@ -71,6 +71,10 @@ const behind =
   (before: string, inPart: PlaceOf = (place) => place): PlaceOf =>
   (place) =>
     [...before].length + inPart(place);
+
+/** The number of statements whose CommandComplete the client has received. It hears the first node that is not lost. */
+const statementsHeard = (asked: readonly Asked[]): number =>
+  asked.find(({ exchange }) => !exchange.lost)?.exchange.statementsHeard ?? 0;
 
 export class ReplicatedQueries {
   readonly #session: SegmentsHost;
@@ -213,6 +217,7 @@ export class ReplicatedQueries {
       locks,
       questions: question === undefined || isSteady ? [] : [question],
     });
+    const asked: Asked[] = [];
     const outcome = yield* this.#session.runs.run(
       {
         ...simpleUnit,
@@ -226,6 +231,7 @@ export class ReplicatedQueries {
         message: () => message,
         before: (replica) => this.#segments.copies.carried(facts, sql, replica),
         note: (replica, exchange) => {
+          asked.push({ replica, exchange });
           const changed = part === undefined ? placeOf : behind(part.before, placeOf);
           if (changed !== undefined) exchange.instead = (error) => withPlace(error, changed);
           if (!sent.includes(replica)) this.#session.ports.notes.sent(replica, "", sql, facts, why);
@@ -233,7 +239,10 @@ export class ReplicatedQueries {
       },
       replicas,
     );
-    if (outcome.lostAfter) this.#segments.copies.doneByLost(query, outcome.lostAfter);
+    if (outcome.failed) {
+      const heard = outcome.lostAfter ?? statementsHeard(asked);
+      this.#segments.copies.doneBeforeError(query, heard, asked);
+    }
     if (last || outcome.failed) yield* this.#conclude(facts, outcome, replicas, "simple");
     else {
       if (outcome.untold !== undefined) this.#session.toClient(outcome.untold);

@@ -13,7 +13,7 @@ import { Closing, type NameChange } from "../statements/client_names.ts";
 import { namesUsed } from "../statements/names_used.ts";
 import type { StatementText } from "./batch_rules.ts";
 import type { Replica } from "./replica.ts";
-import type { MissingStatements } from "./scripts.ts";
+import type { Asked, MissingStatements } from "./scripts.ts";
 import { type Pending, ReplicatedStatement, rewrittenParse } from "./segment_messages.ts";
 import type { SegmentsHost } from "./segments_host.ts";
 
@@ -217,19 +217,25 @@ export class StatementCopies {
   }
 
   /**
-   * Only a lost node has run the first `count` statements of the text, and the client knows that they are complete. No
-   * error undoes a PREPARE or a DEALLOCATE among them, so the other nodes catch up when they are next used.
+   * The text has failed, and the client knows that its first `count` statements are complete. No error undoes a PREPARE or
+   * a DEALLOCATE among them, so nodes that have not run it catch up when they are next used.
    */
-  doneByLost({ facts, sql }: StatementText, count: number): void {
+  doneBeforeError({ facts, sql }: StatementText, count: number, asked: readonly Asked[]): void {
     if (facts.prepares.length === 0 && facts.deallocates.length === 0 && !removesNames(facts))
       return;
     const { router, names, group } = this.#session;
     const { statements } = names;
-    for (const { from, to } of statementRanges(sql, router.standardStrings).slice(0, count)) {
+    const ranges = statementRanges(sql, router.standardStrings).slice(0, count);
+    for (const [index, { from, to }] of ranges.entries()) {
       const before = statements.names;
       const done = router.facts(sql.slice(from, to));
-      statements.sqlDone(done, [], router.catalog, router.texts.rewritten);
-      for (const name of before) if (!statements.isTaken(name)) this.#leave(name, group.members);
+      const by = asked.filter(
+        ({ exchange }) => !exchange.lost && exchange.rowCounts.length > index,
+      );
+      const nodes = by.map(({ replica }) => replica.id);
+      const others = group.members.filter(({ id }) => !nodes.includes(id));
+      statements.sqlDone(done, nodes, router.catalog, router.texts.rewritten);
+      for (const name of before) if (!statements.isTaken(name)) this.#leave(name, others);
     }
   }
 }
