@@ -20,7 +20,7 @@ import { TwoGenerations } from "./cache/two_generations.ts";
 import { compileGrammar, Grammar } from "./grammar.ts";
 
 /** In characters. For longer texts only the condensed shape is used, and they are not rewritten. */
-const TEXT_LENGTH_MAX = 1024 * 1024;
+export const TEXT_LENGTH_MAX = 1024 * 1024;
 /** The longest text without its constants that is parsed, in characters: some 10 ms of work. */
 const PARSE_LENGTH_MAX = 64 * 1024;
 /** Longer texts are cached only by their shape. */
@@ -106,6 +106,24 @@ export class StatementParser {
     }
     return this.#factsBehindText(sql, standardStrings);
   }
+
+  /**
+   * The same for native replication, where nodes would differ after a write that is not analysed. So a text whose shape
+   * is too long is parsed as it is, which takes about a second for a megabyte.
+   */
+  wholeFacts(sql: string, standardStrings: boolean): StatementFacts {
+    if (sql.length <= PARSE_LENGTH_MAX || sql.length > TEXT_LENGTH_MAX)
+      return this.facts(sql, standardStrings);
+    if (!standardStrings && sql.includes("\\")) return factsOf(sql, notAnalysed);
+    if (sql === this.#lastWhole?.sql) return this.#lastWhole.facts;
+    const known = this.facts(sql);
+    const outcome = known.isAnalysed ? undefined : this.#parse(sql, true, TEXT_LENGTH_MAX);
+    if (outcome === undefined) return known;
+    this.#lastWhole = { sql, facts: factsOf(sql, outcome) };
+    return this.#lastWhole.facts;
+  }
+  /** A session asks for the facts of a text several times before it sends that. */
+  #lastWhole: { readonly sql: string; readonly facts: StatementFacts } | undefined;
 
   /** Texts that match this pattern are routed like this one. Clients that send such texts share it. */
   patternOf(sql: string): Uint8Array | undefined {

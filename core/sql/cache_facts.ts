@@ -130,8 +130,12 @@ export function mergedChanges(a: Changes, b: Changes): Changes {
       (a.kind === "database" && a.definitions) || (b.kind === "database" && b.definitions);
     return definitions ? redefinition : wholeDatabase;
   }
-  return { kind: "tables", names: [...new Set([...a.names, ...b.names])] };
+  const names = [...new Set([...a.names, ...b.names])];
+  return names.length > MERGED_TABLES_MAX ? wholeDatabase : { kind: "tables", names };
 }
+
+/** Each merge copies the names, so changes of more tables count as a change of the whole database. */
+const MERGED_TABLES_MAX = 1000;
 
 /**
  * The changes by a SELECT if each function that it calls may write. For modes in which pgpool does not read

@@ -69,6 +69,8 @@ export type StatementFacts = ReplicatedFacts & {
   /** READ_WITH_COMMENTS, READ_TRIMMED and READ_AS_WRITTEN. */
   readonly readBits: number;
   readonly multiStatement: boolean;
+  /** False when the text was not parsed, as it is too long or has escapes in the old manner. */
+  readonly isAnalysed: boolean;
   /**
    * Whether the text has several statements that all change only the session, so that each node needs them:
    * the settings of a driver, or the reset of a pooled connection, which may begin with ROLLBACK.
@@ -174,7 +176,7 @@ export function factsOf(sql: string, outcome: ParseOutcome): StatementFacts {
   if (outcome.kind === "error") return unparsable("unparsable", false);
   if (outcome.kind === "not_analysed") {
     const write = outcome.multiStatement ? undefined : writeByBeginning(sql);
-    return write ?? unparsable("not_analysed", outcome.multiStatement);
+    return { ...(write ?? unparsable("not_analysed", outcome.multiStatement)), isAnalysed: false };
   }
   const statements = statementsOf(outcome.tree);
   const first = statements[0];
@@ -190,6 +192,7 @@ const blank: StatementFacts = {
   reason: "read",
   readBits: READ_ALWAYS,
   multiStatement: false,
+  isAnalysed: true,
   onlySettings: false,
   resetsAll: false,
   counter: "other",
@@ -313,6 +316,7 @@ function parsedFacts(
     reason,
     readBits,
     multiStatement: all.length > 1,
+    isAnalysed: true,
     onlySettings,
     resetsAll: onlySettings && all.some(isResetAll),
     counter: counterOf(first.tag),

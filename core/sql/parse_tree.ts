@@ -132,6 +132,13 @@ export function relationOf(value: unknown): RelationName | undefined {
   return qualifiedName(textField(value, "schemaname") || undefined, name);
 }
 
+/** The name in a FuncCall. */
+export function functionOf(call: unknown): FunctionName | undefined {
+  const parts = isNode(call) ? nameParts(childList(call, "funcname")) : [];
+  const name = parts.at(-1);
+  return name === undefined ? undefined : qualifiedName(parts.at(-2), name);
+}
+
 /** `offset` and `length` in bytes of UTF-8; length 0 is up to the end of the text. */
 export type RawStatement = TaggedNode & { readonly offset: number; readonly length: number };
 

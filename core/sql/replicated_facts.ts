@@ -5,6 +5,8 @@
 
 import {
   anyField,
+  type FunctionName,
+  functionOf,
   isNode,
   type RelationName,
   relationOf,
@@ -16,7 +18,7 @@ import {
 import type { RewriteContext } from "./rewrite.ts";
 import { rewrittenPart } from "./rewrite_plan.ts";
 import { timeSpotOf } from "./time_of_day.ts";
-import type { TreeFindings } from "./tree_findings.ts";
+import { NameList, type TreeFindings } from "./tree_findings.ts";
 
 export type ReplicatedFacts = {
   /** The statement contains the current time or date, which must be that of the main node. */
@@ -27,6 +29,8 @@ export type ReplicatedFacts = {
   readonly inserts: readonly RelationName[];
   /** The prepared statements that EXECUTE, EXPLAIN or CREATE TABLE AS runs. */
   readonly executed: readonly string[];
+  /** The procedure of a single CALL. Its code tells whether it may commit by itself. */
+  readonly procedure: FunctionName | undefined;
 };
 
 const none: readonly never[] = [];
@@ -37,6 +41,7 @@ export const nothingReplicated: ReplicatedFacts = {
   fills: none,
   inserts: none,
   executed: none,
+  procedure: undefined,
 };
 
 /** `below` has the findings in the tree of the first statement. */
@@ -48,9 +53,11 @@ export function replicatedFacts(
   if (statements.length === 1 && first?.tag === "SelectStmt" && isPlain(below)) {
     return nothingReplicated;
   }
-  const found: Found = { tellsTime: false, fills: [], inserts: [], executed: [] };
+  const found = nothingFound();
   for (const statement of statements) look(statement, found);
-  return found;
+  const isCall = statements.length === 1 && first?.tag === "CallStmt";
+  const procedure = isCall ? functionOf(anyField(first.node, "funccall")) : undefined;
+  return { ...found, fills: found.fills.names, inserts: found.inserts.names, procedure };
 }
 
 /** Whether a SELECT is never sent to several nodes. */
@@ -59,10 +66,17 @@ const isPlain = ({ functions, targets, selectsInto, locksRows }: TreeFindings): 
 
 type Found = {
   tellsTime: boolean;
-  fills: RelationName[];
-  inserts: RelationName[];
+  fills: NameList;
+  inserts: NameList;
   executed: string[];
 };
+
+const nothingFound = (): Found => ({
+  tellsTime: false,
+  fills: new NameList(),
+  inserts: new NameList(),
+  executed: [],
+});
 
 function look(statement: TaggedNode, found: Found): void {
   const part = rewrittenPart(statement);
@@ -77,13 +91,13 @@ function look(statement: TaggedNode, found: Found): void {
 export function insertsOf(query: TaggedNode): readonly RelationName[] {
   const part = rewrittenPart(query);
   if (part === undefined) return none;
-  const found: Found = { tellsTime: false, fills: [], inserts: [], executed: [] };
+  const found = nothingFound();
   lookBelow(part, found, false);
-  return found.inserts;
+  return found.inserts.names;
 }
 
 function lookBelow(root: TaggedNode, found: Found, prepared: boolean): void {
-  const updated: RelationName[] = [];
+  const updated = new NameList();
   let setsDefault = false;
   walkTree(root, (field, child) => {
     if (timeTags.has(field)) found.tellsTime ||= timeSpotOf(field, child) !== undefined;
@@ -95,12 +109,12 @@ function lookBelow(root: TaggedNode, found: Found, prepared: boolean): void {
     }
     return true;
   });
-  if (setsDefault) found.fills.push(...updated);
+  if (setsDefault) for (const table of updated.names) found.fills.add(table);
 }
 
-function addTarget(into: RelationName[], statement: unknown): void {
+function addTarget(into: NameList, statement: unknown): void {
   const target = isNode(statement) ? relationOf(anyField(statement, "relation")) : undefined;
-  if (target !== undefined && !into.some(({ key }) => key === target.key)) into.push(target);
+  if (target !== undefined) into.add(target);
 }
 
 /** Whether the statement may need rewriting. This is quick, and nearly always false. */

@@ -77,6 +77,8 @@ function beginning(text: TokenText, at: number): Edge {
 }
 
 function ending(text: TokenText, at: number): Edge {
-  const token = text.tokens.findIndex(({ to }) => to === at);
-  return token < 0 ? { token: text.tokens.length, end: false } : { token, end: true };
+  const token = text.tokensBefore(at) - 1;
+  return text.tokens[token]?.to === at
+    ? { token, end: true }
+    : { token: text.tokens.length, end: false };
 }

@@ -136,6 +136,12 @@ export class TokenText {
   /** The index of the token that begins at this index of the text. */
   tokenAt(at: number | undefined): number | undefined {
     if (at === undefined) return undefined;
+    const index = this.tokensBefore(at);
+    return this.fromOf(index) === at ? index : undefined;
+  }
+
+  /** The number of tokens that begin before this index of the text. */
+  tokensBefore(at: number): number {
     let low = 0;
     let high = this.tokens.length;
     while (low < high) {
@@ -143,7 +149,7 @@ export class TokenText {
       if (this.fromOf(middle) < at) low = middle + 1;
       else high = middle;
     }
-    return this.fromOf(low) === at ? low : undefined;
+    return low;
   }
 
   /** After the last token this is the end of the text. */

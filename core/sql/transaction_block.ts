@@ -2,7 +2,7 @@
  * Whether pgpool can run a text in a transaction block of its own, so that it can be undone on all nodes
  * until each has run it. PostgreSQL accepts all statements in a block that are not in these lists.
  */
-import { codeOf } from "./left_in_session.ts";
+import { codeOf, concernsSession } from "./left_in_session.ts";
 import { anyField, childList, flagField, isNode, type TaggedNode, unwrap } from "./parse_tree.ts";
 import type { Statement } from "./statement.ts";
 
@@ -55,22 +55,32 @@ const pointless: ReadonlySet<string> = new Set([
  */
 export type InBlock = "refused" | "idle" | "undone";
 
-/** These alone are an error outside of a block, which the client must get. */
+/** These are an error outside of a block, which the client must get. */
 const needBlock: ReadonlySet<string> = new Set(["DeclareCursorStmt", "LockStmt"]);
 
 /** `statements` has all statements of the text. */
 export function inBlock(statements: readonly TaggedNode[]): InBlock {
   const [first] = statements;
   const isAlone = statements.length === 1 && first !== undefined;
-  if (statements.some(isRefused) || (isAlone && needBlock.has(first.tag))) return "refused";
+  if (isAlone ? isRefused(first) : areRefused(statements)) return "refused";
   return statements.some(({ tag }) => !pointless.has(tag)) ? "undone" : "idle";
 }
 
+/**
+ * PostgreSQL runs several statements in an implicit block, where no procedure commits and VACUUM fails as in any other
+ * block. The reset of a driver's connection is spared the round trips of a block.
+ */
+function areRefused(statements: readonly TaggedNode[]): boolean {
+  const has = (tag: string) => statements.some((each) => each.tag === tag);
+  return has("TransactionStmt") || (has("DiscardStmt") && statements.every(concernsSession));
+}
+
 /** Code ends its transaction only by these words, in each procedural language of PostgreSQL. */
-const endingWords = /\b(?:spi_)?(?:commit|rollback|call)\b/i;
+export const ENDING_WORDS = "(?:spi_)?(?:commit|rollback|call)";
+const endingWords = new RegExp(`\\b${ENDING_WORDS}\\b`, "i");
 
 function isRefused({ tag, node }: TaggedNode): boolean {
-  if (refused.has(tag)) return true;
+  if (refused.has(tag) || needBlock.has(tag)) return true;
   if (tag === "DoStmt") return codeOf(node).some((code) => endingWords.test(code));
   if (tag === "IndexStmt" || tag === "DropStmt") return flagField(node, "concurrent");
   if (tag !== "AlterTableStmt") return false;

@@ -11,10 +11,10 @@ import {
   constantOf,
   type FunctionName,
   flagField,
+  functionOf,
   isNode,
   nameParts,
   numberField,
-  qualifiedName,
   type RelationName,
   relationOf,
   type TreeNode,
@@ -56,7 +56,7 @@ export type TreeFindings = {
 };
 
 /** A list of distinct names. It makes an index only when there are many. */
-class NameList {
+export class NameList {
   readonly names: RelationName[] = [];
   #keys: Set<string> | undefined;
 
@@ -198,11 +198,8 @@ function addRelation(into: NameList, value: unknown): void {
 }
 
 function addFunction(into: NameList, value: unknown): void {
-  if (!isNode(value)) return;
-  const parts = nameParts(childList(value, "funcname"));
-  const name = parts.at(-1);
-  if (name === undefined) return;
-  into.add(qualifiedName(parts.at(-2), name));
+  const called = functionOf(value);
+  if (called !== undefined) into.add(called);
 }
 
 /**

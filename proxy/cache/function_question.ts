@@ -11,6 +11,7 @@ import {
 } from "../../core/sql/own_functions.ts";
 import type { FunctionName } from "../../core/sql/parse_tree.ts";
 import { literal } from "../../core/sql/quoting.ts";
+import { ENDING_WORDS } from "../../core/sql/transaction_block.ts";
 import type { FunctionAnswer } from "../routing/catalog_lookups.ts";
 import { EQUALS, functionFrom } from "./catalog_names.ts";
 
@@ -72,3 +73,9 @@ export function functionSql(called: FunctionName): string {
     `${when(`${lasting} ${MATCHES} ${anySetting}`, letters.settings)}))`
   );
 }
+
+const endingWords = literal(`\\m${ENDING_WORDS}\\M`);
+
+/** A query whose value is true when procedures of this name exist, and the code of each shows that it cannot commit. */
+export const isAtomicSql = (procedure: FunctionName): string =>
+  `SELECT pg_catalog.bool_and(${isCode} AND NOT (${source}) ${MATCHES} ${endingWords}) ${functionFrom(procedure)}`;

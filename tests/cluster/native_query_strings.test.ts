@@ -11,13 +11,17 @@ const modes = [
   ["native_replication", {}],
   ["snapshot_isolation", { default_transaction_isolation: "repeatable read" }],
 ] as const;
+const delayed = "WHERE pg_advisory_xact_lock_shared(1) IS NOT NULL";
 const tables = `
   CREATE TABLE t (id serial, n int UNIQUE, at timestamptz DEFAULT now());
   CREATE TABLE late (n int UNIQUE DEFERRABLE INITIALLY DEFERRED);
   CREATE TABLE one AS SELECT 1 AS v;
-  CREATE FUNCTION doubled() RETURNS void LANGUAGE sql AS 'UPDATE one SET v = v * 2'`;
+  CREATE FUNCTION doubled() RETURNS void LANGUAGE sql AS 'UPDATE one SET v = v * 2';
+  CREATE PROCEDURE added() LANGUAGE plpgsql AS 'BEGIN UPDATE one SET v = v + 10 ${delayed}; END';
+  CREATE PROCEDURE saved() LANGUAGE plpgsql AS 'BEGIN UPDATE one SET v = v + 1; COMMIT; END';
+  CREATE PROCEDURE nested() LANGUAGE plpgsql AS 'BEGIN CALL saved(); END';
+  CREATE PROCEDURE told(INOUT n int) LANGUAGE sql AS 'UPDATE one SET v = v + 1 RETURNING v / n'`;
 const contents = "SELECT (SELECT string_agg(t::text, ' ' ORDER BY n) FROM t) || (TABLE one)";
-const delayed = "WHERE pg_advisory_xact_lock_shared(1) IS NOT NULL";
 const block = (sql: string) => `BEGIN; ${sql}; COMMIT`;
 
 async function expectSame(nodes: readonly Postgres[]): Promise<void> {
@@ -26,7 +30,7 @@ async function expectSame(nodes: readonly Postgres[]): Promise<void> {
 }
 
 stringTest(
-  "no write overtakes a string or a DO on another node, and a cancelled one leaves the same sequences",
+  "no write overtakes a string, a DO or a CALL on another node, and a cancelled one leaves the same sequences",
   async () => {
     await withReplicas(2, {}, async ({ pgpool, nodes }) => {
       const [main, other] = nodes as [Postgres, Postgres];
@@ -41,6 +45,8 @@ stringTest(
           "INSERT INTO t (n) VALUES (7)",
         ],
         [`DO 'BEGIN UPDATE one SET v = v + 10 ${delayed}; END'`, "UPDATE one SET v = v * 2"],
+        ["CALL added()", "UPDATE one SET v = v * 2"],
+        ["CALL public.added(); ANALYZE one", "UPDATE one SET v = v * 2"],
       ] as const) {
         await run(delay, "SELECT pg_advisory_lock(1)");
         const overtaken = run(first, slow);
@@ -109,6 +115,12 @@ const conversations = [
     "BEGIN; LOCK t; SET CONSTRAINTS ALL DEFERRED; SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; W; END",
   ],
   ["BEGIN; CREATE TABLE u (id serial); COMMIT; BEGIN; INSERT INTO u DEFAULT VALUES; COMMIT"],
+  ["CALL saved()", "CALL nested()", "CALL told(1)", "CALL told(0)", "CALL missing()", "TABLE one"],
+  ["W; CALL added()", "W; CALL saved()", "W; VACUUM", "W; REINDEX TABLE t", "W; DISCARD ALL"],
+  ["CREATE OR REPLACE PROCEDURE added() LANGUAGE plpgsql AS 'BEGIN COMMIT; END'", "CALL added()"],
+  ["PREPARE a AS W; PREPARE b AS SELECT 1; SELECT 1 / 0; PREPARE c AS SELECT 1", "EXECUTE a"],
+  ["DEALLOCATE a; PREPARE a AS SELECT 2; DEALLOCATE b; SELECT 1 / 0", "EXECUTE a", "EXECUTE b"],
+  ["EXECUTE c", "DO 'BEGIN RAISE WARNING SQLSTATE ''57P01''; END'"],
   [
     "BEGIN; DO 'BEGIN RAISE NOTICE ''a''; COMMIT; END'; END",
     "END",
@@ -174,6 +186,28 @@ stringTest(
       expect(await valuesOn(nodes, "TABLE one")).toEqual(["10", "10"]);
     };
     await withReplicas(2, { backend_clustering_mode: mode }, body, settings);
+  },
+  120_000,
+);
+
+stringTest(
+  "a long INSERT with unlike rows gets the main node's time, and the log warns of a longer one",
+  async () => {
+    await withReplicas(2, {}, async ({ pgpool, nodes }) => {
+      await pgpool.sql(tables);
+      const client = await connect(pgpool.tcp);
+      const rows = (count: number) =>
+        Array.from({ length: count }, (_, n) => (n % 2 ? `(${n}, NULL)` : `(-${n}, NULL::int)`));
+      const insert = (count: number) => `INSERT INTO t (id, n) VALUES ${rows(count).join()}`;
+      await run(client, insert(8000), block(insert(8000)));
+      const sums = await valuesOn(nodes, "SELECT count(*) || ' ' || min(at) || max(at) FROM t");
+      expect(sums).toEqual([expect.stringMatching(/^16000 /), sums[0]]);
+      const manyTables = Array.from({ length: 2000 }, (_, n) => `INSERT INTO u${n} VALUES (1)`);
+      expect(codesOf(await client.query(manyTables.join(";")))).toEqual(["42P01"]);
+      expect(pgpool.log()).not.toContain("cannot analyse");
+      await run(client, insert(80_000));
+      expect(pgpool.log()).toContain("may differ after a statement that pgpool cannot analyse");
+    });
   },
   120_000,
 );

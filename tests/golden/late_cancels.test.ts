@@ -74,7 +74,7 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     test.each([
       [`${insert(1)}; COMMIT;`, "CNCi", 1],
       ["CREATE INDEX CONCURRENTLY ON t (n)", "Ci", 1],
-      ["DO 'CALL p()'; DO 'CALL p()'", "CCi", 2],
+      [`${insert(1)}; ${insert(1)}; COMMIT`, "CCNCi", 2],
       ["PREPARE q AS INSERT INTO t VALUES (1); LISTEN c", "CCi", 0],
     ])("the query string %s lasts on all nodes", (sql, answer, rows) => {
       const cluster = new Cluster(mode);
@@ -84,7 +84,7 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
   });
 
   test.each([
-    ["the first of two statements", `Q ${insert(1)}; DO 'CALL p()'`, 1, "CEi"],
+    ["the first of two statements", `Q ${insert(1)}; COMMIT`, 1, "CNEi"],
     [
       "an Execute that only its Sync commits",
       `${run("ALTER DATABASE tablespace IS_TEMPLATE true")} | S`,

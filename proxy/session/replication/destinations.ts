@@ -24,6 +24,11 @@ export type Destination =
   | AskingFailed;
 
 const none: readonly never[] = [];
+/** Each question is a column, and PostgreSQL allows 1,664 in a query. */
+const QUESTIONS_MAX = 500;
+const UNREAD = "the nodes may differ after a statement that pgpool cannot analyse";
+const UNREAD_DETAIL =
+  "It is too long, or has a backslash while standard_conforming_strings is off. Each node uses its own time for it, also in defaults.";
 
 export class Destinations {
   readonly #host: ReplicaGroupHost;
@@ -95,7 +100,8 @@ export class Destinations {
   }
 
   /** When a question fails, the transaction fails on every node. */
-  *#ask({ questions }: AskRoute): Script<AskingFailed | undefined> {
+  *#ask(route: AskRoute): Script<AskingFailed | undefined> {
+    const questions = route.questions.slice(0, QUESTIONS_MAX);
     const group = this.#group;
     const { router, ports } = this.#host;
     const { waits } = ports.notes;
@@ -130,10 +136,18 @@ export class Destinations {
   ): Rewriting | undefined {
     const { router } = this.#host;
     const isMeant = replicas.length > 1 || facts.executed.length > 0;
-    if (isMeant && !this.#group.failed) return router.texts.rewriting(facts, sql);
-    router.texts.rewritten.clear();
-    return undefined;
+    if (!isMeant || this.#group.failed) {
+      router.texts.rewritten.clear();
+      return undefined;
+    }
+    if (!this.#hasWarned && replicas.length > 1 && router.texts.isLeftUnread(facts, sql)) {
+      this.#hasWarned = true;
+      this.#host.replication.warn(UNREAD, UNREAD_DETAIL);
+    }
+    return router.texts.rewriting(facts, sql);
   }
+  /** Each session warns only of its first statement that is not analysed. */
+  #hasWarned = false;
 
   /** Renews the statement of SQL's PREPARE that this one executes, as its tables may have changed. */
   renewPrepared({ executed }: StatementFacts): void {

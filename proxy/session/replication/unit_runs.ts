@@ -17,6 +17,7 @@ import type { LastCommit } from "./last_commit.ts";
 import { forgetLateError, undoLateErrors } from "./late_errors.ts";
 import { commitsOwn, isGivenUp, isSame, mayRunAtOnce } from "./node_requests.ts";
 import { beginWith, undoBegin } from "./opening_begin.ts";
+import { isAtomic } from "./procedures.ts";
 import type { Replica } from "./replica.ts";
 import { askOwn, type OwnQuestion, ownMessages, type ReplicaGroup } from "./replica_group.ts";
 import {
@@ -103,7 +104,8 @@ export class UnitRuns {
         return notBegun;
       }
     }
-    const wraps = this.#wraps(unit, targets);
+    const wraps = yield* this.#wraps(unit, targets);
+    if (wraps instanceof Uint8Array) return yield* this.#fail(wraps);
     if (wraps) this.#group.noteOwn("open");
     // When these messages are the whole transaction, only their nodes need a snapshot.
     const isWhole = wraps && unit.last;
@@ -155,15 +157,16 @@ export class UnitRuns {
     return outcome;
   }
 
-  /** Whether the messages must run in a transaction of pgpool, as the client has none. */
-  #wraps({ facts, executes, last, lasting }: NodeRequest, targets: readonly Replica[]): boolean {
-    if (this.#group.internal || this.#group.main?.status !== IDLE || facts.inBlock === "refused")
-      return false;
+  /** Whether the messages must run in a transaction of pgpool, as the client has none; or an error that ends them. */
+  *#wraps(unit: NodeRequest, targets: readonly Replica[]): Script<boolean | Uint8Array> {
+    const { facts, executes, last, lasting } = unit;
+    const group = this.#group;
+    if (group.internal || group.main?.status !== IDLE) return false;
+    const mayDiffer = executes && (targets.length > 1 || group.isSnapshotMode);
+    if (facts.procedure !== undefined && mayDiffer) return yield* isAtomic(group, facts.procedure);
+    if (facts.inBlock === "refused") return false;
     // the following messages belong to the same transaction, wherever they go
-    if (!last && lasting) return true;
-    return (
-      executes && facts.inBlock === "undone" && (targets.length > 1 || this.#group.isSnapshotMode)
-    );
+    return (!last && lasting) || (mayDiffer && facts.inBlock === "undone");
   }
 
   /**

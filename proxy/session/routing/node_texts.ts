@@ -9,7 +9,7 @@ import { needsRewriting } from "../../../core/sql/replicated_facts.ts";
 import { type RewriteContext, type Rewriting, withLiterals } from "../../../core/sql/rewrite.ts";
 import type { TableColumns } from "../../../core/sql/table_columns.ts";
 import type { SessionCatalog } from "../../cache/relcache.ts";
-import type { StatementParser } from "../../parser.ts";
+import { type StatementParser, TEXT_LENGTH_MAX } from "../../parser.ts";
 import { withExecuted } from "../../routing/prepared_statements.ts";
 import type { RoutingRules } from "../../routing/rules.ts";
 import type { NodeText } from "../statements/settled_statements.ts";
@@ -46,6 +46,12 @@ export class NodeTexts {
       this.rewritten.set(name, this.#preparedAs(sql));
     }
     return rewriting;
+  }
+
+  /** Whether the nodes get the text as it is, although it may need values of the main node. */
+  isLeftUnread(facts: StatementFacts, sql: string): boolean {
+    if (!facts.isAnalysed) return true;
+    return sql.length > TEXT_LENGTH_MAX && needsRewriting(facts, this.#rewriteContext);
   }
 
   readonly #rewriteContext: RewriteContext = {

@@ -178,7 +178,9 @@ export class SessionRouter {
   standardStrings = true;
 
   facts(sql: string): StatementFacts {
-    return this.#engine.parser.facts(sql, this.standardStrings);
+    const { parser, rules } = this.#engine;
+    if (rules.replicates) return parser.wholeFacts(sql, this.standardStrings);
+    return parser.facts(sql, this.standardStrings);
   }
 
   /** The pattern of texts with the same route; undefined when there is none. */

@@ -275,6 +275,10 @@ test.each([
   ["DO 'BEGIN UPDATE t SET committed_at = last_commit; END'", "undone"],
   ["DO E'BEGIN\\nCOMMIT; END'", "refused"],
   ["DO 'BEGIN CALL p(); END'", "refused"],
+  ["CALL p()", "refused"],
+  ["CALL p(); DO 'BEGIN COMMIT; END'", "undone"],
+  ["CALL p(); COMMIT", "refused"],
+  ["RESET ALL; DISCARD TEMP", "refused"],
   ["DO LANGUAGE plperl 'spi_rollback();'", "refused"],
   ["DO LANGUAGE plpython3u 'plpy.commit()'", "refused"],
 ] as const)("a transaction block around %s: %s", (sql, inBlock) => {
