@@ -68,13 +68,26 @@ type Pace = {
   readonly options?: readonly string[];
   /** Whether the output is shown only at the end, so that it does not mix with that of other steps. */
   readonly isHeldBack?: boolean;
+  readonly env?: Environment;
+};
+/**
+ * Most programs of the tests end before optimized code would repay its compilation. With these thresholds Bun
+ * optimizes only code that runs some twenty times as often as it usually must.
+ */
+const lateCompilation: Environment = {
+  BUN_JSC_thresholdForJITAfterWarmUp: "2000",
+  BUN_JSC_thresholdForOptimizeSoon: "20000",
+  BUN_JSC_thresholdForOptimizeAfterWarmUp: "20000",
+  BUN_JSC_thresholdForOptimizeAfterLongWarmUp: "20000",
+  BUN_JSC_thresholdForFTLOptimizeAfterWarmUp: "2000000",
+  BUN_JSC_useOMGJIT: "0",
 };
 const timings = "--timings=tests/durations.json";
 const longestFirst = [timings, ...(DURATIONS === "write" ? ["--update-timings"] : [])];
 /** Files share their modules, which are then loaded and compiled only once in each process. */
 const computing: Pace = { seconds: 60, files: 2, options: ["--no-isolate"] };
 /** Tests that start servers mostly wait for them. */
-const serving: Pace = { seconds: 300, files: 3, options: longestFirst };
+const serving: Pace = { seconds: 300, files: 3, options: longestFirst, env: lateCompilation };
 /** For files that run one by one beside others. */
 const beside: Pace = { seconds: 300, files: 1, isHeldBack: true };
 
@@ -101,11 +114,12 @@ const workerTests = ["faults_backend", "faults_routing", "faults_service", "pipe
 );
 /** Their durations are not recorded. */
 const withFourWorkers = (files: readonly string[]) =>
-  bunTest(
-    files,
-    { ...serving, files: 2, options: [timings] },
-    { PGPOOL_TEST_WORKERS: "4", FC_RUNS: "40" },
-  );
+  bunTest(files, {
+    ...serving,
+    files: 2,
+    options: [timings],
+    env: { ...lateCompilation, PGPOOL_TEST_WORKERS: "4", FC_RUNS: "40" },
+  });
 const [target = "ok", ...filters] = process.argv.slice(2);
 
 async function main(): Promise<number> {
@@ -175,7 +189,7 @@ function stepsOf(name: string): Stage[] | undefined {
   const runtime = tests("runtime", (folder) => folder === "runtime", beside);
   const sockets = otherSockets.map(({ name, env }) => ({
     name: `cluster, by ${name}`,
-    run: () => bunTest(socketTests, beside, env),
+    run: () => bunTest(socketTests, { ...beside, env }),
   }));
   const workers = {
     name: "cluster, with four workers",
@@ -295,7 +309,10 @@ function tests(
       const together = files.filter((file) => !alone.includes(file));
       const runs = [
         { part: together.filter((file) => !isApart(file)), pace },
-        { part: together.filter(isApart), pace: { ...beside, seconds: pace.seconds } },
+        {
+          part: together.filter(isApart),
+          pace: { ...pace, ...beside, seconds: pace.seconds, options: [] },
+        },
       ].filter(({ part }) => part.length > 0);
       const results = await Promise.all(runs.map((run) => bunTest(run.part, run.pace)));
       for (const file of alone) results.push(await bunTest([file], pace));
@@ -335,11 +352,8 @@ function testFiles(folder: string): string[] {
     .sort();
 }
 
-async function bunTest(
-  files: readonly string[],
-  pace: Pace,
-  env: Environment = {},
-): Promise<StepResult> {
+async function bunTest(files: readonly string[], pace: Pace): Promise<StepResult> {
+  const { env = {} } = pace;
   const folder = mkdtempSync(join(tmpdir(), "pgpool-gate-"));
   const report = join(folder, "junit.xml");
   try {

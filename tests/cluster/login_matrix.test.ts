@@ -7,7 +7,7 @@
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { createHash } from "node:crypto";
 import { derivePoolKey, encryptPassword } from "../../core/auth/pool_key.ts";
-import { Pgpool, Postgres, RawClient, Scope } from "./harness.ts";
+import { Pgpool, Postgres, RawClient, Scope, usualChecks } from "./harness.ts";
 
 const right = "pw:123 ä";
 const wrong = "pw:123 a";
@@ -230,6 +230,7 @@ describe.each([
         key: poolKey,
         ...(hba && { hba: rules }),
         config: {
+          ...usualChecks,
           backend_clustering_mode: mode,
           allow_clear_text_frontend_auth: allowClear,
           num_init_children: 1, // the next client comes when the last one's connections are pooled

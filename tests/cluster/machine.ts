@@ -26,6 +26,14 @@ import { delimiter, join } from "node:path";
 import { inspect } from "node:util";
 
 const { PATH: searchPath = "", PGPOOL_TEST_SCRATCH } = process.env;
+/** Programs get a bare environment, and the options that the gate gives to Bun's compiler. */
+const bareEnv = {
+  ...Object.fromEntries(
+    Object.entries(process.env).filter(([name]) => name.startsWith("BUN_JSC_")),
+  ),
+  PATH: searchPath,
+  LANG: "C",
+};
 
 /** Where the directories of tests are made. The gate names a file system in memory if there is one. */
 export const scratchDir = PGPOOL_TEST_SCRATCH ?? tmpdir();
@@ -298,7 +306,7 @@ export class ServerProcess implements Running {
     const [program, ...args] = options.argv;
     const child = spawn(program, args, {
       cwd: options.cwd,
-      env: { PATH: searchPath, HOME: options.cwd, LANG: "C", ...options.env },
+      env: { ...bareEnv, HOME: options.cwd, ...options.env },
       stdio: ["ignore", log, log],
       // The server has its own process group. So Ctrl-C reaches only the test, which then stops it.
       detached: true,
@@ -417,7 +425,7 @@ export function runCommand(
   return new Promise((resolve, reject) => {
     const child = spawn(program, args, {
       cwd: options.cwd ?? tmpdir(),
-      env: { PATH: searchPath, LANG: "C", HOME: tmpdir(), ...options.env },
+      env: { ...bareEnv, HOME: tmpdir(), ...options.env },
       stdio: ["pipe", "pipe", "pipe"],
       ...(options.owner === undefined ? {} : runsAs(options.owner)),
     });

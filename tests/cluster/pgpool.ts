@@ -48,8 +48,8 @@ export function programUnderTest(): Program | undefined {
 export const pcpAdmin = "admin:5ebe2294ecd0e0f08eab7690d2a6ee69";
 
 /**
- * Each check of a node opens a connection to it, and tests check each second. A pgpool that runs for long,
- * and whose tests wait for no check, can have the period that users have.
+ * Each check of a node opens a connection to it, and tests with several nodes check each second. A pgpool
+ * that runs for long, and whose tests wait for no check, can have the period that users have.
  */
 export const usualChecks = { sr_check_period: 10 } as const;
 
@@ -181,7 +181,7 @@ export class Pgpool {
       enable_pool_hba: this.#options.hba !== undefined,
       sr_check_user: superuser,
       sr_check_database: "postgres",
-      sr_check_period: 1,
+      sr_check_period: this.#options.backends.length > 1 ? 1 : usualChecks.sr_check_period,
       health_check_period: 0,
       failover_on_backend_error: false,
     };

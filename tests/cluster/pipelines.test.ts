@@ -29,6 +29,7 @@ import {
   Scope,
   superuser,
   type Target,
+  usualChecks,
 } from "./harness.ts";
 import { putBack, setUp } from "./pipelines_sql.ts";
 import { query, type Step, sequence, wayOut } from "./pipelines_talk.ts";
@@ -119,7 +120,7 @@ beforeAll(async () => {
       }));
       const pgpool = await Pgpool.create(scope, {
         backends,
-        config: { num_init_children: workers + 2, ...config },
+        config: { ...usualChecks, num_init_children: workers + 2, ...config },
       });
       await pgpool.untilServing("w0");
       return pgpool;

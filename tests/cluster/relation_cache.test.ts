@@ -4,7 +4,15 @@
  * servers' logs are the witnesses of every question.
  */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
-import { eventually, everyPostgres, Pgpool, Postgres, type RawClient, Scope } from "./harness.ts";
+import {
+  eventually,
+  everyPostgres,
+  Pgpool,
+  Postgres,
+  type RawClient,
+  Scope,
+  usualChecks,
+} from "./harness.ts";
 import type { Settings } from "./load_balance_stage.ts";
 
 const objects = [
@@ -54,7 +62,7 @@ for (const install of await everyPostgres()) {
     async function start(own: Scope, settings: Settings = {}): Promise<Pgpool> {
       const made = await Pgpool.create(own, {
         backends: [primary, standby],
-        config: { backend_weight0: 0, num_init_children: 8, ...settings },
+        config: { ...usualChecks, backend_weight0: 0, num_init_children: 8, ...settings },
       });
       await made.untilServing();
       return made;

@@ -6,7 +6,7 @@
 import { existsSync, mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { eventually, mustRun, runCommand, type Scope, tail } from "../cluster/machine.ts";
-import { Pgpool } from "../cluster/pgpool.ts";
+import { Pgpool, usualChecks } from "../cluster/pgpool.ts";
 import { Postgres, superuser } from "../cluster/postgres.ts";
 import type { RegressSuite } from "./regress_source.ts";
 
@@ -52,6 +52,7 @@ export async function startPlace(scope: Scope, way: Way): Promise<Place> {
       weight: i === nodes.length - 1 ? 1 : 0,
     })),
     config: {
+      ...usualChecks,
       backend_clustering_mode: modes[way],
       num_init_children: 64,
     },
