@@ -109,7 +109,7 @@ export class StatementParser {
 
   /**
    * The same for native replication, where nodes would differ after a write that is not analysed. So a text whose shape
-   * is too long is parsed as it is, which takes about a second for a megabyte.
+   * is too long is parsed as it is, which takes one or two seconds for a megabyte.
    */
   wholeFacts(sql: string, standardStrings: boolean): StatementFacts {
     if (sql.length <= PARSE_LENGTH_MAX || sql.length > TEXT_LENGTH_MAX)

@@ -3,7 +3,15 @@
  * until each has run it. PostgreSQL accepts all statements in a block that are not in these lists.
  */
 import { codeOf, concernsSession } from "./left_in_session.ts";
-import { anyField, childList, flagField, isNode, type TaggedNode, unwrap } from "./parse_tree.ts";
+import {
+  anyField,
+  childList,
+  flagField,
+  isNode,
+  type TaggedNode,
+  textField,
+  unwrap,
+} from "./parse_tree.ts";
 import type { Statement } from "./statement.ts";
 
 /**
@@ -55,32 +63,38 @@ const pointless: ReadonlySet<string> = new Set([
  */
 export type InBlock = "refused" | "idle" | "undone";
 
-/** These are an error outside of a block, which the client must get. */
+/** These alone are an error outside of a block, which the client must get. */
 const needBlock: ReadonlySet<string> = new Set(["DeclareCursorStmt", "LockStmt"]);
 
 /** `statements` has all statements of the text. */
 export function inBlock(statements: readonly TaggedNode[]): InBlock {
   const [first] = statements;
   const isAlone = statements.length === 1 && first !== undefined;
-  if (isAlone ? isRefused(first) : areRefused(statements)) return "refused";
+  if (isAlone ? isRefused(first) || needBlock.has(first.tag) : areRefused(statements))
+    return "refused";
   return statements.some(({ tag }) => !pointless.has(tag)) ? "undone" : "idle";
 }
 
 /**
  * PostgreSQL runs several statements in an implicit block, where no procedure commits and VACUUM fails as in any other
- * block. The reset of a driver's connection is spared the round trips of a block.
+ * block. So a statement that is refused alone keeps pgpool's block from only two kinds of strings: a driver's reset with
+ * DISCARD, which has nothing to undo, and one with SET TRANSACTION, which must come before pgpool's query for a snapshot.
  */
 function areRefused(statements: readonly TaggedNode[]): boolean {
-  const has = (tag: string) => statements.some((each) => each.tag === tag);
-  return has("TransactionStmt") || (has("DiscardStmt") && statements.every(concernsSession));
+  if (statements.some(({ tag }) => tag === "TransactionStmt")) return true;
+  if (!statements.some(isRefused)) return false;
+  return statements.every(concernsSession) || statements.some(setsTransaction);
 }
+
+const setsTransaction = ({ tag, node }: TaggedNode): boolean =>
+  tag === "VariableSetStmt" && /^transaction/i.test(textField(node, "name"));
 
 /** Code ends its transaction only by these words, in each procedural language of PostgreSQL. */
 export const ENDING_WORDS = "(?:spi_)?(?:commit|rollback|call)";
 const endingWords = new RegExp(`\\b${ENDING_WORDS}\\b`, "i");
 
 function isRefused({ tag, node }: TaggedNode): boolean {
-  if (refused.has(tag) || needBlock.has(tag)) return true;
+  if (refused.has(tag)) return true;
   if (tag === "DoStmt") return codeOf(node).some((code) => endingWords.test(code));
   if (tag === "IndexStmt" || tag === "DropStmt") return flagField(node, "concurrent");
   if (tag !== "AlterTableStmt") return false;

@@ -76,6 +76,12 @@ export function functionSql(called: FunctionName): string {
 
 const endingWords = literal(`\\m${ENDING_WORDS}\\M`);
 
+/** Code in other languages may commit in a library, which its source does not show. */
+const isSqlOrPlpgsql =
+  `p.prolang ${EQUALS} ANY (SELECT l.oid FROM pg_catalog.pg_language AS l ` +
+  `WHERE l.lanname ${EQUALS} ANY ('{sql,plpgsql}'::pg_catalog.name[]))`;
+
 /** A query whose value is true when procedures of this name exist, and the code of each shows that it cannot commit. */
 export const isAtomicSql = (procedure: FunctionName): string =>
-  `SELECT pg_catalog.bool_and(${isCode} AND NOT (${source}) ${MATCHES} ${endingWords}) ${functionFrom(procedure)}`;
+  `SELECT pg_catalog.bool_and(${isSqlOrPlpgsql} AND NOT (${source}) ${MATCHES} ${endingWords}) ` +
+  `${functionFrom(procedure)} AND p.prokind ${EQUALS} 'p'`;

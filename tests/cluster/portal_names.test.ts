@@ -60,7 +60,9 @@ function* lines(): Generator<string> {
         yield `${closed} | B q ${second} | S`;
       }
       for (const sql of ["ROLLBACK", "COMMIT", "BEGIN", "CALL nothing()", "DISCARD ALL"]) {
-        for (const between of ["", "D p | H | ", "C p | ", "B q read | E q | ", "E p | "])
+        // Where pgpool replicates, it commits a CALL at its Execute, which closes the portal.
+        const executed = sql.startsWith("CALL") ? [] : ["E p | "];
+        for (const between of ["", "D p | H | ", "C p | ", "B q read | E q | ", ...executed])
           yield `${begin}P s ${sql} | B p s | ${between}B p ${second} | S`;
       }
     }
@@ -70,16 +72,18 @@ function* lines(): Generator<string> {
   yield "P s ROLLBACK | B p s | Q BEGIN | B p read | S";
 }
 
+/** PostgreSQL's own answers by line, which are the same for all tests. */
+const directAnswers = new Map<string, string>();
+
 async function expectAsDirectly({ nodes, pgpool }: Team): Promise<void> {
   const { host, port } = nodes[0] as Postgres;
   await pgpool.sql("CREATE TABLE t (n int)");
   await pgpool.sql("CREATE PROCEDURE nothing() LANGUAGE sql AS 'SELECT'");
   const differing = [];
   for (const line of lines()) {
-    const [directly, told] = [
-      await answersTo({ host, port }, line),
-      await answersTo(pgpool.tcp, line),
-    ];
+    const directly = directAnswers.get(line) ?? (await answersTo({ host, port }, line));
+    directAnswers.set(line, directly);
+    const told = await answersTo(pgpool.tcp, line);
     if (told !== directly) differing.push(`${line}: ${told}, and directly ${directly}`);
   }
   expect(differing).toEqual([]);

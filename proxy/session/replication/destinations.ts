@@ -24,7 +24,7 @@ export type Destination =
   | AskingFailed;
 
 const none: readonly never[] = [];
-/** Each question is a column, and PostgreSQL allows 1,664 in a query. */
+/** Each question is a column, of which a query can have only 1,664. Further questions are asked in another query. */
 const QUESTIONS_MAX = 500;
 const UNREAD = "the nodes may differ after a statement that pgpool cannot analyse";
 const UNREAD_DETAIL =

@@ -1,7 +1,7 @@
 /**
- * A procedure that commits fails in a transaction block, so pgpool reads its code before a CALL outside of one. Any other
- * procedure runs in a block of pgpool, which keeps its locks on the main node until all nodes have run it. The answer is
- * not cached, as an outdated one would make the CALL fail.
+ * A procedure that commits fails in a transaction block, so pgpool reads its code before a CALL outside of a block.
+ * Any other procedure runs in a block of pgpool, which keeps its locks on the main node until all nodes have run it.
+ * The answer is not cached, as an outdated one would make the CALL fail.
  */
 import type { FunctionName } from "../../../core/sql/facts.ts";
 import { isAtomicSql } from "../../cache/function_question.ts";

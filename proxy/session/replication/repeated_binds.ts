@@ -1,7 +1,7 @@
 /**
  * In native replication, binds a portal again that the nodes have closed too early. pgpool ends each batch of
  * messages with a Sync, and keeps portals open by a transaction of its own. A statement such as COMMIT, VACUUM or
- * CALL may not run in that transaction, so its portal does not outlast the batch. It has no state before its
+ * CALL is not bound in that transaction, so its portal does not outlast the batch. It has no state before its
  * first Execute, and another portal with the same values can take its place.
  */
 import { frameOf } from "../../../core/wire/frame.ts";

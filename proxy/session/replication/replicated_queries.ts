@@ -239,12 +239,14 @@ export class ReplicatedQueries {
       },
       replicas,
     );
-    if (outcome.failed) {
-      const heard = outcome.lostAfter ?? statementsHeard(asked);
-      this.#segments.copies.doneBeforeError(query, heard, asked);
-    }
-    if (last || outcome.failed) yield* this.#conclude(facts, outcome, replicas, "simple");
-    else {
+    const { copies } = this.#segments;
+    if (outcome.failed)
+      copies.doneBeforeError(query, outcome.lostAfter ?? statementsHeard(asked), asked);
+    if (last || outcome.failed) {
+      const isRefused = yield* this.#conclude(facts, outcome, replicas, "simple");
+      if (isRefused && !outcome.failed)
+        copies.doneBeforeError(query, Number.POSITIVE_INFINITY, asked);
+    } else {
       if (outcome.untold !== undefined) this.#session.toClient(outcome.untold);
       this.#session.queryDone(facts, false, replicas);
     }
@@ -276,13 +278,13 @@ export class ReplicatedQueries {
     yield* this.#conclude(facts, outcome, replicas, "extended");
   }
 
-  /** Sends ReadyForQuery after the end of pgpool's own transaction. */
+  /** Sends ReadyForQuery after the end of pgpool's own transaction. Returns whether a node has refused that end. */
   *#conclude(
     facts: StatementFacts,
     { failed, untold, readyTold }: Outcome,
     replicas: readonly Replica[],
     protocol: Protocol,
-  ): Script {
+  ): Script<boolean> {
     let error: Uint8Array | undefined;
     if (!readyTold) {
       // The router hears of changed definitions only below. COPY may have consumed the Sync or Flush behind the Query.
@@ -292,6 +294,7 @@ export class ReplicatedQueries {
       this.#session.ready(failed ? undefined : (error ?? untold));
     }
     this.#session.queryDone(facts, failed || error !== undefined, replicas);
+    return error !== undefined;
   }
 
   *#reply(why: ProxyReason | undefined, sql: string, facts: StatementFacts): Script {

@@ -217,7 +217,7 @@ export class StatementCopies {
   }
 
   /**
-   * The text has failed, and the client knows that its first `count` statements are complete. No error undoes a PREPARE or
+   * The text or its commit has failed when its first `count` statements were complete. No error undoes a PREPARE or
    * a DEALLOCATE among them, so nodes that have not run it catch up when they are next used.
    */
   doneBeforeError({ facts, sql }: StatementText, count: number, asked: readonly Asked[]): void {

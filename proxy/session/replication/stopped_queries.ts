@@ -53,7 +53,7 @@ export function mayHaveLeftSteps(unit: NodeRequest, { replica, exchange }: Asked
 const isOutsideOfBlock = ({ executes, facts }: NodeRequest, { status }: Replica): boolean =>
   executes && status === IDLE && facts.inBlock === "refused" && !mayHoldSeveral(facts);
 
-/** Whether a statement that runs outside of a block is a CALL or a DO. They run there only if they may commit. */
+/** Whether a statement that runs outside of a block is a CALL or a DO. pgpool gives these no block when they may commit. */
 const mayCommitInCode = ({ facts: { statement } }: NodeRequest): boolean =>
   statement.kind === "other" && (statement.tag === "DoStmt" || statement.tag === "CallStmt");
 

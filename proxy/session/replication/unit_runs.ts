@@ -107,8 +107,15 @@ export class UnitRuns {
     const wraps = yield* this.#wraps(unit, targets);
     if (wraps instanceof Uint8Array) return yield* this.#fail(wraps);
     if (wraps) this.#group.noteOwn("open");
-    // When these messages are the whole transaction, only their nodes need a snapshot.
-    const isWhole = wraps && unit.last;
+    const outcome = yield* this.#runOn(unit, targets, wraps && unit.last);
+    if (!wraps || unit.last || outcome.failed || unit.facts.procedure === undefined) return outcome;
+    // The next CALL of the segment may commit, which it could not do in this block.
+    const error = yield* this.#ends.finish(unit.protocol);
+    return error === undefined ? outcome : yield* this.#fail(error, outcome);
+  }
+
+  /** `isWhole`: the messages are a whole transaction of pgpool, so only their nodes need a snapshot. */
+  *#runOn(unit: NodeRequest, targets: readonly Replica[], isWhole: boolean): Script<Outcome> {
     if (this.#group.isSnapshotMode && unit.lasting) {
       yield* this.#group.takeSnapshot(unit, isWhole ? targets : undefined);
     }
