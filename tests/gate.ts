@@ -70,22 +70,24 @@ type Pace = {
   readonly isHeldBack?: boolean;
   readonly env?: Environment;
 };
-/**
- * Most programs of the tests end before optimized code would repay its compilation. With these thresholds Bun
- * optimizes only code that runs some twenty times as often as it usually must.
- */
+/** Bun's threads for its best code and for marking garbage would take their time from other tests. */
+const fewerThreads: Environment = {
+  BUN_JSC_thresholdForFTLOptimizeAfterWarmUp: "2000000",
+  BUN_JSC_numberOfGCMarkers: "1",
+};
+/** Most programs of the tests end before compiled code would repay its cost. So Bun compiles only code under load. */
 const lateCompilation: Environment = {
+  ...fewerThreads,
   BUN_JSC_thresholdForJITAfterWarmUp: "2000",
   BUN_JSC_thresholdForOptimizeSoon: "20000",
   BUN_JSC_thresholdForOptimizeAfterWarmUp: "20000",
   BUN_JSC_thresholdForOptimizeAfterLongWarmUp: "20000",
-  BUN_JSC_thresholdForFTLOptimizeAfterWarmUp: "2000000",
   BUN_JSC_useOMGJIT: "0",
 };
 const timings = "--timings=tests/durations.json";
 const longestFirst = [timings, ...(DURATIONS === "write" ? ["--update-timings"] : [])];
 /** Files share their modules, which are then loaded and compiled only once in each process. */
-const computing: Pace = { seconds: 60, files: 2, options: ["--no-isolate"] };
+const computing: Pace = { seconds: 60, files: 2, options: ["--no-isolate"], env: fewerThreads };
 /** Tests that start servers mostly wait for them. */
 const serving: Pace = { seconds: 300, files: 3, options: longestFirst, env: lateCompilation };
 /** For files that run one by one beside others. */

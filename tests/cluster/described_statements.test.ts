@@ -2,7 +2,7 @@
  * A Describe of a prepared statement whose table has changed gets the same answer where clients share
  * connections as from PostgreSQL alone, however the statement was made.
  */
-import { describe, expect, test } from "bun:test";
+import { afterAll, describe, expect, test } from "bun:test";
 import { frameOf } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { traceBackend } from "../core/wire/trace.ts";
@@ -103,23 +103,47 @@ type Case = {
   asked: readonly Messages[];
 };
 
-async function told(target: Target, { sql, made, change, other, asked }: Case) {
-  const client = await RawClient.login(target, login);
-  const neighbour = await RawClient.login(target, login);
-  try {
-    await neighbour.rows("DROP TABLE IF EXISTS t; CREATE TABLE t (a int, b int)");
-    await answers(neighbour, [parse("first", sql), sync]);
-    for (const messages of made) await answers(client, messages);
-    await neighbour.rows(change);
-    const lines: string[] = [];
-    for (const messages of asked) {
-      await answers(neighbour, other);
-      lines.push(...(await answers(client, messages)));
-    }
-    return lines;
-  } finally {
-    await Promise.all([client.terminate(), neighbour.terminate()]);
+type Clients = { readonly client: RawClient; readonly neighbour: RawClient };
+
+const connect = async (target: Target): Promise<Clients> => ({
+  client: await RawClient.login(target, login),
+  neighbour: await RawClient.login(target, login),
+});
+
+async function play({ client, neighbour }: Clients, { sql, made, change, other, asked }: Case) {
+  await neighbour.rows("DROP TABLE IF EXISTS t; CREATE TABLE t (a int, b int)");
+  await answers(neighbour, [parse("first", sql), sync]);
+  for (const messages of made) await answers(client, messages);
+  await neighbour.rows(change);
+  const lines: string[] = [];
+  for (const messages of asked) {
+    await answers(neighbour, other);
+    lines.push(...(await answers(client, messages)));
   }
+  return lines;
+}
+
+async function toldByPgpool(each: Case) {
+  const clients = await connect(servers.pgpool.tcp);
+  try {
+    return await play(clients, each);
+  } finally {
+    await Promise.all([clients.client.terminate(), clients.neighbour.terminate()]);
+  }
+}
+
+/** All cases use the same two sessions of PostgreSQL, as new ones would take most of the time. */
+let direct: Clients | undefined;
+afterAll(() => {
+  direct?.client.destroy();
+  direct?.neighbour.destroy();
+});
+
+async function toldDirectly(each: Case) {
+  direct ??= await connect(servers.primary);
+  for (const client of [direct.client, direct.neighbour])
+    await answers(client, [query("ROLLBACK"), query("DISCARD ALL")]);
+  return await play(direct, each);
 }
 
 for (const [making, [name, make]] of Object.entries(makings)) {
@@ -131,8 +155,8 @@ for (const [making, [name, make]] of Object.entries(makings)) {
         for (const [doing, other] of Object.entries(others)) {
           const each = { sql, made: [make(sql)], change, other: other(sql), asked: askings(name) };
           const title = `${change}; others ${doing}`;
-          const expected = [title, ...(await told(servers.primary, each))];
-          expect([title, ...(await told(servers.pgpool.tcp, each))]).toEqual(expected);
+          const expected = [title, ...(await toldDirectly(each))];
+          expect([title, ...(await toldByPgpool(each))]).toEqual(expected);
         }
     });
   });
@@ -165,7 +189,7 @@ test.each([
         other: other(sql),
         asked,
       };
-      expect(await told(servers.pgpool.tcp, each)).toEqual(await told(servers.primary, each));
+      expect(await toldByPgpool(each)).toEqual(await toldDirectly(each));
     }
   },
 );
@@ -244,19 +268,19 @@ describe.each(Object.entries(forms))("a parameter of %s", (_, [make, asked]) => 
   test.each(["INSERT INTO t (b) VALUES ($1)", "INSERT INTO t VALUES ($1, $1) RETURNING a"])(
     "keeps its type in %s",
     async (sql) => {
-      const stored = async (target: Target) => {
+      const stored = async (told: typeof toldDirectly) => {
         const change = "ALTER TABLE t ALTER b TYPE real";
         const other = [query("DEALLOCATE ALL")];
-        const lines = await told(target, {
+        const lines = await told({
           ...{ sql, change, other },
           made: make(sql),
           asked: [asked, asked],
         });
         return [...lines, await servers.primary.value("SELECT string_agg(b::text, ' ') FROM t")];
       };
-      const expected = await stored(servers.primary);
+      const expected = await stored(toldDirectly);
       expect(expected.at(-1)).toMatch(/^7( 7)+$/);
-      expect(await stored(servers.pgpool.tcp)).toEqual(expected);
+      expect(await stored(toldByPgpool)).toEqual(expected);
     },
   );
 });
@@ -279,8 +303,8 @@ test("the same unnamed Parse after a change has the new types and columns", asyn
 /** Expects the same answers through pgpool as from the server, while others remove all statements. */
 async function expectSame(each: Omit<Case, "other">): Promise<readonly string[]> {
   const whole = { ...each, other: [query("DEALLOCATE ALL")] };
-  const expected = await told(servers.primary, whole);
-  expect(await told(servers.pgpool.tcp, whole)).toEqual(expected);
+  const expected = await toldDirectly(whole);
+  expect(await toldByPgpool(whole)).toEqual(expected);
   return expected;
 }
 
