@@ -102,12 +102,16 @@ nativeTest(
         const told = (await client.until("Z")).map(({ type }) => type).join("");
         expect([sql, told]).toEqual([sql, "12CZ"]);
       }
+      expect(await client.rows("SELECT name FROM pg_prepared_statements")).toEqual([]);
+      expect(await everywhere(nodes, "SELECT n::text FROM t")).toEqual(
+        nodes.map(() => JSON.stringify([{ n: "7" }])),
+      );
+
       await client.rows("COMMIT");
       await client.rows("CREATE PROCEDURE doubled() LANGUAGE sql AS 'UPDATE t SET n = 2 * n'");
       const calls = ["CALL doubled()", "CALL put(1)", "CALL doubled()"];
       client.send(...calls.flatMap((sql) => [parse("", sql), bind("", []), execute()]), sync);
       expect((await client.until("Z")).map(({ type }) => type).join("")).toBe("12C12C12CZ");
-      expect(await client.rows("SELECT name FROM pg_prepared_statements")).toEqual([]);
       expect(await everywhere(nodes, "SELECT sum(n)::text AS n FROM t")).toEqual(
         nodes.map(() => JSON.stringify([{ n: "30" }])),
       );

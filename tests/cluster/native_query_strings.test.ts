@@ -209,7 +209,7 @@ stringTest(
       expect(codesOf(await client.query(manyTables.join(";")))).toEqual(["42P01"]);
       expect(pgpool.log()).not.toContain("cannot analyse");
       await run(client, insert(80_000));
-      expect(pgpool.log()).toContain("may differ after a statement that pgpool cannot analyse");
+      await pgpool.logged(/may differ after a statement that pgpool cannot analyse/);
     });
   },
   120_000,
