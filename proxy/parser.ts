@@ -286,9 +286,9 @@ export class StatementParser {
     return this.#parses;
   }
 
-  /** Resolves when the parser is loaded. */
-  async ready(): Promise<void> {
-    await this.#reloading;
+  /** Resolves when the parser is loaded again; undefined when it is not being loaded. */
+  get reloading(): Promise<void> | undefined {
+    return this.#reloading;
   }
 }
 

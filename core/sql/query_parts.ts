@@ -67,6 +67,34 @@ export function queryParts(sql: string, context: PartsContext): readonly QueryPa
   return parts;
 }
 
+/** Whether the first statements of a query string may have to run before its transaction has a snapshot. */
+export const mayPrecedeSnapshot = (
+  { statement, inBlock }: StatementFacts,
+  status: PartsContext["status"],
+): boolean =>
+  (statement.kind === "set" || precedesSnapshot(statement)) &&
+  (status === "T" || (status === "I" && inBlock === "undone"));
+
+/**
+ * A query of pgpool in front of a query string takes the transaction's snapshot. A SET TRANSACTION at the string's
+ * beginning would then fail, and a LOCK would wait with an old snapshot. So each statement up to the last of these is a
+ * part, and so is the rest.
+ */
+export function partsBeforeSnapshot(sql: string, context: PartsContext): readonly QueryPart[] {
+  const statements = statementRanges(sql, true);
+  let count = 0;
+  for (const [index, { from, to, word }] of statements.entries()) {
+    const text = sql.slice(from, to);
+    if ((word !== "set" && word !== "lock") || lexerSettings.test(text)) break;
+    const { statement, reason } = context.factsOf(text);
+    if (reason === "snapshot_setting") break; // only the main node knows that snapshot
+    const setsTransaction = statement.kind === "set" && statement.name.startsWith("transaction");
+    if (setsTransaction || word === "lock") count = index + 1;
+  }
+  const parts = statements.slice(0, count + 1);
+  return parts.map(({ from, to }, index) => ({ from, to: index < count ? to : sql.length }));
+}
+
 const controlWords: ReadonlySet<string> = new Set([
   ...["begin", "start", "commit", "end", "rollback", "abort"],
   ...["prepare", "savepoint", "release", "set", "lock"],

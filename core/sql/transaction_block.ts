@@ -3,15 +3,7 @@
  * until each has run it. PostgreSQL accepts all statements in a block that are not in these lists.
  */
 import { codeOf, concernsSession } from "./left_in_session.ts";
-import {
-  anyField,
-  childList,
-  flagField,
-  isNode,
-  type TaggedNode,
-  textField,
-  unwrap,
-} from "./parse_tree.ts";
+import { anyField, childList, flagField, isNode, type TaggedNode, unwrap } from "./parse_tree.ts";
 import type { Statement } from "./statement.ts";
 
 /**
@@ -77,17 +69,12 @@ export function inBlock(statements: readonly TaggedNode[]): InBlock {
 
 /**
  * PostgreSQL runs several statements in an implicit block, where no procedure commits and VACUUM fails as in any other
- * block. So a statement that is refused alone keeps pgpool's block from only two kinds of strings: a driver's reset with
- * DISCARD, which has nothing to undo, and one with SET TRANSACTION, which must come before pgpool's query for a snapshot.
+ * block. The reset of a driver's connection by DISCARD has nothing to undo, and is spared the round trips of a block.
  */
 function areRefused(statements: readonly TaggedNode[]): boolean {
   if (statements.some(({ tag }) => tag === "TransactionStmt")) return true;
-  if (!statements.some(isRefused)) return false;
-  return statements.every(concernsSession) || statements.some(setsTransaction);
+  return statements.some(isRefused) && statements.every(concernsSession);
 }
-
-const setsTransaction = ({ tag, node }: TaggedNode): boolean =>
-  tag === "VariableSetStmt" && /^transaction/i.test(textField(node, "name"));
 
 /** Code ends its transaction only by these words, in each procedural language of PostgreSQL. */
 export const ENDING_WORDS = "(?:spi_)?(?:commit|rollback|call)";

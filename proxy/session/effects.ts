@@ -106,6 +106,12 @@ export function takesSnapshot({ statement }: StatementFacts, step: "Parse" | "Ex
   }
 }
 
+/** Whether the text is one CALL or DO. */
+export const runsCode = ({ statement, multiStatement }: StatementFacts): boolean =>
+  !multiStatement &&
+  statement.kind === "other" &&
+  (statement.tag === "CallStmt" || statement.tag === "DoStmt");
+
 /** Whether PostgreSQL refuses the statement after a query in the same transaction. */
 export function mindsQueries({ statement }: StatementFacts): boolean {
   switch (statement.kind) {

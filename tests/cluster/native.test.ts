@@ -109,12 +109,21 @@ nativeTest(
 
       await client.rows("COMMIT");
       await client.rows("CREATE PROCEDURE doubled() LANGUAGE sql AS 'UPDATE t SET n = 2 * n'");
-      const calls = ["CALL doubled()", "CALL put(1)", "CALL doubled()"];
-      client.send(...calls.flatMap((sql) => [parse("", sql), bind("", []), execute()]), sync);
-      expect((await client.until("Z")).map(({ type }) => type).join("")).toBe("12C12C12CZ");
-      expect(await everywhere(nodes, "SELECT sum(n)::text AS n FROM t")).toEqual(
-        nodes.map(() => JSON.stringify([{ n: "30" }])),
-      );
+      const doubling = "DO 'BEGIN UPDATE t SET n = 2 * n; END'";
+      for (const [statements, answers, n] of [
+        [["CALL doubled()", "CALL put(1)", "CALL doubled()"], "12C12C12CZ", "30"],
+        [[doubling, "CALL put(1)", doubling, "DO 'BEGIN COMMIT; END'"], "12C12C12C12CZ", "122"],
+        [["CALL doubled()", doubling, "CALL doubled()", "SELECT 1 / 0"], "12C12C12C1EZ", "122"],
+      ] as const) {
+        client.send(
+          ...statements.flatMap((sql) => [parse("", sql), bind("", []), execute()]),
+          sync,
+        );
+        expect((await client.until("Z")).map(({ type }) => type).join("")).toBe(answers);
+        expect(await everywhere(nodes, "SELECT sum(n)::text AS n FROM t")).toEqual(
+          nodes.map(() => JSON.stringify([{ n }])),
+        );
+      }
     });
   },
   60_000,

@@ -122,7 +122,14 @@ const conversations = [
   ["PREPARE a AS W; PREPARE b AS SELECT 1; SELECT 1 / 0; PREPARE c AS SELECT 1", "EXECUTE a"],
   ["DEALLOCATE a; PREPARE a AS SELECT 2; DEALLOCATE b; SELECT 1 / 0", "EXECUTE a", "EXECUTE b"],
   ["PREPARE d AS W; INSERT INTO late VALUES (1), (1)", "EXECUTE d"],
-  ["SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; CALL told(1)"],
+  ["PREPARE e AS W; PREPARE e AS SELECT 1", "EXECUTE e"],
+  ["SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; CALL told(1)", "LOCK t; CALL saved()"],
+  ["SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; W; SHOW transaction_isolation"],
+  ["BEGIN", "SET LOCAL work_mem = 99; SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; W", "END"],
+  ["BEGIN", "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; SET TRANSACTION DEFERRABLE", "W", "END"],
+  ["SET application_name = c; LOCK t; W; SELECT missing", "SHOW application_name"],
+  ["LOCK t; LOCK one", "LOCK t; VACUUM", "LOCK t; DISCARD ALL", "LOCK missing; W"],
+  ["LOCK t; W; INSERT INTO late VALUES (1), (1)", "SET TRANSACTION READ ONLY; W"],
   ["EXECUTE c", "DO 'BEGIN RAISE WARNING SQLSTATE ''57P01''; END'"],
   [
     "BEGIN; DO 'BEGIN RAISE NOTICE ''a''; COMMIT; END'; END",
@@ -179,14 +186,20 @@ stringTest(
       await pgpool.sql(tables);
       const [writer, locker] = [await connect(pgpool.tcp), await connect(pgpool.tcp)];
       const statements = ["BEGIN", "LOCK one", "UPDATE one SET v = v * 2", "COMMIT"];
-      for (const queries of [[statements.join("; ")], statements]) {
+      const locking = statements.slice(1, 3).join("; ");
+      for (const queries of [
+        [statements.join("; ")],
+        statements,
+        [locking],
+        ["BEGIN", locking, "END"],
+      ]) {
         await run(writer, "BEGIN", "UPDATE one SET v = v + 1");
         const locked = run(locker, ...queries);
         await untilWaiting(nodes[0]);
         await run(writer, "COMMIT");
         await locked;
       }
-      expect(await valuesOn(nodes, "TABLE one")).toEqual(["10", "10"]);
+      expect(await valuesOn(nodes, "TABLE one")).toEqual(["46", "46"]);
     };
     await withReplicas(2, { backend_clustering_mode: mode }, body, settings);
   },
@@ -194,7 +207,7 @@ stringTest(
 );
 
 stringTest(
-  "a long INSERT with unlike rows gets the main node's time, and the log warns of a longer one",
+  "a long INSERT with unlike rows, or one behind a deep expression, gets the main node's time, and the log warns of a longer one",
   async () => {
     await withReplicas(2, {}, async ({ pgpool, nodes }) => {
       await pgpool.sql(tables);
@@ -208,6 +221,15 @@ stringTest(
       const manyTables = Array.from({ length: 2000 }, (_, n) => `INSERT INTO u${n} VALUES (1)`);
       expect(codesOf(await client.query(manyTables.join(";")))).toEqual(["42P01"]);
       expect(pgpool.log()).not.toContain("cannot analyse");
+      // The parser is loaded again after so deep an expression, and the next statement waits for it.
+      const behindDeep = [
+        `SELECT ${"n+".repeat(30_000)}n FROM one`,
+        "INSERT INTO t (n) VALUES (7)",
+      ];
+      client.send(...behindDeep.map((sql) => frame("Q", cString(sql))));
+      for (const _ of behindDeep) await client.until("Z");
+      const times = await valuesOn(nodes, "SELECT at FROM t WHERE n = 7");
+      expect(times).toEqual([expect.any(String), times[0]]);
       await run(client, insert(80_000));
       await pgpool.logged(/may differ after a statement that pgpool cannot analyse/);
     });

@@ -60,9 +60,7 @@ function* lines(): Generator<string> {
         yield `${closed} | B q ${second} | S`;
       }
       for (const sql of ["ROLLBACK", "COMMIT", "BEGIN", "CALL nothing()", "DISCARD ALL"]) {
-        // Where pgpool replicates, it commits a CALL at its Execute, which closes the portal.
-        const executed = sql.startsWith("CALL") ? [] : ["E p | "];
-        for (const between of ["", "D p | H | ", "C p | ", "B q read | E q | ", ...executed])
+        for (const between of ["", "D p | H | ", "C p | ", "B q read | E q | ", "E p | "])
           yield `${begin}P s ${sql} | B p s | ${between}B p ${second} | S`;
       }
     }

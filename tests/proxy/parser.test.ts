@@ -103,7 +103,7 @@ describe("StatementParser", () => {
     const deep = parser.facts(`SELECT ${"a+".repeat(30_000)}a`);
     expect(deep.reason).toBe("unparsable");
     expect(parser.facts("SELECT b").destination).toBe("primary");
-    await parser.ready();
+    await parser.reloading;
     expect(parser.facts("SELECT b").destination).toBe("either");
     expect(parser.facts(`SELECT ${"(".repeat(20_000)}`).reason).toBe("unparsable");
   });

@@ -74,7 +74,7 @@ export class PlainStatements {
     const status = this.#status;
     if (status === undefined || raw.length > WHOLE_SIZE_MAX) return false;
     if (!this.notes.areLeftOut && !session.isSteady) return false;
-    if (raw[raw.length - 1] !== 0) return false;
+    if (raw[raw.length - 1] !== 0 || session.router.texts.parserReloading) return false;
     const sql = text(raw, 5, raw.length - 1);
     const facts = session.router.facts(sql);
     const { plainKind } = facts;

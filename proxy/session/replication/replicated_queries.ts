@@ -3,7 +3,13 @@ import type { TextPart } from "../../../core/admin/in_text.ts";
 import type { ProxyReason, RouteReason } from "../../../core/routing/reasons.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import type { InsertLock } from "../../../core/sql/insert_lock.ts";
-import { needsParts, type QueryPart, queryParts } from "../../../core/sql/query_parts.ts";
+import {
+  mayPrecedeSnapshot,
+  needsParts,
+  partsBeforeSnapshot,
+  type QueryPart,
+  queryParts,
+} from "../../../core/sql/query_parts.ts";
 import { literals, placeBefore, type Rewriting, withLiterals } from "../../../core/sql/rewrite.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import type { Protocol } from "../../routing/route.ts";
@@ -16,7 +22,7 @@ import {
   WHOLE_SIZE_MAX,
   withPlace,
 } from "../messages.ts";
-import { opens } from "./batch_rules.ts";
+import { opens, type StatementText } from "./batch_rules.ts";
 import type { AskingFailed } from "./destinations.ts";
 import { LargeObjects } from "./large_objects.ts";
 import { preludeOf } from "./prelude.ts";
@@ -53,8 +59,15 @@ export type NodeQuery = {
   readonly replicas: readonly Replica[];
   readonly rewriting: Rewriting | undefined;
   readonly locks: readonly InsertLock[];
-  /** The text is a part of the client's query string, behind the text `before`. */
-  readonly part?: { readonly before: string; readonly isLast: boolean };
+  /**
+   * The text is a part of the client's query string, behind the text `before`. `isInBlock`: PostgreSQL runs the whole
+   * string in one block, so a statement such as LOCK or VACUUM does not run as it would alone.
+   */
+  readonly part?: {
+    readonly before: string;
+    readonly isLast: boolean;
+    readonly isInBlock: boolean;
+  };
 };
 
 /**
@@ -127,7 +140,7 @@ export class ReplicatedQueries {
     const withCommands = said === undefined && !isLong ? own.partsOf(sql, facts) : undefined;
     if (withCommands !== undefined) return yield* this.#answerParts(withCommands, sql, facts);
     const parts = this.#cut(sql, facts);
-    if (parts.length > 1) return yield* this.#runParts(sql, parts, said);
+    if (parts.length > 1) return yield* this.#runParts({ sql, facts }, parts, said);
     const way =
       destinations.decideAtOnce(facts, sql, "simple") ??
       (yield* destinations.decide(facts, sql, "simple"));
@@ -146,23 +159,26 @@ export class ReplicatedQueries {
 
   #cut(sql: string, facts: StatementFacts): readonly QueryPart[] {
     const { router, group, names } = this.#session;
-    const status = router.transaction.told;
-    if (!needsParts(facts, sql, status) || group.internal || group.members.length === 1)
-      return none;
+    if (!facts.multiStatement || group.internal) return none;
     // Only in a query string do the nodes get the names of the statements that pgpool answers itself.
     if (names.statements.ownNamesIn(facts).length > 0) return none;
-    return queryParts(sql, { status, factsOf: (part) => router.facts(part) });
+    const status = router.transaction.told;
+    const context = { status, factsOf: (part: string) => router.facts(part) };
+    if (group.members.length > 1 && needsParts(facts, sql, status)) return queryParts(sql, context);
+    if (group.hasSnapshot || !mayPrecedeSnapshot(facts, status)) return none;
+    return partsBeforeSnapshot(sql, context);
   }
 
   /** Runs each part of a query string on all nodes before the next one, up to the first error. */
-  *#runParts(whole: string, parts: readonly QueryPart[], said = whole): Script {
+  *#runParts(whole: StatementText, parts: readonly QueryPart[], said = whole.sql): Script {
     const session = this.#session;
     const { router, group, destinations } = session;
     this.isCancelled = false;
     session.forgetNextRequest();
     session.ports.notes.statement(said);
+    const isInBlock = whole.facts.inBlock === "undone";
     for (const [index, { from, to }] of parts.entries()) {
-      const sql = whole.slice(from, to);
+      const sql = whole.sql.slice(from, to);
       const facts = router.facts(sql);
       const way = yield* destinations.decide(facts, sql, "simple");
       if (way.kind === "unknown") return yield* this.#answer(way, facts);
@@ -170,7 +186,11 @@ export class ReplicatedQueries {
         return yield* this.#answer({ kind: "unknown", error: cancelled }, facts);
       // All nodes run a whole query string, also its reads, which may have effects that pgpool cannot see.
       const nodes = { why: "multi_statement", replicas: group.members } as const;
-      const part = { before: whole.slice(0, from), isLast: index === parts.length - 1 };
+      const part = {
+        before: whole.sql.slice(0, from),
+        isLast: index === parts.length - 1,
+        isInBlock,
+      };
       const query = this.#queryFor(queryMessage(sql), sql, facts, nodes);
       router.noteSent(facts);
       const hasFailed = yield* this.#run({ ...query, part }, none);
@@ -222,7 +242,7 @@ export class ReplicatedQueries {
       {
         ...simpleUnit,
         sql,
-        facts,
+        facts: part?.isInBlock ? { ...facts, inBlock: "undone" } : facts,
         last,
         repeatable: facts.destination === "either",
         prelude,

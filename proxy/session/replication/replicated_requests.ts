@@ -294,6 +294,12 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   }
 
   #mustWait(): boolean {
+    // The nodes would differ after a write that pgpool could not parse.
+    const { parserReloading } = this.router.texts;
+    if (parserReloading !== undefined && this.#pause !== "client") {
+      void parserReloading.then(() => this.wake());
+      return true;
+    }
     switch (this.#pause) {
       case undefined:
       case "client":

@@ -226,9 +226,11 @@ export class StatementCopies {
     const { router, names, group } = this.#session;
     const { statements } = names;
     const ranges = statementRanges(sql, router.standardStrings).slice(0, count);
+    const prepares = [...facts.prepares];
     for (const [index, { from, to }] of ranges.entries()) {
       const before = statements.names;
-      const done = router.facts(sql.slice(from, to));
+      const alone = router.facts(sql.slice(from, to));
+      const done = { ...alone, prepares: prepares.splice(0, alone.prepares.length) };
       const by = asked.filter(
         ({ exchange }) => !exchange.lost && exchange.rowCounts.length > index,
       );

@@ -6,7 +6,7 @@
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { statementRanges } from "../../../core/sql/query_string.ts";
 import { IDLE } from "../due_response.ts";
-import { mayHoldSeveral } from "../effects.ts";
+import { mayHoldSeveral, runsCode } from "../effects.ts";
 import { queryMessage, text } from "../messages.ts";
 import { isAborted, isGivenUp } from "./node_requests.ts";
 import type { Replica } from "./replica.ts";
@@ -26,8 +26,8 @@ export function forOthers(
   standardStrings: boolean,
 ): NodeRequest | undefined {
   if (!isGivenUp(exchange)) return unit;
-  // Code with its own COMMIT usually waits for the same lock on the other nodes, behind the same commits.
-  if (isOutsideOfBlock(unit, replica) && !mayCommitInCode(unit)) return undefined;
+  // A CALL or DO gets no block only when it may commit. It usually waits for the same lock on the other nodes, behind the same commits.
+  if (isOutsideOfBlock(unit, replica) && !runsCode(unit.facts)) return undefined;
   if (unit.protocol !== "simple") return isAborted(exchange) ? undefined : unit;
   const { facts } = unit;
   const count = exchange.rowCounts.length;
@@ -46,16 +46,12 @@ export function forOthers(
 /** Whether the main node was stopped in a statement of which it may have committed some steps. */
 export function mayHaveLeftSteps(unit: NodeRequest, { replica, exchange }: Asked): boolean {
   if (!isGivenUp(exchange) || !isOutsideOfBlock(unit, replica)) return false;
-  return mayCommitInCode(unit) || /\bconcurrently\b/i.test(unit.sql);
+  return runsCode(unit.facts) || /\bconcurrently\b/i.test(unit.sql);
 }
 
 /** Whether a single statement has run without a transaction block, so that no rollback undoes it on another node. */
 const isOutsideOfBlock = ({ executes, facts }: NodeRequest, { status }: Replica): boolean =>
   executes && status === IDLE && facts.inBlock === "refused" && !mayHoldSeveral(facts);
-
-/** Whether a statement that runs outside of a block is a CALL or a DO. pgpool gives these no block when they may commit. */
-const mayCommitInCode = ({ facts: { statement } }: NodeRequest): boolean =>
-  statement.kind === "other" && (statement.tag === "DoStmt" || statement.tag === "CallStmt");
 
 /** A write is refused a block only when it is so long that pgpool has read just its beginning. */
 const mayCommit = ({ endsWithin, statement: { kind }, inBlock }: StatementFacts): boolean =>

@@ -6,7 +6,7 @@
 import type { Agreement } from "../../../core/routing/agreement.ts";
 import { isChained } from "../../../core/sql/transaction_end.ts";
 import { IDLE, IN_TRANSACTION } from "../due_response.ts";
-import { begins, needsBlock } from "../effects.ts";
+import { begins } from "../effects.ts";
 import { connectionLost } from "../forwarding/lost_server.ts";
 import { endOfLocks, undoingSql } from "../transaction_ends.ts";
 import { AbandonedWork } from "./abandoned_work.ts";
@@ -15,9 +15,9 @@ import { type Audience, Exchange } from "./exchange.ts";
 import type { GroupEnds } from "./group_ends.ts";
 import type { LastCommit } from "./last_commit.ts";
 import { forgetLateError, undoLateErrors } from "./late_errors.ts";
-import { commitsOwn, isGivenUp, isSame, mayRunAtOnce } from "./node_requests.ts";
+import { isGivenUp, isSame, mayRunAtOnce } from "./node_requests.ts";
 import { beginWith, undoBegin } from "./opening_begin.ts";
-import { isAtomic } from "./procedures.ts";
+import { OwnBlock } from "./own_block.ts";
 import type { Replica } from "./replica.ts";
 import { askOwn, type OwnQuestion, ownMessages, type ReplicaGroup } from "./replica_group.ts";
 import {
@@ -47,8 +47,6 @@ const failure = ({ completed }: { readonly completed: number }): Outcome => ({
   untold: undefined,
   readyTold: false,
 });
-/** The statement was not run at all. */
-const notBegun = failure({ completed: 0 });
 
 interface Session extends ReplicaGroupHost {
   readonly lastCommit: LastCommit;
@@ -58,6 +56,7 @@ export class UnitRuns {
   readonly #host: Session;
   readonly #group: ReplicaGroup;
   readonly #ends: GroupEnds;
+  readonly #block: OwnBlock;
   readonly #numbers: UsedNumbers;
   readonly copyIn: CopyToAll;
   readonly abandoned: AbandonedWork;
@@ -66,6 +65,7 @@ export class UnitRuns {
     this.#host = host;
     this.#group = group;
     this.#ends = ends;
+    this.#block = new OwnBlock(host, group, ends);
     this.copyIn = new CopyToAll(host);
     this.abandoned = new AbandonedWork(host, group.cancels);
     this.#numbers = new UsedNumbers(host, group, this.abandoned);
@@ -97,25 +97,10 @@ export class UnitRuns {
   *#run(unit: NodeRequest, targets: readonly Replica[]): Script<Outcome> {
     const ownError = this.#group.ownError();
     if (ownError !== undefined) return yield* this.#fail(ownError);
-    if (this.#group.internal && unit.executes) {
-      const error = yield* this.#meetsOurs(unit);
-      if (error !== undefined) {
-        this.#host.toClient(error);
-        return notBegun;
-      }
-    }
-    const wraps = yield* this.#wraps(unit, targets);
+    const wraps = yield* this.#block.prepare(unit, targets);
     if (wraps instanceof Uint8Array) return yield* this.#fail(wraps);
-    if (wraps) this.#group.noteOwn("open");
-    const outcome = yield* this.#runOn(unit, targets, wraps && unit.last);
-    if (!wraps || unit.last || outcome.failed || unit.facts.procedure === undefined) return outcome;
-    // The next CALL of the segment may commit, which it could not do in this block.
-    const error = yield* this.#ends.finish(unit.protocol);
-    return error === undefined ? outcome : yield* this.#fail(error, outcome);
-  }
-
-  /** `isWhole`: the messages are a whole transaction of pgpool, so only their nodes need a snapshot. */
-  *#runOn(unit: NodeRequest, targets: readonly Replica[], isWhole: boolean): Script<Outcome> {
+    // When these messages are the whole transaction, only their nodes need a snapshot.
+    const isWhole = wraps && unit.last;
     if (this.#group.isSnapshotMode && unit.lasting) {
       yield* this.#group.takeSnapshot(unit, isWhole ? targets : undefined);
     }
@@ -162,40 +147,6 @@ export class UnitRuns {
     }
     group.release();
     return outcome;
-  }
-
-  /** Whether the messages must run in a transaction of pgpool, as the client has none; or an error that ends them. */
-  *#wraps(unit: NodeRequest, targets: readonly Replica[]): Script<boolean | Uint8Array> {
-    const { facts, executes, last, lasting } = unit;
-    const group = this.#group;
-    if (group.internal || group.main?.status !== IDLE) return false;
-    const mayDiffer = executes && (targets.length > 1 || group.isSnapshotMode);
-    if (facts.procedure !== undefined && mayDiffer) return yield* isAtomic(group, facts.procedure);
-    if (facts.inBlock === "refused") return false;
-    // the following messages belong to the same transaction, wherever they go
-    return (!last && lasting) || (mayDiffer && facts.inBlock === "undone");
-  }
-
-  /**
-   * Handles a transaction statement behind other work of its segment, where the client has no transaction
-   * block but pgpool has one. PostgreSQL lets BEGIN make that work part of the new block, and lets COMMIT
-   * commit it. A statement that needs a block is an error, which undoes the work. DISCARD, which cannot run
-   * in a block, and a query string with its own transactions end pgpool's transaction too. Returns the
-   * error of that end.
-   */
-  *#meetsOurs({ facts, protocol }: NodeRequest): Script<Uint8Array | undefined> {
-    if (begins(facts) && !facts.multiStatement) {
-      this.#host.router.transaction.own = "adopted";
-      return undefined;
-    }
-    if (facts.inBlock !== "refused" || facts.statement.kind === "unparsable") return undefined;
-    const lasts = commitsOwn(facts);
-    // PostgreSQL refuses the same statements in a block, and the error undoes the earlier work, as in a
-    // pipeline.
-    if (!lasts && facts.statement.kind !== "transaction" && !needsBlock(facts)) return undefined;
-    if (!lasts) this.#group.abandon();
-    const error = yield* this.#ends.finish(protocol);
-    return lasts ? error : undefined;
   }
 
   /** Whether the notices of a BEGIN are hidden, as they are about a transaction that the client does not know. */
@@ -276,9 +227,9 @@ export class UnitRuns {
   }
 
   /** Sends the client the error, and makes its transaction fail on all nodes. */
-  *#fail(error: Uint8Array, answered: Pick<Exchange, "completed"> = notBegun): Script<Outcome> {
+  *#fail(error: Uint8Array, answered?: Exchange): Script<Outcome> {
     yield* this.#group.fail(error);
-    return failure(answered);
+    return failure(answered ?? { completed: 0 });
   }
 
   *#tellLost({ replica, exchange }: Asked): Script<Outcome> {

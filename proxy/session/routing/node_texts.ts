@@ -27,7 +27,7 @@ type Surroundings = {
 
 export class NodeTexts {
   readonly #with: Surroundings;
-  /** The PREPAREs in the present statement that pgpool has rewritten, by name. */
+  /** The PREPAREs in the present statement that pgpool has rewritten, by their text. A name may occur twice. */
   readonly rewritten = new Map<string, NodeText>();
 
   constructor(surroundings: Surroundings) {
@@ -42,10 +42,15 @@ export class NodeTexts {
     this.rewritten.clear();
     if (!needsRewriting(facts, this.#rewriteContext)) return undefined;
     const rewriting = this.#with.parser.rewriting(sql, facts, this.#rewriteContext);
-    for (const { name, sql } of rewriting === undefined ? [] : facts.prepares) {
-      this.rewritten.set(name, this.#preparedAs(sql));
+    for (const { sql } of rewriting === undefined ? [] : facts.prepares) {
+      this.rewritten.set(sql, this.#preparedAs(sql));
     }
     return rewriting;
+  }
+
+  /** Resolves when the parser can read statements again; undefined when it can. */
+  get parserReloading(): Promise<void> | undefined {
+    return this.#with.parser.reloading;
   }
 
   /** Whether the nodes get the text as it is, although it may need values of the main node. */

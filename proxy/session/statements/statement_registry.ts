@@ -194,7 +194,7 @@ export class StatementRegistry<S extends Prepared = Prepared>
     for (const prepare of facts.prepares) {
       const made = new SqlStatement(prepare, facts, nodes);
       made.filled = made.inserts.map((table) => catalog.columns(table));
-      made.rewrite(rewritten?.get(made.name) ?? made);
+      made.rewrite(rewritten?.get(prepare.sql) ?? made);
       this.#prepared(made);
     }
   }

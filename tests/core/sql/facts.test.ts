@@ -278,7 +278,7 @@ test.each([
   ["CALL p()", "refused"],
   ["CALL p(); DO 'BEGIN COMMIT; END'", "undone"],
   ["CALL p(); COMMIT", "refused"],
-  ["SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; CALL p()", "refused"],
+  ["SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; CALL p()", "undone"],
   ["RESET ALL; DISCARD TEMP", "refused"],
   ["DO LANGUAGE plperl 'spi_rollback();'", "refused"],
   ["DO LANGUAGE plpython3u 'plpy.commit()'", "refused"],

@@ -1,5 +1,10 @@
 import { beforeAll, expect, test } from "bun:test";
-import { needsParts, queryParts } from "../../../core/sql/query_parts.ts";
+import {
+  mayPrecedeSnapshot,
+  needsParts,
+  partsBeforeSnapshot,
+  queryParts,
+} from "../../../core/sql/query_parts.ts";
 import { StatementParser } from "../../../proxy/parser.ts";
 
 let parser: StatementParser;
@@ -51,6 +56,32 @@ test.each([
   const context = { status, factsOf: (part: string) => parser.facts(part) };
   const parts = needsParts(parser.facts(sql), sql, status)
     ? queryParts(sql, context).map(({ from, to }) => sql.slice(from, to))
+    : [sql];
+  expect(parts).toEqual(expected);
+});
+
+test.each([
+  ["I", "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE|W;W"],
+  ["I", "SET LOCAL a = 1|LOCK t|SET transaction_deferrable = on|SET b = 1;W;LOCK u"],
+  ["I", "LOCK t|VACUUM"],
+  ["T", "SET a = 1|SET TRANSACTION READ ONLY"],
+  ["T", "LOCK t|SAVEPOINT a;W"],
+  // Nothing in front of the first query minds the snapshot.
+  ["I", "SET a = 1;SET CONSTRAINTS ALL DEFERRED;W"],
+  ["T", "W;LOCK t"],
+  // pgpool takes no snapshot for these.
+  ["I", "SET a = 1;SET TRANSACTION READ ONLY"],
+  ["I", "LOCK t;W;COMMIT"],
+  ["E", "LOCK t;W"],
+  ["T", "SET TRANSACTION SNAPSHOT '1-1';LOCK t;W"],
+  // A server would read the later parts otherwise.
+  ["I", "SET NAMES 'LATIN1';LOCK t;W"],
+] as const)("in front of the snapshot, with the status %s: %s", (status, marked) => {
+  const expected = marked.replaceAll(/\bW\b/g, "INSERT INTO t VALUES (';')").split("|");
+  const sql = expected.join(";");
+  const context = { status, factsOf: (part: string) => parser.facts(part) };
+  const parts = mayPrecedeSnapshot(parser.facts(sql), status)
+    ? partsBeforeSnapshot(sql, context).map(({ from, to }) => sql.slice(from, to))
     : [sql];
   expect(parts).toEqual(expected);
 });
