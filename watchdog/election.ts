@@ -9,7 +9,7 @@ import { ask, askFollowLock, dropOldVotes, reportStatus } from "./ipc_requests.t
 import type { Remote, Watchdog, WatchdogEffect, WatchdogEvent, WatchdogRules } from "./node.ts";
 import { sendBeacon, settleCommands } from "./outcomes.ts";
 import { receive, receivePostponed } from "./packets.ts";
-import { admit, callDoubted, loseRemote, resync, watchRemotes } from "./peers.ts";
+import { admit, askUnsettled, callDoubted, loseRemote, resync, watchRemotes } from "./peers.ts";
 import { answerRecovery, tellRecovery, watchRecovery } from "./recovery.ts";
 import { isActive, type StateName } from "./states.ts";
 import { TIMES, Turn } from "./turn.ts";
@@ -202,6 +202,7 @@ function timerEnds(turn: Turn): void {
       return;
     case "STANDBY":
       turn.startTimer(TIMES.standbyCheck);
+      askUnsettled(turn);
       return;
     default:
       turn.meet("its time is up");

@@ -103,7 +103,7 @@ export function watchRemotes(turn: Turn): void {
 /**
  * In Pgpool-II 4.3.5 only a new node connects to the others, and no node connects to one that has left. So
  * two nodes that could not connect at the right moment may both stay leaders, or a node can never join.
- * Here a node without a cluster connects to all others.
+ * Here a node without a cluster connects to all others, and so does a standby whose leader knows more nodes.
  */
 function redial(turn: Turn, remote: Remote): void {
   if (remote.outbound !== "closed") return;
@@ -111,8 +111,22 @@ function redial(turn: Turn, remote: Remote): void {
   if (turn.since(remote.dialledAt) > TIMES.redial * 1000) turn.dial(remote);
 }
 
-const isInWant = ({ node }: Turn): boolean =>
-  node.state !== "STANDBY" && (node.state !== "LEADER" || node.quorum < 0);
+function isInWant(turn: Turn): boolean {
+  const { state, quorum } = turn.node;
+  if (state === "STANDBY") return turn.active().length < (turn.leader?.aliveNodeCount ?? 0);
+  return state !== "LEADER" || quorum < 0;
+}
+
+/**
+ * A node tells each change of its state only once, and a lost connection or node misses that. So a standby asks those
+ * that seem to be on their way. The life check would not watch them. The leader hears of all in the answers to its beacon.
+ */
+export function askUnsettled(turn: Turn): void {
+  for (const remote of turn.active()) {
+    const isSettled = remote.state === "STANDBY" || remote.id === turn.node.leader;
+    if (!isSettled) turn.send(remote, { kind: "request_info" });
+  }
+}
 
 function lossOf(turn: Turn, remote: Remote): LostReason | undefined {
   if (["DEAD", "LOST", "SHUTDOWN"].includes(remote.state)) return undefined;

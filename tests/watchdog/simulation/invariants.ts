@@ -112,6 +112,10 @@ export function disagreement(world: World): string | undefined {
     const isAlike = statuses.every((status, at) => (status === 3) === (leader.statuses[at] === 3));
     if (!isAlike || quarantined.length > 0) return `n${id} sees other backends`;
   }
+  for (const { id, node } of world.hosts) {
+    const stale = node?.remotes.find((each) => each.state !== (each.id === leader.id ? "LEADER" : "STANDBY"));
+    if (stale !== undefined) return `n${id} sees n${stale.id} as ${stale.state}`;
+  }
   if (leader.node.quorum !== 1) return `quorum ${leader.node.quorum}`;
   if (!leader.vip) return "the delegate IP is nowhere";
   if (others.some(({ vip }) => vip)) return "the delegate IP is in two places";
