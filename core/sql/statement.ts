@@ -369,3 +369,6 @@ const poolShows: ReadonlySet<string> = new Set([
 export function isPoolShow(statement: Statement): boolean {
   return statement.kind === "show" && poolShows.has(statement.name);
 }
+
+export const discardsAll = (statement: Statement): boolean =>
+  statement.kind === "discard" && statement.target === "all";

@@ -14,6 +14,7 @@ import type { StatementFacts } from "../../core/sql/facts.ts";
 import { primaryFunctions } from "../../core/sql/own_functions.ts";
 import type { FunctionName, RelationName } from "../../core/sql/parse_tree.ts";
 import { nameLiteral } from "../../core/sql/quoting.ts";
+import { discardsAll } from "../../core/sql/statement.ts";
 import {
   columnsSql,
   noTable,
@@ -176,6 +177,14 @@ export class SessionCatalog implements CatalogLookups {
 
   /** False as long as this session cannot have created a temporary table. Then no query is needed. */
   temporariesPossible = true;
+  /** Whether the last statement that concerns temporary tables is a DISCARD ALL, which may not be answered yet. */
+  #discardsTemporaries = false;
+
+  /** A statement is sent that may create a temporary table, or that drops them all. */
+  noteTemporaries(what: "created" | "discarded"): void {
+    this.#discardsTemporaries = what === "discarded";
+    if (what === "created") this.temporariesPossible = true;
+  }
 
   temporary(name: string): boolean | undefined {
     if (!this.temporariesPossible) return false;
@@ -330,6 +339,7 @@ export class SessionCatalog implements CatalogLookups {
     // Other statements outside of a block may be part of a segment, which is one transaction up to its Sync.
     if (!inTransaction && facts.statement.kind === "transaction") this.transactionEnded();
     this.#noteTwoPhase(facts);
+    if (this.#discardsTemporaries && discardsAll(facts.statement)) this.temporariesPossible = false;
     if (facts.redefines === "nothing") return;
     this.#forgetTemporaries();
     this.#temporariesChanged = true;

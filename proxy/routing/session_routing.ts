@@ -84,16 +84,19 @@ export const isPrimarys = ({ leaves, needsPrimary }: StatementFacts): boolean =>
   leaves === "state" || needsPrimary;
 
 /**
- * Call this when a statement is sent. The reads behind a write in a transaction go to the primary whether it
- * succeeds or fails, so they need not wait for its answer.
+ * Call this when a statement is sent. The reads behind a write, a SET or a SAVEPOINT in a transaction go to the
+ * primary whether it succeeds or fails, so they need not wait for its answer.
  */
 export function noteWriteSent(
   session: RoutingSession,
   { statement }: StatementFacts,
   rules: RoutingRules,
 ): void {
-  if (statement.kind === "write" && session.status === "T" && rules.onWrite === "transaction")
-    session.writing = true;
+  if (session.status !== "T" || rules.onWrite !== "transaction") return;
+  const { kind } = statement;
+  const isSet = kind === "set" && statement.effect !== "read_only";
+  const isSavepoint = kind === "transaction" && statement.control.kind === "savepoint";
+  if (kind === "write" || isSet || isSavepoint) session.writing = true;
 }
 
 /**
@@ -162,6 +165,7 @@ function noteMultiStatement(
     return;
   }
   if (session.begunOn === "none") session.noteBegunInText(true);
+  session.mayHaveSavepoint = true;
   if (facts.laterWrites) markWriting(session, rules);
 }
 

@@ -18,6 +18,7 @@ const bytesOf = (line: string) => concat(line.split(" | ").map(messageOf));
 const run = (sql: string, name = "") => `P "${name}" ${sql} | B "" "${name}" | E ""`;
 const write = "INSERT INTO t VALUES (1)";
 const read = "SELECT n FROM t";
+const local = "SET LOCAL work_mem = '1MB'";
 
 /** The session learns what it asks the catalogs, so that a statement follows its BEGIN at once. */
 const first = [
@@ -76,6 +77,10 @@ describe.each([
   "Q SAVEPOINT a",
   `Q ${write}; ${write}`,
   "Q SET work_mem = '1MB'",
+  `Q ${local} | Q ${write} | Q COMMIT`,
+  `Q ${local} | Q ${local} | Q SAVEPOINT a | Q ${read}`,
+  `${run(local)} | ${run(local, "n")} | ${run(write)} | ${run("COMMIT")} | S`,
+  `${run(local)} | S | ${run(read)} | S | ${run("COMMIT")} | S`,
   `Q ${read}`,
   `Q ${read} | Q ${read} | Q COMMIT`,
   `${run(read)} | S | ${run(read, "n")} | S | Q ${read}`,

@@ -13,6 +13,7 @@ import {
   copyDone,
   execute,
   message,
+  mixed,
   parse,
   query,
   reading,
@@ -50,6 +51,23 @@ describe("the client of a cluster sees what one PostgreSQL would have said", () 
       timeoutMs,
     );
   }
+
+  test(
+    "also when pipelines with settings and several transactions follow answered ones",
+    () => {
+      const turn = fc.oneof({ weight: 4, arbitrary: mixed }, fc.constant([query("BEGIN")]));
+      fc.assert(
+        fc.property(
+          fc.record({ nodes: fc.constantFrom(1, 2, 2, 3), shares: fc.nat(3).map((n) => n === 0) }),
+          fc.array(turn, { minLength: 2, maxLength: 6 }),
+          fc.array(chance, { minLength: 1, maxLength: 4 }),
+          (cluster, turns, draws) => checkInTurn(cluster, turns, draws),
+        ),
+        { seed, numRuns, includeErrorInReport: true },
+      );
+    },
+    timeoutMs,
+  );
 
   test(
     "also when clients share connections",
@@ -168,6 +186,17 @@ describe("the client of a cluster sees what one PostgreSQL would have said", () 
       [parsed, [query("BEGIN; SELECT 1/0")], described],
       [0.5],
     );
+  });
+
+  test("a Describe behind a refused Bind finds no portal that a Query on a standby has dropped", () => {
+    const failed = [parse("", "BEGIN"), ...runs(""), query("SELECT 1/0")];
+    const described = [message({ kind: "Describe", target: "P", name: "" }), sync];
+    for (const draw of [0, 0.9])
+      checkInTurn(
+        { nodes: 2 },
+        [failed, [parse("", "SELECT 1"), ...runs(""), ...described]],
+        [draw],
+      );
   });
 
   test("CLOSE ALL leaves its own portal, also for a statement that no server has parsed", () => {

@@ -272,12 +272,30 @@ const opened = fc
     ...(more ?? []),
     sync,
   ])
-  .map((script) => script.flatMap((each, i) => (mayBeSkipped(script, i) ? [sync, each] : [each])));
+  .map((script) => withSyncs(script));
 const isQuery = (raw: Uint8Array | undefined) => raw?.[0] === FRONTEND.Query;
 const mayBeSkipped = (script: Script, i: number) =>
   i > 0 && isQuery(script[i]) && !isQuery(script[i - 1]) && script[i - 1] !== sync;
+const withSyncs = (script: Script): Script =>
+  script.flatMap((each, i) => (mayBeSkipped(script, i) ? [sync, each] : [each]));
+const forAll = pick(
+  ["BEGIN", "BEGIN", "COMMIT", "COMMIT", "ROLLBACK", "DISCARD ALL"],
+  [...boundaries.slice(-3), ...settings.slice(0, 3), "SET LOCAL statement_timeout = '9'"],
+);
+/** Statements for all nodes, ends of transactions, and others between them. */
+export const mixed = fc
+  .array(
+    fc.oneof(
+      { weight: 5, arbitrary: pipelined(forAll) },
+      { weight: 5, arbitrary: pipelined(pick(reads, writes, writes, writes, failures)) },
+      piece.map((one): Script => [one]),
+    ),
+    { minLength: 1, maxLength: 6 },
+  )
+  .map((parts) => withSyncs([...parts.flat(), sync]));
 const plain = [
   { weight: 3, arbitrary: opened },
+  { weight: 2, arbitrary: mixed },
   { weight: 6, arbitrary: anySql.map((sql): Script => [query(sql)]) },
   { weight: 6, arbitrary: segment },
   { weight: 1, arbitrary: fc.constant<Script>([functionCall]) },
@@ -355,6 +373,12 @@ const statementRun = fc.oneof(
   runOf(unsynced(plainWrite)),
   runOf(unsynced(fc.oneof(plainRead, plainWrite, pick(settings)))),
   runOf(unsynced(plainRead).map((each) => [...each, sync])),
+  runOf(
+    fc.oneof(
+      plainRead.map((sql): Script => [query(sql)]),
+      unsynced(plainRead).map((each) => [...each, sync]),
+    ),
+  ),
   runOf(unsynced(fc.oneof(plainWrite, plainWrite, plainRead)).map((each) => [...each, sync])),
 );
 /** Statements that are sent to a node together where pgpool replicates, with a BEGIN in front or without. */
@@ -383,7 +407,7 @@ const transactions = fc
     { minLength: 2, maxLength: 3 },
   )
   .map((parts) => [...parts.flat().flatMap((part) => part ?? []), sync])
-  .map((script) => script.flatMap((each, i) => (mayBeSkipped(script, i) ? [sync, each] : [each])));
+  .map((script) => withSyncs(script));
 export const mostlyBatched = fc.oneof(
   { weight: 5, arbitrary: batched },
   { weight: 3, arbitrary: transactions },

@@ -23,6 +23,7 @@ import type { StatementPlaces } from "../statements/statement_places.ts";
 import { Prepared } from "../statements/statements.ts";
 import { endsTransaction, mayFollowFailure } from "../transaction_ends.ts";
 import type { OwnRequests } from "./own_requests.ts";
+import { noteWhole } from "./pipeline_starts.ts";
 import type { Placement } from "./placement.ts";
 import { beginLate } from "./unbegun_nodes.ts";
 
@@ -103,8 +104,7 @@ export class ClientParses {
     // Only the server can tell that the name is taken.
     const need = isWhole && !taken && bySql === undefined ? facts : undefined;
     beginLate(session, facts, links);
-    const { unansweredBegin } = session.replies;
-    if (unansweredBegin && statementRequestAt(bytes, at)) unansweredBegin.noteWhole(facts);
+    if (!session.replies.empty && statementRequestAt(bytes, at)) noteWhole(session, facts, links);
     if (!session.nodes.mayFollow(links, main, need)) return session.waitDrained();
     places.reserveNames();
     if (mustReserve) reserved.reserve(main, name);

@@ -13,7 +13,7 @@ import {
   type ResponseKind,
 } from "../due_response.ts";
 import { Ring } from "../ring.ts";
-import type { UnansweredBegin } from "./unanswered_begin.ts";
+import type { Pipeline } from "./pipeline.ts";
 
 /** The events for the session. They are called while bytes are being read, and must not call `receive`. */
 export interface ReplyEvents {
@@ -80,8 +80,8 @@ export class DueOrder {
    * the session and its connections are as that request has left them.
    */
   isSteady = false;
-  /** A BEGIN with statements behind it. It is dropped as soon as a node answers or is lost. */
-  unansweredBegin: UnansweredBegin | undefined;
+  /** What may follow the messages under way. It is dropped as soon as a node answers or is lost. */
+  pipeline: Pipeline | undefined;
   /** The session must hear of each answered read, as it knows what the client has seen. */
   tellsReads = false;
   /** Entries that are not in use: the next one, and others. Most sessions have only one. */
@@ -226,7 +226,7 @@ export class DueOrder {
   /** Something else has happened than the usual answer to a plain request. */
   protected noteUnusual(): void {
     this.isSteady = false;
-    this.unansweredBegin = undefined;
+    this.pipeline = undefined;
   }
 
   /**

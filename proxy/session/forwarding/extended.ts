@@ -29,7 +29,7 @@ import { mayCommitByItself, mayFollowFailure } from "../transaction_ends.ts";
 import { sendClose } from "./client_closes.ts";
 import { ClientParses } from "./client_parses.ts";
 import { OwnRequests } from "./own_requests.ts";
-import { pipelineBehind } from "./pipelined_begin.ts";
+import { noteWhole, pipelineBehind } from "./pipeline_starts.ts";
 import { Placement } from "./placement.ts";
 import { Questions } from "./questions.ts";
 import { observe } from "./sync.ts";
@@ -141,9 +141,8 @@ export class Extended {
     const main = session.nodes.mainOf(links);
     beginLate(session, statement.facts, links);
     const need = tells ? undefined : statement.facts;
-    const { unansweredBegin } = session.replies;
-    if (unansweredBegin && statement.isOnAll(links) && statementRequestAt(bytes, at))
-      unansweredBegin.noteWhole(statement.facts);
+    if (!session.replies.empty && statement.isOnAll(links) && statementRequestAt(bytes, at))
+      noteWhole(session, statement.facts, links);
     if (!session.nodes.mayFollow(links, main, need)) return session.waitDrained();
     // This must come last. If the message had to wait, the outstanding answers could change the decision.
     if (!tells && !this.placement.isPlaced(statement)) {
@@ -228,6 +227,9 @@ export class Extended {
       );
     }
     if (portal !== undefined && portal.isOpen !== "no") {
+      // The Bind of an earlier segment may fail, and the node may still have an older portal of this name.
+      const isDoubtful = !portal.isAnswered && portal.segment !== session.segment.number;
+      if (isDoubtful && !session.replies.empty) return session.waitDrained();
       const link = nodes.mainOf(nodes.alive(portal.links));
       return (
         this.#refuseToDescribe(portal.statement, false) ??
@@ -311,7 +313,7 @@ export class Extended {
     const isNew = main.status === IDLE;
     const links = isNew ? bound : session.nodeTransactions.targetsOf(facts, bound, main);
     const { staysOnPrimary } = session.segment;
-    if (bytes.length > end + syncMessage.length) pipelineBehind(session, facts, links);
+    pipelineBehind(session, facts, links, bytes.length > end + syncMessage.length);
     session.segment.executes(facts, links);
     session.ports.notes.statement(sql);
     session.nodes.note(links, (link) =>

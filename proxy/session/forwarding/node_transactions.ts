@@ -142,7 +142,7 @@ export class NodeTransactions {
   ): readonly NodeLink[] {
     const ends = endsTransaction(facts);
     if (links.length === 1 || !(this.#session.transaction.isOpen || ends)) return links;
-    if (this.#session.replies.unansweredBegin !== undefined) return links; // no status shows it yet
+    if (this.#session.replies.pipeline !== undefined) return links; // no status may show its BEGIN yet
     if (ends && facts.onlySettings) return links; // the statements behind the ROLLBACK are for all nodes
     return links.filter(
       (link) => link === main || link.status !== IDLE || (ends && link.inSegment),

@@ -108,10 +108,11 @@ export class SessionNodes {
       if (this.unbegun !== undefined) return this.unbegun.mayGo(links, main, need);
       return this.#ports.leases?.hold(links) ?? true;
     }
-    if (this.#held !== "nothing") return false;
-    if (this.unbegun?.mayRunOutside(links, need) === true) return false;
-    if (typeof need === "object" && replies.unansweredBegin?.admits(need, links)) return true;
-    replies.unansweredBegin = undefined;
+    if (this.#held === "all" || this.unbegun?.mayRunOutside(links, need) === true) return false;
+    const isAdmitted = typeof need === "object" && replies.pipeline?.admits(need, links) === true;
+    if (isAdmitted && this.unbegun?.needNotBegin(links, main, need) !== false) return true;
+    replies.pipeline = undefined;
+    if (this.isHeld) return false;
     if (this.unbegun?.mayFollow(links, need) === false) return false;
     // A read on a standby must not continue when the transaction has failed on the primary.
     const isTogether = main === primaryLink || main.status === primaryLink.status;
@@ -124,7 +125,7 @@ export class SessionNodes {
    */
   maySync(links: readonly NodeLink[], main: NodeLink): boolean {
     const held = this.#held;
-    if (held !== "all" && this.#replies.unansweredBegin !== undefined) return true;
+    if (held !== "all" && this.#replies.pipeline?.admitsSync(links)) return true;
     if (held === "statements") this.#held = "nothing";
     const mayGo = this.mayFollow(links, main, "nothing");
     if (held === "statements") this.#held = held;
@@ -142,7 +143,11 @@ export class SessionNodes {
     return true;
   }
 
-  /** Lets no message follow until all answers have come, except the Sync of the same request. */
+  get isHeld(): boolean {
+    return this.#held !== "nothing";
+  }
+
+  /** Lets no message follow until all answers have come. `statements`: the request's Sync may, and what a `Pipeline` admits. */
   holdNext(what: "statements" | "all" = "statements"): void {
     if (this.#held !== "all") this.#held = what;
   }

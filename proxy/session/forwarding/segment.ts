@@ -19,7 +19,7 @@ import {
   syncMessage,
 } from "../own_messages.ts";
 import type { SessionRouter } from "../routing/router.ts";
-import { isTwoPhase } from "../transaction_ends.ts";
+import { endsPlainly, isTwoPhase } from "../transaction_ends.ts";
 import type { NodeTransactions } from "./node_transactions.ts";
 import type { SessionNodes } from "./nodes.ts";
 import type { Outbound } from "./outbound.ts";
@@ -128,6 +128,18 @@ export class Segment {
     return nodes.only(begun);
   }
 
+  /**
+   * Whether the primary alone has to answer, and its error would not have to undo anything on other nodes before their
+   * Sync: they have only read, or a transaction block goes on behind it.
+   */
+  get dependsOnPrimaryAlone(): boolean {
+    const { nodes, replies, transaction } = this.#session;
+    if (replies.empty || !replies.isOnlyDueFrom(nodes.primaryLink)) return false;
+    const isUnready = (link: NodeLink) => link.skipping || nodes.unbegun?.has(link) === true;
+    if (nodes.isHeld || this.links.some(isUnready)) return false;
+    return !this.#ranOnSeveral || transaction.status === "T";
+  }
+
   // ---------------------------------------------------------------- what it does
 
   join(links: readonly NodeLink[]): void {
@@ -161,8 +173,8 @@ export class Segment {
     if (isTwoPhase(facts)) this.endsTransaction = true;
     if (links.includes(this.#session.nodes.primaryLink)) {
       const { kind } = facts.statement;
-      if (mindsQueries(facts)) this.#runHere();
-      else if (kind === "select" || kind === "write") this.#elsewhere = "nothing";
+      if (kind === "select" || kind === "write" || endsPlainly(facts)) this.#elsewhere = "nothing";
+      else if (mindsQueries(facts)) this.#runHere();
       if (!concernsAll(facts)) this.#here = "ran";
       else if (this.#here !== "ran") this.#here = "set";
       return;

@@ -13,7 +13,7 @@ import { isQuestion } from "../own_answers.ts";
 import type { SessionContext } from "../ports.ts";
 import { columnsChanged } from "../statements/columns.ts";
 import type { Extended } from "./extended.ts";
-import { pipelineBehind } from "./pipelined_begin.ts";
+import { noteWhole, pipelineBehind } from "./pipeline_starts.ts";
 import { beginLate } from "./unbegun_nodes.ts";
 
 export class SimpleQueries {
@@ -119,14 +119,13 @@ export class SimpleQueries {
     if (!places.carry(facts, sql, "simple", links)) return session.waitDrained();
     const main = nodes.mainOf(links);
     beginLate(session, facts, links);
-    if (isWhole) replies.unansweredBegin?.noteWhole(facts);
+    if (isWhole && !replies.empty) noteWhole(session, facts, links);
     if (!nodes.mayFollow(links, main, isWhole ? facts : undefined)) return session.waitDrained();
     places.reserveNames();
     const targets = session.nodeTransactions.targetsOf(facts, links, main);
     places.reserveOwnNames(facts, targets);
     const joinsWork = joined !== undefined && segment.staysOnPrimary && begins(facts);
-    if (isWhole && bytes.length > end && joined === undefined)
-      pipelineBehind(session, facts, targets);
+    pipelineBehind(session, facts, targets, isWhole && bytes.length > end && joined === undefined);
     session.nodeTransactions.showReads(facts, targets);
     if (joined !== undefined) segment.querySent(targets, facts);
     if (facts.endsWithin && !facts.onlySettings) session.nodeTransactions.endByText(facts);

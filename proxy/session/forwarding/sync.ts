@@ -32,7 +32,7 @@ export function sync(session: SessionContext, at: number, end: number): boolean 
   const main = session.nodes.mainOf(links);
   const endsRequest = open.length > 0 && !duringCopy;
   const mayGo = endsRequest
-    ? session.nodes.maySync(links, main)
+    ? session.nodes.maySync(links, main) || (links.length > 1 && segment.dependsOnPrimaryAlone)
     : session.nodes.mayFollow(links, main, "nothing");
   if (!mayGo) return session.waitDrained();
   if (endsRequest) session.nodes.unbegun?.sync(links);

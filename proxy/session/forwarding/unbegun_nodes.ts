@@ -14,8 +14,8 @@ import { fieldOf } from "../server_frames.ts";
 import { endsPlainly } from "../transaction_ends.ts";
 import { CancelledBegin } from "./cancelled_begin.ts";
 import type { Outbound } from "./outbound.ts";
+import { Pipeline } from "./pipeline.ts";
 import type { Replies } from "./replies.ts";
-import { UnansweredBegin } from "./unanswered_begin.ts";
 import { Joining, Unbegun } from "./unbegun.ts";
 
 /** The session as far as this module needs it. */
@@ -196,10 +196,14 @@ export class UnbegunNodes {
   /** The first statement of the transaction follows its BEGIN to `links`. The rest may follow it too. */
   #pipeline(opened: readonly NodeLink[], facts: StatementFacts, links: readonly NodeLink[]): void {
     const { cache, replies, primaryLink } = this.#session;
-    const begin = new UnansweredBegin(opened, primaryLink);
-    if (cache?.mustSeeReads === true) return;
-    if (!replies.empty && links.length === 1 && begin.admits(facts, links))
-      replies.unansweredBegin = begin;
+    const pipeline = new Pipeline(
+      opened,
+      primaryLink,
+      "block",
+      cache === undefined ? "block" : "work",
+    );
+    if (cache?.mustSeeReads === true || endsPlainly(facts)) return;
+    if (!replies.empty && pipeline.admits(facts, links)) replies.pipeline = pipeline;
   }
 
   /**
@@ -244,6 +248,11 @@ export class UnbegunNodes {
     if (this.#nodes.size === 0 || need === "nothing") return true;
     const isSame = need !== undefined && need === this.#facts;
     return isSame || !links.some((link) => this.has(link));
+  }
+
+  /** Whether none of these nodes must begin the transaction for a message about this statement. */
+  needNotBegin(links: readonly NodeLink[], main: NodeLink, facts: StatementFacts): boolean {
+    return links.every((link) => !this.has(link) || this.#canAnswer(link, links, main, facts));
   }
 
   /** The statement is executed, so that another message about it may have another meaning. */

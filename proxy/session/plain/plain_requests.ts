@@ -144,6 +144,7 @@ export class PlainRequests implements RequestSender {
   #send(request: PlainRequest, bytes: Uint8Array, at: number, end: number): Outcome {
     const { cache, nodes, out, ports } = this.#session;
     const { sql, facts, link, why, unit } = request;
+    if (end < bytes.length && endsTransaction(facts)) return "usual"; // more may follow it at once (`Pipeline`)
     if (cache?.mayGo(facts) === false) return "asks";
     if (!nodes.mayFollow(nodes.only(link), link)) return "waits";
     this.replaceUnnamed(request);

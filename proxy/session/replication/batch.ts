@@ -33,7 +33,7 @@ import type { StatementCopies } from "./statement_copies.ts";
 
 /** The most bytes that are gathered for several executions, so that the client gets its answers in time. */
 const GATHERED_BYTES_MAX = 16 * 1024;
-/** The most segments that are sent before the first is answered. Each needs memory until then. */
+/** The most requests that are sent before the first is answered. Each needs memory until then. */
 const AHEAD_MAX = 256;
 
 export class Batch {
@@ -51,7 +51,7 @@ export class Batch {
   #beginCount = 0;
   /** Runs that BEGIN by itself, if it has its own ReadyForQuery: it came as a Query, or with a Sync. */
   #alone: Script | undefined;
-  /** The suspended scripts of segments that were sent and are not answered yet (`sendAhead`), and their node. */
+  /** The suspended scripts of requests that were sent and are not answered yet, and their node. */
   #ahead: Script<unknown>[] = [];
   #aheadOn: Replica | undefined;
   /** Whether the only suspended script is the one that waits for the `LastCommit`. */
@@ -74,11 +74,6 @@ export class Batch {
   /** Whether nothing is gathered, and nothing but the `LastCommit` is due. */
   get isAtStart(): boolean {
     return this.#pending.length === 0 && (this.#ahead.length === 0 || this.#followsCommit);
-  }
-
-  /** Whether no further segment may be sent before the answers have come. */
-  get isFarAhead(): boolean {
-    return this.#ahead.length >= AHEAD_MAX;
   }
 
   /** Whether earlier segments were sent and are not answered yet. */
@@ -187,16 +182,27 @@ export class Batch {
   }
 
   /**
-   * Whether the gathered segment may be sent before the earlier ones are answered. It must be a transaction of its
-   * own that only reads, on the same node as those, and the node must have all its statements.
+   * Whether a request that only reads may be sent before the earlier ones are answered, and later ones before it is. It
+   * must go to the same node as those, and need neither a snapshot nor a transaction of pgpool.
    */
-  get mayGoAhead(): boolean {
+  mayReadAhead(replicas: readonly Replica[]): boolean {
     const { group } = this.#session;
-    const { replicas } = this;
-    if (this.#executed.length === 0 || replicas.length > 1 || this.#copies.hasLeftovers)
+    if (replicas.length > 1 || this.#copies.hasLeftovers || group.internal || group.failed)
       return false;
-    if (group.internal || group.inTransaction || group.isSnapshotMode) return false;
-    if (this.#ahead.length > 0 && replicas[0] !== this.#aheadOn) return false;
+    if (group.isSnapshotMode && (!group.hasSnapshot || group.hasUnchecked)) return false;
+    return this.#ahead.length === 0 || replicas[0] === this.#aheadOn;
+  }
+
+  /** Sends such a request. It waits for the answers unless the client's next request has been received. */
+  *readAhead(script: Script<unknown>, replica = this.replicas[0]): Script {
+    this.#sendAhead(script, replica);
+    if (!this.#session.isFollowed || this.#ahead.length >= AHEAD_MAX) yield* this.hearAhead();
+  }
+
+  /** Whether the gathered segment is such a request. The node must have all its statements. */
+  get mayGoAhead(): boolean {
+    const { replicas } = this;
+    if (this.#executed.length === 0 || !this.mayReadAhead(replicas)) return false;
     return this.#pending.every((each) => {
       const statement = each.statement ?? each.portal?.statement;
       if (each.change instanceof Closing) return false;
@@ -204,8 +210,8 @@ export class Batch {
     });
   }
 
-  /** Runs the script of the gathered segment until it has sent the messages. `hearAhead` runs the rest of it. */
-  sendAhead(script: Script<unknown>, replica = this.replicas[0]): void {
+  /** Runs a script until it has sent its messages. `hearAhead` runs the rest of it. */
+  #sendAhead(script: Script<unknown>, replica: Replica | undefined): void {
     const ahead = this.#ahead;
     this.#ahead = [];
     this.#aheadOn = replica;
@@ -217,7 +223,7 @@ export class Batch {
 
   /** The next messages are gathered while the main node has not answered the `LastCommit`. */
   followCommit(): void {
-    this.sendAhead(this.#session.lastCommit.hear(), this.#session.group.main);
+    this.#sendAhead(this.#session.lastCommit.hear(), this.#session.group.main);
     this.#followsCommit = true;
   }
 
@@ -230,7 +236,7 @@ export class Batch {
     first = this.#pending.length > 0 ? this.replicas[0] : undefined,
   ): Script {
     const isNow = this.#followsCommit && first === this.#aheadOn;
-    if (isNow) this.sendAhead(script, first);
+    if (isNow) this.#sendAhead(script, first);
     yield* this.hearAhead();
     if (!isNow) yield* script;
   }

@@ -74,12 +74,14 @@ export class PlainStatements {
     const status = this.#status;
     if (status === undefined || raw.length > WHOLE_SIZE_MAX) return false;
     if (!this.notes.areLeftOut && !session.isSteady) return false;
-    if (raw[raw.length - 1] !== 0 || session.router.texts.parserReloading) return false;
+    if (raw[raw.length - 1] !== 0 || session.router.texts.parserReloading !== undefined)
+      return false;
     const sql = text(raw, 5, raw.length - 1);
     const facts = session.router.facts(sql);
     const { plainKind } = facts;
-    // Only a script lets the next request follow a commit at once.
-    if (plainKind === "other" || (plainKind === "commit" && isFollowed)) return false;
+    // Only a script lets the next request follow a commit or a read at once.
+    const mayLead = plainKind === "commit" || plainKind === "read";
+    if (plainKind === "other" || (mayLead && isFollowed)) return false;
     // A script prepares these statements where they are missing.
     if (mayUseNames(facts, sql)) return false;
     if (plainKind !== "read" && status !== (plainKind === "begin" ? IDLE : IN_TRANSACTION))

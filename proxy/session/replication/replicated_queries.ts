@@ -22,8 +22,8 @@ import {
   WHOLE_SIZE_MAX,
   withPlace,
 } from "../messages.ts";
-import { opens, type StatementText } from "./batch_rules.ts";
-import type { AskingFailed } from "./destinations.ts";
+import { kindOf, opens, type StatementText } from "./batch_rules.ts";
+import type { AskingFailed, Destination } from "./destinations.ts";
 import { LargeObjects } from "./large_objects.ts";
 import { preludeOf } from "./prelude.ts";
 import type { Replica } from "./replica.ts";
@@ -142,8 +142,7 @@ export class ReplicatedQueries {
     const parts = this.#cut(sql, facts);
     if (parts.length > 1) return yield* this.#runParts({ sql, facts }, parts, said);
     const way =
-      destinations.decideAtOnce(facts, sql, "simple") ??
-      (yield* destinations.decide(facts, sql, "simple"));
+      destinations.decideAtOnce(facts, sql, "simple") ?? (yield* this.#decide(facts, sql));
     if (way.kind === "unknown") return yield* this.#answer(way, facts);
     if (way.kind === "proxy" || names.ownDeallocated(facts) !== undefined) {
       const refused = this.#session.group.failed ? "failed_transaction" : undefined;
@@ -154,7 +153,18 @@ export class ReplicatedQueries {
     const query = this.#queryFor(raw, sql, facts, way);
     this.#session.noteSent(facts, said ?? sql, !isLong);
     const run = this.run(query);
-    yield* batch.isEmpty ? run : batch.behindOthers(run, way.replicas[0]);
+    const [first] = way.replicas;
+    const isInPipeline = this.#session.isFollowed || batch.isBehindOthers;
+    if (isInPipeline && kindOf(query) === "read" && batch.mayReadAhead(way.replicas))
+      yield* batch.readAhead(run, first);
+    else yield* batch.isEmpty ? run : batch.behindOthers(run, first);
+  }
+
+  /** The catalogs are asked when the earlier reads are answered. */
+  *#decide(facts: StatementFacts, sql: string): Script<Destination> {
+    const { batch } = this.#segments;
+    if (!batch.isAtStart) yield* batch.hearAhead();
+    return yield* this.#session.destinations.decide(facts, sql, "simple");
   }
 
   #cut(sql: string, facts: StatementFacts): readonly QueryPart[] {

@@ -311,13 +311,10 @@ export class Segments {
     const { group, names } = this.#session;
     const batch = this.batch;
     if (isFollowed && batch.keepBegin(this.sync(false))) return;
-    if ((isFollowed || batch.isBehindOthers) && batch.mayGoAhead) {
-      batch.sendAhead(this.#endSegment());
-      if (!isFollowed || batch.isFarAhead) yield* batch.hearAhead();
-    } else {
-      const end = this.#endSegment();
-      yield* batch.isBehindOthers ? batch.behindOthers(end) : end;
-    }
+    const end = this.#endSegment();
+    if ((this.#session.isFollowed || batch.isBehindOthers) && batch.mayGoAhead)
+      yield* batch.readAhead(end);
+    else yield* batch.isBehindOthers ? batch.behindOthers(end) : end;
     if (!group.inTransaction) names.transactionEnded();
   }
 

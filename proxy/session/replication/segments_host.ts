@@ -23,6 +23,8 @@ export interface SegmentsHost extends ReplicaGroupHost {
   discarding: boolean;
   /** The client has left, and the session only finishes what some nodes have begun. */
   readonly isClientGone: boolean;
+  /** Whether the client's next messages have been received, up to a Query, a Sync or a Flush. */
+  readonly isFollowed: boolean;
   /** Keeps the client's next request from being sent with a commit (`LastCommit`), as other work may come first. */
   forgetNextRequest(): void;
   /** `isParsed`: pgpool has tried to parse the text. */

@@ -7,6 +7,7 @@ import type { Log, Random } from "../../../core/ports.ts";
 import { ownSet } from "../../../core/shared_empty.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { showsPrepared } from "../../../core/sql/session_objects.ts";
+import { discardsAll } from "../../../core/sql/statement.ts";
 import { isChained } from "../../../core/sql/transaction_end.ts";
 import type { TransactionStatus } from "../../../core/wire/backend.ts";
 import type { RecentWrites } from "../../cache/recent_writes.ts";
@@ -213,7 +214,7 @@ export class SessionRouter {
     if (route.kind === "nodes" && route.notBalanced !== undefined) {
       // The function may also be called by a view, of which the text of the statement shows nothing.
       if (route.why === "writing_function") {
-        this.catalog.temporariesPossible = true;
+        this.catalog.noteTemporaries("created");
         this.#forgetRoutes();
       }
       if (this.#log?.enabled("DEBUG1"))
@@ -419,9 +420,11 @@ export class SessionRouter {
   }
 
   noteSent(facts: StatementFacts): void {
-    const isFirstTemporary = !this.catalog.temporariesPossible && mayCreateTemporary(facts);
-    if (isFirstTemporary) this.catalog.temporariesPossible = true;
-    if (isFirstTemporary || this.#mayChangeRoutes(facts)) this.#forgetRoutes();
+    const mayCreate = mayCreateTemporary(facts);
+    if ((mayCreate && !this.catalog.temporariesPossible) || this.#mayChangeRoutes(facts))
+      this.#forgetRoutes();
+    if (mayCreate) this.catalog.noteTemporaries("created");
+    else if (discardsAll(facts.statement)) this.catalog.noteTemporaries("discarded");
     if (facts.statement.kind === "transaction") this.questions.doubtIsolation();
     noteSent(this.session, facts, this.#rules);
     noteWriteSent(this.session, facts, this.#rules);

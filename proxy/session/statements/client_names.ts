@@ -5,6 +5,7 @@
  */
 import { emptySet, ownSet } from "../../../core/shared_empty.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { discardsAll } from "../../../core/sql/statement.ts";
 import type { NameTarget } from "../../../core/wire/frontend.ts";
 import type { NodeLink, Outcome } from "../due_response.ts";
 import { declares, portalsClosed } from "../effects.ts";
@@ -158,8 +159,8 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
       this.cursors.add(cursor);
     }
     this.#close(portalsClosed(facts));
-    if (statement.kind === "discard" && statement.target === "all") {
-      this.portals.clear();
+    if (discardsAll(statement)) {
+      this.portals.transactionEnded();
       this.cursors.clear();
       this.own?.clearPortals();
       if (!this.owns("S", "")) this.own = undefined;
@@ -168,9 +169,11 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
 
   #close(closed: ReturnType<typeof portalsClosed>): void {
     if (closed === "none") return;
-    for (const portal of this.portals.values()) {
-      if (closed === "others" && portal.name === this.#running) continue;
-      portal.isOpen = closed === "some" ? "maybe" : "no";
+    for (const last of this.portals.values()) {
+      if (closed === "others" && last.name === this.#running) continue;
+      // A Bind behind the statement makes a new portal, unless it is discarded.
+      for (let portal: Portal<S, L> | undefined = last; portal; portal = portal.previous)
+        if (portal.isAnswered) portal.isOpen = closed === "some" ? "maybe" : "no";
     }
   }
 

@@ -5,9 +5,11 @@
  * A Parse takes its name when it is sent, and a PREPARE when it has succeeded. Until a Parse is answered, its
  * `previous` keeps what the name stood for.
  */
+
 import type { NodeId } from "../../../core/cluster/state.ts";
 import { changesByCallsToo } from "../../../core/sql/cache_facts.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { discardsAll } from "../../../core/sql/statement.ts";
 import type { CatalogLookups } from "../../routing/catalog_lookups.ts";
 import type { KnownStatement, PreparedStatements } from "../../routing/prepared_statements.ts";
 import { isPrimarys } from "../../routing/session_routing.ts";
@@ -188,7 +190,7 @@ export class StatementRegistry<S extends Prepared = Prepared>
   ): void {
     const { statement, deallocates, multiStatement } = facts;
     // DISCARD PLANS removes plans and not statements. (Pgpool-II forgets the statements too.)
-    if (statement.kind === "discard" && statement.target === "all") this.clearNamed();
+    if (discardsAll(statement)) this.clearNamed();
     if (statement.kind === "deallocate" && !multiStatement) this.#deallocate(statement.name ?? "");
     for (const name of deallocates) this.#deallocate(name);
     for (const prepare of facts.prepares) {

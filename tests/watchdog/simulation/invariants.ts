@@ -113,7 +113,9 @@ export function disagreement(world: World): string | undefined {
     if (!isAlike || quarantined.length > 0) return `n${id} sees other backends`;
   }
   for (const { id, node } of world.hosts) {
-    const stale = node?.remotes.find((each) => each.state !== (each.id === leader.id ? "LEADER" : "STANDBY"));
+    const stale = node?.remotes.find(
+      (each) => each.state !== (each.id === leader.id ? "LEADER" : "STANDBY"),
+    );
     if (stale !== undefined) return `n${id} sees n${stale.id} as ${stale.state}`;
   }
   if (leader.node.quorum !== 1) return `quorum ${leader.node.quorum}`;

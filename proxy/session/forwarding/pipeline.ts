@@ -1,0 +1,143 @@
+/**
+ * Decides which messages need not wait behind a statement that several nodes got, or that ends a transaction. It holds
+ * only until any node answers, so any statement under way may still fail. docs/developing/session.md has the reasons for
+ * the waits that remain.
+ */
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { isForSession } from "../../routing/session_routing.ts";
+import type { NodeLink } from "../due_response.ts";
+import { begins, mindsReads } from "../effects.ts";
+import { endsPlainly } from "../transaction_ends.ts";
+
+/**
+ * Where the session is when all that was sent has succeeded. `block`: in a transaction block on all nodes of the
+ * pipeline. The others are outside of a block, behind a SET, a DISCARD ALL, or the end of a block.
+ */
+export type PipelineStage = "block" | "set" | "discarded" | "ended";
+
+/** What a pipeline admits: the reads, writes and end of one block; its settings and savepoints too; or statements outside of it too. */
+export type PipelineReach = "work" | "block" | "all";
+
+/** A SET that PostgreSQL accepts at any place of a transaction. */
+export const isSetting = (facts: StatementFacts): boolean =>
+  facts.statement.kind === "set" && !mindsReads(facts);
+
+/** SAVEPOINT and RELEASE. */
+export const isSavepoint = ({ statement }: StatementFacts): boolean =>
+  statement.kind === "transaction" &&
+  (statement.control.kind === "savepoint" || statement.control.kind === "release");
+
+const isWork = ({ statement: { kind } }: StatementFacts): boolean =>
+  kind === "select" || kind === "write";
+
+export class Pipeline {
+  readonly #links: readonly NodeLink[];
+  readonly #primary: NodeLink;
+  #stage: PipelineStage;
+  readonly #reach: PipelineReach;
+  /** The node that was sent reads or writes. */
+  #node: NodeLink | undefined;
+  /**
+   * What all nodes were sent in the block. A standby may refuse that where the primary does not. `lasting`: a SET for the
+   * session, which a COMMIT keeps, or a savepoint, to which a failed transaction can return.
+   */
+  #changed: "nothing" | "local" | "lasting" = "nothing";
+  /** Whether a DISCARD ALL is under way, which will remove each named statement. */
+  readonly #discards: boolean;
+  /** The statement of the last `noteWhole`, until it is executed. */
+  #whole: StatementFacts | undefined;
+
+  constructor(
+    links: readonly NodeLink[],
+    primary: NodeLink,
+    stage: PipelineStage,
+    reach: PipelineReach,
+  ) {
+    this.#links = links;
+    this.#primary = primary;
+    this.#stage = stage;
+    this.#reach = reach;
+    this.#discards = stage === "discarded";
+  }
+
+  /** A request with this statement alone has arrived up to its end, and makes no name. */
+  noteWhole(facts: StatementFacts): void {
+    this.#whole = facts;
+  }
+
+  /** The block has begun before the pipeline. `work`: the primary has statements to answer. */
+  noteEarlier(what: "work" | "lasting"): void {
+    if (what === "work") this.#node = this.#primary;
+    else this.#changed = what;
+  }
+
+  /** Whether a message about this statement may be sent to `links` now. If so, it counts as sent. */
+  admits(facts: StatementFacts, links: readonly NodeLink[]): boolean {
+    if (facts.multiStatement || !links.every((link) => this.#links.includes(link))) return false;
+    if (this.#discards && facts !== this.#whole) return false;
+    if (this.#reach !== "all" && this.#stage !== "block") return false;
+    if (!isWork(facts)) return links.length === this.#links.length && this.#admitsForAll(facts);
+    const [link] = links;
+    if (links.length > 1 || link !== (this.#node ?? link) || !this.#admitsOn(link, facts))
+      return false;
+    this.#node = link;
+    return true;
+  }
+
+  /** A read or write may follow on one node, which keeps the order. */
+  #admitsOn(link: NodeLink | undefined, { statement }: StatementFacts): boolean {
+    switch (this.#stage) {
+      case "block":
+        return link === this.#primary || this.#changed === "nothing";
+      case "discarded":
+        return true;
+      case "set":
+        return link === this.#primary;
+      case "ended":
+        // Routing still sees the old transaction, and would keep a read from its standby.
+        return this.#links.length === 1 || (link === this.#primary && statement.kind === "write");
+    }
+  }
+
+  #admitsForAll(facts: StatementFacts): boolean {
+    const isSettingOrSavepoint = isSetting(facts) || isSavepoint(facts);
+    if (this.#links.length === 1)
+      return isSettingOrSavepoint || begins(facts) || endsPlainly(facts);
+    // While all nodes get the same messages, they fail at the same one.
+    const areAlike = this.#node === undefined && this.#reach !== "work";
+    switch (this.#stage) {
+      case "block":
+        return endsPlainly(facts) ? this.#mayEnd(facts) : areAlike && isSettingOrSavepoint;
+      case "discarded":
+        return areAlike && begins(facts) && facts.isPlain;
+      case "set":
+        return areAlike && isSetting(facts);
+      case "ended":
+        return false;
+    }
+  }
+
+  /**
+   * The other nodes read all of a COMMIT, also if the primary skips it or has failed before. That does no harm when they
+   * keep nothing of the transaction.
+   */
+  #mayEnd(facts: StatementFacts): boolean {
+    const isOnPrimary = (this.#node ?? this.#primary) === this.#primary;
+    return isOnPrimary && facts === this.#whole && this.#changed !== "lasting";
+  }
+
+  /** Outside of a block a Sync would make a SET last on the other nodes, although a write behind it may still fail. */
+  admitsSync(links: readonly NodeLink[]): boolean {
+    return this.#stage !== "set" || this.#node === undefined || links.length === 1;
+  }
+
+  /** The statement is sent to be executed. */
+  executes(facts: StatementFacts): void {
+    this.#whole = undefined;
+    if (begins(facts)) this.#stage = "block";
+    else if (endsPlainly(facts)) this.#stage = "ended";
+    else if (isSavepoint(facts) || (isSetting(facts) && isForSession(facts)))
+      this.#changed = "lasting";
+    else if (isSetting(facts) && this.#changed === "nothing") this.#changed = "local";
+  }
+}

@@ -1,0 +1,101 @@
+/** Begins a `Pipeline` when the session's state allows one, and tells it what is sent. */
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { discardsAll } from "../../../core/sql/statement.ts";
+import { IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
+import { begins } from "../effects.ts";
+import type { SessionContext } from "../ports.ts";
+import { endsPlainly } from "../transaction_ends.ts";
+import { isSavepoint, isSetting, Pipeline, type PipelineStage } from "./pipeline.ts";
+
+/** Must be called before a statement is sent to be executed. `isFollowed`: more has been received behind it. */
+export function pipelineBehind(
+  session: SessionContext,
+  facts: StatementFacts,
+  links: readonly NodeLink[],
+  isFollowed: boolean,
+): void {
+  const { replies, router, transaction } = session;
+  if (isFollowed) replies.pipeline ??= pipelineFrom(session, facts, links);
+  if (replies.pipeline === undefined) return;
+  // The following statements are routed as if a BEGIN had succeeded.
+  if (begins(facts) && links.length > 1 && transaction.status === "I") router.assumeBegun(facts);
+  replies.pipeline.executes(facts);
+}
+
+function pipelineFrom(
+  session: SessionContext,
+  facts: StatementFacts,
+  links: readonly NodeLink[],
+): Pipeline | undefined {
+  const stage = stageBehind(session, facts, links);
+  if (stage === undefined || facts.multiStatement) return undefined;
+  const { cache, nodes, replies, transaction } = session;
+  const isNarrow = needsEachAnswer(session);
+  // Shared connections begin later (`UnbegunNodes`), and the query cache may know the result of the next read.
+  if (begins(facts) ? nodes.areShared || cache?.mustSeeReads === true : isNarrow) return undefined;
+  if (links.length > 1 && !replies.isOnlyDueFromAll(links)) return undefined;
+  const pipeline = new Pipeline(links, nodes.primaryLink, stage, isNarrow ? "work" : "all");
+  if (transaction.hasSet || transaction.mayHaveSavepoint) pipeline.noteEarlier("lasting");
+  return pipeline;
+}
+
+/** Undefined when no pipeline begins with this statement. */
+function stageBehind(
+  session: SessionContext,
+  facts: StatementFacts,
+  links: readonly NodeLink[],
+): PipelineStage | undefined {
+  const { nodes, router, segment, transaction } = session;
+  const { kind } = facts.statement;
+  if (kind !== "transaction" && kind !== "set" && kind !== "discard") return undefined;
+  if (!links.includes(nodes.primaryLink)) return undefined;
+  const isOutside = transaction.status === "I" && allHave(links, IDLE);
+  const isInBlock = router.isInPlainTransaction && allHave(links, IN_TRANSACTION);
+  if (endsPlainly(facts))
+    return isInBlock || (isOutside && links.length === 1) ? "ended" : undefined;
+  if (discardsAll(facts.statement)) {
+    const mayHaveNames = nodes.areShared || router.statements.hasNamed;
+    return isOutside && !segment.hasWork && !mayHaveNames ? "discarded" : undefined;
+  }
+  if (links.length === 1) return undefined; // that node keeps the order of all other statements
+  if (isInBlock) return isSetting(facts) || isSavepoint(facts) ? "block" : undefined;
+  if (!isOutside || segment.hasWork) return undefined;
+  if (begins(facts)) return facts.isPlain ? "block" : undefined;
+  return isSetting(facts) ? "set" : undefined;
+}
+
+/**
+ * Must be called for a request with this statement alone that has arrived up to its end, and makes no name. A COMMIT
+ * begins a pipeline when it follows the primary's statements in a transaction whose BEGIN was answered.
+ */
+export function noteWhole(
+  session: SessionContext,
+  facts: StatementFacts,
+  links: readonly NodeLink[],
+): void {
+  const { nodes, replies, router, transaction } = session;
+  if (replies.pipeline === undefined && endsPlainly(facts) && links.length > 1 && !replies.empty) {
+    const isInBlock = router.isInPlainTransaction && allHave(links, IN_TRANSACTION);
+    if (!isInBlock || nodes.isHeld || needsEachAnswer(session)) return;
+    if (transaction.hasSet || transaction.mayHaveSavepoint) return;
+    if (!replies.isOnlyDueFrom(nodes.primaryLink)) return;
+    replies.pipeline = new Pipeline(
+      links,
+      nodes.primaryLink,
+      "block",
+      nodes.areShared ? "block" : "all",
+    );
+    replies.pipeline.noteEarlier("work");
+  }
+  replies.pipeline?.noteWhole(facts);
+}
+
+/** The query cache, `read_consistency` and the tracking of written tables must hear of a commit before the next statement. */
+const needsEachAnswer = ({ cache, router }: SessionContext): boolean =>
+  cache !== undefined || router.mindsWrites;
+
+const allHave = (links: readonly NodeLink[], status: number): boolean =>
+  links.every(
+    (link) =>
+      link.status === status && link.connection === "sound" && !link.diverged && !link.skipping,
+  );

@@ -1,0 +1,120 @@
+/**
+ * The exchanges with servers for pipelines that mix reads, writes, settings and transaction statements. PostgreSQL alone
+ * needs one for each. docs/developing/session.md and replication.md give the reasons for the others.
+ */
+import { expect, test } from "bun:test";
+import { KeptStatements } from "../../proxy/session/statements/shared_statements.ts";
+import { messageOf } from "./conversation.ts";
+import { sharingOn } from "./lending.ts";
+import { concat, Stage, type StageOptions } from "./stage.ts";
+
+const texts: Record<string, string> = {
+  read: "SELECT n FROM t",
+  write: "INSERT INTO t VALUES (1)",
+  SET: "SET application_name = 'app'",
+  LOCAL: "SET LOCAL application_name = 'app'",
+  SAVEPOINT: "SAVEPOINT a",
+  RELEASE: "RELEASE a",
+  DISCARD: "DISCARD ALL",
+};
+
+/** A word is a statement in the extended protocol, or a Query when it ends with a semicolon. `S` is a Sync. */
+function messagesOf(word: string): string[] {
+  if (word === "S") return ["S"];
+  const name = word.replace(";", "");
+  const sql = texts[name] ?? name;
+  return word.endsWith(";") ? [`Q ${sql}`] : [`P "" ${sql}`, 'B "" ""', 'D P ""', 'E ""'];
+}
+
+/** The exchanges for what follows the last `|`, when the client repeats it. It waits for its answers at each `|`. */
+function exchangesOf(line: string, cluster: StageOptions) {
+  const kept = [new KeptStatements(), new KeptStatements()];
+  const stage = new Stage({ ...cluster, statements: cluster.shares ? sharingOn(kept) : undefined });
+  const turns = `BEGIN; read; | ROLLBACK; | ${line} | ROLLBACK; | ${line}`.split(" | ");
+  const counts = turns.map((turn) => {
+    stage.say(concat(turn.split(" ").flatMap(messagesOf).map(messageOf)));
+    return stage.countExchanges();
+  });
+  return counts.at(-1);
+}
+
+const clusters: StageOptions[] = [
+  { nodes: 1 },
+  { nodes: 1, shares: true },
+  { nodes: 2 },
+  { nodes: 2, shares: true },
+  { nodes: 2, mode: "native_replication" },
+  { nodes: 2, mode: "snapshot_isolation" },
+];
+
+/** The numbers are in the order of `clusters`. */
+test.each([
+  // Reads and writes.
+  ["read; read; read;", "1 1 1 1 1 3"],
+  ["BEGIN; | read; | read; read; read;", "1 1 1 1 1 1"],
+  ["BEGIN; | read S | read S read S read; read S", "1 1 1 1 1 1"],
+  ["BEGIN; | write; | write S write S write S", "1 1 1 1 6 6"],
+  ["write read S", "1 1 1 1 5 5"],
+  ["read write S", "1 1 2 2 5 5"],
+  ["read S write S", "1 1 2 2 5 5"],
+  ["write S read S", "1 1 2 2 5 5"],
+  ["BEGIN; | read write S", "1 1 2 2 3 3"],
+  // Whole transactions.
+  ["BEGIN; read;", "1 1 1 1 2 2"],
+  ["BEGIN write read COMMIT S", "1 1 1 1 5 5"],
+  ["BEGIN read read COMMIT S", "1 1 2 2 3 3"],
+  ["BEGIN read write COMMIT S", "1 1 3 3 5 5"],
+  ["BEGIN write COMMIT S BEGIN write COMMIT S", "1 1 2 4 7 8"],
+  ["BEGIN write COMMIT BEGIN write COMMIT S", "1 1 5 5 7 8"],
+  ["BEGIN; write; COMMIT; BEGIN; write; COMMIT;", "1 1 2 3 9 10"],
+  // The end of a transaction that is open.
+  ["BEGIN; | write; | write COMMIT S", "1 1 1 1 4 4"],
+  ["BEGIN; | write; | write; COMMIT;", "1 1 1 1 4 4"],
+  ["BEGIN; | read; | read COMMIT S", "1 1 2 2 3 3"],
+  ["BEGIN; | SET; | write COMMIT S", "1 1 2 2 4 4"],
+  ["BEGIN; | SAVEPOINT; | write COMMIT S", "1 1 2 2 4 4"],
+  ["BEGIN; | write; | COMMIT; write;", "1 1 1 1 5 6"],
+  ["BEGIN; | write; | COMMIT S read S", "1 1 2 2 3 3"],
+  // Settings.
+  ["SET SET SET S", "1 1 1 1 5 5"],
+  ["SET S SET S SET S", "1 1 1 1 3 3"],
+  ["SET; SET; write;", "1 1 1 1 6 6"],
+  ["SET S read S", "1 1 2 2 2 2"],
+  ["SET write S", "1 1 2 2 5 5"],
+  ["SET read S", "1 1 3 3 4 4"],
+  ["BEGIN; | SET read S", "1 1 1 1 2 2"],
+  ["BEGIN LOCAL read COMMIT S", "1 1 1 1 4 4"],
+  ["BEGIN S LOCAL S write S COMMIT S", "1 1 1 2 5 5"],
+  ["BEGIN; LOCAL; write; COMMIT;", "1 1 1 1 6 6"],
+  // Savepoints, as of pgjdbc with autosave and of Npgsql.
+  ["BEGIN SAVEPOINT write S", "1 1 1 3 4 4"],
+  ["BEGIN; | SAVEPOINT read S", "1 1 1 2 2 2"],
+  ["BEGIN; | write; | SAVEPOINT; write S", "1 1 1 1 3 3"],
+  ["BEGIN; | write; | SAVEPOINT write RELEASE S", "1 1 2 2 4 4"],
+  // The first statement on a connection from Npgsql's pool.
+  ["DISCARD; read S", "1 2 1 2 3 3"],
+  ["DISCARD; write S", "1 2 1 2 6 6"],
+  ["DISCARD; BEGIN; write S", "1 2 1 3 4 4"],
+])("%s", (line, exchanges) => {
+  expect(clusters.map((cluster) => exchangesOf(line, cluster)).join(" ")).toBe(exchanges);
+});
+
+test("a read behind DISCARD ALL asks for no temporary table, until the client may have made another", () => {
+  const asked = (line: string) => {
+    let count = 0;
+    const onNode = (_: number, bytes: Uint8Array) => {
+      if (Buffer.from(bytes).includes("relpersistence")) count++;
+    };
+    const stage = new Stage({ nodes: 2, onNode });
+    for (const turn of `write; | write; | read; | ${line}`.split(" | ")) {
+      count = 0;
+      stage.say(concat(turn.split(" ").flatMap(messagesOf).map(messageOf)));
+      stage.settle();
+    }
+    return count;
+  };
+  const lines = ["DISCARD; | read;", "DISCARD; write; | read;", "DISCARD; | write; | read;"];
+  expect([...lines, "BEGIN; | DISCARD; | ROLLBACK; | DISCARD; write; | read;"].map(asked)).toEqual([
+    0, 1, 1, 1,
+  ]);
+});
