@@ -118,8 +118,9 @@ function isInWant(turn: Turn): boolean {
 }
 
 /**
- * A node tells each change of its state only once, and a lost connection or node misses that. So a standby asks those
- * that seem to be on their way. The life check would not watch them. The leader hears of all in the answers to its beacon.
+ * A node tells each change of its state only once, and a lost connection or node misses that. So a standby asks the
+ * nodes that it sees as neither leader nor standby, as its life check may leave these out. The leader hears of all nodes
+ * in the answers to its beacon.
  */
 export function askUnsettled(turn: Turn): void {
   for (const remote of turn.active()) {

@@ -48,10 +48,6 @@ export class ClientTransaction {
   snapshotNode: NodeId | undefined;
   /** Whether the nodes besides `snapshotNode` know that the transaction has read, or need not know it. */
   areReadsShown = false;
-  /** SET has changed something that stays when the transaction commits. */
-  hasSet = false;
-  /** Whether ROLLBACK TO might repair it after an error. */
-  mayHaveSavepoint = false;
   /**
    * Whether the node for reads may lack the transaction: it was chosen after the BEGIN, or it has run a COMMIT
    * that the primary skipped.
@@ -157,11 +153,9 @@ export class ClientTransaction {
     this.written = "nothing";
     this.snapshotNode = undefined;
     this.areReadsShown = false;
-    this.hasSet = this.mayHaveSavepoint = false;
   }
 
   noteWritten(what: "data" | "savepoint" | "release"): void {
-    if (what === "savepoint") this.mayHaveSavepoint = true;
     if (what === "savepoint" && this.wroteData) this.written = "saved";
     else if (!this.wroteData) this.written = what === "data" ? "data" : "savepoint";
   }

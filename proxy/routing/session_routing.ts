@@ -119,10 +119,7 @@ export function noteSuccess(
   if (facts.multiStatement) noteMultiStatement(session, facts, rules);
   noteObjects(session, facts, inTransaction);
   if (facts.runs.length > 0 && !rules.replicates) noteRan(session, facts, catalog, inTransaction);
-  if (isForSession(facts)) {
-    noteSettings(session, nodes);
-    if (inTransaction) session.hasSet = true;
-  }
+  if (isForSession(facts)) noteSettings(session, nodes);
   const setsHere = session.begunOn === "primary" ? setsInIt(facts) : facts.setsHere;
   if (setsHere !== "nothing") noteSetHere(session, setsHere, inTransaction);
   if (mayChangeDefaults(facts)) {
@@ -165,7 +162,6 @@ function noteMultiStatement(
     return;
   }
   if (session.begunOn === "none") session.noteBegunInText(true);
-  session.mayHaveSavepoint = true;
   if (facts.laterWrites) markWriting(session, rules);
 }
 

@@ -13,6 +13,11 @@ export const anyWriteSql = "INSERT INTO pg_largeobject DEFAULT VALUES";
 /** BEGIN, START TRANSACTION. */
 export const begins = ({ statement }: StatementFacts): boolean => isBegin(statement);
 
+/** SAVEPOINT and RELEASE. */
+export const isSavepoint = ({ statement }: StatementFacts): boolean =>
+  statement.kind === "transaction" &&
+  (statement.control.kind === "savepoint" || statement.control.kind === "release");
+
 /** DECLARE … CURSOR. */
 export const declares = ({ statement }: StatementFacts): boolean =>
   statement.kind === "other" && statement.tag === "DeclareCursorStmt";

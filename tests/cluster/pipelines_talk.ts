@@ -230,6 +230,27 @@ const opened = fc
     step([...begin, ...work.flat(), ...(end ?? []), sync], 1, "nothing"),
   ]);
 
+/** Settings, savepoints and the ends of transactions between reads and writes, in one write behind the last answer. */
+const mixed = fc
+  .tuple(
+    fc.constantFrom([], [], [query("DISCARD ALL")]),
+    fc.array(
+      pipelined(
+        fc.oneof(
+          pick(["BEGIN", "COMMIT", "COMMIT", "ROLLBACK", "SAVEPOINT a", "RELEASE a"]),
+          pick(sql.settings),
+          pick(sql.writes, sql.failures),
+          anySql,
+        ),
+      ),
+      { minLength: 2, maxLength: 5 },
+    ),
+  )
+  .map(([first, parts]): Step[] => [
+    step([sync], 1, "ready"),
+    step([...first, ...parts.flat(), sync], 1, "nothing"),
+  ]);
+
 // ---------------------------------------------------------------- COPY
 
 const copyLines = fc
@@ -313,6 +334,7 @@ const block = fc.oneof(
   { weight: 14, arbitrary: segment },
   { weight: 3, arbitrary: flushed },
   { weight: 4, arbitrary: opened },
+  { weight: 4, arbitrary: mixed },
   { weight: 2, arbitrary: interrupted },
   { weight: 1, arbitrary: functionCall },
   { weight: 1, arbitrary: stray },

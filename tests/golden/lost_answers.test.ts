@@ -194,3 +194,14 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     });
   }
 });
+
+test("a failed transaction refuses the name of a statement that only the lost node had", () => {
+  const trio = new Trio("native_replication");
+  const main = trio.stage.nodes[0] as StageNode;
+  trio.answer(`Q ${write} | Q BEGIN`);
+  trio.stage.say(concat(messagesOf(`${run(write)} | S`)));
+  trio.hear(main, 1);
+  trio.lose(main, "a duration and a crash");
+  trio.answer();
+  expect(trio.answer("P s ROLLBACK | S")).toBe("Ee");
+});

@@ -55,13 +55,15 @@ describe("the client of a cluster sees what one PostgreSQL would have said", () 
   test(
     "also when pipelines with settings and several transactions follow answered ones",
     () => {
-      const turn = fc.oneof({ weight: 4, arbitrary: mixed }, fc.constant([query("BEGIN")]));
+      const pipeline = mixed("SET LOCAL statement_timeout = '9'");
+      const turn = fc.oneof({ weight: 4, arbitrary: pipeline }, fc.constant([query("BEGIN")]));
+      const shown = ["ROLLBACK", "SHOW statement_timeout", "SHOW application_name"].map(query);
       fc.assert(
         fc.property(
           fc.record({ nodes: fc.constantFrom(1, 2, 2, 3), shares: fc.nat(3).map((n) => n === 0) }),
           fc.array(turn, { minLength: 2, maxLength: 6 }),
           fc.array(chance, { minLength: 1, maxLength: 4 }),
-          (cluster, turns, draws) => checkInTurn(cluster, turns, draws),
+          (cluster, turns, draws) => checkInTurn(cluster, [...turns, shown], draws),
         ),
         { seed, numRuns, includeErrorInReport: true },
       );

@@ -278,24 +278,26 @@ const mayBeSkipped = (script: Script, i: number) =>
   i > 0 && isQuery(script[i]) && !isQuery(script[i - 1]) && script[i - 1] !== sync;
 const withSyncs = (script: Script): Script =>
   script.flatMap((each, i) => (mayBeSkipped(script, i) ? [sync, each] : [each]));
-const forAll = pick(
-  ["BEGIN", "BEGIN", "COMMIT", "COMMIT", "ROLLBACK", "DISCARD ALL"],
-  [...boundaries.slice(-3), ...settings.slice(0, 3), "SET LOCAL statement_timeout = '9'"],
-);
+const forAll = [
+  ...["BEGIN", "BEGIN", "COMMIT", "COMMIT", "ROLLBACK", "DISCARD ALL"],
+  ...boundaries.slice(-3),
+  ...settings.slice(0, 3),
+];
 /** Statements for all nodes, ends of transactions, and others between them. */
-export const mixed = fc
-  .array(
-    fc.oneof(
-      { weight: 5, arbitrary: pipelined(forAll) },
-      { weight: 5, arbitrary: pipelined(pick(reads, writes, writes, writes, failures)) },
-      piece.map((one): Script => [one]),
-    ),
-    { minLength: 1, maxLength: 6 },
-  )
-  .map((parts) => withSyncs([...parts.flat(), sync]));
+export const mixed = (...more: readonly string[]) =>
+  fc
+    .array(
+      fc.oneof(
+        { weight: 5, arbitrary: pipelined(pick(forAll, more)) },
+        { weight: 5, arbitrary: pipelined(pick(reads, writes, writes, writes, failures)) },
+        piece.map((one): Script => [one]),
+      ),
+      { minLength: 1, maxLength: 6 },
+    )
+    .map((parts) => withSyncs([...parts.flat(), sync]));
 const plain = [
   { weight: 3, arbitrary: opened },
-  { weight: 2, arbitrary: mixed },
+  { weight: 2, arbitrary: mixed() },
   { weight: 6, arbitrary: anySql.map((sql): Script => [query(sql)]) },
   { weight: 6, arbitrary: segment },
   { weight: 1, arbitrary: fc.constant<Script>([functionCall]) },

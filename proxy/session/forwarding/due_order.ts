@@ -25,6 +25,8 @@ export interface ReplyEvents {
   failed(due: DueResponse, link: NodeLink, frame: Uint8Array): boolean;
   /** Of this node and the main node only one has failed, so their states differ. `hasFailed`: it was this one. */
   diverged(link: NodeLink, hasFailed: boolean): void;
+  /** Whether this node keeps other settings than the main node, which alone has refused this message. */
+  hasOtherSettings(due: DueResponse, link: NodeLink): boolean;
   /** Whether a node keeps nothing of this message when its transaction has ended. */
   leavesNothing(due: DueResponse): boolean;
   /**
@@ -340,14 +342,15 @@ export class DueOrder {
   }
 
   /**
-   * The main node has failed when further messages were already sent. Nodes that have not failed have
-   * executed them.
+   * The main node has failed. Nodes that have not failed have executed the message, and those that were already sent
+   * behind it.
    */
   protected leaveBehind(failed: DueResponse): void {
     const { links, main, othersFailed } = failed;
     for (const link of links) {
       if (link === main || othersFailed?.includes(link) === true || link.skipping) continue;
-      if (link.queue.size === 0 || link.diverged || this.#leavesNothing(failed, link)) continue;
+      const goesOn = link.queue.size > 0 && !this.#leavesNothing(failed, link);
+      if (link.diverged || !(goesOn || this.events.hasOtherSettings(failed, link))) continue;
       link.diverged = true;
       this.events.diverged(link, false);
     }

@@ -313,6 +313,7 @@ export class Extended {
     const isNew = main.status === IDLE;
     const links = isNew ? bound : session.nodeTransactions.targetsOf(facts, bound, main);
     const { staysOnPrimary } = session.segment;
+    session.nodeTransactions.noteSent(facts);
     pipelineBehind(session, facts, links, bytes.length > end + syncMessage.length);
     session.segment.executes(facts, links);
     session.ports.notes.statement(sql);

@@ -329,7 +329,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.#extended.places.drained();
     if (waitingType === undefined) this.segment.releaseLocks();
     followPrimary(this);
-    if (!this.transaction.isOpen) this.nodeTransactions.endElsewhere();
+    this.nodeTransactions.drained();
     if (this.replies.empty) this.#session.answered();
   }
 
@@ -376,6 +376,10 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.#leaving ??= new LeavingNodes(this);
     this.#leaving.diverged(link);
     if (hasFailed) this.#losses.diverged(link);
+  }
+
+  hasOtherSettings(due: DueResponse, link: NodeLink): boolean {
+    return this.nodeTransactions.hasOtherSettings(due, link);
   }
 
   leavesNothing(due: DueResponse): boolean {

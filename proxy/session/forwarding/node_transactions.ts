@@ -4,13 +4,17 @@
  */
 import type { NodeId } from "../../../core/cluster/state.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { discardsAll } from "../../../core/sql/statement.ts";
+import { endOf } from "../../../core/sql/transaction_end.ts";
 import type { ClientTransaction, FailurePlace } from "../../routing/client_transaction.ts";
+import { isForSession } from "../../routing/session_routing.ts";
 import { type DueResponse, FAILED, IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
-import { maySet, mindsReads } from "../effects.ts";
+import { isSavepoint, maySet, mindsReads } from "../effects.ts";
 import { queryMessage } from "../messages.ts";
 import { FAILING, OWN_NAME, parseOf, runAnew, runAnewKinds, sendSync } from "../own_messages.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import { commitOf, endsTransaction, isTwoPhase, mayEnd } from "../transaction_ends.ts";
+import { factsOf } from "./emulated_server.ts";
 import type { SessionNodes } from "./nodes.ts";
 import type { Outbound } from "./outbound.ts";
 import type { Replies } from "./replies.ts";
@@ -30,6 +34,7 @@ interface Session {
   readonly router: SessionRouter;
   readonly transaction: ClientTransaction;
   readonly nodes: SessionNodes;
+  readonly segment: { readonly isOpen: boolean };
   readonly cache: { takeUnseen(): boolean } | undefined;
   readonly observer: { toNode(node: NodeId, statement: string): void } | undefined;
   /** A query of pgpool's own has removed the statement without a name from this node. */
@@ -41,6 +46,36 @@ export class NodeTransactions {
 
   constructor(session: Session) {
     this.#session = session;
+  }
+
+  // ---------------------------------------------------------------- what its end decides
+
+  /** Whether a SET for the session was sent in the transaction. It stays on each node that commits. */
+  mayHaveSet = false;
+  /** Whether ROLLBACK TO might repair the transaction after an error. */
+  mayHaveSavepoint = false;
+
+  /** A statement of the client is sent to be executed. */
+  noteSent(facts: StatementFacts): void {
+    this.mayHaveSet ||= isForSession(facts);
+    this.mayHaveSavepoint ||= facts.multiStatement || isSavepoint(facts);
+  }
+
+  /** All answers have come. A BEGIN makes the statements of an open segment part of its transaction. */
+  drained(): void {
+    const { segment, transaction } = this.#session;
+    if (transaction.isOpen) return;
+    if (!segment.isOpen) this.mayHaveSet = this.mayHaveSavepoint = false;
+    this.endElsewhere();
+  }
+
+  /** The main node has refused this message and `link` has run it. Returns whether their settings differ for good. */
+  hasOtherSettings(due: DueResponse, link: NodeLink): boolean {
+    const facts = factsOf(due);
+    if (facts === undefined || (due.kind !== "Query" && due.kind !== "Execute")) return false;
+    if (discardsAll(facts.statement)) return true;
+    if (endOf(facts.statement) === "commit") return this.mayHaveSet;
+    return due.kind === "Query" && link.status === IDLE && isForSession(facts);
   }
 
   // ---------------------------------------------------------------- failing
@@ -155,9 +190,9 @@ export class NodeTransactions {
    * on statements before the COMMIT, which may fail.
    */
   endByText(facts: StatementFacts): void {
-    const { hasSet, begunOn } = this.#session.transaction;
+    const { begunOn } = this.#session.transaction;
     if (facts.undoesFirst) this.endElsewhere("rollback", true);
-    else if (endsTransaction(facts) || !hasSet || begunOn === "primary")
+    else if (endsTransaction(facts) || !this.mayHaveSet || begunOn === "primary")
       this.endElsewhere("commit", true);
     else this.#awaited = facts;
   }

@@ -6,7 +6,7 @@
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { isForSession } from "../../routing/session_routing.ts";
 import type { NodeLink } from "../due_response.ts";
-import { begins, mindsReads } from "../effects.ts";
+import { begins, isSavepoint, mindsReads } from "../effects.ts";
 import { endsPlainly } from "../transaction_ends.ts";
 
 /**
@@ -15,17 +15,15 @@ import { endsPlainly } from "../transaction_ends.ts";
  */
 export type PipelineStage = "block" | "set" | "discarded" | "ended";
 
-/** What a pipeline admits: the reads, writes and end of one block; its settings and savepoints too; or statements outside of it too. */
-export type PipelineReach = "work" | "block" | "all";
+/**
+ * What a pipeline admits. `work`: the reads, the writes and the end of one transaction block. `settings`: the SETs and
+ * savepoints of that block too. `all`: statements outside of a block too.
+ */
+export type PipelineReach = "work" | "settings" | "all";
 
 /** A SET that PostgreSQL accepts at any place of a transaction. */
 export const isSetting = (facts: StatementFacts): boolean =>
   facts.statement.kind === "set" && !mindsReads(facts);
-
-/** SAVEPOINT and RELEASE. */
-export const isSavepoint = ({ statement }: StatementFacts): boolean =>
-  statement.kind === "transaction" &&
-  (statement.control.kind === "savepoint" || statement.control.kind === "release");
 
 const isWork = ({ statement: { kind } }: StatementFacts): boolean =>
   kind === "select" || kind === "write";
@@ -65,7 +63,7 @@ export class Pipeline {
     this.#whole = facts;
   }
 
-  /** The block has begun before the pipeline. `work`: the primary has statements to answer. */
+  /** What was sent before the pipeline. `work`: statements that the primary has yet to answer. `lasting`: see `#changed`. */
   noteEarlier(what: "work" | "lasting"): void {
     if (what === "work") this.#node = this.#primary;
     else this.#changed = what;
@@ -94,7 +92,7 @@ export class Pipeline {
       case "set":
         return link === this.#primary;
       case "ended":
-        // Routing still sees the old transaction, and would keep a read from its standby.
+        // Routing still sees the old transaction, and would send a read to the primary instead of its standby.
         return this.#links.length === 1 || (link === this.#primary && statement.kind === "write");
     }
   }

@@ -2,10 +2,10 @@
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { discardsAll } from "../../../core/sql/statement.ts";
 import { IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
-import { begins } from "../effects.ts";
+import { begins, isSavepoint } from "../effects.ts";
 import type { SessionContext } from "../ports.ts";
 import { endsPlainly } from "../transaction_ends.ts";
-import { isSavepoint, isSetting, Pipeline, type PipelineStage } from "./pipeline.ts";
+import { isSetting, Pipeline, type PipelineStage } from "./pipeline.ts";
 
 /** Must be called before a statement is sent to be executed. `isFollowed`: more has been received behind it. */
 export function pipelineBehind(
@@ -29,13 +29,13 @@ function pipelineFrom(
 ): Pipeline | undefined {
   const stage = stageBehind(session, facts, links);
   if (stage === undefined || facts.multiStatement) return undefined;
-  const { cache, nodes, replies, transaction } = session;
+  const { cache, nodes, replies } = session;
   const isNarrow = needsEachAnswer(session);
   // Shared connections begin later (`UnbegunNodes`), and the query cache may know the result of the next read.
   if (begins(facts) ? nodes.areShared || cache?.mustSeeReads === true : isNarrow) return undefined;
   if (links.length > 1 && !replies.isOnlyDueFromAll(links)) return undefined;
   const pipeline = new Pipeline(links, nodes.primaryLink, stage, isNarrow ? "work" : "all");
-  if (transaction.hasSet || transaction.mayHaveSavepoint) pipeline.noteEarlier("lasting");
+  if (mayLast(session)) pipeline.noteEarlier("lasting");
   return pipeline;
 }
 
@@ -73,17 +73,17 @@ export function noteWhole(
   facts: StatementFacts,
   links: readonly NodeLink[],
 ): void {
-  const { nodes, replies, router, transaction } = session;
+  const { nodes, replies, router } = session;
   if (replies.pipeline === undefined && endsPlainly(facts) && links.length > 1 && !replies.empty) {
     const isInBlock = router.isInPlainTransaction && allHave(links, IN_TRANSACTION);
     if (!isInBlock || nodes.isHeld || needsEachAnswer(session)) return;
-    if (transaction.hasSet || transaction.mayHaveSavepoint) return;
+    if (mayLast(session)) return;
     if (!replies.isOnlyDueFrom(nodes.primaryLink)) return;
     replies.pipeline = new Pipeline(
       links,
       nodes.primaryLink,
       "block",
-      nodes.areShared ? "block" : "all",
+      nodes.areShared ? "settings" : "all",
     );
     replies.pipeline.noteEarlier("work");
   }
@@ -93,6 +93,9 @@ export function noteWhole(
 /** The query cache, `read_consistency` and the tracking of written tables must hear of a commit before the next statement. */
 const needsEachAnswer = ({ cache, router }: SessionContext): boolean =>
   cache !== undefined || router.mindsWrites;
+
+const mayLast = ({ nodeTransactions }: SessionContext): boolean =>
+  nodeTransactions.mayHaveSet || nodeTransactions.mayHaveSavepoint;
 
 const allHave = (links: readonly NodeLink[], status: number): boolean =>
   links.every(

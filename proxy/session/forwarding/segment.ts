@@ -130,7 +130,7 @@ export class Segment {
 
   /**
    * Whether the primary alone has to answer, and its error would not have to undo anything on other nodes before their
-   * Sync: they have only read, or a transaction block goes on behind it.
+   * Sync: they have only read, or the transaction block stays open behind the Sync.
    */
   get dependsOnPrimaryAlone(): boolean {
     const { nodes, replies, transaction } = this.#session;

@@ -129,6 +129,7 @@ export class SimpleQueries {
     session.nodeTransactions.showReads(facts, targets);
     if (joined !== undefined) segment.querySent(targets, facts);
     if (facts.endsWithin && !facts.onlySettings) session.nodeTransactions.endByText(facts);
+    session.nodeTransactions.noteSent(facts);
     this.#extended.querySent(facts);
     router.noteSent(facts);
     // the number means another process on another server

@@ -27,6 +27,7 @@ interface Session {
   readonly replies: Replies;
   readonly out: Outbound;
   readonly cache: { readonly mustSeeReads: boolean } | undefined;
+  readonly router: { readonly mindsWrites: boolean };
   readonly segment: { readonly isOpen: boolean };
   readonly ended: boolean;
   /** Calls `UnbegunNodes.nodesChanged`, unless a message of the client waits. */
@@ -195,13 +196,9 @@ export class UnbegunNodes {
 
   /** The first statement of the transaction follows its BEGIN to `links`. The rest may follow it too. */
   #pipeline(opened: readonly NodeLink[], facts: StatementFacts, links: readonly NodeLink[]): void {
-    const { cache, replies, primaryLink } = this.#session;
-    const pipeline = new Pipeline(
-      opened,
-      primaryLink,
-      "block",
-      cache === undefined ? "block" : "work",
-    );
+    const { cache, replies, router, primaryLink } = this.#session;
+    const reach = cache === undefined && !router.mindsWrites ? "settings" : "work";
+    const pipeline = new Pipeline(opened, primaryLink, "block", reach);
     if (cache?.mustSeeReads === true || endsPlainly(facts)) return;
     if (!replies.empty && pipeline.admits(facts, links)) replies.pipeline = pipeline;
   }

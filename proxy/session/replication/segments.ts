@@ -22,6 +22,7 @@ import { closeOf, describeOf, syncMessage } from "../own_messages.ts";
 import { alreadyPrepared } from "../own_statements.ts";
 import { areSame, columnsChanged, columnsOf, mayChange } from "../statements/columns.ts";
 import { Portal } from "../statements/statements.ts";
+import { mayFollowFailure } from "../transaction_ends.ts";
 import { Batch } from "./batch.ts";
 import type { Destination } from "./destinations.ts";
 import { Exchange } from "./exchange.ts";
@@ -88,6 +89,10 @@ export class Segments {
     if (!isLong && facts.reason === "unparsable") session.ports.notes.unparsable(sql);
     const known = names.statements.parsedNamed(name) ?? this.copies.madeBySql(name);
     if (known !== undefined) {
+      // A failed transaction parses such a statement, but no node could prepare the old one if that is missing.
+      const isParsed = mayFollowFailure(facts) || facts.statement.kind === "empty";
+      if (isParsed && session.group.failed && !known.isOnAll(this.copies.knowing(known)))
+        return yield* this.#refuse(alreadyPrepared(name));
       // PostgreSQL will report that the name exists. The old statement stays.
       const why = "prepared_statement";
       const pending = { bytes: raw, label: "Parse", statement: known, why } as const;

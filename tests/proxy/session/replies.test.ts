@@ -10,6 +10,7 @@ const quiet: ReplyEvents = {
   failed: () => true,
   diverged() {},
   notBegun: () => false,
+  hasOtherSettings: () => false,
   leavesNothing: () => false,
   broken() {},
   unasked: () => false,
