@@ -87,7 +87,12 @@ const lateCompilation: Environment = {
 const timings = "--timings=tests/durations.json";
 const longestFirst = [timings, ...(DURATIONS === "write" ? ["--update-timings"] : [])];
 /** Files share their modules, which are then loaded and compiled only once in each process. */
-const computing: Pace = { seconds: 60, files: 2, options: ["--no-isolate"], env: fewerThreads };
+const computing: Pace = {
+  seconds: 60,
+  files: 2,
+  options: ["--no-isolate", ...longestFirst],
+  env: fewerThreads,
+};
 /** Tests that start servers mostly wait for them. */
 const serving: Pace = { seconds: 300, files: 3, options: longestFirst, env: lateCompilation };
 /** For files that run one by one beside others. */

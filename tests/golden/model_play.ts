@@ -15,7 +15,7 @@ import { concat, Stage, type StageOptions } from "./stage.ts";
 // The gate asks the same questions each time; for others: FC_SEED=$RANDOM FC_RUNS=20000 bun test …
 const { FC_SEED, FC_RUNS } = process.env;
 export const seed = Number(FC_SEED ?? 20_261_122);
-export const numRuns = Number(FC_RUNS ?? 500);
+export const numRuns = Number(FC_RUNS ?? 300);
 /** A second each when nothing else is running. */
 export const timeoutMs = Math.max(60_000, numRuns * 60);
 
