@@ -90,6 +90,11 @@ export class ModelPostgres {
     this.#losses.set(this.#count + after, error);
   }
 
+  /** The errors of `failAfter` that have not come yet will not come. */
+  forgetLosses(): void {
+    this.#losses.clear();
+  }
+
   /**
    * This error comes behind the answer to a later Parse, Bind or Execute, as that of a cancel request does while the
    * server logs the duration. `after` such answers come before that one.

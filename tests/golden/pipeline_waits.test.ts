@@ -63,9 +63,9 @@ test.each([
   ["BEGIN; read;", "1 1 1 1 2 2"],
   ["BEGIN write read COMMIT S", "1 1 1 1 5 5"],
   ["BEGIN read read COMMIT S", "1 1 2 2 3 3"],
-  ["BEGIN read write COMMIT S", "1 1 3 3 5 5"],
-  ["BEGIN write COMMIT S BEGIN write COMMIT S", "1 1 2 4 7 8"],
-  ["BEGIN write COMMIT BEGIN write COMMIT S", "1 1 5 5 7 8"],
+  ["BEGIN read write COMMIT S", "1 1 2 2 5 5"],
+  ["BEGIN write COMMIT S BEGIN write COMMIT S", "1 1 2 3 7 8"],
+  ["BEGIN write COMMIT BEGIN write COMMIT S", "1 1 4 4 7 8"],
   ["BEGIN; write; COMMIT; BEGIN; write; COMMIT;", "1 1 2 3 9 10"],
   // The end of a transaction that is open.
   ["BEGIN; | write; | write COMMIT S", "1 1 1 1 4 4"],
@@ -87,7 +87,7 @@ test.each([
   ["BEGIN S LOCAL S write S COMMIT S", "1 1 1 2 5 5"],
   ["BEGIN; LOCAL; write; COMMIT;", "1 1 1 1 6 6"],
   // Savepoints, as of pgjdbc with autosave and of Npgsql.
-  ["BEGIN SAVEPOINT write S", "1 1 1 3 4 4"],
+  ["BEGIN SAVEPOINT write S", "1 1 1 2 4 4"],
   ["BEGIN; | SAVEPOINT read S", "1 1 1 2 2 2"],
   ["BEGIN; | write; | SAVEPOINT; write S", "1 1 1 1 3 3"],
   ["BEGIN; | write; | SAVEPOINT write RELEASE S", "1 1 2 2 4 4"],

@@ -1,7 +1,13 @@
 /** A standby serves a session's reads only with the settings that the primary has. */
 import { expect, test } from "bun:test";
+import fc from "fast-check";
 import { errorResponse } from "../../core/wire/backend.ts";
+import { FRONTEND } from "../../core/wire/codes.ts";
 import { messageOf } from "./conversation.ts";
+import { numRuns, seed, timeoutMs } from "./model_play.ts";
+import { mixed, query, type Script } from "./model_scripts.ts";
+import { ModelError } from "./model_sql.ts";
+import { cancelled } from "./replicating_pair.ts";
 import { concat, Stage, type StageNode } from "./stage.ts";
 
 const run = (sql: string) => `P "" ${sql} | B "" "" | E ""`;
@@ -54,4 +60,60 @@ test.each([
   ["a COMMIT without one", [`Q ${set}`, null, "Q BEGIN", null, refusal, "Q COMMIT"], "same"],
 ])("the primary alone refuses %s", (_, steps, standby) => {
   expect(play(steps)).toBe(standby);
+});
+
+/** Returns false when an error has fallen on a ReadyForQuery, which no server refuses. */
+function settles(stage: Stage, script: Script): boolean {
+  try {
+    stage.say(concat(script));
+    stage.settle();
+    return true;
+  } catch (error) {
+    if (error instanceof ModelError) return false;
+    throw error;
+  }
+}
+
+test(
+  "whichever message of a pipeline is cancelled on one node, nothing hangs and reads have the primary's settings",
+  () => {
+    const pipeline = mixed("SET LOCAL statement_timeout = '9'");
+    const turn = fc.record({
+      script: fc.oneof({ weight: 3, arbitrary: pipeline }, fc.constant([query("BEGIN")])),
+      cancel: fc.option(fc.tuple(fc.nat(1), fc.nat(12)), { freq: 2 }),
+    });
+    const property = fc.property(fc.array(turn, { minLength: 1, maxLength: 4 }), (turns) => {
+      const stage = new Stage({ nodes: 2 });
+      const [primary, standby] = stage.nodes as [StageNode, StageNode];
+      for (const { script, cancel } of turns) {
+        if (cancel !== null) stage.nodes[cancel[0]]?.server.failAfter(cancel[1], cancelled);
+        // PostgreSQL does not look for a cancel request while it describes.
+        fc.pre(
+          settles(
+            stage,
+            script.filter(([type]) => type !== FRONTEND.Describe),
+          ),
+        );
+        expect(stage.session.busy).toBe(false);
+      }
+      for (const { server } of stage.nodes) server.forgetLosses();
+      settles(stage, [query("ROLLBACK")]);
+      const { settingsOn } = stage.session.router.session;
+      if (stage.dropped.length > 0 || settingsOn?.includes(standby.link.id) === false) return;
+      const stateOf = ({ server: { sql } }: StageNode) => [sql.status, sql.settings];
+      expect(stateOf(standby)).toEqual(stateOf(primary));
+    });
+    fc.assert(property, { seed, numRuns });
+  },
+  timeoutMs,
+);
+
+test("a cancel request that ends a query of pgpool within a segment fails that segment", () => {
+  const stage = new Stage({ nodes: 2 });
+  // The primary gets such a query, as the standby has read in front of the SET.
+  const script = `${run("SELECT 1")} | ${run(set)} | ${run("INSERT INTO t VALUES (1)")} | S`;
+  stage.nodes[0]?.server.failAfter(4, cancelled);
+  settles(stage, script.split(" | ").map(messageOf));
+  expect(stage.session.busy).toBe(false);
+  expect(Buffer.from(stage.seen).toString("latin1")).toMatch(/C57014\0[^Z]*Z\0\0\0.I$/s);
 });

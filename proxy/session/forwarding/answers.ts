@@ -198,6 +198,28 @@ export class Answers {
     return said === undefined;
   }
 
+  /**
+   * A cancel request or statement_timeout may end a message of pgpool's own within the client's segment. The server then
+   * skips the client's messages behind it, so the client must get the error. Returns whether it does.
+   */
+  showsCancel(due: DueResponse, link: NodeLink, frame: Uint8Array): boolean {
+    const isOwn = due.main === link && !due.failed && !endsRequest(due);
+    if (!isOwn || due.subject === FAILING || due.subject instanceof Joining) return false;
+    if (fieldOf(frame, "C") !== "57014" || !this.#isInClientsSegment(link)) return false;
+    due.shows = "errors";
+    return true;
+  }
+
+  /** Whether the next Sync of this node is the client's, and no error has ended that segment for the client. */
+  #isInClientsSegment({ queue, inSegment }: NodeLink): boolean {
+    for (let i = 0; i < queue.size; i++) {
+      const due = queue.at(i);
+      if (due?.outcome === "skipped") return false;
+      if (due?.kind === "Sync") return due.shows === "all";
+    }
+    return inSegment && !this.#session.segment.discarding;
+  }
+
   /** The segment has failed. The server ignores messages until the Sync, and so does pgpool. */
   #skips({ subject }: DueResponse, link: NodeLink): void {
     const { ports, segment } = this.#session;

@@ -25,15 +25,15 @@ export interface ReplyEvents {
   failed(due: DueResponse, link: NodeLink, frame: Uint8Array): boolean;
   /** Of this node and the main node only one has failed, so their states differ. `hasFailed`: it was this one. */
   diverged(link: NodeLink, hasFailed: boolean): void;
-  /** Whether this node keeps other settings than the main node, which alone has refused this message. */
+  /** Whether this node keeps other settings than the main node, which alone has refused or skipped this message. */
   hasOtherSettings(due: DueResponse, link: NodeLink): boolean;
   /** Whether a node keeps nothing of this message when its transaction has ended. */
   leavesNothing(due: DueResponse): boolean;
   /**
-   * The node has refused a message of pgpool's own. Returns whether that was part of a late BEGIN. Then only
-   * `NodeLink.filter` may read this answer and further ones.
+   * The node has refused a message whose answer the client does not see. `not_begun`: that was part of a late BEGIN, and
+   * only `NodeLink.filter` may read this answer and further ones. `shown`: `due` shows its error now.
    */
-  notBegun(link: NodeLink, due: DueResponse, frame: Uint8Array): boolean;
+  refusedOwn(link: NodeLink, due: DueResponse, frame: Uint8Array): "none" | "not_begun" | "shown";
   /** The node has sent bytes that are not a valid message. Its connection cannot be used any more. */
   broken(link: NodeLink): void;
   /**
@@ -348,21 +348,23 @@ export class DueOrder {
   protected leaveBehind(failed: DueResponse): void {
     const { links, main, othersFailed } = failed;
     for (const link of links) {
-      if (link === main || othersFailed?.includes(link) === true || link.skipping) continue;
-      const goesOn = link.queue.size > 0 && !this.#leavesNothing(failed, link);
-      if (link.diverged || !(goesOn || this.events.hasOtherSettings(failed, link))) continue;
+      if (link === main || othersFailed?.includes(link) === true || link.diverged) continue;
+      const ran = [failed, ...this.#dueFrom(link)];
+      // pgpool ends a plain transaction that only this node has run.
+      const goesOn = !link.skipping && link.queue.size > 0;
+      const keeps = goesOn && !ran.every((due) => this.events.leavesNothing(due));
+      if (!keeps && !ran.some((due) => this.events.hasOtherSettings(due, link))) continue;
       link.diverged = true;
       this.events.diverged(link, false);
     }
   }
 
-  /** Whether the node has only run a plain transaction from this message on. pgpool ends that there. */
-  #leavesNothing(failed: DueResponse, link: NodeLink): boolean {
+  /** The expected answers to messages of the client that this node was sent. */
+  *#dueFrom(link: NodeLink): Generator<DueResponse> {
     for (let i = 0; i < this.order.size; i++) {
       const due = this.order.at(i);
-      if (due?.links.includes(link) && !this.events.leavesNothing(due)) return false;
+      if (due?.links.includes(link)) yield due;
     }
-    return this.events.leavesNothing(failed);
   }
 
   /** The other nodes do not know that they must skip the rest of the request. */

@@ -383,11 +383,12 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   }
 
   leavesNothing(due: DueResponse): boolean {
-    return leavesNothing(due);
+    return !this.nodeTransactions.mayHaveSet && leavesNothing(due);
   }
 
-  notBegun(link: NodeLink, due: DueResponse, frame: Uint8Array): boolean {
-    return this.nodes.unbegun?.refused(link, due, frame) === true;
+  refusedOwn(link: NodeLink, due: DueResponse, frame: Uint8Array): "none" | "not_begun" | "shown" {
+    if (this.nodes.unbegun?.refused(link, due, frame) === true) return "not_begun";
+    return this.#answers.showsCancel(due, link, frame) ? "shown" : "none";
   }
 
   retire(link: NodeLink, atLeisure: boolean): void {

@@ -69,7 +69,7 @@ export class NodeTransactions {
     this.endElsewhere();
   }
 
-  /** The main node has refused this message and `link` has run it. Returns whether their settings differ for good. */
+  /** The main node has refused or skipped this message, and `link` has run it. Returns whether their settings differ for good. */
   hasOtherSettings(due: DueResponse, link: NodeLink): boolean {
     const facts = factsOf(due);
     if (facts === undefined || (due.kind !== "Query" && due.kind !== "Execute")) return false;

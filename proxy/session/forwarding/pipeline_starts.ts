@@ -1,7 +1,7 @@
 /** Begins a `Pipeline` when the session's state allows one, and tells it what is sent. */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { discardsAll } from "../../../core/sql/statement.ts";
-import { IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
+import { FAILED, IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
 import { begins, isSavepoint } from "../effects.ts";
 import type { SessionContext } from "../ports.ts";
 import { endsPlainly } from "../transaction_ends.ts";
@@ -49,8 +49,9 @@ function stageBehind(
   const { kind } = facts.statement;
   if (kind !== "transaction" && kind !== "set" && kind !== "discard") return undefined;
   if (!links.includes(nodes.primaryLink)) return undefined;
-  const isOutside = transaction.status === "I" && allHave(links, IDLE);
-  const isInBlock = router.isInPlainTransaction && allHave(links, IN_TRANSACTION);
+  const isOutside =
+    transaction.status === "I" && links.every((link) => link.status === IDLE && isSound(link));
+  const isInBlock = isBlockOn(session, links);
   if (endsPlainly(facts))
     return isInBlock || (isOutside && links.length === 1) ? "ended" : undefined;
   if (discardsAll(facts.statement)) {
@@ -73,9 +74,9 @@ export function noteWhole(
   facts: StatementFacts,
   links: readonly NodeLink[],
 ): void {
-  const { nodes, replies, router } = session;
+  const { nodes, replies } = session;
   if (replies.pipeline === undefined && endsPlainly(facts) && links.length > 1 && !replies.empty) {
-    const isInBlock = router.isInPlainTransaction && allHave(links, IN_TRANSACTION);
+    const isInBlock = isBlockOn(session, links);
     if (!isInBlock || nodes.isHeld || needsEachAnswer(session)) return;
     if (mayLast(session)) return;
     if (!replies.isOnlyDueFrom(nodes.primaryLink)) return;
@@ -97,8 +98,10 @@ const needsEachAnswer = ({ cache, router }: SessionContext): boolean =>
 const mayLast = ({ nodeTransactions }: SessionContext): boolean =>
   nodeTransactions.mayHaveSet || nodeTransactions.mayHaveSavepoint;
 
-const allHave = (links: readonly NodeLink[], status: number): boolean =>
-  links.every(
-    (link) =>
-      link.status === status && link.connection === "sound" && !link.diverged && !link.skipping,
-  );
+/** Whether these nodes are in the client's transaction block. No status shows a BEGIN of the open segment yet. */
+const isBlockOn = ({ router }: SessionContext, links: readonly NodeLink[]): boolean =>
+  router.isInPlainTransaction &&
+  links.every((link) => (link.status === IN_TRANSACTION || link.inSegment) && isSound(link));
+
+const isSound = ({ connection, diverged, skipping, status }: NodeLink): boolean =>
+  connection === "sound" && !diverged && !skipping && status !== FAILED;

@@ -356,10 +356,9 @@ export class Replies extends DueOrder {
         this.#flush(bytes, runStart, at, last);
         runStart = at;
         const error = bytes.subarray(at, frameEnd);
-        if (!isFatal(error) && this.events.notBegun(link, due, error)) {
-          link.filter?.receive(bytes.subarray(at));
-          return;
-        }
+        const effect = isFatal(error) ? "none" : this.events.refusedOwn(link, due, error);
+        if (effect === "shown") continue;
+        if (effect === "not_begun") return void link.filter?.receive(bytes.subarray(at));
       }
       if (this.observer !== undefined) this.observer.fromNode(link.id, type);
       else if (passesInPieces(type) && mine && due !== undefined && due.collect === undefined) {

@@ -9,7 +9,7 @@ const quiet: ReplyEvents = {
   settled() {},
   failed: () => true,
   diverged() {},
-  notBegun: () => false,
+  refusedOwn: () => "none",
   hasOtherSettings: () => false,
   leavesNothing: () => false,
   broken() {},
