@@ -97,3 +97,6 @@ export const runAnew = (sql: string): Uint8Array => Buffer.concat([forgetOwn, ru
 
 /** The same with a ReadyForQuery at the end. */
 export const runOwnSync = (sql: string): Uint8Array => Buffer.concat([runAnew(sql), syncMessage]);
+
+/** Marks pgpool's messages in an open segment for which the client's Query waits. */
+export const BEFORE_QUERY = "before a query";

@@ -205,3 +205,15 @@ test("a failed transaction refuses the name of a statement that only the lost no
   trio.answer();
   expect(trio.answer("P s ROLLBACK | S")).toBe("Ee");
 });
+
+test("a query string that is cut waits for the commit in front of it, whose main node is lost", () => {
+  const trio = new Trio("native_replication");
+  const main = trio.stage.nodes[0] as StageNode;
+  trio.answer(`Q BEGIN | Q ${write}`);
+  trio.stage.say(
+    concat(messagesOf(`Q COMMIT | Q SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; ${write}`)),
+  );
+  trio.hearOthers(main);
+  trio.lose(main, "a duration and a crash");
+  expect(trio.answer()).toBe("CiCCi");
+});

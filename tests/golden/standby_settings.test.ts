@@ -3,6 +3,7 @@ import { expect, test } from "bun:test";
 import fc from "fast-check";
 import { errorResponse } from "../../core/wire/backend.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
+import { messagesIn } from "../../proxy/session/forwarding/unbegun.ts";
 import { messageOf } from "./conversation.ts";
 import { numRuns, seed, timeoutMs } from "./model_play.ts";
 import { mixed, query, type Script } from "./model_scripts.ts";
@@ -117,3 +118,23 @@ test("a cancel request that ends a query of pgpool within a segment fails that s
   expect(stage.session.busy).toBe(false);
   expect(Buffer.from(stage.seen).toString("latin1")).toMatch(/C57014\0[^Z]*Z\0\0\0.I$/s);
 });
+
+test.each([
+  ["the query that shows a read", `${run("SELECT 1")} | H`, "Q BEGIN"],
+  ["a question to the catalogs", `${run(set)} | H`, "Q SELECT n FROM t"],
+])(
+  "a cancel request that ends %s in an open segment ends the Query that waits",
+  (_, open, waiting) => {
+    for (const after of [0, 1, 2]) {
+      const stage = new Stage({ nodes: 2 });
+      settles(stage, open.split(" | ").map(messageOf));
+      const from = stage.seen.length;
+      stage.nodes[0]?.server.failAfter(after, cancelled);
+      settles(stage, [messageOf(waiting), query("SELECT 2")]);
+      const told = messagesIn(stage.seen.subarray(from)).map(([type = 0]) =>
+        String.fromCharCode(type),
+      );
+      expect([told.join(""), stage.dropped]).toEqual(["EZTDCZ", []]);
+    }
+  },
+);

@@ -12,7 +12,7 @@ import {
   type NodeLink,
 } from "../due_response.ts";
 import { anyWriteSql } from "../effects.ts";
-import { FAILING } from "../own_messages.ts";
+import { BEFORE_QUERY, FAILING } from "../own_messages.ts";
 import type { SessionContext } from "../ports.ts";
 import { fieldOf, isBeforePortal } from "../server_frames.ts";
 import { isChange } from "../statements/client_names.ts";
@@ -238,6 +238,11 @@ export class Answers {
       return;
     }
     if (!link.inSegment) return;
+    if (subject === BEFORE_QUERY || (isAsking(subject) && subject.protocol === "simple")) {
+      segment.failQuery(link);
+      this.#session.dropStalled();
+      return;
+    }
     // The segment is one implicit transaction, so its work on other nodes is undone.
     segment.discarding = true;
     segment.fail(link);

@@ -343,14 +343,13 @@ export class DueOrder {
 
   /**
    * The main node has failed. Nodes that have not failed have executed the message, and those that were already sent
-   * behind it.
+   * behind it. They have diverged, unless that was only a plain transaction, which pgpool ends there.
    */
   protected leaveBehind(failed: DueResponse): void {
     const { links, main, othersFailed } = failed;
     for (const link of links) {
       if (link === main || othersFailed?.includes(link) === true || link.diverged) continue;
       const ran = [failed, ...this.#dueFrom(link)];
-      // pgpool ends a plain transaction that only this node has run.
       const goesOn = !link.skipping && link.queue.size > 0;
       const keeps = goesOn && !ran.every((due) => this.events.leavesNothing(due));
       if (!keeps && !ran.some((due) => this.events.hasOtherSettings(due, link))) continue;

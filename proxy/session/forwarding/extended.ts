@@ -321,7 +321,7 @@ export class Extended {
       session.ports.notes.sent(link, "Execute", sql, facts, portal.why),
     );
     session.router.noteSent(facts);
-    session.nodeTransactions.showReads(facts, links);
+    session.nodeTransactions.showReads(facts, links, "extended");
     if (session.cache !== undefined) {
       session.cache.sent(facts, session.nodes.begun(links));
       statement.sentUnder = session.cache.definitions;

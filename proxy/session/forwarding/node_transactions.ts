@@ -7,6 +7,7 @@ import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { discardsAll } from "../../../core/sql/statement.ts";
 import { endOf } from "../../../core/sql/transaction_end.ts";
 import type { ClientTransaction, FailurePlace } from "../../routing/client_transaction.ts";
+import type { Protocol } from "../../routing/route.ts";
 import { isForSession } from "../../routing/session_routing.ts";
 import { type DueResponse, FAILED, IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
 import { isSavepoint, maySet, mindsReads } from "../effects.ts";
@@ -61,7 +62,7 @@ export class NodeTransactions {
     this.mayHaveSavepoint ||= facts.multiStatement || isSavepoint(facts);
   }
 
-  /** All answers have come. A BEGIN makes the statements of an open segment part of its transaction. */
+  /** All answers have come. The flags stay while a segment is open, as a BEGIN would make its statements part of a block. */
   drained(): void {
     const { segment, transaction } = this.#session;
     if (transaction.isOpen) return;
@@ -147,7 +148,7 @@ export class NodeTransactions {
    * not know that the transaction has read: another node did so, or the query cache has answered. Then they run
    * a query of pgpool's own before this statement.
    */
-  showReads(facts: StatementFacts, links: readonly NodeLink[]): void {
+  showReads(facts: StatementFacts, links: readonly NodeLink[], protocol: Protocol): void {
     const ends = endsTransaction(facts) || isTwoPhase(facts);
     if (!ends && !mindsReads(facts)) return;
     const { cache, transaction, replies, out } = this.#session;
@@ -157,9 +158,9 @@ export class NodeTransactions {
     for (const link of links) {
       const mustRun = wasCached || (readOn !== undefined && readOn !== link.id);
       if (!mustRun || link.status !== IN_TRANSACTION || link.skipping) continue;
-      // A Query would end the segment.
-      for (const kind of link.inSegment ? runAnewKinds : queryKinds) replies.expectOwn(kind, link);
-      out.send(link, link.inSegment ? runMessages : anyQuery);
+      const goesOn = link.inSegment && protocol === "extended"; // a Query would end the segment
+      for (const kind of goesOn ? runAnewKinds : queryKinds) replies.expectOwn(kind, link);
+      out.send(link, goesOn ? runMessages : anyQuery);
     }
   }
 

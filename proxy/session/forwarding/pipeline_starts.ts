@@ -98,7 +98,7 @@ const needsEachAnswer = ({ cache, router }: SessionContext): boolean =>
 const mayLast = ({ nodeTransactions }: SessionContext): boolean =>
   nodeTransactions.mayHaveSet || nodeTransactions.mayHaveSavepoint;
 
-/** Whether these nodes are in the client's transaction block. No status shows a BEGIN of the open segment yet. */
+/** Whether these nodes are in the client's transaction block. A node in an open segment counts, as its status shows the BEGIN only after the Sync. */
 const isBlockOn = ({ router }: SessionContext, links: readonly NodeLink[]): boolean =>
   router.isInPlainTransaction &&
   links.every((link) => (link.status === IN_TRANSACTION || link.inSegment) && isSound(link));

@@ -15,7 +15,12 @@ import type { SessionContext } from "../ports.ts";
 export const AWAITED = "awaited";
 
 /** Marks answers to pgpool's own statement. */
-export type Asking = { readonly kind: "ask"; failed(): void; answered(): void };
+export type Asking = {
+  readonly kind: "ask";
+  readonly protocol?: Protocol;
+  failed(): void;
+  answered(): void;
+};
 
 /** A question whose error is the answer to the client's message. */
 export const askingFor = (
@@ -24,6 +29,7 @@ export const askingFor = (
   answered = () => {},
 ): Asking => ({
   kind: "ask",
+  protocol,
   failed: () => {
     if (protocol === "extended") segment.discarding = true;
   },

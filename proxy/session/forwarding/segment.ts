@@ -8,6 +8,7 @@ import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import { IDLE, type NodeLink } from "../due_response.ts";
 import { concernsAll, mayLockTables, mindsQueries, takesSnapshot } from "../effects.ts";
 import {
+  BEFORE_QUERY,
   closeOf,
   flushMessage,
   forgetOwn,
@@ -193,13 +194,13 @@ export class Segment {
    * would accept statements that PostgreSQL refuses after a query, such as a change of the isolation level
    * or COMMIT PREPARED.
    */
-  #runHere(): boolean {
+  #runHere(subject?: typeof BEFORE_QUERY): boolean {
     const { transaction, nodes, replies, out } = this.#session;
     const work = this.#elsewhere;
     if (transaction.isOpen || work === "nothing") return false;
     this.#elsewhere = "nothing";
     const { kinds, messages } = likes[work];
-    for (const kind of kinds) replies.expectOwn(kind, nodes.primaryLink);
+    for (const kind of kinds) replies.expectOwn(kind, nodes.primaryLink, subject);
     out.send(nodes.primaryLink, messages);
     return true;
   }
@@ -216,9 +217,9 @@ export class Segment {
     const open = this.links;
     if (open.length === 0) return undefined;
     if (!replies.empty) return "wait";
-    if (mindsQueries(facts) && this.#runHere()) {
+    if (mindsQueries(facts) && this.#runHere(BEFORE_QUERY)) {
       this.join(nodes.write);
-      return nodes.primaryLink;
+      return "wait"; // the server would discard the Query behind a cancel request's error
     }
     if (open.includes(nodes.primaryLink)) return nodes.primaryLink;
     this.close();
@@ -288,6 +289,16 @@ export class Segment {
       if (forQuery && link === nodes.primaryLink) due.shows = "errors";
       out.send(link, syncMessage);
     }
+    this.ended(open);
+  }
+
+  /** A message that pgpool has sent for a waiting Query has failed on this node. That error ends the Query and its segment. */
+  failQuery(link: NodeLink): void {
+    const { replies, nodes, out } = this.#session;
+    const open = this.links;
+    this.fail(link);
+    replies.expect("Sync", nodes.mainOf(open), open, undefined);
+    for (const each of open) out.send(each, syncMessage);
     this.ended(open);
   }
 

@@ -126,7 +126,7 @@ export class SimpleQueries {
     places.reserveOwnNames(facts, targets);
     const joinsWork = joined !== undefined && segment.staysOnPrimary && begins(facts);
     pipelineBehind(session, facts, targets, isWhole && bytes.length > end && joined === undefined);
-    session.nodeTransactions.showReads(facts, targets);
+    session.nodeTransactions.showReads(facts, targets, "simple");
     if (joined !== undefined) segment.querySent(targets, facts);
     if (facts.endsWithin && !facts.onlySettings) session.nodeTransactions.endByText(facts);
     session.nodeTransactions.noteSent(facts);

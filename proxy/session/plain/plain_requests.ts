@@ -191,7 +191,7 @@ export class PlainRequests implements RequestSender {
     replies.plainStatus = begins(facts) || (stage !== OUTSIDE && !ends) ? IN_TRANSACTION : IDLE;
     replies.isSteady = false; // the session must hear of the answer
     if (!ends) return;
-    nodeTransactions.showReads(facts, nodes.only(link));
+    nodeTransactions.showReads(facts, nodes.only(link), unit ? "extended" : "simple");
     nodes.holdNext();
   }
 

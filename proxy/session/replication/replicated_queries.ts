@@ -185,6 +185,7 @@ export class ReplicatedQueries {
     const { router, group, destinations } = session;
     this.isCancelled = false;
     session.forgetNextRequest();
+    yield* this.#segments.batch.hearAhead();
     session.ports.notes.statement(said);
     const isInBlock = whole.facts.inBlock === "undone";
     for (const [index, { from, to }] of parts.entries()) {

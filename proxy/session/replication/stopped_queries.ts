@@ -26,7 +26,7 @@ export function forOthers(
   standardStrings: boolean,
 ): NodeRequest | undefined {
   if (!isGivenUp(exchange)) return unit;
-  // A CALL or DO gets no block only when it may commit. It usually waits for the same lock on the other nodes, behind the same commits.
+  // The other nodes still run a CALL or DO, which may have committed. It usually stops there behind the same commits.
   if (isOutsideOfBlock(unit, replica) && !runsCode(unit.facts)) return undefined;
   if (unit.protocol !== "simple") return isAborted(exchange) ? undefined : unit;
   const { facts } = unit;
