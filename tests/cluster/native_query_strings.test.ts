@@ -207,7 +207,7 @@ stringTest(
 );
 
 stringTest(
-  "a long INSERT with unlike rows, or one behind a deep expression, gets the main node's time, and the log warns of a longer one",
+  "a long INSERT with unlike rows gets the main node's time, and the log warns of a longer one",
   async () => {
     await withReplicas(2, {}, async ({ pgpool, nodes }) => {
       await pgpool.sql(tables);
@@ -221,15 +221,6 @@ stringTest(
       const manyTables = Array.from({ length: 2000 }, (_, n) => `INSERT INTO u${n} VALUES (1)`);
       expect(codesOf(await client.query(manyTables.join(";")))).toEqual(["42P01"]);
       expect(pgpool.log()).not.toContain("cannot analyse");
-      // The parser is loaded again after so deep an expression, and the next statement waits for it.
-      const behindDeep = [
-        `SELECT ${"n+".repeat(30_000)}n FROM one`,
-        "INSERT INTO t (n) VALUES (7)",
-      ];
-      client.send(...behindDeep.map((sql) => frame("Q", cString(sql))));
-      for (const _ of behindDeep) await client.until("Z");
-      const times = await valuesOn(nodes, "SELECT at FROM t WHERE n = 7");
-      expect(times).toEqual([expect.any(String), times[0]]);
       await run(client, insert(80_000));
       await pgpool.logged(/may differ after a statement that pgpool cannot analyse/);
     });

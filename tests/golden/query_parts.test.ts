@@ -1,6 +1,7 @@
 /** Where pgpool replicates, something happens between or in the parts of a query string. */
 import { describe, expect, test } from "bun:test";
 import { Cluster, cancelled, insert, left } from "./replicating_pair.ts";
+import { parser } from "./stage.ts";
 
 const block = `BEGIN; ${insert(1)}; ${insert(2)}; COMMIT`;
 
@@ -40,4 +41,13 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     const cluster = new Cluster(mode);
     expect([cluster.answer(`Q ;${insert(1)}`), cluster.rows]).toEqual(["Ci", [1, 1]]);
   });
+});
+
+test("a write waits while the parser is loaded again after another client's deep expression", async () => {
+  const cluster = new Cluster();
+  cluster.answer("Q BEGIN");
+  expect(parser.facts(`SELECT ${"b+".repeat(30_000)}a`).reason).toBe("unparsable");
+  expect([cluster.answer(`Q ${insert(1)};;`), cluster.stage.session.busy]).toEqual(["", true]);
+  await parser.reloading;
+  expect([cluster.answer("Q COMMIT"), cluster.rows]).toEqual(["CtCi", [1, 1]]);
 });
