@@ -110,6 +110,14 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     return this.settings.values.has(ISOLATION);
   }
 
+  get refusesBlocks(): boolean {
+    return this.mode === "statement";
+  }
+
+  refuseBlock(): void {
+    this.#host.terminate(new NoTransactions());
+  }
+
   heardInstead(node: NodeId, bytes: Uint8Array): void {
     this.#leases[node]?.handler.onData(bytes);
     this.heard();
@@ -311,8 +319,8 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     try {
       const relay = from && this.#host.session.relayed;
       if (from === undefined || relay?.isIdle !== true) this.#heard();
-      else if (relay.inTransaction && this.mode === "transaction") return;
-      else if (!relay.inTransaction && this.#isUnchangedSinceLease(from)) from.giveBack();
+      else if (relay.inTransaction) return;
+      else if (this.#isUnchangedSinceLease(from)) from.giveBack();
       else this.#heard();
     } catch (error) {
       this.#host.session.fail(error);
@@ -330,10 +338,6 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     if (session === undefined) return;
     const awaited = session.busy ? this.#awaited : undefined;
     if (session.busy && awaited === undefined) return;
-    if (this.mode === "statement" && session.inTransaction && awaited === undefined) {
-      this.#host.terminate(new NoTransactions());
-      return;
-    }
     const isSetting = this.#isSettingOn(session.primaryLink);
     for (const lease of this.#leases) {
       if (lease?.server === undefined || lease.isBusy) continue;

@@ -337,6 +337,30 @@ test("pool_mode = statement refuses transactions, and users and databases may ha
   client.send(frame("Q", cString("BEGIN")));
   const answers = await client.closed();
   expect(answers.some(({ type, body }) => type === "E" && body.includes("pool_mode"))).toBe(true);
+
+  const query = (sql: string) => frame("Q", cString(sql));
+  const run = (sql: string) => Buffer.concat([parse("", sql), bind(""), execute()]);
+  const insert = "INSERT INTO t VALUES (-7)";
+  const inserted = async () => (await primary.sql("SELECT n FROM t WHERE n = -7")).length;
+  for (const pipeline of [
+    [query("BEGIN"), query(insert), query("COMMIT")],
+    [query("SELECT 1; BEGIN"), query(`${insert}; COMMIT`)],
+    [run("BEGIN"), sync, run(insert), sync, run("COMMIT"), sync],
+    [run("BEGIN"), query(insert), query("COMMIT")],
+  ]) {
+    const hasty = await RawClient.login(pgpool.tcp, login);
+    hasty.send(Buffer.concat([...pipeline, frame("X")]));
+    expect((await hasty.closed()).at(-1)?.body.toString()).toContain("pool_mode");
+  }
+  expect(await inserted()).toBe(0);
+  // A block within one request holds the connection no longer than that request does.
+  const whole = await RawClient.login(pgpool.tcp, login);
+  const block = [run("BEGIN"), run(insert), run("COMMIT"), sync];
+  whole.send(Buffer.concat([query(`BEGIN; ${insert}; COMMIT`), ...block, frame("X")]));
+  expect((await whole.closed()).filter(({ type }) => type === "E")).toEqual([]);
+  expect(await inserted()).toBe(2);
+  await primary.sql("DELETE FROM t WHERE n = -7");
+
   const other = await RawClient.login(pgpool.tcp, { ...login, user: "other" });
   await other.rows("BEGIN");
   await other.rows("COMMIT");

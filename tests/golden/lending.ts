@@ -56,6 +56,8 @@ export class Lending {
       ranUnknown() {},
       left: undefined,
       setsIsolation: false,
+      refusesBlocks: false,
+      refuseBlock() {},
     };
   }
 

@@ -10,7 +10,7 @@ import type { ClientTransaction, FailurePlace } from "../../routing/client_trans
 import type { Protocol } from "../../routing/route.ts";
 import { isForSession } from "../../routing/session_routing.ts";
 import { type DueResponse, FAILED, IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
-import { isSavepoint, maySet, mindsReads } from "../effects.ts";
+import { begins, isSavepoint, mayHoldSeveral, maySet, mindsReads } from "../effects.ts";
 import { queryMessage } from "../messages.ts";
 import { FAILING, OWN_NAME, parseOf, runAnew, runAnewKinds, sendSync } from "../own_messages.ts";
 import type { SessionRouter } from "../routing/router.ts";
@@ -29,7 +29,13 @@ const anyQuery = queryMessage("SELECT 1");
 const queryKinds = ["Query"] as const;
 const runMessages = runAnew("SELECT 1");
 
+interface Leases {
+  readonly refusesBlocks: boolean;
+  refuseBlock(): void;
+}
+
 interface Session {
+  readonly ports: { readonly leases?: Leases | undefined };
   readonly replies: Replies;
   readonly out: Outbound;
   readonly router: SessionRouter;
@@ -60,12 +66,25 @@ export class NodeTransactions {
   noteSent(facts: StatementFacts): void {
     this.mayHaveSet ||= isForSession(facts);
     this.mayHaveSavepoint ||= facts.multiStatement || isSavepoint(facts);
+    if (this.#session.ports.leases?.refusesBlocks === true)
+      this.#mayBeRefused ||= begins(facts) || mayHoldSeveral(facts);
+  }
+  /** Whether the request may leave a transaction block open where that is refused. */
+  #mayBeRefused = false;
+
+  /** A Query or Sync of the client was sent. Nothing may follow it that would run in a refused block. */
+  requestSent(): void {
+    if (this.#mayBeRefused) this.#session.nodes.holdNext("all");
+    this.#mayBeRefused = false;
   }
 
   /** All answers have come. The flags stay while a segment is open, as a BEGIN would make its statements part of a block. */
   drained(): void {
-    const { segment, transaction } = this.#session;
-    if (transaction.isOpen) return;
+    const { ports, segment, transaction } = this.#session;
+    if (transaction.isOpen) {
+      if (ports.leases?.refusesBlocks === true) ports.leases.refuseBlock();
+      return;
+    }
     if (!segment.isOpen) this.mayHaveSet = this.mayHaveSavepoint = false;
     this.endElsewhere();
   }

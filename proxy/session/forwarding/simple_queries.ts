@@ -146,6 +146,7 @@ export class SimpleQueries {
     session.copyIn.expect(due, facts, targets);
     if (isWhole && session.copyIn.links.length === 0) cache?.askPosition(targets, end);
     if (forgets(facts)) nodes.holdNext();
+    session.nodeTransactions.requestSent();
     return true;
   }
 

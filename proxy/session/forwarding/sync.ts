@@ -44,7 +44,9 @@ export function sync(session: SessionContext, at: number, end: number): boolean 
   session.out.passAll(links, at, end);
   if (!duringCopy) session.cache?.askPosition(links, end);
   if (segment.endsTransaction) session.nodes.holdNext();
-  if (!duringCopy) segment.ended(links);
+  if (duringCopy) return true;
+  segment.ended(links);
+  session.nodeTransactions.requestSent();
   return true;
 }
 

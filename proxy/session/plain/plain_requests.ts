@@ -81,9 +81,10 @@ export class PlainRequests implements RequestSender {
   /** Whether the statement can be sent as a whole in this stage. */
   #isPlain(facts: StatementFacts, stage: Stage): boolean {
     if (changesNothing(facts, stage)) return this.isPlainRead(facts);
-    const { cache, router } = this.#session;
+    const { cache, ports, router } = this.#session;
     if (!facts.isPlain || cache !== undefined || router.mindsWrites) return false;
-    return stage === OUTSIDE ? !endsTransaction(facts) : !begins(facts);
+    if (begins(facts)) return stage === OUTSIDE && ports.leases?.refusesBlocks !== true;
+    return stage !== OUTSIDE || !endsTransaction(facts);
   }
 
   get #stage(): Stage {
