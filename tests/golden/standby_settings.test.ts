@@ -59,6 +59,16 @@ test.each([
   ["a SET in a block", ["Q BEGIN", null, refusal, `Q ${set}`], "same"],
   ["the COMMIT behind a SET", ["Q BEGIN", null, `Q ${set}`, null, refusal, "Q COMMIT"], "dropped"],
   ["a COMMIT without one", [`Q ${set}`, null, "Q BEGIN", null, refusal, "Q COMMIT"], "same"],
+  [
+    "a COMMIT when AND CHAIN has committed the SET",
+    ["Q BEGIN", null, `Q ${set} | Q COMMIT AND CHAIN`, null, refusal, "Q COMMIT"],
+    "same",
+  ],
+  [
+    "a COMMIT AND CHAIN behind a SET",
+    ["Q BEGIN", null, `Q ${set}`, null, refusal, "Q COMMIT AND CHAIN"],
+    "dropped",
+  ],
 ])("the primary alone refuses %s", (_, steps, standby) => {
   expect(play(steps)).toBe(standby);
 });

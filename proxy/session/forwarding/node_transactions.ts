@@ -5,7 +5,7 @@
 import type { NodeId } from "../../../core/cluster/state.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { discardsAll } from "../../../core/sql/statement.ts";
-import { endOf } from "../../../core/sql/transaction_end.ts";
+import { endOf, isChained } from "../../../core/sql/transaction_end.ts";
 import type { ClientTransaction, FailurePlace } from "../../routing/client_transaction.ts";
 import type { Protocol } from "../../routing/route.ts";
 import { isForSession } from "../../routing/session_routing.ts";
@@ -146,6 +146,9 @@ export class NodeTransactions {
 
   /** A statement of the client has succeeded on these nodes. */
   noteDone(facts: StatementFacts, links: readonly NodeLink[]): void {
+    // No statement is sent behind AND CHAIN before its answer, so the next transaction is still empty.
+    if (isChained(facts.statement) && !facts.multiStatement)
+      this.mayHaveSet = this.mayHaveSavepoint = false;
     const { areShared, primaryLink: link } = this.#session.nodes;
     if (!areShared || link.unexamined === "committed") return;
     if (maySet(facts) && links.includes(link)) link.unexamined = "uncommitted";
