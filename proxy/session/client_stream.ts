@@ -128,6 +128,11 @@ export class ClientStream {
     return this.#state === "reading";
   }
 
+  /** Whether no bytes wait behind those that are being read, and the nodes accept more. */
+  get isReadingLast(): boolean {
+    return this.isReading && !this.#nodesFull && (this.#backlog?.length ?? 0) === 0;
+  }
+
   get hasEnded(): boolean {
     return this.#state === "ended";
   }

@@ -167,6 +167,7 @@ export interface SessionContext {
   /** The session's `ClientStream`. */
   readonly stream: {
     readonly isAtRest: boolean;
+    readonly isReadingLast: boolean;
     readonly isMidMessage: boolean;
     readAgain(bytes: Uint8Array): void;
     pauseForNodes(): void;

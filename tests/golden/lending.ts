@@ -3,6 +3,7 @@
  * them: for a transaction, or for a statement outside of one. Whoever gets one next finds only the
  * statements with names of pgpool there.
  */
+
 import { IDLE, type NodeLink } from "../../proxy/session/due_response.ts";
 import { Unbegun } from "../../proxy/session/forwarding/unbegun.ts";
 import type { SharedConnections } from "../../proxy/session/ports.ts";
@@ -29,9 +30,17 @@ export class Lending {
   /** Other clients take all connections, or give them back. */
   setFull(isFull: boolean, session: Session): void {
     this.#isFull = isFull;
-    if (!isFull) session.nodesChanged();
+    if (isFull) return;
+    const awaited = this.#awaited;
+    this.#awaited = undefined;
+    if (awaited !== undefined && session.relayed?.bypassesSession && session.busy) {
+      this.#lend(awaited.id);
+      if (session.relayed.sendWaiting(awaited.sink)) return;
+    }
+    session.nodesChanged();
   }
   #isFull = false;
+  #awaited: NodeLink | undefined;
 
   lost(id: number): void {
     this.#lost.add(id);
@@ -47,7 +56,8 @@ export class Lending {
   leases(heardInstead: SharedConnections["heardInstead"]): SharedConnections {
     return {
       hold: (links) => {
-        if (this.#isFull && links.some(({ id }) => !this.#lent.has(id))) return false;
+        this.#awaited = this.#isFull ? links.find(({ id }) => !this.#lent.has(id)) : undefined;
+        if (this.#awaited !== undefined) return false;
         for (const { id } of links) this.#lend(id);
         return true;
       },

@@ -138,7 +138,10 @@ export function play(options: StageOptions, steps: readonly Step[], way: Way) {
   const states: string[] = [];
   let relayed = 0;
   const act = (action: () => void) => {
-    if (way !== "relayed") session.relayed = undefined;
+    if (way !== "relayed") {
+      session.relayed?.catchUp(); // it may keep a request that waits for a connection
+      session.relayed = undefined;
+    }
     if (stage.ended === undefined) action();
     if (stage.ended === undefined) states.push(`${session.busy} ${session.inTransaction}`);
   };

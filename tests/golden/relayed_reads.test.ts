@@ -6,7 +6,7 @@ import { expect, test } from "bun:test";
 import fc from "fast-check";
 import { numRuns, seed, timeoutMs } from "./model_play.ts";
 import { bind, execute, parse, query, sync } from "./model_scripts.ts";
-import { allEvents, anyEvent, type Event, play as playRequests } from "./relay_play.ts";
+import { allEvents, anyEvent, type Event, play as playRequests, type Way } from "./relay_play.ts";
 import { concat, Stage } from "./stage.ts";
 
 const reads = {
@@ -65,6 +65,27 @@ test.each(setUps)("each event meets a relayed read: %j", (setUp) => {
     }
   }
 });
+
+test.each(setUps.filter(({ shares }) => shares))(
+  "each event meets a first read that the relay keeps while it waits for a connection: %j",
+  ({ protocol, ...cluster }) => {
+    const read = (value: number) => readOf(protocol, value);
+    const playAll = (event: Event, way: Way) =>
+      playRequests(
+        cluster,
+        [
+          [query("SELECT true"), "nothing", "no free connection"],
+          [read(1), event, "a free connection"],
+          [read(20)],
+          [read(300)],
+        ],
+        way,
+      );
+    expect(playAll("nothing", "relayed").relayed).toBe(3);
+    for (const event of allEvents)
+      expect(playAll(event, "relayed").told, event).toEqual(playAll(event, "single").told);
+  },
+);
 
 /** Each kind has come often enough to be relayed. */
 const eachKind: Step[] = Array.from({ length: 35 }, (_, value) => [value, "nothing", "nothing"]);

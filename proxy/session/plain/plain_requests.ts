@@ -11,20 +11,21 @@ import { OUTSIDE, type Stage, stageOf } from "../../routing/stage.ts";
 import { FAILED, IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
 import { begins } from "../effects.ts";
 import type { Questions } from "../forwarding/questions.ts";
-import { text } from "../messages.ts";
+import { endOfText, text } from "../messages.ts";
 import type { SessionContext } from "../ports.ts";
 import type { ClientNames } from "../statements/client_names.ts";
 import { keptVerdict } from "../statements/column_check.ts";
+import { isBoundAsText } from "../statements/parameters.ts";
 import { renamed } from "../statements/shared_statements.ts";
-import { Portal, type Prepared } from "../statements/statements.ts";
+import { Portal, Prepared } from "../statements/statements.ts";
 import { endsTransaction } from "../transaction_ends.ts";
-import { RecentParses } from "./recent_parses.ts";
+import { RECENT_SIZE_MAX, RecentParses } from "./recent_parses.ts";
 import { type PlainRequest, RepeatedRequests, type RequestSender } from "./repeated_requests.ts";
 import { type StatementRequest, statementRequestAt } from "./statement_request.ts";
 
 /**
- * The result for a request: it was sent; it must wait; a question was sent first, and the request is read
- * again after the answer; or its messages are handled one by one.
+ * The result for a request: it was sent, or the relay will send it; it must wait; a question was sent first, and
+ * the request is read again after the answer; or its messages are handled one by one.
  */
 export type Outcome = "sent" | "waits" | "asks" | "usual";
 
@@ -37,6 +38,8 @@ export class PlainRequests implements RequestSender {
   #sent: PlainRequest | undefined;
   /** The reason of the last decision. */
   #why: RouteReason = "read";
+  /** The position behind the Sync of the last unit. */
+  end = 0;
   readonly repeated: RepeatedRequests;
 
   constructor(session: SessionContext, names: ClientNames, questions: Questions) {
@@ -116,18 +119,19 @@ export class PlainRequests implements RequestSender {
     if (statement === this.#toBring || !this.#isPlain(facts, stage)) return "usual";
     const link = this.#decide(facts, sql, "extended");
     if (typeof link === "string") return link;
+    const plain = this.#requestOf(sql, facts, link, stage, { request, statement });
+    this.end = request.end;
     if (request.parse === undefined && !statement.on.includes(link)) {
       const { nodes } = this.#session;
       // Only the connection that the client gets shows whether it has the statement.
       if (statement.shared !== undefined && !nodes.mayFollow(nodes.only(link), link))
-        return "waits";
+        return this.#wait(plain, bytes, at, request.end);
       if (keptVerdict(this.#session, statement, link) !== "same") {
         this.#toBring = statement;
         return "usual";
       }
     }
-    const unit = { request, statement };
-    return this.#send(this.#requestOf(sql, facts, link, stage, unit), bytes, at, request.end);
+    return this.#send(plain, bytes, at, request.end);
   }
 
   #requestOf(
@@ -147,7 +151,7 @@ export class PlainRequests implements RequestSender {
     const { sql, facts, link, why, unit } = request;
     if (end < bytes.length && endsTransaction(facts)) return "usual"; // more may follow it at once (`Pipeline`)
     if (cache?.mayGo(facts) === false) return "asks";
-    if (!nodes.mayFollow(nodes.only(link), link)) return "waits";
+    if (!nodes.mayFollow(nodes.only(link), link)) return this.#wait(request, bytes, at, end);
     this.replaceUnnamed(request);
     cache?.sent(facts, nodes.only(link));
     ports.notes.statement(sql);
@@ -163,6 +167,11 @@ export class PlainRequests implements RequestSender {
     }
     if (at === 0 && end === bytes.length) this.repeated.sent(request, bytes);
     return "sent";
+  }
+
+  #wait(request: PlainRequest, bytes: Uint8Array, at: number, end: number): Outcome {
+    const isAlone = at === 0 && end === bytes.length;
+    return isAlone && this.repeated.waits(request, bytes) ? "sent" : "waits";
   }
 
   /** A Query makes PostgreSQL forget the unnamed statement, and a Parse replaces it. */
@@ -263,11 +272,6 @@ export class PlainRequests implements RequestSender {
     this.#toBring = undefined;
   }
 
-  /** The end of the unit that was sent last. */
-  get end(): number {
-    return this.#sent?.unit?.request.end ?? 0;
-  }
-
   /** An unnamed Parse was handled as usual. The next one with the same bytes can be sent as a unit. */
   parsed(statement: Prepared): void {
     if (statement.facts.isPlain) this.#recent.add(statement);
@@ -277,8 +281,36 @@ export class PlainRequests implements RequestSender {
     { parse, nameAt, valuesAt }: StatementRequest,
     bytes: Uint8Array,
   ): Prepared | undefined {
-    if (parse !== undefined) return this.#recent.find(bytes, parse.at, parse.end);
-    return this.#named(nameAt + 1 === valuesAt ? "" : text(bytes, nameAt, valuesAt - 1));
+    if (parse === undefined)
+      return this.#named(nameAt + 1 === valuesAt ? "" : text(bytes, nameAt, valuesAt - 1));
+    const { at, end } = parse;
+    return this.#recent.find(bytes, at, end) ?? this.#firstRead(bytes, at, end);
+  }
+
+  /** The statement of an unnamed Parse that the client has not sent lately, if it is a plain read. */
+  #firstRead(bytes: Uint8Array, at: number, end: number): Prepared | undefined {
+    const { cache, ports, router } = this.#session;
+    const sqlEnd = endOfText(bytes, at + 6, end);
+    if (sqlEnd < 0 || end - at > RECENT_SIZE_MAX || cache !== undefined) return undefined;
+    // `ClientParses` may have to ask for the types of the parameters.
+    if (ports.statements !== undefined && !isBoundAsText(bytes, at, end)) return undefined;
+    const sql = text(bytes, at + 6, sqlEnd);
+    const facts = router.facts(sql);
+    if (!this.isPlainRead(facts)) return undefined;
+    const message = bytes.slice(at, end);
+    const serial = this.#names.nextSerial();
+    const statement = new Prepared({
+      name: "",
+      sql,
+      facts,
+      message,
+      links: [],
+      why: "read",
+      serial,
+    });
+    statement.generation = router.catalog.generation;
+    this.#recent.add(statement);
+    return statement;
   }
 
   /** The statement of this name, if a server has confirmed it and its Bind needs no question. */

@@ -7,7 +7,7 @@ import type { Prepared } from "../statements/statements.ts";
 
 const COUNT_MAX = 16;
 /** The longest message that is compared, in bytes. */
-const SIZE_MAX = 1024;
+export const RECENT_SIZE_MAX = 1024;
 
 export class RecentParses {
   /** Is created with the first statement. */
@@ -22,7 +22,7 @@ export class RecentParses {
 
   add(statement: Prepared): void {
     const { message } = statement;
-    if (message.length > SIZE_MAX) return;
+    if (message.length > RECENT_SIZE_MAX) return;
     const statements = this.#statements;
     const at = this.#indexOf(message, 0, message.length);
     if (statements === undefined) this.#statements = [statement];

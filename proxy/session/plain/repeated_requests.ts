@@ -94,6 +94,28 @@ export class RepeatedRequests implements RelayHost<PlainRequest> {
     if (this.#relay !== undefined) this.#session.relay(this.#relay);
   }
 
+  /**
+   * The request cannot be sent yet. Returns whether the relay keeps it until the session has a connection. Such a read
+   * is learned at once, as that takes less time than reading it again.
+   */
+  waits(request: PlainRequest, bytes: Uint8Array): boolean {
+    const { cache, nodes, replies, router, stream } = this.#session;
+    const { facts, link, stage, next } = request;
+    if (!nodes.areShared || link.connection !== "sound" || !stream.isReadingLast) return false;
+    if (stage !== OUTSIDE || next !== OUTSIDE) return false;
+    if (cache !== undefined || seesEachRequest(this.#session)) return false;
+    const grounds = router.groundsOf(facts);
+    if (grounds === undefined) return false;
+    this.#learn(request, bytes);
+    const kind = this.#kindOf(request);
+    if (kind?.link !== link || this.#relay?.keepWaiting(kind, bytes, grounds) !== true)
+      return false;
+    kind.why = request.why;
+    replies.isSteady = true;
+    this.#session.relay(this.#relay);
+    return true;
+  }
+
   /** The request has had its usual answer, so its `next` is known. Its kind gets the result of this decision. */
   answered(request: PlainRequest): void {
     const kind = this.#kindOf(request);

@@ -172,6 +172,20 @@ export class RequestRelay<Kind extends RequestKind = RequestKind> {
     return true;
   }
 
+  /**
+   * The session has decided on this read, which waits for a shared connection. Returns false when it does not match the
+   * pattern of its kind.
+   */
+  keepWaiting(kind: Kind, bytes: Uint8Array, grounds: RouteGrounds): boolean {
+    const known = bytes.length > RELAYED_SIZE_MAX ? undefined : this.#search(bytes);
+    if (known?.kind !== kind) return false;
+    this.#noteChecked(known, grounds, OUTSIDE);
+    this.#last = known;
+    known.keep(bytes);
+    this.#state = "waiting";
+    return true;
+  }
+
   #find(bytes: Uint8Array): KnownRequest<Kind> | undefined {
     const last = this.#last;
     const expected = last?.successor;
@@ -199,13 +213,16 @@ export class RequestRelay<Kind extends RequestKind = RequestKind> {
     if (period === this.#period && grounds !== undefined && areCurrent(grounds)) return true;
     const { kind } = known;
     if (kind.next === undefined) return false;
-    known.counter = undefined;
-    known.grounds = this.#host.check(kind);
-    if (known.grounds === undefined) return false;
+    this.#noteChecked(known, this.#host.check(kind), kind.next);
+    return known.grounds !== undefined;
+  }
+
+  #noteChecked(known: KnownRequest<Kind>, grounds: RouteGrounds | undefined, next: Stage): void {
     known.period = this.#period;
-    known.node = kind.link.sink;
-    known.next = kind.next;
-    return true;
+    known.grounds = grounds;
+    known.counter = undefined;
+    known.node = known.link.sink;
+    known.next = next;
   }
 
   /** The first request of a period ends all waiting for other nodes. So the next ones ask only their node's lease. */
