@@ -43,6 +43,7 @@ import {
 import { READ_ALWAYS, readBitsByText, readBitsOf } from "./read_bits.ts";
 import { type Redefines, redefinedBy, worseOf } from "./redefines.ts";
 import { nothingReplicated, type ReplicatedFacts, replicatedFacts } from "./replicated_facts.ts";
+import { resetsOf, type SettingChange } from "./resets.ts";
 import { asksSession, needsPrimary, reachesUnnamed, type Unnamed } from "./session_objects.ts";
 import { readsOnly, type Statement, statementOf } from "./statement.ts";
 import { type InBlock, inBlock } from "./transaction_block.ts";
@@ -78,6 +79,8 @@ export type StatementFacts = ReplicatedFacts & {
   readonly onlySettings: boolean;
   /** RESET ALL is among them. */
   readonly resetsAll: boolean;
+  /** What such a text, or a single statement, does to settings if it resets one. */
+  readonly resets: readonly SettingChange[];
   readonly counter: StatementCounter;
   /**
    * The tables that may be system catalogs or unlogged, in a statement that may be load balanced. (In
@@ -195,6 +198,7 @@ const blank: StatementFacts = {
   isAnalysed: true,
   onlySettings: false,
   resetsAll: false,
+  resets: none,
   counter: "other",
   readTables: none,
   maybeTemporary: none,
@@ -319,6 +323,7 @@ function parsedFacts(
     isAnalysed: true,
     onlySettings,
     resetsAll: onlySettings && all.some(isResetAll),
+    resets: onlySettings || all.length === 1 ? resetsOf(all) : none,
     counter: counterOf(first.tag),
     readTables: readTablesOf(first, below.tables, readBits),
     maybeTemporary: readBits !== 0 ? below.tables : none,

@@ -10,16 +10,18 @@ import { isLive, type NodeId, primaryOrMain } from "../../core/cluster/state.ts"
 import { PgpoolError } from "../../core/errors.ts";
 import type { Log } from "../../core/ports.ts";
 import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
+import type { SettingChange } from "../../core/sql/resets.ts";
 import { type Backend, changedParameters } from "../backend.ts";
 import { BackendSet } from "../pool.ts";
 import { IDLE, type NodeLink } from "../session/due_response.ts";
 import type { StartupRequest } from "../session/login/startup.ts";
-import type { NodeStatementLabel, SharedConnections } from "../session/ports.ts";
+import type { NodeStatementLabel, Restoration, SharedConnections } from "../session/ports.ts";
 import type { Session } from "../session/session.ts";
 import { ClientRemains, type Leaving, unsettles } from "./client_remains.ts";
 import { ClientStatements, type StatementUser } from "./client_statements.ts";
 import { Lease, LentBackend, type Tenant } from "./lease.ts";
 import { mayForgetAll, mayLeave, SessionStateLost } from "./remains.ts";
+import { restorationAfter } from "./restored_settings.ts";
 import type { Reported, ServerConnection } from "./server_connection.ts";
 import { type ServerPool, WaitedTooLong } from "./server_pool.ts";
 import { ISOLATION, type SessionSettings } from "./session_settings.ts";
@@ -116,6 +118,14 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
 
   refuseBlock(): void {
     this.#host.terminate(new NoTransactions());
+  }
+
+  restorationAfter(changes: readonly SettingChange[]): Restoration | undefined {
+    return restorationAfter(changes, this.#login);
+  }
+
+  reportOf(node: NodeId, name: string): Uint8Array | undefined {
+    return this.serverOf(node)?.reported.frames.get(name);
   }
 
   heardInstead(node: NodeId, bytes: Uint8Array): void {
@@ -398,6 +408,8 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
         await remains.examine(lease.node, server, isPrimary);
         // The session may have asked about a statement that only this connection has.
         if (lease.hasUnsent) remains.mustExamine(lease.node);
+        // The client may have reset start-up parameters in a way that its text does not show.
+        if (isPrimary && this.#keeps(lease.node)) await server.become(this.settings);
       }
       isKept = this.#keeps(lease.node) || this.mayHaveSet(lease.node);
       if (!isKept) {

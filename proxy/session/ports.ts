@@ -4,6 +4,7 @@ import type { NodeId } from "../../core/cluster/state.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { RouteReason } from "../../core/routing/reasons.ts";
 import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
+import type { SettingChange } from "../../core/sql/resets.ts";
 import type { QuestionWaits } from "../question_waits.ts";
 import type { ClientTransaction } from "../routing/client_transaction.ts";
 import type { GateUse, Turn } from "../snapshots.ts";
@@ -89,7 +90,19 @@ export interface SharedConnections {
   readonly refusesBlocks: boolean;
   /** A request has left a transaction block open although that is refused. This ends the session. */
   refuseBlock(): void;
+  /** Undefined when these changes reset none of the client's start-up parameters. */
+  restorationAfter(changes: readonly SettingChange[]): Restoration | undefined;
+  /** The last ParameterStatus message of this name on the connection to this node. */
+  reportOf(node: NodeId, name: string): Uint8Array | undefined;
 }
+
+/** The SETs that give a shared connection the client's start-up parameters again. Each node gets equally many. */
+export type Restoration = {
+  readonly onPrimary: readonly string[];
+  readonly onStandbys: readonly string[];
+  /** The ParameterStatus messages with these values, by name. */
+  readonly reports: ReadonlyMap<string, Uint8Array>;
+};
 
 /** Hears of the client's statements, for the log, SHOW and the counters. */
 export interface StatementNotes {

@@ -282,7 +282,7 @@ function printCosts(): void {
       costs.push((user + system) / size);
     }
     const median = percentile(costs.slice(50), 0.5)?.toFixed(2);
-    console.log(`A ${name} query costs the session ${median} µs of the CPU.`);
+    console.log(`In the ${name} protocol a query costs the session ${median} µs of the CPU.`);
   }
 }
 

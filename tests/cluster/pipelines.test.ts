@@ -141,11 +141,13 @@ type Told = { readonly lines: readonly string[]; readonly ended: boolean };
 class Talker {
   readonly #target: Target;
   readonly #database: string;
+  readonly #parameters: Record<string, string>;
   #client: RawClient | undefined;
 
-  constructor(target: Target, database: string) {
+  constructor(target: Target, database: string, parameters: Record<string, string>) {
     this.#target = target;
     this.#database = database;
+    this.#parameters = parameters;
   }
 
   /** Says all steps and returns what was answered: to the row that holds `marker`, if all goes well. */
@@ -168,7 +170,7 @@ class Talker {
   async #hold(steps: readonly Step[], marker: string, told: RawFrame[]): Promise<void> {
     this.#client ??= await RawClient.login(
       this.#target,
-      { user: superuser, database: this.#database },
+      { user: superuser, database: this.#database, parameters: this.#parameters },
       deadlineMs,
     );
     const client = this.#client;
@@ -369,6 +371,13 @@ function withDigit(raw: Uint8Array, digit: number): Uint8Array {
   return copy;
 }
 
+/** RESET and DISCARD ALL return to these values. */
+const startupParameters = {
+  application_name: "started",
+  DateStyle: "German, DMY",
+  options: "-c extra_float_digits=-1",
+};
+
 class Pair {
   readonly #worker: number;
   readonly #direct: Talker;
@@ -380,8 +389,9 @@ class Pair {
   constructor(pgpool: Pgpool, worker: number) {
     this.#worker = worker;
     const database = `w${worker}`;
-    this.#direct = new Talker({ host: alone.host, port: alone.port }, database);
-    this.#proxied = new Talker(pgpool.tcp, database);
+    const parameters = worker % 2 === 0 ? {} : startupParameters;
+    this.#direct = new Talker({ host: alone.host, port: alone.port }, database, parameters);
+    this.#proxied = new Talker(pgpool.tcp, database, parameters);
   }
 
   /** Rejects with a report when the two answer differently. */
@@ -458,14 +468,20 @@ async function compare(
     try {
       await fc.assert(
         fc.asyncProperty(sequence, (steps) => pair.check(said(steps))),
-        { seed: seed + worker, path: FC_PATH ?? "", numRuns, reporter: throwReport },
+        {
+          seed: FC_PATH === undefined ? seed + worker : seed,
+          path: FC_PATH ?? "",
+          numRuns,
+          reporter: throwReport,
+        },
       );
     } finally {
       pair.leave();
       await neighbours?.leave();
     }
   };
-  const working = FC_PATH === undefined ? workers : 1;
+  // A report does not tell whether its client had start-up parameters, so both kinds play it.
+  const working = FC_PATH === undefined ? workers : 2;
   const all = await Promise.allSettled(Array.from({ length: working }, (_, i) => work(i)));
   const failures = all.filter((result) => result.status === "rejected");
   if (failures.length > 0)

@@ -68,6 +68,8 @@ export class Lending {
       setsIsolation: false,
       refusesBlocks: false,
       refuseBlock() {},
+      reportOf: () => undefined,
+      restorationAfter: () => undefined,
     };
   }
 

@@ -32,6 +32,7 @@ import { OwnRequests } from "./own_requests.ts";
 import { noteWhole, pipelineBehind } from "./pipeline_starts.ts";
 import { Placement } from "./placement.ts";
 import { Questions } from "./questions.ts";
+import { restoreBehind } from "./restoring.ts";
 import { observe } from "./sync.ts";
 import { beginLate } from "./unbegun_nodes.ts";
 
@@ -333,6 +334,7 @@ export class Extended {
     const due = session.replies.expect("Execute", main, links, statement);
     due.joinsWork = staysOnPrimary && begins(facts);
     session.out.passAll(links, at, end);
+    restoreBehind(session, facts, links, bytes[end] === FRONTEND.Sync ? "sync" : "later");
     // The primary alone may refuse this. The others must fail with it before a Sync ends their segment.
     if ((staysOnPrimary || session.transaction.isOpen) && links.length > 1 && mindsReads(facts))
       session.nodes.holdNext("all");

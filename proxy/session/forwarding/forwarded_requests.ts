@@ -29,6 +29,7 @@ import { NodeTransactions } from "./node_transactions.ts";
 import { SessionNodes } from "./nodes.ts";
 import { Outbound } from "./outbound.ts";
 import { Replies } from "./replies.ts";
+import { passesReport } from "./restoring.ts";
 import { Segment } from "./segment.ts";
 import { SimpleQueries } from "./simple_queries.ts";
 import { flush, sync } from "./sync.ts";
@@ -415,11 +416,11 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   }
 
   parameterStatus(link: NodeLink, frame: Uint8Array): boolean {
+    const isPassed =
+      link === this.primaryLink && passesReport(this, this.#session.noteParameter(frame), frame);
     this.ports.parameterStatus(link, frame);
     this.cache?.parameterChanged(link);
-    if (link !== this.primaryLink) return false;
-    this.#session.noteParameter(frame);
-    return true;
+    return isPassed;
   }
 
   notified(link: NodeLink): void {

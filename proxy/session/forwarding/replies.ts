@@ -367,7 +367,7 @@ export class Replies extends DueOrder {
         continue;
       }
       let forward = this.#note(link, due, type, bytes, at, frameEnd) && mine;
-      const mayHaveAsides = type === 0x45 || this.observer !== undefined;
+      const mayHaveAsides = type === 0x45 || type === 0x53 || this.observer !== undefined;
       if (mayHaveAsides && this.#asides !== undefined) {
         this.#flush(bytes, runStart, at, last);
         runStart = at;

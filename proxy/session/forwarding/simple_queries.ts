@@ -14,6 +14,7 @@ import type { SessionContext } from "../ports.ts";
 import { columnsChanged } from "../statements/columns.ts";
 import type { Extended } from "./extended.ts";
 import { noteWhole, pipelineBehind } from "./pipeline_starts.ts";
+import { restoreBehind } from "./restoring.ts";
 import { beginLate } from "./unbegun_nodes.ts";
 
 export class SimpleQueries {
@@ -143,6 +144,7 @@ export class SimpleQueries {
     cache?.listen();
     cache?.follow(due);
     this.#send(targets, main, route.otherNodesSql, at, end);
+    restoreBehind(session, facts, targets, "query");
     session.copyIn.expect(due, facts, targets);
     if (isWhole && session.copyIn.links.length === 0) cache?.askPosition(targets, end);
     if (forgets(facts)) nodes.holdNext();

@@ -7,6 +7,7 @@ import {
   ownSettingsIn,
   remainsIn,
 } from "../../../proxy/pooling/remains.ts";
+import { restorationAfter } from "../../../proxy/pooling/restored_settings.ts";
 import { changeSql, literal, settingsOf } from "../../../proxy/pooling/session_settings.ts";
 import { sharedStartup } from "../../../proxy/pooling/startup_settings.ts";
 import { parser } from "../../golden/stage.ts";
@@ -134,4 +135,30 @@ test("the server's word on what there is", () => {
     timezone: "UTC",
   });
   expect(bond).toBe("LISTEN");
+});
+
+const restorationOf = (sql: string, startup: Readonly<Record<string, string>>) =>
+  restorationAfter(parser.facts(sql, true).resets, {
+    settings: settings(startup),
+    reported: { text: "", frames: new Map() },
+  });
+
+test.each([
+  ["RESET timezone", `SET "timezone" TO E'UTC'`],
+  ["SET LOCAL TIME ZONE LOCAL", `SET LOCAL "timezone" TO E'UTC'`],
+  ["RESET ALL", `SET "search_path" TO E'a', E'B"'; SET "timezone" TO E'UTC'`],
+  ["SET search_path = x; RESET ALL; SET timezone = 'CET'", `SET "search_path" TO E'a', E'B"'`],
+  ["DISCARD ALL", `SET "search_path" TO E'a', E'B"'; SET "timezone" TO E'UTC'; SET "role" TO E'r'`],
+  ["RESET SESSION AUTHORIZATION", `SET "role" TO E'r'`],
+  ["RESET work_mem", undefined],
+  ["RESET ALL; SELECT set_config('timezone', 'CET', false)", undefined],
+  ["RESET ALL; DELETE FROM t", undefined],
+])("what follows %s", (sql, restoring) => {
+  const startup = { role: "r", search_path: 'A,"B"""', timezone: "UTC" };
+  expect(restorationOf(sql, startup)?.onPrimary.join("; ")).toBe(restoring);
+});
+
+test("a standby is not given serializable as its default behind a RESET", () => {
+  const restoration = restorationOf("RESET ALL", { default_transaction_isolation: "serializable" });
+  expect(restoration?.onStandbys).toEqual([`SET "default_transaction_isolation" TO DEFAULT`]);
 });

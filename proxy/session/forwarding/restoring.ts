@@ -1,0 +1,77 @@
+/**
+ * Sets the client's start-up parameters again behind a statement that resets them on shared connections. Nobody waits
+ * for that, and the client is not told the values in between.
+ */
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { discardsAll } from "../../../core/sql/statement.ts";
+import { areEqual } from "../../../core/wire/compare.ts";
+import type { NodeLink } from "../due_response.ts";
+import { queryMessage } from "../messages.ts";
+import { runAnew, runAnewKinds } from "../own_messages.ts";
+import type { SessionContext } from "../ports.ts";
+
+/** Marks the answers to pgpool's SETs. */
+class Restoring {
+  readonly #reports: ReadonlyMap<string, Uint8Array>;
+  readonly #told = new Set<string>();
+
+  constructor(reports: ReadonlyMap<string, Uint8Array>) {
+    this.#reports = reports;
+  }
+
+  /** What the client gets in place of this ParameterStatus. `before` is the server's last one of this name. */
+  reportFor(name: string, frame: Uint8Array, before = frame): Uint8Array | undefined {
+    const report = this.#reports.get(name);
+    if (report === undefined) return frame.slice();
+    if (this.#told.has(name)) return undefined;
+    this.#told.add(name);
+    return areEqual(report, before) ? undefined : report;
+  }
+}
+
+/** What ends the request of a statement: its Query, the Sync behind its Execute, or a later message. */
+type Ending = "query" | "sync" | "later";
+
+/** Must be called when a statement was sent to `links` to be executed. */
+export function restoreBehind(
+  { nodes, out, ports, primaryLink, replies }: SessionContext,
+  { resets, statement }: StatementFacts,
+  links: readonly NodeLink[],
+  ending: Ending,
+): void {
+  const restoration = resets.length === 0 ? undefined : ports.leases?.restorationAfter(resets);
+  if (restoration === undefined) return;
+  const { onPrimary, onStandbys, reports } = restoration;
+  const restoring = new Restoring(reports);
+  const main = nodes.mainOf(links);
+  // DISCARD ALL has committed, so no later statement of its segment may undo the SETs.
+  const commit = ending === "later" && discardsAll(statement) ? ["COMMIT"] : [];
+  if (ending === "query") replies.expect("Query", main, links, restoring).shows = "nothing";
+  else {
+    // After an error the server skips the rest of the client's segment, so the client must get it.
+    for (const kind of [...onPrimary, ...commit].flatMap(() => runAnewKinds))
+      replies.expect(kind, main, links, restoring).shows = "errors";
+  }
+  for (const link of links) {
+    const texts = [...(link === primaryLink ? onPrimary : onStandbys), ...commit];
+    const messages = ending === "query" ? [queryMessage(texts.join("; "))] : texts.map(runAnew);
+    out.send(link, Buffer.concat(messages));
+  }
+}
+
+/**
+ * The primary has reported a parameter, which its connection has not stored yet. Returns false when the client must not
+ * get that message as it is.
+ */
+export function passesReport(
+  { ports, primaryLink: { id, queue }, replies }: SessionContext,
+  name: string,
+  frame: Uint8Array,
+): boolean {
+  const subjects = [queue.at(0)?.subject, queue.at(1)?.subject];
+  const restoring = subjects.find((subject) => subject instanceof Restoring);
+  if (restoring === undefined) return true;
+  const report = restoring.reportFor(name, frame, ports.leases?.reportOf(id, name));
+  if (report !== undefined) replies.aside(report);
+  return false;
+}
