@@ -144,6 +144,9 @@ function setsInIt(facts: StatementFacts): SetsHere {
 
 function noteSettings(session: RoutingSession, nodes: readonly NodeId[]): void {
   session.settingsOn = session.settingsOn?.filter((node) => nodes.includes(node)) ?? nodes;
+  // The node for reads gets no statement of a transaction that it lacks.
+  const { loadBalanceNode: reader } = session;
+  if (reader !== undefined && !nodes.includes(reader)) session.setOnPrimary = "session";
 }
 
 function noteSetHere(session: RoutingSession, sets: SetsHere, inTransaction: boolean): void {

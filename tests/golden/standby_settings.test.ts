@@ -73,6 +73,16 @@ test.each([
   expect(play(steps)).toBe(standby);
 });
 
+test("reads stay on the primary after a SET in a segment whose transaction the standby has left", () => {
+  const stage = new Stage({ nodes: 2 });
+  // The primary refuses the name and skips the COMMIT, which the standby runs.
+  const commit = 'P s COMMIT | B "" s | E "" | S';
+  const steps = [commit, "Q BEGIN", "Q INSERT INTO t VALUES (1)", commit];
+  for (const step of [...steps, `${run("COMMIT")} | ${run(set)} | S`, "Q SHOW application_name"])
+    settles(stage, step.split(" | ").map(messageOf));
+  expect(Buffer.from(stage.seen).toString("latin1")).toContain("appC");
+});
+
 /** Returns false when an error has fallen on a ReadyForQuery, which no server refuses. */
 function settles(stage: Stage, script: Script): boolean {
   try {
