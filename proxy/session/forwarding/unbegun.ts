@@ -137,7 +137,8 @@ export class Unbegun extends EmulatedServer {
     const follows = main !== this.link && !this.#mainSkips;
     const answer = this.#answer(due, follows && due.failed);
     if (!endsRequest(due)) return answer;
-    if (follows) this.status = main.status;
+    // After an error of the main node alone, pgpool makes the transaction fail here by a message that is kept.
+    if (follows && main.status !== FAILED) this.status = main.status;
     this.#mainSkips = false;
     this.told = this.status;
     return Buffer.concat([answer, readyWith(this.status)]);
