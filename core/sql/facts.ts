@@ -141,6 +141,8 @@ export type StatementFacts = ReplicatedFacts & {
   readonly undoesFirst: boolean;
   /** A CLOSE or ROLLBACK TO is among several statements. */
   readonly closesWithin: boolean;
+  /** A COPY is among several statements. */
+  readonly copiesWithin: boolean;
   /** Whether a later statement of the text may write. (Pgpool-II examines only the first one.) */
   readonly laterWrites: boolean;
   /** Settings that the other nodes do not get: set_config(), and SET among other statements. */
@@ -222,6 +224,7 @@ const blank: StatementFacts = {
   endsAfter: 0,
   undoesFirst: false,
   closesWithin: false,
+  copiesWithin: false,
   laterWrites: false,
   setsHere: "nothing",
   runs: none,
@@ -349,6 +352,7 @@ function parsedFacts(
     endsAfter: Math.max(0, all.findIndex(isEnd)),
     undoesFirst: all.length > 1 && endOf(statementOf(all.find(isEnd) ?? first)) === "rollback",
     closesWithin: all.length > 1 && all.some(closesSome),
+    copiesWithin: all.length > 1 && all.some(({ tag }) => tag === "CopyStmt"),
     laterWrites: all.some((each) => each !== first && mayWrite(each)),
     setsHere: onlySettings ? "nothing" : setsHereBy(all, below),
     runs: onlySettings ? none : functionsRun(all, below),

@@ -1,6 +1,7 @@
 /** The effects of a statement on the session's transactions, names and portals. */
 
 import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
+import { discardsAll } from "../../core/sql/statement.ts";
 import { isBegin, undoesPart } from "../../core/sql/transaction_end.ts";
 import { mayEnd } from "./transaction_ends.ts";
 
@@ -44,8 +45,7 @@ export function readsCopyData({ statement }: StatementFacts): boolean {
 
 /** Whether the client may send data next. A text that pgpool cannot parse may contain a COPY. */
 export function mayReadCopyData(facts: StatementFacts): boolean {
-  if (facts.multiStatement) return !facts.onlySettings;
-  return facts.statement.kind === "unparsable" || readsCopyData(facts);
+  return facts.copiesWithin || facts.statement.kind === "unparsable" || readsCopyData(facts);
 }
 
 /** Whether the statement may have columns. The others are known to have none. */
@@ -182,6 +182,13 @@ export function forgets(facts: StatementFacts): boolean {
   const forgetsNames = kind === "deallocate" || kind === "discard" || mayHoldSeveral(facts);
   return forgetsNames || portalsClosed(facts) !== "none";
 }
+
+/** Whether the text may remove prepared statements. */
+export const mayDeallocate = ({ statement, deallocates }: StatementFacts): boolean =>
+  statement.kind === "deallocate" ||
+  statement.kind === "unparsable" ||
+  discardsAll(statement) ||
+  deallocates.length > 0;
 
 /** Whether the text may have more statements than the facts describe. */
 export function mayHoldSeveral({ statement, multiStatement }: StatementFacts): boolean {

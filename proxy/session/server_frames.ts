@@ -94,7 +94,7 @@ export const isLastWarning = (notice: Uint8Array): boolean =>
  */
 export function isBeforePortal(error: Uint8Array): boolean {
   const code = fieldOf(error, "C");
-  if (code === "08P01") return fieldOf(error, "R") === "exec_bind_message";
+  if (code === "08P01") return (fieldOf(error, "R") ?? "exec_bind_message") === "exec_bind_message";
   return code === "26000" || code === "25P02" || code === "42P03";
 }
 

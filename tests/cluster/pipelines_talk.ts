@@ -238,6 +238,7 @@ const mixed = fc
       pipelined(
         fc.oneof(
           pick(["BEGIN", "COMMIT", "COMMIT", "ROLLBACK", "SAVEPOINT a", "RELEASE a"]),
+          pick(["ROLLBACK TO a", "COMMIT AND CHAIN", "DEALLOCATE ALL", "CLOSE ALL"], sql.prepared),
           pick(sql.settings),
           pick(sql.writes, sql.failures),
           anySql,

@@ -14,12 +14,14 @@ import {
   execute,
   message,
   mixed,
+  mixedWithNames,
   parse,
   query,
   reading,
   runs,
   type Script,
   sync,
+  transactions,
 } from "./model_scripts.ts";
 
 /** A cache, and a clock of its own that moves on whenever somebody looks. */
@@ -56,7 +58,12 @@ describe("the client of a cluster sees what one PostgreSQL would have said", () 
     "also when pipelines with settings and several transactions follow answered ones",
     () => {
       const pipeline = mixed("SET LOCAL statement_timeout = '9'");
-      const turn = fc.oneof({ weight: 4, arbitrary: pipeline }, fc.constant([query("BEGIN")]));
+      const turn = fc.oneof(
+        { weight: 3, arbitrary: pipeline },
+        { weight: 3, arbitrary: mixedWithNames },
+        { weight: 2, arbitrary: transactions },
+        { weight: 2, arbitrary: fc.constant([query("BEGIN")]) },
+      );
       const shown = ["ROLLBACK", "SHOW statement_timeout", "SHOW application_name"].map(query);
       fc.assert(
         fc.property(

@@ -295,6 +295,13 @@ export const mixed = (...more: readonly string[]) =>
       { minLength: 1, maxLength: 6 },
     )
     .map((parts) => withSyncs([...parts.flat(), sync]));
+/** The same with statements whose answer shows what is left of the transaction and of names. */
+export const mixedWithNames = mixed(
+  ...prepared,
+  ...several,
+  ...others.slice(-4),
+  "COMMIT AND CHAIN",
+);
 const plain = [
   { weight: 3, arbitrary: opened },
   { weight: 2, arbitrary: mixed() },
@@ -399,7 +406,7 @@ const batched = fc
   )
   .map(([begin, work, end]): Script => [...begin, ...work, sync, ...end]);
 /** Transactions in one pipeline, so that a statement follows the end of the one before. */
-const transactions = fc
+export const transactions = fc
   .array(
     fc.tuple(
       fc.option(pipelined(pick(["BEGIN"])), { freq: 3 }),

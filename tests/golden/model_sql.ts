@@ -533,6 +533,7 @@ export class SqlSession {
         this.portals.clear();
         this.settings = new Map(defaults);
         this.#listening.clear();
+        this.#end(true); // PostgreSQL commits this at once
         return done("DISCARD ALL");
     }
   }

@@ -16,6 +16,15 @@ const texts: Record<string, string> = {
   SAVEPOINT: "SAVEPOINT a",
   RELEASE: "RELEASE a",
   DISCARD: "DISCARD ALL",
+  reset: "SET SESSION AUTHORIZATION DEFAULT; RESET ALL; CLOSE ALL; UNLISTEN *",
+  writes: "INSERT INTO t VALUES (1); INSERT INTO t VALUES (2)",
+  PREPARE: "PREPARE q AS INSERT INTO t VALUES (1)",
+  DEALLOCATE: "DEALLOCATE q",
+  CHAIN: "COMMIT AND CHAIN",
+  UNDO: "ROLLBACK TO a",
+  DECLARE: "DECLARE c CURSOR FOR SELECT generate_series(1, 4)",
+  CLOSE: "CLOSE c",
+  LISTEN: "LISTEN c",
 };
 
 /** A word is a statement in the extended protocol, or a Query when it ends with a semicolon. `S` is a Sync. */
@@ -64,9 +73,9 @@ test.each([
   ["BEGIN write read COMMIT S", "1 1 1 1 5 5"],
   ["BEGIN read read COMMIT S", "1 1 2 2 3 3"],
   ["BEGIN read write COMMIT S", "1 1 2 2 5 5"],
-  ["BEGIN write COMMIT S BEGIN write COMMIT S", "1 1 2 3 7 8"],
-  ["BEGIN write COMMIT BEGIN write COMMIT S", "1 1 4 4 7 8"],
-  ["BEGIN; write; COMMIT; BEGIN; write; COMMIT;", "1 1 2 3 9 10"],
+  ["BEGIN write COMMIT S BEGIN write COMMIT S", "1 1 1 3 7 8"],
+  ["BEGIN write COMMIT BEGIN write COMMIT S", "1 1 1 3 7 8"],
+  ["BEGIN; write; COMMIT; BEGIN; write; COMMIT;", "1 1 1 3 9 10"],
   // The end of a transaction that is open.
   ["BEGIN; | write; | write COMMIT S", "1 1 1 1 4 4"],
   ["BEGIN; | write; | write; COMMIT;", "1 1 1 1 4 4"],
@@ -92,9 +101,20 @@ test.each([
   ["BEGIN; | write; | SAVEPOINT; write S", "1 1 1 1 3 3"],
   ["BEGIN; | write; | SAVEPOINT write RELEASE S", "1 1 2 2 4 4"],
   // The first statement on a connection from Npgsql's pool.
-  ["DISCARD; read S", "1 2 1 2 3 3"],
-  ["DISCARD; write S", "1 2 1 2 6 6"],
-  ["DISCARD; BEGIN; write S", "1 2 1 3 4 4"],
+  ["DISCARD; read S", "1 1 1 1 3 3"],
+  ["DISCARD; write S", "1 1 1 1 6 6"],
+  ["DISCARD; BEGIN; write S", "1 1 1 1 4 4"],
+  ["reset; write S", "1 1 1 1 6 6"],
+  ["reset; read S", "1 1 2 2 3 3"],
+  // Behind statements whose answer shows what is left of the transaction and of names.
+  ["PREPARE; | DEALLOCATE write S", "1 1 1 1 6 6"],
+  ["PREPARE; | DEALLOCATE; write;", "1 1 1 1 6 6"],
+  ["writes; write; read;", "1 1 2 2 8 9"],
+  ["writes; writes; writes;", "1 1 3 3 10 12"],
+  ["BEGIN; | write; | CHAIN write S", "1 1 1 1 4 4"],
+  ["BEGIN; | SAVEPOINT; | write; | UNDO; write;", "1 1 1 1 4 4"],
+  ["BEGIN; | write; | DECLARE; | CLOSE write S", "1 1 1 1 4 4"],
+  ["BEGIN; | write; | COMMIT; BEGIN; LISTEN; COMMIT;", "1 1 2 2 6 8"],
 ])("%s", (line, exchanges) => {
   expect(clusters.map((cluster) => exchangesOf(line, cluster)).join(" ")).toBe(exchanges);
 });

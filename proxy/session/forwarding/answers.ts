@@ -156,7 +156,10 @@ export class Answers {
   }
 
   #note(links: readonly NodeLink[], facts: StatementFacts): void {
-    const { router, cache } = this.#session;
+    const { router, cache, primaryLink, transaction } = this.#session;
+    // In a pipeline a write may have been routed before the end of the last transaction, which has cleared its snapshot.
+    if (facts.statement.kind === "write" && links[0] === primaryLink)
+      transaction.noteSnapshot(primaryLink.id);
     this.#extended.places.noteDone(facts, links);
     this.#extended.names.sqlDone(facts);
     const isKept = facts.prepares.length > 0 || isForSession(facts);

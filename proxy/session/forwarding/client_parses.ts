@@ -12,7 +12,7 @@ import { beginningOf, endOfText, noEndOfText, text } from "../messages.ts";
 import { parseOf } from "../own_messages.ts";
 import { alreadyPrepared } from "../own_statements.ts";
 import type { PlainRequests } from "../plain/plain_requests.ts";
-import { statementRequestAt } from "../plain/statement_request.ts";
+import { isStatementAt } from "../plain/statement_request.ts";
 import type { SessionContext } from "../ports.ts";
 import type { ClientNames } from "../statements/client_names.ts";
 import { type Descriptions, hasLooseTypes } from "../statements/descriptions.ts";
@@ -84,11 +84,11 @@ export class ClientParses {
     if (known !== undefined && placement.isDoubtful(known)) return session.waitDrained();
     // PostgreSQL reports that the name is taken, or first that the transaction has failed.
     const hasFailed = session.transaction.refusesStatements;
-    const failed = hasFailed && !endsTransaction(facts);
+    const failed = hasFailed && (facts.multiStatement || !endsTransaction(facts));
     // Statements that may run in a failed transaction are parsed there, but the node may lack the statement
     // that has the name, and could not prepare it now.
     const isParsed = mayFollowFailure(facts) || facts.statement.kind === "empty";
-    if (hasFailed && isParsed && names.statements.isTaken(name))
+    if (hasFailed && isParsed && !facts.multiStatement && names.statements.isTaken(name))
       return this.#extended.ownRequests.refuse(alreadyPrepared(name));
     // The statement of SQL's PREPARE is not prepared again, which could fail for reasons of its own.
     const mustReserve = !failed && known === undefined && names.statements.isNowhere(name);
@@ -104,7 +104,7 @@ export class ClientParses {
     // Only the server can tell that the name is taken.
     const need = isWhole && !taken && bySql === undefined ? facts : undefined;
     beginLate(session, facts, links);
-    if (!session.replies.empty && statementRequestAt(bytes, at)) noteWhole(session, facts, links);
+    if (!session.replies.empty && isStatementAt(bytes, at)) noteWhole(session, facts, links);
     if (!session.nodes.mayFollow(links, main, need)) return session.waitDrained();
     places.reserveNames();
     if (mustReserve) reserved.reserve(main, name);

@@ -13,7 +13,7 @@ import { OwnAnswers } from "../own_answers.ts";
 import { closeOf, syncMessage } from "../own_messages.ts";
 import { alreadyOpen } from "../own_statements.ts";
 import { PlainRequests } from "../plain/plain_requests.ts";
-import { statementRequestAt } from "../plain/statement_request.ts";
+import { isStatementAt } from "../plain/statement_request.ts";
 import type { SessionContext } from "../ports.ts";
 import { ClientNames } from "../statements/client_names.ts";
 import { ColumnCheck } from "../statements/column_check.ts";
@@ -142,8 +142,8 @@ export class Extended {
     const main = session.nodes.mainOf(links);
     beginLate(session, statement.facts, links);
     const need = tells ? undefined : statement.facts;
-    if (!session.replies.empty && statement.isOnAll(links) && statementRequestAt(bytes, at))
-      noteWhole(session, statement.facts, links);
+    if (!session.replies.empty && statement.isOnAll(links) && isStatementAt(bytes, at))
+      noteWhole(session, statement.facts, links, name);
     if (!session.nodes.mayFollow(links, main, need)) return session.waitDrained();
     // This must come last. If the message had to wait, the outstanding answers could change the decision.
     if (!tells && !this.placement.isPlaced(statement)) {
@@ -314,6 +314,7 @@ export class Extended {
     const isNew = main.status === IDLE;
     const links = isNew ? bound : session.nodeTransactions.targetsOf(facts, bound, main);
     const { staysOnPrimary } = session.segment;
+    const isNextBegin = begins(facts) && session.replies.pipeline?.hasEnded === true;
     session.nodeTransactions.noteSent(facts);
     pipelineBehind(session, facts, links, bytes.length > end + syncMessage.length);
     session.segment.executes(facts, links);
@@ -321,7 +322,8 @@ export class Extended {
     session.nodes.note(links, (link) =>
       session.ports.notes.sent(link, "Execute", sql, facts, portal.why),
     );
-    session.router.noteSent(facts);
+    // PostgreSQL refuses a Parse of several statements, so a COMMIT among them ends nothing.
+    if (!facts.endsWithin) session.router.noteSent(facts);
     session.nodeTransactions.showReads(facts, links, "extended");
     if (session.cache !== undefined) {
       session.cache.sent(facts, session.nodes.begun(links));
@@ -336,8 +338,8 @@ export class Extended {
     session.out.passAll(links, at, end);
     restoreBehind(session, facts, links, bytes[end] === FRONTEND.Sync ? "sync" : "later");
     // The primary alone may refuse this. The others must fail with it before a Sync ends their segment.
-    if ((staysOnPrimary || session.transaction.isOpen) && links.length > 1 && mindsReads(facts))
-      session.nodes.holdNext("all");
+    const isBehindWork = (staysOnPrimary || session.transaction.isOpen) && !isNextBegin;
+    if (isBehindWork && links.length > 1 && mindsReads(facts)) session.nodes.holdNext("all");
     else if (forgets(facts)) session.nodes.holdNext();
     session.copyIn.expect(due, facts, links);
     return true;

@@ -14,7 +14,7 @@ import { begins, isSavepoint, mayHoldSeveral, maySet, mindsReads } from "../effe
 import { queryMessage } from "../messages.ts";
 import { FAILING, OWN_NAME, parseOf, runAnew, runAnewKinds, sendSync } from "../own_messages.ts";
 import type { SessionRouter } from "../routing/router.ts";
-import { commitOf, endsTransaction, isTwoPhase, mayEnd } from "../transaction_ends.ts";
+import { commitOf, endsPlainly, endsTransaction, isTwoPhase, mayEnd } from "../transaction_ends.ts";
 import { factsOf } from "./emulated_server.ts";
 import type { SessionNodes } from "./nodes.ts";
 import type { Outbound } from "./outbound.ts";
@@ -128,7 +128,8 @@ export class NodeTransactions {
     const { router, replies } = this.#session;
     router.noteError(where, true);
     for (const link of replies.links) {
-      if (link?.status === IN_TRANSACTION && !link.skipping) this.fail(link);
+      if (link?.status !== IN_TRANSACTION || link.skipping) continue;
+      if (!isEndDue(replies, link)) this.fail(link);
     }
   }
 
@@ -146,7 +147,7 @@ export class NodeTransactions {
 
   /** A statement of the client has succeeded on these nodes. */
   noteDone(facts: StatementFacts, links: readonly NodeLink[]): void {
-    // No statement is sent behind AND CHAIN before its answer, so the next transaction is still empty.
+    // No SET or SAVEPOINT is sent to several nodes behind AND CHAIN before its answer.
     if (isChained(facts.statement) && !facts.multiStatement)
       this.mayHaveSet = this.mayHaveSavepoint = false;
     const { areShared, primaryLink: link } = this.#session.nodes;
@@ -248,4 +249,14 @@ export class NodeTransactions {
       this.#session.queried(link);
     }
   }
+}
+
+/** Whether the node was sent a later COMMIT or ROLLBACK. Then a further message would reach it behind its transaction. */
+function isEndDue(replies: Replies, link: NodeLink): boolean {
+  for (let i = 0; i < replies.size; i++) {
+    const due = replies.at(i);
+    const facts = due?.kind === "Query" || due?.kind === "Execute" ? factsOf(due) : undefined;
+    if (facts !== undefined && endsPlainly(facts) && due?.links.includes(link)) return true;
+  }
+  return false;
 }

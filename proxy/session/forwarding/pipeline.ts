@@ -1,19 +1,27 @@
 /**
- * Decides which messages need not wait behind a statement that several nodes got, or that ends a transaction. It holds
+ * Decides which messages need not wait behind a statement that several nodes got, or that ends a transaction or names. It holds
  * only until any node answers, so any statement under way may still fail. docs/developing/session.md has the reasons for
  * the waits that remain.
  */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { isForSession } from "../../routing/session_routing.ts";
 import type { NodeLink } from "../due_response.ts";
-import { begins, isSavepoint, mindsReads } from "../effects.ts";
+import {
+  begins,
+  forgets,
+  isSavepoint,
+  mayDeallocate,
+  mayHoldSeveral,
+  mindsReads,
+} from "../effects.ts";
 import { endsPlainly } from "../transaction_ends.ts";
 
 /**
  * Where the session is when all that was sent has succeeded. `block`: in a transaction block on all nodes of the
- * pipeline. The others are outside of a block, behind a SET, a DISCARD ALL, or the end of a block.
+ * pipeline. `next`: behind the BEGIN of a further block. `set`, `discarded`, `ended`: outside of a block, behind a SET, a
+ * DISCARD ALL, or the end of a block. `unknown`: only an answer will show that, and which names and portals are left.
  */
-export type PipelineStage = "block" | "set" | "discarded" | "ended";
+export type PipelineStage = "block" | "next" | "set" | "discarded" | "ended" | "unknown";
 
 /**
  * What a pipeline admits. `work`: the reads, the writes and the end of one transaction block. `settings`: the SETs and
@@ -24,6 +32,10 @@ export type PipelineReach = "work" | "settings" | "all";
 /** A SET that PostgreSQL accepts at any place of a transaction. */
 export const isSetting = (facts: StatementFacts): boolean =>
   facts.statement.kind === "set" && !mindsReads(facts);
+
+/** Whether only the answer shows what is left of the transaction, its portals and the prepared statements. */
+export const isOpaque = (facts: StatementFacts): boolean =>
+  forgets(facts) && (facts.multiStatement || !endsPlainly(facts));
 
 const isWork = ({ statement: { kind } }: StatementFacts): boolean =>
   kind === "select" || kind === "write";
@@ -40,8 +52,8 @@ export class Pipeline {
    * session, which a COMMIT keeps, or a savepoint, to which a failed transaction can return.
    */
   #changed: "nothing" | "local" | "lasting" = "nothing";
-  /** Whether a DISCARD ALL is under way, which will remove each named statement. */
-  readonly #discards: boolean;
+  /** What the statements under way may remove. Only whole statements may follow them, which make no name. */
+  #removes: "nothing" | "portals" | "statements" = "nothing";
   /** The statement of the last `noteWhole`, until it is executed. */
   #whole: StatementFacts | undefined;
 
@@ -55,12 +67,16 @@ export class Pipeline {
     this.#primary = primary;
     this.#stage = stage;
     this.#reach = reach;
-    this.#discards = stage === "discarded";
   }
 
-  /** A request with this statement alone has arrived up to its end, and makes no name. */
-  noteWhole(facts: StatementFacts): void {
-    this.#whole = facts;
+  /** Whether the last transaction statement that was sent ends a block. */
+  get hasEnded(): boolean {
+    return this.#stage === "ended";
+  }
+
+  /** All messages have arrived that run this statement, and they make no name. `name` is the one that they use. */
+  noteWhole(facts: StatementFacts, name: string): void {
+    this.#whole = name !== "" && this.#removes === "statements" ? undefined : facts;
   }
 
   /** What was sent before the pipeline. `work`: statements that the primary has yet to answer. `lasting`: see `#changed`. */
@@ -71,15 +87,24 @@ export class Pipeline {
 
   /** Whether a message about this statement may be sent to `links` now. If so, it counts as sent. */
   admits(facts: StatementFacts, links: readonly NodeLink[]): boolean {
-    if (facts.multiStatement || !links.every((link) => this.#links.includes(link))) return false;
-    if (this.#discards && facts !== this.#whole) return false;
+    if (!links.every((link) => this.#links.includes(link))) return false;
     if (this.#reach !== "all" && this.#stage !== "block") return false;
+    const isWhole = facts === this.#whole;
+    if (isWhole && this.#links.length === 1) return this.#admitsAlone(facts);
+    if (facts.multiStatement || (this.#removes !== "nothing" && !isWhole)) return false;
     if (!isWork(facts)) return links.length === this.#links.length && this.#admitsForAll(facts);
     const [link] = links;
     if (links.length > 1 || link !== (this.#node ?? link) || !this.#admitsOn(link, facts))
       return false;
     this.#node = link;
     return true;
+  }
+
+  /** The only node keeps the order of all statements. pgpool must know which prepared ones it has when SQL uses them. */
+  #admitsAlone(facts: StatementFacts): boolean {
+    const { kind } = facts.statement;
+    const usesNames = kind === "prepare" || kind === "execute" || facts.executes !== undefined;
+    return this.#removes !== "statements" || !(usesNames || mayHoldSeveral(facts));
   }
 
   /** A read or write may follow on one node, which keeps the order. */
@@ -92,6 +117,8 @@ export class Pipeline {
       case "set":
         return link === this.#primary;
       case "ended":
+      case "next":
+      case "unknown":
         // Routing still sees the old transaction, and would send a read to the primary instead of its standby.
         return this.#links.length === 1 || (link === this.#primary && statement.kind === "write");
     }
@@ -111,6 +138,9 @@ export class Pipeline {
       case "set":
         return areAlike && isSetting(facts);
       case "ended":
+        return begins(facts) && facts.isPlain && facts === this.#whole;
+      case "next":
+      case "unknown":
         return false;
     }
   }
@@ -132,8 +162,12 @@ export class Pipeline {
   /** The statement is sent to be executed. */
   executes(facts: StatementFacts): void {
     this.#whole = undefined;
-    if (begins(facts)) this.#stage = "block";
+    if (mayDeallocate(facts)) this.#removes = "statements";
+    else if (this.#removes === "nothing" && isOpaque(facts)) this.#removes = "portals";
+    if (this.#stage === "unknown") return;
+    if (begins(facts)) this.#stage = this.#stage === "ended" ? "next" : "block";
     else if (endsPlainly(facts)) this.#stage = "ended";
+    else if (this.#stage === "next") this.#stage = "block";
     else if (isSavepoint(facts) || (isSetting(facts) && isForSession(facts)))
       this.#changed = "lasting";
     else if (isSetting(facts) && this.#changed === "nothing") this.#changed = "local";

@@ -5,7 +5,7 @@ import { FAILED, IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts"
 import { begins, isSavepoint } from "../effects.ts";
 import type { SessionContext } from "../ports.ts";
 import { endsPlainly } from "../transaction_ends.ts";
-import { isSetting, Pipeline, type PipelineStage } from "./pipeline.ts";
+import { isOpaque, isSetting, Pipeline, type PipelineStage } from "./pipeline.ts";
 
 /** Must be called before a statement is sent to be executed. `isFollowed`: more has been received behind it. */
 export function pipelineBehind(
@@ -28,15 +28,25 @@ function pipelineFrom(
   links: readonly NodeLink[],
 ): Pipeline | undefined {
   const stage = stageBehind(session, facts, links);
-  if (stage === undefined || facts.multiStatement) return undefined;
+  if (stage === undefined) return undefined;
   const { cache, nodes, replies } = session;
   const isNarrow = needsEachAnswer(session);
   // Shared connections begin later (`UnbegunNodes`), and the query cache may know the result of the next read.
-  if (begins(facts) ? nodes.areShared || cache?.mustSeeReads === true : isNarrow) return undefined;
+  if (
+    begins(facts) && stage === "block" ? nodes.areShared || cache?.mustSeeReads === true : isNarrow
+  )
+    return undefined;
   if (links.length > 1 && !replies.isOnlyDueFromAll(links)) return undefined;
-  const pipeline = new Pipeline(links, nodes.primaryLink, stage, isNarrow ? "work" : "all");
+  const inUse = stage === "unknown" && links.length === 1 ? linksInUse(session) : links;
+  const pipeline = new Pipeline(inUse, nodes.primaryLink, stage, isNarrow ? "work" : "all");
   if (mayLast(session)) pipeline.noteEarlier("lasting");
   return pipeline;
+}
+
+/** The nodes to which the session's next statements may go. */
+function linksInUse({ nodes, replies, router }: SessionContext): readonly NodeLink[] {
+  if (router.keepsReadsOn(nodes.primaryLink.id)) return nodes.write;
+  return replies.links.filter((link) => link !== undefined);
 }
 
 /** Undefined when no pipeline begins with this statement. */
@@ -47,17 +57,21 @@ function stageBehind(
 ): PipelineStage | undefined {
   const { nodes, router, segment, transaction } = session;
   const { kind } = facts.statement;
-  if (kind !== "transaction" && kind !== "set" && kind !== "discard") return undefined;
+  if (kind !== "transaction" && kind !== "set" && !isOpaque(facts)) return undefined;
   if (!links.includes(nodes.primaryLink)) return undefined;
   const isOutside =
     transaction.status === "I" && links.every((link) => link.status === IDLE && isSound(link));
   const isInBlock = isBlockOn(session, links);
+  if (isOpaque(facts)) {
+    if (transaction.failed || router.snapshotNode !== undefined || !links.every(isSound))
+      return undefined;
+    // The Sync would commit a SET on the other nodes, although a statement before it may still fail on the primary.
+    if (segment.hasWork && segment.links.length > 1 && !isInBlock) return undefined;
+    const isAlone = !facts.multiStatement && isOutside && !segment.hasWork;
+    return discardsAll(facts.statement) && isAlone ? "discarded" : "unknown";
+  }
   if (endsPlainly(facts))
     return isInBlock || (isOutside && links.length === 1) ? "ended" : undefined;
-  if (discardsAll(facts.statement)) {
-    const mayHaveNames = nodes.areShared || router.statements.hasNamed;
-    return isOutside && !segment.hasWork && !mayHaveNames ? "discarded" : undefined;
-  }
   if (links.length === 1) return undefined; // that node keeps the order of all other statements
   if (isInBlock) return isSetting(facts) || isSavepoint(facts) ? "block" : undefined;
   if (!isOutside || segment.hasWork) return undefined;
@@ -66,13 +80,14 @@ function stageBehind(
 }
 
 /**
- * Must be called for a request with this statement alone that has arrived up to its end, and makes no name. A COMMIT
+ * Must be called when all messages have arrived that run this statement, and they make no name. A COMMIT
  * begins a pipeline when it follows the primary's statements in a transaction whose BEGIN was answered.
  */
 export function noteWhole(
   session: SessionContext,
   facts: StatementFacts,
   links: readonly NodeLink[],
+  name = "",
 ): void {
   const { nodes, replies } = session;
   if (replies.pipeline === undefined && endsPlainly(facts) && links.length > 1 && !replies.empty) {
@@ -88,7 +103,7 @@ export function noteWhole(
     );
     replies.pipeline.noteEarlier("work");
   }
-  replies.pipeline?.noteWhole(facts);
+  replies.pipeline?.noteWhole(facts, name);
 }
 
 /** The query cache, `read_consistency` and the tracking of written tables must hear of a commit before the next statement. */

@@ -29,9 +29,22 @@ const SYNC = 0x53;
 const describeFrame = Uint8Array.of(DESCRIBE, 0, 0, 0, 6, 0x50, 0);
 const executeFrame = Uint8Array.of(EXECUTE, 0, 0, 0, 9, 0, 0, 0, 0, 0);
 const syncFrame = Uint8Array.of(SYNC, 0, 0, 0, 4);
+const noFrame = new Uint8Array(0);
 
 /** Undefined when other messages begin at `at`, or when not all have arrived. */
-export function statementRequestAt(bytes: Uint8Array, at: number): StatementRequest | undefined {
+export const statementRequestAt = (bytes: Uint8Array, at: number): StatementRequest | undefined =>
+  statementAt(bytes, at, syncFrame);
+
+/** Whether such messages begin at `at`, and have arrived up to their Execute. Anything may follow them. */
+export const isStatementAt = (bytes: Uint8Array, at: number): boolean =>
+  statementAt(bytes, at, noFrame) !== undefined;
+
+/** `last` must follow the Execute. */
+function statementAt(
+  bytes: Uint8Array,
+  at: number,
+  last: Uint8Array,
+): StatementRequest | undefined {
   let parse: StatementRequest["parse"];
   let bindAt = at;
   if (bytes[at] === PARSE) {
@@ -49,9 +62,9 @@ export function statementRequestAt(bytes: Uint8Array, at: number): StatementRequ
   if (parse !== undefined && nameEnd !== nameAt) return undefined;
   const describes = isAt(bytes, bindEnd, describeFrame);
   const executeAt = describes ? bindEnd + describeFrame.length : bindEnd;
-  const syncAt = executeAt + executeFrame.length;
-  if (!isAt(bytes, executeAt, executeFrame) || !isAt(bytes, syncAt, syncFrame)) return undefined;
-  const end = syncAt + syncFrame.length;
+  const lastAt = executeAt + executeFrame.length;
+  if (!isAt(bytes, executeAt, executeFrame) || !isAt(bytes, lastAt, last)) return undefined;
+  const end = lastAt + last.length;
   return { parse, bindAt, nameAt, valuesAt: nameEnd + 1, bindEnd, describes, end };
 }
 

@@ -155,6 +155,11 @@ export class SessionRouter {
     return this.session.loadBalanceNode;
   }
 
+  /** Whether this node is the one for all reads of the session. */
+  keepsReadsOn(node: NodeId): boolean {
+    return this.session.loadBalanceNode === node && !this.#rules.statementLevel;
+  }
+
   get mustKeepNode(): boolean {
     return this.session.status !== "I" || this.requests?.mustKeepNode === true;
   }
