@@ -19,6 +19,7 @@ import {
   isResetAll,
   type Leaves,
   leavesOf,
+  outlastsTransaction,
   setsHereBy,
 } from "./left_in_session.ts";
 import {
@@ -43,12 +44,12 @@ import {
 import { READ_ALWAYS, readBitsByText, readBitsOf } from "./read_bits.ts";
 import { type Redefines, redefinedBy, worseOf } from "./redefines.ts";
 import { nothingReplicated, type ReplicatedFacts, replicatedFacts } from "./replicated_facts.ts";
-import { resetsOf, type SettingChange } from "./resets.ts";
 import { asksSession, needsPrimary, reachesUnnamed, type Unnamed } from "./session_objects.ts";
+import { settingChangesOf } from "./setting_changes.ts";
 import { readsOnly, type Statement, statementOf } from "./statement.ts";
 import { type InBlock, inBlock } from "./transaction_block.ts";
 import { endOf, isChained, undoesPart } from "./transaction_end.ts";
-import { findInTree, type SetsHere, writingTags } from "./tree_findings.ts";
+import { findInTree, type SetsHere, type SettingChange, writingTags } from "./tree_findings.ts";
 
 export type { CacheFacts, Changes } from "./cache_facts.ts";
 export type { Destination, KindReason } from "./destination.ts";
@@ -79,8 +80,8 @@ export type StatementFacts = ReplicatedFacts & {
   readonly onlySettings: boolean;
   /** RESET ALL is among them. */
   readonly resetsAll: boolean;
-  /** What such a text, or a single statement, does to settings if it resets one. */
-  readonly resets: readonly SettingChange[];
+  /** What all statements of the text do to settings, apart from the code of DO and of functions. */
+  readonly settingChanges: readonly SettingChange[];
   readonly counter: StatementCounter;
   /**
    * The tables that may be system catalogs or unlogged, in a statement that may be load balanced. (In
@@ -108,6 +109,8 @@ export type StatementFacts = ReplicatedFacts & {
   readonly terminatesPid: number | undefined;
   readonly redefines: Redefines;
   readonly leaves: Leaves;
+  /** Whether that is only what set_config() sets for the transaction. */
+  readonly leavesOnlyLocal: boolean;
   /** Every PREPARE of the text. */
   readonly prepares: readonly PreparedFacts[];
   /** The names in all DEALLOCATE statements of a text with several statements; "" for ALL. */
@@ -200,7 +203,7 @@ const blank: StatementFacts = {
   isAnalysed: true,
   onlySettings: false,
   resetsAll: false,
-  resets: none,
+  settingChanges: none,
   counter: "other",
   readTables: none,
   maybeTemporary: none,
@@ -210,6 +213,7 @@ const blank: StatementFacts = {
   terminatesPid: undefined,
   redefines: "nothing",
   leaves: "nothing",
+  leavesOnlyLocal: false,
   prepares: none,
   deallocates: none,
   deallocatesAfter: none,
@@ -317,6 +321,7 @@ function parsedFacts(
   const isRollback = endOf(statement) === "rollback" && !isChained(statement);
   const settings = isRollback ? all.slice(1) : all;
   const onlySettings = all.length > 1 && settings.every(concernsSession);
+  const setsHere = onlySettings ? "nothing" : setsHereBy(all, below);
   const facts = {
     statement,
     destination,
@@ -326,7 +331,7 @@ function parsedFacts(
     isAnalysed: true,
     onlySettings,
     resetsAll: onlySettings && all.some(isResetAll),
-    resets: onlySettings || all.length === 1 ? resetsOf(all) : none,
+    settingChanges: settingChangesOf(all, below),
     counter: counterOf(first.tag),
     readTables: readTablesOf(first, below.tables, readBits),
     maybeTemporary: readBits !== 0 ? below.tables : none,
@@ -336,6 +341,7 @@ function parsedFacts(
     terminatesPid: first.tag === "SelectStmt" ? below.terminatesPid : undefined,
     redefines: all.reduce<Redefines>((worst, each) => worseOf(worst, redefinedBy(each)), "nothing"),
     leaves: onlySettings ? "settings" : leavesOf(all, all.length === 1),
+    leavesOnlyLocal: setsHere === "transaction" && !all.some(outlastsTransaction),
     prepares: preparesOf(sql, all),
     ...namesOf(all),
     reachesUnnamed:
@@ -354,7 +360,7 @@ function parsedFacts(
     closesWithin: all.length > 1 && all.some(closesSome),
     copiesWithin: all.length > 1 && all.some(({ tag }) => tag === "CopyStmt"),
     laterWrites: all.some((each) => each !== first && mayWrite(each)),
-    setsHere: onlySettings ? "nothing" : setsHereBy(all, below),
+    setsHere,
     runs: onlySettings ? none : functionsRun(all, below),
     ...replicatedFacts(all, below),
     kept: keptConnectionFacts(all),

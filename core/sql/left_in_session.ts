@@ -84,7 +84,11 @@ export function leavesOf(all: readonly TaggedNode[], everywhere: boolean): Leave
   return leaves === "nothing" || everywhere ? leaves : "state";
 }
 
-function leavesState(raw: TaggedNode): boolean {
+/** Whether the statement leaves other state than a setting of set_config(). */
+export const outlastsTransaction = (raw: TaggedNode): boolean => leavesState(raw, "set_config");
+
+/** `ignored`: a function whose calls do not count. */
+function leavesState(raw: TaggedNode, ignored?: string): boolean {
   switch (raw.tag) {
     case "ListenStmt":
     case "LoadStmt":
@@ -97,7 +101,7 @@ function leavesState(raw: TaggedNode): boolean {
       return isTemporary(childNode(raw.node, "sequence"));
     case "SelectStmt": {
       if (isTemporary(childNode(childNode(raw.node, "intoClause") ?? {}, "rel"))) return true;
-      return callsLasting(raw.node);
+      return callsLasting(raw.node, ignored);
     }
     case "DiscardStmt":
       return false;
@@ -106,7 +110,7 @@ function leavesState(raw: TaggedNode): boolean {
       // Who makes a function in pg_temp drops it at once, as Sequelize does.
       return false;
     default:
-      if (callsLasting(raw.node) || setsByUpdate(raw)) return true;
+      if (callsLasting(raw.node, ignored) || setsByUpdate(raw)) return true;
       return redefinedBy(raw) === "temporary" && raw.tag !== "CallStmt";
   }
 }
@@ -163,8 +167,8 @@ export function functionsRun(
   });
 }
 
-const callsLasting = (node: TreeNode): boolean =>
-  findInTree(node).functions.some(({ name }) => lastingFunctions.has(name));
+const callsLasting = (node: TreeNode, ignored: string | undefined): boolean =>
+  findInTree(node).functions.some(({ name }) => name !== ignored && lastingFunctions.has(name));
 
 const isTemporary = (relation: TreeNode | undefined): boolean =>
   relation !== undefined && textField(relation, "relpersistence") === "t";

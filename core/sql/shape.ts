@@ -73,8 +73,11 @@ export function condensedShapeOf(sql: string): Shape | undefined {
 
 const TERMINATE_LENGTH = "pg_terminate_backend".length;
 const SETTING_LENGTH = "current_setting".length;
+const SET_CONFIG_LENGTH = "set_config".length;
 const LETTER_C = 0x63;
-/** What current_setting() is called for, if that can be read with certainty. */
+const LETTER_S = 0x73;
+const settingFunction = /^(?:current_setting|set_config)$/i;
+/** What current_setting() or set_config() is called for, if that can be read with certainty. */
 const settingArgument = /\s*\(\s*(?:'[^']*'|[\w.$]+)(?=\s*[,)])/y;
 
 const numberPattern = /(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?/y;
@@ -165,10 +168,11 @@ class ShapeReader {
           const next = sql.charCodeAt(to);
           if (next < 128 && words[next] === 0) break;
         }
-        // A letter before a constant belongs to it. The constants of two functions matter.
+        // A letter before a constant belongs to it. The constants of three functions matter.
         const length = to - at;
         if (length === TERMINATE_LENGTH) break;
         if (length === SETTING_LENGTH && (code | 32) === LETTER_C) break;
+        if (length === SET_CONFIG_LENGTH && (code | 32) === LETTER_S) break;
         if (length === 1 && isPrefixed(sql.charCodeAt(to))) break;
         this.#wordFrom = at;
         this.#wordTo = to;
@@ -328,12 +332,12 @@ class ShapeReader {
       this.#giveUp();
       return;
     }
-    const asksSetting = this.#sql.slice(this.#at, end) === '"current_setting"';
+    const name = this.#sql.slice(this.#at, end);
     this.#at = end;
-    if (asksSetting) this.#settingName();
+    if (name === '"current_setting"' || name === '"set_config"') this.#settingName();
   }
 
-  /** The name of the setting stays in the shape, since it may distinguish a primary from a standby. */
+  /** The name of the setting stays in the shape, as the facts depend on it. */
   #settingName(): void {
     settingArgument.lastIndex = this.#at;
     if (settingArgument.test(this.#sql)) this.#at = settingArgument.lastIndex;
@@ -366,7 +370,8 @@ class ShapeReader {
     this.#wordFrom = this.#at;
     this.#wordTo = end;
     this.#at = end;
-    if (word.length === SETTING_LENGTH && /^current_setting$/i.test(word)) this.#settingName();
+    const mayNameSetting = word.length === SETTING_LENGTH || word.length === SET_CONFIG_LENGTH;
+    if (mayNameSetting && settingFunction.test(word)) this.#settingName();
   }
 
   /** A string constant whose opening quote is at `quote`; a prefix letter stands before it. */

@@ -2,6 +2,7 @@
  * Searches a parse tree for what routing and the query cache need: tables, functions, locks and settings.
  */
 
+import { withItem } from "../shared_empty.ts";
 import {
   absent,
   anyField,
@@ -25,6 +26,19 @@ import {
 /** How long a setting lasts that only the server that runs the statement has. */
 export type SetsHere = "nothing" | "transaction" | "session";
 
+/** What a statement, or a call of set_config(), does to a setting. */
+export type SettingChange = {
+  /** In lower case. "" stands for all settings that RESET ALL resets; undefined for a name that is computed. */
+  readonly name: string | undefined;
+  /** `maybe_reset`: set_config() gets NULL, but the statement may not come to that call. */
+  readonly to: "value" | "reset" | "maybe_reset";
+  readonly isLocal: boolean;
+};
+
+/** PostgreSQL compares the names of settings without the case of the letters of ASCII. */
+export const settingName = (name: string): string =>
+  name.replace(/[A-Z]+/g, (letters) => letters.toLowerCase());
+
 /** The findings in the tree below a node. */
 export type TreeFindings = {
   /** Every table reference, in no particular order and without repetition. */
@@ -38,7 +52,8 @@ export type TreeFindings = {
   readonly selectsInto: boolean;
   /** The constant first argument of a pg_terminate_backend(pid[, timeout]). */
   readonly terminatesPid: number | undefined;
-  /** The longest effect of the calls of set_config(). */
+  /** The calls of set_config(), and their longest effect. */
+  readonly configured: readonly SettingChange[];
   readonly sets: SetsHere;
   /** Whether current_setting() is called for a name that is not a constant. */
   readonly asksAnySetting: boolean;
@@ -107,7 +122,7 @@ export function findInTree(root: TreeNode): TreeFindings {
   let lastParameter = 0;
   let plainTypesOnly = true;
   let unsteady = false;
-  let sets: SetsHere = "nothing";
+  let configured: SettingChange[] | undefined;
   let asksAnySetting = false;
   let asksRole = false;
   // `walkTree` would take three times as long, as it calls a function for each field.
@@ -128,7 +143,8 @@ export function findInTree(root: TreeNode): TreeFindings {
       else if (field === "FuncCall") {
         addFunction(functions, child);
         terminatesPid ??= terminatedPid(child);
-        if (sets !== "session") sets = setBy(child, sets);
+        const change = changeBy(child);
+        if (change !== undefined) configured = withItem(configured, change);
         const setting = settingAsked(child);
         asksAnySetting ||= setting?.kind === "other";
         asksRole ||= setting?.kind === "string" && tellsRole(setting.value);
@@ -150,7 +166,8 @@ export function findInTree(root: TreeNode): TreeFindings {
     locksRows,
     selectsInto,
     terminatesPid,
-    sets,
+    configured: configured ?? noChanges,
+    sets: longestOf(configured),
     asksAnySetting,
     asksRole,
     lastParameter,
@@ -202,15 +219,25 @@ function addFunction(into: NameList, value: unknown): void {
   if (called !== undefined) into.add(called);
 }
 
-/**
- * How long the setting by set_config() lasts. `before` is the result for earlier calls, of which the longer
- * one counts.
- */
-function setBy(call: unknown, before: SetsHere): SetsHere {
-  if (!isNode(call)) return before;
-  if (nameParts(childList(call, "funcname")).at(-1) !== "set_config") return before;
-  const isLocal = childNode(unwrap(childList(call, "args")[2], "A_Const") ?? absent, "boolval");
-  return isLocal !== undefined && flagField(isLocal, "boolval") ? "transaction" : "session";
+const noChanges: readonly SettingChange[] = [];
+
+/** Undefined unless this is a call of set_config(). */
+function changeBy(call: unknown): SettingChange | undefined {
+  if (!isNode(call) || nameParts(childList(call, "funcname")).at(-1) !== "set_config")
+    return undefined;
+  const [first, value, last] = childList(call, "args");
+  const name = constantOf(first);
+  const isLocal = childNode(unwrap(last, "A_Const") ?? absent, "boolval");
+  return {
+    name: name.kind === "string" && name.value !== "" ? settingName(name.value) : undefined,
+    to: flagField(unwrap(value, "A_Const") ?? absent, "isnull") ? "maybe_reset" : "value",
+    isLocal: isLocal !== undefined && flagField(isLocal, "boolval"),
+  };
+}
+
+function longestOf(changes: readonly SettingChange[] | undefined): SetsHere {
+  if (changes === undefined) return "nothing";
+  return changes.every(({ isLocal }) => isLocal) ? "transaction" : "session";
 }
 
 /** The name of the setting in a call of current_setting(). */

@@ -10,7 +10,6 @@ import { isLive, type NodeId, primaryOrMain } from "../../core/cluster/state.ts"
 import { PgpoolError } from "../../core/errors.ts";
 import type { Log } from "../../core/ports.ts";
 import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
-import type { SettingChange } from "../../core/sql/resets.ts";
 import { type Backend, changedParameters } from "../backend.ts";
 import { BackendSet } from "../pool.ts";
 import { IDLE, type NodeLink } from "../session/due_response.ts";
@@ -120,8 +119,8 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     this.#host.terminate(new NoTransactions());
   }
 
-  restorationAfter(changes: readonly SettingChange[]): Restoration | undefined {
-    return restorationAfter(changes, this.#login);
+  restorationAfter(facts: StatementFacts): Restoration | undefined {
+    return restorationAfter(facts, this.#login);
   }
 
   reportOf(node: NodeId, name: string): Uint8Array | undefined {
@@ -272,7 +271,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     if (label === "Bind") return;
     if (label !== "Parse" && mayForgetAll(facts)) this.serverOf(node)?.statements.clear();
     let leaving: Leaving = this.#pools.hiddenCode.mayLeave(facts) ? "hidden_code" : "nothing";
-    if (mayLeave(facts, sql)) leaving = "text";
+    if (mayLeave(facts)) leaving = "text";
     const remains = leaving !== "nothing" || unsettles(facts) ? this.#ownRemains() : this.#remains;
     remains?.note(node, label, sql, facts, leaving);
   }

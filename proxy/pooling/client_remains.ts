@@ -6,12 +6,19 @@
 import type { NodeId } from "../../core/cluster/state.ts";
 import type { PgpoolError } from "../../core/errors.ts";
 import type { Log } from "../../core/ports.ts";
+import { emptySet, ownSet } from "../../core/shared_empty.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import { maySet } from "../session/effects.ts";
 import type { NodeStatementLabel } from "../session/ports.ts";
 import { lastingBond, mayLoosen, ownSettingsIn, SessionStateLost } from "./remains.ts";
 import type { ServerConnection } from "./server_connection.ts";
-import { ISOLATION, type SessionSettings, settingsOf } from "./session_settings.ts";
+import {
+  ISOLATION,
+  isAboutRole,
+  ownNamesOf,
+  type SessionSettings,
+  settingsOf,
+} from "./session_settings.ts";
 import type { UserPools } from "./user_pools.ts";
 
 interface Surroundings {
@@ -56,6 +63,8 @@ export class ClientRemains {
   /** Those with a bond are in the order in which they got it. */
   readonly #nodes = new Map<NodeId, OnNode>();
   #ownSettings: Set<string> | undefined;
+  /** The settings to which the client's last statement about them has given a value. */
+  #assigned: Set<string> = emptySet;
   /**
    * A statement that was prepared with Parse may leave something in the session when SQL's EXECUTE
    * runs it.
@@ -126,6 +135,7 @@ export class ClientRemains {
       if (label !== "Parse") this.#preparedBySqlLeaves ||= leaves;
       return;
     }
+    this.#noteAssigned(facts);
     if (unsettles(facts)) this.#change(node, { isUnsettled: true });
     const executes =
       (facts.statement.kind === "execute" && this.#preparedLeaves) ||
@@ -137,8 +147,18 @@ export class ClientRemains {
     else this.ranUnknown(node);
   }
 
+  #noteAssigned({ settingChanges }: StatementFacts): void {
+    for (const { name, to, isLocal } of settingChanges) {
+      if (name === undefined || isLocal) continue;
+      this.#assigned = ownSet(this.#assigned);
+      if (to === "value") this.#assigned.add(name);
+      else if (name !== "") this.#assigned.delete(name);
+      else for (const each of this.#assigned) if (!isAboutRole(each)) this.#assigned.delete(each);
+    }
+  }
+
   #noteLeaving(node: NodeId, sql: string, facts: StatementFacts): void {
-    for (const name of ownSettingsIn(sql)) {
+    for (const name of ownSettingsIn(facts, sql)) {
       this.#ownSettings ??= new Set();
       this.#ownSettings.add(name);
     }
@@ -170,7 +190,7 @@ export class ClientRemains {
    * server cannot tell, a client that may have set something must not go on with other settings.
    */
   examine(node: NodeId, server: ServerConnection, isPrimary: boolean): Promise<void> {
-    const { client, host, pools } = this.#with;
+    const { client, host, pools, startup } = this.#with;
     const { ranAlone = false, setByText = false } = this.#nodes.get(node) ?? {};
     this.#change(node, { ranAlone: false, setByText: false });
     // What all nodes have run counts as on the primary, where the transaction may have failed to commit.
@@ -178,13 +198,15 @@ export class ClientRemains {
     const mayHaveSet = setByText || server.mayHaveOthers;
     const examine = async () => {
       const { hiddenCode, user } = pools;
-      const own = this.#ownSettings ?? [];
+      const own = new Set([...ownNamesOf(startup.values), ...(this.#ownSettings ?? [])]);
       const { settings } = server;
       const { generation } = hiddenCode;
       try {
         // A standby may not have the newest triggers yet.
-        const remains = await server.examine(own, user, isPrimary && !hiddenCode.isKnown);
+        const asksHidden = isPrimary && !hiddenCode.isKnown;
+        const remains = await server.examine(own, user, asksHidden, this.#assigned);
         if (remains.hidden !== undefined) hiddenCode.learn(remains.hidden, generation);
+        hiddenCode.isInReads = remains.hiddenInReads ?? hiddenCode.isInReads;
         if (isAuthoritative) this.#learn(remains.settings, settings, isPrimary);
         this.#learnBond(node, remains.bond);
       } catch (error) {

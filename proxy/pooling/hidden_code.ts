@@ -1,5 +1,5 @@
 /**
- * Triggers and rules run code that no statement names, and that code may set something in the
+ * Triggers, rules, defaults, views and policies run code that no statement names, and that code may set something in the
  * session, such as whose rows are visible. That must not reach the next client. So the server is
  * asked from time to time whether the database has such code.
  */
@@ -12,6 +12,8 @@ export class HiddenCode {
   readonly #clock: () => number;
   #mayLeave = true;
   #until = Number.NEGATIVE_INFINITY;
+  /** Whether reads may run such code too; undefined before the first answer. The last answer holds until the next. */
+  isInReads: boolean | undefined;
   /** How often definitions may have changed. */
   generation = 0;
 
@@ -26,6 +28,7 @@ export class HiddenCode {
   /** Whether a statement may have a hidden effect on the session. */
   mayLeave(facts: StatementFacts): boolean {
     if (facts.redefines !== "nothing") this.doubt();
+    if (this.isInReads === true && (facts.readTables.length > 0 || writes(facts))) return true;
     return (this.#mayLeave || !this.isKnown) && writes(facts);
   }
 
@@ -54,8 +57,27 @@ const lasting =
 const code = `prosrc || ' ' || pg_catalog.regexp_replace(pg_catalog.regexp_replace(
   prosrc, $pgpool$--[^\\n]*$pgpool$, ' ', 'g'), $pgpool$/\\*.*?\\*/$pgpool$, ' ', 'g')`;
 
-/** An SQL expression: whether there are triggers or rules, and functions that may change the session. */
-export const hiddenCodeSql = `(
+/** Code that changes the session for certain when it runs. */
+const setting =
+  "set_config\\s*\\([^;]*\\mfalse\\s*\\)|setseed|advisory_lock" +
+  "|(^|;|\\m(begin|then|else|loop)\\M)\\s*set\\s+(?!local\\M)";
+
+const oidOf = (catalog: string): string => `'pg_catalog.${catalog}'::pg_catalog.regclass`;
+
+/** Whether an object of these catalogs calls a function with such code. */
+const isCalledBy = (...catalogs: readonly string[]): string => `EXISTS (
+  SELECT FROM pg_catalog.pg_depend JOIN pg_catalog.pg_proc AS function ON function.oid = refobjid
+  WHERE classid IN (${catalogs.map(oidOf).join(", ")}) AND refclassid = ${oidOf("pg_proc")}
+    AND objid >= 16384 AND (${code}) ~* $pgpool$${setting}$pgpool$)`;
+
+/**
+ * An SQL expression: whether a view or a policy calls a function that changes the session. Each read is then followed by
+ * questions, so a function that merely could do so does not count.
+ */
+export const hiddenInReadsSql = isCalledBy("pg_rewrite", "pg_policy");
+
+/** The same for defaults and constraints. With triggers or rules any function counts that may change the session. */
+export const hiddenCodeSql = `${isCalledBy("pg_attrdef", "pg_constraint")} OR (
   EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE NOT tgisinternal)
     OR EXISTS (SELECT FROM pg_catalog.pg_rewrite WHERE oid >= 16384 AND rulename <> '_RETURN')
   ) AND EXISTS (

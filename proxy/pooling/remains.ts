@@ -6,7 +6,10 @@
 import type { NodeId } from "../../core/cluster/state.ts";
 import { PgpoolError } from "../../core/errors.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
-import { hiddenCodeSql } from "./hidden_code.ts";
+import { settingName } from "../../core/sql/tree_findings.ts";
+import { decodeText } from "../../core/wire/text.ts";
+import { mayHoldSeveral, runsCode } from "../session/effects.ts";
+import { hiddenCodeSql, hiddenInReadsSql } from "./hidden_code.ts";
 import {
   AUTHORIZATION,
   literal,
@@ -19,12 +22,15 @@ import {
 /** The answer of the server. */
 export type Remains = {
   readonly settings: SessionSettings;
+  /** Those of them that not every role may set. */
+  readonly privileged: readonly string[];
   /** Why the client must keep this connection, in a word; undefined when it need not. */
   readonly bond: string | undefined;
   /** How many prepared statements it has. */
   readonly statements: number;
-  /** Whether writes may have hidden effects; undefined when this was not in the query. */
+  /** Whether writes, and reads, may have hidden effects; undefined when this was not in the query. */
   readonly hidden: boolean | undefined;
+  readonly hiddenInReads: boolean | undefined;
 };
 
 /** The client cannot go on, as no connection has what it may have left on this node. */
@@ -44,14 +50,11 @@ export class SessionStateLost extends PgpoolError {
  * Whether a statement may change the server's session: it changes a setting, creates a temporary object,
  * takes a lock, or runs a user's code.
  */
-export function mayLeave(facts: StatementFacts, sql: string): boolean {
-  const { statement, leaves, setsHere, runs, redefines } = facts;
+export function mayLeave(facts: StatementFacts): boolean {
+  const { statement, leaves, leavesOnlyLocal, runs, redefines } = facts;
   if (statement.kind === "unparsable" || runs.length > 0 || redefines !== "nothing") return true;
-  if (leaves === "nothing") return false;
-  return setsHere !== "transaction" || lastingCall.test(sql);
+  return leaves !== "nothing" && !leavesOnlyLocal;
 }
-
-const lastingCall = /advisory_lock|setseed/i;
 
 /** Whether the reason for keeping a connection may have ended after this statement. */
 export function mayLoosen({ statement }: StatementFacts, sql: string): boolean {
@@ -79,29 +82,43 @@ export const mayForgetAll = ({ statement, deallocates }: StatementFacts): boolea
  * The reason why a client must keep its connection until it disconnects, such as a loaded library. No query
  * would show it.
  */
-export function lastingBond({ statement }: StatementFacts, sql: string): string | undefined {
+export function lastingBond(facts: StatementFacts, sql: string): string | undefined {
+  const { statement } = facts;
   if (statement.kind === "other" && statement.tag === "LoadStmt") return "loaded library";
-  if (/\bsetseed\s*\(/i.test(sql)) return "setseed()";
-  if (/\bset_config\s*\(\s*(?!E?')/i.test(sql) && !/\btrue\s*\)/i.test(sql)) {
-    return "set_config() of a computed name";
-  }
-  return undefined;
+  const names = namesSet(facts, sql);
+  if (names.includes("seed") || /\bsetseed\s*\(/i.test(sql)) return "setseed()";
+  if (names.includes(undefined)) return "set_config() of a computed name";
+  // pgpool would have to convert the name from the client's encoding.
+  return names.every((name) => isAscii(name ?? "")) ? undefined : "name of a setting beyond ASCII";
 }
 
-/**
- * The names of the application's own settings, such as `app.user`, in a text. A server does not list these.
- */
-export function ownSettingsIn(sql: string): readonly string[] {
-  const names: string[] = [];
-  for (const [, plain, quoted] of sql.matchAll(ownSetting)) {
-    names.push((plain ?? quoted ?? "").replaceAll('"', "").toLowerCase());
-  }
-  return names;
+const isAscii = (name: string): boolean => !/\P{ASCII}/u.test(name);
+
+/** The names of the application's own settings, such as `app.user`, in a text. A server does not list these. */
+export const ownSettingsIn = (facts: StatementFacts, sql: string): readonly string[] =>
+  namesSet(facts, sql).filter(
+    (name): name is string => name?.includes(".") === true && isAscii(name),
+  );
+
+/** The settings that a text may change for the session. Undefined stands for a computed name. */
+function namesSet(facts: StatementFacts, sql: string): readonly (string | undefined)[] {
+  const names = facts.settingChanges.flatMap(({ name, isLocal }) => (isLocal ? [] : [name]));
+  const mayHoldCode = mayHoldSeveral(facts) || runsCode(facts) || !facts.isAnalysed;
+  return mayHoldCode ? [...names, ...namesInCode(sql)] : names;
+}
+
+/** The same for text that the parser has not read, such as the code of a DO block. It may find too many. */
+export function namesInCode(code: string): readonly (string | undefined)[] {
+  const names = [...code.matchAll(settingInCode)].map(([, plain, quoted]) =>
+    settingName((plain ?? quoted ?? "").replaceAll('"', "")),
+  );
+  const isComputed = /\bset_config\s*\((?!\s*E?')/i.test(code) && !/\btrue\s*\)/i.test(code);
+  return isComputed ? [...names, undefined] : names;
 }
 
 const part = '(?:"[^"]+"|[\\w$\\x80-\\uffff]+)';
-const ownSetting = new RegExp(
-  `\\bset\\s+(?:session\\s+)?(${part}(?:\\.${part})+)|\\bset_config\\s*\\(\\s*E?'([^'.]+\\.[^']+)'`,
+const settingInCode = new RegExp(
+  `\\bset\\s+(?:session\\s+)?(${part}(?:\\.${part})+|"[^".]+\\.[^"]+")|\\bset_config\\s*\\(\\s*E?'([^'.]+\\.[^']+)'`,
   "gi",
 );
 
@@ -115,11 +132,11 @@ export function remainsSql(own: Iterable<string>, hidden: boolean): string {
     `pg_catalog.current_setting(${literal(name)}, true)`,
   ]);
   const columns = [
-    `'set', (SELECT pg_catalog.json_object_agg(name, setting) FROM pg_catalog.pg_settings
+    `'set', (SELECT pg_catalog.json_agg(ARRAY[name, setting, context]) FROM pg_catalog.pg_settings
               WHERE source = 'session')`,
     "'role', pg_catalog.current_setting('role')",
     "'user', session_user",
-    `'own', pg_catalog.json_build_object(${named.join(", ")})`,
+    `'own', pg_catalog.json_object(ARRAY[${named.join(", ")}]::pg_catalog.text[])`,
     `'temporary', pg_catalog.pg_my_temp_schema() <> 0 AND EXISTS (SELECT FROM pg_catalog.pg_depend
        WHERE refclassid = 2615 AND refobjid = pg_catalog.pg_my_temp_schema())`,
     "'channels', EXISTS (SELECT pg_catalog.pg_listening_channels())",
@@ -128,14 +145,18 @@ export function remainsSql(own: Iterable<string>, hidden: boolean): string {
     "'cursors', EXISTS (SELECT FROM pg_catalog.pg_cursors WHERE is_holdable)",
     "'statements', (SELECT count(*) FROM pg_catalog.pg_prepared_statements)",
   ];
-  if (hidden) columns.push(`'hidden', ${hiddenCodeSql}`);
+  if (hidden) columns.push(`'hidden', ${hiddenCodeSql}`, `'hiddenInReads', ${hiddenInReadsSql}`);
+  // ALTER ROLE may have given the connection a role. This call changes the role until the query ends, so it comes last.
+  columns.push("'firstRole', pg_catalog.set_config('role', NULL, true)");
   const answer = `pg_catalog.json_build_object(${columns.join(", ")})::pg_catalog.text`;
-  return `${PLAINLY}; SELECT pg_catalog.encode(pg_catalog.convert_to(${answer}, 'UTF8'), 'hex')`;
+  const bytes = `pg_catalog.convert_to(${answer}, pg_catalog.getdatabaseencoding())`;
+  return `${PLAINLY}; SELECT pg_catalog.encode(${bytes}, 'hex')`;
 }
 
 type Told = {
-  readonly set: { readonly [name: string]: string } | null;
+  readonly set: readonly (readonly [name: string, value: string, context: string])[] | null;
   readonly role: string;
+  readonly firstRole: string;
   readonly user: string;
   readonly own: { readonly [name: string]: string | null };
   readonly temporary: boolean;
@@ -144,27 +165,37 @@ type Told = {
   readonly cursors: boolean;
   readonly statements: number;
   readonly hidden?: boolean;
+  readonly hiddenInReads?: boolean;
 };
 
-/**
- * Reads the column of `remainsSql`, on a connection of this user. `timeout` is the client's statement_timeout, if
- * the query ran with another one.
- */
-export function remainsIn(column: string | undefined, user: string, timeout?: string): Remains {
-  const told = JSON.parse(Buffer.from(column ?? "", "hex").toString()) as Told;
+/** What pgpool knows of a connection before it asks. */
+export type Known = {
+  readonly user: string;
+  /** Whether the client has chosen this value, although a setting also has it after a RESET. */
+  isChosen(name: string, value: string): boolean;
+  /** The client's statement_timeout, if the query ran with another one. */
+  readonly timeout?: string | undefined;
+};
+
+/** Reads the column of `remainsSql`. */
+export function remainsIn(column: string | undefined, { user, isChosen, timeout }: Known): Remains {
+  const told = JSON.parse(decodeText(Buffer.from(column ?? "", "hex"))) as Told;
   const values = new Map<string, string>();
-  for (const [name, value] of Object.entries(told.set ?? {})) {
+  const privileged: string[] = [];
+  for (const [name, value, context] of told.set ?? []) {
     // Settings of the query's own transaction do not count.
-    if (!name.startsWith("transaction_")) values.set(name.toLowerCase(), value);
+    if (!name.startsWith("transaction_")) values.set(settingName(name), value);
+    if (context !== "user") privileged.push(settingName(name));
   }
   for (const [name, value] of Object.entries(told.own)) {
-    if (value !== null && value !== "") values.set(name, value);
+    if (value !== null && (value !== "" || isChosen(name, value))) values.set(name, value);
   }
   if (timeout !== undefined) values.set("statement_timeout", timeout);
   if (told.user !== user) values.set(AUTHORIZATION, told.user);
-  if (told.role !== "none") values.set(ROLE, told.role);
-  const { statements, hidden } = told;
-  return { settings: settingsOf(values), bond: bondOf(told), statements, hidden };
+  if (told.role !== told.firstRole || isChosen(ROLE, told.role)) values.set(ROLE, told.role);
+  const { statements, hidden, hiddenInReads } = told;
+  const settings = settingsOf(values);
+  return { settings, privileged, bond: bondOf(told), statements, hidden, hiddenInReads };
 }
 
 function bondOf({ temporary, channels, locks, cursors }: Told): string | undefined {

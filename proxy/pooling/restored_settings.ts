@@ -3,27 +3,37 @@
  * packet. A shared connection was opened without these values, so pgpool sets them again. It uses SET, as set_config()
  * would take the snapshot of a transaction.
  */
+
+import type { StatementFacts } from "../../core/sql/facts.ts";
 import { quoteName } from "../../core/sql/quoting.ts";
-import type { SettingChange } from "../../core/sql/resets.ts";
+import { type SettingChange, settingName } from "../../core/sql/tree_findings.ts";
 import type { Restoration } from "../session/ports.ts";
-import { AUTHORIZATION, ISOLATION, literal, ROLE } from "./session_settings.ts";
+import { AUTHORIZATION, ISOLATION, isAboutRole, literal, ROLE } from "./session_settings.ts";
 import type { LoginResult } from "./user_pools.ts";
 
-/** Undefined when the changes reset none of the client's start-up parameters. */
+type Login = Pick<LoginResult, "settings" | "privileged" | "reported">;
+
+/** Undefined when the statement resets none of the client's start-up parameters. */
 export function restorationAfter(
-  changes: readonly SettingChange[],
-  { settings, reported }: Pick<LoginResult, "settings" | "reported">,
+  { multiStatement, onlySettings, settingChanges }: StatementFacts,
+  { settings, privileged, reported }: Login,
 ): Restoration | undefined {
+  // Another text may undo its RESET by a ROLLBACK, or wait for the data of a COPY.
+  if (multiStatement && !onlySettings) return undefined;
   const ordinary = [...settings.values.keys()].filter((name) => !isAboutRole(name));
-  const last = new Map<string, SettingChange["to"]>();
-  for (const { name, to } of changes) {
-    for (const each of name === "" ? ordinary : [name]) last.set(each, to);
+  const last = new Map<string | undefined, SettingChange>();
+  for (const change of settingChanges) {
+    for (const name of change.name === "" ? ordinary : [change.name]) last.set(name, change);
   }
+  if (last.has(undefined)) return undefined;
+  // The session's role may lack the right to set some of them, which would fail its transaction.
+  const isUser = last.get(AUTHORIZATION)?.to === "reset";
+  const allowed = ordinary.filter((name) => isUser || !privileged.includes(name));
   // The role comes last, since its rights decide what else may be set.
-  const restored = [...ordinary, ROLE].flatMap((name) => {
-    const [to = "value", value] = [last.get(name), settings.values.get(name)];
-    if (to === "value" || value === undefined) return [];
-    return [{ name, value, head: `SET ${to === "reset" ? "" : "LOCAL "}${quoteName(name)} TO` }];
+  const restored = [...allowed, ROLE].flatMap((name) => {
+    const [change, value] = [last.get(name), settings.values.get(name)];
+    if (change?.to !== "reset" || value === undefined) return [];
+    return [{ name, value, head: `SET ${change.isLocal ? "LOCAL " : ""}${quoteName(name)} TO` }];
   });
   if (restored.length === 0) return undefined;
   const isRestored = ([reportedName]: [string, Uint8Array]) =>
@@ -39,8 +49,6 @@ export function restorationAfter(
   };
 }
 
-const isAboutRole = (name: string): boolean => name === ROLE || name === AUTHORIZATION;
-
 /** SET quotes each argument of these settings as a name, so their values must be taken apart. */
 const listsOfNames: ReadonlySet<string> = new Set(["search_path", "temp_tablespaces"]);
 
@@ -51,7 +59,5 @@ function argumentsOf(name: string, value: string): string {
 
 const namesIn = (list: string): readonly string[] =>
   (list.match(/"(?:[^"]|"")*"|[^\s,]+/g) ?? []).map((name) =>
-    name.startsWith('"')
-      ? name.slice(1, -1).replaceAll('""', '"')
-      : name.replace(/[A-Z]/g, (letter) => letter.toLowerCase()),
+    name.startsWith('"') ? name.slice(1, -1).replaceAll('""', '"') : settingName(name),
   );

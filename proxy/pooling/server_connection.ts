@@ -1,5 +1,6 @@
 /** One connection of a shared pool, with the settings that it has at present. */
 import { BackendRefused } from "../../core/auth/client.ts";
+import { emptySet } from "../../core/shared_empty.ts";
 import type { Backend } from "../backend.ts";
 import { queryRows } from "../backend_query.ts";
 import type { OpenedAs } from "../kept_access.ts";
@@ -7,7 +8,9 @@ import { KeptStatements } from "../session/statements/shared_statements.ts";
 import { type Remains, remainsIn, remainsSql } from "./remains.ts";
 import {
   AUTHORIZATION,
+  changeAsRoleSql,
   changeSql,
+  hasRole,
   noSettings,
   ROLE,
   type SessionSettings,
@@ -24,6 +27,7 @@ export type Reported = {
 const ANSWER_WITHIN_MS = 10_000;
 
 const QUERY_CANCELED = "57014";
+const INSUFFICIENT_PRIVILEGE = "42501";
 const TIMED_ATTEMPTS = 2;
 const ATTEMPTS_MAX = 8;
 /** Each statement of a query string has a timeout of its own. */
@@ -58,7 +62,12 @@ export class ServerConnection {
   async become(settings: SessionSettings): Promise<void> {
     const sql = changeSql(this.settings, settings);
     if (sql !== undefined) {
-      await this.#query(sql);
+      await this.#query(sql).catch((error: unknown) => {
+        // A client may have set something with the rights of its role, which the user lacks.
+        const isDenied = error instanceof BackendRefused && error.code === INSUFFICIENT_PRIVILEGE;
+        if (!isDenied || !(hasRole(this.settings) || hasRole(settings))) throw error;
+        return this.#query(changeAsRoleSql(this.settings, settings));
+      });
       this.settings = settings;
     }
     this.#settled = this.reported.text;
@@ -75,14 +84,21 @@ export class ServerConnection {
 
   /**
    * Asks the server what the client has left. `own` are names of settings that the server does not list;
-   * `hidden` also checks triggers.
+   * `hidden` also checks triggers. `assigned` are the settings to which the client has given a value last.
    */
-  async examine(own: Iterable<string>, user: string, hidden = false): Promise<Remains> {
+  async examine(
+    own: Iterable<string>,
+    user: string,
+    hidden = false,
+    assigned: ReadonlySet<string> = emptySet,
+  ): Promise<Remains> {
     const { row, timeout } = await this.#query(remainsSql(own, hidden));
-    const remains = remainsIn(row?.[0], user, timeout);
+    const isChosen = (name: string, value: string) =>
+      assigned.has(name) || this.settings.values.get(name) === value;
+    const remains = remainsIn(row?.[0], { user, isChosen, timeout });
     this.settings = remains.settings;
-    // A function may have deallocated statements, and it is unknown which.
-    if (remains.statements < this.statements.size) this.hasNames = true;
+    // A function may have prepared or deallocated statements, and it is unknown which.
+    if (remains.statements !== this.statements.size) this.hasNames = true;
     return remains;
   }
 

@@ -2,6 +2,7 @@
  * The settings of a client's session. A shared server connection gets them by one SQL text, which contains
  * only the differences from the settings of the last client.
  */
+import { encodeText } from "../../core/wire/text.ts";
 
 /** Names in small letters, with the values that differ from those of a fresh connection. */
 export type SessionSettings = {
@@ -46,29 +47,47 @@ export const ISOLATION = "default_transaction_isolation";
 export const AUTHORIZATION = "session_authorization";
 export const ROLE = "role";
 
+/** The names of the application's own settings, which a server does not list. */
+export const ownNamesOf = (values: ReadonlyMap<string, string>): readonly string[] =>
+  [...values.keys()].filter((name) => name.includes("."));
+
+export const isAboutRole = (name: string): boolean => name === ROLE || name === AUTHORIZATION;
+
+export const hasRole = ({ values }: SessionSettings): boolean =>
+  values.has(ROLE) || values.has(AUTHORIZATION);
+
 /** SQL that changes a connection from one group of settings to another; undefined when they are equal. */
 export function changeSql(from: SessionSettings, to: SessionSettings): string | undefined {
   if (from.key === to.key) return undefined;
-  const actsAs = (name: string) => name === ROLE || name === AUTHORIZATION;
-  const parts: string[] = [];
-  if (from.values.has(ISOLATION)) parts.push(PLAINLY);
-  const wasOther = from.values.has(ROLE) || from.values.has(AUTHORIZATION);
-  if (wasOther) parts.push("RESET SESSION AUTHORIZATION", "RESET ROLE");
+  return [...leaveRole(from), ...changeValues(from, to), ...takeRole(to)].join("; ");
+}
+
+/** The same with the rights of the new role. RESET ALL needs no rights. */
+export const changeAsRoleSql = (from: SessionSettings, to: SessionSettings): string =>
+  [...leaveRole(from), "RESET ALL", ...takeRole(to), ...changeValues(noSettings, to)].join("; ");
+
+const leaveRole = (from: SessionSettings): readonly string[] => [
+  ...(from.values.has(ISOLATION) ? [PLAINLY] : []),
+  ...(hasRole(from) ? ["RESET SESSION AUTHORIZATION", "RESET ROLE"] : []),
+];
+
+function changeValues(from: SessionSettings, to: SessionSettings): readonly string[] {
   const calls: string[] = [];
   for (const name of from.values.keys()) {
-    if (!to.values.has(name) && !actsAs(name)) calls.push(call(name, "NULL"));
+    if (!to.values.has(name) && !isAboutRole(name)) calls.push(call(name, "NULL"));
   }
   for (const [name, value] of to.values) {
-    if (from.values.get(name) !== value && !actsAs(name))
+    if (from.values.get(name) !== value && !isAboutRole(name))
       calls.push(call(name, given(name, value)));
   }
-  if (calls.length > 0) parts.push(`SELECT ${calls.join(", ")}`);
-  for (const name of [AUTHORIZATION, ROLE]) {
-    const value = to.values.get(name);
-    if (value !== undefined) parts.push(`SELECT ${call(name, literal(value))}`);
-  }
-  return parts.join("; ");
+  return calls.length === 0 ? [] : [`SELECT ${calls.join(", ")}`];
 }
+
+const takeRole = ({ values }: SessionSettings): readonly string[] =>
+  [AUTHORIZATION, ROLE].flatMap((name) => {
+    const value = values.get(name);
+    return value === undefined ? [] : [`SELECT ${call(name, literal(value))}`];
+  });
 
 /**
  * Must come first in the query string, because a standby runs no statement while `serializable` is the
@@ -85,14 +104,11 @@ const given = (name: string, value: string): string =>
 const call = (name: string, value: string): string =>
   `pg_catalog.set_config(${literal(name)}, ${value}, false)`;
 
-/** Has the same meaning with any encoding and any standard_conforming_strings. */
+/** Has the same meaning with any client_encoding and any standard_conforming_strings. Values are bytes in the server's encoding. */
 export function literal(text: string): string {
-  const escaped = text.replace(/['\\]|[^ -~]/gu, (character) => {
-    if (character === "'" || character === "\\") return `\\${character}`;
-    const code = character.codePointAt(0) ?? 0;
-    return code > 0xffff
-      ? `\\U${code.toString(16).padStart(8, "0")}`
-      : `\\u${code.toString(16).padStart(4, "0")}`;
+  const escaped = text.replace(/['\\]|[^ -~]+/gu, (found) => {
+    if (found === "'" || found === "\\") return `\\${found}`;
+    return Buffer.from(encodeText(found)).toString("hex").replace(/../g, "\\x$&");
   });
   return `E'${escaped}'`;
 }

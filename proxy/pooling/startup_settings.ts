@@ -2,6 +2,7 @@
  * Splits a client's start-up packet into two parts: the properties that a server connection must have from
  * its beginning, and settings that can be applied later.
  */
+import { settingName } from "../../core/sql/tree_findings.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 
 type Startup = {
@@ -36,15 +37,30 @@ export function sharedStartup({
   const options = parameters.get("options") ?? "";
   const inOptions = settingsIn(options);
   if (inOptions === undefined) common.set("options", options);
-  for (const [name, value] of inOptions ?? []) settings.set(name, value);
+  const add = (name: string, value: string) => {
+    if (neededAtStart.has(name)) common.set(name, value);
+    else settings.set(name, name === "application_name" ? withValidBytes(value) : value);
+  };
+  for (const [name, value] of inOptions ?? []) add(name, value);
   for (const [name, value] of parameters) {
-    if (common.has(name) || name === "options" || name === "replication") continue;
+    if (name === "user" || name === "database" || name === "options" || name === "replication")
+      continue;
     if (name.startsWith("_pq_.")) common.set(name, value);
-    else settings.set(name.toLowerCase(), value);
+    else add(settingName(name), value);
   }
   const packet = encodeFrontend({ kind: "StartupMessage", major, minor, parameters: common });
   return { key: Buffer.from(packet).toString("latin1"), packet, settings };
 }
+
+/** PostgreSQL refuses these settings later, or they have no effect then. */
+const neededAtStart: ReadonlySet<string> = new Set([
+  ...["log_connections", "log_disconnections", "ignore_system_indexes", "post_auth_delay"],
+  ...["jit_debugging_support", "jit_profiling_support"],
+  ...["local_preload_libraries", "session_preload_libraries"],
+]);
+
+/** PostgreSQL accepts any bytes in this name at the start, and shows `?` for them. SQL must be valid in its encoding. */
+const withValidBytes = (name: string): string => name.replace(/[\udc80-\udcff]/gu, "?");
 
 /**
  * The settings in `options` (`-c name=value` and `--name=value`); undefined when there are other options,
@@ -60,7 +76,7 @@ function settingsIn(options: string): readonly (readonly [string, string])[] | u
     const setting = word === "-c" ? (words[++i] ?? "") : word.slice(2);
     const equals = setting.indexOf("=");
     if (equals <= 0) return undefined;
-    const name = setting.slice(0, equals).replaceAll("-", "_").toLowerCase();
+    const name = settingName(setting.slice(0, equals).replaceAll("-", "_"));
     settings.push([name, setting.slice(equals + 1)]);
   }
   return settings;

@@ -18,7 +18,13 @@ import type { ConnectionCaps } from "./connection_caps.ts";
 import { HiddenCode } from "./hidden_code.ts";
 import { ServerConnection } from "./server_connection.ts";
 import { type Lessee, type PoolLimits, ServerPool } from "./server_pool.ts";
-import { AUTHORIZATION, noSettings, type SessionSettings, settingsOf } from "./session_settings.ts";
+import {
+  AUTHORIZATION,
+  noSettings,
+  ownNamesOf,
+  type SessionSettings,
+  settingsOf,
+} from "./session_settings.ts";
 import type { SharedStartup } from "./startup_settings.ts";
 
 export interface PoolingEngine extends NodeOpener {
@@ -47,6 +53,8 @@ type Access = { readonly demand: SetDemand; readonly secret: BackendSecret | und
 /** What a client receives when it has logged in. */
 export type LoginResult = {
   readonly settings: SessionSettings;
+  /** Those of them that not every role may set. */
+  readonly privileged: readonly string[];
   readonly reported: ServerConnection["reported"];
   readonly greeting: Greeting;
   readonly demand: SetDemand;
@@ -312,14 +320,19 @@ export class UserPools {
     settings: ReadonlyMap<string, string>,
     server: ServerConnection,
   ): Promise<LoginResult> {
+    // A value may be partial, as `ISO` for DateStyle is. It must not be completed from that of the last client.
+    await server.become(noSettings);
     await server.become(settingsOf(settings));
-    const own = [...settings.keys()].filter((name) => name.includes("."));
-    const remains = await server.examine(own, this.user);
+    const { hiddenCode, user } = this;
+    const asksHidden = hiddenCode.isInReads === undefined;
+    const remains = await server.examine(ownNamesOf(settings), user, asksHidden);
+    hiddenCode.isInReads ??= remains.hiddenInReads;
     const { secretKey, negotiated, demand, processId } = server.backend;
     const { reported } = server;
     const parameters = new Map(reported.frames);
     const greeting = { processId, secretKey, parameters, negotiated, notices: [] };
-    return { settings: remains.settings, reported, greeting, demand };
+    const { privileged } = remains;
+    return { settings: remains.settings, privileged, reported, greeting, demand };
   }
 }
 

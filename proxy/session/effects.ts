@@ -170,10 +170,10 @@ export function leftAfter(before: Leaves, { statement, leaves }: StatementFacts)
  * Whether the text shows that the statement may change the session beyond its transaction. What functions,
  * triggers and rules do is not meant: they seldom set something, and a failover must not end all who use them.
  */
-export function maySet({ statement, leaves, setsHere }: StatementFacts): boolean {
+export function maySet({ statement, leaves, leavesOnlyLocal, setsHere }: StatementFacts): boolean {
   if (statement.kind === "discard" || statement.kind === "unparsable") return true;
   if (setsHere === "session") return true;
-  return leaves !== "nothing" && setsHere !== "transaction";
+  return leaves !== "nothing" && !leavesOnlyLocal;
 }
 
 /** Whether the statement removes names, so that the following messages must wait for its result. */

@@ -4,7 +4,6 @@ import type { NodeId } from "../../core/cluster/state.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { RouteReason } from "../../core/routing/reasons.ts";
 import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
-import type { SettingChange } from "../../core/sql/resets.ts";
 import type { QuestionWaits } from "../question_waits.ts";
 import type { ClientTransaction } from "../routing/client_transaction.ts";
 import type { GateUse, Turn } from "../snapshots.ts";
@@ -90,8 +89,8 @@ export interface SharedConnections {
   readonly refusesBlocks: boolean;
   /** A request has left a transaction block open although that is refused. This ends the session. */
   refuseBlock(): void;
-  /** Undefined when these changes reset none of the client's start-up parameters. */
-  restorationAfter(changes: readonly SettingChange[]): Restoration | undefined;
+  /** Undefined when the statement resets none of the client's start-up parameters. */
+  restorationAfter(facts: StatementFacts): Restoration | undefined;
   /** The last ParameterStatus message of this name on the connection to this node. */
   reportOf(node: NodeId, name: string): Uint8Array | undefined;
 }

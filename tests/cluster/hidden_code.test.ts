@@ -1,6 +1,6 @@
 /** Whether a database has triggers that may leave something in the session, as a server answers it. */
 import { expect, test } from "bun:test";
-import { hiddenCodeSql } from "../../proxy/pooling/hidden_code.ts";
+import { hiddenCodeSql, hiddenInReadsSql } from "../../proxy/pooling/hidden_code.ts";
 import { Postgres, Scope } from "./harness.ts";
 
 test("triggers count where a function may set something, also behind a comment", async () => {
@@ -18,4 +18,13 @@ test("triggers count where a function may set something, also behind a comment",
   expect(await mayLeave()).toBe("t");
   await server.sql("DROP TRIGGER touched ON t");
   expect(await mayLeave()).toBe("f");
+
+  const inReads = () => server.value(`SELECT ${hiddenInReadsSql}`);
+  const setter = (name: string, isLocal: boolean) =>
+    `CREATE FUNCTION ${name}() RETURNS text LANGUAGE sql AS $$SELECT set_config('a.b', 'c', ${isLocal})$$`;
+  await server.sql(`${setter("briefly", true)}; CREATE VIEW brief AS SELECT briefly()`);
+  await server.sql(`${setter("lastingly", false)}; CREATE TABLE u (v text DEFAULT lastingly())`);
+  expect([await mayLeave(), await inReads()]).toEqual(["t", "f"]);
+  await server.sql("CREATE VIEW lasting AS SELECT lastingly()");
+  expect(await inReads()).toBe("t");
 }, 60_000);

@@ -78,7 +78,8 @@ export class SharedServer {
     const { settings, statements, isListening } = this.#model.sql;
     const set = [...settings].filter(([name, value]) => value !== this.#defaults.get(name));
     return {
-      ...{ set: Object.fromEntries(set), role: "none", user: "alice", own: {}, hidden: false },
+      ...{ set: set.map((each) => [...each, "user"]), own: {}, hidden: false },
+      ...{ role: "none", firstRole: "none", user: "alice" },
       ...{ temporary: false, channels: isListening, locks: false, cursors: false },
       statements: [...statements.keys()].filter((name) => name !== "").length,
     };

@@ -35,17 +35,18 @@ type Ending = "query" | "sync" | "later";
 /** Must be called when a statement was sent to `links` to be executed. */
 export function restoreBehind(
   { nodes, out, ports, primaryLink, replies }: SessionContext,
-  { resets, statement }: StatementFacts,
+  facts: StatementFacts,
   links: readonly NodeLink[],
   ending: Ending,
 ): void {
-  const restoration = resets.length === 0 ? undefined : ports.leases?.restorationAfter(resets);
+  if (facts.settingChanges.length === 0) return;
+  const restoration = ports.leases?.restorationAfter(facts);
   if (restoration === undefined) return;
   const { onPrimary, onStandbys, reports } = restoration;
   const restoring = new Restoring(reports);
   const main = nodes.mainOf(links);
   // DISCARD ALL has committed, so no later statement of its segment may undo the SETs.
-  const commit = ending === "later" && discardsAll(statement) ? ["COMMIT"] : [];
+  const commit = ending === "later" && discardsAll(facts.statement) ? ["COMMIT"] : [];
   if (ending === "query") replies.expect("Query", main, links, restoring).shows = "nothing";
   else {
     // After an error the server skips the rest of the client's segment, so the client must get it.

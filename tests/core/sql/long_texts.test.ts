@@ -40,7 +40,7 @@ const script = `
     new all.TokenText(sql);
     all.redactPasswords(sql);
     all.isSteadyText(sql);
-    all.ownSettingsIn(sql);
+    all.namesInCode(sql);
     try {
       all.consoleCommandOf(sql);
     } catch {} // it is none

@@ -41,7 +41,8 @@ test("a standby on which nothing is serializable can be led away from it", () =>
 });
 
 test("a value is quoted so that no encoding and no setting changes it", () => {
-  expect(literal("it's \\ ä \u{1f600}")).toBe("E'it\\'s \\\\ \\u00e4 \\U0001f600'");
+  expect(literal("it's \\ ä \u{1f600}")).toBe("E'it\\'s \\\\ \\xc3\\xa4 \\xf0\\x9f\\x98\\x80'");
+  expect(literal("\udce4")).toBe("E'\\xe4'");
 });
 
 const startup = (parameters: Readonly<Record<string, string>>) =>
@@ -93,8 +94,12 @@ test.each([
   ["CREATE TEMP TABLE x ()", true],
   ["LISTEN a", true],
   ["BEGIN; SET a.b = 1; COMMIT", true],
+  ["BEGIN; SELECT set_config('a.b', 'c', true); COMMIT", false],
+  ["SELECT set_config('a.b', 'c', true); LISTEN a", true],
+  ["SELECT set_config('a.b', 'c', true), pg_advisory_lock(1)", true],
+  ["DECLARE c CURSOR WITH HOLD FOR SELECT set_config('a.b', 'c', true)", true],
 ])("%s may leave something: %p", (sql, leaves) => {
-  expect(mayLeave(parser.facts(sql, true), sql)).toBe(leaves);
+  expect(mayLeave(parser.facts(sql, true))).toBe(leaves);
 });
 
 test("what keeps a session where it is may end, or not", () => {
@@ -107,17 +112,42 @@ test("what keeps a session where it is may end, or not", () => {
   expect(bond("LOAD 'auto_explain'")).toBe("loaded library");
   expect(bond("SELECT set_config($1, $2, false)")).toContain("set_config");
   expect(bond("SELECT set_config('a.b', $1, false)")).toBeUndefined();
+  expect(bond("SELECT set_config( 'a.b', '1', false), set_config($1, $2, true)")).toBeUndefined();
+  expect(bond("SELECT set_config('a.' || 'b', '1', false)")).toContain("set_config");
+  expect(bond("SELECT set_config($1, $2, false), set_config('a.b', '', true)")).toContain(
+    "set_config",
+  );
+  expect(bond("SET seed = 0.5")).toBe("setseed()");
+  expect(bond("SET app.É = 1")).toContain("ASCII");
 });
 
 test("settings that no server lists are asked for by name", () => {
   const sql = `SET app.user = 'a'; SET SESSION "App"."Role" TO b; SELECT set_config('x.y', '1', false)`;
-  expect(ownSettingsIn(sql)).toEqual(["app.user", "app.role", "x.y"]);
+  expect([...new Set(namesIn(sql))]).toEqual(["app.user", "app.role", "x.y"]);
+});
+
+const namesIn = (sql: string) => ownSettingsIn(parser.facts(sql, true), sql);
+
+test.each([
+  'SET "app.tenant" = 1',
+  "SET /* whose */ App . tenant = 1",
+  `SELECT "set_config"('app.tenant', '1', false)`,
+  "SELECT pg_catalog.SET_CONFIG($$app.tenant$$, '1', false)",
+  "SELECT set_config(E'app.tenant'::text, '1', false), 'set no.name'",
+  `DO $$BEGIN SET "app.tenant" = 1; END$$`,
+])("the name is found in %s", (sql) => {
+  namesIn(sql.replace("tenant", "other")); // texts of one shape share their facts
+  expect(namesIn(sql)).toEqual(["app.tenant"]);
 });
 
 test("the server's word on what there is", () => {
   const told = {
-    set: { TimeZone: "UTC", transaction_read_only: "off" },
+    set: [
+      ["TimeZone", "UTC", "user"],
+      ["transaction_read_only", "off", "user"],
+    ],
     role: "none",
+    firstRole: "none",
     user: "other",
     own: { "app.user": "ä", "app.none": null },
     temporary: false,
@@ -125,10 +155,10 @@ test("the server's word on what there is", () => {
     locks: false,
     cursors: false,
   };
-  const { settings: found, bond } = remainsIn(
-    Buffer.from(JSON.stringify(told)).toString("hex"),
-    "u",
-  );
+  const { settings: found, bond } = remainsIn(Buffer.from(JSON.stringify(told)).toString("hex"), {
+    user: "u",
+    isChosen: () => false,
+  });
   expect(Object.fromEntries(found.values)).toEqual({
     "app.user": "ä",
     session_authorization: "other",
@@ -138,8 +168,9 @@ test("the server's word on what there is", () => {
 });
 
 const restorationOf = (sql: string, startup: Readonly<Record<string, string>>) =>
-  restorationAfter(parser.facts(sql, true).resets, {
+  restorationAfter(parser.facts(sql, true), {
     settings: settings(startup),
+    privileged: ["log_statement"],
     reported: { text: "", frames: new Map() },
   });
 
@@ -151,7 +182,8 @@ test.each([
   ["DISCARD ALL", `SET "search_path" TO E'a', E'B"'; SET "timezone" TO E'UTC'; SET "role" TO E'r'`],
   ["RESET SESSION AUTHORIZATION", `SET "role" TO E'r'`],
   ["RESET work_mem", undefined],
-  ["RESET ALL; SELECT set_config('timezone', 'CET', false)", undefined],
+  ["RESET timezone; SELECT set_config('timezone', 'CET', false)", undefined],
+  ["RESET ALL; SELECT set_config(name, setting, false) FROM pg_settings", undefined],
   ["RESET ALL; DELETE FROM t", undefined],
 ])("what follows %s", (sql, restoring) => {
   const startup = { role: "r", search_path: 'A,"B"""', timezone: "UTC" };
@@ -161,4 +193,10 @@ test.each([
 test("a standby is not given serializable as its default behind a RESET", () => {
   const restoration = restorationOf("RESET ALL", { default_transaction_isolation: "serializable" });
   expect(restoration?.onStandbys).toEqual([`SET "default_transaction_isolation" TO DEFAULT`]);
+});
+
+test("a setting that needs rights is set again only when the role is reset too", () => {
+  const follows = (sql: string) => restorationOf(sql, { log_statement: "all" })?.onPrimary;
+  expect(follows("RESET ALL")).toBeUndefined();
+  expect(follows("DISCARD ALL")).toEqual([`SET "log_statement" TO E'all'`]);
 });

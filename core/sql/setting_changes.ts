@@ -1,0 +1,47 @@
+/** Finds the settings that a text names in SET, RESET, DISCARD ALL and set_config(), and what it does to them. */
+import { type TaggedNode, textField } from "./parse_tree.ts";
+import { statementOf } from "./statement.ts";
+import { findInTree, type SettingChange, settingName, type TreeFindings } from "./tree_findings.ts";
+
+const none: readonly never[] = [];
+
+/** The changes of all statements, in their order. `below` are the findings in the first one. */
+export function settingChangesOf(
+  all: readonly TaggedNode[],
+  below: TreeFindings,
+): readonly SettingChange[] {
+  const changes = all.flatMap((raw, index) => {
+    if (raw.tag === "VariableSetStmt") return changesOfSet(raw);
+    // PostgreSQL refuses DISCARD ALL beside other statements.
+    if (raw.tag === "DiscardStmt") return all.length === 1 ? changesOfDiscard(raw) : none;
+    return (index === 0 ? below : findInTree(raw.node)).configured;
+  });
+  return changes.length === 0 ? none : changes;
+}
+
+function changesOfSet(raw: TaggedNode): readonly SettingChange[] {
+  const statement = statementOf(raw);
+  if (statement.kind !== "set") return none;
+  const { form, local } = statement;
+  const name = settingName(textField(raw.node, "name"));
+  const isReset = form === "reset" || form === "reset_all" || form === "default";
+  const to = isReset ? "reset" : "value";
+  return (settingsBehind.get(name) ?? [name]).map((each) => ({ name: each, to, isLocal: local }));
+}
+
+function changesOfDiscard(raw: TaggedNode): readonly SettingChange[] {
+  const statement = statementOf(raw);
+  if (statement.kind !== "discard" || statement.target !== "all") return none;
+  return [...identity, ""].map((name) => ({ name, to: "reset", isLocal: false }));
+}
+
+const identity = ["session_authorization", "role"];
+
+/** The settings that a SET changes, where its name does not say that. */
+const settingsBehind: ReadonlyMap<string, readonly string[]> = new Map([
+  ["session_authorization", identity],
+  [
+    "session characteristics",
+    ["isolation", "read_only", "deferrable"].map((mode) => `default_transaction_${mode}`),
+  ],
+]);

@@ -1,0 +1,190 @@
+/** What clients set on connections that they share: each is told what it would be told on a connection of its own. */
+// No second run: a statement may have run with other settings than its client's.
+
+import { afterAll, beforeAll, expect, test } from "bun:test";
+import { cString, frame, Pgpool, Postgres, RawClient, Scope, type Target } from "./harness.ts";
+import { bind, execute, parse, sync } from "./messages.ts";
+
+let scope: Scope;
+let primary: Postgres;
+let pgpool: Pgpool;
+const login = { user: "postgres", database: "test" };
+
+beforeAll(async () => {
+  scope = new Scope();
+  primary = await Postgres.create(scope);
+  await primary.sql("CREATE ROLE limited; CREATE ROLE admin SUPERUSER");
+  await primary.sql("CREATE DATABASE bytes ENCODING SQL_ASCII LOCALE 'C' TEMPLATE template0");
+  const standby = await primary.createSynchronousStandby();
+  pgpool = await Pgpool.create(scope, {
+    backends: [primary, standby].map(({ host, port }, id) => ({ host, port, weight: id })),
+    config: { pool_mode: "transaction", default_pool_size: 1 },
+  });
+  await pgpool.untilServing();
+}, 300_000);
+afterAll(() => scope.close());
+
+test("start-up parameters hold again right behind a RESET, in a pipeline, a transaction and on a kept connection", async () => {
+  const parameters = {
+    search_path: 'app, "Odd, ""name""", public',
+    TimeZone: "Asia/Tokyo",
+    "app.tenant": "it's 5",
+    options: "-c role=limited",
+  };
+  const query = (sql: string) => frame("Q", cString(sql));
+  const run = (sql: string) => Buffer.concat([parse("", sql), bind(""), execute()]);
+  const names = ["search_path", "TimeZone", "app.tenant", "role"];
+  const shown = `SELECT ${names.map((name) => `current_setting('${name}')`).join()}`;
+  const looks = [query(shown), query(`/*NO LOAD BALANCE*/ ${shown}`)];
+  const answersTo = async (target: Target, messages: readonly Buffer[]) => {
+    const client = await RawClient.login(target, { ...login, parameters });
+    client.send(...messages, ...looks, frame("X"));
+    const answers = await client.closed();
+    const lines = answers.map(({ type, body }) => (type === "E" ? type : `${type}${body}`));
+    // The client is also told that it is a superuser between the RESET of its role and pgpool's SET.
+    return lines.filter((line) => !line.startsWith("Sis_superuser"));
+  };
+  for (const messages of [
+    [query("DISCARD ALL")],
+    [run("DISCARD ALL"), sync],
+    [run("DISCARD ALL"), run("SELECT 1/0"), sync],
+    [query("SET TIME ZONE 'Europe/Rome'"), query("RESET ROLE"), run("RESET ALL"), sync],
+    [query("SELECT pg_advisory_unlock_all(); CLOSE ALL; UNLISTEN *; RESET ALL")],
+    [query("RESET ALL; SET search_path = other")],
+    [query("SET SESSION AUTHORIZATION DEFAULT")],
+    ["BEGIN", "RESET ALL", "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"].map(query),
+    ["SET search_path = a", "BEGIN", "SET LOCAL search_path TO DEFAULT", shown, "END"].map(query),
+    ["SET search_path = a", "BEGIN", "RESET search_path", "ROLLBACK"].map(query),
+    ["SET search_path = a", "BEGIN", "SELECT 1/0", "RESET ALL", "ROLLBACK"].map(query),
+  ])
+    expect(await answersTo(pgpool.tcp, messages)).toEqual(await answersTo(primary, messages));
+
+  const keeper = await RawClient.login(pgpool.tcp, { ...login, parameters });
+  await keeper.rows("LISTEN news");
+  await keeper.rows("SELECT set_config('TimeZone', NULL, false)");
+  const zone = await keeper.rows("/*NO LOAD BALANCE*/ SELECT current_setting('TimeZone') AS zone");
+  expect(zone).toEqual([{ zone: "Asia/Tokyo" }]);
+  await keeper.terminate();
+}, 120_000);
+
+type Conversation = {
+  /** SQL for the server. `$USER` is the user of both clients. */
+  readonly setUp?: string;
+  readonly database?: string;
+  /** The start-up parameters of the two clients. */
+  readonly a?: Record<string, string>;
+  readonly b?: Record<string, string>;
+  /** A's queries. B sends those that begin with `B:`, and logs in with the first of them. */
+  readonly queries: readonly string[];
+};
+
+const tenant = "SELECT NULLIF(current_setting('app.tenant', true), '')";
+const startsAsTenant = { "app.tenant": "5" };
+const conversations: Record<string, Conversation> = {
+  "SET ROLE NONE of a user with a role": {
+    setUp: "ALTER ROLE $USER SET role = limited",
+    b: { application_name: "b" },
+    queries: [
+      "SET ROLE NONE",
+      "SELECT current_user",
+      "B: SELECT current_user",
+      "SELECT current_user",
+    ],
+  },
+  "SET ROLE NONE of a client that has started with a role": {
+    a: { options: "-c role=limited" },
+    queries: [
+      "SET ROLE NONE",
+      "B: SELECT 1",
+      "SELECT current_user",
+      "RESET ROLE",
+      "SELECT current_user",
+    ],
+  },
+  "a setting that needs the rights of the client's role": {
+    queries: [
+      "SET ROLE admin",
+      "SET session_replication_role = replica",
+      "SHOW session_replication_role",
+      "B: SHOW session_replication_role",
+      "SHOW session_replication_role",
+    ],
+  },
+  "RESET ALL by a role that may not set a start-up parameter": {
+    setUp: "ALTER ROLE $USER SUPERUSER",
+    a: { log_min_duration_statement: "5s", search_path: "b" },
+    queries: ["SET ROLE limited", "BEGIN", "RESET ALL", "SHOW search_path", "COMMIT"],
+  },
+  "a DateStyle without an order": {
+    a: { DateStyle: "SQL, DMY" },
+    b: { DateStyle: "ISO" },
+    queries: ["SELECT 1", "SET work_mem = 999", "BEGIN; END", "B: SELECT '01/02/2020'::date"],
+  },
+  "a quoted name with a dot": {
+    a: startsAsTenant,
+    queries: [`SET "app.tenant" = 1`, `B: ${tenant}`, tenant],
+  },
+  "an empty value": {
+    a: startsAsTenant,
+    queries: ["SET app.tenant = ''", tenant, "SET work_mem = 999", tenant, "RESET ALL", tenant],
+  },
+  "sixty names": {
+    queries: [
+      Array.from({ length: 60 }, (_, n) => `SET app.n${n} = ${n}`).join(";"),
+      "SHOW app.n59",
+    ],
+  },
+  "letters beyond ASCII in a database without an encoding": {
+    database: "bytes",
+    a: { application_name: "café" },
+    queries: ["SET app.tenant = 'é'", `B: ${tenant}`, tenant],
+  },
+  "a setting that only a new connection can have": {
+    a: { options: "-c ignore_system_indexes=off" },
+    queries: ["SHOW ignore_system_indexes"],
+  },
+  "a PREPARE within code": {
+    queries: ["DO $$BEGIN EXECUTE 'PREPARE z AS SELECT 42'; END$$", "B: EXECUTE z"],
+  },
+  "a policy that calls a function with a setting": {
+    setUp: `CREATE FUNCTION enter() RETURNS bool LANGUAGE sql AS $$SELECT set_config('app.tenant', '9', false) > ''$$;
+      CREATE TABLE rows (n int); INSERT INTO rows VALUES (1);
+      ALTER TABLE rows ENABLE ROW LEVEL SECURITY; CREATE POLICY own ON rows USING (enter()); GRANT ALL ON rows TO $USER`,
+    queries: [
+      "SELECT n FROM rows",
+      `B: ${tenant}`,
+      "/*NO LOAD BALANCE*/ SELECT n FROM rows",
+      `B: /*NO LOAD BALANCE*/ ${tenant}`,
+    ],
+  },
+};
+
+/** The rows or the error of each query. */
+async function answersIn(conversation: Conversation, target: Target, user: string) {
+  const { database = "test", a = {}, b = {}, queries } = conversation;
+  const clients = new Map<boolean, RawClient>();
+  const answers: unknown[] = [];
+  for (const query of queries) {
+    const isB = query.startsWith("B:");
+    const parameters = isB ? b : a;
+    const client =
+      clients.get(isB) ?? (await RawClient.login(target, { user, database, parameters }));
+    clients.set(isB, client);
+    const { rows, errors } = await client.query(isB ? query.slice(2).trim() : query);
+    answers.push([query, errors[0]?.C ?? rows]);
+  }
+  for (const client of clients.values()) await client.terminate();
+  return answers;
+}
+
+test.each(Object.entries(conversations).map((each, number) => [...each, `user${number}`] as const))(
+  "%s",
+  async (_, conversation, user) => {
+    const { setUp = "" } = conversation;
+    await primary.sql(
+      `CREATE ROLE ${user} LOGIN IN ROLE limited, admin; ${setUp.replaceAll("$USER", user)}`,
+    );
+    const expected = await answersIn(conversation, primary, user);
+    expect(await answersIn(conversation, pgpool.tcp, user)).toEqual(expected);
+  },
+);
