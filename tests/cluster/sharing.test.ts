@@ -478,3 +478,18 @@ test("a client for whom all is serializable reads on standbys, and leaves them t
   }
   for (const client of [strict, other]) client.destroy();
 });
+
+test("a COPY behind a query string with a DEALLOCATE gets only the client's data", async () => {
+  await using own = new Scope();
+  const pgpool = await startPgpool(own);
+  const client = await RawClient.login(pgpool.tcp, login);
+  client.send(parse("s", "SELECT 7"), sync);
+  await client.until("Z");
+  client.send(
+    ...["SELECT 1/0; DEALLOCATE s", "COPY t FROM STDIN"].map((sql) => frame("Q", cString(sql))),
+  );
+  await client.until("G");
+  client.send(frame("d", Buffer.from("1\n")), frame("c"));
+  expect((await client.until("Z")).map(({ type }) => type).join("")).toBe("CZ");
+  await client.terminate();
+});

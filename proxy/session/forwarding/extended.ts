@@ -338,6 +338,7 @@ export class Extended {
     session.out.passAll(links, at, end);
     restoreBehind(session, facts, links, bytes[end] === FRONTEND.Sync ? "sync" : "later");
     // The primary alone may refuse this. The others must fail with it before a Sync ends their segment.
+    // No node refuses the first statement of the next transaction for what came before it.
     const isBehindWork = (staysOnPrimary || session.transaction.isOpen) && !isNextBegin;
     if (isBehindWork && links.length > 1 && mindsReads(facts)) session.nodes.holdNext("all");
     else if (forgets(facts)) session.nodes.holdNext();

@@ -12,6 +12,7 @@ import {
   isSavepoint,
   mayDeallocate,
   mayHoldSeveral,
+  mayReadCopyData,
   mindsReads,
 } from "../effects.ts";
 import { endsPlainly } from "../transaction_ends.ts";
@@ -52,7 +53,7 @@ export class Pipeline {
    * session, which a COMMIT keeps, or a savepoint, to which a failed transaction can return.
    */
   #changed: "nothing" | "local" | "lasting" = "nothing";
-  /** What the statements under way may remove. Only whole statements may follow them, which make no name. */
+  /** What the statements under way may remove. Only whole statements may follow them, with no name in a Parse or for a portal. */
   #removes: "nothing" | "portals" | "statements" = "nothing";
   /** The statement of the last `noteWhole`, until it is executed. */
   #whole: StatementFacts | undefined;
@@ -74,7 +75,7 @@ export class Pipeline {
     return this.#stage === "ended";
   }
 
-  /** All messages have arrived that run this statement, and they make no name. `name` is the one that they use. */
+  /** All messages have arrived that run this statement, and they name no new statement or portal. `name` is the one that they use. */
   noteWhole(facts: StatementFacts, name: string): void {
     this.#whole = name !== "" && this.#removes === "statements" ? undefined : facts;
   }
@@ -90,6 +91,8 @@ export class Pipeline {
     if (!links.every((link) => this.#links.includes(link))) return false;
     if (this.#reach !== "all" && this.#stage !== "block") return false;
     const isWhole = facts === this.#whole;
+    // The answer may make pgpool close a statement, and a COPY would read that message as its data.
+    if (this.#removes === "statements" && mayReadCopyData(facts)) return false;
     if (isWhole && this.#links.length === 1) return this.#admitsAlone(facts);
     if (facts.multiStatement || (this.#removes !== "nothing" && !isWhole)) return false;
     if (!isWork(facts)) return links.length === this.#links.length && this.#admitsForAll(facts);

@@ -80,8 +80,8 @@ function stageBehind(
 }
 
 /**
- * Must be called when all messages have arrived that run this statement, and they make no name. A COMMIT
- * begins a pipeline when it follows the primary's statements in a transaction whose BEGIN was answered.
+ * Must be called when all messages have arrived that run this statement, and they name no new statement or portal.
+ * A COMMIT begins a pipeline when it follows the primary's statements in a transaction whose BEGIN was answered.
  */
 export function noteWhole(
   session: SessionContext,
