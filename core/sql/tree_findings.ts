@@ -227,12 +227,18 @@ function changeBy(call: unknown): SettingChange | undefined {
     return undefined;
   const [first, value, last] = childList(call, "args");
   const name = constantOf(first);
-  const isLocal = childNode(unwrap(last, "A_Const") ?? absent, "boolval");
+  const isLocal = childNode(bareConstant(last), "boolval");
   return {
     name: name.kind === "string" && name.value !== "" ? settingName(name.value) : undefined,
-    to: flagField(unwrap(value, "A_Const") ?? absent, "isnull") ? "maybe_reset" : "value",
+    to: flagField(bareConstant(value), "isnull") ? "maybe_reset" : "value",
     isLocal: isLocal !== undefined && flagField(isLocal, "boolval"),
   };
+}
+
+/** The constant, also below a cast. */
+function bareConstant(value: unknown): TreeNode {
+  const cast = unwrap(value, "TypeCast");
+  return unwrap(cast === undefined ? value : anyField(cast, "arg"), "A_Const") ?? absent;
 }
 
 function longestOf(changes: readonly SettingChange[] | undefined): SetsHere {

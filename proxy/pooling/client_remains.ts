@@ -6,19 +6,13 @@
 import type { NodeId } from "../../core/cluster/state.ts";
 import type { PgpoolError } from "../../core/errors.ts";
 import type { Log } from "../../core/ports.ts";
-import { emptySet, ownSet } from "../../core/shared_empty.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import { maySet } from "../session/effects.ts";
 import type { NodeStatementLabel } from "../session/ports.ts";
+import { Assignments } from "./assignments.ts";
 import { lastingBond, mayLoosen, ownSettingsIn, SessionStateLost } from "./remains.ts";
 import type { ServerConnection } from "./server_connection.ts";
-import {
-  ISOLATION,
-  isAboutRole,
-  ownNamesOf,
-  type SessionSettings,
-  settingsOf,
-} from "./session_settings.ts";
+import { ISOLATION, ownNamesOf, type SessionSettings, settingsOf } from "./session_settings.ts";
 import type { UserPools } from "./user_pools.ts";
 
 interface Surroundings {
@@ -41,6 +35,8 @@ class OnNode {
   ranAlone = false;
   /** The client's own text shows that it may have set something. */
   setByText = false;
+  /** What that text has set since the last check. */
+  assignments: Assignments | undefined;
   /** A setting of the transaction may change what a text means. */
   isUnsettled = false;
   /** The reason why the client keeps the connection. */
@@ -63,8 +59,6 @@ export class ClientRemains {
   /** Those with a bond are in the order in which they got it. */
   readonly #nodes = new Map<NodeId, OnNode>();
   #ownSettings: Set<string> | undefined;
-  /** The settings to which the client's last statement about them has given a value. */
-  #assigned: Set<string> = emptySet;
   /**
    * A statement that was prepared with Parse may leave something in the session when SQL's EXECUTE
    * runs it.
@@ -135,7 +129,7 @@ export class ClientRemains {
       if (label !== "Parse") this.#preparedBySqlLeaves ||= leaves;
       return;
     }
-    this.#noteAssigned(facts);
+    this.#noteAssignments(node, sql, facts);
     if (unsettles(facts)) this.#change(node, { isUnsettled: true });
     const executes =
       (facts.statement.kind === "execute" && this.#preparedLeaves) ||
@@ -147,14 +141,11 @@ export class ClientRemains {
     else this.ranUnknown(node);
   }
 
-  #noteAssigned({ settingChanges }: StatementFacts): void {
-    for (const { name, to, isLocal } of settingChanges) {
-      if (name === undefined || isLocal) continue;
-      this.#assigned = ownSet(this.#assigned);
-      if (to === "value") this.#assigned.add(name);
-      else if (name !== "") this.#assigned.delete(name);
-      else for (const each of this.#assigned) if (!isAboutRole(each)) this.#assigned.delete(each);
-    }
+  #noteAssignments(node: NodeId, sql: string, { settingChanges }: StatementFacts): void {
+    if (settingChanges.every(({ isLocal }) => isLocal)) return;
+    const assignments = this.#nodes.get(node)?.assignments ?? new Assignments();
+    assignments.note(settingChanges, sql);
+    this.#change(node, { assignments });
   }
 
   #noteLeaving(node: NodeId, sql: string, facts: StatementFacts): void {
@@ -191,8 +182,8 @@ export class ClientRemains {
    */
   examine(node: NodeId, server: ServerConnection, isPrimary: boolean): Promise<void> {
     const { client, host, pools, startup } = this.#with;
-    const { ranAlone = false, setByText = false } = this.#nodes.get(node) ?? {};
-    this.#change(node, { ranAlone: false, setByText: false });
+    const { ranAlone = false, setByText = false, assignments } = this.#nodes.get(node) ?? {};
+    this.#change(node, { ranAlone: false, setByText: false, assignments: undefined });
     // What all nodes have run counts as on the primary, where the transaction may have failed to commit.
     const isAuthoritative = ranAlone || isPrimary;
     const mayHaveSet = setByText || server.mayHaveOthers;
@@ -204,7 +195,7 @@ export class ClientRemains {
       try {
         // A standby may not have the newest triggers yet.
         const asksHidden = isPrimary && !hiddenCode.isKnown;
-        const remains = await server.examine(own, user, asksHidden, this.#assigned);
+        const remains = await server.examine(own, user, asksHidden, assignments);
         if (remains.hidden !== undefined) hiddenCode.learn(remains.hidden, generation);
         hiddenCode.isInReads = remains.hiddenInReads ?? hiddenCode.isInReads;
         if (isAuthoritative) this.#learn(remains.settings, settings, isPrimary);

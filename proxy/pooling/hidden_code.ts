@@ -12,8 +12,8 @@ export class HiddenCode {
   readonly #clock: () => number;
   #mayLeave = true;
   #until = Number.NEGATIVE_INFINITY;
-  /** Whether reads may run such code too; undefined before the first answer. The last answer holds until the next. */
-  isInReads: boolean | undefined;
+  /** Whether reads may run such code too. The last answer holds until the next. */
+  isInReads = false;
   /** How often definitions may have changed. */
   generation = 0;
 
@@ -28,7 +28,7 @@ export class HiddenCode {
   /** Whether a statement may have a hidden effect on the session. */
   mayLeave(facts: StatementFacts): boolean {
     if (facts.redefines !== "nothing") this.doubt();
-    if (this.isInReads === true && (facts.readTables.length > 0 || writes(facts))) return true;
+    if (this.isInReads && mayUseTables(facts)) return true;
     return (this.#mayLeave || !this.isKnown) && writes(facts);
   }
 
@@ -49,6 +49,18 @@ export class HiddenCode {
 const writes = ({ statement: { kind }, changedTables }: StatementFacts): boolean =>
   kind === "write" || kind === "copy" || kind === "execute" || changedTables.length > 0;
 
+/** The facts show only the tables of a text's first statement, and none of a cursor. */
+function mayUseTables(facts: StatementFacts): boolean {
+  const { statement, multiStatement, onlySettings, readTables } = facts;
+  if (multiStatement) return !onlySettings;
+  return (
+    readTables.length > 0 ||
+    writes(facts) ||
+    statement.kind === "other" ||
+    statement.kind === "explain"
+  );
+}
+
 const lasting =
   "set_config|setseed|advisory_lock|with\\s+hold|\\m(execute|listen|load|temp|temporary)\\M" +
   "|(^|;|\\m(begin|then|else|loop)\\M)\\s*set\\M";
@@ -57,10 +69,17 @@ const lasting =
 const code = `prosrc || ' ' || pg_catalog.regexp_replace(pg_catalog.regexp_replace(
   prosrc, $pgpool$--[^\\n]*$pgpool$, ' ', 'g'), $pgpool$/\\*.*?\\*/$pgpool$, ' ', 'g')`;
 
-/** Code that changes the session for certain when it runs. */
+/** The code without its comments. The first group is a string, which stays. */
+const statements = String.raw`pg_catalog.regexp_replace(prosrc,
+  $pgpool$('[^']*')|--[^\n]*|/\*(?:[^*]|\*+[^*/])*\*+/$pgpool$, $pgpool$\1 $pgpool$, 'g')`;
+
+/** The arguments of a call, with parentheses up to three levels deep. */
+const anyArguments = [1, 2, 3].reduce((inner) => String.raw`(?:[^()]|\(${inner}\))*`, "[^()]*");
+
+/** Code that most probably changes the session when it runs. */
 const setting =
-  "set_config\\s*\\([^;]*\\mfalse\\s*\\)|setseed|advisory_lock" +
-  "|(^|;|\\m(begin|then|else|loop)\\M)\\s*set\\s+(?!local\\M)";
+  String.raw`set_config\s*\(${anyArguments},\s*false\s*\)|setseed|advisory_lock` +
+  String.raw`|(^|;|\m(begin|then|else|loop)\M)\s*set\s+(?!\s|local\M)`;
 
 const oidOf = (catalog: string): string => `'pg_catalog.${catalog}'::pg_catalog.regclass`;
 
@@ -68,7 +87,7 @@ const oidOf = (catalog: string): string => `'pg_catalog.${catalog}'::pg_catalog.
 const isCalledBy = (...catalogs: readonly string[]): string => `EXISTS (
   SELECT FROM pg_catalog.pg_depend JOIN pg_catalog.pg_proc AS function ON function.oid = refobjid
   WHERE classid IN (${catalogs.map(oidOf).join(", ")}) AND refclassid = ${oidOf("pg_proc")}
-    AND objid >= 16384 AND (${code}) ~* $pgpool$${setting}$pgpool$)`;
+    AND objid >= 16384 AND ${statements} ~* $pgpool$${setting}$pgpool$)`;
 
 /**
  * An SQL expression: whether a view or a policy calls a function that changes the session. Each read is then followed by

@@ -57,14 +57,15 @@ export function mayLeave(facts: StatementFacts): boolean {
 }
 
 /** Whether the reason for keeping a connection may have ended after this statement. */
-export function mayLoosen({ statement }: StatementFacts, sql: string): boolean {
+export function mayLoosen({ statement, multiStatement }: StatementFacts, sql: string): boolean {
+  if (multiStatement) return true;
   switch (statement.kind) {
-    case "write":
     case "transaction":
     case "show":
-    case "copy":
     case "empty":
       return false;
+    case "write":
+    case "copy":
     case "select":
       return /advisory_unlock/i.test(sql);
     default:
@@ -103,9 +104,14 @@ export const ownSettingsIn = (facts: StatementFacts, sql: string): readonly stri
 /** The settings that a text may change for the session. Undefined stands for a computed name. */
 function namesSet(facts: StatementFacts, sql: string): readonly (string | undefined)[] {
   const names = facts.settingChanges.flatMap(({ name, isLocal }) => (isLocal ? [] : [name]));
-  const mayHoldCode = mayHoldSeveral(facts) || runsCode(facts) || !facts.isAnalysed;
+  const mayHoldCode =
+    facts.isAnalysed && facts.multiStatement
+      ? beginsCode.test(sql)
+      : mayHoldSeveral(facts) || runsCode(facts);
   return mayHoldCode ? [...names, ...namesInCode(sql)] : names;
 }
+
+const beginsCode = /\b(do|call|function|procedure)\b/i;
 
 /** The same for text that the parser has not read, such as the code of a DO block. It may find too many. */
 export function namesInCode(code: string): readonly (string | undefined)[] {

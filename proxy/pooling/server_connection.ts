@@ -1,10 +1,10 @@
 /** One connection of a shared pool, with the settings that it has at present. */
 import { BackendRefused } from "../../core/auth/client.ts";
-import { emptySet } from "../../core/shared_empty.ts";
 import type { Backend } from "../backend.ts";
 import { queryRows } from "../backend_query.ts";
 import type { OpenedAs } from "../kept_access.ts";
 import { KeptStatements } from "../session/statements/shared_statements.ts";
+import type { Assignments } from "./assignments.ts";
 import { type Remains, remainsIn, remainsSql } from "./remains.ts";
 import {
   AUTHORIZATION,
@@ -28,6 +28,8 @@ const ANSWER_WITHIN_MS = 10_000;
 
 const QUERY_CANCELED = "57014";
 const INSUFFICIENT_PRIVILEGE = "42501";
+const isDenied = (error: unknown): boolean =>
+  error instanceof BackendRefused && error.code === INSUFFICIENT_PRIVILEGE;
 const TIMED_ATTEMPTS = 2;
 const ATTEMPTS_MAX = 8;
 /** Each statement of a query string has a timeout of its own. */
@@ -64,8 +66,7 @@ export class ServerConnection {
     if (sql !== undefined) {
       await this.#query(sql).catch((error: unknown) => {
         // A client may have set something with the rights of its role, which the user lacks.
-        const isDenied = error instanceof BackendRefused && error.code === INSUFFICIENT_PRIVILEGE;
-        if (!isDenied || !(hasRole(this.settings) || hasRole(settings))) throw error;
+        if (!isDenied(error) || !(hasRole(this.settings) || hasRole(settings))) throw error;
         return this.#query(changeAsRoleSql(this.settings, settings));
       });
       this.settings = settings;
@@ -84,17 +85,24 @@ export class ServerConnection {
 
   /**
    * Asks the server what the client has left. `own` are names of settings that the server does not list;
-   * `hidden` also checks triggers. `assigned` are the settings to which the client has given a value last.
+   * `hidden` also checks triggers.
    */
   async examine(
     own: Iterable<string>,
     user: string,
     hidden = false,
-    assigned: ReadonlySet<string> = emptySet,
+    assignments?: Assignments,
   ): Promise<Remains> {
-    const { row, timeout } = await this.#query(remainsSql(own, hidden));
+    const answer = await this.#query(remainsSql(own, hidden)).catch((error: unknown) => {
+      if (!hidden || !isDenied(error)) throw error;
+      return undefined;
+    });
+    // The user may not read the code of functions, so each write may have hidden effects.
+    if (answer === undefined)
+      return { ...(await this.examine(own, user, false, assignments)), hidden: true };
+    const { row, timeout } = answer;
     const isChosen = (name: string, value: string) =>
-      assigned.has(name) || this.settings.values.get(name) === value;
+      assignments?.hasChosen(name, value) === true || this.settings.values.get(name) === value;
     const remains = remainsIn(row?.[0], { user, isChosen, timeout });
     this.settings = remains.settings;
     // A function may have prepared or deallocated statements, and it is unknown which.

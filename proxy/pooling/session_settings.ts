@@ -107,7 +107,7 @@ const call = (name: string, value: string): string =>
 /** Has the same meaning with any client_encoding and any standard_conforming_strings. Values are bytes in the server's encoding. */
 export function literal(text: string): string {
   const escaped = text.replace(/['\\]|[^ -~]+/gu, (found) => {
-    if (found === "'" || found === "\\") return `\\${found}`;
+    if (found === "'" || found === "\\") return found + found;
     return Buffer.from(encodeText(found)).toString("hex").replace(/../g, "\\x$&");
   });
   return `E'${escaped}'`;

@@ -8,6 +8,7 @@ import { type ClusterState, isLive, type NodeId } from "../../core/cluster/state
 import type { Config } from "../../core/config/schema.ts";
 import type { Log } from "../../core/ports.ts";
 import { ConnectionCaps } from "./connection_caps.ts";
+import { HiddenCode } from "./hidden_code.ts";
 import type { PoolLimits, ServerPool } from "./server_pool.ts";
 import type { SharedStartup } from "./startup_settings.ts";
 import { type PoolingEngine, UserPools } from "./user_pools.ts";
@@ -36,6 +37,7 @@ export class SharedPools {
       pools = new UserPools({
         ...client,
         startup,
+        hiddenCode: this.#hiddenCodeOf(client.database),
         world: {
           engine: this.#engine,
           log: this.#log,
@@ -47,6 +49,12 @@ export class SharedPools {
       this.#all.set(startup.key, pools);
     }
     return pools;
+  }
+
+  #hiddenCodeOf(database: string): HiddenCode {
+    for (const pools of this.#all.values())
+      if (pools.database === database) return pools.hiddenCode;
+    return new HiddenCode(() => this.#engine.steadyClock());
   }
 
   /** Pools read them for each transaction, so they are computed only when the configuration has changed. */

@@ -62,6 +62,14 @@ const neededAtStart: ReadonlySet<string> = new Set([
 /** PostgreSQL accepts any bytes in this name at the start, and shows `?` for them. SQL must be valid in its encoding. */
 const withValidBytes = (name: string): string => name.replace(/[\udc80-\udcff]/gu, "?");
 
+/** The same for a database in whose encoding the UTF-8 of the name is not valid. */
+export function withAsciiName(settings: ReadonlyMap<string, string>): ReadonlyMap<string, string> {
+  const name = settings.get("application_name");
+  if (name === undefined) return settings;
+  const ascii = name.replace(/\P{ASCII}/gu, (letter) => "?".repeat(Buffer.byteLength(letter)));
+  return new Map(settings).set("application_name", ascii);
+}
+
 /**
  * The settings in `options` (`-c name=value` and `--name=value`); undefined when there are other options,
  * which only work at the start of a connection.

@@ -15,7 +15,7 @@ import { type NodeOpener, openNode, secretOf } from "../open_node.ts";
 import type { LogIn } from "../session/login/startup.ts";
 import { SharedStatements } from "../session/statements/shared_statements.ts";
 import type { ConnectionCaps } from "./connection_caps.ts";
-import { HiddenCode } from "./hidden_code.ts";
+import type { HiddenCode } from "./hidden_code.ts";
 import { ServerConnection } from "./server_connection.ts";
 import { type Lessee, type PoolLimits, ServerPool } from "./server_pool.ts";
 import {
@@ -25,7 +25,7 @@ import {
   type SessionSettings,
   settingsOf,
 } from "./session_settings.ts";
-import type { SharedStartup } from "./startup_settings.ts";
+import { type SharedStartup, withAsciiName } from "./startup_settings.ts";
 
 export interface PoolingEngine extends NodeOpener {
   readonly state: ClusterState;
@@ -60,6 +60,7 @@ export type LoginResult = {
   readonly demand: SetDemand;
 };
 
+const INVALID_BYTES = "22021";
 const GREETINGS_MAX = 100;
 /** How long a log-in waits for a shared connection. */
 const FREE_WITHIN_MS = 1000;
@@ -80,6 +81,8 @@ export class UserPools {
   readonly #turns: (() => void)[] = [];
   /** The greetings by the settings that clients give when they connect. */
   readonly #greetings = new Map<string, Promise<LoginResult>>();
+  /** The first greeting also asks whether reads run hidden code. */
+  #hasGreeted = false;
   /** How many clients there are now. */
   clientCount = 0;
 
@@ -87,13 +90,15 @@ export class UserPools {
     readonly user: string;
     readonly database: string;
     readonly startup: SharedStartup;
+    /** The same object for all users of the database. */
+    readonly hiddenCode: HiddenCode;
     readonly world: UserPoolsWorld;
   }) {
     this.user = options.user;
     this.database = options.database;
     this.#startup = options.startup;
     this.#world = options.world;
-    this.hiddenCode = new HiddenCode(() => options.world.engine.steadyClock());
+    this.hiddenCode = options.hiddenCode;
   }
 
   pool(node: NodeId): ServerPool {
@@ -322,11 +327,14 @@ export class UserPools {
   ): Promise<LoginResult> {
     // A value may be partial, as `ISO` for DateStyle is. It must not be completed from that of the last client.
     await server.become(noSettings);
-    await server.become(settingsOf(settings));
+    await server.become(settingsOf(settings)).catch((error: unknown) => {
+      if (!(error instanceof BackendRefused) || error.code !== INVALID_BYTES) throw error;
+      return server.become(settingsOf(withAsciiName(settings)));
+    });
     const { hiddenCode, user } = this;
-    const asksHidden = hiddenCode.isInReads === undefined;
-    const remains = await server.examine(ownNamesOf(settings), user, asksHidden);
-    hiddenCode.isInReads ??= remains.hiddenInReads;
+    const remains = await server.examine(ownNamesOf(settings), user, !this.#hasGreeted);
+    this.#hasGreeted = true;
+    hiddenCode.isInReads = remains.hiddenInReads ?? hiddenCode.isInReads;
     const { secretKey, negotiated, demand, processId } = server.backend;
     const { reported } = server;
     const parameters = new Map(reported.frames);

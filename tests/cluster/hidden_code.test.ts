@@ -21,10 +21,16 @@ test("triggers count where a function may set something, also behind a comment",
 
   const inReads = () => server.value(`SELECT ${hiddenInReadsSql}`);
   const setter = (name: string, isLocal: boolean) =>
-    `CREATE FUNCTION ${name}() RETURNS text LANGUAGE sql AS $$SELECT set_config('a.b', 'c', ${isLocal})$$`;
+    `CREATE FUNCTION ${name}() RETURNS text LANGUAGE sql AS $$SELECT set_config('a.b', lower(upper('--')), ${isLocal})$$`;
   await server.sql(`${setter("briefly", true)}; CREATE VIEW brief AS SELECT briefly()`);
   await server.sql(`${setter("lastingly", false)}; CREATE TABLE u (v text DEFAULT lastingly())`);
   expect([await mayLeave(), await inReads()]).toEqual(["t", "f"]);
+  await server.sql(`CREATE FUNCTION harmless() RETURNS bool LANGUAGE plpgsql AS $$BEGIN
+    -- the tenant; set by the application
+    /* never use pg_advisory_lock */ SET  LOCAL a.b = '--';
+    RETURN set_config('a.b', lower('c'), true) = 'c' AND coalesce(NULL, false);
+  END$$; CREATE VIEW calm AS SELECT harmless()`);
+  expect(await inReads()).toBe("f");
   await server.sql("CREATE VIEW lasting AS SELECT lastingly()");
   expect(await inReads()).toBe("t");
 }, 60_000);

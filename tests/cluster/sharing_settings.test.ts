@@ -15,6 +15,11 @@ beforeAll(async () => {
   primary = await Postgres.create(scope);
   await primary.sql("CREATE ROLE limited; CREATE ROLE admin SUPERUSER");
   await primary.sql("CREATE DATABASE bytes ENCODING SQL_ASCII LOCALE 'C' TEMPLATE template0");
+  await primary.sql("CREATE DATABASE japanese ENCODING EUC_JP LOCALE 'C' TEMPLATE template0");
+  await primary.sql("CREATE DATABASE hardened");
+  const owner = await RawClient.login(primary, { ...login, database: "hardened" });
+  await owner.rows("REVOKE SELECT ON pg_proc FROM public");
+  await owner.terminate();
   const standby = await primary.createSynchronousStandby();
   pgpool = await Pgpool.create(scope, {
     backends: [primary, standby].map(({ host, port }, id) => ({ host, port, weight: id })),
@@ -56,6 +61,7 @@ test("start-up parameters hold again right behind a RESET, in a pipeline, a tran
     ["SET search_path = a", "BEGIN", "SET LOCAL search_path TO DEFAULT", shown, "END"].map(query),
     ["SET search_path = a", "BEGIN", "RESET search_path", "ROLLBACK"].map(query),
     ["SET search_path = a", "BEGIN", "SELECT 1/0", "RESET ALL", "ROLLBACK"].map(query),
+    ["SET TimeZone = 'CET'", "BEGIN", "SET TimeZone = 'EET'", "DISCARD ALL", "END"].map(query),
   ])
     expect(await answersTo(pgpool.tcp, messages)).toEqual(await answersTo(primary, messages));
 
@@ -128,6 +134,56 @@ const conversations: Record<string, Conversation> = {
     a: startsAsTenant,
     queries: ["SET app.tenant = ''", tenant, "SET work_mem = 999", tenant, "RESET ALL", tenant],
   },
+  "a RESET within code returns to the start-up role": {
+    a: { options: "-c role=limited" },
+    queries: [
+      "SET ROLE admin",
+      "DO $$BEGIN RESET ROLE; END$$",
+      "SELECT current_user",
+      "SET ROLE admin; DO $$BEGIN RESET ROLE; END$$",
+      "SELECT current_user",
+    ],
+  },
+  "a RESET within code returns to a start-up parameter": {
+    a: startsAsTenant,
+    queries: [
+      "SET app.tenant = 7",
+      "DO $$BEGIN RESET ALL; END$$",
+      tenant,
+      "SELECT FROM set_config('app.tenant', NULL::text, false)",
+      tenant,
+    ],
+  },
+  "an empty value for a computed name": {
+    a: startsAsTenant,
+    queries: ["SELECT set_config(lower('APP.TENANT'), '', false)", tenant],
+  },
+  "texts that only seem to need their connection": {
+    queries: [
+      "SELECT set_config('app.' || 'x', '1', true::boolean)",
+      "SET work_mem = 999; SELECT 'Das Set enthält.Alles'",
+      "B: /*NO LOAD BALANCE*/ SELECT 1",
+    ],
+  },
+  "an advisory lock that a COPY or a later statement of a text releases": {
+    queries: [
+      "SELECT pg_advisory_lock(1)",
+      "COPY (SELECT WHERE NOT pg_advisory_unlock(1)) TO STDOUT",
+      "B: /*NO LOAD BALANCE*/ SELECT 1",
+      "LISTEN news",
+      "BEGIN; UNLISTEN news; COMMIT",
+      "B: /*NO LOAD BALANCE*/ SELECT 1",
+    ],
+  },
+  "an application_name that is not valid in the database's encoding": {
+    database: "japanese",
+    a: { application_name: "日本語アプリ" },
+    queries: ["SELECT 1"],
+  },
+  "a user who may not read the code of functions": {
+    database: "hardened",
+    queries: ["SET work_mem = 999", "B: SHOW work_mem", "SHOW work_mem"],
+  },
   "sixty names": {
     queries: [
       Array.from({ length: 60 }, (_, n) => `SET app.n${n} = ${n}`).join(";"),
@@ -154,6 +210,11 @@ const conversations: Record<string, Conversation> = {
       "SELECT n FROM rows",
       `B: ${tenant}`,
       "/*NO LOAD BALANCE*/ SELECT n FROM rows",
+      `B: /*NO LOAD BALANCE*/ ${tenant}`,
+      "SELECT 1; SELECT n FROM rows",
+      `B: /*NO LOAD BALANCE*/ ${tenant}`,
+      ...["BEGIN", "DECLARE c CURSOR FOR SELECT n FROM rows", "FETCH ALL c", "COMMIT"],
+      `B: ${tenant}`,
       `B: /*NO LOAD BALANCE*/ ${tenant}`,
     ],
   },
@@ -188,3 +249,21 @@ test.each(Object.entries(conversations).map((each, number) => [...each, `user${n
     expect(await answersIn(conversation, pgpool.tcp, user)).toEqual(expected);
   },
 );
+
+test("a policy that one user makes counts for the reads of another", async () => {
+  await primary.sql("CREATE ROLE reader LOGIN");
+  await primary.sql("CREATE DATABASE policies");
+  const [owner, a, b] = (await Promise.all(
+    ["postgres", "reader", "reader"].map((user) =>
+      RawClient.login(pgpool.tcp, { user, database: "policies" }),
+    ),
+  )) as [RawClient, RawClient, RawClient];
+  await owner.rows(`
+    CREATE FUNCTION enter() RETURNS bool LANGUAGE sql AS $$SELECT set_config('app.tenant', '9', false) > ''$$;
+    CREATE TABLE rows AS SELECT 1 AS n; GRANT ALL ON rows TO reader;
+    ALTER TABLE rows ENABLE ROW LEVEL SECURITY; CREATE POLICY own ON rows USING (enter())`);
+  await owner.rows("/*NO LOAD BALANCE*/ SELECT 1"); // this waits until its connection is examined
+  await a.rows("/*NO LOAD BALANCE*/ SELECT n FROM rows");
+  expect(await b.rows(`/*NO LOAD BALANCE*/ ${tenant} AS tenant`)).toEqual([{ tenant: null }]);
+  for (const client of [owner, a, b]) await client.terminate();
+});

@@ -1,6 +1,6 @@
 /**
  * Sets the client's start-up parameters again behind a statement that resets them on shared connections. Nobody waits
- * for that, and the client is not told the values in between.
+ * for that, and the client is not told the values that these parameters have in between.
  */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { discardsAll } from "../../../core/sql/statement.ts";
@@ -69,6 +69,7 @@ export function passesReport(
   name: string,
   frame: Uint8Array,
 ): boolean {
+  if (queue.at(0)?.failed === true) return true; // nothing was reset
   const subjects = [queue.at(0)?.subject, queue.at(1)?.subject];
   const restoring = subjects.find((subject) => subject instanceof Restoring);
   if (restoring === undefined) return true;

@@ -41,7 +41,7 @@ test("a standby on which nothing is serializable can be led away from it", () =>
 });
 
 test("a value is quoted so that no encoding and no setting changes it", () => {
-  expect(literal("it's \\ ä \u{1f600}")).toBe("E'it\\'s \\\\ \\xc3\\xa4 \\xf0\\x9f\\x98\\x80'");
+  expect(literal("it's \\ ä \u{1f600}")).toBe("E'it''s \\\\ \\xc3\\xa4 \\xf0\\x9f\\x98\\x80'");
   expect(literal("\udce4")).toBe("E'\\xe4'");
 });
 
