@@ -83,6 +83,13 @@ test("reads stay on the primary after a SET in a segment whose transaction the s
   expect(Buffer.from(stage.seen).toString("latin1")).toContain("appC");
 });
 
+test("no read finds a SET that a query string has made part of a transaction, which is rolled back", () => {
+  const stage = new Stage({ nodes: 2 });
+  for (const step of [`${run(set)} | Q SELECT 1; BEGIN`, "Q ROLLBACK", "Q SHOW application_name"])
+    settles(stage, step.split(" | ").map(messageOf));
+  expect(Buffer.from(stage.seen).toString("latin1")).toMatch(/\0{4}C\0{3}.SHOW/s);
+});
+
 /** Returns false when an error has fallen on a ReadyForQuery, which no server refuses. */
 function settles(stage: Stage, script: Script): boolean {
   try {

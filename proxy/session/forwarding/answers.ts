@@ -124,7 +124,11 @@ export class Answers {
       this.#extended.places.noteForgotten(facts, due);
       if (!due.failed) this.#noteDone(due, facts);
     }
-    this.#session.segment.queryEnded(isUndone);
+    const { nodeTransactions, router, segment, transaction } = this.#session;
+    // The other nodes commit the segment's SET now. On the primary it has become a part of a block, which may roll back.
+    if (segment.isLeftOpen && nodeTransactions.mayHaveSet && transaction.begunOn === "primary")
+      router.session.setOnPrimary = "session";
+    segment.queryEnded(isUndone);
   }
 
   #executed(due: DueResponse): void {

@@ -98,6 +98,11 @@ export class Segment {
     return this.links.length > 0;
   }
 
+  /** Whether some nodes must still end the segment that a simple query has ended for the client. */
+  get isLeftOpen(): boolean {
+    return this.#leftOpen.length > 0;
+  }
+
   /** Whether a node has executed something of the segment, or has looked at data for it. */
   get hasWork(): boolean {
     return this.#here !== "nothing" || this.#elsewhere !== "nothing";
