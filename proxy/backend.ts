@@ -158,6 +158,12 @@ export class Backend implements ConnHandler {
     this.conn.resume();
   }
 
+  /** Tells the server to end behind what it is running. `onEnded` is called when it has ended, or has answered anything. */
+  leave(onEnded: IdleListener): void {
+    this.conn.send(terminateMessage);
+    this.watch(onEnded);
+  }
+
   /** An idle server sends messages only when it shuts down or a parameter has changed. */
   onData(chunk: Uint8Array): void {
     if (chunk[0] === BACKEND.ParameterStatus) this.rememberParameter(chunk);

@@ -11,7 +11,7 @@ import type { PgpoolError } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
 import { withItem } from "../core/shared_empty.ts";
 import type { StatementFacts } from "../core/sql/facts.ts";
-import { toErrorResponse } from "../core/wire/backend.ts";
+import { errorResponse, toErrorResponse } from "../core/wire/backend.ts";
 import { FRONTEND } from "../core/wire/codes.ts";
 import { type Backend, changedParameters } from "./backend.ts";
 import { type CancelKey, type CancelKeys, cancelOn } from "./cancel_keys.ts";
@@ -19,6 +19,7 @@ import { type Channel, ChannelClosed } from "./channel.ts";
 import { type ClientSource, logDisconnection, logError, logMistake } from "./client_log.ts";
 import type { EngineServices } from "./engine_services.ts";
 import { greetingOf } from "./greeting.ts";
+import { behindFirstRequest, cancelledWhilePaused } from "./held_messages.ts";
 import { type LateResets, mayBeResetLate } from "./late_resets.ts";
 import { Meter } from "./meter.ts";
 import { NotedStatements } from "./noted_statements.ts";
@@ -218,6 +219,16 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     if (!this.#done) this.conn.resume();
   }
 
+  /** The first of the waiting requests fails, unless the session has seen a part of it. */
+  #cancelHeld(): void {
+    const { requests, stream } = this.session;
+    const rest = behindFirstRequest(Buffer.concat(this.#held ?? []));
+    if (rest === undefined || requests.hasOpenSegment || !stream.isAtRest) return;
+    this.#held = rest.length === 0 ? undefined : [rest];
+    this.conn.send(cancelledWhilePaused);
+    if (rest.length === 0) this.conn.resume();
+  }
+
   /** Whether messages of the client wait. */
   get isHeld(): boolean {
     return this.#held !== undefined && this.#held.length > 0;
@@ -381,8 +392,9 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   /** Cancels the statement that is running, or waits for a server. */
   async cancel(log: Log): Promise<void> {
     const { session, set } = this;
+    if (this.isHeld) return this.#cancelHeld();
     const waits = this.leases?.isWaiting === true || this.#reconnection?.isSearching === true;
-    if (waits && session.cancelWaiting()) {
+    if (waits && session.cancelWaiting(this.leases?.isWaiting ? cancelledInQueue : undefined)) {
       if (!session.busy) this.#reconnection?.giveUp();
       if (session.stream.waitingType === undefined) this.leases?.giveUp();
       return;
@@ -478,10 +490,10 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   /** Gives back everything that the client has used. */
   #release(isClean: boolean): void {
     try {
+      this.session.run(() => this.leases?.end());
       if (isClean) this.#engine.keep(this.set);
       else this.#engine.discard(this.set);
     } finally {
-      this.leases?.end();
       this.#engine.clients.gone(this);
     }
   }
@@ -489,4 +501,10 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
 
 /** How long the requests of an idle client are remembered, in milliseconds. */
 const REQUESTS_KEPT_MS = 5000;
+const cancelledInQueue = errorResponse({
+  severity: "ERROR",
+  code: "57014",
+  message: "canceling statement due to user request",
+  detail: "It was waiting for a free server connection.",
+});
 const lostByEof = "EOF encountered with backend";

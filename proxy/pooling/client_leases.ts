@@ -86,9 +86,12 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     return new BackendSet({ identity: request, backends, demand, ...unknown, now: clock() });
   }
 
-  /** The client has left. */
+  /** The client has left. Must be called before its connections are closed. */
   end(): void {
     this.#pools.clientCount--;
+    const { links, stream } = this.#host.session;
+    if (stream.isMidMessage) return; // the server would wait for the rest
+    for (const link of links) if (link?.isCancellable) this.#leases[link.id]?.abandon();
   }
 
   get told(): ReadonlyMap<string, Uint8Array> {
@@ -184,6 +187,10 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
       isReady = false;
     }
     return isReady;
+  }
+
+  isFree(node: NodeId): boolean {
+    return this.#leases[node]?.isFree === true;
   }
 
   /**

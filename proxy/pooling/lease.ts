@@ -251,6 +251,14 @@ export class Lease implements Conn, Lessee, ConnHandler {
     if (!this.isBusy) this.server?.backend.conn.resume();
   }
 
+  /** The client has vanished while its statement runs here. */
+  abandon(): void {
+    const { server } = this;
+    if (server === undefined || this.isBusy) return;
+    this.server = undefined;
+    this.#pool.abandon(server);
+  }
+
   /**
    * The session has ended, or does not need this server any more. The results of running statements are not
    * needed.

@@ -10,6 +10,8 @@ import type { SessionSettings } from "./session_settings.ts";
 import { type Waiter, WaitQueue } from "./wait_queue.ts";
 
 const TOO_MANY_CONNECTIONS = "53300";
+/** How long the statement of a client that has vanished may go on, in milliseconds. Then it is cancelled. */
+const ABANDONED_MS = 1000;
 
 /** A lease that needs a connection. */
 export interface Lessee extends Waiter {
@@ -64,6 +66,8 @@ type PoolWorld = {
   open(): Promise<ServerConnection>;
   /** It is idle from now on: `drop` when the server closes it. */
   watch(server: ServerConnection): void;
+  /** Sends a cancel request for what it runs. */
+  cancel(server: ServerConnection): void;
 };
 
 export class ServerPool {
@@ -72,6 +76,8 @@ export class ServerPool {
   readonly #idle: ServerConnection[] = [];
   /** Who has each connection. An idle one keeps its entry, as a Map allocates when entries come and go. */
   readonly #all = new Map<ServerConnection, Lessee | undefined>();
+  /** Connections that still run a statement of a client that has vanished, and since when. */
+  readonly #abandoned = new Map<ServerConnection, number>();
   readonly #waiting = new WaitQueue<Lessee>();
   #opening = 0;
   /** Whether a returned connection may be one too many. It is a field, as each transaction reads it. */
@@ -264,9 +270,22 @@ export class ServerPool {
     return this.size > size + reserve;
   }
 
+  /**
+   * The client has vanished while its statement runs. The server would not notice a closed socket before that has ended, so the
+   * connection counts until then.
+   */
+  abandon(server: ServerConnection): void {
+    if (server.isOutdated) this.drop(server);
+    else {
+      this.#abandoned.set(server, this.#world.clock());
+      server.backend.leave(() => this.drop(server));
+    }
+  }
+
   /** Removes a connection that is closed or must be closed. */
   drop(server: ServerConnection): void {
     if (!this.#all.delete(server)) return;
+    this.#abandoned.delete(server);
     const at = this.#idle.indexOf(server);
     if (at >= 0) this.#idle.splice(at, 1);
     server.backend.close();
@@ -300,10 +319,18 @@ export class ServerPool {
       const isCapped = this.size < limits.size && this.#world.caps?.hasRoom(this) === false;
       lessee.refused(waitedTooLong(limits, isCapped));
     }
-    if (this.wantsMore) this.#openIfAllowed();
+    this.#openWanted();
+    for (const [server, since] of this.#abandoned)
+      if (now - since >= ABANDONED_MS) this.#world.cancel(server);
     this.#closeIdle(limits, now);
-    if (this.size < limits.min && this.#world.isServing() && this.hasRoom) this.open();
+    while (this.size < limits.min && this.#world.isServing() && this.hasRoom) this.open();
     this.#mayHaveTooMany = this.#world.caps?.areSet === true || this.#isOversized;
+  }
+
+  /** Opens the reserve for all waiting clients at once. */
+  #openWanted(): void {
+    for (let before = -1; this.size > before && this.wantsMore; this.#openIfAllowed())
+      before = this.size;
   }
 
   /** Closes the connection that has been idle longest, to make room for another pool. */
@@ -337,7 +364,7 @@ export class ServerPool {
   /** Closes idle connections now, and the others when their clients return them. */
   renew(): void {
     for (const server of this.#all.keys()) server.isOutdated = true;
-    for (const server of [...this.#idle]) this.drop(server);
+    for (const server of [...this.#idle, ...this.#abandoned.keys()]) this.drop(server);
   }
 
   get lessees(): readonly Lessee[] {

@@ -9,6 +9,7 @@ import type { Limits } from "../../core/config/workers.ts";
 import { BackendUnavailable } from "../../core/errors.ts";
 import type { Clock, Log } from "../../core/ports.ts";
 import type { Backend, Greeting, SetDemand } from "../backend.ts";
+import { cancelOn } from "../cancel_keys.ts";
 import type { Gate } from "../gate.ts";
 import type { KeptAccess } from "../kept_access.ts";
 import { type NodeOpener, openNode, secretOf } from "../open_node.ts";
@@ -112,6 +113,7 @@ export class UserPools {
         isServing: () => world.isServing(node),
         open: () => this.#open(node),
         watch: (server) => this.#watch(node, server),
+        cancel: ({ backend }) => void cancelOn(backend, world.engine.backendWorld, world.log),
       });
       this.#pools[node] = pool;
       world.caps.add(pool, { node, user: this.user, database: this.database });
@@ -270,17 +272,29 @@ export class UserPools {
     settings: ReadonlyMap<string, string>,
     node: NodeId,
   ): Promise<LoginResult> {
+    const opening = this.#connect(node, logIn.secretFor.bind(logIn)).catch((error) => {
+      throw logIn.toldOf(error);
+    });
+    return await this.#withOwn(node, opening, async (server) => {
+      const { demand } = server.backend;
+      logIn.conclude([demand]);
+      this.#access = { demand, secret: await logIn.secretGiven(demand) };
+      this.#mustProve = false;
+      return await this.#greeting(settings, () => this.#greet(settings, server));
+    });
+  }
+
+  /** A log-in uses a connection beyond the pool's limits. The pool gets it afterwards if it has room. */
+  async #withOwn(
+    node: NodeId,
+    opening: Promise<ServerConnection>,
+    use: (server: ServerConnection) => Promise<LoginResult>,
+  ): Promise<LoginResult> {
     this.#alone++;
     try {
-      const server = await this.#connect(node, logIn.secretFor.bind(logIn)).catch((error) => {
-        throw logIn.toldOf(error);
-      });
+      const server = await opening;
       try {
-        const { demand } = server.backend;
-        logIn.conclude([demand]);
-        this.#access = { demand, secret: await logIn.secretGiven(demand) };
-        this.#mustProve = false;
-        return await this.#greeting(settings, () => this.#greet(settings, server));
+        return await use(server);
       } finally {
         const pool = this.pool(node);
         if (this.#access !== undefined && pool.hasRoom) pool.add(server);
@@ -310,7 +324,11 @@ export class UserPools {
 
   async #greetInTurn(settings: ReadonlyMap<string, string>, node: NodeId): Promise<LoginResult> {
     // Other clients wait for the same result, so it is not cancelled when this client disconnects.
-    const server = await this.lease(node, settingsOf(settings), new AbortController().signal);
+    const patience = AbortSignal.timeout(FREE_WITHIN_MS);
+    const server = await this.lease(node, settingsOf(settings), patience).catch((error) => {
+      if (!patience.aborted) throw error;
+    });
+    if (server === undefined) return await this.#greetAlone(settings, node);
     try {
       return await this.#greet(settings, server);
     } catch (error) {
@@ -319,6 +337,12 @@ export class UserPools {
     } finally {
       this.pool(node).give(server);
     }
+  }
+
+  /** No shared connection has become free, so one is opened for the greeting. */
+  async #greetAlone(settings: ReadonlyMap<string, string>, node: NodeId): Promise<LoginResult> {
+    if (this.#alone >= this.#world.limits().size) return await this.#greetInTurn(settings, node);
+    return await this.#withOwn(node, this.#open(node), (server) => this.#greet(settings, server));
   }
 
   async #greet(

@@ -75,6 +75,8 @@ export interface SharedConnections {
    * `Session.nodesChanged`.
    */
   hold(links: readonly NodeLink[]): boolean;
+  /** Whether the session has no connection to this node, and waits for none. */
+  isFree(node: NodeId): boolean;
   /** Whether a transaction can begin before the session has a connection to this node. */
   isWithout(node: NodeId): boolean;
   /** pgpool itself has answered in the place of this node. The session must receive the answer. */

@@ -47,6 +47,9 @@ async function poolOf(pgpool: Pgpool) {
   return { inUse: Number(in_use), waiting: Number(waiting) };
 }
 
+const twoClientsOf = (pgpool: Pgpool) =>
+  Promise.all([RawClient.login(pgpool.tcp, login), RawClient.login(pgpool.tcp, login)]);
+
 const nobodyHolds = (pgpool: Pgpool) =>
   eventually(
     () => poolOf(pgpool),
@@ -492,4 +495,50 @@ test("a COPY behind a query string with a DEALLOCATE gets only the client's data
   client.send(frame("d", Buffer.from("1\n")), frame("c"));
   expect((await client.until("Z")).map(({ type }) => type).join("")).toBe("CZ");
   await client.terminate();
+});
+
+test("the statement of a client that has vanished counts until it is cancelled", async () => {
+  await using own = new Scope();
+  const pgpool = await startPgpool(own, { default_pool_size: 1 });
+  const [leaver, next] = await twoClientsOf(pgpool);
+  const sleeping =
+    "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND query LIKE '%4711%'";
+  leaver.send(frame("Q", cString("SELECT pg_sleep(4711)")));
+  await eventually(
+    () => primary.value(sleeping),
+    (count) => count === "1",
+  );
+  leaver.destroy();
+  expect(await next.rows(sleeping)).toEqual([{ count: "0" }]);
+  await next.terminate();
+  await nobodyHolds(pgpool);
+});
+
+test("a Sync that ends nothing is answered while the pool is full", async () => {
+  await using own = new Scope();
+  const pgpool = await startPgpool(own, { default_pool_size: 1, query_wait_timeout: 1 });
+  const [holder, client] = await twoClientsOf(pgpool);
+  await holder.rows("BEGIN");
+  client.send(sync);
+  expect((await client.until("Z")).map(({ type }) => type)).toEqual(["Z"]);
+  await Promise.all([holder.terminate(), client.terminate()]);
+});
+
+test("a log-in gets in when the pool becomes full behind the check of its role", async () => {
+  await using own = new Scope();
+  const pgpool = await startPgpool(own, { default_pool_size: 1, query_wait_timeout: 5 });
+  const [first, second] = await twoClientsOf(pgpool);
+  const untilWaiting = (count: string) =>
+    eventually(
+      () => first.rows("SHOW pool_server_pools"),
+      (pools) => pools.some(({ waiting }) => waiting === count),
+    );
+  await first.rows("BEGIN");
+  const entering = RawClient.login(pgpool.tcp, { ...login, parameters: { application_name: "x" } });
+  await Promise.race([untilWaiting("1"), entering]);
+  const begun = second.rows("BEGIN");
+  await Promise.race([untilWaiting("2"), entering]);
+  await first.rows("COMMIT");
+  await begun;
+  for (const client of [await entering, first, second]) await client.terminate();
 });

@@ -62,6 +62,7 @@ export class Lending {
         return true;
       },
       isWithout: (id) => !this.#lent.has(id) && !this.#lost.has(id),
+      isFree: (id) => !this.#lent.has(id) && !this.#lost.has(id),
       heardInstead,
       ranUnknown() {},
       left: undefined,

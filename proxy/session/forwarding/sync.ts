@@ -11,12 +11,23 @@ export function observe(
   if (observer !== undefined) for (const link of links) observer.toNode(link.id, statement);
 }
 
+/** Whether a Sync that ends nothing would have to wait for a shared connection. */
+function wouldTakeConnection({
+  ports,
+  primaryLink,
+  replies,
+  transaction,
+}: SessionContext): boolean {
+  if (!replies.empty || transaction.isOpen || primaryLink.lost) return false;
+  return ports.leases?.isFree(primaryLink.id) === true;
+}
+
 /** Ends the segment on its nodes. */
 export function sync(session: SessionContext, at: number, end: number): boolean {
   const { segment } = session;
   const open = segment.linksForSync;
-  if (segment.discarding && open.length === 0) {
-    // pgpool itself has sent the error, so no node needs a Sync.
+  // When pgpool itself has sent the error, no node needs a Sync.
+  if (open.length === 0 && (segment.discarding || wouldTakeConnection(session))) {
     segment.discarding = false;
     session.replies.ready();
     return true;

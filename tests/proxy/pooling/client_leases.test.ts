@@ -85,6 +85,7 @@ async function sentDuring(step: "examine" | "resetSettings"): Promise<readonly s
     isServing: () => true,
     open: () => Promise.reject(new Error("there is only one connection")),
     watch() {},
+    cancel() {},
   });
   pool.add(server as unknown as ServerConnection);
   const link = new NodeLink(standby, conn);

@@ -37,6 +37,7 @@ class Stage {
       clock: () => this.now,
       isServing: () => this.isServing,
       watch: () => {},
+      cancel: () => {},
       open: async () => {
         if (this.fails !== undefined) throw this.fails;
         this.opened++;
@@ -136,6 +137,20 @@ test("who waits too long is told so, and the reserve comes before", async () => 
   pool.tick();
   expect(third?.error).toBeInstanceOf(WaitedTooLong);
   expect(pool.timeouts).toBe(1);
+});
+
+test("the whole reserve is opened at once for those who wait, and so is the minimum", async () => {
+  const stage = new Stage({ size: 1, reserve: 4 });
+  const clients = [1, 2, 3, 4].map(() => new Client().ask(stage.pool));
+  await settle();
+  stage.now = 5000;
+  stage.pool.tick();
+  await settle();
+  expect(clients.filter(({ server }) => server !== undefined)).toHaveLength(4);
+  expect(stage.opened).toBe(4);
+  const { pool } = new Stage({ size: 5, min: 3 });
+  pool.tick();
+  expect(pool.size).toBe(3);
 });
 
 test("a server that is full is asked again, and nobody is refused", async () => {
