@@ -19,7 +19,6 @@ import { type Channel, ChannelClosed } from "./channel.ts";
 import { type ClientSource, logDisconnection, logError, logMistake } from "./client_log.ts";
 import type { EngineServices } from "./engine_services.ts";
 import { greetingOf } from "./greeting.ts";
-import { behindFirstRequest, cancelledWhilePaused } from "./held_messages.ts";
 import { type LateResets, mayBeResetLate } from "./late_resets.ts";
 import { Meter } from "./meter.ts";
 import { NotedStatements } from "./noted_statements.ts";
@@ -219,16 +218,6 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     if (!this.#done) this.conn.resume();
   }
 
-  /** The first of the waiting requests fails, unless the session has seen a part of it. */
-  #cancelHeld(): void {
-    const { requests, stream } = this.session;
-    const rest = behindFirstRequest(Buffer.concat(this.#held ?? []));
-    if (rest === undefined || requests.hasOpenSegment || !stream.isAtRest) return;
-    this.#held = rest.length === 0 ? undefined : [rest];
-    this.conn.send(cancelledWhilePaused);
-    if (rest.length === 0) this.conn.resume();
-  }
-
   /** Whether messages of the client wait. */
   get isHeld(): boolean {
     return this.#held !== undefined && this.#held.length > 0;
@@ -392,7 +381,6 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   /** Cancels the statement that is running, or waits for a server. */
   async cancel(log: Log): Promise<void> {
     const { session, set } = this;
-    if (this.isHeld) return this.#cancelHeld();
     const waits = this.leases?.isWaiting === true || this.#reconnection?.isSearching === true;
     if (waits && session.cancelWaiting(this.leases?.isWaiting ? cancelledInQueue : undefined)) {
       if (!session.busy) this.#reconnection?.giveUp();

@@ -65,8 +65,6 @@ export interface RequestHandler extends MessageReader {
   readonly primaryLink: NodeLink;
   /** Whether the client still waits for an answer to something that was sent. */
   readonly busy: boolean;
-  /** Whether messages of the extended protocol have come without their Sync. */
-  readonly hasOpenSegment: boolean;
   /** Is told of all messages of the nodes while it is set. */
   observer: Observer | undefined;
   /** Only native replication and snapshot isolation have it. */

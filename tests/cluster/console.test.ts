@@ -18,7 +18,6 @@ import {
   type Target,
   testNeeding,
 } from "./harness.ts";
-import { cancelRequest } from "./raw_peer.ts";
 
 const pgbouncerTest = await testNeeding("pgbouncer");
 const exporterTest = await testNeeding("prometheus-pgbouncer-exporter");
@@ -230,32 +229,6 @@ describe("PAUSE", () => {
     await Promise.all([...writers, late]);
     expect(await pgpool.sql("SELECT count(*) FROM done")).toEqual([{ count: `${acknowledged}` }]);
     await operator.terminate();
-  });
-
-  test("lets a cancel request end a statement that waits", async () => {
-    const client = await RawClient.connect(pgpool.tcp);
-    const { key } = await client.login({ user: superuser, database: "test" });
-    if (key === undefined) throw new Error("there is no cancel key");
-    const operator = await console();
-    await operator.rows("PAUSE test");
-    let code: string | undefined;
-    const answer = client.query("INSERT INTO done VALUES (4711)").then(({ errors }) => {
-      code = errors[0]?.C;
-    });
-    const cancel = async () => {
-      const canceller = await RawClient.connect(pgpool.tcp);
-      canceller.send(cancelRequest(key.pid, key.secret));
-      await canceller.closed();
-      return code;
-    };
-    try {
-      await eventually(cancel, (found) => found === "57014", { deadlineMs: 10_000 });
-    } finally {
-      await operator.rows("RESUME test");
-    }
-    await answer;
-    expect(await client.rows("SELECT FROM done WHERE id = 4711")).toEqual([]);
-    for (const each of [client, operator]) await each.terminate();
   });
 
   test("waits for transactions that have begun, and for nobody else's database", async () => {

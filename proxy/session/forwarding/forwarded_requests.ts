@@ -124,10 +124,6 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     return !this.replies.empty;
   }
 
-  get hasOpenSegment(): boolean {
-    return this.segment.isOpen || this.segment.discarding;
-  }
-
   get ended(): boolean {
     return this.#session.ended;
   }

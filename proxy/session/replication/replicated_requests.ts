@@ -115,10 +115,6 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     return this.#script !== undefined || this.#plain.isRunning;
   }
 
-  get hasOpenSegment(): boolean {
-    return this.discarding || this.group.internal || this.#segments.isPending;
-  }
-
   get observer(): Observer | undefined {
     return this.#told.observer;
   }
@@ -219,7 +215,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   get isSteady(): boolean {
     const { backend_clustering_mode, num_init_children } = this.replication.settings();
     if (backend_clustering_mode !== "native_replication" || num_init_children === 1) return false;
-    if (this.hasOpenSegment) return false;
+    if (this.discarding || this.group.internal || this.#segments.isPending) return false;
     if (
       this.#losses.areJudged ||
       this.group.cancels.areUnderWay ||
