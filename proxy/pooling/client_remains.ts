@@ -142,7 +142,7 @@ export class ClientRemains {
   }
 
   #noteAssignments(node: NodeId, sql: string, { settingChanges }: StatementFacts): void {
-    if (settingChanges.every(({ isLocal }) => isLocal)) return;
+    if (settingChanges.length === 0) return;
     const assignments = this.#nodes.get(node)?.assignments ?? new Assignments();
     assignments.note(settingChanges, sql);
     this.#change(node, { assignments });
