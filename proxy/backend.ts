@@ -158,10 +158,12 @@ export class Backend implements ConnHandler {
     this.conn.resume();
   }
 
-  /** Tells the server to end behind what it is running. `onEnded` is called when it has ended, or has answered anything. */
+  /** Tells the server to end behind what it is running. Its answers are ignored, and `onEnded` is called when it has ended. */
   leave(onEnded: IdleListener): void {
+    this.onIdleLost = onEnded;
+    this.conn.handler = { ...deaf, onClose: () => this.onClose() };
     this.conn.send(terminateMessage);
-    this.watch(onEnded);
+    this.conn.resume();
   }
 
   /** An idle server sends messages only when it shuts down or a parameter has changed. */

@@ -89,7 +89,8 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   /** The client has left. Must be called before its connections are closed. */
   end(): void {
     this.#pools.clientCount--;
-    const { links, stream } = this.#host.session;
+    const { hasSaidGoodbye, links, stream } = this.#host.session;
+    if (hasSaidGoodbye) return; // PostgreSQL completes a statement in front of a Terminate
     if (stream.isMidMessage) return; // the server would wait for the rest
     for (const link of links) if (link?.isCancellable) this.#leases[link.id]?.abandon();
   }

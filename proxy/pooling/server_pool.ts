@@ -275,17 +275,15 @@ export class ServerPool {
    * connection counts until then.
    */
   abandon(server: ServerConnection): void {
+    this.#abandoned.set(server, this.#world.clock());
     if (server.isOutdated) this.drop(server);
-    else {
-      this.#abandoned.set(server, this.#world.clock());
-      server.backend.leave(() => this.drop(server));
-    }
+    else server.backend.leave(() => this.drop(server));
   }
 
   /** Removes a connection that is closed or must be closed. */
   drop(server: ServerConnection): void {
     if (!this.#all.delete(server)) return;
-    this.#abandoned.delete(server);
+    if (this.#abandoned.delete(server) && !server.backend.closed) this.#world.cancel(server);
     const at = this.#idle.indexOf(server);
     if (at >= 0) this.#idle.splice(at, 1);
     server.backend.close();

@@ -90,6 +90,11 @@ export class Session implements HandledSession {
     return this.stream.hasEnded;
   }
 
+  /** Whether the client has sent Terminate behind statements that were still running. */
+  get hasSaidGoodbye(): boolean {
+    return this.#leaving?.kind === "terminate";
+  }
+
   get left(): Leaves {
     return this.ports.leases?.left ?? this.#left;
   }

@@ -33,6 +33,7 @@ async function startPgpool(own: Scope, config: Record<string, ConfigValue> = {})
   const pgpool = await Pgpool.create(own, {
     backends: [primary],
     pcpUsers: [pcpAdmin],
+    hba: ["host all all 127.0.0.1/32 trust"],
     // Fewer places than clients: those who share need none.
     config: { num_init_children: 1, pool_mode: "transaction", default_pool_size: 2, ...config },
   });
@@ -497,21 +498,63 @@ test("a COPY behind a query string with a DEALLOCATE gets only the client's data
   await client.terminate();
 });
 
+const sleepers =
+  "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND query LIKE '%4711%'";
+
+const untilSleepersAre = (expected: string) =>
+  eventually(
+    () => primary.value(sleepers),
+    (count) => count === expected,
+  );
+
 test("the statement of a client that has vanished counts until it is cancelled", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own, { default_pool_size: 1 });
   const [leaver, next] = await twoClientsOf(pgpool);
-  const sleeping =
-    "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND query LIKE '%4711%'";
-  leaver.send(frame("Q", cString("SELECT pg_sleep(4711)")));
-  await eventually(
-    () => primary.value(sleeping),
-    (count) => count === "1",
-  );
+  const talk = "FOR n IN 1..10 LOOP PERFORM pg_sleep(0.05); RAISE NOTICE 'x'; END LOOP";
+  leaver.send(frame("Q", cString(`DO $$BEGIN ${talk}; PERFORM pg_sleep(4711); END$$`)));
+  await leaver.until("N");
   leaver.destroy();
-  expect(await next.rows(sleeping)).toEqual([{ count: "0" }]);
+  expect(await next.rows(sleepers)).toEqual([{ count: "0" }]);
   await next.terminate();
   await nobodyHolds(pgpool);
+});
+
+test("a RECONNECT cancels the statement of a client that has vanished", async () => {
+  await using own = new Scope();
+  const pgpool = await startPgpool(own, { admin_users: "postgres" });
+  const leaver = await RawClient.login(pgpool.tcp, login);
+  const operator = await RawClient.login(pgpool.tcp, { ...login, database: "pgbouncer" });
+  leaver.send(frame("Q", cString("SELECT pg_sleep(4711)")));
+  await untilSleepersAre("1");
+  leaver.destroy();
+  await operator.rows("RECONNECT");
+  await untilSleepersAre("0");
+  await operator.terminate();
+});
+
+test("a write in front of a Terminate is completed", async () => {
+  await using own = new Scope();
+  const pgpool = await startPgpool(own);
+  const [leaver, vanisher] = await twoClientsOf(pgpool);
+  const locker = await RawClient.login(primary, login);
+  await locker.rows("CREATE TABLE last_words (n int)");
+  await locker.rows("BEGIN; LOCK last_words");
+  leaver.send(frame("Q", cString("INSERT INTO last_words VALUES (1)")));
+  await eventually(
+    () => primary.value("SELECT count(*) FROM pg_locks WHERE NOT granted"),
+    (count) => count === "1",
+  );
+  leaver.send(frame("X"));
+  leaver.destroy();
+  // The INSERT has waited long enough when a later statement is cancelled.
+  vanisher.send(frame("Q", cString("SELECT pg_sleep(4711)")));
+  await untilSleepersAre("1");
+  vanisher.destroy();
+  await untilSleepersAre("0");
+  await locker.rows("COMMIT");
+  expect(await locker.rows("BEGIN; LOCK last_words; TABLE last_words")).toEqual([{ n: "1" }]);
+  await locker.terminate();
 });
 
 test("a Sync that ends nothing is answered while the pool is full", async () => {
