@@ -23,6 +23,10 @@ export class Assignments {
   /** Whether the text has chosen this value. A role must be named, so that a doubt never gives the client more rights. */
   hasChosen(name: string, value: string): boolean {
     if (name !== ROLE) return this.#texts.has(name) || this.#texts.has(undefined);
-    return this.#texts.get(name)?.toLowerCase().includes(value.toLowerCase()) === true;
+    return wordsOf(this.#texts.get(name) ?? "").includes(wordsOf(value));
   }
 }
+
+/** The words of a text in lower case, with one space around each. */
+const wordsOf = (text: string): string =>
+  ` ${text.toLowerCase()} `.replaceAll(/[^\w$\P{ASCII}]+/gu, " ");

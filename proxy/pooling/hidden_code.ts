@@ -76,9 +76,9 @@ const statements = String.raw`pg_catalog.regexp_replace(prosrc,
 /** The arguments of a call, with parentheses up to three levels deep. */
 const anyArguments = [1, 2, 3].reduce((inner) => String.raw`(?:[^()]|\(${inner}\))*`, "[^()]*");
 
-/** Code that most probably changes the session when it runs. */
+/** Code that most probably changes the session when it runs. A `set_config` counts unless its last argument is plainly `true`. */
 const setting =
-  String.raw`set_config\s*\(${anyArguments},\s*false\s*\)|setseed|advisory_lock` +
+  String.raw`set_config\s*\((?!${anyArguments},\s*true\s*(?:::\s*\w+\s*)?\))|setseed|advisory_lock` +
   String.raw`|(^|;|\m(begin|then|else|loop)\M)\s*set\s+(?!\s|local\M)`;
 
 const oidOf = (catalog: string): string => `'pg_catalog.${catalog}'::pg_catalog.regclass`;

@@ -111,7 +111,8 @@ function namesSet(facts: StatementFacts, sql: string): readonly (string | undefi
   return mayHoldCode ? [...names, ...namesInCode(sql)] : names;
 }
 
-const beginsCode = /\b(do|call|function|procedure)\b/i;
+/** A `set_config` may stand in a string that a function runs. */
+const beginsCode = /\b(do|call|function|procedure|set_config)\b/i;
 
 /** The same for text that the parser has not read, such as the code of a DO block. It may find too many. */
 export function namesInCode(code: string): readonly (string | undefined)[] {

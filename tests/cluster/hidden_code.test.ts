@@ -33,4 +33,9 @@ test("triggers count where a function may set something, also behind a comment",
   expect(await inReads()).toBe("f");
   await server.sql("CREATE VIEW lasting AS SELECT lastingly()");
   expect(await inReads()).toBe("t");
+  for (const rest of ["':)', false", "lower(lower(lower(lower('c')))), false", "'c', 1 = 2"]) {
+    await server.sql(`CREATE OR REPLACE FUNCTION lastingly() RETURNS text LANGUAGE sql
+      AS $$SELECT set_config('a.b', ${rest})$$`);
+    expect(await inReads()).toBe("t");
+  }
 }, 60_000);

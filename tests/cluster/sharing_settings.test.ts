@@ -13,7 +13,7 @@ const login = { user: "postgres", database: "test" };
 beforeAll(async () => {
   scope = new Scope();
   primary = await Postgres.create(scope);
-  await primary.sql("CREATE ROLE limited; CREATE ROLE admin SUPERUSER");
+  await primary.sql("CREATE ROLE limited; CREATE ROLE nonemployee; CREATE ROLE admin SUPERUSER");
   await primary.sql("CREATE DATABASE bytes ENCODING SQL_ASCII LOCALE 'C' TEMPLATE template0");
   await primary.sql("CREATE DATABASE japanese ENCODING EUC_JP LOCALE 'C' TEMPLATE template0");
   await primary.sql("CREATE DATABASE hardened");
@@ -144,6 +144,19 @@ const conversations: Record<string, Conversation> = {
       "SELECT current_user",
     ],
   },
+  "a role whose name has the word none in it": {
+    a: { options: "-c role=limited" },
+    queries: [
+      ...["BEGIN", "SET ROLE nonemployee", "DO $$BEGIN RESET ROLE; END$$", "COMMIT"],
+      "SELECT current_user",
+    ],
+  },
+  "a set_config() in a string that a later statement of a text runs": {
+    queries: [
+      "SELECT 1; SELECT FROM query_to_xml($$SELECT set_config('app.tenant', '3', false)$$, true, true, '')",
+      tenant,
+    ],
+  },
   "a RESET within code returns to a start-up parameter": {
     a: startsAsTenant,
     queries: [
@@ -243,7 +256,7 @@ test.each(Object.entries(conversations).map((each, number) => [...each, `user${n
   async (_, conversation, user) => {
     const { setUp = "" } = conversation;
     await primary.sql(
-      `CREATE ROLE ${user} LOGIN IN ROLE limited, admin; ${setUp.replaceAll("$USER", user)}`,
+      `CREATE ROLE ${user} LOGIN IN ROLE limited, nonemployee, admin; ${setUp.replaceAll("$USER", user)}`,
     );
     const expected = await answersIn(conversation, primary, user);
     expect(await answersIn(conversation, pgpool.tcp, user)).toEqual(expected);
