@@ -557,6 +557,17 @@ test("a write in front of a Terminate is completed", async () => {
   await locker.terminate();
 });
 
+test("a client shares its connection again after a Close message for its cursor WITH HOLD", async () => {
+  await using own = new Scope();
+  const pgpool = await startPgpool(own, { default_pool_size: 1, query_wait_timeout: 5 });
+  const [client, other] = await twoClientsOf(pgpool);
+  await client.rows("DECLARE c CURSOR WITH HOLD FOR SELECT 1");
+  client.send(frame("C", cString("Pc")), sync);
+  await client.until("Z");
+  expect(await other.rows("SELECT count(*) FROM pg_cursors")).toEqual([{ count: "0" }]);
+  await Promise.all([client.terminate(), other.terminate()]);
+});
+
 test("a Sync that ends nothing is answered while the pool is full", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own, { default_pool_size: 1, query_wait_timeout: 1 });

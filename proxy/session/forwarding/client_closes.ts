@@ -41,6 +41,8 @@ export function sendClose(
     all === undefined || all.length === 0 ? session.nodes.write : session.nodes.alive(all);
   const main = session.nodes.mainOf(links);
   if (!session.nodes.mayFollow(links, main, "nothing")) return session.waitDrained();
+  // A cursor WITH HOLD may be the reason why the client keeps a shared connection.
+  if (kind === "P" && extended.names.cursors.has(name)) session.ports.leases?.ranUnknown(main.id);
   session.segment.join(links);
   observe(session, links, "C message");
   session.replies.expect("Close", main, links, extended.names.close(kind, name));
