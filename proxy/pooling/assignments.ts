@@ -3,6 +3,7 @@
  * `app.tenant` was reset, or was set to the value that it has after a reset. Only a reset returns to the client's start-up
  * parameter, so the text must decide.
  */
+import { tokensOf } from "../../core/sql/tokens.ts";
 import type { SettingChange } from "../../core/sql/tree_findings.ts";
 import { isAboutRole, ROLE } from "./session_settings.ts";
 
@@ -23,10 +24,9 @@ export class Assignments {
   /** Whether the text has chosen this value. A role must be named, so that a doubt never gives the client more rights. */
   hasChosen(name: string, value: string): boolean {
     if (name !== ROLE) return this.#texts.has(name) || this.#texts.has(undefined);
-    return wordsOf(this.#texts.get(name) ?? "").includes(wordsOf(value));
+    const sql = this.#texts.get(name) ?? "";
+    return tokensOf(sql).some(({ from, to }) => bare(sql.slice(from, to)) === bare(value));
   }
 }
 
-/** The words of a text in lower case, with one space around each. */
-const wordsOf = (text: string): string =>
-  ` ${text.toLowerCase()} `.replaceAll(/[^\w$\P{ASCII}]+/gu, " ");
+const bare = (token: string): string => token.replaceAll(/['"]/g, "").toLowerCase();

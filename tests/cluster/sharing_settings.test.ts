@@ -13,7 +13,7 @@ const login = { user: "postgres", database: "test" };
 beforeAll(async () => {
   scope = new Scope();
   primary = await Postgres.create(scope);
-  await primary.sql("CREATE ROLE limited; CREATE ROLE nonemployee; CREATE ROLE admin SUPERUSER");
+  await primary.sql('CREATE ROLE limited; CREATE ROLE "app-none"; CREATE ROLE admin SUPERUSER');
   await primary.sql("CREATE DATABASE bytes ENCODING SQL_ASCII LOCALE 'C' TEMPLATE template0");
   await primary.sql("CREATE DATABASE japanese ENCODING EUC_JP LOCALE 'C' TEMPLATE template0");
   await primary.sql("CREATE DATABASE hardened");
@@ -147,7 +147,7 @@ const conversations: Record<string, Conversation> = {
   "a role whose name has the word none in it": {
     a: { options: "-c role=limited" },
     queries: [
-      ...["BEGIN", "SET ROLE nonemployee", "DO $$BEGIN RESET ROLE; END$$", "COMMIT"],
+      ...["BEGIN", 'SET ROLE "app-none"', "DO $$BEGIN RESET ROLE; END$$", "COMMIT"],
       "SELECT current_user",
     ],
   },
@@ -256,7 +256,7 @@ test.each(Object.entries(conversations).map((each, number) => [...each, `user${n
   async (_, conversation, user) => {
     const { setUp = "" } = conversation;
     await primary.sql(
-      `CREATE ROLE ${user} LOGIN IN ROLE limited, nonemployee, admin; ${setUp.replaceAll("$USER", user)}`,
+      `CREATE ROLE ${user} LOGIN IN ROLE limited, "app-none", admin; ${setUp.replaceAll("$USER", user)}`,
     );
     const expected = await answersIn(conversation, primary, user);
     expect(await answersIn(conversation, pgpool.tcp, user)).toEqual(expected);
