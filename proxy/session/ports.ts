@@ -81,7 +81,7 @@ export interface SharedConnections {
   isWithout(node: NodeId): boolean;
   /** pgpool itself has answered in the place of this node. The session must receive the answer. */
   heardInstead(node: NodeId, bytes: Uint8Array): void;
-  /** The client calls a function by its OID, executes a portal that pgpool does not know, or closes a cursor by a message. */
+  /** The client calls a function by its OID, or executes or closes a portal that pgpool does not know. */
   ranUnknown(node: NodeId): void;
   /** What the session has left on its connections. Undefined when only the session knows. */
   readonly left: Leaves | undefined;

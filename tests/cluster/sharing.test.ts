@@ -561,7 +561,7 @@ test("a client shares its connection again after a Close message for its cursor 
   await using own = new Scope();
   const pgpool = await startPgpool(own, { default_pool_size: 1, query_wait_timeout: 5 });
   const [client, other] = await twoClientsOf(pgpool);
-  await client.rows("DECLARE c CURSOR WITH HOLD FOR SELECT 1");
+  await client.rows("BEGIN; DECLARE c CURSOR WITH HOLD FOR SELECT 1; COMMIT");
   client.send(frame("C", cString("Pc")), sync);
   await client.until("Z");
   expect(await other.rows("SELECT count(*) FROM pg_cursors")).toEqual([{ count: "0" }]);

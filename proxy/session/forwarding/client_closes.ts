@@ -42,7 +42,8 @@ export function sendClose(
   const main = session.nodes.mainOf(links);
   if (!session.nodes.mayFollow(links, main, "nothing")) return session.waitDrained();
   // A cursor WITH HOLD may be the reason why the client keeps a shared connection.
-  if (kind === "P" && extended.names.cursors.has(name)) session.ports.leases?.ranUnknown(main.id);
+  const { leases } = session.ports;
+  if (kind === "P" && portal === undefined && leases?.left === "state") leases.ranUnknown(main.id);
   session.segment.join(links);
   observe(session, links, "C message");
   session.replies.expect("Close", main, links, extended.names.close(kind, name));
