@@ -6,6 +6,7 @@ import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import { QueryCache } from "../../proxy/cache/query_cache.ts";
 import { cacheParams } from "../proxy/cache/cache_params.ts";
+import { messageOf } from "./conversation.ts";
 import { chance, check, checkInTurn, numRuns, seed, timeoutMs } from "./model_play.ts";
 import {
   bind,
@@ -232,3 +233,16 @@ describe("the client of a cluster sees what one PostgreSQL would have said", () 
     }
   }
 });
+
+test.each([false, true])(
+  "a COMMIT waits behind a Describe that a standby refuses (shared connections: %p)",
+  (shares) => {
+    const steps = [
+      'P s SELECT 1 | B "" s | E "" | S | Q BEGIN | Q UPDATE busy SET n = 1',
+      'D S s | P "" COMMIT | B "" "" | E "" | S',
+    ];
+    const turns = steps.map((step) => step.split(" | ").map(messageOf));
+    check({ nodes: 2, shares }, turns.flat(), [], [0]);
+    checkInTurn({ nodes: 2, shares }, turns, [0]);
+  },
+);

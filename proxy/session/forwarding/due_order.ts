@@ -145,14 +145,16 @@ export class DueOrder {
    * ReadyForQuery is not counted, as it is sent when the last node has answered. A node that has failed
    * discards messages, and would never answer a further one that the main node may still execute.
    */
-  isOnlyDueFromAll(links: readonly NodeLink[]): boolean {
+  isOnlyDueFromAll(links: readonly NodeLink[], main: NodeLink): boolean {
     const { size } = this.order;
     if (size > LOOKED_AT_MAX || links.some(({ skipping }) => skipping)) return false;
     for (let i = 0; i < size; i++) {
       const due = this.order.at(i);
       if (endsRequest(due)) return false;
-      // A Describe goes only to the main node, and changes nothing. Without a subject it fails, there alone.
-      const isHarmless = due?.begins || (due?.kind === "Describe" && due.subject !== undefined);
+      // A Describe goes to one node, and changes nothing. It may fail there, and does so without a subject. The main node
+      // must then skip what follows.
+      const describes = due?.kind === "Describe" && due.subject !== undefined && due.main === main;
+      const isHarmless = due?.begins || describes;
       const isSame = due?.asked === links.length || isHarmless;
       if (!isSame || !links.every((link) => due.links.includes(link) || due.asked === 1))
         return false;

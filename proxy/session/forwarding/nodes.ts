@@ -117,7 +117,7 @@ export class SessionNodes {
     // A read on a standby must not continue when the transaction has failed on the primary.
     const isTogether = main === primaryLink || main.status === primaryLink.status;
     if (links.length === 1 && replies.isOnlyDueFrom(main)) return isTogether;
-    return links.length > 1 && replies.isOnlyDueFromAll(links);
+    return links.length > 1 && replies.isOnlyDueFromAll(links, main);
   }
 
   /**

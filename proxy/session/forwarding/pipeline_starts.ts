@@ -36,7 +36,7 @@ function pipelineFrom(
     begins(facts) && stage === "block" ? nodes.areShared || cache?.mustSeeReads === true : isNarrow
   )
     return undefined;
-  if (links.length > 1 && !replies.isOnlyDueFromAll(links)) return undefined;
+  if (links.length > 1 && !replies.isOnlyDueFromAll(links, nodes.primaryLink)) return undefined;
   const inUse = stage === "unknown" && links.length === 1 ? linksInUse(session) : links;
   const pipeline = new Pipeline(inUse, nodes.primaryLink, stage, isNarrow ? "work" : "all");
   if (mayLast(session)) pipeline.noteEarlier("lasting");
