@@ -184,13 +184,18 @@ export function factsOf(sql: string, outcome: ParseOutcome): StatementFacts {
   if (outcome.kind === "error") return unparsable("unparsable", false);
   if (outcome.kind === "not_analysed") {
     const write = outcome.multiStatement ? undefined : writeByBeginning(sql);
-    return { ...(write ?? unparsable("not_analysed", outcome.multiStatement)), isAnalysed: false };
+    const facts = write ?? unparsable("not_analysed", outcome.multiStatement);
+    return { ...facts, isAnalysed: false, setsHere: seemsToSet.test(sql) ? "session" : "nothing" };
   }
   const statements = statementsOf(outcome.tree);
   const first = statements[0];
   if (first === undefined) return emptyFacts(sql);
   return parsedFacts(sql, first, statements);
 }
+
+/** Finds a change of the session's settings in a text that is not parsed. It also matches within strings. */
+const seemsToSet =
+  /(?:^|;)\s*(?:--[^\n;]*\n\s*)*(?:re)?set\s+(?!\s|(?:local|transaction|constraints)\b)|\bset_config\s*\(/i;
 
 const none: readonly never[] = [];
 

@@ -165,3 +165,11 @@ test.each([
     }
   },
 );
+
+test("reads stay on the primary after a SET in a text that is too long to be parsed", () => {
+  const stage = new Stage({ nodes: 2, wholeSizeMax: 32 });
+  const long = messageOf(`Q ${set}; SELECT 1; SELECT 2`);
+  for (const piece of [long.slice(0, -1), long.slice(-1)]) stage.say(piece);
+  settles(stage, [messageOf("Q SHOW application_name")]);
+  expect(Buffer.from(stage.seen).toString("latin1")).toContain("appC");
+});

@@ -113,6 +113,16 @@ describe("StatementParser", () => {
     expect(parser.facts("SELECT 'plain'", false).destination).toBe("either");
     expect(parser.facts(sql, false).reason).toBe("not_analysed");
   });
+
+  test.each([
+    ["SET search_path = 'a\\b'", "session"],
+    ["SELECT '\\\\';\n--\n-- a comment\n\nRESET ALL", "session"],
+    ["SELECT set_config('a.b', '\\\\', false)", "session"],
+    ["UPDATE t\nSET a = '\\\\'", "nothing"],
+    ["BEGIN; SET  LOCAL a.b = '\\\\'", "nothing"],
+  ] as const)("guesses what a text sets that it cannot analyse: %j", (sql, setsHere) => {
+    expect(parser.facts(sql, false)).toMatchObject({ isAnalysed: false, setsHere });
+  });
 });
 
 test("names of statements and cursors keep bytes that are not UTF-8, and those of tables do not", () => {
