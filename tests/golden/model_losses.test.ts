@@ -136,9 +136,10 @@ class Ledger {
     if (!this.#copiesOut) this.#pending += Number(added);
     this.#copiesOut = false;
     if (tag === "BEGIN") this.#heard.began = true;
-    if (tag !== "COMMIT" && tag !== "ROLLBACK") return;
-    this.#heard.ended = true;
-    if (tag === "COMMIT") this.committed += this.#pending;
+    // DISCARD ALL commits what its segment has done.
+    if (tag !== "COMMIT" && tag !== "ROLLBACK" && tag !== "DISCARD ALL") return;
+    this.#heard.ended ||= tag !== "DISCARD ALL";
+    if (tag !== "ROLLBACK") this.committed += this.#pending;
     this.#pending = 0;
   }
 
