@@ -246,3 +246,8 @@ test.each([false, true])(
     checkInTurn({ nodes: 2, shares }, turns, [0]);
   },
 );
+
+test("a Bind with a value for BEGIN is refused where pgpool would answer that BEGIN itself", () => {
+  const script = 'P "" BEGIN | B "" "" 1 | E "" | S | Q SELECT 1'.split(" | ").map(messageOf);
+  for (const nodes of [1, 2]) check({ nodes, shares: true }, script, [], [0]);
+});

@@ -141,7 +141,8 @@ export class Extended {
     if (links === undefined) return false;
     const main = session.nodes.mainOf(links);
     beginLate(session, statement.facts, links);
-    const need = tells ? undefined : statement.facts;
+    // pgpool does not answer a Bind that a server would refuse.
+    const need = tells || miscount !== undefined ? undefined : statement.facts;
     if (!session.replies.empty && statement.isOnAll(links) && isStatementAt(bytes, at))
       noteWhole(session, statement.facts, links, name);
     if (!session.nodes.mayFollow(links, main, need)) return session.waitDrained();
