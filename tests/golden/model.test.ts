@@ -251,3 +251,19 @@ test("a Bind with a value for BEGIN is refused where pgpool would answer that BE
   const script = 'P "" BEGIN | B "" "" 1 | E "" | S | Q SELECT 1'.split(" | ").map(messageOf);
   for (const nodes of [1, 2]) check({ nodes, shares: true }, script, [], [0]);
 });
+
+test("a shared statement is prepared again after a Parse of the same text was refused", () => {
+  const insert = "INSERT INTO t VALUES ($1)";
+  const steps = [
+    `Q BEGIN | P s1 ${insert} | S | Q SAVEPOINT a | Q SELECT 1/0`,
+    `P s2 ${insert} | S`,
+    'D S s1 | S | Q ROLLBACK TO a | B "" s1 1 | E "" | S | Q COMMIT',
+  ];
+  const turns = steps.map((step) => step.split(" | ").map(messageOf));
+  for (const nodes of [1, 2]) checkInTurn({ nodes, shares: true }, turns, [0]);
+});
+
+test("in native replication a Describe finds no statement whose Parse was refused in the segment before", () => {
+  const said = 'P s SELECT n FROM missing | B "" s | E "" | S | D S s | S';
+  check({ nodes: 2, mode: "native_replication" }, said.split(" | ").map(messageOf), [], [0]);
+});

@@ -241,10 +241,12 @@ export class Segments {
 
   *describe(raw: Uint8Array): Script {
     const session = this.#session;
-    const target = session.names.named(raw, 0, raw.length);
-    if (target === undefined) return session.violation(noEndOfText);
+    const earlier = session.names.named(raw, 0, raw.length);
+    if (earlier === undefined) return session.violation(noEndOfText);
+    if (yield* this.batch.isCutOff(earlier.portal?.statement ?? earlier.statement)) return;
+    // The answers that have come meanwhile may have removed the name.
+    const target = session.names.named(raw, 0, raw.length) ?? earlier;
     const { portal, kind, name } = target;
-    if (yield* this.batch.isCutOff(portal?.statement ?? target.statement)) return;
     if (session.names.owns(kind, name)) return yield* this.#toOwn(raw);
     const statement = target.statement ?? this.#bySql(kind, name);
     const replicas = statement ? this.copies.knowing(statement) : (portal?.links ?? this.#main());
@@ -294,10 +296,11 @@ export class Segments {
   *close(raw: Uint8Array): Script {
     const session = this.#session;
     const { names, group } = session;
-    const target = names.named(raw, 0, raw.length);
-    if (target === undefined) return session.violation(noEndOfText);
+    const earlier = names.named(raw, 0, raw.length);
+    if (earlier === undefined) return session.violation(noEndOfText);
     // A Close may follow whatever an empty statement may follow.
     if (yield* this.batch.isCutOff({ facts: session.router.facts(""), sql: "" })) return;
+    const target = names.named(raw, 0, raw.length) ?? earlier;
     const { portal, kind, name } = target;
     if (names.owns(kind, name)) return yield* this.#toOwn(raw);
     const statement = target.statement ?? this.#bySql(kind, name);

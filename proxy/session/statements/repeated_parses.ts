@@ -107,12 +107,15 @@ export class RepeatedParses {
   }
 
   /** The Parse message of this statement has been answered. */
-  settled(statement: Prepared, { links, failed }: DueResponse): void {
+  settled(statement: Prepared, { links, failed, outcome }: DueResponse): void {
     const { shared } = statement;
     const { statements } = this.#session.ports;
     if (shared === undefined || statements === undefined) return;
     let isCommon = !this.#session.router.catalog.mayHaveChanged(statement.generation);
     for (const link of links) if (!statements.parsed(link, shared, failed)) isCommon = false;
     statement.isDescriptionRight ??= isCommon;
+    if (outcome === "good" || outcome === "skipped") return;
+    // The Close in front of the refused Parse has also removed the client's other statements of this text.
+    for (const link of links) this.#names.statements.loseShared(link, shared, statement);
   }
 }

@@ -166,9 +166,9 @@ export class StatementRegistry<S extends Prepared = Prepared>
   }
 
   /** The node does not have this shared statement any more. */
-  loseShared(link: NodeLink, shared: S["shared"]): void {
+  loseShared(link: NodeLink, shared: S["shared"], except?: S): void {
     for (const each of this.values())
-      if (each instanceof Prepared && each.shared === shared) each.loseOn(link);
+      if (each instanceof Prepared && each.shared === shared && each !== except) each.loseOn(link);
   }
 
   /** The session has a new connection to this node. Statements of Parse refer to the old one. */
