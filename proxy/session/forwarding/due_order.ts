@@ -151,8 +151,8 @@ export class DueOrder {
     for (let i = 0; i < size; i++) {
       const due = this.order.at(i);
       if (endsRequest(due)) return false;
-      // A Describe goes to one node, and changes nothing. It may fail there, and does so without a subject. The main node
-      // must then skip what follows.
+      // Only the node that refuses a Describe skips the following messages, so that must be the main node. A Describe of
+      // an unknown name, which has no subject, is refused for certain.
       const describes = due?.kind === "Describe" && due.subject !== undefined && due.main === main;
       const isHarmless = due?.begins || describes;
       const isSame = due?.asked === links.length || isHarmless;

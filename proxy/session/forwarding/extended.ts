@@ -141,7 +141,7 @@ export class Extended {
     if (links === undefined) return false;
     const main = session.nodes.mainOf(links);
     beginLate(session, statement.facts, links);
-    // pgpool does not answer a Bind that a server would refuse.
+    // A Bind with the wrong number of values must reach a server, which refuses it.
     const need = tells || miscount !== undefined ? undefined : statement.facts;
     if (!session.replies.empty && statement.isOnAll(links) && isStatementAt(bytes, at))
       noteWhole(session, statement.facts, links, name);

@@ -114,7 +114,7 @@ export class RepeatedParses {
     let isCommon = !this.#session.router.catalog.mayHaveChanged(statement.generation);
     for (const link of links) if (!statements.parsed(link, shared, failed)) isCommon = false;
     statement.isDescriptionRight ??= isCommon;
-    if (outcome === "good" || outcome === "skipped") return;
+    if (outcome !== "failed") return;
     // The Close in front of the refused Parse has also removed the client's other statements of this text.
     for (const link of links) this.#names.statements.loseShared(link, shared, statement);
   }
