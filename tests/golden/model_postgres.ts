@@ -181,7 +181,7 @@ export class ModelPostgres {
   *#simple(analyze: () => Plan): Dialogue {
     const { sql } = this;
     sql.start();
-    const plan = analyze();
+    const plan = sql.withColumns(analyze());
     sql.refuseWhenFailed(plan);
     const result = sql.run(plan, []);
     this.#warnings();
@@ -278,7 +278,7 @@ export class ModelPostgres {
     this.sql.looks(plan, "parse");
     if (this.sql.statements.has(name)) throw duplicateStatement(name);
     this.#say({ kind: "ParseComplete" }); // or is lost, and has made nothing
-    this.sql.statements.set(name, plan);
+    this.sql.statements.set(name, this.sql.withColumns(plan));
   }
 
   #bind({ portal: name, statement, parameters }: Of<"Bind">): void {
@@ -299,7 +299,7 @@ export class ModelPostgres {
     sql.looks(plan, "parse");
     const values = parameters.map((value) => (value === null ? "" : decodeText(value)));
     this.#say({ kind: "BindComplete" });
-    sql.portals.set(name, newPortal(name, plan, values, sql.depth));
+    sql.portals.set(name, newPortal(name, sql.withColumns(plan), values, sql.depth));
   }
 
   #describe({ target, name }: Of<"Describe">): void {

@@ -107,7 +107,7 @@ const grammar: readonly Row[] = [
   ["show", /^SHOW (\w+)$/, "rows"],
   ["prepare_transaction", /^PREPARE TRANSACTION '(\w+)'$/, "ends"],
   ["prepare", /^PREPARE (\w+) AS (.*)$/],
-  ["execute", /^EXECUTE (\w+)$/, "rows"],
+  ["execute", /^EXECUTE (\w+)$/],
   ["deallocate", /^DEALLOCATE (\w+)$/],
   ["discard_all", /^DISCARD ALL$/],
   ["copy_in", /^COPY t FROM STDIN$/],
@@ -536,6 +536,12 @@ export class SqlSession {
         this.#end(true); // PostgreSQL commits this at once
         return done("DISCARD ALL");
     }
+  }
+
+  /** An EXECUTE has the columns that its statement has now, and none when that is missing. */
+  withColumns(plan: Plan): Plan {
+    if (plan.kind !== "execute") return plan;
+    return { ...plan, returnsRows: this.statements.get(plan.words[0] ?? "")?.returnsRows ?? false };
   }
 
   #execute(name: string): Result {
