@@ -35,6 +35,8 @@ function freshCache(params = cacheParams): QueryCache {
   return new QueryCache({ params, clock });
 }
 
+const turnsOf = (steps: readonly string[]) => steps.map((step) => step.split(" | ").map(messageOf));
+
 describe("the client of a cluster sees what one PostgreSQL would have said", () => {
   for (const nodes of [1, 2, 3]) {
     test(
@@ -241,7 +243,7 @@ test.each([false, true])(
       'P s SELECT 1 | B "" s | E "" | S | Q BEGIN | Q UPDATE busy SET n = 1',
       'D S s | P "" COMMIT | B "" "" | E "" | S',
     ];
-    const turns = steps.map((step) => step.split(" | ").map(messageOf));
+    const turns = turnsOf(steps);
     check({ nodes: 2, shares }, turns.flat(), [], [0]);
     checkInTurn({ nodes: 2, shares }, turns, [0]);
   },
@@ -259,11 +261,20 @@ test("a shared statement is prepared again after a Parse of the same text was re
     `P s2 ${insert} | S`,
     'D S s1 | S | Q ROLLBACK TO a | B "" s1 1 | E "" | S | Q COMMIT',
   ];
-  const turns = steps.map((step) => step.split(" | ").map(messageOf));
+  const turns = turnsOf(steps);
   for (const nodes of [1, 2]) checkInTurn({ nodes, shares: true }, turns, [0]);
 });
 
 test("in native replication a Describe finds no statement whose Parse was refused in the segment before", () => {
   const said = 'P s SELECT n FROM missing | B "" s | E "" | S | D S s | S';
   check({ nodes: 2, mode: "native_replication" }, said.split(" | ").map(messageOf), [], [0]);
+});
+
+test("the standby runs a DISCARD ALL in the segment that ends a transaction which it lacks", () => {
+  const steps = [
+    "Q BEGIN; SELECT n FROM t",
+    'P "" ROLLBACK | B "" "" | E "" | P s DISCARD ALL | B "" s | E "" | S',
+    "P s BEGIN | S",
+  ];
+  checkInTurn({ nodes: 2 }, turnsOf(steps), [0]);
 });

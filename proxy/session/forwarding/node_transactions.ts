@@ -200,7 +200,9 @@ export class NodeTransactions {
     main: NodeLink,
   ): readonly NodeLink[] {
     const ends = endsTransaction(facts);
-    if (links.length === 1 || !(this.#session.transaction.isOpen || ends)) return links;
+    if (links.length === 1) return links;
+    const { isOpen, status } = this.#session.transaction;
+    if (!ends && (!isOpen || status === "I")) return links; // the segment may have ended the block
     if (this.#session.replies.pipeline !== undefined) return links; // no status may show its BEGIN yet
     if (ends && facts.onlySettings) return links; // the statements behind the ROLLBACK are for all nodes
     return links.filter(
