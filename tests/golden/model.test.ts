@@ -278,3 +278,17 @@ test("the standby runs a DISCARD ALL in the segment that ends a transaction whic
   ];
   checkInTurn({ nodes: 2 }, turnsOf(steps), [0]);
 });
+
+test.each([
+  ["in its segment", "P s1 SELECT n FROM missing | P s2 SELECT n FROM missing | S"],
+  ["in the next one", "P s1 SELECT n FROM missing | S | P s2 SELECT n FROM missing | S"],
+])("a refused Parse of a shared text makes no statement of the same Parse %s", (_, refused) => {
+  for (const nodes of [1, 2])
+    checkInTurn({ nodes, shares: true }, turnsOf([refused, "P s2 SELECT 1 | S"]), [0]);
+});
+
+test("a shared statement is found in a pipeline behind a refused Parse of the same text", () => {
+  const insert = "INSERT INTO t VALUES ($1)";
+  const steps = [`Q BEGIN | P s1 ${insert} | S | Q SELECT 1/0`, `P s2 ${insert} | S | D S s1 | S`];
+  for (const nodes of [1, 2]) checkInTurn({ nodes, shares: true }, turnsOf(steps), [0]);
+});

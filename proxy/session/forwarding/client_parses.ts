@@ -139,7 +139,7 @@ export class ClientParses {
       names.parse(statement);
       const isAlone = session.replies.empty;
       if (statement.shared !== undefined)
-        for (const link of links) repeatedParses.makeRoom(link, statement.shared);
+        for (const link of links) repeatedParses.makeRoom(link, statement.shared, statement);
       session.replies.expect("Parse", main, links, statement);
       if (isKept && this.#isDescribed(statement, bytes, at, end)) {
         session.out.put(links, descriptions.messagesFor(statement, links, isAlone), end);

@@ -122,7 +122,7 @@ export class Extended {
     if (this.#mayBeReopened("S", name)) return session.waitDrained();
     const statement = this.names.statements.parsed(name) ?? this.#madeBySql(name);
     if (statement === undefined) return this.#unknown("Bind", "S", name, at, end);
-    if (this.placement.isDoubtful(statement)) return session.waitDrained();
+    if (this.#isDoubtful(statement)) return session.waitDrained();
     const miscount = miscountError(bytes, nameEnd + 1, end, statement);
     // PostgreSQL counts the values before it looks for the portal. Any node with the statement tells of them.
     const isMiscounted = portal !== "" && miscount !== undefined;
@@ -213,7 +213,7 @@ export class Extended {
     const { nodes } = session;
     if (this.names.owns(kind, name)) return this.ownRequests.message(bytes, at, end);
     if (statement !== undefined) {
-      if (this.placement.isDoubtful(statement)) return session.waitDrained();
+      if (this.#isDoubtful(statement)) return session.waitDrained();
       const link = this.placement.describing(statement);
       if (link === "wait") return session.waitDrained();
       const known = statement.on.includes(link) ? undefined : this.descriptions.of(statement);
@@ -395,6 +395,15 @@ export class Extended {
     if (!this.#session.replies.empty) return this.#session.waitDrained();
     const before = target === "S" ? forgetStatement : forgetPortal;
     return this.#toOne(kind, link, at, end, undefined, before);
+  }
+
+  /** Whether an unanswered Parse of an earlier segment may leave the server without this statement. */
+  #isDoubtful(statement: Prepared): boolean {
+    const { placement, repeatedParses } = this;
+    return (
+      placement.isDoubtful(statement) ||
+      placement.isDoubtful(repeatedParses.lastParsedOf(statement))
+    );
   }
 
   /** Whether the client has closed a statement of this name, and the Close may be discarded behind an error. */

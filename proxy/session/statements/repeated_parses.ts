@@ -28,6 +28,8 @@ export class RepeatedParses {
   readonly #session: SessionContext;
   readonly #names: ClientNames;
   readonly #reserved: ReservedNames;
+  /** For each shared statement with an unanswered Parse, the client's statement for which the last one was sent. */
+  #renewing: Map<SharedStatement, Prepared> | undefined;
 
   constructor(session: SessionContext, names: ClientNames, reserved: ReservedNames) {
     this.#session = session;
@@ -43,13 +45,13 @@ export class RepeatedParses {
       return;
     }
     if (shared === undefined) this.#reserved.free(link, statement.name);
-    else this.makeRoom(link, shared);
+    else this.makeRoom(link, shared, statement);
     const message = typedParse(statement, session.router.replaysWal);
     const { otherMessage = message } = statement;
     const own = link === session.nodes.primaryLink ? message : otherMessage;
     this.#parseOn(link, statement, shared?.messagesOf(message) ?? own, statement);
     statement.on.push(link);
-    statement.state = "sent";
+    if (statement.state === "confirmed") statement.state = "repeated";
     statement.parsedIn = session.segment.number;
   }
 
@@ -95,10 +97,12 @@ export class RepeatedParses {
     out.send(link, message);
   }
 
-  /** A shared statement will be parsed there, behind a Close of its name. */
-  makeRoom(link: NodeLink, statement: SharedStatement): void {
+  /** A shared statement will be parsed there for `statement`, behind a Close of its name. */
+  makeRoom(link: NodeLink, shared: SharedStatement, statement: Prepared): void {
     const { ports, replies } = this.#session;
-    const oldest = ports.statements?.renew(link, statement);
+    this.#renewing ??= new Map();
+    this.#renewing.set(shared, statement);
+    const oldest = ports.statements?.renew(link, shared);
     if (oldest !== undefined) {
       this.#names.statements.loseShared(link, oldest);
       sendClose(this.#session, link, oldest.name);
@@ -106,11 +110,18 @@ export class RepeatedParses {
     replies.expectOwn("Close", link);
   }
 
+  /** The statement whose Parse decides whether the server has this one. Statements of one text have one name there. */
+  lastParsedOf(statement: Prepared): Prepared {
+    return (statement.shared && this.#renewing?.get(statement.shared)) ?? statement;
+  }
+
   /** The Parse message of this statement has been answered. */
   settled(statement: Prepared, { links, failed, outcome }: DueResponse): void {
     const { shared } = statement;
     const { statements } = this.#session.ports;
     if (shared === undefined || statements === undefined) return;
+    if (this.#renewing?.get(shared) === statement) this.#renewing.delete(shared);
+    if (this.#renewing?.size === 0) this.#renewing = undefined;
     let isCommon = !this.#session.router.catalog.mayHaveChanged(statement.generation);
     for (const link of links) if (!statements.parsed(link, shared, failed)) isCommon = false;
     statement.isDescriptionRight ??= isCommon;

@@ -13,7 +13,7 @@ import { discardsAll } from "../../../core/sql/statement.ts";
 import type { CatalogLookups } from "../../routing/catalog_lookups.ts";
 import type { KnownStatement, PreparedStatements } from "../../routing/prepared_statements.ts";
 import { isPrimarys } from "../../routing/session_routing.ts";
-import type { NodeLink } from "../due_response.ts";
+import { type NodeLink, nowhere } from "../due_response.ts";
 import { mayUseNames } from "../effects.ts";
 import { type NodeText, OwnStatement, SqlStatement } from "./settled_statements.ts";
 import { type NamedStatement, Prepared, TrustedNames } from "./statements.ts";
@@ -246,6 +246,8 @@ export class StatementRegistry<S extends Prepared = Prepared>
    */
   notParsed(statement: S, links: readonly NodeLink[], skipped: boolean): void {
     for (const link of links) statement.forget(link);
+    // A connection may have lost the shared statement meanwhile, which the client never had.
+    if (statement.state === "sent") statement.forget(nowhere);
     if (statement.exists) return;
     if (!skipped && statement.name === "") statement.previous = undefined;
     this.undo(statement);

@@ -20,15 +20,16 @@ export type NamedStatement<S extends Prepared = Prepared> = S | SqlStatement | O
 
 /**
  * What has become of the latest Parse of a statement. `sent`: no node has answered it, so later segments cannot
- * rely on it. `discarded`: it was discarded or has failed, and no node has the statement.
+ * rely on it. `repeated`: the same for pgpool's Parse of a statement that the client has already. `discarded`: it was
+ * discarded or has failed, and no node has the statement.
  */
-export type ParseState = "sent" | "confirmed" | "discarded";
+export type ParseState = "sent" | "repeated" | "confirmed" | "discarded";
 
 /**
  * What has become of the Bind of a portal. `refused`: the server has sent an error before it made the portal,
  * and the name is not given back yet. After other errors the portal exists, and counts as `confirmed`.
  */
-type BindState = ParseState | "refused";
+type BindState = Exclude<ParseState, "repeated"> | "refused";
 
 /** A statement of Parse that servers answer. */
 export class Prepared {
