@@ -68,6 +68,8 @@ export class DueResponse {
   hasLost = false;
   /** The number of statements of a Query that the main node has completed. */
   completed = 0;
+  /** Whether another node than the main one has completed a statement. */
+  ranElsewhere = false;
   /** Nodes that have answered with an ErrorResponse that the client does not see. */
   othersFailed: NodeLink[] | undefined;
   /**
@@ -84,6 +86,8 @@ export class DueResponse {
   begins = false;
   /** The client's BEGIN follows statements of its own segment, which become part of its transaction. */
   joinsWork = false;
+  /** A Describe of what has no columns. Other nodes need not wait to learn whether they must skip what follows. */
+  cannotFail = false;
   /** A value of the session that belongs to this answer. `Replies` does not read it. */
   subject: unknown;
   /**

@@ -173,3 +173,23 @@ test("reads stay on the primary after a SET in a text that is too long to be par
   settles(stage, [messageOf("Q SHOW application_name")]);
   expect(Buffer.from(stage.seen).toString("latin1")).toContain("appC");
 });
+
+const returning = "P s SELECT nextval('s') | S";
+
+test.each([
+  ["a SET behind it", [returning, null, refusal, `D S s | ${run(set)} | S`]],
+  ["a SET before it", [returning, null, `${run(set)} | H`, null, refusal, "D S s | S"]],
+  ["a DISCARD ALL", [`Q ${set}`, returning, null, refusal, `D S s | ${run("DISCARD ALL")} | S`]],
+  [
+    "the COMMIT of a SET",
+    [returning, "Q BEGIN", `Q ${set}`, null, refusal, `D S s | ${run("COMMIT")} | S`],
+  ],
+])("the standby does not keep %s when the primary refuses a Describe", (_, steps) => {
+  expect(play(steps)).toBe("same");
+});
+
+test("a standby is left out that has run a DISCARD ALL which a cancel request made the primary skip", () => {
+  const parsed = 'P "" SELECT 1 | P d DISCARD ALL | B "" d | H';
+  // The request ends the query that shows the primary that the standby has looked at data.
+  expect(play([`Q ${set}`, null, parsed, null, cancelled, 'E "" | S'])).toBe("dropped");
+});

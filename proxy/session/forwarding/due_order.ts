@@ -151,10 +151,7 @@ export class DueOrder {
     for (let i = 0; i < size; i++) {
       const due = this.order.at(i);
       if (endsRequest(due)) return false;
-      // Only the node that refuses a Describe skips the following messages, so that must be the main node. A Describe of
-      // an unknown name, which has no subject, is refused for certain.
-      const describes = due?.kind === "Describe" && due.subject !== undefined && due.main === main;
-      const isHarmless = due?.begins || describes;
+      const isHarmless = due?.begins || (due?.cannotFail && due.main === main);
       const isSame = due?.asked === links.length || isHarmless;
       if (!isSame || !links.every((link) => due.links.includes(link) || due.asked === 1))
         return false;
@@ -327,6 +324,8 @@ export class DueOrder {
     due.isRead = "yes";
     due.begins = false;
     due.joinsWork = false;
+    due.cannotFail = false;
+    due.ranElsewhere = false;
     this.keepSpare(due);
   }
 
@@ -355,6 +354,16 @@ export class DueOrder {
       const goesOn = !link.skipping && link.queue.size > 0;
       const keeps = goesOn && !ran.every((due) => this.events.leavesNothing(due));
       if (!keeps && !ran.some((due) => this.events.hasOtherSettings(due, link))) continue;
+      link.diverged = true;
+      this.events.diverged(link, false);
+    }
+  }
+
+  /** The main node has skipped a statement that others have run, as a message before it has failed there alone. */
+  protected leaveWithOtherSettings(skipped: DueResponse): void {
+    for (const link of skipped.links) {
+      if (link === skipped.main || link.diverged) continue;
+      if (!this.events.hasOtherSettings(skipped, link)) continue;
       link.diverged = true;
       this.events.diverged(link, false);
     }

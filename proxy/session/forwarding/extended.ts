@@ -7,7 +7,15 @@
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { type DueResponse, IDLE, type NodeLink } from "../due_response.ts";
-import { anyWriteSql, begins, forgets, looksLate, mindsReads, readsCopyData } from "../effects.ts";
+import {
+  anyWriteSql,
+  begins,
+  forgets,
+  looksLate,
+  mayReturnRows,
+  mindsReads,
+  readsCopyData,
+} from "../effects.ts";
 import { endOfText, noEndOfText, text, transactionFailed } from "../messages.ts";
 import { OwnAnswers } from "../own_answers.ts";
 import { closeOf, syncMessage } from "../own_messages.ts";
@@ -473,6 +481,7 @@ export class Extended {
   #noteDescribed(due: DueResponse, subject: Prepared | Portal | undefined, link: NodeLink): void {
     if (subject === undefined) return;
     const statement = subject instanceof Portal ? subject.statement : subject;
+    due.cannotFail = !mayReturnRows(statement.facts, statement.sql);
     if (statement.name === "" || statement.columns !== undefined) return;
     due.collect = this.#columns.remembering(statement, link);
   }

@@ -253,7 +253,8 @@ export class Replies extends DueOrder {
       // This must come first, as the transaction of a node with another state does not count any more.
       const diverged = due.failed ? undefined : due.othersFailed;
       if (diverged !== undefined) for (const link of diverged) link.diverged = true;
-      if (due.failed && due.asked > 1 && due.outcome === "failed") this.leaveBehind(due);
+      if (due.outcome === "failed" && due.asked > 1) this.leaveBehind(due);
+      if (due.outcome === "skipped" && due.ranElsewhere) this.leaveWithOtherSettings(due);
       this.events.settled(due);
       if (due.instead !== undefined) this.#tellLost(due);
       else if (answersReady && due.asked > 1 && due.shows === "all" && due.isRead !== "no") {
@@ -409,6 +410,7 @@ export class Replies extends DueOrder {
         return this.#noteReady(link, due, bytes, at);
       case 0x43: // CommandComplete
         if (due?.main === link) due.completed++;
+        else if (due !== undefined) due.ranElsewhere = true;
         if (due?.kind === "Execute") noteAnswered(link, due);
         return true;
       case 0x49: // EmptyQueryResponse
