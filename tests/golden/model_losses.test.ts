@@ -420,8 +420,8 @@ function checkWrites(
   if (ended !== undefined) {
     const listened = sqls.some((sql) => sql.startsWith("LISTEN"));
     // A shared connection was lost before it could tell the settings that this has left.
-    const discarded = shares && sqls.includes("DISCARD ALL");
-    if (decoder.buffered === 0 && !fate.wasMeant && !listened && !discarded)
+    const hasSet = shares && sqls.some((sql) => sql === "DISCARD ALL" || sql.startsWith("SET "));
+    if (decoder.buffered === 0 && !fate.wasMeant && !listened && !hasSet)
       report.fail(JSON.stringify(ended));
     if (decoder.buffered === 0 && !happened.some((line) => line.includes('"FATAL"'))) {
       report.fail("the session ended without a word");
