@@ -103,8 +103,9 @@ export class LostServer extends EmulatedServer {
     // The client does not see errors of pgpool's own messages. After such an error the client's following
     // messages would be skipped.
     if (due.shows === "nothing") return false;
-    // A lost question of pgpool costs the client nothing. It is put to the next server.
-    if (isAsking(due.subject) && !this.#inTransaction && !this.#halfDone) return false;
+    // A lost question of pgpool costs the client nothing, as it is put to the next server. An open segment cannot move there.
+    const mayMove = !this.#inTransaction && !this.#halfDone && !this.link.inSegment;
+    if (isAsking(due.subject) && mayMove) return false;
     if (due.interrupted) return true;
     const ending = endingOf(due);
     return ending === undefined || (ending === "commit" && this.#state === "untold");
