@@ -50,6 +50,7 @@ import { readsOnly, type Statement, statementOf } from "./statement.ts";
 import { type InBlock, inBlock } from "./transaction_block.ts";
 import { endOf, isChained, undoesPart } from "./transaction_end.ts";
 import { findInTree, type SetsHere, type SettingChange, writingTags } from "./tree_findings.ts";
+import { callsSetConfig, seemsToSet } from "./unparsed_settings.ts";
 
 export type { CacheFacts, Changes } from "./cache_facts.ts";
 export type { Destination, KindReason } from "./destination.ts";
@@ -181,11 +182,14 @@ export function factsOf(sql: string, outcome: ParseOutcome): StatementFacts {
   if (sql === "") return emptyFacts(sql);
   const command = pgpoolCommandOf(sql);
   if (command !== undefined) return pgpoolFacts(command);
-  if (outcome.kind === "error") return unparsable("unparsable", false);
+  // A server of another version may accept what this grammar refuses.
+  if (outcome.kind === "error")
+    return { ...unparsable("unparsable", false), setsHere: setsIf(seemsToSet(sql)) };
   if (outcome.kind === "not_analysed") {
     const write = outcome.multiStatement ? undefined : writeByBeginning(sql);
     const facts = write ?? unparsable("not_analysed", outcome.multiStatement);
-    return { ...facts, isAnalysed: false, setsHere: seemsToSet.test(sql) ? "session" : "nothing" };
+    const sets = write === undefined ? seemsToSet(sql) : callsSetConfig(sql);
+    return { ...facts, isAnalysed: false, setsHere: setsIf(sets) };
   }
   const statements = statementsOf(outcome.tree);
   const first = statements[0];
@@ -193,9 +197,7 @@ export function factsOf(sql: string, outcome: ParseOutcome): StatementFacts {
   return parsedFacts(sql, first, statements);
 }
 
-/** Finds a change of the session's settings in a text that is not parsed. It also matches within strings. */
-const seemsToSet =
-  /(?:^|;)\s*(?:--[^\n;]*\n\s*)*(?:re)?set\s+(?!\s|(?:local|transaction|constraints)\b)|\bset_config\s*\(/i;
+const setsIf = (sets: boolean): SetsHere => (sets ? "session" : "nothing");
 
 const none: readonly never[] = [];
 

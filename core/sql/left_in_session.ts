@@ -124,16 +124,19 @@ export function setsHereBy(all: readonly TaggedNode[], below: TreeFindings): Set
   if (all.length === 1 && all[0]?.tag !== "DoStmt") return below.sets;
   let sets: SetsHere = "nothing";
   for (const { tag, node } of all) {
-    const lasts = tag === "VariableSetStmt" && !flagField(node, "is_local");
-    const found =
-      lasts || (tag === "DoStmt" && setsInBlock(node)) ? "session" : findInTree(node).sets;
+    const found = setsBy(tag, node);
     if (found === "session") return found;
     if (found === "transaction") sets = found;
   }
   return sets;
 }
 
-const setsInBlock = (block: TreeNode): boolean => codeOf(block).some(setsInCode);
+function setsBy(tag: TaggedNode["tag"], node: TreeNode): SetsHere {
+  if (tag === "DoStmt" && codeOf(node).some(setsInCode)) return "session";
+  if (tag !== "VariableSetStmt") return findInTree(node).sets;
+  const isLocal = flagField(node, "is_local") || textField(node, "name") === "TRANSACTION";
+  return isLocal ? "transaction" : "session";
+}
 
 /** The code of a DO block, without the name of its language. */
 export const codeOf = (block: TreeNode): readonly string[] =>

@@ -48,11 +48,12 @@ export class SessionStateLost extends PgpoolError {
 
 /**
  * Whether a statement may change the server's session: it changes a setting, creates a temporary object,
- * takes a lock, or runs a user's code.
+ * takes a lock, or runs a user's code. A text that was not analysed may do all that.
  */
 export function mayLeave(facts: StatementFacts): boolean {
   const { statement, leaves, leavesOnlyLocal, runs, redefines } = facts;
-  if (statement.kind === "unparsable" || runs.length > 0 || redefines !== "nothing") return true;
+  if (statement.kind === "unparsable" || !facts.isAnalysed) return true;
+  if (runs.length > 0 || redefines !== "nothing") return true;
   return leaves !== "nothing" && !leavesOnlyLocal;
 }
 
@@ -104,11 +105,13 @@ export const ownSettingsIn = (facts: StatementFacts, sql: string): readonly stri
 /** The settings that a text may change for the session. Undefined stands for a computed name. */
 function namesSet(facts: StatementFacts, sql: string): readonly (string | undefined)[] {
   const names = facts.settingChanges.flatMap(({ name, isLocal }) => (isLocal ? [] : [name]));
-  const mayHoldCode =
-    facts.isAnalysed && facts.multiStatement
-      ? beginsCode.test(sql)
-      : mayHoldSeveral(facts) || runsCode(facts);
-  return mayHoldCode ? [...names, ...namesInCode(sql)] : names;
+  return mayHoldCode(facts, sql) ? [...names, ...namesInCode(sql)] : names;
+}
+
+/** Whether the text may change settings that the parser has not found. */
+function mayHoldCode(facts: StatementFacts, sql: string): boolean {
+  if (!facts.isAnalysed) return mayHoldSeveral(facts) || facts.setsHere !== "nothing";
+  return facts.multiStatement ? beginsCode.test(sql) : mayHoldSeveral(facts) || runsCode(facts);
 }
 
 /** A `set_config` may stand in a string that a function runs. */

@@ -86,7 +86,18 @@ type Conversation = {
 
 const tenant = "SELECT NULLIF(current_setting('app.tenant', true), '')";
 const startsAsTenant = { "app.tenant": "5" };
+const longColumns = Array.from({ length: 1500 }, (_, i) => `1 AS c${i}_${"a".repeat(50)}`);
+const tooLongToAnalyse = `(SELECT count(*) FROM (SELECT ${longColumns}) AS long)`;
 const conversations: Record<string, Conversation> = {
+  "a setting by a write that is too long to be analysed": {
+    setUp: "CREATE TABLE imports (n int, note text); GRANT ALL ON imports TO $USER",
+    queries: [
+      ...Array<string>(2).fill("INSERT INTO imports VALUES (1)"),
+      `INSERT INTO imports SELECT ${tooLongToAnalyse}, set_config('app.tenant', '7', false)`,
+      `B: /*NO LOAD BALANCE*/ ${tenant}`,
+      tenant,
+    ],
+  },
   "SET ROLE NONE of a user with a role": {
     setUp: "ALTER ROLE $USER SET role = limited",
     b: { application_name: "b" },

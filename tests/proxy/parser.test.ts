@@ -118,6 +118,10 @@ describe("StatementParser", () => {
     ["SET search_path = 'a\\b'", "session"],
     ["SELECT '\\\\';\n--\n-- a comment\n\nRESET ALL", "session"],
     ["SELECT set_config('a.b', '\\\\', false)", "session"],
+    ["/* app */ SET a.b = '\\'", "session"],
+    ["-- Name: x; Type: TABLE\nSET a.b = '\\'", "session"],
+    ["DO $$BEGIN SET a.b = '\\'; END$$", "session"],
+    ["SET transaction.id = '\\'", "session"],
     ["UPDATE t\nSET a = '\\\\'", "nothing"],
     ["BEGIN; SET  LOCAL a.b = '\\\\'", "nothing"],
   ] as const)("guesses what a text sets that it cannot analyse: %j", (sql, setsHere) => {

@@ -22,6 +22,10 @@ const texts: readonly [string, string][] = [
   ["passwords before comments", many(() => "password--").join("")],
   ["strings that begin like comments", `SELECT ${many(() => "'--'").join(", ")}`],
   ["a setting without an end", `SELECT set_config('${many(() => "a.").join("")}`],
+  [
+    "settings behind dashes",
+    `SELECT 1 ${many(() => "-- set a ").join("")}\n${many(() => "x\nset a").join("")}`,
+  ],
   ["blanks", `SHOW${" ".repeat(200_000)}; x`],
 ];
 
