@@ -340,6 +340,10 @@ export class SessionCatalog implements CatalogLookups {
     if (!inTransaction && facts.statement.kind === "transaction") this.transactionEnded();
     this.#noteTwoPhase(facts);
     if (this.#discardsTemporaries && discardsAll(facts.statement)) this.temporariesPossible = false;
+    this.noteRedefinitions(facts, inTransaction);
+  }
+
+  noteRedefinitions(facts: StatementFacts, inTransaction: boolean): void {
     if (facts.redefines === "nothing") return;
     this.#forgetTemporaries();
     this.#temporariesChanged = true;

@@ -118,8 +118,20 @@ export function noteSuccess(
   else noteWrite(session, facts, rules, catalog);
   if (facts.multiStatement) noteMultiStatement(session, facts, rules);
   noteObjects(session, facts, inTransaction);
-  if (facts.runs.length > 0 && !rules.replicates) noteRan(session, facts, catalog, inTransaction);
   if (isForSession(facts)) noteSettings(session, nodes);
+  noteChangesHere(session, facts, rules, catalog);
+  session.noteStatement(inTransaction);
+}
+
+/** Records what the text may have set on its node alone. Call this also for a failed text of which a part may last. */
+export function noteChangesHere(
+  session: RoutingSession,
+  facts: StatementFacts,
+  rules: RoutingRules,
+  catalog: CatalogLookups,
+): void {
+  const inTransaction = session.status !== "I";
+  if (facts.runs.length > 0 && !rules.replicates) noteRan(session, facts, catalog, inTransaction);
   const setsHere = session.begunOn === "primary" ? setsInIt(facts) : facts.setsHere;
   if (setsHere !== "nothing") noteSetHere(session, setsHere, inTransaction);
   if (mayChangeDefaults(facts)) {
@@ -127,7 +139,6 @@ export function noteSuccess(
     session.mayHaveDefaults = true;
     session.isolationByDefault = false;
   }
-  session.noteStatement(inTransaction);
 }
 
 /** Whether the statement makes settings for later transactions. */

@@ -117,6 +117,15 @@ export const runsCode = ({ statement, multiStatement }: StatementFacts): boolean
   statement.kind === "other" &&
   (statement.tag === "CallStmt" || statement.tag === "DoStmt");
 
+/**
+ * Whether the first part of a text that has failed may last: it was committed, or ROLLBACK TO can return to it.
+ * `inTransaction`: the error has left a transaction block.
+ */
+export function mayLastInPart(facts: StatementFacts, inTransaction: boolean): boolean {
+  if (!facts.multiStatement) return !inTransaction && runsCode(facts);
+  return !facts.onlySettings && (inTransaction || facts.endsWithin || !facts.isAnalysed);
+}
+
 /** Whether PostgreSQL refuses the statement after a query in the same transaction. */
 export function mindsQueries({ statement }: StatementFacts): boolean {
   switch (statement.kind) {

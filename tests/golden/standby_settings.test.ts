@@ -193,3 +193,15 @@ test("a standby is left out that has run a DISCARD ALL which a cancel request ma
   // The request ends the query that shows the primary that the standby has looked at data.
   expect(play([`Q ${set}`, null, parsed, null, cancelled, 'E "" | S'])).toBe("dropped");
 });
+
+test.each([
+  ["has committed", [`Q ${set}; COMMIT; SELECT 1/0`]],
+  [
+    "has put before a savepoint",
+    ["Q BEGIN", `Q ${set}; SAVEPOINT a; SELECT 1/0`, "Q ROLLBACK TO a", "Q COMMIT"],
+  ],
+])("reads find a SET that a failing query string %s", (_, steps) => {
+  const stage = new Stage({ nodes: 2 });
+  for (const step of [...steps, "Q SHOW application_name"]) settles(stage, [messageOf(step)]);
+  expect(Buffer.from(stage.seen).toString("latin1")).toContain("appC");
+});

@@ -11,7 +11,7 @@ import {
   IN_TRANSACTION,
   type NodeLink,
 } from "../due_response.ts";
-import { anyWriteSql } from "../effects.ts";
+import { anyWriteSql, mayLastInPart } from "../effects.ts";
 import { BEFORE_QUERY, FAILING } from "../own_messages.ts";
 import type { SessionContext } from "../ports.ts";
 import { fieldOf, isBeforePortal } from "../server_frames.ts";
@@ -62,7 +62,8 @@ export class Answers {
         break;
       case "Execute":
         if (!due.failed) this.#executed(due);
-        else if (due.outcome === "skipped" && due.asked > 1) transaction.mayLackBegin = true;
+        else if (due.outcome === "skipped") transaction.mayLackBegin ||= due.asked > 1;
+        else if (due.subject instanceof Prepared) this.#noteFailed(due.subject.facts);
         return;
       case "Parse":
       case "Bind":
@@ -123,6 +124,7 @@ export class Answers {
       this.#session.nodeTransactions.textEnded(facts, due);
       this.#extended.places.noteForgotten(facts, due);
       if (!due.failed) this.#noteDone(due, facts);
+      else if (due.completed > 0 || !facts.multiStatement) this.#noteFailed(facts);
     }
     const { nodeTransactions, router, segment, transaction } = this.#session;
     // The other nodes commit the segment's SET now. On the primary it has become a part of a block, which may roll back.
@@ -157,6 +159,13 @@ export class Answers {
     if (facts.statement.kind !== "execute" || facts.multiStatement) return;
     for (const executed of this.#extended.names.statements.executedBy(facts))
       this.#note(links, executed.facts);
+  }
+
+  #noteFailed(facts: StatementFacts): void {
+    const { router, transaction } = this.#session;
+    if (!mayLastInPart(facts, transaction.isOpen)) return;
+    router.noteDoneInPart(facts);
+    this.#session.noteLeft(facts);
   }
 
   #note(links: readonly NodeLink[], facts: StatementFacts): void {

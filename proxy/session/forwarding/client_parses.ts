@@ -16,7 +16,7 @@ import { isStatementAt } from "../plain/statement_request.ts";
 import type { SessionContext } from "../ports.ts";
 import type { ClientNames } from "../statements/client_names.ts";
 import { type Descriptions, hasLooseTypes } from "../statements/descriptions.ts";
-import { isBoundAsText } from "../statements/parameters.ts";
+import { int16, isBoundAsText } from "../statements/parameters.ts";
 import type { RepeatedParses } from "../statements/repeated_parses.ts";
 import type { ReservedNames } from "../statements/reserved_names.ts";
 import type { StatementPlaces } from "../statements/statement_places.ts";
@@ -25,7 +25,7 @@ import { endsTransaction, mayFollowFailure } from "../transaction_ends.ts";
 import type { OwnRequests } from "./own_requests.ts";
 import { noteWhole } from "./pipeline_starts.ts";
 import type { Placement } from "./placement.ts";
-import { beginLate } from "./unbegun_nodes.ts";
+import { beginLate, needOf } from "./unbegun_nodes.ts";
 
 /** The parts of the extended protocol that a Parse needs. */
 interface Parts {
@@ -102,7 +102,8 @@ export class ClientParses {
     if (links === undefined) return false;
     const main = session.nodes.mainOf(links);
     // Only the server can tell that the name is taken.
-    const need = isWhole && !taken && bySql === undefined ? facts : undefined;
+    const isFree = isWhole && !taken && bySql === undefined;
+    const need = isFree ? needOf(facts, sql, int16(bytes, sqlEnd + 1)) : undefined;
     beginLate(session, facts, links);
     if (!session.replies.empty && isStatementAt(bytes, at)) noteWhole(session, facts, links);
     if (!session.nodes.mayFollow(links, main, need)) return session.waitDrained();

@@ -42,7 +42,7 @@ import { Placement } from "./placement.ts";
 import { Questions } from "./questions.ts";
 import { restoreBehind } from "./restoring.ts";
 import { observe } from "./sync.ts";
-import { beginLate } from "./unbegun_nodes.ts";
+import { beginLate, needOf } from "./unbegun_nodes.ts";
 
 const forgetStatement = closeOf("");
 const forgetPortal = closeOf("", "P");
@@ -150,7 +150,8 @@ export class Extended {
     const main = session.nodes.mainOf(links);
     beginLate(session, statement.facts, links);
     // A Bind with the wrong number of values must reach a server, which refuses it.
-    const need = tells || miscount !== undefined ? undefined : statement.facts;
+    const { facts, sql, parameterCount } = statement;
+    const need = tells || miscount !== undefined ? undefined : needOf(facts, sql, parameterCount);
     if (!session.replies.empty && statement.isOnAll(links) && isStatementAt(bytes, at))
       noteWhole(session, statement.facts, links, name);
     if (!session.nodes.mayFollow(links, main, need)) return session.waitDrained();

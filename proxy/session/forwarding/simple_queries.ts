@@ -15,7 +15,7 @@ import { columnsChanged } from "../statements/columns.ts";
 import type { Extended } from "./extended.ts";
 import { noteWhole, pipelineBehind } from "./pipeline_starts.ts";
 import { restoreBehind } from "./restoring.ts";
-import { beginLate } from "./unbegun_nodes.ts";
+import { beginLate, needOf } from "./unbegun_nodes.ts";
 
 export class SimpleQueries {
   readonly #session: SessionContext;
@@ -121,7 +121,8 @@ export class SimpleQueries {
     const main = nodes.mainOf(links);
     beginLate(session, facts, links);
     if (isWhole && !replies.empty) noteWhole(session, facts, links);
-    if (!nodes.mayFollow(links, main, isWhole ? facts : undefined)) return session.waitDrained();
+    const need = isWhole ? needOf(facts, sql) : undefined;
+    if (!nodes.mayFollow(links, main, need)) return session.waitDrained();
     places.reserveNames();
     const targets = session.nodeTransactions.targetsOf(facts, links, main);
     places.reserveOwnNames(facts, targets);

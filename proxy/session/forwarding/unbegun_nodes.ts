@@ -63,6 +63,15 @@ const NOT_BEGUN = "it could not begin the transaction";
  */
 export type Need = StatementFacts | "nothing" | undefined;
 
+/**
+ * The need of a message with this text and this many parameters. Only a server knows whether a BEGIN or COMMIT has valid
+ * parameters, and valid characters in its comments.
+ */
+export function needOf(facts: StatementFacts, sql: string, parameterCount = 0): Need {
+  if (facts.statement.kind !== "transaction") return facts;
+  return parameterCount === 0 && !/\P{ASCII}/u.test(sql) ? facts : undefined;
+}
+
 /** Whether pgpool sends nothing before this statement that would end the segment of a late BEGIN. */
 function mayFollowBegin(need: Need): boolean {
   if (typeof need !== "object" || need.multiStatement) return false;

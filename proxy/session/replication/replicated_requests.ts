@@ -10,6 +10,7 @@ import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { copyOfChunk } from "../../transport/garbage.ts";
 import type { Expected } from "../client_stream.ts";
 import type { ByteSink } from "../due_response.ts";
+import { mayLastInPart } from "../effects.ts";
 import { runInOwnGuard } from "../guarded.ts";
 import { OwnAnswers } from "../own_answers.ts";
 import type { Observer, ReplicationPorts, SessionPorts } from "../ports.ts";
@@ -445,6 +446,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     if (failed) {
       router.noteError("primary", group.inTransaction);
       if (!group.inTransaction) router.noteOver();
+      if (mayLastInPart(facts, group.inTransaction)) router.noteDoneInPart(facts);
       return;
     }
     this.names.sqlDone(facts);

@@ -25,6 +25,7 @@ import type { NodesRoute, Route, RouteReason } from "../../routing/routes.ts";
 import type { RoutingRules } from "../../routing/rules.ts";
 import {
   forgetsWrites,
+  noteChangesHere,
   noteSuccess,
   noteWriteSent,
   RoutingSession,
@@ -458,14 +459,23 @@ export class SessionRouter {
     const { failed } = this.session;
     this.statements.sqlDone(facts, nodes, this.catalog, this.#texts?.rewritten);
     noteSuccess(this.session, facts, rules, this.catalog, nodes);
-    if (rules.tracksWrites) {
-      const committed = takeCommitted(this.session, facts, rules, failed);
-      if (committed.length > 0) {
-        this.#engine.writes.record(this.session.database, committed);
-        this.#log?.write("DEBUG2", `track_table_mutation: marked written: ${committed.join(", ")}`);
-      }
-    }
+    if (rules.tracksWrites) this.#noteCommitted(facts, failed);
     this.catalog.noteSuccess(facts, this.session.hasBegun && !isChained(facts.statement));
+  }
+
+  /** The text has failed, but what it did before may last. */
+  noteDoneInPart(facts: StatementFacts): void {
+    this.#forgetRoutes();
+    noteChangesHere(this.session, facts, this.#rules, this.catalog);
+    if (this.#rules.tracksWrites) this.#noteCommitted(facts, false);
+    this.catalog.noteRedefinitions(facts, this.session.hasBegun);
+  }
+
+  #noteCommitted(facts: StatementFacts, hadFailed: boolean): void {
+    const committed = takeCommitted(this.session, facts, this.#rules, hadFailed);
+    if (committed.length === 0) return;
+    this.#engine.writes.record(this.session.database, committed);
+    this.#log?.write("DEBUG2", `track_table_mutation: marked written: ${committed.join(", ")}`);
   }
 
   noteError(where: FailurePlace, inTransaction: boolean): void {

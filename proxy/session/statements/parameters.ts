@@ -89,7 +89,7 @@ export function isBoundAsText(bytes: Uint8Array, at: number, end: number): boole
   return true;
 }
 
-const int16 = (bytes: Uint8Array, at: number): number =>
+export const int16 = (bytes: Uint8Array, at: number): number =>
   (bytes[at] ?? 0) * 256 + (bytes[at + 1] ?? 0);
 
 /** Undefined unless the Parse declares the type of each parameter. */
