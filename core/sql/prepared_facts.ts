@@ -24,6 +24,8 @@ export type PreparedFacts = {
   readonly inserts: readonly RelationName[];
   /** As `CacheFacts.changes`, of each EXECUTE. */
   readonly changes: Changes;
+  /** The number of statements that have been answered when it has run. */
+  readonly after: number;
 };
 
 /** The prepared statement that EXPLAIN or CREATE TABLE AS executes; `creates` in the latter. */
@@ -69,17 +71,36 @@ export function preparesOf(sql: string, all: readonly RawStatement[]): readonly 
     byte = offset;
     return index;
   };
-  return all
-    .filter((raw) => raw.tag === "PrepareStmt")
-    .map((raw) => {
-      const end = raw.length === 0 ? bytes.length : raw.offset + raw.length;
-      // The text itself is cut, as `bytes` has U+FFFD for what is not UTF-8.
-      const text = sql.slice(advanceTo(raw.offset), advanceTo(end));
-      const query = tagged(anyField(raw.node, "query"));
-      const changed = query === undefined ? noTables : changedTables([query]);
-      const inserts = query === undefined ? none : insertsOf(query);
-      const changes = changesWhenRun(anyField(raw.node, "query"));
-      const name = textField(raw.node, "name");
-      return { name, sql: text, changedTables: changed, inserts, changes };
-    });
+  return all.flatMap((raw, place) => {
+    if (raw.tag !== "PrepareStmt") return [];
+    const end = raw.length === 0 ? bytes.length : raw.offset + raw.length;
+    // The text itself is cut, as `bytes` has U+FFFD for what is not UTF-8.
+    const text = sql.slice(advanceTo(raw.offset), advanceTo(end));
+    const query = tagged(anyField(raw.node, "query"));
+    const changed = query === undefined ? noTables : changedTables([query]);
+    const inserts = query === undefined ? none : insertsOf(query);
+    const changes = changesWhenRun(anyField(raw.node, "query"));
+    const name = textField(raw.node, "name");
+    return { name, sql: text, changedTables: changed, inserts, changes, after: place + 1 };
+  });
+}
+
+type NameChanges = {
+  readonly prepares: readonly PreparedFacts[];
+  readonly deallocates: readonly string[];
+  readonly deallocatesAfter: readonly number[];
+};
+
+/** What a text has prepared and not deallocated again, when `completed` of its statements were answered. */
+export function leftPrepared(
+  { prepares, deallocates, deallocatesAfter }: NameChanges,
+  completed = Number.POSITIVE_INFINITY,
+): readonly PreparedFacts[] {
+  if (prepares.length === 0) return prepares;
+  const isRemoved = ({ name, after }: PreparedFacts) =>
+    deallocatesAfter.some(
+      (later, i) =>
+        later >= after && later <= completed && [name, ""].includes(deallocates[i] ?? ""),
+    );
+  return prepares.filter((each) => each.after <= completed && !isRemoved(each));
 }

@@ -223,6 +223,18 @@ const conversations: Record<string, Conversation> = {
     a: { options: "-c ignore_system_indexes=off" },
     queries: ["SHOW ignore_system_indexes"],
   },
+  "a PREPARE in a text that fails": {
+    queries: [
+      "PREPARE z AS SELECT 1; SELECT 1/0",
+      "B: PREPARE z AS SELECT 2",
+      "B: /*NO LOAD BALANCE*/ EXECUTE z",
+      "EXECUTE z",
+      "DEALLOCATE z",
+    ],
+  },
+  "a text that prepares a statement and deallocates it": {
+    queries: Array<string>(2).fill("PREPARE z AS SELECT 1; EXECUTE z; DEALLOCATE z"),
+  },
   "a PREPARE within code": {
     queries: ["DO $$BEGIN EXECUTE 'PREPARE z AS SELECT 42'; END$$", "B: EXECUTE z"],
   },
@@ -290,4 +302,20 @@ test("a policy that one user makes counts for the reads of another", async () =>
   await a.rows("/*NO LOAD BALANCE*/ SELECT n FROM rows");
   expect(await b.rows(`/*NO LOAD BALANCE*/ ${tenant} AS tenant`)).toEqual([{ tenant: null }]);
   for (const client of [owner, a, b]) await client.terminate();
+});
+
+test("a BEGIN that only a server can refuse begins no transaction", async () => {
+  const int4 = 23;
+  const begins = [
+    [parse("", "BEGIN", [int4]), bind("", ["no number"]), execute(), sync],
+    [parse("", "BEGIN", [0]), bind("", ["1"]), execute(), sync],
+    [frame("Q", Buffer.from("BEGIN /* caf\xe9 */\0", "latin1"))],
+  ];
+  const answersTo = async (target: Target, messages: readonly Buffer[]) => {
+    const client = await RawClient.login(target, login);
+    client.send(...messages, frame("Q", cString("SELECT 1")), frame("X"));
+    return (await client.closed()).map(({ type, body }) => `${type}${body}`);
+  };
+  for (const messages of begins)
+    expect(await answersTo(pgpool.tcp, messages)).toEqual(await answersTo(primary, messages));
 });

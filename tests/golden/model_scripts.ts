@@ -61,6 +61,9 @@ const several = [
   "BEGIN; SELECT n FROM t",
   "SELECT 1; COMMIT",
   "COMMIT; INSERT INTO t VALUES (1)",
+  "PREPARE q AS SELECT 7; SELECT 1/0",
+  "PREPARE q AS SELECT 7; EXECUTE q; DEALLOCATE q",
+  "SET statement_timeout = '9'; COMMIT; SELECT 1/0",
 ];
 const severalWithCopy = ["BEGIN; COPY t FROM STDIN; COMMIT"];
 

@@ -124,7 +124,10 @@ export class Answers {
       this.#session.nodeTransactions.textEnded(facts, due);
       this.#extended.places.noteForgotten(facts, due);
       if (!due.failed) this.#noteDone(due, facts);
-      else if (due.completed > 0 || !facts.multiStatement) this.#noteFailed(facts);
+      else if (due.completed > 0 || !facts.multiStatement) {
+        this.#extended.places.noteFailed(facts, due);
+        this.#noteFailed(facts);
+      }
     }
     const { nodeTransactions, router, segment, transaction } = this.#session;
     // The other nodes commit the segment's SET now. On the primary it has become a part of a block, which may roll back.

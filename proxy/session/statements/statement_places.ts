@@ -4,6 +4,7 @@
  */
 import type { NodeId } from "../../../core/cluster/state.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { leftPrepared } from "../../../core/sql/prepared_facts.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { DueResponse, NodeLink } from "../due_response.ts";
 import { mayExecute, mayUseNames } from "../effects.ts";
@@ -54,6 +55,16 @@ export class StatementPlaces {
   /** The client has executed this statement. Remembers what that has prepared. */
   noteDone(facts: StatementFacts, links: readonly NodeLink[]): void {
     if (facts.prepares.length > 0) this.#columns.learn(facts, links[0]);
+  }
+
+  /** The text has failed. Remembers what it had prepared by then. */
+  noteFailed(facts: StatementFacts, { completed, main }: DueResponse): void {
+    if (facts.prepares.length === 0 || completed === 0 || main === undefined) return;
+    const { ports, router } = this.#session;
+    this.#statements.prepared(facts, leftPrepared(facts, completed), [main.id], router.catalog);
+    this.noteDone(facts, main.alone);
+    // A PREPARE at the end of the text is not answered when the commit fails. The next client must not find it.
+    ports.leases?.ranUnknown(main.id);
   }
 
   /**

@@ -9,6 +9,7 @@
 import type { NodeId } from "../../../core/cluster/state.ts";
 import { changesByCallsToo } from "../../../core/sql/cache_facts.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { leftPrepared } from "../../../core/sql/prepared_facts.ts";
 import { discardsAll } from "../../../core/sql/statement.ts";
 import type { CatalogLookups } from "../../routing/catalog_lookups.ts";
 import type { KnownStatement, PreparedStatements } from "../../routing/prepared_statements.ts";
@@ -193,11 +194,22 @@ export class StatementRegistry<S extends Prepared = Prepared>
     if (discardsAll(statement)) this.clearNamed();
     if (statement.kind === "deallocate" && !multiStatement) this.#deallocate(statement.name ?? "");
     for (const name of deallocates) this.#deallocate(name);
-    for (const prepare of facts.prepares) {
+    this.prepared(facts, leftPrepared(facts), nodes, catalog, rewritten);
+  }
+
+  /** These nodes have run some `prepares` of a text. No error behind a PREPARE undoes it. */
+  prepared(
+    facts: StatementFacts,
+    prepares: StatementFacts["prepares"],
+    nodes: readonly NodeId[],
+    catalog: Pick<CatalogLookups, "columns">,
+    rewritten?: ReadonlyMap<string, NodeText>,
+  ): void {
+    for (const prepare of prepares) {
       const made = new SqlStatement(prepare, facts, nodes);
       made.filled = made.inserts.map((table) => catalog.columns(table));
       made.rewrite(rewritten?.get(prepare.sql) ?? made);
-      this.#prepared(made);
+      this.#add(made);
     }
   }
 
@@ -208,7 +220,7 @@ export class StatementRegistry<S extends Prepared = Prepared>
   }
 
   /** Parse messages of the same name may have been sent behind the PREPARE. It comes before them. */
-  #prepared(statement: SqlStatement): void {
+  #add(statement: SqlStatement): void {
     let later: Prepared | undefined;
     let each: NamedStatement | undefined = this.get(statement.name);
     while (each instanceof Prepared && each.state !== "confirmed") {

@@ -198,6 +198,7 @@ describe("several statements", () => {
         changedTables: [],
         inserts: [],
         changes: noChanges,
+        after: 1,
       },
       {
         name: "b",
@@ -205,6 +206,7 @@ describe("several statements", () => {
         changedTables: [],
         inserts: [],
         changes: noChanges,
+        after: 3,
       },
     ]);
   });
