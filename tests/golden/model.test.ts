@@ -292,3 +292,9 @@ test("a shared statement is found in a pipeline behind a refused Parse of the sa
   const steps = [`Q BEGIN | P s1 ${insert} | S | Q SELECT 1/0`, `P s2 ${insert} | S | D S s1 | S`];
   for (const nodes of [1, 2]) checkInTurn({ nodes, shares: true }, turnsOf(steps), [0]);
 });
+
+test("in native replication the answer to a Query closes no portal that was bound behind it", () => {
+  const steps = ['Q SELECT 1 | P "" SELECT 1 | B "" "" | H', 'E "" | S'];
+  for (const nodes of [1, 2])
+    checkInTurn({ nodes, mode: "native_replication" }, turnsOf(steps), [0]);
+});

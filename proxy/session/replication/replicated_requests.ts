@@ -461,7 +461,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     this.noteDone(facts, failed, replicas);
     if (this.group.inTransaction) return;
     this.router.noteReady("I"); // its definitions are committed
-    this.names.transactionEnded();
+    this.names.queryEnded();
   }
 
   // ---------------------------------------------------------------- the end

@@ -182,6 +182,12 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
     this.own?.clearPortals();
   }
 
+  /** A Query has ended its transaction. Messages behind it may have made portals already. */
+  queryEnded(): void {
+    this.portals.transactionEnded();
+    this.own?.clearPortals();
+  }
+
   // ---------------------------------------------------------------- questions
 
   /** Whether a name that was closed may be taken again: the server discards a Close behind an error. */
