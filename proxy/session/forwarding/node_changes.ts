@@ -12,6 +12,7 @@ export function followPrimary(session: SessionContext): void {
   if (link === undefined || link.lost || (from.lost && from.inSegment)) return;
   if (from.lost) replies.drop(from);
   sendWritesTo(session, link);
+  router.followCluster();
 }
 
 /** Uses this connection to the node from now on. No answer may be expected. */

@@ -178,6 +178,11 @@ export class SessionRouter {
     return this.#cluster.primary;
   }
 
+  /** The session has moved to that primary. During the next failover its routes must not name the earlier one. */
+  followCluster(): void {
+    this.#cluster.follow();
+  }
+
   /**
    * The value of standard_conforming_strings on the primary. When it is off, a backslash in a string is an
    * escape character.
