@@ -298,3 +298,12 @@ test("in native replication the answer to a Query closes no portal that was boun
   for (const nodes of [1, 2])
     checkInTurn({ nodes, mode: "native_replication" }, turnsOf(steps), [0]);
 });
+
+test("in native replication a changed parameter comes before the ReadyForQuery of a pipelined BEGIN", () => {
+  const steps = [
+    "Q INSERT INTO t VALUES (1) | Q BEGIN | Q SET application_name = 'app' | Q SELECT 1/0",
+    'P "" COMMIT | B "" "" | E "" | P "" BEGIN | B "" "" | E "" | S | P "" INSERT INTO t VALUES (1) | B "" "" | E "" | S',
+  ];
+  for (const nodes of [1, 2])
+    checkInTurn({ nodes, mode: "native_replication" }, turnsOf(steps), [0]);
+});

@@ -157,9 +157,9 @@ export class Batch {
    * Returns false when anything else is gathered.
    */
   keepBegin(alone: Script): boolean {
-    const { group } = this.#session;
+    const { group, hasNews } = this.#session;
     const last = this.#pending.at(-1);
-    if (last?.executes === undefined || last.portal?.name !== "") return false;
+    if (last?.executes === undefined || last.portal?.name !== "" || hasNews) return false;
     if (!opens(last.executes.facts, group)) return false;
     if (this.#ahead.length > 0 && !this.#followsCommit) return false;
     last.bytes = Buffer.concat([last.bytes, flushMessage]);

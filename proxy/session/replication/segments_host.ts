@@ -25,6 +25,8 @@ export interface SegmentsHost extends ReplicaGroupHost {
   readonly isClientGone: boolean;
   /** Whether the client's next messages have been received, up to a Query, a Sync or a Flush. */
   readonly isFollowed: boolean;
+  /** Whether changed parameters or notifications must come before the next ReadyForQuery. */
+  readonly hasNews: boolean;
   /** Keeps the client's next request from being sent with a commit (`LastCommit`), as other work may come first. */
   forgetNextRequest(): void;
   /** `isParsed`: pgpool has tried to parse the text. */
