@@ -43,7 +43,7 @@ describe("the client of a cluster sees what one PostgreSQL would have said", () 
           fc.property(
             // Ends that leave nobody waiting for data.
             fc.array(block, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
-            fc.array(fc.nat(500), { maxLength: 60 }),
+            fc.array(fc.nat(500), { maxLength: 60, size: "max" }),
             fc.array(chance, { minLength: 1, maxLength: 4 }),
             (script, moves, draws) => check({ nodes }, script, moves, draws),
           ),
@@ -85,7 +85,7 @@ describe("the client of a cluster sees what one PostgreSQL would have said", () 
         fc.property(
           fc.constantFrom(2, 3),
           fc.array(block, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
-          fc.array(fc.nat(500), { maxLength: 60 }),
+          fc.array(fc.nat(500), { maxLength: 60, size: "max" }),
           fc.array(chance, { minLength: 1, maxLength: 4 }),
           fc.boolean(),
           (nodes, script, moves, draws, waits) => {
@@ -115,7 +115,7 @@ describe("the client of a cluster sees what one PostgreSQL would have said", () 
           fc.constantFrom(2, 3),
           fc.boolean(),
           fc.array(block, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
-          fc.array(fc.nat(500), { maxLength: 60 }),
+          fc.array(fc.nat(500), { maxLength: 60, size: "max" }),
           fc.array(chance, { minLength: 1, maxLength: 4 }),
           (nodes, shares, script, moves, draws) => {
             const cache = freshCache(params);

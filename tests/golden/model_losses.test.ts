@@ -82,7 +82,7 @@ test(
       fc.property(
         fc.boolean(),
         fc.array(steady, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
-        fc.array(fc.nat(150), { minLength: 1, maxLength: 60 }),
+        fc.array(fc.nat(150), { minLength: 1, maxLength: 60, size: "max" }),
         fc.constantFrom([0], [1], [0, 1], [1, 0]),
         checkLosses,
       ),
@@ -421,7 +421,9 @@ function checkWrites(
     const listened = sqls.some((sql) => sql.startsWith("LISTEN"));
     // A shared connection was lost before it could tell the settings that this has left.
     const hasSet = shares && sqls.some((sql) => sql === "DISCARD ALL" || sql.startsWith("SET "));
-    if (decoder.buffered === 0 && !fate.wasMeant && !listened && !hasSet)
+    // Only the primary has what a query string has set.
+    const hasSetAlone = sqls.some((sql) => /^SET .*;/.test(sql));
+    if (decoder.buffered === 0 && !fate.wasMeant && !listened && !hasSet && !hasSetAlone)
       report.fail(JSON.stringify(ended));
     if (decoder.buffered === 0 && !happened.some((line) => line.includes('"FATAL"'))) {
       report.fail("the session ended without a word");
@@ -486,7 +488,7 @@ test(
         fc.boolean(),
         fc.boolean(),
         fc.array(steady, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
-        fc.array(anyMove, { minLength: 1, maxLength: 80 }),
+        fc.array(anyMove, { minLength: 1, maxLength: 80, size: "max" }),
         checkWrites,
       ),
       { seed, numRuns, includeErrorInReport: true },

@@ -5,10 +5,13 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
-import { encodeText } from "../../core/wire/text.ts";
+import { decodeText, encodeText } from "../../core/wire/text.ts";
 import { chance, check, numRuns, seed, timeoutMs } from "./model_play.ts";
 import { block, copyDone, sync } from "./model_scripts.ts";
 import { Stage } from "./stage.ts";
+
+/** pgpool does not learn the name that a text prepares when it has not analysed that text. */
+const known = block.filter((script) => !script.some((raw) => /PREPARE .*;/.test(decodeText(raw))));
 
 test(
   "messages in pieces are answered as whole ones are",
@@ -17,8 +20,8 @@ test(
       fc.property(
         fc.constantFrom(1, 2, 3),
         fc.constantFrom(16, 24, 32, 48),
-        fc.array(block, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
-        fc.array(fc.nat(500), { maxLength: 60 }),
+        fc.array(known, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
+        fc.array(fc.nat(500), { maxLength: 60, size: "max" }),
         fc.array(chance, { minLength: 1, maxLength: 4 }),
         (nodes, wholeSizeMax, script, moves, draws) =>
           check({ nodes, wholeSizeMax }, script, moves, draws),

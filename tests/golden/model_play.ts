@@ -16,8 +16,6 @@ import { concat, Stage, type StageOptions } from "./stage.ts";
 const { FC_SEED, FC_RUNS } = process.env;
 export const seed = Number(FC_SEED ?? 20_261_122);
 export const numRuns = Number(FC_RUNS ?? 300);
-// Otherwise a list has at most some ten items, whatever its `maxLength`, and servers would be lost only at the start.
-fc.configureGlobal({ defaultSizeToMaxWhenMaxSpecified: true });
 /** A second each when nothing else is running. */
 export const timeoutMs = Math.max(60_000, numRuns * 60);
 
@@ -33,6 +31,7 @@ export function alone(
     server.feed(each);
     said.push(...server.run());
   }
+  fc.pre(!server.isInexact);
   return { said, misuse: server.sql.misuse, store };
 }
 

@@ -60,6 +60,10 @@ export class ModelPostgres {
   #late: { after: number; readonly error: Uint8Array } | undefined;
   #count = 0;
   terminated = false;
+  /** PostgreSQL keeps the unnamed portal of a failed transaction behind a refused Query. The model drops it. */
+  #hasDroppedEarly = false;
+  /** The client has used that portal, so the answer is not PostgreSQL's. */
+  isInexact = false;
 
   constructor(options: {
     readonly store: ModelStore;
@@ -163,7 +167,8 @@ export class ModelPostgres {
 
   *#query({ sql }: Of<"Query">): Dialogue {
     this.sql.statements.delete("");
-    this.sql.portals.delete("");
+    const hadPortal = this.sql.portals.delete("");
+    this.#hasDroppedEarly = this.sql.status === "E" && (hadPortal || this.#hasDroppedEarly);
     this.#copied = false;
     try {
       // The whole text goes through the grammar before any of it runs.
@@ -353,6 +358,7 @@ export class ModelPostgres {
 
   #portal(name: string): Portal {
     const portal = this.sql.portals.get(name);
+    this.isInexact ||= name === "" && this.#hasDroppedEarly && this.sql.status === "E";
     if (portal === undefined) throw new ModelError("34000", `portal "${name}" does not exist`);
     return portal;
   }

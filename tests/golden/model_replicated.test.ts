@@ -174,7 +174,7 @@ describe("several servers that pgpool keeps the same answer as one", () => {
           fc.property(
             // Ends that leave nobody waiting for data.
             fc.array(said, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
-            fc.array(fc.nat(500), { maxLength: 60 }),
+            fc.array(fc.nat(500), { maxLength: 60, size: "max" }),
             fc.array(chance, { minLength: 1, maxLength: 4 }),
             (script, moves, draws) => check(cluster, script, moves, draws),
           ),
@@ -410,7 +410,7 @@ test.each([
     fc.assert(
       fc.property(
         fc.array(said, { minLength: 1, maxLength: 4 }).map((blocks) => blocks.flat()),
-        fc.array(fc.nat(20), { maxLength: 30 }),
+        fc.array(fc.nat(20), { maxLength: 30, size: "max" }),
         fc.array(chance, { minLength: 1, maxLength: 4 }),
         leave,
       ),

@@ -320,7 +320,7 @@ test.each([
     fc.assert(
       fc.property(
         fc.array(said, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
-        fc.array(anyMove, { minLength: 1, maxLength: 80 }),
+        fc.array(anyMove, { minLength: 1, maxLength: 80, size: "max" }),
         fc.array(chance, { minLength: 1, maxLength: 4 }),
         (script, moves, draws) => check(script, moves, draws, mode),
       ),

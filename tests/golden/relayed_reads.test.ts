@@ -119,6 +119,7 @@ test(
     const steps = fc.array(fc.tuple(fc.nat(99_999), anyEvent, anyEvent), {
       minLength: 8,
       maxLength: 24,
+      size: "max",
     });
     const setUp = fc.oneof(fc.constantFrom(...setUps), fc.constantFrom(...mixedSetUps));
     fc.assert(

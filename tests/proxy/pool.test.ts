@@ -109,7 +109,7 @@ describe("Pool", () => {
   test("whatever happens, places, sizes and idle lists agree", () => {
     const step = fc.tuple(fc.nat(4), fc.nat(2), fc.constantFrom(...keys));
     fc.assert(
-      fc.property(fc.nat(2), fc.array(step, { maxLength: 80 }), (more, steps) => {
+      fc.property(fc.nat(2), fc.array(step, { maxLength: 80, size: "max" }), (more, steps) => {
         const slotCount = 3;
         const pool = new Pool({ slotCount, placesPerSlot: 1 + more });
         const busy: (BackendSet | undefined)[] = [];

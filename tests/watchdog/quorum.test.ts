@@ -135,7 +135,7 @@ describe("judge()", () => {
   test("nothing proceeds with fewer voters than are needed", () => {
     fc.assert(
       fc.property(
-        fc.array(fc.nat(6), { maxLength: 20 }),
+        fc.array(fc.nat(6), { maxLength: 20, size: "max" }),
         fc.integer({ min: 1, max: 5 }),
         (voters, needed) => {
           const first = results({ votesNeeded: needed }, voters).indexOf("PROCEED");

@@ -263,7 +263,7 @@ describe("the health check of a node", () => {
       streams: fc.boolean(),
     });
     fc.assert(
-      fc.property(fc.array(action, { maxLength: 60 }), (actions) => {
+      fc.property(fc.array(action, { maxLength: 60, size: "max" }), (actions) => {
         const bench = new Bench();
         for (const { what, status, period, retries, streams } of actions) {
           bench.settings = {

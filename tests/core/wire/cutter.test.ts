@@ -3,7 +3,7 @@ import fc from "fast-check";
 import { StreamCutter } from "../../../core/wire/cutter.ts";
 
 test("memory is allocated for what has arrived, not for what was announced", () => {
-  const chunkSizes = fc.array(fc.integer({ min: 1, max: 30_000 }), { maxLength: 20 });
+  const chunkSizes = fc.array(fc.integer({ min: 1, max: 30_000 }), { maxLength: 20, size: "max" });
   fc.assert(
     fc.property(chunkSizes, (sizes) => {
       const cutter = new StreamCutter(5, () => 2 ** 31);

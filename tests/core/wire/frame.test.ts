@@ -37,11 +37,15 @@ describe("FrameDecoder", () => {
   test("yields the same frames however the stream is cut", () => {
     const stream = fc.array(backendMessage.map(encodeBackend), { maxLength: 8 });
     fc.assert(
-      fc.property(stream, fc.array(fc.nat(2000), { maxLength: 30 }), (messages, places) => {
-        const decoder = new FrameDecoder({ bodySizeMax: 10_000 });
-        expect(rawsOf(decoder, cut(concat(messages), places))).toEqual(messages);
-        expect(decoder.buffered).toBe(0);
-      }),
+      fc.property(
+        stream,
+        fc.array(fc.nat(2000), { maxLength: 30, size: "max" }),
+        (messages, places) => {
+          const decoder = new FrameDecoder({ bodySizeMax: 10_000 });
+          expect(rawsOf(decoder, cut(concat(messages), places))).toEqual(messages);
+          expect(decoder.buffered).toBe(0);
+        },
+      ),
     );
   });
 
@@ -199,10 +203,10 @@ describe("a frame's length is held against its phase's limit before the body is 
 
 test("arbitrary bytes give frames or a ProtocolViolation, and nothing is kept beyond the limit", () => {
   const someBytes = fc.oneof(
-    fc.uint8Array({ maxLength: 200 }),
+    fc.uint8Array({ maxLength: 200, size: "max" }),
     // Zeros and small numbers, so that lengths are often plausible.
     fc
-      .array(fc.integer({ min: 0, max: 12 }), { maxLength: 200 })
+      .array(fc.integer({ min: 0, max: 12 }), { maxLength: 200, size: "max" })
       .map((all) => Uint8Array.from(all)),
   );
   fc.assert(

@@ -73,7 +73,7 @@ describe("whatever is added and removed", () => {
       on: fc.subarray([0, 1, 2]),
     });
     fc.assert(
-      fc.property(fc.array(step, { maxLength: 200 }), (steps) => {
+      fc.property(fc.array(step, { maxLength: 200, size: "max" }), (steps) => {
         const [bytesMax, countMax] = [20_000, 15];
         const store = new ResultStore({ bytesMax, countMax });
         const where = space();

@@ -258,7 +258,7 @@ test("whatever memcached evicts, nobody is shown what a write has overtaken", as
     table: fc.constantFrom("t" as const, "u" as const),
   });
   await fc.assert(
-    fc.asyncProperty(fc.array(step, { maxLength: 60 }), async (steps) => {
+    fc.asyncProperty(fc.array(step, { maxLength: 60, size: "max" }), async (steps) => {
       const { memory, a, b } = await pair();
       const truth = { t: 0, u: 0 };
       const open: { readonly who: Pooler; readonly counted: readonly Versioned[] }[] = [];

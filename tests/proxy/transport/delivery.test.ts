@@ -23,27 +23,31 @@ const chunk = (n: number) => Uint8Array.of(n);
 test("any mixture of chunks, pauses and handshakes delivers every chunk once, in order", async () => {
   const action = fc.constantFrom("data", "pause", "resume", "settle", "settled", "turn");
   await fc.assert(
-    fc.asyncProperty(fc.array(action, { maxLength: 40 }), fc.boolean(), async (actions, late) => {
-      const delivery = new Delivery({ onThrown() {} });
-      const { said, handler } = recorder();
-      if (!late) delivery.handler = handler;
-      let sent = 0;
-      for (const each of actions) {
-        if (each === "data") delivery.data(chunk(sent++));
-        else if (each === "turn") await turns();
-        else delivery[each]();
-      }
-      if (late) {
-        expect(said).toEqual([]);
-        delivery.handler = handler;
-      }
-      delivery.close();
-      delivery.resume();
-      delivery.settled();
-      await turns();
-      const all = Array.from({ length: sent }, (_, n) => String(n));
-      expect(said).toEqual([...all, "close"]);
-    }),
+    fc.asyncProperty(
+      fc.array(action, { maxLength: 40, size: "max" }),
+      fc.boolean(),
+      async (actions, late) => {
+        const delivery = new Delivery({ onThrown() {} });
+        const { said, handler } = recorder();
+        if (!late) delivery.handler = handler;
+        let sent = 0;
+        for (const each of actions) {
+          if (each === "data") delivery.data(chunk(sent++));
+          else if (each === "turn") await turns();
+          else delivery[each]();
+        }
+        if (late) {
+          expect(said).toEqual([]);
+          delivery.handler = handler;
+        }
+        delivery.close();
+        delivery.resume();
+        delivery.settled();
+        await turns();
+        const all = Array.from({ length: sent }, (_, n) => String(n));
+        expect(said).toEqual([...all, "close"]);
+      },
+    ),
     { numRuns: 150 },
   );
 });

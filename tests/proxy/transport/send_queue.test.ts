@@ -8,7 +8,7 @@ test("whatever is pushed comes out in order, however little is taken at a time",
     fc.record({ take: fc.double({ min: 0, max: 1, noNaN: true }) }),
   );
   fc.assert(
-    fc.property(fc.array(step, { maxLength: 60 }), (steps) => {
+    fc.property(fc.array(step, { maxLength: 60, size: "max" }), (steps) => {
       const queue = new SendQueue();
       const out: Uint8Array[] = [];
       let pushed = 0;
