@@ -210,10 +210,12 @@ export class ServerPool {
     );
   }
 
-  /** A new connection. */
+  /** A new connection. The server may have closed it since the log-in. */
   add(server: ServerConnection): void {
-    this.newest = server;
-    this.#keep(server);
+    if (!server.backend.closed) {
+      this.newest = server;
+      this.#keep(server);
+    }
     this.serve();
   }
 

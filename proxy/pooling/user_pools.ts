@@ -145,6 +145,7 @@ export class UserPools {
     const backend = await openNode(engine, log, node, login);
     const { demand } = backend;
     const openedAs = await engine.keptAccess.note(at(node, backend), { node, since, demand });
+    if (backend.closed) throw new BackendUnavailable("the server has closed the new connection");
     return new ServerConnection(backend, openedAs, engine.steadyClock());
   }
 

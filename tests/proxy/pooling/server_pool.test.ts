@@ -273,3 +273,12 @@ test("idle connections are closed, but not the last that are to be kept", async 
   pool.tick();
   expect(pool.size).toBe(1);
 });
+
+test("a new connection that its server has closed is lent to nobody", async () => {
+  const { pool } = new Stage();
+  const dead = { closed: true, parameters: new Map() } as unknown as Backend;
+  pool.add(new ServerConnection(dead, undefined, 0));
+  const client = new Client().ask(pool);
+  await settle();
+  expect(client.server?.backend.closed).toBe(false);
+});
