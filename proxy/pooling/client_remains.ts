@@ -124,15 +124,14 @@ export class ClientRemains {
   ): void {
     const leaves = leaving === "text";
     if (leaves) this.#noteLeaving(node, sql, facts);
-    if (label === "Parse" || facts.statement.kind === "prepare") {
-      this.#preparedLeaves ||= leaves;
-      if (label !== "Parse") this.#preparedBySqlLeaves ||= leaves;
-      return;
-    }
+    const preparesBySql = label !== "Parse" && facts.prepares.length > 0;
+    if (label === "Parse" || preparesBySql) this.#preparedLeaves ||= leaves;
+    if (preparesBySql) this.#preparedBySqlLeaves ||= leaves;
+    if (label === "Parse" || (preparesBySql && !facts.multiStatement)) return;
     this.#noteAssignments(node, sql, facts);
     if (unsettles(facts)) this.#change(node, { isUnsettled: true });
     const executes =
-      (facts.statement.kind === "execute" && this.#preparedLeaves) ||
+      (this.#preparedLeaves && facts.executed.length > 0) ||
       (label === "Execute" && this.#preparedBySqlLeaves);
     const loosens = this.keeps(node) && mayLoosen(facts, sql);
     if (leaving === "nothing" && !executes && !loosens) return;

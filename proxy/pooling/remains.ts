@@ -122,15 +122,34 @@ export function namesInCode(code: string): readonly (string | undefined)[] {
   const names = [...code.matchAll(settingInCode)].map(([, plain, quoted]) =>
     settingName((plain ?? quoted ?? "").replaceAll('"', "")),
   );
-  const isComputed = /\bset_config\s*\((?!\s*E?')/i.test(code) && !/\btrue\s*\)/i.test(code);
-  return isComputed ? [...names, undefined] : names;
+  return setsComputedName(code) ? [...names, undefined] : names;
 }
 
 const part = '(?:"[^"]+"|[\\w$\\x80-\\uffff]+)';
+/** Quotes are doubled where the code itself stands in a string. */
 const settingInCode = new RegExp(
-  `\\bset\\s+(?:session\\s+)?(${part}(?:\\.${part})+|"[^".]+\\.[^"]+")|\\bset_config\\s*\\(\\s*E?'([^'.]+\\.[^']+)'`,
+  `\\bset\\s+(?:session\\s+)?(${part}(?:\\.${part})+|"[^".]+\\.[^"]+")|\\bset_config\\s*\\(\\s*E?'{1,4}([^'.]+\\.[^']+)'`,
   "gi",
 );
+/** A call whose first argument is no literal, up to the end of its statement. */
+const computedCall = /\bset_config\s*\((?!\s*E?'{1,4}[^']{1,200}'{1,4}\s*,)[^;]{0,500}/gi;
+/** The text of a SET that format() or || completes with the name. */
+const computedSet = /'\s*set\s+(?:session\s+)?(?:\w+\.)?(?:%|'\s*\|\|)/i;
+
+function setsComputedName(code: string): boolean {
+  const isLocal = (call: string) => /,\s*true\s*$/i.test(argumentsOf(call));
+  return computedSet.test(code) || (code.match(computedCall) ?? []).some((call) => !isLocal(call));
+}
+
+/** The text between the first parenthesis and its counterpart. */
+function argumentsOf(call: string): string {
+  const from = call.indexOf("(") + 1;
+  for (let at = from, depth = 1; at < call.length; at++) {
+    if (call[at] === "(") depth++;
+    else if (call[at] === ")" && --depth === 0) return call.slice(from, at);
+  }
+  return "";
+}
 
 /**
  * A query that returns one row with one column. `own` are settings to read by name, `hidden` whether to

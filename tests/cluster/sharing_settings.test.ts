@@ -235,6 +235,28 @@ const conversations: Record<string, Conversation> = {
   "a text that prepares a statement and deallocates it": {
     queries: Array<string>(2).fill("PREPARE z AS SELECT 1; EXECUTE z; DEALLOCATE z"),
   },
+  "a role behind a PREPARE in one text": {
+    queries: [
+      "PREPARE z AS SELECT 1; SET ROLE limited",
+      "B: /*NO LOAD BALANCE*/ SELECT current_user",
+      "SELECT current_user",
+    ],
+  },
+  "a setting by an EXECUTE that is not the text's first statement": {
+    queries: [
+      "PREPARE z AS SELECT set_config('app.tenant', $1, false)",
+      "BEGIN; EXECUTE z('7'); COMMIT",
+      `B: /*NO LOAD BALANCE*/ ${tenant}`,
+      tenant,
+    ],
+  },
+  "a setting by code that stands in a string": {
+    queries: [
+      "DO 'BEGIN PERFORM set_config(''app.tenant'', ''7'', false); END'",
+      "B: /*NO LOAD BALANCE*/ SELECT 1",
+      tenant,
+    ],
+  },
   "a PREPARE within code": {
     queries: ["DO $$BEGIN EXECUTE 'PREPARE z AS SELECT 42'; END$$", "B: EXECUTE z"],
   },

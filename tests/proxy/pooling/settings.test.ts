@@ -4,6 +4,7 @@ import {
   lastingBond,
   mayLeave,
   mayLoosen,
+  namesInCode,
   ownSettingsIn,
   remainsIn,
 } from "../../../proxy/pooling/remains.ts";
@@ -199,4 +200,17 @@ test("a setting that needs rights is set again only when the role is reset too",
   const follows = (sql: string) => restorationOf(sql, { log_statement: "all" })?.onPrimary;
   expect(follows("RESET ALL")).toBeUndefined();
   expect(follows("DISCARD ALL")).toEqual([`SET "log_statement" TO E'all'`]);
+});
+
+test.each([
+  ["PERFORM set_config('a.b', 'x', false)", ["a.b"]],
+  ["PERFORM set_config(''a.b'', ''x'', false)", ["a.b"]],
+  ["PERFORM set_config(name, lower('X'), true)", []],
+  ["PERFORM set_config(name, 'x', false); PERFORM current_setting(name, true)", [undefined]],
+  ["PERFORM set_config('a.' || name, 'x', false)", [undefined]],
+  ["EXECUTE format('SET %I = 1', name)", [undefined]],
+  ["EXECUTE 'SET a.' || name || ' = 1'", [undefined]],
+  ["EXECUTE 'UPDATE t SET ' || name || ' = 1'", []],
+])("the code %s sets %j, where undefined is a computed name", (code, names) => {
+  expect(namesInCode(code)).toStrictEqual(names);
 });
