@@ -50,7 +50,7 @@ import { readsOnly, type Statement, statementOf } from "./statement.ts";
 import { type InBlock, inBlock } from "./transaction_block.ts";
 import { endOf, isChained, undoesPart } from "./transaction_end.ts";
 import { findInTree, type SetsHere, type SettingChange, writingTags } from "./tree_findings.ts";
-import { callsSetConfig, seemsToSet } from "./unparsed_settings.ts";
+import { callsSetConfig, seemsToKeepObjects, seemsToSet } from "./unparsed_texts.ts";
 
 export type { CacheFacts, Changes } from "./cache_facts.ts";
 export type { Destination, KindReason } from "./destination.ts";
@@ -145,6 +145,8 @@ export type StatementFacts = ReplicatedFacts & {
   readonly undoesFirst: boolean;
   /** A CLOSE or ROLLBACK TO is among several statements. */
   readonly closesWithin: boolean;
+  /** How many of several statements may be a SAVEPOINT, RELEASE or ROLLBACK TO. */
+  readonly savepointsWithin: "none" | "some" | "all";
   /** A COPY is among several statements. */
   readonly copiesWithin: boolean;
   /** Whether a later statement of the text may write. (Pgpool-II examines only the first one.) */
@@ -189,7 +191,8 @@ export function factsOf(sql: string, outcome: ParseOutcome): StatementFacts {
     const write = outcome.multiStatement ? undefined : writeByBeginning(sql);
     const facts = write ?? unparsable("not_analysed", outcome.multiStatement);
     const sets = write === undefined ? seemsToSet(sql) : callsSetConfig(sql);
-    return { ...facts, isAnalysed: false, setsHere: setsIf(sets) };
+    const leaves = sets || seemsToKeepObjects(sql) ? "state" : "nothing";
+    return { ...facts, isAnalysed: false, setsHere: setsIf(sets), leaves };
   }
   const statements = statementsOf(outcome.tree);
   const first = statements[0];
@@ -235,6 +238,7 @@ const blank: StatementFacts = {
   endsAfter: 0,
   undoesFirst: false,
   closesWithin: false,
+  savepointsWithin: "none",
   copiesWithin: false,
   laterWrites: false,
   setsHere: "nothing",
@@ -280,6 +284,7 @@ function unparsable(reason: KindReason, multiStatement: boolean): StatementFacts
     multiStatement,
     redefines: "catalog",
     laterWrites: multiStatement,
+    savepointsWithin: multiStatement ? "some" : "none",
     cache: unknownCacheFacts,
   };
 }
@@ -365,6 +370,7 @@ function parsedFacts(
     endsAfter: Math.max(0, all.findIndex(isEnd)),
     undoesFirst: all.length > 1 && endOf(statementOf(all.find(isEnd) ?? first)) === "rollback",
     closesWithin: all.length > 1 && all.some(closesSome),
+    savepointsWithin: savepointsIn(all),
     copiesWithin: all.length > 1 && all.some(({ tag }) => tag === "CopyStmt"),
     laterWrites: all.some((each) => each !== first && mayWrite(each)),
     setsHere,
@@ -472,6 +478,14 @@ const cursorTags: ReadonlySet<string> = new Set([
 ]);
 
 const isEnd = (raw: TaggedNode): boolean => endOf(statementOf(raw)) !== "none";
+
+function savepointsIn(all: readonly TaggedNode[]): StatementFacts["savepointsWithin"] {
+  if (all.length === 1 || !all.some(concernsSavepoint)) return "none";
+  return all.every(concernsSavepoint) ? "all" : "some";
+}
+
+const concernsSavepoint = ({ tag, node }: TaggedNode): boolean =>
+  tag === "TransactionStmt" && textField(node, "savepoint_name") !== "";
 
 const closesSome = (raw: TaggedNode): boolean =>
   raw.tag === "ClosePortalStmt" || undoesPart(statementOf(raw));

@@ -86,6 +86,9 @@ function decideByKind(
   // Several settings of a driver in one query string go to all nodes. (In Pgpool-II only to the primary.)
   const everyNodes = facts.onlySettings && session.begunOn !== "primary";
   if (everyNodes) return everywhere(session, view, "session_setting");
+  // So does "ROLLBACK TO a; RELEASE a", by which drivers repair a transaction that has failed on all nodes.
+  if (facts.savepointsWithin === "all" && session.begunOn === "all")
+    return everywhere(session, view, facts.reason);
   if (facts.multiStatement) return rules.routes.one(primary, "multi_statement");
   if (facts.executes !== undefined) return decideExecuting(facts, facts.executes, session, view);
   switch (facts.destination) {

@@ -123,8 +123,28 @@ export function noteSuccess(
   session.noteStatement(inTransaction);
 }
 
-/** Records what the text may have set on its node alone. Call this also for a failed text of which a part may last. */
-export function noteChangesHere(
+/** Call this when a text has failed of which a part may last. */
+export function notePartialSuccess(
+  session: RoutingSession,
+  facts: StatementFacts,
+  rules: RoutingRules,
+  catalog: CatalogLookups,
+): void {
+  if (facts.statement.kind !== "transaction") noteWrite(session, facts, rules, catalog);
+  if (facts.laterWrites) markWriting(session, rules);
+  noteChangesHere(session, facts, rules, catalog);
+}
+
+/**
+ * A query string has made, released or rolled back savepoints on the primary alone. The rest of the transaction reads
+ * there. `mayHaveSet`: the transaction has a SET for the session, which may now last on some nodes only.
+ */
+export function noteOwnSavepoints(session: RoutingSession, mayHaveSet: boolean): void {
+  noteSetHere(session, mayHaveSet ? "session" : "transaction", session.status !== "I");
+}
+
+/** Records what the text may have set on its node alone. */
+function noteChangesHere(
   session: RoutingSession,
   facts: StatementFacts,
   rules: RoutingRules,
@@ -171,12 +191,10 @@ function noteMultiStatement(
   facts: StatementFacts,
   rules: RoutingRules,
 ): void {
-  if (session.status === "I") {
-    endTransaction(session, rules);
-    return;
-  }
-  if (session.begunOn === "none") session.noteBegunInText(true);
   if (facts.laterWrites) markWriting(session, rules);
+  if (facts.savepointsWithin !== "none") markWriting(session, rules, "savepoint");
+  if (session.status === "I") endTransaction(session, rules);
+  else if (session.begunOn === "none") session.noteBegunInText(true);
 }
 
 function noteTransaction(

@@ -3,7 +3,7 @@
  * routing needs, and the state of the segment and the transaction.
  */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { isForSession } from "../../routing/session_routing.ts";
+import { isForSession, noteOwnSavepoints } from "../../routing/session_routing.ts";
 import {
   type DueResponse,
   endsRequest,
@@ -127,7 +127,11 @@ export class Answers {
       else if (due.completed > 0 || !facts.multiStatement) {
         this.#extended.places.noteFailed(facts, due);
         this.#noteFailed(facts);
+        this.#session.noteLeft(facts); // no rollback releases an advisory lock
       }
+      // The text may have begun its transaction itself.
+      if (facts.savepointsWithin === "some" && due.completed > 0)
+        noteOwnSavepoints(this.#session.router.session, this.#session.nodeTransactions.mayHaveSet);
     }
     const { nodeTransactions, router, segment, transaction } = this.#session;
     // The other nodes commit the segment's SET now. On the primary it has become a part of a block, which may roll back.
@@ -159,15 +163,20 @@ export class Answers {
     const { links } = due;
     this.#note(links, facts);
     if (due.joinsWork) this.#noteWrite(due); // the work before the BEGIN may have written
-    if (facts.statement.kind !== "execute" || facts.multiStatement) return;
-    for (const executed of this.#extended.names.statements.executedBy(facts))
-      this.#note(links, executed.facts);
+    const { statements } = this.#extended.names;
+    if (facts.statement.kind === "execute" && !facts.multiStatement)
+      for (const executed of statements.executedBy(facts)) this.#note(links, executed.facts);
+    else for (const name of facts.executed) this.#noteInPart(statements.parsed(name)?.facts);
   }
 
   #noteFailed(facts: StatementFacts): void {
-    const { router, transaction } = this.#session;
-    if (!mayLastInPart(facts, transaction.isOpen)) return;
-    router.noteDoneInPart(facts);
+    if (mayLastInPart(facts, this.#session.transaction.isOpen)) this.#noteInPart(facts);
+  }
+
+  /** The effects of this statement may last. It may have been undone, too. */
+  #noteInPart(facts: StatementFacts | undefined): void {
+    if (facts === undefined) return;
+    this.#session.router.noteDoneInPart(facts);
     this.#session.noteLeft(facts);
   }
 

@@ -5,10 +5,10 @@
 import type { NodeId } from "../../../core/cluster/state.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { discardsAll } from "../../../core/sql/statement.ts";
-import { endOf, isChained } from "../../../core/sql/transaction_end.ts";
+import { endOf, isChained, undoesPart } from "../../../core/sql/transaction_end.ts";
 import type { ClientTransaction, FailurePlace } from "../../routing/client_transaction.ts";
 import type { Protocol } from "../../routing/route.ts";
-import { isForSession } from "../../routing/session_routing.ts";
+import { isForSession, noteOwnSavepoints } from "../../routing/session_routing.ts";
 import { type DueResponse, FAILED, IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
 import { begins, isSavepoint, mayHoldSeveral, maySet, mindsReads } from "../effects.ts";
 import { queryMessage } from "../messages.ts";
@@ -223,6 +223,19 @@ export class NodeTransactions {
     else this.#awaited = facts;
   }
   #awaited: StatementFacts | undefined;
+
+  /**
+   * A text of several statements with savepoints goes to the node for writes alone. The other nodes could follow no later
+   * ROLLBACK TO, so they leave the transaction. One with portals or the snapshot stays, unless this text may have to repair it.
+   */
+  saveByText({ statement }: StatementFacts, hasPortals: boolean): void {
+    const { router, transaction } = this.#session;
+    if (!transaction.isOpen) return;
+    noteOwnSavepoints(router.session, this.mayHaveSet);
+    if ((hasPortals || router.snapshotNode !== undefined) && !undoesPart(statement)) return;
+    this.endElsewhere("rollback", true);
+    transaction.noteBegunInText(true);
+  }
 
   /** The text was answered. If it has failed before its COMMIT, all nodes still have the same transaction. */
   textEnded(facts: StatementFacts, { completed }: DueResponse): void {

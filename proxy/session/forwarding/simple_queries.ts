@@ -131,6 +131,8 @@ export class SimpleQueries {
     session.nodeTransactions.showReads(facts, targets, "simple");
     if (joined !== undefined) segment.querySent(targets, facts);
     if (facts.endsWithin && !facts.onlySettings) session.nodeTransactions.endByText(facts);
+    else if (facts.savepointsWithin === "some" && main === session.primaryLink)
+      session.nodeTransactions.saveByText(facts, names.portals.hasNamed);
     session.nodeTransactions.noteSent(facts);
     this.#extended.querySent(facts);
     router.noteSent(facts);

@@ -25,7 +25,7 @@ import type { NodesRoute, Route, RouteReason } from "../../routing/routes.ts";
 import type { RoutingRules } from "../../routing/rules.ts";
 import {
   forgetsWrites,
-  noteChangesHere,
+  notePartialSuccess,
   noteSuccess,
   noteWriteSent,
   RoutingSession,
@@ -471,7 +471,7 @@ export class SessionRouter {
   /** The text has failed, but what it did before may last. */
   noteDoneInPart(facts: StatementFacts): void {
     this.#forgetRoutes();
-    noteChangesHere(this.session, facts, this.#rules, this.catalog);
+    notePartialSuccess(this.session, facts, this.#rules, this.catalog);
     if (this.#rules.tracksWrites) this.#noteCommitted(facts, false);
     this.catalog.noteRedefinitions(facts, this.session.hasBegun);
   }

@@ -1,4 +1,4 @@
-/** Finds changes of the session's settings in a text that was not parsed. Words within strings may count too. */
+/** Finds what a text that was not parsed leaves in the session. Words within strings may count too. */
 
 import { setsInCode } from "./session_objects.ts";
 
@@ -14,6 +14,12 @@ export function seemsToSet(sql: string): boolean {
   for (const { index } of sql.matchAll(setWord)) if (mayBeginStatement(sql, index)) return true;
   return false;
 }
+
+/** Whether the text seems to take an advisory lock for the session, to make a temporary object, or to listen. */
+export const seemsToKeepObjects = (sql: string): boolean =>
+  /\bpg_(?:try_)?advisory_lock|\bcreate\s+(?:local\s+)?temp(?:orary)?\s|(?:^|;)\s*listen\s/i.test(
+    sql,
+  );
 
 /** Whether the word at this place is the first one of the text, or follows a semicolon or a comment. */
 function mayBeginStatement(sql: string, at: number): boolean {
