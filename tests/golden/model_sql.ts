@@ -53,6 +53,7 @@ export type Plan = {
     | "release"
     | "set"
     | "set_local"
+    | "reset_all"
     | "set_transaction"
     | "constraints"
     | "show"
@@ -102,6 +103,7 @@ const grammar: readonly Row[] = [
   ["release", /^RELEASE (\w+)$/],
   ["set", /^SET (\w+) = '(\w*)'$/],
   ["set_local", /^SET LOCAL (\w+) = '(\w*)'$/],
+  ["reset_all", /^RESET ALL$/],
   ["set_transaction", /^SET TRANSACTION ISOLATION LEVEL (SERIALIZABLE|REPEATABLE READ)$/],
   ["constraints", /^SET CONSTRAINTS ALL DEFERRED$/],
   ["show", /^SHOW (\w+)$/, "rows"],
@@ -183,7 +185,7 @@ const defaults: ReadonlyMap<string, string> = new Map([
 const blind: ReadonlySet<Plan["kind"]> = new Set([
   ...(["empty", "begin", "commit", "rollback", "savepoint", "rollback_to", "release"] as const),
   ...(["prepare_transaction", "set", "set_local", "set_transaction", "constraints"] as const),
-  ...(["show", "fetch", "listen", "notify"] as const),
+  ...(["reset_all", "show", "fetch", "listen", "notify"] as const),
 ]);
 /** Statements that it parses and binds without one. */
 const parsedBlindly: ReadonlySet<Plan["kind"]> = new Set([
@@ -374,6 +376,11 @@ export class SqlSession {
         if (!this.#outside.has(word)) this.#outside.set(word, this.settings.get(word) ?? "");
         this.settings.set(word, plan.words[1] ?? "");
         return done("SET");
+      case "reset_all":
+        for (const [name, value] of defaults)
+          if (name !== "transaction_isolation") this.settings.set(name, value);
+        this.#outside.clear();
+        return done("RESET");
       case "set_transaction":
         if (this.#block === "none")
           this.#warn("25P01", "SET TRANSACTION can only be used in transaction blocks");

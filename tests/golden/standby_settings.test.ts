@@ -205,3 +205,14 @@ test.each([
   for (const step of [...steps, "Q SHOW application_name"]) settles(stage, [messageOf(step)]);
   expect(Buffer.from(stage.seen).toString("latin1")).toContain("appC");
 });
+
+test("reads stay on the primary with its setting when a segment fails behind its RESET ALL", () => {
+  const stage = new Stage({ nodes: 2 });
+  for (const step of [
+    `Q ${set}; SELECT 1`,
+    `${run("RESET ALL")} | ${run("SELECT 1/0")} | S`,
+    "Q SHOW application_name",
+  ])
+    settles(stage, step.split(" | ").map(messageOf));
+  expect(Buffer.from(stage.seen).toString("latin1")).toContain("appC");
+});

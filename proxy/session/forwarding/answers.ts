@@ -149,8 +149,18 @@ export class Answers {
       subject.definitions = subject.sentUnder;
       if (facts.statement.kind === "transaction") this.#session.nodeTransactions.revived(links);
       if (facts.statement.kind === "deallocate") this.#extended.places.noteForgotten(facts, due);
+      const keepsOwn = this.#mayUndoReset(facts);
       this.#noteDone(due, facts);
+      if (keepsOwn) this.#session.router.session.setOnPrimary = "session";
     }
+  }
+
+  /** Whether this is a RESET ALL of settings that only the primary has, and an error later in its segment may bring them back. */
+  #mayUndoReset({ statement }: StatementFacts): boolean {
+    if (statement.kind !== "set" || statement.form !== "reset_all") return false;
+    const { replies, router } = this.#session;
+    const hasOwn = router.session.setOnPrimary === "session" || router.session.ran.size > 0;
+    return hasOwn && replies.at(0)?.kind !== "Sync";
   }
 
   /** A statement with unknown effects has run, so later reads of the transaction go to the same node. */
