@@ -90,7 +90,7 @@ const longestFirst = [timings, ...(DURATIONS === "write" ? ["--update-timings"] 
 const computing: Pace = {
   seconds: 60,
   files: 2,
-  options: ["--no-isolate", ...longestFirst],
+  options: ["--no-isolate", "--preload=./tests/seed.ts", ...longestFirst],
   env: fewerThreads,
 };
 /** Tests that start servers mostly wait for them. */

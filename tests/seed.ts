@@ -1,0 +1,5 @@
+/** The gate loads this before the unit tests, so that a property without a seed of its own gets the same cases each time. */
+import fc from "fast-check";
+
+const { FC_SEED } = process.env;
+fc.configureGlobal({ seed: Number(FC_SEED ?? 20_261_122) });
