@@ -17,9 +17,10 @@ import {
   unwrap,
 } from "./parse_tree.ts";
 import { redefinedBy } from "./redefines.ts";
-import { calledInCode, mayBeCode, setsInCode } from "./session_objects.ts";
+import { calledInCode, mayBeCode } from "./session_objects.ts";
 import { statementOf } from "./statement.ts";
 import { findInTree, type SetsHere, type TreeFindings } from "./tree_findings.ts";
+import { setsInCode } from "./unparsed_texts.ts";
 
 /**
  * The effect on the server's session, besides committed changes: none; settings, which all nodes get; or

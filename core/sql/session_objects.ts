@@ -31,13 +31,6 @@ export const isHarmless = ({ schema, name }: FunctionName): boolean =>
 export const mayBeCode = (functions: readonly FunctionName[]): readonly FunctionName[] =>
   functions.filter((called) => !isHarmless(called));
 
-/** SET or RESET as a statement, behind a comment, or at the beginning of a string that EXECUTE runs. */
-const settingInCode =
-  /set_config\s*\(|(?:^|[;'$]|\*\/|--.{0,200}\n|\b(?:begin|then|else|loop)\b)\s*(?:re)?set\s+(?!local\b)[\w%"']/i;
-
-/** The code of a DO block sets something in the session that runs it. */
-export const setsInCode = (code: string): boolean => settingInCode.test(code);
-
 /** Each name before a parenthesis, in the form of the catalogs. */
 const callInCode = /((?<![\w$])[a-z_][\w$]*|"(?:[^"]|""){1,200}")\s*\(/gi;
 

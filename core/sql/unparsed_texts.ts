@@ -1,25 +1,33 @@
-/** Finds what a text that was not parsed leaves in the session. Words within strings may count too. */
-
-import { setsInCode } from "./session_objects.ts";
+/**
+ * Finds what a text that was not parsed leaves in the session, such as a very long one or the code of a DO block. Words
+ * within strings may count too. Each search takes a time that grows with the length only.
+ */
 
 const setWord = /\b(?:re)?set\s+(?!\s|(?:local|transaction|constraints)\s)/gi;
 const doBlock = /\bdo\s*(?:\$|E?'|language\b)/i;
+/** SET or RESET behind a word of PL/pgSQL, or at the beginning of a string that EXECUTE runs. */
+const setInCode = /(?:['$]|\b(?:begin|then|else|loop)\b)\s*(?:re)?set\s+(?!local\b)[\w%"']/i;
+const lastingObject =
+  /\bpg_(?:try_)?advisory_lock|\bcreate\s+(?:local\s+)?temp(?:orary)?\s|(?:^|;)\s*listen\s/i;
 
 /** A single write can change a setting only by this function. */
 export const callsSetConfig = (sql: string): boolean => /\bset_config\s*\(/i.test(sql);
 
 /** Whether any statement of the text seems to change a setting for the session. */
-export function seemsToSet(sql: string): boolean {
-  if (callsSetConfig(sql) || (doBlock.test(sql) && setsInCode(sql))) return true;
+export const seemsToSet = (sql: string): boolean =>
+  doBlock.test(sql) ? setsInCode(sql) : setsPlainly(sql);
+
+/** The same for the code of a DO block. */
+export const setsInCode = (code: string): boolean => setsPlainly(code) || setInCode.test(code);
+
+/** Whether the text seems to take an advisory lock for the session, to make a temporary object, or to listen. */
+export const seemsToKeepObjects = (sql: string): boolean => lastingObject.test(sql);
+
+function setsPlainly(sql: string): boolean {
+  if (callsSetConfig(sql)) return true;
   for (const { index } of sql.matchAll(setWord)) if (mayBeginStatement(sql, index)) return true;
   return false;
 }
-
-/** Whether the text seems to take an advisory lock for the session, to make a temporary object, or to listen. */
-export const seemsToKeepObjects = (sql: string): boolean =>
-  /\bpg_(?:try_)?advisory_lock|\bcreate\s+(?:local\s+)?temp(?:orary)?\s|(?:^|;)\s*listen\s/i.test(
-    sql,
-  );
 
 /** Whether the word at this place is the first one of the text, or follows a semicolon or a comment. */
 function mayBeginStatement(sql: string, at: number): boolean {

@@ -131,14 +131,16 @@ const settingInCode = new RegExp(
   `\\bset\\s+(?:session\\s+)?(${part}(?:\\.${part})+|"[^".]+\\.[^"]+")|\\bset_config\\s*\\(\\s*E?'{1,4}([^'.]+\\.[^']+)'`,
   "gi",
 );
-/** A call whose first argument is no literal, up to the end of its statement. */
-const computedCall = /\bset_config\s*\((?!\s*E?'{1,4}[^']{1,200}'{1,4}\s*,)[^;]{0,500}/gi;
+/** A call whose first argument is no literal. The group is the text from its parenthesis on. */
+const computedCall =
+  /\bset_config\s*(?=(\((?!\s*E?'{1,4}[^']{1,200}'{1,4}(?:::\w+)?\s*,).{0,500}))/gis;
 /** The text of a SET that format() or || completes with the name. */
 const computedSet = /'\s*set\s+(?:session\s+)?(?:\w+\.)?(?:%|'\s*\|\|)/i;
 
 function setsComputedName(code: string): boolean {
-  const isLocal = (call: string) => /,\s*true\s*$/i.test(argumentsOf(call));
-  return computedSet.test(code) || (code.match(computedCall) ?? []).some((call) => !isLocal(call));
+  for (const [, call = ""] of code.matchAll(computedCall))
+    if (!/,\s*true\s*$/i.test(argumentsOf(call))) return true;
+  return computedSet.test(code);
 }
 
 /** The text between the first parenthesis and its counterpart. */

@@ -207,6 +207,8 @@ test.each([
   ["PERFORM set_config(''a.b'', ''x'', false)", ["a.b"]],
   ["PERFORM set_config(name, lower('X'), true)", []],
   ["PERFORM set_config(name, 'x', false); PERFORM current_setting(name, true)", [undefined]],
+  ["PERFORM set_config(one, 'x', true), set_config(other, 'x', false)", [undefined]],
+  ["PERFORM set_config('a.b'::text, 'x', false)", ["a.b"]],
   ["PERFORM set_config('a.' || name, 'x', false)", [undefined]],
   ["EXECUTE format('SET %I = 1', name)", [undefined]],
   ["EXECUTE 'SET a.' || name || ' = 1'", [undefined]],
