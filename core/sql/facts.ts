@@ -50,7 +50,12 @@ import { readsOnly, type Statement, statementOf } from "./statement.ts";
 import { type InBlock, inBlock } from "./transaction_block.ts";
 import { endOf, isChained, undoesPart } from "./transaction_end.ts";
 import { findInTree, type SetsHere, type SettingChange, writingTags } from "./tree_findings.ts";
-import { callsSetConfig, seemsToKeepObjects, seemsToSet } from "./unparsed_texts.ts";
+import {
+  callsSetConfig,
+  seemsToKeepObjects,
+  seemsToSet,
+  seemsToUseSavepoints,
+} from "./unparsed_texts.ts";
 
 export type { CacheFacts, Changes } from "./cache_facts.ts";
 export type { Destination, KindReason } from "./destination.ts";
@@ -192,7 +197,8 @@ export function factsOf(sql: string, outcome: ParseOutcome): StatementFacts {
     const facts = write ?? unparsable("not_analysed", outcome.multiStatement);
     const sets = write === undefined ? seemsToSet(sql) : callsSetConfig(sql);
     const leaves = sets || seemsToKeepObjects(sql) ? "state" : "nothing";
-    return { ...facts, isAnalysed: false, setsHere: setsIf(sets), leaves };
+    const savepointsWithin = facts.multiStatement && seemsToUseSavepoints(sql) ? "some" : "none";
+    return { ...facts, isAnalysed: false, setsHere: setsIf(sets), leaves, savepointsWithin };
   }
   const statements = statementsOf(outcome.tree);
   const first = statements[0];
@@ -284,7 +290,6 @@ function unparsable(reason: KindReason, multiStatement: boolean): StatementFacts
     multiStatement,
     redefines: "catalog",
     laterWrites: multiStatement,
-    savepointsWithin: multiStatement ? "some" : "none",
     cache: unknownCacheFacts,
   };
 }

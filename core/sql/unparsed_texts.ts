@@ -6,7 +6,12 @@
 const setWord = /\b(?:re)?set\s+(?!\s|(?:local|transaction|constraints)\s)/gi;
 const doBlock = /\bdo\s*(?:\$|E?'|language\b)/i;
 /** SET or RESET behind a word of PL/pgSQL, or at the beginning of a string that EXECUTE runs. */
-const setInCode = /(?:['$]|\b(?:begin|then|else|loop)\b)\s*(?:re)?set\s+(?!local\b)[\w%"']/i;
+const setInCode =
+  /(?:['$]|\b(?:begin|then|else|loop)\b)\s*(?:re)?set\s+(?!local\b)\w|\bexecute\s+(?:format\s*\(\s*)?E?'+\s*(?:re)?set\s+[%"']/i;
+/** What else may stand in front of a statement of PL/pgSQL. */
+const blockBeginning = /(?:\$|\b(?:begin|then|else|loop))$/i;
+/** pgpool looks back through this many characters of comments. */
+const COMMENTS_MAX = 2000;
 const lastingObject =
   /\bpg_(?:try_)?advisory_lock|\bcreate\s+(?:local\s+)?temp(?:orary)?\s|(?:^|;)\s*listen\s/i;
 
@@ -23,16 +28,26 @@ export const setsInCode = (code: string): boolean => setsPlainly(code) || setInC
 /** Whether the text seems to take an advisory lock for the session, to make a temporary object, or to listen. */
 export const seemsToKeepObjects = (sql: string): boolean => lastingObject.test(sql);
 
+/** Whether the text seems to have a SAVEPOINT, a RELEASE or a ROLLBACK TO. */
+export const seemsToUseSavepoints = (sql: string): boolean =>
+  /(?:^|;|\*\/|\n)[ \t]*(?:savepoint|release|rollback\s+(?:\w+\s+)?to)\s/i.test(sql);
+
 function setsPlainly(sql: string): boolean {
   if (callsSetConfig(sql)) return true;
   for (const { index } of sql.matchAll(setWord)) if (mayBeginStatement(sql, index)) return true;
   return false;
 }
 
-/** Whether the word at this place is the first one of the text, or follows a semicolon or a comment. */
+/** Whether the word at this place is the first one of the text or follows a semicolon, apart from comments. */
 function mayBeginStatement(sql: string, at: number): boolean {
-  const before = sql.slice(0, at).trimEnd();
-  if (before === "" || before.endsWith(";") || before.endsWith("*/")) return true;
-  const beginsLine = sql.slice(before.length, at).includes("\n");
-  return beginsLine && before.includes("--", before.lastIndexOf("\n") + 1);
+  let before = sql.slice(Math.max(0, at - COMMENTS_MAX), at);
+  for (let isBehindComment = false; ; isBehindComment = true) {
+    const text = before.trimEnd();
+    if (text === "" || text.endsWith(";")) return true;
+    const endsLine = before.includes("\n", text.length);
+    const dashes = endsLine ? text.indexOf("--", text.lastIndexOf("\n") + 1) : -1;
+    if (dashes >= 0) before = text.slice(0, dashes);
+    else if (text.endsWith("*/")) before = text.slice(0, Math.max(0, text.lastIndexOf("/*")));
+    else return isBehindComment && blockBeginning.test(text.slice(-6));
+  }
 }

@@ -135,7 +135,8 @@ const settingInCode = new RegExp(
 const computedCall =
   /\bset_config\s*(?=(\((?!\s*E?'{1,4}[^']{1,200}'{1,4}(?:::\w+)?\s*,).{0,500}))/gis;
 /** The text of a SET that format() or || completes with the name. */
-const computedSet = /'\s*set\s+(?:session\s+)?(?:\w+\.)?(?:%|'\s*\|\|)/i;
+const computedSet =
+  /\bexecute\s+(?:format\s*\(\s*)?E?'+\s*set\s+(?:session\s+)?(?:\w+\.)?(?:%|'\s*\|\|)/i;
 
 function setsComputedName(code: string): boolean {
   for (const [, call = ""] of code.matchAll(computedCall))

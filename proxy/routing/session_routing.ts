@@ -6,6 +6,7 @@
 import type { NodeId } from "../../core/cluster/state.ts";
 import { emptyMap, emptySet, ownMap } from "../../core/shared_empty.ts";
 import type { SetsHere, StatementFacts, TransactionControl } from "../../core/sql/facts.ts";
+import { discardsAll } from "../../core/sql/statement.ts";
 import type { CatalogLookups } from "./catalog_lookups.ts";
 import { ClientTransaction } from "./client_transaction.ts";
 import { callsWriter, endRan, forgetRan, noteRan, type SettingsMade } from "./functions.ts";
@@ -40,6 +41,8 @@ export class RoutingSession extends ClientTransaction implements SettingsMade {
   /** Settings that only the primary has. Reads must go there too. (In Pgpool-II they go to any node.) */
   setOnPrimary: SetsHere = "nothing";
   ran: SettingsMade["ran"] = emptyMap;
+  /** The session has chosen a role, which may be among those settings. */
+  hasSetRole = false;
 
   /** check_temp_table = trace. */
   tracedTables: Map<string, "creating" | "created" | "dropping"> = emptyMap;
@@ -284,13 +287,26 @@ function noteOwnModes(
   session.noteModes(isolation, setsAccess ? effect === "read_only" : undefined);
 }
 
+/** After a RESET ALL outside of a transaction all nodes have the same settings again. It leaves the role as it is. */
+function noteResets(session: RoutingSession, facts: StatementFacts, inTransaction: boolean): void {
+  const { statement, multiStatement, settingChanges } = facts;
+  const isAll =
+    discardsAll(statement) || (statement.kind === "set" && statement.form === "reset_all");
+  const resetsAll = !inTransaction && (facts.resetsAll || (isAll && !multiStatement));
+  for (const { name, to, isLocal } of settingChanges) {
+    if (isLocal || (name !== "role" && name !== "session_authorization")) continue;
+    if (to === "value") session.hasSetRole = true;
+    else if (resetsAll && name === "session_authorization") session.hasSetRole = false;
+  }
+  if (resetsAll && !session.hasSetRole) forgetRan(session);
+}
+
 function noteObjects(session: RoutingSession, facts: StatementFacts, inTransaction: boolean): void {
   const { statement } = facts;
-  if (facts.resetsAll && !inTransaction) forgetRan(session);
+  noteResets(session, facts, inTransaction);
   if (facts.multiStatement) return;
   switch (statement.kind) {
     case "discard":
-      if (statement.target === "all") forgetRan(session);
       if (statement.target === "all" || statement.target === "temp") session.tracedTables.clear();
       return;
     case "create_temp_table":
@@ -304,9 +320,6 @@ function noteObjects(session: RoutingSession, facts: StatementFacts, inTransacti
       }
       return;
     case "set":
-      // Within a transaction this may be undone.
-      if (statement.form === "reset_all" && !inTransaction) forgetRan(session);
-      return;
     case "empty":
     case "unparsable":
     case "pgpool":

@@ -19,6 +19,7 @@ test.each(
     ["SAVEPOINT a", "UPDATE busy SET n = 1", `ROLLBACK TO a; ${insert}`],
     ["SAVEPOINT a", "SET statement_timeout = '7'", "ROLLBACK TO a; RELEASE a"],
     ["SAVEPOINT a", "SET statement_timeout = '7'", "SELECT 1; ROLLBACK TO a"],
+    ["SAVEPOINT a", "SET statement_timeout = '7'", "ROLLBACK TO a; COMMIT; SAVEPOINT a"],
     ["SAVEPOINT a", insert, "RELEASE a; SAVEPOINT a", "ROLLBACK TO a"],
     ["SAVEPOINT a", `${insert}; SAVEPOINT a; SELECT 1/0`, "ROLLBACK TO a"],
   ].map((texts) => [texts]),

@@ -127,7 +127,8 @@ export class Answers {
       else if (due.completed > 0 || !facts.multiStatement) {
         this.#extended.places.noteFailed(facts, due);
         this.#noteFailed(facts);
-        this.#session.noteLeft(facts); // no rollback releases an advisory lock
+        // No rollback releases an advisory lock that an earlier statement has taken.
+        if (facts.multiStatement && facts.leaves === "state") this.#session.noteLeft(facts);
       }
       // The text may have begun its transaction itself.
       if (facts.savepointsWithin === "some" && due.completed > 0)

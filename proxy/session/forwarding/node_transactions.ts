@@ -228,11 +228,13 @@ export class NodeTransactions {
    * A text of several statements with savepoints goes to the node for writes alone. The other nodes could follow no later
    * ROLLBACK TO, so they leave the transaction. One with portals or the snapshot stays, unless this text may have to repair it.
    */
-  saveByText({ statement }: StatementFacts, hasPortals: boolean): void {
-    const { router, transaction } = this.#session;
+  saveByText({ statement, isAnalysed }: StatementFacts, hasPortals: boolean): void {
+    const { replies, router, transaction } = this.#session;
     if (!transaction.isOpen) return;
     noteOwnSavepoints(router.session, this.mayHaveSet);
-    if ((hasPortals || router.snapshotNode !== undefined) && !undoesPart(statement)) return;
+    const mayHaveFailed = transaction.told === "E" || !replies.empty;
+    const mayRepair = mayHaveFailed && (undoesPart(statement) || !isAnalysed);
+    if ((hasPortals || router.snapshotNode !== undefined) && !mayRepair) return;
     this.endElsewhere("rollback", true);
     transaction.noteBegunInText(true);
   }

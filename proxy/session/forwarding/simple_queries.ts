@@ -130,9 +130,9 @@ export class SimpleQueries {
     pipelineBehind(session, facts, targets, isWhole && bytes.length > end && joined === undefined);
     session.nodeTransactions.showReads(facts, targets, "simple");
     if (joined !== undefined) segment.querySent(targets, facts);
-    if (facts.endsWithin && !facts.onlySettings) session.nodeTransactions.endByText(facts);
-    else if (facts.savepointsWithin === "some" && main === session.primaryLink)
+    if (facts.savepointsWithin === "some" && main === session.primaryLink)
       session.nodeTransactions.saveByText(facts, names.portals.hasNamed);
+    if (facts.endsWithin && !facts.onlySettings) session.nodeTransactions.endByText(facts);
     session.nodeTransactions.noteSent(facts);
     this.#extended.querySent(facts);
     router.noteSent(facts);

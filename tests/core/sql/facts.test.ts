@@ -320,6 +320,8 @@ describe("what only the server that runs it hears is set", () => {
     ["BEGIN; SET LOCAL a.b = 'c'", "transaction"],
     ["BEGIN; SET TRANSACTION READ ONLY", "transaction"],
     ["DO $$BEGIN RESET ROLE; END$$", "session"],
+    ["DO $$BEGIN UPDATE t -- why\nSET a = 1; END$$", "nothing"],
+    ["DO $$BEGIN EXECUTE 'UPDATE ' || rel || ' SET ' || name || ' = 1'; END$$", "nothing"],
     ["DO $$BEGIN\n-- the tenant\nSET a.b = 'c'; END$$", "session"],
     ["DO $$BEGIN EXECUTE format('SET %I = 1', 'a.b'); END$$", "session"],
     ["/* a newer server accepts this */ SET a.b = 'c'; SELECT FROM t system_user", "session"],

@@ -212,7 +212,7 @@ test.each([
   ["PERFORM set_config('a.' || name, 'x', false)", [undefined]],
   ["EXECUTE format('SET %I = 1', name)", [undefined]],
   ["EXECUTE 'SET a.' || name || ' = 1'", [undefined]],
-  ["EXECUTE 'UPDATE t SET ' || name || ' = 1'", []],
+  ["EXECUTE 'UPDATE ' || rel || ' SET ' || name || ' = 1'", []],
 ])("the code %s sets %j, where undefined is a computed name", (code, names) => {
   expect(namesInCode(code)).toStrictEqual(names);
 });

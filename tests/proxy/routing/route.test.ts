@@ -627,6 +627,21 @@ describe("the text by which a pool resets a connection", () => {
     expect(nodesOf(decide("SELECT * FROM t")).why).toBe("load_balanced");
   });
 
+  test("leaves a role that only the primary has, unless it resets the authorization too", () => {
+    succeed([
+      ["SET ROLE r; SELECT 1", "I"],
+      ["RESET ALL", "I"],
+    ]);
+    expect(nodesOf(decide("SELECT * FROM t")).why).toBe("set_on_primary");
+    for (const reset of ["DISCARD ALL", "SET SESSION AUTHORIZATION DEFAULT; RESET ALL"]) {
+      succeed([
+        ["SET ROLE r; SELECT 1", "I"],
+        [reset, "I"],
+      ]);
+      expect(nodesOf(decide("SELECT * FROM t")).why).toBe("load_balanced");
+    }
+  });
+
   test("undoes what was set on the primary alone", () => {
     succeed([["SELECT set_config('a.b', 'c', false)", "I"]]);
     succeed([["UNLISTEN *; RESET ALL", "I"]]);
