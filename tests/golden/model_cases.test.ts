@@ -76,3 +76,9 @@ test("in native replication a changed parameter comes before the ReadyForQuery o
   for (const nodes of [1, 2])
     checkInTurn({ nodes, mode: "native_replication" }, turnsOf(steps), [0]);
 });
+
+test("a shared statement keeps its name when an error discards its Close in the segment before a Parse", () => {
+  const said =
+    'P s UPDATE busy SET n = 1 | B "" s | E "" | C S s | S | P s INSERT INTO t VALUES (1) | S';
+  for (const nodes of [1, 2]) checkInTurn({ nodes, shares: true }, turnsOf([said]), [0]);
+});

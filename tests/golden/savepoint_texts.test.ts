@@ -1,6 +1,7 @@
 /** Savepoints within query strings, with standbys: the client sees one transaction, with its own writes and settings. */
 import { test } from "bun:test";
 import fc from "fast-check";
+import { messageOf } from "./conversation.ts";
 import { chance, checkInTurn, numRuns, seed, timeoutMs } from "./model_play.ts";
 import { query } from "./model_scripts.ts";
 
@@ -46,4 +47,19 @@ test(
     });
   },
   timeoutMs,
+);
+
+test.each([false, true])(
+  "a standby keeps its portal behind a ROLLBACK TO that repairs nothing (shared connections: %p)",
+  (shares) => {
+    const steps = [
+      ...["Q BEGIN", 'P "" SELECT generate_series(1, 5) | B p "" | E p 2 | S', "Q SAVEPOINT a"],
+      ...["Q ROLLBACK TO a; SET LOCAL statement_timeout = '8'", "E p | S"],
+    ];
+    checkInTurn(
+      { nodes: 2, shares },
+      steps.map((step) => step.split(" | ").map(messageOf)),
+      [0],
+    );
+  },
 );

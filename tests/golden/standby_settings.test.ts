@@ -216,3 +216,10 @@ test("reads stay on the primary with its setting when a segment fails behind its
     settles(stage, step.split(" | ").map(messageOf));
   expect(Buffer.from(stage.seen).toString("latin1")).toContain("appC");
 });
+
+test("reads are balanced again after a RESET ALL among other statements of a segment", () => {
+  const stage = new Stage({ nodes: 2 });
+  for (const step of [`Q ${set}; SELECT 1`, `${run("RESET ALL")} | ${run("CLOSE ALL")} | S`])
+    settles(stage, step.split(" | ").map(messageOf));
+  expect(stage.session.router.session.setOnPrimary).toBe("nothing");
+});

@@ -21,6 +21,7 @@ import { OwnName } from "../statements/repeated_parses.ts";
 import { inWordsOf } from "../statements/shared_statements.ts";
 import { Portal, Prepared, UNKNOWN } from "../statements/statements.ts";
 import { hasUndone } from "../transaction_ends.ts";
+import { factsOf } from "./emulated_server.ts";
 import type { Extended } from "./extended.ts";
 import { AWAITED, isAsking } from "./questions.ts";
 import { Joining } from "./unbegun.ts";
@@ -30,6 +31,8 @@ const noNodes: readonly NodeLink["id"][] = [];
 export class Answers {
   readonly #session: SessionContext;
   readonly #extended: Extended;
+  /** A RESET ALL has removed settings that only the primary had, and its segment has not ended yet. */
+  #isResetOpen = false;
 
   constructor(session: SessionContext, extended: Extended) {
     this.#session = session;
@@ -44,6 +47,7 @@ export class Answers {
       return;
     }
     const { cache, copyIn, router, nodes, segment, transaction, nodeTransactions } = this.#session;
+    if (this.#isResetOpen) this.#followReset(due);
     cache?.settled(due);
     copyIn.settled(due);
     // A Sync that COPY has ignored ends nothing, and the node's status is still that of an earlier request.
@@ -150,18 +154,23 @@ export class Answers {
       subject.definitions = subject.sentUnder;
       if (facts.statement.kind === "transaction") this.#session.nodeTransactions.revived(links);
       if (facts.statement.kind === "deallocate") this.#extended.places.noteForgotten(facts, due);
-      const keepsOwn = this.#mayUndoReset(facts);
+      this.#isResetOpen ||= this.#resetsOwnSettings(facts);
       this.#noteDone(due, facts);
-      if (keepsOwn) this.#session.router.session.setOnPrimary = "session";
     }
   }
 
-  /** Whether this is a RESET ALL of settings that only the primary has, and an error later in its segment may bring them back. */
-  #mayUndoReset({ statement }: StatementFacts): boolean {
+  /** Whether this is a RESET ALL, and the session may have settings that only the primary has. */
+  #resetsOwnSettings({ statement }: StatementFacts): boolean {
     if (statement.kind !== "set" || statement.form !== "reset_all") return false;
-    const { replies, router } = this.#session;
-    const hasOwn = router.session.setOnPrimary === "session" || router.session.ran.size > 0;
-    return hasOwn && replies.at(0)?.kind !== "Sync";
+    const { setOnPrimary, ran } = this.#session.router.session;
+    return setOnPrimary === "session" || ran.size > 0;
+  }
+
+  /** An error, a ROLLBACK or a BEGIN in the segment of that RESET ALL may bring those settings back. */
+  #followReset(due: DueResponse): void {
+    const isUndone = due.failed || factsOf(due)?.statement.kind === "transaction";
+    if (isUndone) this.#session.router.session.setOnPrimary = "session";
+    if (isUndone || endsRequest(due)) this.#isResetOpen = false;
   }
 
   /** A statement with unknown effects has run, so later reads of the transaction go to the same node. */

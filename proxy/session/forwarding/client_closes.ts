@@ -46,7 +46,8 @@ export function sendClose(
   if (kind === "P" && portal === undefined && leases?.left === "state") leases.ranUnknown(main.id);
   session.segment.join(links);
   observe(session, links, "C message");
-  session.replies.expect("Close", main, links, extended.names.close(kind, name));
+  const closing = extended.names.close(kind, name, session.segment.number);
+  session.replies.expect("Close", main, links, closing);
   // A shared statement stays, as other clients may use it. PostgreSQL accepts a Close of a name that does
   // not exist.
   session.out.passAll(links.slice(), at, end);

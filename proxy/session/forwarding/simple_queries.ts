@@ -128,10 +128,10 @@ export class SimpleQueries {
     places.reserveOwnNames(facts, targets);
     const joinsWork = joined !== undefined && segment.staysOnPrimary && begins(facts);
     pipelineBehind(session, facts, targets, isWhole && bytes.length > end && joined === undefined);
-    session.nodeTransactions.showReads(facts, targets, "simple");
-    if (joined !== undefined) segment.querySent(targets, facts);
     if (facts.savepointsWithin === "some" && main === session.primaryLink)
       session.nodeTransactions.saveByText(facts, names.portals.hasNamed);
+    session.nodeTransactions.showReads(facts, targets, "simple");
+    if (joined !== undefined) segment.querySent(targets, facts);
     if (facts.endsWithin && !facts.onlySettings) session.nodeTransactions.endByText(facts);
     session.nodeTransactions.noteSent(facts);
     this.#extended.querySent(facts);

@@ -53,6 +53,8 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
   #running: string | undefined;
   /** The number of Close messages for named statements that were not answered yet. */
   #closings = 0;
+  /** While there are any: the segment of the last Close of each name. */
+  #closedIn: Map<string, number> | undefined;
 
   constructor(statements: StatementRegistry<S>) {
     this.statements = statements;
@@ -85,14 +87,18 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
     return portal;
   }
 
-  close(kind: NameTarget, name: string): Closing<S, L> {
+  close(kind: NameTarget, name: string, segment = 0): Closing<S, L> {
     const closing = new Closing<S, L>(kind, name, this.nextSerial());
     if (kind === "P") {
       closing.portal = this.portals.get(name);
       this.portals.delete(name);
       return closing;
     }
-    if (name !== "") this.#closings++;
+    if (name !== "") {
+      this.#closings++;
+      this.#closedIn ??= new Map();
+      this.#closedIn.set(name, segment);
+    }
     closing.statement = this.statements.get(name);
     this.statements.delete(name);
     return closing;
@@ -117,7 +123,7 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
 
   #closed(closing: Closing<S, L>, outcome: Outcome): void {
     const { kind, name, serial, statement, portal } = closing;
-    if (kind === "S" && name !== "") this.#closings--;
+    if (kind === "S" && name !== "" && --this.#closings === 0) this.#closedIn = undefined;
     if (outcome === "good") {
       if (kind === "S") this.statements.closed(name, serial);
       return;
@@ -193,6 +199,11 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
   /** Whether a name that was closed may be taken again: the server discards a Close behind an error. */
   get mayReopen(): boolean {
     return this.#closings > 0;
+  }
+
+  /** Whether an earlier segment than this one has closed the statement, and may have failed before that. */
+  mayBeTaken(name: string, segment: number): boolean {
+    return (this.#closedIn?.get(name) ?? segment) !== segment;
   }
 
   /** Whether pgpool answers messages about this name itself. */
