@@ -43,7 +43,9 @@ export class SessionNodes {
     const only = nodes[0];
     if (nodes.length === 1 && only !== undefined) return this.only(links[only] ?? this.primaryLink);
     const found = nodes.map((id) => links[id]).filter((link) => link !== undefined);
-    return found.length === 0 ? this.write : found;
+    // The missing node may be the next primary. A statement for all nodes must then wait, and not run on standbys alone.
+    const lacksPrimary = found.length < nodes.length && this.primaryLink.lost;
+    return found.length === 0 || lacksPrimary ? this.write : found;
   }
 
   only(link: NodeLink): readonly NodeLink[] {
