@@ -142,7 +142,7 @@ export function notePartialSuccess(
  * A query string has made, released or rolled back savepoints on the primary alone. The rest of the transaction reads
  * there. `mayHaveSet`: the transaction has a SET for the session, which may now last on some nodes only.
  */
-export function noteOwnSavepoints(session: RoutingSession, mayHaveSet: boolean): void {
+export function noteSavepointsOnPrimary(session: RoutingSession, mayHaveSet: boolean): void {
   noteSetHere(session, mayHaveSet ? "session" : "transaction", session.status !== "I");
 }
 

@@ -86,7 +86,7 @@ export class DueResponse {
   begins = false;
   /** The client's BEGIN follows statements of its own segment, which become part of its transaction. */
   joinsWork = false;
-  /** A Describe of what has no columns. Other nodes need not wait to learn whether they must skip what follows. */
+  /** The message describes a statement without columns, which no server refuses. So messages for other nodes need not wait. */
   cannotFail = false;
   /** A value of the session that belongs to this answer. `Replies` does not read it. */
   subject: unknown;

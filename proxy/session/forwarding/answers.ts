@@ -3,7 +3,7 @@
  * routing needs, and the state of the segment and the transaction.
  */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { isForSession, noteOwnSavepoints } from "../../routing/session_routing.ts";
+import { isForSession, noteSavepointsOnPrimary } from "../../routing/session_routing.ts";
 import {
   type DueResponse,
   endsRequest,
@@ -128,21 +128,28 @@ export class Answers {
       this.#session.nodeTransactions.textEnded(facts, due);
       this.#extended.places.noteForgotten(facts, due);
       if (!due.failed) this.#noteDone(due, facts);
-      else if (due.completed > 0 || !facts.multiStatement) {
-        this.#extended.places.noteFailed(facts, due);
-        this.#noteFailed(facts);
-        // No rollback releases an advisory lock that an earlier statement has taken.
-        if (facts.multiStatement && facts.leaves === "state") this.#session.noteLeft(facts);
-      }
+      else this.#queryFailed(due, facts);
       // The text may have begun its transaction itself.
       if (facts.savepointsWithin === "some" && due.completed > 0)
-        noteOwnSavepoints(this.#session.router.session, this.#session.nodeTransactions.mayHaveSet);
+        noteSavepointsOnPrimary(
+          this.#session.router.session,
+          this.#session.nodeTransactions.mayHaveSet,
+        );
     }
     const { nodeTransactions, router, segment, transaction } = this.#session;
     // The other nodes commit the segment's SET now. On the primary it has become a part of a block, which may roll back.
     if (segment.isLeftOpen && nodeTransactions.mayHaveSet && transaction.begunOn === "primary")
       router.session.setOnPrimary = "session";
     segment.queryEnded(isUndone);
+  }
+
+  /** What the text has done before its error may last. */
+  #queryFailed(due: DueResponse, facts: StatementFacts): void {
+    if (facts.multiStatement && due.completed === 0) return;
+    this.#extended.places.noteFailed(facts, due);
+    this.#noteFailed(facts);
+    // No rollback releases an advisory lock that an earlier statement has taken.
+    if (facts.multiStatement && facts.leaves === "state") this.#session.noteLeft(facts);
   }
 
   #executed(due: DueResponse): void {
@@ -154,13 +161,13 @@ export class Answers {
       subject.definitions = subject.sentUnder;
       if (facts.statement.kind === "transaction") this.#session.nodeTransactions.revived(links);
       if (facts.statement.kind === "deallocate") this.#extended.places.noteForgotten(facts, due);
-      this.#isResetOpen ||= this.#resetsOwnSettings(facts);
+      this.#isResetOpen ||= this.#resetsSettingsOfPrimary(facts);
       this.#noteDone(due, facts);
     }
   }
 
   /** Whether this is a RESET ALL, and the session may have settings that only the primary has. */
-  #resetsOwnSettings({ statement }: StatementFacts): boolean {
+  #resetsSettingsOfPrimary({ statement }: StatementFacts): boolean {
     if (statement.kind !== "set" || statement.form !== "reset_all") return false;
     const { setOnPrimary, ran } = this.#session.router.session;
     return setOnPrimary === "session" || ran.size > 0;

@@ -82,7 +82,7 @@ export class ClientParses {
     const known = names.statements.parsedNamed(name);
     // The earlier Parse of this name may have been discarded after an error.
     if (known !== undefined && placement.isDoubtful(known)) return session.waitDrained();
-    // So may its Close. A shared statement has another name on the server, which would not refuse this Parse.
+    // An error may discard the Close of this name. No server would then refuse the Parse, as a shared statement has another name there.
     const mayBeTaken = session.nodes.areShared && names.mayBeTaken(name, session.segment.number);
     if (mayBeTaken && !session.replies.empty) return session.waitDrained();
     // PostgreSQL reports that the name is taken, or first that the transaction has failed.

@@ -8,7 +8,7 @@ import { discardsAll } from "../../../core/sql/statement.ts";
 import { endOf, isChained, undoesPart } from "../../../core/sql/transaction_end.ts";
 import type { ClientTransaction, FailurePlace } from "../../routing/client_transaction.ts";
 import type { Protocol } from "../../routing/route.ts";
-import { isForSession, noteOwnSavepoints } from "../../routing/session_routing.ts";
+import { isForSession, noteSavepointsOnPrimary } from "../../routing/session_routing.ts";
 import { type DueResponse, FAILED, IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
 import { begins, isSavepoint, mayHoldSeveral, maySet, mindsReads } from "../effects.ts";
 import { queryMessage } from "../messages.ts";
@@ -228,10 +228,10 @@ export class NodeTransactions {
    * A text of several statements with savepoints goes to the node for writes alone. The other nodes could follow no later
    * ROLLBACK TO, so they leave the transaction. One with portals or the snapshot stays, unless this text may have to repair it.
    */
-  saveByText({ statement, isAnalysed }: StatementFacts, hasPortals: boolean): void {
+  leaveSavepointsToPrimary({ statement, isAnalysed }: StatementFacts, hasPortals: boolean): void {
     const { replies, router, transaction } = this.#session;
     if (!transaction.isOpen) return;
-    noteOwnSavepoints(router.session, this.mayHaveSet);
+    noteSavepointsOnPrimary(router.session, this.mayHaveSet);
     const mayHaveFailed = transaction.told === "E" || !replies.empty;
     const mayRepair = mayHaveFailed && (undoesPart(statement) || !isAnalysed);
     if ((hasPortals || router.snapshotNode !== undefined) && !mayRepair) return;

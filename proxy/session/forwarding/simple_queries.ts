@@ -129,7 +129,7 @@ export class SimpleQueries {
     const joinsWork = joined !== undefined && segment.staysOnPrimary && begins(facts);
     pipelineBehind(session, facts, targets, isWhole && bytes.length > end && joined === undefined);
     if (facts.savepointsWithin === "some" && main === session.primaryLink)
-      session.nodeTransactions.saveByText(facts, names.portals.hasNamed);
+      session.nodeTransactions.leaveSavepointsToPrimary(facts, names.portals.hasNamed);
     session.nodeTransactions.showReads(facts, targets, "simple");
     if (joined !== undefined) segment.querySent(targets, facts);
     if (facts.endsWithin && !facts.onlySettings) session.nodeTransactions.endByText(facts);

@@ -64,7 +64,7 @@ const NOT_BEGUN = "it could not begin the transaction";
 export type Need = StatementFacts | "nothing" | undefined;
 
 /**
- * The need of a message with this text and this many parameters. Only a server knows whether a BEGIN or COMMIT has valid
+ * What a message with this text and this many parameters needs of a node. Only a server knows whether a BEGIN or COMMIT has valid
  * parameters, and valid characters in its comments.
  */
 export function needOf(facts: StatementFacts, sql: string, parameterCount = 0): Need {
