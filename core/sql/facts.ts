@@ -19,6 +19,7 @@ import {
   isResetAll,
   type Leaves,
   leavesOf,
+  namesRoleInCode,
   outlastsTransaction,
   setsHereBy,
 } from "./left_in_session.ts";
@@ -52,6 +53,7 @@ import { endOf, isChained, undoesPart } from "./transaction_end.ts";
 import { findInTree, type SetsHere, type SettingChange, writingTags } from "./tree_findings.ts";
 import {
   callsSetConfig,
+  namesRole,
   seemsToKeepObjects,
   seemsToSet,
   seemsToUseSavepoints,
@@ -158,6 +160,8 @@ export type StatementFacts = ReplicatedFacts & {
   readonly laterWrites: boolean;
   /** Settings that the other nodes do not get: set_config(), and SET among other statements. */
   readonly setsHere: SetsHere;
+  /** Whether that may be the role, by a statement that `settingChanges` lacks. */
+  readonly hidesRole: boolean;
   /** The functions in all statements that may change the session of the server. */
   readonly runs: readonly FunctionName[];
   /** The effect on pooled connections. */
@@ -198,7 +202,8 @@ export function factsOf(sql: string, outcome: ParseOutcome): StatementFacts {
     const sets = write === undefined ? seemsToSet(sql) : callsSetConfig(sql);
     const leaves = sets || seemsToKeepObjects(sql) ? "state" : "nothing";
     const savepointsWithin = facts.multiStatement && seemsToUseSavepoints(sql) ? "some" : "none";
-    return { ...facts, isAnalysed: false, setsHere: setsIf(sets), leaves, savepointsWithin };
+    const setting = { setsHere: setsIf(sets), hidesRole: sets && namesRole(sql) };
+    return { ...facts, ...setting, isAnalysed: false, leaves, savepointsWithin };
   }
   const statements = statementsOf(outcome.tree);
   const first = statements[0];
@@ -248,6 +253,7 @@ const blank: StatementFacts = {
   copiesWithin: false,
   laterWrites: false,
   setsHere: "nothing",
+  hidesRole: false,
   runs: none,
   ...nothingReplicated,
   kept: nothingKept,
@@ -379,6 +385,7 @@ function parsedFacts(
     copiesWithin: all.length > 1 && all.some(({ tag }) => tag === "CopyStmt"),
     laterWrites: all.some((each) => each !== first && mayWrite(each)),
     setsHere,
+    hidesRole: setsHere === "session" && all.some(namesRoleInCode),
     runs: onlySettings ? none : functionsRun(all, below),
     ...replicatedFacts(all, below),
     kept: keptConnectionFacts(all),

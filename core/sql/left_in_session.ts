@@ -20,7 +20,7 @@ import { redefinedBy } from "./redefines.ts";
 import { calledInCode, mayBeCode } from "./session_objects.ts";
 import { statementOf } from "./statement.ts";
 import { findInTree, type SetsHere, type TreeFindings } from "./tree_findings.ts";
-import { setsInCode } from "./unparsed_texts.ts";
+import { namesRole, setsInCode } from "./unparsed_texts.ts";
 
 /**
  * The effect on the server's session, besides committed changes: none; settings, which all nodes get; or
@@ -176,3 +176,6 @@ const callsLasting = (node: TreeNode, ignored: string | undefined): boolean =>
 
 const isTemporary = (relation: TreeNode | undefined): boolean =>
   relation !== undefined && textField(relation, "relpersistence") === "t";
+
+export const namesRoleInCode = ({ tag, node }: TaggedNode): boolean =>
+  tag === "DoStmt" && codeOf(node).some(namesRole);

@@ -5,9 +5,14 @@
 
 const setWord = /\b(?:re)?set\s+(?!\s|(?:local|transaction|constraints)\s)/gi;
 const doBlock = /\bdo\s*(?:\$|E?'|language\b)/i;
-/** SET or RESET behind a word of PL/pgSQL, or at the beginning of a string that EXECUTE runs. */
-const setInCode =
-  /(?:['$]|\b(?:begin|then|else|loop)\b)\s*(?:re)?set\s+(?!local\b)\w|\bexecute\s+(?:format\s*\(\s*)?E?'+\s*(?:re)?set\s+[%"']/i;
+/** The beginning of a string that may be a statement for EXECUTE. One behind || only continues another statement. */
+export const STATEMENT_STRING = String.raw`(?:\bexecute|[(=])\s*(?:E?'+|\$\w*\$)\s*`;
+/** SET or RESET behind a word of PL/pgSQL, or at the beginning of such a string. */
+const setInCode = new RegExp(
+  String.raw`(?:['$]|\b(?:begin|then|else|loop)\b)\s*(?:re)?set\s+(?!local\b)\w|` +
+    String.raw`(?:\$|\b(?:begin|then|else|loop)\b)\s*(?:re)?set\s+"|${STATEMENT_STRING}(?:re)?set\s+[%"']`,
+  "i",
+);
 /** What else may stand in front of a statement of PL/pgSQL. */
 const blockBeginning = /(?:\$|\b(?:begin|then|else|loop))$/i;
 /** pgpool looks back through this many characters of comments. */
@@ -24,6 +29,9 @@ export const seemsToSet = (sql: string): boolean =>
 
 /** The same for the code of a DO block. */
 export const setsInCode = (code: string): boolean => setsPlainly(code) || setInCode.test(code);
+
+/** Whether a text that sets something may set the role, which RESET ALL leaves as it is. */
+export const namesRole = (sql: string): boolean => /\brole\b|authorization\b/i.test(sql);
 
 /** Whether the text seems to take an advisory lock for the session, to make a temporary object, or to listen. */
 export const seemsToKeepObjects = (sql: string): boolean => lastingObject.test(sql);
@@ -45,9 +53,17 @@ function mayBeginStatement(sql: string, at: number): boolean {
     const text = before.trimEnd();
     if (text === "" || text.endsWith(";")) return true;
     const endsLine = before.includes("\n", text.length);
-    const dashes = endsLine ? text.indexOf("--", text.lastIndexOf("\n") + 1) : -1;
+    const dashes = endsLine ? commentOfLastLine(text) : -1;
     if (dashes >= 0) before = text.slice(0, dashes);
     else if (text.endsWith("*/")) before = text.slice(0, Math.max(0, text.lastIndexOf("/*")));
     else return isBehindComment && blockBeginning.test(text.slice(-6));
   }
+}
+
+/** Where the comment of the last line begins, or -1. Dashes between quotes begin none. */
+function commentOfLastLine(text: string): number {
+  const from = text.lastIndexOf("\n") + 1;
+  for (const { 0: found, index } of text.slice(from).matchAll(/'[^']*'|--/g))
+    if (found === "--") return from + index;
+  return text.indexOf("--", from);
 }

@@ -3,10 +3,12 @@
  * there may be anything, and then the server is asked: for settings, which follow the client to its next
  * connection, and for objects of this server process, which cannot be moved.
  */
+
 import type { NodeId } from "../../core/cluster/state.ts";
 import { PgpoolError } from "../../core/errors.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import { settingName } from "../../core/sql/tree_findings.ts";
+import { STATEMENT_STRING } from "../../core/sql/unparsed_texts.ts";
 import { decodeText } from "../../core/wire/text.ts";
 import { mayHoldSeveral, runsCode } from "../session/effects.ts";
 import { hiddenCodeSql, hiddenInReadsSql } from "./hidden_code.ts";
@@ -135,8 +137,10 @@ const settingInCode = new RegExp(
 const computedCall =
   /\bset_config\s*(?=(\((?!\s*E?'{1,4}[^']{1,200}'{1,4}(?:::\w+)?\s*,).{0,500}))/gis;
 /** The text of a SET that format() or || completes with the name. */
-const computedSet =
-  /\bexecute\s+(?:format\s*\(\s*)?E?'+\s*set\s+(?:session\s+)?(?:\w+\.)?(?:%|'\s*\|\|)/i;
+const computedSet = new RegExp(
+  String.raw`${STATEMENT_STRING}set\s+(?:session\s+)?(?:\w+\.)?(?:%|'+\s*\|\|)`,
+  "i",
+);
 
 function setsComputedName(code: string): boolean {
   for (const [, call = ""] of code.matchAll(computedCall))

@@ -135,6 +135,7 @@ export function notePartialSuccess(
 ): void {
   if (facts.statement.kind !== "transaction") noteWrite(session, facts, rules, catalog);
   if (facts.laterWrites) markWriting(session, rules);
+  session.hasSetRole ||= facts.settingChanges.some((each) => isRole(each) && each.to === "value");
   noteChangesHere(session, facts, rules, catalog);
 }
 
@@ -154,6 +155,7 @@ function noteChangesHere(
   catalog: CatalogLookups,
 ): void {
   const inTransaction = session.status !== "I";
+  session.hasSetRole ||= facts.hidesRole;
   if (facts.runs.length > 0 && !rules.replicates) noteRan(session, facts, catalog, inTransaction);
   const setsHere = session.begunOn === "primary" ? setsInIt(facts) : facts.setsHere;
   if (setsHere !== "nothing") noteSetHere(session, setsHere, inTransaction);
@@ -293,13 +295,16 @@ function noteResets(session: RoutingSession, facts: StatementFacts, inTransactio
   const isAll =
     discardsAll(statement) || (statement.kind === "set" && statement.form === "reset_all");
   const resetsAll = !inTransaction && (facts.resetsAll || (isAll && !multiStatement));
-  for (const { name, to, isLocal } of settingChanges) {
-    if (isLocal || (name !== "role" && name !== "session_authorization")) continue;
-    if (to === "value") session.hasSetRole = true;
-    else if (resetsAll && name === "session_authorization") session.hasSetRole = false;
+  for (const change of settingChanges) {
+    if (!isRole(change)) continue;
+    if (change.to === "value") session.hasSetRole = true;
+    else if (resetsAll && change.name === "session_authorization") session.hasSetRole = false;
   }
   if (resetsAll && !session.hasSetRole) forgetRan(session);
 }
+
+const isRole = ({ name, isLocal }: StatementFacts["settingChanges"][number]): boolean =>
+  !isLocal && (name === "role" || name === "session_authorization");
 
 function noteObjects(session: RoutingSession, facts: StatementFacts, inTransaction: boolean): void {
   const { statement } = facts;

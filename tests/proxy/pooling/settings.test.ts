@@ -212,6 +212,9 @@ test.each([
   ["PERFORM set_config('a.' || name, 'x', false)", [undefined]],
   ["EXECUTE format('SET %I = 1', name)", [undefined]],
   ["EXECUTE 'SET a.' || name || ' = 1'", [undefined]],
+  ["q := format('SET %s = 7', name); EXECUTE q", [undefined]],
+  ["EXECUTE ('SET ' || name || ' = 7')", [undefined]],
+  ["EXECUTE pg_catalog.format($f$SET %s = 7$f$, name)", [undefined]],
   ["EXECUTE 'UPDATE ' || rel || ' SET ' || name || ' = 1'", []],
 ])("the code %s sets %j, where undefined is a computed name", (code, names) => {
   expect(namesInCode(code)).toStrictEqual(names);

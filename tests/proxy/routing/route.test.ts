@@ -627,6 +627,14 @@ describe("the text by which a pool resets a connection", () => {
     expect(nodesOf(decide("SELECT * FROM t")).why).toBe("load_balanced");
   });
 
+  test("leaves a role that a DO block has set", () => {
+    succeed([
+      ["DO $$BEGIN SET ROLE r; END$$", "I"],
+      ["RESET ALL", "I"],
+    ]);
+    expect(nodesOf(decide("SELECT * FROM t")).why).toBe("set_on_primary");
+  });
+
   test("leaves a role that only the primary has, unless it resets the authorization too", () => {
     succeed([
       ["SET ROLE r; SELECT 1", "I"],
