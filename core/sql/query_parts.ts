@@ -1,7 +1,6 @@
 /**
- * Cuts a query string that begins or ends transactions into parts that PostgreSQL runs in the same way when each is a
- * Query of its own, up to the first error. In native replication the main node would otherwise commit the string and
- * release its locks before the other nodes run it, and another client's write could overtake it there.
+ * Cuts a query string into parts that PostgreSQL runs in the same way when each is a Query of its own, up to the first
+ * error.
  */
 import type { StatementFacts } from "./facts.ts";
 import { statementRanges } from "./query_string.ts";
@@ -24,7 +23,8 @@ const lexerSettings =
 
 /**
  * Whether the string may commit writes, or has writes that need locks or values of the main node in a transaction that
- * it opens or repairs itself.
+ * it opens or repairs itself. In native replication the main node would otherwise commit the string and release its
+ * locks before the other nodes run it, and another client's write could overtake it there.
  */
 export function needsParts(
   facts: StatementFacts,
@@ -93,6 +93,28 @@ export function partsBeforeSnapshot(sql: string, context: PartsContext): readonl
   }
   const parts = statements.slice(0, count + 1);
   return parts.map(({ from, to }, index) => ({ from, to: index < count ? to : sql.length }));
+}
+
+/**
+ * The parts of a query string in a transaction block, so that each can go to other nodes. Reads that follow each other
+ * are one part. So is the rest from the end of the block on, or from a COPY whose data the client sends next.
+ */
+export function partsInBlock(sql: string, factsOf: PartsContext["factsOf"]): readonly QueryPart[] {
+  if (lexerSettings.test(sql)) return [];
+  const parts: { from: number; to: number }[] = [];
+  let followsRead = false;
+  for (const { from, to } of statementRanges(sql, true)) {
+    const facts = factsOf(sql.slice(from, to));
+    const { statement } = facts;
+    if (endOf(statement) !== "none" || (statement.kind === "copy" && statement.fromClient))
+      return [...parts, { from, to: sql.length }];
+    const isRead = statement.kind === "select" && facts.leaves === "nothing" && !facts.needsPrimary;
+    const previous = parts.at(-1);
+    if (isRead && followsRead && previous !== undefined) previous.to = to;
+    else parts.push({ from, to });
+    followsRead = isRead;
+  }
+  return parts;
 }
 
 const controlWords: ReadonlySet<string> = new Set([

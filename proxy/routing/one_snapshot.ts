@@ -61,6 +61,13 @@ const withoutSnapshot: ReadonlySet<StatementFacts["statement"]["kind"]> = new Se
   "deallocate",
 ]);
 
+/** The same for all statements of a text. */
+export function mayTakeSnapshot(facts: StatementFacts): boolean {
+  const { multiStatement, onlySettings, savepointsWithin, endsWithin } = facts;
+  if (looksAtData(facts)) return true;
+  return multiStatement && !onlySettings && savepointsWithin !== "all" && !endsWithin;
+}
+
 /** Whether the transaction has its snapshot on the primary, or must take it there. */
 export function readsOnPrimary(
   session: RoutingSession,

@@ -8,7 +8,7 @@ import type { StatementFacts } from "../../core/sql/facts.ts";
 import { isPoolShow } from "../../core/sql/statement.ts";
 import { endOf, endsFailure } from "../../core/sql/transaction_end.ts";
 import { primaryOf } from "./balance.ts";
-import { boundBySnapshot, looksAtData } from "./one_snapshot.ts";
+import { boundBySnapshot, mayTakeSnapshot } from "./one_snapshot.ts";
 import { decideExecuting, decidePrepared } from "./prepared_routes.ts";
 import { decideRead, explainedWriter } from "./reads.ts";
 import { decideReplicated } from "./replicated.ts";
@@ -67,7 +67,7 @@ function decideStreaming(
   const bound = boundBySnapshot(facts, session, cluster);
   if (bound !== undefined) return rules.routes.one(bound, "one_snapshot");
   const route = decideByKind(facts, sql, session, view);
-  if (route.kind === "nodes" && looksAtData(facts)) session.noteSnapshot(route.main);
+  if (route.kind === "nodes" && mayTakeSnapshot(facts)) session.noteSnapshot(route.main);
   return route;
 }
 

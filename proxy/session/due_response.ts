@@ -88,6 +88,8 @@ export class DueResponse {
   joinsWork = false;
   /** The message describes a statement without columns, which no server refuses. So messages for other nodes need not wait. */
   cannotFail = false;
+  /** The Query is a part of the client's query string, behind the text `before`. */
+  part: { readonly before: string; readonly isLast: boolean } | undefined;
   /** A value of the session that belongs to this answer. `Replies` does not read it. */
   subject: unknown;
   /**
@@ -97,6 +99,11 @@ export class DueResponse {
 
   get failed(): boolean {
     return this.outcome !== "good";
+  }
+
+  /** Whether the client's query string goes on behind this part, so that no ReadyForQuery is due. */
+  get goesOn(): boolean {
+    return this.part?.isLast === false && !this.failed;
   }
 
   /** The server has answered with an ErrorResponse, or the answer will never come. */

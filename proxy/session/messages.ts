@@ -64,7 +64,7 @@ export const transactionFailed = errorResponse({
 });
 
 /** Returns the ErrorResponse with a changed position (field P), if it has one. Works in every encoding. */
-export function withPlace(error: Uint8Array, placeOf: (place: number) => number): Uint8Array {
+export function withPlace(error: Uint8Array, placeOf: PlaceOf): Uint8Array {
   for (let at = 5; error[at] !== 0 && at < error.length; ) {
     const end = error.indexOf(0, at);
     if (end < 0) break;
@@ -89,3 +89,11 @@ export function valuesOf(row: Uint8Array | undefined): readonly (string | null)[
 
 /** The answer to a Describe of a statement without parameters and columns: ParameterDescription, NoData. */
 export const bareStatement = Uint8Array.of(0x74, 0, 0, 0, 6, 0, 0, 0x6e, 0, 0, 0, 4);
+
+export type PlaceOf = (place: number) => number;
+
+/** The position of an error in the whole query string, which PostgreSQL counts in characters. */
+export const placeBehind =
+  (before: string, inPart: PlaceOf = (place) => place): PlaceOf =>
+  (place) =>
+    [...before].length + inPart(place);

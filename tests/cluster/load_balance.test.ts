@@ -11,6 +11,7 @@ import {
   readT,
   type Settings,
 } from "./load_balance_stage.ts";
+import { bind, execute, parse, sync } from "./messages.ts";
 
 const port = "inet_server_port()";
 const objects = [
@@ -137,6 +138,35 @@ describe("a session on two servers is as one on one", () => {
       const { rows } = await client.extended("SELECT i FROM m");
       expect(rows).toEqual([Object.values(before ?? {})]);
       await client.rows("COMMIT");
+    });
+  });
+
+  test("query strings and pipelines see that snapshot too", async () => {
+    const standby = String(stage.nodes[1].port);
+    await stage.session(async (client) => {
+      const answer = async (...messages: Buffer[]) => {
+        client.send(Buffer.concat(messages));
+        return await client.until("Z");
+      };
+      const query = (sql: string) => answer(frame("Q", Buffer.from(`${sql}\0`)));
+      const lastValue = (messages: Awaited<ReturnType<typeof answer>>) =>
+        messages.findLast(({ type }) => type === "D")?.body.toString("utf8", 6);
+      await client.rows("BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY");
+      expect(await stage.where(client)).toBe(1);
+      for (const sql of [
+        `SAVEPOINT a; ${readT}; RELEASE a`,
+        `SET LOCAL work_mem = '5MB'; ${readT}`,
+        `SHOW work_mem; ${readT}`,
+      ])
+        expect(lastValue(await query(sql))).toBe(standby);
+      const run = (sql: string) => [parse("", sql), bind(""), execute()];
+      expect(lastValue(await answer(...run("SHOW work_mem"), ...run(readT), sync))).toBe(standby);
+
+      const failed = await query("SAVEPOINT a; SELECT missing; RELEASE a");
+      expect(failed.map(({ type }) => type)).toEqual(["C", "E", "Z"]);
+      expect(failed[1]?.body.toString()).toContain("\0P21\0");
+      const last = await query(`ROLLBACK TO a; ${readT}; COMMIT`);
+      expect([lastValue(last), last.at(-1)?.body.toString()]).toEqual([standby, "I"]);
     });
   });
 

@@ -63,3 +63,29 @@ test.each([false, true])(
     );
   },
 );
+
+test(
+  "a standby keeps its portal through query strings in any order",
+  () => {
+    const statement = fc.constantFrom(
+      ...["SAVEPOINT a", "SAVEPOINT a", "ROLLBACK TO a", "RELEASE a", "CLOSE p"],
+      ...["SET LOCAL statement_timeout = '8'", insert, "SELECT 1/0", ...looks],
+    );
+    const text = fc.array(statement, { minLength: 1, maxLength: 4 }).map((all) => all.join("; "));
+    const opening = ["Q BEGIN", 'P "" SELECT generate_series(1, 5) | B p "" | E p 2 | S'];
+    const draws = fc.array(chance, { minLength: 1, maxLength: 4 });
+    const property = fc.property(
+      fc.boolean(),
+      fc.array(text, { maxLength: 4 }),
+      draws,
+      (shares, texts, drawn) => {
+        const steps = [...opening, ...texts.map((sql) => `Q ${sql}`), "E p | S", "Q COMMIT"];
+        const turns = steps.map((step) => step.split(" | ").map(messageOf));
+        checkInTurn({ nodes: 2, shares }, turns, drawn);
+        checkInTurn({ nodes: 2, shares }, [turns.flat()], drawn);
+      },
+    );
+    fc.assert(property, { seed, numRuns, includeErrorInReport: true });
+  },
+  timeoutMs,
+);

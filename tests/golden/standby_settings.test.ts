@@ -53,6 +53,16 @@ test.each([
   expect(play(steps)).toBe("same");
 });
 
+test("a ROLLBACK in a query string may undo the RESET ALL of its segment", () => {
+  const steps = [`Q ${set}; SELECT 1`, `${run("RESET ALL")} | Q SELECT 1; ROLLBACK`, "Q SELECT 2"];
+  const stage = new Stage({ nodes: 2 });
+  for (const step of steps) {
+    stage.say(concat(step.split(" | ").map(messageOf)));
+    if (step === steps.at(-1)) expect(stage.session.links[1]?.busy).toBe(false);
+    stage.settle();
+  }
+});
+
 test.each([
   ["a SET", [refusal, `Q ${set}`], "dropped"],
   ["DISCARD ALL", [`Q ${set}`, null, refusal, "Q DISCARD ALL"], "dropped"],

@@ -11,10 +11,11 @@ import {
   IN_TRANSACTION,
   type NodeLink,
 } from "../due_response.ts";
-import { anyWriteSql, mayLastInPart } from "../effects.ts";
+import { anyWriteSql, mayHoldSeveral, mayLastInPart } from "../effects.ts";
+import { placeBehind, withPlace } from "../messages.ts";
 import { BEFORE_QUERY, FAILING } from "../own_messages.ts";
 import type { SessionContext } from "../ports.ts";
-import { fieldOf, isBeforePortal } from "../server_frames.ts";
+import { fieldOf, isBeforePortal, isFatal } from "../server_frames.ts";
 import { isChange } from "../statements/client_names.ts";
 import { DescribedParse } from "../statements/descriptions.ts";
 import { OwnName } from "../statements/repeated_parses.ts";
@@ -121,6 +122,7 @@ export class Answers {
   }
 
   #queryDone(due: DueResponse): void {
+    if (due.failed && due.part?.isLast === false) this.#session.dropStalled();
     let isUndone = due.failed;
     if (due.shows === "all") {
       const facts = due.subject as StatementFacts;
@@ -175,7 +177,9 @@ export class Answers {
 
   /** An error, a ROLLBACK or a BEGIN in the segment of that RESET ALL may bring those settings back. */
   #followReset(due: DueResponse): void {
-    const isUndone = due.failed || factsOf(due)?.statement.kind === "transaction";
+    const facts = factsOf(due);
+    const mayUndo = facts && (facts.statement.kind === "transaction" || mayHoldSeveral(facts));
+    const isUndone = due.failed || mayUndo === true;
     if (isUndone) this.#session.router.session.setOnPrimary = "session";
     if (isUndone || endsRequest(due)) this.#isResetOpen = false;
   }
@@ -304,9 +308,13 @@ export class Answers {
   }
 }
 
-/** The error that comes first in PostgreSQL, or this one with the client's name of a shared statement. */
+/**
+ * The error that comes first in PostgreSQL, or this one with its position in the client's text, or with the client's name
+ * of a shared statement.
+ */
 function errorInstead(due: DueResponse, error: Uint8Array): Uint8Array | undefined {
-  const { subject, insteadOfError } = due;
+  const { subject, insteadOfError, part } = due;
+  if (part !== undefined && !isFatal(error)) return withPlace(error, placeBehind(part.before));
   if (insteadOfError !== undefined && fieldOf(error, "V") === "ERROR") return insteadOfError;
   if (!(subject instanceof Portal)) return undefined;
   const { name, shared } = subject.statement;

@@ -326,6 +326,7 @@ export class DueOrder {
     due.joinsWork = false;
     due.cannotFail = false;
     due.ranElsewhere = false;
+    due.part = undefined;
     this.keepSpare(due);
   }
 

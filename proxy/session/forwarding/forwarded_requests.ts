@@ -300,6 +300,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   }
 
   dropStalled(): void {
+    this.#queries.forgetParts();
     this.#session.stream.dropStalled();
   }
 

@@ -34,6 +34,16 @@ export class Outbound {
     this.#severalTo = 0;
   }
 
+  /** While `send` runs, the positions refer to a message of pgpool's that replaces one in the client's `chunk`. */
+  from(message: Uint8Array, chunk: Uint8Array, send: () => boolean): boolean {
+    this.flush();
+    this.open(message);
+    const isSent = send();
+    this.flush();
+    this.open(chunk);
+    return isSent;
+  }
+
   /** Sends bytes [from, to) of the chunk to one node at the next `flush`. */
   pass(link: NodeLink, from: number, to: number): void {
     if (this.#link === link && this.#to === from) {

@@ -108,7 +108,7 @@ export class Placement {
       session.waitDrained();
       return undefined;
     }
-    if (session.segment.staysOnPrimary && !concernsAll(facts)) {
+    if (this.#staysOnPrimary(facts)) {
       this.why = "segment";
       return this.#carried(facts, sql, nodes.write);
     }
@@ -124,6 +124,12 @@ export class Placement {
         this.why = route.why;
         return this.#carried(facts, sql, this.#inTransaction(facts, nodes.linksOf(route.nodes)));
     }
+  }
+
+  /** Whether the statement follows the earlier ones of its segment. A snapshot on a standby counts more. */
+  #staysOnPrimary(facts: StatementFacts): boolean {
+    const { segment, router } = this.#session;
+    return segment.staysOnPrimary && !concernsAll(facts) && router.snapshotNode === undefined;
   }
 
   /**
@@ -238,8 +244,7 @@ export class Placement {
       if (!staysOnPrimary || route.nodes.includes(nodes.primaryLink.id)) return undefined;
       return { links, why: "segment" };
     }
-    if (segment.staysOnPrimary && !concernsAll(facts))
-      return { links: nodes.write, why: "segment" };
+    if (this.#staysOnPrimary(facts)) return { links: nodes.write, why: "segment" };
     this.why = route.why;
     const links = this.#inTransaction(facts, nodes.linksOf(route.nodes));
     return this.why === route.why ? undefined : { links, why: this.why };

@@ -249,7 +249,7 @@ export class Replies extends DueOrder {
     for (let due = this.order.peek(); due?.left === 0; due = this.order.peek()) {
       this.order.shift();
       if (due.asked > 1) this.dueFromSeveral--;
-      const answersReady = endsRequest(due);
+      const answersReady = endsRequest(due) && !due.goesOn;
       // This must come first, as the transaction of a node with another state does not count any more.
       const diverged = due.failed ? undefined : due.othersFailed;
       if (diverged !== undefined) for (const link of diverged) link.diverged = true;
@@ -459,7 +459,7 @@ export class Replies extends DueOrder {
     noteAnswered(link, due);
     if (due.asked > 1) return false; // #settle answers it when the last node is ready
     bytes[at + 5] = this.#statusAt(due);
-    return true;
+    return !due.goesOn;
   }
 
   #noteError(link: NodeLink, due: DueResponse | undefined, frame: Uint8Array): boolean {

@@ -12,6 +12,7 @@ import { beginningOf, noEndOfText, queryMessage, text } from "../messages.ts";
 import { isQuestion } from "../own_answers.ts";
 import type { SessionContext } from "../ports.ts";
 import { columnsChanged } from "../statements/columns.ts";
+import { type CutQuery, cutForStandby } from "./cut_query.ts";
 import type { Extended } from "./extended.ts";
 import { noteWhole, pipelineBehind } from "./pipeline_starts.ts";
 import { restoreBehind } from "./restoring.ts";
@@ -21,6 +22,8 @@ export class SimpleQueries {
   readonly #session: SessionContext;
   readonly #extended: Extended;
   readonly #kept: KeptAnswers | undefined;
+  /** The waiting Query runs in parts. */
+  #cut: CutQuery | undefined;
 
   constructor(session: SessionContext, extended: Extended, kept: KeptAnswers | undefined) {
     this.#session = session;
@@ -30,6 +33,7 @@ export class SimpleQueries {
 
   /** `said`: the text that the client sent, when pgpool has changed it. */
   query(bytes: Uint8Array, at: number, end: number, said?: string): boolean {
+    if (this.#cut !== undefined) return this.#runPart(this.#cut, bytes);
     const session = this.#session;
     const sql = text(bytes, at + 5, end - 1);
     if (bytes[end - 1] !== 0) return session.violation(noEndOfText);
@@ -45,8 +49,32 @@ export class SimpleQueries {
         if (!session.replies.empty) return session.waitDrained();
         return this.#answerParts(parts, sql, bytes);
       }
+      const cut = cutForStandby(session, this.#extended.names, facts, sql);
+      if (cut !== undefined) return this.#runPart(cut, bytes);
     }
     return this.#run(sql, facts, said ?? sql, at, end, bytes);
+  }
+
+  /** Sends the next part of a query string. The client's message in the chunk `bytes` waits until the last one is sent. */
+  #runPart(cut: CutQuery, bytes: Uint8Array): boolean {
+    const session = this.#session;
+    if (!session.replies.empty) return session.waitDrained();
+    this.#cut = cut;
+    const { text: sql, sent } = cut;
+    const message = queryMessage(sql);
+    const facts = session.router.facts(sql);
+    const isHandled = session.out.from(message, bytes, () =>
+      this.#run(sql, facts, cut.sql, 0, message.length, message),
+    );
+    // A part that pgpool has refused itself ends the query string.
+    if (!isHandled || (cut.sent > sent && !cut.isSent)) return false;
+    this.#cut = undefined;
+    return true;
+  }
+
+  /** An error has ended the waiting Query. */
+  forgetParts(): void {
+    this.#cut = undefined;
   }
 
   /** Handles a Query whose end has not arrived yet. */
@@ -104,7 +132,7 @@ export class SimpleQueries {
       segment.close(true);
       return session.waitDrained();
     }
-    if (this.#kept && cache?.keepsResults && joined === undefined) {
+    if (this.#kept && cache?.keepsResults && joined === undefined && this.#cut === undefined) {
       const isAlone = isQuiet && said === sql && at === 0 && end === bytes?.length;
       const found = this.#kept.query(cache, facts, sql, links, isAlone ? bytes : undefined);
       if (found !== "pass") return found === "answered";
@@ -139,11 +167,12 @@ export class SimpleQueries {
     // the number means another process on another server
     if (facts.terminatesPid !== undefined) session.keepHere();
     cache?.sent(facts, nodes.begun(targets));
-    ports.notes.statement(said);
+    if ((this.#cut?.sent ?? 0) === 0) ports.notes.statement(said);
     if (isWhole && facts.reason === "unparsable") ports.notes.unparsable(sql);
     nodes.note(targets, (link) => ports.notes.sent(link, "", sql, facts, why));
     const due = replies.expect("Query", main, targets, facts);
     due.joinsWork = joinsWork;
+    due.part = this.#cut?.takePart();
     cache?.listen();
     cache?.follow(due);
     this.#send(targets, main, route.otherNodesSql, at, end);
@@ -226,13 +255,9 @@ export class SimpleQueries {
    * message.
    */
   #queryInstead(message: Uint8Array, said: string, bytes: Uint8Array): boolean {
-    const { out } = this.#session;
-    out.flush();
-    out.open(message);
-    const isSent = this.query(message, 0, message.length, said);
-    out.flush();
-    out.open(bytes);
-    return isSent;
+    return this.#session.out.from(message, bytes, () =>
+      this.query(message, 0, message.length, said),
+    );
   }
 
   /** Answers a Query with an error of pgpool's own. */

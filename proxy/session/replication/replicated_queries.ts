@@ -17,6 +17,8 @@ import { anyWriteSql, mayReadCopyData } from "../effects.ts";
 import {
   beginningOf,
   noEndOfText,
+  type PlaceOf,
+  placeBehind,
   queryMessage,
   text,
   WHOLE_SIZE_MAX,
@@ -76,14 +78,6 @@ export type NodeQuery = {
  */
 export const isAskedAlong = ({ rewriting, facts }: NodeQuery): boolean =>
   rewriting?.steady === true && facts.inBlock === "undone";
-
-type PlaceOf = (place: number) => number;
-
-/** The position of an error in the whole query string, which PostgreSQL counts in characters. */
-const behind =
-  (before: string, inPart: PlaceOf = (place) => place): PlaceOf =>
-  (place) =>
-    [...before].length + inPart(place);
 
 /** The number of statements whose CommandComplete the client has received. It hears the first node that is not lost. */
 const statementsHeard = (asked: readonly Asked[]): number =>
@@ -263,7 +257,7 @@ export class ReplicatedQueries {
         before: (replica) => this.#segments.copies.carried(facts, sql, replica),
         note: (replica, exchange) => {
           asked.push({ replica, exchange });
-          const changed = part === undefined ? placeOf : behind(part.before, placeOf);
+          const changed = part === undefined ? placeOf : placeBehind(part.before, placeOf);
           if (changed !== undefined) exchange.instead = (error) => withPlace(error, changed);
           if (!sent.includes(replica)) this.#session.ports.notes.sent(replica, "", sql, facts, why);
         },

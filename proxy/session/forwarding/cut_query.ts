@@ -1,0 +1,65 @@
+/**
+ * A query string of several statements usually goes to one node. When a standby has the transaction's snapshot or one of
+ * its portals, the statements may need different nodes. They then run one after the other, each as a Query of its own.
+ */
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { partsInBlock, type QueryPart } from "../../../core/sql/query_parts.ts";
+import type { DueResponse } from "../due_response.ts";
+import type { SessionContext } from "../ports.ts";
+import type { ClientNames } from "../statements/client_names.ts";
+
+export class CutQuery {
+  /** The client's text. */
+  readonly sql: string;
+  readonly #parts: readonly QueryPart[];
+  /** The number of parts that were sent. */
+  sent = 0;
+
+  constructor(sql: string, parts: readonly QueryPart[]) {
+    this.sql = sql;
+    this.#parts = parts;
+  }
+
+  get isSent(): boolean {
+    return this.sent === this.#parts.length;
+  }
+
+  /** The text of the next part. */
+  get text(): string {
+    const part = this.#parts[this.sent];
+    return this.sql.slice(part?.from, part?.to);
+  }
+
+  /** The next part is being sent. */
+  takePart(): DueResponse["part"] {
+    const before = this.sql.slice(0, this.#parts[this.sent++]?.from);
+    return { before, isLast: this.isSent };
+  }
+}
+
+const cursorWords = /\b(?:fetch|move|close)\b/i;
+
+/** Undefined when the text can run as a whole. */
+export function cutForStandby(
+  session: SessionContext,
+  { portals, statements }: ClientNames,
+  facts: StatementFacts,
+  sql: string,
+): CutQuery | undefined {
+  const { multiStatement, isAnalysed, onlySettings, savepointsWithin } = facts;
+  if (!multiStatement || !isAnalysed || onlySettings || savepointsWithin === "all")
+    return undefined;
+  const { router, transaction, primaryLink } = session;
+  if (transaction.status === "I") return undefined;
+  const concernsPortal =
+    portals.hasNamed &&
+    (savepointsWithin === "some" || cursorWords.test(sql)) &&
+    [...portals.values()].some(
+      ({ name, isOpen, links }) => name !== "" && isOpen !== "no" && !links.includes(primaryLink),
+    );
+  if (router.snapshotNode === undefined && !concernsPortal) return undefined;
+  // Only in a query string do the nodes get the names of the statements that pgpool answers itself.
+  if (statements.ownNamesIn(facts).length > 0) return undefined;
+  const parts = partsInBlock(sql, (part) => router.facts(part));
+  return parts.length > 1 ? new CutQuery(sql, parts) : undefined;
+}
