@@ -30,6 +30,8 @@ export type Remains = {
   readonly bond: string | undefined;
   /** How many prepared statements it has. */
   readonly statements: number;
+  /** Whether SQL's PREPARE has made one of them. */
+  readonly bySql: boolean;
   /** Whether writes, and reads, may have hidden effects; undefined when this was not in the query. */
   readonly hidden: boolean | undefined;
   readonly hiddenInReads: boolean | undefined;
@@ -180,6 +182,7 @@ export function remainsSql(own: Iterable<string>, hidden: boolean): string {
        WHERE locktype = 'advisory' AND pid = pg_catalog.pg_backend_pid())`,
     "'cursors', EXISTS (SELECT FROM pg_catalog.pg_cursors WHERE is_holdable)",
     "'statements', (SELECT count(*) FROM pg_catalog.pg_prepared_statements)",
+    "'bySql', EXISTS (SELECT FROM pg_catalog.pg_prepared_statements WHERE from_sql)",
   ];
   if (hidden) columns.push(`'hidden', ${hiddenCodeSql}`, `'hiddenInReads', ${hiddenInReadsSql}`);
   // ALTER ROLE may have given the connection a role. This call changes the role until the query ends, so it comes last.
@@ -200,6 +203,7 @@ type Told = {
   readonly locks: boolean;
   readonly cursors: boolean;
   readonly statements: number;
+  readonly bySql: boolean;
   readonly hidden?: boolean;
   readonly hiddenInReads?: boolean;
 };
@@ -229,9 +233,9 @@ export function remainsIn(column: string | undefined, { user, isChosen, timeout 
   if (timeout !== undefined) values.set("statement_timeout", timeout);
   if (told.user !== user) values.set(AUTHORIZATION, told.user);
   if (told.role !== told.firstRole || isChosen(ROLE, told.role)) values.set(ROLE, told.role);
-  const { statements, hidden, hiddenInReads } = told;
+  const { statements, bySql, hidden, hiddenInReads } = told;
   const settings = settingsOf(values);
-  return { settings, privileged, bond: bondOf(told), statements, hidden, hiddenInReads };
+  return { settings, privileged, bond: bondOf(told), statements, bySql, hidden, hiddenInReads };
 }
 
 function bondOf({ temporary, channels, locks, cursors }: Told): string | undefined {

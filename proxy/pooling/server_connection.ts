@@ -106,7 +106,7 @@ export class ServerConnection {
     const remains = remainsIn(row?.[0], { user, isChosen, timeout });
     this.settings = remains.settings;
     // A function may have prepared or deallocated statements, and it is unknown which.
-    if (remains.statements !== this.statements.size) this.hasNames = true;
+    if (remains.bySql || remains.statements !== this.statements.size) this.hasNames = true;
     return remains;
   }
 

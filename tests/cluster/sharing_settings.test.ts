@@ -341,3 +341,19 @@ test("a BEGIN that only a server can refuse begins no transaction", async () => 
   for (const messages of begins)
     expect(await answersTo(pgpool.tcp, messages)).toEqual(await answersTo(primary, messages));
 });
+
+test("what a DO block prepares in place of a shared statement reaches no other client", async () => {
+  const a = await RawClient.login(pgpool.tcp, login);
+  const b = await RawClient.login(pgpool.tcp, login);
+  const onPrimary = "/*NO LOAD BALANCE*/ SELECT";
+  await a.rows("DO $$BEGIN EXECUTE 'DEALLOCATE ALL'; END$$");
+  const answerTo = async (...messages: Buffer[]) => {
+    b.send(...messages, bind("shared"), execute(), sync);
+    return (await b.until("Z")).map(({ type }) => type).join("");
+  };
+  expect(await answerTo(parse("shared", `${onPrimary} 1`))).toBe("12DCZ");
+  await a.rows("DO $$BEGIN EXECUTE 'DEALLOCATE ALL'; EXECUTE 'PREPARE mine AS SELECT 2'; END$$");
+  expect(await b.rows(`${onPrimary} name FROM pg_prepared_statements WHERE from_sql`)).toEqual([]);
+  expect(await answerTo()).toBe("2DCZ");
+  for (const client of [a, b]) await client.terminate();
+});
