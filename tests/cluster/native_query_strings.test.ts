@@ -227,3 +227,23 @@ stringTest(
   },
   120_000,
 );
+
+stringTest(
+  "a string that fails on the main node finds its prepared statement on the others too",
+  async () => {
+    await withReplicas(2, {}, async ({ pgpool }) => {
+      await pgpool.sql(tables);
+      const client = await connect(pgpool.tcp);
+      for (const [sql, code] of [
+        ["EXECUTE q; SELECT 1/0", "22012"],
+        ["SAVEPOINT a; EXECUTE q; SELECT 1/0", "22012"],
+        ["SELECT 1; PREPARE q AS SELECT 2", "42P05"],
+      ] as const) {
+        await run(client, "BEGIN", "UPDATE one SET v = 2", "PREPARE q AS SELECT 1");
+        expect(codesOf(await client.query(sql))).toEqual([code]);
+        await run(client, "ROLLBACK", "EXECUTE q", "DEALLOCATE q");
+      }
+    });
+  },
+  120_000,
+);

@@ -7,6 +7,7 @@ import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { statementRanges } from "../../../core/sql/query_string.ts";
 import { quoteName } from "../../../core/sql/quoting.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
+import { FAILED } from "../due_response.ts";
 import { anyWriteSql } from "../effects.ts";
 import { closeOf, forgetOwn, parseOf, runOwn } from "../own_messages.ts";
 import { Closing, type NameChange } from "../statements/client_names.ts";
@@ -147,8 +148,9 @@ export class StatementCopies {
   }
 
   #carry(facts: StatementFacts, sql: string, replica: Replica, missing: MissingStatements): void {
-    const { group, names } = this.#session;
-    if (group.failed) return;
+    const { names } = this.#session;
+    // The main node runs a text first, so the transaction may have failed there and not yet here.
+    if (replica.status === FAILED) return;
     for (const name of namesUsed(facts, sql)) {
       const statement = names.statements.parsedNamed(name);
       if (statement !== undefined) this.#bring(statement, replica, missing);
