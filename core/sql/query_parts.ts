@@ -97,7 +97,8 @@ export function partsBeforeSnapshot(sql: string, context: PartsContext): readonl
 
 /**
  * The parts of a query string in a transaction block, so that each can go to other nodes. Reads that follow each other
- * are one part. So is the rest from the end of the block on, or from a COPY whose data the client sends next.
+ * are one part. So is the rest from the end of the block on, or from a COPY whose data the client sends next. There are
+ * none when a statement leaves something on its own node only, which a later one may need.
  */
 export function partsInBlock(sql: string, factsOf: PartsContext["factsOf"]): readonly QueryPart[] {
   if (lexerSettings.test(sql)) return [];
@@ -108,7 +109,8 @@ export function partsInBlock(sql: string, factsOf: PartsContext["factsOf"]): rea
     const { statement } = facts;
     if (endOf(statement) !== "none" || (statement.kind === "copy" && statement.fromClient))
       return [...parts, { from, to: sql.length }];
-    const isRead = statement.kind === "select" && facts.leaves === "nothing" && !facts.needsPrimary;
+    if (facts.leaves === "state" || facts.setsHere !== "nothing" || notifies(facts)) return [];
+    const isRead = statement.kind === "select" && !facts.needsPrimary;
     const previous = parts.at(-1);
     if (isRead && followsRead && previous !== undefined) previous.to = to;
     else parts.push({ from, to });
@@ -116,6 +118,9 @@ export function partsInBlock(sql: string, factsOf: PartsContext["factsOf"]): rea
   }
   return parts;
 }
+
+const notifies = ({ calledFunctions }: StatementFacts): boolean =>
+  calledFunctions.some(({ name }) => name === "pg_notify");
 
 const controlWords: ReadonlySet<string> = new Set([
   ...["begin", "start", "commit", "end", "rollback", "abort"],

@@ -170,6 +170,21 @@ describe("a session on two servers is as one on one", () => {
     });
   });
 
+  test("a query string is not cut where it needs what it leaves on one server", async () => {
+    await stage.session(async (client) => {
+      const inSnapshot = async (sql: string) => {
+        await client.rows("BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY");
+        expect(await stage.where(client)).toBe(1);
+        return (await client.rows(`${sql}; COMMIT`)).flatMap((row) => Object.values(row)).at(-1);
+      };
+      const tenant = "SELECT set_config('app.t', '7', true); SELECT current_setting('app.t', true)";
+      expect(await inSnapshot(tenant)).toBe("7");
+      expect(await inSnapshot("SELECT pg_notify('x', 'a')")).toBe("");
+      await inSnapshot("DECLARE h CURSOR WITH HOLD FOR SELECT 1 AS n");
+      expect(await client.rows("FETCH h")).toEqual([{ n: "1" }]);
+    });
+  });
+
   test("what was prepared anywhere, and what is called by number, sees that snapshot too", async () => {
     const [{ oid } = {}] = await stage.pgpool.sql("SELECT 'inet_server_port'::regproc::oid AS oid");
     // No arguments, and an answer as text.
@@ -542,6 +557,11 @@ describe("disable_load_balance_on_write", () => {
       await running.rows("BEGIN");
       await running.rows("INSERT INTO u VALUES (3)");
       expect(await stage.where(running)).toBe(1);
+      // A query string sees its own write, also when it is cut for a portal on the standby.
+      running.send(parse("", readT), bind("", [], { portal: "p" }), sync);
+      await running.until("Z");
+      const own = "SAVEPOINT a; INSERT INTO u VALUES (44); SELECT i FROM u WHERE i = 44; RELEASE a";
+      expect(await running.rows(own)).toEqual([{ i: "44" }]);
       await running.rows("ROLLBACK");
     });
   });

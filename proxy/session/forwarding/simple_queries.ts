@@ -118,6 +118,11 @@ export class SimpleQueries {
       links = nodes.only(joined);
       why = "segment";
     }
+    // Without a snapshot on a standby, the reads of a query string see its writes.
+    if (this.#cut && router.snapshotNode === undefined && !links.includes(session.primaryLink)) {
+      links = nodes.write;
+      why = "multi_statement";
+    }
     const holders = placement.holdersFor(facts, "simple");
     if (holders === "wait") return session.waitDrained();
     links = holders ?? links;
