@@ -126,10 +126,14 @@ export class Placement {
     }
   }
 
-  /** Whether the statement follows the earlier ones of its segment. A snapshot on a standby counts more. */
+  /**
+   * Whether the statement follows the earlier ones of its segment. A snapshot on a standby counts more, unless the primary
+   * has settings that the standby lacks.
+   */
   #staysOnPrimary(facts: StatementFacts): boolean {
     const { segment, router } = this.#session;
-    return segment.staysOnPrimary && !concernsAll(facts) && router.snapshotNode === undefined;
+    if (!segment.staysOnPrimary || concernsAll(facts)) return false;
+    return router.snapshotNode === undefined || router.session.setOnPrimary !== "nothing";
   }
 
   /**
