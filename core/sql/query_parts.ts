@@ -4,6 +4,7 @@
  */
 import type { StatementFacts } from "./facts.ts";
 import { statementRanges } from "./query_string.ts";
+import { snapshotPlace } from "./snapshot_place.ts";
 import { TokenText } from "./tokens.ts";
 import { precedesSnapshot } from "./transaction_block.ts";
 import { endOf, isBegin, isChained } from "./transaction_end.ts";
@@ -97,10 +98,15 @@ export function partsBeforeSnapshot(sql: string, context: PartsContext): readonl
 
 /**
  * The parts of a query string in a transaction block, so that each can go to other nodes. Reads that follow each other
- * are one part. So is the rest from the end of the block on, or from a COPY whose data the client sends next. There are
- * none when a statement leaves something on its own node only, which a later one may need.
+ * are one part. So is the rest from the end of the block on, or from a COPY whose data the client sends next.
+ * `hasSnapshot`: a standby has the transaction's snapshot. Then there are no parts when a statement would leave something
+ * on that standby which the primary must have.
  */
-export function partsInBlock(sql: string, factsOf: PartsContext["factsOf"]): readonly QueryPart[] {
+export function partsInBlock(
+  sql: string,
+  factsOf: PartsContext["factsOf"],
+  hasSnapshot: boolean,
+): readonly QueryPart[] {
   if (lexerSettings.test(sql)) return [];
   const parts: { from: number; to: number }[] = [];
   let followsRead = false;
@@ -109,8 +115,8 @@ export function partsInBlock(sql: string, factsOf: PartsContext["factsOf"]): rea
     const { statement } = facts;
     if (endOf(statement) !== "none" || (statement.kind === "copy" && statement.fromClient))
       return [...parts, { from, to: sql.length }];
-    if (facts.leaves === "state" || facts.setsHere !== "nothing" || notifies(facts)) return [];
-    const isRead = statement.kind === "select" && !facts.needsPrimary;
+    if (hasSnapshot && needsWholeText(facts)) return [];
+    const isRead = statement.kind === "select" && snapshotPlace(facts) === "standby";
     const previous = parts.at(-1);
     if (isRead && followsRead && previous !== undefined) previous.to = to;
     else parts.push({ from, to });
@@ -119,8 +125,13 @@ export function partsInBlock(sql: string, factsOf: PartsContext["factsOf"]): rea
   return parts;
 }
 
-const notifies = ({ calledFunctions }: StatementFacts): boolean =>
-  calledFunctions.some(({ name }) => name === "pg_notify");
+function needsWholeText(facts: StatementFacts): boolean {
+  const { statement, calledFunctions, leaves, setsHere } = facts;
+  if (statement.kind === "prepare") return false;
+  if (statement.kind === "select" && snapshotPlace(facts) !== "standby") return false;
+  const notifies = calledFunctions.some(({ name }) => name === "pg_notify");
+  return notifies || leaves === "state" || setsHere !== "nothing";
+}
 
 const controlWords: ReadonlySet<string> = new Set([
   ...["begin", "start", "commit", "end", "rollback", "abort"],

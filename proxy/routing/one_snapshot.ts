@@ -7,9 +7,11 @@
 
 import type { ClusterState, NodeId } from "../../core/cluster/state.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
+import { type SnapshotPlace, snapshotPlace } from "../../core/sql/snapshot_place.ts";
 import { primaryOf } from "./balance.ts";
 import type { CatalogLookups, CatalogQuestion } from "./catalog_lookups.ts";
-import { isPrimarys, type RoutingSession } from "./session_routing.ts";
+import type { NodesRoute } from "./routes.ts";
+import type { RoutingSession } from "./session_routing.ts";
 import type { RoutingView } from "./view.ts";
 
 /** Whether the transaction may have its snapshot on another node than the primary. */
@@ -29,20 +31,31 @@ export function snapshotElsewhere(
   return snapshotNode === primaryOf(cluster) ? undefined : snapshotNode;
 }
 
-/** The same, if this statement must run there. */
-export function boundBySnapshot(
+/** The route of a statement that must run on that node; undefined when the usual rules decide. */
+export function routeToSnapshot(
   facts: StatementFacts,
   session: RoutingSession,
-  cluster: ClusterState,
-): NodeId | undefined {
+  { cluster, rules }: RoutingView,
+): NodesRoute | undefined {
   const node = snapshotElsewhere(session, cluster);
-  if (node === undefined || !looksAtData(facts) || facts.endsWithin) return undefined;
-  const executed = executedBy(facts);
-  if (executed !== undefined) {
-    const known = session.statements.known(executed);
-    return known === undefined || known.isPrimarys ? undefined : node;
+  if (node === undefined || !looksAtData(facts) || facts.endsWithin || facts.onlySettings)
+    return undefined;
+  switch (placeOf(facts, session)) {
+    case "standby":
+      return rules.routes.one(node, "one_snapshot");
+    case "both":
+      return rules.routes.pair(primaryOf(cluster), node, "session_setting");
+    case "primary":
+      return undefined;
   }
-  return facts.statement.kind === "select" && isPrimarys(facts) ? undefined : node;
+}
+
+function placeOf(facts: StatementFacts, { statements }: RoutingSession): SnapshotPlace {
+  const executed = executedBy(facts);
+  if (executed === undefined)
+    return facts.statement.kind === "select" ? snapshotPlace(facts) : "standby";
+  const place = statements.known(executed)?.snapshotPlace ?? "primary";
+  return place === "both" && facts.multiStatement ? "primary" : place;
 }
 
 const executedBy = ({ statement, executes }: StatementFacts): string | undefined =>

@@ -1,6 +1,7 @@
 /** What routing knows of the prepared statements of a session. It only reads them. */
 import type { NodeId } from "../../core/cluster/state.ts";
 import type { Changes, FunctionName, RelationName } from "../../core/sql/facts.ts";
+import type { SnapshotPlace } from "../../core/sql/snapshot_place.ts";
 
 /** A prepared statement. A read on several nodes is executed on one of them. */
 export type KnownStatement = {
@@ -23,8 +24,8 @@ export type KnownStatement = {
   readonly added: readonly string[];
   /** The same for the query cache. */
   readonly changes: Changes;
-  /** Each execution must run on the primary, whatever snapshot its transaction has. */
-  readonly isPrimarys: boolean;
+  /** Where each execution runs while a standby has the transaction's snapshot. */
+  readonly snapshotPlace: SnapshotPlace;
   /** Whether the statement is itself a PREPARE, EXECUTE or DEALLOCATE, which is possible with Parse. */
   readonly usesNames?: boolean;
 };

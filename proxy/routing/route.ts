@@ -8,7 +8,7 @@ import type { StatementFacts } from "../../core/sql/facts.ts";
 import { isPoolShow } from "../../core/sql/statement.ts";
 import { endOf, endsFailure } from "../../core/sql/transaction_end.ts";
 import { primaryOf } from "./balance.ts";
-import { boundBySnapshot, mayTakeSnapshot } from "./one_snapshot.ts";
+import { mayTakeSnapshot, routeToSnapshot } from "./one_snapshot.ts";
 import { decideExecuting, decidePrepared } from "./prepared_routes.ts";
 import { decideRead, explainedWriter } from "./reads.ts";
 import { decideReplicated } from "./replicated.ts";
@@ -64,8 +64,8 @@ function decideStreaming(
     return rules.routes.one(primary, "failed_transaction");
   }
   if (session.status === "I") return decideByKind(facts, sql, session, view);
-  const bound = boundBySnapshot(facts, session, cluster);
-  if (bound !== undefined) return rules.routes.one(bound, "one_snapshot");
+  const bound = routeToSnapshot(facts, session, view);
+  if (bound !== undefined) return bound;
   const route = decideByKind(facts, sql, session, view);
   if (route.kind === "nodes" && mayTakeSnapshot(facts)) session.noteSnapshot(route.main);
   return route;

@@ -80,13 +80,6 @@ export const isRead = (facts: StatementFacts, rules: RoutingRules): boolean =>
   (facts.readBits & rules.readBit) !== 0;
 
 /**
- * Whether the statement must run on the primary even when the transaction has its snapshot elsewhere,
- * because later statements need its effect on the session.
- */
-export const isPrimarys = ({ leaves, needsPrimary }: StatementFacts): boolean =>
-  leaves === "state" || needsPrimary;
-
-/**
  * Call this when a statement is sent. The reads behind a write, a SET or a SAVEPOINT in a transaction go to the
  * primary whether it succeeds or fails, so they need not wait for its answer.
  */

@@ -185,18 +185,6 @@ describe("a session on two servers is as one on one", () => {
     });
   });
 
-  test("a pipeline reads with its own set_config()", async () => {
-    await stage.session(async (client) => {
-      await client.rows("BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY");
-      expect(await stage.where(client)).toBe(1);
-      for (const call of ["set_config('app.t', '7', true)", "current_setting('app.t', true)"])
-        client.send(parse("", `SELECT ${call}`), bind(""), execute());
-      client.send(sync);
-      const rows = (await client.until("Z")).filter(({ type }) => type === "D");
-      expect(rows.map(({ body }) => body.toString("utf8", 6))).toEqual(["7", "7"]);
-    });
-  });
-
   test("what was prepared anywhere, and what is called by number, sees that snapshot too", async () => {
     const [{ oid } = {}] = await stage.pgpool.sql("SELECT 'inet_server_port'::regproc::oid AS oid");
     // No arguments, and an answer as text.

@@ -57,9 +57,10 @@ export function cutForStandby(
     [...portals.values()].some(
       ({ name, isOpen, links }) => name !== "" && isOpen !== "no" && !links.includes(primaryLink),
     );
-  if (router.snapshotNode === undefined && !concernsPortal) return undefined;
+  const hasSnapshot = router.snapshotNode !== undefined;
+  if (!hasSnapshot && !concernsPortal) return undefined;
   // Only in a query string do the nodes get the names of the statements that pgpool answers itself.
   if (statements.ownNamesIn(facts).length > 0) return undefined;
-  const parts = partsInBlock(sql, (part) => router.facts(part));
+  const parts = partsInBlock(sql, (part) => router.facts(part), hasSnapshot);
   return parts.length > 1 ? new CutQuery(sql, parts) : undefined;
 }

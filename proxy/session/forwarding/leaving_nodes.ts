@@ -67,7 +67,8 @@ export class LeavingNodes {
         this.#leaving.push(leaving);
         continue;
       }
-      if (link === session.primaryLink) {
+      // The transaction must fail when its snapshot is lost.
+      if (link === session.primaryLink || link.id === session.router.snapshotNode) {
         session.nodeLost(link, why);
         continue;
       }

@@ -100,8 +100,10 @@ export class Losses {
       return;
     }
     const hadSnapshot = this.#session.router.snapshotNode === link.id;
-    const lost = replies.drop(link, connectionLost("ERROR", link, message));
-    if (lost !== "none" || hadSnapshot) this.#failTransaction(lost);
+    const error = connectionLost("ERROR", link, message);
+    const lost = replies.drop(link, error);
+    if (lost !== "none") this.#failTransaction(lost);
+    else if (hadSnapshot) this.#snapshotLost(error);
     replies.proceed();
     this.#session.nodes.unbegun?.heard();
     this.#session.nodesChanged();
@@ -127,6 +129,13 @@ export class Losses {
     const error = connectionLost("ERROR", link, DIVERGED);
     const lost = this.#session.replies.distrust(link, error);
     if (lost !== "none") this.#failTransaction(lost);
+  }
+
+  /** The node with the transaction's snapshot is lost, and had nothing to answer. */
+  #snapshotLost(error: Uint8Array): void {
+    const { primaryLink, nodeTransactions } = this.#session;
+    if (!primaryLink.inSegment) this.#failTransaction("none");
+    else if (!primaryLink.skipping) nodeTransactions.failSegment(error);
   }
 
   /** A part of the transaction is lost, so it fails. */

@@ -120,6 +120,15 @@ export class NodeTransactions {
     this.fail(nodes.primaryLink);
   }
 
+  /** The same in an open segment, whose later messages the primary skips. So the client receives `error` before them. */
+  failSegment(error: Uint8Array): void {
+    const { replies, out, nodes } = this.#session;
+    const due = replies.expectOwn("Parse", nodes.primaryLink);
+    due.shows = "errors";
+    due.insteadOfError = error;
+    out.send(nodes.primaryLink, failingMessage);
+  }
+
   /**
    * A statement of the transaction has failed on the node that `where` says. Makes the transaction fail on
    * all other nodes.

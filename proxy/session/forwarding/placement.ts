@@ -126,14 +126,10 @@ export class Placement {
     }
   }
 
-  /**
-   * Whether the statement follows the earlier ones of its segment. A snapshot on a standby counts more, unless the primary
-   * has settings that the standby lacks.
-   */
+  /** Whether the statement follows the earlier ones of its segment. A snapshot on a standby counts more. */
   #staysOnPrimary(facts: StatementFacts): boolean {
     const { segment, router } = this.#session;
-    if (!segment.staysOnPrimary || concernsAll(facts)) return false;
-    return router.snapshotNode === undefined || router.session.setOnPrimary !== "nothing";
+    return segment.staysOnPrimary && !concernsAll(facts) && router.snapshotNode === undefined;
   }
 
   /**

@@ -9,9 +9,9 @@ import type {
   RelationName,
   StatementFacts,
 } from "../../../core/sql/facts.ts";
+import { type SnapshotPlace, snapshotPlace } from "../../../core/sql/snapshot_place.ts";
 import type { TableColumns } from "../../../core/sql/table_columns.ts";
 import type { KnownStatement } from "../../routing/prepared_statements.ts";
-import { isPrimarys } from "../../routing/session_routing.ts";
 import type { NodeLink } from "../due_response.ts";
 import { bareStatement } from "../messages.ts";
 import { type Columns, hasColumns, parametersIn } from "./columns.ts";
@@ -49,7 +49,7 @@ export class SqlStatement extends SettledStatement implements KnownStatement {
   readonly changedTables: readonly string[];
   readonly inserts: readonly RelationName[];
   readonly changes: Changes;
-  readonly isPrimarys: boolean;
+  readonly snapshotPlace: SnapshotPlace;
   /** The columns of the tables into which it inserts. */
   filled: readonly (TableColumns | undefined)[] = none;
   /** The text with which it is prepared on another node. */
@@ -75,7 +75,7 @@ export class SqlStatement extends SettledStatement implements KnownStatement {
     this.changedTables = prepare.changedTables;
     this.inserts = prepare.inserts;
     this.changes = prepare.changes;
-    this.isPrimarys = isPrimarys(facts);
+    this.snapshotPlace = snapshotPlace(facts);
   }
 
   /** Its ParameterDescription; undefined when it may have parameters and no server was asked. */

@@ -139,12 +139,11 @@ export class StatementPlaces {
   ): boolean {
     const { primaryLink } = this.#session;
     this.#toReserve = undefined;
-    if (links.includes(primaryLink)) return this.#carryTo(primaryLink, facts, sql, protocol);
-    // Only one node executes the statement unless all must. A standby does so only when it has the
-    // transaction's snapshot.
-    const [link] = links;
+    // A standby may lack the statement that it executes when it has the transaction's snapshot.
     const executes = facts.statement.kind === "execute" || facts.executes !== undefined;
-    return link === undefined || !executes || this.#carryTo(link, facts, sql, protocol);
+    return links.every(
+      (link) => (link !== primaryLink && !executes) || this.#carryTo(link, facts, sql, protocol),
+    );
   }
 
   #carryTo(to: NodeLink, facts: StatementFacts, sql: string, protocol: Protocol): boolean {

@@ -10,10 +10,10 @@ import type { NodeId } from "../../../core/cluster/state.ts";
 import { changesByCallsToo } from "../../../core/sql/cache_facts.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { leftPrepared } from "../../../core/sql/prepared_facts.ts";
+import { snapshotPlace } from "../../../core/sql/snapshot_place.ts";
 import { discardsAll } from "../../../core/sql/statement.ts";
 import type { CatalogLookups } from "../../routing/catalog_lookups.ts";
 import type { KnownStatement, PreparedStatements } from "../../routing/prepared_statements.ts";
-import { isPrimarys } from "../../routing/session_routing.ts";
 import { type NodeLink, nowhere } from "../due_response.ts";
 import { mayUseNames } from "../effects.ts";
 import { type NodeText, OwnStatement, SqlStatement } from "./settled_statements.ts";
@@ -283,6 +283,6 @@ const knownAs = ({ facts, sql, added }: Prepared, nodes: readonly NodeId[]): Kno
   inserts: facts.inserts,
   added: added?.asked ?? none,
   changes: changesByCallsToo(facts.cache),
-  isPrimarys: isPrimarys(facts),
+  snapshotPlace: snapshotPlace(facts),
   usesNames: mayUseNames(facts, sql),
 });

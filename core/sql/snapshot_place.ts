@@ -1,0 +1,24 @@
+/** Where a SELECT must run while a standby has the only snapshot of its transaction. */
+import type { StatementFacts } from "./facts.ts";
+
+/** `both`: the statement makes a setting, which later statements on the primary and on that standby need. */
+export type SnapshotPlace = "standby" | "primary" | "both";
+
+/** Functions that a standby refuses, or that concern the session on the primary. */
+const primaryOnly: ReadonlySet<string> = new Set([
+  ...["pg_notify", "pg_listening_channels", "pg_notification_queue_usage", "currval", "lastval"],
+  ...["pg_current_wal_lsn", "pg_current_wal_insert_lsn", "pg_current_wal_flush_lsn"],
+]);
+
+/** Other clients take their advisory locks on the primary. */
+const concernsLock = /^pg_(?:try_)?advisory_/;
+
+export function snapshotPlace(facts: StatementFacts): SnapshotPlace {
+  const { calledFunctions: called, leaves, setsHere, multiStatement, readTables, runs } = facts;
+  if (facts.needsPrimary || called.some(({ name }) => concernsLock.test(name))) return "primary";
+  const callsPrimaryOnly = called.some(({ name }) => primaryOnly.has(name));
+  if (leaves === "state")
+    return setsHere === "nothing" || multiStatement || callsPrimaryOnly ? "primary" : "both";
+  const mayReadTables = readTables.length > 0 || runs.length > 0;
+  return callsPrimaryOnly && !mayReadTables ? "primary" : "standby";
+}

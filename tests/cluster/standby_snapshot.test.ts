@@ -1,0 +1,111 @@
+/** A REPEATABLE READ READ ONLY transaction whose snapshot is on a standby, with statements that also concern the primary. */
+import { afterAll, beforeAll, describe, expect, test } from "bun:test";
+import { gatherResult, Scope, superuser } from "./harness.ts";
+import { LoadBalanceStage, readT } from "./load_balance_stage.ts";
+import { bind, execute, parse, sync } from "./messages.ts";
+
+const objects = [
+  "CREATE TABLE t (i int); INSERT INTO t VALUES (1)",
+  "CREATE UNLOGGED TABLE unlogged (i int); INSERT INTO unlogged VALUES (1)",
+  "CREATE TABLE orders (tenant text); INSERT INTO orders VALUES ('a'), ('b')",
+  "ALTER TABLE orders ENABLE ROW LEVEL SECURITY",
+  "CREATE POLICY own ON orders USING (tenant = current_setting('app.tenant'))",
+  "CREATE ROLE web; GRANT SELECT ON ALL TABLES IN SCHEMA public TO web",
+];
+
+let scope;
+let stage;
+const pools = {};
+beforeAll(async () => {
+  scope = new Scope();
+  stage = await LoadBalanceStage.create(scope, objects);
+  pools.session = stage.pgpool;
+  pools.transaction = await stage.another(scope, { pool_mode: "transaction" });
+}, 300_000);
+afterAll(() => scope.close());
+
+const run = (sql) => Buffer.concat([parse("", sql), bind(""), execute()]);
+const answer = async (client) => gatherResult(await client.until("Z"));
+
+/** The ways to send several statements. The last row of each result is that of the last statement. */
+const ways = {
+  "one Query each": async (client, statements) => {
+    let last;
+    for (const sql of statements) last = await client.query(sql);
+    return last;
+  },
+  "one query string": (client, statements) => client.query(statements.join("; ")),
+  "a pipeline": (client, statements) => {
+    client.send(...statements.map(run), sync);
+    return answer(client);
+  },
+};
+
+describe.each(["session", "transaction"])("pool_mode = %s", (mode) => {
+  const inSnapshot = (body, before = []) =>
+    stage.session(
+      async (client) => {
+        for (const sql of before) await client.rows(sql);
+        await client.rows("BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY");
+        expect(await stage.where(client)).toBe(1);
+        await body(client);
+      },
+      { user: superuser },
+      pools[mode],
+    );
+  const tenants = "SELECT string_agg(tenant, ','), inet_server_port() FROM orders";
+  const onStandby = (value) => [value, String(stage.nodes[1].port)];
+  const asTenant = "SELECT set_config('role', 'web', true), set_config('app.tenant', 'b', true)";
+
+  describe.each(Object.keys(ways))("%s", (name) => {
+    const say = ways[name];
+
+    test("row security follows set_config()", () =>
+      inSnapshot(async (client) => {
+        expect((await say(client, [asTenant, tenants])).rows.at(-1)).toEqual(onStandby("b"));
+        expect((await client.query("SHOW app.tenant")).rows).toEqual([["b"]]);
+        await client.rows("COMMIT");
+        expect((await client.query(tenants)).rows).toEqual([onStandby("a,b")]);
+      }));
+
+    test("so it does when EXECUTE calls that", () =>
+      inSnapshot(
+        async (client) => {
+          expect((await say(client, ["EXECUTE s", tenants])).rows.at(-1)).toEqual(onStandby("b"));
+        },
+        [`PREPARE s AS ${asTenant}`],
+      ));
+
+    test("settings for the session outlast the transaction", () =>
+      inSnapshot(async (client) => {
+        await say(client, ["SELECT set_config('app.t', '7', false)", "SET work_mem = '5MB'"]);
+        const both = "SELECT current_setting('app.t'), current_setting('work_mem') FROM t";
+        expect((await client.query(both)).rows).toEqual([["7", "5MB"]]);
+        await client.rows("COMMIT");
+        expect((await client.query(both)).rows).toEqual([["7", "5MB"]]);
+        expect((await client.query("SHOW app.t")).rows).toEqual([["7"]]);
+      }));
+
+    test("advisory locks and notifications are the primary's", () =>
+      inSnapshot(async (client) => {
+        const locks = ["xact_lock(1)", "lock(2)", "unlock(2)"].map(
+          (f) => `SELECT pg_advisory_${f}`,
+        );
+        const { rows, errors } = await say(client, [...locks, "SELECT pg_notify('c', '')", readT]);
+        expect([errors, rows.at(-1)]).toEqual([[], [String(stage.nodes[1].port)]]);
+        const held =
+          "SELECT string_agg(objid::text, ',') FROM pg_locks WHERE locktype = 'advisory'";
+        expect(await stage.nodes[0].value(held)).toBe("1");
+        await client.rows("COMMIT");
+      }));
+
+    test("the transaction fails when the standby alone refuses a setting", () =>
+      inSnapshot(async (client) => {
+        const setting = "SELECT set_config('app.t', i::text, true) FROM unlogged";
+        const { errors, status } = await say(client, [setting, readT]);
+        expect([errors.length, status]).toEqual([1, "E"]);
+        expect((await client.query("COMMIT")).tags).toEqual(["ROLLBACK"]);
+        expect(await stage.where(client)).toBeNumber();
+      }));
+  });
+});
