@@ -1,6 +1,13 @@
 /** A REPEATABLE READ READ ONLY transaction whose snapshot is on a standby, with statements that also concern the primary. */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
-import { gatherResult, Scope, superuser } from "./harness.ts";
+import {
+  gatherResult,
+  type Pgpool,
+  type QueryResult,
+  type RawClient,
+  Scope,
+  superuser,
+} from "./harness.ts";
 import { LoadBalanceStage, readT } from "./load_balance_stage.ts";
 import { bind, execute, parse, sync } from "./messages.ts";
 
@@ -13,36 +20,34 @@ const objects = [
   "CREATE ROLE web; GRANT SELECT ON ALL TABLES IN SCHEMA public TO web",
 ];
 
-let scope;
-let stage;
-const pools = {};
+let scope: Scope;
+let stage: LoadBalanceStage;
+let pools: { session: Pgpool; transaction: Pgpool };
 beforeAll(async () => {
   scope = new Scope();
   stage = await LoadBalanceStage.create(scope, objects);
-  pools.session = stage.pgpool;
-  pools.transaction = await stage.another(scope, { pool_mode: "transaction" });
+  const transaction = await stage.another(scope, { pool_mode: "transaction" });
+  pools = { session: stage.pgpool, transaction };
 }, 300_000);
 afterAll(() => scope.close());
 
-const run = (sql) => Buffer.concat([parse("", sql), bind(""), execute()]);
-const answer = async (client) => gatherResult(await client.until("Z"));
+const run = (sql: string) => Buffer.concat([parse("", sql), bind(""), execute()]);
 
 /** The ways to send several statements. The last row of each result is that of the last statement. */
-const ways = {
+const ways: Record<string, (client: RawClient, sql: string[]) => Promise<QueryResult>> = {
   "one Query each": async (client, statements) => {
-    let last;
-    for (const sql of statements) last = await client.query(sql);
-    return last;
+    for (const sql of statements.slice(0, -1)) await client.query(sql);
+    return client.query(statements.at(-1) ?? "");
   },
   "one query string": (client, statements) => client.query(statements.join("; ")),
-  "a pipeline": (client, statements) => {
+  "a pipeline": async (client, statements) => {
     client.send(...statements.map(run), sync);
-    return answer(client);
+    return gatherResult(await client.until("Z"));
   },
 };
 
-describe.each(["session", "transaction"])("pool_mode = %s", (mode) => {
-  const inSnapshot = (body, before = []) =>
+describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
+  const inSnapshot = (body: (client: RawClient) => Promise<void>, before: string[] = []) =>
     stage.session(
       async (client) => {
         for (const sql of before) await client.rows(sql);
@@ -54,12 +59,10 @@ describe.each(["session", "transaction"])("pool_mode = %s", (mode) => {
       pools[mode],
     );
   const tenants = "SELECT string_agg(tenant, ','), inet_server_port() FROM orders";
-  const onStandby = (value) => [value, String(stage.nodes[1].port)];
+  const onStandby = (value: string) => [value, String(stage.nodes[1].port)];
   const asTenant = "SELECT set_config('role', 'web', true), set_config('app.tenant', 'b', true)";
 
-  describe.each(Object.keys(ways))("%s", (name) => {
-    const say = ways[name];
-
+  describe.each(Object.entries(ways))("%s", (_name, say) => {
     test("row security follows set_config()", () =>
       inSnapshot(async (client) => {
         expect((await say(client, [asTenant, tenants])).rows.at(-1)).toEqual(onStandby("b"));
