@@ -3,7 +3,7 @@
  * `FC_SEED` chooses the order of their steps, and `SECONDS` the duration.
  */
 import { type Dice, diceOf } from "../random.ts";
-import { type Pgpool, pause, type QueryResult, RawClient } from "./harness.ts";
+import { eventually, type Pgpool, pause, type QueryResult, RawClient } from "./harness.ts";
 import { History } from "./query_cache_history.ts";
 
 const { FC_SEED, SECONDS } = process.env;
@@ -77,16 +77,28 @@ async function readOnce(
   }
 }
 
+type Played = { readonly watched: History; readonly others: History };
+
 /**
  * Runs readers and writers at the same time. A writer pauses now and then, as otherwise no result could be
- * cached.
+ * cached. On a slow machine they go on until `isEnough`, and fail when that takes another minute.
  */
 export async function play(
   pgpool: Pgpool,
-  options: { readonly writers: number; readonly readers: readonly string[] },
-): Promise<{ readonly watched: History; readonly others: History }> {
+  options: {
+    readonly writers: number;
+    readonly readers: readonly string[];
+    readonly isEnough: (played: Played) => boolean | Promise<boolean>;
+  },
+): Promise<Played> {
   const [watched, others] = [new History(), new History()];
-  const until = performance.now() + seconds * 1000;
+  let isOver = false;
+  const end = async () => {
+    await pause(seconds * 1000);
+    const wait = { what: "enough reads and writes", deadlineMs: 60_000 };
+    await eventually(async () => isOver || options.isEnough({ watched, others }), Boolean, wait);
+    isOver = true;
+  };
   const clients: RawClient[] = [];
   const log = async (app: string) => {
     const parameters = { application_name: app };
@@ -98,7 +110,7 @@ export async function play(
   try {
     const writing = Array.from({ length: options.writers }, async (_, i) => {
       const [client, dice] = [await log("writer"), diceOf(seed + i)];
-      while (performance.now() < until) {
+      while (!isOver) {
         await writeOnce(client, dice, watched);
         await pause(dice(20));
       }
@@ -106,10 +118,11 @@ export async function play(
     const reading = options.readers.map(async (app, i) => {
       const [client, dice] = [await log(app), diceOf(seed + 100 + i)];
       const history = app === "elsewhere" ? others : watched;
-      while (performance.now() < until) await readOnce(client, `reader ${i}`, dice, history);
+      while (!isOver) await readOnce(client, `reader ${i}`, dice, history);
     });
-    await Promise.all([...writing, ...reading]);
+    await Promise.all([...writing, ...reading, end()]);
   } finally {
+    isOver = true;
     for (const client of clients) client.destroy();
   }
   return { watched, others };

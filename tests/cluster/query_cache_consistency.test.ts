@@ -30,11 +30,13 @@ describe(`with the query cache (seed ${seed})`, () => {
     const server = await Postgres.create(scope);
     for (const sql of objects) await server.sql(sql);
     const pgpool = await start(scope, [server], {});
-    const { watched } = await play(pgpool, { writers: 3, readers: Array(5).fill("reader") });
+    const { watched } = await play(pgpool, {
+      writers: 3,
+      readers: Array(5).fill("reader"),
+      isEnough: async ({ watched }) => watched.writes > 20 && (await hitsOf(pgpool)) > 100,
+    });
     expect(watched.staleReads()).toEqual([]);
     expect(watched.undone()).toEqual([]);
-    expect(watched.writes).toBeGreaterThan(20);
-    expect(await hitsOf(pgpool)).toBeGreaterThan(100);
   }, 300_000);
 
   test("what a standby that lags has answered is not kept past a commit", async () => {
@@ -54,11 +56,13 @@ describe(`with the query cache (seed ${seed})`, () => {
     });
     // Only readers whose own answers are the primary's can tell what must not have been kept.
     const readers = ["reader", "elsewhere", "reader", "elsewhere", "elsewhere"];
-    const { watched, others } = await play(pgpool, { writers: 2, readers });
+    const { watched } = await play(pgpool, {
+      writers: 2,
+      readers,
+      isEnough: async ({ others }) => others.reads > 100 && (await hitsOf(pgpool)) > 20,
+    });
     expect(watched.staleReads()).toEqual([]);
     expect(watched.undone()).toEqual([]);
-    expect(others.reads).toBeGreaterThan(100);
-    expect(await hitsOf(pgpool)).toBeGreaterThan(20);
   }, 300_000);
 });
 

@@ -12,7 +12,6 @@ import {
   freePort,
   Pgpool,
   Postgres,
-  pause,
   RawClient,
   Scope,
   type ServerProcess,
@@ -240,45 +239,40 @@ test("without memcached everything goes on, and what comes back is void", async 
 
 test("readers and writers of two pgpools never see what was overtaken", async () => {
   await write(pgpools[0], "CREATE TABLE c (v int); INSERT INTO c VALUES (0)");
+  const login = (pgpool: Pgpool) =>
+    RawClient.login(pgpool.tcp, { user: "postgres", database: "test" }, 30_000);
+  const writers = await Promise.all(pgpools.map(login));
+  const readers = await Promise.all([...pgpools, ...pgpools].map(login));
   let acknowledged = 0;
-  const until = performance.now() + 4000;
-  // Longer where little is done in that time.
-  const isOver = () =>
-    performance.now() >= until && (acknowledged > 20 || performance.now() >= until + 60_000);
-  const writer = async (pgpool: Pgpool) => {
-    const client = await RawClient.login(
-      pgpool.tcp,
-      { user: "postgres", database: "test" },
-      30_000,
-    );
-    while (!isOver()) {
+  let isOver = false;
+  const writeThrice = async (client: RawClient) => {
+    for (const _ of [1, 2, 3]) {
       const [{ v } = {}] = await client.rows("UPDATE c SET v = v + 1 RETURNING v");
       acknowledged = Math.max(acknowledged, Number(v));
-      await pause(acknowledged % 3 === 0 ? 25 : 1);
     }
-    client.destroy();
+  };
+  const hits = async () => (await hitsOf(pgpools[0])) + (await hitsOf(pgpools[1]));
+  // Each round of writes begins when the cache has a result that they make untrue.
+  const writeRounds = async () => {
+    for (let round = 0; round < 20; round++) {
+      const before = await hits();
+      await eventually(hits, (now) => now > before, { what: "a hit", deadlineMs: 30_000 });
+      await Promise.all(writers.map(writeThrice));
+    }
   };
   const stale: string[] = [];
-  const reader = async (pgpool: Pgpool) => {
-    const client = await RawClient.login(
-      pgpool.tcp,
-      { user: "postgres", database: "test" },
-      30_000,
-    );
-    for (let last = 0; !isOver(); ) {
+  const read = async (client: RawClient) => {
+    for (let last = 0; !isOver; ) {
       const least = Math.max(last, acknowledged);
       const [{ v } = {}] = await client.rows("SELECT v FROM c");
       last = Number(v);
       if (last < least) stale.push(`${last} after ${least}`);
     }
-    client.destroy();
   };
-  const before = (await hitsOf(pgpools[0])) + (await hitsOf(pgpools[1]));
-  await Promise.all([
-    ...pgpools.map(writer),
-    ...[0, 1, 0, 1].map((i) => reader(pgpools[i] as Pgpool)),
-  ]);
+  const writing = writeRounds().finally(() => {
+    isOver = true;
+  });
+  await Promise.all([writing, ...readers.map(read)]);
+  for (const client of [...writers, ...readers]) client.destroy();
   expect(stale).toEqual([]);
-  expect(acknowledged).toBeGreaterThan(20);
-  expect((await hitsOf(pgpools[0])) + (await hitsOf(pgpools[1]))).toBeGreaterThan(before);
 }, 300_000);

@@ -97,12 +97,15 @@ async function trouble(isOver: () => boolean): Promise<void> {
 async function playInTrouble(pgpool: Pgpool): Promise<History> {
   let isOver = false;
   const troubled = trouble(() => isOver);
-  const playing = play(pgpool, { writers: 3, readers: Array(5).fill("reader") });
+  const playing = play(pgpool, {
+    writers: 3,
+    readers: Array(5).fill("reader"),
+    isEnough: ({ watched }) => watched.reads > 100,
+  });
   const { watched } = await playing.finally(() => {
     isOver = true;
   });
   await troubled;
-  expect(watched.reads).toBeGreaterThan(100);
   return watched;
 }
 
