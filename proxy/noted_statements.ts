@@ -104,8 +104,8 @@ export class NotedStatements implements StatementNotes {
       const waited = this.waits.take();
       if (waited > 0) counters.waited(id, why, waited);
     }
-    if (why === "backend_pid") {
-      const whose = `for backend pid:${facts.terminatesPid} on backend node:${id}`;
+    if (why === "backend_pid" && /pg_terminate_backend/i.test(sql)) {
+      const whose = `for backend pid:${facts.signalledPid} on backend node:${id}`;
       log.write("DEBUG1", `found the pg_terminate_backend request ${whose}`);
     }
     this.setLastStatement(link, sql);

@@ -113,8 +113,8 @@ export type StatementFacts = ReplicatedFacts & {
    * `prepares`.
    */
   readonly changedTables: readonly string[];
-  /** pg_terminate_backend(pid) with a constant. */
-  readonly terminatesPid: number | undefined;
+  /** pg_terminate_backend(pid) or pg_cancel_backend(pid) with a constant. */
+  readonly signalledPid: number | undefined;
   readonly redefines: Redefines;
   readonly leaves: Leaves;
   /** Whether that is only what set_config() sets for the transaction. */
@@ -231,7 +231,7 @@ const blank: StatementFacts = {
   calledFunctions: none,
   writtenTables: none,
   changedTables: noTables,
-  terminatesPid: undefined,
+  signalledPid: undefined,
   redefines: "nothing",
   leaves: "nothing",
   leavesOnlyLocal: false,
@@ -361,7 +361,7 @@ function parsedFacts(
     calledFunctions: examined ? below.functions : none,
     writtenTables: writtenTablesOf(first, below.tables, readBits),
     changedTables: changedTables(all, below.targets),
-    terminatesPid: first.tag === "SelectStmt" ? below.terminatesPid : undefined,
+    signalledPid: first.tag === "SelectStmt" ? below.signalledPid : undefined,
     redefines: all.reduce<Redefines>((worst, each) => worseOf(worst, redefinedBy(each)), "nothing"),
     leaves: onlySettings ? "settings" : leavesOf(all, all.length === 1),
     leavesOnlyLocal: setsHere === "transaction" && !all.some(outlastsTransaction),

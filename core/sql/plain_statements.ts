@@ -20,7 +20,7 @@ type Telling = {
   readonly readBits: number;
   readonly multiStatement: boolean;
   readonly changedTables: readonly string[];
-  readonly terminatesPid: number | undefined;
+  readonly signalledPid: number | undefined;
   readonly redefines: Redefines;
   readonly leaves: Leaves;
   readonly reachesUnnamed: Unnamed;
@@ -62,6 +62,4 @@ const leavesNothing = (facts: Telling): boolean =>
 
 /** It may only call functions of PostgreSQL that have no effect on the session. */
 const reachesNothingElse = (facts: Telling): boolean =>
-  facts.runs.length === 0 &&
-  facts.reachesUnnamed === "nothing" &&
-  facts.terminatesPid === undefined;
+  facts.runs.length === 0 && facts.reachesUnnamed === "nothing" && facts.signalledPid === undefined;

@@ -72,9 +72,11 @@ export function condensedShapeOf(sql: string): Shape | undefined {
 }
 
 const TERMINATE_LENGTH = "pg_terminate_backend".length;
+const CANCEL_LENGTH = "pg_cancel_backend".length;
 const SETTING_LENGTH = "current_setting".length;
 const SET_CONFIG_LENGTH = "set_config".length;
 const LETTER_C = 0x63;
+const LETTER_P = 0x70;
 const LETTER_S = 0x73;
 const settingFunction = /^(?:current_setting|set_config)$/i;
 /** What current_setting() or set_config() is called for, if that can be read with certainty. */
@@ -168,9 +170,10 @@ class ShapeReader {
           const next = sql.charCodeAt(to);
           if (next < 128 && words[next] === 0) break;
         }
-        // A letter before a constant belongs to it. The constants of three functions matter.
+        // A letter before a constant belongs to it. The constants of four functions matter.
         const length = to - at;
         if (length === TERMINATE_LENGTH) break;
+        if (length === CANCEL_LENGTH && (code | 32) === LETTER_P) break;
         if (length === SETTING_LENGTH && (code | 32) === LETTER_C) break;
         if (length === SET_CONFIG_LENGTH && (code | 32) === LETTER_S) break;
         if (length === 1 && isPrefixed(sql.charCodeAt(to))) break;
@@ -364,7 +367,7 @@ class ShapeReader {
     }
     // U&"…" and U&'…' may take a UESCAPE clause, whose constant is part of the token.
     if (next === 0x26 && (word === "u" || word === "U")) this.#shareable = false;
-    if (word.length === TERMINATE_LENGTH && /^pg_terminate_backend$/i.test(word))
+    if (word.length >= CANCEL_LENGTH && /^pg_(?:terminate|cancel)_backend$/i.test(word))
       this.#shareable = false;
     this.#significant(word);
     this.#wordFrom = this.#at;

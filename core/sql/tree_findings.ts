@@ -50,8 +50,8 @@ export type TreeFindings = {
   readonly locksRows: boolean;
   /** SELECT … INTO at any depth. */
   readonly selectsInto: boolean;
-  /** The constant first argument of a pg_terminate_backend(pid[, timeout]). */
-  readonly terminatesPid: number | undefined;
+  /** The constant first argument of a pg_terminate_backend(pid[, timeout]) or pg_cancel_backend(pid). */
+  readonly signalledPid: number | undefined;
   /** The calls of set_config(), and their longest effect. */
   readonly configured: readonly SettingChange[];
   readonly sets: SetsHere;
@@ -118,7 +118,7 @@ export function findInTree(root: TreeNode): TreeFindings {
   let targets = noNames;
   let locksRows = false;
   let selectsInto = false;
-  let terminatesPid: number | undefined;
+  let signalledPid: number | undefined;
   let lastParameter = 0;
   let plainTypesOnly = true;
   let unsteady = false;
@@ -142,7 +142,7 @@ export function findInTree(root: TreeNode): TreeFindings {
       else if (field === "RangeVar") addRelation(tables, child);
       else if (field === "FuncCall") {
         addFunction(functions, child);
-        terminatesPid ??= terminatedPid(child);
+        signalledPid ??= pidSignalledBy(child);
         const change = changeBy(child);
         if (change !== undefined) configured = withItem(configured, change);
         const setting = settingAsked(child);
@@ -165,7 +165,7 @@ export function findInTree(root: TreeNode): TreeFindings {
     targets,
     locksRows,
     selectsInto,
-    terminatesPid,
+    signalledPid,
     configured: configured ?? noChanges,
     sets: longestOf(configured),
     asksAnySetting,
@@ -253,11 +253,11 @@ function settingAsked(call: unknown): Constant | undefined {
   return constantOf(childList(call, "args")[0]);
 }
 
-/** The pid of a call pg_terminate_backend(pid[, timeout]) whose first argument is an integer. */
-function terminatedPid(call: unknown): number | undefined {
+/** The pid in a call of pg_terminate_backend() or pg_cancel_backend() whose first argument is an integer. */
+function pidSignalledBy(call: unknown): number | undefined {
   if (!isNode(call)) return undefined;
   const name = nameParts(childList(call, "funcname")).at(-1);
-  if (name !== "pg_terminate_backend") return undefined;
+  if (name !== "pg_terminate_backend" && name !== "pg_cancel_backend") return undefined;
   const args = childList(call, "args");
   const pid = unwrap(args[0], "A_Const");
   const integer = pid && childNode(pid, "ival");

@@ -289,6 +289,21 @@ describe("pg_terminate_backend", () => {
     },
   );
 
+  test("pg_cancel_backend() reaches a read on a standby in the same way", async () => {
+    await stage.reload();
+    await stage.session(async (reader) => {
+      const [{ pid } = {}] = await reader.rows("SELECT pg_backend_pid() AS pid");
+      const reading = reader.query("SELECT count(*) FROM (SELECT generate_series(1, 1e12)) s");
+      const state = `SELECT state FROM pg_stat_activity WHERE pid = ${pid}`;
+      await eventually(
+        () => stage.nodes[1].value(state),
+        (found) => found === "active",
+      );
+      await stage.session((client) => client.rows(`SELECT pg_cancel_backend(${pid})`));
+      expect((await reading).errors[0]?.C).toBe("57014");
+    });
+  });
+
   test("of a process that is not ours goes to the primary as any writing function", async () => {
     await stage.reload();
     const pid = await stage.nodes[1].value(

@@ -14,8 +14,8 @@ describe("StatementParser", () => {
   });
 
   test("does not share facts that depend on constants", () => {
-    expect(parser.facts("SELECT pg_terminate_backend(1)").terminatesPid).toBe(1);
-    expect(parser.facts("SELECT pg_terminate_backend(2)").terminatesPid).toBe(2);
+    expect(parser.facts("SELECT pg_terminate_backend(1)").signalledPid).toBe(1);
+    expect(parser.facts("SELECT pg_terminate_backend(2)").signalledPid).toBe(2);
     expect(parser.facts("SET transaction_read_only TO 0").destination).toBe("primary");
     expect(parser.facts("SET transaction_read_only TO 1").destination).toBe("both");
     expect(parser.facts("PREPARE p AS SELECT 1").prepares[0]?.sql).toEndWith("1");

@@ -170,7 +170,7 @@ export class SimpleQueries {
     this.#extended.querySent(facts);
     router.noteSent(facts);
     // the number means another process on another server
-    if (facts.terminatesPid !== undefined) session.keepHere();
+    if (facts.signalledPid !== undefined) session.keepHere();
     cache?.sent(facts, nodes.begun(targets));
     if ((this.#cut?.sent ?? 0) === 0) ports.notes.statement(said);
     if (isWhole && facts.reason === "unparsable") ports.notes.unparsable(sql);

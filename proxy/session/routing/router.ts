@@ -405,7 +405,7 @@ export class SessionRouter {
   #ahead(facts: StatementFacts, protocol: Protocol): Route | undefined {
     if (this.session.failed) return undefined;
     const { routes } = this.#rules;
-    return facts.terminatesPid === undefined
+    return facts.signalledPid === undefined
       ? routeOfTakenName(facts, this.statements, this.#cluster.state, routes)
       : routeOfPid(facts, protocol, this.#engine, routes);
   }

@@ -5,15 +5,15 @@ import type { Protocol } from "../../routing/route.ts";
 import type { Route, RouteTable } from "../../routing/routes.ts";
 import type { StatementRegistry } from "../statements/statement_registry.ts";
 
-/** pg_terminate_backend() goes to the node on which that server process serves a client of pgpool. */
+/** pg_terminate_backend() and pg_cancel_backend() go to the node on which that server process serves a client of pgpool. */
 export function routeOfPid(
-  { terminatesPid, multiStatement }: StatementFacts,
+  { signalledPid, multiStatement }: StatementFacts,
   protocol: Protocol,
   engine: { nodeOfPid(pid: number): NodeId | undefined },
   routes: RouteTable,
 ): Route | undefined {
-  if (terminatesPid === undefined || protocol === "extended" || multiStatement) return undefined;
-  const node = engine.nodeOfPid(terminatesPid);
+  if (signalledPid === undefined || protocol === "extended" || multiStatement) return undefined;
+  const node = engine.nodeOfPid(signalledPid);
   return node === undefined ? undefined : routes.one(node, "backend_pid");
 }
 
