@@ -75,6 +75,12 @@ const lastingFunctions: ReadonlySet<string> = new Set([
 /** CURSOR_OPT_HOLD of PostgreSQL's parse tree: the cursor outlives its transaction. */
 const CURSOR_OPT_HOLD = 0x20;
 
+/** Whether the DECLARE says WITH HOLD. */
+export function isHeld(declare: TreeNode): boolean {
+  const options = anyField(declare, "options");
+  return typeof options === "number" && (options & CURSOR_OPT_HOLD) !== 0;
+}
+
 /** `everywhere`: whether settings are made on all nodes. */
 export function leavesOf(all: readonly TaggedNode[], everywhere: boolean): Leaves {
   let leaves: Leaves = "nothing";
@@ -94,10 +100,8 @@ function leavesState(raw: TaggedNode, ignored?: string): boolean {
     case "ListenStmt":
     case "LoadStmt":
       return true;
-    case "DeclareCursorStmt": {
-      const options = anyField(raw.node, "options");
-      return typeof options === "number" && (options & CURSOR_OPT_HOLD) !== 0;
-    }
+    case "DeclareCursorStmt":
+      return isHeld(raw.node);
     case "CreateSeqStmt":
       return isTemporary(childNode(raw.node, "sequence"));
     case "SelectStmt": {

@@ -2,8 +2,16 @@
  * Whether pgpool can run a text in a transaction block of its own, so that it can be undone on all nodes
  * until each has run it. PostgreSQL accepts all statements in a block that are not in these lists.
  */
-import { codeOf, concernsSession } from "./left_in_session.ts";
-import { anyField, childList, flagField, isNode, type TaggedNode, unwrap } from "./parse_tree.ts";
+import { codeOf, concernsSession, isHeld } from "./left_in_session.ts";
+import {
+  anyField,
+  childList,
+  flagField,
+  isNode,
+  type TaggedNode,
+  textField,
+  unwrap,
+} from "./parse_tree.ts";
 import type { Statement } from "./statement.ts";
 
 /**
@@ -26,7 +34,6 @@ const refused: ReadonlySet<string> = new Set([
   "AlterSubscriptionStmt",
   "DropSubscriptionStmt",
   "CallStmt",
-  "DiscardStmt",
 ]);
 
 /**
@@ -39,6 +46,7 @@ const pointless: ReadonlySet<string> = new Set([
   "ConstraintsSetStmt",
   "DeallocateStmt",
   "DeclareCursorStmt",
+  "DiscardStmt",
   "FetchStmt",
   "ListenStmt",
   "LoadStmt",
@@ -56,14 +64,14 @@ const pointless: ReadonlySet<string> = new Set([
 export type InBlock = "refused" | "idle" | "undone";
 
 /** These alone are an error outside of a block, which the client must get. */
-const needBlock: ReadonlySet<string> = new Set(["DeclareCursorStmt", "LockStmt"]);
+const needsBlock = ({ tag, node }: TaggedNode): boolean =>
+  tag === "LockStmt" || (tag === "DeclareCursorStmt" && !isHeld(node));
 
 /** `statements` has all statements of the text. */
 export function inBlock(statements: readonly TaggedNode[]): InBlock {
   const [first] = statements;
   const isAlone = statements.length === 1 && first !== undefined;
-  if (isAlone ? isRefused(first) || needBlock.has(first.tag) : areRefused(statements))
-    return "refused";
+  if (isAlone ? isRefused(first) || needsBlock(first) : areRefused(statements)) return "refused";
   return statements.some(({ tag }) => !pointless.has(tag)) ? "undone" : "idle";
 }
 
@@ -73,7 +81,7 @@ export function inBlock(statements: readonly TaggedNode[]): InBlock {
  */
 function areRefused(statements: readonly TaggedNode[]): boolean {
   if (statements.some(({ tag }) => tag === "TransactionStmt")) return true;
-  return statements.some(isRefused) && statements.every(concernsSession);
+  return statements.some(({ tag }) => tag === "DiscardStmt") && statements.every(concernsSession);
 }
 
 /** Code ends its transaction only by these words, in each procedural language of PostgreSQL. */
@@ -82,6 +90,7 @@ const endingWords = new RegExp(`\\b${ENDING_WORDS}\\b`, "i");
 
 function isRefused({ tag, node }: TaggedNode): boolean {
   if (refused.has(tag)) return true;
+  if (tag === "DiscardStmt") return textField(node, "target") === "DISCARD_ALL";
   if (tag === "DoStmt") return codeOf(node).some((code) => endingWords.test(code));
   if (tag === "IndexStmt" || tag === "DropStmt") return flagField(node, "concurrent");
   if (tag !== "AlterTableStmt") return false;

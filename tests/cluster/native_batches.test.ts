@@ -237,6 +237,20 @@ oneClientTest("a definition that its segment has rolled back is not remembered",
   await client.rows(timed);
 });
 
+oneClientTest(
+  "DISCARD and a held cursor are in the transaction of their segment",
+  async (client) => {
+    const codes = async (...steps: string[]) =>
+      (await say(client, [...steps, "S"])).flatMap((answer) => answer.codes);
+    expect(await codes(insert, "DISCARD ALL")).toEqual(["25001"]);
+    await client.rows("CREATE TEMP TABLE kept ()");
+    expect(await codes(insert, "DISCARD TEMP", "SELECT 1/0")).toEqual(["22012"]);
+    expect(await codes("DECLARE c CURSOR WITH HOLD FOR SELECT 1", "SELECT 1/0")).toEqual(["22012"]);
+    expect(await codes("TABLE kept", "FETCH c")).toEqual(["34000"]);
+    expect(await client.rows(count)).toEqual([{ count: "0" }]);
+  },
+);
+
 oneClientTest("an EXECUTE among other statements gets a default that is new", async (client) => {
   await client.rows("PREPARE w AS INSERT INTO plain (n) VALUES ($1)");
   for (const [i, text] of ["EXECUTE w(1); SELECT 1", "SELECT 1; EXECUTE w(2)"].entries()) {

@@ -23,8 +23,9 @@ export const timeoutMs = Math.max(60_000, numRuns * 60);
 export function alone(
   script: Script,
   losses: Losses = new Map(),
+  mindsQueries = false,
 ): { said: Uint8Array[]; misuse: readonly string[]; store: ModelStore } {
-  const store = new ModelStore();
+  const store = new ModelStore(mindsQueries);
   const server = new ModelPostgres({ store, losses });
   const said: Uint8Array[] = [];
   for (const each of script) {
@@ -148,7 +149,7 @@ function checkPlayed(
   });
   act(stage);
   const told = framesIn(stage.seen);
-  const standard = alone(script);
+  const standard = alone(script, undefined, stage.stores[0]?.mindsQueries);
   const expected = traceOf(standard.said);
   const report = new Report();
   report.note(

@@ -17,8 +17,9 @@ export class ModelError extends Error {
 /** What all servers of one cluster hold, replicated without delay. */
 export class ModelStore {
   /**
-   * Whether the isolation level cannot change behind a query. The random conversations do without this rule: what
-   * only the primary refuses in a pipeline may cost the session its standby.
+   * Whether a change of the isolation level is refused behind a query, and DISCARD ALL behind any statement. The
+   * random conversations with standbys do without these rules: what only the primary refuses in a pipeline may cost
+   * the session its standby.
    */
   readonly mindsQueries: boolean;
   rows = 0;
@@ -218,6 +219,8 @@ export class SqlSession {
   #started = false;
   /** Whether the transaction has its first snapshot, behind which its isolation level cannot change. */
   #hasLooked = false;
+  /** How many statements the transaction has begun to run. */
+  #statementsRun = 0;
   #rows = 0;
   #settingsBefore: ReadonlyMap<string, string> = defaults;
   /** What the settings that SET LOCAL has made will be again. */
@@ -309,6 +312,7 @@ export class SqlSession {
     this.#block = "none";
     this.#started = false;
     this.#hasLooked = false;
+    this.#statementsRun = 0;
     this.settings.set("transaction_isolation", "read committed");
     this.portals.clear();
   }
@@ -317,6 +321,7 @@ export class SqlSession {
     const word = plan.words[0] ?? "";
     const value = word === "$1" ? (parameters[0] ?? "") : word;
     this.looks(plan);
+    if (plan.kind !== "empty") this.#statementsRun++;
     switch (plan.kind) {
       case "empty":
         return { rows: [], tag: "" };
@@ -532,7 +537,7 @@ export class SqlSession {
         else if (!this.statements.delete(name)) throw unknownStatement(name);
         return done(name === "ALL" ? "DEALLOCATE ALL" : "DEALLOCATE");
       default:
-        if (this.#block !== "none") {
+        if (this.#block !== "none" || (this.#statementsRun > 1 && this.#store.mindsQueries)) {
           const message = "DISCARD ALL cannot run inside a transaction block";
           throw new ModelError("25001", message);
         }

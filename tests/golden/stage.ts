@@ -112,7 +112,7 @@ export type StageOptions = {
   readonly random?: Random;
   /** Longer messages pass in pieces. */
   readonly wholeSizeMax?: number | undefined;
-  /** Whether the servers refuse another isolation level behind a query. */
+  /** See `ModelStore`. Servers that pgpool replicates to always do. */
   readonly mindsQueries?: boolean;
   /** With the query cache. */
   readonly cache?: QueryCache | undefined;
@@ -179,7 +179,7 @@ export class Stage {
     const { nodes, settings = {}, random = () => 0.5, mode = "streaming_replication" } = options;
     const store = new ModelStore(options.mindsQueries);
     const ours = replicates({ mode });
-    this.stores = Array.from({ length: nodes }, () => (ours ? new ModelStore() : store));
+    this.stores = Array.from({ length: nodes }, () => (ours ? new ModelStore(true) : store));
     // All reading weight is on the standbys.
     const weights = Array.from({ length: nodes }, (_, id) => ({
       weight: nodes === 1 ? 1 : id === 0 ? 0 : 1,

@@ -49,7 +49,7 @@ export function mayRunAtOnce({ facts, executes }: NodeRequest): boolean {
 export function commitsOwn(facts: StatementFacts): boolean {
   const { statement, multiStatement, inBlock } = facts;
   if (inBlock !== "refused" || statement.kind === "unparsable") return false;
-  if (multiStatement || statement.kind === "discard") return true;
+  if (multiStatement) return true;
   return endsPlainly(facts) && commitOf(facts) === "may";
 }
 

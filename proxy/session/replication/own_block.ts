@@ -54,8 +54,8 @@ export class OwnBlock {
   /**
    * Handles a transaction statement behind other work of its segment, where the client has no transaction
    * block but pgpool has one. PostgreSQL lets BEGIN make that work part of the new block, and lets COMMIT
-   * commit it. A statement that needs a block is an error, which undoes the work. DISCARD, which cannot run
-   * in a block, and a query string with its own transactions end pgpool's transaction too. So does a CALL or
+   * commit it. A statement that needs a block is an error, which undoes the work. A query
+   * string with its own transactions ends pgpool's transaction too. So does a CALL or
    * DO that may commit, behind nothing but others of their kind. Returns the error of that end.
    */
   *#meet({ facts, protocol }: NodeRequest): Script<Uint8Array | undefined> {
