@@ -9,8 +9,13 @@ import { TokenText } from "./tokens.ts";
 import { precedesSnapshot } from "./transaction_block.ts";
 import { endOf, isBegin, isChained } from "./transaction_end.ts";
 
-/** Indexes in the query string. */
-export type QueryPart = { readonly from: number; readonly to: number };
+export type QueryPart = {
+  /** Indexes in the query string. */
+  readonly from: number;
+  readonly to: number;
+  /** PostgreSQL runs the part in a block with others, where a statement such as LOCK does not run as it would alone. */
+  readonly isInBlock?: boolean;
+};
 
 export type PartsContext = {
   /** The transaction status before the string. */
@@ -36,6 +41,7 @@ export function needsParts(
   if (lexerSettings.test(sql)) return false;
   if (facts.endsWithin)
     return status !== "I" || facts.laterWrites || facts.statement.kind !== "transaction";
+  if (mayOutdateColumns(facts)) return true;
   const { tellsTime, fills, inserts, executed } = facts;
   return status !== "T" && (tellsTime || fills.length + inserts.length + executed.length > 0);
 }
@@ -66,6 +72,39 @@ export function queryParts(sql: string, context: PartsContext): readonly QueryPa
     if (role === "begin" || role === "end") isInBlock = role === "begin";
   }
   return parts;
+}
+
+/** Whether a statement may change the defaults of a table, or which table a name means. */
+const changesTables = ({ statement, redefines, setsHere }: StatementFacts): boolean =>
+  redefines !== "nothing" || setsHere !== "nothing" || statement.kind === "set";
+
+const mayOutdateColumns = (facts: StatementFacts): boolean =>
+  facts.multiStatement && facts.fills.length > 0 && changesTables(facts);
+
+/**
+ * pgpool reads the defaults of a table before it sends a text that inserts into it. So a text without transaction
+ * statements is cut where an INSERT follows a definition or a setting. Its parts must run in one block.
+ */
+export function partsBehindDefinitions(
+  sql: string,
+  whole: QueryPart,
+  factsOf: PartsContext["factsOf"],
+): readonly QueryPart[] {
+  const text = sql.slice(whole.from, whole.to);
+  const facts = factsOf(text);
+  if (!mayOutdateColumns(facts) || facts.inBlock !== "undone" || lexerSettings.test(text))
+    return [whole];
+  const starts = [whole.from];
+  let isOutdated = false;
+  for (const { from, to } of statementRanges(text, true)) {
+    const statement = factsOf(text.slice(from, to));
+    if (isOutdated && statement.fills.length > 0) {
+      starts.push(whole.from + from);
+      isOutdated = false;
+    }
+    isOutdated ||= changesTables(statement);
+  }
+  return starts.map((from, i) => ({ from, to: starts[i + 1] ?? whole.to, isInBlock: true }));
 }
 
 /** Whether the first statements of a query string may have to run before its transaction has a snapshot. */

@@ -7,6 +7,7 @@ import {
   mayPrecedeSnapshot,
   needsParts,
   partsBeforeSnapshot,
+  partsBehindDefinitions,
   type QueryPart,
   queryParts,
 } from "../../../core/sql/query_parts.ts";
@@ -168,9 +169,13 @@ export class ReplicatedQueries {
     if (names.statements.ownNamesIn(facts).length > 0) return none;
     const status = router.transaction.told;
     const context = { status, factsOf: (part: string) => router.facts(part) };
-    if (group.members.length > 1 && needsParts(facts, sql, status)) return queryParts(sql, context);
-    if (group.hasSnapshot || !mayPrecedeSnapshot(facts, status)) return none;
-    return partsBeforeSnapshot(sql, context);
+    const areSeveral = group.members.length > 1;
+    let parts: readonly QueryPart[] = [{ from: 0, to: sql.length }];
+    if (areSeveral && needsParts(facts, sql, status)) parts = queryParts(sql, context);
+    else if (!group.hasSnapshot && mayPrecedeSnapshot(facts, status))
+      parts = partsBeforeSnapshot(sql, context);
+    if (!areSeveral || facts.fills.length === 0) return parts;
+    return parts.flatMap((part) => partsBehindDefinitions(sql, part, context.factsOf));
   }
 
   /** Runs each part of a query string on all nodes before the next one, up to the first error. */
@@ -181,8 +186,8 @@ export class ReplicatedQueries {
     session.forgetNextRequest();
     yield* this.#segments.batch.hearAhead();
     session.ports.notes.statement(said);
-    const isInBlock = whole.facts.inBlock === "undone";
-    for (const [index, { from, to }] of parts.entries()) {
+    const isOneBlock = whole.facts.inBlock === "undone";
+    for (const [index, { from, to, isInBlock = isOneBlock }] of parts.entries()) {
       const sql = whole.sql.slice(from, to);
       const facts = router.facts(sql);
       const way = yield* destinations.decide(facts, sql, "simple");

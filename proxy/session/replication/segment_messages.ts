@@ -41,6 +41,8 @@ export class ReplicatedStatement extends Prepared {
    * The Parse message for the nodes; undefined for a statement of SQL's PREPARE, of which pgpool has none.
    */
   parse: Uint8Array | undefined;
+  /** Makes that Parse where the grammar allows no parameters for the main node's values, as in EXECUTE. */
+  constants: PendingQuestion | undefined;
   /** The known columns of its tables at the time of the Parse. */
   filled: readonly (TableColumns | undefined)[] = none;
   /** The locks that its INSERT needs. */

@@ -118,7 +118,7 @@ export class Segments {
     statement.added = rewritten?.added;
     statement.filled = router.texts.columnsFilled(facts);
     statement.locks = destinations.locks(facts, sql, links);
-    const question = rewritten?.literal && {
+    statement.constants = rewritten?.literal && {
       asked: rewritten.literal.asked,
       apply: (values: Values) => {
         statement.parse = rewritten.literal?.apply(values) ?? message;
@@ -126,6 +126,7 @@ export class Segments {
       },
     };
     const placeOf = rewritten?.placeOf;
+    const question = statement.constants;
     const pending = { bytes, question, label: "Parse", statement, why, placeOf } as const;
     yield* this.batch.add(pending, links, () => names.parse(statement));
   }
@@ -157,6 +158,7 @@ export class Segments {
     const { replicas, why } = place;
     const refusal = yield* this.#changedColumns(statement, replicas);
     if (refusal !== undefined) return yield* this.#refuse(refusal);
+    if (statement.constants !== undefined) yield* this.#renewConstants(statement, replicas);
     const { added } = statement;
     const question = added && {
       asked: added.asked,
@@ -167,6 +169,14 @@ export class Segments {
     yield* this.batch.add(pending, replicas, () =>
       names.bind(new Portal(portalName, statement, replicas, why, 0)),
     );
+  }
+
+  /** The text has values of the main node as constants, so each execution needs a Parse with new ones. */
+  *#renewConstants(statement: ReplicatedStatement, replicas: readonly Replica[]): Script {
+    if (this.batch.concerns(statement) || this.#session.group.failed) return;
+    const { name, message, constants: question } = statement;
+    yield* this.batch.add(ownPending(closeOf(name)), replicas);
+    yield* this.batch.add({ ...ownPending(message), question }, replicas);
   }
 
   /**

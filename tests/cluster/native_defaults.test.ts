@@ -1,0 +1,92 @@
+/** Defaults that each node would compute differently, where pgpool replicates. */
+import { expect } from "bun:test";
+import type { Team } from "./failover_stage.ts";
+import {
+  bind,
+  execute,
+  gatherResult,
+  parse,
+  type RawClient,
+  sync,
+  testNeeding,
+} from "./harness.ts";
+import { codesOf, connect, run, valuesOn, withReplicas } from "./replicated_stage.ts";
+
+const nativeTest = await testNeeding("dist/pgpool", "postgres");
+
+function defaultsTest(title: string, body: (client: RawClient, team: Team) => Promise<void>): void {
+  const play = async (team: Team) =>
+    (await connect(team.pgpool.tcp)).during((client) => body(client, team));
+  nativeTest(title, () => withReplicas(2, {}, play), 60_000);
+}
+
+/** Expects the same rows on both nodes, and returns the value of `sql` there. */
+async function valueOnBoth({ nodes }: Team, table: string, sql: string) {
+  const rows = `SELECT md5(string_agg(t::text, ' ' ORDER BY t::text)) FROM ${table} t`;
+  const [first, second] = await valuesOn(nodes, rows);
+  expect(second).toBe(first ?? null);
+  return nodes[0]?.value(`SELECT ${sql} FROM ${table}`);
+}
+
+defaultsTest("a default gets the type of its column as in an INSERT", async (client, team) => {
+  await run(
+    client,
+    "CREATE TABLE t (n int, a bigint DEFAULT extract(epoch FROM now()), b int DEFAULT date_part('epoch', now()))",
+    "INSERT INTO t (n) VALUES (1)",
+    "INSERT INTO t (n) SELECT 2",
+    "CREATE TABLE short (n int, year varchar(2) DEFAULT to_char(now(), 'YYYY'))",
+  );
+  expect(await valueOnBoth(team, "t", "count(*) FILTER (WHERE a = b)")).toBe("2");
+  expect(codesOf(await client.query("INSERT INTO short (n) VALUES (1)"))).toEqual(["22001"]);
+});
+
+defaultsTest("each row of VALUES has its own random defaults", async (client, team) => {
+  const columns = `n int, id uuid PRIMARY KEY DEFAULT gen_random_uuid(),
+    token text UNIQUE DEFAULT md5(random()::text || clock_timestamp()::text)`;
+  const two = "INSERT INTO t (n) VALUES (1), (2)";
+  await run(
+    client,
+    `CREATE TABLE t (${columns})`,
+    two,
+    two,
+    `${two}; ${two}`,
+    "INSERT INTO t VALUES (1, DEFAULT, DEFAULT), (2, DEFAULT, DEFAULT)",
+    "INSERT INTO t DEFAULT VALUES",
+    `PREPARE p AS ${two}`,
+    "EXECUTE p; EXECUTE p",
+    `INSERT INTO t (n) VALUES ${Array.from({ length: 2000 }, (_, n) => `(${n})`).join()}`,
+  );
+  for (const sql of [two, "EXECUTE p"]) {
+    client.send(parse(sql, sql), bind(sql), execute(), bind(sql), execute(), sync);
+    client.send(bind(sql), execute(), sync);
+    for (const _ of [1, 2]) expect(gatherResult(await client.until("Z")).errors).toEqual([]);
+  }
+  expect(await valueOnBoth(team, "t", "count(*)")).toBe("2027");
+  // The nodes compute these themselves, as the text does not show the number of rows.
+  await run(
+    client,
+    "INSERT INTO t (n) SELECT generate_series(1, 3)",
+    "UPDATE t SET token = DEFAULT",
+  );
+});
+
+defaultsTest("an INSERT has the defaults that its query string has made", async (client, team) => {
+  const migration = (table: string) =>
+    `CREATE TABLE ${table} (n int, at timestamptz DEFAULT now()); INSERT INTO ${table} (n) VALUES (1);
+     ALTER TABLE ${table} ADD other timestamptz; ALTER TABLE ${table} ALTER other SET DEFAULT now();
+     INSERT INTO ${table} (n) VALUES (2)`;
+  await run(client, migration("a"), `BEGIN; ${migration("b")}; COMMIT`, "BEGIN");
+  await run(client, migration("c"), `SAVEPOINT s; ${migration("d")}; RELEASE s`, "COMMIT");
+  for (const table of "abcd") expect(await valueOnBoth(team, table, "count(other)")).toBe("1");
+
+  const failed = await client.query(`${migration("e")}; SELECT missing`);
+  expect([codesOf(failed), failed.status]).toEqual([["42703"], "I"]);
+  expect(await valuesOn(team.nodes, "SELECT to_regclass('e')")).toEqual([null, null]);
+
+  await run(
+    client,
+    "CREATE SCHEMA s; CREATE TABLE s.a (n int, at timestamptz DEFAULT '2001-01-01')",
+    "SET search_path = s; INSERT INTO a (n) VALUES (1); RESET search_path",
+  );
+  expect(await valueOnBoth(team, "s.a", "extract(year FROM at)")).toBe("2001");
+});
