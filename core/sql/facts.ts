@@ -113,7 +113,7 @@ export type StatementFacts = ReplicatedFacts & {
    * `prepares`.
    */
   readonly changedTables: readonly string[];
-  /** pg_terminate_backend(pid) or pg_cancel_backend(pid) with a constant. */
+  /** pg_terminate_backend(pid) or pg_cancel_backend(pid) with a constant, in a SELECT that writes to no table. */
   readonly signalledPid: number | undefined;
   readonly redefines: Redefines;
   readonly leaves: Leaves;
@@ -345,6 +345,7 @@ function parsedFacts(
   const settings = isRollback ? all.slice(1) : all;
   const onlySettings = all.length > 1 && settings.every(concernsSession);
   const setsHere = onlySettings ? "nothing" : setsHereBy(all, below);
+  const writes = below.targets.length > 0 || below.selectsInto;
   const facts = {
     statement,
     destination,
@@ -361,7 +362,7 @@ function parsedFacts(
     calledFunctions: examined ? below.functions : none,
     writtenTables: writtenTablesOf(first, below.tables, readBits),
     changedTables: changedTables(all, below.targets),
-    signalledPid: first.tag === "SelectStmt" ? below.signalledPid : undefined,
+    signalledPid: first.tag === "SelectStmt" && !writes ? below.signalledPid : undefined,
     redefines: all.reduce<Redefines>((worst, each) => worseOf(worst, redefinedBy(each)), "nothing"),
     leaves: onlySettings ? "settings" : leavesOf(all, all.length === 1),
     leavesOnlyLocal: setsHere === "transaction" && !all.some(outlastsTransaction),

@@ -43,12 +43,12 @@ export function leavesOf(select: TreeNode): readonly Leaf[] {
   return leaves;
 }
 
-/** The number of rows; undefined when a query makes them. DEFAULT VALUES has no leaves, and is one row. */
-export function rowCountOf(leaves: readonly Leaf[] | undefined): number | undefined {
-  if (leaves === undefined) return 1;
-  const [only] = leaves;
-  return leaves.length === 1 && only?.kind === "values" ? only.rows.length : undefined;
-}
+/** Whether PostgreSQL gives the values the types of the table's columns. It does not where VALUES is part of a query. */
+export const isBareValues = (select: TreeNode): boolean =>
+  childList(select, "valuesLists").length > 0 &&
+  ["sortClause", "limitCount", "limitOffset", "withClause"].every(
+    (clause) => anyField(select, clause) === undefined,
+  );
 
 /** The number of columns; undefined with a `*`, as only the catalogs tell it then. */
 export function widthOf(leaves: readonly Leaf[]): number | undefined {

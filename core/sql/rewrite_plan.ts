@@ -1,15 +1,15 @@
 /**
  * Finds the places in a text that must be rewritten: expressions with the current time, columns whose
- * default depends on it or is random, and EXECUTEs of statements with added parameters. The parse tree tells where an
+ * default depends on it, and EXECUTEs of statements with added parameters. The parse tree tells where an
  * expression begins, and the tokens where it ends. `rewrite.ts` describes what happens with the result.
  */
 
 import {
+  isBareValues,
   type Leaf,
   leavesOf,
   type Place,
   placeOf,
-  rowCountOf,
   type Span,
   widthOf,
 } from "./inserted_rows.ts";
@@ -31,7 +31,7 @@ import {
 import { quoteName } from "./quoting.ts";
 import type { Edit, Piece, PrepareMore, RewriteContext, Rewriting } from "./rewrite.ts";
 import { analyzedBy } from "./statement.ts";
-import { type Column, defaultSql, isRandom, type TableColumns } from "./table_columns.ts";
+import { type Column, defaultSql, type TableColumns } from "./table_columns.ts";
 import { timeConstant, timeSpotOf } from "./time_of_day.ts";
 import type { TokenText } from "./tokens.ts";
 
@@ -76,13 +76,10 @@ export function planRewriting(
   statements: readonly (TaggedNode & { readonly offset: number })[],
   context: RewriteContext,
 ): Rewriting | undefined {
-  const plan = new Plan(text, context, Math.max(0, ...statements.map(parametersMax)));
+  const plan = new Plan(text, context);
   for (const statement of statements) plan.statement(statement, statement.offset);
   return plan.result(statements);
 }
-
-/** A Bind has room for 65,535 parameters. The rest is left for values that are the same in all rows. */
-const PARAMETERS_MAX = 65_000;
 
 /** The values for the text, or for one PREPARE in it. */
 type Values = {
@@ -97,7 +94,6 @@ type Values = {
 class Plan {
   readonly #text: TokenText;
   readonly #context: RewriteContext;
-  readonly #parametersMax: number;
   /** The edits by their position, because a parse tree may contain the same place twice. */
   readonly #edits = new Map<number, Edit>();
   readonly #insertions = new Map<number, Edit>();
@@ -110,10 +106,9 @@ class Plan {
   #steady = true;
   #general = true;
 
-  constructor(text: TokenText, context: RewriteContext, parametersMax: number) {
+  constructor(text: TokenText, context: RewriteContext) {
     this.#text = text;
     this.#context = context;
-    this.#parametersMax = parametersMax;
   }
 
   result(statements: readonly TaggedNode[]): Rewriting | undefined {
@@ -128,7 +123,7 @@ class Plan {
       literalsOnly: this.#literalsOnly || statements.length > 1,
       steady: this.#steady && statements.length === 1,
       general: this.#general,
-      parametersMax: this.#parametersMax,
+      parametersMax: Math.max(0, ...statements.map(parametersMax)),
     };
   }
 
@@ -187,7 +182,7 @@ class Plan {
 
   #hole(asked: string): Piece {
     const { asked: all, firstParameter } = this.#values;
-    let index = isRandom(asked) ? -1 : all.indexOf(asked);
+    let index = all.indexOf(asked);
     if (index < 0) index = all.push(asked) - 1;
     return firstParameter === undefined ? { value: index } : { parameter: firstParameter + index };
   }
@@ -234,20 +229,9 @@ class Plan {
     }
   }
 
-  /**
-   * The columns of the statement's table. `rows`: how many rows it writes, if the text shows that. Otherwise each
-   * node computes the random defaults itself, as one value of the main node would be the same in all rows.
-   */
-  #columnsOf(statement: TreeNode, rows = Number.POSITIVE_INFINITY): TableColumns | undefined {
-    const name = relationOf(anyField(statement, "relation"));
-    const table = name && this.#context.columnsOf(name);
-    const random = table?.columns.filter(({ varying }) => isRandom(varying ?? "")) ?? [];
-    const room = PARAMETERS_MAX - this.#parametersMax - this.#values.asked.length;
-    if (table === undefined || random.length === 0 || rows * random.length <= room) return table;
-    const columns = table.columns.map((column) =>
-      random.includes(column) ? { ...column, varying: undefined } : column,
-    );
-    return { ...table, columns };
+  #columnsOf(statement: TreeNode): TableColumns | undefined {
+    const table = relationOf(anyField(statement, "relation"));
+    return table && this.#context.columnsOf(table);
   }
 
   // ------------------------------------------------------------ the time
@@ -349,15 +333,9 @@ class Plan {
   }
 
   #insertStatement(node: TreeNode): void {
-    const source = childNode(childNode(node, "selectStmt") ?? {}, "SelectStmt");
-    const leaves = source && leavesOf(source);
-    const rows = rowCountOf(leaves);
+    const table = this.#columnsOf(node);
     const conflict = childNode(node, "onConflictClause");
-    if (conflict !== undefined) {
-      const updated = this.#columnsOf(node, rows === 1 ? rows : undefined);
-      this.#defaultsSet(childList(conflict, "targetList"), updated);
-    }
-    const table = this.#columnsOf(node, rows);
+    if (conflict !== undefined) this.#defaultsSet(childList(conflict, "targetList"), table);
     const relation = childNode(node, "relation");
     if (table === undefined || relation === undefined) return;
     const text = this.#text;
@@ -365,7 +343,9 @@ class Plan {
     if (first === undefined) return;
     let behind = text.nameEnd(first);
     if (text.is(behind, "as")) behind += 2;
-    this.#fill(table, namesOf(childList(node, "cols")), behind, leaves);
+    const source = childNode(childNode(node, "selectStmt") ?? {}, "SelectStmt");
+    const named = namesOf(childList(node, "cols"));
+    this.#fill(table, named, behind, source && leavesOf(source), source && !isBareValues(source));
   }
 
   #mergeStatement(node: TreeNode): void {
@@ -391,13 +371,14 @@ class Plan {
 
   /**
    * `behind` is the token after the table's name, `named` the columns in the list there, `leaves` the
-   * sources of the rows (undefined for DEFAULT VALUES).
+   * sources of the rows (undefined for DEFAULT VALUES). `needsCasts`: the rows are those of a query.
    */
   #fill(
     table: TableColumns,
     named: readonly string[],
     behind: number,
     leaves: readonly Leaf[] | undefined,
+    needsCasts = false,
   ): void {
     const text = this.#text;
     if (leaves === undefined) {
@@ -422,7 +403,7 @@ class Plan {
       const names = [...list, ...missing.map(({ name }) => name)].map(quoteName).join(", ");
       this.#insert(text.toOf(behind - 1), [` (${names})`]);
     }
-    for (const place of places) if (place !== undefined) this.#append(missing, place);
+    for (const place of places) if (place !== undefined) this.#append(missing, place, needsCasts);
   }
 
   #defaultValues(table: TableColumns, behind: number): void {
@@ -448,21 +429,14 @@ class Plan {
   }
 
   /** Adds values at the end of each row, or after the last column of a SELECT. */
-  #append(missing: readonly Column[], place: Place): void {
+  #append(missing: readonly Column[], place: Place, needsCasts: boolean): void {
     const text = this.#text;
-    if (place.kind === "values") {
-      for (const { to } of place.rows) {
-        const values = missing.flatMap((column) => [", ", this.#defaultValue(column)]);
-        this.#insert(text.fromOf(to), values);
-      }
-      return;
-    }
-    const values = missing.flatMap((column) => [
-      ", CAST(",
-      this.#defaultValue(column),
-      ` AS ${column.type})`,
-    ]);
-    this.#insert(text.toOf(place.end - 1), values);
+    const values = missing.flatMap((column) => {
+      const value = this.#defaultValue(column);
+      return needsCasts ? [", CAST(", value, ` AS ${column.type})`] : [", ", value];
+    });
+    if (place.kind === "select") this.#insert(text.toOf(place.end - 1), values);
+    else for (const { to } of place.rows) this.#insert(text.fromOf(to), values);
   }
 }
 

@@ -11,8 +11,8 @@ export type Column = {
   readonly name: string;
   /** The result of `format_type`, which can be used in a CAST. */
   readonly type: string;
-  /** The type's letter in pg_type.typcategory: `D` for dates and times, `S` for strings. */
-  readonly category: string;
+  /** Whether the type is a date or time, or a domain over one. */
+  readonly moment: boolean;
   /** The text of a default with another value on each node; undefined for other columns. */
   readonly varying: string | undefined;
 };
@@ -100,7 +100,7 @@ function tableOf(found: readonly unknown[]): TableColumns {
     columns: rows.map(([column, type, expression, generated, , category]) => ({
       name: String(column),
       type: String(type),
-      category: String(category),
+      moment: category === "D",
       varying: generated === "" && varies(expression) ? String(expression) : undefined,
     })),
     // Only this session writes to a temporary table, whose schema has another name on each node.
@@ -122,26 +122,19 @@ const isSerial = (expression: unknown): boolean =>
 const timeOfDay =
   /\b(?:now|transaction_timestamp|statement_timestamp|clock_timestamp|timeofday)\(|\b(?:CURRENT_DATE|CURRENT_TIME|CURRENT_TIMESTAMP|LOCALTIME|LOCALTIMESTAMP)\b|'(?:now|today|tomorrow|yesterday)'::/;
 
-/** The random functions of PostgreSQL, uuid-ossp and pgcrypto. */
-const randomCall =
-  /\b(?:random(?:_normal)?|gen_random_(?:uuid|bytes)|uuidv[47]|uuid_generate_v(?:1|1mc|4))\(/;
-
-/** Whether the expression has another value in each row. */
-export const isRandom = (expression: string): boolean => randomCall.test(expression);
-
 const varies = (expression: unknown): boolean =>
-  typeof expression === "string" &&
-  (timeOfDay.test(expression) || isRandom(expression)) &&
-  !isSerial(expression);
+  typeof expression === "string" && timeOfDay.test(expression) && !isSerial(expression);
 
 /**
  * The SQL with which the main node computes the default of such a column, as text. In JSON a date or time
  * has the ISO format with any DateStyle.
  */
-export function defaultSql({ type, category, varying = "NULL" }: Column): string {
-  // A cast would shorten a string that is too long for its column, where an INSERT fails.
-  const value = category === "S" ? `(${varying})` : `CAST((${varying}) AS ${type})`;
-  return category === "D"
-    ? `pg_catalog.to_json(${value}) OPERATOR(pg_catalog.#>>) '{}'`
-    : `CAST(${value} AS pg_catalog.text)`;
+export function defaultSql({ type, moment, varying }: Column): string {
+  const expression = varying ?? "NULL";
+  // An INSERT rounds a fraction for such a column, but refuses the text of one.
+  if (/^(?:smallint|integer|bigint)$/.test(type))
+    return `CAST(CAST((${expression}) AS ${type}) AS pg_catalog.text)`;
+  return moment
+    ? `pg_catalog.to_json(CAST((${expression}) AS ${type})) OPERATOR(pg_catalog.#>>) '{}'`
+    : `CAST((${expression}) AS pg_catalog.text)`;
 }

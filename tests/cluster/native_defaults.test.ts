@@ -10,6 +10,7 @@ import {
   sync,
   testNeeding,
 } from "./harness.ts";
+import { describeStatement } from "./messages.ts";
 import { codesOf, connect, run, valuesOn, withReplicas } from "./replicated_stage.ts";
 
 const nativeTest = await testNeeding("dist/pgpool", "postgres");
@@ -40,34 +41,24 @@ defaultsTest("a default gets the type of its column as in an INSERT", async (cli
   expect(codesOf(await client.query("INSERT INTO short (n) VALUES (1)"))).toEqual(["22001"]);
 });
 
-defaultsTest("each row of VALUES has its own random defaults", async (client, team) => {
-  const columns = `n int, id uuid PRIMARY KEY DEFAULT gen_random_uuid(),
-    token text UNIQUE DEFAULT md5(random()::text || clock_timestamp()::text)`;
-  const two = "INSERT INTO t (n) VALUES (1), (2)";
+defaultsTest("VALUES within a query gets the defaults", async (client, team) => {
+  const sources = ["VALUES (1) ORDER BY 1", "VALUES (1) LIMIT 1", "VALUES (1) UNION VALUES (1)"];
+  await run(client, "CREATE TABLE t (n int, at timestamptz DEFAULT clock_timestamp())");
+  await run(client, ...sources.map((source) => `INSERT INTO t (n) ${source}`));
+  expect(await valueOnBoth(team, "t", "count(at)")).toBe("3");
+});
+
+defaultsTest("each Bind of a parsed EXECUTE has its own time", async (client, team) => {
   await run(
     client,
-    `CREATE TABLE t (${columns})`,
-    two,
-    two,
-    `${two}; ${two}`,
-    "INSERT INTO t VALUES (1, DEFAULT, DEFAULT), (2, DEFAULT, DEFAULT)",
-    "INSERT INTO t DEFAULT VALUES",
-    `PREPARE p AS ${two}`,
-    "EXECUTE p; EXECUTE p",
-    `INSERT INTO t (n) VALUES ${Array.from({ length: 2000 }, (_, n) => `(${n})`).join()}`,
+    "CREATE TABLE t (n int, at timestamptz DEFAULT now())",
+    "PREPARE p AS INSERT INTO t (n) VALUES (1)",
   );
-  for (const sql of [two, "EXECUTE p"]) {
-    client.send(parse(sql, sql), bind(sql), execute(), bind(sql), execute(), sync);
-    client.send(bind(sql), execute(), sync);
-    for (const _ of [1, 2]) expect(gatherResult(await client.until("Z")).errors).toEqual([]);
+  for (const before of [[parse("e", "EXECUTE p")], [], [describeStatement("e")]]) {
+    client.send(...before, bind("e"), execute(), sync);
+    expect(gatherResult(await client.until("Z")).errors).toEqual([]);
   }
-  expect(await valueOnBoth(team, "t", "count(*)")).toBe("2027");
-  // The nodes compute these themselves, as the text does not show the number of rows.
-  await run(
-    client,
-    "INSERT INTO t (n) SELECT generate_series(1, 3)",
-    "UPDATE t SET token = DEFAULT",
-  );
+  expect(await valueOnBoth(team, "t", "count(DISTINCT at)")).toBe("3");
 });
 
 defaultsTest("an INSERT has the defaults that its query string has made", async (client, team) => {

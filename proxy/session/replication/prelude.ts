@@ -7,10 +7,7 @@ import { askedSql } from "../../../core/sql/rewrite.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
-import type { Prelude, PreludeSteps, Question, Script, Values } from "./scripts.ts";
-
-/** Each value is a column, of which a query can have only 1,664. */
-const COLUMNS_MAX = 1600;
+import type { Prelude, PreludeSteps, Question, Script } from "./scripts.ts";
 
 export type PreludeOptions = {
   readonly group: ReplicaGroup;
@@ -44,15 +41,14 @@ function* prelude(
     }
   }
   for (const { asked, answer } of questions) {
-    const values: Values[] = [];
-    for (let from = 0; from < asked.length; from += COLUMNS_MAX) {
-      const sql = askedSql(asked.slice(from, from + COLUMNS_MAX));
-      const told = yield* group.askRow(main, sql, protocol);
-      if (told === undefined) return undefined;
-      if (told.error !== undefined) return told.error;
-      values.push(told.values ?? []);
+    if (asked.length === 0) {
+      answer([]);
+      continue;
     }
-    answer(values.flat());
+    const told = yield* group.askRow(main, askedSql(asked), protocol);
+    if (told === undefined) return undefined;
+    if (told.error !== undefined) return told.error;
+    answer(told.values ?? []);
   }
   return "done";
 }

@@ -173,7 +173,7 @@ export class Segments {
 
   /** The text has values of the main node as constants, so each execution needs a Parse with new ones. */
   *#renewConstants(statement: ReplicatedStatement, replicas: readonly Replica[]): Script {
-    if (this.batch.concerns(statement) || this.#session.group.failed) return;
+    if (this.batch.parseOf(statement) !== undefined || this.#session.group.failed) return;
     const { name, message, constants: question } = statement;
     yield* this.batch.add(ownPending(closeOf(name)), replicas);
     yield* this.batch.add({ ...ownPending(message), question }, replicas);

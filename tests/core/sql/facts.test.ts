@@ -268,6 +268,8 @@ describe("pg_terminate_backend", () => {
     ["SELECT pg_catalog.pg_terminate_backend(4711, 1000)", 4711],
     ["SELECT pg_terminate_backend(pid) FROM pg_stat_activity", undefined],
     ["SELECT pg_cancel_backend(4711)", 4711],
+    ["WITH w AS (INSERT INTO t VALUES (1)) SELECT pg_terminate_backend(4711)", undefined],
+    ["SELECT pg_cancel_backend(4711) INTO t", undefined],
   ])("%s names %p", (sql, pid) => {
     expect(parser.facts(sql).signalledPid).toBe(pid as number);
   });

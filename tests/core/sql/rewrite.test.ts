@@ -32,7 +32,7 @@ beforeAll(async () => {
 const column = (name: string, type: string, varying?: string): Column => ({
   name,
   type,
-  category: varying === undefined ? "U" : "D",
+  moment: varying !== undefined,
   varying,
 });
 
@@ -228,7 +228,7 @@ describe("column defaults", () => {
     ],
     [
       "INSERT INTO t (a) (VALUES (1) ORDER BY 1)",
-      `INSERT INTO t (a, "ts", "d") (VALUES (1, 'v0', 'v1') ORDER BY 1)`,
+      `INSERT INTO t (a, "ts", "d") (VALUES (1, CAST('v0' AS timestamp with time zone), CAST('v1' AS date)) ORDER BY 1)`,
     ],
     [
       "INSERT INTO t(a) SELECT x FROM u",
