@@ -4,6 +4,7 @@
  */
 import type { NodeId } from "../../core/cluster/state.ts";
 import type { TransactionStatus } from "../../core/wire/backend.ts";
+import { BACKEND } from "../../core/wire/codes.ts";
 import type { PartialFrame } from "./partial_frame.ts";
 import { Ring } from "./ring.ts";
 
@@ -34,6 +35,9 @@ export type ResponseKind =
   | "Sync";
 
 const noLinks: readonly NodeLink[] = [];
+
+/** The `subject` of pgpool's messages that make a transaction fail. */
+export const FAILING = "failing";
 
 /** One expected answer. The objects are reused, so nobody may keep one after its answer has come. */
 export class DueResponse {
@@ -104,6 +108,16 @@ export class DueResponse {
   /** Whether the client's query string goes on behind this part, so that no ReadyForQuery is due. */
   get goesOn(): boolean {
     return this.part?.isLast === false && !this.failed;
+  }
+
+  /**
+   * Whether the client receives a message of this type from the main node. A transaction that pgpool makes fail undoes its
+   * settings, which the client must be told.
+   */
+  passes(type: number): boolean {
+    if (this.shows === "all") return true;
+    if (type === BACKEND.ErrorResponse) return this.shows === "errors";
+    return type === BACKEND.ParameterStatus && this.subject === FAILING;
   }
 
   /** The server has answered with an ErrorResponse, or the answer will never come. */

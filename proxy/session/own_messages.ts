@@ -9,9 +9,6 @@ import type { Replies } from "./forwarding/replies.ts";
 
 export const OWN_NAME = "pgpool_ask";
 
-/** Marks the answers to messages that make a transaction fail. */
-export const FAILING = "failing";
-
 export const syncMessage = encodeFrontend({ kind: "Sync" });
 export const flushMessage = encodeFrontend({ kind: "Flush" });
 

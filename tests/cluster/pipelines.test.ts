@@ -213,17 +213,23 @@ class Talker {
 
 /**
  * With notifications in front of the next ReadyForQuery. PostgreSQL sends them earlier when it has to wait for
- * the client's next message, which depends on how the bytes travel.
+ * the client's next message, which depends on how the bytes travel. The parameters that an error has undone stand
+ * at the end of the failed transaction: after an error on a standby the primary reports them a moment later.
  */
 function inOrder(told: readonly RawFrame[]): readonly RawFrame[] {
   const lines: RawFrame[] = [];
   const notifications: RawFrame[] = [];
+  const reports: RawFrame[] = [];
   for (const each of told) {
     if (each.type === "A") notifications.push(each);
-    else if (each.type === "Z") lines.push(...notifications.splice(0), each);
-    else lines.push(each);
+    else if (each.type === "S") reports.push(each);
+    else if (each.type !== "Z") lines.push(each);
+    else {
+      const hasFailed = each.body.toString() === "E";
+      lines.push(...(hasFailed ? [] : reports.splice(0)), ...notifications.splice(0), each);
+    }
   }
-  return [...lines, ...notifications];
+  return [...lines, ...reports, ...notifications];
 }
 
 /**

@@ -1,6 +1,8 @@
 /** A REPEATABLE READ READ ONLY transaction whose snapshot is on a standby, with statements that also concern the primary. */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import {
+  cString,
+  frame,
   gatherResult,
   type Pgpool,
   type QueryResult,
@@ -61,6 +63,20 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
   const tenants = "SELECT string_agg(tenant, ','), inet_server_port() FROM orders";
   const onStandby = (value: string) => [value, String(stage.nodes[1].port)];
   const asTenant = "SELECT set_config('role', 'web', true), set_config('app.tenant', 'b', true)";
+
+  test("the client is told the parameters that an error on the standby undoes", () =>
+    inSnapshot(
+      async (client) => {
+        const reported: string[] = [];
+        for (const sql of ["SET LOCAL application_name = 'new'", "SELECT 1/0", "ROLLBACK"]) {
+          client.send(frame("Q", cString(sql)));
+          for (const { type, body } of await client.until("Z"))
+            if (type === "S") reported.push(body.toString().split("\0")[1] ?? "");
+        }
+        expect(reported).toEqual(["new", "old"]);
+      },
+      ["SET application_name = 'old'"],
+    ));
 
   describe.each(Object.entries(ways))("%s", (_name, say) => {
     test("row security follows set_config()", () =>

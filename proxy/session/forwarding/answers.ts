@@ -7,13 +7,14 @@ import { isForSession, noteSavepointsOnPrimary } from "../../routing/session_rou
 import {
   type DueResponse,
   endsRequest,
+  FAILING,
   IDLE,
   IN_TRANSACTION,
   type NodeLink,
 } from "../due_response.ts";
 import { anyWriteSql, mayHoldSeveral, mayLastInPart } from "../effects.ts";
 import { placeBehind, withPlace } from "../messages.ts";
-import { BEFORE_QUERY, FAILING } from "../own_messages.ts";
+import { BEFORE_QUERY } from "../own_messages.ts";
 import type { SessionContext } from "../ports.ts";
 import { fieldOf, isBeforePortal, isFatal } from "../server_frames.ts";
 import { isChange } from "../statements/client_names.ts";

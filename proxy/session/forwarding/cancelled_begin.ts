@@ -7,9 +7,16 @@
 import { commandComplete } from "../../../core/wire/backend.ts";
 import { BACKEND, FRONTEND } from "../../../core/wire/codes.ts";
 import { backendBodySizeMax, FrameDecoder } from "../../../core/wire/frame.ts";
-import { type DueResponse, endsRequest, FAILED, IDLE, type NodeLink } from "../due_response.ts";
+import {
+  type DueResponse,
+  endsRequest,
+  FAILED,
+  FAILING,
+  IDLE,
+  type NodeLink,
+} from "../due_response.ts";
 import { queryMessage, readyWith, text, transactionFailed } from "../messages.ts";
-import { closeOf, FAILING, OWN_NAME, parseOf, runAnew, syncMessage } from "../own_messages.ts";
+import { closeOf, OWN_NAME, parseOf, runAnew, syncMessage } from "../own_messages.ts";
 import { Closing } from "../statements/client_names.ts";
 import { Prepared } from "../statements/statements.ts";
 import { endsPlainly } from "../transaction_ends.ts";

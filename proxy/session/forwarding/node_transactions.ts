@@ -9,10 +9,17 @@ import { endOf, isChained, undoesPart } from "../../../core/sql/transaction_end.
 import type { ClientTransaction, FailurePlace } from "../../routing/client_transaction.ts";
 import type { Protocol } from "../../routing/route.ts";
 import { isForSession, noteSavepointsOnPrimary } from "../../routing/session_routing.ts";
-import { type DueResponse, FAILED, IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
+import {
+  type DueResponse,
+  FAILED,
+  FAILING,
+  IDLE,
+  IN_TRANSACTION,
+  type NodeLink,
+} from "../due_response.ts";
 import { begins, isSavepoint, mayHoldSeveral, maySet, mindsReads } from "../effects.ts";
 import { queryMessage } from "../messages.ts";
-import { FAILING, OWN_NAME, parseOf, runAnew, runAnewKinds, sendSync } from "../own_messages.ts";
+import { OWN_NAME, parseOf, runAnew, runAnewKinds, sendSync } from "../own_messages.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import { commitOf, endsPlainly, endsTransaction, isTwoPhase, mayEnd } from "../transaction_ends.ts";
 import { factsOf } from "./emulated_server.ts";

@@ -322,9 +322,7 @@ export class Replies extends DueOrder {
         return;
       }
       const due = headOf(link);
-      const mine =
-        due === undefined ||
-        (due.main === link && (due.shows === "all" || (due.shows === "errors" && type === 0x45)));
+      const mine = due === undefined || (due.main === link && due.passes(type));
       // The client receives the common transaction status of all nodes.
       const isTogether = type === 0x5a && due !== undefined && due.asked > 1;
       if ((mine || isTogether) && due !== undefined && !this.#isNext(due)) {

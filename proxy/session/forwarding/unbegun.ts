@@ -13,6 +13,7 @@ import {
   type DueResponse,
   endsRequest,
   FAILED,
+  FAILING,
   IDLE,
   IN_TRANSACTION,
   type NodeLink,
@@ -20,7 +21,7 @@ import {
 } from "../due_response.ts";
 import { begins } from "../effects.ts";
 import { readyWith, transactionFailed } from "../messages.ts";
-import { FAILING, flushMessage, runMessagesOf, syncMessage } from "../own_messages.ts";
+import { flushMessage, runMessagesOf, syncMessage } from "../own_messages.ts";
 import { int32 } from "../server_frames.ts";
 import { endsPlainly } from "../transaction_ends.ts";
 import { acceptanceOf, EmulatedServer, type EmulationOptions, factsOf } from "./emulated_server.ts";
