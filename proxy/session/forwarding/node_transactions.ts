@@ -90,10 +90,19 @@ export class NodeTransactions {
     const { ports, segment, transaction } = this.#session;
     if (transaction.isOpen) {
       if (ports.leases?.refusesBlocks === true) ports.leases.refuseBlock();
+      else if (this.#goesOnWithoutSnapshot && !segment.isOpen) this.failOnPrimary();
       return;
     }
     if (!segment.isOpen) this.mayHaveSet = this.mayHaveSavepoint = false;
     this.endElsewhere();
+  }
+
+  /** Whether ROLLBACK TO has repaired a transaction whose snapshot was on a lost node. */
+  get #goesOnWithoutSnapshot(): boolean {
+    const { replies, router, transaction } = this.#session;
+    const node = this.mayHaveSavepoint ? router.snapshotNode : undefined;
+    if (node === undefined || replies.links[node] !== undefined) return false;
+    return replies.empty && transaction.told === "T";
   }
 
   /** The main node has refused or skipped this message, and `link` has run it. Returns whether their settings differ for good. */
