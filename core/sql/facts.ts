@@ -50,7 +50,13 @@ import { settingChangesOf } from "./setting_changes.ts";
 import { readsOnly, type Statement, statementOf } from "./statement.ts";
 import { type InBlock, inBlock } from "./transaction_block.ts";
 import { endOf, isChained, undoesPart } from "./transaction_end.ts";
-import { findInTree, type SetsHere, type SettingChange, writingTags } from "./tree_findings.ts";
+import {
+  findInTree,
+  pidToFollow,
+  type SetsHere,
+  type SettingChange,
+  writingTags,
+} from "./tree_findings.ts";
 import {
   callsSetConfig,
   namesRole,
@@ -113,7 +119,7 @@ export type StatementFacts = ReplicatedFacts & {
    * `prepares`.
    */
   readonly changedTables: readonly string[];
-  /** pg_terminate_backend(pid) or pg_cancel_backend(pid) with a constant, in a SELECT that writes to no table. */
+  /** pg_terminate_backend(pid) or pg_cancel_backend(pid) with a constant, if that decides the node. */
   readonly signalledPid: number | undefined;
   readonly redefines: Redefines;
   readonly leaves: Leaves;
@@ -345,7 +351,6 @@ function parsedFacts(
   const settings = isRollback ? all.slice(1) : all;
   const onlySettings = all.length > 1 && settings.every(concernsSession);
   const setsHere = onlySettings ? "nothing" : setsHereBy(all, below);
-  const writes = below.targets.length > 0 || below.selectsInto;
   const facts = {
     statement,
     destination,
@@ -362,7 +367,7 @@ function parsedFacts(
     calledFunctions: examined ? below.functions : none,
     writtenTables: writtenTablesOf(first, below.tables, readBits),
     changedTables: changedTables(all, below.targets),
-    signalledPid: first.tag === "SelectStmt" && !writes ? below.signalledPid : undefined,
+    signalledPid: first.tag === "SelectStmt" ? pidToFollow(below) : undefined,
     redefines: all.reduce<Redefines>((worst, each) => worseOf(worst, redefinedBy(each)), "nothing"),
     leaves: onlySettings ? "settings" : leavesOf(all, all.length === 1),
     leavesOnlyLocal: setsHere === "transaction" && !all.some(outlastsTransaction),

@@ -253,6 +253,17 @@ function settingAsked(call: unknown): Constant | undefined {
   return constantOf(childList(call, "args")[0]);
 }
 
+/**
+ * The pid whose node runs the SELECT; undefined when it may write. As in Pgpool-II, pg_terminate_backend() decides
+ * beside any other function.
+ */
+export function pidToFollow(found: TreeFindings): number | undefined {
+  const { functions, targets, locksRows, selectsInto } = found;
+  if (targets.length > 0 || locksRows || selectsInto) return undefined;
+  const terminates = functions.some(({ name }) => name === "pg_terminate_backend");
+  return terminates || functions.length === 1 ? found.signalledPid : undefined;
+}
+
 /** The pid in a call of pg_terminate_backend() or pg_cancel_backend() whose first argument is an integer. */
 function pidSignalledBy(call: unknown): number | undefined {
   if (!isNode(call)) return undefined;

@@ -270,6 +270,8 @@ describe("pg_terminate_backend", () => {
     ["SELECT pg_cancel_backend(4711)", 4711],
     ["WITH w AS (INSERT INTO t VALUES (1)) SELECT pg_terminate_backend(4711)", undefined],
     ["SELECT pg_cancel_backend(4711) INTO t", undefined],
+    ["SELECT pg_cancel_backend(4711), nextval('s')", undefined],
+    ["SELECT pg_cancel_backend(4711) FROM t FOR UPDATE", undefined],
   ])("%s names %p", (sql, pid) => {
     expect(parser.facts(sql).signalledPid).toBe(pid as number);
   });
