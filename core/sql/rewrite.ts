@@ -22,7 +22,7 @@
  * the client. `parseWithText` and `bindWithValues` (core/wire/added_parameters.ts) make the messages, the
  * main node computes the values before each Bind, and `describedWithout` hides the added parameters from
  * the client. Where the grammar allows no parameters (`rewriting.literalsOnly`) the main node computes the
- * values before the Parse, and `withLiterals` makes its text.
+ * values before the Parse, which is repeated for each later Bind, and `withLiterals` makes its text.
  */
 
 import type { RelationName } from "./parse_tree.ts";

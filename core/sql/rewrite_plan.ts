@@ -31,7 +31,7 @@ import {
 import { quoteName } from "./quoting.ts";
 import type { Edit, Piece, PrepareMore, RewriteContext, Rewriting } from "./rewrite.ts";
 import { analyzedBy } from "./statement.ts";
-import { type Column, defaultSql, type TableColumns } from "./table_columns.ts";
+import { type Column, defaultSql, type TableColumns, typeInQuery } from "./table_columns.ts";
 import { timeConstant, timeSpotOf } from "./time_of_day.ts";
 import type { TokenText } from "./tokens.ts";
 
@@ -433,7 +433,7 @@ class Plan {
     const text = this.#text;
     const values = missing.flatMap((column) => {
       const value = this.#defaultValue(column);
-      return needsCasts ? [", CAST(", value, ` AS ${column.type})`] : [", ", value];
+      return needsCasts ? [", CAST(", value, ` AS ${typeInQuery(column)})`] : [", ", value];
     });
     if (place.kind === "select") this.#insert(text.toOf(place.end - 1), values);
     else for (const { to } of place.rows) this.#insert(text.fromOf(to), values);

@@ -11,8 +11,8 @@ export type Column = {
   readonly name: string;
   /** The result of `format_type`, which can be used in a CAST. */
   readonly type: string;
-  /** Whether the type is a date or time, or a domain over one. */
-  readonly moment: boolean;
+  /** The type's letter in pg_type.typcategory: `D` for dates and times, `S` for strings. */
+  readonly category: string;
   /** The text of a default with another value on each node; undefined for other columns. */
   readonly varying: string | undefined;
 };
@@ -100,7 +100,7 @@ function tableOf(found: readonly unknown[]): TableColumns {
     columns: rows.map(([column, type, expression, generated, , category]) => ({
       name: String(column),
       type: String(type),
-      moment: category === "D",
+      category: String(category),
       varying: generated === "" && varies(expression) ? String(expression) : undefined,
     })),
     // Only this session writes to a temporary table, whose schema has another name on each node.
@@ -129,12 +129,16 @@ const varies = (expression: unknown): boolean =>
  * The SQL with which the main node computes the default of such a column, as text. In JSON a date or time
  * has the ISO format with any DateStyle.
  */
-export function defaultSql({ type, moment, varying }: Column): string {
+export function defaultSql({ type, category, varying }: Column): string {
   const expression = varying ?? "NULL";
   // An INSERT rounds a fraction for such a column, but refuses the text of one.
   if (/^(?:smallint|integer|bigint)$/.test(type))
     return `CAST(CAST((${expression}) AS ${type}) AS pg_catalog.text)`;
-  return moment
+  return category === "D"
     ? `pg_catalog.to_json(CAST((${expression}) AS ${type})) OPERATOR(pg_catalog.#>>) '{}'`
     : `CAST((${expression}) AS pg_catalog.text)`;
 }
+
+/** The type for a default in a query. A cast would shorten a string that is too long for its column, where an INSERT fails. */
+export const typeInQuery = ({ type, category }: Column): string =>
+  category === "S" ? "pg_catalog.text" : type;

@@ -81,7 +81,7 @@ type Played = { readonly watched: History; readonly others: History };
 
 /**
  * Runs readers and writers at the same time. A writer pauses now and then, as otherwise no result could be
- * cached. On a slow machine they go on until `isEnough`, and fail when that takes another minute.
+ * cached. On a slow machine they go on until `isEnough`, and fail when that takes minutes.
  */
 export async function play(
   pgpool: Pgpool,

@@ -38,7 +38,8 @@ defaultsTest("a default gets the type of its column as in an INSERT", async (cli
     "CREATE TABLE short (n int, year varchar(2) DEFAULT to_char(now(), 'YYYY'))",
   );
   expect(await valueOnBoth(team, "t", "count(*) FILTER (WHERE a = b)")).toBe("2");
-  expect(codesOf(await client.query("INSERT INTO short (n) VALUES (1)"))).toEqual(["22001"]);
+  for (const source of ["VALUES (1)", "VALUES (1) LIMIT 1", "SELECT 1"])
+    expect(codesOf(await client.query(`INSERT INTO short (n) ${source}`))).toEqual(["22001"]);
 });
 
 defaultsTest("VALUES within a query gets the defaults", async (client, team) => {

@@ -272,7 +272,8 @@ test("readers and writers of two pgpools never see what was overtaken", async ()
   const writing = writeRounds().finally(() => {
     isOver = true;
   });
-  await Promise.all([writing, ...readers.map(read)]);
-  for (const client of [...writers, ...readers]) client.destroy();
+  await Promise.all([writing, ...readers.map(read)]).finally(() => {
+    for (const client of [...writers, ...readers]) client.destroy();
+  });
   expect(stale).toEqual([]);
 }, 300_000);

@@ -32,7 +32,7 @@ beforeAll(async () => {
 const column = (name: string, type: string, varying?: string): Column => ({
   name,
   type,
-  moment: varying !== undefined,
+  category: varying === undefined ? "U" : "D",
   varying,
 });
 

@@ -15,8 +15,8 @@ const parser = await StatementParser.load();
 const t: TableColumns = {
   ...noTable,
   columns: [
-    { name: "a", type: "integer", moment: false, varying: undefined },
-    { name: "ts", type: "timestamp with time zone", moment: true, varying: "now()" },
+    { name: "a", type: "integer", category: "N", varying: undefined },
+    { name: "ts", type: "timestamp with time zone", category: "D", varying: "now()" },
   ],
 };
 const context: RewriteContext = {
