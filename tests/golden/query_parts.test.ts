@@ -46,7 +46,7 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
 test("a write waits while the parser is loaded again after another client's deep expression", async () => {
   const cluster = new Cluster();
   cluster.answer("Q BEGIN");
-  expect(parser.facts(`SELECT ${"b+".repeat(30_000)}a`).reason).toBe("unparsable");
+  expect(parser.wholeFacts(`SELECT ${"b+".repeat(200_000)}a`, true).reason).toBe("unparsable");
   expect([cluster.answer(`Q ${insert(1)};;`), cluster.stage.session.busy]).toEqual(["", true]);
   await parser.reloading;
   expect([cluster.answer("Q COMMIT"), cluster.rows]).toEqual(["CtCi", [1, 1]]);

@@ -100,7 +100,8 @@ describe("StatementParser", () => {
   });
 
   test("survives expressions that exhaust the grammar's stack", async () => {
-    const deep = parser.facts(`SELECT ${"a+".repeat(30_000)}a`);
+    // A shorter text fits the stack once the runtime has optimized the grammar.
+    const deep = parser.wholeFacts(`SELECT ${"a+".repeat(200_000)}a`, true);
     expect(deep.reason).toBe("unparsable");
     expect(parser.facts("SELECT b").destination).toBe("primary");
     await parser.reloading;
