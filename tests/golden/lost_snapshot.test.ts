@@ -1,39 +1,62 @@
 /** A transaction cannot go on when the standby with its snapshot is lost. */
-import { expect, test } from "bun:test";
+import { describe, expect, test } from "bun:test";
 import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { FrameDecoder } from "../../core/wire/frame.ts";
 import { messageOf } from "./conversation.ts";
 import { concat, Stage, type StageNode } from "./stage.ts";
 
-const protocols = {
-  simple: (sql: string) => [`Q ${sql}`],
-  extended: (sql: string) => [`P "" ${sql}`, 'B "" ""', 'E ""', "S"],
-};
+const run = (sql: string) => [`P "" ${sql}`, 'B "" ""', 'E ""'];
+const simple = (sql: string) => [`Q ${sql}`];
+const extended = (sql: string) => [...run(sql), "S"];
+const begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
+const read = "SELECT n FROM t";
 
-for (const [protocol, messagesOf] of Object.entries(protocols)) {
-  test.each([false, true])(`ROLLBACK TO does not repair it: ${protocol}, shared %p`, (shares) => {
-    const told: string[] = [];
-    const decoder = new FrameDecoder({ bodySizeMax: 0xffff });
-    const onClient = (bytes: Uint8Array) => {
-      for (const message of [...decoder.push(bytes.slice())].map(decodeBackend)) {
-        if (message.kind === "CommandComplete") told.push(message.tag);
-        if (message.kind === "ErrorResponse") told.push(errorField(message, "C") ?? "");
-      }
-    };
-    const stage = new Stage({ nodes: 2, shares, onClient });
-    const say = (...texts: readonly string[]) => {
-      for (const sql of texts) {
-        stage.say(concat(messagesOf(sql).map(messageOf)));
-        stage.settle();
-      }
-      return told.splice(0);
-    };
-    const read = "SELECT n FROM t";
-    say("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", read, "SAVEPOINT a");
+/** `say` sends each request when the last one is answered, and returns the command tags and error codes. */
+function client(shares: boolean) {
+  const told: string[] = [];
+  const decoder = new FrameDecoder({ bodySizeMax: 0xffff });
+  const onClient = (bytes: Uint8Array) => {
+    for (const message of [...decoder.push(bytes.slice())].map(decodeBackend)) {
+      if (message.kind === "CommandComplete") told.push(message.tag);
+      if (message.kind === "ErrorResponse") told.push(errorField(message, "C") ?? "");
+    }
+  };
+  const stage = new Stage({ nodes: 2, shares, onClient });
+  const say = (...requests: readonly (readonly string[])[]) => {
+    for (const messages of requests) {
+      stage.say(concat(messages.map(messageOf)));
+      stage.settle();
+    }
+    return told.splice(0);
+  };
+  const loseStandby = () => {
     const standby = stage.nodes[1] as StageNode;
     standby.gone = true;
     stage.session.nodeLost(standby.link, "lost");
-    expect(say(read, "ROLLBACK TO a", read)).toEqual(["25P02", "ROLLBACK", "25P02"]);
-    expect(say("COMMIT", read)).toEqual(["ROLLBACK", "SELECT 1"]);
-  });
+  };
+  return { say, loseStandby };
 }
+
+describe.each([false, true])("with shared connections: %p", (shares) => {
+  test.each([
+    ["simple", simple],
+    ["extended", extended],
+  ])("ROLLBACK TO does not repair it in the %s protocol", (_, request) => {
+    const { say, loseStandby } = client(shares);
+    say(...[begin, read, "SAVEPOINT a"].map(request));
+    loseStandby();
+    expect(say(...[read, "ROLLBACK TO a", read].map(request))).toEqual([
+      "25P02",
+      "ROLLBACK",
+      "25P02",
+    ]);
+    expect(say(...["COMMIT", read].map(request))).toEqual(["ROLLBACK", "SELECT 1"]);
+  });
+
+  test("a segment that is open on the primary gets the error", () => {
+    const { say, loseStandby } = client(shares);
+    say(simple(begin), simple(read), [...run("SET statement_timeout = '7'"), "H"]);
+    loseStandby();
+    expect(say(extended(read), simple("COMMIT"))).toEqual(["57P01", "ROLLBACK"]);
+  });
+});
