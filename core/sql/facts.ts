@@ -45,7 +45,13 @@ import {
 import { READ_ALWAYS, readBitsByText, readBitsOf } from "./read_bits.ts";
 import { type Redefines, redefinedBy, worseOf } from "./redefines.ts";
 import { nothingReplicated, type ReplicatedFacts, replicatedFacts } from "./replicated_facts.ts";
-import { asksSession, needsPrimary, reachesUnnamed, type Unnamed } from "./session_objects.ts";
+import {
+  asksSession,
+  needsPrimary,
+  reachesUnnamed,
+  readsLastNumber,
+  type Unnamed,
+} from "./session_objects.ts";
 import { settingChangesOf } from "./setting_changes.ts";
 import { readsOnly, type Statement, statementOf } from "./statement.ts";
 import { type InBlock, inBlock } from "./transaction_block.ts";
@@ -140,6 +146,8 @@ export type StatementFacts = ReplicatedFacts & {
   readonly reachesUnnamed: Unnamed;
   /** Whether it reads something that exists only in the session on the primary, such as cursors. */
   readonly asksSession: boolean;
+  /** Whether it may read the number that a sequence has given to an earlier statement of the session. */
+  readonly readsLastNumber: boolean;
   /** Whether only the primary can run the statement, or returns the right result. */
   readonly needsPrimary: boolean;
   readonly executes: Executed | undefined;
@@ -247,6 +255,7 @@ const blank: StatementFacts = {
   executesFirst: none,
   reachesUnnamed: "nothing",
   asksSession: false,
+  readsLastNumber: false,
   needsPrimary: false,
   executes: undefined,
   lastParameter: 0,
@@ -376,6 +385,7 @@ function parsedFacts(
     reachesUnnamed:
       readBits === 0 ? "nothing" : reachesUnnamed(below.functions, below.plainTypesOnly),
     asksSession: asksSession(statement, below),
+    readsLastNumber: readsLastNumber(all, below),
     needsPrimary: needsPrimary(statement, below),
     executes: executedBy(first),
     lastParameter: analyzedTags.has(first.tag) ? below.lastParameter : 0,

@@ -24,6 +24,7 @@ type Telling = {
   readonly redefines: Redefines;
   readonly leaves: Leaves;
   readonly reachesUnnamed: Unnamed;
+  readonly readsLastNumber: boolean;
   readonly setsHere: SetsHere;
   readonly runs: readonly FunctionName[];
   readonly kept: KeptConnectionFacts;
@@ -62,4 +63,7 @@ const leavesNothing = (facts: Telling): boolean =>
 
 /** It may only call functions of PostgreSQL that have no effect on the session. */
 const reachesNothingElse = (facts: Telling): boolean =>
-  facts.runs.length === 0 && facts.reachesUnnamed === "nothing" && facts.signalledPid === undefined;
+  facts.runs.length === 0 &&
+  !facts.readsLastNumber &&
+  facts.reachesUnnamed === "nothing" &&
+  facts.signalledPid === undefined;

@@ -3,9 +3,9 @@
  * and functions, cursors and settings.
  */
 import { changesNoTable, primaryFunctions } from "./own_functions.ts";
-import type { FunctionName, RelationName } from "./parse_tree.ts";
+import type { FunctionName, RelationName, TaggedNode } from "./parse_tree.ts";
 import type { Statement } from "./statement.ts";
-import { type TreeFindings, tellsRole } from "./tree_findings.ts";
+import { findInTree, type TreeFindings, tellsRole, writingTags } from "./tree_findings.ts";
 
 /** Frequent functions that use only their arguments, the clock or settings. */
 const plainFunctions: ReadonlySet<string> = new Set([
@@ -69,6 +69,19 @@ export function asksSession(
   if (statement.kind === "show") return statement.name.includes(".");
   if (tables.some(({ name }) => sessionViews.has(name))) return true;
   return functions.some(({ schema, name }) => schema === "pg_temp" || sessionFunctions.has(name));
+}
+
+/**
+ * Whether the text calls currval() or lastval(), other than behind a write of its own. `below` are the findings in
+ * its first statement.
+ */
+export function readsLastNumber(all: readonly TaggedNode[], below: TreeFindings): boolean {
+  for (const raw of all) {
+    const { functions } = raw === all[0] ? below : findInTree(raw.node);
+    if (functions.some(({ name }) => name === "currval" || name === "lastval")) return true;
+    if (writingTags.has(raw.tag)) break;
+  }
+  return false;
 }
 
 /** Whether only the primary can run the statement, or returns the right result. */

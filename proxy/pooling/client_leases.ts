@@ -190,6 +190,12 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     return isReady;
   }
 
+  /** A transaction that has its connection already has probably drawn the number itself. */
+  willReadLastNumber(): void {
+    const lease = this.#leases[this.#host.session.primaryLink.id];
+    if (lease !== undefined && lease.server === undefined) lease.readsLastNumbers = true;
+  }
+
   isFree(node: NodeId): boolean {
     return this.#leases[node]?.isFree === true;
   }

@@ -30,6 +30,8 @@ export interface Tenant {
 const nobody = { kind: "unix" } as const;
 const nowhere = { kind: "unix", path: "" } as const;
 const FLUSH = 0x48;
+/** How often any client has got a connection. */
+let lendings = 0;
 
 export class Lease implements Conn, Lessee, ConnHandler {
   /** The connection that the client has now; undefined while it needs none. */
@@ -51,6 +53,10 @@ export class Lease implements Conn, Lessee, ConnHandler {
   closed = false;
   /** When the connection was opened that the client has lost, as a time of `performance.now()`. */
   lostOpenedAt = 0;
+  /** Whether the client calls currval() or lastval() in a later transaction than that which has drawn the number. */
+  readsLastNumbers = false;
+  /** The `lending` of the connection that the client has had last. */
+  #lending = 0;
   readonly peer = nobody;
   readonly tls = undefined;
 
@@ -66,6 +72,10 @@ export class Lease implements Conn, Lessee, ConnHandler {
 
   get settings(): SessionSettings {
     return this.#tenant.settings;
+  }
+
+  get preferredLending(): number | undefined {
+    return this.readsLastNumbers ? this.#lending : undefined;
   }
 
   /** The youngest connection that the client may be given at once. */
@@ -120,13 +130,16 @@ export class Lease implements Conn, Lessee, ConnHandler {
   #prepare(server: ServerConnection): void {
     this.server = server;
     const { settings, learning } = this.#tenant;
-    if (learning === undefined && server.settings.key === settings.key) this.#begin(server);
-    else this.#beginAdapted(server);
+    const hasOtherNumbers = this.readsLastNumbers && server.lending !== this.#lending;
+    this.#lending = server.lending = ++lendings;
+    if (learning === undefined && server.settings.key === settings.key && !hasOtherNumbers)
+      this.#begin(server);
+    else this.#beginAdapted(server, hasOtherNumbers);
   }
 
-  #beginAdapted(server: ServerConnection): void {
+  #beginAdapted(server: ServerConnection, hasOtherNumbers: boolean): void {
     this.ownWork = "adapting";
-    this.#adapt(server).then(
+    this.#adapt(server, hasOtherNumbers).then(
       () => {
         this.ownWork = "none";
         if (this.closed) {
@@ -147,7 +160,8 @@ export class Lease implements Conn, Lessee, ConnHandler {
   }
 
   /** Applies the client's settings when they are known. */
-  async #adapt(server: ServerConnection): Promise<void> {
+  async #adapt(server: ServerConnection, hasOtherNumbers: boolean): Promise<void> {
+    if (hasOtherNumbers) await server.forgetNumbers();
     while (this.#tenant.learning !== undefined) await this.#tenant.learning;
     await server.become(this.#tenant.settings);
   }

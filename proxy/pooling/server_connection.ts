@@ -47,6 +47,8 @@ export class ServerConnection {
   hasNames = false;
   /** The prepared statements that all clients share. */
   readonly statements = new KeptStatements();
+  /** Identifies the last time that a client has got this connection; 0 before the first. */
+  lending = 0;
   /** Whether it must be closed when its client returns it. */
   isOutdated = false;
   /** Removes it from its pool. The function is kept, as the connection is idle after nearly every query. */
@@ -142,6 +144,11 @@ export class ServerConnection {
       new Map([...values].filter(([name]) => name === ROLE || name === AUTHORIZATION)),
     );
     this.#settled = this.reported.text;
+  }
+
+  /** Makes currval() and lastval() fail until the next nextval(). */
+  async forgetNumbers(): Promise<void> {
+    await this.#query("DISCARD SEQUENCES");
   }
 
   /** Deallocates all prepared statements. */

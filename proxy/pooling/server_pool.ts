@@ -17,6 +17,8 @@ const ABANDONED_MS = 1000;
 export interface Lessee extends Waiter {
   /** The settings that the connection must have. A connection that has them already is preferred. */
   readonly settings: SessionSettings;
+  /** An idle connection with this `lending` is preferred to all others. */
+  readonly preferredLending?: number | undefined;
   /**
    * The pool for which its client waits; undefined when it does not wait, and so will return its
    * connection.
@@ -144,13 +146,7 @@ export class ServerPool {
 
   #lend(lessee: Lessee): ServerConnection | undefined {
     const idle = this.#idle;
-    let at = idle.length - 1;
-    const { key } = lessee.settings;
-    for (let i = at; i >= 0; i--) {
-      if (idle[i]?.settings.key !== key) continue;
-      at = i;
-      break;
-    }
+    const at = placeOfBest(idle, lessee);
     const server = idle[at];
     if (server === undefined) return undefined;
     if (at === idle.length - 1) idle.pop();
@@ -370,6 +366,16 @@ export class ServerPool {
   get lessees(): readonly Lessee[] {
     return [...this.#all.values()].filter((lessee) => lessee !== undefined);
   }
+}
+
+/** The index of the idle connection that suits the lessee best; -1 when there is none. */
+function placeOfBest(idle: readonly ServerConnection[], lessee: Lessee): number {
+  const { preferredLending, settings } = lessee;
+  const last = idle.length - 1;
+  if (preferredLending !== undefined)
+    for (let at = last; at >= 0; at--) if (idle[at]?.lending === preferredLending) return at;
+  for (let at = last; at >= 0; at--) if (idle[at]?.settings.key === settings.key) return at;
+  return last;
 }
 
 /**

@@ -75,6 +75,8 @@ export interface SharedConnections {
    * `Session.nodesChanged`.
    */
   hold(links: readonly NodeLink[]): boolean;
+  /** Must be called before `hold` for a statement that calls currval() or lastval(). */
+  willReadLastNumber(): void;
   /** Whether the session has no connection to this node, and waits for none. */
   isFree(node: NodeId): boolean;
   /** Whether a transaction can begin before the session has a connection to this node. */

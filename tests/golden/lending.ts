@@ -71,6 +71,7 @@ export class Lending {
       refuseBlock() {},
       reportOf: () => undefined,
       restorationAfter: () => undefined,
+      willReadLastNumber: () => {},
     };
   }
 

@@ -79,6 +79,7 @@ export class ClientParses {
     if (isOwn) return this.#extended.ownRequests.parse(name, facts, sql);
     if (name !== "" && names.owns("S", name))
       return this.#extended.ownRequests.refuse(alreadyPrepared(name));
+    if (facts.readsLastNumber) session.ports.leases?.willReadLastNumber();
     const known = names.statements.parsedNamed(name);
     // The earlier Parse of this name may have been discarded after an error.
     if (known !== undefined && placement.isDoubtful(known)) return session.waitDrained();
