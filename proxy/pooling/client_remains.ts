@@ -10,7 +10,13 @@ import type { StatementFacts } from "../../core/sql/facts.ts";
 import { maySet } from "../session/effects.ts";
 import type { NodeStatementLabel } from "../session/ports.ts";
 import { Assignments } from "./assignments.ts";
-import { lastingBond, mayLoosen, ownSettingsIn, SessionStateLost } from "./remains.ts";
+import {
+  lastingBond,
+  mayLoosen,
+  ownSettingsIn,
+  type Remains,
+  SessionStateLost,
+} from "./remains.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import { ISOLATION, ownNamesOf, type SessionSettings, settingsOf } from "./session_settings.ts";
 import type { UserPools } from "./user_pools.ts";
@@ -180,23 +186,16 @@ export class ClientRemains {
    * server cannot tell, a client that may have set something must not go on with other settings.
    */
   examine(node: NodeId, server: ServerConnection, isPrimary: boolean): Promise<void> {
-    const { client, host, pools, startup } = this.#with;
+    const { client, host } = this.#with;
     const { ranAlone = false, setByText = false, assignments } = this.#nodes.get(node) ?? {};
     this.#change(node, { ranAlone: false, setByText: false, assignments: undefined });
     // What all nodes have run counts as on the primary, where the transaction may have failed to commit.
     const isAuthoritative = ranAlone || isPrimary;
     const mayHaveSet = setByText || server.mayHaveOthers;
     const examine = async () => {
-      const { hiddenCode, user } = pools;
-      const own = new Set([...ownNamesOf(startup.values), ...(this.#ownSettings ?? [])]);
       const { settings } = server;
-      const { generation } = hiddenCode;
       try {
-        // A standby may not have the newest triggers yet.
-        const asksHidden = isPrimary && !hiddenCode.isKnown;
-        const remains = await server.examine(own, user, asksHidden, assignments);
-        if (remains.hidden !== undefined) hiddenCode.learn(remains.hidden, generation);
-        hiddenCode.isInReads = remains.hiddenInReads ?? hiddenCode.isInReads;
+        const remains = await this.#ask(server, isPrimary, assignments);
         if (isAuthoritative) this.#learn(remains.settings, settings, isPrimary);
         this.#learnBond(node, remains.bond);
       } catch (error) {
@@ -210,6 +209,33 @@ export class ClientRemains {
     });
     client.learning = learning;
     return examined;
+  }
+
+  /** The primary also tells what has changed in the database's triggers and functions. A standby may not have that yet. */
+  async #ask(
+    server: ServerConnection,
+    isPrimary: boolean,
+    assignments: Assignments | undefined,
+  ): Promise<Remains> {
+    const { pools, startup } = this.#with;
+    const { hiddenCode, user } = pools;
+    const own = new Set([...ownNamesOf(startup.values), ...(this.#ownSettings ?? [])]);
+    const lent = ownNamesOf(server.settings.values);
+    const ask = (names: readonly string[], hidden: boolean) => {
+      const suspected = [...new Set([...lent, ...names])].filter((name) => !own.has(name));
+      return server.examine({ own: [...own], suspected, hidden }, user, assignments);
+    };
+    const { generation, functionSettings: known } = hiddenCode;
+    let remains = await ask(known.names, isPrimary && !hiddenCode.isKnown);
+    const { hidden, hiddenInReads, functionsVersion: version = known.version } = remains;
+    if (version !== known.version) {
+      const names = await server.namesInFunctions();
+      hiddenCode.functionSettings = { version, names };
+      if (names.some((name) => !known.names.includes(name))) remains = await ask(names, false);
+    }
+    if (hidden !== undefined) hiddenCode.learn(hidden, generation);
+    hiddenCode.isInReads = hiddenInReads ?? hiddenCode.isInReads;
+    return remains;
   }
 
   /** `lent`: the settings of the connection when the client got it. */

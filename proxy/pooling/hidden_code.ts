@@ -4,6 +4,7 @@
  * asked from time to time whether the database has such code.
  */
 import type { StatementFacts } from "../../core/sql/facts.ts";
+import type { FunctionSettings } from "./function_settings.ts";
 
 /** How long an answer is valid, as triggers may also be created directly on the server. */
 const BELIEVED_MS = 60_000;
@@ -14,6 +15,7 @@ export class HiddenCode {
   #until = Number.NEGATIVE_INFINITY;
   /** Whether reads may run such code too. The last answer holds until the next. */
   isInReads = false;
+  functionSettings: FunctionSettings = { version: "", names: [] };
   /** How often definitions may have changed. */
   generation = 0;
 

@@ -11,6 +11,7 @@ import { settingName } from "../../core/sql/tree_findings.ts";
 import { STATEMENT_STRING } from "../../core/sql/unparsed_texts.ts";
 import { decodeText } from "../../core/wire/text.ts";
 import { mayHoldSeveral, runsCode } from "../session/effects.ts";
+import { changedSql, functionsVersionSql } from "./function_settings.ts";
 import { hiddenCodeSql, hiddenInReadsSql } from "./hidden_code.ts";
 import {
   AUTHORIZATION,
@@ -35,6 +36,18 @@ export type Remains = {
   /** Whether writes, and reads, may have hidden effects; undefined when this was not in the query. */
   readonly hidden: boolean | undefined;
   readonly hiddenInReads: boolean | undefined;
+  /** The value of `functionsVersionSql`, likewise. */
+  readonly functionsVersion: string | undefined;
+};
+
+/** What the server is asked besides the settings that it lists. */
+export type Question = {
+  /** Names of the application's own that the client has set. */
+  readonly own: readonly string[];
+  /** Further ones, which a function may have set. */
+  readonly suspected: readonly string[];
+  /** Whether to ask about triggers and functions too. */
+  readonly hidden: boolean;
 };
 
 /** The client cannot go on, as no connection has what it may have left on this node. */
@@ -160,18 +173,14 @@ function argumentsOf(call: string): string {
   return "";
 }
 
-/**
- * A query that returns one row with one column. `own` are settings to read by name, `hidden` whether to
- * check triggers too.
- */
-export function remainsSql(own: Iterable<string>, hidden: boolean): string {
-  const named = [...own].flatMap((name) => [
+/** A query that returns one row with one column. */
+export function remainsSql({ own, suspected, hidden }: Question): string {
+  const named = own.flatMap((name) => [
     literal(name),
     `pg_catalog.current_setting(${literal(name)}, true)`,
   ]);
   const columns = [
-    `'set', (SELECT pg_catalog.json_agg(ARRAY[name, setting, context]) FROM pg_catalog.pg_settings
-              WHERE source = 'session')`,
+    `'set', (SELECT pg_catalog.json_agg(ARRAY[name, setting, context]) FROM listed WHERE source = 'session')`,
     "'role', pg_catalog.current_setting('role')",
     "'user', session_user",
     `'own', pg_catalog.json_object(ARRAY[${named.join(", ")}]::pg_catalog.text[])`,
@@ -184,12 +193,17 @@ export function remainsSql(own: Iterable<string>, hidden: boolean): string {
     "'statements', (SELECT count(*) FROM pg_catalog.pg_prepared_statements)",
     "'bySql', EXISTS (SELECT FROM pg_catalog.pg_prepared_statements WHERE from_sql)",
   ];
-  if (hidden) columns.push(`'hidden', ${hiddenCodeSql}`, `'hiddenInReads', ${hiddenInReadsSql}`);
+  if (hidden) {
+    columns.push(`'hidden', ${hiddenCodeSql}`, `'hiddenInReads', ${hiddenInReadsSql}`);
+    columns.push(`'functionsVersion', ${functionsVersionSql}`);
+  }
+  if (suspected.length > 0) columns.push(`'suspected', ${changedSql(suspected, "listed")}`);
   // ALTER ROLE may have given the connection a role. This call changes the role until the query ends, so it comes last.
   columns.push("'firstRole', pg_catalog.set_config('role', NULL, true)");
   const answer = `pg_catalog.json_build_object(${columns.join(", ")})::pg_catalog.text`;
   const bytes = `pg_catalog.convert_to(${answer}, pg_catalog.getdatabaseencoding())`;
-  return `${PLAINLY}; SELECT pg_catalog.encode(${bytes}, 'hex')`;
+  const listed = "SELECT name, setting, context, source FROM pg_catalog.pg_settings";
+  return `${PLAINLY}; WITH listed AS (${listed}) SELECT pg_catalog.encode(${bytes}, 'hex')`;
 }
 
 type Told = {
@@ -206,6 +220,8 @@ type Told = {
   readonly bySql: boolean;
   readonly hidden?: boolean;
   readonly hiddenInReads?: boolean;
+  readonly functionsVersion?: string;
+  readonly suspected?: { readonly [name: string]: string } | null;
 };
 
 /** What pgpool knows of a connection before it asks. */
@@ -227,15 +243,21 @@ export function remainsIn(column: string | undefined, { user, isChosen, timeout 
     if (!name.startsWith("transaction_")) values.set(settingName(name), value);
     if (context !== "user") privileged.push(settingName(name));
   }
-  for (const [name, value] of Object.entries(told.own)) {
+  for (const [name, value] of Object.entries({ ...told.suspected, ...told.own })) {
     if (value !== null && (value !== "" || isChosen(name, value))) values.set(name, value);
   }
   if (timeout !== undefined) values.set("statement_timeout", timeout);
   if (told.user !== user) values.set(AUTHORIZATION, told.user);
   if (told.role !== told.firstRole || isChosen(ROLE, told.role)) values.set(ROLE, told.role);
-  const { statements, bySql, hidden, hiddenInReads } = told;
-  const settings = settingsOf(values);
-  return { settings, privileged, bond: bondOf(told), statements, bySql, hidden, hiddenInReads };
+  const { statements, bySql, hidden, hiddenInReads, functionsVersion } = told;
+  const ofSession = {
+    settings: settingsOf(values),
+    privileged,
+    bond: bondOf(told),
+    statements,
+    bySql,
+  };
+  return { ...ofSession, hidden, hiddenInReads, functionsVersion };
 }
 
 function bondOf({ temporary, channels, locks, cursors }: Told): string | undefined {

@@ -5,13 +5,15 @@ import { queryRows } from "../backend_query.ts";
 import type { OpenedAs } from "../kept_access.ts";
 import { KeptStatements } from "../session/statements/shared_statements.ts";
 import type { Assignments } from "./assignments.ts";
-import { type Remains, remainsIn, remainsSql } from "./remains.ts";
+import { namesIn, namesInFunctionsSql } from "./function_settings.ts";
+import { type Question, type Remains, remainsIn, remainsSql } from "./remains.ts";
 import {
   AUTHORIZATION,
   changeAsRoleSql,
   changeSql,
   hasRole,
   noSettings,
+  PLAINLY,
   ROLE,
   type SessionSettings,
   settingsOf,
@@ -85,23 +87,19 @@ export class ServerConnection {
   }
   #settled: string;
 
-  /**
-   * Asks the server what the client has left. `own` are names of settings that the server does not list;
-   * `hidden` also checks triggers.
-   */
-  async examine(
-    own: Iterable<string>,
-    user: string,
-    hidden = false,
-    assignments?: Assignments,
-  ): Promise<Remains> {
-    const answer = await this.#query(remainsSql(own, hidden)).catch((error: unknown) => {
-      if (!hidden || !isDenied(error)) throw error;
+  /** Asks the server what the client has left. */
+  async examine(question: Question, user: string, assignments?: Assignments): Promise<Remains> {
+    const { hidden, suspected } = question;
+    const answer = await this.#query(remainsSql(question)).catch((error: unknown) => {
+      if (!isDenied(error) || (!hidden && suspected.length === 0)) throw error;
       return undefined;
     });
     // The user may not read the code of functions, so each write may have hidden effects.
+    if (answer === undefined && hidden)
+      return { ...(await this.examine({ ...question, hidden: false }, user, assignments)), hidden };
+    // An extension may hide one of these settings from the user.
     if (answer === undefined)
-      return { ...(await this.examine(own, user, false, assignments)), hidden: true };
+      return await this.examine({ ...question, suspected: [] }, user, assignments);
     const { row, timeout } = answer;
     const isChosen = (name: string, value: string) =>
       assignments?.hasChosen(name, value) === true || this.settings.values.get(name) === value;
@@ -110,6 +108,12 @@ export class ServerConnection {
     // A function may have prepared or deallocated statements, and it is unknown which.
     if (remains.bySql || remains.statements !== this.statements.size) this.hasNames = true;
     return remains;
+  }
+
+  /** The names of the application's own settings in the source of the database's functions. */
+  async namesInFunctions(): Promise<readonly string[]> {
+    const { row } = await this.#query(`${PLAINLY}; ${namesInFunctionsSql}`);
+    return namesIn(row?.[0]);
   }
 
   /**

@@ -357,7 +357,8 @@ export class UserPools {
       return server.become(settingsOf(withAsciiName(settings)));
     });
     const { hiddenCode, user } = this;
-    const remains = await server.examine(ownNamesOf(settings), user, !this.#hasGreeted);
+    const question = { own: ownNamesOf(settings), suspected: [], hidden: !this.#hasGreeted };
+    const remains = await server.examine(question, user);
     this.#hasGreeted = true;
     hiddenCode.isInReads = remains.hiddenInReads ?? hiddenCode.isInReads;
     const { secretKey, negotiated, demand, processId } = server.backend;

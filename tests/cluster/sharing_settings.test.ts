@@ -20,6 +20,13 @@ beforeAll(async () => {
   const owner = await RawClient.login(primary, { ...login, database: "hardened" });
   await owner.rows("REVOKE SELECT ON pg_proc FROM public");
   await owner.terminate();
+  for (const name of ["functions", "older"]) await primary.sql(`CREATE DATABASE ${name}`);
+  await RawClient.session(primary, { ...login, database: "older" }, (client) =>
+    client.rows(`
+      CREATE FUNCTION enter(t text) RETURNS text LANGUAGE sql AS $$SELECT set_config('app.tenant', t, false)$$;
+      CREATE FUNCTION idle() RETURNS void LANGUAGE plpgsql
+        AS $$BEGIN IF false THEN SET plpgsql.variable_conflict = use_column; END IF; END$$`),
+  );
   const standby = await primary.createSynchronousStandby();
   pgpool = await Pgpool.create(scope, {
     backends: [primary, standby].map(({ host, port }, id) => ({ host, port, weight: id })),
@@ -255,6 +262,38 @@ const conversations: Record<string, Conversation> = {
       "DO 'BEGIN PERFORM set_config(''app.tenant'', ''7'', false); END'",
       "B: /*NO LOAD BALANCE*/ SELECT 1",
       tenant,
+    ],
+  },
+  "a setting by a function, a procedure and a trigger": {
+    database: "functions",
+    setUp: "ALTER ROLE $USER SUPERUSER",
+    queries: [
+      "CREATE FUNCTION enter(t text) RETURNS text LANGUAGE sql AS $$SELECT set_config('App.Tenant', t, false)$$",
+      `CREATE PROCEDURE shift() LANGUAGE plpgsql AS 'BEGIN SET SESSION "app".shift = ''night''; END'`,
+      `CREATE FUNCTION entering() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN PERFORM enter(new.n); RETURN new; END$$;
+       CREATE TABLE entered (n text); CREATE TRIGGER entering AFTER INSERT ON entered FOR EACH ROW EXECUTE FUNCTION entering()`,
+      ...["SELECT enter('1')", "CALL shift()", "INSERT INTO entered VALUES ('2')"].flatMap(
+        (sql) => [
+          `B: ${sql}`,
+          `/*NO LOAD BALANCE*/ ${tenant}`,
+          `B: ${tenant}, NULLIF(current_setting('app.shift', true), '')`,
+        ],
+      ),
+      ...["B: BEGIN", "B: SELECT enter('3')", "B: ROLLBACK", `B: ${tenant}`],
+      ...["DROP FUNCTION enter", "B: SET work_mem = 999", `B: ${tenant}`],
+      ...["B: RESET ALL", `B: ${tenant}`, "DROP TABLE entered; DROP ROUTINE shift, entering"],
+    ],
+  },
+  "a setting by a function that is older than the pool": {
+    database: "older",
+    queries: ["SELECT enter('1')", `B: /*NO LOAD BALANCE*/ ${tenant}`, tenant],
+  },
+  "a function whose names are a default of the role, and a setting that needs a superuser": {
+    database: "older",
+    setUp: "ALTER ROLE $USER SET app.tenant = 4",
+    queries: [
+      ...["SELECT idle()", "B: SELECT enter('1')", tenant, `B: ${tenant}`],
+      ...["B: SELECT enter('4')", `B: ${tenant}`],
     ],
   },
   "a PREPARE within code": {

@@ -14,6 +14,13 @@ import type { UserPools } from "../../../proxy/pooling/user_pools.ts";
 import { NodeLink } from "../../../proxy/session/due_response.ts";
 import { parser } from "../../golden/stage.ts";
 
+/** A database without triggers. */
+function knownCode(): HiddenCode {
+  const hiddenCode = new HiddenCode(() => 0);
+  hiddenCode.learn(false, hiddenCode.generation);
+  return hiddenCode;
+}
+
 const [primary, standby] = [nodeId(0), nodeId(1)];
 const greeting = { processId: 0, secretKey: new Uint8Array(), parameters: new Map(), notices: [] };
 
@@ -105,7 +112,7 @@ async function sentDuring(step: "examine" | "resetSettings"): Promise<readonly s
   const leases = new ClientLeases(
     {
       mode: "transaction",
-      pools: { pool: () => pool, hiddenCode: { isKnown: true }, user: "u" } as unknown as UserPools,
+      pools: { pool: () => pool, hiddenCode: knownCode(), user: "u" } as unknown as UserPools,
       login: { settings: noSettings, reported: server.reported, greeting } as never,
     },
     host as unknown as LeaseHost,
@@ -160,7 +167,7 @@ test.each([false, true])(
         mode: "transaction",
         pools: {
           pool: () => pool,
-          hiddenCode: { isKnown: true },
+          hiddenCode: knownCode(),
           user: "u",
         } as unknown as UserPools,
         login: { settings: noSettings, reported: server.reported, greeting } as never,
@@ -227,7 +234,7 @@ async function learned(
         mode: "transaction",
         pools: {
           pool: (node: NodeId) => pools[node],
-          hiddenCode: { isKnown: true, mayLeave: () => false },
+          hiddenCode: knownCode(),
           user: "u",
         } as unknown as UserPools,
         login: {

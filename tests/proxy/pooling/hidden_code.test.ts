@@ -18,7 +18,7 @@ test.each([
   } as unknown as ConstructorParameters<typeof ClientRemains>[0]);
   const server = {
     settings: noSettings,
-    async examine(_own: unknown, _user: string, asksHidden: boolean) {
+    async examine({ hidden: asksHidden }: { hidden: boolean }) {
       if (isRedefined) hiddenCode.doubt();
       return { settings: noSettings, statements: 0, hidden: asksHidden ? false : undefined };
     },

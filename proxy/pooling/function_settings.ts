@@ -1,0 +1,54 @@
+/**
+ * A function may set a name of the application's own, such as `app.tenant`. No server lists such settings, and the
+ * client's text does not show them. So the names are read from the source of the database's functions.
+ */
+import { settingName } from "../../core/sql/tree_findings.ts";
+import { literal } from "./session_settings.ts";
+
+const NAMES_MAX = 200;
+
+/** An SQL expression whose value changes when a function is created, altered or dropped. */
+export const functionsVersionSql = `(
+  SELECT pg_catalog.concat(pg_catalog.count(*), ' ', pg_catalog.sum(xmin::pg_catalog.text::pg_catalog.int8))
+  FROM pg_catalog.pg_proc WHERE oid >= 16384)`;
+
+const part = "[a-z_][a-z0-9_$]*";
+/** Quotes are doubled where the code stands in a string. The group is the name, of which parts may be quoted. */
+const assignment = String.raw`(?:\mset_config\s*\(\s*E?'+|\mset\s+(?:session\s+)?)("?${part}(?:"?\."?${part})+)`;
+
+/**
+ * Returns the names with blanks between them. It reads all source, which may take a second. Extensions define their
+ * settings, so their functions do not count.
+ */
+export const namesInFunctionsSql = `SELECT pg_catalog.string_agg(name, ' ') FROM (
+  SELECT DISTINCT found[1] AS name
+  FROM pg_catalog.pg_proc AS function, pg_catalog.regexp_matches(prosrc, ${literal(assignment)}, 'gi') AS found
+  WHERE function.oid >= 16384 AND NOT EXISTS (SELECT FROM pg_catalog.pg_depend
+    WHERE classid = function.tableoid AND objid = function.oid AND deptype = 'e')
+  ORDER BY name LIMIT ${NAMES_MAX}) AS names`;
+
+/** Reads the column of `namesInFunctionsSql`. */
+export const namesIn = (column: string | undefined): readonly string[] =>
+  settingName(column ?? "")
+    .replaceAll('"', "")
+    .split(" ")
+    .filter((name) => /^[\w$.]+$/.test(name));
+
+/**
+ * An SQL expression: an object with those of the settings that differ from what a RESET would give. `listed` is a
+ * relation like pg_settings, whose settings are left out. The expression resets the others until the query ends.
+ */
+export const changedSql = (names: readonly string[], listed: string): string => `(
+  SELECT pg_catalog.json_object_agg(name, value)
+  FROM pg_catalog.unnest(ARRAY[${names.map(literal).join(", ")}]) AS name,
+    pg_catalog.current_setting(name, true) AS value
+  WHERE CASE WHEN value IS NULL OR value = '' THEN false
+    WHEN name IN (SELECT pg_catalog.lower(name COLLATE pg_catalog."C") FROM ${listed}) THEN false
+    ELSE value <> pg_catalog.set_config(name, NULL, true) END)`;
+
+/** The names that the functions of one database may set. */
+export type FunctionSettings = {
+  /** The value of `functionsVersionSql` from before the names were read. */
+  readonly version: string;
+  readonly names: readonly string[];
+};
