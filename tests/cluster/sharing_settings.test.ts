@@ -63,6 +63,8 @@ test("start-up parameters hold again right behind a RESET, in a pipeline, a tran
     [query("SET TIME ZONE 'Europe/Rome'"), query("RESET ROLE"), run("RESET ALL"), sync],
     [query("SELECT pg_advisory_unlock_all(); CLOSE ALL; UNLISTEN *; RESET ALL")],
     [query("RESET ALL; SET search_path = other")],
+    [parse("reset", "RESET TimeZone"), sync, query("LISTEN news"), query("EXECUTE reset")],
+    [parse("reset", "RESET ALL"), sync, query("BEGIN"), run("EXECUTE reset"), sync],
     [query("SET SESSION AUTHORIZATION DEFAULT")],
     ["BEGIN", "RESET ALL", "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"].map(query),
     ["SET search_path = a", "BEGIN", "SET LOCAL search_path TO DEFAULT", shown, "END"].map(query),

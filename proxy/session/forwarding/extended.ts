@@ -347,7 +347,8 @@ export class Extended {
     const due = session.replies.expect("Execute", main, links, statement);
     due.joinsWork = staysOnPrimary && begins(facts);
     session.out.passAll(links, at, end);
-    restoreBehind(session, facts, links, bytes[end] === FRONTEND.Sync ? "sync" : "later");
+    const ending = bytes[end] === FRONTEND.Sync ? "sync" : "later";
+    restoreBehind(session, this.names.statements.factsRunBy(facts), links, ending);
     // The primary alone may refuse this. The others must fail with it before a Sync ends their segment.
     // No node refuses the first statement of the next transaction for what came before it.
     const isBehindWork = (staysOnPrimary || session.transaction.isOpen) && !isNextBegin;

@@ -116,6 +116,12 @@ export class StatementRegistry<S extends Prepared = Prepared>
     return found;
   }
 
+  /** The facts of the statement that runs in the end, which differ for SQL's EXECUTE of a statement of Parse. */
+  factsRunBy(facts: StatementFacts): StatementFacts {
+    if (facts.statement.kind !== "execute" || facts.multiStatement) return facts;
+    return this.executedBy(facts).at(-1)?.facts ?? facts;
+  }
+
   known(name: string): KnownStatement | undefined {
     const bySql = this.bySql(name);
     if (bySql !== undefined) return bySql;
