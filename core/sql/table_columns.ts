@@ -11,6 +11,8 @@ export type Column = {
   readonly name: string;
   /** The result of `format_type`, which can be used in a CAST. */
   readonly type: string;
+  /** The same for the type on which a domain is based. */
+  readonly baseType?: string | undefined;
   /** The type's letter in pg_type.typcategory: `D` for dates and times, `S` for strings. */
   readonly category: string;
   /** The text of a default with another value on each node; undefined for other columns. */
@@ -63,7 +65,8 @@ export function columnsSql({ schema, name }: RelationName): string {
   const column =
     "pg_catalog.json_build_array(a.attname, pg_catalog.format_type(a.atttypid, a.atttypmod), " +
     "COALESCE(pg_catalog.pg_get_expr(d.adbin, d.adrelid), t.typdefault), " +
-    `${attribute("attgenerated")}, ${attribute("attidentity")}, t.typcategory)`;
+    `${attribute("attgenerated")}, ${attribute("attidentity")}, t.typcategory, ` +
+    "CASE WHEN t.typtype OPERATOR(pg_catalog.=) 'd' THEN pg_catalog.format_type(t.typbasetype, NULL) END)";
   const columns =
     `(SELECT pg_catalog.json_agg(${column} ORDER BY a.attnum) FROM pg_catalog.pg_attribute AS a ` +
     "JOIN pg_catalog.pg_type AS t ON t.oid OPERATOR(pg_catalog.=) a.atttypid " +
@@ -97,9 +100,10 @@ function tableOf(found: readonly unknown[]): TableColumns {
   const [schema, name, temporary, , columns, hasLockTable] = found;
   const rows = (Array.isArray(columns) ? columns : []).filter(Array.isArray);
   return {
-    columns: rows.map(([column, type, expression, generated, , category]) => ({
+    columns: rows.map(([column, type, expression, generated, , category, baseType]) => ({
       name: String(column),
       type: String(type),
+      baseType: typeof baseType === "string" ? baseType : undefined,
       category: String(category),
       varying: generated === "" && varies(expression) ? String(expression) : undefined,
     })),
@@ -129,11 +133,11 @@ const varies = (expression: unknown): boolean =>
  * The SQL with which the main node computes the default of such a column, as text. In JSON a date or time
  * has the ISO format with any DateStyle.
  */
-export function defaultSql({ type, category, varying }: Column): string {
+export function defaultSql({ type, baseType = type, category, varying }: Column): string {
   const expression = varying ?? "NULL";
   // An INSERT rounds a fraction for such a column, but refuses the text of one.
-  if (/^(?:smallint|integer|bigint)$/.test(type))
-    return `CAST(CAST((${expression}) AS ${type}) AS pg_catalog.text)`;
+  if (/^(?:smallint|integer|bigint)$/.test(baseType))
+    return `CAST(CAST((${expression}) AS ${baseType}) AS pg_catalog.text)`;
   return category === "D"
     ? `pg_catalog.to_json(CAST((${expression}) AS ${type})) OPERATOR(pg_catalog.#>>) '{}'`
     : `CAST((${expression}) AS pg_catalog.text)`;

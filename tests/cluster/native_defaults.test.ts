@@ -32,12 +32,13 @@ async function valueOnBoth({ nodes }: Team, table: string, sql: string) {
 defaultsTest("a default gets the type of its column as in an INSERT", async (client, team) => {
   await run(
     client,
-    "CREATE TABLE t (n int, a bigint DEFAULT extract(epoch FROM now()), b int DEFAULT date_part('epoch', now()))",
+    "CREATE DOMAIN seconds AS bigint DEFAULT extract(epoch FROM now())",
+    "CREATE TABLE t (n int, a bigint DEFAULT extract(epoch FROM now()), b int DEFAULT date_part('epoch', now()), c seconds)",
     "INSERT INTO t (n) VALUES (1)",
     "INSERT INTO t (n) SELECT 2",
     "CREATE TABLE short (n int, year varchar(2) DEFAULT to_char(now(), 'YYYY'))",
   );
-  expect(await valueOnBoth(team, "t", "count(*) FILTER (WHERE a = b)")).toBe("2");
+  expect(await valueOnBoth(team, "t", "count(*) FILTER (WHERE a = b AND b = c)")).toBe("2");
   for (const source of ["VALUES (1)", "VALUES (1) LIMIT 1", "SELECT 1"])
     expect(codesOf(await client.query(`INSERT INTO short (n) ${source}`))).toEqual(["22001"]);
 });
