@@ -69,6 +69,11 @@ export class Backend implements ConnHandler {
   /** The server's NegotiateProtocolVersion, which each client of the connection gets. */
   readonly negotiated: Uint8Array | undefined;
   onIdleLost: IdleListener | undefined;
+  /**
+   * While pgpool runs statements of its own on a client's connection: the bytes that answer none of them, such as
+   * notifications. They may end within a message. Undefined at other times.
+   */
+  unasked: Uint8Array[] | undefined;
   #notices: readonly Uint8Array[];
   #closed = false;
   /** The number of cancel requests that the server may still be processing. */
@@ -168,6 +173,10 @@ export class Backend implements ConnHandler {
 
   /** An idle server sends messages only when it shuts down or a parameter has changed. */
   onData(chunk: Uint8Array): void {
+    if (this.unasked !== undefined) {
+      this.unasked.push(chunk.slice());
+      return;
+    }
     if (chunk[0] === BACKEND.ParameterStatus) this.rememberParameter(chunk);
     this.#lost();
   }

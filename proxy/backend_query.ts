@@ -70,7 +70,7 @@ class RowReader implements ConnHandler {
   }
 
   ask(messages: Uint8Array, timeoutMs: number | undefined): void {
-    const { conn, closed } = this.#backend;
+    const { conn, closed, unasked } = this.#backend;
     // The connection reports its end only once, which may have happened already.
     if (closed) {
       this.onClose(undefined);
@@ -78,6 +78,7 @@ class RowReader implements ConnHandler {
     }
     const giveUp = () => this.#end(new Error(`no answer within ${timeoutMs} ms`));
     if (timeoutMs !== undefined) this.#timer = setTimeout(giveUp, timeoutMs);
+    for (const bytes of unasked?.splice(0) ?? []) this.#decoder.add(bytes);
     conn.handler = this;
     conn.resume(); // a client that read slowly may have left it paused
     conn.send(messages);
@@ -88,6 +89,7 @@ class RowReader implements ConnHandler {
       this.#decoder.add(chunk.slice());
       for (let frame = this.#decoder.next(); frame !== undefined; frame = this.#decoder.next()) {
         if (frame.type === BACKEND.ReadyForQuery) {
+          if (this.#decoder.buffered > 0) this.#backend.unasked?.push(this.#decoder.rest());
           this.#end(this.#failure);
           return;
         }
@@ -103,6 +105,7 @@ class RowReader implements ConnHandler {
     else if (frame.type === BACKEND.ErrorResponse)
       this.#failure = refused(frame, "a server has refused a statement of pgpool's own");
     else if (frame.type === BACKEND.DataRow) this.#rows.push(rowOf(frame));
+    else if (frame.type === BACKEND.NotificationResponse) this.#backend.unasked?.push(frame.raw);
   }
 
   onDrain(): void {}

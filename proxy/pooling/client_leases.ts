@@ -411,6 +411,8 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     mustExamine: boolean,
   ): Promise<void> {
     lease.ownWork = "examining";
+    const unasked: Uint8Array[] = [];
+    server.backend.unasked = unasked;
     if (mustExamine) session.queried(link);
     // Whether the session goes on using this connection.
     let isKept = false;
@@ -440,6 +442,9 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
       if (!isKept) session.released(link);
     }
     lease.ownWork = "none";
+    server.backend.unasked = undefined;
+    // The server may be ending the connection, or be in the middle of a message.
+    if (!isKept && unasked.length > 0) server.isOutdated = true;
     if (lease.closed) {
       // The client has disconnected meanwhile, and other clients cannot use what it has left on the
       // connection. Or the node was detached, and the client cannot have that elsewhere.
@@ -449,7 +454,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
       return;
     }
     if (isKept) {
-      lease.resumeServer();
+      lease.resumeServer(unasked);
       this.#host.activeSession?.nodesChanged();
       return;
     }
@@ -469,6 +474,6 @@ class NoTransactions extends PgpoolError {
   }
 }
 
-/** Whether no statement runs and no transaction is open on this connection. */
+/** Whether no statement runs and no transaction is open on this connection, and no notification has arrived in part. */
 const isAtRest = (link: NodeLink): boolean =>
-  link.status === IDLE && link.queue.size === 0 && !link.inSegment;
+  link.status === IDLE && link.queue.size === 0 && !link.inSegment && link.partial === undefined;

@@ -166,7 +166,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
     await server.become(this.#tenant.settings);
   }
 
-  #begin(server: ServerConnection): void {
+  #begin(server: ServerConnection, unasked?: readonly Uint8Array[]): void {
     const { backend } = server;
     backend.onIdleLost = undefined;
     backend.conn.handler = this;
@@ -175,12 +175,13 @@ export class Lease implements Conn, Lessee, ConnHandler {
     const unsent = this.#unsent;
     this.#unsent = undefined;
     if (unsent !== undefined) for (const bytes of unsent) backend.conn.send(bytes);
+    if (unasked !== undefined) for (const bytes of unasked) this.handler.onData(bytes);
     if (backend.closed) this.#lost(undefined);
   }
 
-  /** The client can use its connection again after pgpool has used it. */
-  resumeServer(): void {
-    if (this.server !== undefined) this.#begin(this.server);
+  /** The client can use its connection again after pgpool has used it. `unasked`: see `Backend.unasked`. */
+  resumeServer(unasked: readonly Uint8Array[]): void {
+    if (this.server !== undefined) this.#begin(this.server, unasked);
   }
 
   /** Whether the client has no connection, and nothing waits for one. */

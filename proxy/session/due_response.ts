@@ -92,6 +92,8 @@ export class DueResponse {
   joinsWork = false;
   /** The message describes a statement without columns, which no server refuses. So messages for other nodes need not wait. */
   cannotFail = false;
+  /** The Sync ends a question of pgpool. The server reports with it what a reload has changed, and only once. */
+  endsQuestion = false;
   /** The Query is a part of the client's query string, behind the text `before`. */
   part: { readonly before: string; readonly isLast: boolean } | undefined;
   /** A value of the session that belongs to this answer. `Replies` does not read it. */
@@ -117,7 +119,7 @@ export class DueResponse {
   passes(type: number): boolean {
     if (this.shows === "all") return true;
     if (type === BACKEND.ErrorResponse) return this.shows === "errors";
-    return type === BACKEND.ParameterStatus && this.subject === FAILING;
+    return type === BACKEND.ParameterStatus && (this.subject === FAILING || this.endsQuestion);
   }
 
   /** The server has answered with an ErrorResponse, or the answer will never come. */

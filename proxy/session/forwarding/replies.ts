@@ -224,8 +224,18 @@ export class Replies extends DueOrder {
     if (this.order.size === 0) this.#tellDrained();
   }
 
-  #tellDrained(): void {
+  /** A notification is for the client also when it comes with an answer to pgpool. It overtakes no earlier one. */
+  #notify(frame: Uint8Array): void {
+    this.#later = withItem(this.#later, frame);
+    if (!this.midMessage) this.#tellLater();
+  }
+
+  #tellLater(): void {
     if (this.#later?.length) for (const frame of this.#later.splice(0)) this.toClient(frame);
+  }
+
+  #tellDrained(): void {
+    this.#tellLater();
     if (!this.wasDue) return;
     this.wasDue = false;
     this.events.drained();
@@ -375,6 +385,11 @@ export class Replies extends DueOrder {
       }
       if (forward && due === undefined && this.order.size > 0) {
         this.#later = withItem(this.#later, bytes.slice(at, frameEnd));
+        forward = false;
+      } else if (type === 0x41 && link === this.primaryLink && (!mine || this.#later?.length)) {
+        this.#flush(bytes, runStart, at, last);
+        runStart = at;
+        this.#notify(bytes.slice(at, frameEnd));
         forward = false;
       }
       if (!forward) {

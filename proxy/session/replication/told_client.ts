@@ -108,7 +108,9 @@ export class ToldClient implements ReplicaEvents {
     if (type === BACKEND.ParameterStatus) {
       this.#parameters.set(this.#host.client.noteParameter(frame), frame.slice());
       if (passes) for (const each of this.beforeReady()) this.toClient(each);
-    } else if (type === BACKEND.NotificationResponse && !passes) this.#notifications.push(frame);
-    else this.toClient(frame);
+    } else if (type === BACKEND.NotificationResponse) {
+      this.#notifications.push(frame.slice());
+      if (passes) for (const each of this.#notifications.splice(0)) this.toClient(each);
+    } else this.toClient(frame);
   }
 }
