@@ -454,6 +454,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
       return;
     }
     if (isKept) {
+      if (session.primaryLink === link) this.#tellDifferences(session, server);
       lease.resumeServer(unasked);
       this.#host.activeSession?.nodesChanged();
       return;

@@ -77,6 +77,7 @@ test("start-up parameters hold again right behind a RESET, in a pipeline, a tran
   const keeper = await RawClient.login(pgpool.tcp, { ...login, parameters });
   await keeper.rows("LISTEN news");
   await keeper.rows("SELECT set_config('TimeZone', NULL, false)");
+  expect(String((await keeper.until("S")).at(-1)?.body)).toBe("TimeZone\0Asia/Tokyo\0");
   const zone = await keeper.rows("/*NO LOAD BALANCE*/ SELECT current_setting('TimeZone') AS zone");
   expect(zone).toEqual([{ zone: "Asia/Tokyo" }]);
   await keeper.terminate();
