@@ -80,6 +80,8 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   readonly notes: NotedStatements;
   /** The time of the client's last message in milliseconds, by the engine's coarse clock. */
   lastHeardAt: number;
+  /** `lastHeardAt` at the last tick. */
+  #heardBeforeTick = 0;
   /** The last time when the client was seen idle while others waited for a slot. */
   idleSeenAt = 0;
   /** Only the `ChangingSet` of `Clients` uses this. */
@@ -229,6 +231,8 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   tick(live: readonly NodeId[]): void {
     const { session } = this;
     session.tick();
+    session.adjustIdleTimers(this.lastHeardAt !== this.#heardBeforeTick);
+    this.#heardBeforeTick = this.lastHeardAt;
     const isLongIdle =
       this.#engine.coarseNow - this.lastHeardAt >= REQUESTS_KEPT_MS && !session.busy;
     if (isLongIdle) session.requests.forgetRequests?.();

@@ -8,6 +8,7 @@ import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
 import type { CacheWorld } from "./cache/session_cache.ts";
 import type { ClientStream, MessageReader } from "./client_stream.ts";
 import type { ByteSink, NodeLink } from "./due_response.ts";
+import type { TimedNodes } from "./idle_timeouts.ts";
 import type { RequestRelay } from "./plain/request_relay.ts";
 import type { Observer, ReplicationPorts, SessionEnd, SessionPorts } from "./ports.ts";
 import type { NodeWait } from "./replication/node_wait.ts";
@@ -59,7 +60,7 @@ export interface HandledSession {
   leftInCopy(): true;
 }
 
-export interface RequestHandler extends MessageReader {
+export interface RequestHandler extends MessageReader, TimedNodes {
   /** By node id. */
   readonly links: readonly (NodeLink | undefined)[];
   readonly primaryLink: NodeLink;

@@ -13,6 +13,7 @@ import type { ByteSink, NodeLink } from "./due_response.ts";
 import { leftAfter } from "./effects.ts";
 import { ForwardedRequests } from "./forwarding/forwarded_requests.ts";
 import { internalError } from "./guarded.ts";
+import { startIdleTimers, stopIdleTimers } from "./idle_timeouts.ts";
 import { text } from "./messages.ts";
 import type { RequestRelay } from "./plain/request_relay.ts";
 import type { Observer, SessionEnd, SessionPorts } from "./ports.ts";
@@ -276,6 +277,18 @@ export class Session implements HandledSession {
   tick(): void {
     if (this.#requests.tick !== undefined) this.run(() => this.requests.tick?.());
   }
+
+  /** Called once a second. `isHeard`: the client has sent something since the last call. */
+  adjustIdleTimers(isHeard: boolean): void {
+    // A relayed transaction is on one server, whose own timer is right.
+    if (this.ended || this.relayed?.bypassesSession === true) return;
+    if (this.busy || (isHeard && this.inTransaction)) {
+      const stop = () => stopIdleTimers(this.#requests, this.stream.isMidMessage);
+      if (this.run(stop) === true) this.#areTimersStopped = true;
+    } else if (this.#areTimersStopped)
+      this.#areTimersStopped = this.run(() => startIdleTimers(this.#requests)) === false;
+  }
+  #areTimersStopped = false;
 
   // ---------------------------------------------------------------- what its handler tells
 

@@ -74,6 +74,7 @@ function play(stage: Stage, script: Script, moves: readonly number[]): void {
     const actor = move % (2 + 3 * nodes.length);
     const much = 1 + Math.floor(move / (2 + 3 * nodes.length));
     const node = nodes[Math.floor((actor - 2) / 3)];
+    if (move % 5 === 0) stage.session.adjustIdleTimers(move % 2 === 0);
     if (actor === 0) clientSays(much);
     else if (actor === 1) stage.clientFull(!client.full);
     else if (node === undefined) throw new Error(`nobody is actor ${actor}`);

@@ -14,6 +14,7 @@ import { type CacheWorld, SessionCache } from "../cache/session_cache.ts";
 import type { ClientStream, Expected } from "../client_stream.ts";
 import type { ByteSink, DueResponse, NodeLink } from "../due_response.ts";
 import { runInOwnGuard } from "../guarded.ts";
+import { sendSync } from "../own_messages.ts";
 import type { RequestRelay } from "../plain/request_relay.ts";
 import type { Observer, SessionContext, SessionPorts } from "../ports.ts";
 import type { HandledSession, RequestHandler, SessionOptions } from "../request_handler.ts";
@@ -454,6 +455,17 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   adopt(id: NodeLink["id"], sink: ByteSink): NodeLink {
     return adopt(this, id, sink);
+  }
+
+  hasServer(link: NodeLink): boolean {
+    return !this.#transparent && this.nodes.unbegun?.has(link) !== true;
+  }
+
+  syncIdle(links: readonly NodeLink[]): boolean {
+    if (this.segment.isOpen || this.expects !== "request") return false;
+    this.keepHere();
+    for (const link of links) sendSync(this, link);
+    return true;
   }
 
   released(link: NodeLink): boolean {

@@ -28,7 +28,7 @@ import { Replica } from "./replica.ts";
 import { ReplicaGroup } from "./replica_group.ts";
 import { ReplicaLosses } from "./replica_losses.ts";
 import { type NodeQuery, ReplicatedQueries } from "./replicated_queries.ts";
-import type { Pause, Script } from "./scripts.ts";
+import { type Pause, type Script, syncAll } from "./scripts.ts";
 import { hasRequestAt, hasSegmentAt, type ReplicatedStatement } from "./segment_messages.ts";
 import { Segments } from "./segments.ts";
 import type { SegmentsHost } from "./segments_host.ts";
@@ -428,6 +428,17 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     this.#plain.tick();
     this.wait.tick();
     this.runs.abandoned.tick();
+  }
+
+  hasServer(): boolean {
+    return true;
+  }
+
+  syncIdle(replicas: readonly Replica[]): boolean {
+    if (this.discarding || this.#segments.isPending) return false;
+    this.#start(syncAll(replicas));
+    this.flush();
+    return true;
   }
 
   // ---------------------------------------------------------------- what is remembered

@@ -4,10 +4,11 @@
  */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import type { Protocol } from "../../routing/route.ts";
+import { syncMessage } from "../own_messages.ts";
 import type { ReplicationPorts, SessionPorts } from "../ports.ts";
 import type { HandledSession } from "../request_handler.ts";
 import type { SessionRouter } from "../routing/router.ts";
-import type { Exchange } from "./exchange.ts";
+import { Exchange } from "./exchange.ts";
 import type { Replica } from "./replica.ts";
 
 /**
@@ -125,6 +126,12 @@ export interface ReplicaGroupHost {
 
 /** A node and its exchange. */
 export type Asked = { readonly replica: Replica; readonly exchange: Exchange };
+
+/** Sends each node a Sync within the client's transaction, where that ends nothing. */
+export function* syncAll(replicas: readonly Replica[]): Script {
+  for (const replica of replicas) replica.ask(new Exchange("nothing"), syncMessage);
+  yield "answers";
+}
 
 /** The session has ended: this script is never resumed. */
 export function* over(): Script<never> {

@@ -1,0 +1,53 @@
+/** idle_in_transaction_session_timeout counts the time in which the client is idle, and not that of one of its servers. */
+import { afterAll, beforeAll, expect, test } from "bun:test";
+import { Pgpool, Postgres, RawClient, Scope } from "./harness.ts";
+import { errorFields } from "./raw_peer.ts";
+
+const login = { user: "postgres", database: "test" };
+const parameters = { idle_in_transaction_session_timeout: "4s" };
+let scope: Scope;
+let primary: Postgres;
+let standby: Postgres;
+let replica: Postgres;
+
+beforeAll(async () => {
+  scope = new Scope();
+  [primary, replica] = await Promise.all([Postgres.create(scope), Postgres.create(scope)]);
+  for (const server of [primary, replica]) await server.sql("CREATE TABLE t (n int)");
+  standby = await primary.createStandby();
+}, 300_000);
+afterAll(() => scope.close());
+
+async function play(config: Record<string, string>) {
+  const second = "backend_clustering_mode" in config ? replica : standby;
+  const pgpool = await Pgpool.create(scope, {
+    backends: [primary, second],
+    config: { ...config, backend_weight0: 0, read_only_function_list: "pg_sleep,inet_server_port" },
+  });
+  await pgpool.untilServing();
+  const withReads = async (reads: readonly string[]) => {
+    const client = await RawClient.login(pgpool.tcp, { ...login, parameters });
+    await client.rows("BEGIN");
+    await client.rows("SHOW transaction_read_only"); // on the primary
+    for (const read of reads) {
+      const rows = await client.rows(`SELECT inet_server_port() AS port FROM ${read}`);
+      expect(rows).toEqual([{ port: String(second.port) }]);
+    }
+    await client.rows("SHOW transaction_read_only");
+    await client.rows("SELECT pg_sleep(1.5)");
+    // Now the client is idle, and the primary's timer was stopped.
+    const last = await client.closed();
+    expect(last.map(({ body }) => errorFields(body).C)).toEqual(["25P03"]);
+  };
+  await Promise.all([withReads(["pg_sleep(6)"]), withReads(Array(30).fill("pg_sleep(0.2)"))]);
+}
+
+test.concurrent.each<Record<string, string>>([
+  { pool_mode: "session" },
+  { pool_mode: "transaction" },
+  { backend_clustering_mode: "native_replication" },
+])(
+  "a transaction that reads on one node ends only when its client is idle, with %j",
+  play,
+  120_000,
+);
