@@ -221,21 +221,22 @@ export class ClientRemains {
     const { hiddenCode, user } = pools;
     const own = new Set([...ownNamesOf(startup.values), ...(this.#ownSettings ?? [])]);
     const lent = ownNamesOf(server.settings.values);
-    const ask = (names: readonly string[], hidden: boolean) => {
-      const suspected = [...new Set([...lent, ...names])].filter((name) => !own.has(name));
-      return server.examine({ own: [...own], suspected, hidden }, user, assignments);
+    const { generation, functions: inFunctions } = hiddenCode;
+    const ask = (hidden: boolean, functions: boolean) => {
+      const suspected = [...new Set([...lent, ...inFunctions.names])].filter(
+        (name) => !own.has(name),
+      );
+      return server.examine({ own: [...own], suspected, hidden, functions }, user, assignments);
     };
-    const { generation, functionSettings: known } = hiddenCode;
-    let remains = await ask(known.names, isPrimary && !hiddenCode.isKnown);
-    const { hidden, hiddenInReads, functionsVersion: version = known.version } = remains;
-    if (version !== known.version) {
-      const names = await server.namesInFunctions();
-      hiddenCode.functionSettings = { version, names };
-      if (names.some((name) => !known.names.includes(name))) remains = await ask(names, false);
-    }
-    if (hidden !== undefined) hiddenCode.learn(hidden, generation);
-    hiddenCode.isInReads = hiddenInReads ?? hiddenCode.isInReads;
-    return remains;
+    const { names, generation: functionsGeneration } = inFunctions;
+    const asksFunctions = isPrimary && !inFunctions.areKnown;
+    const remains = await ask(isPrimary && !hiddenCode.isKnown, asksFunctions);
+    if (remains.hidden !== undefined) hiddenCode.learn(remains.hidden, generation);
+    hiddenCode.isInReads = remains.hiddenInReads ?? hiddenCode.isInReads;
+    if (!asksFunctions) return remains;
+    const read = () => server.namesInFunctions();
+    await inFunctions.learn(remains.functionsVersion, functionsGeneration, read);
+    return inFunctions.names.every((name) => names.includes(name)) ? remains : ask(false, false);
   }
 
   /** `lent`: the settings of the connection when the client got it. */

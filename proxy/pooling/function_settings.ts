@@ -7,10 +7,11 @@ import { literal } from "./session_settings.ts";
 
 const NAMES_MAX = 200;
 
-/** An SQL expression whose value changes when a function is created, altered or dropped. */
+/** An SQL expression whose value changes when a function is created, altered or dropped, unless it is temporary. */
 export const functionsVersionSql = `(
   SELECT pg_catalog.concat(pg_catalog.count(*), ' ', pg_catalog.sum(xmin::pg_catalog.text::pg_catalog.int8))
-  FROM pg_catalog.pg_proc WHERE oid >= 16384)`;
+  FROM pg_catalog.pg_proc WHERE oid >= 16384
+    AND pronamespace NOT IN (SELECT oid FROM pg_catalog.pg_namespace WHERE nspname ~ '^pg_temp_'))`;
 
 const part = "[a-z_][a-z0-9_$]*";
 /** Quotes are doubled where the code stands in a string. The group is the name, of which parts may be quoted. */
@@ -46,9 +47,51 @@ export const changedSql = (names: readonly string[], listed: string): string => 
     WHEN name IN (SELECT pg_catalog.lower(name COLLATE pg_catalog."C") FROM ${listed}) THEN false
     ELSE value <> pg_catalog.set_config(name, NULL, true) END)`;
 
+/** How long a version is believed, as functions may also be made directly on the server. */
+const BELIEVED_MS = 60_000;
+
 /** The names that the functions of one database may set. */
-export type FunctionSettings = {
-  /** The value of `functionsVersionSql` from before the names were read. */
-  readonly version: string;
-  readonly names: readonly string[];
-};
+export class FunctionSettings {
+  readonly #clock: () => number;
+  names: readonly string[] = [];
+  /** The value of `functionsVersionSql` for which the names were read, or are being read. */
+  #version: string | undefined;
+  #reading: Promise<void> | undefined;
+  #until = Number.NEGATIVE_INFINITY;
+  /** How often functions may have changed. */
+  generation = 0;
+
+  constructor(clock: () => number) {
+    this.#clock = clock;
+  }
+
+  get areKnown(): boolean {
+    return this.#clock() < this.#until;
+  }
+
+  doubt(): void {
+    this.generation++;
+    this.#until = Number.NEGATIVE_INFINITY;
+  }
+
+  /**
+   * A server has told `version` to a question of this `generation`; undefined when the user may not know it. Resolves
+   * when the names are up to date. Only the first caller reads them, and `read` resolves to undefined when it cannot.
+   */
+  async learn(
+    version: string | undefined,
+    generation: number,
+    read: () => Promise<readonly string[] | undefined>,
+  ): Promise<void> {
+    if (version !== undefined && version !== this.#version) {
+      this.#version = version;
+      this.#reading = read().then((names) => {
+        if (this.#version !== version) return;
+        if (names === undefined) this.#version = undefined;
+        else this.names = names;
+      });
+    }
+    await this.#reading;
+    if (generation === this.generation) this.#until = this.#clock() + BELIEVED_MS;
+  }
+}

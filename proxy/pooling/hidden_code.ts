@@ -4,7 +4,7 @@
  * asked from time to time whether the database has such code.
  */
 import type { StatementFacts } from "../../core/sql/facts.ts";
-import type { FunctionSettings } from "./function_settings.ts";
+import { FunctionSettings } from "./function_settings.ts";
 
 /** How long an answer is valid, as triggers may also be created directly on the server. */
 const BELIEVED_MS = 60_000;
@@ -15,12 +15,13 @@ export class HiddenCode {
   #until = Number.NEGATIVE_INFINITY;
   /** Whether reads may run such code too. The last answer holds until the next. */
   isInReads = false;
-  functionSettings: FunctionSettings = { version: "", names: [] };
+  readonly functions: FunctionSettings;
   /** How often definitions may have changed. */
   generation = 0;
 
   constructor(clock: () => number) {
     this.#clock = clock;
+    this.functions = new FunctionSettings(clock);
   }
 
   get isKnown(): boolean {
@@ -29,13 +30,14 @@ export class HiddenCode {
 
   /** Whether a statement may have a hidden effect on the session. */
   mayLeave(facts: StatementFacts): boolean {
-    if (facts.redefines !== "nothing") this.doubt();
+    if (facts.redefines !== "nothing") this.doubt(facts.redefines !== "temporary");
     if (this.isInReads && mayUseTables(facts)) return true;
     return (this.#mayLeave || !this.isKnown) && writes(facts);
   }
 
   /** Definitions may have changed, so the server must be asked again. */
-  doubt(): void {
+  doubt(ofFunctions = true): void {
+    if (ofFunctions) this.functions.doubt();
     this.generation++;
     this.#until = Number.NEGATIVE_INFINITY;
   }

@@ -46,8 +46,9 @@ export type Question = {
   readonly own: readonly string[];
   /** Further ones, which a function may have set. */
   readonly suspected: readonly string[];
-  /** Whether to ask about triggers and functions too. */
+  /** Whether to ask about triggers, and for the version of the functions. */
   readonly hidden: boolean;
+  readonly functions: boolean;
 };
 
 /** The client cannot go on, as no connection has what it may have left on this node. */
@@ -174,7 +175,7 @@ function argumentsOf(call: string): string {
 }
 
 /** A query that returns one row with one column. */
-export function remainsSql({ own, suspected, hidden }: Question): string {
+export function remainsSql({ own, suspected, hidden, functions }: Question): string {
   const named = own.flatMap((name) => [
     literal(name),
     `pg_catalog.current_setting(${literal(name)}, true)`,
@@ -193,10 +194,8 @@ export function remainsSql({ own, suspected, hidden }: Question): string {
     "'statements', (SELECT count(*) FROM pg_catalog.pg_prepared_statements)",
     "'bySql', EXISTS (SELECT FROM pg_catalog.pg_prepared_statements WHERE from_sql)",
   ];
-  if (hidden) {
-    columns.push(`'hidden', ${hiddenCodeSql}`, `'hiddenInReads', ${hiddenInReadsSql}`);
-    columns.push(`'functionsVersion', ${functionsVersionSql}`);
-  }
+  if (hidden) columns.push(`'hidden', ${hiddenCodeSql}`, `'hiddenInReads', ${hiddenInReadsSql}`);
+  if (functions) columns.push(`'functionsVersion', ${functionsVersionSql}`);
   if (suspected.length > 0) columns.push(`'suspected', ${changedSql(suspected, "listed")}`);
   // ALTER ROLE may have given the connection a role. This call changes the role until the query ends, so it comes last.
   columns.push("'firstRole', pg_catalog.set_config('role', NULL, true)");

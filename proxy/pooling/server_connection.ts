@@ -89,17 +89,18 @@ export class ServerConnection {
 
   /** Asks the server what the client has left. */
   async examine(question: Question, user: string, assignments?: Assignments): Promise<Remains> {
-    const { hidden, suspected } = question;
+    const { hidden, functions, suspected } = question;
     const answer = await this.#query(remainsSql(question)).catch((error: unknown) => {
-      if (!isDenied(error) || (!hidden && suspected.length === 0)) throw error;
+      if (!isDenied(error) || !(hidden || functions || suspected.length > 0)) throw error;
       return undefined;
     });
-    // The user may not read the code of functions, so each write may have hidden effects.
-    if (answer === undefined && hidden)
-      return { ...(await this.examine({ ...question, hidden: false }, user, assignments)), hidden };
-    // An extension may hide one of these settings from the user.
-    if (answer === undefined)
-      return await this.examine({ ...question, suspected: [] }, user, assignments);
+    if (answer === undefined) {
+      // The user may not read the code of functions, or an extension hides one of the settings.
+      const less = hidden || functions ? { hidden: false, functions: false } : { suspected: [] };
+      const remains = await this.examine({ ...question, ...less }, user, assignments);
+      // Then each write may have hidden effects.
+      return hidden ? { ...remains, hidden } : remains;
+    }
     const { row, timeout } = answer;
     const isChosen = (name: string, value: string) =>
       assignments?.hasChosen(name, value) === true || this.settings.values.get(name) === value;
@@ -110,10 +111,16 @@ export class ServerConnection {
     return remains;
   }
 
-  /** The names of the application's own settings in the source of the database's functions. */
-  async namesInFunctions(): Promise<readonly string[]> {
-    const { row } = await this.#query(`${PLAINLY}; ${namesInFunctionsSql}`);
-    return namesIn(row?.[0]);
+  /** The names of the application's own settings in the source of the database's functions. Undefined when the server does not tell them. */
+  async namesInFunctions(): Promise<readonly string[] | undefined> {
+    // The server must give up before pgpool does, or the connection would be lost.
+    const sql = `${PLAINLY}; SET LOCAL statement_timeout = ${ANSWER_WITHIN_MS / 2}; ${namesInFunctionsSql}`;
+    try {
+      return namesIn((await queryRows(this.backend, sql, ANSWER_WITHIN_MS))[0]?.[0]);
+    } catch (error) {
+      if (!(error instanceof BackendRefused)) this.backend.close();
+      return undefined;
+    }
   }
 
   /**

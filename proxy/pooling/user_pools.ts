@@ -357,7 +357,8 @@ export class UserPools {
       return server.become(settingsOf(withAsciiName(settings)));
     });
     const { hiddenCode, user } = this;
-    const question = { own: ownNamesOf(settings), suspected: [], hidden: !this.#hasGreeted };
+    const own = ownNamesOf(settings);
+    const question = { own, suspected: [], hidden: !this.#hasGreeted, functions: false };
     const remains = await server.examine(question, user);
     this.#hasGreeted = true;
     hiddenCode.isInReads = remains.hiddenInReads ?? hiddenCode.isInReads;
