@@ -92,8 +92,6 @@ export class DueResponse {
   joinsWork = false;
   /** The message describes a statement without columns, which no server refuses. So messages for other nodes need not wait. */
   cannotFail = false;
-  /** The Sync ends a question of pgpool. The server reports with it what a reload has changed, and only once. */
-  endsQuestion = false;
   /** The Query is a part of the client's query string, behind the text `before`. */
   part: { readonly before: string; readonly isLast: boolean } | undefined;
   /** A value of the session that belongs to this answer. `Replies` does not read it. */
@@ -113,13 +111,13 @@ export class DueResponse {
   }
 
   /**
-   * Whether the client receives a message of this type from the main node. A transaction that pgpool makes fail undoes its
-   * settings, which the client must be told.
+   * Whether the client receives a message of this type from the main node. A server reports a changed parameter only once,
+   * and may do so in an answer to pgpool: after a reload, or when pgpool has made the transaction fail.
    */
   passes(type: number): boolean {
     if (this.shows === "all") return true;
     if (type === BACKEND.ErrorResponse) return this.shows === "errors";
-    return type === BACKEND.ParameterStatus && (this.subject === FAILING || this.endsQuestion);
+    return type === BACKEND.ParameterStatus;
   }
 
   /** The server has answered with an ErrorResponse, or the answer will never come. */

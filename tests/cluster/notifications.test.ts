@@ -97,14 +97,25 @@ test.each<Record<string, ConfigValue>>([
   120_000,
 );
 
-test("a client is told a reloaded parameter that the server reports behind a question of pgpool", async () => {
-  await using own = new Scope();
-  const pgpool = await start(own, { backend_weight1: 0 });
-  await RawClient.session(pgpool.tcp, login, async (client) => {
-    await primary.sql("ALTER SYSTEM SET TimeZone = 'Asia/Tokyo'");
-    await primary.reload();
-    client.send(...query("SELECT job()"));
-    const reports = (await client.until("Z")).filter(({ type }) => type === "S");
-    expect(reports.map(({ body }) => String(body))).toEqual(["TimeZone\0Asia/Tokyo\0"]);
-  });
-}, 120_000);
+test.each([
+  ["Asia/Tokyo", [], "SELECT job()"],
+  ["Europe/Rome", ["BEGIN", "SELECT 1"], "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"],
+])(
+  "a client is told a reloaded %s that the server reports to pgpool",
+  async (zone, before, sql) => {
+    await using own = new Scope();
+    const pgpool = await start(
+      own,
+      before.length === 0 ? { backend_weight1: 0 } : { backend_weight0: 0 },
+    );
+    await RawClient.session(pgpool.tcp, login, async (client) => {
+      for (const each of before) await client.rows(each);
+      await primary.sql(`ALTER SYSTEM SET TimeZone = '${zone}'`);
+      await primary.reload();
+      client.send(...query(sql));
+      const reports = (await client.until("Z")).filter(({ type }) => type === "S");
+      expect(reports.map(({ body }) => String(body))).toEqual([`TimeZone\0${zone}\0`]);
+    });
+  },
+  120_000,
+);

@@ -325,7 +325,6 @@ export class DueOrder {
     due.begins = false;
     due.joinsWork = false;
     due.cannotFail = false;
-    due.endsQuestion = false;
     due.ranElsewhere = false;
     due.part = undefined;
     this.keepSpare(due);

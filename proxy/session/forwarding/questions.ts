@@ -116,7 +116,7 @@ export class Questions {
     if (link.inSegment) messages.push(flushMessage);
     else {
       const subject = protocol === "simple" ? AWAITED : asking;
-      session.replies.expectOwn("Sync", link, subject).endsQuestion = true;
+      session.replies.expectOwn("Sync", link, subject);
       messages.push(syncMessage);
     }
     session.out.send(link, Buffer.concat(messages));

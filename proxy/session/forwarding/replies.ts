@@ -140,8 +140,11 @@ export class Replies extends DueOrder {
       return;
     }
     if (this.order.size === 1) this.takeApart();
+    const due = this.order.size;
     this.#walk(link, chunk);
     this.#advance();
+    // A pipeline may never end, so a notification waits only for the answer that is under way.
+    if (this.#later?.length && this.order.size < due && !this.midMessage) this.#tellLater();
   }
 
   /** Passes on the complete answer to a plain request when no other answer is expected. */
