@@ -64,6 +64,12 @@ test("start-up parameters hold again right behind a RESET, in a pipeline, a tran
     [query("SELECT pg_advisory_unlock_all(); CLOSE ALL; UNLISTEN *; RESET ALL")],
     [query("RESET ALL; SET search_path = other")],
     [parse("reset", "RESET TimeZone"), sync, query("LISTEN news"), query("EXECUTE reset")],
+    [
+      parse("discard", "DISCARD ALL"),
+      sync,
+      query("SET TimeZone = 'CET'"),
+      query("EXECUTE discard"),
+    ],
     [parse("reset", "RESET ALL"), sync, query("BEGIN"), run("EXECUTE reset"), sync],
     [query("SET SESSION AUTHORIZATION DEFAULT")],
     ["BEGIN", "RESET ALL", "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"].map(query),

@@ -348,7 +348,7 @@ export class Extended {
     due.joinsWork = staysOnPrimary && begins(facts);
     session.out.passAll(links, at, end);
     const ending = bytes[end] === FRONTEND.Sync ? "sync" : "later";
-    restoreBehind(session, this.names.statements.factsRunBy(facts), links, ending);
+    restoreBehind(session, this.names.statements.settingRunBy(facts), links, ending);
     // The primary alone may refuse this. The others must fail with it before a Sync ends their segment.
     // No node refuses the first statement of the next transaction for what came before it.
     const isBehindWork = (staysOnPrimary || session.transaction.isOpen) && !isNextBegin;

@@ -182,7 +182,7 @@ export class SimpleQueries {
     cache?.listen();
     cache?.follow(due);
     this.#send(targets, main, route.otherNodesSql, at, end);
-    restoreBehind(session, names.statements.factsRunBy(facts), targets, "query");
+    restoreBehind(session, names.statements.settingRunBy(facts), targets, "query");
     session.copyIn.expect(due, facts, targets);
     if (isWhole && session.copyIn.links.length === 0) cache?.askPosition(targets, end);
     if (forgets(facts)) nodes.holdNext();

@@ -116,10 +116,11 @@ export class StatementRegistry<S extends Prepared = Prepared>
     return found;
   }
 
-  /** The facts of the statement that runs in the end, which differ for SQL's EXECUTE of a statement of Parse. */
-  factsRunBy(facts: StatementFacts): StatementFacts {
+  /** For SQL's EXECUTE of a SET or RESET that a Parse has made, the facts of that statement. Otherwise `facts`. */
+  settingRunBy(facts: StatementFacts): StatementFacts {
     if (facts.statement.kind !== "execute" || facts.multiStatement) return facts;
-    return this.executedBy(facts).at(-1)?.facts ?? facts;
+    const run = this.executedBy(facts).at(-1)?.facts;
+    return run?.statement.kind === "set" ? run : facts;
   }
 
   known(name: string): KnownStatement | undefined {
