@@ -190,7 +190,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     return isReady;
   }
 
-  /** A transaction that has its connection already has probably drawn the number itself. */
+  /** A client that has its connection already may have drawn the number there, which must not be discarded. */
   willReadLastNumber(): void {
     const lease = this.#leases[this.#host.session.primaryLink.id];
     if (lease !== undefined && lease.server === undefined) lease.readsLastNumbers = true;
