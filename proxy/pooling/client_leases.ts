@@ -19,7 +19,7 @@ import type { Session } from "../session/session.ts";
 import { ClientRemains, type Leaving, unsettles } from "./client_remains.ts";
 import { ClientStatements, type StatementUser } from "./client_statements.ts";
 import { Lease, LentBackend, type Tenant } from "./lease.ts";
-import { mayForgetAll, mayLeave, SessionStateLost } from "./remains.ts";
+import { mayForgetAll, mayLeave, mayLeaveOnlyByCalls, SessionStateLost } from "./remains.ts";
 import { restorationAfter } from "./restored_settings.ts";
 import type { Reported, ServerConnection } from "./server_connection.ts";
 import { type ServerPool, WaitedTooLong } from "./server_pool.ts";
@@ -284,8 +284,15 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   note(node: NodeId, label: NodeStatementLabel, sql: string, facts: StatementFacts): void {
     if (label === "Bind") return;
     if (label !== "Parse" && mayForgetAll(facts)) this.serverOf(node)?.statements.clear();
-    let leaving: Leaving = this.#pools.hiddenCode.mayLeave(facts) ? "hidden_code" : "nothing";
-    if (mayLeave(facts)) leaving = "text";
+    const { hiddenCode } = this.#pools;
+    // What is prepared may run when its functions have changed.
+    const runsNow = label !== "Parse" && facts.prepares.length === 0;
+    const isHarmless =
+      runsNow && mayLeaveOnlyByCalls(facts) && hiddenCode.areCallsHarmless(node, facts);
+    if (facts.redefines !== "nothing" && !isHarmless && label !== "Parse")
+      hiddenCode.doubt(facts.redefines !== "temporary");
+    let leaving: Leaving = hiddenCode.mayLeave(facts) ? "hidden_code" : "nothing";
+    if (mayLeave(facts) && !isHarmless) leaving = "text";
     const remains = leaving !== "nothing" || unsettles(facts) ? this.#ownRemains() : this.#remains;
     remains?.note(node, label, sql, facts, leaving);
   }

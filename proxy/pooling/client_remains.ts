@@ -195,7 +195,7 @@ export class ClientRemains {
     const examine = async () => {
       const { settings } = server;
       try {
-        const remains = await this.#ask(server, isPrimary, assignments);
+        const remains = await this.#ask(node, server, isPrimary, assignments);
         if (isAuthoritative) this.#learn(remains.settings, settings, isPrimary);
         this.#learnBond(node, remains.bond);
       } catch (error) {
@@ -211,32 +211,34 @@ export class ClientRemains {
     return examined;
   }
 
-  /** The primary also tells what has changed in the database's triggers and functions. A standby may not have that yet. */
+  /** The server also tells what has changed in the database's functions. Only the primary is sure to have the newest triggers. */
   async #ask(
+    node: NodeId,
     server: ServerConnection,
     isPrimary: boolean,
     assignments: Assignments | undefined,
   ): Promise<Remains> {
     const { pools, startup } = this.#with;
     const { hiddenCode, user } = pools;
+    const known = hiddenCode.functionsOn(node);
     const own = new Set([...ownNamesOf(startup.values), ...(this.#ownSettings ?? [])]);
     const lent = ownNamesOf(server.settings.values);
-    const { generation, functions: inFunctions } = hiddenCode;
     const ask = (hidden: boolean, functions: boolean) => {
-      const suspected = [...new Set([...lent, ...inFunctions.names])].filter(
-        (name) => !own.has(name),
-      );
+      const suspected = [...new Set([...lent, ...known.settings])].filter((name) => !own.has(name));
       return server.examine({ own: [...own], suspected, hidden, functions }, user, assignments);
     };
-    const { names, generation: functionsGeneration } = inFunctions;
-    const asksFunctions = isPrimary && !inFunctions.areKnown;
-    const remains = await ask(isPrimary && !hiddenCode.isKnown, asksFunctions);
-    if (remains.hidden !== undefined) hiddenCode.learn(remains.hidden, generation);
-    hiddenCode.isInReads = remains.hiddenInReads ?? hiddenCode.isInReads;
-    if (!asksFunctions) return remains;
-    const read = () => server.namesInFunctions();
-    await inFunctions.learn(remains.functionsVersion, functionsGeneration, read);
-    return inFunctions.names.every((name) => names.includes(name)) ? remains : ask(false, false);
+    const { generation } = hiddenCode;
+    const { settings, needsVersion, generation: ofFunctions } = known;
+    const remains = await ask(isPrimary && !hiddenCode.isKnown, needsVersion);
+    const { hidden, hiddenInReads, runByWrites = [], functionsVersion } = remains;
+    hiddenCode.isInReads = hiddenInReads ?? hiddenCode.isInReads;
+    if (needsVersion) await known.learnVersion(functionsVersion, ofFunctions, server);
+    await known.learnEffects(server, runByWrites);
+    if (hidden !== undefined) {
+      const mayTriggersLeave = runByWrites.length > 0 && known.effectOf(runByWrites) === "leaves";
+      hiddenCode.learn(hidden || mayTriggersLeave, generation);
+    }
+    return known.settings.every((name) => settings.includes(name)) ? remains : ask(false, false);
   }
 
   /** `lent`: the settings of the connection when the client got it. */

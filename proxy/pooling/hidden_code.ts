@@ -3,8 +3,10 @@
  * session, such as whose rows are visible. That must not reach the next client. So the server is
  * asked from time to time whether the database has such code.
  */
+import type { NodeId } from "../../core/cluster/state.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
-import { FunctionSettings } from "./function_settings.ts";
+import { KnownFunctions } from "./known_functions.ts";
+import { settingPattern, sourceWithoutComments } from "./source_patterns.ts";
 
 /** How long an answer is valid, as triggers may also be created directly on the server. */
 const BELIEVED_MS = 60_000;
@@ -15,29 +17,46 @@ export class HiddenCode {
   #until = Number.NEGATIVE_INFINITY;
   /** Whether reads may run such code too. The last answer holds until the next. */
   isInReads = false;
-  readonly functions: FunctionSettings;
+  /** By node id, as a standby may have older functions. */
+  readonly #functions: (KnownFunctions | undefined)[] = [];
   /** How often definitions may have changed. */
   generation = 0;
 
   constructor(clock: () => number) {
     this.#clock = clock;
-    this.functions = new FunctionSettings(clock);
   }
 
   get isKnown(): boolean {
     return this.#clock() < this.#until;
   }
 
+  functionsOn(node: NodeId): KnownFunctions {
+    this.#functions[node] ??= new KnownFunctions(this.#clock);
+    return this.#functions[node];
+  }
+
+  /** Whether it is known that the functions of a statement leave nothing on this node, nor do the triggers that they fire. */
+  areCallsHarmless(node: NodeId, { runs }: StatementFacts): boolean {
+    if (this.isInReads || runs.some(({ schema }) => schema === "pg_temp")) return false;
+    const functions = this.functionsOn(node);
+    const effect = functions.effectOf(runs.map(({ name }) => name));
+    if (effect === "leaves" || functions.takeRenewal()) return false;
+    return effect === "nothing" || !this.#mayWritesLeave;
+  }
+
+  get #mayWritesLeave(): boolean {
+    return this.#mayLeave || !this.isKnown;
+  }
+
   /** Whether a statement may have a hidden effect on the session. */
   mayLeave(facts: StatementFacts): boolean {
-    if (facts.redefines !== "nothing") this.doubt(facts.redefines !== "temporary");
     if (this.isInReads && mayUseTables(facts)) return true;
-    return (this.#mayLeave || !this.isKnown) && writes(facts);
+    return this.#mayWritesLeave && writes(facts);
   }
 
   /** Definitions may have changed, so the server must be asked again. */
   doubt(ofFunctions = true): void {
-    if (ofFunctions) this.functions.doubt();
+    if (ofFunctions) for (const functions of this.#functions) functions?.doubt();
     this.generation++;
     this.#until = Number.NEGATIVE_INFINITY;
   }
@@ -73,25 +92,13 @@ const lasting =
 const code = `prosrc || ' ' || pg_catalog.regexp_replace(pg_catalog.regexp_replace(
   prosrc, $pgpool$--[^\\n]*$pgpool$, ' ', 'g'), $pgpool$/\\*.*?\\*/$pgpool$, ' ', 'g')`;
 
-/** The code without its comments. The first group is a string, which stays. */
-const statements = String.raw`pg_catalog.regexp_replace(prosrc,
-  $pgpool$('[^']*')|--[^\n]*|/\*(?:[^*]|\*+[^*/])*\*+/$pgpool$, $pgpool$\1 $pgpool$, 'g')`;
-
-/** The arguments of a call, with parentheses up to three levels deep. */
-const anyArguments = [1, 2, 3].reduce((inner) => String.raw`(?:[^()]|\(${inner}\))*`, "[^()]*");
-
-/** Code that most probably changes the session when it runs. A `set_config` counts unless its last argument is plainly `true`. */
-const setting =
-  String.raw`set_config\s*\((?!${anyArguments},\s*true\s*(?:::\s*\w+\s*)?\))|setseed|advisory_lock` +
-  String.raw`|(^|;|\m(begin|then|else|loop)\M)\s*set\s+(?!\s|local\M)`;
-
 const oidOf = (catalog: string): string => `'pg_catalog.${catalog}'::pg_catalog.regclass`;
 
 /** Whether an object of these catalogs calls a function with such code. */
 const isCalledBy = (...catalogs: readonly string[]): string => `EXISTS (
   SELECT FROM pg_catalog.pg_depend JOIN pg_catalog.pg_proc AS function ON function.oid = refobjid
   WHERE classid IN (${catalogs.map(oidOf).join(", ")}) AND refclassid = ${oidOf("pg_proc")}
-    AND objid >= 16384 AND ${statements} ~* $pgpool$${setting}$pgpool$)`;
+    AND objid >= 16384 AND ${sourceWithoutComments} ~* $pgpool$${settingPattern}$pgpool$)`;
 
 /**
  * An SQL expression: whether a view or a policy calls a function that changes the session. Each read is then followed by
@@ -99,8 +106,16 @@ const isCalledBy = (...catalogs: readonly string[]): string => `EXISTS (
  */
 export const hiddenInReadsSql = isCalledBy("pg_rewrite", "pg_policy");
 
-/** The same for defaults and constraints. With triggers or rules any function counts that may change the session. */
-export const hiddenCodeSql = `${isCalledBy("pg_attrdef", "pg_constraint")} OR (
+/** The same for defaults and constraints. */
+export const hiddenInWritesSql = isCalledBy("pg_attrdef", "pg_constraint");
+
+const callers = ["pg_trigger", "pg_rewrite", "pg_attrdef", "pg_constraint", "pg_policy"];
+
+/**
+ * An SQL expression: an array with the names of the functions that a write may run. It is NULL unless the database has
+ * triggers or rules, and any function that may change the session.
+ */
+export const runByWritesSql = `CASE WHEN (
   EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE NOT tgisinternal)
     OR EXISTS (SELECT FROM pg_catalog.pg_rewrite WHERE oid >= 16384 AND rulename <> '_RETURN')
   ) AND EXISTS (
@@ -108,4 +123,7 @@ export const hiddenCodeSql = `${isCalledBy("pg_attrdef", "pg_constraint")} OR (
       JOIN pg_catalog.pg_language AS language ON language.oid = prolang
     WHERE function.oid >= 16384 AND lanname NOT IN ('internal', 'c') AND (
       lanname NOT IN ('sql', 'plpgsql') OR (${code}) ~* $pgpool$${lasting}$pgpool$
-      OR pg_catalog.to_jsonb(function) ->> 'prosqlbody' IS NOT NULL))`;
+      OR pg_catalog.to_jsonb(function) ->> 'prosqlbody' IS NOT NULL))
+  THEN ARRAY(SELECT DISTINCT proname::pg_catalog.text
+    FROM pg_catalog.pg_depend JOIN pg_catalog.pg_proc AS function ON function.oid = refobjid
+    WHERE classid IN (${callers.map(oidOf).join(", ")}) AND refclassid = ${oidOf("pg_proc")} AND function.oid >= 16384) END`;

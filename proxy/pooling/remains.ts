@@ -12,7 +12,7 @@ import { STATEMENT_STRING } from "../../core/sql/unparsed_texts.ts";
 import { decodeText } from "../../core/wire/text.ts";
 import { mayHoldSeveral, runsCode } from "../session/effects.ts";
 import { changedSql, functionsVersionSql } from "./function_settings.ts";
-import { hiddenCodeSql, hiddenInReadsSql } from "./hidden_code.ts";
+import { hiddenInReadsSql, hiddenInWritesSql, runByWritesSql } from "./hidden_code.ts";
 import {
   AUTHORIZATION,
   literal,
@@ -36,7 +36,9 @@ export type Remains = {
   /** Whether writes, and reads, may have hidden effects; undefined when this was not in the query. */
   readonly hidden: boolean | undefined;
   readonly hiddenInReads: boolean | undefined;
-  /** The value of `functionsVersionSql`, likewise. */
+  /** The functions that may give writes hidden effects, even if `hidden` is false. */
+  readonly runByWrites: readonly string[] | undefined;
+  /** The value of `functionsVersionSql`; undefined when it was not in the query. */
   readonly functionsVersion: string | undefined;
 };
 
@@ -68,10 +70,24 @@ export class SessionStateLost extends PgpoolError {
  * Whether a statement may change the server's session: it changes a setting, creates a temporary object,
  * takes a lock, or runs a user's code. A text that was not analysed may do all that.
  */
-export function mayLeave(facts: StatementFacts): boolean {
-  const { statement, leaves, leavesOnlyLocal, runs, redefines } = facts;
-  if (statement.kind === "unparsable" || !facts.isAnalysed) return true;
-  if (runs.length > 0 || redefines !== "nothing") return true;
+export const mayLeave = (facts: StatementFacts): boolean =>
+  facts.runs.length > 0 || facts.redefines !== "nothing" || mayLeaveByItself(facts);
+
+/** Whether only the functions or the procedure that the statement calls may change the session. */
+export function mayLeaveOnlyByCalls(facts: StatementFacts): boolean {
+  const { statement, multiStatement, redefines, runs } = facts;
+  if (runs.length === 0 || mayLeaveByItself(facts)) return false;
+  const isCall = statement.kind === "other" && statement.tag === "CallStmt" && !multiStatement;
+  return isCall || redefines === "nothing";
+}
+
+function mayLeaveByItself({
+  statement,
+  isAnalysed,
+  leaves,
+  leavesOnlyLocal,
+}: StatementFacts): boolean {
+  if (statement.kind === "unparsable" || !isAnalysed) return true;
   return leaves !== "nothing" && !leavesOnlyLocal;
 }
 
@@ -194,7 +210,10 @@ export function remainsSql({ own, suspected, hidden, functions }: Question): str
     "'statements', (SELECT count(*) FROM pg_catalog.pg_prepared_statements)",
     "'bySql', EXISTS (SELECT FROM pg_catalog.pg_prepared_statements WHERE from_sql)",
   ];
-  if (hidden) columns.push(`'hidden', ${hiddenCodeSql}`, `'hiddenInReads', ${hiddenInReadsSql}`);
+  if (hidden) {
+    columns.push(`'hidden', ${hiddenInWritesSql}`, `'hiddenInReads', ${hiddenInReadsSql}`);
+    columns.push(`'runByWrites', ${runByWritesSql}`);
+  }
   if (functions) columns.push(`'functionsVersion', ${functionsVersionSql}`);
   if (suspected.length > 0) columns.push(`'suspected', ${changedSql(suspected, "listed")}`);
   // ALTER ROLE may have given the connection a role. This call changes the role until the query ends, so it comes last.
@@ -219,6 +238,7 @@ type Told = {
   readonly bySql: boolean;
   readonly hidden?: boolean;
   readonly hiddenInReads?: boolean;
+  readonly runByWrites?: readonly string[] | null;
   readonly functionsVersion?: string;
   readonly suspected?: { readonly [name: string]: string } | null;
 };
@@ -256,7 +276,13 @@ export function remainsIn(column: string | undefined, { user, isChosen, timeout 
     statements,
     bySql,
   };
-  return { ...ofSession, hidden, hiddenInReads, functionsVersion };
+  return {
+    ...ofSession,
+    hidden,
+    hiddenInReads,
+    runByWrites: told.runByWrites ?? undefined,
+    functionsVersion,
+  };
 }
 
 function bondOf({ temporary, channels, locks, cursors }: Told): string | undefined {

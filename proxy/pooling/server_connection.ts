@@ -5,7 +5,9 @@ import { queryRows } from "../backend_query.ts";
 import type { OpenedAs } from "../kept_access.ts";
 import { KeptStatements } from "../session/statements/shared_statements.ts";
 import type { Assignments } from "./assignments.ts";
+import { type FunctionEffect, readEffects } from "./function_effects.ts";
 import { namesIn, namesInFunctionsSql } from "./function_settings.ts";
+import type { FunctionReader } from "./known_functions.ts";
 import { type Question, type Remains, remainsIn, remainsSql } from "./remains.ts";
 import {
   AUTHORIZATION,
@@ -36,8 +38,14 @@ const TIMED_ATTEMPTS = 2;
 const ATTEMPTS_MAX = 8;
 /** Each statement of a query string has a timeout of its own. */
 const UNTIMED = "SHOW statement_timeout; SET LOCAL statement_timeout = 0; ";
+/**
+ * The server must give up before pgpool does, or the connection would be lost. It would take longer to compile the
+ * query than to run it. This returns one row.
+ */
+const BOUNDED = `SET LOCAL statement_timeout = ${ANSWER_WITHIN_MS / 2}; SELECT CASE
+  WHEN pg_catalog.current_setting('jit', true) IS NOT NULL THEN pg_catalog.set_config('jit', 'off', true) END`;
 
-export class ServerConnection {
+export class ServerConnection implements FunctionReader {
   readonly backend: Backend;
   /** Undefined when no other client may get this connection. */
   readonly openedAs: OpenedAs | undefined;
@@ -111,12 +119,24 @@ export class ServerConnection {
     return remains;
   }
 
-  /** The names of the application's own settings in the source of the database's functions. Undefined when the server does not tell them. */
   async namesInFunctions(): Promise<readonly string[] | undefined> {
-    // The server must give up before pgpool does, or the connection would be lost.
-    const sql = `${PLAINLY}; SET LOCAL statement_timeout = ${ANSWER_WITHIN_MS / 2}; ${namesInFunctionsSql}`;
+    const rows = await this.#readCatalogs(namesInFunctionsSql);
+    return rows && namesIn(rows[0]?.[0]);
+  }
+
+  effectsOf(names: readonly string[]): Promise<ReadonlyMap<string, FunctionEffect> | undefined> {
+    return readEffects(names, (sql) => this.#readCatalogs(sql));
+  }
+
+  /** Runs a query that may be slow, and without whose answer the client can go on. */
+  async #readCatalogs(sql: string) {
     try {
-      return namesIn((await queryRows(this.backend, sql, ANSWER_WITHIN_MS))[0]?.[0]);
+      const rows = await queryRows(
+        this.backend,
+        `${PLAINLY}; ${BOUNDED}; ${sql}`,
+        ANSWER_WITHIN_MS,
+      );
+      return rows.slice(1);
     } catch (error) {
       if (!(error instanceof BackendRefused)) this.backend.close();
       return undefined;

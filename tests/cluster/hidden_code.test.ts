@@ -1,12 +1,17 @@
 /** Whether a database has triggers that may leave something in the session, as a server answers it. */
 import { expect, test } from "bun:test";
-import { hiddenCodeSql, hiddenInReadsSql } from "../../proxy/pooling/hidden_code.ts";
+import {
+  hiddenInReadsSql,
+  hiddenInWritesSql,
+  runByWritesSql,
+} from "../../proxy/pooling/hidden_code.ts";
 import { Postgres, Scope } from "./harness.ts";
 
 test("triggers count where a function may set something, also behind a comment", async () => {
   await using scope = new Scope();
   const server = await Postgres.create(scope);
-  const mayLeave = () => server.value(`SELECT ${hiddenCodeSql}`);
+  const mayLeave = () =>
+    server.value(`SELECT ${hiddenInWritesSql} OR ${runByWritesSql} IS NOT NULL`);
   const define = (name: string, body: string) =>
     server.sql(`CREATE FUNCTION ${name}() RETURNS trigger LANGUAGE plpgsql AS $$${body}$$`);
   await define("touch", "BEGIN new.at = now(); UPDATE t SET n = 1; RETURN new; END");

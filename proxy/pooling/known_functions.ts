@@ -1,0 +1,120 @@
+/**
+ * What pgpool knows of the functions of one database on one server: the names of the settings in their source, and
+ * which of them leave nothing in the session. After a call of those the server need not be asked, which takes it some
+ * milliseconds. All of that is believed while the server tells the same version of pg_proc.
+ */
+import { type FunctionEffect, worseOf } from "./function_effects.ts";
+
+/** The version is asked again after this time, as functions may also be replaced directly on the server. */
+const RENEWED_AFTER_MS = 10_000;
+/** Until it is told, one call in this time is followed by the question. */
+const RETRIED_AFTER_MS = 1000;
+/** Without an answer no call is trusted after this time. */
+const BELIEVED_MS = 60_000;
+const EFFECTS_MAX = 10_000;
+
+/** Reads the catalogs on a connection. Each method resolves to undefined when the server does not answer. */
+export interface FunctionReader {
+  namesInFunctions(): Promise<readonly string[] | undefined>;
+  effectsOf(names: readonly string[]): Promise<ReadonlyMap<string, FunctionEffect> | undefined>;
+}
+
+export class KnownFunctions {
+  readonly #clock: () => number;
+  /** The application's own settings that they may make. */
+  settings: readonly string[] = [];
+  #effects = new Map<string, FunctionEffect>();
+  /** Names that were called, and whose effect is not known. */
+  readonly #wanted = new Set<string>();
+  /** The value of `functionsVersionSql` for which the settings were read, or are being read. */
+  #version: string | undefined;
+  #reading: Promise<void> | undefined;
+  #readingEffects: Promise<void> | undefined;
+  #askAt = Number.NEGATIVE_INFINITY;
+  #renewAt = Number.NEGATIVE_INFINITY;
+  #until = Number.NEGATIVE_INFINITY;
+  /** How often functions may have changed. */
+  generation = 0;
+
+  constructor(clock: () => number) {
+    this.#clock = clock;
+  }
+
+  /** Whether the next question must include the version. */
+  get needsVersion(): boolean {
+    return this.#clock() >= this.#askAt;
+  }
+
+  doubt(): void {
+    this.generation++;
+    this.#askAt = this.#until = Number.NEGATIVE_INFINITY;
+  }
+
+  /** The worst effect of functions with these names. Unknown ones are read at the next `learnEffects`. */
+  effectOf(names: readonly string[]): FunctionEffect {
+    let worst: FunctionEffect = this.#clock() < this.#until ? "nothing" : "leaves";
+    for (const name of names) {
+      const effect = this.#effects.get(name);
+      // Other names would have to be converted from the client's encoding.
+      if (effect === undefined && /^[ -~]+$/.test(name) && this.#wanted.size < EFFECTS_MAX)
+        this.#wanted.add(name);
+      worst = worseOf(worst, effect ?? "leaves");
+    }
+    return worst;
+  }
+
+  /** Whether the caller must have the server asked after its call, so that the version is renewed. */
+  takeRenewal(): boolean {
+    const now = this.#clock();
+    if (now < this.#renewAt) return false;
+    this.#renewAt = now + RETRIED_AFTER_MS;
+    return true;
+  }
+
+  /**
+   * A server has told `version` to a question of this `generation`; undefined when the user may not know it. Resolves
+   * when the settings are up to date. Only the first caller reads them.
+   */
+  async learnVersion(
+    version: string | undefined,
+    generation: number,
+    reader: FunctionReader,
+  ): Promise<void> {
+    if (version !== undefined && version !== this.#version) {
+      this.#version = version;
+      this.#effects = new Map();
+      this.#reading = reader.namesInFunctions().then((settings) => {
+        if (this.#version !== version) return;
+        if (settings === undefined) this.#version = undefined;
+        else this.settings = settings;
+      });
+    }
+    await this.#reading;
+    if (generation !== this.generation) return;
+    const now = this.#clock();
+    const isTold = version !== undefined && this.#version !== undefined;
+    this.#askAt = this.#renewAt = now + (isTold ? RENEWED_AFTER_MS : BELIEVED_MS);
+    if (isTold) this.#until = now + BELIEVED_MS;
+  }
+
+  /** Resolves when the effects of `names`, and of all that were called, have been read. */
+  async learnEffects(reader: FunctionReader, names: readonly string[]): Promise<void> {
+    this.effectOf(names);
+    if (this.#wanted.size > 0 && this.#clock() < this.#until) {
+      this.#readingEffects = this.#readEffects(reader);
+      await this.#readingEffects;
+    } else if (names.length > 0) await this.#readingEffects;
+  }
+
+  async #readEffects(reader: FunctionReader): Promise<void> {
+    if (this.#effects.size >= EFFECTS_MAX) this.#effects = new Map();
+    // A new version replaces the map, and the answer is then lost with the old one.
+    const effects = this.#effects;
+    const names = [...this.#wanted];
+    this.#wanted.clear();
+    for (const name of names) effects.set(name, "leaves");
+    const read = await reader.effectsOf(names);
+    if (read === undefined) this.#version = undefined; // all is read anew with the next version
+    for (const [name, effect] of read ?? []) effects.set(name, effect);
+  }
+}

@@ -1,0 +1,16 @@
+/** Regular expressions with which a server searches the source of functions. */
+
+/** An SQL expression: `prosrc` without its comments. The first group is a string, which stays. */
+export const sourceWithoutComments = String.raw`pg_catalog.regexp_replace(prosrc,
+  $pgpool$('[^']*')|--[^\n]*|/\*(?:[^*]|\*+[^*/])*\*+/$pgpool$, $pgpool$\1 $pgpool$, 'g')`;
+
+/** What comes before a statement in SQL or PL/pgSQL. */
+export const statementStart = String.raw`(^|;|\m(begin|then|else|loop)\M)\s*`;
+
+/** The arguments of a call, with parentheses up to three levels deep. */
+const anyArguments = [1, 2, 3].reduce((inner) => String.raw`(?:[^()]|\(${inner}\))*`, "[^()]*");
+
+/** Code that most probably changes the session when it runs. A `set_config` counts unless its last argument is plainly `true`. */
+export const settingPattern =
+  String.raw`set_config\s*\((?!${anyArguments},\s*true\s*(?:::\s*\w+\s*)?\))|setseed|advisory_lock` +
+  String.raw`|${statementStart}set\s+(?!\s|local\M)`;

@@ -1,0 +1,120 @@
+/** Which functions may leave something on a shared connection, and that pgpool asks the server only after those. */
+// No second run: a setting may have reached another client.
+
+import { afterAll, beforeAll, expect, test } from "bun:test";
+import { type FunctionEffect, readEffects } from "../../proxy/pooling/function_effects.ts";
+import { Pgpool, Postgres, RawClient, Scope } from "./harness.ts";
+
+const login = { user: "postgres", database: "test" };
+let scope: Scope;
+let server: Postgres;
+
+beforeAll(async () => {
+  scope = new Scope();
+  server = await Postgres.create(scope, { settings: { log_statement: "all" } });
+  await server.sql(`CREATE EXTENSION pg_trgm; CREATE EXTENSION pgcrypto; CREATE TABLE t (n int);
+    CREATE FUNCTION "Enter"() RETURNS text RETURN set_config('app.tenant', '7', false);
+    CREATE FUNCTION "größe"() RETURNS int RETURN 1;
+    CREATE FUNCTION upper(int) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT "Enter"()';
+    CREATE FUNCTION twice(int) RETURNS int IMMUTABLE RETURN abs($1) * 2`);
+}, 300_000);
+afterAll(() => scope.close());
+
+const bodies = {
+  writes: [
+    "UPDATE t SET n = twice(n) -- execute, load and listen\n",
+    "PERFORM set_config('app.x', '1', true), pg_advisory_xact_lock(1); SET LOCAL work_mem = 999",
+    "INSERT INTO t VALUES (length(gen_random_bytes(1))); PERFORM writes0(), writes2()",
+  ],
+  leaves: [
+    ...[
+      "SET work_mem = 999",
+      "IF true THEN RESET ALL; END IF",
+      "/* a */ LISTEN news",
+      "UNLISTEN *",
+    ],
+    ...[
+      "EXECUTE 'SELECT 1'",
+      "CREATE TEMP TABLE u ()",
+      "CREATE TABLE pg_temp.u ()",
+      "DROP TABLE u",
+    ],
+    ...[
+      "PERFORM pg_try_advisory_lock(1)",
+      "PERFORM pg_advisory_unlock_all()",
+      "PERFORM setseed(0)",
+    ],
+    ...[`PERFORM "set_config"('a.b', '', false)`, "UPDATE pg_settings SET setting = 1"],
+    ...[
+      `PERFORM public."Enter" /* a */ ()`,
+      "PERFORM LEAVES0()",
+      "PERFORM upper(1)",
+      "PERFORM größe()",
+    ],
+    ...["PERFORM set_limit(0.5)", "PERFORM query_to_xml(current_user, true, true, '')"],
+  ],
+};
+
+test("the effect of a function is that of all code that it may reach", async () => {
+  const expected: Record<string, FunctionEffect> = {
+    ...{ jsonb_set: "nothing", similarity: "nothing", twice: "nothing", gen_salt: "nothing" },
+    ...{ upper: "leaves", missing: "leaves" },
+  };
+  for (const effect of ["writes", "leaves"] as const) {
+    for (const [i, body] of bodies[effect].entries()) {
+      await server.sql(
+        `CREATE FUNCTION ${effect}${i}() RETURNS void LANGUAGE plpgsql AS $$BEGIN ${body}; END$$`,
+      );
+      expected[`${effect}${i}`] = effect;
+    }
+  }
+  await RawClient.session(server, login, async (client) => {
+    const query = async (sql: string) => {
+      const { rows, errors } = await client.query(sql);
+      expect(errors).toEqual([]);
+      return rows.map((row) => row.map((value) => value ?? undefined));
+    };
+    expect(Object.fromEntries((await readEffects(Object.keys(expected), query)) ?? [])).toEqual(
+      expected,
+    );
+  });
+}, 60_000);
+
+test("harmless functions and triggers cost no question, until one is replaced", async () => {
+  await server.sql(`CREATE TABLE touched (n int); CREATE PROCEDURE idle() LANGUAGE sql AS 'SELECT 1';
+    CREATE FUNCTION job() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN twice(1); END';
+    CREATE FUNCTION touch() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN new.n = job(); RETURN new; END';
+    CREATE FUNCTION unused() RETURNS void LANGUAGE plpgsql AS $$BEGIN EXECUTE 'SELECT 1'; END$$;
+    CREATE TRIGGER touch BEFORE INSERT ON touched FOR EACH ROW EXECUTE FUNCTION touch()`);
+  const config = { pool_mode: "transaction", default_pool_size: 1 };
+  const pgpool = await Pgpool.create(scope, { backends: [server], config });
+  await pgpool.untilServing();
+  const [a, b] = [
+    await RawClient.login(pgpool.tcp, login),
+    await RawClient.login(pgpool.tcp, login),
+  ];
+  const calls = [
+    "SELECT job()",
+    "INSERT INTO touched VALUES (1)",
+    "CALL idle()",
+    "SELECT regexp_replace('a', 'a', 'b')",
+  ];
+  const questions = () => server.log().split("pg_listening_channels").length;
+  const before = questions();
+  for (let i = 0; i < 50; i++) for (const sql of calls) await a.rows(sql);
+  // The first call of each name is followed by a question, and so is one call in ten seconds.
+  expect(questions() - before).toBeLessThan(20);
+
+  await b.rows(`CREATE OR REPLACE FUNCTION twice(int) RETURNS int LANGUAGE sql
+    AS $$SELECT set_config('app.tenant', $1::text, false)::int$$`);
+  const tenant = "SELECT NULLIF(current_setting('app.tenant', true), '') AS tenant";
+  for (const sql of [...calls.slice(0, 2), ...calls.slice(0, 2)]) {
+    await a.rows("RESET ALL");
+    await a.rows(sql);
+    expect([await b.rows(tenant), await a.rows(tenant)]).toEqual([
+      [{ tenant: null }],
+      [{ tenant: "1" }],
+    ]);
+  }
+  await Promise.all([a.terminate(), b.terminate()]);
+}, 120_000);
