@@ -12,8 +12,8 @@ export interface TimedNodes {
   readonly primaryLink: NodeLink;
   /** Undefined unless pgpool may answer reads itself. */
   readonly cache?: object | undefined;
-  /** Whether a server is behind this link, and pgpool does not answer in its place. */
-  hasServer(link: NodeLink): boolean;
+  /** Whether the session would end if this node ended the transaction. It can do without a standby, which may also hang. */
+  dependsOn(link: NodeLink): boolean;
   /** Sends each of these nodes a Sync while the client waits for nothing. False when the client's segment is open. */
   syncIdle(links: readonly NodeLink[]): boolean;
 }
@@ -22,7 +22,7 @@ function idleInTransaction(nodes: TimedNodes): readonly NodeLink[] {
   const isIdle = (link: NodeLink) =>
     link.status !== IDLE && link.connection === "sound" && !link.busy && !link.inSegment;
   return nodes.links.filter(
-    (link): link is NodeLink => link !== undefined && isIdle(link) && nodes.hasServer(link),
+    (link): link is NodeLink => link !== undefined && isIdle(link) && nodes.dependsOn(link),
   );
 }
 

@@ -282,13 +282,16 @@ export class Session implements HandledSession {
   adjustIdleTimers(isHeard: boolean): void {
     // A relayed transaction is on one server, whose own timer is right.
     if (this.ended || this.relayed?.bypassesSession === true) return;
+    // A node that hangs may never answer the Sync, which is no work of the client.
+    if (this.#idleTimers === "restarted" && !isHeard) return;
+    if (this.#idleTimers === "restarted") this.#idleTimers = "running";
     if (this.busy || (isHeard && this.inTransaction)) {
       const stop = () => stopIdleTimers(this.#requests, this.stream.isMidMessage);
-      if (this.run(stop) === true) this.#areTimersStopped = true;
-    } else if (this.#areTimersStopped)
-      this.#areTimersStopped = this.run(() => startIdleTimers(this.#requests)) === false;
+      if (this.run(stop) === true) this.#idleTimers = "stopped";
+    } else if (this.#idleTimers === "stopped" && this.run(() => startIdleTimers(this.#requests)))
+      this.#idleTimers = "restarted";
   }
-  #areTimersStopped = false;
+  #idleTimers: "running" | "stopped" | "restarted" = "running";
 
   // ---------------------------------------------------------------- what its handler tells
 

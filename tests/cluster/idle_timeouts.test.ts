@@ -42,6 +42,25 @@ async function play(config: Record<string, string>) {
   await Promise.all([withReads(["pg_sleep(6)"]), withReads(Array(30).fill("pg_sleep(0.2)"))]);
 }
 
+test("a standby that hangs keeps the primary neither from answering nor from ending the transaction", async () => {
+  const pgpool = await Pgpool.create(scope, {
+    backends: [primary, standby],
+    config: { backend_weight0: 0 },
+  });
+  await pgpool.untilServing();
+  const client = await RawClient.login(pgpool.tcp, { ...login, parameters });
+  await client.rows("BEGIN");
+  const [{ pid } = {}] = await client.rows("SELECT pg_backend_pid() AS pid");
+  expect(await standby.value(`SELECT count(*) FROM pg_stat_activity WHERE pid = ${pid}`)).toBe("1");
+  process.kill(Number(pid), "SIGSTOP");
+  try {
+    await client.rows("INSERT INTO t SELECT 1 FROM pg_sleep(1.5)");
+    expect((await client.closed()).map(({ body }) => errorFields(body).C)).toEqual(["25P03"]);
+  } finally {
+    process.kill(Number(pid), "SIGCONT");
+  }
+}, 120_000);
+
 test.concurrent.each<Record<string, string>>([
   { pool_mode: "session" },
   { pool_mode: "transaction" },

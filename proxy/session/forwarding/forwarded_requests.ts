@@ -457,8 +457,10 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     return adopt(this, id, sink);
   }
 
-  hasServer(link: NodeLink): boolean {
-    return !this.#transparent && this.nodes.unbegun?.has(link) !== true;
+  dependsOn(link: NodeLink): boolean {
+    return (
+      link === this.primaryLink && !this.#transparent && this.nodes.unbegun?.has(link) !== true
+    );
   }
 
   syncIdle(links: readonly NodeLink[]): boolean {

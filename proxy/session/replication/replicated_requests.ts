@@ -430,7 +430,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     this.runs.abandoned.tick();
   }
 
-  hasServer(): boolean {
+  dependsOn(): boolean {
     return true;
   }
 
