@@ -356,6 +356,20 @@ test.each(Object.entries(conversations).map((each, number) => [...each, `user${n
   },
 );
 
+test("a question about the catalogs that has failed leaves nothing for the next client", async () => {
+  await primary.sql("CREATE ROLE refused LOGIN");
+  await primary.sql("CREATE DATABASE refusing");
+  await primary.sql(
+    "REVOKE ALL ON FUNCTION pg_get_functiondef FROM public; CREATE TABLE t (); GRANT ALL ON t TO public",
+    "refusing",
+  );
+  const connect = () => RawClient.login(pgpool.tcp, { user: "refused", database: "refusing" });
+  const [a, b] = [await connect(), await connect()];
+  expect((await a.query("SELECT initcap('a')")).errors[0]?.C).toBe("42501");
+  expect(await b.rows("SELECT FROM t")).toEqual([]);
+  await Promise.all([a.terminate(), b.terminate()]);
+});
+
 test("a policy that one user makes counts for the reads of another", async () => {
   await primary.sql("CREATE ROLE reader LOGIN");
   await primary.sql("CREATE DATABASE policies");

@@ -374,7 +374,8 @@ export class Extended {
   released(link: NodeLink): boolean {
     link.unexamined = "nothing";
     const hadReserved = this.reserved.take(link);
-    return this.names.statements.moveAway(link) || hadReserved;
+    const hasQuestion = this.questions.released(link);
+    return this.names.statements.moveAway(link) || hadReserved || hasQuestion;
   }
 
   /**

@@ -155,6 +155,11 @@ export class Questions {
     this.#left.add(link);
   }
 
+  /** The connection serves other clients now. Returns whether pgpool's own statement may exist there. */
+  released(link: NodeLink): boolean {
+    return this.#left.size > 0 && this.#left.delete(link);
+  }
+
   failed(link: NodeLink, asking: Asking): void {
     this.left(link);
     this.#session.ports.notes.waits.forget();
