@@ -288,10 +288,12 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     // What is prepared may run when its functions have changed.
     const runsNow = label !== "Parse" && facts.prepares.length === 0;
     const isHarmless =
-      runsNow && mayLeaveOnlyByCalls(facts) && hiddenCode.areCallsHarmless(node, facts);
+      runsNow &&
+      mayLeaveOnlyByCalls(facts) &&
+      hiddenCode.areCallsHarmless(node, facts, this.#keeps(node));
     if (facts.redefines !== "nothing" && !isHarmless && label !== "Parse")
       hiddenCode.doubt(facts.redefines !== "temporary");
-    let leaving: Leaving = hiddenCode.mayLeave(facts) ? "hidden_code" : "nothing";
+    let leaving: Leaving = hiddenCode.mayLeave(node, facts) ? "hidden_code" : "nothing";
     if (mayLeave(facts) && !isHarmless) leaving = "text";
     const remains = leaving !== "nothing" || unsettles(facts) ? this.#ownRemains() : this.#remains;
     remains?.note(node, label, sql, facts, leaving);

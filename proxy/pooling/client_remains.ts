@@ -211,7 +211,7 @@ export class ClientRemains {
     return examined;
   }
 
-  /** The server also tells what has changed in the database's functions. Only the primary is sure to have the newest triggers. */
+  /** The server also tells what has changed in the database's functions. Only the primary is sure to have the newest views. */
   async #ask(
     node: NodeId,
     server: ServerConnection,
@@ -230,14 +230,10 @@ export class ClientRemains {
     const { generation } = hiddenCode;
     const { settings, needsVersion, generation: ofFunctions } = known;
     const remains = await ask(isPrimary && !hiddenCode.isKnown, needsVersion);
-    const { hidden, hiddenInReads, runByWrites = [], functionsVersion } = remains;
-    hiddenCode.isInReads = hiddenInReads ?? hiddenCode.isInReads;
-    if (needsVersion) await known.learnVersion(functionsVersion, ofFunctions, server);
-    await known.learnEffects(server, runByWrites);
-    if (hidden !== undefined) {
-      const mayTriggersLeave = runByWrites.length > 0 && known.effectOf(runByWrites) === "leaves";
-      hiddenCode.learn(hidden || mayTriggersLeave, generation);
-    }
+    if (remains.hidden !== undefined) hiddenCode.learn(remains.hidden, generation);
+    hiddenCode.isInReads = remains.hiddenInReads ?? hiddenCode.isInReads;
+    if (needsVersion) await known.learnVersion(remains.functionsVersion, ofFunctions, server);
+    await known.learnEffects(server);
     return known.settings.every((name) => settings.includes(name)) ? remains : ask(false, false);
   }
 

@@ -1,55 +1,67 @@
 /**
  * Finds out whether functions may leave something in the session. It follows the calls in the source of SQL and
- * PL/pgSQL functions, by names in any schema. Code that it cannot read counts as leaving something.
+ * PL/pgSQL functions, by names in any schema. Other languages count as leaving something, and so does volatile code in C.
  */
 import { writingFunctions } from "../../core/sql/own_functions.ts";
 import { literal } from "./session_settings.ts";
 import { settingPattern, sourceWithoutComments, statementStart } from "./source_patterns.ts";
 
-/** `writes`: it leaves nothing itself, but may fire triggers. */
-export type FunctionEffect = "nothing" | "writes" | "leaves";
+/**
+ * `reads`: it leaves nothing itself, but may reach code that it does not name, as that of a view or an operator. `writes`: it may
+ * also fire triggers.
+ */
+const effects = ["nothing", "reads", "writes", "leaves"] as const;
+export type FunctionEffect = (typeof effects)[number];
 
 export const worseOf = (a: FunctionEffect, b: FunctionEffect): FunctionEffect =>
-  a === "leaves" || b === "nothing" ? a : b;
+  effects.indexOf(a) >= effects.indexOf(b) ? a : b;
 
-/** Code that changes the session, or may end the reason why a client keeps its connection. */
+/** Code that may change the session. */
 const leaving = [
   settingPattern,
-  String.raw`"set_config"|\mexecute\M|advisory_unlock|pg_temp|pg_settings|with\s+hold|\mdo\s+(language|\$|')`,
-  String.raw`\m(create|replace|into|local|global)\s+temp(orary)?\M`,
-  String.raw`${statementStart}(listen|unlisten|drop|load|prepare|deallocate|discard|reset)\M`,
+  String.raw`"set_config"|\mexecute\M|pg_temp|pg_settings|with\s+hold|\mdo\s+(language|\$|')`,
+  String.raw`\minto\s+(local\s+|global\s+)?temp(orary)?\M`,
+  String.raw`${statementStart}(create|listen|load|prepare|deallocate|discard|reset)\M`,
 ].join("|");
 
-/** The first group is a quoted name, and the second a plain one. */
-const call = String.raw`"([^"]+)"\s*\(|((?:[\w$]|[^\x01-\x7f])+)\s*\(`;
+/** Beside one of these, `sourceWithoutComments` may take code for a comment, or a comment for a string. */
+const misread = String.raw`\\'|\$\w*\$|/\*(?:[^*]|\*+[^*/])*/\*`;
+
+/** The group is the name. */
+const plainCall = String.raw`((?:[\w$]|[^\x01-\x7f])+)\s*\(`;
+const quotedCall = String.raw`"([^"]+)"\s*\(`;
 
 /** Volatile functions in C that only compute a value: those of uuid-ossp and pgcrypto. */
 const computing = "^(uuid_generate_v|gen_random_|gen_salt$|pgp_)";
 
-const array = (names: readonly string[]): string =>
+/** An SQL expression: `proname`, or an empty text when that would have to be converted to the client's encoding. */
+export const asciiName = "CASE WHEN proname ~ '^[ -~]+$' THEN proname::pg_catalog.text ELSE '' END";
+
+export const array = (names: readonly string[]): string =>
   `ARRAY[${names.map(literal).join(", ")}]::pg_catalog.name[]`;
 
 /**
  * Returns a row for each function with one of these names: the name, the effect of its own code, and the names of the
- * functions that it calls, as JSON. A name that is not ASCII is empty there.
+ * functions that it calls, as JSON.
  */
 const describedSql = (names: readonly string[]): string => `
   SELECT proname, CASE
     WHEN function.oid < 16384 THEN CASE WHEN proname = ANY (${array(writingFunctions)}) THEN 'leaves' END
     WHEN code ~* ${literal(leaving)} THEN 'leaves'
-    WHEN code IS NOT NULL THEN CASE WHEN provolatile = 'v' THEN 'writes' END
+    WHEN code IS NOT NULL AND prosrc ~ ${literal(String.raw`--|/\*`)} AND prosrc ~ ${literal(misread)} THEN 'leaves'
+    WHEN code IS NOT NULL THEN CASE WHEN provolatile = 'v' THEN 'writes' ELSE 'reads' END
+    WHEN prosrc = 'aggregate_dummy' THEN 'reads'
     WHEN prolang NOT IN (12, 13) THEN 'leaves'
     WHEN provolatile = 'v' AND proname !~ ${literal(computing)}
       AND prorettype <> 'pg_catalog.trigger'::pg_catalog.regtype THEN 'leaves' END,
-    (SELECT pg_catalog.json_agg(DISTINCT CASE WHEN name ~ '^[ -~]+$' THEN name ELSE '' END)
-      FROM pg_catalog.regexp_matches(code, ${literal(call)}, 'g') AS found, LATERAL (
-        SELECT proname::pg_catalog.text AS name FROM pg_catalog.pg_proc
-        WHERE proname = COALESCE(found[1], pg_catalog.lower(found[2] COLLATE pg_catalog."C"))::pg_catalog.name
-        LIMIT 1) AS called)
+    (SELECT pg_catalog.json_agg(${asciiName}) FROM (
+        SELECT pg_catalog.lower(found[1] COLLATE pg_catalog."C") AS name FROM pg_catalog.regexp_matches(code, ${literal(plainCall)}, 'g') AS found
+        UNION SELECT found[1] FROM pg_catalog.regexp_matches(code, ${literal(quotedCall)}, 'g') AS found) AS names,
+      LATERAL (SELECT proname FROM pg_catalog.pg_proc WHERE proname = name::pg_catalog.name LIMIT 1) AS called)
   FROM pg_catalog.pg_proc AS function, LATERAL (
     SELECT ${sourceWithoutComments} AS code FROM (
       SELECT CASE WHEN function.oid < 16384 OR lanname NOT IN ('sql', 'plpgsql') THEN NULL
-        WHEN prosrc = '' THEN pg_catalog.pg_get_functiondef(function.oid) ELSE prosrc END AS prosrc
+        WHEN prosrc = '' THEN pg_catalog.ltrim(pg_catalog.pg_get_functiondef(function.oid), 'CREATE') ELSE prosrc END AS prosrc
       FROM pg_catalog.pg_language WHERE oid = prolang) AS source OFFSET 0) AS stripped
   WHERE proname = ANY (${array(names)})`;
 

@@ -4,31 +4,21 @@
  */
 import { settingName } from "../../core/sql/tree_findings.ts";
 import { literal } from "./session_settings.ts";
+import { isUsersFunction } from "./source_patterns.ts";
 
 const NAMES_MAX = 200;
-
-/** An SQL expression whose value changes when a function is created, altered or dropped, unless it is temporary. */
-export const functionsVersionSql = `(
-  SELECT pg_catalog.concat(pg_catalog.count(*), ' ', pg_catalog.sum(xmin::pg_catalog.text::pg_catalog.int8))
-  FROM pg_catalog.pg_proc WHERE oid >= 16384
-    AND pronamespace NOT IN (SELECT oid FROM pg_catalog.pg_namespace WHERE nspname ~ '^pg_temp_'))`;
 
 const part = "[a-z_][a-z0-9_$]*";
 /** Quotes are doubled where the code stands in a string. The group is the name, of which parts may be quoted. */
 const assignment = String.raw`(?:\mset_config\s*\(\s*E?'+|\mset\s+(?:session\s+)?)("?${part}(?:"?\."?${part})+)`;
 
-/**
- * Returns the names with blanks between them. It reads all source, which may take a second. Extensions define their
- * settings, so their functions do not count.
- */
-export const namesInFunctionsSql = `SELECT pg_catalog.string_agg(name, ' ') FROM (
+/** An SQL expression: the names with blanks between them. It reads all source, which may take a second. */
+export const namesInFunctionsSql = `(SELECT pg_catalog.string_agg(name, ' ') FROM (
   SELECT DISTINCT found[1] AS name
   FROM pg_catalog.pg_proc AS function, pg_catalog.regexp_matches(prosrc, ${literal(assignment)}, 'gi') AS found
-  WHERE function.oid >= 16384 AND NOT EXISTS (SELECT FROM pg_catalog.pg_depend
-    WHERE classid = function.tableoid AND objid = function.oid AND deptype = 'e')
-  ORDER BY name LIMIT ${NAMES_MAX}) AS names`;
+  WHERE ${isUsersFunction} ORDER BY name LIMIT ${NAMES_MAX}) AS names)`;
 
-/** Reads the column of `namesInFunctionsSql`. */
+/** Reads the value of `namesInFunctionsSql`. */
 export const namesIn = (column: string | undefined): readonly string[] =>
   settingName(column ?? "")
     .replaceAll('"', "")

@@ -6,7 +6,7 @@
 import type { NodeId } from "../../core/cluster/state.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import { KnownFunctions } from "./known_functions.ts";
-import { settingPattern, sourceWithoutComments } from "./source_patterns.ts";
+import { oidOf, settingPattern, sourceWithoutComments } from "./source_patterns.ts";
 
 /** How long an answer is valid, as triggers may also be created directly on the server. */
 const BELIEVED_MS = 60_000;
@@ -35,23 +35,28 @@ export class HiddenCode {
     return this.#functions[node];
   }
 
-  /** Whether it is known that the functions of a statement leave nothing on this node, nor do the triggers that they fire. */
-  areCallsHarmless(node: NodeId, { runs }: StatementFacts): boolean {
-    if (this.isInReads || runs.some(({ schema }) => schema === "pg_temp")) return false;
+  /**
+   * Whether it is known that the functions of a statement leave nothing on this node, nor does the code that they reach.
+   * `isKept`: the client keeps its connection, for a reason that any code of users may end.
+   */
+  areCallsHarmless(node: NodeId, { runs }: StatementFacts, isKept: boolean): boolean {
+    if (runs.some(({ schema }) => schema === "pg_temp")) return false;
     const functions = this.functionsOn(node);
     const effect = functions.effectOf(runs.map(({ name }) => name));
     if (effect === "leaves" || functions.takeRenewal()) return false;
-    return effect === "nothing" || !this.#mayWritesLeave;
+    if (effect === "nothing") return true;
+    if (isKept || this.isInReads || functions.mayUnnamedLeave) return false;
+    return effect === "reads" || !this.#mayWritesLeave(node);
   }
 
-  get #mayWritesLeave(): boolean {
-    return this.#mayLeave || !this.isKnown;
+  #mayWritesLeave(node: NodeId): boolean {
+    return this.#mayLeave || !this.isKnown || this.functionsOn(node).mayTriggersLeave;
   }
 
   /** Whether a statement may have a hidden effect on the session. */
-  mayLeave(facts: StatementFacts): boolean {
+  mayLeave(node: NodeId, facts: StatementFacts): boolean {
     if (this.isInReads && mayUseTables(facts)) return true;
-    return this.#mayWritesLeave && writes(facts);
+    return writes(facts) && this.#mayWritesLeave(node);
   }
 
   /** Definitions may have changed, so the server must be asked again. */
@@ -84,16 +89,6 @@ function mayUseTables(facts: StatementFacts): boolean {
   );
 }
 
-const lasting =
-  "set_config|setseed|advisory_lock|with\\s+hold|\\m(execute|listen|load|temp|temporary)\\M" +
-  "|(^|;|\\m(begin|then|else|loop)\\M)\\s*set\\M";
-
-/** The code with and without its comments, as a comment may be in a string, or before a SET. */
-const code = `prosrc || ' ' || pg_catalog.regexp_replace(pg_catalog.regexp_replace(
-  prosrc, $pgpool$--[^\\n]*$pgpool$, ' ', 'g'), $pgpool$/\\*.*?\\*/$pgpool$, ' ', 'g')`;
-
-const oidOf = (catalog: string): string => `'pg_catalog.${catalog}'::pg_catalog.regclass`;
-
 /** Whether an object of these catalogs calls a function with such code. */
 const isCalledBy = (...catalogs: readonly string[]): string => `EXISTS (
   SELECT FROM pg_catalog.pg_depend JOIN pg_catalog.pg_proc AS function ON function.oid = refobjid
@@ -108,22 +103,3 @@ export const hiddenInReadsSql = isCalledBy("pg_rewrite", "pg_policy");
 
 /** The same for defaults and constraints. */
 export const hiddenInWritesSql = isCalledBy("pg_attrdef", "pg_constraint");
-
-const callers = ["pg_trigger", "pg_rewrite", "pg_attrdef", "pg_constraint", "pg_policy"];
-
-/**
- * An SQL expression: an array with the names of the functions that a write may run. It is NULL unless the database has
- * triggers or rules, and any function that may change the session.
- */
-export const runByWritesSql = `CASE WHEN (
-  EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE NOT tgisinternal)
-    OR EXISTS (SELECT FROM pg_catalog.pg_rewrite WHERE oid >= 16384 AND rulename <> '_RETURN')
-  ) AND EXISTS (
-    SELECT FROM pg_catalog.pg_proc AS function
-      JOIN pg_catalog.pg_language AS language ON language.oid = prolang
-    WHERE function.oid >= 16384 AND lanname NOT IN ('internal', 'c') AND (
-      lanname NOT IN ('sql', 'plpgsql') OR (${code}) ~* $pgpool$${lasting}$pgpool$
-      OR pg_catalog.to_jsonb(function) ->> 'prosqlbody' IS NOT NULL))
-  THEN ARRAY(SELECT DISTINCT proname::pg_catalog.text
-    FROM pg_catalog.pg_depend JOIN pg_catalog.pg_proc AS function ON function.oid = refobjid
-    WHERE classid IN (${callers.map(oidOf).join(", ")}) AND refclassid = ${oidOf("pg_proc")} AND function.oid >= 16384) END`;

@@ -1,8 +1,9 @@
 /**
  * What pgpool knows of the functions of one database on one server: the names of the settings in their source, and
  * which of them leave nothing in the session. After a call of those the server need not be asked, which takes it some
- * milliseconds. All of that is believed while the server tells the same version of pg_proc.
+ * milliseconds. All of that is believed while the server tells the same version of its code.
  */
+import type { CodeSummary } from "./code_summary.ts";
 import { type FunctionEffect, worseOf } from "./function_effects.ts";
 
 /** The version is asked again after this time, as functions may also be replaced directly on the server. */
@@ -15,7 +16,7 @@ const EFFECTS_MAX = 10_000;
 
 /** Reads the catalogs on a connection. Each method resolves to undefined when the server does not answer. */
 export interface FunctionReader {
-  namesInFunctions(): Promise<readonly string[] | undefined>;
+  summary(): Promise<CodeSummary | undefined>;
   effectsOf(names: readonly string[]): Promise<ReadonlyMap<string, FunctionEffect> | undefined>;
 }
 
@@ -23,13 +24,15 @@ export class KnownFunctions {
   readonly #clock: () => number;
   /** The application's own settings that they may make. */
   settings: readonly string[] = [];
+  /** Whether views, defaults, operators and their like may leave something, and whether triggers or rules may. */
+  mayUnnamedLeave = true;
+  mayTriggersLeave = true;
   #effects = new Map<string, FunctionEffect>();
   /** Names that were called, and whose effect is not known. */
   readonly #wanted = new Set<string>();
-  /** The value of `functionsVersionSql` for which the settings were read, or are being read. */
+  /** The value of `codeVersionSql` for which the summary was read, or is being read. */
   #version: string | undefined;
   #reading: Promise<void> | undefined;
-  #readingEffects: Promise<void> | undefined;
   #askAt = Number.NEGATIVE_INFINITY;
   #renewAt = Number.NEGATIVE_INFINITY;
   #until = Number.NEGATIVE_INFINITY;
@@ -73,7 +76,7 @@ export class KnownFunctions {
 
   /**
    * A server has told `version` to a question of this `generation`; undefined when the user may not know it. Resolves
-   * when the settings are up to date. Only the first caller reads them.
+   * when the summary is up to date. Only the first caller reads it.
    */
   async learnVersion(
     version: string | undefined,
@@ -83,11 +86,8 @@ export class KnownFunctions {
     if (version !== undefined && version !== this.#version) {
       this.#version = version;
       this.#effects = new Map();
-      this.#reading = reader.namesInFunctions().then((settings) => {
-        if (this.#version !== version) return;
-        if (settings === undefined) this.#version = undefined;
-        else this.settings = settings;
-      });
+      this.mayUnnamedLeave = this.mayTriggersLeave = true;
+      this.#reading = this.#read(version, reader);
     }
     await this.#reading;
     if (generation !== this.generation) return;
@@ -97,16 +97,25 @@ export class KnownFunctions {
     if (isTold) this.#until = now + BELIEVED_MS;
   }
 
-  /** Resolves when the effects of `names`, and of all that were called, have been read. */
-  async learnEffects(reader: FunctionReader, names: readonly string[]): Promise<void> {
-    this.effectOf(names);
-    if (this.#wanted.size > 0 && this.#clock() < this.#until) {
-      this.#readingEffects = this.#readEffects(reader);
-      await this.#readingEffects;
-    } else if (names.length > 0) await this.#readingEffects;
+  async #read(version: string, reader: FunctionReader): Promise<void> {
+    const summary = await reader.summary();
+    const { ofTriggers, unnamed = [] } = summary ?? {};
+    const effects = summary && (await reader.effectsOf([...unnamed, ...(ofTriggers ?? [])]));
+    if (this.#version !== version) return;
+    this.settings = summary?.settings ?? this.settings;
+    if (summary === undefined || effects === undefined) {
+      this.#version = undefined;
+      return;
+    }
+    const leaves = (name: string) => effects.get(name) === "leaves";
+    this.mayUnnamedLeave = summary.isInViews || unnamed.some(leaves);
+    this.mayTriggersLeave =
+      ofTriggers !== undefined && (this.mayUnnamedLeave || ofTriggers.some(leaves));
   }
 
-  async #readEffects(reader: FunctionReader): Promise<void> {
+  /** Reads the effects of the functions that were called. */
+  async learnEffects(reader: FunctionReader): Promise<void> {
+    if (this.#wanted.size === 0 || this.#clock() >= this.#until) return;
     if (this.#effects.size >= EFFECTS_MAX) this.#effects = new Map();
     // A new version replaces the map, and the answer is then lost with the old one.
     const effects = this.#effects;

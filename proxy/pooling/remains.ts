@@ -11,8 +11,9 @@ import { settingName } from "../../core/sql/tree_findings.ts";
 import { STATEMENT_STRING } from "../../core/sql/unparsed_texts.ts";
 import { decodeText } from "../../core/wire/text.ts";
 import { mayHoldSeveral, runsCode } from "../session/effects.ts";
-import { changedSql, functionsVersionSql } from "./function_settings.ts";
-import { hiddenInReadsSql, hiddenInWritesSql, runByWritesSql } from "./hidden_code.ts";
+import { codeVersionSql } from "./code_summary.ts";
+import { changedSql } from "./function_settings.ts";
+import { hiddenInReadsSql, hiddenInWritesSql } from "./hidden_code.ts";
 import {
   AUTHORIZATION,
   literal,
@@ -36,9 +37,7 @@ export type Remains = {
   /** Whether writes, and reads, may have hidden effects; undefined when this was not in the query. */
   readonly hidden: boolean | undefined;
   readonly hiddenInReads: boolean | undefined;
-  /** The functions that may give writes hidden effects, even if `hidden` is false. */
-  readonly runByWrites: readonly string[] | undefined;
-  /** The value of `functionsVersionSql`; undefined when it was not in the query. */
+  /** The value of `codeVersionSql`; undefined when it was not in the query. */
   readonly functionsVersion: string | undefined;
 };
 
@@ -210,11 +209,9 @@ export function remainsSql({ own, suspected, hidden, functions }: Question): str
     "'statements', (SELECT count(*) FROM pg_catalog.pg_prepared_statements)",
     "'bySql', EXISTS (SELECT FROM pg_catalog.pg_prepared_statements WHERE from_sql)",
   ];
-  if (hidden) {
+  if (hidden)
     columns.push(`'hidden', ${hiddenInWritesSql}`, `'hiddenInReads', ${hiddenInReadsSql}`);
-    columns.push(`'runByWrites', ${runByWritesSql}`);
-  }
-  if (functions) columns.push(`'functionsVersion', ${functionsVersionSql}`);
+  if (functions) columns.push(`'functionsVersion', ${codeVersionSql}`);
   if (suspected.length > 0) columns.push(`'suspected', ${changedSql(suspected, "listed")}`);
   // ALTER ROLE may have given the connection a role. This call changes the role until the query ends, so it comes last.
   columns.push("'firstRole', pg_catalog.set_config('role', NULL, true)");
@@ -238,7 +235,6 @@ type Told = {
   readonly bySql: boolean;
   readonly hidden?: boolean;
   readonly hiddenInReads?: boolean;
-  readonly runByWrites?: readonly string[] | null;
   readonly functionsVersion?: string;
   readonly suspected?: { readonly [name: string]: string } | null;
 };
@@ -280,7 +276,6 @@ export function remainsIn(column: string | undefined, { user, isChosen, timeout 
     ...ofSession,
     hidden,
     hiddenInReads,
-    runByWrites: told.runByWrites ?? undefined,
     functionsVersion,
   };
 }

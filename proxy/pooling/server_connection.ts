@@ -5,8 +5,8 @@ import { queryRows } from "../backend_query.ts";
 import type { OpenedAs } from "../kept_access.ts";
 import { KeptStatements } from "../session/statements/shared_statements.ts";
 import type { Assignments } from "./assignments.ts";
+import { type CodeSummary, codeSummaryIn, codeSummarySql } from "./code_summary.ts";
 import { type FunctionEffect, readEffects } from "./function_effects.ts";
-import { namesIn, namesInFunctionsSql } from "./function_settings.ts";
 import type { FunctionReader } from "./known_functions.ts";
 import { type Question, type Remains, remainsIn, remainsSql } from "./remains.ts";
 import {
@@ -119,9 +119,9 @@ export class ServerConnection implements FunctionReader {
     return remains;
   }
 
-  async namesInFunctions(): Promise<readonly string[] | undefined> {
-    const rows = await this.#readCatalogs(namesInFunctionsSql);
-    return rows && namesIn(rows[0]?.[0]);
+  async summary(): Promise<CodeSummary | undefined> {
+    const [row] = (await this.#readCatalogs(codeSummarySql)) ?? [];
+    return row && codeSummaryIn(row);
   }
 
   effectsOf(names: readonly string[]): Promise<ReadonlyMap<string, FunctionEffect> | undefined> {

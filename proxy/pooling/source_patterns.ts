@@ -1,4 +1,10 @@
-/** Regular expressions with which a server searches the source of functions. */
+/** Expressions with which a server searches the source of functions. */
+
+/** Whether the row `function` of pg_proc belongs neither to PostgreSQL nor to an extension. */
+export const isUsersFunction = `function.oid >= 16384 AND NOT EXISTS (SELECT FROM pg_catalog.pg_depend
+  WHERE classid = function.tableoid AND objid = function.oid AND deptype = 'e')`;
+
+export const oidOf = (catalog: string): string => `'pg_catalog.${catalog}'::pg_catalog.regclass`;
 
 /** An SQL expression: `prosrc` without its comments. The first group is a string, which stays. */
 export const sourceWithoutComments = String.raw`pg_catalog.regexp_replace(prosrc,
@@ -13,4 +19,4 @@ const anyArguments = [1, 2, 3].reduce((inner) => String.raw`(?:[^()]|\(${inner}\
 /** Code that most probably changes the session when it runs. A `set_config` counts unless its last argument is plainly `true`. */
 export const settingPattern =
   String.raw`set_config\s*\((?!${anyArguments},\s*true\s*(?:::\s*\w+\s*)?\))|setseed|advisory_lock` +
-  String.raw`|${statementStart}set\s+(?!\s|local\M)`;
+  String.raw`|${statementStart}set\s+(?!\s|local\s)`;

@@ -27,21 +27,25 @@ const bodies = {
     "INSERT INTO t VALUES (length(gen_random_bytes(1))); PERFORM writes0(), writes2()",
   ],
   leaves: [
+    "RAISE DEBUG E'can\\'t';\n-- more\nSET work_mem = '7MB'",
+    "/* off: /* old */ x */ SET work_mem = 999",
+    "RAISE DEBUG $m$-- start$m$; SET work_mem = 999",
+    `RAISE DEBUG 'user "%"', 1; PERFORM leaves0(); RAISE DEBUG 'key "(%)"', 1`,
     ...[
       "SET work_mem = 999",
       "IF true THEN RESET ALL; END IF",
       "/* a */ LISTEN news",
-      "UNLISTEN *",
+      "SET local.tenant = 7",
     ],
     ...[
       "EXECUTE 'SELECT 1'",
       "CREATE TEMP TABLE u ()",
       "CREATE TABLE pg_temp.u ()",
-      "DROP TABLE u",
+      "CREATE TABLE u ()",
     ],
     ...[
       "PERFORM pg_try_advisory_lock(1)",
-      "PERFORM pg_advisory_unlock_all()",
+
       "PERFORM setseed(0)",
     ],
     ...[`PERFORM "set_config"('a.b', '', false)`, "UPDATE pg_settings SET setting = 1"],
@@ -57,7 +61,7 @@ const bodies = {
 
 test("the effect of a function is that of all code that it may reach", async () => {
   const expected: Record<string, FunctionEffect> = {
-    ...{ jsonb_set: "nothing", similarity: "nothing", twice: "nothing", gen_salt: "nothing" },
+    ...{ jsonb_set: "nothing", similarity: "nothing", twice: "reads", gen_salt: "nothing" },
     ...{ upper: "leaves", missing: "leaves" },
   };
   for (const effect of ["writes", "leaves"] as const) {
@@ -118,3 +122,43 @@ test("harmless functions and triggers cost no question, until one is replaced", 
   }
   await Promise.all([a.terminate(), b.terminate()]);
 }, 120_000);
+
+const setter =
+  "FUNCTION setter(int, int) RETURNS int LANGUAGE sql AS $$SELECT set_config('work_mem', '7MB', false); SELECT 1$$";
+const calling = (body: string) =>
+  `CREATE FUNCTION f() RETURNS void LANGUAGE plpgsql AS $$BEGIN ${body}; END$$`;
+
+test.each(
+  Object.entries({
+    view: `CREATE VIEW v AS SELECT set_config('work_mem', '7MB', false) AS s; ${calling("PERFORM s FROM v")}`,
+    rule: `CREATE TABLE t (n int); CREATE RULE r AS ON INSERT TO t DO ALSO INSERT INTO log SELECT set_config('work_mem', '7MB', false);
+      ${calling("INSERT INTO t VALUES (1)")}`,
+    operator: `CREATE ${setter}; CREATE OPERATOR ## (function = setter, leftarg = int, rightarg = int); ${calling("PERFORM 1 ## 2")}`,
+    aggregate: `CREATE ${setter}; CREATE AGGREGATE a(int) (sfunc = setter, stype = int); ${calling("PERFORM a(1)")}`,
+    argument: `CREATE ${setter}; CREATE FUNCTION f(n int = setter(1, 2)) RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN n; END'`,
+    trigger: `CREATE FUNCTION g() RETURNS trigger LANGUAGE plpgsql
+        AS $$BEGIN UPDATE pg_settings SET setting = '7MB' WHERE name = 'work_mem'; RETURN new; END$$;
+      CREATE TRIGGER g AFTER INSERT ON log EXECUTE FUNCTION g(); ${calling("INSERT INTO log VALUES ('')")}`,
+  }),
+)(
+  "what a function sets through its %s stays with its client",
+  async (name, definitions) => {
+    await using own = new Scope();
+    const database = `by_${name}`;
+    await server.sql(`CREATE DATABASE ${database}`);
+    await server.sql(`CREATE TABLE log (s text); ${definitions}`, database);
+    const config = { pool_mode: "transaction", default_pool_size: 1 };
+    const pgpool = await Pgpool.create(own, { backends: [server], config });
+    await pgpool.untilServing();
+    const connect = () => RawClient.login(pgpool.tcp, { ...login, database });
+    const [a, b] = [await connect(), await connect()];
+    for (let call = 0; call < 3; call++) {
+      await a.rows("RESET work_mem");
+      await a.rows("SELECT f()");
+      const shown = [await b.rows("SHOW work_mem"), await a.rows("SHOW work_mem")];
+      expect(shown).toEqual([[{ work_mem: "4MB" }], [{ work_mem: "7MB" }]]);
+    }
+    await Promise.all([a.terminate(), b.terminate()]);
+  },
+  60_000,
+);

@@ -1,29 +1,12 @@
-/** Whether a database has triggers that may leave something in the session, as a server answers it. */
+/** Whether a database has views and defaults that may leave something in the session, as a server answers it. */
 import { expect, test } from "bun:test";
-import {
-  hiddenInReadsSql,
-  hiddenInWritesSql,
-  runByWritesSql,
-} from "../../proxy/pooling/hidden_code.ts";
+import { hiddenInReadsSql, hiddenInWritesSql } from "../../proxy/pooling/hidden_code.ts";
 import { Postgres, Scope } from "./harness.ts";
 
-test("triggers count where a function may set something, also behind a comment", async () => {
+test("views and defaults count where their function sets something for the session", async () => {
   await using scope = new Scope();
   const server = await Postgres.create(scope);
-  const mayLeave = () =>
-    server.value(`SELECT ${hiddenInWritesSql} OR ${runByWritesSql} IS NOT NULL`);
-  const define = (name: string, body: string) =>
-    server.sql(`CREATE FUNCTION ${name}() RETURNS trigger LANGUAGE plpgsql AS $$${body}$$`);
-  await define("touch", "BEGIN new.at = now(); UPDATE t SET n = 1; RETURN new; END");
-  await server.sql(`CREATE TABLE t (n int, at timestamptz);
-    CREATE TRIGGER touched BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION touch()`);
-  expect(await mayLeave()).toBe("f");
-  const set = "/* before */\n-- whose rows\nSET search_path = x; /* behind */";
-  await define("enter", `BEGIN ${set} RETURN new; END`);
-  expect(await mayLeave()).toBe("t");
-  await server.sql("DROP TRIGGER touched ON t");
-  expect(await mayLeave()).toBe("f");
-
+  const mayLeave = () => server.value(`SELECT ${hiddenInWritesSql}`);
   const inReads = () => server.value(`SELECT ${hiddenInReadsSql}`);
   const setter = (name: string, isLocal: boolean) =>
     `CREATE FUNCTION ${name}() RETURNS text LANGUAGE sql AS $$SELECT set_config('a.b', lower(upper('--')), ${isLocal})$$`;

@@ -6,8 +6,10 @@ const telling = (
   settings?: string[] | Promise<string[]>,
   effect?: FunctionEffect,
 ): FunctionReader => ({
-  namesInFunctions: async () => settings,
-  effectsOf: async (names) => effect && new Map(names.map((name) => [name, effect])),
+  summary: async () =>
+    settings && { settings: await settings, ofTriggers: undefined, unnamed: [], isInViews: false },
+  effectsOf: async (names) =>
+    names.length === 0 ? new Map() : effect && new Map(names.map((name) => [name, effect])),
 });
 
 test("clients that see a new version at the same time share one reading of the functions", async () => {
@@ -29,10 +31,12 @@ test("a reading that fails keeps the old settings, and is tried again", async ()
   await known.learnVersion("b", 0, telling());
   expect(known.settings).toEqual(["app.old"]);
   await known.learnVersion("b", 0, telling(["app.new"]));
-  await known.learnEffects(telling(), ["f"]);
+  known.effectOf(["f"]);
+  await known.learnEffects(telling());
   expect([known.settings, known.effectOf(["f"])]).toEqual([["app.new"], "leaves"]);
   await known.learnVersion("b", 0, telling([]));
-  await known.learnEffects(telling([], "nothing"), ["f"]);
+  known.effectOf(["f"]);
+  await known.learnEffects(telling([], "nothing"));
   expect(known.effectOf(["f"])).toBe("nothing");
 });
 
@@ -57,7 +61,7 @@ test("a function is trusted until a definition, another version, or a minute wit
     return effect();
   };
   expect(await learn("a")).toBe("leaves");
-  await known.learnEffects(reader, []);
+  await known.learnEffects(reader);
   expect([effect(), known.effectOf(["f", "g"]), known.takeRenewal()]).toEqual([
     "nothing",
     "leaves",
