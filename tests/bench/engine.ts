@@ -107,9 +107,22 @@ const row = rowOf("1");
 /** What a shared connection answers when pgpool asks what its client has left: nothing. */
 const nothingLeft = rowOf(
   Buffer.from(
-    JSON.stringify({ set: null, role: "none", user: "ann", own: {}, statements: 0, hidden: false }),
+    JSON.stringify({
+      set: null,
+      role: "none",
+      user: "ann",
+      own: {},
+      statements: 0,
+      hidden: false,
+      functionsVersion: "1",
+    }),
   ).toString("hex"),
 );
+/** Its answer about the database's code: there is none. The first row is that of a setting for the query. */
+const noCode = Buffer.concat([
+  row.subarray(0, -readyForQuery("I").length),
+  rowOf(null, JSON.stringify({ ofTriggers: null, unnamed: [], isInViews: false })),
+]);
 
 /** What a server says to each message of the extended protocol. */
 const answers: { readonly [type: number]: Uint8Array } = {
@@ -149,6 +162,7 @@ export function answerTo(bytes: Uint8Array): Uint8Array {
   const first = bytes[0] as number;
   if (first === FRONTEND.Query) {
     if (bytes.length > 500 && Buffer.from(bytes).includes("pg_my_temp_schema")) return nothingLeft;
+    if (bytes.length > 500 && Buffer.from(bytes).includes("'ofTriggers'")) return noCode;
     if (bytes[5] === 0x44) return done; // DISCARD ALL
     if (bytes.length < 400 || !Buffer.from(bytes).includes("get_xact_numscans")) return row;
     return Buffer.from(bytes).includes("to_regrole") ? firstFacts : presentFacts;

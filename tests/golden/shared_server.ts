@@ -60,6 +60,12 @@ export class SharedServer {
   #answerOfOwn(text: string): readonly Uint8Array[] | undefined {
     const { sql } = this.#model;
     const done = encodeBackend({ kind: "CommandComplete", tag: "SELECT 1" });
+    // The database has no code. The first row is that of a setting for the query.
+    if (text.includes("'ofTriggers'")) {
+      const summary = JSON.stringify({ ofTriggers: null, unnamed: [], isInViews: false });
+      const rows = [[null], [null, encodeText(summary)]];
+      return [...rows.map((values) => encodeBackend({ kind: "DataRow", values })), done];
+    }
     const calls = [...text.matchAll(setConfig)];
     const asksForRemains = text.includes("pg_listening_channels");
     if (calls.length === 0 && !asksForRemains && text !== "RESET ALL") return undefined;
@@ -78,7 +84,12 @@ export class SharedServer {
     const { settings, statements, isListening } = this.#model.sql;
     const set = [...settings].filter(([name, value]) => value !== this.#defaults.get(name));
     return {
-      ...{ set: set.map((each) => [...each, "user"]), own: {}, hidden: false },
+      ...{
+        set: set.map((each) => [...each, "user"]),
+        own: {},
+        hidden: false,
+        functionsVersion: "1",
+      },
       ...{ role: "none", firstRole: "none", user: "alice" },
       ...{ temporary: false, channels: isListening, locks: false, cursors: false },
       statements: [...statements.keys()].filter((name) => name !== "").length,
