@@ -47,8 +47,9 @@ export type Question = {
   readonly own: readonly string[];
   /** Further ones, which a function may have set. */
   readonly suspected: readonly string[];
-  /** Whether to ask about triggers, and for the version of the functions. */
+  /** Whether to ask if views, policies, defaults or constraints call a function that sets something. */
   readonly hidden: boolean;
+  /** Whether to ask for the value of `codeVersionSql`. */
   readonly functions: boolean;
 };
 

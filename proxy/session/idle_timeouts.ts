@@ -28,7 +28,7 @@ function idleInTransaction(nodes: TimedNodes): readonly NodeLink[] {
 
 /** Returns whether a timer was stopped. `isMidMessage`: the primary may have got a part of a message of a failed COPY. */
 export function stopIdleTimers(nodes: TimedNodes, isMidMessage: boolean): boolean {
-  // The only server sees all statements.
+  // A single server runs all statements itself, so its timer is right.
   if (nodes.links.filter(Boolean).length < 2 && nodes.cache === undefined) return false;
   const links = idleInTransaction(nodes).filter(
     (link) => !isMidMessage || link !== nodes.primaryLink,
