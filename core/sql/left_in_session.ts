@@ -9,7 +9,6 @@ import {
   childList,
   childNode,
   type FunctionName,
-  flagField,
   qualifiedName,
   type TaggedNode,
   type TreeNode,
@@ -18,6 +17,7 @@ import {
 } from "./parse_tree.ts";
 import { redefinedBy } from "./redefines.ts";
 import { calledInCode, mayBeCode } from "./session_objects.ts";
+import { isLocalSet } from "./setting_changes.ts";
 import { statementOf } from "./statement.ts";
 import { findInTree, type SetsHere, type TreeFindings } from "./tree_findings.ts";
 import { namesRole, setsInCode } from "./unparsed_texts.ts";
@@ -86,7 +86,7 @@ export function leavesOf(all: readonly TaggedNode[], everywhere: boolean): Leave
   let leaves: Leaves = "nothing";
   for (const raw of all) {
     if (leavesState(raw)) return "state";
-    if (raw.tag === "VariableSetStmt" && !flagField(raw.node, "is_local")) leaves = "settings";
+    if (raw.tag === "VariableSetStmt" && !isLocalSet(raw.node)) leaves = "settings";
   }
   return leaves === "nothing" || everywhere ? leaves : "state";
 }
@@ -101,7 +101,7 @@ function leavesState(raw: TaggedNode, ignored?: string): boolean {
     case "LoadStmt":
       return true;
     case "DeclareCursorStmt":
-      return isHeld(raw.node);
+      return isHeld(raw.node) || callsLasting(raw.node, ignored);
     case "CreateSeqStmt":
       return isTemporary(childNode(raw.node, "sequence"));
     case "SelectStmt": {
@@ -139,8 +139,7 @@ export function setsHereBy(all: readonly TaggedNode[], below: TreeFindings): Set
 function setsBy(tag: TaggedNode["tag"], node: TreeNode): SetsHere {
   if (tag === "DoStmt" && codeOf(node).some(setsInCode)) return "session";
   if (tag !== "VariableSetStmt") return findInTree(node).sets;
-  const isLocal = flagField(node, "is_local") || textField(node, "name") === "TRANSACTION";
-  return isLocal ? "transaction" : "session";
+  return isLocalSet(node) ? "transaction" : "session";
 }
 
 /** The code of a DO block, without the name of its language. */

@@ -1,7 +1,13 @@
 /** Finds the settings that a text names in SET, RESET, DISCARD ALL and set_config(), and what it does to them. */
-import { type TaggedNode, textField } from "./parse_tree.ts";
+import { flagField, type TaggedNode, type TreeNode, textField } from "./parse_tree.ts";
 import { statementOf } from "./statement.ts";
-import { findInTree, type SettingChange, settingName, type TreeFindings } from "./tree_findings.ts";
+import {
+  findInTree,
+  isTransactionMode,
+  type SettingChange,
+  settingName,
+  type TreeFindings,
+} from "./tree_findings.ts";
 
 const none: readonly never[] = [];
 
@@ -19,14 +25,19 @@ export function settingChangesOf(
   return changes.length === 0 ? none : changes;
 }
 
+/** Whether a SET or RESET lasts only until the end of its transaction. */
+export const isLocalSet = (set: TreeNode): boolean =>
+  flagField(set, "is_local") || isTransactionMode(settingName(textField(set, "name")));
+
 function changesOfSet(raw: TaggedNode): readonly SettingChange[] {
   const statement = statementOf(raw);
   if (statement.kind !== "set") return none;
-  const { form, local } = statement;
+  const { form } = statement;
+  const isLocal = isLocalSet(raw.node);
   const name = settingName(textField(raw.node, "name"));
   const isReset = form === "reset" || form === "reset_all" || form === "default";
   const to = isReset ? "reset" : "value";
-  return (settingsBehind.get(name) ?? [name]).map((each) => ({ name: each, to, isLocal: local }));
+  return (settingsBehind.get(name) ?? [name]).map((each) => ({ name: each, to, isLocal }));
 }
 
 function changesOfDiscard(raw: TaggedNode): readonly SettingChange[] {

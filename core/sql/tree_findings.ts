@@ -39,6 +39,14 @@ export type SettingChange = {
 export const settingName = (name: string): string =>
   name.replace(/[A-Z]+/g, (letters) => letters.toLowerCase());
 
+const transactionModes: ReadonlySet<string> = new Set([
+  ...["transaction", "transaction snapshot"],
+  ...["transaction_isolation", "transaction_read_only", "transaction_deferrable"],
+]);
+
+/** Whether a SET of this name ends with its transaction even without LOCAL. transaction_timeout does not. */
+export const isTransactionMode = (name: string): boolean => transactionModes.has(name);
+
 /** The findings in the tree below a node. */
 export type TreeFindings = {
   /** Every table reference, in no particular order and without repetition. */

@@ -7,7 +7,7 @@
 import type { NodeId } from "../../core/cluster/state.ts";
 import { PgpoolError } from "../../core/errors.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
-import { settingName } from "../../core/sql/tree_findings.ts";
+import { isTransactionMode, settingName } from "../../core/sql/tree_findings.ts";
 import { STATEMENT_STRING } from "../../core/sql/unparsed_texts.ts";
 import { decodeText } from "../../core/wire/text.ts";
 import { mayHoldSeveral, runsCode } from "../session/effects.ts";
@@ -256,7 +256,7 @@ export function remainsIn(column: string | undefined, { user, isChosen, timeout 
   const privileged: string[] = [];
   for (const [name, value, context] of told.set ?? []) {
     // Settings of the query's own transaction do not count.
-    if (!name.startsWith("transaction_")) values.set(settingName(name), value);
+    if (!isTransactionMode(name)) values.set(settingName(name), value);
     if (context !== "user") privileged.push(settingName(name));
   }
   for (const [name, value] of Object.entries({ ...told.suspected, ...told.own })) {

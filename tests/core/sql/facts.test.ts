@@ -373,6 +373,12 @@ describe("what is left behind in the server's session", () => {
     ["SELECT 1 INTO TEMP t", "state"],
     ["BEGIN; CREATE TEMP TABLE t (a int); COMMIT", "state"],
     ["DECLARE c CURSOR WITH HOLD FOR SELECT 1", "state"],
+    ["DECLARE c CURSOR FOR SELECT pg_try_advisory_lock(a) FROM t", "state"],
+    ["DECLARE c CURSOR FOR SELECT set_config('a.b', 'c', false)", "state"],
+    ["SET TRANSACTION ISOLATION LEVEL REPEATABLE READ", "nothing"],
+    ["BEGIN; SET TRANSACTION SNAPSHOT '1'", "nothing"],
+    ["SET transaction_read_only = on", "nothing"],
+    ["SET transaction_timeout = 5", "settings"],
     ["LISTEN a", "state"],
     ["LOAD 'a'", "state"],
   ];

@@ -146,6 +146,7 @@ test("the server's word on what there is", () => {
     set: [
       ["TimeZone", "UTC", "user"],
       ["transaction_read_only", "off", "user"],
+      ["transaction_timeout", "5s", "user"],
     ],
     role: "none",
     firstRole: "none",
@@ -164,6 +165,7 @@ test("the server's word on what there is", () => {
     "app.user": "ä",
     session_authorization: "other",
     timezone: "UTC",
+    transaction_timeout: "5s",
   });
   expect(bond).toBe("LISTEN");
 });
