@@ -5,6 +5,7 @@ import { changedTables, noTables } from "./changed_tables.ts";
 import { destinationOf, type KindReason } from "./destination.ts";
 import { keptConnectionFacts, nothingKept } from "./kept_connections.ts";
 import {
+  addedBy,
   concernsSession,
   functionsRun,
   isResetAll,
@@ -110,6 +111,7 @@ const blank: StatementFacts = {
   redefines: "nothing",
   leaves: "nothing",
   leavesOnlyLocal: false,
+  adds: "anything",
   prepares: none,
   deallocates: none,
   deallocatesAfter: none,
@@ -241,6 +243,7 @@ function parsedFacts(
     redefines: all.reduce<Redefines>((worst, each) => worseOf(worst, redefinedBy(each)), "nothing"),
     leaves: onlySettings ? "settings" : leavesOf(all, all.length === 1),
     leavesOnlyLocal: setsHere === "transaction" && !all.some(outlastsTransaction),
+    adds: addedBy(all, below),
     prepares: preparesOf(sql, all),
     ...namesOf(all),
     reachesUnnamed:

@@ -19,7 +19,7 @@ import { redefinedBy } from "./redefines.ts";
 import { calledInCode, mayBeCode } from "./session_objects.ts";
 import { isLocalSet } from "./setting_changes.ts";
 import { statementOf } from "./statement.ts";
-import { findInTree, type SetsHere, type TreeFindings } from "./tree_findings.ts";
+import { findInTree, type SetsHere, type TreeFindings, writingTags } from "./tree_findings.ts";
 import { namesRole, setsInCode } from "./unparsed_texts.ts";
 
 /**
@@ -62,15 +62,40 @@ export function isResetAll({ tag, node }: TaggedNode): boolean {
   return tag === "VariableSetStmt" && textField(node, "kind") === "VAR_RESET_ALL";
 }
 
+const lockingFunctions: ReadonlySet<string> = new Set([
+  ...["pg_advisory_lock", "pg_advisory_lock_shared"],
+  ...["pg_try_advisory_lock", "pg_try_advisory_lock_shared"],
+]);
+
 /** Functions whose effect lasts as long as the session. */
 const lastingFunctions: ReadonlySet<string> = new Set([
-  "pg_advisory_lock",
-  "pg_advisory_lock_shared",
-  "pg_try_advisory_lock",
-  "pg_try_advisory_lock_shared",
+  ...lockingFunctions,
   "set_config",
   "setseed",
 ]);
+
+/**
+ * The most that a text can add to the session, apart from the code that it runs: the settings that it names, these and
+ * advisory locks, or anything.
+ */
+export type Adds = "named_settings" | "locks" | "anything";
+
+const addingNoObjects: ReadonlySet<string> = new Set([
+  ...["VariableSetStmt", "VariableShowStmt", "TransactionStmt", "SelectStmt", ...writingTags],
+  ...["DiscardStmt", "UnlistenStmt", "ClosePortalStmt"],
+]);
+
+/** `below` are the findings in the first statement. */
+export function addedBy(all: readonly TaggedNode[], below: TreeFindings): Adds {
+  let adds: Adds = "named_settings";
+  for (const raw of all) {
+    if (!addingNoObjects.has(raw.tag) || setsByUpdate(raw)) return "anything";
+    const { functions, selectsInto } = raw === all[0] ? below : findInTree(raw.node);
+    if (selectsInto || functions.some(({ name }) => name === "setseed")) return "anything";
+    if (functions.some(({ name }) => lockingFunctions.has(name))) adds = "locks";
+  }
+  return adds;
+}
 
 /** CURSOR_OPT_HOLD of PostgreSQL's parse tree: the cursor outlives its transaction. */
 const CURSOR_OPT_HOLD = 0x20;

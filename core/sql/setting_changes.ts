@@ -1,5 +1,15 @@
 /** Finds the settings that a text names in SET, RESET, DISCARD ALL and set_config(), and what it does to them. */
-import { flagField, type TaggedNode, type TreeNode, textField } from "./parse_tree.ts";
+import {
+  absent,
+  childList,
+  constantOf,
+  flagField,
+  type TaggedNode,
+  type TreeNode,
+  textField,
+  unwrap,
+} from "./parse_tree.ts";
+import { valueSet } from "./set_values.ts";
 import { statementOf } from "./statement.ts";
 import {
   findInTree,
@@ -37,7 +47,9 @@ function changesOfSet(raw: TaggedNode): readonly SettingChange[] {
   const name = settingName(textField(raw.node, "name"));
   const isReset = form === "reset" || form === "reset_all" || form === "default";
   const to = isReset ? "reset" : "value";
-  return (settingsBehind.get(name) ?? [name]).map((each) => ({ name: each, to, isLocal }));
+  const args = childList(raw.node, "args");
+  const value = valueSet(name, args.map(constantOf));
+  return settingsBehind(name, args).map((each) => ({ name: each, to, isLocal, value }));
 }
 
 function changesOfDiscard(raw: TaggedNode): readonly SettingChange[] {
@@ -48,11 +60,9 @@ function changesOfDiscard(raw: TaggedNode): readonly SettingChange[] {
 
 const identity = ["session_authorization", "role"];
 
-/** The settings that a SET changes, where its name does not say that. */
-const settingsBehind: ReadonlyMap<string, readonly string[]> = new Map([
-  ["session_authorization", identity],
-  [
-    "session characteristics",
-    ["isolation", "read_only", "deferrable"].map((mode) => `default_transaction_${mode}`),
-  ],
-]);
+/** The settings that a SET of this name changes. */
+function settingsBehind(name: string, args: readonly unknown[]): readonly string[] {
+  if (name === "session_authorization") return identity;
+  if (name !== "session characteristics") return [name];
+  return args.map((mode) => `default_${textField(unwrap(mode, "DefElem") ?? absent, "defname")}`);
+}

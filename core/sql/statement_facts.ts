@@ -7,7 +7,7 @@
 import type { CacheFacts } from "./cache_facts.ts";
 import type { Destination, KindReason } from "./destination.ts";
 import type { KeptConnectionFacts } from "./kept_connections.ts";
-import type { Leaves } from "./left_in_session.ts";
+import type { Adds, Leaves } from "./left_in_session.ts";
 import type { FunctionName, RelationName } from "./parse_tree.ts";
 import type { PlainKind } from "./plain_kind.ts";
 import type { Executed, PreparedFacts } from "./prepared_facts.ts";
@@ -69,6 +69,7 @@ export type StatementFacts = ReplicatedFacts & {
   readonly leaves: Leaves;
   /** Whether that is only what set_config() sets for the transaction. */
   readonly leavesOnlyLocal: boolean;
+  readonly adds: Adds;
   /** Every PREPARE of the text. */
   readonly prepares: readonly PreparedFacts[];
   /** The names in all DEALLOCATE statements of a text with several statements; "" for ALL. */

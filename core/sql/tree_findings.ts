@@ -33,6 +33,10 @@ export type SettingChange = {
   /** `maybe_reset`: set_config() gets NULL, but the statement may not come to that call. */
   readonly to: "value" | "reset" | "maybe_reset";
   readonly isLocal: boolean;
+  /** Whether set_config() makes the change. The statement may succeed without coming to that call. */
+  readonly isCall?: boolean;
+  /** The new value of a SET, if its text tells that. */
+  readonly value?: string | undefined;
 };
 
 /** PostgreSQL compares the names of settings without the case of the letters of ASCII. */
@@ -240,6 +244,7 @@ function changeBy(call: unknown): SettingChange | undefined {
     name: name.kind === "string" && name.value !== "" ? settingName(name.value) : undefined,
     to: flagField(bareConstant(value), "isnull") ? "maybe_reset" : "value",
     isLocal: isLocal !== undefined && flagField(isLocal, "boolval"),
+    isCall: true,
   };
 }
 

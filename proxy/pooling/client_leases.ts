@@ -16,12 +16,15 @@ import { IDLE, type NodeLink } from "../session/due_response.ts";
 import type { StartupRequest } from "../session/login/startup.ts";
 import type { NodeStatementLabel, Restoration, SharedConnections } from "../session/ports.ts";
 import type { Session } from "../session/session.ts";
-import { ClientRemains, type Leaving, unsettles } from "./client_remains.ts";
+import { ClientRemains, unsettles } from "./client_remains.ts";
 import { ClientStatements, type StatementUser } from "./client_statements.ts";
 import { Lease, LentBackend, type Tenant } from "./lease.ts";
-import { mayForgetAll, mayLeave, mayLeaveOnlyByCalls, SessionStateLost } from "./remains.ts";
+import { leavingOf } from "./leaving.ts";
+import type { NamedChanges } from "./named_changes.ts";
+import { mayForgetAll, SessionStateLost } from "./remains.ts";
+import type { Reported } from "./reported.ts";
 import { restorationAfter } from "./restored_settings.ts";
-import type { Reported, ServerConnection } from "./server_connection.ts";
+import type { ServerConnection } from "./server_connection.ts";
 import { type ServerPool, WaitedTooLong } from "./server_pool.ts";
 import { ISOLATION, type SessionSettings } from "./session_settings.ts";
 import type { LoginResult, PoolingEngine, UserPools } from "./user_pools.ts";
@@ -284,19 +287,19 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   note(node: NodeId, label: NodeStatementLabel, sql: string, facts: StatementFacts): void {
     if (label === "Bind") return;
     if (label !== "Parse" && mayForgetAll(facts)) this.serverOf(node)?.statements.clear();
-    const { hiddenCode } = this.#pools;
-    // What is prepared may run when its functions have changed.
-    const runsNow = label !== "Parse" && facts.prepares.length === 0;
-    const isHarmless =
-      runsNow &&
-      mayLeaveOnlyByCalls(facts) &&
-      hiddenCode.areCallsHarmless(node, facts, this.#keeps(node));
-    if (facts.redefines !== "nothing" && !isHarmless && label !== "Parse")
-      hiddenCode.doubt(facts.redefines !== "temporary");
-    let leaving: Leaving = hiddenCode.mayLeave(node, facts) ? "hidden_code" : "nothing";
-    if (mayLeave(facts) && !isHarmless) leaving = "text";
+    const leaving = leavingOf(this.#pools.hiddenCode, node, label, facts, this.#keeps(node));
     const remains = leaving !== "nothing" || unsettles(facts) ? this.#ownRemains() : this.#remains;
     remains?.note(node, label, sql, facts, leaving);
+  }
+
+  /** Undefined when the answers to the next statement cannot be told from earlier ones, or the server will skip it. */
+  changesOn(node: NodeId): NamedChanges | undefined {
+    const [lease, link] = [this.#leases[node], this.#host.activeSession?.links[node]];
+    if (lease?.server === undefined || lease.isBusy || link === undefined) return undefined;
+    const { server } = lease;
+    return (
+      server.changes ?? (link.hasReadAll && !link.skipping ? server.beginChanges() : undefined)
+    );
   }
 
   ranUnknown(node: NodeId): void {
@@ -438,7 +441,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
       isKept = this.#keeps(lease.node) || this.mayHaveSet(lease.node);
       if (!isKept) {
         if (session.released(link) !== false) server.hasNames = true;
-        if (mustExamine) await server.resetSettings();
+        if (this.#remains?.takeUnlisted(lease.node) === true) await server.resetSettings();
         await server.forgetNames();
       }
     } catch (error) {

@@ -1,18 +1,21 @@
 /**
  * What one client has left on the connections that it shares. Its statements show on which nodes there may be
- * something. The server then tells the settings, which follow the client, and whether something ties the client
- * to its connection.
+ * something. Unless they name all of it, the server then tells the settings, which follow the client, and whether
+ * something ties the client to its connection.
  */
 import type { NodeId } from "../../core/cluster/state.ts";
 import type { PgpoolError } from "../../core/errors.ts";
 import type { Log } from "../../core/ports.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import { maySet } from "../session/effects.ts";
-import type { NodeStatementLabel } from "../session/ports.ts";
+import type { NodeStatementLabel, Restoration } from "../session/ports.ts";
 import { Assignments } from "./assignments.ts";
+import type { Leaving } from "./leaving.ts";
+import type { NamedChanges } from "./named_changes.ts";
 import {
   lastingBond,
   mayLoosen,
+  ONLY_LOCKS,
   ownSettingsIn,
   type Remains,
   SessionStateLost,
@@ -21,22 +24,30 @@ import type { ServerConnection } from "./server_connection.ts";
 import { ISOLATION, ownNamesOf, type SessionSettings, settingsOf } from "./session_settings.ts";
 import type { UserPools } from "./user_pools.ts";
 
+interface Client {
+  /** Each of the client's connections is given these. */
+  settings: SessionSettings;
+  learning: Promise<void> | undefined;
+  changesOn(node: NodeId): NamedChanges | undefined;
+  restorationAfter(facts: StatementFacts): Restoration | undefined;
+}
+
 interface Surroundings {
-  /** It has the settings that each of the client's connections is given. */
-  readonly client: { settings: SessionSettings; learning: Promise<void> | undefined };
+  readonly client: Client;
   readonly host: { readonly log: Log; terminate(error: PgpoolError): void };
   readonly pools: Pick<UserPools, "hiddenCode" | "user">;
   /** The settings in the client's start-up packet. */
   readonly startup: SessionSettings;
 }
 
-/** Whether the text of a statement may leave something, or only code that the text does not show. */
-export type Leaving = "text" | "hidden_code" | "nothing";
-
 /** What the client has on its connection to one node. */
 class OnNode {
   /** The client may have changed the server's session since the last check. */
   toExamine = false;
+  /** Some of these changes are not among the connection's `NamedChanges`. */
+  hasUnnamed = false;
+  /** The connection may have settings of the application's own whose names pgpool does not know. */
+  mayHaveUnlisted = false;
   /** The node has run a statement for this which the primary may not have run. */
   ranAlone = false;
   /** The client's own text shows that it may have set something. */
@@ -81,11 +92,13 @@ export class ClientRemains {
     return this.isNoted ? this.#nodes.get(node) : undefined;
   }
 
-  #change(node: NodeId, change: Partial<OnNode>): void {
-    this.#nodes.set(node, Object.assign(this.#nodes.get(node) ?? new OnNode(), change));
+  #change(node: NodeId, change: Partial<OnNode>): OnNode {
+    const noted = Object.assign(this.#nodes.get(node) ?? new OnNode(), change);
+    this.#nodes.set(node, noted);
     this.isNoted = false;
     for (const { toExamine, isUnsettled, bond } of this.#nodes.values())
       this.isNoted ||= toExamine || isUnsettled || bond !== undefined;
+    return noted;
   }
 
   // ---------------------------------------------------------------- questions
@@ -128,7 +141,7 @@ export class ClientRemains {
     facts: StatementFacts,
     leaving: Leaving,
   ): void {
-    const leaves = leaving === "text";
+    const leaves = leaving === "text" || leaving === "named";
     if (leaves) this.#noteLeaving(node, sql, facts);
     const preparesBySql = label !== "Parse" && facts.prepares.length > 0;
     if (label === "Parse" || preparesBySql) this.#preparedLeaves ||= leaves;
@@ -141,9 +154,23 @@ export class ClientRemains {
       (label === "Execute" && this.#preparedBySqlLeaves);
     const loosens = this.keeps(node) && mayLoosen(facts, sql);
     if (leaving === "nothing" && !executes && !loosens) return;
-    if (executes || maySet(facts)) this.#change(node, { setByText: true });
-    if (facts.destination === "both") this.mustExamine(node);
-    else this.ranUnknown(node);
+    const noted = this.#change(node, { toExamine: true });
+    noted.setByText ||= executes || maySet(facts);
+    noted.ranAlone ||= facts.destination !== "both";
+    const isNamed = leaving === "named" || (leaving === "nothing" && facts.adds !== "anything");
+    noted.hasUnnamed ||= !isNamed || executes || (loosens && noted.bond !== ONLY_LOCKS);
+    noted.hasUnnamed ||= !this.#noteNamed(node, facts, loosens);
+  }
+
+  /** Returns false when the changes cannot be followed on this connection. */
+  #noteNamed(node: NodeId, facts: StatementFacts, mayUnlock: boolean): boolean {
+    const { client } = this.#with;
+    const changes = client.changesOn(node);
+    if (changes === undefined) return false;
+    changes.note(facts.settingChanges);
+    changes.note(client.restorationAfter(facts)?.changes ?? []);
+    changes.asksLocks ||= mayUnlock || facts.adds === "locks";
+    return true;
   }
 
   #noteAssignments(node: NodeId, sql: string, { settingChanges }: StatementFacts): void {
@@ -163,11 +190,18 @@ export class ClientRemains {
   }
 
   mustExamine(node: NodeId): void {
-    this.#change(node, { toExamine: true });
+    this.#change(node, { toExamine: true, hasUnnamed: true });
   }
 
   ranUnknown(node: NodeId): void {
-    this.#change(node, { toExamine: true, ranAlone: true });
+    this.#change(node, { toExamine: true, hasUnnamed: true, ranAlone: true });
+  }
+
+  /** Whether the connection needs a RESET ALL before another client gets it. */
+  takeUnlisted(node: NodeId): boolean {
+    if (this.#nodes.get(node)?.mayHaveUnlisted !== true) return false;
+    this.#change(node, { mayHaveUnlisted: false });
+    return true;
   }
 
   /** Nothing runs on this node any more, and no transaction is open. Returns whether it must be examined now. */
@@ -182,20 +216,28 @@ export class ClientRemains {
   // ---------------------------------------------------------------- what the server tells
 
   /**
-   * Asks the server what the client has left. Until it is known, the client gets no other connection. When the
+   * Finds what the client has left. Until it is known, the client gets no other connection. When the
    * server cannot tell, a client that may have set something must not go on with other settings.
    */
   examine(node: NodeId, server: ServerConnection, isPrimary: boolean): Promise<void> {
     const { client, host } = this.#with;
-    const { ranAlone = false, setByText = false, assignments } = this.#nodes.get(node) ?? {};
-    this.#change(node, { ranAlone: false, setByText: false, assignments: undefined });
+    const { ranAlone, setByText, hasUnnamed, assignments } = this.#nodes.get(node) ?? new OnNode();
+    this.#change(node, {
+      ranAlone: false,
+      setByText: false,
+      hasUnnamed: false,
+      assignments: undefined,
+    });
+    const changes = hasUnnamed ? undefined : server.changes;
+    server.changes = undefined;
     // What all nodes have run counts as on the primary, where the transaction may have failed to commit.
     const isAuthoritative = ranAlone || isPrimary;
     const mayHaveSet = setByText || server.mayHaveOthers;
     const examine = async () => {
       const { settings } = server;
       try {
-        const remains = await this.#ask(node, server, isPrimary, assignments);
+        const followed = changes && (await this.#follow(node, server, changes));
+        const remains = followed ?? (await this.#ask(node, server, isPrimary, assignments));
         if (isAuthoritative) this.#learn(remains.settings, settings, isPrimary);
         this.#learnBond(node, remains.bond);
       } catch (error) {
@@ -211,6 +253,14 @@ export class ClientRemains {
     return examined;
   }
 
+  async #follow(node: NodeId, server: ServerConnection, changes: NamedChanges) {
+    const after = await server.follow(changes);
+    if (after === undefined) return undefined;
+    let bond = this.#nodes.get(node)?.bond;
+    if (changes.asksLocks && bond === ONLY_LOCKS) bond = undefined;
+    return { settings: after.settings, bond: bond ?? (after.hasLocks ? ONLY_LOCKS : undefined) };
+  }
+
   /** The server also tells what has changed in the database's functions. Only the primary is sure to have the newest views. */
   async #ask(
     node: NodeId,
@@ -218,6 +268,7 @@ export class ClientRemains {
     isPrimary: boolean,
     assignments: Assignments | undefined,
   ): Promise<Remains> {
+    this.#change(node, { mayHaveUnlisted: true });
     const { pools, startup } = this.#with;
     const { hiddenCode, user } = pools;
     const known = hiddenCode.functionsOn(node);

@@ -210,6 +210,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
   // ---------------------------------------------------------------- what the server says
 
   onData(chunk: Uint8Array): void {
+    this.server?.changes?.answers.read(chunk);
     this.handler.onData(chunk);
     this.#tenant.heard(this);
   }

@@ -30,6 +30,8 @@ export type Remains = {
   readonly privileged: readonly string[];
   /** Why the client must keep this connection, in a word; undefined when it need not. */
   readonly bond: string | undefined;
+  /** Whether ALTER ROLE has given the connection a role. */
+  readonly hasFirstRole: boolean;
   /** How many prepared statements it has. */
   readonly statements: number;
   /** Whether SQL's PREPARE has made one of them. */
@@ -96,6 +98,7 @@ export function mayLoosen({ statement, multiStatement }: StatementFacts, sql: st
   if (multiStatement) return true;
   switch (statement.kind) {
     case "transaction":
+    case "set":
     case "show":
     case "empty":
       return false;
@@ -190,6 +193,15 @@ function argumentsOf(call: string): string {
   return "";
 }
 
+export const hasLocksSql = `EXISTS (SELECT FROM pg_catalog.pg_locks
+  WHERE locktype = 'advisory' AND pid = pg_catalog.pg_backend_pid())`;
+
+/** An SQL expression for the bytes of a text, which no client_encoding changes. */
+export const inHex = (text: string): string =>
+  `pg_catalog.encode(pg_catalog.convert_to(${text}, pg_catalog.getdatabaseencoding()), 'hex')`;
+
+export const fromHex = (column: string): string => decodeText(Buffer.from(column, "hex"));
+
 /** A query that returns one row with one column. */
 export function remainsSql({ own, suspected, hidden, functions }: Question): string {
   const named = own.flatMap((name) => [
@@ -197,15 +209,15 @@ export function remainsSql({ own, suspected, hidden, functions }: Question): str
     `pg_catalog.current_setting(${literal(name)}, true)`,
   ]);
   const columns = [
-    `'set', (SELECT pg_catalog.json_agg(ARRAY[name, setting, context]) FROM listed WHERE source = 'session')`,
+    `'set', (SELECT pg_catalog.json_agg(ARRAY[name, pg_catalog.current_setting(name), context])
+       FROM listed WHERE source = 'session')`,
     "'role', pg_catalog.current_setting('role')",
     "'user', session_user",
     `'own', pg_catalog.json_object(ARRAY[${named.join(", ")}]::pg_catalog.text[])`,
     `'temporary', pg_catalog.pg_my_temp_schema() <> 0 AND EXISTS (SELECT FROM pg_catalog.pg_depend
        WHERE refclassid = 2615 AND refobjid = pg_catalog.pg_my_temp_schema())`,
     "'channels', EXISTS (SELECT pg_catalog.pg_listening_channels())",
-    `'locks', EXISTS (SELECT FROM pg_catalog.pg_locks
-       WHERE locktype = 'advisory' AND pid = pg_catalog.pg_backend_pid())`,
+    `'locks', ${hasLocksSql}`,
     "'cursors', EXISTS (SELECT FROM pg_catalog.pg_cursors WHERE is_holdable)",
     "'statements', (SELECT count(*) FROM pg_catalog.pg_prepared_statements)",
     "'bySql', EXISTS (SELECT FROM pg_catalog.pg_prepared_statements WHERE from_sql)",
@@ -217,9 +229,8 @@ export function remainsSql({ own, suspected, hidden, functions }: Question): str
   // ALTER ROLE may have given the connection a role. This call changes the role until the query ends, so it comes last.
   columns.push("'firstRole', pg_catalog.set_config('role', NULL, true)");
   const answer = `pg_catalog.json_build_object(${columns.join(", ")})::pg_catalog.text`;
-  const bytes = `pg_catalog.convert_to(${answer}, pg_catalog.getdatabaseencoding())`;
-  const listed = "SELECT name, setting, context, source FROM pg_catalog.pg_settings";
-  return `${PLAINLY}; WITH listed AS (${listed}) SELECT pg_catalog.encode(${bytes}, 'hex')`;
+  const listed = "SELECT name, context, source FROM pg_catalog.pg_settings";
+  return `${PLAINLY}; WITH listed AS (${listed}) SELECT ${inHex(answer)}`;
 }
 
 type Told = {
@@ -251,7 +262,7 @@ export type Known = {
 
 /** Reads the column of `remainsSql`. */
 export function remainsIn(column: string | undefined, { user, isChosen, timeout }: Known): Remains {
-  const told = JSON.parse(decodeText(Buffer.from(column ?? "", "hex"))) as Told;
+  const told = JSON.parse(fromHex(column ?? "")) as Told;
   const values = new Map<string, string>();
   const privileged: string[] = [];
   for (const [name, value, context] of told.set ?? []) {
@@ -270,6 +281,7 @@ export function remainsIn(column: string | undefined, { user, isChosen, timeout 
     settings: settingsOf(values),
     privileged,
     bond: bondOf(told),
+    hasFirstRole: told.firstRole !== "none",
     statements,
     bySql,
   };
@@ -281,9 +293,12 @@ export function remainsIn(column: string | undefined, { user, isChosen, timeout 
   };
 }
 
+/** The bond of a client that has no other. */
+export const ONLY_LOCKS = "advisory lock";
+
 function bondOf({ temporary, channels, locks, cursors }: Told): string | undefined {
   if (temporary) return "temporary table";
   if (channels) return "LISTEN";
-  if (locks) return "advisory lock";
-  return cursors ? "cursor WITH HOLD" : undefined;
+  if (cursors) return "cursor WITH HOLD";
+  return locks ? ONLY_LOCKS : undefined;
 }

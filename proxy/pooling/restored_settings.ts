@@ -6,6 +6,7 @@
 
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import { quoteName } from "../../core/sql/quoting.ts";
+import { listOfNames, listsOfNames } from "../../core/sql/set_values.ts";
 import { type SettingChange, settingName } from "../../core/sql/tree_findings.ts";
 import type { Restoration } from "../session/ports.ts";
 import { AUTHORIZATION, ISOLATION, isAboutRole, literal, ROLE } from "./session_settings.ts";
@@ -33,7 +34,8 @@ export function restorationAfter(
   const restored = [...allowed, ROLE].flatMap((name) => {
     const [change, value] = [last.get(name), settings.values.get(name)];
     if (change?.to !== "reset" || value === undefined) return [];
-    return [{ name, value, head: `SET ${change.isLocal ? "LOCAL " : ""}${quoteName(name)} TO` }];
+    const { isLocal } = change;
+    return [{ name, value, isLocal, head: `SET ${isLocal ? "LOCAL " : ""}${quoteName(name)} TO` }];
   });
   if (restored.length === 0) return undefined;
   const isRestored = ([reportedName]: [string, Uint8Array]) =>
@@ -45,13 +47,15 @@ export function restorationAfter(
       const isRefused = name === ISOLATION && value === "serializable";
       return `${head} ${isRefused ? "DEFAULT" : argumentsOf(name, value)}`;
     }),
+    changes: restored.map(({ name, value, isLocal }) => {
+      const spelled = listsOfNames.has(name) ? listOfNames(namesIn(value)) : value;
+      return { name, to: "value", isLocal, value: spelled };
+    }),
     reports: new Map([...reported.frames].filter(isRestored)),
   };
 }
 
-/** SET quotes each argument of these settings as a name, so their values must be taken apart. */
-const listsOfNames: ReadonlySet<string> = new Set(["search_path", "temp_tablespaces"]);
-
+/** A list must be taken apart, as SET would quote it as one name. */
 function argumentsOf(name: string, value: string): string {
   const names = listsOfNames.has(name) ? namesIn(value) : [];
   return names.length === 0 ? literal(value) : names.map(literal).join(", ");

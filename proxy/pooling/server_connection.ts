@@ -8,7 +8,9 @@ import type { Assignments } from "./assignments.ts";
 import { type CodeSummary, codeSummaryIn, codeSummarySql } from "./code_summary.ts";
 import { type FunctionEffect, readEffects } from "./function_effects.ts";
 import type { FunctionReader } from "./known_functions.ts";
+import { type After, afterAnswer, NamedChanges, questionFor } from "./named_changes.ts";
 import { type Question, type Remains, remainsIn, remainsSql } from "./remains.ts";
+import { type Reported, reportedOf } from "./reported.ts";
 import {
   AUTHORIZATION,
   changeAsRoleSql,
@@ -20,12 +22,6 @@ import {
   type SessionSettings,
   settingsOf,
 } from "./session_settings.ts";
-
-/** The last ParameterStatus values of the server. */
-export type Reported = {
-  readonly text: string;
-  readonly frames: ReadonlyMap<string, Uint8Array>;
-};
 
 /** How long the server may take for a question of ours. */
 const ANSWER_WITHIN_MS = 10_000;
@@ -53,6 +49,9 @@ export class ServerConnection implements FunctionReader {
   readonly openedAt: number;
   idleSince: number;
   settings: SessionSettings = noSettings;
+  /** What its client has changed since `settings` were last known; undefined when it has named no change. */
+  changes: NamedChanges | undefined;
+  #mayHaveFirstRole = true;
   /** Whether it may have prepared statements with names of clients. */
   hasNames = false;
   /** The prepared statements that all clients share. */
@@ -69,7 +68,7 @@ export class ServerConnection implements FunctionReader {
     this.openedAs = openedAs;
     this.openedAt = now;
     this.idleSince = now;
-    this.#settled = this.reported.text;
+    this.#settled = this.reported;
   }
 
   /** Applies settings. Rejects when the server refuses one of them, and then none is applied. */
@@ -83,7 +82,7 @@ export class ServerConnection implements FunctionReader {
       });
       this.settings = settings;
     }
-    this.#settled = this.reported.text;
+    this.#settled = this.reported;
   }
 
   /**
@@ -91,9 +90,40 @@ export class ServerConnection implements FunctionReader {
    * something in a way that pgpool has not recognized. What SET LOCAL has changed is as before by then.
    */
   get mayHaveOthers(): boolean {
-    return this.reported.text !== this.#settled;
+    return this.reported.text !== this.#settled.text;
   }
-  #settled: string;
+  #settled: Reported;
+
+  /** The client sends a statement that names its changes. No answer may have arrived in part. */
+  beginChanges(): NamedChanges {
+    const { settings } = this;
+    const mayHaveFirstRole = this.#mayHaveFirstRole;
+    this.changes = new NamedChanges({ settings, reported: this.#settled, mayHaveFirstRole });
+    return this.changes;
+  }
+
+  /** Finds what the client has left by such statements alone. Resolves to undefined when only `examine` can tell. */
+  async follow(changes: NamedChanges): Promise<After | undefined> {
+    const conclusion = changes.conclude(this.reported);
+    if (conclusion === undefined) return undefined;
+    const question = questionFor(conclusion);
+    const row = question === undefined ? [] : await this.#rowUnlessRefused(question);
+    const after = row && afterAnswer(conclusion, row);
+    if (after === undefined) return undefined;
+    this.settings = after.settings;
+    this.#settled = this.reported;
+    return after;
+  }
+
+  /** The client's role may lack the right to read a setting, and its statement_timeout may end the query. */
+  async #rowUnlessRefused(sql: string) {
+    try {
+      return (await queryRows(this.backend, sql, ANSWER_WITHIN_MS))[0];
+    } catch (error) {
+      if (error instanceof BackendRefused) return undefined;
+      throw error;
+    }
+  }
 
   /** Asks the server what the client has left. */
   async examine(question: Question, user: string, assignments?: Assignments): Promise<Remains> {
@@ -114,6 +144,7 @@ export class ServerConnection implements FunctionReader {
       assignments?.hasChosen(name, value) === true || this.settings.values.get(name) === value;
     const remains = remainsIn(row?.[0], { user, isChosen, timeout });
     this.settings = remains.settings;
+    this.#mayHaveFirstRole = remains.hasFirstRole;
     // A function may have prepared or deallocated statements, and it is unknown which.
     if (remains.bySql || remains.statements !== this.statements.size) this.hasNames = true;
     return remains;
@@ -174,7 +205,7 @@ export class ServerConnection implements FunctionReader {
     this.settings = settingsOf(
       new Map([...values].filter(([name]) => name === ROLE || name === AUTHORIZATION)),
     );
-    this.#settled = this.reported.text;
+    this.#settled = this.reported;
   }
 
   /** Makes currval() and lastval() fail until the next nextval(). */
@@ -200,19 +231,4 @@ export class ServerConnection implements FunctionReader {
   }
   #reported: Reported | undefined;
   #changes = 0;
-}
-
-const KNOWN_MAX = 1000;
-/** Most connections report the same parameters, which are stored only once. */
-const known = new Map<string, Reported>();
-
-function reportedOf(parameters: ReadonlyMap<string, Uint8Array>): Reported {
-  const text = Buffer.concat([...parameters.values()]).toString("latin1");
-  let reported = known.get(text);
-  if (reported === undefined) {
-    reported = { text, frames: new Map(parameters) };
-    if (known.size >= KNOWN_MAX) known.clear();
-    known.set(text, reported);
-  }
-  return reported;
 }

@@ -2,6 +2,7 @@
  * The settings of a client's session. A shared server connection gets them by one SQL text, which contains
  * only the differences from the settings of the last client.
  */
+import { isBesideMeaning } from "../../core/sql/set_values.ts";
 import { encodeText } from "../../core/wire/text.ts";
 
 /** Names in small letters, with the values that differ from those of a fresh connection. */
@@ -33,12 +34,11 @@ export function settingsOf(values: ReadonlyMap<string, string>): SessionSettings
 
 /** The settings that may change the meaning or the result of a statement, as a key. */
 export function meaningOf(settings: SessionSettings): string {
-  settings.meaning ??= JSON.stringify([...settings.values].filter(([name]) => !isBeside(name)));
+  settings.meaning ??= JSON.stringify(
+    [...settings.values].filter(([name]) => !isBesideMeaning(name)),
+  );
   return settings.meaning;
 }
-
-const isBeside = (name: string): boolean =>
-  name === "application_name" || name.endsWith("_timeout") || name.includes(".");
 
 /** This setting cannot be applied on a standby, and does not count there. */
 export const ISOLATION = "default_transaction_isolation";

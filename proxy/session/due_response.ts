@@ -204,6 +204,11 @@ export class NodeLink {
     return this.bodyLeft > 0 && this.bodyForward;
   }
 
+  /** Whether the session has read all that has come from the server, and the next byte begins a message. */
+  get hasReadAll(): boolean {
+    return this.bodyLeft === 0 && (this.partial ?? this.held ?? this.filter) === undefined;
+  }
+
   /** Whether the client's transaction has failed here. */
   get hasFailed(): boolean {
     if (this.diverged) return false;

@@ -4,6 +4,7 @@ import type { NodeId } from "../../core/cluster/state.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { RouteReason } from "../../core/routing/reasons.ts";
 import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
+import type { SettingChange } from "../../core/sql/tree_findings.ts";
 import type { QuestionWaits } from "../question_waits.ts";
 import type { ClientTransaction } from "../routing/client_transaction.ts";
 import type { GateUse, Turn } from "../snapshots.ts";
@@ -103,6 +104,8 @@ export interface SharedConnections {
 export type Restoration = {
   readonly onPrimary: readonly string[];
   readonly onStandbys: readonly string[];
+  /** What they do to the settings. */
+  readonly changes: readonly SettingChange[];
   /** The ParameterStatus messages with these values, by name. */
   readonly reports: ReadonlyMap<string, Uint8Array>;
 };

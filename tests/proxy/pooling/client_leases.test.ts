@@ -145,6 +145,7 @@ test.each([false, true])(
         return { settings: noSettings, bond: undefined, statements: 0, hidden: undefined };
       },
       resetSettings: async () => {},
+      beginChanges: () => undefined,
       forgetNames: async () => {},
     };
     const link = new NodeLink(primary, conn);
@@ -211,6 +212,7 @@ async function learned(
         },
         become: async (settings: unknown) => applied.push(settings),
         resetSettings: async () => {},
+        beginChanges: () => undefined,
         forgetNames: async () => {},
       };
       return { take: () => server, give() {} };
@@ -378,6 +380,7 @@ async function examined(sql: string, examination: Examination) {
         return { settings: changed, bond, statements: 0, hidden: undefined };
       },
       resetSettings: async () => {},
+      beginChanges: () => undefined,
       forgetNames: async () => {},
     };
     return { take: () => server, give() {} };

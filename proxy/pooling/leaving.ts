@@ -1,0 +1,35 @@
+/** Decides how much a statement may leave in the session of a shared connection. */
+import type { NodeId } from "../../core/cluster/state.ts";
+import type { StatementFacts } from "../../core/sql/facts.ts";
+import type { NodeStatementLabel } from "../session/ports.ts";
+import type { HiddenCode } from "./hidden_code.ts";
+import { mayLeave, mayLeaveOnlyByCalls } from "./remains.ts";
+
+/**
+ * `named`: only settings that its text names, and advisory locks. `text`: its text or a function in it may leave
+ * anything. `hidden_code`: only code that the text does not show may do so.
+ */
+export type Leaving = "nothing" | "named" | "text" | "hidden_code";
+
+/** Also tells `hiddenCode` when the statement may change definitions. `isKept`: the client keeps its connection. */
+export function leavingOf(
+  hiddenCode: HiddenCode,
+  node: NodeId,
+  label: NodeStatementLabel,
+  facts: StatementFacts,
+  isKept: boolean,
+): Leaving {
+  const { adds, prepares, redefines, runs } = facts;
+  const onlyCalls = mayLeaveOnlyByCalls(facts);
+  // What is prepared may run when its functions have changed.
+  const runsNow = label !== "Parse" && prepares.length === 0;
+  const isKnown =
+    runsNow &&
+    (onlyCalls || adds !== "anything") &&
+    (runs.length === 0 || hiddenCode.areCallsHarmless(node, facts, isKept));
+  if (redefines !== "nothing" && !isKnown && label !== "Parse")
+    hiddenCode.doubt(redefines !== "temporary");
+  const isHidden = hiddenCode.mayLeave(node, facts);
+  if (!mayLeave(facts) || (isKnown && onlyCalls)) return isHidden ? "hidden_code" : "nothing";
+  return isKnown && !isHidden ? "named" : "text";
+}
