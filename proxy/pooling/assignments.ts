@@ -5,7 +5,7 @@
  */
 import { tokensOf } from "../../core/sql/tokens.ts";
 import type { SettingChange } from "../../core/sql/tree_findings.ts";
-import { isAboutRole, ROLE } from "./session_settings.ts";
+import { AUTHORIZATION, isAboutRole, ROLE } from "./session_settings.ts";
 
 export class Assignments {
   /** The text of the last assignment by the setting's name. Undefined stands for a computed name. */
@@ -25,6 +25,8 @@ export class Assignments {
   hasChosen(name: string, value: string): boolean {
     if (name !== ROLE) return this.#texts.has(name) || this.#texts.has(undefined);
     const sql = this.#texts.get(name) ?? "";
+    // SET SESSION AUTHORIZATION ends the role.
+    if (value === "none" && sql === this.#texts.get(AUTHORIZATION)) return true;
     return tokensOf(sql).some(({ from, to }) => bare(sql.slice(from, to)) === bare(value));
   }
 }

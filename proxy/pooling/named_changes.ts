@@ -74,7 +74,7 @@ export class NamedChanges {
     if (this.#last.size >= NAMES_MAX) return false;
     // Whether that role returns with the user depends on the minor version of PostgreSQL.
     if (name === AUTHORIZATION) return to === "reset" && !this.#before.mayHaveFirstRole;
-    if (name === ROLE) return isCall !== true;
+    if (name === ROLE) return isCall !== true && !this.#before.settings.values.has(AUTHORIZATION);
     return isPlainText(name) && !unlisted.has(name) && !isTransactionMode(name);
   }
 

@@ -275,7 +275,9 @@ export function remainsIn(column: string | undefined, { user, isChosen, timeout 
   }
   if (timeout !== undefined) values.set("statement_timeout", timeout);
   if (told.user !== user) values.set(AUTHORIZATION, told.user);
-  if (told.role !== told.firstRole || isChosen(ROLE, told.role)) values.set(ROLE, told.role);
+  // A connection that is given another user loses its first role.
+  const usualRole = told.user === user ? told.firstRole : "none";
+  if (told.role !== usualRole || isChosen(ROLE, told.role)) values.set(ROLE, told.role);
   const { statements, bySql, hidden, hiddenInReads, functionsVersion } = told;
   const ofSession = {
     settings: settingsOf(values),
