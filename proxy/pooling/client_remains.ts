@@ -21,7 +21,7 @@ import {
   SessionStateLost,
 } from "./remains.ts";
 import type { ServerConnection } from "./server_connection.ts";
-import { ISOLATION, ownNamesOf, type SessionSettings, settingsOf } from "./session_settings.ts";
+import { ISOLATION, ownNamesOf, type SessionSettings, settingsLike } from "./session_settings.ts";
 import type { UserPools } from "./user_pools.ts";
 
 interface Client {
@@ -92,13 +92,19 @@ export class ClientRemains {
     return this.isNoted ? this.#nodes.get(node) : undefined;
   }
 
-  #change(node: NodeId, change: Partial<OnNode>): OnNode {
-    const noted = Object.assign(this.#nodes.get(node) ?? new OnNode(), change);
-    this.#nodes.set(node, noted);
+  #on(node: NodeId): OnNode {
+    let noted = this.#nodes.get(node);
+    if (noted === undefined) {
+      noted = new OnNode();
+      this.#nodes.set(node, noted);
+    }
+    return noted;
+  }
+
+  #updateNoted(): void {
     this.isNoted = false;
     for (const { toExamine, isUnsettled, bond } of this.#nodes.values())
       this.isNoted ||= toExamine || isUnsettled || bond !== undefined;
-    return noted;
   }
 
   // ---------------------------------------------------------------- questions
@@ -148,13 +154,14 @@ export class ClientRemains {
     if (preparesBySql) this.#preparedBySqlLeaves ||= leaves;
     if (label === "Parse" || (preparesBySql && !facts.multiStatement)) return;
     this.#noteAssignments(node, sql, facts);
-    if (unsettles(facts)) this.#change(node, { isUnsettled: true });
+    if (unsettles(facts)) this.isNoted = this.#on(node).isUnsettled = true;
     const executes =
       (this.#preparedLeaves && facts.executed.length > 0) ||
       (label === "Execute" && this.#preparedBySqlLeaves);
     const loosens = this.keeps(node) && mayLoosen(facts, sql);
     if (leaving === "nothing" && !executes && !loosens) return;
-    const noted = this.#change(node, { toExamine: true });
+    const noted = this.#on(node);
+    this.isNoted = noted.toExamine = true;
     noted.setByText ||= executes || maySet(facts);
     noted.ranAlone ||= facts.destination !== "both";
     const isNamed = leaving === "named" || (leaving === "nothing" && facts.adds !== "anything");
@@ -175,9 +182,9 @@ export class ClientRemains {
 
   #noteAssignments(node: NodeId, sql: string, { settingChanges }: StatementFacts): void {
     if (settingChanges.length === 0) return;
-    const assignments = this.#nodes.get(node)?.assignments ?? new Assignments();
-    assignments.note(settingChanges, sql);
-    this.#change(node, { assignments });
+    const noted = this.#on(node);
+    noted.assignments ??= new Assignments();
+    noted.assignments.note(settingChanges, sql);
   }
 
   #noteLeaving(node: NodeId, sql: string, facts: StatementFacts): void {
@@ -186,21 +193,23 @@ export class ClientRemains {
       this.#ownSettings.add(name);
     }
     const lasting = lastingBond(facts, sql);
-    if (lasting !== undefined) this.#change(node, { lasting });
+    if (lasting !== undefined) this.#on(node).lasting = lasting;
   }
 
   mustExamine(node: NodeId): void {
-    this.#change(node, { toExamine: true, hasUnnamed: true });
+    const noted = this.#on(node);
+    this.isNoted = noted.toExamine = noted.hasUnnamed = true;
   }
 
   ranUnknown(node: NodeId): void {
-    this.#change(node, { toExamine: true, hasUnnamed: true, ranAlone: true });
+    this.mustExamine(node);
+    this.#on(node).ranAlone = true;
   }
 
   /** Whether the connection needs a RESET ALL before another client gets it. */
   takeUnlisted(node: NodeId): boolean {
     if (this.#nodes.get(node)?.mayHaveUnlisted !== true) return false;
-    this.#change(node, { mayHaveUnlisted: false });
+    this.#on(node).mayHaveUnlisted = false;
     return true;
   }
 
@@ -208,8 +217,9 @@ export class ClientRemains {
   cameToRest(node: NodeId): boolean {
     const noted = this.#noted(node);
     if (noted === undefined) return false;
-    const { toExamine, isUnsettled } = noted;
-    if (toExamine || isUnsettled) this.#change(node, { toExamine: false, isUnsettled: false });
+    const { toExamine } = noted;
+    noted.toExamine = noted.isUnsettled = false;
+    this.#updateNoted();
     return toExamine;
   }
 
@@ -221,13 +231,10 @@ export class ClientRemains {
    */
   examine(node: NodeId, server: ServerConnection, isPrimary: boolean): Promise<void> {
     const { client, host } = this.#with;
-    const { ranAlone, setByText, hasUnnamed, assignments } = this.#nodes.get(node) ?? new OnNode();
-    this.#change(node, {
-      ranAlone: false,
-      setByText: false,
-      hasUnnamed: false,
-      assignments: undefined,
-    });
+    const noted = this.#on(node);
+    const { ranAlone, setByText, hasUnnamed, assignments } = noted;
+    noted.ranAlone = noted.setByText = noted.hasUnnamed = false;
+    noted.assignments = undefined;
     const changes = hasUnnamed ? undefined : server.changes;
     server.changes = undefined;
     // What all nodes have run counts as on the primary, where the transaction may have failed to commit.
@@ -238,7 +245,8 @@ export class ClientRemains {
       try {
         const followed = changes && (await this.#follow(node, server, changes));
         const remains = followed ?? (await this.#ask(node, server, isPrimary, assignments));
-        if (isAuthoritative) this.#learn(remains.settings, settings, isPrimary);
+        if (isAuthoritative && remains.settings !== settings)
+          this.#learn(remains.settings, settings, isPrimary);
         this.#learnBond(node, remains.bond);
       } catch (error) {
         if (isAuthoritative && mayHaveSet) host.terminate(new SessionStateLost(node));
@@ -268,7 +276,7 @@ export class ClientRemains {
     isPrimary: boolean,
     assignments: Assignments | undefined,
   ): Promise<Remains> {
-    this.#change(node, { mayHaveUnlisted: true });
+    this.#on(node).mayHaveUnlisted = true;
     const { pools, startup } = this.#with;
     const { hiddenCode, user } = pools;
     const known = hiddenCode.functionsOn(node);
@@ -289,7 +297,8 @@ export class ClientRemains {
   }
 
   /** `lent`: the settings of the connection when the client got it. */
-  #learn({ values: now }: SessionSettings, lent: SessionSettings, isPrimary: boolean): void {
+  #learn(found: SessionSettings, lent: SessionSettings, isPrimary: boolean): void {
+    const now = found.values;
     const { client, startup } = this.#with;
     const values = new Map(client.settings.values);
     // A statement may have changed a setting on one node only. The others must not undo that.
@@ -304,15 +313,17 @@ export class ClientRemains {
     for (const [name, value] of startup.values) {
       if (!values.has(name)) values.set(name, value);
     }
-    client.settings = settingsOf(values);
+    client.settings = settingsLike(found, values);
   }
 
   #learnBond(node: NodeId, found: string | undefined): void {
-    const before = this.#nodes.get(node) ?? new OnNode();
-    const bond = before.lasting ?? found;
-    if (bond === before.bond) return;
-    if (before.bond === undefined) this.#nodes.delete(node); // the node becomes the last one
-    this.#change(node, { ...before, bond });
+    const noted = this.#on(node);
+    const bond = noted.lasting ?? found;
+    if (bond === noted.bond) return;
+    if (noted.bond === undefined) this.#nodes.delete(node); // the node becomes the last one
+    this.#nodes.set(node, noted);
+    noted.bond = bond;
+    this.#updateNoted();
     const { log } = this.#with.host;
     if (bond === undefined)
       log.write("LOG", `session shares its connection to DB node ${node} again`);

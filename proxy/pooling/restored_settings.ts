@@ -14,8 +14,23 @@ import type { LoginResult } from "./user_pools.ts";
 
 type Login = Pick<LoginResult, "settings" | "privileged" | "reported">;
 
+/** The pools of drivers send the same reset for each request, and their clients have the same log-in. */
+const lastDecided = new WeakMap<
+  Login,
+  { facts: StatementFacts; restoration: Restoration | undefined }
+>();
+
 /** Undefined when the statement resets none of the client's start-up parameters. */
-export function restorationAfter(
+export function restorationAfter(facts: StatementFacts, login: Login): Restoration | undefined {
+  if (!facts.settingChanges.some(({ to }) => to === "reset")) return undefined;
+  const last = lastDecided.get(login);
+  if (last?.facts === facts) return last.restoration;
+  const restoration = decideRestoration(facts, login);
+  lastDecided.set(login, { facts, restoration });
+  return restoration;
+}
+
+function decideRestoration(
   { multiStatement, onlySettings, settingChanges }: StatementFacts,
   { settings, privileged, reported }: Login,
 ): Restoration | undefined {

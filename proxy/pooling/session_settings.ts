@@ -32,6 +32,17 @@ export function settingsOf(values: ReadonlyMap<string, string>): SessionSettings
   return settings;
 }
 
+/** The same as `settingsOf`, but quicker when `likely` has these values. */
+export function settingsLike(
+  likely: SessionSettings,
+  values: ReadonlyMap<string, string>,
+): SessionSettings {
+  if (likely.values.size !== values.size) return settingsOf(values);
+  for (const [name, value] of values)
+    if (likely.values.get(name) !== value) return settingsOf(values);
+  return likely;
+}
+
 /** The settings that may change the meaning or the result of a statement, as a key. */
 export function meaningOf(settings: SessionSettings): string {
   settings.meaning ??= JSON.stringify(
