@@ -23,7 +23,7 @@ import type { SharedAccess, SharedMode } from "./pooling/client_leases.ts";
 import { sharedStartup } from "./pooling/startup_settings.ts";
 import type { UserPools } from "./pooling/user_pools.ts";
 import { awaitPrimary } from "./primary_search.ts";
-import { type Ready, readyFor } from "./prompt_login.ts";
+import { type Ready, readyFor, sharedAccessFor } from "./prompt_login.ts";
 import { openSet } from "./server_logins.ts";
 import { internalError } from "./session/guarded.ts";
 import {
@@ -47,6 +47,8 @@ interface ClientList {
   nextNumber(): number;
   /** Rejects when too many clients share connections, or with the signal's reason. */
   admitShared(login: ClientLogin, signal: AbortSignal): Promise<void>;
+  readonly hasSharedPlace: boolean;
+  takeSharedPlace(login: ClientLogin): void;
   slotTaken(slot: Slot, login: ClientLogin): void;
   /** The session of the client begins. */
   letIn(login: ClientLogin, client: Client): void;
@@ -148,18 +150,33 @@ export class ClientLogin implements ConnHandler {
     }
     try {
       const known = this.isLate ? undefined : knownRequest(packet);
-      const ready = known && readyFor(this, known, engine);
-      if (ready === undefined) {
-        this.#converse().onData(packet);
-        return;
-      }
-      this.#identify(ready.request);
-      this.#take(ready);
-      if (ready.isCurrent) this.#letIn(ready.request, ready.set);
-      else this.#converse(ready);
+      if (known === undefined || !this.#enterKnown(known)) this.#converse().onData(packet);
     } catch (error) {
       this.#refuse(error);
     }
+  }
+
+  /** Returns false when the log-in must take all its steps. */
+  #enterKnown(request: StartupRequest): boolean {
+    const ready = readyFor(this, request, this.#engine);
+    if (ready === undefined) return this.#shareAtOnce(request);
+    this.#identify(request);
+    this.#take(ready);
+    if (ready.isCurrent) this.#letIn(request, ready.set);
+    else this.#converse(ready);
+    return true;
+  }
+
+  #shareAtOnce(request: StartupRequest): boolean {
+    const { clients } = this.#engine;
+    const access = sharedAccessFor(this.conn, request, this.#engine);
+    if (access === undefined || !clients.hasSharedPlace) return false;
+    this.#identify(request);
+    clients.takeSharedPlace(this);
+    access.pools.clientCount++;
+    this.#sharedPools = access.pools;
+    this.#letIn(request, access);
+    return true;
   }
 
   onDrain(): void {}

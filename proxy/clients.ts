@@ -110,26 +110,30 @@ export class Clients {
   #seen = 0;
 
   async admitShared(login: ClientLogin, signal: AbortSignal): Promise<void> {
-    const { slots, others, config } = this.#engine;
-    if (this.#sharedPlaces <= this.#sharingCount) {
+    const { others, config } = this.#engine;
+    if (!this.hasSharedPlace) {
       if (!(await others?.findSharedPlace())) throw tooManyShared(config.max_client_conn);
       this.#sharedPlacesTaken++;
       signal.throwIfAborted();
     }
+    this.takeSharedPlace(login);
+  }
+
+  get hasSharedPlace(): boolean {
+    return this.#sharingCount < this.#engine.limits.max_client_conn + this.#sharedPlacesTaken;
+  }
+
+  takeSharedPlace(login: ClientLogin): void {
+    const { slots } = this.#engine;
     login.sharesConnections = true;
     this.#sharingCount++;
     slots.forget(login);
     login.source.pid = slots.newNumber();
   }
 
-  /** How many clients may share connections here. */
-  get #sharedPlaces(): number {
-    return this.#engine.limits.max_client_conn + this.#sharedPlacesTaken;
-  }
-
   /** Lets another engine have one client more, and this one have one less. False when all places are in use. */
   giveSharedPlace(): boolean {
-    if (this.#sharedPlaces <= this.#sharingCount) return false;
+    if (!this.hasSharedPlace) return false;
     this.#sharedPlacesTaken--;
     return true;
   }

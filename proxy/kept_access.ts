@@ -96,7 +96,7 @@ export class KeptAccess {
    * Whether another client may certainly get these connections. False says nothing: then `isCurrent` must be
    * called.
    */
-  isKnownToBeCurrent({ openedAs, identity }: Kept): boolean {
+  isKnownToBeCurrent({ openedAs, identity }: Omit<Kept, "backends">): boolean {
     const now = this.#clock();
     if (openedAs === undefined || now >= openedAs.expiresAt) return false;
     if (openedAs.question === undefined) return true;

@@ -1,6 +1,6 @@
 /**
- * Finds out whether a client can be let in at once: its start-up packet has been seen before, idle connections
- * wait for the next client with this packet, and nobody must be asked for a proof. That is the usual log-in
+ * Finds out whether a client can be let in at once: its start-up packet has been seen before, connections
+ * are open for clients with this packet, and nobody must be asked for a proof. That is the usual log-in
  * without a password. All other log-ins take several steps (`ClientLogin`), with the same result.
  */
 import { mainNode, settledPrimaryOrMain } from "../core/cluster/state.ts";
@@ -9,6 +9,8 @@ import { isForConsole } from "./console.ts";
 import type { LoginServices } from "./engine_services.ts";
 import { originOf } from "./login_delays.ts";
 import type { BackendSet } from "./pool.ts";
+import type { SharedAccess } from "./pooling/client_leases.ts";
+import { sharedStartup } from "./pooling/startup_settings.ts";
 import { hbaClientOf, settledRule } from "./session/login/settled_rule.ts";
 import type { LoginWorld, StartupRequest } from "./session/login/startup.ts";
 import type { Slot } from "./slots.ts";
@@ -29,8 +31,10 @@ export function readyFor(
   request: StartupRequest,
   engine: LoginServices,
 ): Ready | undefined {
+  const { config, pool, slots, keptAccess } = engine;
+  if (config.reserved_connections > 0 || poolModeOf(config, request) !== "session")
+    return undefined;
   if (!mayComeIn(request, client.conn, engine)) return undefined;
-  const { pool, slots, keptAccess } = engine;
   const next = pool.next(request.key);
   if (next === undefined || next.demand !== "trust") return undefined;
   if (!engine.isUsable(next)) return undefined;
@@ -40,15 +44,30 @@ export function readyFor(
   return { request, slot, set, isCurrent: keptAccess.isKnownToBeCurrent(set) };
 }
 
+/** The same for a client that shares connections. The caller must count it for max_client_conn and in its pools. */
+export function sharedAccessFor(
+  conn: Conn,
+  request: StartupRequest,
+  engine: LoginServices,
+): SharedAccess | undefined {
+  const mode = poolModeOf(engine.config, request);
+  if (mode === "session" || request.replication || engine.slots.isShut) return undefined;
+  const node = settledPrimaryOrMain(engine.state);
+  if (node === undefined || !mayComeIn(request, conn, engine)) return undefined;
+  const startup = sharedStartup(request);
+  const pools = engine.sharedPools.find(startup);
+  const login = pools?.enterAtOnce(startup.settings, node);
+  return pools && login && { mode, pools, login };
+}
+
 /** Whether a client with this request must neither wait, nor show who it is, nor be refused. */
 function mayComeIn(request: StartupRequest, conn: Conn, engine: LoginServices): boolean {
-  const { config, gate, login, loginDelays, state } = engine;
-  if (config.reserved_connections > 0 || !isTrusted(request, conn, login)) return false;
+  const { gate, login, loginDelays, state } = engine;
+  if (!isTrusted(request, conn, login)) return false;
   if (loginDelays.delays(originOf(request.user, conn.peer))) return false;
   if (gate.isShut || gate.isDisabled(request.database) || isForConsole(request, engine))
     return false;
-  if (settledPrimaryOrMain(state) === undefined || mainNode(state) === undefined) return false;
-  return poolModeOf(config, request) === "session";
+  return settledPrimaryOrMain(state) !== undefined && mainNode(state) !== undefined;
 }
 
 /** Whether pool_hba.conf lets the client in without a proof, and nobody has to be asked for that. */

@@ -31,6 +31,10 @@ export class SharedPools {
     this.#caps = new ConnectionCaps(engine);
   }
 
+  find({ key }: SharedStartup): UserPools | undefined {
+    return this.#all.get(key);
+  }
+
   of(startup: SharedStartup, client: { user: string; database: string }): UserPools {
     let pools = this.#all.get(startup.key);
     if (pools === undefined) {

@@ -4,6 +4,7 @@
  */
 import { settingName } from "../../core/sql/tree_findings.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
+import { type SessionSettings, settingsOf } from "./session_settings.ts";
 
 type Startup = {
   readonly user: string;
@@ -18,17 +19,18 @@ export type SharedStartup = {
   readonly key: string;
   /** The start-up packet of these connections. */
   readonly packet: Uint8Array;
-  /** By name, in small letters. */
-  readonly settings: ReadonlyMap<string, string>;
+  readonly settings: SessionSettings;
 };
 
-export function sharedStartup({
-  user,
-  database,
-  major,
-  minor,
-  parameters,
-}: Startup): SharedStartup {
+/** Clients with the same packet have the same `Startup`, so the last one is mostly the next one. */
+let last: { readonly startup: Startup; readonly shared: SharedStartup } | undefined;
+
+export function sharedStartup(startup: Startup): SharedStartup {
+  if (last?.startup !== startup) last = { startup, shared: split(startup) };
+  return last.shared;
+}
+
+function split({ user, database, major, minor, parameters }: Startup): SharedStartup {
   const common = new Map([
     ["user", user],
     ["database", database],
@@ -49,7 +51,7 @@ export function sharedStartup({
     else add(settingName(name), value);
   }
   const packet = encodeFrontend({ kind: "StartupMessage", major, minor, parameters: common });
-  return { key: Buffer.from(packet).toString("latin1"), packet, settings };
+  return { key: Buffer.from(packet).toString("latin1"), packet, settings: settingsOf(settings) };
 }
 
 /** PostgreSQL refuses these settings later, or they have no effect then. */

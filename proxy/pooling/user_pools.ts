@@ -77,11 +77,16 @@ export class UserPools {
   #access: Access | undefined;
   /** The next client must log in to a server itself, because roles may have changed. */
   #mustProve = false;
+  /** The connection on which a server has last said that they have not. */
+  #checked: ServerConnection | undefined;
   /** The number of clients that are logging in to a server themselves, and the clients that wait to do so. */
   #alone = 0;
   readonly #turns: (() => void)[] = [];
   /** The greetings by the settings that clients give when they connect. */
-  readonly #greetings = new Map<string, Promise<LoginResult>>();
+  readonly #greetings = new Map<
+    string,
+    { readonly coming: Promise<LoginResult>; told?: LoginResult }
+  >();
   /** The first greeting also asks whether reads run hidden code. */
   #hasGreeted = false;
   /** How many clients there are now. */
@@ -206,10 +211,24 @@ export class UserPools {
 
   // ---------------------------------------------------------------- log-in
 
+  /** The result of `enter` when neither the client nor a server must be asked anything; otherwise undefined. */
+  enterAtOnce(settings: SessionSettings, node: NodeId): LoginResult | undefined {
+    if (this.#mustProve || this.#access?.demand !== "trust") return undefined;
+    return this.#isKnownToBeCurrent(node) ? this.#greetings.get(settings.key)?.told : undefined;
+  }
+
+  /** Whether the last check also serves this log-in, which then need not wait for a connection. */
+  #isKnownToBeCurrent(node: NodeId): boolean {
+    const server = this.#checked;
+    if (server?.backend.node !== node || server.isOutdated || server.backend.closed) return false;
+    const { keptAccess } = this.#world.engine;
+    return keptAccess.isKnownToBeCurrent({ identity: this, openedAs: server.openedAs });
+  }
+
   /** Logs a client in, with the settings of its start-up packet. Rejects with the error for the client. */
   async enter(
     logIn: LogIn,
-    settings: ReadonlyMap<string, string>,
+    settings: SessionSettings,
     node: NodeId,
     signal: AbortSignal,
   ): Promise<LoginResult> {
@@ -239,14 +258,15 @@ export class UserPools {
    * connection for the query. An operator who connects to find the cause must not have to wait for one.
    */
   async #judge(
-    wanted: ReadonlyMap<string, string>,
+    wanted: SessionSettings,
     node: NodeId,
     signal: AbortSignal,
   ): Promise<"same" | "changed" | "busy"> {
+    if (this.#isKnownToBeCurrent(node)) return "same";
     const patience = AbortSignal.timeout(FREE_WITHIN_MS);
     let server: ServerConnection;
     try {
-      server = await this.lease(node, settingsOf(wanted), AbortSignal.any([signal, patience]));
+      server = await this.lease(node, wanted, AbortSignal.any([signal, patience]));
     } catch (error) {
       signal.throwIfAborted();
       if (patience.aborted) return "busy";
@@ -255,10 +275,11 @@ export class UserPools {
     const { openedAs, backend } = server;
     try {
       if (server.settings.values.has(AUTHORIZATION)) await server.become(noSettings);
-      const identity = { user: this.user, database: this.database };
       const backends = at(node, backend);
       const { keptAccess } = this.#world.engine;
-      return (await keptAccess.isCurrent({ identity, backends, openedAs })) ? "same" : "changed";
+      if (!(await keptAccess.isCurrent({ identity: this, backends, openedAs }))) return "changed";
+      this.#checked = server;
+      return "same";
     } catch {
       server.isOutdated = true;
       return "changed";
@@ -268,11 +289,7 @@ export class UserPools {
   }
 
   /** Opens a connection with the client's own password. Only some clients may do so at the same time. */
-  async #enterAlone(
-    logIn: LogIn,
-    settings: ReadonlyMap<string, string>,
-    node: NodeId,
-  ): Promise<LoginResult> {
+  async #enterAlone(logIn: LogIn, settings: SessionSettings, node: NodeId): Promise<LoginResult> {
     const opening = this.#connect(node, logIn.secretFor.bind(logIn)).catch((error) => {
       throw logIn.toldOf(error);
     });
@@ -309,24 +326,25 @@ export class UserPools {
 
   /** The parameters that a server reports for these settings. They are the same for all clients. */
   async #greeting(
-    settings: ReadonlyMap<string, string>,
+    settings: SessionSettings,
     ask: () => Promise<LoginResult>,
   ): Promise<LoginResult> {
-    const { key } = settingsOf(settings);
+    const { key } = settings;
     let greeting = this.#greetings.get(key);
     if (greeting === undefined) {
       if (this.#greetings.size >= GREETINGS_MAX) this.#greetings.clear();
-      greeting = ask();
+      greeting = { coming: ask() };
       this.#greetings.set(key, greeting);
-      greeting.catch(() => this.#greetings.delete(key));
+      greeting.coming.catch(() => this.#greetings.delete(key));
     }
-    return await greeting;
+    greeting.told = await greeting.coming;
+    return greeting.told;
   }
 
-  async #greetInTurn(settings: ReadonlyMap<string, string>, node: NodeId): Promise<LoginResult> {
+  async #greetInTurn(settings: SessionSettings, node: NodeId): Promise<LoginResult> {
     // Other clients wait for the same result, so it is not cancelled when this client disconnects.
     const patience = AbortSignal.timeout(FREE_WITHIN_MS);
-    const server = await this.lease(node, settingsOf(settings), patience).catch((error) => {
+    const server = await this.lease(node, settings, patience).catch((error) => {
       if (!patience.aborted) throw error;
     });
     if (server === undefined) return await this.#greetAlone(settings, node);
@@ -341,23 +359,20 @@ export class UserPools {
   }
 
   /** No shared connection has become free, so one is opened for the greeting. */
-  async #greetAlone(settings: ReadonlyMap<string, string>, node: NodeId): Promise<LoginResult> {
+  async #greetAlone(settings: SessionSettings, node: NodeId): Promise<LoginResult> {
     if (this.#alone >= this.#world.limits().size) return await this.#greetInTurn(settings, node);
     return await this.#withOwn(node, this.#open(node), (server) => this.#greet(settings, server));
   }
 
-  async #greet(
-    settings: ReadonlyMap<string, string>,
-    server: ServerConnection,
-  ): Promise<LoginResult> {
+  async #greet(settings: SessionSettings, server: ServerConnection): Promise<LoginResult> {
     // A value may be partial, as `ISO` for DateStyle is. It must not be completed from that of the last client.
     await server.become(noSettings);
-    await server.become(settingsOf(settings)).catch((error: unknown) => {
+    await server.become(settings).catch((error: unknown) => {
       if (!(error instanceof BackendRefused) || error.code !== INVALID_BYTES) throw error;
-      return server.become(settingsOf(withAsciiName(settings)));
+      return server.become(settingsOf(withAsciiName(settings.values)));
     });
     const { hiddenCode, user } = this;
-    const own = ownNamesOf(settings);
+    const own = ownNamesOf(settings.values);
     const question = { own, suspected: [], hidden: !this.#hasGreeted, functions: false };
     const remains = await server.examine(question, user);
     this.#hasGreeted = true;

@@ -7,8 +7,8 @@ import { type Frame, FrameDecoder } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import type { Engine, EngineOptions } from "../../proxy/engine.ts";
 import type { Conn, ConnHandler } from "../../proxy/transport/conn.ts";
-import { ModelPostgres } from "../golden/model_postgres.ts";
 import { ModelStore } from "../golden/model_sql.ts";
+import { SharedServer } from "../golden/shared_server.ts";
 import { parser } from "../golden/stage.ts";
 import { memoryEngine } from "./memory_engine.ts";
 import { configOf, type Settings } from "./routing/rules.ts";
@@ -132,19 +132,20 @@ export function engineStage(
   const accused: number[] = [];
   const store = new ModelStore();
   const serve = () => {
-    let server: ModelPostgres | undefined;
+    let server: SharedServer | undefined;
     return new MemoryConn((bytes, conn) => {
       if (bytes.length === sslRequest.length) {
         conn.hear(Buffer.from("S"));
         return;
       }
       if (server === undefined) {
-        server = new ModelPostgres({ store });
+        server = new SharedServer(false);
         conn.hear(letIn);
         return;
       }
-      server.feed(bytes);
-      const said = server.run();
+      server.feed(bytes, store);
+      const said: Uint8Array[] = [];
+      while (server.hasWork) said.push(...server.work());
       if (said.length > 0) conn.hear(Buffer.concat(said));
     });
   };

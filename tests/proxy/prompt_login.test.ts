@@ -333,6 +333,48 @@ describe("a client waits for its turn", () => {
   });
 });
 
+describe("a client that shares connections", () => {
+  /** The second client has had the role checked, and stays. */
+  async function sharingStage(settings: Settings = {}) {
+    const stage = await stageOf({ ...settings, pool_mode: "transaction" });
+    const second = new Client(stage.engine);
+    await until(() => second.isIn);
+    return { ...stage, second };
+  }
+  const counted = ({ sharedPools }: Engine) => sharedPools.view().map(({ clients }) => clients);
+
+  test("is let in at once, also while all connections are in use", async () => {
+    const { engine, first, second, end } = await sharingStage({ default_pool_size: "1" });
+    second.handler.onData(encodeFrontend({ kind: "Query", sql: "BEGIN" }));
+    await until(() => engine.sharedPools.view()[0]?.inUse === 1);
+    const third = new Client(engine);
+    expect(third.heard.map(({ type }) => type)).toEqual(first.heard.map(({ type }) => type));
+    expect(counted(engine)).toEqual([2]);
+    third.leave();
+    await until(() => engine.clientCount === 1);
+    expect(counted(engine)).toEqual([1]);
+    await end();
+  });
+
+  test.each<[string, Settings, (engine: Engine) => void]>([
+    ["max_client_conn is reached", { max_client_conn: "1" }, () => {}],
+    ["roles have changed", {}, (engine) => engine.sharedPools.mustProve()],
+    ["the connections were closed", {}, (engine) => engine.sharedPools.renew(undefined)],
+    [
+      "the last check is too old",
+      {},
+      (engine) => void Object.assign(engine.keptAccess, { isKnownToBeCurrent: () => false }),
+    ],
+    ["it has to give its password", {}, (engine) => useHba(engine, "local all all md5")],
+    ["its database is disabled", {}, (engine) => engine.gate.disable("alice")],
+  ])("takes all steps when %s", async (_, settings, change) => {
+    const { engine, end } = await sharingStage(settings);
+    change(engine);
+    expect(new Client(engine).heard).toEqual([]);
+    await end();
+  });
+});
+
 describe("a client that has not said anything", () => {
   test("may leave", async () => {
     const { engine, end } = await stageOf();

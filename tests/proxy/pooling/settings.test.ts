@@ -60,7 +60,7 @@ test("clients share connections whatever they set when they connect", () => {
     application_name: "a",
     options: "-c geqo=off --work-mem=1MB -csearch_path=a\\ b",
   });
-  expect([...one.settings].sort()).toEqual([
+  expect([...one.settings.values].sort()).toEqual([
     ["application_name", "a"],
     ["geqo", "off"],
     ["search_path", "a b"],
@@ -74,7 +74,7 @@ test.each(["-c=", "-c", "-c =b", "--", "--=", "-c= ".repeat(2000), "a"])(
   "options that only a server understands, or refuses, are left to it: %j",
   (options) => {
     const { settings, packet } = startup({ options });
-    expect([...settings]).toEqual([]);
+    expect([...settings.values]).toEqual([]);
     expect(Buffer.from(packet).toString("latin1")).toContain(`options\0${options}\0`);
   },
 );

@@ -80,7 +80,7 @@ class Stage {
     const pools = this.shared.of(startup, { user, database });
     pools.clientCount++;
     const logIn = { secretFor() {}, conclude() {}, secretGiven() {}, toldOf: (e: Error) => e };
-    await pools.enter(logIn as never, new Map(), nodeId(0), new AbortController().signal);
+    await pools.enter(logIn as never, startup.settings, nodeId(0), new AbortController().signal);
     return [pools.pool(nodeId(0)), pools.pool(nodeId(1))];
   }
 
