@@ -38,8 +38,10 @@ export type Case = {
 };
 
 const modes = ["simple", "extended", "prepared"] as const;
+const read = "SELECT abalance FROM pgbench_accounts WHERE aid = :aid;\n";
 const clientCounts = [1, 8, 32];
 const plain: Setting = { tls: false, auth: "trust", clients: 64 };
+const shared: Setting = { ...plain, shared: 20 };
 
 export function allCases(idleClients: number): Case[] {
   const settings = [plain, { ...plain, tls: true }];
@@ -60,13 +62,19 @@ export function allCases(idleClients: number): Case[] {
     ...modes.map((mode) => scripted("transaction", mode)),
     ...cacheCases(),
     ...modes.map((mode) => sharing(mode, 1000)),
+    ...(["reset", "discard", "search_path", "set_config"] as const).map((name) =>
+      scripted(name, "simple", shared),
+    ),
+    connections(shared),
+    connections({ ...shared, auth: "scram-sha-256" }),
     ...[1000, 10_000].map((count) => idle({ ...plain, clients: count + 10, shared: 20 }, count)),
     stalledReader(plain),
     stalledServer(plain),
   ];
 }
 
-const named = (setting: Setting, name: string) => (setting.tls ? `tls ${name}` : name);
+const named = (setting: Setting, name: string) =>
+  `${setting.tls ? "tls " : ""}${setting.shared ? "shared " : ""}${name}`;
 
 function envOf(contender: Contender, setting: Setting): Record<string, string> {
   return {
@@ -106,7 +114,6 @@ async function age(contender: Contender, context: BenchContext, setting: Setting
  * clients. The few clients of the rounds would spread that work over all rounds.
  */
 async function runShortSessions(contender: Contender, context: BenchContext, setting: Setting) {
-  const read = "SELECT abalance FROM pgbench_accounts WHERE aid = :aid;\n";
   const script = `\\set aid random(1, 1000000)\n${read.repeat(3)}`;
   for (const mode of modes) {
     const what = { mode, clients: 8, reconnect: true, script };
@@ -137,15 +144,20 @@ SELECT abalance FROM pgbench_accounts WHERE aid = :aid;
 UPDATE pgbench_accounts SET abalance = abalance + 1 WHERE aid = :aid;
 SELECT bid FROM pgbench_accounts WHERE aid = :aid;
 COMMIT;`,
+  // The pools of asyncpg and Npgsql send these two when a program returns a connection.
+  reset: `${read}SELECT pg_advisory_unlock_all()\\; CLOSE ALL\\; UNLISTEN *\\; RESET ALL;`,
+  discard: `${read}DISCARD ALL;`,
+  search_path: `BEGIN;\nSET search_path = tenant:client_id, public;\n${read}COMMIT;`,
+  set_config: `BEGIN;\nSELECT set_config('app.tenant', :aid::text, false);\n${read}COMMIT;`,
 };
 
 /** Each client sends several statements in turn. */
-function scripted(name: keyof typeof scripts, mode: (typeof modes)[number]): Case {
+function scripted(name: keyof typeof scripts, mode: (typeof modes)[number], setting = plain): Case {
   const script = `\\set aid random(1, 1000000)\n${scripts[name]}\n`;
   return {
-    ...queries(plain, mode, 32),
-    name: `${name} ${mode} c=32`,
-    run: (contender, round) => runPgbench(contender, round, plain, { mode, clients: 32, script }),
+    ...queries(setting, mode, 32),
+    name: named(setting, `${name} ${mode} c=32`),
+    run: (contender, round) => runPgbench(contender, round, setting, { mode, clients: 32, script }),
   };
 }
 
@@ -279,7 +291,7 @@ const idleReads = [1, 2, 3, 4, 5, 6, 7, 8].flatMap((id) => [
 
 function idle(setting: Setting, clients: number): Case {
   return {
-    name: named(setting, `${setting.shared ? "shared " : ""}${clients} idle clients`),
+    name: named(setting, `${clients} idle clients`),
     setting,
     fresh: true,
     inTurns: false,
