@@ -16,7 +16,7 @@ import {
   functionFrom,
   relationExists,
 } from "./catalog_names.ts";
-import { belowSql } from "./relcache.ts";
+import { belowSql } from "./catalog_sql.ts";
 
 export type CacheQuestion =
   /** The user and the settings of the session, on the node for the read. */

@@ -11,25 +11,18 @@
 import type { Clock } from "../../core/ports.ts";
 import { emptyMap, ownMap } from "../../core/shared_empty.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
-import { primaryFunctions } from "../../core/sql/own_functions.ts";
 import type { FunctionName, RelationName } from "../../core/sql/parse_tree.ts";
-import { nameLiteral } from "../../core/sql/quoting.ts";
 import { discardsAll } from "../../core/sql/statement.ts";
-import {
-  columnsSql,
-  noTable,
-  readColumns,
-  type TableColumns,
-} from "../../core/sql/table_columns.ts";
+import { noTable, readColumns, type TableColumns } from "../../core/sql/table_columns.ts";
 import type {
   CatalogLookups,
   CatalogQuestion,
   FunctionAnswer,
   RelationAnswer,
 } from "../routing/catalog_lookups.ts";
-import { catalogOid, EQUALS, relationExists, relationFrom } from "./catalog_names.ts";
+import { ABSENT, catalogSql, PRESENT, relationAnswer } from "./catalog_sql.ts";
 import { DatabaseFacts, type Entry } from "./database_facts.ts";
-import { functionAnswer, functionSql } from "./function_question.ts";
+import { functionAnswer } from "./function_question.ts";
 
 /**
  * How long the fact is cached that a name does not exist. New objects that were not created through pgpool
@@ -384,107 +377,3 @@ export class SessionCatalog implements CatalogLookups {
 const lastingKinds: ReadonlySet<CatalogQuestion["kind"]> = new Set([
   ...(["relation", "function", "columns"] as const),
 ]);
-
-const SYSTEM = "s";
-const UNLOGGED = "u";
-const VOLATILE = "v";
-const SEQUENCE = "q";
-const PRESENT = "e";
-const ABSENT = "-";
-
-/** The answer for a relation is a code with a letter for each property. */
-function relationAnswer(code: string): RelationAnswer {
-  return {
-    systemCatalog: code.includes(SYSTEM),
-    unlogged: code.includes(UNLOGGED),
-    sequence: code.includes(SEQUENCE),
-    callsVolatile: code.includes(VOLATILE),
-  };
-}
-
-/**
- * The SQL that answers these questions in one row. All names and operators have their schema, so that
- * users' objects cannot replace them. It works with PostgreSQL 9.6 and later, and no name causes an error.
- *
- * The SELECT takes the transaction's snapshot, and SET TRANSACTION can only come before that. The client's
- * statement, for which this query is needed, takes the snapshot too. `mayLook` says whether it does.
- */
-export function catalogSql(questions: readonly CatalogQuestion[], mayLook = false): string {
-  const [first] = questions;
-  if (first?.kind === "isolation" && questions.length === 1 && !mayLook) {
-    return "SHOW transaction_isolation";
-  }
-  return `SELECT ${questions.map(expressionOf).join(", ")}`;
-}
-
-function expressionOf(question: CatalogQuestion): string {
-  switch (question.kind) {
-    case "relation":
-      return relationSql(question.relation);
-    case "temporary": {
-      // This includes the parent of such a table, since a read of the parent includes its rows.
-      const found = `EXISTS (WITH RECURSIVE ${belowSql(question.name, undefined)} SELECT 1 FROM below`;
-      const temporary = `below.relpersistence ${EQUALS} 't'`;
-      return `CASE WHEN ${found} WHERE ${temporary}) THEN '${PRESENT}' ELSE '${ABSENT}' END`;
-    }
-    case "any_temporary":
-      // All objects in a schema depend on it.
-      return (
-        "CASE WHEN EXISTS (SELECT 1 FROM pg_catalog.pg_depend AS d " +
-        `WHERE d.refclassid ${EQUALS} ${catalogOid("pg_namespace")} ` +
-        `AND d.refobjid ${EQUALS} pg_catalog.pg_my_temp_schema()) ` +
-        `THEN '${PRESENT}' ELSE '${ABSENT}' END`
-      );
-    case "function":
-      return functionSql(question.function);
-    case "columns":
-      return columnsSql(question.relation);
-    case "isolation":
-      return (
-        "pg_catalog.concat(pg_catalog.current_setting('transaction_isolation'), ' ', " +
-        "pg_catalog.current_setting('transaction_read_only'))"
-      );
-  }
-}
-
-/**
- * The properties include those of all relations and functions that a view uses, at any depth, and of
- * partitions and children of a table. A materialized view has its own rows.
- */
-function relationSql({ schema, name }: RelationName): string {
-  const inCatalog = `${relationExists(name)} AND n.nspname ${EQUALS} 'pg_catalog'`;
-  return (
-    `CASE WHEN ${inCatalog}) THEN '${SYSTEM}' ELSE (WITH RECURSIVE ${belowSql(name, schema)} ` +
-    `SELECT pg_catalog.concat(COALESCE((SELECT '${PRESENT}' FROM below LIMIT 1), '${ABSENT}'), ` +
-    `(SELECT '${UNLOGGED}' FROM below WHERE below.relpersistence ${EQUALS} 'u' LIMIT 1), ` +
-    `(SELECT '${SEQUENCE}' FROM below WHERE below.relkind ${EQUALS} 'S' LIMIT 1), ` +
-    `(SELECT '${VOLATILE}' ${volatileBelow} LIMIT 1))) END`
-  );
-}
-
-/** The relations of this name, and all that they read. */
-export function belowSql(name: string, schema: string | undefined): string {
-  const here = schema === undefined ? "" : ` AND n.nspname ${EQUALS} ${nameLiteral(schema)}`;
-  return (
-    "below (oid, relkind, relpersistence) AS (SELECT c.oid, c.relkind, c.relpersistence " +
-    `${relationFrom(name)}${here} UNION SELECT c.oid, c.relkind, c.relpersistence ` +
-    "FROM below AS b CROSS JOIN LATERAL (SELECT d.refobjid FROM pg_catalog.pg_rewrite AS r " +
-    `JOIN pg_catalog.pg_depend AS d ON d.objid ${EQUALS} r.oid WHERE r.ev_class ${EQUALS} b.oid ` +
-    `AND b.relkind ${EQUALS} 'v' AND d.classid ${EQUALS} ${catalogOid("pg_rewrite")} ` +
-    `AND d.refclassid ${EQUALS} ${catalogOid("pg_class")} UNION ALL ` +
-    `SELECT i.inhrelid FROM pg_catalog.pg_inherits AS i WHERE i.inhparent ${EQUALS} b.oid) ` +
-    `AS next (oid) JOIN pg_catalog.pg_class AS c ON c.oid ${EQUALS} next.oid)`
-  );
-}
-
-/**
- * The functions in a view are found in its stored parse tree, which has their OIDs, because pg_depend does
- * not have PostgreSQL's own functions.
- */
-const volatileBelow =
-  `FROM below JOIN pg_catalog.pg_rewrite AS r ON r.ev_class ${EQUALS} below.oid ` +
-  `AND below.relkind ${EQUALS} 'v' CROSS JOIN LATERAL pg_catalog.regexp_matches(` +
-  "r.ev_action::pg_catalog.text, ':(?:funcid|aggfnoid|winfnoid) ([0-9]+)', 'g') AS call (number) " +
-  `JOIN pg_catalog.pg_proc AS p ON p.oid ${EQUALS} call.number[1]::pg_catalog.oid ` +
-  `WHERE p.provolatile ${EQUALS} 'v' OR (p.oid OPERATOR(pg_catalog.<) 16384::pg_catalog.oid ` +
-  `AND p.proname ${EQUALS} ANY ('{${[...primaryFunctions].join()}}'::pg_catalog.name[]))`;
