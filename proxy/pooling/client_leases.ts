@@ -16,10 +16,10 @@ import { IDLE, type NodeLink } from "../session/due_response.ts";
 import type { StartupRequest } from "../session/login/startup.ts";
 import type { NodeStatementLabel, Restoration, SharedConnections } from "../session/ports.ts";
 import type { Session } from "../session/session.ts";
-import { ClientRemains, unsettles } from "./client_remains.ts";
+import { ClientRemains } from "./client_remains.ts";
 import { ClientStatements, type StatementUser } from "./client_statements.ts";
 import { Lease, LentBackend, type Tenant } from "./lease.ts";
-import { leavingOf } from "./leaving.ts";
+import { leavingOf, unsettles } from "./leaving.ts";
 import type { NamedChanges } from "./named_changes.ts";
 import { mayForgetAll, SessionStateLost } from "./remains.ts";
 import type { Reported } from "./reported.ts";
@@ -106,8 +106,12 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     return this.#leases[node]?.server;
   }
 
-  mayHaveSet(node: NodeId): boolean {
+  #mayHaveSet(node: NodeId): boolean {
     return this.#remains?.isToExamine(node) === true;
+  }
+
+  mayMeanOtherwise(node: NodeId): boolean {
+    return this.#remains?.mayMeanOtherwise(node) === true;
   }
 
   isSettled(node: NodeId): boolean {
@@ -376,7 +380,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     const isSetting = this.#isSettingOn(session.primaryLink);
     for (const lease of this.#leases) {
       if (lease?.server === undefined || lease.isBusy) continue;
-      if (isSetting && this.mayHaveSet(lease.node)) continue;
+      if (isSetting && this.#mayHaveSet(lease.node)) continue;
       if (awaited !== undefined && this.#isNext(lease, awaited)) continue;
       const link = session.links[lease.node];
       if (link === undefined || isAtRest(link)) this.#release(session, lease, link);
@@ -438,7 +442,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
         // The client may have reset start-up parameters in a way that its text does not show.
         if (isPrimary && this.#keeps(lease.node)) await server.become(this.settings);
       }
-      isKept = this.#keeps(lease.node) || this.mayHaveSet(lease.node);
+      isKept = this.#keeps(lease.node) || this.#mayHaveSet(lease.node);
       if (!isKept) {
         if (session.released(link) !== false) server.hasNames = true;
         if (this.#remains?.takeUnlisted(lease.node) === true) await server.resetSettings();

@@ -10,7 +10,7 @@ import type { StatementFacts } from "../../core/sql/facts.ts";
 import { maySet } from "../session/effects.ts";
 import type { NodeStatementLabel, Restoration } from "../session/ports.ts";
 import { Assignments } from "./assignments.ts";
-import type { Leaving } from "./leaving.ts";
+import { type Leaving, unsettles } from "./leaving.ts";
 import type { NamedChanges } from "./named_changes.ts";
 import {
   lastingBond,
@@ -61,10 +61,6 @@ class OnNode {
   /** A reason that lasts until the client disconnects. */
   lasting: string | undefined;
 }
-
-/** Whether a setting that the statement makes may change what later texts of its transaction mean. */
-export const unsettles = ({ cache, setsHere }: StatementFacts): boolean =>
-  cache.unsettles || setsHere !== "nothing";
 
 export class ClientRemains {
   /**
@@ -118,6 +114,12 @@ export class ClientRemains {
     if (!this.isToExamine(node)) return false;
     for (const [id, { toExamine }] of this.#nodes) if (toExamine && id !== node) return true;
     return false;
+  }
+
+  /** Whether the client's known settings may lack one on this node that changes what a text means. */
+  mayMeanOtherwise(node: NodeId): boolean {
+    const noted = this.#noted(node);
+    return noted?.toExamine === true && (noted.hasUnnamed || noted.isUnsettled);
   }
 
   /** Whether the client keeps its connection to this node. */

@@ -14,8 +14,8 @@ import { meaningOf, type SessionSettings } from "./session_settings.ts";
 export interface StatementUser {
   readonly settings: SessionSettings;
   serverOf(node: NodeId): ServerConnection | undefined;
-  /** Whether the client may have changed settings there since the last check. */
-  mayHaveSet(node: NodeId): boolean;
+  /** Whether the client may have changed settings there that decide what a text means, since the last check. */
+  mayMeanOtherwise(node: NodeId): boolean;
   /** Whether a text that is parsed there now has the same meaning for other clients. */
   isSettled(node: NodeId): boolean;
 }
@@ -58,6 +58,6 @@ export class ClientStatements implements StatementSharing {
 
   /** Whether the text has the same meaning with the client's present settings as for other clients. */
   #isMeant(node: NodeId, { settings }: SharedStatement): boolean {
-    return !this.#user.mayHaveSet(node) && settings === meaningOf(this.#user.settings);
+    return !this.#user.mayMeanOtherwise(node) && settings === meaningOf(this.#user.settings);
   }
 }

@@ -1,6 +1,8 @@
 /** Decides how much a statement may leave in the session of a shared connection. */
 import type { NodeId } from "../../core/cluster/state.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
+import { isBesideMeaning } from "../../core/sql/set_values.ts";
+import { isTransactionMode, type SettingChange } from "../../core/sql/tree_findings.ts";
 import type { NodeStatementLabel } from "../session/ports.ts";
 import type { HiddenCode } from "./hidden_code.ts";
 import { mayLeave, mayLeaveOnlyByCalls } from "./remains.ts";
@@ -33,3 +35,18 @@ export function leavingOf(
   if (!mayLeave(facts) || (isKnown && onlyCalls)) return isHidden ? "hidden_code" : "nothing";
   return isKnown && !isHidden ? "named" : "text";
 }
+
+/** Whether a setting that the statement makes may change what later texts of its transaction mean. */
+export function unsettles({
+  adds,
+  cache,
+  runs,
+  setsHere,
+  settingChanges,
+}: StatementFacts): boolean {
+  if (!cache.unsettles && setsHere === "nothing") return false;
+  return adds === "anything" || runs.length > 0 || settingChanges.some(mayChangeMeaning);
+}
+
+const mayChangeMeaning = ({ name = "" }: SettingChange): boolean =>
+  !isBesideMeaning(name) && !isTransactionMode(name);

@@ -10,7 +10,7 @@ import type { StatementFacts } from "../../core/sql/facts.ts";
 import { isTransactionMode, settingName } from "../../core/sql/tree_findings.ts";
 import { STATEMENT_STRING } from "../../core/sql/unparsed_texts.ts";
 import { decodeText } from "../../core/wire/text.ts";
-import { mayHoldSeveral, runsCode } from "../session/effects.ts";
+import { fetches, mayHoldSeveral, runsCode } from "../session/effects.ts";
 import { codeVersionSql } from "./code_summary.ts";
 import { changedSql } from "./function_settings.ts";
 import { hiddenInReadsSql, hiddenInWritesSql } from "./hidden_code.ts";
@@ -94,9 +94,9 @@ function mayLeaveByItself({
 }
 
 /** Whether the reason for keeping a connection may have ended after this statement. */
-export function mayLoosen({ statement, multiStatement }: StatementFacts, sql: string): boolean {
-  if (multiStatement) return true;
-  switch (statement.kind) {
+export function mayLoosen(facts: StatementFacts, sql: string): boolean {
+  if (facts.multiStatement) return true;
+  switch (facts.statement.kind) {
     case "transaction":
     case "set":
     case "show":
@@ -107,7 +107,7 @@ export function mayLoosen({ statement, multiStatement }: StatementFacts, sql: st
     case "select":
       return /advisory_unlock/i.test(sql);
     default:
-      return true;
+      return !fetches(facts);
   }
 }
 

@@ -166,6 +166,28 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
     expect(own).toEqual(Array(count).fill(expect.not.stringContaining("pg_settings")));
   });
 
+  test.each([
+    "SELECT set_config('app.tenant', '1', true)",
+    "SET LOCAL lock_timeout = 5000",
+    "SET app.tenant = 2",
+    "SET TRANSACTION READ ONLY",
+  ])("a statement that runs only behind %s is parsed once", async (setting) => {
+    const client = await logIn(alone.tcp);
+    const log = new StatementLog(primary);
+    const read = `SELECT 1 /* ${setting} */`;
+    for (const first of [[parse("s", read)], [], []]) {
+      for (const sql of ["BEGIN", setting]) await client.rows(sql);
+      client.send(...first, bind("s"), execute(), sync);
+      await client.until("Z");
+      await client.rows("COMMIT");
+    }
+    await client.terminate();
+    const steps = log
+      .take()
+      .flatMap(({ kind, sql }) => (sql === read && kind !== "bind" ? [kind] : []));
+    expect(steps).toEqual(["parse", "execute", "execute", "execute"]);
+  });
+
   test("a search_path is spelled as the server does, or left to the server", async () => {
     const client = await logIn(primary);
     const words = await client.rows(
