@@ -12,6 +12,11 @@ const VOLATILE = "v";
 const SEQUENCE = "q";
 export const PRESENT = "e";
 export const ABSENT = "-";
+/** These answer the quick question about a temporary table: the session has no temporary objects, or has some. */
+export const NO_TEMPORARIES = "n";
+export const SOME_TEMPORARIES = "?";
+/** The quick question for an earlier name in the same row has the answer. */
+export const AS_BEFORE = "=";
 
 /** The answer for a relation is a code with a letter for each property. */
 export function relationAnswer(code: string): RelationAnswer {
@@ -29,14 +34,34 @@ export function relationAnswer(code: string): RelationAnswer {
  *
  * The SELECT takes the transaction's snapshot, and SET TRANSACTION can only come before that. The client's
  * statement, for which this query is needed, takes the snapshot too. `mayLook` says whether it does.
+ *
+ * `isQuick`: in place of each temporary table the query asks once for any, which takes a tenth of the time.
  */
-export function catalogSql(questions: readonly CatalogQuestion[], mayLook = false): string {
+export function catalogSql(
+  questions: readonly CatalogQuestion[],
+  mayLook = false,
+  isQuick = false,
+): string {
   const [first] = questions;
   if (first?.kind === "isolation" && questions.length === 1 && !mayLook) {
     return "SHOW transaction_isolation";
   }
-  return `SELECT ${questions.map(expressionOf).join(", ")}`;
+  const firstTemporary = questions.find(({ kind }) => kind === "temporary");
+  const columns = questions.map((question) => {
+    if (!isQuick || question.kind !== "temporary") return expressionOf(question);
+    return question === firstTemporary
+      ? ifAnyTemporary(SOME_TEMPORARIES, NO_TEMPORARIES)
+      : `'${AS_BEFORE}'`;
+  });
+  return `SELECT ${columns.join(", ")}`;
 }
+
+/** All objects in a schema depend on it. */
+const ifAnyTemporary = (then: string, otherwise: string): string =>
+  "CASE WHEN EXISTS (SELECT 1 FROM pg_catalog.pg_depend AS d " +
+  `WHERE d.refclassid ${EQUALS} ${catalogOid("pg_namespace")} ` +
+  `AND d.refobjid ${EQUALS} pg_catalog.pg_my_temp_schema()) ` +
+  `THEN '${then}' ELSE '${otherwise}' END`;
 
 function expressionOf(question: CatalogQuestion): string {
   switch (question.kind) {
@@ -49,13 +74,7 @@ function expressionOf(question: CatalogQuestion): string {
       return `CASE WHEN ${found} WHERE ${temporary}) THEN '${PRESENT}' ELSE '${ABSENT}' END`;
     }
     case "any_temporary":
-      // All objects in a schema depend on it.
-      return (
-        "CASE WHEN EXISTS (SELECT 1 FROM pg_catalog.pg_depend AS d " +
-        `WHERE d.refclassid ${EQUALS} ${catalogOid("pg_namespace")} ` +
-        `AND d.refobjid ${EQUALS} pg_catalog.pg_my_temp_schema()) ` +
-        `THEN '${PRESENT}' ELSE '${ABSENT}' END`
-      );
+      return ifAnyTemporary(PRESENT, ABSENT);
     case "function":
       return functionSql(question.function);
     case "columns":

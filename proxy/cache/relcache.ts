@@ -20,7 +20,15 @@ import type {
   FunctionAnswer,
   RelationAnswer,
 } from "../routing/catalog_lookups.ts";
-import { ABSENT, catalogSql, PRESENT, relationAnswer } from "./catalog_sql.ts";
+import {
+  ABSENT,
+  AS_BEFORE,
+  catalogSql,
+  NO_TEMPORARIES,
+  PRESENT,
+  relationAnswer,
+  SOME_TEMPORARIES,
+} from "./catalog_sql.ts";
 import { DatabaseFacts, type Entry } from "./database_facts.ts";
 import { functionAnswer } from "./function_question.ts";
 
@@ -172,16 +180,37 @@ export class SessionCatalog implements CatalogLookups {
   temporariesPossible = true;
   /** Whether the last statement that concerns temporary tables is a DISCARD ALL, which may not be answered yet. */
   #discardsTemporaries = false;
+  /**
+   * `none`: a server has found no temporary objects, and no statement can have made one since. `some`: the session
+   * probably has some, so the server is asked for each name.
+   */
+  #found: "unknown" | "none" | "some" = "unknown";
 
   /** A statement is sent that may create a temporary table, or that drops them all. */
   noteTemporaries(what: "created" | "discarded"): void {
     this.#discardsTemporaries = what === "discarded";
     if (what === "created") this.temporariesPossible = true;
+    if (what === "discarded") this.#found = "unknown";
+    else this.doubtTemporaries();
+  }
+
+  /** There may be temporary objects now that a server has not found. A rollback brings dropped ones back. */
+  doubtTemporaries(): void {
+    if (this.#found === "none") this.#found = "unknown";
   }
 
   temporary(name: string): boolean | undefined {
     if (!this.temporariesPossible) return false;
-    return this.#decision?.temporaries.get(name) ?? this.#temporaries.get(name);
+    const known = this.#decision?.temporaries.get(name) ?? this.#temporaries.get(name);
+    if (known !== undefined || this.#found !== "none") return known;
+    this.#keepTemporary(name, false);
+    return false;
+  }
+
+  #keepTemporary(name: string, exists: boolean): void {
+    if (this.#temporaries.size >= this.#cache.sizeMax) this.#temporaries.clear();
+    this.#temporaries = ownMap(this.#temporaries);
+    this.#temporaries.set(name, exists);
   }
 
   columns(name: RelationName): TableColumns | undefined {
@@ -206,6 +235,7 @@ export class SessionCatalog implements CatalogLookups {
     this.#temporaries.clear();
     this.#ownColumns.clear();
     this.#anyTemporary = undefined;
+    this.doubtTemporaries();
   }
 
   #fresh<T>(entry: Entry<T> | undefined): T | undefined {
@@ -233,7 +263,9 @@ export class SessionCatalog implements CatalogLookups {
   /** The SELECT with one row and a column for each question, in order. Call this when it is sent. */
   ask(questions: readonly CatalogQuestion[], mayLook = false): string {
     this.#askedGeneration = this.#shared.generation;
-    return catalogSql(questions, mayLook);
+    // Where columns are stored depends on whether their table is temporary.
+    const isQuick = this.#found !== "some" && !questions.some(({ kind }) => kind === "columns");
+    return catalogSql(questions, mayLook, isQuick);
   }
 
   /** Stores the result. Returns whether other sessions can use it too. */
@@ -288,10 +320,7 @@ export class SessionCatalog implements CatalogLookups {
         this.#storeColumns(question.relation, code, stores);
         return;
       case "temporary":
-        if (this.#temporaries.size >= this.#cache.sizeMax) this.#temporaries.clear();
-        this.#temporaries = ownMap(this.#temporaries);
-        this.#temporaries.set(question.name, code === PRESENT);
-        stores.decision.temporaries.set(question.name, code === PRESENT);
+        this.#storeTemporary(question.name, code, stores);
         return;
       case "any_temporary":
         this.#anyTemporary = code === PRESENT;
@@ -299,6 +328,15 @@ export class SessionCatalog implements CatalogLookups {
       case "isolation":
         return;
     }
+  }
+
+  /** When the session has some temporary objects, the name stays unknown and is asked again. */
+  #storeTemporary(name: string, code: string, stores: Stores): void {
+    if (code === NO_TEMPORARIES) this.#found = "none";
+    if (code === SOME_TEMPORARIES) this.#found = "some";
+    if (code === SOME_TEMPORARIES || (code === AS_BEFORE && this.#found === "some")) return;
+    this.#keepTemporary(name, code === PRESENT);
+    stores.decision.temporaries.set(name, code === PRESENT);
   }
 
   #storeColumns(name: RelationName, code: string, stores: Stores): void {
@@ -332,6 +370,7 @@ export class SessionCatalog implements CatalogLookups {
     // Other statements outside of a block may be part of a segment, which is one transaction up to its Sync.
     if (!inTransaction && facts.statement.kind === "transaction") this.transactionEnded();
     this.#noteTwoPhase(facts);
+    if (facts.statement.kind === "create_temp_table") this.#found = "some";
     if (this.#discardsTemporaries && discardsAll(facts.statement)) this.temporariesPossible = false;
     this.noteRedefinitions(facts, inTransaction);
   }

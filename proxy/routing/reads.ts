@@ -223,7 +223,8 @@ function questionsOf(
   for (const relation of facts.readTables) {
     if (catalog.relation(relation) === undefined) ask({ kind: "relation", relation });
   }
-  if (rules.checkTemporary === "catalog") {
+  // These questions are asked anew in each session, and with one node their answers change no route.
+  if (rules.checkTemporary === "catalog" && view.cluster.nodes.length > 1) {
     if (mayReach(facts, rules) && catalog.anyTemporary() === undefined) {
       ask({ kind: "any_temporary" });
     }

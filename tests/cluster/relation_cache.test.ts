@@ -38,6 +38,9 @@ const objects = [
   "CREATE SCHEMA hidden; CREATE UNLOGGED TABLE hidden.shadow (i int); INSERT INTO hidden.shadow VALUES (1)",
   "CREATE TABLE shadow (i int); INSERT INTO shadow VALUES (1)",
   "CREATE TABLE a (i int); CREATE TABLE b (i int); CREATE TABLE c (i int); CREATE TABLE d (i int)",
+  `CREATE TABLE making (i int); CREATE FUNCTION make_v() RETURNS trigger LANGUAGE plpgsql
+     AS 'BEGIN CREATE TEMP TABLE v AS SELECT 2 AS i; RETURN NEW; END'`,
+  "CREATE TRIGGER make AFTER INSERT ON making FOR EACH ROW WHEN (NEW.i = 1) EXECUTE FUNCTION make_v()",
   "CREATE ROLE u1 LOGIN; GRANT ALL ON ALL TABLES IN SCHEMA public TO u1",
   "GRANT USAGE ON SCHEMA hidden TO u1; GRANT ALL ON ALL TABLES IN SCHEMA hidden TO u1",
 ];
@@ -115,6 +118,49 @@ for (const install of await everyPostgres()) {
     ];
     test.each(rows)("%s is read where it can be: %s", async (_, from, node) => {
       expect(await session((client) => where(client, from))).toBe(node);
+    });
+
+    test("after a write one question about temporary objects serves for all tables", async () => {
+      const reads = async (client: RawClient) => {
+        for (const from of ["t, v", "p", "m"]) expect(await where(client, from)).toBe(1);
+      };
+      await session(reads);
+      await session(async (client) => {
+        await client.rows("DELETE FROM a WHERE false");
+        expect(await questions(primary, () => reads(client))).toBe(1);
+      });
+    });
+
+    test.each([
+      [
+        "a trigger has made",
+        [
+          ...Array(20).fill("INSERT INTO making VALUES (0)"),
+          "TABLE p",
+          "INSERT INTO making VALUES (1)",
+        ],
+      ],
+      [
+        "a rollback has brought back",
+        [
+          "INSERT INTO making VALUES (1)",
+          "BEGIN",
+          "SAVEPOINT s",
+          "DROP TABLE v",
+          "TABLE p",
+          "ROLLBACK TO s",
+        ],
+      ],
+    ])("a temporary table that %s since that question is read on the primary", async (_, texts) => {
+      await using own = new Scope();
+      const at = await start(own, { disable_load_balance_on_write: "off" });
+      await session(
+        async (client) => {
+          for (const sql of texts) await client.rows(sql);
+          expect([await where(client, "t, v"), await where(client, "t")]).toEqual([0, 1]);
+        },
+        { at },
+      );
     });
 
     test("nothing is asked twice, whoever asks, in whatever session, role and search path", async () => {

@@ -1,7 +1,7 @@
 /** The answers of the model server to pgpool's own questions. */
 
 const column =
-  /\(WITH RECURSIVE calls .*? LIMIT 1\)\)\)|COALESCE\(\(SELECT CASE WHEN pg_catalog\.count.*?ELSE 'p' END\)|\(SELECT pg_catalog\.json_agg\(.*?"char"\[\]\)\)|CASE WHEN .*? END|pg_catalog\.concat\(pg_catalog\.current_setting.*?read_only'\)\)|\(SELECT pg_catalog\.concat\(pg_catalog\.pg_client_encoding|pg_catalog\.json_build_object\('odd'|pg_catalog\.pg_last_wal_replay_lsn|string_agg\(a\.pid.*?int4\[\]/gs;
+  /\(WITH RECURSIVE calls .*? LIMIT 1\)\)\)|COALESCE\(\(SELECT CASE WHEN pg_catalog\.count.*?ELSE 'p' END\)|\(SELECT pg_catalog\.json_agg\(.*?"char"\[\]\)\)|CASE WHEN .*? END|'='|pg_catalog\.concat\(pg_catalog\.current_setting.*?read_only'\)\)|\(SELECT pg_catalog\.concat\(pg_catalog\.pg_client_encoding|pg_catalog\.json_build_object\('odd'|pg_catalog\.pg_last_wal_replay_lsn|string_agg\(a\.pid.*?int4\[\]/gs;
 
 /** One row, with a column for each question in the text. */
 export function catalogRow(sql: string, settings: ReadonlyMap<string, string>): readonly string[] {
@@ -18,6 +18,8 @@ export function catalogRow(sql: string, settings: ReadonlyMap<string, string>): 
     if (column.includes("wal")) return "0/10"; // nothing is behind
     if (column.includes("relrowsecurity")) return ' ["t"]';
     if (column.includes("prolang")) return "r";
+    if (column === "'='") return "=";
+    if (column.endsWith("ELSE 'n' END")) return "n";
     if (/relpersistence \S+ 't'|pg_my_temp_schema/.test(column)) return "-";
     return "e";
   });

@@ -123,7 +123,7 @@ test("a read behind DISCARD ALL asks for no temporary table, until the client ma
   const asked = (line: string) => {
     let count = 0;
     const onNode = (_: number, bytes: Uint8Array) => {
-      if (Buffer.from(bytes).includes("relpersistence")) count++;
+      if (Buffer.from(bytes).includes("pg_my_temp_schema")) count++;
     };
     const stage = new Stage({ nodes: 2, onNode });
     for (const turn of `write; | write; | read; | ${line}`.split(" | ")) {

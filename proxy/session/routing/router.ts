@@ -34,6 +34,7 @@ import type { RoutingView } from "../../routing/view.ts";
 import { noteSent, takeCommitted } from "../../routing/written_tables.ts";
 import { mayCreateTemporary } from "../effects.ts";
 import { StatementRegistry } from "../statements/statement_registry.ts";
+import { mayFollowFailure } from "../transaction_ends.ts";
 import { CatalogQuestions } from "./catalog_questions.ts";
 import { NodeTexts } from "./node_texts.ts";
 import {
@@ -232,6 +233,8 @@ export class SessionRouter {
         logNotBalanced(this.#log, route, facts, this.#writes, this.#engine.shown?.(sql) ?? sql);
     }
     if (route.kind !== "ask") this.questions.decided();
+    // The answer may hold until the next write, which must therefore not be relayed.
+    else if (route.questions.some(({ kind }) => kind === "temporary")) this.#forgetRoutes();
     return route;
   }
 
@@ -437,6 +440,7 @@ export class SessionRouter {
     if (mayCreate) this.catalog.noteTemporaries("created");
     else if (discardsAll(facts.statement)) this.catalog.noteTemporaries("discarded");
     if (facts.statement.kind === "transaction") this.questions.doubtIsolation();
+    if (mayFollowFailure(facts)) this.catalog.doubtTemporaries();
     noteSent(this.session, facts, this.#rules);
     noteWriteSent(this.session, facts, this.#rules);
   }
