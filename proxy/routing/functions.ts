@@ -58,6 +58,12 @@ export type SettingsMade = {
 /** The most functions in this list. With more of them all reads go to the primary. */
 const RAN_MAX = 100;
 
+/** Whether the catalogs are known to show no setting in the function. */
+export function setsNothing(called: FunctionName, catalog: CatalogLookups): boolean {
+  const leaves = catalog.function(called)?.leaves;
+  return leaves === "nothing" || leaves === "objects";
+}
+
 /** Records functions that have run on the primary and may have set something in its session. */
 export function noteRan(
   session: SettingsMade,
@@ -66,8 +72,7 @@ export function noteRan(
   inTransaction: boolean,
 ): void {
   for (const called of runs) {
-    const leaves = catalog.function(called)?.leaves;
-    if (leaves === "nothing" || leaves === "objects") continue;
+    if (setsNothing(called, catalog)) continue;
     if (session.ran.size >= RAN_MAX) session.setOnPrimary = "session";
     else {
       session.ran = ownMap(session.ran);

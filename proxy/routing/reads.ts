@@ -219,12 +219,14 @@ function questionsOf(
     questions ??= [];
     if (questions.length < QUESTIONS_MAX) questions.push(question);
   };
-  for (const question of questionsOfSnapshot(session, catalog)) ask(question);
+  const ofSnapshot = questionsOfSnapshot(session, catalog);
+  for (const question of ofSnapshot) ask(question);
+  // Each session must ask about its own state anew, and with one node the answers change no route.
+  const hasChoice = view.cluster.nodes.length > 1;
   for (const relation of facts.readTables) {
     if (catalog.relation(relation) === undefined) ask({ kind: "relation", relation });
   }
-  // These questions are asked anew in each session, and with one node their answers change no route.
-  if (rules.checkTemporary === "catalog" && view.cluster.nodes.length > 1) {
+  if (rules.checkTemporary === "catalog" && hasChoice) {
     if (mayReach(facts, rules) && catalog.anyTemporary() === undefined) {
       ask({ kind: "any_temporary" });
     }
@@ -236,7 +238,8 @@ function questionsOf(
   for (const { called } of session.ran.values()) {
     if (catalog.function(called) === undefined) ask({ kind: "function", function: called });
   }
-  return questions;
+  // The isolation level also decides for how long the other answers hold.
+  return hasChoice || questions?.length !== ofSnapshot.length ? questions : undefined;
 }
 
 function askFunctions(

@@ -12,6 +12,7 @@ import { ClientTransaction } from "./client_transaction.ts";
 import { callsWriter, endRan, forgetRan, noteRan, type SettingsMade } from "./functions.ts";
 import { noStatements, type PreparedStatements } from "./prepared_statements.ts";
 import type { RoutingRules } from "./rules.ts";
+import { effectOnDefaults } from "./transaction_defaults.ts";
 
 /** The transaction, and what outlives it. They are one object, as each decision reads both. */
 export class RoutingSession extends ClientTransaction implements SettingsMade {
@@ -152,11 +153,13 @@ function noteChangesHere(
   if (facts.runs.length > 0 && !rules.replicates) noteRan(session, facts, catalog, inTransaction);
   const setsHere = session.begunOn === "primary" ? setsInIt(facts) : facts.setsHere;
   if (setsHere !== "nothing") noteSetHere(session, setsHere, inTransaction);
-  if (mayChangeDefaults(facts)) {
-    session.defaultIsolation = "unknown";
-    session.mayHaveDefaults = true;
-    session.isolationByDefault = false;
-  }
+  const effect = effectOnDefaults(facts, catalog);
+  if (effect === "none" || (effect === "resets" && !session.mayHaveDefaults)) return;
+  session.defaultIsolation = "unknown";
+  session.isolationByDefault = false;
+  // A RESET ALL of its own may still be rolled back with its segment.
+  const isCommitted = !inTransaction && (facts.onlySettings || discardsAll(facts.statement));
+  session.mayHaveDefaults = effect === "may_change" || !isCommitted;
 }
 
 /** Whether the statement makes settings for later transactions. */
@@ -343,25 +346,6 @@ function settleTracedTables(session: RoutingSession, committed: boolean): void {
     else session.tracedTables.delete(name);
   }
 }
-
-const defaultChangers: ReadonlySet<StatementFacts["statement"]["kind"]> = new Set([
-  "discard",
-  "unparsable",
-  "execute",
-  "other",
-] as const);
-
-/**
- * Whether the statement may have changed default_transaction_isolation, or the level of this transaction.
- * SET may, and so may a user's code. Reads and writes cannot, except by a function for that.
- */
-function mayChangeDefaults(facts: StatementFacts): boolean {
-  const { statement, multiStatement, setsHere, runs } = facts;
-  if (multiStatement || setsHere !== "nothing" || runs.length > 0) return true;
-  if (statement.kind !== "set") return defaultChangers.has(statement.kind);
-  return statement.form === "reset_all" || concernsTransactions.test(statement.name);
-}
-const concernsTransactions = /transaction|isolation|^session/i;
 
 /**
  * Records the result of the query for the isolation level: a level, and possibly `on` or `off` for

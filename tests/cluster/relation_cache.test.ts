@@ -163,6 +163,40 @@ for (const install of await everyPostgres()) {
       );
     });
 
+    const strict = "SET default_transaction_isolation = 'repeatable read'";
+    const reset = "CLOSE ALL; UNLISTEN *; RESET ALL";
+    const transaction = ["BEGIN", "SELECT 1", "COMMIT"];
+    test.each([
+      [["DISCARD ALL"], 0, 1],
+      [[reset], 0, 1],
+      [["SELECT f_vol()"], 0, 1],
+      [[strict], 1, 0],
+      [[strict, ...transaction, reset], 1, 1],
+      [[strict, reset, ...transaction, reset], 0, 1],
+      [[strict, "BEGIN", reset, "ROLLBACK", ...transaction, reset], 1, 1],
+    ])(
+      "after %j a transaction asks %d times for its level, and reads on node %d",
+      (texts, count, node) =>
+        session(async (client) => {
+          await where(client, "(VALUES (1)) AS one");
+          for (const sql of [...transaction, ...texts, "BEGIN"]) await client.rows(sql);
+          const read = async () => expect(await where(client, "(VALUES (1)) AS one")).toBe(node);
+          expect(await questions(primary, read)).toBe(count);
+        }),
+    );
+
+    test("with one node a session asks neither for its level nor for its temporary tables", async () => {
+      await using own = new Scope();
+      const at = await Pgpool.create(own, { backends: [primary] });
+      await at.untilServing();
+      const work = async (client: RawClient) => {
+        for (const sql of ["DELETE FROM a WHERE false", "BEGIN", "TABLE t", "COMMIT"])
+          await client.rows(sql);
+      };
+      await session(work, { at });
+      expect(await questions(primary, () => session(work, { at }))).toBe(0);
+    });
+
     test("nothing is asked twice, whoever asks, in whatever session, role and search path", async () => {
       const read = async (client: RawClient) => {
         const seen: unknown[] = [];

@@ -1,0 +1,29 @@
+/**
+ * Decides whether a statement may change default_transaction_isolation and its like, or the level of its own transaction.
+ * The first read of the next transaction then waits for a question about its level.
+ */
+import type { StatementFacts } from "../../core/sql/facts.ts";
+import { isTransactionMode, type SettingChange } from "../../core/sql/tree_findings.ts";
+import type { CatalogLookups } from "./catalog_lookups.ts";
+import { setsNothing } from "./functions.ts";
+
+/** `resets`: the defaults are those of the session's beginning again. */
+type EffectOnDefaults = "none" | "resets" | "may_change";
+
+const ofUnknownEffect: ReadonlySet<StatementFacts["statement"]["kind"]> = new Set([
+  ...(["unparsable", "execute", "other"] as const),
+]);
+
+export function effectOnDefaults(facts: StatementFacts, catalog: CatalogLookups): EffectOnDefaults {
+  const { adds, multiStatement, onlySettings, runs, setsHere, settingChanges, statement } = facts;
+  if (multiStatement ? !onlySettings : ofUnknownEffect.has(statement.kind)) return "may_change";
+  if (setsHere !== "nothing" && adds === "anything") return "may_change";
+  for (const called of runs) if (!setsNothing(called, catalog)) return "may_change";
+  if (settingChanges.some(mayConcernTransactions)) return "may_change";
+  return settingChanges.some(isResetAll) ? "resets" : "none";
+}
+
+const mayConcernTransactions = ({ name }: SettingChange): boolean =>
+  name === undefined || name.startsWith("default_transaction_") || isTransactionMode(name);
+
+const isResetAll = ({ name }: SettingChange): boolean => name === "";
