@@ -296,8 +296,8 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     remains?.note(node, label, sql, facts, leaving);
   }
 
-  /** Undefined when the answers to the next statement cannot be told from earlier ones, or the server will skip it. */
-  changesOn(node: NodeId): NamedChanges | undefined {
+  /** Follows named changes from now on. Undefined when an answer has come in part, or the server skips messages. */
+  followChanges(node: NodeId): NamedChanges | undefined {
     const [lease, link] = [this.#leases[node], this.#host.activeSession?.links[node]];
     if (lease?.server === undefined || lease.isBusy || link === undefined) return undefined;
     const { server } = lease;
@@ -445,7 +445,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
       isKept = this.#keeps(lease.node) || this.#mayHaveSet(lease.node);
       if (!isKept) {
         if (session.released(link) !== false) server.hasNames = true;
-        if (this.#remains?.takeUnlisted(lease.node) === true) await server.resetSettings();
+        if (this.#remains?.takeResetAll(lease.node) === true) await server.resetSettings();
         await server.forgetNames();
       }
     } catch (error) {

@@ -28,7 +28,7 @@ interface Client {
   /** Each of the client's connections is given these. */
   settings: SessionSettings;
   learning: Promise<void> | undefined;
-  changesOn(node: NodeId): NamedChanges | undefined;
+  followChanges(node: NodeId): NamedChanges | undefined;
   restorationAfter(facts: StatementFacts): Restoration | undefined;
 }
 
@@ -47,7 +47,7 @@ class OnNode {
   /** Some of these changes are not among the connection's `NamedChanges`. */
   hasUnnamed = false;
   /** The connection may have settings of the application's own whose names pgpool does not know. */
-  mayHaveUnlisted = false;
+  needsResetAll = false;
   /** The node has run a statement for this which the primary may not have run. */
   ranAlone = false;
   /** The client's own text shows that it may have set something. */
@@ -174,7 +174,7 @@ export class ClientRemains {
   /** Returns false when the changes cannot be followed on this connection. */
   #noteNamed(node: NodeId, facts: StatementFacts, mayUnlock: boolean): boolean {
     const { client } = this.#with;
-    const changes = client.changesOn(node);
+    const changes = client.followChanges(node);
     if (changes === undefined) return false;
     changes.note(facts.settingChanges);
     changes.note(client.restorationAfter(facts)?.changes ?? []);
@@ -208,10 +208,10 @@ export class ClientRemains {
     this.#on(node).ranAlone = true;
   }
 
-  /** Whether the connection needs a RESET ALL before another client gets it. */
-  takeUnlisted(node: NodeId): boolean {
-    if (this.#nodes.get(node)?.mayHaveUnlisted !== true) return false;
-    this.#on(node).mayHaveUnlisted = false;
+  /** Whether the connection needs a RESET ALL before another client gets it. The caller must then run that. */
+  takeResetAll(node: NodeId): boolean {
+    if (this.#nodes.get(node)?.needsResetAll !== true) return false;
+    this.#on(node).needsResetAll = false;
     return true;
   }
 
@@ -245,7 +245,7 @@ export class ClientRemains {
     const examine = async () => {
       const { settings } = server;
       try {
-        const followed = changes && (await this.#follow(node, server, changes));
+        const followed = changes && (await this.#examineNamed(node, server, changes));
         const remains = followed ?? (await this.#ask(node, server, isPrimary, assignments));
         if (isAuthoritative && remains.settings !== settings)
           this.#learn(remains.settings, settings, isPrimary);
@@ -263,8 +263,8 @@ export class ClientRemains {
     return examined;
   }
 
-  async #follow(node: NodeId, server: ServerConnection, changes: NamedChanges) {
-    const after = await server.follow(changes);
+  async #examineNamed(node: NodeId, server: ServerConnection, changes: NamedChanges) {
+    const after = await server.examineNamed(changes);
     if (after === undefined) return undefined;
     let bond = this.#nodes.get(node)?.bond;
     if (changes.asksLocks && bond === ONLY_LOCKS) bond = undefined;
@@ -278,7 +278,7 @@ export class ClientRemains {
     isPrimary: boolean,
     assignments: Assignments | undefined,
   ): Promise<Remains> {
-    this.#on(node).mayHaveUnlisted = true;
+    this.#on(node).needsResetAll = true;
     const { pools, startup } = this.#with;
     const { hiddenCode, user } = pools;
     const known = hiddenCode.functionsOn(node);

@@ -13,7 +13,7 @@ import { mayLeave, mayLeaveOnlyByCalls } from "./remains.ts";
  */
 export type Leaving = "nothing" | "named" | "text" | "hidden_code";
 
-/** Also tells `hiddenCode` when the statement may change definitions. `isKept`: the client keeps its connection. */
+/** Must be called once for each sent message, as it also makes `hiddenCode` renew its knowledge. `isKept`: the client keeps its connection. */
 export function leavingOf(
   hiddenCode: HiddenCode,
   node: NodeId,

@@ -26,7 +26,7 @@ export type Before = {
   readonly mayHaveFirstRole: boolean;
 };
 
-export type After = { readonly settings: SessionSettings; readonly hasLocks: boolean };
+export type NamedRemains = { readonly settings: SessionSettings; readonly hasLocks: boolean };
 
 /** What is known of the connection, and what the server must still tell. */
 export type Conclusion = {
@@ -35,8 +35,8 @@ export type Conclusion = {
   readonly asksLocks: boolean;
 };
 
-/** The server does not list settings under these names. */
-const unlisted: ReadonlySet<string> = new Set(["seed", "sort_mem", "vacuum_mem"]);
+/** The server does not tell the seed, and the other two are old names of other settings. */
+const oddNames: ReadonlySet<string> = new Set(["seed", "sort_mem", "vacuum_mem"]);
 /** A question has up to two columns for each name, and PostgreSQL allows 1664. */
 const NAMES_MAX = 500;
 
@@ -75,7 +75,7 @@ export class NamedChanges {
     // Whether that role returns with the user depends on the minor version of PostgreSQL.
     if (name === AUTHORIZATION) return to === "reset" && !this.#before.mayHaveFirstRole;
     if (name === ROLE) return isCall !== true && !this.#before.settings.values.has(AUTHORIZATION);
-    return isPlainText(name) && !unlisted.has(name) && !isTransactionMode(name);
+    return isPlainText(name) && !oddNames.has(name) && !isTransactionMode(name);
   }
 
   /** All statements are answered, and the server reports these parameters. Undefined when it must list its settings. */
@@ -90,7 +90,9 @@ export class NamedChanges {
     for (const [name, change] of lasting) {
       known.delete(name);
       if (change.to === "reset") continue;
-      const value = valueAfter(name, change, reported);
+      // A library that is loaded later in the transaction rejects a wrong setting of its own with a mere warning.
+      const mayBeRejected = this.answers.hasNotice && name.includes(".");
+      const value = mayBeRejected ? undefined : valueAfter(name, change, reported);
       if (value === undefined) asked.push([name, change]);
       else known.set(name, value);
     }
@@ -105,7 +107,7 @@ function valueAfter(name: string, change: SettingChange, reported: Reported): st
   return value !== undefined && isPlainText(value) ? value : change.value;
 }
 
-/** Whether only the value that a RESET would give shows that the setting is the client's. */
+/** set_config() may not have run, so the value of a setting of PostgreSQL is compared with its default. */
 const needsDefault = (name: string, { isCall }: SettingChange): boolean =>
   isCall === true && !name.includes(".");
 
@@ -122,10 +124,10 @@ export function questionFor({ asked, asksLocks }: Conclusion): string | undefine
 }
 
 /** Reads the row of `questionFor`. Undefined when the server must list its settings. */
-export function afterAnswer(
+export function namedRemainsIn(
   { known, asked, asksLocks }: Conclusion,
   row: readonly (string | undefined)[],
-): After | undefined {
+): NamedRemains | undefined {
   const values = new Map(known);
   for (const [at, [name, change]] of asked.entries()) {
     const value = row[2 * at];

@@ -18,6 +18,8 @@ const neverCommits =
   /^(?:SET|RESET|SHOW|SELECT|INSERT|UPDATE|DELETE|MERGE|COPY|FETCH|BEGIN|START|SAVEPOINT|RELEASE)\b/;
 
 export class OutcomeReader {
+  /** Whether the server has sent a warning or another notice. */
+  hasNotice = false;
   #outcome: Outcome = "committed";
   #mayHaveCommitted = false;
   #isIdle = false;
@@ -53,6 +55,7 @@ export class OutcomeReader {
     this.#isIdle = type === BACKEND.ReadyForQuery && kept[HEADER_SIZE] === IDLE;
     if (this.#isIdle) this.#mayHaveCommitted = true;
     else if (type === BACKEND.ErrorResponse) this.#outcome = "unknown";
+    else if (type === BACKEND.NoticeResponse) this.hasNotice = true;
     else if (type === BACKEND.PortalSuspended) this.#noteStatement("SELECT");
     else if (type === BACKEND.CommandComplete) this.#noteStatement(this.#tag());
   }

@@ -7,6 +7,7 @@
 import type { NodeId } from "../../core/cluster/state.ts";
 import { PgpoolError } from "../../core/errors.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
+import { discardsAll } from "../../core/sql/statement.ts";
 import { isTransactionMode, settingName } from "../../core/sql/tree_findings.ts";
 import { STATEMENT_STRING } from "../../core/sql/unparsed_texts.ts";
 import { decodeText } from "../../core/wire/text.ts";
@@ -113,7 +114,7 @@ export function mayLoosen(facts: StatementFacts, sql: string): boolean {
 
 /** Whether a statement may deallocate all prepared statements. */
 export const mayForgetAll = ({ statement, deallocates }: StatementFacts): boolean =>
-  statement.kind === "discard" ||
+  discardsAll(statement) ||
   (statement.kind === "deallocate" && statement.name === undefined) ||
   deallocates.includes("");
 
@@ -295,7 +296,7 @@ export function remainsIn(column: string | undefined, { user, isChosen, timeout 
   };
 }
 
-/** The bond of a client that has no other. */
+/** `bondOf` gives this reason only when there is no other. */
 export const ONLY_LOCKS = "advisory lock";
 
 function bondOf({ temporary, channels, locks, cursors }: Told): string | undefined {

@@ -8,7 +8,7 @@ import type { Assignments } from "./assignments.ts";
 import { type CodeSummary, codeSummaryIn, codeSummarySql } from "./code_summary.ts";
 import { type FunctionEffect, readEffects } from "./function_effects.ts";
 import type { FunctionReader } from "./known_functions.ts";
-import { type After, afterAnswer, NamedChanges, questionFor } from "./named_changes.ts";
+import { NamedChanges, type NamedRemains, namedRemainsIn, questionFor } from "./named_changes.ts";
 import { type Question, type Remains, remainsIn, remainsSql } from "./remains.ts";
 import { type Reported, reportedOf } from "./reported.ts";
 import {
@@ -76,8 +76,10 @@ export class ServerConnection implements FunctionReader {
     const sql = changeSql(this.settings, settings);
     if (sql !== undefined) {
       await this.#query(sql).catch((error: unknown) => {
-        // A client may have set something with the rights of its role, which the user lacks.
-        if (!isDenied(error) || !(hasRole(this.settings) || hasRole(settings))) throw error;
+        // A client may have set something with the rights of its role, which the user lacks. A library may also have
+        // removed a setting of the last client, or the server may refuse to reset it by its name.
+        const mayHelp = this.settings.values.size > 0 || (isDenied(error) && hasRole(settings));
+        if (!(error instanceof BackendRefused) || !mayHelp) throw error;
         return this.#query(changeAsRoleSql(this.settings, settings));
       });
       this.settings = settings;
@@ -103,12 +105,12 @@ export class ServerConnection implements FunctionReader {
   }
 
   /** Finds what the client has left by such statements alone. Resolves to undefined when only `examine` can tell. */
-  async follow(changes: NamedChanges): Promise<After | undefined> {
+  async examineNamed(changes: NamedChanges): Promise<NamedRemains | undefined> {
     const conclusion = changes.conclude(this.reported);
     if (conclusion === undefined) return undefined;
     const question = questionFor(conclusion);
     const row = question === undefined ? [] : await this.#rowUnlessRefused(question);
-    const after = row && afterAnswer(conclusion, row);
+    const after = row && namedRemainsIn(conclusion, row);
     if (after === undefined) return undefined;
     this.settings = after.settings;
     this.#settled = this.reported;

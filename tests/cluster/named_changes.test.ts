@@ -188,6 +188,18 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
     expect(steps).toEqual(["parse", "execute", "execute", "execute"]);
   });
 
+  test("DISCARD TEMP does not let the prepared statements of a connection exceed their limit", async () => {
+    const client = await logIn(alone.tcp);
+    for (let n = 0; n < 210; n++) {
+      client.send(parse(`s${n}`, `SELECT ${n}`), bind(`s${n}`), execute(), sync);
+      await client.until("Z");
+      await client.rows("DISCARD TEMP");
+    }
+    const [{ count } = {}] = await client.rows("SELECT count(*) FROM pg_prepared_statements");
+    await client.terminate();
+    expect(Number(count)).toBeLessThanOrEqual(200);
+  });
+
   test("a search_path is spelled as the server does, or left to the server", async () => {
     const client = await logIn(primary);
     const words = await client.rows(

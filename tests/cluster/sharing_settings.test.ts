@@ -114,6 +114,22 @@ const conversations: Record<string, Conversation> = {
       tenant,
     ],
   },
+  "a setting that the user itself may not reset": {
+    queries: [
+      "B: SELECT 1",
+      ...["SET ROLE admin", "SET session_replication_role = replica", "RESET ROLE"],
+      "B: SHOW session_replication_role",
+      "B: /*NO LOAD BALANCE*/ SHOW session_replication_role",
+    ],
+  },
+  "settings that a library rejects when it is loaded": {
+    setUp: "CREATE EXTENSION pg_trgm",
+    queries: [
+      ...["BEGIN", "SET pg_trgm.misspelt = 1", "SET pg_trgm.similarity_threshold = 50"],
+      ...["SELECT 'a' % 'b'", "COMMIT", "B: /*NO LOAD BALANCE*/ SELECT 1"],
+      "SHOW pg_trgm.similarity_threshold",
+    ],
+  },
   "SET ROLE NONE of a user with a role": {
     setUp: "ALTER ROLE $USER SET role = limited",
     b: { application_name: "b" },
