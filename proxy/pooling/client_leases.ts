@@ -85,8 +85,14 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
       if (state.mode !== "raw" || id === needed) backends[id] = this.open(id);
     }
     const { demand } = this.#login;
-    const unknown = { secret: undefined, openedAs: undefined };
-    return new BackendSet({ identity: request, backends, demand, ...unknown, now: clock() });
+    return new BackendSet({
+      identity: request,
+      backends,
+      demand,
+      secret: undefined,
+      openedAs: undefined,
+      now: clock(),
+    });
   }
 
   /** The client has left. Must be called before its connections are closed. */
@@ -98,8 +104,8 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     for (const link of links) if (link?.isCancellable) this.#leases[link.id]?.abandon();
   }
 
-  get told(): ReadonlyMap<string, Uint8Array> {
-    return this.#told.frames;
+  get told(): Reported {
+    return this.#told;
   }
 
   serverOf(node: NodeId): ServerConnection | undefined {
@@ -135,7 +141,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   }
 
   reportOf(node: NodeId, name: string): Uint8Array | undefined {
-    return this.serverOf(node)?.reported.frames.get(name);
+    return this.serverOf(node)?.backend.parameters.get(name);
   }
 
   heardInstead(node: NodeId, bytes: Uint8Array): void {

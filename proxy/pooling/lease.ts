@@ -5,8 +5,9 @@
  */
 import { BackendRefused } from "../../core/auth/client.ts";
 import type { NodeId } from "../../core/cluster/state.ts";
-import { Backend, type BackendWorld, type Greeting, hasStandardStrings } from "../backend.ts";
+import { Backend, type BackendWorld, type Greeting } from "../backend.ts";
 import { type Conn, type ConnHandler, deaf } from "../transport/conn.ts";
+import type { Reported } from "./reported.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import type { Lessee, ServerPool } from "./server_pool.ts";
 import type { SessionSettings } from "./session_settings.ts";
@@ -303,8 +304,8 @@ export class Lease implements Conn, Lessee, ConnHandler {
 }
 
 interface ToldOfSettings {
-  /** The ParameterStatus messages that the client has received last, by name. */
-  readonly told: ReadonlyMap<string, Uint8Array>;
+  /** The ParameterStatus messages that the client has received last. */
+  readonly told: Reported;
 }
 
 /**
@@ -331,17 +332,20 @@ export class LentBackend extends Backend {
     return this.lease.lostOpenedAt;
   }
 
-  override get parameters(): ReadonlyMap<string, Uint8Array> {
-    return this.lease.server?.backend.parameters ?? this.#client.told;
+  get #reported(): Reported {
+    return this.lease.server?.reported ?? this.#client.told;
   }
 
-  /** Not kept: another server may be lent next time. */
+  override get parameters(): ReadonlyMap<string, Uint8Array> {
+    return this.#reported.frames;
+  }
+
   override get parameterStatuses(): Uint8Array {
-    return Buffer.concat([...this.parameters.values()]);
+    return this.#reported.bytes;
   }
 
   override get standardStrings(): boolean {
-    return hasStandardStrings(this.parameters);
+    return this.#reported.standardStrings;
   }
 
   override get youngest(): object {

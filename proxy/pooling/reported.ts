@@ -1,12 +1,16 @@
 /** The parameters that a server reports by ParameterStatus messages. */
 import { settingName } from "../../core/sql/tree_findings.ts";
 import { areEqual } from "../../core/wire/compare.ts";
+import { hasStandardStrings } from "../backend.ts";
 import { byteText } from "../session/messages.ts";
 
 /** The last ParameterStatus values of the server. */
 export type Reported = {
   readonly text: string;
   readonly frames: ReadonlyMap<string, Uint8Array>;
+  /** All frames, joined. */
+  readonly bytes: Uint8Array;
+  readonly standardStrings: boolean;
 };
 
 const KNOWN_MAX = 1000;
@@ -14,10 +18,16 @@ const KNOWN_MAX = 1000;
 const known = new Map<string, Reported>();
 
 export function reportedOf(parameters: ReadonlyMap<string, Uint8Array>): Reported {
-  const text = Buffer.concat([...parameters.values()]).toString("latin1");
+  const bytes = Buffer.concat([...parameters.values()]);
+  const text = bytes.toString("latin1");
   let reported = known.get(text);
   if (reported === undefined) {
-    reported = { text, frames: new Map(parameters) };
+    reported = {
+      text,
+      frames: new Map(parameters),
+      bytes,
+      standardStrings: hasStandardStrings(parameters),
+    };
     if (known.size >= KNOWN_MAX) known.clear();
     known.set(text, reported);
   }

@@ -8,6 +8,7 @@ import {
   ownSettingsIn,
   remainsIn,
 } from "../../../proxy/pooling/remains.ts";
+import { reportedOf } from "../../../proxy/pooling/reported.ts";
 import { restorationAfter } from "../../../proxy/pooling/restored_settings.ts";
 import { changeSql, literal, settingsOf } from "../../../proxy/pooling/session_settings.ts";
 import { sharedStartup } from "../../../proxy/pooling/startup_settings.ts";
@@ -174,7 +175,7 @@ const restorationOf = (sql: string, startup: Readonly<Record<string, string>>) =
   restorationAfter(parser.facts(sql, true), {
     settings: settings(startup),
     privileged: ["log_statement"],
-    reported: { text: "", frames: new Map() },
+    reported: reportedOf(new Map()),
   });
 
 test.each([
