@@ -165,7 +165,7 @@ export class ClientRemains {
     const noted = this.#on(node);
     this.isNoted = noted.toExamine = true;
     noted.setByText ||= executes || maySet(facts);
-    noted.ranAlone ||= facts.destination !== "both";
+    noted.ranAlone ||= facts.destination !== "both" && !facts.onlySettings;
     const isNamed = leaving === "named" || (leaving === "nothing" && facts.adds !== "anything");
     noted.hasUnnamed ||= !isNamed || executes || (loosens && noted.bond !== ONLY_LOCKS);
     noted.hasUnnamed ||= !this.#noteNamed(node, facts, loosens);

@@ -114,6 +114,12 @@ const conversations: Record<string, Conversation> = {
       tenant,
     ],
   },
+  "a setting that only the primary gets again behind the reset of a driver": {
+    queries: [
+      ...["SET app.tenant = 2", "BEGIN", "SELECT pg_advisory_unlock_all(); RESET ALL"],
+      ...["SET app.tenant = 2; COMMIT", tenant, tenant],
+    ],
+  },
   "a setting that the user itself may not reset": {
     queries: [
       "B: SELECT 1",
