@@ -10,7 +10,7 @@ import type { StatementFacts } from "../../core/sql/facts.ts";
 import { maySet } from "../session/effects.ts";
 import type { NodeStatementLabel, Restoration } from "../session/ports.ts";
 import { Assignments } from "./assignments.ts";
-import { type Leaving, unsettles } from "./leaving.ts";
+import { changesMeaning, type Leaving, unsettles } from "./leaving.ts";
 import type { NamedChanges } from "./named_changes.ts";
 import {
   lastingBond,
@@ -54,8 +54,9 @@ class OnNode {
   setByText = false;
   /** What that text has set since the last check. */
   assignments: Assignments | undefined;
-  /** A setting of the transaction may change what a text means. */
+  /** Whether a statement of the transaction `unsettles`, and whether one of those `changesMeaning`. */
   isUnsettled = false;
+  hasOtherMeaning = false;
   /** The reason why the client keeps the connection. */
   bond: string | undefined;
   /** A reason that lasts until the client disconnects. */
@@ -119,7 +120,8 @@ export class ClientRemains {
   /** Whether the client's known settings may lack one on this node that changes what a text means. */
   mayMeanOtherwise(node: NodeId): boolean {
     const noted = this.#noted(node);
-    return noted?.toExamine === true && (noted.hasUnnamed || noted.isUnsettled);
+    if (noted === undefined) return false;
+    return noted.hasOtherMeaning || (noted.toExamine && (noted.hasUnnamed || noted.isUnsettled));
   }
 
   /** Whether the client keeps its connection to this node. */
@@ -156,7 +158,7 @@ export class ClientRemains {
     if (preparesBySql) this.#preparedBySqlLeaves ||= leaves;
     if (label === "Parse" || (preparesBySql && !facts.multiStatement)) return;
     this.#noteAssignments(node, sql, facts);
-    if (unsettles(facts)) this.isNoted = this.#on(node).isUnsettled = true;
+    if (unsettles(facts)) this.#noteUnsettled(node, facts);
     const executes =
       (this.#preparedLeaves && facts.executed.length > 0) ||
       (label === "Execute" && this.#preparedBySqlLeaves);
@@ -169,6 +171,12 @@ export class ClientRemains {
     const isNamed = leaving === "named" || (leaving === "nothing" && facts.adds !== "anything");
     noted.hasUnnamed ||= !isNamed || executes || (loosens && noted.bond !== ONLY_LOCKS);
     noted.hasUnnamed ||= !this.#noteNamed(node, facts, loosens);
+  }
+
+  #noteUnsettled(node: NodeId, facts: StatementFacts): void {
+    const noted = this.#on(node);
+    this.isNoted = noted.isUnsettled = true;
+    noted.hasOtherMeaning ||= changesMeaning(facts);
   }
 
   /** Returns false when the changes cannot be followed on this connection. */
@@ -220,7 +228,7 @@ export class ClientRemains {
     const noted = this.#noted(node);
     if (noted === undefined) return false;
     const { toExamine } = noted;
-    noted.toExamine = noted.isUnsettled = false;
+    noted.toExamine = noted.isUnsettled = noted.hasOtherMeaning = false;
     this.#updateNoted();
     return toExamine;
   }

@@ -2,7 +2,7 @@
 import type { NodeId } from "../../core/cluster/state.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import { isBesideMeaning } from "../../core/sql/set_values.ts";
-import { isTransactionMode, type SettingChange } from "../../core/sql/tree_findings.ts";
+import { isTransactionMode } from "../../core/sql/tree_findings.ts";
 import type { NodeStatementLabel } from "../session/ports.ts";
 import type { HiddenCode } from "./hidden_code.ts";
 import { mayLeave, mayLeaveOnlyByCalls } from "./remains.ts";
@@ -36,17 +36,16 @@ export function leavingOf(
   return isKnown && !isHidden ? "named" : "text";
 }
 
-/** Whether a setting that the statement makes may change what later texts of its transaction mean. */
-export function unsettles({
-  adds,
-  cache,
-  runs,
-  setsHere,
-  settingChanges,
-}: StatementFacts): boolean {
-  if (!cache.unsettles && setsHere === "nothing") return false;
-  return adds === "anything" || runs.length > 0 || settingChanges.some(mayChangeMeaning);
+/**
+ * Whether the texts that are parsed later in the transaction must not be kept for other clients. A name such as
+ * `app.tenant` counts, as a function that is wrongly declared IMMUTABLE puts its value into their plans.
+ */
+export function unsettles({ cache, multiStatement, setsHere, statement }: StatementFacts): boolean {
+  if (statement.kind === "set" && !multiStatement)
+    return !isTransactionMode(statement.name) && !/^\w+_timeout$/.test(statement.name);
+  return cache.unsettles || setsHere !== "nothing";
 }
 
-const mayChangeMeaning = ({ name = "" }: SettingChange): boolean =>
-  !isBesideMeaning(name) && !isTransactionMode(name);
+/** Whether the statement names a setting with which the texts that other clients have parsed may mean something else. */
+export const changesMeaning = ({ settingChanges }: StatementFacts): boolean =>
+  settingChanges.some(({ name = "" }) => !isBesideMeaning(name) && !isTransactionMode(name));

@@ -123,7 +123,9 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
     scope = new Scope();
     primary = await Postgres.create(scope, { install, settings: statementLogSettings });
     await primary.sql(`CREATE ROLE limited; CREATE ROLE acting LOGIN SUPERUSER;
-      ALTER ROLE acting SET role = limited; CREATE TABLE t (n int)`);
+      ALTER ROLE acting SET role = limited; CREATE TABLE t (n int);
+      CREATE FUNCTION tenant() RETURNS text IMMUTABLE LANGUAGE sql AS $$SELECT current_setting('app.tenant')$$;
+      CREATE VIEW mislabelled AS SELECT tenant()`);
     const standby = await primary.createSynchronousStandby();
     const config = { ...usualChecks, pool_mode: "transaction" };
     alone = await Pgpool.create(scope, {
@@ -167,9 +169,8 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
   });
 
   test.each([
-    "SELECT set_config('app.tenant', '1', true)",
     "SET LOCAL lock_timeout = 5000",
-    "SET app.tenant = 2",
+    "SET lock_timeout = 5000",
     "SET TRANSACTION READ ONLY",
   ])("a statement that runs only behind %s is parsed once", async (setting) => {
     const client = await logIn(alone.tcp);
@@ -187,6 +188,44 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
       .flatMap(({ kind, sql }) => (sql === read && kind !== "bind" ? [kind] : []));
     expect(steps).toEqual(["parse", "execute", "execute", "execute"]);
   });
+
+  test.each([
+    ["SET LOCAL TimeZone = 'Asia/Tokyo'", "SELECT", "date_part('epoch', timestamptz '1970-01-02')"],
+    [
+      "SELECT set_config('TimeZone', 'CET', true)",
+      "SELECT",
+      "date_part('epoch', timestamptz '1970-01-03')",
+    ],
+    [
+      "SELECT set_config('app.tenant', 'a', true)",
+      "SET LOCAL app.tenant = b",
+      "* FROM mislabelled",
+    ],
+  ])(
+    "a statement behind %s does not run as another client has prepared it",
+    async (mine, theirs, columns) => {
+      const rowsFrom = async (target: Target) => {
+        const [a, b] = [await logIn(target), await logIn(target)];
+        const first = [parse("s", `SELECT ${columns}`)];
+        const rows: string[] = [];
+        for (const [client, setting, parses] of [
+          [a, mine, first],
+          [b, theirs, first],
+          [a, mine, []],
+        ] as const) {
+          for (const sql of ["BEGIN", setting]) await client.rows(sql);
+          client.send(...parses, bind("s"), execute(), sync);
+          rows.push(String((await client.until("Z")).find(({ type }) => type === "D")?.body));
+          await client.rows("COMMIT");
+        }
+        for (const client of [a, b]) await client.terminate();
+        return rows;
+      };
+      const expected = await rowsFrom(primary);
+      expect(expected[1]).not.toBe(expected[2]);
+      expect(await rowsFrom(alone.tcp)).toEqual(expected);
+    },
+  );
 
   test("DISCARD TEMP does not let the prepared statements of a connection exceed their limit", async () => {
     const client = await logIn(alone.tcp);
