@@ -12,17 +12,28 @@ import {
 import type { FunctionName } from "../../core/sql/parse_tree.ts";
 import { literal } from "../../core/sql/quoting.ts";
 import { ENDING_WORDS } from "../../core/sql/transaction_block.ts";
-import type { FunctionAnswer } from "../routing/catalog_lookups.ts";
+import type { FunctionAnswer, FunctionLeaves } from "../routing/catalog_lookups.ts";
 import { EQUALS, functionFrom } from "./catalog_names.ts";
 
 /** The answer has a letter for each property that is true, or "-" when there is no such function. */
-const letters = { exists: "e", volatile: "v", objects: "o", local: "t", settings: "s" } as const;
+const letters = {
+  exists: "e",
+  volatile: "v",
+  objects: "o",
+  local: "t",
+  settings: "s",
+  hidden: "h",
+} as const;
 
 export function functionAnswer(code: string): FunctionAnswer {
-  const volatile = code.includes(letters.volatile);
-  if (code.includes(letters.settings)) return { volatile, leaves: "settings" };
-  if (code.includes(letters.local)) return { volatile, leaves: "transaction_settings" };
-  return { volatile, leaves: code.includes(letters.objects) ? "objects" : "nothing" };
+  const answer = { volatile: code.includes(letters.volatile), leaves: leavesIn(code) };
+  return code.includes(letters.hidden) ? { ...answer, mayHideSettings: true } : answer;
+}
+
+function leavesIn(code: string): FunctionLeaves {
+  if (code.includes(letters.settings)) return "settings";
+  if (code.includes(letters.local)) return "transaction_settings";
+  return code.includes(letters.objects) ? "objects" : "nothing";
 }
 
 const MATCHES = "OPERATOR(pg_catalog.~*)";
@@ -38,10 +49,14 @@ const calledName = literal('([a-z_][a-z0-9_$]*)"?\\s*\\(');
 const localSetting = literal(
   "set_config\\s*\\((?:(?!set_config)[^;])*?,\\s*true\\s*\\)|set\\s+local\\s",
 );
+const blanksAndComments = String.raw`(?:\s|--[^\n]*\n|/\*(?:[^*]|\*+[^*/])*\*+/)*`;
+/** Another string with SET and a computed name is usually a part of an UPDATE. */
+const computedSet = String.raw`\mexecute\s+(?:format\s*\(\s*)?'set\s+[%']`;
 /** Also SET as a statement, or at the beginning of a string that is executed. */
 const anySetting = literal(
-  "set_config\\s*\\(|(?:^|[;'$]|\\m(?:begin|then|else|loop)\\M)\\s*set\\s+\\w",
+  String.raw`set_config\s*\(|(?:^|[;'$]|\m(?:begin|then|else|loop)\M)${blanksAndComments}set\s+[\w"]|${computedSet}`,
 );
+const hidingWords = literal(String.raw`\m(?:execute|reset)\M`);
 const lasting = `pg_catalog.regexp_replace(c.source, ${localSetting}, '', 'gi')`;
 
 const isAmong = (names: ReadonlySet<string>): string =>
@@ -70,6 +85,7 @@ export function functionSql(called: FunctionName): string {
     `SELECT pg_catalog.concat(COALESCE((SELECT '${letters.exists}' FROM calls LIMIT 1), '-'), ` +
     `${when(writes, letters.volatile)}, ${when(keeps, letters.objects)}, ` +
     `${when(`c.source ${MATCHES} ${localSetting}`, letters.local)}, ` +
+    `${when(`c.source ${MATCHES} ${hidingWords}`, letters.hidden)}, ` +
     `${when(`${lasting} ${MATCHES} ${anySetting}`, letters.settings)}))`
   );
 }

@@ -30,6 +30,8 @@ export type FunctionAnswer = {
   /** Whether it may write, itself or through other functions. */
   readonly volatile: boolean;
   readonly leaves: FunctionLeaves;
+  /** Its code has dynamic SQL or a RESET, which `leaves` does not include. */
+  readonly mayHideSettings?: true;
 };
 
 /** All functions return undefined for an unknown fact, which must be read first. */

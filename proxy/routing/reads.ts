@@ -222,7 +222,7 @@ function questionsOf(
   const ofSnapshot = questionsOfSnapshot(session, catalog);
   for (const question of ofSnapshot) ask(question);
   // Each session must ask about its own state anew, and with one node the answers change no route.
-  const hasChoice = view.cluster.nodes.length > 1;
+  const hasChoice = view.cluster.nodes.length > 1 || view.isPreview === true;
   for (const relation of facts.readTables) {
     if (catalog.relation(relation) === undefined) ask({ kind: "relation", relation });
   }

@@ -18,7 +18,9 @@ export function effectOnDefaults(facts: StatementFacts, catalog: CatalogLookups)
   const { adds, multiStatement, onlySettings, runs, setsHere, settingChanges, statement } = facts;
   if (multiStatement ? !onlySettings : ofUnknownEffect.has(statement.kind)) return "may_change";
   if (setsHere !== "nothing" && adds === "anything") return "may_change";
-  for (const called of runs) if (!setsNothing(called, catalog)) return "may_change";
+  for (const called of runs)
+    if (!setsNothing(called, catalog) || catalog.function(called)?.mayHideSettings)
+      return "may_change";
   if (settingChanges.some(mayConcernTransactions)) return "may_change";
   return settingChanges.some(isResetAll) ? "resets" : "none";
 }

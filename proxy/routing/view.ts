@@ -15,4 +15,6 @@ export type RoutingView = {
   readonly writes: RecentlyWritten;
   /** Undefined while read_consistency is `eventual`. */
   readonly freshness?: Freshness | undefined;
+  /** The decision is only explained, so its reason counts even where there is no other node. */
+  readonly isPreview?: boolean;
 };

@@ -41,6 +41,8 @@ const objects = [
   `CREATE TABLE making (i int); CREATE FUNCTION make_v() RETURNS trigger LANGUAGE plpgsql
      AS 'BEGIN CREATE TEMP TABLE v AS SELECT 2 AS i; RETURN NEW; END'`,
   "CREATE TRIGGER make AFTER INSERT ON making FOR EACH ROW WHEN (NEW.i = 1) EXECUTE FUNCTION make_v()",
+  "CREATE FUNCTION run(text) RETURNS int LANGUAGE plpgsql AS 'BEGIN EXECUTE $1; RETURN 1; END'",
+  "CREATE VIEW v_making AS SELECT run('INSERT INTO making VALUES (1)')",
   "CREATE ROLE u1 LOGIN; GRANT ALL ON ALL TABLES IN SCHEMA public TO u1",
   "GRANT USAGE ON SCHEMA hidden TO u1; GRANT ALL ON ALL TABLES IN SCHEMA hidden TO u1",
 ];
@@ -141,6 +143,10 @@ for (const install of await everyPostgres()) {
         ],
       ],
       [
+        "a view has made",
+        ["INSERT INTO making VALUES (0)", "TABLE p", "/*NO LOAD BALANCE*/ TABLE v_making"],
+      ],
+      [
         "a rollback has brought back",
         [
           "INSERT INTO making VALUES (1)",
@@ -170,6 +176,7 @@ for (const install of await everyPostgres()) {
       [["DISCARD ALL"], 0, 1],
       [[reset], 0, 1],
       [["SELECT f_vol()"], 0, 1],
+      [[`SELECT run($$${strict}$$)`], 1, 0],
       [[strict], 1, 0],
       [[strict, ...transaction, reset], 1, 1],
       [[strict, reset, ...transaction, reset], 0, 1],
@@ -195,7 +202,29 @@ for (const install of await everyPostgres()) {
       };
       await session(work, { at });
       expect(await questions(primary, () => session(work, { at }))).toBe(0);
+      const explain = async (client: RawClient) => {
+        await client.rows("CREATE TEMP TABLE t ()");
+        return await client.rows("PGPOOL EXPLAIN ROUTE TABLE t");
+      };
+      expect(await session(explain, { at })).toMatchObject([{ reason: "temporary_table" }]);
     });
+
+    test.each([
+      ["-- why\n /* and **/ SET work_mem = 99", 0],
+      ['SET "work_mem" = 99', 0],
+      ["EXECUTE format('SET %I = 99', 'work_mem')", 0],
+      ["EXECUTE 'SET ' || 'work_mem = 99'", 0],
+      ["EXECUTE 'UPDATE a' || ' SET ' || 'i = i'", 1],
+      ["UPDATE a -- all\n SET i = i", 1],
+    ])("after a function with %j a read goes to node %d", (code, node) =>
+      session(async (client) => {
+        await client.rows(
+          `CREATE OR REPLACE FUNCTION f_set() RETURNS void LANGUAGE plpgsql AS $$BEGIN ${code}; END$$`,
+        );
+        await client.rows("SELECT f_set()");
+        expect(await where(client, "t")).toBe(node);
+      }),
+    );
 
     test("nothing is asked twice, whoever asks, in whatever session, role and search path", async () => {
       const read = async (client: RawClient) => {

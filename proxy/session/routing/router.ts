@@ -232,6 +232,9 @@ export class SessionRouter {
       if (this.#log?.enabled("DEBUG1"))
         logNotBalanced(this.#log, route, facts, this.#writes, this.#engine.shown?.(sql) ?? sql);
     }
+    // Another reason for the primary may have come before that of the view's function.
+    if (route.kind === "nodes" && route.why !== "load_balanced" && facts.readTables.length > 0)
+      this.catalog.doubtTemporaries();
     if (route.kind !== "ask") this.questions.decided();
     // The answer may hold until the next write, which must therefore not be relayed.
     else if (route.questions.some(({ kind }) => kind === "temporary")) this.#forgetRoutes();
@@ -372,7 +375,7 @@ export class SessionRouter {
    * asked as for `decide`.
    */
   preview(facts: StatementFacts, sql: string, protocol: Protocol): RoutePreview {
-    const view = this.#view(this.#cluster.follow());
+    const view = { ...this.#view(this.#cluster.follow()), isPreview: true };
     const ahead = this.#ahead(facts, protocol);
     const preview = previewRoute(facts, sql, protocol, this.session, view, ahead);
     if (preview.kind !== "ask") this.questions.explained();
