@@ -1,5 +1,5 @@
 /** Cancel requests and timeouts where clients share connections: they end a statement, and never a session. */
-import { afterAll, beforeAll, expect, test } from "bun:test";
+import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { eventually, Pgpool, Postgres, RawClient, Scope } from "./harness.ts";
 import { cancelRequest } from "./raw_peer.ts";
 
@@ -32,10 +32,14 @@ async function cancellable() {
   return { client, cancel };
 }
 
-/** Runs `during` when pgpool's question for the settings has waited 300 ms for a lock, longer than any timeout. */
-async function whileAsked(ask: () => Promise<unknown>, during: (pid: string) => Promise<unknown>) {
+/** Runs `during` when pgpool's question has waited 300 ms for a lock on `view`, longer than any timeout. */
+async function whileAsked(
+  view: string,
+  ask: () => Promise<unknown>,
+  during: (pid: string) => Promise<unknown>,
+) {
   await RawClient.session({ host: "127.0.0.1", port: primary.port }, login, async (locker) => {
-    await locker.rows("BEGIN; LOCK pg_catalog.pg_cursors");
+    await locker.rows(`BEGIN; LOCK pg_catalog.${view}`);
     await ask();
     const blocked = `SELECT coalesce(max(pid), 0) FROM pg_stat_activity
       WHERE wait_event_type = 'Lock' AND clock_timestamp() - query_start > interval '300 ms'`;
@@ -48,25 +52,58 @@ async function whileAsked(ask: () => Promise<unknown>, during: (pid: string) => 
   });
 }
 
-test("a setting follows its client though the question for it was cancelled", async () => {
-  await RawClient.session(pgpool.tcp, login, async (client) => {
-    await whileAsked(
-      () => client.rows("SET work_mem = '7MB'"),
-      (pid) => primary.sql(`SELECT pg_cancel_backend(${pid})`),
-    );
-    expect(await client.rows("SHOW work_mem")).toEqual([{ work_mem: "7MB" }]);
+// A plain SET needs no question, so each stands in a text that does.
+describe.each([
+  ["all settings", "pg_cursors", (set: string) => `DO $$ BEGIN ${set}; END $$`],
+  [
+    "advisory locks",
+    "pg_locks",
+    (set: string) => `${set}; SELECT pg_advisory_lock(1), pg_advisory_unlock(1)`,
+  ],
+])("when pgpool asks for %s", (_, view, textWith) => {
+  test("a setting follows its client though the question was cancelled", async () => {
+    await RawClient.session(pgpool.tcp, login, async (client) => {
+      await whileAsked(
+        view,
+        () => client.rows(textWith("SET work_mem = '7MB'")),
+        (pid) => primary.sql(`SELECT pg_cancel_backend(${pid})`),
+      );
+      expect(await client.rows("SHOW work_mem")).toEqual([{ work_mem: "7MB" }]);
+    });
+  });
+
+  test("a statement_timeout that is too short for the question follows its client, and no other", async () => {
+    await RawClient.session(pgpool.tcp, login, async (client) => {
+      await whileAsked(
+        view,
+        () => client.rows(textWith("SET statement_timeout = 200")),
+        async () => {},
+      );
+      const show = (who: RawClient) => who.rows("SHOW statement_timeout");
+      expect(await RawClient.session(pgpool.tcp, login, show)).toEqual([
+        { statement_timeout: "0" },
+      ]);
+      expect(await show(client)).toEqual([{ statement_timeout: "200ms" }]);
+    });
   });
 });
 
-test("a statement_timeout that is too short for that question follows its client, and no other", async () => {
+test("a client keeps its advisory lock though the question for it was cancelled", async () => {
   await RawClient.session(pgpool.tcp, login, async (client) => {
     await whileAsked(
-      () => client.rows("SET statement_timeout = 200"),
-      async () => {},
+      "pg_locks",
+      () => client.rows("SELECT pg_advisory_lock(2)"),
+      (pid) => primary.sql(`SELECT pg_cancel_backend(${pid})`),
     );
-    const show = (who: RawClient) => who.rows("SHOW statement_timeout");
-    expect(await RawClient.session(pgpool.tcp, login, show)).toEqual([{ statement_timeout: "0" }]);
-    expect(await show(client)).toEqual([{ statement_timeout: "200ms" }]);
+    await RawClient.session(pgpool.tcp, login, async (other) => {
+      const trying = other.rows("SELECT pg_advisory_unlock(2) AS had");
+      await eventually(
+        async () => (await client.rows("SHOW pool_server_pools"))[0]?.["waiting"],
+        (count) => count === "1",
+      );
+      expect(await client.rows("SELECT pg_advisory_unlock(2) AS had")).toEqual([{ had: "t" }]);
+      expect(await trying).toEqual([{ had: "f" }]);
+    });
   });
 });
 
