@@ -117,7 +117,9 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   }
 
   mayMeanOtherwise(node: NodeId): boolean {
-    return this.#remains?.mayMeanOtherwise(node) === true;
+    return (
+      this.#remains?.mayMeanOtherwise(node) === true || this.serverOf(node)?.mayHaveOthers === true
+    );
   }
 
   isSettled(node: NodeId): boolean {
@@ -302,7 +304,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     remains?.note(node, label, sql, facts, leaving);
   }
 
-  /** Follows named changes from now on. Undefined when an answer has come in part, or the server skips messages. */
+  /** Follows named changes from now on. Undefined without a ready connection, within an answer, or while the server skips messages. */
   followChanges(node: NodeId): NamedChanges | undefined {
     const [lease, link] = [this.#leases[node], this.#host.activeSession?.links[node]];
     if (lease?.server === undefined || lease.isBusy || link === undefined) return undefined;

@@ -154,7 +154,8 @@ export class ClientRemains {
     const leaves = leaving === "text" || leaving === "named";
     if (leaves) this.#noteLeaving(node, sql, facts);
     const preparesBySql = label !== "Parse" && facts.prepares.length > 0;
-    if (label === "Parse" || preparesBySql) this.#preparedLeaves ||= leaves;
+    if (label === "Parse" || preparesBySql)
+      this.#preparedLeaves ||= leaves || changesMeaning(facts);
     if (preparesBySql) this.#preparedBySqlLeaves ||= leaves;
     if (label === "Parse" || (preparesBySql && !facts.multiStatement)) return;
     this.#noteAssignments(node, sql, facts);
