@@ -353,7 +353,8 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
 
   failed(error: PgpoolError): void {
     const isOurs = error instanceof BackendRefused && !error.isTemporary;
-    if (isOurs || !this.session.cancelWaiting(toErrorResponse(error))) this.terminate(error);
+    if (isOurs || !this.session.cancelWaiting(toErrorResponse(error)))
+      this.terminate(error, "FATAL");
     else logError(this.log, error);
   }
 
@@ -397,11 +398,11 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   }
 
   /** Ends the session from outside: shutdown, an idle limit, an operator. */
-  terminate(error: PgpoolError): void {
+  terminate(error: PgpoolError, severity = error.severity): void {
     if (this.#done) return;
     this.#reconnection?.end(error);
     this.logError(error);
-    this.session.end({ kind: "broken", why: error.message }, toErrorResponse(error));
+    this.session.end({ kind: "broken", why: error.message }, toErrorResponse(error, severity));
   }
 
   ended(end: SessionEnd): void {

@@ -438,8 +438,8 @@ export function noticeResponse(report: Report): Uint8Array {
 }
 
 /** The message for an error that pgpool has raised. */
-export function toErrorResponse(error: PgpoolError): Uint8Array {
-  const { severity, sqlstate: code, message, detail, hint } = error;
+export function toErrorResponse(error: PgpoolError, severity = error.severity): Uint8Array {
+  const { sqlstate: code, message, detail, hint } = error;
   return errorResponse({ severity, code, message, detail, hint });
 }
 

@@ -39,6 +39,8 @@ export type Conclusion = {
 const oddNames: ReadonlySet<string> = new Set(["seed", "sort_mem", "vacuum_mem"]);
 /** A question has up to two columns for each name, and PostgreSQL allows 1664. */
 const NAMES_MAX = 500;
+/** This setting may hide warnings from the client, and so from pgpool. */
+const MESSAGES = "client_min_messages";
 
 export class NamedChanges {
   /** It must get all bytes of the server from now on. */
@@ -87,11 +89,13 @@ export class NamedChanges {
     if (!changedBetween(this.#before.reported, reported).every(isExpected)) return undefined;
     const known = new Map(this.#before.settings.values);
     const asked: [string, SettingChange][] = [];
+    const mayHaveWarned =
+      this.answers.hasNotice || known.get(MESSAGES) === "error" || lasting.has(MESSAGES);
     for (const [name, change] of lasting) {
       known.delete(name);
       if (change.to === "reset") continue;
       // A library that is loaded later in the transaction rejects a wrong setting of its own with a mere warning.
-      const mayBeRejected = this.answers.hasNotice && name.includes(".");
+      const mayBeRejected = mayHaveWarned && name.includes(".");
       const value = mayBeRejected ? undefined : valueAfter(name, change, reported);
       if (value === undefined) asked.push([name, change]);
       else known.set(name, value);

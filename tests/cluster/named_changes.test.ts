@@ -227,6 +227,19 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
     },
   );
 
+  test("a session whose role was dropped ends with FATAL and the server's reason", async () => {
+    const [client, other] = [await logIn(alone.tcp), await logIn(alone.tcp)];
+    await other.rows("CREATE ROLE dropped");
+    await client.rows("SET ROLE dropped");
+    await other.rows("DROP ROLE dropped");
+    await other.terminate();
+    client.send(parse("", "SELECT 1"), bind(""), execute(), sync);
+    const fields = String((await client.until("E")).at(-1)?.body).split("\0");
+    expect(fields).toContain("SFATAL");
+    expect(fields).toContain('Drole "dropped" does not exist');
+    await client.closed();
+  });
+
   test("DISCARD TEMP does not let the prepared statements of a connection exceed their limit", async () => {
     const client = await logIn(alone.tcp);
     for (let n = 0; n < 210; n++) {

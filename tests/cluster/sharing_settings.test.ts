@@ -136,6 +136,14 @@ const conversations: Record<string, Conversation> = {
       "SHOW pg_trgm.similarity_threshold",
     ],
   },
+  "a setting that a library rejects without a warning": {
+    setUp: "CREATE EXTENSION IF NOT EXISTS pg_trgm",
+    queries: [
+      ...["SET client_min_messages = error", "BEGIN", "SET pg_trgm.similarity_threshold = 50"],
+      ...["SELECT 'a' % 'b'", "COMMIT", "B: /*NO LOAD BALANCE*/ SELECT 1", "B: SELECT 1"],
+      "SHOW pg_trgm.similarity_threshold",
+    ],
+  },
   "SET ROLE NONE of a user with a role": {
     setUp: "ALTER ROLE $USER SET role = limited",
     b: { application_name: "b" },
