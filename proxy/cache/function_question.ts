@@ -2,7 +2,7 @@
  * The query about a function in the catalogs: whether it may write, and whether it changes the session.
  * PostgreSQL has its volatility, but a stable function may call volatile ones, open cursors and change
  * settings. So the code of users' functions is searched for the names that it calls, and so is theirs.
- * Dynamic SQL (EXECUTE of strings) is not found.
+ * A text that the code puts together for EXECUTE is seen only in its parts.
  */
 import {
   aimlessFunctions,
@@ -12,6 +12,7 @@ import {
 import type { FunctionName } from "../../core/sql/parse_tree.ts";
 import { literal } from "../../core/sql/quoting.ts";
 import { ENDING_WORDS } from "../../core/sql/transaction_block.ts";
+import { statementStart, withoutComments } from "../pooling/source_patterns.ts";
 import type { FunctionAnswer, FunctionLeaves } from "../routing/catalog_lookups.ts";
 import { EQUALS, functionFrom } from "./catalog_names.ts";
 
@@ -47,17 +48,22 @@ const source = `CASE p.prosrc WHEN '' THEN pg_catalog.pg_get_functiondef(p.oid) 
 const calledName = literal('([a-z_][a-z0-9_$]*)"?\\s*\\(');
 /** set_config() until the end of the transaction; between its brackets there is no other. */
 const localSetting = literal(
-  "set_config\\s*\\((?:(?!set_config)[^;])*?,\\s*true\\s*\\)|set\\s+local\\s",
+  "set_config\\s*\\((?:(?!set_config)[^;])*?,\\s*true\\s*\\)|set\\s+local(?=\\s)",
 );
-const blanksAndComments = String.raw`(?:\s|--[^\n]*\n|/\*(?:[^*]|\*+[^*/])*\*+/)*`;
-/** Another string with SET and a computed name is usually a part of an UPDATE. */
-const computedSet = String.raw`\mexecute\s+(?:format\s*\(\s*)?'set\s+[%']`;
-/** Also SET as a statement, or at the beginning of a string that is executed. */
-const anySetting = literal(
-  String.raw`set_config\s*\(|(?:^|[;'$]|\m(?:begin|then|else|loop)\M)${blanksAndComments}set\s+[\w"]|${computedSet}`,
+const settingCall = literal(String.raw`set_config\s*\(`);
+/** EXECUTE up to the first character of its text. */
+const executedText = String.raw`\mexecute\s+(?:[\w.]+\s*\(\s*)?(?:e?'|\$\w*\$)\s*`;
+/** In any other string only a SET with a plain name counts, as the rest are usually parts of an UPDATE. */
+const settingStatement = literal(
+  [
+    String.raw`${statementStart}(?:re)?set\s+[\w"]`,
+    String.raw`${executedText}(?:re)?set\s`,
+    String.raw`['$]\s*set\s+\w`,
+  ].join("|"),
 );
 const hidingWords = literal(String.raw`\m(?:execute|reset)\M`);
 const lasting = `pg_catalog.regexp_replace(c.source, ${localSetting}, '', 'gi')`;
+const setsForSession = `${lasting} ${MATCHES} ${settingCall} OR ${withoutComments(lasting)} ${MATCHES} ${settingStatement}`;
 
 const isAmong = (names: ReadonlySet<string>): string =>
   `c.proname ${EQUALS} ANY ('{${[...names].join()}}'::pg_catalog.name[])`;
@@ -86,7 +92,7 @@ export function functionSql(called: FunctionName): string {
     `${when(writes, letters.volatile)}, ${when(keeps, letters.objects)}, ` +
     `${when(`c.source ${MATCHES} ${localSetting}`, letters.local)}, ` +
     `${when(`c.source ${MATCHES} ${hidingWords}`, letters.hidden)}, ` +
-    `${when(`${lasting} ${MATCHES} ${anySetting}`, letters.settings)}))`
+    `${when(setsForSession, letters.settings)}))`
   );
 }
 

@@ -30,7 +30,7 @@ export type FunctionAnswer = {
   /** Whether it may write, itself or through other functions. */
   readonly volatile: boolean;
   readonly leaves: FunctionLeaves;
-  /** Its code has dynamic SQL or a RESET, which `leaves` does not include. */
+  /** Its code has the word EXECUTE or RESET, so it may change more settings than `leaves` tells. */
   readonly mayHideSettings?: true;
 };
 

@@ -216,6 +216,17 @@ for (const install of await everyPostgres()) {
       ["EXECUTE 'SET ' || 'work_mem = 99'", 0],
       ["EXECUTE 'UPDATE a' || ' SET ' || 'i = i'", 1],
       ["UPDATE a -- all\n SET i = i", 1],
+      ["UPDATE a -- then\n -- all\n SET i = i", 1],
+      [`EXECUTE 'UPDATE a' || ' SET "i" = i'`, 1],
+      ["SET /* why */ work_mem = 99", 0],
+      ["EXECUTE pg_catalog.format($q$SET %I = 99$q$, 'work_mem')", 0],
+      ["EXECUTE concat(E'SET ', 'work_mem = 99')", 0],
+      [`EXECUTE 'SET "work_mem" = 99'`, 0],
+      ["-- not SET LOCAL\n SET work_mem = 99", 0],
+      ["EXECUTE format('SET LOCAL %I = 99', 'work_mem')", 1],
+      ["RESET work_mem", 0],
+      ["EXECUTE 'RESET work_mem'", 0],
+      ["PERFORM 'reset password'", 1],
     ])("after a function with %j a read goes to node %d", (code, node) =>
       session(async (client) => {
         await client.rows(

@@ -232,7 +232,7 @@ export class SessionRouter {
       if (this.#log?.enabled("DEBUG1"))
         logNotBalanced(this.#log, route, facts, this.#writes, this.#engine.shown?.(sql) ?? sql);
     }
-    // Another reason for the primary may have come before that of the view's function.
+    // The function of a view may create a temporary table, whatever has sent the read to the primary.
     if (route.kind === "nodes" && route.why !== "load_balanced" && facts.readTables.length > 0)
       this.catalog.doubtTemporaries();
     if (route.kind !== "ask") this.questions.decided();
