@@ -233,3 +233,30 @@ test("reads are balanced again after a RESET ALL among other statements of a seg
     settles(stage, step.split(" | ").map(messageOf));
   expect(stage.session.router.session.setOnPrimary).toBe("nothing");
 });
+
+/** The standby has read in the transaction, and the primary has a segment open whose setting it has not reported yet. */
+function behindUnreportedSetting() {
+  const stage = new Stage({ nodes: 2 });
+  for (const said of ["Q BEGIN", "Q SELECT 1", `${run("SET application_name = 'one'")} | H`])
+    settles(stage, said.split(" | ").map(messageOf));
+  const typesOfAnswers = () => {
+    const from = stage.seen.length;
+    settles(stage, ["BEGIN", "ROLLBACK", "SELECT 2"].map(query));
+    return String.fromCharCode(...messagesIn(stage.seen.subarray(from)).map(([type = 0]) => type));
+  };
+  return { stage, typesOfAnswers };
+}
+
+test("the query that shows a read does not make the primary report a setting of the open segment early", () => {
+  expect(behindUnreportedSetting().typesOfAnswers()).toBe("NCSZCSZTDCZ");
+});
+
+test.each([0, 1, 2])(
+  "a cancel request that ends message %d of that query ends the Query that waits",
+  (after) => {
+    const { stage, typesOfAnswers } = behindUnreportedSetting();
+    stage.nodes[0]?.server.failAfter(after, cancelled);
+    expect([typesOfAnswers().replaceAll("S", ""), stage.dropped]).toEqual(["EZCZTDCZ", []]);
+    expect(Buffer.from(stage.seen).toString("latin1")).toContain("C57014");
+  },
+);

@@ -19,7 +19,14 @@ import {
 } from "../due_response.ts";
 import { begins, isSavepoint, mayHoldSeveral, maySet, mindsReads } from "../effects.ts";
 import { queryMessage } from "../messages.ts";
-import { OWN_NAME, parseOf, runAnew, runAnewKinds, sendSync } from "../own_messages.ts";
+import {
+  BEFORE_QUERY,
+  OWN_NAME,
+  parseOf,
+  runAnew,
+  runAnewKinds,
+  sendSync,
+} from "../own_messages.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import { commitOf, endsPlainly, endsTransaction, isTwoPhase, mayEnd } from "../transaction_ends.ts";
 import { factsOf } from "./emulated_server.ts";
@@ -194,22 +201,27 @@ export class NodeTransactions {
   /**
    * PostgreSQL refuses some statements behind a query, such as a change of the isolation level. These nodes may
    * not know that the transaction has read: another node did so, or the query cache has answered. Then they run
-   * a query of pgpool's own before this statement.
+   * a query of pgpool's own before this statement. Returns whether the statement must wait for the answer.
    */
-  showReads(facts: StatementFacts, links: readonly NodeLink[], protocol: Protocol): void {
+  showReads(facts: StatementFacts, links: readonly NodeLink[], protocol: Protocol): boolean {
     const ends = endsTransaction(facts) || isTwoPhase(facts);
-    if (!ends && !mindsReads(facts)) return;
-    const { cache, transaction, replies, out } = this.#session;
+    if (!ends && !mindsReads(facts)) return false;
+    const { cache, nodes, transaction, replies, out } = this.#session;
     const wasCached = cache?.takeUnseen() === true;
     const readOn = transaction.takeUnshownRead(ends);
-    if (ends) return;
+    if (ends) return false;
+    let mustWait = false;
     for (const link of links) {
       const mustRun = wasCached || (readOn !== undefined && readOn !== link.id);
       if (!mustRun || link.status !== IN_TRANSACTION || link.skipping) continue;
-      const goesOn = link.inSegment && protocol === "extended"; // a Query would end the segment
-      for (const kind of goesOn ? runAnewKinds : queryKinds) replies.expectOwn(kind, link);
+      // A Query would end the segment, and the primary would report settings that the statement may still undo.
+      const goesOn = link.inSegment && (protocol === "extended" || link === nodes.primaryLink);
+      const subject = goesOn && protocol === "simple" ? BEFORE_QUERY : undefined;
+      for (const kind of goesOn ? runAnewKinds : queryKinds) replies.expectOwn(kind, link, subject);
       out.send(link, goesOn ? runMessages : anyQuery);
+      mustWait ||= subject !== undefined;
     }
+    return mustWait;
   }
 
   // ---------------------------------------------------------------- ending

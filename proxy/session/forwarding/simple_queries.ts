@@ -157,14 +157,14 @@ export class SimpleQueries {
     if (isWhole && !replies.empty) noteWhole(session, facts, links);
     const need = isWhole ? needOf(facts, sql) : undefined;
     if (!nodes.mayFollow(links, main, need)) return session.waitDrained();
-    places.reserveNames();
     const targets = session.nodeTransactions.targetsOf(facts, links, main);
+    if (session.nodeTransactions.showReads(facts, targets, "simple")) return session.waitDrained();
+    places.reserveNames();
     places.reserveOwnNames(facts, targets);
     const joinsWork = joined !== undefined && segment.staysOnPrimary && begins(facts);
     pipelineBehind(session, facts, targets, isWhole && bytes.length > end && joined === undefined);
     if (facts.savepointsWithin === "some" && main === session.primaryLink)
       session.nodeTransactions.leaveSavepointsToPrimary(facts, names.portals.hasNamed);
-    session.nodeTransactions.showReads(facts, targets, "simple");
     if (joined !== undefined) segment.querySent(targets, facts);
     if (facts.endsWithin && !facts.onlySettings) session.nodeTransactions.endByText(facts);
     session.nodeTransactions.noteSent(facts);
