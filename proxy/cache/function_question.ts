@@ -12,7 +12,6 @@ import {
 import type { FunctionName } from "../../core/sql/parse_tree.ts";
 import { literal } from "../../core/sql/quoting.ts";
 import { ENDING_WORDS } from "../../core/sql/transaction_block.ts";
-import { statementStart, withoutComments } from "../pooling/source_patterns.ts";
 import type { FunctionAnswer, FunctionLeaves } from "../routing/catalog_lookups.ts";
 import { EQUALS, functionFrom } from "./catalog_names.ts";
 
@@ -50,20 +49,23 @@ const calledName = literal('([a-z_][a-z0-9_$]*)"?\\s*\\(');
 const localSetting = literal(
   "set_config\\s*\\((?:(?!set_config)[^;])*?,\\s*true\\s*\\)|set\\s+local(?=\\s)",
 );
-const settingCall = literal(String.raw`set_config\s*\(`);
-/** EXECUTE up to the first character of its text. */
-const executedText = String.raw`\mexecute\s+(?:[\w.]+\s*\(\s*)?(?:e?'|\$\w*\$)\s*`;
-/** In any other string only a SET with a plain name counts, as the rest are usually parts of an UPDATE. */
-const settingStatement = literal(
+/** Blanks and comments. They are not removed first, as an odd quote would then hide code. */
+const gap = String.raw`(?:\s|--[^\n]*\n|/\*(?:[^*]|\*+[^*/])*\*+/)*`;
+const statementStart = String.raw`(?:^|;|\m(?:begin|then|else|loop)\M)${gap}`;
+/** EXECUTE up to the first word of its text. */
+const executedText = String.raw`\mexecute\M\s*(?:[\w.]*\s*\(\s*)?(?:e?'|\$\w*\$)${gap}`;
+const anySetting = literal(
   [
-    String.raw`${statementStart}(?:re)?set\s+[\w"]`,
+    String.raw`set_config\s*\(`,
+    String.raw`${statementStart}set\M${gap}[\w"]`,
+    String.raw`${statementStart}reset\s+(?!end\M)(?:(?:time|session)\s+)?[\w".]+\s*(?:;|$)`,
     String.raw`${executedText}(?:re)?set\s`,
-    String.raw`['$]\s*set\s+\w`,
+    // Any other string with SET is usually a part of an UPDATE.
+    String.raw`['$](?:${gap}set\s+\w|set\s+")`,
   ].join("|"),
 );
 const hidingWords = literal(String.raw`\m(?:execute|reset)\M`);
 const lasting = `pg_catalog.regexp_replace(c.source, ${localSetting}, '', 'gi')`;
-const setsForSession = `${lasting} ${MATCHES} ${settingCall} OR ${withoutComments(lasting)} ${MATCHES} ${settingStatement}`;
 
 const isAmong = (names: ReadonlySet<string>): string =>
   `c.proname ${EQUALS} ANY ('{${[...names].join()}}'::pg_catalog.name[])`;
@@ -92,7 +94,7 @@ export function functionSql(called: FunctionName): string {
     `${when(writes, letters.volatile)}, ${when(keeps, letters.objects)}, ` +
     `${when(`c.source ${MATCHES} ${localSetting}`, letters.local)}, ` +
     `${when(`c.source ${MATCHES} ${hidingWords}`, letters.hidden)}, ` +
-    `${when(setsForSession, letters.settings)}))`
+    `${when(`${lasting} ${MATCHES} ${anySetting}`, letters.settings)}))`
   );
 }
 

@@ -6,13 +6,9 @@ export const isUsersFunction = `function.oid >= 16384 AND NOT EXISTS (SELECT FRO
 
 export const oidOf = (catalog: string): string => `'pg_catalog.${catalog}'::pg_catalog.regclass`;
 
-/** An SQL expression: the source without its comments. The first group is a string, which stays. */
-export const withoutComments = (
-  source: string,
-): string => String.raw`pg_catalog.regexp_replace(${source},
+/** An SQL expression: `prosrc` without its comments. The first group is a string, which stays. */
+export const sourceWithoutComments = String.raw`pg_catalog.regexp_replace(prosrc,
   $pgpool$('[^']*')|--[^\n]*|/\*(?:[^*]|\*+[^*/])*\*+/$pgpool$, $pgpool$\1 $pgpool$, 'g')`;
-
-export const sourceWithoutComments = withoutComments("prosrc");
 
 /** What comes before a statement in SQL or PL/pgSQL. */
 export const statementStart = String.raw`(^|;|\m(begin|then|else|loop)\M)\s*`;

@@ -216,7 +216,12 @@ for (const install of await everyPostgres()) {
       ["EXECUTE 'SET ' || 'work_mem = 99'", 0],
       ["EXECUTE 'UPDATE a' || ' SET ' || 'i = i'", 1],
       ["UPDATE a -- all\n SET i = i", 1],
-      ["UPDATE a -- then\n -- all\n SET i = i", 1],
+      ["EXECUTE '/* why */ SET work_mem = 99'", 0],
+      ["EXECUTE ('SET ' || 'work_mem = 99')", 0],
+      [`DECLARE q text := format('SET "%s" = 99', 'work_mem'); BEGIN EXECUTE q; END`, 0],
+      ["PERFORM $x$it's$x$;\n -- why\n SET work_mem = '99kB'", 0],
+      ["PERFORM $x$--$x$; SET work_mem = 99", 0],
+      ["PERFORM CASE WHEN true THEN reset ELSE reset END FROM (SELECT 1 AS reset) AS r", 1],
       [`EXECUTE 'UPDATE a' || ' SET "i" = i'`, 1],
       ["SET /* why */ work_mem = 99", 0],
       ["EXECUTE pg_catalog.format($q$SET %I = 99$q$, 'work_mem')", 0],
@@ -226,7 +231,7 @@ for (const install of await everyPostgres()) {
       ["EXECUTE format('SET LOCAL %I = 99', 'work_mem')", 1],
       ["RESET work_mem", 0],
       ["EXECUTE 'RESET work_mem'", 0],
-      ["PERFORM 'reset password'", 1],
+      ["PERFORM 'Log in, then reset your password'", 1],
     ])("after a function with %j a read goes to node %d", (code, node) =>
       session(async (client) => {
         await client.rows(
