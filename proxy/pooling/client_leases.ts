@@ -118,7 +118,8 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
 
   mayMeanOtherwise(node: NodeId): boolean {
     return (
-      this.#remains?.mayMeanOtherwise(node) === true || this.serverOf(node)?.mayHaveOthers === true
+      this.#remains?.mayMeanOtherwise(node) === true ||
+      this.serverOf(node)?.reportsOtherMeaning === true
     );
   }
 

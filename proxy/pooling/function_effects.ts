@@ -37,7 +37,7 @@ const ofParser = [
 /** Code that may change the session. A local setting of the parser counts, as it stays in what the transaction prepares. */
 const leaving = [
   settingPattern,
-  String.raw`(\mset\s+local\s+"?|set_config\s*\(\s*')(${ofParser})`,
+  String.raw`(\mset\s+local\s+"?|set_config\s*\(\s*(e?'|\$\w*\$))(${ofParser})`,
   String.raw`"set_config"|\mexecute\M|pg_temp|pg_settings|with\s+hold|\mdo\s+(language|\$|')`,
   String.raw`\minto\s+(local\s+|global\s+)?temp(orary)?\M`,
   String.raw`${statementStart}(create|listen|load|prepare|deallocate|discard|reset)\M`,

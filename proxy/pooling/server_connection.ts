@@ -1,5 +1,6 @@
 /** One connection of a shared pool, with the settings that it has at present. */
 import { BackendRefused } from "../../core/auth/client.ts";
+import { isBesideMeaning } from "../../core/sql/set_values.ts";
 import type { Backend } from "../backend.ts";
 import { queryRows } from "../backend_query.ts";
 import type { OpenedAs } from "../kept_access.ts";
@@ -10,7 +11,7 @@ import { type FunctionEffect, readEffects } from "./function_effects.ts";
 import type { FunctionReader } from "./known_functions.ts";
 import { NamedChanges, type NamedRemains, namedRemainsIn, questionFor } from "./named_changes.ts";
 import { type Question, type Remains, remainsIn, remainsSql } from "./remains.ts";
-import { type Reported, reportedOf } from "./reported.ts";
+import { changedBetween, type Reported, reportedOf } from "./reported.ts";
 import {
   AUTHORIZATION,
   changeAsRoleSql,
@@ -95,6 +96,13 @@ export class ServerConnection implements FunctionReader {
     return this.reported.text !== this.#settled.text;
   }
   #settled: Reported;
+
+  /** Whether one of those values may change what a text means. */
+  get reportsOtherMeaning(): boolean {
+    return (
+      this.mayHaveOthers && !changedBetween(this.#settled, this.reported).every(isBesideMeaning)
+    );
+  }
 
   /** The client sends a statement that names its changes. No answer may have arrived in part. */
   beginChanges(): NamedChanges {

@@ -227,6 +227,19 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
     },
   );
 
+  test("a kept statement is not parsed anew behind SET LOCAL application_name", async () => {
+    const client = await logIn(alone.tcp);
+    const preparedAt = async (...first: Uint8Array[]) => {
+      client.send(...first, bind("s"), execute(), sync);
+      return (await client.until("Z")).find(({ type }) => type === "D")?.body.toString();
+    };
+    const before = await preparedAt(parse("s", "SELECT timestamptz 'now'"));
+    for (const sql of ["BEGIN", "SET LOCAL application_name = job"]) await client.rows(sql);
+    expect(await preparedAt()).toBe(before ?? "no row");
+    await client.rows("COMMIT");
+    await client.terminate();
+  });
+
   test("a session whose role was dropped ends with FATAL and the server's reason", async () => {
     const [client, other] = [await logIn(alone.tcp), await logIn(alone.tcp)];
     await other.rows("CREATE ROLE dropped");

@@ -43,6 +43,12 @@ test.each([
     "SELECT f()",
     false,
   ],
+  [
+    "a name in dollar quotes",
+    functionWith("PERFORM set_config($a$TimeZone$a$, 'CET', true)"),
+    "SELECT f()",
+    true,
+  ],
   ["a procedure", `CREATE PROCEDURE p() LANGUAGE sql AS $$${zone}$$`, "CALL p()", true],
   ["a trigger", trigger, "DELETE FROM t", true],
   ["a view", `CREATE VIEW v AS SELECT ${zoneByCall}`, "TABLE v", false],
