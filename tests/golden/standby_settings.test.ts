@@ -260,3 +260,20 @@ test.each([0, 1, 2])(
     expect(Buffer.from(stage.seen).toString("latin1")).toContain("C57014");
   },
 );
+
+test.each([
+  ["Q BEGIN", "ROLLBACK; BEGIN", "COMMIT"],
+  ["Q BEGIN", "COMMIT; BEGIN", "ROLLBACK"],
+  [run("BEGIN"), "ROLLBACK; BEGIN", "COMMIT"],
+  [run("BEGIN"), "COMMIT; BEGIN", "ROLLBACK"],
+  [`Q BEGIN | ${run("COMMIT")}`, "ROLLBACK; BEGIN", "COMMIT"],
+])(
+  "after %s, a Query %j in the open segment of a SET ends the transaction on the standby too",
+  (begin, text, end) => {
+    const steps = [begin, run(set), `Q ${text}`, "Q SELECT 1", `Q ${end}`];
+    const stage = new Stage({ nodes: 2 });
+    for (const said of steps) settles(stage, said.split(" | ").map(messageOf));
+    expect(Buffer.from(stage.seen).toString("latin1")).not.toContain("SERROR");
+    expect(play(steps.flatMap((step) => [step, null]))).toBe("same");
+  },
+);

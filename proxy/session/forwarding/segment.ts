@@ -226,9 +226,18 @@ export class Segment {
       this.join(nodes.write);
       return "wait"; // the server would discard the Query behind a cancel request's error
     }
-    if (open.includes(nodes.primaryLink)) return nodes.primaryLink;
-    this.close();
+    if (!open.includes(nodes.primaryLink)) this.close();
+    else if (open.length === 1 || !this.#leavesBlockToPrimary(facts)) return nodes.primaryLink;
+    // Without a Sync the primary does not tell that the segment has begun the block.
+    else if (!this.#session.transaction.isOpen) this.close(true);
+    else for (const link of open) if (link !== nodes.primaryLink) this.#endOn(link);
     return "wait";
+  }
+
+  /** Whether pgpool must end the transaction block on the other nodes, which it cannot do within their segment. */
+  #leavesBlockToPrimary({ endsWithin, onlySettings, savepointsWithin }: StatementFacts): boolean {
+    if (this.#session.transaction.status === "I" || !this.#ranOnSeveral) return false;
+    return (endsWithin && !onlySettings) || savepointsWithin === "some";
   }
 
   /**
@@ -245,6 +254,9 @@ export class Segment {
       for (const link of this.#leftOpen) this.#endOn(link);
       this.#leftOpen = noLinks;
     }
+    // The segment may have ended their block. Its failure there then concerns no block that the query begins.
+    if (this.#session.transaction.status === "I")
+      for (const link of this.#leftOpen) link.status = IDLE;
     if (this.#leftOpen.length > 0) this.#session.nodes.holdNext("all");
   }
 
