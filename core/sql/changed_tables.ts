@@ -1,5 +1,5 @@
 /**
- * Finds the tables that a statement changes, for disable_load_balance_on_write = dml_adaptive_global: a
+ * Finds the tables that a statement changes, for dml_adaptive and dml_adaptive_global: a
  * standby that lags still has their old content. Only the name without the schema counts. Unlike in
  * Pgpool-II new tables are included, since a standby may not have them yet.
  */

@@ -28,7 +28,10 @@ export function noteSent(
   if (!isRead(facts, rules)) {
     for (const table of facts.writtenTables) addDmlTable(session, table.name, rules);
   }
-  if (!session.dmlTransaction || rules.dependentsOfFunction.size === 0) return;
+  if (!session.dmlTransaction) return;
+  // A standby replays the lock of TRUNCATE or ALTER TABLE, so a read there would wait for its own transaction.
+  for (const name of changedBy(session, facts)) addDmlTable(session, name, rules);
+  if (rules.dependentsOfFunction.size === 0) return;
   for (const called of facts.calledFunctions) {
     const dependent = rules.dependentsOfFunction.get(called.name.toLowerCase());
     if (dependent !== undefined) noteDmlTable(session, dependent);

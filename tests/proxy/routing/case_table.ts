@@ -52,6 +52,8 @@ const differences: { readonly [id: string]: Pick<RoutingCase, "expected"> } = {
   A142: { expected: "primary" },
   A143: { expected: "primary" },
   J018: { expected: "primary" },
+  // After TRUNCATE a standby has the old rows, or waits for the lock of the client's own transaction.
+  J012: { expected: "primary" },
 };
 
 /** Returns the case with pgpool's intended differences. */

@@ -188,3 +188,19 @@ test("what EXECUTE reads counts like what a SELECT reads", () => {
     "prepared_again",
   ]);
 });
+
+test.each([
+  "TRUNCATE t",
+  "COPY t FROM STDIN",
+  "ALTER TABLE t ADD b int",
+  "DELETE FROM u; DELETE FROM t",
+  "EXECUTE p",
+])("after %s the transaction itself reads that table on the primary", (sql) => {
+  run(mine, [
+    ["PREPARE p AS DELETE FROM t", "I"],
+    ["BEGIN", "T"],
+    [sql, "T"],
+  ]);
+  const reasons = ["t", "v", "untouched"].map((name) => why(mine, `SELECT * FROM ${name}`));
+  expect(reasons).toEqual(["dml_adaptive", "dml_adaptive", "load_balanced"]);
+});
