@@ -17,27 +17,15 @@ export const worseOf = (a: FunctionEffect, b: FunctionEffect): FunctionEffect =>
   effects.indexOf(a) >= effects.indexOf(b) ? a : b;
 
 /** A prepared statement keeps the meaning that these settings gave to its text. For search_path and the role PostgreSQL parses it anew. */
-const ofParser = [
-  ...[
-    String.raw`time\s*zone`,
-    "datestyle",
-    "intervalstyle",
-    "lc_monetary",
-    String.raw`xml\s*option`,
-  ],
-  ...[
-    "array_nulls",
-    "transform_null_equals",
-    "standard_conforming_strings",
-    "client_encoding",
-    "names",
-  ],
+const parserSettings = [
+  String.raw`time\s*zone|timezone_abbreviations|datestyle|intervalstyle|lc_monetary|xml\s*option`,
+  "array_nulls|transform_null_equals|standard_conforming_strings|client_encoding|names",
 ].join("|");
 
 /** Code that may change the session. A local setting of the parser counts, as it stays in what the transaction prepares. */
 const leaving = [
   settingPattern,
-  String.raw`(\mset\s+local\s+"?|set_config\s*\(\s*(e?'|\$\w*\$))(${ofParser})`,
+  String.raw`(\mset\s+local\s+"?|set_config\s*\(\s*(e?'|\$\w*\$))(${parserSettings})\M`,
   String.raw`"set_config"|\mexecute\M|pg_temp|pg_settings|with\s+hold|\mdo\s+(language|\$|')`,
   String.raw`\minto\s+(local\s+|global\s+)?temp(orary)?\M`,
   String.raw`${statementStart}(create|listen|load|prepare|deallocate|discard|reset)\M`,

@@ -1,5 +1,6 @@
 /** A local setting that the client's text does not show must not reach the prepared statements of other clients. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
+import { readEffects } from "../../proxy/pooling/function_effects.ts";
 import { Pgpool, Postgres, RawClient, Scope, type Target } from "./harness.ts";
 import { bind, execute, parse, sync } from "./messages.ts";
 
@@ -80,4 +81,13 @@ test.each([
   const expected = await rowsFrom(primary);
   expect(expected[0]).not.toBe(expected[1]);
   expect(await rowsFrom(pgpool.tcp)).toEqual(expected);
+});
+
+test("a name that only begins like a setting of the parser needs no question", async () => {
+  await RawClient.session(primary, { user: "postgres", database: "test" }, async (client) => {
+    await client.rows(functionWith("SET LOCAL namespace.id = 1"));
+    const query = async (sql: string) =>
+      (await client.query(sql)).rows.map((row) => row.map((value) => value ?? undefined));
+    expect((await readEffects(["f"], query))?.get("f")).toBe("writes");
+  });
 });
