@@ -60,7 +60,7 @@ const anySetting = literal(
     String.raw`${statementStart}set\M${gap}[\w"]`,
     String.raw`${statementStart}reset\s+(?!end\M)(?:(?:time|session)\s+)?[\w".]+\s*(?:;|$)`,
     String.raw`${executedText}(?:re)?set\s`,
-    // Any other string with SET is usually a part of an UPDATE.
+    // A string that begins with SET counts only with a name, as the others are usually parts of an UPDATE.
     String.raw`['$](?:${gap}set\s+\w|set\s+")`,
   ].join("|"),
 );

@@ -254,7 +254,7 @@ export class Segment {
       for (const link of this.#leftOpen) this.#endOn(link);
       this.#leftOpen = noLinks;
     }
-    // The segment may have ended their block. Its failure there then concerns no block that the query begins.
+    // No ReadyForQuery has shown a COMMIT of the segment. With the old status these nodes could fail a block that the query begins.
     if (this.#session.transaction.status === "I")
       for (const link of this.#leftOpen) link.status = IDLE;
     if (this.#leftOpen.length > 0) this.#session.nodes.holdNext("all");
