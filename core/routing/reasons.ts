@@ -41,7 +41,8 @@ export type RouteReason =
   | "backend_pid"
   | "primary_only"
   | "one_snapshot"
-  | "not_begun";
+  | "not_begun"
+  | "exclusive_lock";
 
 /** Why pgpool answers by itself. */
 export type ProxyReason = "show_pool" | "pgpool_command" | "failed_transaction";
@@ -110,6 +111,8 @@ export const REASON_TEXTS: { readonly [R in RouteReason | ProxyReason]: string }
   one_snapshot: "All statements of the transaction see one snapshot, and so run on one node.",
   primary_only: "Only the node that takes writes can run it, or tells the truth about itself.",
   not_begun: "The standby for the session's reads has not begun this transaction.",
+  exclusive_lock:
+    "The transaction may hold an ACCESS EXCLUSIVE lock, for which the read would wait on a standby.",
 };
 
 /** All reasons in the order of the table. */

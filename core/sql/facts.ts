@@ -3,6 +3,7 @@
 import { blankCacheFacts, cacheFactsOf, unknownCacheFacts } from "./cache_facts.ts";
 import { changedTables, noTables } from "./changed_tables.ts";
 import { destinationOf, type KindReason } from "./destination.ts";
+import { locksExclusively } from "./exclusive_locks.ts";
 import { keptConnectionFacts, nothingKept } from "./kept_connections.ts";
 import {
   addedBy,
@@ -132,6 +133,7 @@ const blank: StatementFacts = {
   laterWrites: false,
   setsHere: "nothing",
   hidesRole: false,
+  locksExclusively: false,
   runs: none,
   ...nothingReplicated,
   kept: nothingKept,
@@ -174,6 +176,7 @@ function unparsable(reason: KindReason, multiStatement: boolean): StatementFacts
     multiStatement,
     redefines: "catalog",
     laterWrites: multiStatement,
+    locksExclusively: true,
     cache: unknownCacheFacts,
   };
 }
@@ -266,6 +269,7 @@ function parsedFacts(
     laterWrites: all.some((each) => each !== first && mayWrite(each)),
     setsHere,
     hidesRole: setsHere === "session" && all.some(namesRoleInCode),
+    locksExclusively: all.some(locksExclusively),
     runs: onlySettings ? none : functionsRun(all, below),
     ...replicatedFacts(all, below),
     kept: keptConnectionFacts(all),

@@ -115,6 +115,8 @@ export type StatementFacts = ReplicatedFacts & {
   readonly setsHere: SetsHere;
   /** Whether that may be the role, by a statement that `settingChanges` lacks. */
   readonly hidesRole: boolean;
+  /** Whether a statement may take a lock that standbys replay. */
+  readonly locksExclusively: boolean;
   /** The functions in all statements that may change the session of the server. */
   readonly runs: readonly FunctionName[];
   /** The effect on pooled connections. */

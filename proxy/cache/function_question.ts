@@ -4,6 +4,7 @@
  * settings. So the code of users' functions is searched for the names that it calls, and so is theirs.
  * A text that the code puts together for EXECUTE is seen only in its parts.
  */
+import { LOCKING_WORDS } from "../../core/sql/exclusive_locks.ts";
 import {
   aimlessFunctions,
   keepingFunctions,
@@ -23,11 +24,18 @@ const letters = {
   local: "t",
   settings: "s",
   hidden: "h",
+  role: "r",
+  locks: "l",
 } as const;
 
 export function functionAnswer(code: string): FunctionAnswer {
-  const answer = { volatile: code.includes(letters.volatile), leaves: leavesIn(code) };
-  return code.includes(letters.hidden) ? { ...answer, mayHideSettings: true } : answer;
+  return {
+    volatile: code.includes(letters.volatile),
+    leaves: leavesIn(code),
+    ...(code.includes(letters.hidden) && { mayHideSettings: true }),
+    ...(code.includes(letters.role) && { maySetRole: true }),
+    ...(code.includes(letters.locks) && { mayLock: true }),
+  };
 }
 
 function leavesIn(code: string): FunctionLeaves {
@@ -43,7 +51,7 @@ const isCode =
   "p.oid OPERATOR(pg_catalog.>=) 16384::pg_catalog.oid " +
   "AND p.prolang OPERATOR(pg_catalog.<>) ALL ('{12,13}'::pg_catalog.oid[])";
 /** A body in SQL-standard form has no source text. */
-const source = `CASE p.prosrc WHEN '' THEN pg_catalog.pg_get_functiondef(p.oid) ELSE p.prosrc END`;
+const source = `CASE p.prosrc WHEN '' THEN pg_catalog.ltrim(pg_catalog.pg_get_functiondef(p.oid), 'CREATE') ELSE p.prosrc END`;
 const calledName = literal('([a-z_][a-z0-9_$]*)"?\\s*\\(');
 /** set_config() until the end of the transaction; between its brackets there is no other. */
 const localSetting = literal(
@@ -64,6 +72,12 @@ const anySetting = literal(
     String.raw`['$](?:${gap}set\s+\w|set\s+")`,
   ].join("|"),
 );
+/** A setting of the role, or one whose name is computed. */
+const roleSetting = literal(
+  String.raw`set\s+(?:session\s+)?"?(?:role\M|(?:session_)?authorization\M|[%'])|` +
+    String.raw`set_config\s*\((?!\s*e?'+(?!role'|session_authorization')\w)`,
+);
+const locking = literal(String.raw`(?:${statementStart}|['$]\s*)${LOCKING_WORDS}\s`);
 const hidingWords = literal(String.raw`\m(?:execute|reset)\M`);
 const lasting = `pg_catalog.regexp_replace(c.source, ${localSetting}, '', 'gi')`;
 
@@ -94,6 +108,8 @@ export function functionSql(called: FunctionName): string {
     `${when(writes, letters.volatile)}, ${when(keeps, letters.objects)}, ` +
     `${when(`c.source ${MATCHES} ${localSetting}`, letters.local)}, ` +
     `${when(`c.source ${MATCHES} ${hidingWords}`, letters.hidden)}, ` +
+    `${when(`c.source ${MATCHES} ${locking} AND c.provolatile ${EQUALS} 'v'`, letters.locks)}, ` +
+    `${when(`${lasting} ${MATCHES} ${roleSetting}`, letters.role)}, ` +
     `${when(`${lasting} ${MATCHES} ${anySetting}`, letters.settings)}))`
   );
 }

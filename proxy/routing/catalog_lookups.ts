@@ -32,6 +32,10 @@ export type FunctionAnswer = {
   readonly leaves: FunctionLeaves;
   /** Its code has the word EXECUTE or RESET, so it may change more settings than `leaves` tells. */
   readonly mayHideSettings?: true;
+  /** The role may be among its settings. */
+  readonly maySetRole?: true;
+  /** It may take a lock that standbys replay. */
+  readonly mayLock?: true;
 };
 
 /** All functions return undefined for an unknown fact, which must be read first. */

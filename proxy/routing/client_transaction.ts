@@ -37,6 +37,8 @@ export class ClientTransaction {
   begunOn: "none" | "all" | "primary" = "none";
   /** What ROLLBACK TO depends on. `savepoint`: only SAVEPOINT or RELEASE. `saved`: a savepoint follows data. */
   written: "nothing" | "savepoint" | "data" | "saved" = "nothing";
+  /** Whether a statement may have taken a lock that standbys replay. */
+  hasLocked = false;
   isolation: Isolation = "unknown";
   /** Whether `isolation` is the session's default, as BEGIN has named no level. */
   isolationByDefault = true;
@@ -151,6 +153,7 @@ export class ClientTransaction {
   #forgetWork(): void {
     this.failure = "none";
     this.written = "nothing";
+    this.hasLocked = false;
     this.snapshotNode = undefined;
     this.areReadsShown = false;
   }
@@ -158,6 +161,10 @@ export class ClientTransaction {
   noteWritten(what: "data" | "savepoint" | "release"): void {
     if (what === "savepoint" && this.wroteData) this.written = "saved";
     else if (!this.wroteData) this.written = what === "data" ? "data" : "savepoint";
+  }
+
+  noteLock(): void {
+    if (this.status !== "I") this.hasLocked = true;
   }
 
   noteRollbackTo(): void {

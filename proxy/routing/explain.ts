@@ -188,6 +188,7 @@ function ruleOf(route: NodesRoute, scene: Scene): string {
     case "backend_pid":
     case "transaction_id":
     case "not_begun":
+    case "exclusive_lock":
       return "";
     case "read":
     case "write":

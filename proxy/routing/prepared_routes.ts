@@ -3,10 +3,10 @@
 import { isLive, type NodeId } from "../../core/cluster/state.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import { primaryOf } from "./balance.ts";
-import { setByFunctions } from "./functions.ts";
 import { questionsOfSnapshot, readsOnPrimary } from "./one_snapshot.ts";
 import type { KnownStatement } from "./prepared_statements.ts";
-import { writtenLately, wroteTable } from "./reads.ts";
+import { leftByFunctions, questionsOfRan } from "./ran_functions.ts";
+import { mayHoldLock, writtenLately, wroteTable } from "./reads.ts";
 import type { Route } from "./routes.ts";
 import { everywhere } from "./session_nodes.ts";
 import type { RoutingSession } from "./session_routing.ts";
@@ -19,7 +19,7 @@ export function decidePrepared(
   session: RoutingSession,
   view: RoutingView,
 ): Route {
-  const { cluster, rules } = view;
+  const { catalog, cluster, rules } = view;
   const primary = primaryOf(cluster);
   const { name } = statement;
   if (name === undefined) {
@@ -50,7 +50,9 @@ export function decidePrepared(
     return isHere ? route : { ...route, reprepare: { name, sql: known.sql } };
   }
   const isElsewhere = isRead && (!isHere || nodes.length > 1);
-  const questions = isElsewhere ? questionsOfSnapshot(session, view.catalog) : [];
+  const questions = isElsewhere
+    ? [...questionsOfSnapshot(session, catalog), ...questionsOfRan(session, catalog)]
+    : [];
   if (questions.length > 0) return { kind: "ask", questions };
   if (isRead && nodes.length > 1) {
     const elsewhere = nodes.find((node) => node !== primary) ?? primary;
@@ -84,7 +86,7 @@ function mustMove(
   session: RoutingSession,
   view: RoutingView,
 ): boolean {
-  const { cluster, rules, writes } = view;
+  const { catalog, cluster, rules, writes } = view;
   const isGone = (id: NodeId) => {
     const node = cluster.nodes[id];
     return node === undefined || !isLive(node) || session.lostNodes.has(id);
@@ -96,7 +98,8 @@ function mustMove(
   if (!rules.loadBalance) return false;
   if (session.status !== "I" && readsOnPrimary(session, view)) return true;
   if (session.setOnPrimary !== "nothing") return true;
-  if (session.ran.size > 0 && setByFunctions(session, view.catalog) !== false) return true;
+  if (leftByFunctions(session, catalog) === "settings" || mayHoldLock(session, catalog))
+    return true;
   if (session.writing && session.status === "T" && rules.onWrite !== "off") return true;
   if (session.dmlTransaction && readTables.some((table) => wroteTable(session, table))) return true;
   return rules.tracksWrites && writtenLately(readTables, writes) !== undefined;

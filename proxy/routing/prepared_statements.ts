@@ -1,6 +1,6 @@
 /** What routing knows of the prepared statements of a session. It only reads them. */
 import type { NodeId } from "../../core/cluster/state.ts";
-import type { Changes, FunctionName, RelationName } from "../../core/sql/facts.ts";
+import type { Changes, FunctionName, RelationName, StatementFacts } from "../../core/sql/facts.ts";
 import type { SnapshotPlace } from "../../core/sql/snapshot_place.ts";
 
 /** A prepared statement. A read on several nodes is executed on one of them. */
@@ -26,6 +26,8 @@ export type KnownStatement = {
   readonly changes: Changes;
   /** Where each execution runs while a standby has the transaction's snapshot. */
   readonly snapshotPlace: SnapshotPlace;
+  /** What each execution may set on its node. */
+  readonly setting: Pick<StatementFacts, "runs" | "setsHere">;
   /** Whether the statement is itself a PREPARE, EXECUTE or DEALLOCATE, which is possible with Parse. */
   readonly usesNames?: boolean;
 };

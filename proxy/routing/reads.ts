@@ -8,9 +8,10 @@ import type { FunctionName, RelationName, StatementFacts } from "../../core/sql/
 import { showsPrepared, showsTransaction } from "../../core/sql/session_objects.ts";
 import { isTooLate, primaryOf } from "./balance.ts";
 import type { CatalogLookups, CatalogQuestion } from "./catalog_lookups.ts";
-import { callsWriter, isWriter, setByFunctions } from "./functions.ts";
+import { callsWriter, isWriter } from "./functions.ts";
 import { questionsOfSnapshot, readsOnPrimary } from "./one_snapshot.ts";
 import { otherStandby } from "./other_standby.ts";
+import { leftByFunctions, questionsOfRan } from "./ran_functions.ts";
 import type { RecentlyWritten } from "./recently_written.ts";
 import type { Route, RouteReason } from "./routes.ts";
 import type { RoutingRules } from "./rules.ts";
@@ -67,7 +68,7 @@ function beforeCatalog(
   if (facts.asksSession) return "asks_session";
   if (facts.needsPrimary) return "primary_only";
   if (session.setOnPrimary !== "nothing") return "set_on_primary";
-  if (session.ran.size > 0 && setByFunctions(session, view.catalog)) return "set_on_primary";
+  if (leftByFunctions(session, view.catalog) === "settings") return "set_on_primary";
   const hasCharacteristics = session.status !== "I" || session.mayHaveDefaults;
   if (hasCharacteristics && showsTransaction(facts.statement)) return "asks_session";
   if (session.status === "I") return undefined;
@@ -113,8 +114,13 @@ function afterCatalog(
   if (viewCallsWriter(facts, rules, catalog)) return "writing_function";
   if (reachesTemporaries(facts, session, view)) return "temporary_table";
   if (session.dmlTransaction && readsWritten(facts, session, rules)) return "dml_adaptive";
+  if (mayHoldLock(session, catalog)) return "exclusive_lock";
   return rules.tracksWrites ? writtenLately(facts.readTables, view.writes) : undefined;
 }
+
+/** The lock counts for all reads, as a view, a partition or a function may reach its table under another name. */
+export const mayHoldLock = (session: RoutingSession, catalog: CatalogLookups): boolean =>
+  session.status !== "I" && (session.hasLocked || leftByFunctions(session, catalog) === "lock");
 
 /** Only with this schema in the statement, since users' own tables may have names such as "columns". */
 const isInformationSchema = ({ schema }: RelationName): boolean => schema === "information_schema";
@@ -235,9 +241,7 @@ function questionsOf(
     }
   }
   askFunctions(facts.calledFunctions, rules, catalog, ask);
-  for (const { called } of session.ran.values()) {
-    if (catalog.function(called) === undefined) ask({ kind: "function", function: called });
-  }
+  for (const question of questionsOfRan(session, catalog)) ask(question);
   // The isolation level also decides for how long the other answers hold.
   return hasChoice || questions?.length !== ofSnapshot.length ? questions : undefined;
 }

@@ -9,8 +9,9 @@ import type { SetsHere, StatementFacts, TransactionControl } from "../../core/sq
 import { discardsAll } from "../../core/sql/statement.ts";
 import type { CatalogLookups } from "./catalog_lookups.ts";
 import { ClientTransaction } from "./client_transaction.ts";
-import { callsWriter, endRan, forgetRan, noteRan, type SettingsMade } from "./functions.ts";
+import { callsWriter } from "./functions.ts";
 import { noStatements, type PreparedStatements } from "./prepared_statements.ts";
+import { endRan, noteRan, resetRan, type SettingsMade } from "./ran_functions.ts";
 import type { RoutingRules } from "./rules.ts";
 import { effectOnDefaults } from "./transaction_defaults.ts";
 
@@ -141,7 +142,7 @@ export function noteSavepointsOnPrimary(session: RoutingSession, mayHaveSet: boo
   noteSetHere(session, mayHaveSet ? "session" : "transaction", session.status !== "I");
 }
 
-/** Records what the text may have set on its node alone. */
+/** Records what the text may have set or locked on its node alone. */
 function noteChangesHere(
   session: RoutingSession,
   facts: StatementFacts,
@@ -150,7 +151,8 @@ function noteChangesHere(
 ): void {
   const inTransaction = session.status !== "I";
   session.hasSetRole ||= facts.hidesRole;
-  if (facts.runs.length > 0 && !rules.replicates) noteRan(session, facts, catalog, inTransaction);
+  if (facts.locksExclusively) session.noteLock();
+  if (!rules.replicates) noteCode(session, facts, catalog);
   const setsHere = session.begunOn === "primary" ? setsInIt(facts) : facts.setsHere;
   if (setsHere !== "nothing") noteSetHere(session, setsHere, inTransaction);
   const effect = effectOnDefaults(facts, catalog);
@@ -160,6 +162,18 @@ function noteChangesHere(
   // A RESET ALL of its own may still be rolled back with its segment.
   const isCommitted = !inTransaction && (facts.onlySettings || discardsAll(facts.statement));
   session.mayHaveDefaults = effect === "may_change" || !isCommitted;
+}
+
+/** Records the functions and the prepared statements that the text has run. */
+function noteCode(session: RoutingSession, facts: StatementFacts, catalog: CatalogLookups): void {
+  const inTransaction = session.status !== "I";
+  if (facts.runs.length > 0) noteRan(session, facts.runs, catalog, inTransaction);
+  for (const name of facts.executed) {
+    const setting = session.statements.known(name)?.setting;
+    if (setting === undefined) continue;
+    noteRan(session, setting.runs, catalog, inTransaction);
+    if (setting.setsHere !== "nothing") noteSetHere(session, setting.setsHere, inTransaction);
+  }
 }
 
 /** Whether the statement makes settings for later transactions. */
@@ -291,16 +305,21 @@ function noteResets(session: RoutingSession, facts: StatementFacts, inTransactio
   const isAll =
     discardsAll(statement) || (statement.kind === "set" && statement.form === "reset_all");
   const resetsAll = !inTransaction && (facts.resetsAll || (isAll && !multiStatement));
+  let resetsRole = false;
   for (const change of settingChanges) {
     if (!isRole(change)) continue;
     if (change.to === "value") session.hasSetRole = true;
-    else if (resetsAll && change.name === "session_authorization") session.hasSetRole = false;
+    else if (resetsAll && change.name === "session_authorization") {
+      session.hasSetRole = false;
+      resetsRole = true;
+    }
   }
-  if (resetsAll && !session.hasSetRole) forgetRan(session);
+  if (resetsAll && !session.hasSetRole) resetRan(session, resetsRole);
 }
 
+/** A computed name may be that of the role. */
 const isRole = ({ name, isLocal }: StatementFacts["settingChanges"][number]): boolean =>
-  !isLocal && (name === "role" || name === "session_authorization");
+  !isLocal && (name === undefined || name === "role" || name === "session_authorization");
 
 function noteObjects(session: RoutingSession, facts: StatementFacts, inTransaction: boolean): void {
   const { statement } = facts;

@@ -4,8 +4,7 @@
  */
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import { isTransactionMode, type SettingChange } from "../../core/sql/tree_findings.ts";
-import type { CatalogLookups } from "./catalog_lookups.ts";
-import { setsNothing } from "./functions.ts";
+import type { CatalogLookups, FunctionAnswer } from "./catalog_lookups.ts";
 
 /** `resets`: the defaults are those of the session's beginning again. */
 type EffectOnDefaults = "none" | "resets" | "may_change";
@@ -18,12 +17,13 @@ export function effectOnDefaults(facts: StatementFacts, catalog: CatalogLookups)
   const { adds, multiStatement, onlySettings, runs, setsHere, settingChanges, statement } = facts;
   if (multiStatement ? !onlySettings : ofUnknownEffect.has(statement.kind)) return "may_change";
   if (setsHere !== "nothing" && adds === "anything") return "may_change";
-  for (const called of runs)
-    if (!setsNothing(called, catalog) || catalog.function(called)?.mayHideSettings)
-      return "may_change";
+  for (const called of runs) if (!setsNothing(catalog.function(called))) return "may_change";
   if (settingChanges.some(mayConcernTransactions)) return "may_change";
   return settingChanges.some(isResetAll) ? "resets" : "none";
 }
+
+const setsNothing = (answer: FunctionAnswer | undefined): boolean =>
+  (answer?.leaves === "nothing" || answer?.leaves === "objects") && !answer.mayHideSettings;
 
 const mayConcernTransactions = ({ name }: SettingChange): boolean =>
   name === undefined || name.startsWith("default_transaction_") || isTransactionMode(name);

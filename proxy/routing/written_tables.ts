@@ -29,7 +29,6 @@ export function noteSent(
     for (const table of facts.writtenTables) addDmlTable(session, table.name, rules);
   }
   if (!session.dmlTransaction) return;
-  // A standby replays the lock of TRUNCATE or ALTER TABLE, so a read there would wait for its own transaction.
   for (const name of changedBy(session, facts)) addDmlTable(session, name, rules);
   if (rules.dependentsOfFunction.size === 0) return;
   for (const called of facts.calledFunctions) {

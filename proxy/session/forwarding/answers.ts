@@ -188,6 +188,7 @@ export class Answers {
   /** A statement with unknown effects has run, so later reads of the transaction go to the same node. */
   #noteWrite({ links }: DueResponse): void {
     this.#note(links, this.#session.router.facts(anyWriteSql));
+    this.#session.transaction.noteLock();
   }
 
   /** A statement of the client has succeeded. */

@@ -50,6 +50,7 @@ export class SqlStatement extends SettledStatement implements KnownStatement {
   readonly inserts: readonly RelationName[];
   readonly changes: Changes;
   readonly snapshotPlace: SnapshotPlace;
+  readonly setting: KnownStatement["setting"];
   /** The columns of the tables into which it inserts. */
   filled: readonly (TableColumns | undefined)[] = none;
   /** The text with which it is prepared on another node. */
@@ -76,6 +77,7 @@ export class SqlStatement extends SettledStatement implements KnownStatement {
     this.inserts = prepare.inserts;
     this.changes = prepare.changes;
     this.snapshotPlace = snapshotPlace(facts);
+    this.setting = facts;
   }
 
   /** Its ParameterDescription; undefined when it may have parameters and no server was asked. */

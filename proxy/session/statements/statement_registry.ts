@@ -291,5 +291,6 @@ const knownAs = ({ facts, sql, added }: Prepared, nodes: readonly NodeId[]): Kno
   added: added?.asked ?? none,
   changes: changesByCallsToo(facts.cache),
   snapshotPlace: snapshotPlace(facts),
+  setting: facts,
   usesNames: mayUseNames(facts, sql),
 });

@@ -53,6 +53,7 @@ const differences: { readonly [id: string]: Pick<RoutingCase, "expected"> } = {
   A143: { expected: "primary" },
   J018: { expected: "primary" },
   // After TRUNCATE a standby has the old rows, or waits for the lock of the client's own transaction.
+  J011: { expected: "primary" },
   J012: { expected: "primary" },
 };
 

@@ -202,5 +202,6 @@ test.each([
     [sql, "T"],
   ]);
   const reasons = ["t", "v", "untouched"].map((name) => why(mine, `SELECT * FROM ${name}`));
-  expect(reasons).toEqual(["dml_adaptive", "dml_adaptive", "load_balanced"]);
+  const ofOthers = /^(TRUNCATE|ALTER)/.test(sql) ? "exclusive_lock" : "load_balanced";
+  expect(reasons).toEqual(["dml_adaptive", "dml_adaptive", ofOthers]);
 });
