@@ -335,6 +335,15 @@ const conversations: Record<string, Conversation> = {
       ...["B: SELECT enter('4')", `B: ${tenant}`],
     ],
   },
+  "a SET on all nodes, and another one in the text that commits": {
+    queries: [
+      "BEGIN",
+      "SET work_mem = 800",
+      "SET work_mem = 900; COMMIT; SELECT 1/0",
+      "B: SHOW work_mem",
+      "SHOW work_mem",
+    ],
+  },
   "a PREPARE within code": {
     queries: ["DO $$BEGIN EXECUTE 'PREPARE z AS SELECT 42'; END$$", "B: EXECUTE z"],
   },

@@ -91,7 +91,7 @@ export class Lending {
       const server = this.#servers[id];
       if (link === undefined || server === undefined || !isAtRest(link)) continue;
       if (server.sql.isListening) continue;
-      this.#learn(lent, server.sql.settings);
+      this.#learn(lent, server.sql.settings, link === session.primaryLink);
       this.#lent.delete(id);
       session.released(link);
       for (const name of server.sql.statements.keys())
@@ -100,9 +100,17 @@ export class Lending {
     }
   }
 
-  #learn(lent: ReadonlyMap<string, string>, now: ReadonlyMap<string, string>): void {
+  /** A standby does not replace a value that the primary has told since. */
+  #learn(
+    lent: ReadonlyMap<string, string>,
+    now: ReadonlyMap<string, string>,
+    isPrimary: boolean,
+  ): void {
     const settings = new Map(this.#settings ?? lent);
-    for (const [name, value] of now) if (value !== lent.get(name)) settings.set(name, value);
+    for (const [name, value] of now) {
+      const isOlder = !isPrimary && settings.get(name) !== lent.get(name);
+      if (value !== lent.get(name) && !isOlder) settings.set(name, value);
+    }
     this.#settings = settings;
   }
 }
