@@ -74,10 +74,14 @@ const anySetting = literal(
 );
 /** A setting of the role, or one whose name is computed. */
 const roleSetting = literal(
-  String.raw`set\s+(?:session\s+)?"?(?:role\M|(?:session_)?authorization\M|[%'])|` +
+  String.raw`(?:${statementStart}|['$]\s*)set\s+(?:session\s+)?"?(?:role\M|(?:session_)?authorization\M|[%'])|` +
     String.raw`set_config\s*\((?!\s*e?'+(?!role'|session_authorization')\w)`,
 );
-const locking = literal(String.raw`(?:${statementStart}|['$]\s*)${LOCKING_WORDS}\s`);
+/** A string counts only in code that has an EXECUTE, as others are usually messages. */
+const lockingText = String.raw`['$]\s*${LOCKING_WORDS}\s`;
+const locking = literal(
+  String.raw`${statementStart}${LOCKING_WORDS}\s|\mexecute\M.*${lockingText}|${lockingText}.*\mexecute\M`,
+);
 const hidingWords = literal(String.raw`\m(?:execute|reset)\M`);
 const lasting = `pg_catalog.regexp_replace(c.source, ${localSetting}, '', 'gi')`;
 

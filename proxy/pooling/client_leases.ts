@@ -127,6 +127,10 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     return this.#remains?.isSettled(node) !== false;
   }
 
+  get needsOwnPlans(): boolean {
+    return this.#pools.hiddenCode.summaries.hasSettingsInPlans;
+  }
+
   get setsIsolation(): boolean {
     return this.settings.values.has(ISOLATION);
   }
@@ -300,7 +304,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   note(node: NodeId, label: NodeStatementLabel, sql: string, facts: StatementFacts): void {
     if (label === "Bind") return;
     if (label !== "Parse" && mayForgetAll(facts)) this.serverOf(node)?.statements.clear();
-    const leaving = leavingOf(this.#pools.hiddenCode, node, label, facts, this.#keeps(node));
+    const leaving = leavingOf(this.#pools, node, label, facts, this.#keeps(node));
     const remains = leaving !== "nothing" || unsettles(facts) ? this.#ownRemains() : this.#remains;
     remains?.note(node, label, sql, facts, leaving);
   }

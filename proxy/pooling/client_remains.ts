@@ -302,7 +302,10 @@ export class ClientRemains {
     const remains = await ask(isPrimary && !hiddenCode.isKnown, needsVersion);
     if (remains.hidden !== undefined) hiddenCode.learn(remains.hidden, generation);
     hiddenCode.isInReads = remains.hiddenInReads ?? hiddenCode.isInReads;
-    if (needsVersion) await known.learnVersion(remains.functionsVersion, ofFunctions, server);
+    if (needsVersion) {
+      await known.learnVersion(remains.functionsVersion, ofFunctions, server);
+      hiddenCode.summaries.learn(known, isPrimary);
+    }
     await known.learnEffects(server);
     return known.settings.every((name) => settings.includes(name)) ? remains : ask(false, false);
   }

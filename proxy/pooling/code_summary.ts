@@ -1,7 +1,9 @@
 /** The query for the code of a database that runs although no statement names it, and for the version of all its code. */
-import { array, asciiName } from "./function_effects.ts";
+import { asciiName } from "./function_effects.ts";
 import { namesIn, namesInFunctionsSql } from "./function_settings.ts";
-import { isUsersFunction, oidOf } from "./source_patterns.ts";
+import { literal } from "./session_settings.ts";
+import { isUsersFunction, oidOf, sourceWithoutComments } from "./source_patterns.ts";
+import { changingTreesSql, outlastsTransaction } from "./stored_trees.ts";
 
 const versionOf = (rows: string): string =>
   `(SELECT ARRAY[pg_catalog.count(*), pg_catalog.sum(xmin::pg_catalog.text::pg_catalog.int8)] FROM pg_catalog.${rows})`;
@@ -25,37 +27,63 @@ export type CodeSummary = {
   readonly ofTriggers: readonly string[] | undefined;
   /** Those of views, rules, policies, defaults, constraints, operators, casts and aggregates, unless an extension has made them. */
   readonly unnamed: readonly string[];
-  /** Whether a view or a rule itself calls a function of PostgreSQL that changes the session. */
+  /** Whether a view or a rule itself calls a function of PostgreSQL that may change the session. */
   readonly isInViews: boolean;
+  /** Whether that change may outlast its transaction. */
+  readonly lastsInViews: boolean;
+  /** The functions of views, rules and policies. */
+  readonly ofReads: readonly string[];
+  /** The functions of defaults and constraints. */
+  readonly ofWrites: readonly string[];
+  /** The name of an IMMUTABLE function that reads a setting such as `app.tenant`. */
+  readonly wronglyImmutable: string | undefined;
 };
 
-const calledBy = (catalogs: readonly string[], condition: string): string => `ARRAY(
+const calledBy = (
+  catalogs: readonly string[],
+  condition = "function.oid >= 16384",
+): string => `ARRAY(
   SELECT DISTINCT ${asciiName} FROM pg_catalog.pg_depend JOIN pg_catalog.pg_proc AS function ON function.oid = refobjid
   WHERE classid IN (${catalogs.map(oidOf).join(", ")}) AND refclassid = ${oidOf("pg_proc")} AND ${condition})`;
 
 const callers = ["rewrite", "policy", "attrdef", "constraint", "type", "operator", "cast", "proc"];
 
-const changing = [
-  ...["set_config", "setseed", "pg_advisory_lock", "pg_advisory_lock_shared"],
-  ...["pg_try_advisory_lock", "pg_try_advisory_lock_shared"],
-];
+const readsOwnSetting = String.raw`current_setting\s*\(\s*e?'+[^']*\.`;
 
-/** Returns one row: the names of the settings, and the rest as JSON. pg_depend lacks the uses of PostgreSQL's own functions. */
-export const codeSummarySql = `SELECT ${namesInFunctionsSql}, pg_catalog.json_build_object(
+/** pg_get_functiondef() would wait for the locks on the tables of a body. */
+const wronglyImmutable = `(SELECT ${asciiName} FROM (
+    SELECT proname, CASE WHEN prosrc <> '' THEN prosrc
+      WHEN NOT EXISTS (SELECT FROM pg_catalog.pg_depend
+        WHERE classid = function.tableoid AND objid = function.oid AND refclassid = ${oidOf("pg_class")})
+      THEN pg_catalog.pg_get_functiondef(oid) END AS prosrc
+    FROM pg_catalog.pg_proc AS function
+    WHERE provolatile = 'i' AND ${isLasting("pronamespace")} AND ${isUsersFunction} OFFSET 0) AS sources
+  WHERE ${sourceWithoutComments} ~* ${literal(readsOwnSetting)} ORDER BY proname LIMIT 1)`;
+
+/** Returns one row: the names of the settings, and the rest as JSON. */
+export const codeSummarySql = `SELECT ${namesInFunctionsSql}, pg_catalog.json_strip_nulls(pg_catalog.json_build_object(
   'ofTriggers', CASE WHEN EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE NOT tgisinternal)
     OR EXISTS (SELECT FROM pg_catalog.pg_rewrite WHERE oid >= 16384 AND rulename <> '_RETURN')
-    THEN ${calledBy(["pg_trigger"], "function.oid >= 16384")} END,
+    THEN ${calledBy(["pg_trigger"])} END,
   'unnamed', ${calledBy(
     callers.map((name) => `pg_${name}`),
     isUsersFunction,
   )},
-  'isInViews', EXISTS (SELECT FROM pg_catalog.pg_rewrite WHERE oid >= 16384 AND ev_action::pg_catalog.text ~ (
-    SELECT pg_catalog.concat(':funcid (', pg_catalog.string_agg(oid::pg_catalog.text, '|'), ') ')
-    FROM pg_catalog.pg_proc WHERE proname = ANY (${array(changing)}))))`;
+  'trees', ${changingTreesSql},
+  'ofReads', ${calledBy(["pg_rewrite", "pg_policy"])},
+  'ofWrites', ${calledBy(["pg_attrdef", "pg_constraint", "pg_type"])},
+  'wronglyImmutable', ${wronglyImmutable}))`;
 
-type Told = Pick<CodeSummary, "unnamed" | "isInViews"> & { readonly ofTriggers: string[] | null };
+type Told = Omit<CodeSummary, "settings" | "isInViews" | "lastsInViews"> & {
+  readonly trees: readonly string[];
+};
 
 export function codeSummaryIn([settings, json = ""]: readonly (string | undefined)[]): CodeSummary {
-  const told = JSON.parse(json) as Told;
-  return { ...told, settings: namesIn(settings), ofTriggers: told.ofTriggers ?? undefined };
+  const { trees, ...told } = JSON.parse(json) as Told;
+  return {
+    ...told,
+    settings: namesIn(settings),
+    isInViews: trees.length > 0,
+    lastsInViews: trees.some(outlastsTransaction),
+  };
 }

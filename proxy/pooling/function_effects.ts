@@ -8,10 +8,13 @@ import { settingPattern, sourceWithoutComments, statementStart } from "./source_
 
 /**
  * `reads`: it leaves nothing itself, but may reach code that it does not name, as that of a view or an operator. `writes`: it may
- * also fire triggers.
+ * also fire triggers. `leaves`: it could leave something. `sets`: its code shows that it most probably does.
  */
-const effects = ["nothing", "reads", "writes", "leaves"] as const;
+const effects = ["nothing", "reads", "writes", "leaves", "sets"] as const;
 export type FunctionEffect = (typeof effects)[number];
+
+export const isLeaving = (effect: FunctionEffect | undefined): boolean =>
+  effect === "leaves" || effect === "sets";
 
 export const worseOf = (a: FunctionEffect, b: FunctionEffect): FunctionEffect =>
   effects.indexOf(a) >= effects.indexOf(b) ? a : b;
@@ -22,9 +25,8 @@ const parserSettings = [
   "array_nulls|transform_null_equals|standard_conforming_strings|client_encoding|names",
 ].join("|");
 
-/** Code that may change the session. A local setting of the parser counts, as it stays in what the transaction prepares. */
+/** Other code that may change the session. A local setting of the parser counts, as it stays in what the transaction prepares. */
 const leaving = [
-  settingPattern,
   String.raw`(\mset\s+local\s+"?|set_config\s*\(\s*(e?'|\$\w*\$))(${parserSettings})\M`,
   String.raw`"set_config"|\mexecute\M|pg_temp|pg_settings|with\s+hold|\mdo\s+(language|\$|')`,
   String.raw`\minto\s+(local\s+|global\s+)?temp(orary)?\M`,
@@ -54,6 +56,7 @@ export const array = (names: readonly string[]): string =>
 const describedSql = (names: readonly string[]): string => `
   SELECT proname, CASE
     WHEN function.oid < 16384 THEN CASE WHEN proname = ANY (${array(writingFunctions)}) THEN 'leaves' END
+    WHEN code ~* ${literal(settingPattern)} THEN 'sets'
     WHEN code ~* ${literal(leaving)} THEN 'leaves'
     WHEN code IS NOT NULL AND prosrc ~ ${literal(String.raw`--|/\*`)} AND prosrc ~ ${literal(misread)} THEN 'leaves'
     WHEN code IS NOT NULL THEN CASE WHEN provolatile = 'v' THEN 'writes' ELSE 'reads' END

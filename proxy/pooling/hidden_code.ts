@@ -5,6 +5,8 @@
  */
 import type { NodeId } from "../../core/cluster/state.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
+import type { CodeSummaries } from "./code_summaries.ts";
+import { isLeaving } from "./function_effects.ts";
 import { KnownFunctions } from "./known_functions.ts";
 import { oidOf, settingPattern, sourceWithoutComments } from "./source_patterns.ts";
 
@@ -13,6 +15,7 @@ const BELIEVED_MS = 60_000;
 
 export class HiddenCode {
   readonly #clock: () => number;
+  readonly summaries: CodeSummaries;
   #mayLeave = true;
   #until = Number.NEGATIVE_INFINITY;
   /** Whether reads may run such code too. The last answer holds until the next. */
@@ -22,7 +25,8 @@ export class HiddenCode {
   /** How often definitions may have changed. */
   generation = 0;
 
-  constructor(clock: () => number) {
+  constructor(clock: () => number, summaries: CodeSummaries) {
+    this.summaries = summaries;
     this.#clock = clock;
   }
 
@@ -43,20 +47,31 @@ export class HiddenCode {
     if (runs.some(({ schema }) => schema === "pg_temp")) return false;
     const functions = this.functionsOn(node);
     const effect = functions.effectOf(runs.map(({ name }) => name));
-    if (effect === "leaves" || functions.takeRenewal()) return false;
+    if (isLeaving(effect) || functions.takeRenewal()) return false;
     if (effect === "nothing") return true;
-    if (isKept || this.isInReads || functions.mayUnnamedLeave) return false;
+    if (isKept || this.#mayReadsLeave || functions.mayUnnamedLeave) return false;
     return effect === "reads" || !this.#mayWritesLeave(node);
   }
 
+  get #mayReadsLeave(): boolean {
+    return this.isInReads || this.summaries.isInReads;
+  }
+
   #mayWritesLeave(node: NodeId): boolean {
-    return this.#mayLeave || !this.isKnown || this.functionsOn(node).mayTriggersLeave;
+    return this.#mayLeave || !this.isKnown || this.functionsOn(node).mayWritesLeave;
   }
 
   /** Whether a statement may have a hidden effect on the session. */
   mayLeave(node: NodeId, facts: StatementFacts): boolean {
-    if (this.isInReads && mayUseTables(facts)) return true;
+    if (this.#mayReadsLeave && mayUseTables(facts)) return true;
     return writes(facts) && this.#mayWritesLeave(node);
+  }
+
+  /** Whether the server must be asked after this statement, so that pgpool knows the code also where clients only read. */
+  takeRenewal(node: NodeId, { readTables }: StatementFacts): boolean {
+    if (readTables.length === 0) return false;
+    const functions = this.functionsOn(node);
+    return !functions.isBelieved && functions.state !== "reading" && functions.takeRenewal();
   }
 
   /** Definitions may have changed, so the server must be asked again. */

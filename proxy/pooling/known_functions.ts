@@ -4,7 +4,7 @@
  * milliseconds. All of that is believed while the server tells the same version of its code.
  */
 import type { CodeSummary } from "./code_summary.ts";
-import { type FunctionEffect, worseOf } from "./function_effects.ts";
+import { type FunctionEffect, isLeaving, worseOf } from "./function_effects.ts";
 
 /** The version is asked again after this time, as functions may also be replaced directly on the server. */
 const RENEWED_AFTER_MS = 10_000;
@@ -24,9 +24,13 @@ export class KnownFunctions {
   readonly #clock: () => number;
   /** The application's own settings that they may make. */
   settings: readonly string[] = [];
-  /** Whether views, defaults, operators and their like may leave something, and whether triggers or rules may. */
+  /** Whether views, defaults, operators and their like may leave something. */
   mayUnnamedLeave = true;
-  mayTriggersLeave = true;
+  /** The same for the triggers, rules, defaults and constraints that a write reaches. */
+  mayWritesLeave = true;
+  /** Whether views or policies most probably set something. The last answer holds until the next. */
+  isInReads = false;
+  wronglyImmutable: CodeSummary["wronglyImmutable"];
   #effects = new Map<string, FunctionEffect>();
   /** Names that were called, and whose effect is not known. */
   readonly #wanted = new Set<string>();
@@ -48,6 +52,16 @@ export class KnownFunctions {
     return this.#clock() >= this.#askAt;
   }
 
+  /** `unread`: no server has told a version, or the reading has failed. */
+  get state(): "unread" | "reading" | "read" {
+    if (this.#version === undefined) return "unread";
+    return this.#reading === undefined ? "read" : "reading";
+  }
+
+  get isBelieved(): boolean {
+    return this.#clock() < this.#until;
+  }
+
   doubt(): void {
     this.generation++;
     this.#askAt = this.#until = Number.NEGATIVE_INFINITY;
@@ -55,7 +69,7 @@ export class KnownFunctions {
 
   /** The worst effect of functions with these names. Unknown ones are read at the next `learnEffects`. */
   effectOf(names: readonly string[]): FunctionEffect {
-    let worst: FunctionEffect = this.#clock() < this.#until ? "nothing" : "leaves";
+    let worst: FunctionEffect = this.isBelieved ? "nothing" : "leaves";
     for (const name of names) {
       const effect = this.#effects.get(name);
       // Other names would have to be converted from the client's encoding.
@@ -76,7 +90,7 @@ export class KnownFunctions {
 
   /**
    * A server has told `version` to a question of this `generation`; undefined when the user may not know it. Resolves
-   * when the summary is up to date. Only the first caller reads it.
+   * when the summary of that version is read. Only the first caller reads it.
    */
   async learnVersion(
     version: string | undefined,
@@ -86,7 +100,7 @@ export class KnownFunctions {
     if (version !== undefined && version !== this.#version) {
       this.#version = version;
       this.#effects = new Map();
-      this.mayUnnamedLeave = this.mayTriggersLeave = true;
+      this.mayUnnamedLeave = this.mayWritesLeave = true;
       this.#reading = this.#read(version, reader);
     }
     await this.#reading;
@@ -99,23 +113,29 @@ export class KnownFunctions {
 
   async #read(version: string, reader: FunctionReader): Promise<void> {
     const summary = await reader.summary();
-    const { ofTriggers, unnamed = [] } = summary ?? {};
-    const effects = summary && (await reader.effectsOf([...unnamed, ...(ofTriggers ?? [])]));
+    const effects = summary && (await reader.effectsOf(functionsOf(summary)));
     if (this.#version !== version) return;
+    this.#reading = undefined;
     this.settings = summary?.settings ?? this.settings;
     if (summary === undefined || effects === undefined) {
       this.#version = undefined;
       return;
     }
-    const leaves = (name: string) => effects.get(name) === "leaves";
-    this.mayUnnamedLeave = summary.isInViews || unnamed.some(leaves);
-    this.mayTriggersLeave =
+    const { isInViews, ofReads, ofTriggers, ofWrites, unnamed } = summary;
+    const leaves = (name: string) => isLeaving(effects.get(name));
+    // Each statement is then followed by a question, so a function that merely could set something does not count.
+    const sets = (name: string) => effects.get(name) === "sets";
+    this.mayUnnamedLeave = isInViews || unnamed.some(leaves);
+    const byTriggers =
       ofTriggers !== undefined && (this.mayUnnamedLeave || ofTriggers.some(leaves));
+    this.mayWritesLeave = byTriggers || ofWrites.some(sets);
+    this.isInReads = summary.lastsInViews || ofReads.some(sets);
+    this.wronglyImmutable = summary.wronglyImmutable;
   }
 
   /** Reads the effects of the functions that were called. */
   async learnEffects(reader: FunctionReader): Promise<void> {
-    if (this.#wanted.size === 0 || this.#clock() >= this.#until) return;
+    if (this.#wanted.size === 0 || !this.isBelieved) return;
     if (this.#effects.size >= EFFECTS_MAX) this.#effects = new Map();
     // A new version replaces the map, and the answer is then lost with the old one.
     const effects = this.#effects;
@@ -127,3 +147,7 @@ export class KnownFunctions {
     for (const [name, effect] of read ?? []) effects.set(name, effect);
   }
 }
+
+const functionsOf = ({ unnamed, ofTriggers = [], ofReads, ofWrites }: CodeSummary): string[] => [
+  ...new Set([...unnamed, ...ofTriggers, ...ofReads, ...ofWrites]),
+];

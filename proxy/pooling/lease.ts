@@ -18,6 +18,8 @@ export interface Tenant {
   /** Resolves when a server has told what the client has set; undefined when none is being asked. */
   readonly learning: Promise<void> | undefined;
   readonly awaits: ServerPool | undefined;
+  /** Whether the client must not run the plans that a connection has made for another one. */
+  readonly needsOwnPlans: boolean;
   /** Whether other leases of the client have a connection. */
   holdsOther(lease: Lease): boolean;
   /** The client's statement need not wait for this connection any more. */
@@ -76,7 +78,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
   }
 
   get preferredLending(): number | undefined {
-    return this.readsLastNumbers ? this.#lending : undefined;
+    return this.readsLastNumbers || this.#tenant.needsOwnPlans ? this.#lending : undefined;
   }
 
   /** The youngest connection that the client may be given at once. */
@@ -130,17 +132,18 @@ export class Lease implements Conn, Lessee, ConnHandler {
 
   #prepare(server: ServerConnection): void {
     this.server = server;
-    const { settings, learning } = this.#tenant;
-    const hasOtherNumbers = this.readsLastNumbers && server.lending !== this.#lending;
+    const { settings, learning, needsOwnPlans } = this.#tenant;
+    const mustDiscard =
+      (this.readsLastNumbers || needsOwnPlans) && server.lending !== this.#lending;
     this.#lending = server.lending = ++lendings;
-    if (learning === undefined && server.settings.key === settings.key && !hasOtherNumbers)
+    if (learning === undefined && server.settings.key === settings.key && !mustDiscard)
       this.#begin(server);
-    else this.#beginAdapted(server, hasOtherNumbers);
+    else this.#beginAdapted(server, mustDiscard);
   }
 
-  #beginAdapted(server: ServerConnection, hasOtherNumbers: boolean): void {
+  #beginAdapted(server: ServerConnection, mustDiscard: boolean): void {
     this.ownWork = "adapting";
-    this.#adapt(server, hasOtherNumbers).then(
+    this.#adapt(server, mustDiscard).then(
       () => {
         this.ownWork = "none";
         if (this.closed) {
@@ -161,8 +164,9 @@ export class Lease implements Conn, Lessee, ConnHandler {
   }
 
   /** Applies the client's settings when they are known. */
-  async #adapt(server: ServerConnection, hasOtherNumbers: boolean): Promise<void> {
-    if (hasOtherNumbers) await server.forgetNumbers();
+  async #adapt(server: ServerConnection, mustDiscard: boolean): Promise<void> {
+    if (mustDiscard && this.readsLastNumbers) await server.forgetNumbers();
+    if (mustDiscard && this.#tenant.needsOwnPlans) await server.forgetPlans();
     while (this.#tenant.learning !== undefined) await this.#tenant.learning;
     await server.become(this.#tenant.settings);
   }

@@ -4,8 +4,8 @@ import type { StatementFacts } from "../../core/sql/facts.ts";
 import { isBesideMeaning } from "../../core/sql/set_values.ts";
 import { isTransactionMode } from "../../core/sql/tree_findings.ts";
 import type { NodeStatementLabel } from "../session/ports.ts";
-import type { HiddenCode } from "./hidden_code.ts";
 import { mayLeave, mayLeaveOnlyByCalls } from "./remains.ts";
+import type { UserPools } from "./user_pools.ts";
 
 /**
  * `named`: only settings that its text names, and advisory locks. `text`: its text or a function in it may leave
@@ -15,7 +15,7 @@ export type Leaving = "nothing" | "named" | "text" | "hidden_code";
 
 /** Must be called once for each sent message, as it also makes `hiddenCode` renew its knowledge. `isKept`: the client keeps its connection. */
 export function leavingOf(
-  hiddenCode: HiddenCode,
+  { hiddenCode, mayReadCode }: Pick<UserPools, "hiddenCode" | "mayReadCode">,
   node: NodeId,
   label: NodeStatementLabel,
   facts: StatementFacts,
@@ -31,7 +31,9 @@ export function leavingOf(
     (runs.length === 0 || hiddenCode.areCallsHarmless(node, facts, isKept));
   if (redefines !== "nothing" && !isKnown && label !== "Parse")
     hiddenCode.doubt(redefines !== "temporary");
-  const isHidden = hiddenCode.mayLeave(node, facts);
+  const isHidden =
+    hiddenCode.mayLeave(node, facts) ||
+    (mayReadCode && runsNow && hiddenCode.takeRenewal(node, facts));
   if (!mayLeave(facts) || (isKnown && onlyCalls)) return isHidden ? "hidden_code" : "nothing";
   return isKnown && !isHidden ? "named" : "text";
 }

@@ -223,6 +223,11 @@ export class ServerConnection implements FunctionReader {
     await this.#query("DISCARD SEQUENCES");
   }
 
+  /** Makes the server plan all prepared statements anew, also those in functions. */
+  async forgetPlans(): Promise<void> {
+    await this.#query("DISCARD PLANS");
+  }
+
   /** Deallocates all prepared statements. */
   async forgetNames(): Promise<void> {
     if (!this.hasNames) return;

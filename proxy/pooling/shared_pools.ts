@@ -7,6 +7,7 @@ import type { ServerPoolView } from "../../core/admin/view.ts";
 import { type ClusterState, isLive, type NodeId } from "../../core/cluster/state.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { Log } from "../../core/ports.ts";
+import { CodeSummaries } from "./code_summaries.ts";
 import { ConnectionCaps } from "./connection_caps.ts";
 import { HiddenCode } from "./hidden_code.ts";
 import type { PoolLimits, ServerPool } from "./server_pool.ts";
@@ -58,7 +59,7 @@ export class SharedPools {
   #hiddenCodeOf(database: string): HiddenCode {
     for (const pools of this.#all.values())
       if (pools.database === database) return pools.hiddenCode;
-    return new HiddenCode(() => this.#engine.steadyClock());
+    return new HiddenCode(() => this.#engine.steadyClock(), new CodeSummaries(this.#log, database));
   }
 
   /** Pools read them for each transaction, so they are computed only when the configuration has changed. */

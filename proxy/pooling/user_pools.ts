@@ -89,6 +89,8 @@ export class UserPools {
   >();
   /** The first greeting also asks whether reads run hidden code. */
   #hasGreeted = false;
+  /** Whether the user may read pg_proc. A question that is refused makes the writes of all users slower for a minute. */
+  mayReadCode = false;
   /** How many clients there are now. */
   clientCount = 0;
 
@@ -376,6 +378,7 @@ export class UserPools {
     const question = { own, suspected: [], hidden: !this.#hasGreeted, functions: false };
     const remains = await server.examine(question, user);
     this.#hasGreeted = true;
+    this.mayReadCode ||= remains.hiddenInReads !== undefined;
     hiddenCode.isInReads = remains.hiddenInReads ?? hiddenCode.isInReads;
     const { secretKey, negotiated, demand, processId } = server.backend;
     const { reported } = server;

@@ -1,3 +1,4 @@
+/** Decides which functions may write, or must run on the primary for what they leave in its session. */
 import type { FunctionName } from "../../core/sql/facts.ts";
 import type { CatalogLookups } from "./catalog_lookups.ts";
 import { onlyLooks } from "./looking_functions.ts";

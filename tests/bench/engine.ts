@@ -1,4 +1,5 @@
 /** A whole data plane whose connections are functions: what clients cost the proxy without sockets. */
+
 import { createLog } from "../../core/log.ts";
 import {
   authenticationOk,
@@ -13,6 +14,7 @@ import type { Engine } from "../../proxy/engine.ts";
 import { StatementParser } from "../../proxy/parser.ts";
 import type { Conn, ConnHandler } from "../../proxy/transport/conn.ts";
 import { memoryEngine } from "../proxy/memory_engine.ts";
+import { noCode } from "../proxy/pooling/no_code.ts";
 import { configOf, type Settings } from "../proxy/routing/rules.ts";
 
 /** One end of a connection: what pgpool sends is answered, and heard as `bring` decides. */
@@ -119,9 +121,9 @@ const nothingLeft = rowOf(
   ).toString("hex"),
 );
 /** Its answer about the database's code: there is none. The first row is that of a setting for the query. */
-const noCode = Buffer.concat([
+const noCodeAnswer = Buffer.concat([
   row.subarray(0, -readyForQuery("I").length),
-  rowOf(null, JSON.stringify({ ofTriggers: null, unnamed: [], isInViews: false })),
+  rowOf(null, JSON.stringify(noCode)),
 ]);
 
 /** What a server says to each message of the extended protocol. */
@@ -162,7 +164,7 @@ export function answerTo(bytes: Uint8Array): Uint8Array {
   const first = bytes[0] as number;
   if (first === FRONTEND.Query) {
     if (bytes.length > 500 && Buffer.from(bytes).includes("pg_my_temp_schema")) return nothingLeft;
-    if (bytes.length > 500 && Buffer.from(bytes).includes("'ofTriggers'")) return noCode;
+    if (bytes.length > 500 && Buffer.from(bytes).includes("'ofTriggers'")) return noCodeAnswer;
     if (bytes[5] === 0x44) return done; // DISCARD ALL
     if (bytes.length < 400 || !Buffer.from(bytes).includes("get_xact_numscans")) return row;
     return Buffer.from(bytes).includes("to_regrole") ? firstFacts : presentFacts;

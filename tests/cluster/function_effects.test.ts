@@ -2,7 +2,11 @@
 // No second run: a setting may have reached another client.
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
-import { type FunctionEffect, readEffects } from "../../proxy/pooling/function_effects.ts";
+import {
+  type FunctionEffect,
+  isLeaving,
+  readEffects,
+} from "../../proxy/pooling/function_effects.ts";
 import { Pgpool, Postgres, RawClient, Scope } from "./harness.ts";
 
 const login = { user: "postgres", database: "test" };
@@ -78,9 +82,9 @@ test("the effect of a function is that of all code that it may reach", async () 
       expect(errors).toEqual([]);
       return rows.map((row) => row.map((value) => value ?? undefined));
     };
-    expect(Object.fromEntries((await readEffects(Object.keys(expected), query)) ?? [])).toEqual(
-      expected,
-    );
+    const effects = [...((await readEffects(Object.keys(expected), query)) ?? [])];
+    const found = effects.map(([name, effect]) => [name, isLeaving(effect) ? "leaves" : effect]);
+    expect(Object.fromEntries(found)).toEqual(expected);
   });
 }, 60_000);
 

@@ -1,11 +1,136 @@
-/** Whether a database has views and defaults that may leave something in the session, as a server answers it. */
-import { expect, test } from "bun:test";
+/** Code that no statement names must not pass the settings of one client to the next. */
+// No second run: a setting may have reached another client.
+import { afterAll, beforeAll, expect, test } from "bun:test";
 import { hiddenInReadsSql, hiddenInWritesSql } from "../../proxy/pooling/hidden_code.ts";
-import { Postgres, Scope } from "./harness.ts";
+import { gatherResult, Pgpool, Postgres, RawClient, Scope } from "./harness.ts";
+import { bind, execute, parse, sync } from "./messages.ts";
+
+let scope: Scope;
+let server: Postgres;
+let pgpool: Pgpool;
+let databases = 0;
+
+beforeAll(async () => {
+  scope = new Scope();
+  server = await Postgres.create(scope, { settings: { log_statement: "all" } });
+  const config = { pool_mode: "transaction", default_pool_size: 1 };
+  pgpool = await Pgpool.create(scope, { backends: [server], config });
+  await pgpool.untilServing();
+}, 300_000);
+afterAll(() => scope.close());
+
+/** Two clients share one connection to a new database with these definitions. */
+async function sharing(
+  definitions: string,
+  body: (a: RawClient, b: RawClient) => Promise<void>,
+  user = "postgres",
+) {
+  const login = { user, database: `d${++databases}` };
+  await server.sql(`CREATE DATABASE ${login.database}`);
+  await server.sql(definitions, login.database);
+  await RawClient.session(pgpool.tcp, login, (a) =>
+    RawClient.session(pgpool.tcp, login, (b) => body(a, b)),
+  );
+}
+
+const sets = "set_config('work_mem', '7MB', false)";
+const functions = `CREATE FUNCTION standard() RETURNS text RETURN ${sets};
+  CREATE FUNCTION inner_one() RETURNS text LANGUAGE sql AS $$SELECT ${sets}$$;
+  CREATE FUNCTION outer_one() RETURNS text LANGUAGE plpgsql AS 'BEGIN RETURN inner_one(); END'`;
+const policy = (call: string) =>
+  `CREATE TABLE t AS SELECT 1; ALTER TABLE t ENABLE ROW LEVEL SECURITY; CREATE POLICY p ON t USING (${call} > '');
+   CREATE VIEW v AS TABLE t; ALTER VIEW v OWNER TO pg_read_all_data`;
+
+test.each([
+  ["a view itself", `CREATE VIEW v AS SELECT ${sets}`, "TABLE v"],
+  [
+    "a view with a computed argument",
+    "CREATE VIEW v AS SELECT set_config('work_mem', '7MB', false AND true)",
+    "TABLE v",
+  ],
+  ["a view's function with RETURN", "CREATE VIEW v AS SELECT standard()", "TABLE v"],
+  ["a policy's second function", policy("outer_one()"), "TABLE v"],
+  [
+    "a default's second function",
+    "CREATE TABLE t (s text DEFAULT outer_one())",
+    "INSERT INTO t DEFAULT VALUES",
+  ],
+  [
+    "a domain's default",
+    "CREATE DOMAIN d text DEFAULT inner_one(); CREATE TABLE t (s d)",
+    "INSERT INTO t DEFAULT VALUES",
+  ],
+])("what %s sets stays with its client", (_, definitions, sql) =>
+  sharing(`${functions}; ${definitions}`, async (a, b) => {
+    for (let round = 0; round < 3; round++) {
+      for (const each of ["RESET work_mem", sql, sql, sql]) await a.rows(each);
+      expect(await b.rows("SHOW work_mem")).toEqual([{ work_mem: "4MB" }]);
+      expect(await a.rows("SHOW work_mem")).toEqual([{ work_mem: "7MB" }]);
+    }
+  }),
+);
+
+test("a first read in the extended protocol makes pgpool read the code too", () =>
+  sharing(`CREATE VIEW v AS SELECT ${sets}`, async (a, b) => {
+    await a.extended("TABLE v", []);
+    expect(await b.rows("SHOW work_mem")).toEqual([{ work_mem: "4MB" }]);
+  }));
+
+test("a view's advisory lock keeps the connection with its client", () =>
+  sharing('CREATE VIEW v AS SELECT pg_try_advisory_lock(1, 2) AS "{ä"', async (a) => {
+    for (const sql of ["SELECT FROM pg_am", "TABLE v"]) await a.rows(sql);
+    await pgpool.logged(/keeps its connection to DB node 0: advisory lock/);
+  }));
+
+test("a user who may not read all catalogs keeps what a view's function sets", () =>
+  sharing(
+    `${functions}; CREATE VIEW v AS SELECT inner_one(); CREATE USER limited; GRANT ALL ON v TO limited;
+     REVOKE ALL ON pg_trigger FROM public`,
+    async (a, b) => {
+      for (const sql of ["TABLE v", "RESET ALL", "TABLE v"]) await a.rows(sql);
+      expect(await b.rows("SHOW work_mem")).toEqual([{ work_mem: "4MB" }]);
+      await pgpool.logged(/could not read the functions and views of database "d\d+"/);
+    },
+    "limited",
+  ));
+
+test("views with local settings or dynamic SQL cost reads no question", () =>
+  sharing(
+    `CREATE FUNCTION dynamic() RETURNS int LANGUAGE plpgsql AS $$BEGIN EXECUTE 'SELECT'; RETURN 1; END$$;
+     CREATE FUNCTION tenant() RETURNS text STABLE RETURN current_setting('app.tenant', true);
+     CREATE FUNCTION release() RETURNS text IMMUTABLE RETURN current_setting('server_version') || '.';
+     CREATE VIEW v AS SELECT set_config('app.tenant', '1', true), coalesce(NULL, false), dynamic(), tenant()`,
+    async (a, b) => {
+      // The first read is followed by the question for the code.
+      for (const sql of ["TABLE v", "SELECT"]) await a.rows(sql);
+      const from = server.log().length;
+      for (const client of [a, b, a, b]) await client.rows("TABLE v");
+      expect(server.log().slice(from)).not.toMatch(/pg_listening_channels|DISCARD/);
+    },
+  ));
+
+test.each([
+  ["a prepared statement", "RETURN current_setting('app.tenant')", "SELECT tenant()"],
+  ["PL/pgSQL", "LANGUAGE sql AS $$SELECT current_setting('app.tenant')$$", "SELECT planned()"],
+])("an IMMUTABLE function leaves no other client's tenant in the plan of %s", (_, body, sql) =>
+  sharing(
+    `CREATE FUNCTION tenant() RETURNS text IMMUTABLE ${body};
+     CREATE FUNCTION planned() RETURNS text STABLE LANGUAGE plpgsql AS 'BEGIN RETURN tenant(); END'`,
+    async (...clients) => {
+      for (const [tenant, client] of clients.entries())
+        await client.rows(`SET app.tenant = ${tenant}`);
+      for (let round = 0; round < 5; round++) {
+        for (const [tenant, client] of clients.entries()) {
+          client.send(...(round === 0 ? [parse("s", sql)] : []), bind("s"), execute(), sync);
+          expect(gatherResult(await client.until("Z")).rows).toEqual([[`${tenant}`]]);
+        }
+      }
+      await pgpool.logged(new RegExp(`function "tenant" in database "d${databases}" is IMMUTABLE`));
+    },
+  ),
+);
 
 test("views and defaults count where their function sets something for the session", async () => {
-  await using scope = new Scope();
-  const server = await Postgres.create(scope);
   const mayLeave = () => server.value(`SELECT ${hiddenInWritesSql}`);
   const inReads = () => server.value(`SELECT ${hiddenInReadsSql}`);
   const setter = (name: string, isLocal: boolean) =>

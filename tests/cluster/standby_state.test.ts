@@ -11,16 +11,16 @@ const objects = [
   "CREATE TABLE t (i int); INSERT INTO t VALUES (1)",
   "CREATE TABLE u (i int PRIMARY KEY); CREATE INDEX more ON u (i); CREATE VIEW v AS TABLE u",
   "CREATE TABLE parts (i int) PARTITION BY LIST (i); CREATE MATERIALIZED VIEW m AS TABLE u",
-  "CREATE ROLE web; GRANT SELECT ON t TO web",
+  "CREATE TABLE users (role int); CREATE ROLE web; GRANT SELECT ON t TO web",
   "CREATE PROCEDURE clear() LANGUAGE sql AS 'TRUNCATE u'",
   code("locks", "LOCK u"),
   code("locks_by_call", "PERFORM locks()"),
   code("locks_by_name", "EXECUTE format('TRUNCATE %I', 'u')"),
-  code("writes", "/* no lock here */ DELETE FROM u"),
+  code("writes", "/* no lock here */ DELETE FROM u; RAISE DEBUG 'Create order'"),
   code("enter", "SET ROLE web"),
   code("enter_by_call", "PERFORM enter()"),
   code("assign", "PERFORM set_config($1, $2, false)", "text, text"),
-  code("tenant", "PERFORM set_config( 'app.tenant', '1', false)"),
+  code("tenant", "PERFORM set_config( 'app.tenant', '1', false); UPDATE users SET role = 1"),
 ];
 
 let scope: Scope;

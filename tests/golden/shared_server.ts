@@ -2,10 +2,12 @@
  * A model server behind a shared connection. It also understands what proxy/pooling asks between clients, and it
  * has a table and a sequence for each client, so that what a client sees does not depend on the others' writes.
  */
+
 import { authenticationOk, backendKeyData, encodeBackend } from "../../core/wire/backend.ts";
 import { type Frame, FrameDecoder } from "../../core/wire/frame.ts";
 import { decodeFrontend } from "../../core/wire/frontend.ts";
 import { encodeText } from "../../core/wire/text.ts";
+import { noCode } from "../proxy/pooling/no_code.ts";
 import { ModelPostgres } from "./model_postgres.ts";
 import { query } from "./model_scripts.ts";
 import { ModelStore } from "./model_sql.ts";
@@ -62,7 +64,7 @@ export class SharedServer {
     const done = encodeBackend({ kind: "CommandComplete", tag: "SELECT 1" });
     // The database has no code. The first row is that of a setting for the query.
     if (text.includes("'ofTriggers'")) {
-      const summary = JSON.stringify({ ofTriggers: null, unnamed: [], isInViews: false });
+      const summary = JSON.stringify(noCode);
       const rows = [[null], [null, encodeText(summary)]];
       return [...rows.map((values) => encodeBackend({ kind: "DataRow", values })), done];
     }
@@ -88,6 +90,7 @@ export class SharedServer {
         set: set.map((each) => [...each, "user"]),
         own: {},
         hidden: false,
+        hiddenInReads: false,
         functionsVersion: "1",
       },
       ...{ role: "none", firstRole: "none", user: "alice" },

@@ -5,6 +5,7 @@ import { type NodeId, nodeId } from "../../../core/cluster/state.ts";
 import type { PgpoolError } from "../../../core/errors.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import { ClientLeases, type LeaseHost } from "../../../proxy/pooling/client_leases.ts";
+import { CodeSummaries } from "../../../proxy/pooling/code_summaries.ts";
 import { HiddenCode } from "../../../proxy/pooling/hidden_code.ts";
 import type { Lease } from "../../../proxy/pooling/lease.ts";
 import type { ServerConnection } from "../../../proxy/pooling/server_connection.ts";
@@ -16,7 +17,7 @@ import { parser } from "../../golden/stage.ts";
 
 /** A database without triggers. */
 function knownCode(): HiddenCode {
-  const hiddenCode = new HiddenCode(() => 0);
+  const hiddenCode = new HiddenCode(() => 0, new CodeSummaries({ write() {} }, "d"));
   hiddenCode.learn(false, hiddenCode.generation);
   return hiddenCode;
 }
@@ -314,7 +315,7 @@ test("no other client gets a connection that its server is ending", () => {
   const leases = new ClientLeases(
     {
       mode: "transaction",
-      pools: { pool: () => pool } as unknown as UserPools,
+      pools: { pool: () => pool, hiddenCode: knownCode() } as unknown as UserPools,
       login: { settings: noSettings, reported: server.reported, greeting } as never,
     },
     { activeSession: session } as unknown as LeaseHost,
@@ -402,7 +403,7 @@ async function examined(sql: string, examination: Examination) {
     log: { write() {} },
     terminate: ({ severity, sqlstate }: PgpoolError) => errors.push(`${severity} ${sqlstate}`),
   };
-  const hiddenCode = new HiddenCode(() => 0);
+  const hiddenCode = new HiddenCode(() => 0, new CodeSummaries({ write() {} }, "d"));
   const leases = new ClientLeases(
     {
       mode: "transaction",

@@ -1,6 +1,7 @@
 import { expect, test } from "bun:test";
 import type { NodeId } from "../../../core/cluster/state.ts";
 import { ClientRemains } from "../../../proxy/pooling/client_remains.ts";
+import { CodeSummaries } from "../../../proxy/pooling/code_summaries.ts";
 import { HiddenCode } from "../../../proxy/pooling/hidden_code.ts";
 import type { ServerConnection } from "../../../proxy/pooling/server_connection.ts";
 import { noSettings } from "../../../proxy/pooling/session_settings.ts";
@@ -10,7 +11,7 @@ test.each([
   ["a standby is not asked, as it may lag", false, false, false],
   ["an answer is not believed when definitions have changed since its question", true, true, false],
 ])("about triggers, %s", async (_, isPrimary, isRedefined, isKnown) => {
-  const hiddenCode = new HiddenCode(() => 0);
+  const hiddenCode = new HiddenCode(() => 0, new CodeSummaries({ write() {} }, "d"));
   const remains = new ClientRemains({
     client: { settings: noSettings },
     pools: { hiddenCode, user: "u" },

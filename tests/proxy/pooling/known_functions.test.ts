@@ -1,13 +1,13 @@
 import { expect, test } from "bun:test";
 import type { FunctionEffect } from "../../../proxy/pooling/function_effects.ts";
 import { type FunctionReader, KnownFunctions } from "../../../proxy/pooling/known_functions.ts";
+import { noCode } from "./no_code.ts";
 
 const telling = (
   settings?: string[] | Promise<string[]>,
   effect?: FunctionEffect,
 ): FunctionReader => ({
-  summary: async () =>
-    settings && { settings: await settings, ofTriggers: undefined, unnamed: [], isInViews: false },
+  summary: async () => settings && { ...noCode, settings: await settings },
   effectsOf: async (names) =>
     names.length === 0 ? new Map() : effect && new Map(names.map((name) => [name, effect])),
 });

@@ -1,0 +1,39 @@
+/**
+ * Finds the calls that change the session in the stored parse trees of views and rules. pg_depend lacks the uses
+ * of PostgreSQL's own functions, whose OIDs are the same in all versions.
+ */
+const SET_CONFIG = ":funcid 2078 ";
+const SETSEED = ":funcid 1599 ";
+/** The OIDs from 2880 to 2889 are those of the session's advisory locks. 2884 and 2885 release one. */
+const ADVISORY = ":funcid 288";
+const lastingCall = `${SETSEED}|${ADVISORY}[0-36-9] `;
+
+/** This search is much quicker than a regular expression. */
+const mayCall = [SET_CONFIG, SETSEED, ADVISORY]
+  .map((call) => `pg_catalog.strpos(tree, '${call}') > 0`)
+  .join(" OR ");
+
+/** An SQL expression: the trees with such a call, in ASCII. `concat` makes the server decompress each tree only once. */
+export const changingTreesSql = `ARRAY(SELECT pg_catalog.regexp_replace(tree, '[^ -~]', '?', 'g') FROM (
+    SELECT pg_catalog.concat(ev_action) AS tree FROM pg_catalog.pg_rewrite WHERE oid >= 16384 OFFSET 0) AS trees
+  WHERE CASE WHEN ${mayCall} THEN tree ~ '${SET_CONFIG}|${lastingCall}' END)`;
+
+/** Whether a call in the tree has an effect beyond its transaction. */
+export function outlastsTransaction(tree: string): boolean {
+  if (new RegExp(lastingCall).test(tree)) return true;
+  for (const { index } of tree.matchAll(new RegExp(SET_CONFIG, "g")))
+    if (!constantTrue.test(lastArgument(tree.slice(index)))) return true;
+  return false;
+}
+
+const constantTrue = /^\{CONST .*:constvalue 1 \[[0 ]* 1 /;
+
+/** `call` begins within the node of a call. Each node stands in braces, and a backslash escapes a character of a name. */
+function lastArgument(call: string): string {
+  let [depth, from] = [0, 0];
+  for (const { 0: found, index } of call.matchAll(/\\.|[{}]/g)) {
+    if (found === "{" && depth++ === 0) from = index;
+    else if (found === "}" && depth-- === 0) return call.slice(from, index);
+  }
+  return "";
+}

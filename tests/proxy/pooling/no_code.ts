@@ -1,0 +1,5 @@
+/** What a server tells of a database without code. */
+export const noCode = {
+  ...{ settings: [], ofTriggers: undefined, unnamed: [], ofReads: [], ofWrites: [] },
+  ...{ trees: [], isInViews: false, lastsInViews: false, wronglyImmutable: undefined },
+};
