@@ -169,7 +169,9 @@ export class ClientTransaction {
 
   noteRollbackTo(): void {
     this.failure = "none";
-    if (this.written !== "saved") this.written = "nothing";
+    if (this.written === "saved") return;
+    this.written = "nothing";
+    this.hasLocked = false;
   }
 
   /** SET has changed the characteristics, or a server has told them. Undefined ones stay. */

@@ -52,6 +52,19 @@ describe.each(["off", "dml_adaptive"])("disable_load_balance_on_write = %s", (va
       await stage.caughtUp();
     }));
 
+  test.each([
+    [["SAVEPOINT a", "LOCK u"], 1],
+    [["LOCK u", "SAVEPOINT a"], 0],
+    [["SAVEPOINT b; LOCK u; SAVEPOINT a"], 0],
+    [["SELECT locks()", "SAVEPOINT a"], 0],
+  ])("after %j and ROLLBACK TO a the transaction reads on node %d", (texts, node) =>
+    stage.session(async (client) => {
+      for (const sql of ["BEGIN", ...texts, "ROLLBACK TO a"]) await client.rows(sql);
+      expect(await stage.where(client)).toBe(node);
+      await client.rows("ROLLBACK");
+    }),
+  );
+
   test("a lock counts for a block that begins behind it in the same segment", () =>
     stage.session(async (client) => {
       await inSegment(client, "TRUNCATE u", "BEGIN");
