@@ -2,21 +2,24 @@
 import { asciiName } from "./function_effects.ts";
 import { namesIn, namesInFunctionsSql } from "./function_settings.ts";
 import { literal } from "./session_settings.ts";
-import { isUsersFunction, oidOf, sourceWithoutComments } from "./source_patterns.ts";
+import { reachesSetterSql } from "./setting_calls.ts";
+import {
+  isLasting,
+  isLastingRule,
+  isUsersFunction,
+  isViewRule,
+  oidOf,
+  sourceWithoutComments,
+} from "./source_patterns.ts";
 import { changingTreesSql, outlastsTransaction } from "./stored_trees.ts";
 
 const versionOf = (rows: string): string =>
   `(SELECT ARRAY[pg_catalog.count(*), pg_catalog.sum(xmin::pg_catalog.text::pg_catalog.int8)] FROM pg_catalog.${rows})`;
 
-const isLasting = (schema: string): string =>
-  `${schema} NOT IN (SELECT oid FROM pg_catalog.pg_namespace WHERE nspname ~ '^pg_temp_')`;
-
 /** An SQL expression whose value changes with each function, view and rule that is not temporary, and with each use of a function. */
 export const codeVersionSql = `pg_catalog.concat(${[
   versionOf(`pg_proc WHERE oid >= 16384 AND ${isLasting("pronamespace")}`),
-  versionOf(
-    `pg_rewrite WHERE oid >= 16384 AND (SELECT ${isLasting("relnamespace")} FROM pg_catalog.pg_class WHERE oid = ev_class)`,
-  ),
+  versionOf(`pg_rewrite WHERE ${isLastingRule}`),
   versionOf(`pg_depend WHERE refclassid = ${oidOf("pg_proc")} AND refobjid >= 16384`),
 ].join(", ")})`;
 
@@ -29,22 +32,26 @@ export type CodeSummary = {
   readonly unnamed: readonly string[];
   /** Whether a view or a rule itself calls a function of PostgreSQL that may change the session. */
   readonly isInViews: boolean;
-  /** Whether that change may outlast its transaction. */
-  readonly lastsInViews: boolean;
-  /** The functions of views, rules and policies. */
-  readonly ofReads: readonly string[];
-  /** The functions of defaults and constraints. */
-  readonly ofWrites: readonly string[];
+  /** Whether views or policies most probably change the session beyond their transaction. */
+  readonly setsInReads: boolean;
+  /** The same for the functions of defaults and constraints. */
+  readonly setsInWrites: boolean;
   /** The name of an IMMUTABLE function that reads a setting such as `app.tenant`. */
   readonly wronglyImmutable: string | undefined;
 };
+
+/** These are conditions on the dependent object in pg_depend. */
+const isOf = (catalogs: readonly string[]): string =>
+  `classid IN (${catalogs.map(oidOf).join(", ")})`;
+const isInReads = `${isOf(["pg_policy"])} OR ${isOf(["pg_rewrite"])}
+  AND (SELECT ${isViewRule} FROM pg_catalog.pg_rewrite WHERE oid = objid)`;
 
 const calledBy = (
   catalogs: readonly string[],
   condition = "function.oid >= 16384",
 ): string => `ARRAY(
   SELECT DISTINCT ${asciiName} FROM pg_catalog.pg_depend JOIN pg_catalog.pg_proc AS function ON function.oid = refobjid
-  WHERE classid IN (${catalogs.map(oidOf).join(", ")}) AND refclassid = ${oidOf("pg_proc")} AND ${condition})`;
+  WHERE ${isOf(catalogs)} AND refclassid = ${oidOf("pg_proc")} AND ${condition})`;
 
 const callers = ["rewrite", "policy", "attrdef", "constraint", "type", "operator", "cast", "proc"];
 
@@ -70,11 +77,11 @@ export const codeSummarySql = `SELECT ${namesInFunctionsSql}, pg_catalog.json_st
     isUsersFunction,
   )},
   'trees', ${changingTreesSql},
-  'ofReads', ${calledBy(["pg_rewrite", "pg_policy"])},
-  'ofWrites', ${calledBy(["pg_attrdef", "pg_constraint", "pg_type"])},
+  'setsInReads', ${reachesSetterSql(isInReads)},
+  'setsInWrites', ${reachesSetterSql(isOf(["pg_attrdef", "pg_constraint", "pg_type"]))},
   'wronglyImmutable', ${wronglyImmutable}))`;
 
-type Told = Omit<CodeSummary, "settings" | "isInViews" | "lastsInViews"> & {
+type Told = Omit<CodeSummary, "settings" | "isInViews"> & {
   readonly trees: readonly string[];
 };
 
@@ -84,6 +91,6 @@ export function codeSummaryIn([settings, json = ""]: readonly (string | undefine
     ...told,
     settings: namesIn(settings),
     isInViews: trees.length > 0,
-    lastsInViews: trees.some(outlastsTransaction),
+    setsInReads: told.setsInReads || trees.some(outlastsTransaction),
   };
 }

@@ -8,13 +8,10 @@ import { settingPattern, sourceWithoutComments, statementStart } from "./source_
 
 /**
  * `reads`: it leaves nothing itself, but may reach code that it does not name, as that of a view or an operator. `writes`: it may
- * also fire triggers. `leaves`: it could leave something. `sets`: its code shows that it most probably does.
+ * also fire triggers.
  */
-const effects = ["nothing", "reads", "writes", "leaves", "sets"] as const;
+const effects = ["nothing", "reads", "writes", "leaves"] as const;
 export type FunctionEffect = (typeof effects)[number];
-
-export const isLeaving = (effect: FunctionEffect | undefined): boolean =>
-  effect === "leaves" || effect === "sets";
 
 export const worseOf = (a: FunctionEffect, b: FunctionEffect): FunctionEffect =>
   effects.indexOf(a) >= effects.indexOf(b) ? a : b;
@@ -25,8 +22,9 @@ const parserSettings = [
   "array_nulls|transform_null_equals|standard_conforming_strings|client_encoding|names",
 ].join("|");
 
-/** Other code that may change the session. A local setting of the parser counts, as it stays in what the transaction prepares. */
+/** Code that may change the session. A local setting of the parser counts, as it stays in what the transaction prepares. */
 const leaving = [
+  settingPattern,
   String.raw`(\mset\s+local\s+"?|set_config\s*\(\s*(e?'|\$\w*\$))(${parserSettings})\M`,
   String.raw`"set_config"|\mexecute\M|pg_temp|pg_settings|with\s+hold|\mdo\s+(language|\$|')`,
   String.raw`\minto\s+(local\s+|global\s+)?temp(orary)?\M`,
@@ -49,6 +47,18 @@ export const asciiName = "CASE WHEN proname ~ '^[ -~]+$' THEN proname::pg_catalo
 export const array = (names: readonly string[]): string =>
   `ARRAY[${names.map(literal).join(", ")}]::pg_catalog.name[]`;
 
+/** A query: each `name` that `code` seems to call. */
+export const calledNamesSql = `
+  SELECT pg_catalog.lower(found[1] COLLATE pg_catalog."C") AS name FROM pg_catalog.regexp_matches(code, ${literal(plainCall)}, 'g') AS found
+  UNION SELECT found[1] FROM pg_catalog.regexp_matches(code, ${literal(quotedCall)}, 'g') AS found`;
+
+/** An item for FROM: the `code` of the row `function` of pg_proc. It is null unless it is a user's SQL or PL/pgSQL. */
+export const codeOfFunction = `LATERAL (
+  SELECT ${sourceWithoutComments} AS code FROM (
+    SELECT CASE WHEN function.oid < 16384 OR lanname NOT IN ('sql', 'plpgsql') THEN NULL
+      WHEN prosrc = '' THEN pg_catalog.ltrim(pg_catalog.pg_get_functiondef(function.oid), 'CREATE') ELSE prosrc END AS prosrc
+    FROM pg_catalog.pg_language WHERE oid = prolang) AS source OFFSET 0) AS stripped`;
+
 /**
  * Returns a row for each function with one of these names: the name, the effect of its own code, and the names of the
  * functions that it calls, as JSON.
@@ -56,7 +66,6 @@ export const array = (names: readonly string[]): string =>
 const describedSql = (names: readonly string[]): string => `
   SELECT proname, CASE
     WHEN function.oid < 16384 THEN CASE WHEN proname = ANY (${array(writingFunctions)}) THEN 'leaves' END
-    WHEN code ~* ${literal(settingPattern)} THEN 'sets'
     WHEN code ~* ${literal(leaving)} THEN 'leaves'
     WHEN code IS NOT NULL AND prosrc ~ ${literal(String.raw`--|/\*`)} AND prosrc ~ ${literal(misread)} THEN 'leaves'
     WHEN code IS NOT NULL THEN CASE WHEN provolatile = 'v' THEN 'writes' ELSE 'reads' END
@@ -64,15 +73,9 @@ const describedSql = (names: readonly string[]): string => `
     WHEN prolang NOT IN (12, 13) THEN 'leaves'
     WHEN provolatile = 'v' AND proname !~ ${literal(computing)}
       AND prorettype <> 'pg_catalog.trigger'::pg_catalog.regtype THEN 'leaves' END,
-    (SELECT pg_catalog.json_agg(${asciiName}) FROM (
-        SELECT pg_catalog.lower(found[1] COLLATE pg_catalog."C") AS name FROM pg_catalog.regexp_matches(code, ${literal(plainCall)}, 'g') AS found
-        UNION SELECT found[1] FROM pg_catalog.regexp_matches(code, ${literal(quotedCall)}, 'g') AS found) AS names,
+    (SELECT pg_catalog.json_agg(${asciiName}) FROM (${calledNamesSql}) AS names,
       LATERAL (SELECT proname FROM pg_catalog.pg_proc WHERE proname = name::pg_catalog.name LIMIT 1) AS called)
-  FROM pg_catalog.pg_proc AS function, LATERAL (
-    SELECT ${sourceWithoutComments} AS code FROM (
-      SELECT CASE WHEN function.oid < 16384 OR lanname NOT IN ('sql', 'plpgsql') THEN NULL
-        WHEN prosrc = '' THEN pg_catalog.ltrim(pg_catalog.pg_get_functiondef(function.oid), 'CREATE') ELSE prosrc END AS prosrc
-      FROM pg_catalog.pg_language WHERE oid = prolang) AS source OFFSET 0) AS stripped
+  FROM pg_catalog.pg_proc AS function, ${codeOfFunction}
   WHERE proname = ANY (${array(names)})`;
 
 type Rows = readonly (readonly (string | undefined)[])[];

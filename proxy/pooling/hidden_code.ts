@@ -6,7 +6,6 @@
 import type { NodeId } from "../../core/cluster/state.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import type { CodeSummaries } from "./code_summaries.ts";
-import { isLeaving } from "./function_effects.ts";
 import { KnownFunctions } from "./known_functions.ts";
 import { oidOf, settingPattern, sourceWithoutComments } from "./source_patterns.ts";
 
@@ -47,7 +46,7 @@ export class HiddenCode {
     if (runs.some(({ schema }) => schema === "pg_temp")) return false;
     const functions = this.functionsOn(node);
     const effect = functions.effectOf(runs.map(({ name }) => name));
-    if (isLeaving(effect) || functions.takeRenewal()) return false;
+    if (effect === "leaves" || functions.takeRenewal()) return false;
     if (effect === "nothing") return true;
     if (isKept || this.#mayReadsLeave || functions.mayUnnamedLeave) return false;
     return effect === "reads" || !this.#mayWritesLeave(node);
@@ -68,8 +67,8 @@ export class HiddenCode {
   }
 
   /** Whether the server must be asked after this statement, so that pgpool knows the code also where clients only read. */
-  takeRenewal(node: NodeId, { readTables }: StatementFacts): boolean {
-    if (readTables.length === 0) return false;
+  takeRenewal(node: NodeId, facts: StatementFacts): boolean {
+    if (!mayUseTables(facts)) return false;
     const functions = this.functionsOn(node);
     return !functions.isBelieved && functions.state !== "reading" && functions.takeRenewal();
   }

@@ -4,7 +4,7 @@
  * milliseconds. All of that is believed while the server tells the same version of its code.
  */
 import type { CodeSummary } from "./code_summary.ts";
-import { type FunctionEffect, isLeaving, worseOf } from "./function_effects.ts";
+import { type FunctionEffect, worseOf } from "./function_effects.ts";
 
 /** The version is asked again after this time, as functions may also be replaced directly on the server. */
 const RENEWED_AFTER_MS = 10_000;
@@ -121,15 +121,13 @@ export class KnownFunctions {
       this.#version = undefined;
       return;
     }
-    const { isInViews, ofReads, ofTriggers, ofWrites, unnamed } = summary;
-    const leaves = (name: string) => isLeaving(effects.get(name));
-    // Each statement is then followed by a question, so a function that merely could set something does not count.
-    const sets = (name: string) => effects.get(name) === "sets";
+    const { isInViews, ofTriggers, unnamed } = summary;
+    const leaves = (name: string) => effects.get(name) === "leaves";
     this.mayUnnamedLeave = isInViews || unnamed.some(leaves);
     const byTriggers =
       ofTriggers !== undefined && (this.mayUnnamedLeave || ofTriggers.some(leaves));
-    this.mayWritesLeave = byTriggers || ofWrites.some(sets);
-    this.isInReads = summary.lastsInViews || ofReads.some(sets);
+    this.mayWritesLeave = byTriggers || summary.setsInWrites;
+    this.isInReads = summary.setsInReads;
     this.wronglyImmutable = summary.wronglyImmutable;
   }
 
@@ -148,6 +146,6 @@ export class KnownFunctions {
   }
 }
 
-const functionsOf = ({ unnamed, ofTriggers = [], ofReads, ofWrites }: CodeSummary): string[] => [
-  ...new Set([...unnamed, ...ofTriggers, ...ofReads, ...ofWrites]),
+const functionsOf = ({ unnamed, ofTriggers = [] }: CodeSummary): string[] => [
+  ...new Set([...unnamed, ...ofTriggers]),
 ];

@@ -4,6 +4,13 @@
 export const isUsersFunction = `function.oid >= 16384 AND NOT EXISTS (SELECT FROM pg_catalog.pg_depend
   WHERE classid = function.tableoid AND objid = function.oid AND deptype = 'e')`;
 
+export const isLasting = (schema: string): string =>
+  `${schema} NOT IN (SELECT oid FROM pg_catalog.pg_namespace WHERE nspname ~ '^pg_temp_')`;
+
+/** Whether a row of pg_rewrite is a user's and is not temporary, and whether reads run it. */
+export const isLastingRule = `oid >= 16384 AND (SELECT ${isLasting("relnamespace")} FROM pg_catalog.pg_class WHERE oid = ev_class)`;
+export const isViewRule = "ev_type = '1'";
+
 export const oidOf = (catalog: string): string => `'pg_catalog.${catalog}'::pg_catalog.regclass`;
 
 /** An SQL expression: `prosrc` without its comments. The first group is a string, which stays. */

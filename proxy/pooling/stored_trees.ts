@@ -2,6 +2,8 @@
  * Finds the calls that change the session in the stored parse trees of views and rules. pg_depend lacks the uses
  * of PostgreSQL's own functions, whose OIDs are the same in all versions.
  */
+import { isLastingRule, isViewRule } from "./source_patterns.ts";
+
 const SET_CONFIG = ":funcid 2078 ";
 const SETSEED = ":funcid 1599 ";
 /** The OIDs from 2880 to 2889 are those of the session's advisory locks. 2884 and 2885 release one. */
@@ -13,9 +15,13 @@ const mayCall = [SET_CONFIG, SETSEED, ADVISORY]
   .map((call) => `pg_catalog.strpos(tree, '${call}') > 0`)
   .join(" OR ");
 
-/** An SQL expression: the trees with such a call, in ASCII. `concat` makes the server decompress each tree only once. */
-export const changingTreesSql = `ARRAY(SELECT pg_catalog.regexp_replace(tree, '[^ -~]', '?', 'g') FROM (
-    SELECT pg_catalog.concat(ev_action) AS tree FROM pg_catalog.pg_rewrite WHERE oid >= 16384 OFFSET 0) AS trees
+/**
+ * An SQL expression: the trees with such a call, in ASCII. That of a rule for writes is empty. `concat` makes the server
+ * decompress each tree only once.
+ */
+export const changingTreesSql = `ARRAY(
+  SELECT CASE WHEN ${isViewRule} THEN pg_catalog.regexp_replace(tree, '[^ -~]', '?', 'g') ELSE '' END FROM (
+    SELECT ev_type, pg_catalog.concat(ev_action) AS tree FROM pg_catalog.pg_rewrite WHERE ${isLastingRule} OFFSET 0) AS trees
   WHERE CASE WHEN ${mayCall} THEN tree ~ '${SET_CONFIG}|${lastingCall}' END)`;
 
 /** Whether a call in the tree has an effect beyond its transaction. */

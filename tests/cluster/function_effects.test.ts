@@ -2,11 +2,7 @@
 // No second run: a setting may have reached another client.
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
-import {
-  type FunctionEffect,
-  isLeaving,
-  readEffects,
-} from "../../proxy/pooling/function_effects.ts";
+import { type FunctionEffect, readEffects } from "../../proxy/pooling/function_effects.ts";
 import { Pgpool, Postgres, RawClient, Scope } from "./harness.ts";
 
 const login = { user: "postgres", database: "test" };
@@ -82,9 +78,9 @@ test("the effect of a function is that of all code that it may reach", async () 
       expect(errors).toEqual([]);
       return rows.map((row) => row.map((value) => value ?? undefined));
     };
-    const effects = [...((await readEffects(Object.keys(expected), query)) ?? [])];
-    const found = effects.map(([name, effect]) => [name, isLeaving(effect) ? "leaves" : effect]);
-    expect(Object.fromEntries(found)).toEqual(expected);
+    expect(Object.fromEntries((await readEffects(Object.keys(expected), query)) ?? [])).toEqual(
+      expected,
+    );
   });
 }, 60_000);
 

@@ -49,6 +49,22 @@ test.each([
     "TABLE v",
   ],
   ["a view's function with RETURN", "CREATE VIEW v AS SELECT standard()", "TABLE v"],
+  [
+    "a function that one with RETURN calls",
+    "CREATE FUNCTION f() RETURNS text RETURN outer_one(); CREATE VIEW v AS SELECT f()",
+    "TABLE v",
+  ],
+  [
+    "a function that a string calls",
+    "CREATE FUNCTION f() RETURNS int LANGUAGE plpgsql AS $$BEGIN EXECUTE 'SELECT inner_one()'; RETURN 1; END$$; CREATE VIEW v AS SELECT f()",
+    "TABLE v",
+  ],
+  ["a view in a second statement", `CREATE VIEW v AS SELECT ${sets}`, "BEGIN; TABLE v; COMMIT"],
+  [
+    "a rule",
+    `CREATE TABLE t (); CREATE RULE r AS ON DELETE TO t DO INSTEAD SELECT ${sets}`,
+    "DELETE FROM t",
+  ],
   ["a policy's second function", policy("outer_one()"), "TABLE v"],
   [
     "a default's second function",
@@ -94,19 +110,52 @@ test("a user who may not read all catalogs keeps what a view's function sets", (
     "limited",
   ));
 
+async function readWithoutQuestion(a: RawClient, b: RawClient) {
+  // The first read is followed by the question for the code.
+  for (const sql of ["TABLE v", "SELECT"]) await a.rows(sql);
+  const from = server.log().length;
+  for (const client of [a, b, a, b]) await client.rows("TABLE v");
+  expect(server.log().slice(from)).not.toMatch(/pg_listening_channels|DISCARD/);
+}
+
 test("views with local settings or dynamic SQL cost reads no question", () =>
   sharing(
     `CREATE FUNCTION dynamic() RETURNS int LANGUAGE plpgsql AS $$BEGIN EXECUTE 'SELECT'; RETURN 1; END$$;
      CREATE FUNCTION tenant() RETURNS text STABLE RETURN current_setting('app.tenant', true);
      CREATE FUNCTION release() RETURNS text IMMUTABLE RETURN current_setting('server_version') || '.';
      CREATE VIEW v AS SELECT set_config('app.tenant', '1', true), coalesce(NULL, false), dynamic(), tenant()`,
-    async (a, b) => {
-      // The first read is followed by the question for the code.
-      for (const sql of ["TABLE v", "SELECT"]) await a.rows(sql);
-      const from = server.log().length;
-      for (const client of [a, b, a, b]) await client.rows("TABLE v");
-      expect(server.log().slice(from)).not.toMatch(/pg_listening_channels|DISCARD/);
-    },
+    readWithoutQuestion,
+  ));
+
+const getter = (
+  body: string,
+) => `${functions}; CREATE FUNCTION tenant(int) RETURNS text RETURN ${sets};
+  CREATE FUNCTION tenant() RETURNS text ${body}; ${policy("tenant()")}`;
+
+test.each([
+  ["an overload of a policy's function", getter("RETURN 'a'")],
+  [
+    "a function that a message names",
+    getter("LANGUAGE plpgsql AS $$BEGIN RAISE DEBUG 'execute inner_one()'; RETURN 'a'; END$$"),
+  ],
+  [
+    "a rule for writes",
+    `${functions}; CREATE TABLE v (); CREATE RULE r AS ON INSERT TO v DO SELECT ${sets}, outer_one()`,
+  ],
+])("what %s sets costs reads no question", (_, definitions) =>
+  sharing(definitions, readWithoutQuestion),
+);
+
+test("another session's temporary view costs reads no question", () =>
+  sharing("CREATE TABLE v ()", (a, b) =>
+    RawClient.session(
+      { host: "127.0.0.1", port: server.port },
+      { user: "postgres", database: `d${databases}` },
+      async (direct) => {
+        await direct.rows(`CREATE TEMP VIEW own AS SELECT ${sets}`);
+        await readWithoutQuestion(a, b);
+      },
+    ),
   ));
 
 test.each([

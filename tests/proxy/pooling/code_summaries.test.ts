@@ -6,7 +6,7 @@ import { parser } from "../../golden/stage.ts";
 import { noCode } from "./no_code.ts";
 
 const [primary, standby] = [nodeId(0), nodeId(1)];
-const withView = { ...noCode, lastsInViews: true };
+const withView = { ...noCode, setsInReads: true };
 
 function database() {
   const time = { now: 0 };
