@@ -9,6 +9,7 @@ import createModule, {
   type InstantiateWasm,
   type PgQueryModule,
 } from "libpg-query/wasm/libpg-query.js";
+import { withNames, withPlaceholders } from "../core/sql/escaped_names.ts";
 import type { ParseOutcome } from "../core/sql/facts.ts";
 import { withLessMemory } from "./wasm_memory.ts";
 
@@ -23,25 +24,6 @@ function defaultWasmPath(): string {
 }
 
 const encoder = new TextEncoder();
-
-/**
- * A byte that is not UTF-8 is a lone surrogate in a text (core/wire/text.ts). The parser gets a character for private
- * use in its place, which has three bytes as U+FFFD has.
- */
-const escapedBytes = /[\udc80-\udcff]/gu;
-const standIns = /[\uf780-\uf7ff]/g;
-const TO_STAND_IN = 0xf780 - 0xdc80;
-const shiftedBy = (distance: number) => (character: string) =>
-  String.fromCharCode(character.charCodeAt(0) + distance);
-/** The names of prepared statements and cursors in a tree. Messages of the protocol use the same names. */
-const sharedNames =
-  /"(?:(?:Prepare|Execute|Deallocate)Stmt":\{"name|portalname)":"(?:[^"\\]|\\.)*"/g;
-
-/** Gives these names their bytes back. All other texts of the tree get U+FFFD. */
-const withoutStandIns = (json: string): string =>
-  json
-    .replace(sharedNames, (name) => name.replace(standIns, shiftedBy(-TO_STAND_IN)))
-    .replace(standIns, "\ufffd");
 
 export class Grammar {
   readonly #wasm: PgQueryModule;
@@ -65,8 +47,8 @@ export class Grammar {
   /** Throws when the instance can no longer be trusted. */
   parse(sql: string): ParseOutcome {
     const wasm = this.#wasm;
-    const hasStandIns = !sql.isWellFormed() && sql.search(standIns) < 0;
-    const given = hasStandIns ? sql.replace(escapedBytes, shiftedBy(TO_STAND_IN)) : sql;
+    const replaced = sql.isWellFormed() ? undefined : withPlaceholders(sql);
+    const given = replaced?.text ?? sql;
     const bytes = encoder.encode(given); // `encodeInto` slows the processor down: see core/wire/bytes.ts
     const text = wasm._malloc(bytes.length + 1);
     if (text === 0) throw new Error("libpg_query is out of memory");
@@ -76,7 +58,7 @@ export class Grammar {
     try {
       return result === 0
         ? { kind: "error", message: "no result" }
-        : this.#read(result, hasStandIns);
+        : this.#read(result, replaced?.names);
     } finally {
       wasm._free(text);
       if (result !== 0) wasm._wasm_free_parse_result(result);
@@ -84,7 +66,7 @@ export class Grammar {
   }
 
   /** `result` points to { char *tree; char *stderr; PgQueryError *error }. */
-  #read(result: number, hasStandIns: boolean): ParseOutcome {
+  #read(result: number, names: readonly string[] | undefined): ParseOutcome {
     const wasm = this.#wasm;
     const tree = wasm.getValue(result, "i32");
     const error = wasm.getValue(result + 8, "i32");
@@ -94,6 +76,6 @@ export class Grammar {
     }
     if (tree === 0) return { kind: "error", message: "no tree" };
     const json = wasm.UTF8ToString(tree);
-    return { kind: "tree", tree: JSON.parse(hasStandIns ? withoutStandIns(json) : json) };
+    return { kind: "tree", tree: JSON.parse(names === undefined ? json : withNames(json, names)) };
   }
 }

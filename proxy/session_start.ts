@@ -12,6 +12,7 @@ import type { CacheWorld } from "./session/cache/session_cache.ts";
 import type { NodeLink } from "./session/due_response.ts";
 import type { StartupRequest } from "./session/login/startup.ts";
 import type { ReplicationPorts, SessionPorts } from "./session/ports.ts";
+import { encodingIn } from "./session/routing/client_texts.ts";
 import { SessionRouter } from "./session/routing/router.ts";
 import { Session } from "./session/session.ts";
 
@@ -45,6 +46,7 @@ export function newSession(owner: SessionOwner, engine: EngineServices): Session
     log: owner.log,
   });
   router.standardStrings = main.standardStrings;
+  router.encoding = encodingIn(main.parameters.get("client_encoding"));
   const transparent = request.replication;
   const session: Session = new Session({
     ports: owner,

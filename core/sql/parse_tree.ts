@@ -92,10 +92,11 @@ export type RelationName = {
 export type FunctionName = RelationName;
 
 /**
- * Whether the name was read as PostgreSQL has it. With another client_encoding than UTF8 only the letters of
- * ASCII are.
+ * Whether the name can be compared with those of other clients. With another client_encoding than UTF8 only the
+ * letters of ASCII can.
  */
-export const isReadable = (name: string): boolean => !name.includes("\ufffd");
+export const isReadable = (name: string): boolean =>
+  name.isWellFormed() && !name.includes("\ufffd");
 
 export function qualifiedName(schema: string | undefined, name: string): RelationName {
   return { schema, name, key: schema === undefined ? name : `${schema}\0${name}` };

@@ -1,17 +1,22 @@
 /** Constants and names as SQL. */
-import { isReadable } from "./parse_tree.ts";
 
 /** A string constant, right whether standard_conforming_strings is on or off. */
 export function literal(text: string): string {
+  if (!text.isWellFormed()) return dollarQuoted(text);
   const quoted = text.replaceAll("'", "''");
   return quoted.includes("\\") ? `E'${quoted.replaceAll("\\", "\\\\")}'` : `'${quoted}'`;
 }
 
-/**
- * A name in a question to the catalogs. One that was not read as UTF-8 is no table's there, and its letters would
- * be an error in the client's encoding.
- */
+/** In another encoding than UTF-8 only the server knows for sure whether a byte is a backslash. */
+function dollarQuoted(text: string): string {
+  const tags = new Set(text.split("$"));
+  let number = 0;
+  while (tags.has(`q${number}`)) number++;
+  return `$q${number}$${text}$q${number}$`;
+}
+
+/** A name in a question to the catalogs. One whose bytes are lost is no table's, and U+FFFD is an error in most encodings. */
 export const nameLiteral = (name: string): string =>
-  literal(isReadable(name) ? name : name.replace(/[^ -~]/g, "?"));
+  literal(name.includes("\ufffd") ? name.replace(/[^ -~]/g, "?") : name);
 
 export const quoteName = (name: string): string => `"${name.replaceAll('"', '""')}"`;

@@ -48,6 +48,9 @@ type ColumnsAnswer = {
   readonly ownOnly: boolean;
 };
 
+/** Matches all of a default that may vary or use a sequence. Others may have letters that the client's encoding lacks. */
+const MAY_MATTER = "^.*(?:now|time|TIME|DATE|today|tomorrow|yesterday|nextval).*$";
+
 /**
  * An SQL expression of type text, for a SELECT that may have other columns. All names have their schema. It
  * works with the catalogs of PostgreSQL 9.6 and later, the earlier of which lack some columns.
@@ -64,7 +67,7 @@ export function columnsSql({ schema, name }: RelationName): string {
     `COALESCE(pg_catalog.to_json(a) OPERATOR(pg_catalog.->>) '${field}', '')`;
   const column =
     "pg_catalog.json_build_array(a.attname, pg_catalog.format_type(a.atttypid, a.atttypmod), " +
-    "COALESCE(pg_catalog.pg_get_expr(d.adbin, d.adrelid), t.typdefault), " +
+    `pg_catalog.substring(COALESCE(pg_catalog.pg_get_expr(d.adbin, d.adrelid), t.typdefault), '${MAY_MATTER}'), ` +
     `${attribute("attgenerated")}, ${attribute("attidentity")}, t.typcategory, ` +
     "CASE WHEN t.typtype OPERATOR(pg_catalog.=) 'd' THEN pg_catalog.format_type(t.typbasetype, NULL) END)";
   const columns =

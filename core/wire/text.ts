@@ -12,6 +12,10 @@ const encoder = new TextEncoder();
 const REPLACEMENT = "\ufffd";
 const ESCAPE_BASE = 0xdc00;
 
+export const escapedByte = (byte: number): number => ESCAPE_BASE + byte;
+/** Whether this byte may be escaped although it is ASCII: see encodings.ts. */
+export const mayBeSecondByte = (byte: number): boolean => byte >= 0x40;
+
 /** Any bytes as text; `encodeText` gives the same bytes back. */
 export function decodeText(bytes: Uint8Array): string {
   const text = decoder.decode(bytes);
@@ -19,7 +23,7 @@ export function decodeText(bytes: Uint8Array): string {
 }
 
 /**
- * UTF-8, except that U+DC80…U+DCFF standing alone are the bytes they were made from. Other lone
+ * UTF-8, except that U+DC40…U+DCFF standing alone are the bytes they were made from. Other lone
  * surrogates, which no decoded text contains, become U+FFFD.
  */
 export function encodeText(text: string): Uint8Array {
@@ -36,7 +40,7 @@ export function decodeEscaping(bytes: Uint8Array): string {
   for (let at = 0; at < bytes.length; ) {
     const first = bytes[at] ?? 0;
     const size = sequenceSize(bytes, at);
-    let code = size === 0 ? ESCAPE_BASE + first : size === 1 ? first : first & (0x7f >> size);
+    let code = size === 0 ? escapedByte(first) : size === 1 ? first : first & (0x7f >> size);
     for (let i = 1; i < size; i++) code = (code << 6) | ((bytes[at + i] ?? 0) & 0x3f);
     if (size === 4) units[length++] = 0xd7c0 + (code >> 10);
     units[length++] = size === 4 ? 0xdc00 + (code & 0x3ff) : code;
@@ -75,7 +79,7 @@ function encodeEscaped(text: string): Uint8Array {
     // By code points, so that the low half of a proper pair is never taken for an escaped byte.
     const code = text.codePointAt(at) ?? 0;
     const size = code < 0x80 ? 1 : code < 0x800 ? 2 : code < 0x1_0000 ? 3 : 4;
-    if (code >= ESCAPE_BASE + 0x80 && code <= ESCAPE_BASE + 0xff) {
+    if (mayBeSecondByte(code - ESCAPE_BASE) && code <= ESCAPE_BASE + 0xff) {
       bytes[length++] = code - ESCAPE_BASE;
     } else {
       for (let i = 0; i < size; i++) bytes[length++] = bytes[from + i] ?? 0;

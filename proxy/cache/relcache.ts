@@ -14,6 +14,7 @@ import type { StatementFacts } from "../../core/sql/facts.ts";
 import type { FunctionName, RelationName } from "../../core/sql/parse_tree.ts";
 import { discardsAll } from "../../core/sql/statement.ts";
 import { noTable, readColumns, type TableColumns } from "../../core/sql/table_columns.ts";
+import { UTF8 } from "../../core/wire/encodings.ts";
 import type {
   CatalogLookups,
   CatalogQuestion,
@@ -37,6 +38,8 @@ import { functionAnswer } from "./function_question.ts";
  * are noticed soon, and names of WITH queries are not looked up again and again.
  */
 const ABSENT_EXPIRE_MS = 10_000;
+
+type Client = { readonly encoding: string };
 
 /** The relation cache of one engine. */
 export class RelationCache {
@@ -68,10 +71,10 @@ export class RelationCache {
   }
 
   /** The facts for a session in this database. */
-  session(database: string): SessionCatalog {
+  session(database: string, client: Client = { encoding: UTF8 }): SessionCatalog {
     const facts = this.#facts(database);
     const lasting = this.#shared ? facts : new DatabaseFacts(database, this.sizeMax);
-    return new SessionCatalog(this, facts, lasting);
+    return new SessionCatalog(this, facts, lasting, client);
   }
 
   /** A session of this engine has changed definitions in a database, or in all. */
@@ -124,6 +127,7 @@ type AnswerSource = {
 /** The facts for one session. Look-ups never wait: for an unknown fact the session must run a query. */
 export class SessionCatalog implements CatalogLookups {
   readonly #cache: RelationCache;
+  readonly #client: Client;
   /** The common facts of the database, which tell when facts are invalid. */
   readonly #shared: DatabaseFacts;
   /** The facts that are valid beyond the transaction: the common ones, or those of this session. */
@@ -139,7 +143,8 @@ export class SessionCatalog implements CatalogLookups {
   #temporariesChanged = false;
   #askedGeneration = 0;
 
-  constructor(cache: RelationCache, shared: DatabaseFacts, lasting: DatabaseFacts) {
+  constructor(cache: RelationCache, shared: DatabaseFacts, lasting: DatabaseFacts, client: Client) {
+    this.#client = client;
     this.#cache = cache;
     this.#shared = shared;
     this.#lasting = lasting;
@@ -213,14 +218,21 @@ export class SessionCatalog implements CatalogLookups {
     this.#temporaries.set(name, exists);
   }
 
+  /** The names of columns and the texts of defaults are in the encoding of the session that has asked. */
+  #columnsKey({ key }: RelationName): string {
+    const { encoding } = this.#client;
+    return encoding === UTF8 ? key : `${key}\0\0${encoding}`;
+  }
+
   columns(name: RelationName): TableColumns | undefined {
-    const own = this.#decision?.columns.get(name.key) ?? this.#transaction?.columns.get(name.key);
+    const key = this.#columnsKey(name);
+    const own = this.#decision?.columns.get(key) ?? this.#transaction?.columns.get(key);
     if (own !== undefined || this.#redefined) return own;
     const temporary = this.temporary(name.name);
     // A temporary table of this session may hide the other table of this name.
-    if (temporary !== false) return temporary ? this.#ownColumns.get(name.key) : undefined;
+    if (temporary !== false) return temporary ? this.#ownColumns.get(key) : undefined;
     this.#lasting.follow(this.#shared.generation);
-    return this.#fresh(this.#lasting.columns.get(name.key));
+    return this.#fresh(this.#lasting.columns.get(key));
   }
 
   anyTemporary(): boolean | undefined {
@@ -340,17 +352,18 @@ export class SessionCatalog implements CatalogLookups {
   }
 
   #storeColumns(name: RelationName, code: string, stores: Stores): void {
+    const key = this.#columnsKey(name);
     const { table, ownOnly } = readColumns(name, code === ABSENT ? null : code);
-    stores.decision.columns.set(name.key, table);
-    stores.transaction?.columns.set(name.key, table);
+    stores.decision.columns.set(key, table);
+    stores.transaction?.columns.set(key, table);
     if (this.#temporaries.get(name.name) === true) {
       if (this.#ownColumns.size >= this.#cache.sizeMax) this.#ownColumns.clear();
       this.#ownColumns = ownMap(this.#ownColumns);
-      this.#ownColumns.set(name.key, table);
+      this.#ownColumns.set(key, table);
     }
     if (ownOnly) return;
     const lifeMs = table === noTable ? ABSENT_EXPIRE_MS : stores.lifeMs;
-    stores.lasting?.columns.set(name.key, this.#entry(table, lifeMs));
+    stores.lasting?.columns.set(key, this.#entry(table, lifeMs));
   }
 
   /** `lifeMs`: 0 for relcache_expire. */

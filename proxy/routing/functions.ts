@@ -1,5 +1,6 @@
 /** Decides which functions may write, or must run on the primary for what they leave in its session. */
 import type { FunctionName } from "../../core/sql/facts.ts";
+import { isReadable } from "../../core/sql/parse_tree.ts";
 import type { CatalogLookups } from "./catalog_lookups.ts";
 import { onlyLooks } from "./looking_functions.ts";
 import type { RoutingRules } from "./rules.ts";
@@ -36,7 +37,9 @@ export function isWriter(
   if (known === undefined) return undefined;
   // The lists of functions only tell whether a function writes, and not whether it changes the session.
   if (known.leaves !== "nothing") return true;
-  return readOnlyFunctions === undefined && writeFunctions === undefined && known.volatile;
+  // A name in another encoding may be in the list of writers although it does not match.
+  const listDecides = writeFunctions !== undefined && isReadable(called.key);
+  return readOnlyFunctions === undefined && !listDecides && known.volatile;
 }
 
 function matchesName(patterns: readonly RegExp[], called: FunctionName): boolean {

@@ -43,8 +43,6 @@ export interface HandledSession {
   readonly left: Leaves;
   /** A statement of the client has succeeded. */
   noteLeft(facts: StatementFacts): void;
-  /** The primary has sent this ParameterStatus. Returns the name of the parameter. */
-  noteParameter(frame: Uint8Array): string;
   /** Everything was answered: the waiting message is read again, or the session ends. */
   answered(): void;
   nodeLost(link: NodeLink, message: string): void;

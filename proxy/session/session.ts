@@ -14,7 +14,6 @@ import { leftAfter } from "./effects.ts";
 import { ForwardedRequests } from "./forwarding/forwarded_requests.ts";
 import { internalError } from "./guarded.ts";
 import { startIdleTimers, stopIdleTimers } from "./idle_timeouts.ts";
-import { text } from "./messages.ts";
 import type { RequestRelay } from "./plain/request_relay.ts";
 import type { Observer, SessionEnd, SessionPorts } from "./ports.ts";
 import { ReplicatedRequests } from "./replication/replicated_requests.ts";
@@ -297,12 +296,6 @@ export class Session implements HandledSession {
 
   noteLeft(facts: StatementFacts): void {
     this.#left = leftAfter(this.#left, facts);
-  }
-
-  noteParameter(frame: Uint8Array): string {
-    const [name = "", value] = text(frame, 5, frame.length).split("\0");
-    if (name === "standard_conforming_strings") this.router.standardStrings = value !== "off";
-    return name;
   }
 
   answered(): void {

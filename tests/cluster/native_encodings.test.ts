@@ -2,6 +2,7 @@
 // No second run: rows may differ between servers.
 
 import { expect } from "bun:test";
+import { encodedNames, speaking } from "./encoded_client.ts";
 import {
   bind,
   execute,
@@ -96,3 +97,48 @@ encodingTest("SQL and the protocol mean the same statement by a name in LATIN1",
     expect(second).toBe(first ?? null);
   });
 });
+
+const definitions = `DROP TABLE IF EXISTS plain;
+  CREATE TABLE # (id serial, a# timestamptz DEFAULT now(), s text DEFAULT '#' || now(), other text DEFAULT '😀');
+  CREATE TABLE plain (LIKE # INCLUDING ALL); INSERT INTO plain (other) VALUES ('');
+  CREATE FUNCTION #() RETURNS void LANGUAGE sql AS $$UPDATE # SET other = other || '.'$$`;
+const writes = [
+  "INSERT INTO # (other) VALUES (E'#')",
+  "INSERT INTO # (a#) VALUES (now())",
+  "INSERT INTO plain (other) VALUES ('')",
+  "UPDATE plain SET other = E'#', a# = DEFAULT WHERE id = 1",
+  "SELECT #()",
+];
+
+encodingTest(
+  "names of tables, columns and functions may be in each client's encoding",
+  async () => {
+    await withReplicas(2, {}, async ({ pgpool, nodes }) => {
+      for (const [encoding, name] of encodedNames) {
+        await RawClient.session(
+          pgpool.tcp,
+          { user: superuser, database: "test" },
+          async (client) => {
+            for (const sql of definitions.replaceAll("#", name).split(";")) await client.rows(sql);
+            for (const used of ["UTF8", encoding, "UTF8"]) {
+              await client.rows(`SET client_encoding = ${used}`);
+              for (const protocol of ["simple", "extended"]) {
+                const say = await speaking(client, used, name, protocol);
+                for (const sql of [...writes, ...writes, ...writes]) await say(sql);
+              }
+            }
+          },
+        );
+        const rows = `(TABLE plain UNION TABLE ${name}) AS t`;
+        const [first, second] = await valuesOn(
+          nodes,
+          `SELECT array_agg(t ORDER BY id) FROM ${rows}`,
+        );
+        expect(second).toBe(first);
+        expect(
+          await valuesOn(nodes, `SELECT count(*) FROM ${rows} WHERE s LIKE '${name}2%'`),
+        ).toEqual(["55", "55"]);
+      }
+    });
+  },
+);

@@ -130,11 +130,19 @@ describe("StatementParser", () => {
   });
 });
 
-test("names of statements and cursors keep bytes that are not UTF-8, and those of tables do not", () => {
+test("names keep bytes that are not UTF-8", () => {
   const name = "caf\udce9\u{1f480}";
   expect(parser.facts(`EXECUTE ${name}`).statement).toEqual({ kind: "execute", name });
   expect(parser.facts(`DEALLOCATE "${name}"""`).statement).toMatchObject({ name: `${name}"` });
   expect(parser.facts(`DECLARE ${name} CURSOR FOR SELECT 1`).cursor).toBe(name);
   const sql = `PREPARE ${name} AS INSERT INTO t\udce9 VALUES (1)`;
-  expect(parser.facts(sql).prepares).toMatchObject([{ name, sql, inserts: [{ name: "t\ufffd" }] }]);
+  expect(parser.facts(sql).prepares).toMatchObject([{ name, sql, inserts: [{ name: "t\udce9" }] }]);
+});
+
+test("such names are folded like others, and are not shortened", () => {
+  const long = "\udc95\udc5c".repeat(20);
+  const { readTables } = parser.facts(`SELECT '\udce9' FROM A${long}b, "A""${long}", \ue000x`);
+  const names = readTables.map(({ name }) => name);
+  expect(names.sort()).toEqual([`A"${long}`, `a${long}b`, "\ue000x"]);
+  expect(parser.facts("EXECUTE \udc95\udc5c").statement).toMatchObject({ name: "\udc95\\" });
 });

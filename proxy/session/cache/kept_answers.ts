@@ -118,7 +118,7 @@ export class KeptAnswers {
     }
     const sqlEnd = endOfText(bytes, parse.at + 6, parse.end);
     if (sqlEnd < 0) return undefined;
-    const sql = text(bytes, parse.at + 6, sqlEnd);
+    const sql = router.sqlIn(bytes, parse.at + 6, sqlEnd);
     const statement = new Prepared({
       name: "",
       sql,

@@ -482,7 +482,7 @@ export class SessionCache {
 const changesNothing = ({ isPlainRead, cache }: StatementFacts): boolean =>
   isPlainRead && cache.functions.length === 0;
 
-/** The parser and the keys of memcached do not tell texts apart that differ only in bytes of another encoding. */
+/** The keys of memcached do not tell texts apart that differ only in bytes of another encoding. */
 const isUtf8 = (text: string): boolean => text.isWellFormed() && !text.includes("\ufffd");
 /** The bytes of an answer that do not count as its result. */
 const MESSAGES_BESIDE = 16;

@@ -8,7 +8,7 @@ import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { otherNodesSql } from "../../routing/route.ts";
 import type { NodeLink } from "../due_response.ts";
 import { fetches, mayPrepare, mayUseNames } from "../effects.ts";
-import { beginningOf, endOfText, noEndOfText, text } from "../messages.ts";
+import { endOfText, noEndOfText, text } from "../messages.ts";
 import { parseOf } from "../own_messages.ts";
 import { alreadyPrepared } from "../own_statements.ts";
 import type { PlainRequests } from "../plain/plain_requests.ts";
@@ -72,8 +72,8 @@ export class ClientParses {
     if (nameEnd < 0 || sqlEnd < 0) return session.violation(noEndOfText);
     const name = text(bytes, at + 5, nameEnd);
     const sql = isWhole
-      ? text(bytes, nameEnd + 1, sqlEnd)
-      : beginningOf(bytes, nameEnd + 1, sqlEnd);
+      ? session.router.sqlIn(bytes, nameEnd + 1, sqlEnd)
+      : session.router.beginningIn(bytes, nameEnd + 1, sqlEnd);
     const facts = isWhole ? session.router.facts(sql) : session.router.factsOfBeginning(sql);
     const isOwn = isAnsweredByPgpool(facts) || names.ownDeallocated(facts) !== undefined;
     if (isOwn) return this.#extended.ownRequests.parse(name, facts, sql);

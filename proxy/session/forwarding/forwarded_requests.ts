@@ -419,7 +419,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   parameterStatus(link: NodeLink, frame: Uint8Array): boolean {
     const isPassed =
-      link === this.primaryLink && passesReport(this, this.#session.noteParameter(frame), frame);
+      link === this.primaryLink && passesReport(this, this.router.noteParameter(frame), frame);
     this.ports.parameterStatus(link, frame);
     this.cache?.parameterChanged(link);
     return isPassed;

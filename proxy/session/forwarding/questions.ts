@@ -7,7 +7,6 @@ import type { CatalogQuestion } from "../../routing/catalog_lookups.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { AskRoute } from "../../routing/routes.ts";
 import { type DueResponse, FAILED, type NodeLink } from "../due_response.ts";
-import { valuesOf } from "../messages.ts";
 import { flushMessage, forgetOwn, runKinds, runOwn, syncMessage } from "../own_messages.ts";
 import type { SessionContext } from "../ports.ts";
 
@@ -109,7 +108,7 @@ export class Questions {
     const rows: Uint8Array[] = [];
     const asking = askingFor(session, protocol, () => {
       waits.end();
-      answered(valuesOf(rows[0]));
+      answered(session.router.valuesIn(rows[0]));
     });
     this.#expect(link, sql, asking).collect = (row) => rows.push(row.slice());
     const messages = [runOwn(sql)];
@@ -144,7 +143,7 @@ export class Questions {
     this.#clear(link);
     for (const kind of [...runKinds, "Sync"] as const) {
       const due = replies.expectOwn(kind, link);
-      if (kind === "Execute") due.collect = (row) => answered(valuesOf(row));
+      if (kind === "Execute") due.collect = (row) => answered(this.#session.router.valuesIn(row));
     }
     out.put([link], Buffer.concat([runOwn(sql), syncMessage]), end);
   }

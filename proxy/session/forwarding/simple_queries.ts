@@ -8,7 +8,7 @@ import type { StatementFacts } from "../../../core/sql/facts.ts";
 import type { KeptAnswers } from "../cache/kept_answers.ts";
 import { FAILED, type NodeLink } from "../due_response.ts";
 import { begins, forgets, takesSnapshot } from "../effects.ts";
-import { beginningOf, noEndOfText, queryMessage, text } from "../messages.ts";
+import { noEndOfText, queryMessage } from "../messages.ts";
 import { isQuestion } from "../own_answers.ts";
 import type { SessionContext } from "../ports.ts";
 import { columnsChanged } from "../statements/columns.ts";
@@ -35,7 +35,7 @@ export class SimpleQueries {
   query(bytes: Uint8Array, at: number, end: number, said?: string): boolean {
     if (this.#cut !== undefined) return this.#runPart(this.#cut, bytes);
     const session = this.#session;
-    const sql = text(bytes, at + 5, end - 1);
+    const sql = session.router.sqlIn(bytes, at + 5, end - 1);
     if (bytes[end - 1] !== 0) return session.violation(noEndOfText);
     const facts = session.router.facts(sql);
     if (said === undefined) {
@@ -79,7 +79,7 @@ export class SimpleQueries {
 
   /** Handles a Query whose end has not arrived yet. */
   begun(bytes: Uint8Array, at: number, end: number): boolean {
-    const beginning = beginningOf(bytes, at + 5, end);
+    const beginning = this.#session.router.beginningIn(bytes, at + 5, end);
     const facts = this.#session.router.factsOfBeginning(beginning);
     return this.#run(beginning, facts, beginning, at, end, undefined);
   }

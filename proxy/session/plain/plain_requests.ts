@@ -294,7 +294,7 @@ export class PlainRequests implements RequestSender {
     if (sqlEnd < 0 || end - at > RECENT_SIZE_MAX || cache !== undefined) return undefined;
     // `ClientParses` may have to ask for the types of the parameters.
     if (ports.statements !== undefined && !isBoundAsText(bytes, at, end)) return undefined;
-    const sql = text(bytes, at + 6, sqlEnd);
+    const sql = router.sqlIn(bytes, at + 6, sqlEnd);
     const facts = router.facts(sql);
     if (!this.isPlainRead(facts)) return undefined;
     const message = bytes.slice(at, end);

@@ -6,7 +6,8 @@ import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { statementRanges } from "../../../core/sql/query_string.ts";
 import { isChained, undoesPart } from "../../../core/sql/transaction_end.ts";
 import { FAILED, IDLE } from "../due_response.ts";
-import { text, WHOLE_SIZE_MAX } from "../messages.ts";
+import { WHOLE_SIZE_MAX } from "../messages.ts";
+import { sqlOfQuery, type TextParameters } from "../routing/client_texts.ts";
 import { fieldOf } from "../server_frames.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
 import type { Asked, NodeRequest, Script } from "./scripts.ts";
@@ -34,9 +35,9 @@ function commitsAtExecute({ statement }: StatementFacts, sql: string): boolean {
 }
 
 /** The number of statements in a Query. Where its tokens are not read, semicolons in strings make it too high. */
-function statementCount(query: Uint8Array, standardStrings: boolean): number {
-  const sql = text(query, 5, query.length - 1);
-  if (query.length <= WHOLE_SIZE_MAX) return statementRanges(sql, standardStrings).length;
+function statementCount(query: Uint8Array, texts: TextParameters): number {
+  const sql = sqlOfQuery(query, texts);
+  if (query.length <= WHOLE_SIZE_MAX) return statementRanges(sql, texts.standardStrings).length;
   return sql.split(";").filter((part) => /\S/.test(part)).length;
 }
 
@@ -44,7 +45,7 @@ function statementCount(query: Uint8Array, standardStrings: boolean): number {
 export function forgetLateError(
   unit: NodeRequest,
   { replica, exchange }: Asked,
-  standardStrings: boolean,
+  texts: TextParameters,
 ): void {
   const { error, rowCounts } = exchange;
   if (error === undefined || !exchange.hasExecuted || replica.status !== IDLE) return;
@@ -52,7 +53,7 @@ export function forgetLateError(
   // A Query is committed before the CommandComplete of its last statement.
   const isCommitted =
     unit.protocol === "simple"
-      ? rowCounts.length === statementCount(unit.message(replica), standardStrings)
+      ? rowCounts.length === statementCount(unit.message(replica), texts)
       : commitsAtExecute(unit.facts, unit.sql);
   if (isCommitted) exchange.forgetError();
 }

@@ -11,7 +11,7 @@ import { FRONTEND } from "../../../core/wire/codes.ts";
 import { areEqual } from "../../../core/wire/compare.ts";
 import { FAILED, IDLE, IN_TRANSACTION } from "../due_response.ts";
 import { mayUseNames } from "../effects.ts";
-import { queryMessage, text, WHOLE_SIZE_MAX } from "../messages.ts";
+import { queryMessage, WHOLE_SIZE_MAX } from "../messages.ts";
 import { isUsualAnswer } from "../plain/usual_answer.ts";
 import type { Destination } from "./destinations.ts";
 import { KnownStatement, KnownStatements } from "./known_statements.ts";
@@ -76,7 +76,7 @@ export class PlainStatements {
     if (!this.notes.areLeftOut && !session.isSteady) return false;
     if (raw[raw.length - 1] !== 0 || session.router.texts.parserReloading !== undefined)
       return false;
-    const sql = text(raw, 5, raw.length - 1);
+    const sql = session.router.sqlIn(raw, 5, raw.length - 1);
     const facts = session.router.facts(sql);
     const { plainKind } = facts;
     // Only a script lets the next request follow a commit or a read at once.

@@ -3,7 +3,7 @@ import { errorResponse } from "../../../core/wire/backend.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import type { Protocol } from "../../routing/route.ts";
 import { IDLE, IN_TRANSACTION } from "../due_response.ts";
-import { queryMessage, valuesOf } from "../messages.ts";
+import { queryMessage } from "../messages.ts";
 import {
   closeOf,
   flushMessage,
@@ -320,7 +320,9 @@ export class ReplicaGroup {
   *askRow(replica: Replica, sql: string, protocol: Protocol = "extended"): Script<Row | undefined> {
     const { rows, exchange } = askOwn(replica, requestOf(sql, protocol));
     yield "answers";
-    return exchange.lost ? undefined : { values: valuesOf(rows[0]), error: exchange.failure };
+    return exchange.lost
+      ? undefined
+      : { values: this.#host.router.valuesIn(rows[0]), error: exchange.failure };
   }
 }
 

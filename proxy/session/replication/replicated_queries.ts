@@ -16,12 +16,10 @@ import { errorResponse } from "../../../core/wire/backend.ts";
 import type { Protocol } from "../../routing/route.ts";
 import { anyWriteSql, mayReadCopyData } from "../effects.ts";
 import {
-  beginningOf,
   noEndOfText,
   type PlaceOf,
   placeBehind,
   queryMessage,
-  text,
   WHOLE_SIZE_MAX,
   withPlace,
 } from "../messages.ts";
@@ -105,7 +103,7 @@ export class ReplicatedQueries {
       raw.length <= WHOLE_SIZE_MAX &&
       raw[raw.length - 1] === 0
     ) {
-      const sql = text(raw, 5, raw.length - 1);
+      const sql = router.sqlIn(raw, 5, raw.length - 1);
       const facts = router.facts(sql);
       if (opens(facts, group)) {
         names.querySent(facts, false);
@@ -120,13 +118,15 @@ export class ReplicatedQueries {
 
   /** `said`: the text that the client sent, when pgpool has changed it. */
   *query(raw: Uint8Array, said?: string): Script {
+    const { router, destinations, names, own } = this.#session;
     const isLong = raw.length > WHOLE_SIZE_MAX;
-    const sql = isLong ? beginningOf(raw, 5, raw.length) : text(raw, 5, raw.length - 1);
+    const sql = isLong
+      ? router.beginningIn(raw, 5, raw.length)
+      : router.sqlIn(raw, 5, raw.length - 1);
     if (raw[raw.length - 1] !== 0) {
       this.#session.violation(noEndOfText);
       return;
     }
-    const { router, destinations, names, own } = this.#session;
     const { batch } = this.#segments;
     const factsOf = () => (isLong ? router.factsOfBeginning(sql) : router.facts(sql));
     if (!batch.isEmpty) yield* batch.runPending({ facts: factsOf(), sql });

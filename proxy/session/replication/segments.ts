@@ -10,7 +10,6 @@ import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { frameOf } from "../../../core/wire/frame.ts";
 import { readsCopyData } from "../effects.ts";
 import {
-  beginningOf,
   closeComplete,
   endOfText,
   noEndOfText,
@@ -74,7 +73,9 @@ export class Segments {
     if (sqlEnd < 0) return session.violation(noEndOfText);
     const name = text(raw, 5, nameEnd);
     const isLong = raw.length > WHOLE_SIZE_MAX;
-    const sql = isLong ? beginningOf(raw, nameEnd + 1, sqlEnd) : text(raw, nameEnd + 1, sqlEnd);
+    const sql = isLong
+      ? router.beginningIn(raw, nameEnd + 1, sqlEnd)
+      : router.sqlIn(raw, nameEnd + 1, sqlEnd);
     // The gathered statements may change how the text is parsed, unless it may follow them.
     const factsOf = () => (isLong ? router.factsOfBeginning(sql) : router.facts(sql));
     const { standardStrings } = router;

@@ -9,7 +9,6 @@ import { quoteName } from "../../../core/sql/quoting.ts";
 import { catchUpSql, readSequenceLevels, sequenceLevelsSql } from "../../../core/sql/sequences.ts";
 import { FAILED, IDLE } from "../due_response.ts";
 import { mayHoldSeveral } from "../effects.ts";
-import { valuesOf } from "../messages.ts";
 import { fieldOf } from "../server_frames.ts";
 import type { AbandonedWork } from "./abandoned_work.ts";
 import type { Replica } from "./replica.ts";
@@ -117,7 +116,9 @@ export class UsedNumbers {
     const told = yield* ask([main], sequenceLevelsSql(numbered));
     if (told.some(({ error }) => error !== undefined)) return errorOf(told);
     if (main.lost) return "the main node was lost";
-    const { levels, unsure } = readSequenceLevels(valuesOf(told[0]?.rows[0])?.[0]);
+    const { levels, unsure } = readSequenceLevels(
+      this.#host.router.valuesIn(told[0]?.rows[0])?.[0],
+    );
     if (levels.length > 0) {
       const taken = yield* ask(others, catchUpSql(levels));
       if (taken.some(({ error }) => error !== undefined)) return errorOf(taken);

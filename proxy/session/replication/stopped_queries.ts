@@ -7,7 +7,8 @@ import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { statementRanges } from "../../../core/sql/query_string.ts";
 import { IDLE } from "../due_response.ts";
 import { mayHoldSeveral, runsCode } from "../effects.ts";
-import { queryMessage, text } from "../messages.ts";
+import { queryMessage } from "../messages.ts";
+import { sqlOfQuery, type TextParameters } from "../routing/client_texts.ts";
 import { isAborted, isGivenUp } from "./node_requests.ts";
 import type { Replica } from "./replica.ts";
 import type { Asked, NodeRequest } from "./scripts.ts";
@@ -23,7 +24,7 @@ const savepointWords = /\b(?:savepoint|release|rollback)\b/i;
 export function forOthers(
   unit: NodeRequest,
   { replica, exchange }: Asked,
-  standardStrings: boolean,
+  texts: TextParameters,
 ): NodeRequest | undefined {
   if (!isGivenUp(exchange)) return unit;
   // The other nodes still run a CALL or DO, which may have committed. It usually stops there behind the same commits.
@@ -37,8 +38,8 @@ export function forOthers(
   if (!hasEnded && !mayHaveSavepoint)
     return isAborted(exchange) || mayCommit(facts) ? undefined : unit;
   const query = unit.message(replica);
-  const sql = text(query, 5, query.length - 1);
-  const done = sql.slice(0, endOfStatements(sql, count, standardStrings));
+  const sql = sqlOfQuery(query, texts);
+  const done = sql.slice(0, endOfStatements(sql, count, texts.standardStrings));
   const message = queryMessage(`${done}\n;${failingSql}`);
   return { ...unit, message: () => message };
 }

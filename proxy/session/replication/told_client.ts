@@ -106,7 +106,7 @@ export class ToldClient implements ReplicaEvents {
     if (replica !== this.#group.main) return;
     const passes = exchange === undefined || exchange.audience === "all";
     if (type === BACKEND.ParameterStatus) {
-      this.#parameters.set(this.#host.client.noteParameter(frame), frame.slice());
+      this.#parameters.set(this.#host.router.noteParameter(frame), frame.slice());
       if (passes) for (const each of this.beforeReady()) this.toClient(each);
     } else if (type === BACKEND.NotificationResponse) {
       this.#notifications.push(frame.slice());

@@ -250,7 +250,8 @@ export class UnitRuns {
     const asked: Asked[] = [];
     const isInBlock = this.#group.internal || this.#group.inTransaction;
     if (sent === undefined) this.abandoned.mainBegins();
-    const { standardStrings } = this.#host.router;
+    const { standardStrings, encoding } = this.#host.router;
+    const texts = { standardStrings, encoding }; // the answer may change them
     const isAlone = this.#host.replication.settings().num_init_children === 1;
     const isHarmless = sent === undefined && mayRunAtOnce(unit);
     const isReady = unit.prelude === undefined && unit.along === undefined && sent === undefined;
@@ -265,11 +266,11 @@ export class UnitRuns {
     } else {
       const first = sent ?? (yield* this.#first(unit, targets));
       if (!("replica" in first)) return first;
-      forgetLateError(unit, first, standardStrings);
+      forgetLateError(unit, first, texts);
       const { exchange } = first;
       const ownError = this.#group.ownError(first.replica);
       const isUnbrought = (ownError ?? exchange.before?.error) !== undefined;
-      const rest = forOthers(unit, first, standardStrings);
+      const rest = forOthers(unit, first, texts);
       if (!isUnbrought && mayHaveLeftSteps(unit, first))
         this.#host.replication.warn(STEPS_LEFT, `${STOPPED}: ${unit.sql}`);
       if (exchange.failure !== undefined && (isUnbrought || rest === undefined)) {
@@ -300,7 +301,7 @@ export class UnitRuns {
       this.abandoned.isDoneBy();
     }
     if (asked.some(({ exchange }) => exchange.copying)) yield* this.copyIn.run(asked, unit);
-    for (const each of asked) forgetLateError(unit, each, standardStrings);
+    for (const each of asked) forgetLateError(unit, each, texts);
     const heard = asked.filter(({ replica }) => !this.abandoned.wasCancelledOn(replica));
     if (heard.length < asked.length) this.#numbers.warn(unit, "it was cancelled on some nodes");
     return yield* this.#agree(unit, heard, isInBlock);

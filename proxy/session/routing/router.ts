@@ -36,6 +36,7 @@ import { mayCreateTemporary } from "../effects.ts";
 import { StatementRegistry } from "../statements/statement_registry.ts";
 import { mayFollowFailure } from "../transaction_ends.ts";
 import { CatalogQuestions } from "./catalog_questions.ts";
+import { ClientTexts } from "./client_texts.ts";
 import { NodeTexts } from "./node_texts.ts";
 import {
   areCurrent,
@@ -73,7 +74,7 @@ interface RoutedRequests {
   readonly mustKeepNode: boolean;
 }
 
-export class SessionRouter {
+export class SessionRouter extends ClientTexts {
   readonly #engine: RoutingEngine;
   readonly session: RoutingSession;
   readonly statements = new StatementRegistry();
@@ -106,10 +107,11 @@ export class SessionRouter {
     readonly reset?: boolean;
     readonly log?: Log;
   }) {
+    super();
     this.#log = options.log;
     this.#engine = options.engine;
     this.session = new RoutingSession(options, this.statements);
-    this.catalog = options.engine.relcache.session(options.database);
+    this.catalog = options.engine.relcache.session(options.database, this);
     this.#cluster = new SessionCluster(options.engine, this);
     this.questions = new CatalogQuestions({
       session: this.session,
@@ -183,12 +185,6 @@ export class SessionRouter {
   followCluster(): void {
     this.#cluster.follow();
   }
-
-  /**
-   * The value of standard_conforming_strings on the primary. When it is off, a backslash in a string is an
-   * escape character.
-   */
-  standardStrings = true;
 
   facts(sql: string): StatementFacts {
     const { parser, rules } = this.#engine;

@@ -1,0 +1,44 @@
+/** Reads the texts of one session, by the parameters that its primary has reported last. */
+import { escapeSecondBytes, UTF8 } from "../../../core/wire/encodings.ts";
+import { beginningOf, byteText, text, valuesOf } from "../messages.ts";
+
+export type TextParameters = Readonly<Pick<ClientTexts, "standardStrings" | "encoding">>;
+
+export const sqlOfQuery = (query: Uint8Array, { encoding }: TextParameters): string =>
+  escapeSecondBytes(text(query, 5, query.length - 1), encoding);
+
+const ENCODING_AT = 5 + "client_encoding\0".length;
+
+/** Reads the ParameterStatus of client_encoding. A server has one name for each encoding, but keeps that of old JDBC drivers. */
+export function encodingIn(frame: Uint8Array | undefined): string {
+  const name = frame === undefined ? UTF8 : byteText(frame, ENCODING_AT, frame.length - 1);
+  return name === UTF8 || name === "UNICODE" ? UTF8 : name;
+}
+
+export class ClientTexts {
+  /** The value of standard_conforming_strings. When it is off, a backslash in a string is an escape character. */
+  standardStrings = true;
+  /** The value of client_encoding. */
+  encoding = UTF8;
+
+  /** Reads a ParameterStatus, and returns the name in it. */
+  noteParameter(frame: Uint8Array): string {
+    const [name = "", value] = text(frame, 5, frame.length).split("\0");
+    if (name === "standard_conforming_strings") this.standardStrings = value !== "off";
+    if (name === "client_encoding") this.encoding = encodingIn(frame);
+    return name;
+  }
+
+  sqlIn(bytes: Uint8Array, from: number, to: number): string {
+    return escapeSecondBytes(text(bytes, from, to), this.encoding);
+  }
+
+  beginningIn(bytes: Uint8Array, from: number, to: number): string {
+    return escapeSecondBytes(beginningOf(bytes, from, to), this.encoding);
+  }
+
+  /** The columns of a DataRow that answers a question of pgpool on the session's connection. */
+  valuesIn(row: Uint8Array | undefined): readonly (string | null)[] | undefined {
+    return valuesOf(row)?.map((value) => value && escapeSecondBytes(value, this.encoding));
+  }
+}

@@ -1,0 +1,66 @@
+/** Routing, shared connections and the query cache, for clients whose encoding is not UTF-8. */
+// No second run: a setting or an old result may have reached a client.
+import { afterAll, beforeAll, describe, expect, test } from "bun:test";
+import { encodedNames, speaking } from "./encoded_client.ts";
+import { type Pgpool, Scope } from "./harness.ts";
+import { LoadBalanceStage } from "./load_balance_stage.ts";
+
+type Say = Awaited<ReturnType<typeof speaking>>;
+
+const objects = `CREATE TABLE # AS SELECT 1 AS i; CREATE UNLOGGED TABLE u# AS TABLE #;
+  CREATE FUNCTION #() RETURNS int LANGUAGE sql AS 'UPDATE u# SET i = 1 RETURNING i'`;
+
+const scope = new Scope();
+let stage: LoadBalanceStage;
+let sharing: Pgpool;
+let caching: Pgpool;
+beforeAll(async () => {
+  stage = await LoadBalanceStage.create(
+    scope,
+    encodedNames.map(([encoding, name]) =>
+      `${objects}; CREATE VIEW ${encoding} AS TABLE #`.replaceAll("#", name),
+    ),
+  );
+  const shared = { pool_mode: "transaction", default_pool_size: 1, write_function_list: "größe" };
+  sharing = await stage.another(scope, shared);
+  caching = await stage.another(scope, { memory_cache_enabled: true, load_balance_mode: false });
+}, 300_000);
+afterAll(() => scope.close());
+
+describe.each(encodedNames)("in %s", (encoding, name) => {
+  const login = { user: "postgres", database: "test", parameters: { client_encoding: encoding } };
+  const session = async (pgpool: Pgpool, body: (say: Say) => Promise<void>, protocol?: string) =>
+    (await pgpool.loginWhole(login)).during(async (client) =>
+      body(await speaking(client, encoding, name, protocol)),
+    );
+
+  test.each(["simple", "extended"])("a %s read goes where its relation is", async (protocol) => {
+    const reads = async (say: Say) => {
+      await say("CREATE TEMP TABLE t# AS SELECT 1");
+      for (const [from, node] of Object.entries({ "#": 1, "u#": 0, "t#": 0, "#()": 0, '"#"': 1 }))
+        expect(await say(`SELECT current_setting('port') FROM ${from}`), from).toBe(
+          `${stage.nodes[node]?.port}`,
+        );
+    };
+    for (const pgpool of [stage.pgpool, sharing]) await session(pgpool, reads, protocol);
+  });
+
+  test("a SET between two escape strings stays with its client", () =>
+    session(sharing, async (say) => {
+      await say("SELECT E'#'; SET work_mem = 7168; --'");
+      await session(sharing, async (other) => expect(await other("SHOW work_mem")).toBe("4MB"));
+      expect(await say("SHOW work_mem")).toBe("7MB");
+    }));
+
+  test("the query cache follows a write in another encoding", () =>
+    session(caching, async (say) => {
+      const read = `/*FORCE QUERY CACHE*/ SELECT i FROM ${encoding}`;
+      for (const value of ["2", "3"]) {
+        await caching.sql(`UPDATE ${name} SET i = ${value}`);
+        for (const _ of [1, 2, 3]) expect(await say(read)).toBe(value);
+      }
+      await caching.sql(`TABLE ${name}`);
+      await say("UPDATE # SET i = 4");
+      expect(await caching.sql(`TABLE ${name}`)).toEqual([{ i: "4" }]);
+    }));
+});
