@@ -2,12 +2,12 @@
 import { asciiName } from "./function_effects.ts";
 import { namesIn, namesInFunctionsSql } from "./function_settings.ts";
 import { literal } from "./session_settings.ts";
-import { reachesSetterSql } from "./setting_calls.ts";
+import { writeCatalogs } from "./setting_calls.ts";
 import {
   isLasting,
   isLastingRule,
+  isOf,
   isUsersFunction,
-  isViewRule,
   oidOf,
   sourceWithoutComments,
 } from "./source_patterns.ts";
@@ -32,19 +32,13 @@ export type CodeSummary = {
   readonly unnamed: readonly string[];
   /** Whether a view or a rule itself calls a function of PostgreSQL that may change the session. */
   readonly isInViews: boolean;
-  /** Whether views or policies most probably change the session beyond their transaction. */
-  readonly setsInReads: boolean;
-  /** The same for the functions of defaults and constraints. */
-  readonly setsInWrites: boolean;
+  /** Whether the change by a view may outlast its transaction. */
+  readonly lastsInViews: boolean;
+  /** The functions of views, rules, policies, defaults and constraints, including those of extensions. */
+  readonly ofRelations: readonly string[];
   /** The name of an IMMUTABLE function that reads a setting such as `app.tenant`. */
   readonly wronglyImmutable: string | undefined;
 };
-
-/** These are conditions on the dependent object in pg_depend. */
-const isOf = (catalogs: readonly string[]): string =>
-  `classid IN (${catalogs.map(oidOf).join(", ")})`;
-const isInReads = `${isOf(["pg_policy"])} OR ${isOf(["pg_rewrite"])}
-  AND (SELECT ${isViewRule} FROM pg_catalog.pg_rewrite WHERE oid = objid)`;
 
 const calledBy = (
   catalogs: readonly string[],
@@ -77,11 +71,10 @@ export const codeSummarySql = `SELECT ${namesInFunctionsSql}, pg_catalog.json_st
     isUsersFunction,
   )},
   'trees', ${changingTreesSql},
-  'setsInReads', ${reachesSetterSql(isInReads)},
-  'setsInWrites', ${reachesSetterSql(isOf(["pg_attrdef", "pg_constraint", "pg_type"]))},
+  'ofRelations', ${calledBy(["pg_policy", ...writeCatalogs])},
   'wronglyImmutable', ${wronglyImmutable}))`;
 
-type Told = Omit<CodeSummary, "settings" | "isInViews"> & {
+type Told = Omit<CodeSummary, "settings" | "isInViews" | "lastsInViews"> & {
   readonly trees: readonly string[];
 };
 
@@ -91,6 +84,6 @@ export function codeSummaryIn([settings, json = ""]: readonly (string | undefine
     ...told,
     settings: namesIn(settings),
     isInViews: trees.length > 0,
-    setsInReads: told.setsInReads || trees.some(outlastsTransaction),
+    lastsInViews: trees.some(outlastsTransaction),
   };
 }

@@ -7,7 +7,7 @@ import type { NodeId } from "../../core/cluster/state.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import type { CodeSummaries } from "./code_summaries.ts";
 import { KnownFunctions } from "./known_functions.ts";
-import { oidOf, settingPattern, sourceWithoutComments } from "./source_patterns.ts";
+import { isOf, oidOf, settingPattern, sourceWithoutComments } from "./source_patterns.ts";
 
 /** How long an answer is valid, as triggers may also be created directly on the server. */
 const BELIEVED_MS = 60_000;
@@ -106,7 +106,7 @@ function mayUseTables(facts: StatementFacts): boolean {
 /** Whether an object of these catalogs calls a function with such code. */
 const isCalledBy = (...catalogs: readonly string[]): string => `EXISTS (
   SELECT FROM pg_catalog.pg_depend JOIN pg_catalog.pg_proc AS function ON function.oid = refobjid
-  WHERE classid IN (${catalogs.map(oidOf).join(", ")}) AND refclassid = ${oidOf("pg_proc")}
+  WHERE ${isOf(catalogs)} AND refclassid = ${oidOf("pg_proc")}
     AND objid >= 16384 AND ${sourceWithoutComments} ~* $pgpool$${settingPattern}$pgpool$)`;
 
 /**

@@ -5,6 +5,7 @@
  */
 import type { CodeSummary } from "./code_summary.ts";
 import { type FunctionEffect, worseOf } from "./function_effects.ts";
+import { noSetters, type Setters } from "./setting_calls.ts";
 
 /** The version is asked again after this time, as functions may also be replaced directly on the server. */
 const RENEWED_AFTER_MS = 10_000;
@@ -18,6 +19,7 @@ const EFFECTS_MAX = 10_000;
 export interface FunctionReader {
   summary(): Promise<CodeSummary | undefined>;
   effectsOf(names: readonly string[]): Promise<ReadonlyMap<string, FunctionEffect> | undefined>;
+  settersAmong(names: readonly string[]): Promise<Setters | undefined>;
 }
 
 export class KnownFunctions {
@@ -114,20 +116,22 @@ export class KnownFunctions {
   async #read(version: string, reader: FunctionReader): Promise<void> {
     const summary = await reader.summary();
     const effects = summary && (await reader.effectsOf(functionsOf(summary)));
+    const leaves = (name: string) => effects?.get(name) === "leaves";
+    const suspects = summary?.ofRelations.filter(leaves) ?? [];
+    const setters = suspects.length === 0 ? noSetters : await reader.settersAmong(suspects);
     if (this.#version !== version) return;
     this.#reading = undefined;
     this.settings = summary?.settings ?? this.settings;
-    if (summary === undefined || effects === undefined) {
+    if (summary === undefined || effects === undefined || setters === undefined) {
       this.#version = undefined;
       return;
     }
     const { isInViews, ofTriggers, unnamed } = summary;
-    const leaves = (name: string) => effects.get(name) === "leaves";
     this.mayUnnamedLeave = isInViews || unnamed.some(leaves);
     const byTriggers =
       ofTriggers !== undefined && (this.mayUnnamedLeave || ofTriggers.some(leaves));
-    this.mayWritesLeave = byTriggers || summary.setsInWrites;
-    this.isInReads = summary.setsInReads;
+    this.mayWritesLeave = byTriggers || setters.inWrites;
+    this.isInReads = summary.lastsInViews || setters.inReads;
     this.wronglyImmutable = summary.wronglyImmutable;
   }
 
@@ -146,6 +150,6 @@ export class KnownFunctions {
   }
 }
 
-const functionsOf = ({ unnamed, ofTriggers = [] }: CodeSummary): string[] => [
-  ...new Set([...unnamed, ...ofTriggers]),
+const functionsOf = ({ unnamed, ofTriggers = [], ofRelations }: CodeSummary): string[] => [
+  ...new Set([...unnamed, ...ofTriggers, ...ofRelations]),
 ];

@@ -23,6 +23,7 @@ import {
   type SessionSettings,
   settingsOf,
 } from "./session_settings.ts";
+import { type Setters, settersIn, settersSql } from "./setting_calls.ts";
 
 /** How long the server may take for a question of ours. */
 const ANSWER_WITHIN_MS = 10_000;
@@ -167,6 +168,11 @@ export class ServerConnection implements FunctionReader {
 
   effectsOf(names: readonly string[]): Promise<ReadonlyMap<string, FunctionEffect> | undefined> {
     return readEffects(names, (sql) => this.#readCatalogs(sql));
+  }
+
+  async settersAmong(names: readonly string[]): Promise<Setters | undefined> {
+    const [row] = (await this.#readCatalogs(settersSql(names))) ?? [];
+    return row && settersIn(row);
   }
 
   /** Runs a query that may be slow, and without whose answer the client can go on. */

@@ -1,24 +1,28 @@
 /**
- * Finds whether views, policies, defaults or constraints reach a function that most probably sets something. Each
+ * Finds whether views, policies, rules, defaults or constraints reach a function that most probably sets something. Each
  * statement is then followed by a question, so an overload that is not used, or a name in a message, does not count.
  */
-import { calledNamesSql, codeOfFunction } from "./function_effects.ts";
+import { array, asciiName, calledNamesSql, codeOfFunction } from "./function_effects.ts";
 import { literal } from "./session_settings.ts";
-import { oidOf, settingPattern, sourceWithoutComments } from "./source_patterns.ts";
+import {
+  isOf,
+  isViewRule,
+  oidOf,
+  settingPattern,
+  sourceWithoutComments,
+} from "./source_patterns.ts";
 
 const usedBy = (users: string): string => `SELECT refobjid FROM pg_catalog.pg_depend
   WHERE refclassid = ${oidOf("pg_proc")} AND refobjid >= 16384 AND (${users})`;
 
-/** Strings may be code behind an EXECUTE, and a backslash or a dollar quote may hide where they end. */
-const callingCode = `SELECT CASE WHEN bare ~* ${literal(String.raw`\mexecute\M`)}
-    OR whole ~ ${literal(String.raw`\\'|\$\w*\$`)} THEN whole ELSE bare END AS code
-  FROM pg_catalog.pg_proc, ${sourceWithoutComments} AS whole,
-    pg_catalog.regexp_replace(whole, ${literal("'[^']*'")}, '', 'g') AS bare
-  WHERE oid = reached.id OFFSET 0`;
+/** The message of a RAISE. Any other string may be code. */
+const message = String.raw`(\mraise\s+(\w+\s+)?|\m(message|detail|hint)\s*=\s*)'[^']*'`;
+const callingCode = `SELECT pg_catalog.regexp_replace(${sourceWithoutComments}, ${literal(message)}, '', 'gi') AS code
+  FROM pg_catalog.pg_proc WHERE oid = reached.id OFFSET 0`;
 
 /** An SQL expression. `users` is a condition on pg_depend, which also has the calls of a body in SQL-standard form. */
-export const reachesSetterSql = (users: string): string => `EXISTS (
-  WITH RECURSIVE reached (id) AS (${usedBy(users)}
+const reachesSetter = (users: string): string => `EXISTS (
+  WITH RECURSIVE reached (id) AS (${usedBy(users)} AND refobjid IN (TABLE suspects)
     UNION SELECT next.* FROM reached, LATERAL (
       ${usedBy(`classid = ${oidOf("pg_proc")} AND objid = reached.id`)}
       UNION ALL SELECT called.oid FROM (${callingCode}) AS caller, LATERAL (${calledNamesSql}) AS names,
@@ -27,3 +31,21 @@ export const reachesSetterSql = (users: string): string => `EXISTS (
   SELECT FROM reached, LATERAL (SELECT code FROM pg_catalog.pg_proc AS function, ${codeOfFunction}
     WHERE function.oid = reached.id OFFSET 0) AS codes
   WHERE code ~* ${literal(settingPattern)})`;
+
+export type Setters = { readonly inReads: boolean; readonly inWrites: boolean };
+export const noSetters: Setters = { inReads: false, inWrites: false };
+
+export const writeCatalogs = ["pg_rewrite", "pg_attrdef", "pg_constraint", "pg_type"];
+const isRead = `${isOf(["pg_policy"])} OR ${isOf(["pg_rewrite"])}
+  AND (SELECT ${isViewRule} FROM pg_catalog.pg_rewrite WHERE oid = objid)`;
+
+/** Returns one row. Reading source is slow, so the search begins only at functions with these names. */
+export const settersSql = (names: readonly string[]): string => `
+  WITH suspects AS (SELECT oid FROM pg_catalog.pg_proc
+    WHERE oid >= 16384 AND (${asciiName})::pg_catalog.name IN (SELECT pg_catalog.unnest(${array(names)})))
+  SELECT ${reachesSetter(isRead)}, ${reachesSetter(`${isOf(writeCatalogs)} AND NOT (${isRead})`)}`;
+
+export const settersIn = ([reads, writes]: readonly (string | undefined)[]): Setters => ({
+  inReads: reads === "t",
+  inWrites: writes === "t",
+});

@@ -13,6 +13,10 @@ export const isViewRule = "ev_type = '1'";
 
 export const oidOf = (catalog: string): string => `'pg_catalog.${catalog}'::pg_catalog.regclass`;
 
+/** Whether the dependent object in a row of pg_depend is in one of these catalogs. */
+export const isOf = (catalogs: readonly string[]): string =>
+  `classid IN (${catalogs.map(oidOf).join(", ")})`;
+
 /** An SQL expression: `prosrc` without its comments. The first group is a string, which stays. */
 export const sourceWithoutComments = String.raw`pg_catalog.regexp_replace(prosrc,
   $pgpool$('[^']*')|--[^\n]*|/\*(?:[^*]|\*+[^*/])*\*+/$pgpool$, $pgpool$\1 $pgpool$, 'g')`;

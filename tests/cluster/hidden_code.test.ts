@@ -56,13 +56,18 @@ test.each([
   ],
   [
     "a function that a string calls",
-    "CREATE FUNCTION f() RETURNS int LANGUAGE plpgsql AS $$BEGIN EXECUTE 'SELECT inner_one()'; RETURN 1; END$$; CREATE VIEW v AS SELECT f()",
+    "CREATE FUNCTION f() RETURNS int LANGUAGE plpgsql AS $$BEGIN DO 'BEGIN PERFORM inner_one(); END'; RETURN 1; END$$; CREATE VIEW v AS SELECT f()",
     "TABLE v",
   ],
   ["a view in a second statement", `CREATE VIEW v AS SELECT ${sets}`, "BEGIN; TABLE v; COMMIT"],
   [
     "a rule",
     `CREATE TABLE t (); CREATE RULE r AS ON DELETE TO t DO INSTEAD SELECT ${sets}`,
+    "DELETE FROM t",
+  ],
+  [
+    "an extension's function in a rule",
+    "ALTER EXTENSION plpgsql ADD FUNCTION outer_one(); CREATE TABLE t (); CREATE RULE r AS ON DELETE TO t DO INSTEAD SELECT outer_one()",
     "DELETE FROM t",
   ],
   ["a policy's second function", policy("outer_one()"), "TABLE v"],

@@ -6,7 +6,7 @@ import { parser } from "../../golden/stage.ts";
 import { noCode } from "./no_code.ts";
 
 const [primary, standby] = [nodeId(0), nodeId(1)];
-const withView = { ...noCode, setsInReads: true };
+const withView = { ...noCode, lastsInViews: true };
 
 function database() {
   const time = { now: 0 };
@@ -16,7 +16,11 @@ function database() {
   let version = 0;
   const learn = async (summary: typeof noCode | Promise<typeof noCode>, node = primary) => {
     const known = code.functionsOn(node);
-    const reader = { summary: async () => summary, effectsOf: async () => new Map() };
+    const reader = {
+      summary: async () => summary,
+      effectsOf: async () => new Map(),
+      settersAmong: async () => undefined,
+    };
     await known.learnVersion(`${++version}`, known.generation, reader);
     code.summaries.learn(known, node === primary);
   };

@@ -8,6 +8,7 @@ const telling = (
   effect?: FunctionEffect,
 ): FunctionReader => ({
   summary: async () => settings && { ...noCode, settings: await settings },
+  settersAmong: async () => undefined,
   effectsOf: async (names) =>
     names.length === 0 ? new Map() : effect && new Map(names.map((name) => [name, effect])),
 });

@@ -1,5 +1,5 @@
 /** What a server tells of a database without code. */
 export const noCode = {
-  ...{ settings: [], ofTriggers: undefined, unnamed: [], setsInWrites: false },
-  ...{ trees: [], isInViews: false, setsInReads: false, wronglyImmutable: undefined },
+  ...{ settings: [], ofTriggers: undefined, unnamed: [], ofRelations: [] },
+  ...{ trees: [], isInViews: false, lastsInViews: false, wronglyImmutable: undefined },
 };
