@@ -2,18 +2,25 @@
  * Takes names with escaped bytes (core/wire/text.ts) through the parser, which accepts only UTF-8. Each is replaced by a
  * placeholder of as many bytes, so positions stay right. The first character tells the name, as the parser shortens long ones.
  */
-import { unescapeSecondBytes } from "../wire/encodings.ts";
+import { asDecoded } from "../wire/encodings.ts";
 import { tokensOf } from "./tokens.ts";
 
 /** Placeholders begin with a character for private use. Further names get U+FFFD for their escaped bytes. */
-const [FIRST, NAMES_MAX] = [0xe000, 0x1900];
-const beginsLikePlaceholder = /^[\ue000-\uf8ff]/;
+const [FIRST, NAMES_MAX] = [0xe000, 0x1700];
+const beginsLikePlaceholder = /^[\ue000-\uf6ff]/;
 const placeholders =
-  /((?:(?:Prepare|Execute|Deallocate)Stmt":\{"name|"portalname)":)?"([\ue000-\uf8ff])x*"/g;
+  /((?:(?:Prepare|Execute|Deallocate)Stmt":\{"name|"portalname)":)?"([\ue000-\uf6ff])x*"/g;
+
+/** Escaped bytes elsewhere get other such characters, so that the tags of dollar quotes stay different. */
+const escapedBytes = /[\udc40-\udcff]/gu;
+const standIns = /[\uf740-\uf7ff]/g;
+const standInFor = (byte: string): string =>
+  String.fromCharCode(byte.charCodeAt(0) - 0xdc00 + 0xf700);
 
 const encoder = new TextEncoder();
 
-const nameOf = (token: string): string =>
+/** The name that a word or a quoted name stands for. */
+export const nameOf = (token: string): string =>
   token.startsWith('"')
     ? token.slice(1, -1).replaceAll('""', '"')
     : token.replace(/[A-Z]+/g, (letters) => letters.toLowerCase());
@@ -34,13 +41,18 @@ export function withPlaceholders(sql: string): { text: string; names: readonly s
     text += sql.slice(copied, from + quote) + String.fromCharCode(FIRST + number) + padding;
     copied = to - quote;
   }
-  return { text: text + sql.slice(copied), names: [...numbers.keys()] };
+  return {
+    text: (text + sql.slice(copied)).replace(escapedBytes, standInFor),
+    names: [...numbers.keys()],
+  };
 }
 
 /** Puts the names into a parse tree. Those of prepared statements and cursors get the form that they have in messages. */
 export const withNames = (json: string, names: readonly string[]): string =>
-  json.replace(placeholders, (found, field: string | undefined, first: string) => {
-    const name = names[first.charCodeAt(0) - FIRST];
-    if (name === undefined) return found;
-    return (field ?? "") + JSON.stringify(field === undefined ? name : unescapeSecondBytes(name));
-  });
+  json
+    .replace(standIns, "\ufffd")
+    .replace(placeholders, (found, field: string | undefined, first: string) => {
+      const name = names[first.charCodeAt(0) - FIRST];
+      if (name === undefined) return found;
+      return (field ?? "") + JSON.stringify(field === undefined ? name : asDecoded(name));
+    });

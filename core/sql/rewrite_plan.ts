@@ -4,6 +4,8 @@
  * expression begins, and the tokens where it ends. `rewrite.ts` describes what happens with the result.
  */
 
+import { asDecoded } from "../wire/encodings.ts";
+import { nameOf } from "./escaped_names.ts";
 import {
   isBareValues,
   type Leaf,
@@ -166,8 +168,7 @@ class Plan {
     this.#steady = false;
     const text = this.#text;
     let at = text.tokenAtByte(offset) ?? text.tokens.length;
-    const begins = (index: number) =>
-      text.is(index, "execute") && nameOfToken(text, index + 1) === name;
+    const begins = (index: number) => text.is(index, "execute") && isName(text, index + 1, name);
     while (at < text.tokens.length && !begins(at)) at++;
     if (at === text.tokens.length) return;
     const values = separated(added.map((asked) => this.#hole(asked)));
@@ -478,12 +479,10 @@ function keywordEnd(text: TokenText, first: number): number {
   return text.toOf(text.is(first + 1, "(") ? text.close(first + 1) : first);
 }
 
-function nameOfToken(text: TokenText, index: number): string {
-  const token = text.tokens[index];
-  if (token === undefined) return "";
-  const written = text.sql.slice(token.from, token.to);
-  if (token.kind === "quoted") return written.slice(1, -1).replaceAll('""', '"');
-  return token.kind === "word" ? written.toLowerCase() : "";
+/** The parser shortens a name to 63 bytes, at the end of a character. */
+function isName(text: TokenText, index: number, name: string): boolean {
+  const written = asDecoded(nameOf(text.sql.slice(text.fromOf(index), text.toOf(index))));
+  return written === name || (Buffer.byteLength(name) >= 60 && written.startsWith(name));
 }
 
 function separated(pieces: readonly Piece[]): Piece[] {

@@ -49,7 +49,8 @@ type ColumnsAnswer = {
 };
 
 /** Matches all of a default that may vary or use a sequence. Others may have letters that the client's encoding lacks. */
-const MAY_MATTER = "^.*(?:now|time|TIME|DATE|today|tomorrow|yesterday|nextval).*$";
+const MAY_MATTER =
+  "^.*(?:(?:now|timestamp|timeofday|nextval)[(]|CURRENT_|LOCALTIME|(?:now|today|tomorrow|yesterday).::).*$";
 
 /**
  * An SQL expression of type text, for a SELECT that may have other columns. All names have their schema. It

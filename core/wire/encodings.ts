@@ -1,6 +1,6 @@
 /**
- * In some client encodings the second byte of a character may be that of a letter, a bracket or a backslash. The server
- * converts a text before it parses it. pgpool does not, so it escapes these bytes like those that are not UTF-8 (text.ts).
+ * pgpool does not convert a text in another encoding than UTF-8. It escapes (text.ts) all bytes of the characters that are
+ * not ASCII: also those that happen to be valid UTF-8, and second bytes that equal a letter, a bracket or a backslash.
  */
 import { decodeText, encodeText, escapedByte, mayBeSecondByte } from "./text.ts";
 
@@ -20,21 +20,20 @@ const firstBytes: ReadonlyMap<string, (byte: number) => boolean> = new Map([
   ["UHC", isHigh],
 ]);
 
-/** `text` is the result of `decodeText`. Its length, and the bytes to which it encodes, stay the same. */
-export function escapeSecondBytes(text: string, encoding: string): string {
-  const beginsPair = encoding === UTF8 ? undefined : firstBytes.get(encoding);
-  if (beginsPair === undefined || !/[^ -~\t\r\n]/.test(text)) return text;
-  const units = Buffer.from(text, "utf16le");
-  let [index, isSecond] = [0, false];
-  for (const byte of encodeText(text)) {
-    if (!isHigh(byte)) {
-      while (isHigh(text.charCodeAt(index))) index++;
-      if (isSecond && mayBeSecondByte(byte)) units.writeUInt16LE(escapedByte(byte), 2 * index);
-      index++;
-    }
-    isSecond = !isSecond && beginsPair(byte);
+/** `text` is the result of `decodeText`, and encodes to the same bytes afterwards. With SQL_ASCII it is usually UTF-8. */
+export function escapeFor(text: string, encoding: string): string {
+  if (encoding === UTF8 || encoding === "SQL_ASCII" || !/[\x80-\uffff]/.test(text)) return text;
+  const beginsPair = firstBytes.get(encoding);
+  const bytes = encodeText(text);
+  const units = Buffer.alloc(2 * bytes.length);
+  let [at, isSecond] = [0, false];
+  for (const byte of bytes) {
+    const isEscaped = isHigh(byte) || (isSecond && mayBeSecondByte(byte));
+    at = units.writeUInt16LE(isEscaped ? escapedByte(byte) : byte, at);
+    isSecond = !isSecond && beginsPair?.(byte) === true;
   }
   return units.toString("utf16le");
 }
 
-export const unescapeSecondBytes = (text: string): string => decodeText(encodeText(text));
+/** Undoes `escapeFor`. */
+export const asDecoded = (text: string): string => decodeText(encodeText(text));

@@ -77,6 +77,12 @@ export type DatabaseAnswer = {
 
 // ---------------------------------------------------------------- answers
 
+const IN_HEX = "#";
+
+/** Must be applied to each column first: see `inAnyEncoding`. */
+export const decodedAnswer = (column: string | null | undefined): string | null | undefined =>
+  column?.startsWith(IN_HEX) ? Buffer.from(column.slice(1), "hex").toString() : column;
+
 /** Undefined when the answer is invalid. Then nothing is cached. */
 export function databaseAnswer(json: string | null | undefined): DatabaseAnswer | undefined {
   const value = parsed(json);
@@ -183,16 +189,23 @@ export function settingsKey(answer: string | null | undefined): string | undefin
 export const cacheSql = (questions: readonly CacheQuestion[]): string =>
   `SELECT ${questions.map(expressionOf).join(", ")}`;
 
+/** The client's encoding may lack a letter of the answer, which other clients use too. So it comes as UTF-8 in hex digits. */
+const inAnyEncoding = (expression: string): string =>
+  `(SELECT CASE WHEN pg_catalog.pg_client_encoding() ${EQUALS} 'UTF8' ` +
+  `OR pg_catalog.getdatabaseencoding() ${EQUALS} ANY ('{SQL_ASCII,MULE_INTERNAL}') THEN answer ` +
+  `ELSE '${IN_HEX}' OPERATOR(pg_catalog.||) pg_catalog.encode(pg_catalog.convert_to(answer, 'UTF8'), 'hex') END ` +
+  `FROM (SELECT (${expression})::pg_catalog.text AS answer OFFSET 0) AS answers)`;
+
 function expressionOf(question: CacheQuestion): string {
   switch (question.kind) {
     case "settings":
       return settingsSql;
     case "database":
-      return databaseSql;
+      return inAnyEncoding(databaseSql);
     case "relation":
-      return relationSql(question.relation);
+      return inAnyEncoding(relationSql(question.relation));
     case "function":
-      return functionSql(question.function);
+      return inAnyEncoding(functionSql(question.function));
     case "position":
       return (
         "CASE WHEN pg_catalog.pg_is_in_recovery() THEN NULL " +

@@ -7,6 +7,7 @@ export const encodedNames = [
   ["SJIS", "日本のアカウントのマスター表"],
   ["BIG5", "許功"],
   ["GBK", "乕乗"],
+  ["EUC_JP", "店"], // its bytes are valid UTF-8
   ["LATIN1", "größe"],
 ] as const;
 

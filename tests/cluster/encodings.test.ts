@@ -14,15 +14,20 @@ const scope = new Scope();
 let stage: LoadBalanceStage;
 let sharing: Pgpool;
 let caching: Pgpool;
+let consistent: Pgpool;
 beforeAll(async () => {
   stage = await LoadBalanceStage.create(
     scope,
-    encodedNames.map(([encoding, name]) =>
-      `${objects}; CREATE VIEW ${encoding} AS TABLE #`.replaceAll("#", name),
+    encodedNames.map(([, name]) =>
+      `${objects}; CREATE VIEW "😀#" AS TABLE #; CREATE VIEW v# AS TABLE "😀#"`.replaceAll(
+        "#",
+        name,
+      ),
     ),
   );
   const shared = { pool_mode: "transaction", default_pool_size: 1, write_function_list: "größe" };
   sharing = await stage.another(scope, shared);
+  consistent = await stage.another(scope, { read_consistency: "global" });
   caching = await stage.another(scope, { memory_cache_enabled: true, load_balance_mode: false });
 }, 300_000);
 afterAll(() => scope.close());
@@ -52,14 +57,14 @@ describe.each(encodedNames)("in %s", (encoding, name) => {
       expect(await say("SHOW work_mem")).toBe("7MB");
     }));
 
+  test("read_consistency reads a view over a name that the encoding lacks", () =>
+    session(consistent, async (say) => expect(await say("TABLE v#")).toBe("1")));
+
   test("the query cache follows a write in another encoding", () =>
     session(caching, async (say) => {
-      const read = `/*FORCE QUERY CACHE*/ SELECT i FROM ${encoding}`;
-      for (const value of ["2", "3"]) {
-        await caching.sql(`UPDATE ${name} SET i = ${value}`);
-        for (const _ of [1, 2, 3]) expect(await say(read)).toBe(value);
-      }
-      await caching.sql(`TABLE ${name}`);
+      for (const _ of [1, 2]) await caching.sql(`TABLE ${name}`);
+      await stage.nodes[0].sql(`UPDATE ${name} SET i = 3`);
+      expect(await caching.sql(`TABLE ${name}`)).toEqual([{ i: "1" }]);
       await say("UPDATE # SET i = 4");
       expect(await caching.sql(`TABLE ${name}`)).toEqual([{ i: "4" }]);
     }));

@@ -99,7 +99,7 @@ encodingTest("SQL and the protocol mean the same statement by a name in LATIN1",
 });
 
 const definitions = `DROP TABLE IF EXISTS plain;
-  CREATE TABLE # (id serial, a# timestamptz DEFAULT now(), s text DEFAULT '#' || now(), other text DEFAULT '😀');
+  CREATE TABLE # (id serial, a# timestamptz DEFAULT now(), s text DEFAULT '#' || now(), other text DEFAULT 'unknown 😀');
   CREATE TABLE plain (LIKE # INCLUDING ALL); INSERT INTO plain (other) VALUES ('');
   CREATE FUNCTION #() RETURNS void LANGUAGE sql AS $$UPDATE # SET other = other || '.'$$`;
 const writes = [
@@ -108,6 +108,11 @@ const writes = [
   "INSERT INTO plain (other) VALUES ('')",
   "UPDATE plain SET other = E'#', a# = DEFAULT WHERE id = 1",
   "SELECT #()",
+  ...["#", "p".repeat(70)].flatMap((name) => [
+    `PREPARE ${name} AS UPDATE plain SET a# = now() WHERE id = 2`,
+    `EXECUTE ${name}`,
+    `DEALLOCATE ${name}`,
+  ]),
 ];
 
 encodingTest(

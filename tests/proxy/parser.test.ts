@@ -146,3 +146,8 @@ test("such names are folded like others, and are not shortened", () => {
   expect(names.sort()).toEqual([`A"${long}`, `a${long}b`, "\ue000x"]);
   expect(parser.facts("EXECUTE \udc95\udc5c").statement).toMatchObject({ name: "\udc95\\" });
 });
+
+test("the tags of dollar quotes may differ only in such bytes", () => {
+  const sql = "PREPARE p AS SELECT $\udce4$ x $\udcf6$ y $\udce4$";
+  expect(parser.facts(sql).prepares).toMatchObject([{ sql }]);
+});

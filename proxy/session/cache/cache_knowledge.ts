@@ -10,6 +10,7 @@ import {
   type CacheQuestion,
   cacheSql,
   databaseAnswer,
+  decodedAnswer,
   functionNature,
   relationNature,
   settingsKey,
@@ -184,10 +185,11 @@ export class CacheKnowledge {
 
   #learn(
     question: CacheQuestion,
-    answer: string | null | undefined,
+    column: string | null | undefined,
     { generation, version, link }: { generation: number; version: number; link: NodeLink },
   ): void {
     const database = this.#database;
+    const answer = decodedAnswer(column);
     switch (question.kind) {
       case "settings": {
         const key = settingsKey(answer);

@@ -1,11 +1,11 @@
 /** Reads the texts of one session, by the parameters that its primary has reported last. */
-import { escapeSecondBytes, UTF8 } from "../../../core/wire/encodings.ts";
+import { escapeFor, UTF8 } from "../../../core/wire/encodings.ts";
 import { beginningOf, byteText, text, valuesOf } from "../messages.ts";
 
 export type TextParameters = Readonly<Pick<ClientTexts, "standardStrings" | "encoding">>;
 
 export const sqlOfQuery = (query: Uint8Array, { encoding }: TextParameters): string =>
-  escapeSecondBytes(text(query, 5, query.length - 1), encoding);
+  escapeFor(text(query, 5, query.length - 1), encoding);
 
 const ENCODING_AT = 5 + "client_encoding\0".length;
 
@@ -30,15 +30,15 @@ export class ClientTexts {
   }
 
   sqlIn(bytes: Uint8Array, from: number, to: number): string {
-    return escapeSecondBytes(text(bytes, from, to), this.encoding);
+    return escapeFor(text(bytes, from, to), this.encoding);
   }
 
   beginningIn(bytes: Uint8Array, from: number, to: number): string {
-    return escapeSecondBytes(beginningOf(bytes, from, to), this.encoding);
+    return escapeFor(beginningOf(bytes, from, to), this.encoding);
   }
 
   /** The columns of a DataRow that answers a question of pgpool on the session's connection. */
   valuesIn(row: Uint8Array | undefined): readonly (string | null)[] | undefined {
-    return valuesOf(row)?.map((value) => value && escapeSecondBytes(value, this.encoding));
+    return valuesOf(row)?.map((value) => value && escapeFor(value, this.encoding));
   }
 }

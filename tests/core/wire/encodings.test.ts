@@ -1,25 +1,25 @@
 import { expect, test } from "bun:test";
 import fc from "fast-check";
 import { literal } from "../../../core/sql/quoting.ts";
-import { escapeSecondBytes } from "../../../core/wire/encodings.ts";
+import { escapeFor } from "../../../core/wire/encodings.ts";
 import { decodeText, encodeText } from "../../../core/wire/text.ts";
 
 test.each([
   ["SJIS", "\x95\\\\", "\udc95\udc5c\\"],
   ["SJIS", "\xb1\\", "\udcb1\\"],
   ["SJIS", "\x93\xfa[", "\udc93\udcfa["],
-  ["SJIS", "\xe3\x81\x95\\", "さ\udc5c"],
+  ["SJIS", "\xe3\x81\x95\\", "\udce3\udc81\udc95\udc5c"],
   ["SJIS", "\x95'", "\udc95'"],
   ["BIG5", "\xb1\\", "\udcb1\udc5c"],
   ["GB18030", "\x810\x810[", "\udc810\udc810["],
   ["LATIN1", "\xe9\\", "\udce9\\"],
 ])("in %s the bytes %j are %j", (encoding, bytes, text) => {
-  expect(escapeSecondBytes(decodeText(Buffer.from(bytes, "latin1")), encoding)).toBe(text);
+  expect(escapeFor(decodeText(Buffer.from(bytes, "latin1")), encoding)).toBe(text);
 });
 
 test("any bytes stay the same", () => {
   const property = fc.property(fc.uint8Array(), fc.constantFrom("SJIS", "GBK"), (bytes, name) => {
-    expect(encodeText(escapeSecondBytes(decodeText(bytes), name))).toEqual(bytes);
+    expect(encodeText(escapeFor(decodeText(bytes), name))).toEqual(bytes);
   });
   fc.assert(property, { seed: 20261229, numRuns: 2000 });
 });
