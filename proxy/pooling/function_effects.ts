@@ -56,7 +56,8 @@ export const calledNamesSql = `
 export const codeOfFunction = `LATERAL (
   SELECT ${sourceWithoutComments} AS code FROM (
     SELECT CASE WHEN function.oid < 16384 OR lanname NOT IN ('sql', 'plpgsql') THEN NULL
-      WHEN prosrc = '' THEN pg_catalog.ltrim(pg_catalog.pg_get_functiondef(function.oid), 'CREATE') ELSE prosrc END AS prosrc
+      WHEN prosrc = '' THEN pg_catalog.ltrim(pg_catalog.pg_get_functiondef(function.oid), 'CREATE')
+      ELSE pg_catalog.concat_ws(';', pg_catalog.pg_get_expr(proargdefaults, 0), prosrc) END AS prosrc
     FROM pg_catalog.pg_language WHERE oid = prolang) AS source OFFSET 0) AS stripped`;
 
 /**

@@ -70,6 +70,11 @@ test.each([
     "ALTER EXTENSION plpgsql ADD FUNCTION outer_one(); CREATE TABLE t (); CREATE RULE r AS ON DELETE TO t DO INSTEAD SELECT outer_one()",
     "DELETE FROM t",
   ],
+  [
+    "a parameter's default",
+    "CREATE FUNCTION f(text = inner_one()) RETURNS text LANGUAGE sql AS 'SELECT $1'; CREATE VIEW v AS SELECT f()",
+    "TABLE v",
+  ],
   ["a policy's second function", policy("outer_one()"), "TABLE v"],
   [
     "a default's second function",
