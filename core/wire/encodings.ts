@@ -36,4 +36,5 @@ export function escapeFor(text: string, encoding: string): string {
 }
 
 /** Undoes `escapeFor`. */
-export const asDecoded = (text: string): string => decodeText(encodeText(text));
+export const asDecoded = (text: string): string =>
+  text.isWellFormed() ? text : decodeText(encodeText(text));

@@ -57,6 +57,12 @@ describe.each(encodedNames)("in %s", (encoding, name) => {
       expect(await say("SHOW work_mem")).toBe("7MB");
     }));
 
+  test("a text of several statements finds a prepared one", () =>
+    session(stage.pgpool, async (say) => {
+      await say("PREPARE # AS SELECT 7");
+      expect(await say("EXECUTE #; DEALLOCATE #")).toBe("7");
+    }));
+
   test("read_consistency reads a view over a name that the encoding lacks", () =>
     session(consistent, async (say) => expect(await say("TABLE v#")).toBe("1")));
 

@@ -4,6 +4,7 @@
  * read only once, however many statements the session has prepared.
  */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { asDecoded } from "../../../core/wire/encodings.ts";
 import { mayHoldSeveral, mayUseNames } from "../effects.ts";
 
 const none: readonly never[] = [];
@@ -31,7 +32,7 @@ const NAME_LENGTH_MAX = 64;
 function namesIn(sql: string): ReadonlySet<string> {
   const names = new Set<string>();
   const add = (name: string) => {
-    if (name !== "" && name.length <= NAME_LENGTH_MAX) names.add(name);
+    if (name !== "" && name.length <= NAME_LENGTH_MAX) names.add(asDecoded(name));
   };
   for (const [word] of sql.matchAll(wordPattern)) {
     add(word);
