@@ -9,6 +9,7 @@ import type { FunctionName, RelationName, StatementFacts } from "../../core/sql/
 import { writingFunctions } from "../../core/sql/own_functions.ts";
 import { isReadable } from "../../core/sql/parse_tree.ts";
 import { tablesWrittenBy } from "../../core/sql/trigger_code.ts";
+import { UTF8 } from "../../core/wire/encodings.ts";
 import {
   catalogOid,
   EQUALS,
@@ -186,13 +187,14 @@ export function settingsKey(answer: string | null | undefined): string | undefin
 // ---------------------------------------------------------------- SQL
 
 /** The SELECT with a column for each question, in order. */
-export const cacheSql = (questions: readonly CacheQuestion[]): string =>
-  `SELECT ${questions.map(expressionOf).join(", ")}`;
+export function cacheSql(questions: readonly CacheQuestion[], encoding = UTF8): string {
+  const columns = questions.map(expressionOf);
+  return `SELECT ${(encoding === UTF8 ? columns : columns.map(inAnyEncoding)).join(", ")}`;
+}
 
 /** The client's encoding may lack a letter of the answer, which other clients use too. So it comes as UTF-8 in hex digits. */
 const inAnyEncoding = (expression: string): string =>
-  `(SELECT CASE WHEN pg_catalog.pg_client_encoding() ${EQUALS} 'UTF8' ` +
-  `OR pg_catalog.getdatabaseencoding() ${EQUALS} ANY ('{SQL_ASCII,MULE_INTERNAL}') THEN answer ` +
+  `(SELECT CASE WHEN pg_catalog.getdatabaseencoding() ${EQUALS} ANY ('{SQL_ASCII,MULE_INTERNAL}') THEN answer ` +
   `ELSE '${IN_HEX}' OPERATOR(pg_catalog.||) pg_catalog.encode(pg_catalog.convert_to(answer, 'UTF8'), 'hex') END ` +
   `FROM (SELECT (${expression})::pg_catalog.text AS answer OFFSET 0) AS answers)`;
 
@@ -201,11 +203,11 @@ function expressionOf(question: CacheQuestion): string {
     case "settings":
       return settingsSql;
     case "database":
-      return inAnyEncoding(databaseSql);
+      return databaseSql;
     case "relation":
-      return inAnyEncoding(relationSql(question.relation));
+      return relationSql(question.relation);
     case "function":
-      return inAnyEncoding(functionSql(question.function));
+      return functionSql(question.function);
     case "position":
       return (
         "CASE WHEN pg_catalog.pg_is_in_recovery() THEN NULL " +

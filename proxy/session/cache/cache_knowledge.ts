@@ -174,7 +174,7 @@ export class CacheKnowledge {
   ): "stall" {
     const { generation } = this.#database;
     const version = this.#cache.versions.now;
-    this.#ask.row(link, cacheSql(questions), protocol, (values) => {
+    this.#ask.row(link, cacheSql(questions, this.#session.router.encoding), protocol, (values) => {
       if (values === undefined) return; // the server was lost, and the question will be repeated
       for (const [index, question] of questions.entries()) {
         this.#learn(question, values?.[index], { generation, version, link });
