@@ -13,8 +13,8 @@ const placeholders =
 
 /** Escaped bytes elsewhere get other such characters, so that the tags of dollar quotes stay different. */
 const escapedBytes = /[\udc40-\udcff]/gu;
-const standIns = /[\uf740-\uf7ff]/g;
-const standInFor = (byte: string): string =>
+const replacedBytes = /[\uf740-\uf7ff]/g;
+const replacementOf = (byte: string): string =>
   String.fromCharCode(byte.charCodeAt(0) - 0xdc00 + 0xf700);
 
 const encoder = new TextEncoder();
@@ -42,7 +42,7 @@ export function withPlaceholders(sql: string): { text: string; names: readonly s
     copied = to - quote;
   }
   return {
-    text: (text + sql.slice(copied)).replace(escapedBytes, standInFor),
+    text: (text + sql.slice(copied)).replace(escapedBytes, replacementOf),
     names: [...numbers.keys()],
   };
 }
@@ -50,7 +50,7 @@ export function withPlaceholders(sql: string): { text: string; names: readonly s
 /** Puts the names into a parse tree. Those of prepared statements and cursors get the form that they have in messages. */
 export const withNames = (json: string, names: readonly string[]): string =>
   json
-    .replace(standIns, "\ufffd")
+    .replace(replacedBytes, "\ufffd")
     .replace(placeholders, (found, field: string | undefined, first: string) => {
       const name = names[first.charCodeAt(0) - FIRST];
       if (name === undefined) return found;

@@ -48,8 +48,11 @@ type ColumnsAnswer = {
   readonly ownOnly: boolean;
 };
 
-/** Matches all of a default that may vary or use a sequence. Others may have letters that the client's encoding lacks. */
-const MAY_MATTER =
+/**
+ * The server sends only the defaults that match this, as others may have letters that the client's encoding lacks. It
+ * must match all that `timeOfDay` and `isSerial` accept.
+ */
+const TIME_OR_SEQUENCE =
   "^.*(?:(?:now|timestamp|timeofday|nextval)[(]|CURRENT_|LOCALTIME|(?:now|today|tomorrow|yesterday).::).*$";
 
 /**
@@ -68,7 +71,7 @@ export function columnsSql({ schema, name }: RelationName): string {
     `COALESCE(pg_catalog.to_json(a) OPERATOR(pg_catalog.->>) '${field}', '')`;
   const column =
     "pg_catalog.json_build_array(a.attname, pg_catalog.format_type(a.atttypid, a.atttypmod), " +
-    `pg_catalog.substring(COALESCE(pg_catalog.pg_get_expr(d.adbin, d.adrelid), t.typdefault), '${MAY_MATTER}'), ` +
+    `pg_catalog.substring(COALESCE(pg_catalog.pg_get_expr(d.adbin, d.adrelid), t.typdefault), '${TIME_OR_SEQUENCE}'), ` +
     `${attribute("attgenerated")}, ${attribute("attidentity")}, t.typcategory, ` +
     "CASE WHEN t.typtype OPERATOR(pg_catalog.=) 'd' THEN pg_catalog.format_type(t.typbasetype, NULL) END)";
   const columns =

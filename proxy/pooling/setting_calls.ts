@@ -12,17 +12,17 @@ import {
   sourceWithoutComments,
 } from "./source_patterns.ts";
 
-const usedBy = (users: string): string => `SELECT refobjid FROM pg_catalog.pg_depend
-  WHERE refclassid = ${oidOf("pg_proc")} AND refobjid >= 16384 AND (${users})`;
+const usedBy = (dependents: string): string => `SELECT refobjid FROM pg_catalog.pg_depend
+  WHERE refclassid = ${oidOf("pg_proc")} AND refobjid >= 16384 AND (${dependents})`;
 
 /** The message of a RAISE. Any other string may be code. */
 const message = String.raw`(\mraise\s+(\w+\s+)?|\m(message|detail|hint)\s*=\s*)'[^']*'`;
 const callingCode = `SELECT pg_catalog.regexp_replace(${sourceWithoutComments}, ${literal(message)}, '', 'gi') AS code
   FROM pg_catalog.pg_proc WHERE oid = reached.id OFFSET 0`;
 
-/** An SQL expression. `users` is a condition on pg_depend, which also has the calls of a body in SQL-standard form. */
-const reachesSetter = (users: string): string => `EXISTS (
-  WITH RECURSIVE reached (id) AS (${usedBy(users)} AND refobjid IN (TABLE suspects)
+/** An SQL expression. `dependents` is a condition on pg_depend, which also has the calls of a body in SQL-standard form. */
+const reachesSetter = (dependents: string): string => `EXISTS (
+  WITH RECURSIVE reached (id) AS (${usedBy(dependents)} AND refobjid IN (TABLE suspects)
     UNION SELECT next.* FROM reached, LATERAL (
       ${usedBy(`classid = ${oidOf("pg_proc")} AND objid = reached.id`)}
       UNION ALL SELECT called.oid FROM (${callingCode}) AS caller, LATERAL (${calledNamesSql}) AS names,

@@ -18,6 +18,7 @@ import {
   isSteadyValue,
 } from "../../../core/sql/cache_facts.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { isReadable } from "../../../core/sql/parse_tree.ts";
 import { undoesPart } from "../../../core/sql/transaction_end.ts";
 import type { CachedDatabase, Reads } from "../../cache/cached_database.ts";
 import { FreshReads } from "../../cache/fresh_reads.ts";
@@ -234,7 +235,8 @@ export class SessionCache {
     space: ResultSpace,
     reads: Reads,
   ): Found | "pass" | "stall" {
-    if (!isUtf8(key)) return "pass";
+    // The keys of memcached do not tell texts apart that differ only in bytes of another encoding.
+    if (!isReadable(key)) return "pass";
     if (hint !== "force" && !(isSteadyText(sql) && isSteadyValue(values))) return "pass";
     const mark = this.#cache.versions.begin(reads);
     if (mark === undefined) return "pass";
@@ -482,7 +484,5 @@ export class SessionCache {
 const changesNothing = ({ isPlainRead, cache }: StatementFacts): boolean =>
   isPlainRead && cache.functions.length === 0;
 
-/** The keys of memcached do not tell texts apart that differ only in bytes of another encoding. */
-const isUtf8 = (text: string): boolean => text.isWellFormed() && !text.includes("\ufffd");
 /** The bytes of an answer that do not count as its result. */
 const MESSAGES_BESIDE = 16;
