@@ -14,6 +14,7 @@ import type {
   LogSource,
   MessageLevel,
 } from "./ports.ts";
+import { asDecoded, asShown } from "./wire/encodings.ts";
 
 export type { LogSettings, MessageLevel } from "./ports.ts";
 
@@ -132,7 +133,7 @@ class TextLog implements Log {
     const line = (word: string, text: string) => {
       this.#linesWritten += 1;
       const prefix = renderPrefix(settings.log_line_prefix, this.#source, now, this.#linesWritten);
-      return `${prefix}${word}:  ${text.replaceAll("\n", "\n\t")}\n`;
+      return `${prefix}${word}:  ${asDecoded(text).replaceAll("\n", "\n\t")}\n`;
     };
     let lines = line(severity.startsWith("DEBUG") ? "DEBUG" : severity, message);
     if (settings.log_error_verbosity === "terse") return lines;
@@ -172,4 +173,4 @@ function jsonLine(
 
 /** Bytes that are not UTF-8 are lone surrogates in a text, and strict parsers of JSON refuse those. */
 const wellFormed = (_key: string, value: unknown): unknown =>
-  typeof value === "string" ? value.toWellFormed() : value;
+  typeof value === "string" ? asShown(value) : value;

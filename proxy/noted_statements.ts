@@ -1,4 +1,5 @@
 /** What the log, SHOW and the counters learn of one client's statements. */
+
 import type { NodeId } from "../core/cluster/state.ts";
 import type { Config } from "../core/config/schema.ts";
 import { isToldToClient } from "../core/log.ts";
@@ -8,6 +9,7 @@ import type { RouteReason } from "../core/routing/reasons.ts";
 import type { StatementFacts } from "../core/sql/facts.ts";
 import { nothingKept } from "../core/sql/kept_connections.ts";
 import { decodeBackend, errorField, noticeResponse } from "../core/wire/backend.ts";
+import { asShown } from "../core/wire/encodings.ts";
 import { frameOf } from "../core/wire/frame.ts";
 import { nameOf } from "./client_log.ts";
 import type { EngineServices } from "./engine_services.ts";
@@ -54,7 +56,8 @@ export class NotedStatements implements StatementNotes {
   /** For SHOW pool_pools. Bytes that are not UTF-8 become U+FFFD, as other clients could not decode them. */
   lastOn(node: NodeId): string | undefined {
     this.#client.session.noteLastStatements();
-    return this.#last[node]?.toWellFormed();
+    const last = this.#last[node];
+    return last && asShown(last);
   }
 
   /** Receives all messages of the session while its configuration wants that. */
@@ -209,4 +212,4 @@ const UNPARSABLE_LOGGED_MAX = 10_000;
 const STATEMENT_SHOWN_MAX = 1023;
 /** Returns a copy, as a slice would keep the whole text in memory. */
 const shortened = (sql: string): string =>
-  Buffer.from(sql.slice(0, STATEMENT_SHOWN_MAX)).toString();
+  Buffer.from(asShown(sql.slice(0, STATEMENT_SHOWN_MAX))).toString();

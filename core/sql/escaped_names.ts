@@ -11,9 +11,9 @@ const beginsLikePlaceholder = /^[\ue000-\uf6ff]/;
 const placeholders =
   /((?:(?:Prepare|Execute|Deallocate)Stmt":\{"name|"portalname)":)?"([\ue000-\uf6ff])x*"/g;
 
-/** Escaped bytes elsewhere get other such characters, so that the tags of dollar quotes stay different. */
-const escapedBytes = /[\udc40-\udcff]/gu;
-const replacedBytes = /[\uf740-\uf7ff]/g;
+/** Escaped bytes and marks elsewhere get other such characters, so that the tags of dollar quotes stay different. */
+const escapedBytes = /[\udc00-\udcff]/gu;
+const replacedBytes = /[\uf700-\uf7ff]/g;
 const replacementOf = (byte: string): string =>
   String.fromCharCode(byte.charCodeAt(0) - 0xdc00 + 0xf700);
 

@@ -8,13 +8,13 @@
  */
 
 import { literal } from "./quoting.ts";
-import type { TableColumns } from "./table_columns.ts";
+import { sqlFor, type TableColumns } from "./table_columns.ts";
 
-export type InsertLock =
-  /** Locks the whole table for other writers. */
-  | { readonly kind: "table"; readonly table: string }
-  /** Locks the table's row in pgpool_catalog.insert_lock. */
-  | { readonly kind: "row"; readonly table: string };
+export type InsertLock = Pick<TableColumns, "needsEscapes"> & {
+  /** `table` locks the whole table for other writers, and `row` its row in pgpool_catalog.insert_lock. */
+  readonly kind: "table" | "row";
+  readonly table: string;
+};
 
 /** `main` is the main node, which runs the statement first; `others` run it at the same time afterwards. */
 type LockStep = { readonly on: "main" | "others"; readonly sql: string };
@@ -30,16 +30,21 @@ export function insertLockOf(options: {
   readonly table: TableColumns;
 }): InsertLock | undefined {
   const { text, table } = options;
+  const named = { table: table.qualified, needsEscapes: table.needsEscapes };
   const start = options.trimmed ? text.trimStart() : text;
   if (/^\/\*NO INSERT LOCK\*\//i.test(start)) return undefined;
-  if (/^\/\*INSERT LOCK\*\//i.test(start)) return { kind: "table", table: table.qualified };
+  if (/^\/\*INSERT LOCK\*\//i.test(start)) return { kind: "table", ...named };
   if (!options.enabled || !table.serial) return undefined;
-  return { kind: table.hasLockTable ? "row" : "table", table: table.qualified };
+  return { kind: table.hasLockTable ? "row" : "table", ...named };
 }
 
 const LOCK_TABLE = "pgpool_catalog.insert_lock";
 
-const tableLock = (table: string): string => `LOCK TABLE ${table} IN SHARE ROW EXCLUSIVE MODE`;
+export const regclassOf = (lock: InsertLock): string =>
+  `pg_catalog.to_regclass(${sqlFor(lock, literal(lock.table))})`;
+
+const tableLock = (lock: InsertLock): string =>
+  `LOCK TABLE ${sqlFor(lock, lock.table)} IN SHARE ROW EXCLUSIVE MODE`;
 
 /**
  * Yields the steps that take the lock. The reply to each is the least number of rows that a node returned.
@@ -49,18 +54,18 @@ const tableLock = (table: string): string => `LOCK TABLE ${table} IN SHARE ROW E
  */
 export function* takeInsertLock(lock: InsertLock): Generator<LockStep, void, number> {
   if (lock.kind === "row") {
-    if ((yield* lockRow("main", lock.table)) && (yield* lockRow("others", lock.table))) return;
+    if ((yield* lockRow("main", lock)) && (yield* lockRow("others", lock))) return;
   }
-  yield { on: "main", sql: tableLock(lock.table) };
-  yield { on: "others", sql: tableLock(lock.table) };
+  yield { on: "main", sql: tableLock(lock) };
+  yield { on: "others", sql: tableLock(lock) };
 }
 
 /**
  * Returns false when the row is missing again because another session deletes it. Then the whole table is
  * locked.
  */
-function* lockRow(on: LockStep["on"], table: string): Generator<LockStep, boolean, number> {
-  const oid = `pg_catalog.to_regclass(${literal(table)})::pg_catalog.oid`;
+function* lockRow(on: LockStep["on"], lock: InsertLock): Generator<LockStep, boolean, number> {
+  const oid = `${regclassOf(lock)}::pg_catalog.oid`;
   const found = `SELECT 1 FROM ${LOCK_TABLE} WHERE reloid OPERATOR(pg_catalog.=) ${oid} FOR UPDATE`;
   if ((yield { on, sql: found }) > 0) return true;
   yield { on, sql: `INSERT INTO ${LOCK_TABLE} VALUES (${oid}) ON CONFLICT DO NOTHING` };

@@ -1,4 +1,5 @@
 /** Constants and names as SQL. */
+import { isAscii } from "../wire/encodings.ts";
 
 /** A string constant, right whether standard_conforming_strings is on or off. */
 export function literal(text: string): string {
@@ -15,8 +16,11 @@ function dollarQuoted(text: string): string {
   return `$q${number}$${text}$q${number}$`;
 }
 
-/** A name in a question to the catalogs. One whose bytes are lost is no table's, and U+FFFD is an error in most encodings. */
-export const nameLiteral = (name: string): string =>
-  literal(name.includes("\ufffd") ? name.replace(/[^ -~]/g, "?") : name);
+/** A name in a question to the catalogs, which must then go through `withNamesFor`. */
+export function nameLiteral(name: string): string {
+  // A name whose bytes are lost is no table's, and U+FFFD is an error in most encodings.
+  if (name.includes("\ufffd")) return literal(name.replace(/[^ -~]/g, "?"));
+  return isAscii(name) ? literal(name) : dollarQuoted(name);
+}
 
 export const quoteName = (name: string): string => `"${name.replaceAll('"', '""')}"`;

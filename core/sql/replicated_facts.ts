@@ -8,8 +8,6 @@ import {
   type FunctionName,
   functionOf,
   isNode,
-  type RelationName,
-  relationOf,
   type TaggedNode,
   tagged,
   textField,
@@ -19,14 +17,15 @@ import type { RewriteContext } from "./rewrite.ts";
 import { rewrittenPart } from "./rewrite_plan.ts";
 import { timeSpotOf } from "./time_of_day.ts";
 import { NameList, type TreeFindings } from "./tree_findings.ts";
+import { type WrittenTable, writtenTable } from "./written_table.ts";
 
 export type ReplicatedFacts = {
   /** The statement contains the current time or date, which must be that of the main node. */
   readonly tellsTime: boolean;
   /** The tables whose column defaults may be used. Routing reads their columns from the catalogs. */
-  readonly fills: readonly RelationName[];
+  readonly fills: readonly WrittenTable[];
   /** The targets of INSERT, which may need insert_lock. Those of a PREPARE are not included. */
-  readonly inserts: readonly RelationName[];
+  readonly inserts: readonly WrittenTable[];
   /** The prepared statements that EXECUTE, EXPLAIN or CREATE TABLE AS runs. */
   readonly executed: readonly string[];
   /** The procedure of a single CALL. Its code tells whether it may commit by itself. */
@@ -88,7 +87,7 @@ function look(statement: TaggedNode, found: Found): void {
 }
 
 /** Targets of INSERT in the statement that a PREPARE prepares. */
-export function insertsOf(query: TaggedNode): readonly RelationName[] {
+export function insertsOf(query: TaggedNode): readonly WrittenTable[] {
   const part = rewrittenPart(query);
   if (part === undefined) return none;
   const found = nothingFound();
@@ -113,7 +112,7 @@ function lookBelow(root: TaggedNode, found: Found, prepared: boolean): void {
 }
 
 function addTarget(into: NameList, statement: unknown): void {
-  const target = isNode(statement) ? relationOf(anyField(statement, "relation")) : undefined;
+  const target = isNode(statement) ? writtenTable(statement) : undefined;
   if (target !== undefined) into.add(target);
 }
 

@@ -25,6 +25,7 @@
  * values before the Parse, which is repeated for each later Bind, and `withLiterals` makes its text.
  */
 
+import { characterCount } from "../wire/encodings.ts";
 import type { RelationName } from "./parse_tree.ts";
 import { literal } from "./quoting.ts";
 import type { TableColumns } from "./table_columns.ts";
@@ -146,14 +147,12 @@ export function placeBefore(
   let left = place - 1;
   let at = 0;
   for (const { from, to, pieces } of edits) {
-    const kept = characters(sql.slice(at, from));
+    const kept = characterCount(sql.slice(at, from));
     if (left < kept) break;
-    const put = characters(filled(pieces, filling));
-    if (left < kept + put) return characters(sql.slice(0, from)) + 1;
+    const put = characterCount(filled(pieces, filling));
+    if (left < kept + put) return characterCount(sql.slice(0, from)) + 1;
     left -= kept + put;
     at = to;
   }
-  return characters(sql.slice(0, at)) + left + 1;
+  return characterCount(sql.slice(0, at)) + left + 1;
 }
-
-const characters = (text: string): number => [...text].length;

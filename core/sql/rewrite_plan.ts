@@ -22,7 +22,6 @@ import {
   flagField,
   isNode,
   numberField,
-  relationOf,
   type TaggedNode,
   type TreeNode,
   tagged,
@@ -33,9 +32,17 @@ import {
 import { quoteName } from "./quoting.ts";
 import type { Edit, Piece, PrepareMore, RewriteContext, Rewriting } from "./rewrite.ts";
 import { analyzedBy } from "./statement.ts";
-import { type Column, defaultSql, type TableColumns, typeInQuery } from "./table_columns.ts";
+import {
+  type Column,
+  defaultSql,
+  nameMeant,
+  sqlFor,
+  type TableColumns,
+  typeInQuery,
+} from "./table_columns.ts";
 import { timeConstant, timeSpotOf } from "./time_of_day.ts";
 import type { TokenText } from "./tokens.ts";
+import { namesOf, writtenTable } from "./written_table.ts";
 
 /** Statements that are searched for the time and for defaults, directly and within PREPARE. */
 const rewrittenTags: ReadonlySet<string> = new Set([
@@ -231,7 +238,7 @@ class Plan {
   }
 
   #columnsOf(statement: TreeNode): TableColumns | undefined {
-    const table = relationOf(anyField(statement, "relation"));
+    const table = writtenTable(statement);
     return table && this.#context.columnsOf(table);
   }
 
@@ -319,7 +326,7 @@ class Plan {
     if (table === undefined) return;
     for (const item of targets) {
       const target = unwrap(item, "ResTarget");
-      const column = target && varyingColumn(table, textField(target, "name"));
+      const column = target && varyingColumn(table, nameMeant(table, textField(target, "name")));
       if (target === undefined || column === undefined) continue;
       if (childList(target, "indirection").length > 0) continue;
       const set = defaultOf(anyField(target, "val"));
@@ -387,7 +394,10 @@ class Plan {
       return;
     }
     const width = widthOf(leaves);
-    const list = named.length > 0 ? named : table.columns.slice(0, width).map(({ name }) => name);
+    const list =
+      named.length > 0
+        ? named.map((name) => nameMeant(table, name))
+        : table.columns.slice(0, width).map(({ name }) => name);
     if (list.length === 0) return;
     const places = leaves.map((leaf) => placeOf(text, leaf));
     const missing = table.columns.filter(
@@ -397,13 +407,10 @@ class Plan {
       if (place?.kind === "values") this.#defaultsInRows(table, list, place.rows);
     }
     if (missing.length === 0 || width === undefined || places.includes(undefined)) return;
-    if (named.length > 0) {
-      const names = missing.map(({ name }) => `, ${quoteName(name)}`).join("");
-      this.#insert(text.fromOf(text.close(behind)), [names]);
-    } else {
-      const names = [...list, ...missing.map(({ name }) => name)].map(quoteName).join(", ");
-      this.#insert(text.toOf(behind - 1), [` (${names})`]);
-    }
+    const added = missing.map(({ name }) => name);
+    if (named.length > 0)
+      this.#insert(text.fromOf(text.close(behind)), [`, ${listOf(table, added)}`]);
+    else this.#insert(text.toOf(behind - 1), [` (${listOf(table, [...list, ...added])})`]);
     for (const place of places) if (place !== undefined) this.#append(missing, place, needsCasts);
   }
 
@@ -413,7 +420,10 @@ class Plan {
     let at = behind;
     while (at < behind + 4 && !text.is(at, "default")) at++;
     if (varying.length === 0 || !text.is(at, "default") || !text.is(at + 1, "values")) return;
-    const names = varying.map(({ name }) => quoteName(name)).join(", ");
+    const names = listOf(
+      table,
+      varying.map(({ name }) => name),
+    );
     const values = separated(varying.map((column) => this.#defaultValue(column)));
     this.#replace(text.fromOf(at), text.toOf(at + 1), [`(${names}) VALUES (`, ...values, ")"]);
   }
@@ -441,8 +451,8 @@ class Plan {
   }
 }
 
-const namesOf = (targets: readonly unknown[]): string[] =>
-  targets.map((target) => textField(unwrap(target, "ResTarget") ?? {}, "name"));
+const listOf = (table: TableColumns, names: readonly string[]): string =>
+  sqlFor(table, names.map(quoteName).join(", "));
 
 const varyingColumn = (table: TableColumns, name: string): Column | undefined =>
   table.columns.find((column) => column.name === name && column.varying !== undefined);

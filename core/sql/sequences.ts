@@ -3,6 +3,7 @@
  * failed statement has used up numbers on the servers that ran it, so the others would give other numbers
  * to the next rows. For PostgreSQL 10 and later.
  */
+import { type InsertLock, regclassOf } from "./insert_lock.ts";
 import { literal, quoteName } from "./quoting.ts";
 
 type SequenceLevel = {
@@ -19,13 +20,12 @@ type SequenceLevels = {
 };
 
 /**
- * SQL for one text value, which `readSequenceLevels` reads: all sequences that number the rows of these
- * tables. Table names are quoted and have their schema. A user without USAGE cannot see the last value of
+ * SQL for one text value, which `readSequenceLevels` reads: all sequences that number the rows of the
+ * locked tables. A user without USAGE cannot see the last value of
  * an identity column's sequence, though that user may insert rows.
  */
-export function sequenceLevelsSql(tables: readonly string[]): string {
-  const regclass = (name: string) => `pg_catalog.to_regclass(${literal(name)})`;
-  const oids = `ARRAY[${tables.map(regclass).join(", ")}]::pg_catalog.oid[]`;
+export function sequenceLevelsSql(locks: readonly InsertLock[]): string {
+  const oids = `ARRAY[${locks.map(regclassOf).join(", ")}]::pg_catalog.oid[]`;
   const classOf = (name: string) => `'pg_catalog.${name}'::pg_catalog.regclass`;
   // A column default depends on its sequence, but the sequence of an identity column depends on the table.
   const used =

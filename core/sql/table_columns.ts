@@ -4,8 +4,10 @@
  * the main node, and cached.
  */
 
-import type { RelationName } from "./parse_tree.ts";
+import { UTF8 } from "../wire/encodings.ts";
+import { fromHex, inHexIf, withUnicodeEscapes } from "./any_encoding.ts";
 import { nameLiteral, quoteName } from "./quoting.ts";
+import type { WrittenTable } from "./written_table.ts";
 
 export type Column = {
   readonly name: string;
@@ -28,7 +30,18 @@ export type TableColumns = {
   readonly qualified: string;
   /** pgpool_catalog.insert_lock exists in this database (core/sql/insert_lock.ts). */
   readonly hasLockTable: boolean;
+  /** The texts here are Unicode, but the session's encoding is not. */
+  readonly needsEscapes?: boolean | undefined;
+  /** The name in `columns` for each of the statement's `encodedNames`. */
+  readonly namesMeant?: ReadonlyMap<string, string> | undefined;
 };
+
+/** SQL that has the name of the table or of a column must go through this. Types and defaults have done so already. */
+export const sqlFor = (table: Pick<TableColumns, "needsEscapes">, sql: string): string =>
+  table.needsEscapes === true ? withUnicodeEscapes(sql) : sql;
+
+export const nameMeant = (table: TableColumns, written: string): string =>
+  table.namesMeant?.get(written) ?? written;
 
 /** The value for a table that does not exist. */
 export const noTable: TableColumns = {
@@ -59,7 +72,14 @@ const TIME_OR_SEQUENCE =
  * An SQL expression of type text, for a SELECT that may have other columns. All names have their schema. It
  * works with the catalogs of PostgreSQL 9.6 and later, the earlier of which lack some columns.
  */
-export function columnsSql({ schema, name }: RelationName): string {
+export function columnsSql(table: WrittenTable, encoding: string): string {
+  const sql = tablesSql(table);
+  return encoding === UTF8 ? sql : inHexIf(`OPERATOR(pg_catalog.=) '${UTF8}'`, sql);
+}
+
+function tablesSql({ schema, name, encodedNames }: WrittenTable): string {
+  const meant =
+    encodedNames && `, ARRAY[${encodedNames.map(nameLiteral).join(", ")}]::pg_catalog.name[]`;
   const own = "n.oid OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema()";
   const place =
     schema === undefined
@@ -83,7 +103,7 @@ export function columnsSql({ schema, name }: RelationName): string {
   return (
     "(SELECT pg_catalog.json_agg(pg_catalog.json_build_array(n.nspname, c.relname, " +
     `${own}, pg_catalog.pg_table_is_visible(c.oid), ${columns}, ` +
-    "pg_catalog.to_regclass('pgpool_catalog.insert_lock') IS NOT NULL))::pg_catalog.text " +
+    `pg_catalog.to_regclass('pgpool_catalog.insert_lock') IS NOT NULL${meant ?? ""}))::pg_catalog.text ` +
     "FROM pg_catalog.pg_class AS c JOIN pg_catalog.pg_namespace AS n " +
     "ON n.oid OPERATOR(pg_catalog.=) c.relnamespace " +
     `WHERE c.relname OPERATOR(pg_catalog.=) ${nameLiteral(name)} AND ${place} ` +
@@ -92,27 +112,35 @@ export function columnsSql({ schema, name }: RelationName): string {
 }
 
 /** Reads the value of `columnsSql`; null when no table has that name. */
-export function readColumns({ schema }: RelationName, value: string | null): ColumnsAnswer {
-  const found: unknown = value === null ? [] : JSON.parse(value);
+export function readColumns(written: WrittenTable, value: string | null): ColumnsAnswer {
+  const decoded = fromHex(value);
+  const found: unknown = JSON.parse(decoded ?? value ?? "[]");
   const tables = (Array.isArray(found) ? found : []).filter(Array.isArray);
   const ownOnly = tables.some(([, , temporary]) => temporary === true) || tables.length > 1;
   const meant =
-    schema === undefined && tables.length > 1
+    written.schema === undefined && tables.length > 1
       ? tables.find(([, , , visible]) => visible === true)
       : tables[0];
-  return { table: meant === undefined ? noTable : tableOf(meant), ownOnly };
+  const table = meant === undefined ? noTable : tableOf(meant, written, decoded !== undefined);
+  return { table, ownOnly };
 }
 
-function tableOf(found: readonly unknown[]): TableColumns {
-  const [schema, name, temporary, , columns, hasLockTable] = found;
+function tableOf(
+  found: readonly unknown[],
+  { encodedNames }: WrittenTable,
+  needsEscapes: boolean,
+): TableColumns {
+  const [schema, name, temporary, , columns, hasLockTable, meant] = found;
+  const sqlOf = (text: unknown) => sqlFor({ needsEscapes }, String(text));
+  const names = Array.isArray(meant) ? meant : [];
   const rows = (Array.isArray(columns) ? columns : []).filter(Array.isArray);
   return {
     columns: rows.map(([column, type, expression, generated, , category, baseType]) => ({
       name: String(column),
-      type: String(type),
-      baseType: typeof baseType === "string" ? baseType : undefined,
+      type: sqlOf(type),
+      baseType: typeof baseType === "string" ? sqlOf(baseType) : undefined,
       category: String(category),
-      varying: generated === "" && varies(expression) ? String(expression) : undefined,
+      varying: generated === "" && varies(expression) ? sqlOf(expression) : undefined,
     })),
     // Only this session writes to a temporary table, whose schema has another name on each node.
     serial:
@@ -120,6 +148,8 @@ function tableOf(found: readonly unknown[]): TableColumns {
       rows.some(([, , expression, , identity]) => identity !== "" || isSerial(expression)),
     qualified: `${quoteName(String(schema))}.${quoteName(String(name))}`,
     hasLockTable: hasLockTable === true,
+    needsEscapes,
+    namesMeant: encodedNames && new Map(encodedNames.map((name, at) => [name, String(names[at])])),
   };
 }
 

@@ -1,10 +1,26 @@
 /**
  * pgpool does not convert a text in another encoding than UTF-8. It escapes (text.ts) all bytes of the characters that are
  * not ASCII: also those that happen to be valid UTF-8, and second bytes that equal a letter, a bracket or a backslash.
+ * A mark in front of each run of such bytes tells the encoding, so a name keeps its meaning wherever it is stored.
  */
 import { decodeText, encodeText, escapedByte, mayBeSecondByte } from "./text.ts";
 
 export const UTF8 = "UTF8";
+export const SQL_ASCII = "SQL_ASCII";
+
+/** The mark of an encoding is the lone surrogate U+DC00 plus its index here. */
+const encodings: readonly string[] = [
+  ...[SQL_ASCII, "MULE_INTERNAL", "KOI8R", "KOI8U", "BIG5", "GBK", "GB18030", "JOHAB", "UHC"],
+  ...["SJIS", "SHIFT_JIS_2004", "EUC_CN", "EUC_JP", "EUC_JIS_2004", "EUC_KR", "EUC_TW"],
+  ...[1, 2, 3, 4, 5, 6, 7, 8, 9, 10].map((number) => `LATIN${number}`),
+  ...[5, 6, 7, 8].map((number) => `ISO_8859_${number}`),
+  ...[866, 874, 1250, 1251, 1252, 1253, 1254, 1255, 1256, 1257, 1258].map((page) => `WIN${page}`),
+];
+const FIRST_MARK = 0xdc00;
+const marks = /[\udc00-\udc3f]/gu;
+const escapedRuns = /[\udc40-\udcff]+/gu;
+
+export const isAscii = (text: string): boolean => !/[\x80-\uffff]/.test(text);
 
 const isHigh = (byte: number): boolean => byte >= 0x80;
 /** The bytes from A1 to DF are katakana of one byte. */
@@ -22,7 +38,14 @@ const firstBytes: ReadonlyMap<string, (byte: number) => boolean> = new Map([
 
 /** `text` is the result of `decodeText`, and encodes to the same bytes afterwards. With SQL_ASCII it is usually UTF-8. */
 export function escapeFor(text: string, encoding: string): string {
-  if (encoding === UTF8 || encoding === "SQL_ASCII" || !/[\x80-\uffff]/.test(text)) return text;
+  if (encoding === UTF8 || isAscii(text)) return text;
+  const escaped = encoding === SQL_ASCII ? text : withAllEscaped(text, encoding);
+  const index = encodings.indexOf(encoding);
+  if (index < 0) return escaped;
+  return escaped.replace(escapedRuns, `${String.fromCharCode(FIRST_MARK + index)}$&`);
+}
+
+function withAllEscaped(text: string, encoding: string): string {
   const beginsPair = firstBytes.get(encoding);
   const bytes = encodeText(text);
   const units = Buffer.alloc(2 * bytes.length);
@@ -38,3 +61,13 @@ export function escapeFor(text: string, encoding: string): string {
 /** Undoes `escapeFor`. */
 export const asDecoded = (text: string): string =>
   text.isWellFormed() ? text : decodeText(encodeText(text));
+
+/** Undefined when the name has escaped bytes but no mark. */
+export const encodingOf = (name: string): string | undefined =>
+  name.isWellFormed() ? UTF8 : encodings[name.charCodeAt(name.search(marks)) - FIRST_MARK];
+
+/** For a log or another client. Bytes that are not UTF-8 become U+FFFD. */
+export const asShown = (text: string): string => asDecoded(text).toWellFormed();
+
+/** For positions in errors. Each escaped byte counts as a character. */
+export const characterCount = (text: string): number => [...text.replace(marks, "")].length;

@@ -23,8 +23,8 @@ export function decodeText(bytes: Uint8Array): string {
 }
 
 /**
- * UTF-8, except that U+DC40…U+DCFF standing alone are the bytes they were made from. Other lone
- * surrogates, which no decoded text contains, become U+FFFD.
+ * UTF-8, except that U+DC40…U+DCFF standing alone are the bytes they were made from. U+DC00…U+DC3F are the marks of
+ * encodings.ts, and have no bytes. Other lone surrogates, which no decoded text contains, become U+FFFD.
  */
 export function encodeText(text: string): Uint8Array {
   return text.isWellFormed() ? encoder.encode(text) : encodeEscaped(text);
@@ -79,8 +79,8 @@ function encodeEscaped(text: string): Uint8Array {
     // By code points, so that the low half of a proper pair is never taken for an escaped byte.
     const code = text.codePointAt(at) ?? 0;
     const size = code < 0x80 ? 1 : code < 0x800 ? 2 : code < 0x1_0000 ? 3 : 4;
-    if (mayBeSecondByte(code - ESCAPE_BASE) && code <= ESCAPE_BASE + 0xff) {
-      bytes[length++] = code - ESCAPE_BASE;
+    if (code >= ESCAPE_BASE && code <= ESCAPE_BASE + 0xff) {
+      if (mayBeSecondByte(code - ESCAPE_BASE)) bytes[length++] = code - ESCAPE_BASE;
     } else {
       for (let i = 0; i < size; i++) bytes[length++] = bytes[from + i] ?? 0;
     }

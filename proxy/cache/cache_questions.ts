@@ -4,6 +4,7 @@
  * operators have their schema, and no name causes an error.
  */
 
+import { fromHex, inHexIf, withNamesFor } from "../../core/sql/any_encoding.ts";
 import { looksAtArgumentsAlone, ofArgumentsAlone } from "../../core/sql/cache_facts.ts";
 import type { FunctionName, RelationName, StatementFacts } from "../../core/sql/facts.ts";
 import { writingFunctions } from "../../core/sql/own_functions.ts";
@@ -78,11 +79,9 @@ export type DatabaseAnswer = {
 
 // ---------------------------------------------------------------- answers
 
-const IN_HEX = "#";
-
 /** Must be applied to each column first: see `inAnyEncoding`. */
 export const decodedAnswer = (column: string | null | undefined): string | null | undefined =>
-  column?.startsWith(IN_HEX) ? Buffer.from(column.slice(1), "hex").toString() : column;
+  fromHex(column) ?? column;
 
 /** Undefined when the answer is invalid. Then nothing is cached. */
 export function databaseAnswer(json: string | null | undefined): DatabaseAnswer | undefined {
@@ -189,14 +188,13 @@ export function settingsKey(answer: string | null | undefined): string | undefin
 /** The SELECT with a column for each question, in order. */
 export function cacheSql(questions: readonly CacheQuestion[], encoding = UTF8): string {
   const columns = questions.map(expressionOf);
-  return `SELECT ${(encoding === UTF8 ? columns : columns.map(inAnyEncoding)).join(", ")}`;
+  const answers = encoding === UTF8 ? columns : columns.map(inAnyEncoding);
+  return withNamesFor(encoding, `SELECT ${answers.join(", ")}`);
 }
 
 /** The client's encoding may lack a letter of the answer, which other clients use too. So it comes as UTF-8 in hex digits. */
 const inAnyEncoding = (expression: string): string =>
-  `(SELECT CASE WHEN pg_catalog.getdatabaseencoding() ${EQUALS} ANY ('{SQL_ASCII,MULE_INTERNAL}') THEN answer ` +
-  `ELSE '${IN_HEX}' OPERATOR(pg_catalog.||) pg_catalog.encode(pg_catalog.convert_to(answer, 'UTF8'), 'hex') END ` +
-  `FROM (SELECT (${expression})::pg_catalog.text AS answer OFFSET 0) AS answers)`;
+  inHexIf("OPERATOR(pg_catalog.<>) ALL ('{SQL_ASCII,MULE_INTERNAL}')", expression);
 
 function expressionOf(question: CacheQuestion): string {
   switch (question.kind) {

@@ -1,7 +1,9 @@
+import { withNamesFor } from "../../core/sql/any_encoding.ts";
 import { primaryFunctions } from "../../core/sql/own_functions.ts";
 import type { RelationName } from "../../core/sql/parse_tree.ts";
 import { nameLiteral } from "../../core/sql/quoting.ts";
 import { columnsSql } from "../../core/sql/table_columns.ts";
+import { UTF8 } from "../../core/wire/encodings.ts";
 import type { CatalogQuestion, RelationAnswer } from "../routing/catalog_lookups.ts";
 import { catalogOid, EQUALS, relationExists, relationFrom } from "./catalog_names.ts";
 import { functionSql } from "./function_question.ts";
@@ -41,6 +43,7 @@ export function catalogSql(
   questions: readonly CatalogQuestion[],
   mayLook = false,
   isQuick = false,
+  encoding = UTF8,
 ): string {
   const [first] = questions;
   if (first?.kind === "isolation" && questions.length === 1 && !mayLook) {
@@ -48,12 +51,12 @@ export function catalogSql(
   }
   const firstTemporary = questions.find(({ kind }) => kind === "temporary");
   const columns = questions.map((question) => {
-    if (!isQuick || question.kind !== "temporary") return expressionOf(question);
+    if (!isQuick || question.kind !== "temporary") return expressionOf(question, encoding);
     return question === firstTemporary
       ? ifAnyTemporary(SOME_TEMPORARIES, NO_TEMPORARIES)
       : `'${AS_BEFORE}'`;
   });
-  return `SELECT ${columns.join(", ")}`;
+  return withNamesFor(encoding, `SELECT ${columns.join(", ")}`);
 }
 
 /** All objects in a schema depend on it. */
@@ -63,7 +66,7 @@ const ifAnyTemporary = (then: string, otherwise: string): string =>
   `AND d.refobjid ${EQUALS} pg_catalog.pg_my_temp_schema()) ` +
   `THEN '${then}' ELSE '${otherwise}' END`;
 
-function expressionOf(question: CatalogQuestion): string {
+function expressionOf(question: CatalogQuestion, encoding: string): string {
   switch (question.kind) {
     case "relation":
       return relationSql(question.relation);
@@ -78,7 +81,7 @@ function expressionOf(question: CatalogQuestion): string {
     case "function":
       return functionSql(question.function);
     case "columns":
-      return columnsSql(question.relation);
+      return columnsSql(question.relation, encoding);
     case "isolation":
       return (
         "pg_catalog.concat(pg_catalog.current_setting('transaction_isolation'), ' ', " +

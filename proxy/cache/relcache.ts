@@ -218,7 +218,7 @@ export class SessionCatalog implements CatalogLookups {
     this.#temporaries.set(name, exists);
   }
 
-  /** The names of columns and the texts of defaults are in the encoding of the session that has asked. */
+  /** The form of names and defaults depends on the encoding of the session that has asked. */
   #columnsKey({ key }: RelationName): string {
     const { encoding } = this.#client;
     return encoding === UTF8 ? key : `${key}\0\0${encoding}`;
@@ -277,7 +277,7 @@ export class SessionCatalog implements CatalogLookups {
     this.#askedGeneration = this.#shared.generation;
     // Where columns are stored depends on whether their table is temporary.
     const isQuick = this.#found !== "some" && !questions.some(({ kind }) => kind === "columns");
-    return catalogSql(questions, mayLook, isQuick);
+    return catalogSql(questions, mayLook, isQuick, this.#client.encoding);
   }
 
   /** Stores the result. Returns whether other sessions can use it too. */

@@ -5,6 +5,7 @@
 
 import type { FunctionName, RelationName } from "../../core/sql/facts.ts";
 import type { TableColumns } from "../../core/sql/table_columns.ts";
+import type { WrittenTable } from "../../core/sql/written_table.ts";
 
 export type RelationAnswer = {
   /** Whether a relation of that name exists in pg_catalog, whatever schema the statement names. */
@@ -56,7 +57,7 @@ export type CatalogQuestion =
   | { readonly kind: "temporary"; readonly name: string }
   | { readonly kind: "any_temporary" }
   | { readonly kind: "function"; readonly function: FunctionName }
-  | { readonly kind: "columns"; readonly relation: RelationName }
+  | { readonly kind: "columns"; readonly relation: WrittenTable }
   /**
    * The isolation level of the present transaction, and whether it is read-only if the server tells that.
    */

@@ -1,6 +1,7 @@
 /** Functions for both query protocols: reading texts from messages, and making pgpool's own messages. */
 import { Buffer } from "node:buffer";
 import { decodeBackend, encodeBackend, errorResponse } from "../../core/wire/backend.ts";
+import { characterCount } from "../../core/wire/encodings.ts";
 import { frameOf } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { decodeEscaping, decodeText } from "../../core/wire/text.ts";
@@ -96,4 +97,4 @@ export type PlaceOf = (place: number) => number;
 export const placeBehind =
   (before: string, inPart: PlaceOf = (place) => place): PlaceOf =>
   (place) =>
-    [...before].length + inPart(place);
+    characterCount(before) + inPart(place);

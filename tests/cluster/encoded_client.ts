@@ -11,7 +11,7 @@ export const encodedNames = [
   ["LATIN1", "größe"],
 ] as const;
 
-/** Returns a function that runs a text with `name` in the place of each `#`, and gives the first value. */
+/** Returns a function that runs a text with `name` in the place of each `#`, and gives the first value. "parse" only prepares it, as `s`. */
 export async function speaking(
   client: RawClient,
   encoding: string,
@@ -25,6 +25,8 @@ export async function speaking(
   return async (sql: string) => {
     const text = Buffer.from(`${sql.replaceAll("#", encoded)}\0`, "latin1");
     if (protocol === "simple") client.send(frame("Q", text));
+    else if (protocol === "parse")
+      client.send(frame("P", Buffer.from("s\0"), text, Buffer.alloc(2)), sync);
     else client.send(frame("P", Buffer.alloc(1), text, Buffer.alloc(2)), bind(""), execute(), sync);
     const { errors, rows } = gatherResult(await client.until("Z"));
     expect(errors, sql).toEqual([]);

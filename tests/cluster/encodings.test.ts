@@ -2,7 +2,7 @@
 // No second run: a setting or an old result may have reached a client.
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { encodedNames, speaking } from "./encoded_client.ts";
-import { type Pgpool, Scope } from "./harness.ts";
+import { bind, execute, gatherResult, type Pgpool, parse, Scope, sync } from "./harness.ts";
 import { LoadBalanceStage } from "./load_balance_stage.ts";
 
 type Say = Awaited<ReturnType<typeof speaking>>;
@@ -61,6 +61,32 @@ describe.each(encodedNames)("in %s", (encoding, name) => {
     session(stage.pgpool, async (say) => {
       await say("PREPARE # AS SELECT 7");
       expect(await say("EXECUTE #; DEALLOCATE #")).toBe("7");
+    }));
+
+  // The name in EUC_JP is valid UTF-8, which pgpool cannot tell from the case of the next test.
+  if (encoding !== "EUC_JP")
+    test("a prepared read outlasts a change of the encoding", async () =>
+      (await stage.pgpool.loginWhole(login)).during(async (client) => {
+        await (await speaking(client, encoding, name, "parse"))("TABLE u#");
+        await client.rows("SET client_encoding = UTF8");
+        await stage.pgpool.sql("CREATE TABLE other (); DROP TABLE other");
+        client.send(bind("s"), execute(), sync);
+        expect(gatherResult(await client.until("Z"))).toMatchObject({ errors: [], rows: [["1"]] });
+      }));
+
+  test("a Parse in UTF-8 may come before the server has reported that encoding", async () =>
+    (await stage.pgpool.loginWhole(login)).during(async (client) => {
+      client.send(
+        parse("", "SET client_encoding = UTF8"),
+        bind(""),
+        execute(),
+        parse("s", `TABLE u${name}`),
+      );
+      for (const _ of [1, 2]) {
+        client.send(bind("s"), execute(), sync);
+        expect(gatherResult(await client.until("Z"))).toMatchObject({ errors: [], rows: [["1"]] });
+        await stage.pgpool.sql("CREATE TABLE other (); DROP TABLE other");
+      }
     }));
 
   test("read_consistency reads a view over a name that the encoding lacks", () =>

@@ -86,7 +86,7 @@ export class BatchRequests {
       lasting: executed !== undefined || bound !== undefined,
       prelude: this.#prelude(pending, locks),
       along: undefined,
-      numbered: locks.map(({ table }) => table),
+      numbered: locks,
       parameters: hidden.length === 0 ? undefined : (frame) => describedAs(frame, hidden.shift()),
       message: () => Buffer.concat([...pending.map(({ bytes }) => bytes), syncMessage]),
       before: (replica) => this.#copies.lacking(pending, replica),

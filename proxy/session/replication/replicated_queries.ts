@@ -257,7 +257,7 @@ export class ReplicatedQueries {
         repeatable: facts.destination === "either",
         prelude,
         along: isSteady ? question?.answer : undefined,
-        numbered: locks.map(({ table }) => table),
+        numbered: locks,
         message: () => message,
         before: (replica) => this.#segments.copies.carried(facts, sql, replica),
         note: (replica, exchange) => {

@@ -2,7 +2,9 @@
  * Types for the scripts of native replication (`ReplicaGroup`, `Segments`, `CopyToAll`). A script is a
  * generator that handles messages of the client step by step, and yields what it waits for.
  */
+
 import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { InsertLock } from "../../../core/sql/insert_lock.ts";
 import type { Protocol } from "../../routing/route.ts";
 import { syncMessage } from "../own_messages.ts";
 import type { ReplicationPorts, SessionPorts } from "../ports.ts";
@@ -36,11 +38,8 @@ export type NodeRequest = {
    * messages. Returns the error that has ended it.
    */
   readonly prelude: PreludeSteps | undefined;
-  /**
-   * The tables whose sequences the statement uses, under the locks of `prelude`. The names are quoted and
-   * have schemas.
-   */
-  readonly numbered: readonly string[];
+  /** The locks that `prelude` takes on the tables whose sequences the statement uses. */
+  readonly numbered: readonly InsertLock[];
   /**
    * Receives the start time of the transaction, for which the main node is asked in the same write as the messages.
    * The messages for the other nodes contain it.

@@ -128,7 +128,8 @@ export class UsedNumbers {
 
   warn({ numbered, sql }: NodeRequest, why: string): void {
     if (numbered.length === 0) return;
-    const message = `sequences of ${numbered.join(", ")} may differ among the nodes`;
+    const tables = numbered.map(({ table }) => table).join(", ");
+    const message = `sequences of ${tables} may differ among the nodes`;
     this.#host.replication.warn(message, `${why}: ${sql}`);
   }
 }

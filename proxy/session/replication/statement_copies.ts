@@ -2,13 +2,16 @@
  * In native replication, tracks which nodes have which prepared statement, and prepares it on the others. A
  * statement is prepared again when its tables have changed since its Parse.
  */
+
 import type { NodeId } from "../../../core/cluster/state.ts";
+import { isSameSql } from "../../../core/sql/any_encoding.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { statementRanges } from "../../../core/sql/query_string.ts";
 import { quoteName } from "../../../core/sql/quoting.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { FAILED } from "../due_response.ts";
 import { anyWriteSql } from "../effects.ts";
+import { endOfText, text } from "../messages.ts";
 import { closeOf, forgetOwn, parseOf, runOwn } from "../own_messages.ts";
 import { Closing, type NameChange } from "../statements/client_names.ts";
 import { namesUsed } from "../statements/names_used.ts";
@@ -99,11 +102,10 @@ export class StatementCopies {
     if (rewriting?.literalsOnly === true) return;
     const rewritten = rewriting && rewrittenParse(message, sql, rewriting);
     const bytes = rewritten?.bytes ?? message;
-    if (statement.parse !== undefined && Buffer.from(bytes).equals(statement.parse)) return;
+    const isSame = isSameSql(sqlOfParse(bytes), sqlOfParse(statement.parse ?? message));
     statement.parse = bytes;
     statement.added = rewritten?.added;
-    // they have an older form of the statement
-    for (const link of [...statement.on]) statement.moveAway(link);
+    if (!isSame) for (const link of [...statement.on]) statement.moveAway(link);
   }
 
   // ---------------------------------------------------------------- what a node lacks
@@ -242,6 +244,11 @@ export class StatementCopies {
       for (const name of before) if (!statements.isTaken(name)) this.#leave(name, others);
     }
   }
+}
+
+function sqlOfParse(parse: Uint8Array): string {
+  const from = endOfText(parse, 5, parse.length) + 1;
+  return text(parse, from, endOfText(parse, from, parse.length));
 }
 
 const removesNames = ({ statement: { kind } }: StatementFacts): boolean =>

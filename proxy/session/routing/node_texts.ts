@@ -2,6 +2,7 @@
  * In native replication, changes the text of a statement before several nodes run it, and says which tables
  * must be locked first.
  */
+import { isSameSql } from "../../../core/sql/any_encoding.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { type InsertLock, insertLockOf } from "../../../core/sql/insert_lock.ts";
 import { READ_AS_WRITTEN } from "../../../core/sql/read_bits.ts";
@@ -82,7 +83,7 @@ export class NodeTexts {
     const filled = known.inserts.map((table) => this.#with.catalog.columns(table));
     if (filled.includes(undefined) || filled.every((table, i) => table === known.filled[i])) return;
     const renewed = this.#preparedAs(known.sql);
-    if (renewed.text !== known.text) known.nodes = nothing;
+    if (!isSameSql(renewed.text, known.text)) known.nodes = nothing;
     known.rewrite(renewed);
     known.filled = filled;
   }

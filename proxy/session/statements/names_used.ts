@@ -31,8 +31,9 @@ const NAME_LENGTH_MAX = 64;
 /** An unquoted name matches in any case. A quoted name can have any characters. */
 function namesIn(sql: string): ReadonlySet<string> {
   const names = new Set<string>();
-  const add = (name: string) => {
-    if (name !== "" && name.length <= NAME_LENGTH_MAX) names.add(asDecoded(name));
+  const add = (written: string) => {
+    const name = asDecoded(written);
+    if (name !== "" && name.length <= NAME_LENGTH_MAX) names.add(name);
   };
   for (const [word] of sql.matchAll(wordPattern)) {
     add(word);

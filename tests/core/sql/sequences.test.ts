@@ -21,7 +21,9 @@ test("levels are those that have given a number, named as SQL needs them", () =>
 });
 
 test("names that need quotes keep them", () => {
-  expect(sequenceLevelsSql([`"o'clock"."t"`])).toContain(`to_regclass('"o''clock"."t"')`);
+  expect(sequenceLevelsSql([{ kind: "row", table: `"o'clock"."t"` }])).toContain(
+    `to_regclass('"o''clock"."t"')`,
+  );
   expect(catchUpSql([{ name: `"o'clock"."s"`, last: "7" }])).toContain(
     `(pg_catalog.to_regclass('"o''clock"."s"'), '7'::pg_catalog.int8)`,
   );

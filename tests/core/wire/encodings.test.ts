@@ -1,7 +1,7 @@
 import { expect, test } from "bun:test";
 import fc from "fast-check";
 import { literal } from "../../../core/sql/quoting.ts";
-import { escapeFor } from "../../../core/wire/encodings.ts";
+import { asShown, characterCount, encodingOf, escapeFor } from "../../../core/wire/encodings.ts";
 import { decodeText, encodeText } from "../../../core/wire/text.ts";
 
 test.each([
@@ -14,17 +14,28 @@ test.each([
   ["GB18030", "\x810\x810[", "\udc810\udc810["],
   ["LATIN1", "\xe9\\", "\udce9\\"],
 ])("in %s the bytes %j are %j", (encoding, bytes, text) => {
-  expect(escapeFor(decodeText(Buffer.from(bytes, "latin1")), encoding)).toBe(text);
+  const escaped = escapeFor(decodeText(Buffer.from(bytes, "latin1")), encoding);
+  expect(escaped.replace(/[\udc00-\udc3f]/gu, "")).toBe(text);
+  expect(encodingOf(escaped)).toBe(encoding);
+  expect(characterCount(escaped)).toBe(bytes.length);
 });
 
 test("any bytes stay the same", () => {
-  const property = fc.property(fc.uint8Array(), fc.constantFrom("SJIS", "GBK"), (bytes, name) => {
-    expect(encodeText(escapeFor(decodeText(bytes), name))).toEqual(bytes);
-  });
+  const property = fc.property(
+    fc.uint8Array(),
+    fc.constantFrom("SJIS", "GBK", "SQL_ASCII"),
+    (bytes, name) => {
+      expect(encodeText(escapeFor(decodeText(bytes), name))).toEqual(bytes);
+    },
+  );
   fc.assert(property, { seed: 20261229, numRuns: 2000 });
 });
 
 test("a constant with escaped bytes ends at the same place in each encoding", () => {
   expect(literal("\udc95\udc5c'\\")).toBe("$q0$\udc95\udc5c'\\$q0$");
   expect(literal("\udce9$q0$ $q1")).toBe("$q2$\udce9$q0$ $q1$q2$");
+});
+
+test("UTF-8 is shown as such when the client has declared another encoding", () => {
+  expect(asShown(escapeFor("größe \udce9", "LATIN1"))).toBe("größe \ufffd");
 });

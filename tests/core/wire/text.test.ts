@@ -46,7 +46,7 @@ test("a byte order mark is kept", () => {
 });
 
 test("a surrogate that stands for no byte is replaced, never sent as it is", () => {
-  expect(encodeText("\ud800a\udc00")).toEqual(encodeText("\ufffda\ufffd"));
+  expect(encodeText("\ud800a\udd00")).toEqual(encodeText("\ufffda\ufffd"));
 });
 
 test("a long text of another encoding keeps its bytes, wherever a surrogate pair lies in it", () => {
