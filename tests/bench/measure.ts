@@ -154,7 +154,7 @@ export async function pgbench(program: string, options: PgbenchOptions): Promise
   };
 }
 
-/** Waits until the process has opened so many files and sockets, or has ended. */
+/** Waits until the process has opened so many files and sockets, or has ended, as it does at its deadline. */
 async function untilItHasFiles(pid: number, count: number): Promise<void> {
   const standardFiles = 3;
   try {

@@ -2,6 +2,7 @@ import { expect, test } from "bun:test";
 import type { LoginAttempt } from "../../core/auth/failed_logins.ts";
 import type { Log } from "../../core/ports.ts";
 import { LoginDelays } from "../../proxy/login_delays.ts";
+import { eventually } from "../cluster/machine.ts";
 
 const ann = { user: "ann", address: "10.0.0.7" };
 const wrong = { hasAnswered: true, sqlstate: "28P01" };
@@ -72,7 +73,7 @@ test("of many who come at once twenty may try, and the others when those have", 
   const came: LoginAttempt[] = [];
   const all = Array.from({ length: 70 }, async () => came.push(await begin()));
   for (const waiting of [50, 30, 10]) {
-    while (came.length < 20) await new Promise((resolve) => setTimeout(resolve, 1));
+    await eventually(() => came.length >= 20);
     expect([came.length, delays.waitingCount]).toEqual([20, waiting]);
     for (const attempt of came.splice(0)) delays.end(attempt, wrong, log);
   }
