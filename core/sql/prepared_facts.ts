@@ -10,7 +10,7 @@ import {
   tagged,
   textField,
 } from "./parse_tree.ts";
-import { insertsOf } from "./replicated_facts.ts";
+import { writtenBy } from "./replicated_facts.ts";
 
 const none: readonly never[] = [];
 
@@ -20,7 +20,8 @@ export type PreparedFacts = {
   readonly sql: string;
   /** As `StatementFacts.changedTables`, of each EXECUTE. */
   readonly changedTables: readonly string[];
-  /** As `StatementFacts.inserts`, of each EXECUTE. */
+  /** Both as in `StatementFacts`, for each EXECUTE. */
+  readonly fills: readonly RelationName[];
   readonly inserts: readonly RelationName[];
   /** As `CacheFacts.changes`, of each EXECUTE. */
   readonly changes: Changes;
@@ -78,10 +79,16 @@ export function preparesOf(sql: string, all: readonly RawStatement[]): readonly 
     const text = sql.slice(advanceTo(raw.offset), advanceTo(end));
     const query = tagged(anyField(raw.node, "query"));
     const changed = query === undefined ? noTables : changedTables([query]);
-    const inserts = query === undefined ? none : insertsOf(query);
     const changes = changesWhenRun(anyField(raw.node, "query"));
     const name = textField(raw.node, "name");
-    return { name, sql: text, changedTables: changed, inserts, changes, after: place + 1 };
+    return {
+      name,
+      sql: text,
+      changedTables: changed,
+      ...writtenBy(query),
+      changes,
+      after: place + 1,
+    };
   });
 }
 

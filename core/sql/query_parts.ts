@@ -2,8 +2,10 @@
  * Cuts a query string into parts that PostgreSQL runs in the same way when each is a Query of its own, up to the first
  * error.
  */
+
 import type { StatementFacts } from "./facts.ts";
 import { statementRanges } from "./query_string.ts";
+import { mayUseDefaults } from "./replicated_facts.ts";
 import { snapshotPlace } from "./snapshot_place.ts";
 import { TokenText } from "./tokens.ts";
 import { precedesSnapshot } from "./transaction_block.ts";
@@ -79,11 +81,11 @@ const changesTables = ({ statement, redefines, setsHere }: StatementFacts): bool
   redefines !== "nothing" || setsHere !== "nothing" || statement.kind === "set";
 
 const mayOutdateColumns = (facts: StatementFacts): boolean =>
-  facts.multiStatement && facts.fills.length > 0 && changesTables(facts);
+  facts.multiStatement && mayUseDefaults(facts) && changesTables(facts);
 
 /**
  * pgpool reads the defaults of a table before it sends a text that inserts into it. So a text without transaction
- * statements is cut where an INSERT follows a definition or a setting. Its parts must run in one block.
+ * statements is cut where an INSERT or EXECUTE follows a definition or a setting. Its parts must run in one block.
  */
 export function partsBehindDefinitions(
   sql: string,
@@ -98,7 +100,7 @@ export function partsBehindDefinitions(
   let isOutdated = false;
   for (const { from, to } of statementRanges(text, true)) {
     const statement = factsOf(text.slice(from, to));
-    if (isOutdated && statement.fills.length > 0) {
+    if (isOutdated && mayUseDefaults(statement)) {
       starts.push(whole.from + from);
       isOutdated = false;
     }

@@ -86,13 +86,14 @@ function look(statement: TaggedNode, found: Found): void {
   if (looked !== undefined) lookBelow(looked, found, part.tag === "PrepareStmt");
 }
 
-/** Targets of INSERT in the statement that a PREPARE prepares. */
-export function insertsOf(query: TaggedNode): readonly WrittenTable[] {
-  const part = rewrittenPart(query);
-  if (part === undefined) return none;
+/** The tables of the statement that a PREPARE prepares. */
+export function writtenBy(
+  query: TaggedNode | undefined,
+): Pick<ReplicatedFacts, "fills" | "inserts"> {
+  const part = query && rewrittenPart(query);
   const found = nothingFound();
-  lookBelow(part, found, false);
-  return found.inserts.names;
+  if (part !== undefined) lookBelow(part, found, false);
+  return { fills: found.fills.names, inserts: found.inserts.names };
 }
 
 function lookBelow(root: TaggedNode, found: Found, prepared: boolean): void {
@@ -115,6 +116,9 @@ function addTarget(into: NameList, statement: unknown): void {
   const target = isNode(statement) ? writtenTable(statement) : undefined;
   if (target !== undefined) into.add(target);
 }
+
+export const mayUseDefaults = ({ fills, executed }: ReplicatedFacts): boolean =>
+  fills.length > 0 || executed.length > 0;
 
 /** Whether the statement may need rewriting. This is quick, and nearly always false. */
 export function needsRewriting(facts: ReplicatedFacts, context: RewriteContext): boolean {

@@ -16,6 +16,8 @@ export type KnownStatement = {
   readonly calledFunctions: readonly FunctionName[];
   /** The tables that each execution changes. */
   readonly changedTables: readonly string[];
+  /** The tables whose defaults each execution may use. */
+  readonly fills: readonly RelationName[];
   /** The tables into which each execution inserts. */
   readonly inserts: readonly RelationName[];
   /**
@@ -39,14 +41,15 @@ export interface PreparedStatements {
   lastPreparedOn(): readonly NodeId[];
 }
 
-/** `tables`, and those into which the prepared statements with the names `executed` insert. */
+/** These tables of a text, and those of the prepared statements that it executes. */
 export function withExecuted(
-  tables: readonly RelationName[],
-  executed: readonly string[],
+  tables: "fills" | "inserts",
+  facts: StatementFacts,
   statements: PreparedStatements,
 ): readonly RelationName[] {
-  if (executed.length === 0) return tables;
-  return [...tables, ...executed.flatMap((name) => statements.known(name)?.inserts ?? [])];
+  const { [tables]: own, executed } = facts;
+  if (executed.length === 0) return own;
+  return [...own, ...executed.flatMap((name) => statements.known(name)?.[tables] ?? [])];
 }
 
 export const noStatements: PreparedStatements = {

@@ -22,7 +22,7 @@ export function decideReplicated(
 ): Route {
   const { cluster, rules } = view;
   const { statement } = facts;
-  const filled = withExecuted(facts.fills, facts.executed, session.statements);
+  const filled = withExecuted("fills", facts, session.statements);
   const columns = columnQuestions(filled, session, view);
   if (columns.length > 0) return ask(columns, session);
   if (!facts.multiStatement && (statement.kind === "execute" || statement.kind === "deallocate")) {

@@ -65,7 +65,7 @@ test.each([
   const cluster = new Cluster();
   const { router } = cluster.stage;
   cluster.answer(`Q ${alter} | ${run(set)} | ${run(insert(1))} | S | Q SELECT 1`);
-  const known = router.texts.columnsFilled(router.facts(insert(1)));
+  const known = router.texts.basisOf(router.facts(insert(1)));
   expect(known.map((columns) => columns !== undefined)).toEqual([outlasts]);
 });
 

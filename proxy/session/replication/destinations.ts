@@ -149,12 +149,6 @@ export class Destinations {
   /** Each session warns only of its first statement that is not analysed. */
   #hasWarned = false;
 
-  /** Renews the statement of SQL's PREPARE that this one executes, as its tables may have changed. */
-  renewPrepared({ executed }: StatementFacts): void {
-    if (this.#group.failed) return;
-    for (const name of executed) this.#host.router.texts.renewPrepared(name);
-  }
-
   locks(facts: StatementFacts, sql: string, replicas: readonly Replica[]): readonly InsertLock[] {
     if (replicas.length === 1 || this.#group.failed) return none;
     return this.#host.router.texts.insertLocks(facts, sql);

@@ -1,4 +1,5 @@
 /** Runs simple queries and function calls in native replication. */
+
 import type { TextPart } from "../../../core/admin/in_text.ts";
 import type { ProxyReason, RouteReason } from "../../../core/routing/reasons.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
@@ -11,6 +12,7 @@ import {
   type QueryPart,
   queryParts,
 } from "../../../core/sql/query_parts.ts";
+import { mayUseDefaults } from "../../../core/sql/replicated_facts.ts";
 import { literals, placeBefore, type Rewriting, withLiterals } from "../../../core/sql/rewrite.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import type { Protocol } from "../../routing/route.ts";
@@ -174,7 +176,7 @@ export class ReplicatedQueries {
     if (areSeveral && needsParts(facts, sql, status)) parts = queryParts(sql, context);
     else if (!group.hasSnapshot && mayPrecedeSnapshot(facts, status))
       parts = partsBeforeSnapshot(sql, context);
-    if (!areSeveral || facts.fills.length === 0) return parts;
+    if (!areSeveral || !mayUseDefaults(facts)) return parts;
     return parts.flatMap((part) => partsBehindDefinitions(sql, part, context.factsOf));
   }
 
@@ -216,7 +218,7 @@ export class ReplicatedQueries {
   ): NodeQuery {
     const { destinations, names, group } = this.#session;
     names.querySent(facts, group.failed);
-    destinations.renewPrepared(facts);
+    this.#segments.copies.renewExecuted(facts);
     const rewriting = destinations.rewriting(facts, sql, replicas);
     const locks = destinations.locks(facts, sql, replicas);
     return { raw, sql, facts, why, replicas, rewriting, locks };

@@ -7,7 +7,6 @@ import {
   withLiterals,
   withParameters,
 } from "../../../core/sql/rewrite.ts";
-import type { TableColumns } from "../../../core/sql/table_columns.ts";
 import {
   bindWithValues,
   describedWithout,
@@ -43,10 +42,36 @@ export class ReplicatedStatement extends Prepared {
   parse: Uint8Array | undefined;
   /** Makes that Parse where the grammar allows no parameters for the main node's values, as in EXECUTE. */
   constants: PendingQuestion | undefined;
-  /** The known columns of its tables at the time of the Parse. */
-  filled: readonly (TableColumns | undefined)[] = none;
+  /** The result of `NodeTexts.basisOf` when it was last rewritten. */
+  basis: readonly unknown[] = none;
   /** The locks that its INSERT needs. */
   locks: readonly InsertLock[] = none;
+
+  /** Sets `parse`, `added` and `constants`. The result converts positions in errors. */
+  rewrite(rewriting: Rewriting | undefined): Pending["placeOf"] {
+    const { message, sql } = this;
+    this.parse = message;
+    this.added = this.constants = undefined;
+    if (rewriting === undefined) return undefined;
+    const parse = decodeFrontend(frameOf(message));
+    if (parse.kind !== "Parse") return undefined;
+    const { asked } = rewriting;
+    let filling = literals([]);
+    if (rewriting.literalsOnly) {
+      const apply = (values: Values) => {
+        filling = literals(values);
+        this.parse = encodeFrontend(parseWithText(parse, withLiterals(sql, rewriting, values)));
+        return this.parse;
+      };
+      this.constants = { asked, apply };
+    } else {
+      const changed = withParameters(sql, rewriting, parse.parameterTypes.length);
+      filling = changed.filling;
+      this.parse = encodeFrontend(parseWithText(parse, changed.sql));
+      this.added = { asked, first: changed.first };
+    }
+    return (place) => placeBefore(sql, rewriting, filling, place);
+  }
 }
 
 /** Expressions that the main node evaluates. `apply` puts the values into the message. */
@@ -142,27 +167,6 @@ export function describeAnew(parse: Uint8Array): Uint8Array {
 /** The unnamed statement or portal is known not to exist. */
 export const forgets = (target: NameTarget, name: string): Uint8Array | undefined =>
   name === "" ? closeOf(name, target) : undefined;
-
-/** The Parse with the changes of its text, and with parameters for added values. */
-export function rewrittenParse(raw: Uint8Array, sql: string, rewriting: Rewriting) {
-  const parse = decodeFrontend(frameOf(raw));
-  if (parse.kind !== "Parse") return undefined;
-  const { asked, literalsOnly } = rewriting;
-  if (literalsOnly) {
-    let filling = literals([]);
-    const apply = (values: Values) => {
-      filling = literals(values);
-      return encodeFrontend(parseWithText(parse, withLiterals(sql, rewriting, values)));
-    };
-    const placeOf = (place: number) => placeBefore(sql, rewriting, filling, place);
-    return { bytes: raw, added: undefined, literal: { asked, apply }, placeOf };
-  }
-  const given = parse.parameterTypes.length;
-  const { sql: text, filling, first } = withParameters(sql, rewriting, given);
-  const bytes = encodeFrontend(parseWithText(parse, text));
-  const placeOf = (place: number) => placeBefore(sql, rewriting, filling, place);
-  return { bytes, added: { asked, first }, literal: undefined, placeOf };
-}
 
 export function boundWith(raw: Uint8Array, first: number, values: Values): Uint8Array {
   const bind = decodeFrontend(frameOf(raw));

@@ -35,7 +35,6 @@ import {
   ownPending,
   type Pending,
   ReplicatedStatement,
-  rewrittenParse,
   sameNodes,
   unknown,
 } from "./segment_messages.ts";
@@ -107,27 +106,15 @@ export class Segments {
     if (way.kind === "unknown") return yield* this.#refuse(way.error);
     const links = way.kind === "proxy" ? this.#main() : way.replicas;
     const why = way.kind === "proxy" ? "read" : way.why;
-    destinations.renewPrepared(facts);
-    const rewriting = destinations.rewriting(facts, sql, links);
-    const rewritten = rewriting && rewrittenParse(raw, sql, rewriting);
+    this.copies.renewExecuted(facts);
     // Copies the message, as a view would keep the whole received chunk in memory.
     const message = name === "" ? raw : raw.slice();
-    const bytes = rewritten?.bytes ?? message;
     const serial = names.nextSerial();
     const statement = new ReplicatedStatement({ name, sql, facts, message, links, why, serial });
-    statement.parse = bytes;
-    statement.added = rewritten?.added;
-    statement.filled = router.texts.columnsFilled(facts);
+    const placeOf = statement.rewrite(destinations.rewriting(facts, sql, links));
+    statement.basis = router.texts.basisOf(facts);
     statement.locks = destinations.locks(facts, sql, links);
-    statement.constants = rewritten?.literal && {
-      asked: rewritten.literal.asked,
-      apply: (values: Values) => {
-        statement.parse = rewritten.literal?.apply(values) ?? message;
-        return statement.parse;
-      },
-    };
-    const placeOf = rewritten?.placeOf;
-    const question = statement.constants;
+    const { parse: bytes = message, constants: question } = statement;
     const pending = { bytes, question, label: "Parse", statement, why, placeOf } as const;
     yield* this.batch.add(pending, links, () => names.parse(statement));
   }
@@ -241,7 +228,8 @@ export class Segments {
     if (way.kind === "unknown") return yield* this.#refuse(way.error);
     if (way.kind === "proxy") return { replicas: this.#main(), why: "read" };
     statement.locks = destinations.locks(facts, sql, way.replicas);
-    if (statement.parse === undefined) this.copies.renewBySql(statement);
+    this.copies.renewExecuted(facts);
+    if (statement.parse === undefined) statement.added = this.copies.addedBySql(statement.name);
     if (this.copies.isOutdated(statement)) {
       // The gathered messages have bound the older form of the statement.
       if (this.batch.concerns(statement)) yield* this.runPending();

@@ -8,6 +8,7 @@ import { isSameSql } from "../../../core/sql/any_encoding.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { statementRanges } from "../../../core/sql/query_string.ts";
 import { quoteName } from "../../../core/sql/quoting.ts";
+import { mayUseDefaults } from "../../../core/sql/replicated_facts.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { FAILED } from "../due_response.ts";
 import { anyWriteSql } from "../effects.ts";
@@ -18,7 +19,7 @@ import { namesUsed } from "../statements/names_used.ts";
 import type { StatementText } from "./batch_rules.ts";
 import type { Replica } from "./replica.ts";
 import type { Asked, MissingStatements } from "./scripts.ts";
-import { type Pending, ReplicatedStatement, rewrittenParse } from "./segment_messages.ts";
+import { type Pending, ReplicatedStatement } from "./segment_messages.ts";
 import type { SegmentsHost } from "./segments_host.ts";
 
 const noMessage = new Uint8Array(0);
@@ -55,11 +56,11 @@ export class StatementCopies {
     const sql = `EXECUTE ${quoteName(name)}`;
     const facts = router.facts(sql);
     const statement = unseen({ name, sql, facts, links });
-    statement.added = this.#addedBySql(name);
+    statement.added = this.addedBySql(name);
     return statement;
   }
 
-  #addedBySql(name: string): ReplicatedStatement["added"] {
+  addedBySql(name: string): ReplicatedStatement["added"] {
     const { added: asked = [], first = 0 } = this.#session.names.statements.bySql(name) ?? {};
     return asked.length === 0 ? undefined : { asked, first };
   }
@@ -76,36 +77,34 @@ export class StatementCopies {
 
   // ---------------------------------------------------------------- tables that have changed
 
-  /** Prepares the statement of SQL's PREPARE again if its tables have changed. */
-  renewBySql(statement: ReplicatedStatement): void {
-    this.#session.destinations.renewPrepared(statement.facts);
-    statement.added = this.#addedBySql(statement.name);
+  /** Renews the statements that this text executes, if their tables have changed. */
+  renewExecuted({ executed }: StatementFacts): void {
+    const { group, router, names } = this.#session;
+    if (executed.length === 0 || group.failed) return;
+    for (const name of executed) {
+      router.texts.renewPrepared(name);
+      const parsed = names.statements.parsedNamed(name);
+      if (parsed !== undefined && this.isOutdated(parsed)) this.renew(parsed, group.members);
+    }
   }
 
-  /** Whether the known columns of its tables have changed since its Parse. */
-  isOutdated({ facts, parse, filled }: ReplicatedStatement): boolean {
+  /** Whether the statement may need another rewriting than the one that it has. */
+  isOutdated({ facts, parse, basis }: ReplicatedStatement): boolean {
     const { group, router } = this.#session;
-    if (facts.fills.length === 0 || parse === undefined || group.failed) return false;
-    return router.texts.columnsFilled(facts).some((table, i) => table !== filled[i]);
+    if (!mayUseDefaults(facts) || parse === undefined || group.failed) return false;
+    return router.texts.basisOf(facts).some((each, i) => each !== basis[i]);
   }
 
-  /**
-   * A table may have got a default with the current time since the Parse. Such a value must be added too,
-   * so the statement is prepared again.
-   */
+  /** A default with the time may have changed since the Parse. With another text the statement is prepared again. */
   renew(statement: ReplicatedStatement, replicas: readonly Replica[]): void {
     const { router, destinations, discarding } = this.#session;
-    const { facts, sql, message } = statement;
     if (discarding) return;
-    statement.filled = router.texts.columnsFilled(facts);
-    const rewriting = destinations.rewriting(facts, sql, replicas);
-    if (rewriting?.literalsOnly === true) return;
-    const rewritten = rewriting && rewrittenParse(message, sql, rewriting);
-    const bytes = rewritten?.bytes ?? message;
-    const isSame = isSameSql(sqlOfParse(bytes), sqlOfParse(statement.parse ?? message));
-    statement.parse = bytes;
-    statement.added = rewritten?.added;
-    if (!isSame) for (const link of [...statement.on]) statement.moveAway(link);
+    const { facts, sql } = statement;
+    const before = sqlOnNodes(statement);
+    statement.basis = router.texts.basisOf(facts);
+    statement.rewrite(destinations.rewriting(facts, sql, replicas));
+    if (isSameSql(sqlOnNodes(statement), before)) return;
+    for (const link of [...statement.on]) statement.moveAway(link);
   }
 
   // ---------------------------------------------------------------- what a node lacks
@@ -246,7 +245,7 @@ export class StatementCopies {
   }
 }
 
-function sqlOfParse(parse: Uint8Array): string {
+function sqlOnNodes({ message, parse = message }: ReplicatedStatement): string {
   const from = endOfText(parse, 5, parse.length) + 1;
   return text(parse, from, endOfText(parse, from, parse.length));
 }

@@ -8,7 +8,6 @@ import { type InsertLock, insertLockOf } from "../../../core/sql/insert_lock.ts"
 import { READ_AS_WRITTEN } from "../../../core/sql/read_bits.ts";
 import { needsRewriting } from "../../../core/sql/replicated_facts.ts";
 import { type RewriteContext, type Rewriting, withLiterals } from "../../../core/sql/rewrite.ts";
-import type { TableColumns } from "../../../core/sql/table_columns.ts";
 import type { SessionCatalog } from "../../cache/relcache.ts";
 import { type StatementParser, TEXT_LENGTH_MAX } from "../../parser.ts";
 import { withExecuted } from "../../routing/prepared_statements.ts";
@@ -74,13 +73,13 @@ export class NodeTexts {
   }
 
   /**
-   * The table of a prepared INSERT may have got a default with the current time since its PREPARE. Such a
+   * The table of a prepared write may have got a default with the current time since its PREPARE. Such a
    * default must be filled in, too, so the statement is prepared again on every node.
    */
   renewPrepared(name: string): void {
     const known = this.#with.statements.bySql(name);
     if (known === undefined) return;
-    const filled = known.inserts.map((table) => this.#with.catalog.columns(table));
+    const filled = known.fills.map((table) => this.#with.catalog.columns(table));
     if (filled.includes(undefined) || filled.every((table, i) => table === known.filled[i])) return;
     const renewed = this.#preparedAs(known.sql);
     if (!isSameSql(renewed.text, known.text)) known.nodes = nothing;
@@ -89,19 +88,21 @@ export class NodeTexts {
   }
 
   /**
-   * The known columns of the tables into which the statement inserts. The objects stay the same until the
-   * definitions are asked again.
+   * What the statement's rewriting depends on: the columns of its tables, and the values that were added to the statements
+   * that it executes. The objects stay the same until the definitions are asked again.
    */
-  columnsFilled({ fills }: StatementFacts): readonly (TableColumns | undefined)[] {
-    return fills.map((table) => this.#with.catalog.columns(table));
+  basisOf({ fills, executed }: StatementFacts): readonly unknown[] {
+    const { columnsOf, addedTo } = this.#rewriteContext;
+    return [...fills.map(columnsOf), ...executed.map(addedTo)];
   }
 
   /**
    * The locks that the statement needs before it goes to several nodes, in the order in which all sessions
    * take them (core/sql/insert_lock.ts). Must be called like `rewriting`.
    */
-  insertLocks({ executed, inserts, prepares }: StatementFacts, sql: string): readonly InsertLock[] {
-    let targets = withExecuted(inserts, executed, this.#with.statements);
+  insertLocks(facts: StatementFacts, sql: string): readonly InsertLock[] {
+    const { executed, prepares } = facts;
+    let targets = withExecuted("inserts", facts, this.#with.statements);
     for (const here of prepares)
       if (executed.includes(here.name)) targets = [...targets, ...here.inserts];
     if (targets.length === 0) return nothing;

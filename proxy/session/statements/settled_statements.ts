@@ -47,11 +47,12 @@ export class SqlStatement extends SettledStatement implements KnownStatement {
   readonly readTables: readonly RelationName[];
   readonly calledFunctions: readonly FunctionName[];
   readonly changedTables: readonly string[];
+  readonly fills: readonly RelationName[];
   readonly inserts: readonly RelationName[];
   readonly changes: Changes;
   readonly snapshotPlace: SnapshotPlace;
   readonly setting: KnownStatement["setting"];
-  /** The columns of the tables into which it inserts. */
+  /** The columns of the tables in `fills`. */
   filled: readonly (TableColumns | undefined)[] = none;
   /** The text with which it is prepared on another node. */
   text: string;
@@ -74,6 +75,7 @@ export class SqlStatement extends SettledStatement implements KnownStatement {
     this.calledFunctions = facts.calledFunctions;
     this.readTables = this.reads ? facts.maybeTemporary : none;
     this.changedTables = prepare.changedTables;
+    this.fills = prepare.fills;
     this.inserts = prepare.inserts;
     this.changes = prepare.changes;
     this.snapshotPlace = snapshotPlace(facts);

@@ -214,7 +214,7 @@ export class StatementRegistry<S extends Prepared = Prepared>
   ): void {
     for (const prepare of prepares) {
       const made = new SqlStatement(prepare, facts, nodes);
-      made.filled = made.inserts.map((table) => catalog.columns(table));
+      made.filled = made.fills.map((table) => catalog.columns(table));
       made.rewrite(rewritten?.get(prepare.sql) ?? made);
       this.#add(made);
     }
@@ -287,6 +287,7 @@ const knownAs = ({ facts, sql, added }: Prepared, nodes: readonly NodeId[]): Kno
   readTables: facts.maybeTemporary,
   calledFunctions: facts.calledFunctions,
   changedTables: facts.changedTables,
+  fills: facts.fills,
   inserts: facts.inserts,
   added: added?.asked ?? none,
   changes: changesByCallsToo(facts.cache),
