@@ -89,3 +89,14 @@ for (const [before, after] of [
       expect(gatherResult(await client.until("Z")).errors).toEqual([]);
     }),
   );
+
+const procedure = `CREATE TABLE größe (s text); CREATE PROCEDURE größe() LANGUAGE sql AS $$INSERT INTO größe VALUES ('a')$$`;
+lettersTest(
+  "a prepared CALL outlasts a change of the encoding",
+  storing("a", procedure, async (client) => {
+    await (await changing(client, "LATIN1", "größe", "parse"))("CALL #()");
+    await client.rows("SET client_encoding = UTF8");
+    client.send(bind("s"), execute(), sync);
+    expect(gatherResult(await client.until("Z")).errors).toEqual([]);
+  }),
+);

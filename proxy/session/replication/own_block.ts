@@ -2,6 +2,7 @@
  * In native replication, the transaction block in which pgpool runs the client's implicit transaction. It keeps the
  * locks on the main node until all nodes have run the statements, and undoes these when one node refuses.
  */
+import { withNamesFor } from "../../../core/sql/any_encoding.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { isAtomicSql } from "../../cache/function_question.ts";
 import { IDLE } from "../due_response.ts";
@@ -86,8 +87,9 @@ export class OwnBlock {
   *#isAtomicCall({ procedure }: StatementFacts): Script<boolean | Uint8Array> {
     if (procedure === undefined) return false;
     const group = this.#group;
+    const sql = withNamesFor(this.#host.router.encoding, isAtomicSql(procedure));
     for (let { main } = group; main !== undefined; { main } = group) {
-      const answer = yield* group.askRow(main, isAtomicSql(procedure));
+      const answer = yield* group.askRow(main, sql);
       if (answer === undefined) continue;
       const { values, error } = answer;
       if (error === undefined) return values?.[0] === "t";
