@@ -2,7 +2,9 @@
  * What the tests with model servers share: how often, what one server alone says, how a cluster of
  * them is played, and reports.
  */
+
 import fc from "fast-check";
+import { replicates } from "../../core/cluster/state.ts";
 import { FrameDecoder, frameOf } from "../../core/wire/frame.ts";
 import { KeptStatements } from "../../proxy/session/statements/shared_statements.ts";
 import { traceBackend, traceFrontend } from "../core/wire/trace.ts";
@@ -20,11 +22,7 @@ export const numRuns = Number(FC_RUNS ?? 300);
 export const timeoutMs = Math.max(60_000, numRuns * 60);
 
 /** What one server alone answers. */
-export function alone(
-  script: Script,
-  losses: Losses = new Map(),
-  mindsQueries = false,
-): { said: Uint8Array[]; misuse: readonly string[]; store: ModelStore } {
+export function alone(script: Script, losses: Losses = new Map(), mindsQueries = false) {
   const store = new ModelStore(mindsQueries);
   const server = new ModelPostgres({ store, losses });
   const said: Uint8Array[] = [];
@@ -33,7 +31,8 @@ export function alone(
     said.push(...server.run());
   }
   fc.pre(!server.isInexact);
-  return { said, misuse: server.sql.misuse, store };
+  const { misuse, hasRefusedBehindParse } = server.sql;
+  return { said, misuse, store, hasRefusedBehindParse };
 }
 
 export const traceOf = (frames: readonly Uint8Array[]) =>
@@ -151,6 +150,8 @@ function checkPlayed(
   act(stage);
   const told = framesIn(stage.seen);
   const standard = alone(script, undefined, stage.stores[0]?.mindsQueries);
+  const { mode = "streaming_replication" } = cluster;
+  fc.pre(!(replicates({ mode }) && standard.hasRefusedBehindParse));
   const expected = traceOf(standard.said);
   const report = new Report();
   report.note(

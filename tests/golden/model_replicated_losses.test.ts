@@ -150,7 +150,8 @@ function compare(stage: Stage, script: Script, report: Report) {
   const lines = traceOf(told);
   const losses = new Map<number, Uint8Array>();
   for (;;) {
-    const { said, store } = alone(script, losses, true);
+    const { said, store, hasRefusedBehindParse } = alone(script, losses, true);
+    fc.pre(!hasRefusedBehindParse);
     const expected = traceOf(said.filter((raw) => !asides.has(decodeBackend(frameOf(raw)).kind)));
     const length = Math.max(lines.length, expected.length);
     const wrong = Array.from({ length }, (_, i) => i).find(

@@ -217,8 +217,10 @@ export class SqlSession {
   settings = new Map(defaults);
   #block: "none" | "open" | "failed" = "none";
   #started = false;
-  /** Whether the transaction has its first snapshot, behind which its isolation level cannot change. */
-  #hasLooked = false;
+  /** What has needed the transaction's snapshot, behind which its isolation level cannot change. */
+  #lookedBy: "run" | "parse" | undefined;
+  /** A level was refused outside of a block, where no statement had run. Native replication may accept it, as its manual says. */
+  hasRefusedBehindParse = false;
   /** How many statements the transaction has begun to run. */
   #statementsRun = 0;
   #rows = 0;
@@ -260,14 +262,17 @@ export class SqlSession {
 
   /** A message or a statement with this plan looks at data or catalogs. */
   looks({ kind }: Plan, step: "run" | "parse" = "run"): void {
-    if (!(step === "run" ? blind : parsedBlindly).has(kind)) this.#hasLooked = true;
+    if ((step === "run" ? blind : parsedBlindly).has(kind)) return;
+    if (this.#lookedBy !== "run") this.#lookedBy = step;
   }
 
   #setIsolation(level: string): void {
     if (this.settings.get("transaction_isolation") === level) return;
     const rule = "SET TRANSACTION ISOLATION LEVEL must";
-    if (this.#hasLooked && this.#store.mindsQueries)
+    if (this.#lookedBy !== undefined && this.#store.mindsQueries) {
+      this.hasRefusedBehindParse ||= this.#lookedBy === "parse" && this.#block === "none";
       throw new ModelError("25001", `${rule} be called before any query`);
+    }
     if (this.depth > 0) throw new ModelError("25001", `${rule} not be called in a subtransaction`);
     if (level === "serializable" && this.readOnly) {
       this.misuse.push("SERIALIZABLE on a standby");
@@ -311,7 +316,7 @@ export class SqlSession {
     this.#savepoints = [];
     this.#block = "none";
     this.#started = false;
-    this.#hasLooked = false;
+    this.#lookedBy = undefined;
     this.#statementsRun = 0;
     this.settings.set("transaction_isolation", "read committed");
     this.portals.clear();
