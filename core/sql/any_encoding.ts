@@ -26,6 +26,7 @@ export const withNamesFor = (encoding: string, question: string): string =>
     const name = constant.slice(tagLength, -tagLength);
     const source = encodingOf(name) ?? encoding;
     // A server reports a change late. So a name that is valid UTF-8 was probably sent just behind the SET.
+    // With SQL_ASCII such a name has no mark, and is in the encoding of the database.
     const isUtf8 = (encoding === UTF8 || encoding === SQL_ASCII) && asDecoded(name).isWellFormed();
     if (source === encoding || isUtf8) return constant;
     const hex = Buffer.from(encodeText(name)).toString("hex");
@@ -47,8 +48,8 @@ export const withUnicodeEscapes = (sql: string): string =>
   });
 
 /** Whether the texts differ at most by `withUnicodeEscapes`. */
-export const isSameSql = (a: string, b: string): boolean =>
-  a === b || withUnicodeEscapes(a) === withUnicodeEscapes(b);
+export const areSameSql = (a: readonly string[], b: readonly string[]): boolean =>
+  a.map(withUnicodeEscapes).join("\0") === b.map(withUnicodeEscapes).join("\0");
 
 const IN_HEX = "#";
 

@@ -15,6 +15,7 @@ export type Column = {
   readonly type: string;
   /** The same for the type on which a domain is based. */
   readonly baseType?: string | undefined;
+  readonly typeOid?: number | undefined;
   /** The type's letter in pg_type.typcategory: `D` for dates and times, `S` for strings. */
   readonly category: string;
   /** The text of a default with another value on each node; undefined for other columns. */
@@ -56,7 +57,7 @@ type ColumnsAnswer = {
   readonly table: TableColumns;
   /**
    * Whether the answer is valid only for this session, because there are several tables of that name, or it
-   * is a temporary one.
+   * is a temporary one, or the text of a default depends on settings.
    */
   readonly ownOnly: boolean;
 };
@@ -67,6 +68,13 @@ type ColumnsAnswer = {
  */
 const TIME_OR_SEQUENCE =
   "^.*(?:(?:now|timestamp|timeofday|nextval)[(]|CURRENT_|LOCALTIME|(?:now|today|tomorrow|yesterday).::).*$";
+
+const DEFAULT_TREE = "COALESCE(d.adbin, t.typdefaultbin)";
+
+/** A server omits the schemas of the search_path from a default's text. Only users' objects have OIDs of five digits. */
+const DEPENDS_ON_PATH =
+  `${DEFAULT_TREE}::pg_catalog.text OPERATOR(pg_catalog.~) ':(?:funcid|opno|consttype) [0-9]{5}' ` +
+  "AND pg_catalog.current_schemas(false) OPERATOR(pg_catalog.<>) '{public}'";
 
 /**
  * An SQL expression of type text, for a SELECT that may have other columns. All names have their schema. It
@@ -91,9 +99,10 @@ function tablesSql({ schema, name, encodedNames }: WrittenTable): string {
     `COALESCE(pg_catalog.to_json(a) OPERATOR(pg_catalog.->>) '${field}', '')`;
   const column =
     "pg_catalog.json_build_array(a.attname, pg_catalog.format_type(a.atttypid, a.atttypmod), " +
-    `pg_catalog.substring(COALESCE(pg_catalog.pg_get_expr(d.adbin, d.adrelid), t.typdefault), '${TIME_OR_SEQUENCE}'), ` +
+    `pg_catalog.substring(pg_catalog.pg_get_expr(${DEFAULT_TREE}, a.attrelid), '${TIME_OR_SEQUENCE}'), ` +
     `${attribute("attgenerated")}, ${attribute("attidentity")}, t.typcategory, ` +
-    "CASE WHEN t.typtype OPERATOR(pg_catalog.=) 'd' THEN pg_catalog.format_type(t.typbasetype, NULL) END)";
+    "CASE WHEN t.typtype OPERATOR(pg_catalog.=) 'd' THEN pg_catalog.format_type(t.typbasetype, -1) END, " +
+    `t.oid, ${DEPENDS_ON_PATH}, pg_catalog.current_setting('standard_conforming_strings'))`;
   const columns =
     `(SELECT pg_catalog.json_agg(${column} ORDER BY a.attnum) FROM pg_catalog.pg_attribute AS a ` +
     "JOIN pg_catalog.pg_type AS t ON t.oid OPERATOR(pg_catalog.=) a.atttypid " +
@@ -115,8 +124,12 @@ function tablesSql({ schema, name, encodedNames }: WrittenTable): string {
 export function readColumns(written: WrittenTable, value: string | null): ColumnsAnswer {
   const decoded = fromHex(value);
   const found: unknown = JSON.parse(decoded ?? value ?? "[]");
-  const tables = (Array.isArray(found) ? found : []).filter(Array.isArray);
-  const ownOnly = tables.some(([, , temporary]) => temporary === true) || tables.length > 1;
+  const tables = rowsIn(found);
+  const ownOnly =
+    tables.length > 1 ||
+    tables.some(
+      ([, , temporary, , columns]) => temporary === true || rowsIn(columns).some(dependsOnSettings),
+    );
   const meant =
     written.schema === undefined && tables.length > 1
       ? tables.find(([, , , visible]) => visible === true)
@@ -124,6 +137,23 @@ export function readColumns(written: WrittenTable, value: string | null): Column
   const table = meant === undefined ? noTable : tableOf(meant, written, decoded !== undefined);
   return { table, ownOnly };
 }
+
+const rowsIn = (list: unknown): readonly (readonly unknown[])[] =>
+  Array.isArray(list) ? list.filter(Array.isArray) : [];
+
+/** A date in another DateStyle than ISO. */
+const styledDate = /'(?!\d{4}-)\w[^']*\d{4}[^']*'::(?:date|timestamp)/;
+
+function dependsOnSettings({ 2: expression, 8: dependsOnPath }: readonly unknown[]): boolean {
+  return varies(expression) && (dependsOnPath === true || styledDate.test(String(expression)));
+}
+
+/** Writes the strings of a default so that their meaning does not depend on standard_conforming_strings. */
+const withSafeStrings = (expression: string, standardStrings: unknown): string =>
+  expression.replace(/"[^"]*"|'(?:[^']|'')*'/g, (token) => {
+    if (token.startsWith('"') || !token.includes("\\")) return token;
+    return `E${standardStrings === "off" ? token : token.replaceAll("\\", "\\\\")}`;
+  });
 
 function tableOf(
   found: readonly unknown[],
@@ -133,15 +163,21 @@ function tableOf(
   const [schema, name, temporary, , columns, hasLockTable, meant] = found;
   const sqlOf = (text: unknown) => sqlFor({ needsEscapes }, String(text));
   const names = Array.isArray(meant) ? meant : [];
-  const rows = (Array.isArray(columns) ? columns : []).filter(Array.isArray);
+  const rows = rowsIn(columns);
   return {
-    columns: rows.map(([column, type, expression, generated, , category, baseType]) => ({
-      name: String(column),
-      type: sqlOf(type),
-      baseType: typeof baseType === "string" ? sqlOf(baseType) : undefined,
-      category: String(category),
-      varying: generated === "" && varies(expression) ? sqlOf(expression) : undefined,
-    })),
+    columns: rows.map(
+      ([column, type, expression, generated, , category, baseType, oid, , strings]) => ({
+        name: String(column),
+        type: sqlOf(type),
+        baseType: typeof baseType === "string" ? sqlOf(baseType) : undefined,
+        typeOid: Number(oid),
+        category: String(category),
+        varying:
+          generated === "" && varies(expression)
+            ? sqlOf(withSafeStrings(String(expression), strings))
+            : undefined,
+      }),
+    ),
     // Only this session writes to a temporary table, whose schema has another name on each node.
     serial:
       temporary !== true &&
@@ -167,19 +203,21 @@ const varies = (expression: unknown): boolean =>
   typeof expression === "string" && timeOfDay.test(expression) && !isSerial(expression);
 
 /**
- * The SQL with which the main node computes the default of such a column, as text. In JSON a date or time
- * has the ISO format with any DateStyle.
+ * The SQL with which the main node computes the default of such a column, as text. Equal SQL shares a parameter, which
+ * can have only one type. So a comment keeps the types apart.
  */
-export function defaultSql({ type, baseType = type, category, varying }: Column): string {
-  const expression = varying ?? "NULL";
-  // An INSERT rounds a fraction for such a column, but refuses the text of one.
-  if (/^(?:smallint|integer|bigint)$/.test(baseType))
-    return `CAST(CAST((${expression}) AS ${baseType}) AS pg_catalog.text)`;
-  return category === "D"
-    ? `pg_catalog.to_json(CAST((${expression}) AS ${type})) OPERATOR(pg_catalog.#>>) '{}'`
-    : `CAST((${expression}) AS pg_catalog.text)`;
+export const defaultSql = (column: Column): string =>
+  valueSql(column) + (column.typeOid === undefined ? "" : ` /* ${column.typeOid} */`);
+
+function valueSql({ type, baseType = type, category, varying = "NULL" }: Column): string {
+  const converted = `CAST((${varying}) AS ${baseType})`;
+  // In JSON a date or time has the ISO format with any DateStyle.
+  if (category === "D") return `pg_catalog.to_json(${converted}) OPERATOR(pg_catalog.#>>) '{}'`;
+  // An INSERT rounds a number for its column, but not the text of one.
+  const isNumber = /^(?:smallint|integer|bigint|numeric|real|double precision)\b/.test(baseType);
+  return `CAST(${isNumber ? converted : `(${varying})`} AS pg_catalog.text)`;
 }
 
 /** The type for a default in a query. A cast would shorten a string that is too long for its column, where an INSERT fails. */
-export const typeInQuery = ({ type, category }: Column): string =>
-  category === "S" ? "pg_catalog.text" : type;
+export const typeInQuery = ({ type, baseType = type, category }: Column): string =>
+  category === "S" ? "pg_catalog.text" : baseType;

@@ -5,7 +5,7 @@
  * schema means any relation or function of that name, which can only send more statements to the primary.
  * So the facts are the same for all users, search paths and roles of a database. Two things belong to a
  * session: its temporary tables, and what it sees in a transaction that has changed definitions or has an
- * old snapshot.
+ * old snapshot. Only the columns of a table may depend on the search path, and are then asked for each statement.
  */
 
 import type { Clock } from "../../core/ports.ts";
@@ -14,6 +14,7 @@ import type { StatementFacts } from "../../core/sql/facts.ts";
 import type { FunctionName, RelationName } from "../../core/sql/parse_tree.ts";
 import { discardsAll } from "../../core/sql/statement.ts";
 import { noTable, readColumns, type TableColumns } from "../../core/sql/table_columns.ts";
+import { undoesPart } from "../../core/sql/transaction_end.ts";
 import { UTF8 } from "../../core/wire/encodings.ts";
 import type {
   CatalogLookups,
@@ -355,8 +356,10 @@ export class SessionCatalog implements CatalogLookups {
     const key = this.#columnsKey(name);
     const { table, ownOnly } = readColumns(name, code === ABSENT ? null : code);
     stores.decision.columns.set(key, table);
-    stores.transaction?.columns.set(key, table);
-    if (this.#temporaries.get(name.name) === true) {
+    const isTemporary = this.#temporaries.get(name.name) === true;
+    // Settings may change within a transaction too.
+    if (isTemporary || !ownOnly) stores.transaction?.columns.set(key, table);
+    if (isTemporary) {
       if (this.#ownColumns.size >= this.#cache.sizeMax) this.#ownColumns.clear();
       this.#ownColumns = ownMap(this.#ownColumns);
       this.#ownColumns.set(key, table);
@@ -389,7 +392,13 @@ export class SessionCatalog implements CatalogLookups {
   }
 
   noteRedefinitions(facts: StatementFacts, inTransaction: boolean): void {
+    if (this.#temporariesChanged && (facts.multiStatement || undoesPart(facts.statement))) {
+      // A ROLLBACK TO may have undone definitions.
+      this.#transaction = undefined;
+      this.#forgetTemporaries();
+    }
     if (facts.redefines === "nothing") return;
+    this.#transaction?.columns.clear();
     this.#forgetTemporaries();
     this.#temporariesChanged = true;
     if (facts.redefines === "temporary") return;

@@ -4,7 +4,7 @@
  */
 
 import type { NodeId } from "../../../core/cluster/state.ts";
-import { isSameSql } from "../../../core/sql/any_encoding.ts";
+import { areSameSql } from "../../../core/sql/any_encoding.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { statementRanges } from "../../../core/sql/query_string.ts";
 import { quoteName } from "../../../core/sql/quoting.ts";
@@ -14,6 +14,7 @@ import { FAILED } from "../due_response.ts";
 import { anyWriteSql } from "../effects.ts";
 import { endOfText, text } from "../messages.ts";
 import { closeOf, forgetOwn, parseOf, runOwn } from "../own_messages.ts";
+import { needsRenewal } from "../routing/node_texts.ts";
 import { Closing, type NameChange } from "../statements/client_names.ts";
 import { namesUsed } from "../statements/names_used.ts";
 import type { StatementText } from "./batch_rules.ts";
@@ -92,10 +93,10 @@ export class StatementCopies {
   isOutdated({ facts, parse, basis }: ReplicatedStatement): boolean {
     const { group, router } = this.#session;
     if (!mayUseDefaults(facts) || parse === undefined || group.failed) return false;
-    return router.texts.basisOf(facts).some((each, i) => each !== basis[i]);
+    return needsRenewal(basis, router.texts.basisOf(facts));
   }
 
-  /** A default with the time may have changed since the Parse. With another text the statement is prepared again. */
+  /** A default with the time may have changed since the Parse. Then the statement is prepared again. */
   renew(statement: ReplicatedStatement, replicas: readonly Replica[]): void {
     const { router, destinations, discarding } = this.#session;
     if (discarding) return;
@@ -103,7 +104,7 @@ export class StatementCopies {
     const before = sqlOnNodes(statement);
     statement.basis = router.texts.basisOf(facts);
     statement.rewrite(destinations.rewriting(facts, sql, replicas));
-    if (isSameSql(sqlOnNodes(statement), before)) return;
+    if (areSameSql(sqlOnNodes(statement), before)) return;
     for (const link of [...statement.on]) statement.moveAway(link);
   }
 
@@ -132,7 +133,9 @@ export class StatementCopies {
   /** The statements that a text may execute and that this node lacks. They are prepared there. */
   carried(facts: StatementFacts, sql: string, replica: Replica): MissingStatements {
     const missing = this.#closingLeftovers(replica);
-    this.#carry(facts, sql, replica, missing);
+    const unwanted = this.#deallocatedWithoutCopy(facts, replica);
+    if (unwanted === undefined) this.#carry(facts, sql, replica, missing);
+    else this.#reserve(unwanted, replica, missing);
     this.#reserveOwnNames(facts, replica, missing);
     return missing;
   }
@@ -142,10 +145,27 @@ export class StatementCopies {
    * refuses a PREPARE and accepts a DEALLOCATE.
    */
   #reserveOwnNames(facts: StatementFacts, replica: Replica, missing: MissingStatements): void {
-    for (const name of this.#session.names.statements.ownNamesIn(facts)) {
-      missing.messages.push(closeOf(name), parseOf(name, ""));
-      this.#leave(name, [...(this.#leftovers.get(name) ?? []), replica]);
-    }
+    for (const name of this.#session.names.statements.ownNamesIn(facts))
+      this.#reserve(name, replica, missing);
+  }
+
+  #reserve(name: string, replica: Replica, missing: MissingStatements): void {
+    missing.messages.push(closeOf(name), parseOf(name, ""));
+    this.#leave(name, [...(this.#leftovers.get(name) ?? []), replica]);
+  }
+
+  /** The name in a single DEALLOCATE, if this node lacks the statement. Its text may no longer be valid. */
+  #deallocatedWithoutCopy(
+    { statement, multiStatement }: StatementFacts,
+    replica: Replica,
+  ): string | undefined {
+    if (statement.kind !== "deallocate" || multiStatement || replica.status === FAILED)
+      return undefined;
+    const { name = "" } = statement;
+    const { statements } = this.#session.names;
+    const isOn =
+      statements.bySql(name)?.isOn(replica) ?? statements.parsedNamed(name)?.on.includes(replica);
+    return isOn === false ? name : undefined;
   }
 
   #carry(facts: StatementFacts, sql: string, replica: Replica, missing: MissingStatements): void {
@@ -245,9 +265,9 @@ export class StatementCopies {
   }
 }
 
-function sqlOnNodes({ message, parse = message }: ReplicatedStatement): string {
+function sqlOnNodes({ message, parse = message, added }: ReplicatedStatement): readonly string[] {
   const from = endOfText(parse, 5, parse.length) + 1;
-  return text(parse, from, endOfText(parse, from, parse.length));
+  return [text(parse, from, endOfText(parse, from, parse.length)), ...(added?.asked ?? [])];
 }
 
 const removesNames = ({ statement: { kind } }: StatementFacts): boolean =>

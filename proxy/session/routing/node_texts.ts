@@ -2,12 +2,14 @@
  * In native replication, changes the text of a statement before several nodes run it, and says which tables
  * must be locked first.
  */
-import { isSameSql } from "../../../core/sql/any_encoding.ts";
+
+import { areSameSql } from "../../../core/sql/any_encoding.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { type InsertLock, insertLockOf } from "../../../core/sql/insert_lock.ts";
 import { READ_AS_WRITTEN } from "../../../core/sql/read_bits.ts";
 import { needsRewriting } from "../../../core/sql/replicated_facts.ts";
 import { type RewriteContext, type Rewriting, withLiterals } from "../../../core/sql/rewrite.ts";
+import { noTable } from "../../../core/sql/table_columns.ts";
 import type { SessionCatalog } from "../../cache/relcache.ts";
 import { type StatementParser, TEXT_LENGTH_MAX } from "../../parser.ts";
 import { withExecuted } from "../../routing/prepared_statements.ts";
@@ -24,6 +26,10 @@ type Surroundings = {
   rules(): RoutingRules;
   facts(sql: string): StatementFacts;
 };
+
+/** Compares two results of `basisOf`. Without its table a statement stays as it is, since no node could prepare it again. */
+export const needsRenewal = (before: readonly unknown[], now: readonly unknown[]): boolean =>
+  now.some((each, i) => each !== before[i]) && !now.includes(undefined) && !now.includes(noTable);
 
 export class NodeTexts {
   readonly #with: Surroundings;
@@ -80,9 +86,10 @@ export class NodeTexts {
     const known = this.#with.statements.bySql(name);
     if (known === undefined) return;
     const filled = known.fills.map((table) => this.#with.catalog.columns(table));
-    if (filled.includes(undefined) || filled.every((table, i) => table === known.filled[i])) return;
+    if (!needsRenewal(known.filled, filled)) return;
     const renewed = this.#preparedAs(known.sql);
-    if (!isSameSql(renewed.text, known.text)) known.nodes = nothing;
+    if (!areSameSql([renewed.text, ...renewed.added], [known.text, ...known.added]))
+      known.nodes = nothing;
     known.rewrite(renewed);
     known.filled = filled;
   }

@@ -1,0 +1,81 @@
+/** The defaults that pgpool computes in native replication have the values that one server would store. */
+// No second run: rows may differ between servers.
+
+import { expect } from "bun:test";
+import {
+  bind,
+  execute,
+  gatherResult,
+  parse,
+  RawClient,
+  superuser,
+  sync,
+  testNeeding,
+} from "./harness.ts";
+import { valuesOn, withReplicas } from "./replicated_stage.ts";
+
+const valuesTest = await testNeeding("dist/pgpool", "postgres");
+
+/** A default that pgpool computes, but whose value is always the same. */
+const fixed = (value: string) => `DEFAULT CASE WHEN now() IS NOT NULL THEN ${value} END`;
+const table = (type: string, value: string) => `CREATE TABLE t (i int, a ${type} ${fixed(value)})`;
+const insert = "INSERT INTO t VALUES (1)";
+const update = "PREPARE s AS UPDATE t SET a = DEFAULT";
+const noon = "timestamp '2020-02-03 12:00'";
+const [plain, other] = [table("int", "2"), `CREATE TABLE x.t (j int, i int, a int ${fixed("3")})`];
+const identity = "CREATE FUNCTION x.f(int) RETURNS int LANGUAGE sql AS 'SELECT $1'";
+
+/** "Parse" prepares `insert`, and "Bind" runs that. */
+const conversations = {
+  "another type": `${table("date", noon)} | Parse | PREPARE p AS ${insert} | ALTER TABLE t ALTER a TYPE timestamp | Bind | EXECUTE p`,
+  "one default for two types": `CREATE TABLE t (i int, a text ${fixed("'a'")}, b varchar ${fixed("'a'")}) | Parse | Bind`,
+  "a float for a numeric": `${table("numeric", "1 / 3::float8")} | ${insert}`,
+  "fractions for integers": `${table("int[]", "ARRAY[1.5]")} | ${insert}`,
+  "ROLLBACK TO": `${plain} | Parse | BEGIN | SAVEPOINT a | ALTER TABLE t ALTER a SET ${fixed("3")} | Bind | ROLLBACK TO a | Bind | COMMIT`,
+  "ROLLBACK TO with a temporary table": `${plain} | BEGIN | SAVEPOINT a | ${other.replace("x.", "pg_temp.")} | ${insert} | ROLLBACK TO a; RELEASE a | ${insert} | COMMIT`,
+  "search_path in a migration": `BEGIN | ${plain} | ${other} | ${insert} | SET search_path = x | ${insert} | COMMIT`,
+  "a function in the search_path": `${identity} | ${table("int", "x.f(2)")} | SET search_path = x, public | ${insert} | RESET search_path | ${insert}`,
+  "a domain in the search_path": `CREATE DOMAIN x.d AS date | ${table("x.d", noon)} | SET search_path = x, public | ${insert} | RESET search_path | INSERT INTO t SELECT 1`,
+  "a domain's renamed function": `${identity} | CREATE DOMAIN d AS int ${fixed("x.f(2)")} | CREATE TABLE t (i int, a d) | ALTER FUNCTION x.f RENAME TO g | ${insert}`,
+  DateStyle: `${table("date", noon)} | SET DateStyle = SQL, DMY | ${insert} | RESET DateStyle | ${insert}`,
+  backslashes: `${table("text", "'ä\\'")} | SET client_encoding = LATIN1 | SET standard_conforming_strings = off | ${insert} | RESET standard_conforming_strings | ${insert}`,
+  "a table that is made anew": `${plain} | ${update} | DROP TABLE t | EXECUTE s | ${plain}; EXECUTE s; COMMIT`,
+  "DEALLOCATE of what cannot be prepared again": `${plain} | ${update} | ALTER TABLE t DROP a | EXECUTE s | DEALLOCATE s | PREPARE s AS ${insert} | EXECUTE s`,
+};
+
+async function answersTo(conversation: string, client: RawClient) {
+  await client.rows(
+    "DROP SCHEMA IF EXISTS public, x CASCADE; CREATE SCHEMA public; CREATE SCHEMA x",
+  );
+  const answers = [];
+  for (const step of [...conversation.split(" | "), "TABLE t"]) {
+    const messages = { Parse: [parse("s", insert)], Bind: [bind("s"), execute()] }[step];
+    if (messages) client.send(...messages, sync);
+    const { errors, rows } = messages
+      ? gatherResult(await client.until("Z"))
+      : await client.query(step);
+    answers.push(`${step}: ${errors.map(({ C }) => C)} ${rows.join(" ")}`);
+  }
+  return answers;
+}
+
+valuesTest("defaults follow types, savepoints and settings as on one server", async () => {
+  await withReplicas(2, {}, async ({ pgpool, nodes }) => {
+    const alone = { host: "127.0.0.1", port: nodes[0]?.port ?? 0 };
+    const [expected, told] = [new Map(), new Map()];
+    for (const [title, conversation] of Object.entries(conversations)) {
+      const talk = (client: RawClient) => answersTo(conversation, client);
+      expected.set(
+        title,
+        await RawClient.session(alone, { user: superuser, database: "postgres" }, talk),
+      );
+      told.set(
+        title,
+        await RawClient.session(pgpool.tcp, { user: superuser, database: "test" }, talk),
+      );
+      const [first, second] = await valuesOn(nodes, "SELECT array_agg(t) FROM t");
+      if (second !== first) told.set(title, "the nodes differ");
+    }
+    expect(told).toEqual(expected);
+  });
+});
