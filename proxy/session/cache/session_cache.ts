@@ -183,6 +183,9 @@ export class SessionCache {
     if (space === undefined) return "pass";
     const shadowed = this.#known.isShadowed(facts, protocol);
     if (shadowed !== false) return shadowed;
+    const { catalog } = this.#database;
+    if (catalog !== undefined && this.#cache.mustRenew(catalog))
+      return this.#known.askAll([{ kind: "database" }], protocol);
     const result = this.#cache.find(space, lookup.key);
     if (result !== undefined) return this.#hit(result, lookup.sql);
     const verdict = this.#known.verdict(facts, hint, protocol);

@@ -170,3 +170,23 @@ test("a read does not fail of a question that the lost primary did not answer", 
   expect(sent).toEqual([]);
   expect(Buffer.from(stage.seen).toString("latin1")).toBe("");
 });
+
+test("the query cache finds definitions that have changed unseen, when a minute has passed", () => {
+  const { cache, database, stage, say, sent } = sceneOf(
+    { nodes: 1, readConsistency: "eventual" },
+    true,
+  );
+  const read = (now: number) => {
+    cache.coarseNow = now;
+    say({ kind: "Query", sql: "SELECT n FROM t" });
+    stage.settle();
+    return sent.length;
+  };
+  // The server knows of no such partition.
+  cache.learn(
+    database,
+    { odd: false, wild: [], kin: [["t", "u"]], follows: [] },
+    database.generation,
+  );
+  expect([0, 1000, 61_000, 62_000, 130_000].map(read)).toEqual([1, 1, 2, 2, 2]);
+});
