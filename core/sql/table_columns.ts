@@ -6,6 +6,13 @@
 
 import { UTF8 } from "../wire/encodings.ts";
 import { fromHex, inHexIf, withUnicodeEscapes } from "./any_encoding.ts";
+import {
+  DEFAULT_TREE,
+  dependsOnSettings,
+  forAnySession,
+  type PrintedWith,
+  printedWithSql,
+} from "./default_text.ts";
 import { nameLiteral, quoteName } from "./quoting.ts";
 import type { WrittenTable } from "./written_table.ts";
 
@@ -69,12 +76,11 @@ type ColumnsAnswer = {
 const TIME_OR_SEQUENCE =
   "^.*(?:(?:now|timestamp|timeofday|nextval)[(]|CURRENT_|LOCALTIME|(?:now|today|tomorrow|yesterday).::).*$";
 
-const DEFAULT_TREE = "COALESCE(d.adbin, t.typdefaultbin)";
-
-/** A server omits the schemas of the search_path from a default's text. Only users' objects have OIDs of five digits. */
-const DEPENDS_ON_PATH =
-  `${DEFAULT_TREE}::pg_catalog.text OPERATOR(pg_catalog.~) ':(?:funcid|opno|consttype) [0-9]{5}' ` +
-  "AND pg_catalog.current_schemas(false) OPERATOR(pg_catalog.<>) '{public}'";
+/** There may be a table of this name for each of thousands of tenants, and only the visible one counts then. */
+const IS_HIDDEN =
+  "NOT pg_catalog.pg_table_is_visible(c.oid) AND EXISTS (SELECT 1 FROM pg_catalog.pg_class AS o " +
+  "WHERE o.relname OPERATOR(pg_catalog.=) c.relname AND o.oid OPERATOR(pg_catalog.<>) c.oid " +
+  "AND o.relkind OPERATOR(pg_catalog.=) c.relkind AND o.relpersistence OPERATOR(pg_catalog.<>) 't')";
 
 /**
  * An SQL expression of type text, for a SELECT that may have other columns. All names have their schema. It
@@ -97,21 +103,23 @@ function tablesSql({ schema, name, encodedNames }: WrittenTable): string {
         : `n.nspname OPERATOR(pg_catalog.=) ${nameLiteral(schema)}`;
   const attribute = (field: string) =>
     `COALESCE(pg_catalog.to_json(a) OPERATOR(pg_catalog.->>) '${field}', '')`;
+  const text = `pg_catalog.substring(pg_catalog.pg_get_expr(${DEFAULT_TREE}, a.attrelid), '${TIME_OR_SEQUENCE}')`;
   const column =
     "pg_catalog.json_build_array(a.attname, pg_catalog.format_type(a.atttypid, a.atttypmod), " +
-    `pg_catalog.substring(pg_catalog.pg_get_expr(${DEFAULT_TREE}, a.attrelid), '${TIME_OR_SEQUENCE}'), ` +
-    `${attribute("attgenerated")}, ${attribute("attidentity")}, t.typcategory, ` +
+    `${text}, ${attribute("attgenerated")}, ${attribute("attidentity")}, t.typcategory, ` +
     "CASE WHEN t.typtype OPERATOR(pg_catalog.=) 'd' THEN pg_catalog.format_type(t.typbasetype, -1) END, " +
-    `t.oid, ${DEPENDS_ON_PATH}, pg_catalog.current_setting('standard_conforming_strings'))`;
+    `t.oid, CASE WHEN ${text} IS NOT NULL THEN ${printedWithSql} END)`;
   const columns =
     `(SELECT pg_catalog.json_agg(${column} ORDER BY a.attnum) FROM pg_catalog.pg_attribute AS a ` +
     "JOIN pg_catalog.pg_type AS t ON t.oid OPERATOR(pg_catalog.=) a.atttypid " +
     "LEFT JOIN pg_catalog.pg_attrdef AS d ON d.adrelid OPERATOR(pg_catalog.=) a.attrelid " +
     "AND d.adnum OPERATOR(pg_catalog.=) a.attnum WHERE a.attrelid OPERATOR(pg_catalog.=) c.oid " +
     "AND a.attnum OPERATOR(pg_catalog.>) 0 AND NOT a.attisdropped)";
+  const wanted =
+    schema === undefined ? `CASE WHEN ${IS_HIDDEN} THEN NULL ELSE ${columns} END` : columns;
   return (
     "(SELECT pg_catalog.json_agg(pg_catalog.json_build_array(n.nspname, c.relname, " +
-    `${own}, pg_catalog.pg_table_is_visible(c.oid), ${columns}, ` +
+    `${own}, pg_catalog.pg_table_is_visible(c.oid), ${wanted}, ` +
     `pg_catalog.to_regclass('pgpool_catalog.insert_lock') IS NOT NULL${meant ?? ""}))::pg_catalog.text ` +
     "FROM pg_catalog.pg_class AS c JOIN pg_catalog.pg_namespace AS n " +
     "ON n.oid OPERATOR(pg_catalog.=) c.relnamespace " +
@@ -128,7 +136,7 @@ export function readColumns(written: WrittenTable, value: string | null): Column
   const ownOnly =
     tables.length > 1 ||
     tables.some(
-      ([, , temporary, , columns]) => temporary === true || rowsIn(columns).some(dependsOnSettings),
+      ([, , temporary, , columns]) => temporary === true || rowsIn(columns).some(isOwnDefault),
     );
   const meant =
     written.schema === undefined && tables.length > 1
@@ -141,19 +149,10 @@ export function readColumns(written: WrittenTable, value: string | null): Column
 const rowsIn = (list: unknown): readonly (readonly unknown[])[] =>
   Array.isArray(list) ? list.filter(Array.isArray) : [];
 
-/** A date in another DateStyle than ISO. */
-const styledDate = /'(?!\d{4}-)\w[^']*\d{4}[^']*'::(?:date|timestamp)/;
+const printedWith = (value: unknown): PrintedWith => value ?? {};
 
-function dependsOnSettings({ 2: expression, 8: dependsOnPath }: readonly unknown[]): boolean {
-  return varies(expression) && (dependsOnPath === true || styledDate.test(String(expression)));
-}
-
-/** Writes the strings of a default so that their meaning does not depend on standard_conforming_strings. */
-const withSafeStrings = (expression: string, standardStrings: unknown): string =>
-  expression.replace(/"[^"]*"|'(?:[^']|'')*'/g, (token) => {
-    if (token.startsWith('"') || !token.includes("\\")) return token;
-    return `E${standardStrings === "off" ? token : token.replaceAll("\\", "\\\\")}`;
-  });
+const isOwnDefault = ({ 2: text, 8: printed }: readonly unknown[]): boolean =>
+  varies(text) && dependsOnSettings(String(text), printedWith(printed));
 
 function tableOf(
   found: readonly unknown[],
@@ -166,7 +165,7 @@ function tableOf(
   const rows = rowsIn(columns);
   return {
     columns: rows.map(
-      ([column, type, expression, generated, , category, baseType, oid, , strings]) => ({
+      ([column, type, expression, generated, , category, baseType, oid, printed]) => ({
         name: String(column),
         type: sqlOf(type),
         baseType: typeof baseType === "string" ? sqlOf(baseType) : undefined,
@@ -174,7 +173,7 @@ function tableOf(
         category: String(category),
         varying:
           generated === "" && varies(expression)
-            ? sqlOf(withSafeStrings(String(expression), strings))
+            ? sqlOf(forAnySession(String(expression), printedWith(printed)))
             : undefined,
       }),
     ),

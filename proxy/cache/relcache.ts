@@ -5,7 +5,7 @@
  * schema means any relation or function of that name, which can only send more statements to the primary.
  * So the facts are the same for all users, search paths and roles of a database. Two things belong to a
  * session: its temporary tables, and what it sees in a transaction that has changed definitions or has an
- * old snapshot. Only the columns of a table may depend on the search path, and are then asked for each statement.
+ * old snapshot. Only the columns of a table may depend on the search path, and are then not shared.
  */
 
 import type { Clock } from "../../core/ports.ts";
@@ -107,6 +107,8 @@ class Answers {
   readonly functions = new Map<string, FunctionAnswer>();
   readonly temporaries = new Map<string, boolean>();
   readonly columns = new Map<string, TableColumns>();
+  /** `needed`: some of the columns are valid only with the settings that the session had when it asked. */
+  settings: "unused" | "needed" | "changed" = "unused";
 }
 
 /** Where a fact is stored, and for how many milliseconds; 0 for relcache_expire. */
@@ -236,6 +238,15 @@ export class SessionCatalog implements CatalogLookups {
     return this.#fresh(this.#lasting.columns.get(key));
   }
 
+  get dependsOnSettings(): boolean {
+    return this.#transaction?.settings === "needed";
+  }
+
+  /** A statement is sent that may change the search path. It may need the known columns itself, so `decided` removes them. */
+  doubtSettings(): void {
+    if (this.#transaction !== undefined) this.#transaction.settings = "changed";
+  }
+
   anyTemporary(): boolean | undefined {
     return this.temporariesPossible ? this.#anyTemporary : false;
   }
@@ -357,8 +368,8 @@ export class SessionCatalog implements CatalogLookups {
     const { table, ownOnly } = readColumns(name, code === ABSENT ? null : code);
     stores.decision.columns.set(key, table);
     const isTemporary = this.#temporaries.get(name.name) === true;
-    // Settings may change within a transaction too.
-    if (isTemporary || !ownOnly) stores.transaction?.columns.set(key, table);
+    stores.transaction?.columns.set(key, table);
+    if (stores.transaction && ownOnly && !isTemporary) stores.transaction.settings = "needed";
     if (isTemporary) {
       if (this.#ownColumns.size >= this.#cache.sizeMax) this.#ownColumns.clear();
       this.#ownColumns = ownMap(this.#ownColumns);
@@ -379,6 +390,7 @@ export class SessionCatalog implements CatalogLookups {
   /** The decision has been made, and its facts are not needed any more. */
   decided(): void {
     this.#decision = undefined;
+    if (this.#transaction?.settings === "changed") this.#transaction = undefined;
   }
 
   /** A statement has succeeded; it may have changed definitions, or ended the transaction. */

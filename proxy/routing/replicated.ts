@@ -6,11 +6,12 @@
 import { isLive } from "../../core/cluster/state.ts";
 import type { RelationName, StatementFacts } from "../../core/sql/facts.ts";
 import { keepingFunctions } from "../../core/sql/own_functions.ts";
+import { undoesPart } from "../../core/sql/transaction_end.ts";
 import { chooseLoadBalanceNode, primaryOf } from "./balance.ts";
 import type { CatalogQuestion } from "./catalog_lookups.ts";
 import { callsWriter, isWriter } from "./functions.ts";
 import { tellsTransaction } from "./looking_functions.ts";
-import { withExecuted } from "./prepared_statements.ts";
+import { type PreparedStatements, withExecuted } from "./prepared_statements.ts";
 import type { NodesRoute, Route, RouteReason } from "./routes.ts";
 import { isRead, type RoutingSession } from "./session_routing.ts";
 import type { RoutingView } from "./view.ts";
@@ -91,6 +92,13 @@ function ask(questions: readonly CatalogQuestion[], session: RoutingSession): Ro
   const isAsked = questions.some(({ kind }) => kind === "isolation");
   const isUnknown = session.hasBegun && session.isolation === "unknown" && !isAsked;
   return { kind: "ask", questions: isUnknown ? [...questions, { kind: "isolation" }] : questions };
+}
+
+/** The functions of an INSERT do not count, since each row of a batch would then need a question. */
+export function mayChangeSettings(facts: StatementFacts, statements: PreparedStatements): boolean {
+  if (facts.multiStatement || facts.setsHere !== "nothing") return true;
+  if (facts.statement.kind === "transaction") return undoesPart(facts.statement);
+  return !facts.isPlain && withExecuted("fills", facts, statements).length === 0;
 }
 
 /** The facts about tables that are needed before an INSERT. */

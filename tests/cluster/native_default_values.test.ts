@@ -30,11 +30,17 @@ const conversations = {
   "another type": `${table("date", noon)} | Parse | PREPARE p AS ${insert} | ALTER TABLE t ALTER a TYPE timestamp | Bind | EXECUTE p`,
   "one default for two types": `CREATE TABLE t (i int, a text ${fixed("'a'")}, b varchar ${fixed("'a'")}) | Parse | Bind`,
   "a float for a numeric": `${table("numeric", "1 / 3::float8")} | ${insert}`,
-  "fractions for integers": `${table("int[]", "ARRAY[1.5]")} | ${insert}`,
+  "fractions for integers": `CREATE TABLE t (i int, a int[] DEFAULT ARRAY[sign(extract(year FROM now())) * 1.6]) | ${insert}`,
   "ROLLBACK TO": `${plain} | Parse | BEGIN | SAVEPOINT a | ALTER TABLE t ALTER a SET ${fixed("3")} | Bind | ROLLBACK TO a | Bind | COMMIT`,
   "ROLLBACK TO with a temporary table": `${plain} | BEGIN | SAVEPOINT a | ${other.replace("x.", "pg_temp.")} | ${insert} | ROLLBACK TO a; RELEASE a | ${insert} | COMMIT`,
   "search_path in a migration": `BEGIN | ${plain} | ${other} | ${insert} | SET search_path = x | ${insert} | COMMIT`,
   "a function in the search_path": `${identity} | ${table("int", "x.f(2)")} | SET search_path = x, public | ${insert} | RESET search_path | ${insert}`,
+  "search_path by a function, and undone": `BEGIN | ${plain} | ${other} | Parse | Bind | SAVEPOINT a | SELECT set_config('search_path', 'x', true) | Bind | TABLE t | ROLLBACK TO a | Bind | COMMIT`,
+  "a function outside of the search_path":
+    `${identity.replace("x.", "")} | ${table("int", "f(2)")} | ${insert} | SET search_path = x | INSERT INTO t SELECT 1 | RESET search_path`.replaceAll(
+      "INTO t",
+      "INTO public.t",
+    ),
   "a domain in the search_path": `CREATE DOMAIN x.d AS date | ${table("x.d", noon)} | SET search_path = x, public | ${insert} | RESET search_path | INSERT INTO t SELECT 1`,
   "a domain's renamed function": `${identity} | CREATE DOMAIN d AS int ${fixed("x.f(2)")} | CREATE TABLE t (i int, a d) | ALTER FUNCTION x.f RENAME TO g | ${insert}`,
   DateStyle: `${table("date", noon)} | SET DateStyle = SQL, DMY | ${insert} | RESET DateStyle | ${insert}`,
@@ -79,3 +85,25 @@ valuesTest("defaults follow types, savepoints and settings as on one server", as
     expect(told).toEqual(expected);
   });
 });
+
+valuesTest(
+  "a batch in one snapshot asks once for a table whose name several schemas have",
+  async () => {
+    await withReplicas(2, {}, async ({ pgpool, nodes }) => {
+      await pgpool.sql(`CREATE SCHEMA x; ${plain}; ${other}`);
+      await RawClient.session(pgpool.tcp, { user: superuser, database: "test" }, async (client) => {
+        await client.rows("SET log_statement = 'all'");
+        await client.rows("BEGIN ISOLATION LEVEL REPEATABLE READ");
+        client.send(
+          parse("s", insert),
+          ...Array(20)
+            .fill([bind("s"), execute()])
+            .flat(),
+          sync,
+        );
+        expect(gatherResult(await client.until("Z")).errors).toEqual([]);
+      });
+      expect(nodes[0]?.log().match(/execute .*pg_attrdef/g)).toHaveLength(1);
+    });
+  },
+);

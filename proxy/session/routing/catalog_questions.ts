@@ -2,10 +2,14 @@
  * The questions to the catalogs on which a session's routing depends: the statement that asks them, what its
  * answer tells the session, and how long that is valid.
  */
+
 import type { NodeId } from "../../../core/cluster/state.ts";
 import type { Log } from "../../../core/ports.ts";
+import type { StatementFacts } from "../../../core/sql/facts.ts";
 import type { SessionCatalog } from "../../cache/relcache.ts";
 import type { CatalogQuestion } from "../../routing/catalog_lookups.ts";
+import type { PreparedStatements } from "../../routing/prepared_statements.ts";
+import { mayChangeSettings } from "../../routing/replicated.ts";
 import { noteIsolation, type RoutingSession } from "../../routing/session_routing.ts";
 import type { SessionCluster } from "./session_cluster.ts";
 
@@ -95,6 +99,14 @@ export class CatalogQuestions {
   decided(): void {
     if (!this.#asked) return;
     this.#asked = false;
+    this.#decided = true;
+  }
+
+  /** Earlier answers may not be valid behind this statement. */
+  noteSent(facts: StatementFacts, statements: PreparedStatements): void {
+    if (facts.statement.kind === "transaction") this.doubtIsolation();
+    if (!this.#catalog.dependsOnSettings || !mayChangeSettings(facts, statements)) return;
+    this.#catalog.doubtSettings();
     this.#decided = true;
   }
 

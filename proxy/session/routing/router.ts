@@ -438,7 +438,7 @@ export class SessionRouter extends ClientTexts {
       this.#forgetRoutes();
     if (mayCreate) this.catalog.noteTemporaries("created");
     else if (discardsAll(facts.statement)) this.catalog.noteTemporaries("discarded");
-    if (facts.statement.kind === "transaction") this.questions.doubtIsolation();
+    this.questions.noteSent(facts, this.statements);
     if (mayFollowFailure(facts)) this.catalog.doubtTemporaries();
     noteSent(this.session, facts, this.#rules);
     noteWriteSent(this.session, facts, this.#rules);
