@@ -3,17 +3,17 @@
 /** The stored form of the default, in a query with pg_attrdef as `d` and the column's pg_type as `t`. */
 export const DEFAULT_TREE = "COALESCE(d.adbin, t.typdefaultbin)";
 
-/** An expression for `PrintedWith`. Only users' objects have OIDs of five digits or more. */
+/**
+ * An expression for `PrintedWith`. Built-in objects have OIDs below 10000. It does not read pg_proc, which some users may
+ * not. As a regproc an overloaded name has its schema, and so matches no call.
+ */
 export const printedWithSql =
   "pg_catalog.json_build_object('strings', pg_catalog.current_setting('standard_conforming_strings'), " +
   `'needsPath', ${DEFAULT_TREE}::pg_catalog.text OPERATOR(pg_catalog.~) ':(?:opno|consttype) [0-9]{5}' ` +
   "AND pg_catalog.current_schemas(false) OPERATOR(pg_catalog.<>) '{public}', " +
-  "'schemas', (SELECT pg_catalog.json_object_agg(pg_catalog.quote_ident(p.proname), p.pronamespace::pg_catalog.regnamespace) " +
-  `FROM pg_catalog.regexp_matches(${DEFAULT_TREE}::pg_catalog.text, ':funcid ([0-9]{5,})', 'g') AS call (number) ` +
-  "JOIN pg_catalog.pg_proc AS p ON p.oid OPERATOR(pg_catalog.=) call.number[1]::pg_catalog.oid " +
-  "WHERE pg_catalog.pg_function_is_visible(p.oid) AND NOT EXISTS (SELECT 1 FROM pg_catalog.pg_proc AS o " +
-  "WHERE o.proname OPERATOR(pg_catalog.=) p.proname AND o.pronamespace OPERATOR(pg_catalog.<>) p.pronamespace " +
-  "AND pg_catalog.pg_function_is_visible(o.oid))))";
+  "'schemas', (SELECT pg_catalog.json_object_agg(call.number[1]::pg_catalog.regproc, (pg_catalog.pg_identify_object(" +
+  "'pg_catalog.pg_proc'::pg_catalog.regclass, call.number[1]::pg_catalog.oid, 0)).schema) " +
+  `FROM pg_catalog.regexp_matches(${DEFAULT_TREE}::pg_catalog.text, ':funcid ([0-9]{5,})', 'g') AS call (number)))`;
 
 export type PrintedWith = {
   /** The value of standard_conforming_strings. */
@@ -24,8 +24,8 @@ export type PrintedWith = {
   readonly schemas?: Readonly<Record<string, string>> | null;
 };
 
-/** A string; or a name, with the dot in front of it and the parenthesis behind it. */
-const stringOrName = /'(?:[^']|'')*'|\.?(?:"(?:[^"]|"")*"|\w+)\(?/g;
+/** A string; a cast; or a name, with the dot in front of it and the parenthesis behind it. */
+const stringOrName = /'(?:[^']|'')*'|::\w+(?: varying)?|\.?(?:"(?:[^"]|"")*"|\w+)\(?/g;
 
 export const forAnySession = (text: string, { strings, schemas }: PrintedWith): string =>
   text.replace(stringOrName, (token) => {

@@ -76,7 +76,10 @@ type ColumnsAnswer = {
 const TIME_OR_SEQUENCE =
   "^.*(?:(?:now|timestamp|timeofday|nextval)[(]|CURRENT_|LOCALTIME|(?:now|today|tomorrow|yesterday).::).*$";
 
-/** There may be a table of this name for each of thousands of tenants, and only the visible one counts then. */
+/**
+ * Whether the table is not visible, and the answer surely has a second one. Its columns are not needed then, and there may
+ * be such a table for each of thousands of tenants.
+ */
 const IS_HIDDEN =
   "NOT pg_catalog.pg_table_is_visible(c.oid) AND EXISTS (SELECT 1 FROM pg_catalog.pg_class AS o " +
   "WHERE o.relname OPERATOR(pg_catalog.=) c.relname AND o.oid OPERATOR(pg_catalog.<>) c.oid " +

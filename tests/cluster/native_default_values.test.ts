@@ -41,6 +41,8 @@ const conversations = {
       "INTO t",
       "INTO public.t",
     ),
+  "a function with the name of a type": `${identity.replace("x.f", "varying")} | ${table("text", "varying(2)::varchar(9)")} | ${insert}`,
+  "a user who may not read pg_proc": `BEGIN | CREATE ROLE app | GRANT ALL ON SCHEMA public TO app | REVOKE SELECT ON pg_proc FROM public | SET ROLE app | ${plain} | ${insert} | ROLLBACK | ${plain}`,
   "a domain in the search_path": `CREATE DOMAIN x.d AS date | ${table("x.d", noon)} | SET search_path = x, public | ${insert} | RESET search_path | INSERT INTO t SELECT 1`,
   "a domain's renamed function": `${identity} | CREATE DOMAIN d AS int ${fixed("x.f(2)")} | CREATE TABLE t (i int, a d) | ALTER FUNCTION x.f RENAME TO g | ${insert}`,
   DateStyle: `${table("date", noon)} | SET DateStyle = SQL, DMY | ${insert} | RESET DateStyle | ${insert}`,
