@@ -183,6 +183,10 @@ export function settingsKey(answer: string | null | undefined): string | undefin
   return encoding === "UTF8" && key !== undefined && key.length > 0 ? key : undefined;
 }
 
+/** Whether the question about the database is likely to succeed with these settings. */
+export const mayReadDatabase = (answer: string | null | undefined): boolean =>
+  answer?.split(" ")[2] !== "f";
+
 // ---------------------------------------------------------------- SQL
 
 /** The SELECT with a column for each question, in order. */
@@ -230,11 +234,26 @@ const unheeded = [
   ...["default_transaction_isolation", "default_transaction_read_only", "track_activities"],
 ];
 
+/** The catalogs that `databaseSql` reads. */
+const databaseCatalogs =
+  "aggregate attrdef cast class constraint depend inherits language namespace operator proc rewrite trigger".split(
+    " ",
+  );
+
+/** The session has the rights for `databaseSql`, and whole seconds of time. */
+const mayReadDatabaseSql = [
+  ...databaseCatalogs.map(
+    (name) => `pg_catalog.has_table_privilege('pg_catalog.pg_${name}', 'SELECT')`,
+  ),
+  "pg_catalog.current_setting('statement_timeout') OPERATOR(pg_catalog.!~~) '%ms'",
+].join(" AND ");
+
 /** All settings of the session that differ from PostgreSQL's defaults. */
 const settingsSql =
   "(SELECT pg_catalog.concat(pg_catalog.pg_client_encoding(), ' ', pg_catalog.md5(" +
   "pg_catalog.concat_ws(pg_catalog.chr(1), CURRENT_USER, SESSION_USER, " +
-  "pg_catalog.string_agg(pg_catalog.concat(s.name, '=', s.setting), pg_catalog.chr(1) ORDER BY s.name)))) " +
+  "pg_catalog.string_agg(pg_catalog.concat(s.name, '=', s.setting), pg_catalog.chr(1) ORDER BY s.name))), " +
+  `' ', ${mayReadDatabaseSql}) ` +
   `FROM pg_catalog.pg_settings AS s WHERE s.context ${EQUALS} ANY ('{user,superuser}'::pg_catalog.text[]) ` +
   "AND s.source OPERATOR(pg_catalog.<>) 'default' " +
   `AND s.name OPERATOR(pg_catalog.<>) ALL ('{${unheeded.join()}}'::pg_catalog.text[]))`;

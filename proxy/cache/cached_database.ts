@@ -26,7 +26,7 @@ export class DatabaseCatalog {
   readonly isOdd: boolean;
   /** Then the catalogs are to be asked anew, by the clock of the query cache. */
   renewAt = Number.POSITIVE_INFINITY;
-  /** As it was given, to tell whether a later one says the same. */
+  /** It tells whether a later answer says the same. */
   readonly #answer: string;
   readonly #wild: ReadonlySet<string>;
   readonly #edges: ReadonlyMap<string, readonly string[]>;
@@ -37,7 +37,7 @@ export class DatabaseCatalog {
   readonly dependencies = new WeakMap<StatementFacts, Reads | "anything">();
 
   constructor(answer: DatabaseAnswer, sizeMax: number) {
-    this.#answer = JSON.stringify(answer);
+    this.#answer = sortedText(answer);
     this.isOdd = answer.odd;
     this.#wild = new Set(answer.wild);
     this.#edges = edgesOf(answer);
@@ -46,7 +46,7 @@ export class DatabaseCatalog {
   }
 
   says(answer: DatabaseAnswer): boolean {
-    return this.#answer === JSON.stringify(answer);
+    return this.#answer === sortedText(answer);
   }
 
   /** The results for statements of which all facts are known. */
@@ -76,6 +76,10 @@ export class DatabaseCatalog {
     return [...found];
   }
 }
+
+/** A server may return the same facts in another order. */
+const sortedText = ({ odd, wild, kin, follows }: DatabaseAnswer): string =>
+  JSON.stringify([odd, wild.toSorted(), kin.toSorted(), follows.toSorted()]);
 
 function edgesOf({ kin, follows }: DatabaseAnswer): ReadonlyMap<string, readonly string[]> {
   const edges = new Map<string, string[]>();

@@ -71,6 +71,7 @@ export class QueryCache {
   readonly #bytesMax: number;
   readonly #expireMs: number;
   readonly #naturesMax: number;
+  #mindsFreshness = false;
   readonly resultMax: number;
   /** False when it only records changes, for `read_consistency`. */
   readonly keepsResults: boolean;
@@ -116,8 +117,8 @@ export class QueryCache {
 
   /** The configuration was read again. */
   configure(params: QueryCacheParams): void {
-    this.heedsWrites =
-      params.memqcache_auto_cache_invalidation || params.read_consistency !== "eventual";
+    this.#mindsFreshness = params.read_consistency !== "eventual";
+    this.heedsWrites = params.memqcache_auto_cache_invalidation || this.#mindsFreshness;
     this.#safe = patterns(params.cache_safe_memqcache_table_list);
     this.#unsafe = patterns(params.cache_unsafe_memqcache_table_list);
     this.versions.forgetVerdicts();
@@ -146,10 +147,13 @@ export class QueryCache {
     if (database.generation !== generation) return;
     const before = database.catalog;
     if (before !== undefined && this.coarseNow < before.renewAt - RENEWAL_MS) return;
-    database.catalog = new DatabaseCatalog(answer, this.#naturesMax);
+    const isSame = before?.says(answer);
+    // An unknown function counts as a writer, and removes results. Only read_consistency must forget views and functions.
+    const kept = isSame === true && !this.#mindsFreshness ? before : undefined;
+    database.catalog = kept ?? new DatabaseCatalog(answer, this.#naturesMax);
     database.catalog.renewAt = this.coarseNow + BELIEVED_MS;
     // What was written meanwhile may have changed more than was thought.
-    if (before?.says(answer) === false) this.versions.forget(database, wholeDatabase, "definition");
+    if (isSame === false) this.versions.forget(database, wholeDatabase, "definition");
   }
 
   /**

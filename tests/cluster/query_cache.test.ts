@@ -5,6 +5,7 @@
 // No second run: a client may have been told what is no longer true.
 
 import { afterAll, afterEach, beforeAll, describe, expect, test } from "bun:test";
+import { cacheSql, mayReadDatabase } from "../../proxy/cache/cache_questions.ts";
 import {
   cString,
   describeStatement,
@@ -524,4 +525,15 @@ test("lists and memqcache_auto_cache_invalidation are read again with the config
   await own.sql("REVOKE SELECT ON again FROM alice");
   expect((await client.query("TABLE again")).errors.map(({ C }) => C)).toEqual(["42501"]);
   client.destroy();
+});
+
+test.each([
+  ["SET statement_timeout = '5s'", true],
+  ["SET statement_timeout = '900ms'", false],
+  ["REVOKE SELECT ON pg_proc FROM public; SET ROLE pg_monitor", false],
+])("after %s a session may renew the cache's definitions: %p", async (sql, may) => {
+  const rows = await server.sql(
+    `BEGIN; ${sql}; ${cacheSql([{ kind: "settings" }])} AS answer; ROLLBACK`,
+  );
+  expect(rows.map(({ answer }) => mayReadDatabase(answer))).toEqual([may]);
 });

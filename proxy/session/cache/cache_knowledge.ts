@@ -12,6 +12,7 @@ import {
   databaseAnswer,
   decodedAnswer,
   functionNature,
+  mayReadDatabase,
   relationNature,
   settingsKey,
 } from "../../cache/cache_questions.ts";
@@ -57,7 +58,11 @@ export class CacheKnowledge {
   readonly #ask: Asker;
   /** The place for the results of each node. */
   readonly spaces: (
-    | { readonly space: ResultSpace | undefined; readonly until: number }
+    | {
+        readonly space: ResultSpace | undefined;
+        readonly until: number;
+        readonly mayRenew: boolean;
+      }
     | undefined
   )[] = [];
 
@@ -73,6 +78,16 @@ export class CacheKnowledge {
     const known = this.spaces[link.id];
     if (known === undefined || this.#cache.coarseNow >= known.until) return "unknown";
     return known.space;
+  }
+
+  /** Whether this session must ask about the database again. An error of that question would fail its read. */
+  mustRenew(link: NodeLink): boolean {
+    const { catalog } = this.#database;
+    return (
+      catalog !== undefined &&
+      this.spaces[link.id]?.mayRenew === true &&
+      this.#cache.mustRenew(catalog)
+    );
   }
 
   /**
@@ -194,7 +209,8 @@ export class CacheKnowledge {
       case "settings": {
         const key = settingsKey(answer);
         const space = key === undefined ? undefined : this.#cache.space(database, key);
-        this.spaces[link.id] = { space, until: this.#cache.coarseNow + SETTINGS_LIFE_MS };
+        const until = this.#cache.coarseNow + SETTINGS_LIFE_MS;
+        this.spaces[link.id] = { space, until, mayRenew: mayReadDatabase(answer) };
         return;
       }
       case "database": {

@@ -183,8 +183,7 @@ export class SessionCache {
     if (space === undefined) return "pass";
     const shadowed = this.#known.isShadowed(facts, protocol);
     if (shadowed !== false) return shadowed;
-    const { catalog } = this.#database;
-    if (catalog !== undefined && this.#cache.mustRenew(catalog))
+    if (this.#known.mustRenew(lookup.link))
       return this.#known.askAll([{ kind: "database" }], protocol);
     const result = this.#cache.find(space, lookup.key);
     if (result !== undefined) return this.#hit(result, lookup.sql);

@@ -188,5 +188,8 @@ test("the query cache finds definitions that have changed unseen, when a minute 
     { odd: false, wild: [], kin: [["t", "u"]], follows: [] },
     database.generation,
   );
-  expect([0, 1000, 61_000, 62_000, 130_000].map(read)).toEqual([1, 1, 2, 2, 2]);
+  expect([0, 1000, 61_000, 62_000].map(read)).toEqual([1, 1, 2, 2]);
+  const { catalog } = database;
+  expect(read(130_000)).toBe(2);
+  expect(database.catalog).toBe(catalog);
 });
