@@ -12,9 +12,10 @@ import {
   sync,
   testNeeding,
 } from "./harness.ts";
-import { valuesOn, withReplicas } from "./replicated_stage.ts";
+import { sharedReplicas, valuesOn } from "./replicated_stage.ts";
 
 const defaultsTest = await testNeeding("dist/pgpool", "postgres");
+const withReplicas = sharedReplicas();
 
 async function answered(client: RawClient, ...messages: Uint8Array[]) {
   client.send(...messages, sync);
@@ -36,7 +37,7 @@ const days =
 for (const [preparation, prepare] of Object.entries(preparations))
   for (const [execution, run] of Object.entries(executions))
     defaultsTest(`${preparation} and ${execution} use the column's present default`, async () => {
-      await withReplicas(2, {}, async ({ pgpool, nodes }) => {
+      await withReplicas(async ({ pgpool, nodes }) => {
         await pgpool.sql("CREATE TABLE tokens (i int, ends timestamptz)");
         for (const write of writes)
           await RawClient.session(
@@ -61,7 +62,7 @@ for (const [preparation, prepare] of Object.entries(preparations))
     });
 
 defaultsTest("an EXECUTE uses the default that its own query string has set", async () => {
-  await withReplicas(2, {}, async ({ pgpool, nodes }) => {
+  await withReplicas(async ({ pgpool, nodes }) => {
     await RawClient.session(pgpool.tcp, { user: superuser, database: "test" }, async (client) => {
       await client.rows("CREATE TABLE tokens (i int, ends timestamptz DEFAULT now())");
       await client.rows(`PREPARE s AS ${writes[0]}`);

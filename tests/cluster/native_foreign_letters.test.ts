@@ -4,14 +4,15 @@
 import { expect } from "bun:test";
 import { speaking } from "./encoded_client.ts";
 import { bind, execute, gatherResult, RawClient, superuser, sync, testNeeding } from "./harness.ts";
-import { valuesOn, withReplicas } from "./replicated_stage.ts";
+import { sharedReplicas, valuesOn } from "./replicated_stage.ts";
 
 const lettersTest = await testNeeding("dist/pgpool", "postgres");
+const withReplicas = sharedReplicas("表", "pgpool_catalog");
 
 /** The table `größe` must have the same rows on all nodes afterwards, with `words` in its column `s`. */
 const storing =
   (words: string, definitions: string, body: (client: RawClient) => Promise<void>) => () =>
-    withReplicas(2, {}, async ({ pgpool, nodes }) => {
+    withReplicas(async ({ pgpool, nodes }) => {
       await pgpool.sql(definitions);
       await RawClient.session(pgpool.tcp, { user: superuser, database: "test" }, body);
       expect(await valuesOn(nodes, "SELECT string_agg(s, ' ' ORDER BY s) FROM größe")).toEqual([

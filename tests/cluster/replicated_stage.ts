@@ -1,8 +1,9 @@
 /** Helpers for the tests of native replication and snapshot isolation. */
-import { expect } from "bun:test";
-import { type Config, type Team, withPgpool } from "./failover_stage.ts";
+import { afterAll, expect } from "bun:test";
+import { type Config, type Team, telling, withPgpool } from "./failover_stage.ts";
 import {
   eventually,
+  Pgpool,
   Postgres,
   type QueryResult,
   RawClient,
@@ -45,4 +46,26 @@ export async function withReplicas(
   );
   const mode = { backend_clustering_mode: "native_replication" };
   await withPgpool(scope, nodes, { ...mode, ...config }, body);
+}
+
+/** Like `withReplicas`, with the same two nodes for all tests of a file. Each test begins without `schemas`, and with an empty `public`. */
+export function sharedReplicas(...schemas: readonly string[]) {
+  const scope = new Scope();
+  afterAll(() => scope.close());
+  const start = async (): Promise<Team> => {
+    const nodes = await Promise.all([Postgres.create(scope), Postgres.create(scope)]);
+    const config = { backend_clustering_mode: "native_replication" };
+    const pgpool = await Pgpool.create(scope, { backends: nodes, config });
+    await pgpool.untilServing();
+    return { nodes, pgpool, scope };
+  };
+  let team: Team | undefined;
+  return async (body: (team: Team) => Promise<void>): Promise<void> => {
+    team ??= await start();
+    const { pgpool, nodes } = team;
+    await pgpool.sql(
+      `DROP SCHEMA IF EXISTS ${["public", ...schemas]} CASCADE; CREATE SCHEMA public`,
+    );
+    await telling([pgpool, ...nodes], () => body({ nodes, pgpool, scope }));
+  };
 }
