@@ -1,6 +1,7 @@
 /** Reads the texts of one session, by the parameters that its primary has reported last. */
 import { escapeFor, UTF8 } from "../../../core/wire/encodings.ts";
 import { beginningOf, byteText, text, valuesOf } from "../messages.ts";
+import { int32 } from "../server_frames.ts";
 
 export type TextParameters = Readonly<Pick<ClientTexts, "standardStrings" | "encoding">>;
 
@@ -8,11 +9,14 @@ export const sqlOfQuery = (query: Uint8Array, { encoding }: TextParameters): str
   escapeFor(text(query, 5, query.length - 1), encoding);
 
 const ENCODING_AT = 5 + "client_encoding\0".length;
+const UTF8_AS_NUMBER = int32(new TextEncoder().encode(UTF8), 0);
 
 /** Reads the ParameterStatus of client_encoding. A server has one name for each encoding, but keeps that of old JDBC drivers. */
 export function encodingIn(frame: Uint8Array | undefined): string {
-  const name = frame === undefined ? UTF8 : byteText(frame, ENCODING_AT, frame.length - 1);
-  return name === UTF8 || name === "UNICODE" ? UTF8 : name;
+  // Each log-in comes here, so the usual name is not decoded.
+  if (frame === undefined || int32(frame, ENCODING_AT) === UTF8_AS_NUMBER) return UTF8;
+  const name = byteText(frame, ENCODING_AT, frame.length - 1);
+  return name === "UNICODE" ? UTF8 : name;
 }
 
 export class ClientTexts {
