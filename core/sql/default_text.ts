@@ -4,8 +4,8 @@
 export const DEFAULT_TREE = "COALESCE(d.adbin, t.typdefaultbin)";
 
 /**
- * An expression for `PrintedWith`. Built-in objects have OIDs below 10000. It does not read pg_proc, which some users may
- * not. As a regproc an overloaded name has its schema, and so matches no call.
+ * An expression for `PrintedWith`. Built-in objects have OIDs below 10000. The expression avoids pg_proc, because some
+ * users may not read that catalog. An overloaded function gets no schema in the text, since its key here has one already.
  */
 export const printedWithSql =
   "pg_catalog.json_build_object('strings', pg_catalog.current_setting('standard_conforming_strings'), " +

@@ -148,7 +148,7 @@ export class QueryCache {
     const before = database.catalog;
     if (before !== undefined && this.coarseNow < before.renewAt - RENEWAL_MS) return;
     const isSame = before?.says(answer);
-    // An unknown function counts as a writer, and removes results. Only read_consistency must forget views and functions.
+    // A new catalog knows no functions, so their calls would remove results. read_consistency needs one to find changed views.
     const kept = isSame === true && !this.#mindsFreshness ? before : undefined;
     database.catalog = kept ?? new DatabaseCatalog(answer, this.#naturesMax);
     database.catalog.renewAt = this.coarseNow + BELIEVED_MS;

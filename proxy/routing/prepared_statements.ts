@@ -41,7 +41,7 @@ export interface PreparedStatements {
   lastPreparedOn(): readonly NodeId[];
 }
 
-/** These tables of a text, and those of the prepared statements that it executes. */
+/** Returns the `fills` or the `inserts` of a text, with those of the prepared statements that it executes. */
 export function withExecuted(
   tables: "fills" | "inserts",
   facts: StatementFacts,

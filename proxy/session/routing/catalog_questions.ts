@@ -107,7 +107,7 @@ export class CatalogQuestions {
     if (facts.statement.kind === "transaction") this.doubtIsolation();
     if (!this.#catalog.dependsOnSettings || !mayChangeSettings(facts, statements)) return;
     this.#catalog.doubtSettings();
-    this.#decided = true;
+    this.#decided = true; // the next `deciding` then removes the columns
   }
 
   /** The answers were for an explanation only. */
