@@ -10,6 +10,7 @@ import type { StatementFacts } from "../../core/sql/facts.ts";
 import { discardsAll } from "../../core/sql/statement.ts";
 import { isTransactionMode, settingName } from "../../core/sql/tree_findings.ts";
 import { STATEMENT_STRING } from "../../core/sql/unparsed_texts.ts";
+import { isAscii } from "../../core/wire/encodings.ts";
 import { decodeText } from "../../core/wire/text.ts";
 import { fetches, mayHoldSeveral, runsCode } from "../session/effects.ts";
 import { codeVersionSql } from "./code_summary.ts";
@@ -131,8 +132,6 @@ export function lastingBond(facts: StatementFacts, sql: string): string | undefi
   // pgpool would have to convert the name from the client's encoding.
   return names.every((name) => isAscii(name ?? "")) ? undefined : "name of a setting beyond ASCII";
 }
-
-const isAscii = (name: string): boolean => !/\P{ASCII}/u.test(name);
 
 /** The names of the application's own settings, such as `app.user`, in a text. A server does not list these. */
 export const ownSettingsIn = (facts: StatementFacts, sql: string): readonly string[] =>
