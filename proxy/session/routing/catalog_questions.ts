@@ -6,7 +6,7 @@
 import type { NodeId } from "../../../core/cluster/state.ts";
 import type { Log } from "../../../core/ports.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
-import type { SessionCatalog } from "../../cache/relcache.ts";
+import type { SessionCatalog } from "../../cache/session_catalog.ts";
 import type { CatalogQuestion } from "../../routing/catalog_lookups.ts";
 import type { PreparedStatements } from "../../routing/prepared_statements.ts";
 import { mayChangeSettings } from "../../routing/replicated.ts";

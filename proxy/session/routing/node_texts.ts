@@ -10,7 +10,7 @@ import { READ_AS_WRITTEN } from "../../../core/sql/read_bits.ts";
 import { needsRewriting } from "../../../core/sql/replicated_facts.ts";
 import { type RewriteContext, type Rewriting, withLiterals } from "../../../core/sql/rewrite.ts";
 import { noTable } from "../../../core/sql/table_columns.ts";
-import type { SessionCatalog } from "../../cache/relcache.ts";
+import type { SessionCatalog } from "../../cache/session_catalog.ts";
 import { type StatementParser, TEXT_LENGTH_MAX } from "../../parser.ts";
 import { withExecuted } from "../../routing/prepared_statements.ts";
 import type { RoutingRules } from "../../routing/rules.ts";

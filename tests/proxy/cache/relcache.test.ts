@@ -2,7 +2,8 @@ import { beforeEach, describe, expect, test } from "bun:test";
 import { factsOf, type Redefines, type StatementFacts } from "../../../core/sql/facts.ts";
 import { qualifiedName } from "../../../core/sql/parse_tree.ts";
 import { catalogSql } from "../../../proxy/cache/catalog_sql.ts";
-import { RelationCache, type SessionCatalog } from "../../../proxy/cache/relcache.ts";
+import { RelationCache } from "../../../proxy/cache/relcache.ts";
+import type { SessionCatalog } from "../../../proxy/cache/session_catalog.ts";
 import type { CatalogQuestion } from "../../../proxy/routing/catalog_lookups.ts";
 
 const table = qualifiedName(undefined, "t");

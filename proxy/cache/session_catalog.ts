@@ -1,0 +1,393 @@
+/** One session's view of the relation cache (relcache.ts): its own facts, and which answers it may share. */
+
+import type { Clock } from "../../core/ports.ts";
+import { emptyMap, ownMap } from "../../core/shared_empty.ts";
+import type { StatementFacts } from "../../core/sql/facts.ts";
+import type { FunctionName, RelationName } from "../../core/sql/parse_tree.ts";
+import { discardsAll } from "../../core/sql/statement.ts";
+import { noTable, readColumns, type TableColumns } from "../../core/sql/table_columns.ts";
+import { undoesPart } from "../../core/sql/transaction_end.ts";
+import { UTF8 } from "../../core/wire/encodings.ts";
+import type {
+  CatalogLookups,
+  CatalogQuestion,
+  FunctionAnswer,
+  RelationAnswer,
+} from "../routing/catalog_lookups.ts";
+import {
+  ABSENT,
+  AS_BEFORE,
+  catalogSql,
+  NO_TEMPORARIES,
+  PRESENT,
+  relationAnswer,
+  SOME_TEMPORARIES,
+} from "./catalog_sql.ts";
+import type { DatabaseFacts, Entry } from "./database_facts.ts";
+import { functionAnswer } from "./function_question.ts";
+
+/**
+ * How long the fact is cached that a name does not exist. New objects that were not created through pgpool
+ * are noticed soon, and names of WITH queries are not looked up again and again.
+ */
+const ABSENT_EXPIRE_MS = 10_000;
+
+export type Client = { readonly encoding: string };
+
+/** The parts of the relation cache that a session uses. */
+interface CommonCache {
+  readonly sizeMax: number;
+  readonly expireMs: number;
+  readonly clock: Clock;
+  noteRedefined(database: string | undefined): void;
+}
+
+/** Facts that are valid only for a decision or a transaction. */
+class Answers {
+  readonly relations = new Map<string, RelationAnswer>();
+  readonly functions = new Map<string, FunctionAnswer>();
+  readonly temporaries = new Map<string, boolean>();
+  readonly columns = new Map<string, TableColumns>();
+  /** `needed`: some of the columns are valid only with the settings that the session had when it asked. */
+  settings: "unused" | "needed" | "changed" = "unused";
+}
+
+/** Where a fact is stored, and for how many milliseconds; 0 for relcache_expire. */
+type Stores = {
+  readonly decision: Answers;
+  transaction: Answers | undefined;
+  lasting: DatabaseFacts | undefined;
+  readonly lifeMs: number;
+};
+
+/** The source of a fact. */
+type AnswerSource = {
+  /** An old snapshot may miss changes of other sessions, so the fact is valid only for this transaction. */
+  readonly oldSnapshot: boolean;
+  /** A standby may not have all definitions yet, so the fact is valid only for a short time. */
+  readonly standby: boolean;
+};
+
+/** The facts for one session. Look-ups never wait: for an unknown fact the session must run a query. */
+export class SessionCatalog implements CatalogLookups {
+  readonly #cache: CommonCache;
+  readonly #client: Client;
+  /** The common facts of the database, which tell when facts are invalid. */
+  readonly #shared: DatabaseFacts;
+  /** The facts that are valid beyond the transaction: the common ones, or those of this session. */
+  readonly #lasting: DatabaseFacts;
+  #temporaries: Map<string, boolean> = emptyMap;
+  /** The facts for the present decision, which needs all of them even with a small cache. */
+  #decision: Answers | undefined;
+  #transaction: Answers | undefined;
+  /** The present transaction has changed definitions, so the common facts are not valid for it. */
+  #redefined = false;
+  /** The same since the last PREPARE TRANSACTION, whose success may be noted after its transaction's end. */
+  #redefinedSincePrepare = false;
+  #temporariesChanged = false;
+  #askedGeneration = 0;
+
+  constructor(cache: CommonCache, shared: DatabaseFacts, lasting: DatabaseFacts, client: Client) {
+    this.#client = client;
+    this.#cache = cache;
+    this.#shared = shared;
+    this.#lasting = lasting;
+  }
+
+  relation(name: RelationName): RelationAnswer | undefined {
+    const own =
+      this.#decision?.relations.get(name.key) ?? this.#transaction?.relations.get(name.key);
+    if (own !== undefined || this.#redefined) return own;
+    this.#lasting.follow(this.#shared.generation);
+    return this.#fresh(this.#lasting.relations.get(name.key));
+  }
+
+  function(name: FunctionName): FunctionAnswer | undefined {
+    const own =
+      this.#decision?.functions.get(name.key) ?? this.#transaction?.functions.get(name.key);
+    if (own !== undefined || this.#redefined) return own;
+    this.#lasting.follow(this.#shared.generation);
+    return this.#fresh(this.#lasting.functions.get(name.key));
+  }
+
+  /** The object with `generation` that all sessions of the database share. */
+  get database(): { readonly generation: number } {
+    return this.#shared;
+  }
+
+  /** How often the common facts were removed. */
+  get generation(): number {
+    return this.#shared.generation;
+  }
+
+  /** Whether definitions may have changed since the common facts had been removed this often. */
+  mayHaveChanged(generation: number): boolean {
+    return this.#redefined || this.#shared.generation !== generation;
+  }
+
+  /** False as long as this session cannot have created a temporary table. Then no query is needed. */
+  temporariesPossible = true;
+  /** Whether the last statement that concerns temporary tables is a DISCARD ALL, which may not be answered yet. */
+  #discardsTemporaries = false;
+  /**
+   * `none`: a server has found no temporary objects, and no statement can have made one since. `some`: the session
+   * probably has some, so the server is asked for each name.
+   */
+  #found: "unknown" | "none" | "some" = "unknown";
+
+  /** A statement is sent that may create a temporary table, or that drops them all. */
+  noteTemporaries(what: "created" | "discarded"): void {
+    this.#discardsTemporaries = what === "discarded";
+    if (what === "created") this.temporariesPossible = true;
+    if (what === "discarded") this.#found = "unknown";
+    else this.doubtTemporaries();
+  }
+
+  /** There may be temporary objects now that a server has not found. A rollback brings dropped ones back. */
+  doubtTemporaries(): void {
+    if (this.#found === "none") this.#found = "unknown";
+  }
+
+  temporary(name: string): boolean | undefined {
+    if (!this.temporariesPossible) return false;
+    const known = this.#decision?.temporaries.get(name) ?? this.#temporaries.get(name);
+    if (known !== undefined || this.#found !== "none") return known;
+    this.#keepTemporary(name, false);
+    return false;
+  }
+
+  #keepTemporary(name: string, exists: boolean): void {
+    if (this.#temporaries.size >= this.#cache.sizeMax) this.#temporaries.clear();
+    this.#temporaries = ownMap(this.#temporaries);
+    this.#temporaries.set(name, exists);
+  }
+
+  /** The form of names and defaults depends on the encoding of the session that has asked. */
+  #columnsKey({ key }: RelationName): string {
+    const { encoding } = this.#client;
+    return encoding === UTF8 ? key : `${key}\0\0${encoding}`;
+  }
+
+  columns(name: RelationName): TableColumns | undefined {
+    const key = this.#columnsKey(name);
+    const own = this.#decision?.columns.get(key) ?? this.#transaction?.columns.get(key);
+    if (own !== undefined || this.#redefined) return own;
+    const temporary = this.temporary(name.name);
+    // A temporary table of this session may hide the other table of this name.
+    if (temporary !== false) return temporary ? this.#ownColumns.get(key) : undefined;
+    this.#lasting.follow(this.#shared.generation);
+    return this.#fresh(this.#lasting.columns.get(key));
+  }
+
+  get dependsOnSettings(): boolean {
+    return this.#transaction?.settings === "needed";
+  }
+
+  /** A statement is sent that may change the search path. It may need the known columns itself, so `decided` removes them. */
+  doubtSettings(): void {
+    if (this.#transaction !== undefined) this.#transaction.settings = "changed";
+  }
+
+  anyTemporary(): boolean | undefined {
+    return this.temporariesPossible ? this.#anyTemporary : false;
+  }
+  #anyTemporary: boolean | undefined;
+
+  /** The columns of temporary tables. */
+  #ownColumns: Map<string, TableColumns> = emptyMap;
+
+  #forgetTemporaries(): void {
+    this.#temporaries.clear();
+    this.#ownColumns.clear();
+    this.#anyTemporary = undefined;
+    this.doubtTemporaries();
+  }
+
+  #fresh<T>(entry: Entry<T> | undefined): T | undefined {
+    if (entry === undefined) return undefined;
+    if (entry.expiresAt !== Number.POSITIVE_INFINITY && this.#cache.clock() >= entry.expiresAt) {
+      return undefined;
+    }
+    if (entry.expiresAt < this.#firstExpiry) this.#firstExpiry = entry.expiresAt;
+    return entry.value;
+  }
+
+  /** The time at which the first of the facts expires that were looked up since the last call. */
+  takeExpiry(): number {
+    const first = this.#firstExpiry;
+    this.#firstExpiry = Number.POSITIVE_INFINITY;
+    return first;
+  }
+  #firstExpiry = Number.POSITIVE_INFINITY;
+
+  /** Whether a standby can run the query. It cannot after this transaction has changed definitions. */
+  get standbyKnows(): boolean {
+    return !this.#redefined;
+  }
+
+  /** The SELECT with one row and a column for each question, in order. Call this when it is sent. */
+  ask(questions: readonly CatalogQuestion[], mayLook = false): string {
+    this.#askedGeneration = this.#shared.generation;
+    // Where columns are stored depends on whether their table is temporary.
+    const isQuick = this.#found !== "some" && !questions.some(({ kind }) => kind === "columns");
+    return catalogSql(questions, mayLook, isQuick, this.#client.encoding);
+  }
+
+  /** Stores the result. Returns whether other sessions can use it too. */
+  answer(
+    questions: readonly CatalogQuestion[],
+    row: readonly (string | null)[],
+    source: AnswerSource,
+  ): boolean {
+    this.#decision ??= new Answers();
+    const stores: Stores = {
+      decision: this.#decision,
+      transaction: undefined,
+      lasting: undefined,
+      lifeMs: source.standby ? ABSENT_EXPIRE_MS : 0,
+    };
+    if (source.oldSnapshot || this.#redefined) {
+      this.#transaction ??= new Answers();
+      stores.transaction = this.#transaction;
+    } else if (this.#askedGeneration === this.#shared.generation) {
+      // Otherwise the result may be older than the last change of definitions.
+      this.#lasting.follow(this.#shared.generation);
+      stores.lasting = this.#lasting;
+    }
+    for (const [index, question] of questions.entries()) {
+      this.#store(question, row[index] ?? ABSENT, stores);
+    }
+    return stores.lasting === this.#shared && questions.some(({ kind }) => lastingKinds.has(kind));
+  }
+
+  #store(question: CatalogQuestion, code: string, stores: Stores): void {
+    switch (question.kind) {
+      case "relation": {
+        const { key } = question.relation;
+        const answer = relationAnswer(code);
+        stores.decision.relations.set(key, answer);
+        stores.transaction?.relations.set(key, answer);
+        const lifeMs = code === ABSENT ? ABSENT_EXPIRE_MS : stores.lifeMs;
+        stores.lasting?.relations.set(key, this.#entry(answer, lifeMs));
+        return;
+      }
+      case "function": {
+        const { key, schema } = question.function;
+        const answer = functionAnswer(code);
+        stores.decision.functions.set(key, answer);
+        stores.transaction?.functions.set(key, answer);
+        const doubtful = code === ABSENT && schema !== "pg_catalog";
+        const lifeMs = doubtful ? ABSENT_EXPIRE_MS : stores.lifeMs;
+        stores.lasting?.functions.set(key, this.#entry(answer, lifeMs));
+        return;
+      }
+      case "columns":
+        this.#storeColumns(question.relation, code, stores);
+        return;
+      case "temporary":
+        this.#storeTemporary(question.name, code, stores);
+        return;
+      case "any_temporary":
+        this.#anyTemporary = code === PRESENT;
+        return;
+      case "isolation":
+        return;
+    }
+  }
+
+  /** When the session has some temporary objects, the name stays unknown and is asked again. */
+  #storeTemporary(name: string, code: string, stores: Stores): void {
+    if (code === NO_TEMPORARIES) this.#found = "none";
+    if (code === SOME_TEMPORARIES) this.#found = "some";
+    if (code === SOME_TEMPORARIES || (code === AS_BEFORE && this.#found === "some")) return;
+    this.#keepTemporary(name, code === PRESENT);
+    stores.decision.temporaries.set(name, code === PRESENT);
+  }
+
+  #storeColumns(name: RelationName, code: string, stores: Stores): void {
+    const key = this.#columnsKey(name);
+    const { table, ownOnly } = readColumns(name, code === ABSENT ? null : code);
+    stores.decision.columns.set(key, table);
+    const isTemporary = this.#temporaries.get(name.name) === true;
+    stores.transaction?.columns.set(key, table);
+    if (stores.transaction && ownOnly && !isTemporary) stores.transaction.settings = "needed";
+    if (isTemporary) {
+      if (this.#ownColumns.size >= this.#cache.sizeMax) this.#ownColumns.clear();
+      this.#ownColumns = ownMap(this.#ownColumns);
+      this.#ownColumns.set(key, table);
+    }
+    if (ownOnly) return;
+    const lifeMs = table === noTable ? ABSENT_EXPIRE_MS : stores.lifeMs;
+    stores.lasting?.columns.set(key, this.#entry(table, lifeMs));
+  }
+
+  /** `lifeMs`: 0 for relcache_expire. */
+  #entry<T>(value: T, lifeMs: number): Entry<T> {
+    const { expireMs, clock } = this.#cache;
+    const life = lifeMs === 0 || expireMs === 0 ? lifeMs + expireMs : Math.min(lifeMs, expireMs);
+    return { value, expiresAt: life === 0 ? Number.POSITIVE_INFINITY : clock() + life };
+  }
+
+  /** The decision has been made, and its facts are not needed any more. */
+  decided(): void {
+    this.#decision = undefined;
+    if (this.#transaction?.settings === "changed") this.#transaction = undefined;
+  }
+
+  /** A statement has succeeded; it may have changed definitions, or ended the transaction. */
+  noteSuccess(facts: StatementFacts, inTransaction: boolean): void {
+    // Other statements outside of a block may be part of a segment, which is one transaction up to its Sync.
+    if (!inTransaction && facts.statement.kind === "transaction") this.transactionEnded();
+    this.#noteTwoPhase(facts);
+    if (facts.statement.kind === "create_temp_table") this.#found = "some";
+    if (this.#discardsTemporaries && discardsAll(facts.statement)) this.temporariesPossible = false;
+    this.noteRedefinitions(facts, inTransaction);
+  }
+
+  noteRedefinitions(facts: StatementFacts, inTransaction: boolean): void {
+    if (this.#temporariesChanged && (facts.multiStatement || undoesPart(facts.statement))) {
+      // A ROLLBACK TO may have undone definitions.
+      this.#transaction = undefined;
+      this.#forgetTemporaries();
+    }
+    if (facts.redefines === "nothing") return;
+    this.#transaction?.columns.clear();
+    this.#forgetTemporaries();
+    this.#temporariesChanged = true;
+    if (facts.redefines === "temporary") return;
+    if (facts.redefines === "databases") this.#cache.noteRedefined(undefined);
+    // Other sessions may read the catalogs between this statement and its commit, which in a pipeline is
+    // the Sync. So the facts are removed now, and once more at the end.
+    this.#redefined = true;
+    this.#redefinedSincePrepare = true;
+    this.#transaction = undefined;
+    if (!inTransaction) this.#cache.noteRedefined(this.#shared.name);
+  }
+
+  /** The definitions of a prepared transaction become visible with COMMIT PREPARED, which any session may run. */
+  #noteTwoPhase({ statement, multiStatement }: StatementFacts): void {
+    if (statement.kind !== "transaction" || statement.control.kind !== "two_phase") return;
+    const { step, gid } = statement.control;
+    const isHarmless = this.#shared.takeHarmless(gid);
+    if (step === "commit_prepared" && !isHarmless)
+      this.#shared.keepingHarmless(() => this.#cache.noteRedefined(this.#shared.name));
+    if (step !== "prepare" || multiStatement) return;
+    if (!this.#redefinedSincePrepare) this.#shared.noteHarmless(gid);
+    this.#redefinedSincePrepare = false;
+  }
+
+  /** ReadyForQuery has the status "idle": a transaction has ended. */
+  transactionEnded(): void {
+    this.#transaction = undefined;
+    if (this.#temporariesChanged) this.#forgetTemporaries();
+    this.#temporariesChanged = false;
+    if (!this.#redefined) return;
+    this.#redefined = false;
+    this.#cache.noteRedefined(this.#shared.name);
+  }
+}
+
+/** The questions whose answers are valid beyond this session and transaction. */
+const lastingKinds: ReadonlySet<CatalogQuestion["kind"]> = new Set([
+  ...(["relation", "function", "columns"] as const),
+]);
