@@ -51,6 +51,10 @@ export const withUnicodeEscapes = (sql: string): string =>
 export const areSameSql = (a: readonly string[], b: readonly string[]): boolean =>
   a.map(withUnicodeEscapes).join("\0") === b.map(withUnicodeEscapes).join("\0");
 
+/** An SQL expression for the bytes of a text, which no client_encoding changes. */
+export const inHex = (text: string): string =>
+  `pg_catalog.encode(pg_catalog.convert_to(${text}, pg_catalog.getdatabaseencoding()), 'hex')`;
+
 const IN_HEX = "#";
 
 /** The value of the expression as UTF-8 in hex digits, if the database's encoding meets the condition. */

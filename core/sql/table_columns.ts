@@ -13,6 +13,7 @@ import {
   type PrintedWith,
   printedWithSql,
 } from "./default_text.ts";
+import type { RelationName } from "./parse_tree.ts";
 import { nameLiteral, quoteName } from "./quoting.ts";
 import type { WrittenTable } from "./written_table.ts";
 
@@ -59,7 +60,7 @@ export const noTable: TableColumns = {
   hasLockTable: false,
 };
 
-type ColumnsAnswer = {
+export type ColumnsAnswer = {
   /** The table, or `noTable` when it does not exist. */
   readonly table: TableColumns;
   /**
@@ -94,16 +95,28 @@ export function columnsSql(table: WrittenTable, encoding: string): string {
   return encoding === UTF8 ? sql : inHexIf(`OPERATOR(pg_catalog.=) '${UTF8}'`, sql);
 }
 
-function tablesSql({ schema, name, encodedNames }: WrittenTable): string {
-  const meant =
-    encodedNames && `, ARRAY[${encodedNames.map(nameLiteral).join(", ")}]::pg_catalog.name[]`;
-  const own = "n.oid OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema()";
+const IS_TEMPORARY = "n.oid OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema()";
+
+/** FROM and WHERE for all tables that the name could mean, with pg_class as `c` and pg_namespace as `n`. */
+export function tablesNamed({ schema, name }: RelationName): string {
   const place =
     schema === undefined
-      ? `(n.nspname OPERATOR(pg_catalog.!~) '^pg_temp_' OR ${own})`
+      ? `(n.nspname OPERATOR(pg_catalog.!~) '^pg_temp_' OR ${IS_TEMPORARY})`
       : schema === "pg_temp"
-        ? own
+        ? IS_TEMPORARY
         : `n.nspname OPERATOR(pg_catalog.=) ${nameLiteral(schema)}`;
+  return (
+    "FROM pg_catalog.pg_class AS c JOIN pg_catalog.pg_namespace AS n " +
+    "ON n.oid OPERATOR(pg_catalog.=) c.relnamespace " +
+    `WHERE c.relname OPERATOR(pg_catalog.=) ${nameLiteral(name)} AND ${place} ` +
+    "AND c.relkind OPERATOR(pg_catalog.=) ANY (ARRAY['r', 'p', 'v', 'f']::\"char\"[])"
+  );
+}
+
+function tablesSql(table: WrittenTable): string {
+  const { schema, encodedNames } = table;
+  const meant =
+    encodedNames && `, ARRAY[${encodedNames.map(nameLiteral).join(", ")}]::pg_catalog.name[]`;
   const attribute = (field: string) =>
     `COALESCE(pg_catalog.to_json(a) OPERATOR(pg_catalog.->>) '${field}', '')`;
   const text = `pg_catalog.substring(pg_catalog.pg_get_expr(${DEFAULT_TREE}, a.attrelid), '${TIME_OR_SEQUENCE}')`;
@@ -122,12 +135,9 @@ function tablesSql({ schema, name, encodedNames }: WrittenTable): string {
     schema === undefined ? `CASE WHEN ${IS_HIDDEN} THEN NULL ELSE ${columns} END` : columns;
   return (
     "(SELECT pg_catalog.json_agg(pg_catalog.json_build_array(n.nspname, c.relname, " +
-    `${own}, pg_catalog.pg_table_is_visible(c.oid), ${wanted}, ` +
+    `${IS_TEMPORARY}, pg_catalog.pg_table_is_visible(c.oid), ${wanted}, ` +
     `pg_catalog.to_regclass('pgpool_catalog.insert_lock') IS NOT NULL${meant ?? ""}))::pg_catalog.text ` +
-    "FROM pg_catalog.pg_class AS c JOIN pg_catalog.pg_namespace AS n " +
-    "ON n.oid OPERATOR(pg_catalog.=) c.relnamespace " +
-    `WHERE c.relname OPERATOR(pg_catalog.=) ${nameLiteral(name)} AND ${place} ` +
-    "AND c.relkind OPERATOR(pg_catalog.=) ANY (ARRAY['r', 'p', 'v', 'f']::\"char\"[]))"
+    `${tablesNamed(table)})`
   );
 }
 

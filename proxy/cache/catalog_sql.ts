@@ -3,6 +3,7 @@ import { primaryFunctions } from "../../core/sql/own_functions.ts";
 import type { RelationName } from "../../core/sql/parse_tree.ts";
 import { nameLiteral } from "../../core/sql/quoting.ts";
 import { columnsSql } from "../../core/sql/table_columns.ts";
+import { versionSql } from "../../core/sql/table_version.ts";
 import { UTF8 } from "../../core/wire/encodings.ts";
 import type { CatalogQuestion, RelationAnswer } from "../routing/catalog_lookups.ts";
 import { catalogOid, EQUALS, relationExists, relationFrom } from "./catalog_names.ts";
@@ -19,6 +20,13 @@ export const NO_TEMPORARIES = "n";
 export const SOME_TEMPORARIES = "?";
 /** The quick question for an earlier name in the same row has the answer. */
 export const AS_BEFORE = "=";
+/** The answer to the question for a version begins with this. */
+export const ONLY_VERSION = "!";
+
+/** The question for a table's version may take the place of the one for its columns. */
+export type SentQuestion =
+  | CatalogQuestion
+  | { readonly kind: "version"; readonly relation: RelationName };
 
 /** The answer for a relation is a code with a letter for each property. */
 export function relationAnswer(code: string): RelationAnswer {
@@ -40,7 +48,7 @@ export function relationAnswer(code: string): RelationAnswer {
  * `isQuick`: in place of each temporary table the query asks once for any, which takes a tenth of the time.
  */
 export function catalogSql(
-  questions: readonly CatalogQuestion[],
+  questions: readonly SentQuestion[],
   mayLook = false,
   isQuick = false,
   encoding = UTF8,
@@ -66,7 +74,7 @@ const ifAnyTemporary = (then: string, otherwise: string): string =>
   `AND d.refobjid ${EQUALS} pg_catalog.pg_my_temp_schema()) ` +
   `THEN '${then}' ELSE '${otherwise}' END`;
 
-function expressionOf(question: CatalogQuestion, encoding: string): string {
+function expressionOf(question: SentQuestion, encoding: string): string {
   switch (question.kind) {
     case "relation":
       return relationSql(question.relation);
@@ -81,7 +89,9 @@ function expressionOf(question: CatalogQuestion, encoding: string): string {
     case "function":
       return functionSql(question.function);
     case "columns":
-      return columnsSql(question.relation, encoding);
+      return `pg_catalog.concat(${versionSql(question.relation)}, ${columnsSql(question.relation, encoding)})`;
+    case "version":
+      return `pg_catalog.concat('${ONLY_VERSION}', ${versionSql(question.relation)})`;
     case "isolation":
       return (
         "pg_catalog.concat(pg_catalog.current_setting('transaction_isolation'), ' ', " +

@@ -1,6 +1,6 @@
 /** What the relation cache holds about one database. */
 
-import type { TableColumns } from "../../core/sql/table_columns.ts";
+import type { ColumnsAnswer, TableColumns } from "../../core/sql/table_columns.ts";
 import type { FunctionAnswer, RelationAnswer } from "../routing/catalog_lookups.ts";
 import { TwoGenerations } from "./two_generations.ts";
 
@@ -14,6 +14,11 @@ export class DatabaseFacts {
   readonly relations: TwoGenerations<Entry<RelationAnswer>>;
   readonly functions: TwoGenerations<Entry<FunctionAnswer>>;
   readonly columns: TwoGenerations<Entry<TableColumns>>;
+  /**
+   * Columns that are valid only while a server confirms their version (core/sql/table_version.ts), by the table's key with
+   * that version. The key alone has the latest, and so tells that a question for the version may suffice.
+   */
+  readonly versions: TwoGenerations<Entry<ColumnsAnswer>>;
   readonly name: string;
   generation = 0;
   /**
@@ -27,6 +32,7 @@ export class DatabaseFacts {
     this.relations = new TwoGenerations({ countMax: sizeMax });
     this.functions = new TwoGenerations({ countMax: sizeMax });
     this.columns = new TwoGenerations({ countMax: sizeMax });
+    this.versions = new TwoGenerations({ countMax: 2 * sizeMax });
   }
 
   invalidate(): void {
@@ -65,5 +71,6 @@ export class DatabaseFacts {
     this.relations.clear();
     this.functions.clear();
     this.columns.clear();
+    this.versions.clear();
   }
 }

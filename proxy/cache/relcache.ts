@@ -4,8 +4,9 @@
  * They do not depend on the session, since no query uses the search path or privileges. A name without a
  * schema means any relation or function of that name, which can only send more statements to the primary.
  * So the facts are the same for all users, search paths and roles of a database. Two things belong to a
- * session: its temporary tables, and what it sees in a transaction that has changed definitions or has an
- * old snapshot. Only the columns of a table may depend on the search path, and are then not shared.
+ * session: its temporary tables, and what it sees in a transaction that has changed definitions or has a
+ * snapshot from before such a change. Only the columns of a table may depend on the search path. A server must then
+ * confirm their version.
  */
 
 import type { Clock } from "../../core/ports.ts";

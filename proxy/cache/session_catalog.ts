@@ -5,7 +5,13 @@ import { emptyMap, ownMap } from "../../core/shared_empty.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import type { FunctionName, RelationName } from "../../core/sql/parse_tree.ts";
 import { discardsAll } from "../../core/sql/statement.ts";
-import { noTable, readColumns, type TableColumns } from "../../core/sql/table_columns.ts";
+import {
+  type ColumnsAnswer,
+  noTable,
+  readColumns,
+  type TableColumns,
+} from "../../core/sql/table_columns.ts";
+import { splitVersion } from "../../core/sql/table_version.ts";
 import { undoesPart } from "../../core/sql/transaction_end.ts";
 import { UTF8 } from "../../core/wire/encodings.ts";
 import type {
@@ -19,18 +25,20 @@ import {
   AS_BEFORE,
   catalogSql,
   NO_TEMPORARIES,
+  ONLY_VERSION,
   PRESENT,
   relationAnswer,
+  type SentQuestion,
   SOME_TEMPORARIES,
 } from "./catalog_sql.ts";
 import type { DatabaseFacts, Entry } from "./database_facts.ts";
 import { functionAnswer } from "./function_question.ts";
 
 /**
- * How long the fact is cached that a name does not exist. New objects that were not created through pgpool
- * are noticed soon, and names of WITH queries are not looked up again and again.
+ * How long doubtful facts are cached: those from a standby or an old snapshot, and that a name does not exist. Changes that
+ * were not made through pgpool are noticed soon, and names of WITH queries are not looked up again and again.
  */
-const ABSENT_EXPIRE_MS = 10_000;
+const DOUBTFUL_EXPIRE_MS = 10_000;
 
 export type Client = { readonly encoding: string };
 
@@ -62,7 +70,7 @@ type Stores = {
 
 /** The source of a fact. */
 type AnswerSource = {
-  /** An old snapshot may miss changes of other sessions, so the fact is valid only for this transaction. */
+  /** An old snapshot may miss changes of other sessions, so the fact is shared only when pgpool knows of none. */
   readonly oldSnapshot: boolean;
   /** A standby may not have all definitions yet, so the fact is valid only for a short time. */
   readonly standby: boolean;
@@ -86,12 +94,18 @@ export class SessionCatalog implements CatalogLookups {
   #redefinedSincePrepare = false;
   #temporariesChanged = false;
   #askedGeneration = 0;
+  /** The generation at the last answer. Statements behind a question wait for it, so later transactions have newer snapshots. */
+  #answeredGeneration: number;
+  /** A generation from before the transaction's snapshot; undefined when that may be imported. */
+  #snapshotGeneration: number | undefined;
 
   constructor(cache: CommonCache, shared: DatabaseFacts, lasting: DatabaseFacts, client: Client) {
     this.#client = client;
     this.#cache = cache;
     this.#shared = shared;
     this.#lasting = lasting;
+    this.#answeredGeneration = shared.generation;
+    this.#snapshotGeneration = shared.generation;
   }
 
   relation(name: RelationName): RelationAnswer | undefined {
@@ -230,7 +244,19 @@ export class SessionCatalog implements CatalogLookups {
     this.#askedGeneration = this.#shared.generation;
     // Where columns are stored depends on whether their table is temporary.
     const isQuick = this.#found !== "some" && !questions.some(({ kind }) => kind === "columns");
-    return catalogSql(questions, mayLook, isQuick, this.#client.encoding);
+    const sent = questions.map((question) => this.#asSent(question));
+    return catalogSql(sent, mayLook, isQuick, this.#client.encoding);
+  }
+
+  #asSent(question: CatalogQuestion): SentQuestion {
+    if (question.kind !== "columns") return question;
+    const { relation } = question;
+    return this.#versioned(this.#columnsKey(relation)) ? { kind: "version", relation } : question;
+  }
+
+  #versioned(key: string): ColumnsAnswer | undefined {
+    this.#lasting.follow(this.#shared.generation);
+    return this.#redefined ? undefined : this.#fresh(this.#lasting.versions.get(key));
   }
 
   /** Stores the result. Returns whether other sessions can use it too. */
@@ -244,12 +270,15 @@ export class SessionCatalog implements CatalogLookups {
       decision: this.#decision,
       transaction: undefined,
       lasting: undefined,
-      lifeMs: source.standby ? ABSENT_EXPIRE_MS : 0,
+      lifeMs: source.standby || source.oldSnapshot ? DOUBTFUL_EXPIRE_MS : 0,
     };
     if (source.oldSnapshot || this.#redefined) {
       this.#transaction ??= new Answers();
       stores.transaction = this.#transaction;
-    } else if (this.#askedGeneration === this.#shared.generation) {
+    }
+    this.#answeredGeneration = this.#askedGeneration;
+    const seen = source.oldSnapshot ? this.#snapshotGeneration : this.#askedGeneration;
+    if (seen === this.#shared.generation && !this.#redefined) {
       // Otherwise the result may be older than the last change of definitions.
       this.#lasting.follow(this.#shared.generation);
       stores.lasting = this.#lasting;
@@ -267,7 +296,7 @@ export class SessionCatalog implements CatalogLookups {
         const answer = relationAnswer(code);
         stores.decision.relations.set(key, answer);
         stores.transaction?.relations.set(key, answer);
-        const lifeMs = code === ABSENT ? ABSENT_EXPIRE_MS : stores.lifeMs;
+        const lifeMs = code === ABSENT ? DOUBTFUL_EXPIRE_MS : stores.lifeMs;
         stores.lasting?.relations.set(key, this.#entry(answer, lifeMs));
         return;
       }
@@ -277,7 +306,9 @@ export class SessionCatalog implements CatalogLookups {
         stores.decision.functions.set(key, answer);
         stores.transaction?.functions.set(key, answer);
         const doubtful = code === ABSENT && schema !== "pg_catalog";
-        const lifeMs = doubtful ? ABSENT_EXPIRE_MS : stores.lifeMs;
+        // The function may be newer than the snapshot, and may write.
+        if (doubtful && stores.transaction !== undefined) return;
+        const lifeMs = doubtful ? DOUBTFUL_EXPIRE_MS : stores.lifeMs;
         stores.lasting?.functions.set(key, this.#entry(answer, lifeMs));
         return;
       }
@@ -306,7 +337,11 @@ export class SessionCatalog implements CatalogLookups {
 
   #storeColumns(name: RelationName, code: string, stores: Stores): void {
     const key = this.#columnsKey(name);
-    const { table, ownOnly } = readColumns(name, code === ABSENT ? null : code);
+    const answer = code.startsWith(ONLY_VERSION)
+      ? this.#confirmed(key, code.slice(ONLY_VERSION.length))
+      : this.#read(name, code, stores);
+    if (answer === undefined) return;
+    const { table, ownOnly } = answer;
     stores.decision.columns.set(key, table);
     const isTemporary = this.#temporaries.get(name.name) === true;
     stores.transaction?.columns.set(key, table);
@@ -316,9 +351,26 @@ export class SessionCatalog implements CatalogLookups {
       this.#ownColumns = ownMap(this.#ownColumns);
       this.#ownColumns.set(key, table);
     }
-    if (ownOnly) return;
-    const lifeMs = table === noTable ? ABSENT_EXPIRE_MS : stores.lifeMs;
+    if (needsVersion(answer, stores)) return;
+    const lifeMs = table === noTable ? DOUBTFUL_EXPIRE_MS : stores.lifeMs;
     stores.lasting?.columns.set(key, this.#entry(table, lifeMs));
+  }
+
+  /** When the version is unknown, the next question is for the columns themselves. */
+  #confirmed(key: string, version: string): ColumnsAnswer | undefined {
+    const known = version === "" ? undefined : this.#versioned(`${key}\0${version}`);
+    if (known === undefined) this.#lasting.versions.delete(key);
+    return known;
+  }
+
+  #read(name: RelationName, code: string, stores: Stores): ColumnsAnswer {
+    const [version, columns] = splitVersion(code);
+    const answer = readColumns(name, columns === "" || columns === ABSENT ? null : columns);
+    if (version === "" || !needsVersion(answer, stores)) return answer;
+    const [key, entry] = [this.#columnsKey(name), this.#entry(answer, DOUBTFUL_EXPIRE_MS)];
+    stores.lasting?.versions.set(`${key}\0${version}`, entry);
+    stores.lasting?.versions.set(key, entry);
+    return answer;
   }
 
   /** `lifeMs`: 0 for relcache_expire. */
@@ -338,6 +390,7 @@ export class SessionCatalog implements CatalogLookups {
   noteSuccess(facts: StatementFacts, inTransaction: boolean): void {
     // Other statements outside of a block may be part of a segment, which is one transaction up to its Sync.
     if (!inTransaction && facts.statement.kind === "transaction") this.transactionEnded();
+    if (inTransaction && mayImportSnapshot(facts)) this.#snapshotGeneration = undefined;
     this.#noteTwoPhase(facts);
     if (facts.statement.kind === "create_temp_table") this.#found = "some";
     if (this.#discardsTemporaries && discardsAll(facts.statement)) this.temporariesPossible = false;
@@ -378,6 +431,7 @@ export class SessionCatalog implements CatalogLookups {
 
   /** ReadyForQuery has the status "idle": a transaction has ended. */
   transactionEnded(): void {
+    this.#snapshotGeneration = this.#answeredGeneration;
     this.#transaction = undefined;
     if (this.#temporariesChanged) this.#forgetTemporaries();
     this.#temporariesChanged = false;
@@ -386,6 +440,13 @@ export class SessionCatalog implements CatalogLookups {
     this.#cache.noteRedefined(this.#shared.name);
   }
 }
+
+const mayImportSnapshot = ({ reason, multiStatement }: StatementFacts): boolean =>
+  multiStatement || reason === "snapshot_setting";
+
+/** With outdated columns the nodes could differ, so those from an old snapshot are not shared without their version. */
+const needsVersion = ({ ownOnly }: ColumnsAnswer, { transaction }: Stores): boolean =>
+  ownOnly || transaction !== undefined;
 
 /** The questions whose answers are valid beyond this session and transaction. */
 const lastingKinds: ReadonlySet<CatalogQuestion["kind"]> = new Set([

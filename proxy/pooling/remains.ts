@@ -6,6 +6,7 @@
 
 import type { NodeId } from "../../core/cluster/state.ts";
 import { PgpoolError } from "../../core/errors.ts";
+import { inHex } from "../../core/sql/any_encoding.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import { discardsAll } from "../../core/sql/statement.ts";
 import { isTransactionMode, settingName } from "../../core/sql/tree_findings.ts";
@@ -196,10 +197,7 @@ function argumentsOf(call: string): string {
 export const hasLocksSql = `EXISTS (SELECT FROM pg_catalog.pg_locks
   WHERE locktype = 'advisory' AND pid = pg_catalog.pg_backend_pid())`;
 
-/** An SQL expression for the bytes of a text, which no client_encoding changes. */
-export const inHex = (text: string): string =>
-  `pg_catalog.encode(pg_catalog.convert_to(${text}, pg_catalog.getdatabaseencoding()), 'hex')`;
-
+/** Reads the value of `inHex`. */
 export const fromHex = (column: string): string => decodeText(Buffer.from(column, "hex"));
 
 /** A query that returns one row with one column. */

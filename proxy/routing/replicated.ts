@@ -87,7 +87,7 @@ function heldByTransaction(
   return isolation === "repeatable_read" && !isSame ? "one_snapshot" : undefined;
 }
 
-/** Only in READ COMMITTED can the answers be cached beyond the transaction, so its level is asked with them. */
+/** How long the answers are valid depends on the isolation level, so that is asked with them. */
 function ask(questions: readonly CatalogQuestion[], session: RoutingSession): Route {
   const isAsked = questions.some(({ kind }) => kind === "isolation");
   const isUnknown = session.hasBegun && session.isolation === "unknown" && !isAsked;

@@ -83,7 +83,33 @@ describe("the relation cache", () => {
     ]);
   });
 
-  test("shares nothing read from an old snapshot, and forgets it with the transaction", () => {
+  test("shares for ten seconds what a snapshot shows that is newer than all changes", () => {
+    cache.invalidate("db");
+    learn(mine, askTable, "e", true);
+    mine.transactionEnded();
+    learn(mine, askFunction, "v", true);
+    expect([other.relation(table), other.function(called)?.volatile]).toEqual([undefined, true]);
+    now += 10_000;
+    expect(other.function(called)).toBeUndefined();
+  });
+
+  test("does not share that a snapshot lacks a function", () => {
+    learn(mine, askFunction, "-", true);
+    expect(other.function(called)).toBeUndefined();
+  });
+
+  test.each([{ reason: "snapshot_setting" }, { multiStatement: true }])(
+    "shares nothing from a snapshot that may be imported: %j",
+    (facts) => {
+      mine.noteSuccess({ ...succeeded("nothing"), ...facts }, true);
+      learn(mine, askFunction, "e", true);
+      expect(other.function(called)).toBeUndefined();
+    },
+  );
+
+  test("shares nothing from a snapshot that may lack a change, and forgets it with the transaction", () => {
+    cache.invalidate("db");
+    mine.transactionEnded(); // in a pipeline the next transaction may have begun long before
     learn(mine, askFunction, "e", true);
     expect([mine.function(called)?.volatile, other.function(called)?.volatile]).toEqual([
       false,

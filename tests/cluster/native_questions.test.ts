@@ -1,0 +1,44 @@
+/** Native replication reads the catalogs once for transactions with one snapshot, and for a name that several schemas have. */
+// No second run: rows may differ between servers.
+
+import { expect } from "bun:test";
+import { testNeeding } from "./harness.ts";
+import { connect, run, sharedReplicas, valuesOn } from "./replicated_stage.ts";
+
+const questionsTest = await testNeeding("dist/pgpool", "postgres");
+const withReplicas = sharedReplicas("x");
+
+const table = "CREATE TABLE t (i int, a timestamptz)";
+const insert = "INSERT INTO t (i) VALUES (1)";
+const cases = {
+  "REPEATABLE READ": [
+    table,
+    "BEGIN ISOLATION LEVEL REPEATABLE READ",
+    "SELECT count(*) FROM t",
+    insert,
+    "COMMIT",
+  ],
+  "two schemas": [`${table}; CREATE SCHEMA x CREATE TABLE t ()`, "SELECT count(*) FROM t", insert],
+};
+
+for (const [title, [definitions = "", ...statements]] of Object.entries(cases))
+  questionsTest(`${title}: columns are read again only when they have changed`, () =>
+    withReplicas(async ({ pgpool, nodes }) => {
+      await pgpool.sql(definitions);
+      const logged = nodes[0]?.log().length;
+      const client = await connect(pgpool.tcp);
+      await client.during(async () => {
+        await run(client, "SET log_statement = 'all'");
+        for (const value of ["now()", "now() + '9 days'"]) {
+          for (const node of nodes) await node.sql(`ALTER TABLE t ALTER a SET DEFAULT ${value}`);
+          await run(client, ...statements, ...statements, ...statements);
+        }
+      });
+      const log = nodes[0]?.log().slice(logged);
+      expect(log?.match(/execute .*pg_attrdef/g)).toHaveLength(2);
+      expect(log?.match(/execute .*provolatile/g)).toHaveLength(1);
+      expect(await valuesOn(nodes, "SELECT count(*) FROM t WHERE a > now()")).toEqual(["3", "3"]);
+      const [first, second] = await valuesOn(nodes, "SELECT array_agg(a ORDER BY a) FROM t");
+      expect(second).toBe(first);
+    }),
+  );
