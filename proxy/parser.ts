@@ -16,6 +16,7 @@ import { condensedShapeOf, type Shape, shapeOf } from "../core/sql/shape.ts";
 import type { TableColumns } from "../core/sql/table_columns.ts";
 import { PatternMemory } from "../core/sql/text_pattern.ts";
 import { TokenText, tokensOf } from "../core/sql/tokens.ts";
+import { isLongerThan } from "../core/wire/encodings.ts";
 import { TwoGenerations } from "./cache/two_generations.ts";
 import { compileGrammar, Grammar } from "./grammar.ts";
 
@@ -112,7 +113,7 @@ export class StatementParser {
    * is too long is parsed as it is, which takes one or two seconds for a megabyte.
    */
   wholeFacts(sql: string, standardStrings: boolean): StatementFacts {
-    if (sql.length <= PARSE_LENGTH_MAX || sql.length > TEXT_LENGTH_MAX)
+    if (sql.length <= PARSE_LENGTH_MAX || isLongerThan(sql, TEXT_LENGTH_MAX))
       return this.facts(sql, standardStrings);
     if (!standardStrings && sql.includes("\\")) return factsOf(sql, notAnalysed);
     if (sql === this.#lastWhole?.sql) return this.#lastWhole.facts;
@@ -152,9 +153,9 @@ export class StatementParser {
     }
     // The parser reads a C string, which ends here.
     if (sql.includes("\0")) return unreadable;
-    if (sql.length > TEXT_LENGTH_MAX) return this.#factsOfLong(sql);
+    if (isLongerThan(sql, TEXT_LENGTH_MAX)) return this.#factsOfLong(sql);
     const shape = shapeOf(sql);
-    if (shape.text.length > PARSE_LENGTH_MAX) return this.#factsOfLong(sql);
+    if (isLongerThan(shape.text, PARSE_LENGTH_MAX)) return this.#factsOfLong(sql);
     if (!shape.shareable) return this.#remember(sql, this.#factsOf(sql, shape));
     const known = this.#byShape.get(shape.text);
     if (known === undefined) {
@@ -173,7 +174,7 @@ export class StatementParser {
     const shape = condensedShapeOf(sql);
     if (shape === undefined) return factsOf(sql, notAnalysed);
     const { text, multiStatement } = shape;
-    if (!shape.shareable || text.length > PARSE_LENGTH_MAX) {
+    if (!shape.shareable || isLongerThan(text, PARSE_LENGTH_MAX)) {
       return factsOf(sql, { kind: "not_analysed", multiStatement });
     }
     const facts = this.#byShape.get(text) ?? this.#factsOf(text, shape);
@@ -242,7 +243,7 @@ export class StatementParser {
     lengthMax = PARSE_LENGTH_MAX,
   ): ParseOutcome | undefined {
     if (text === "") return { kind: "error", message: "empty" };
-    if (text.length > lengthMax) return { kind: "not_analysed", multiStatement };
+    if (isLongerThan(text, lengthMax)) return { kind: "not_analysed", multiStatement };
     if (this.#grammar === undefined) {
       this.#reload();
       return undefined;

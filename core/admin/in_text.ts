@@ -4,10 +4,12 @@
  * returns pgpool's answer, and the servers run the whole string. So the client gets all answers in order,
  * and all statements run in one transaction.
  */
+
 import type { StatementFacts } from "../sql/facts.ts";
 import { statementRanges } from "../sql/query_string.ts";
 import { literal, quoteName } from "../sql/quoting.ts";
 import { isPoolShow } from "../sql/statement.ts";
+import { isLongerThan } from "../wire/encodings.ts";
 import { type AdminAnswer, encodeAnswer } from "./answer.ts";
 import type { Table } from "./table.ts";
 
@@ -39,7 +41,7 @@ export function partsToAnswer(
   { statement }: StatementFacts,
   reader: { readonly standardStrings: boolean; facts(sql: string): StatementFacts },
 ): readonly TextPart[] | undefined {
-  if (sql.length > TEXT_LENGTH_MAX || !names.test(sql)) return undefined;
+  if (isLongerThan(sql, TEXT_LENGTH_MAX) || !names.test(sql)) return undefined;
   // EXPLAIN ROUTE explains the whole rest of the query string.
   if (statement.kind === "pgpool" && statement.command.kind === "explain_route") return undefined;
   const ranges = statementRanges(sql, reader.standardStrings);

@@ -10,6 +10,7 @@ import { READ_AS_WRITTEN } from "../../../core/sql/read_bits.ts";
 import { needsRewriting } from "../../../core/sql/replicated_facts.ts";
 import { type RewriteContext, type Rewriting, withLiterals } from "../../../core/sql/rewrite.ts";
 import { noTable } from "../../../core/sql/table_columns.ts";
+import { isLongerThan } from "../../../core/wire/encodings.ts";
 import type { SessionCatalog } from "../../cache/session_catalog.ts";
 import { type StatementParser, TEXT_LENGTH_MAX } from "../../parser.ts";
 import { withExecuted } from "../../routing/prepared_statements.ts";
@@ -62,7 +63,7 @@ export class NodeTexts {
   /** Whether the nodes get the text as it is, although it may need values of the main node. */
   isLeftUnread(facts: StatementFacts, sql: string): boolean {
     if (!facts.isAnalysed) return true;
-    return sql.length > TEXT_LENGTH_MAX && needsRewriting(facts, this.#rewriteContext);
+    return isLongerThan(sql, TEXT_LENGTH_MAX) && needsRewriting(facts, this.#rewriteContext);
   }
 
   readonly #rewriteContext: RewriteContext = {
