@@ -63,6 +63,20 @@ export const inHexIf = (condition: string, expression: string): string =>
   "pg_catalog.encode(pg_catalog.convert_to(answer, 'UTF8'), 'hex') ELSE answer END " +
   `FROM (SELECT (${expression})::pg_catalog.text AS answer OFFSET 0) AS answers)`;
 
+/**
+ * A condition for `inHexIf`: the server converts for a session with this encoding, and Unicode escapes give back the same names.
+ * The encodings for Chinese and Japanese have characters that Unicode lacks, or two for one of Unicode.
+ */
+export function allowsEscapes(encoding: string): string {
+  const isUtf8 = `OPERATOR(pg_catalog.=) '${UTF8}'`;
+  if (encoding === SQL_ASCII) return isUtf8;
+  return (
+    `${isUtf8} OR pg_catalog.getdatabaseencoding() OPERATOR(pg_catalog.~) '^(LATIN|WIN|KOI8|ISO)' ` +
+    "AND pg_catalog.getdatabaseencoding() OPERATOR(pg_catalog.<>) pg_catalog.pg_client_encoding() " +
+    "AND pg_catalog.current_setting('server_version_num')::pg_catalog.int4 OPERATOR(pg_catalog.>=) 130000"
+  );
+}
+
 /** Reads the value of `inHexIf`; undefined when that is not in hex digits. */
 export const fromHex = (value: string | null | undefined): string | undefined =>
   value?.startsWith(IN_HEX) ? Buffer.from(value.slice(1), "hex").toString() : undefined;

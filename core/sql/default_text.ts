@@ -3,24 +3,29 @@
 /** The stored form of the default, in a query with pg_attrdef as `d` and the column's pg_type as `t`. */
 export const DEFAULT_TREE = "COALESCE(d.adbin, t.typdefaultbin)";
 
-/**
- * An expression for `PrintedWith`. Built-in objects have OIDs below 10000. The expression avoids pg_proc, because some
- * users may not read that catalog. An overloaded function gets no schema in the text, since its key here has one already.
- */
+/** The users' objects in these fields of the default, as `used.oid[1]`. Built-in objects have OIDs below 10000. */
+const fromUsed = (fields: string): string =>
+  `FROM pg_catalog.regexp_matches(${DEFAULT_TREE}::pg_catalog.text, ':${fields} ([0-9]{5,})', 'g') AS used (oid)`;
+
+/** An expression for `PrintedWith`. It avoids pg_proc, because some users may not read that catalog. */
 export const printedWithSql =
   "pg_catalog.json_build_object('strings', pg_catalog.current_setting('standard_conforming_strings'), " +
-  `'needsPath', ${DEFAULT_TREE}::pg_catalog.text OPERATOR(pg_catalog.~) ':(?:opno|consttype) [0-9]{5}' ` +
-  "AND pg_catalog.current_schemas(false) OPERATOR(pg_catalog.<>) '{public}', " +
-  "'schemas', (SELECT pg_catalog.json_object_agg(call.number[1]::pg_catalog.regproc, (pg_catalog.pg_identify_object(" +
-  "'pg_catalog.pg_proc'::pg_catalog.regclass, call.number[1]::pg_catalog.oid, 0)).schema) " +
-  `FROM pg_catalog.regexp_matches(${DEFAULT_TREE}::pg_catalog.text, ':funcid ([0-9]{5,})', 'g') AS call (number)))`;
+  `'hasOperator', ${DEFAULT_TREE}::pg_catalog.text OPERATOR(pg_catalog.~) ':opno [0-9]{5}', ` +
+  `'types', ARRAY(SELECT pg_catalog.format_type(used.oid[1]::pg_catalog.oid, -1) ${fromUsed("[a-z_]*type(?:id)?")}), ` +
+  "'schemas', (SELECT pg_catalog.json_object_agg(used.oid[1]::pg_catalog.regproc, (pg_catalog.pg_identify_object(" +
+  `'pg_catalog.pg_proc'::pg_catalog.regclass, used.oid[1]::pg_catalog.oid, 0)).schema) ${fromUsed("funcid")}))`;
 
 export type PrintedWith = {
   /** The value of standard_conforming_strings. */
   readonly strings?: string;
-  /** The text has a user's operator or type, and the search_path is not the usual one. */
-  readonly needsPath?: boolean | null;
-  /** The schemas that the text omits, by the names of the functions. Both are quoted where they must be. */
+  /** The default has a user's operator. */
+  readonly hasOperator?: boolean;
+  /** The users' types in the default, also those that the text does not name. */
+  readonly types?: readonly string[];
+  /**
+   * The schemas of users' functions, by their names. Both are quoted where they must be. The name has its schema already when
+   * the function is overloaded, or is not in the search_path.
+   */
   readonly schemas?: Readonly<Record<string, string>> | null;
 };
 
@@ -38,6 +43,15 @@ export const forAnySession = (text: string, { strings, schemas }: PrintedWith): 
 /** A date in another DateStyle than ISO. */
 const styledDate = /'(?!\d{4}-)\w[^']*\d{4}[^']*'::(?:date|timestamp)/;
 
-/** Whether even the result of `forAnySession` is valid only with the present settings. */
-export const dependsOnSettings = (text: string, { needsPath }: PrintedWith): boolean =>
-  needsPath === true || styledDate.test(text);
+/** A collation, or the name of an object as a constant. */
+const namedObject = / COLLATE |'::reg/;
+
+/** Whether even the result of `forAnySession` is valid only with the present settings, when it is cast to this type. */
+export function dependsOnSettings(text: string, type: string, printed: PrintedWith): boolean {
+  if (printed.hasOperator || styledDate.test(text) || namedObject.test(text)) return true;
+  if (printed.types?.some((name) => `${text}::${type}`.includes(`::${name}`))) return true;
+  // An overloaded function cannot get its schema, as the text may also call another one of its name.
+  return Object.entries(printed.schemas ?? {}).some(
+    ([name, schema]) => name.startsWith(`${schema}.`) && !text.includes(`${name}(`),
+  );
+}

@@ -5,7 +5,7 @@
  */
 
 import { UTF8 } from "../wire/encodings.ts";
-import { fromHex, inHexIf, withUnicodeEscapes } from "./any_encoding.ts";
+import { allowsEscapes, fromHex, inHexIf, withUnicodeEscapes } from "./any_encoding.ts";
 import {
   DEFAULT_TREE,
   dependsOnSettings,
@@ -86,13 +86,20 @@ const IS_HIDDEN =
   "WHERE o.relname OPERATOR(pg_catalog.=) c.relname AND o.oid OPERATOR(pg_catalog.<>) c.oid " +
   "AND o.relkind OPERATOR(pg_catalog.=) c.relkind AND o.relpersistence OPERATOR(pg_catalog.<>) 't')";
 
+/** The type below the domain `t`, and below further domains. */
+const BASE_TYPE =
+  "(WITH RECURSIVE bases (oid, below) AS (SELECT t.oid, t.typbasetype UNION ALL SELECT below, " +
+  "(SELECT b.typbasetype FROM pg_catalog.pg_type AS b WHERE b.oid OPERATOR(pg_catalog.=) below) " +
+  "FROM bases WHERE below OPERATOR(pg_catalog.<>) 0) " +
+  "SELECT pg_catalog.format_type(oid, -1) FROM bases WHERE below OPERATOR(pg_catalog.=) 0)";
+
 /**
  * An SQL expression of type text, for a SELECT that may have other columns. All names have their schema. It
  * works with the catalogs of PostgreSQL 9.6 and later, the earlier of which lack some columns.
  */
 export function columnsSql(table: WrittenTable, encoding: string): string {
   const sql = tablesSql(table);
-  return encoding === UTF8 ? sql : inHexIf(`OPERATOR(pg_catalog.=) '${UTF8}'`, sql);
+  return encoding === UTF8 ? sql : inHexIf(allowsEscapes(encoding), sql);
 }
 
 const IS_TEMPORARY = "n.oid OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema()";
@@ -123,7 +130,7 @@ function tablesSql(table: WrittenTable): string {
   const column =
     "pg_catalog.json_build_array(a.attname, pg_catalog.format_type(a.atttypid, a.atttypmod), " +
     `${text}, ${attribute("attgenerated")}, ${attribute("attidentity")}, t.typcategory, ` +
-    "CASE WHEN t.typtype OPERATOR(pg_catalog.=) 'd' THEN pg_catalog.format_type(t.typbasetype, -1) END, " +
+    `CASE WHEN t.typtype OPERATOR(pg_catalog.=) 'd' THEN ${BASE_TYPE} END, ` +
     `t.oid, CASE WHEN ${text} IS NOT NULL THEN ${printedWithSql} END)`;
   const columns =
     `(SELECT pg_catalog.json_agg(${column} ORDER BY a.attnum) FROM pg_catalog.pg_attribute AS a ` +
@@ -164,8 +171,8 @@ const rowsIn = (list: unknown): readonly (readonly unknown[])[] =>
 
 const printedWith = (value: unknown): PrintedWith => value ?? {};
 
-const isOwnDefault = ({ 2: text, 8: printed }: readonly unknown[]): boolean =>
-  varies(text) && dependsOnSettings(String(text), printedWith(printed));
+const isOwnDefault = ([, type, text, , , , baseType, , printed]: readonly unknown[]): boolean =>
+  varies(text) && dependsOnSettings(String(text), String(baseType ?? type), printedWith(printed));
 
 function tableOf(
   found: readonly unknown[],

@@ -25,6 +25,9 @@ const noon = "timestamp '2020-02-03 12:00'";
 const [plain, other] = [table("int", "2"), `CREATE TABLE x.t (j int, i int, a int ${fixed("3")})`];
 const identity = "CREATE FUNCTION x.f(int) RETURNS int LANGUAGE sql AS 'SELECT $1'";
 
+const withoutPublic = (definitions: string) =>
+  `${definitions} | INSERT INTO public.t VALUES (1) | SET search_path = x | INSERT INTO public.t SELECT 1 | RESET search_path`;
+
 /** "Parse" prepares `insert`, and "Bind" runs that. */
 const conversations = {
   "another type": `${table("date", noon)} | Parse | PREPARE p AS ${insert} | ALTER TABLE t ALTER a TYPE timestamp | Bind | EXECUTE p`,
@@ -36,15 +39,28 @@ const conversations = {
   "search_path in a migration": `BEGIN | ${plain} | ${other} | ${insert} | SET search_path = x | ${insert} | COMMIT`,
   "a function in the search_path": `${identity} | ${table("int", "x.f(2)")} | SET search_path = x, public | ${insert} | RESET search_path | ${insert}`,
   "search_path by a function, and undone": `BEGIN | ${plain} | ${other} | Parse | Bind | SAVEPOINT a | SELECT set_config('search_path', 'x', true) | Bind | TABLE t | ROLLBACK TO a | Bind | COMMIT`,
-  "a function outside of the search_path":
-    `${identity.replace("x.", "")} | ${table("int", "f(2)")} | ${insert} | SET search_path = x | INSERT INTO t SELECT 1 | RESET search_path`.replaceAll(
-      "INTO t",
-      "INTO public.t",
-    ),
+  "a function of public": withoutPublic(`${identity.replace("x.", "")} | ${table("int", "f(2)")}`),
   "a function with the name of a type": `${identity.replace("x.f", "varying")} | ${table("text", "varying(2)::varchar(9)")} | ${insert}`,
   "a user who may not read pg_proc": `BEGIN | CREATE ROLE app | GRANT ALL ON SCHEMA public TO app | REVOKE SELECT ON pg_proc FROM public | SET ROLE app | ${plain} | ${insert} | ROLLBACK | ${plain}`,
   "a domain in the search_path": `CREATE DOMAIN x.d AS date | ${table("x.d", noon)} | SET search_path = x, public | ${insert} | RESET search_path | INSERT INTO t SELECT 1`,
   "a domain's renamed function": `${identity} | CREATE DOMAIN d AS int ${fixed("x.f(2)")} | CREATE TABLE t (i int, a d) | ALTER FUNCTION x.f RENAME TO g | ${insert}`,
+  "a type of public": withoutPublic(
+    `CREATE TYPE e AS ENUM ('a') | CREATE DOMAIN d AS text ${fixed("'a'::e::text")} | CREATE TABLE t (i int, a d)`,
+  ),
+  "a cast to a domain of public": withoutPublic(`CREATE DOMAIN d AS int | ${table("int", "2::d")}`),
+  "a column's type of public": withoutPublic(
+    "CREATE TYPE e AS ENUM ('a') | CREATE FUNCTION f(timestamptz) RETURNS e RETURN 'a'::e | CREATE TABLE t (i int, a e DEFAULT f(now()))",
+  ),
+  "an overloaded function of public": withoutPublic(
+    `CREATE FUNCTION abs(bool) RETURNS int RETURN 1 | ${table("int", "abs(abs(true))")}`,
+  ),
+  "an operator of public": withoutPublic(
+    `CREATE OPERATOR ### (RIGHTARG = int, FUNCTION = int4abs) | ${table("int", "### 2")}`,
+  ),
+  "a table of public": withoutPublic(
+    `CREATE TABLE u () | ${table("bool", "'u'::regclass IS NULL")}`,
+  ),
+  "a domain over a domain": `CREATE DOMAIN b AS int[] | CREATE DOMAIN d AS b | CREATE TABLE t (i int, a d DEFAULT ARRAY[sign(extract(year FROM now())) * 1.6]) | ${insert}`,
   DateStyle: `${table("date", noon)} | SET DateStyle = SQL, DMY | ${insert} | RESET DateStyle | ${insert}`,
   backslashes: `${table("text", "'ä\\'")} | SET client_encoding = LATIN1 | SET standard_conforming_strings = off | ${insert} | RESET standard_conforming_strings | ${insert}`,
   "a table that is made anew": `${plain} | ${update} | DROP TABLE t | EXECUTE s | ${plain}; EXECUTE s; COMMIT`,

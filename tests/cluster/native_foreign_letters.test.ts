@@ -4,7 +4,7 @@
 import { expect } from "bun:test";
 import { speaking } from "./encoded_client.ts";
 import { bind, execute, gatherResult, RawClient, superuser, sync, testNeeding } from "./harness.ts";
-import { sharedReplicas, valuesOn } from "./replicated_stage.ts";
+import { connect, run, sharedReplicas, valuesOn } from "./replicated_stage.ts";
 
 const lettersTest = await testNeeding("dist/pgpool", "postgres");
 const withReplicas = sharedReplicas("表", "pgpool_catalog");
@@ -99,5 +99,35 @@ lettersTest(
     await client.rows("SET client_encoding = UTF8");
     client.send(bind("s"), execute(), sync);
     expect(gatherResult(await client.until("Z")).errors).toEqual([]);
+  }),
+);
+
+lettersTest(
+  "each byte of a long text counts once",
+  storing("a", twoTimes, async (client) => {
+    const say = await changing(client, "LATIN1", "ä");
+    await say(`INSERT INTO größe (s) VALUES (left('${"a#".repeat(400_000)}', 1))`);
+  }),
+);
+
+lettersTest("the encoding may lack the letters of columns in a database that is not in UTF8", () =>
+  withReplicas(async ({ pgpool, nodes }) => {
+    await pgpool.sql("CREATE DATABASE cyrillic TEMPLATE template0 ENCODING WIN1251 LOCALE 'C'");
+    const client = await connect(pgpool.tcp, "cyrillic");
+    await client.during(async () => {
+      await run(
+        client,
+        "SET client_encoding = UTF8",
+        "CREATE TABLE t (й int, ђ timestamptz DEFAULT now())",
+      );
+      await (await changing(client, "KOI8R", "й"))("INSERT INTO t (#) VALUES (1)");
+    });
+    const rows = [];
+    for (const { port } of nodes) {
+      const direct = await connect({ host: "127.0.0.1", port }, "cyrillic");
+      rows.push(await direct.during(() => direct.rows("SELECT t::text FROM t")));
+    }
+    expect(rows[0]).toHaveLength(1);
+    expect(rows[1]).toEqual(rows[0]);
   }),
 );
