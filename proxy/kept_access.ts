@@ -33,6 +33,8 @@ export type OpenedAs = {
   /** The query for the present facts; undefined when the server cannot answer it. */
   readonly question: string | undefined;
   readonly answer: string;
+  /** The settings of ALTER ROLE and ALTER DATABASE. */
+  readonly settings?: string | undefined;
   /** When the connection expires for other clients, by the steady clock. */
   readonly expiresAt: number;
 };
@@ -89,7 +91,8 @@ export class KeptAccess {
       isUntold ? since + UNTOLD_MS : Infinity,
       demand === "trust" ? Infinity : this.#clock() + main.validMs,
     );
-    return { since, node, question: main.question, answer: main.answer, expiresAt };
+    const { question, answer, settings } = main;
+    return { since, node, question, answer, settings, expiresAt };
   }
 
   /**
@@ -185,7 +188,8 @@ const settingsOf = (role: string, database: string): string =>
 
 /** The columns with facts that may change. They need no aggregate and no sorting, which take long to plan. */
 const changeable = (role: string, database: string): string =>
-  `${searches}, pg_catalog.has_database_privilege(session_user, ${database}, 'CONNECT'), ${searches},
+  `${searches}, pg_catalog.has_database_privilege(session_user, ${database}, 'CONNECT')
+     AND (SELECT datallowconn FROM pg_catalog.pg_database a WHERE a.oid = ${database}), ${searches},
    extract(epoch FROM pg_catalog.pg_conf_load_time()), ARRAY(SELECT s FROM ${settingsOf(role, database)})`;
 
 /**

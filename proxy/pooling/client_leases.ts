@@ -4,13 +4,13 @@
  * client has left on them is known to `ClientRemains`.
  */
 
-import { BackendRefused } from "../../core/auth/client.ts";
 import { lackOf } from "../../core/cluster/lack.ts";
 import { isLive, type NodeId, primaryOrMain } from "../../core/cluster/state.ts";
 import { PgpoolError } from "../../core/errors.ts";
 import type { Log } from "../../core/ports.ts";
 import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
 import { type Backend, changedParameters } from "../backend.ts";
+import { reasonOf } from "../cluster/connection.ts";
 import { BackendSet } from "../pool.ts";
 import { IDLE, type NodeLink } from "../session/due_response.ts";
 import type { StartupRequest } from "../session/login/startup.ts";
@@ -20,6 +20,7 @@ import { ClientRemains } from "./client_remains.ts";
 import { ClientStatements, type StatementUser } from "./client_statements.ts";
 import { Lease, LentBackend, type Tenant } from "./lease.ts";
 import { leavingOf, unsettles } from "./leaving.ts";
+import { isDenied, sessionDenied } from "./login_refused.ts";
 import type { NamedChanges } from "./named_changes.ts";
 import { mayForgetAll, SessionStateLost } from "./remains.ts";
 import type { Reported } from "./reported.ts";
@@ -278,10 +279,14 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   }
 
   #refused(lease: Lease, error: Error): void {
+    const { session } = this.#host;
+    const isLogin = this.#pools.pool(lease.node).refusal?.error === error;
+    const link = isLogin ? session.links[lease.node] : undefined;
     // A server that is starting or stopping counts as one that is down.
-    const isThere =
-      error instanceof WaitedTooLong || (error instanceof BackendRefused && !error.isTemporary);
-    if (isThere || lackOf(error) !== undefined) this.#host.failed(error as PgpoolError);
+    const isThere = error instanceof WaitedTooLong || isDenied(error);
+    if (link !== undefined && link !== session.primaryLink) session.nodeLost(link, reasonOf(error));
+    else if (isLogin && isDenied(error)) this.#host.failed(sessionDenied(error));
+    else if (isThere || lackOf(error) !== undefined) this.#host.failed(error as PgpoolError);
     else {
       lease.close(error);
       this.#host.activeSession?.nodesChanged(); // its statement may go elsewhere, or waits for another server
@@ -340,6 +345,11 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   /** The reason why the client keeps its connections, for SHOW and the log. */
   get bond(): string | undefined {
     return this.#remains?.bond;
+  }
+
+  /** Whether other clients wait for a connection that this one keeps. */
+  get keepsAwaited(): boolean {
+    return this.#leases.some((lease) => lease?.isAwaited && this.#keeps(lease.node));
   }
 
   get left(): Leaves {

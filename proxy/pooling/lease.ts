@@ -199,6 +199,11 @@ export class Lease implements Conn, Lessee, ConnHandler {
     return this.#pool.isServed;
   }
 
+  /** Whether the client has a connection while others wait for one. */
+  get isAwaited(): boolean {
+    return this.server !== undefined && this.#pool.waitingCount > 0;
+  }
+
   /** Whether the session has sent something that no server has received yet. */
   get hasUnsent(): boolean {
     return this.#unsent !== undefined;

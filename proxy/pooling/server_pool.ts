@@ -3,13 +3,15 @@
  * the next connection, when to open another one, and which clients have waited too long. The caller opens
  * the connections.
  */
-import { BackendRefused } from "../../core/auth/client.ts";
-import { PgpoolError } from "../../core/errors.ts";
+
+import { AuthenticationFailed, PgpoolError } from "../../core/errors.ts";
+import { isDenied, isFull } from "./login_refused.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import type { SessionSettings } from "./session_settings.ts";
 import { type Waiter, WaitQueue } from "./wait_queue.ts";
 
-const TOO_MANY_CONNECTIONS = "53300";
+/** How long a standby may have no room for any connection, in milliseconds. Then its clients read elsewhere. */
+const FULL_MS = 500;
 /** How long the statement of a client that has vanished may go on, in milliseconds. Then it is cancelled. */
 const ABANDONED_MS = 1000;
 
@@ -65,6 +67,10 @@ type PoolWorld = {
   readonly caps?: PoolCaps;
   /** Connections may be opened that nobody needs at the moment. */
   isServing(): boolean;
+  /** Whether min_pool_size is a reason to open connections. */
+  isWanted(): boolean;
+  /** Whether clients can do without this server. */
+  isStandby(): boolean;
   open(): Promise<ServerConnection>;
   /** It is idle from now on: `drop` when the server closes it. */
   watch(server: ServerConnection): void;
@@ -86,6 +92,11 @@ export class ServerPool {
   #mayHaveTooMany: boolean;
   /** The server has refused a connection since the last tick, so waiting clients are no reason to try again. */
   #isRefused = false;
+  /** The server's last refusal, and the time of the first one since it has accepted a connection. */
+  refusal: { readonly error: Error; readonly since: number } | undefined;
+  #renewals = 0;
+  /** The time for which clients have waited, since the caller has last set it to 0. */
+  waitedMs = 0;
   /** The connection that was opened last; it may be closed by now. */
   newest: ServerConnection | undefined;
   /** Clients waited for longer than query_wait_timeout, since the start. */
@@ -194,10 +205,14 @@ export class ServerPool {
   /** Opens a connection, whatever the limits are. */
   open(): void {
     this.#opening++;
+    const renewals = this.#renewals;
     this.#world.open().then(
       (server) => {
         this.#opening--;
+        const isNeeded = this.#waiting.size > 0 || this.#world.isServing();
+        if (!isNeeded || renewals !== this.#renewals) server.backend.close();
         this.add(server);
+        if (server.backend.closed) this.#world.caps?.admit();
       },
       (error: Error) => {
         this.#opening--;
@@ -209,6 +224,7 @@ export class ServerPool {
   /** A new connection. The server may have closed it since the log-in. */
   add(server: ServerConnection): void {
     if (!server.backend.closed) {
+      this.refusal = undefined;
       this.newest = server;
       this.#keep(server);
     }
@@ -227,8 +243,13 @@ export class ServerPool {
    * has room again when a client leaves. Otherwise they are refused.
    */
   #notOpened(error: Error): void {
-    const isThere = error instanceof BackendRefused;
-    this.#isRefused = isThere && (this.leasedCount > 0 || error.code === TOO_MANY_CONNECTIONS);
+    const now = this.#world.clock();
+    const since = this.refusal?.since ?? now;
+    if (isDenied(error) || isFull(error)) this.refusal = { error, since };
+    const isInVain =
+      now - since >= FULL_MS && !this.isServed && !this.isOpening && this.#world.isStandby();
+    const isThere = error instanceof AuthenticationFailed;
+    this.#isRefused = isThere && (this.leasedCount > 0 || (isFull(error) && !isInVain));
     if (this.#isRefused) return;
     const all = this.#waiting.all();
     for (const lessee of all) this.#waiting.remove(lessee);
@@ -239,7 +260,8 @@ export class ServerPool {
   give(server: ServerConnection): void {
     if (this.#all.get(server) === undefined) return;
     const { lifeMs } = this.#world.limits();
-    const isOld = lifeMs > 0 && this.#world.clock() - server.openedAt > lifeMs;
+    const now = this.#world.clock();
+    const isOld = lifeMs > 0 && now - server.openedAt > lifeMs;
     const isUnfit =
       server.isOutdated || isOld || server.backend.closed || server.backend.mayBeCancelled;
     if (isUnfit || (this.#mayHaveTooMany && this.#isOneTooMany(server))) {
@@ -253,9 +275,14 @@ export class ServerPool {
       return;
     }
     this.#world.watch(server);
-    this.#waiting.remove(next);
+    this.#endWait(next, now);
     this.#all.set(server, next);
     next.granted(server);
+  }
+
+  #endWait(first: Lessee, now: number): void {
+    this.waitedMs += now - (this.#waiting.since ?? now);
+    this.#waiting.remove(first);
   }
 
   #isOneTooMany(server: ServerConnection): boolean {
@@ -295,7 +322,7 @@ export class ServerPool {
     for (let lessee = this.#waiting.first; lessee !== undefined; lessee = this.#waiting.first) {
       const server = this.#lend(lessee);
       if (server === undefined) break;
-      this.#waiting.remove(lessee);
+      this.#endWait(lessee, this.#world.clock());
       lessee.granted(server);
     }
     const { size } = this.#world.limits();
@@ -310,7 +337,7 @@ export class ServerPool {
     while (limits.waitMs > 0) {
       const { first: lessee, since = now } = this.#waiting;
       if (lessee === undefined || now - since < limits.waitMs) break;
-      this.#waiting.remove(lessee);
+      this.#endWait(lessee, now);
       this.timeouts++;
       const isCapped = this.size < limits.size && this.#world.caps?.hasRoom(this) === false;
       lessee.refused(waitedTooLong(limits, isCapped));
@@ -319,7 +346,9 @@ export class ServerPool {
     for (const [server, since] of this.#abandoned)
       if (now - since >= ABANDONED_MS) this.#world.cancel(server);
     this.#closeIdle(limits, now);
-    while (this.size < limits.min && this.#world.isServing() && this.hasRoom) this.open();
+    const mayFill =
+      this.#world.isServing() && this.#world.isWanted() && !isDenied(this.refusal?.error);
+    while (mayFill && this.size < limits.min && this.hasRoom) this.open();
     this.#mayHaveTooMany = this.#world.caps?.areSet === true || this.#isOversized;
   }
 
@@ -359,6 +388,7 @@ export class ServerPool {
 
   /** Closes idle connections now, and the others when their clients return them. */
   renew(): void {
+    this.#renewals++;
     for (const server of this.#all.keys()) server.isOutdated = true;
     for (const server of [...this.#idle, ...this.#abandoned.keys()]) this.drop(server);
   }

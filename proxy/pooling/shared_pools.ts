@@ -7,6 +7,7 @@ import type { ServerPoolView } from "../../core/admin/view.ts";
 import { type ClusterState, isLive, type NodeId } from "../../core/cluster/state.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { Log } from "../../core/ports.ts";
+import { add, TRAFFIC } from "../sums.ts";
 import { CodeSummaries } from "./code_summaries.ts";
 import { ConnectionCaps } from "./connection_caps.ts";
 import { HiddenCode } from "./hidden_code.ts";
@@ -108,7 +109,12 @@ export class SharedPools {
   }
 
   tick(): void {
-    for (const { pool } of this.all()) pool.tick();
+    for (const { pools, pool } of this.all()) {
+      pool.tick();
+      if (pool.waitedMs > 0)
+        add(this.#engine.meters.of(pools.database), TRAFFIC.waitMs, pool.waitedMs);
+      pool.waitedMs = 0;
+    }
     for (const [key, pools] of this.#all) {
       if (!pools.isEmpty) continue;
       this.#all.delete(key);
@@ -134,7 +140,7 @@ export class SharedPools {
 
   /** Roles have changed, so the next client of each role must log in to a server. */
   mustProve(): void {
-    for (const pools of this.#all.values()) pools.renew();
+    for (const pools of this.#all.values()) pools.doubtAccess();
   }
 
   /** Whether clients still use connections that `renew` is to close. */

@@ -2,21 +2,25 @@
  * The shared connections of one user in one database, a pool for each server: how they are opened once a
  * client has shown its password, and how the next client is let in without one of its own.
  */
+
+import { isDeepStrictEqual } from "node:util";
 import { BackendRefused } from "../../core/auth/client.ts";
 import type { BackendSecret } from "../../core/auth/dialogue.ts";
-import type { ClusterState, NodeId } from "../../core/cluster/state.ts";
+import { type ClusterState, type NodeId, primaryOrMain } from "../../core/cluster/state.ts";
 import type { Limits } from "../../core/config/workers.ts";
 import { BackendUnavailable } from "../../core/errors.ts";
 import type { Clock, Log } from "../../core/ports.ts";
 import type { Backend, Greeting, SetDemand } from "../backend.ts";
 import { cancelOn } from "../cancel_keys.ts";
 import type { Gate } from "../gate.ts";
-import type { KeptAccess } from "../kept_access.ts";
-import { type NodeOpener, openNode, secretOf } from "../open_node.ts";
-import type { LogIn } from "../session/login/startup.ts";
+import type { KeptAccess, OpenedAs } from "../kept_access.ts";
+import type { Meters } from "../meter.ts";
+import { type NodeOpener, openNode } from "../open_node.ts";
+import type { LogIn, LoginWorld } from "../session/login/startup.ts";
 import { SharedStatements } from "../session/statements/shared_statements.ts";
 import type { ConnectionCaps } from "./connection_caps.ts";
 import type { HiddenCode } from "./hidden_code.ts";
+import { isDenied, isFull, noPassword } from "./login_refused.ts";
 import { ServerConnection } from "./server_connection.ts";
 import { type Lessee, type PoolLimits, ServerPool } from "./server_pool.ts";
 import {
@@ -34,6 +38,8 @@ export interface PoolingEngine extends NodeOpener {
   /** The limits of this engine, which are a part of the configured ones when there are several engines. */
   readonly limits: Limits;
   readonly keptAccess: KeptAccess;
+  readonly login: Pick<LoginWorld, "credentialOf">;
+  readonly meters: Meters;
   readonly clock: Clock;
   /** Milliseconds of a clock that does not change when the machine's clock is set. */
   readonly steadyClock: Clock;
@@ -79,6 +85,8 @@ export class UserPools {
   #mustProve = false;
   /** The connection on which a server has last said that they have not. */
   #checked: ServerConnection | undefined;
+  /** The facts about the role on which the greetings are based. */
+  #greetedAs: OpenedAs | undefined;
   /** The number of clients that are logging in to a server themselves, and the clients that wait to do so. */
   #alone = 0;
   readonly #turns: (() => void)[] = [];
@@ -118,6 +126,8 @@ export class UserPools {
         clock: () => world.engine.steadyClock(),
         caps: world.caps,
         isServing: () => world.isServing(node),
+        isWanted: () => this.clientCount > 0,
+        isStandby: () => node !== primaryOrMain(world.engine.state),
         open: () => this.#open(node),
         watch: (server) => this.#watch(node, server),
         cancel: ({ backend }) => void cancelOn(backend, world.engine.backendWorld, world.log),
@@ -142,7 +152,21 @@ export class UserPools {
   async #open(node: NodeId): Promise<ServerConnection> {
     const access = this.#access;
     if (access === undefined) throw new BackendUnavailable("no client has logged in yet");
-    return await this.#connect(node, () => secretOf(access));
+    const { secret } = access;
+    try {
+      return await this.#connect(node, () =>
+        secret ? Promise.resolve(secret) : Promise.reject(noPassword()),
+      );
+    } catch (error) {
+      // Connected clients outlast a change of their password when pool_passwd has the new one.
+      const entry = isDenied(error) ? this.#world.engine.login.credentialOf(this.user) : undefined;
+      const isOther =
+        (entry?.kind === "clear" || entry?.kind === "md5") && !isDeepStrictEqual(entry, secret);
+      if (!isOther) throw error;
+      const server = await this.#connect(node, async () => entry);
+      if (node === primaryOrMain(this.#world.engine.state)) this.doubtAccess();
+      return server;
+    }
   }
 
   async #connect(node: NodeId, secretFor: LogIn["secretFor"]): Promise<ServerConnection> {
@@ -203,10 +227,14 @@ export class UserPools {
   }
 
   /**
-   * Roles or settings have changed since the connections were opened, so other clients must not get them.
+   * Roles or settings may have changed since the connections were opened, so new clients must not get them. They serve the
+   * present clients until the next log-in, as the old password may open no others.
    */
-  renew(): void {
+  doubtAccess(): void {
     this.#mustProve = true;
+  }
+
+  #renew(): void {
     this.#greetings.clear();
     for (const pool of this.#pools) pool?.renew();
   }
@@ -238,7 +266,7 @@ export class UserPools {
       const access = this.#mustProve ? undefined : this.#access;
       const verdict = access && (await this.#judge(settings, node, signal));
       if (verdict === "changed") {
-        if (access === this.#access && !this.#mustProve) this.renew();
+        if (access === this.#access) this.doubtAccess();
         continue;
       }
       if (access === undefined || verdict === "busy") {
@@ -247,7 +275,12 @@ export class UserPools {
           signal.throwIfAborted();
           continue; // meanwhile there may be a shared connection
         }
-        return await this.#enterAlone(logIn, settings, node);
+        try {
+          return await this.#enterAlone(logIn, settings, node);
+        } catch (error) {
+          if (verdict === "busy" && this.#mustAwaitShared(node, error)) continue;
+          throw error;
+        }
       }
       await logIn.reuse(access);
       signal.throwIfAborted();
@@ -272,6 +305,7 @@ export class UserPools {
     } catch (error) {
       signal.throwIfAborted();
       if (patience.aborted) return "busy";
+      if (isDenied(error)) return "changed";
       throw error;
     }
     const { openedAs, backend } = server;
@@ -280,6 +314,8 @@ export class UserPools {
       const backends = at(node, backend);
       const { keptAccess } = this.#world.engine;
       if (!(await keptAccess.isCurrent({ identity: this, backends, openedAs }))) return "changed";
+      const isAsProven = !this.#mustProve && backend.demand === this.#access?.demand;
+      if (!isAsProven || !this.#isAsGreeted(server)) return "changed";
       this.#checked = server;
       return "same";
     } catch {
@@ -290,18 +326,38 @@ export class UserPools {
     }
   }
 
+  /** A connection that was opened after a change does not report that change, but shows it in its own facts. */
+  #isAsGreeted({ openedAs }: ServerConnection): boolean {
+    const before = this.#greetedAs;
+    this.#greetedAs = openedAs;
+    if (openedAs?.answer !== before?.answer) this.#greetings.clear();
+    return openedAs?.settings === before?.settings;
+  }
+
   /** Opens a connection with the client's own password. Only some clients may do so at the same time. */
   async #enterAlone(logIn: LogIn, settings: SessionSettings, node: NodeId): Promise<LoginResult> {
-    const opening = this.#connect(node, logIn.secretFor.bind(logIn)).catch((error) => {
+    const opening = this.#connectAs(logIn, node).catch((error) => {
       throw logIn.toldOf(error);
     });
     return await this.#withOwn(node, opening, async (server) => {
       const { demand } = server.backend;
       logIn.conclude([demand]);
       this.#access = { demand, secret: await logIn.secretGiven(demand) };
+      if (!this.#isAsGreeted(server) || this.#mustProve) this.#renew();
       this.#mustProve = false;
       return await this.#greeting(settings, () => this.#greet(settings, server));
     });
+  }
+
+  async #connectAs(logIn: LogIn, node: NodeId): Promise<ServerConnection> {
+    const secretFor = logIn.secretFor.bind(logIn);
+    try {
+      return await this.#connect(node, secretFor);
+    } catch (error) {
+      if (!isFull(error) || !this.#mustProve) throw error;
+      this.#renew(); // the outdated connections may take all the room that the server has
+      return await this.#connect(node, secretFor);
+    }
   }
 
   /** A log-in uses a connection beyond the pool's limits. The pool gets it afterwards if it has room. */
@@ -363,7 +419,17 @@ export class UserPools {
   /** No shared connection has become free, so one is opened for the greeting. */
   async #greetAlone(settings: SessionSettings, node: NodeId): Promise<LoginResult> {
     if (this.#alone >= this.#world.limits().size) return await this.#greetInTurn(settings, node);
-    return await this.#withOwn(node, this.#open(node), (server) => this.#greet(settings, server));
+    try {
+      return await this.#withOwn(node, this.#open(node), (server) => this.#greet(settings, server));
+    } catch (error) {
+      if (!this.#mustAwaitShared(node, error)) throw error;
+      return await this.#greetInTurn(settings, node);
+    }
+  }
+
+  /** Whether the server has room only for the connections that the pool has already. */
+  #mustAwaitShared(node: NodeId, error: unknown): boolean {
+    return isFull(error) && this.pool(node).hasConnections;
   }
 
   async #greet(settings: SessionSettings, server: ServerConnection): Promise<LoginResult> {

@@ -91,6 +91,8 @@ async function sentDuring(step: "examine" | "resetSettings"): Promise<readonly s
     limits: () => limits,
     clock: () => 0,
     isServing: () => true,
+    isWanted: () => true,
+    isStandby: () => false,
     open: () => Promise.reject(new Error("there is only one connection")),
     watch() {},
     cancel() {},

@@ -28,6 +28,7 @@ class Stage {
   now = 0;
   opened = 0;
   isServing = true;
+  isWanted = true;
   fails: Error | undefined;
   readonly pool: ServerPool;
 
@@ -36,6 +37,8 @@ class Stage {
       limits: () => ({ ...limits, ...own }),
       clock: () => this.now,
       isServing: () => this.isServing,
+      isWanted: () => this.isWanted,
+      isStandby: () => false,
       watch: () => {},
       cancel: () => {},
       open: async () => {
@@ -282,3 +285,35 @@ test("a new connection that its server has closed is lent to nobody", async () =
   await settle();
   expect(client.server?.backend.closed).toBe(false);
 });
+
+test("min_pool_size opens nothing without clients, or once the server has denied a log-in", async () => {
+  const stage = new Stage({ min: 1 });
+  stage.isWanted = false;
+  stage.pool.tick();
+  expect(stage.pool.isOpening).toBe(false);
+  stage.isWanted = true;
+  stage.fails = new BackendRefused(
+    "",
+    "",
+    errorResponse({ severity: "FATAL", code: "3D000", message: "dropped" }),
+  );
+  stage.pool.tick();
+  expect(stage.pool.isOpening).toBe(true);
+  await settle();
+  stage.pool.tick();
+  expect(stage.pool.isOpening).toBe(false);
+});
+
+test.each([true, false])(
+  "a renewal includes a connection that is being opened (its client stays: %p)",
+  async (stays) => {
+    const stage = new Stage();
+    const client = new Client().ask(stage.pool);
+    if (!stays) stage.pool.leave(client);
+    stage.pool.renew();
+    await settle();
+    expect([stage.opened, stage.pool.size, client.server !== undefined]).toEqual(
+      stays ? [2, 1, true] : [1, 0, false],
+    );
+  },
+);

@@ -1,8 +1,10 @@
 /** Pools under one max_db_connections or max_user_connections. Time is played, a millisecond at a step. */
+
 import { afterEach, beforeEach, describe, expect, jest, spyOn, test } from "bun:test";
 import { nodeId } from "../../../core/cluster/state.ts";
 import { encodeBackend, errorResponse, readyForQuery } from "../../../core/wire/backend.ts";
 import { encodeText } from "../../../core/wire/text.ts";
+import { Meters } from "../../../proxy/meter.ts";
 import type { ServerConnection } from "../../../proxy/pooling/server_connection.ts";
 import { type Lessee, type ServerPool, WaitedTooLong } from "../../../proxy/pooling/server_pool.ts";
 import { noSettings } from "../../../proxy/pooling/session_settings.ts";
@@ -57,6 +59,7 @@ class Stage {
       config,
       limits: config,
       state: clusterOf([{}, {}]),
+      meters: new Meters(() => this.now),
       gate: { isPaused: () => false },
       keptAccess: { note: async () => undefined },
       control: { connected() {}, lost() {} },

@@ -1,0 +1,28 @@
+/** The errors of a server that works, but does not let pgpool open a shared connection. */
+import { BackendRefused } from "../../core/auth/client.ts";
+import { AuthenticationFailed } from "../../core/errors.ts";
+
+const TOO_MANY_CONNECTIONS = "53300";
+const INVALID_PASSWORD = "28P01";
+
+export const isFull = (error: unknown): boolean =>
+  error instanceof BackendRefused && error.code === TOO_MANY_CONNECTIONS;
+
+/** Whether only an administrator can mend the cause: a password, pg_hba.conf, a missing role or database. */
+export const isDenied = (error: unknown): error is AuthenticationFailed =>
+  error instanceof BackendRefused ? !error.isTemporary : error instanceof AuthenticationFailed;
+
+/** The error for a client whose session cannot go on, since its primary denies each new connection. */
+export function sessionDenied(error: AuthenticationFailed): AuthenticationFailed {
+  const isServers = error instanceof BackendRefused;
+  return new AuthenticationFailed("the server no longer accepts the log-in of this session", {
+    sqlstate: (isServers ? error.code : undefined) ?? INVALID_PASSWORD,
+    detail: isServers ? error.detail : "It asks for another password than at the last log-in.",
+    hint: "Connect again.",
+  });
+}
+
+export const noPassword = (): AuthenticationFailed =>
+  new AuthenticationFailed("failed to authenticate with backend", {
+    detail: "It asks for a password, and the last log-in needed none.",
+  });
