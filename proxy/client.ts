@@ -2,14 +2,13 @@
  * A client in a session, until its end. It passes on what the client sends, carries out what the session
  * wants to have done, and gives the connections to the servers back. Its log-in is over (`ClientLogin`).
  */
+
 import type { AdminAnswer } from "../core/admin/answer.ts";
-import { BackendRefused } from "../core/auth/client.ts";
 import type { BackendNode, NodeId } from "../core/cluster/state.ts";
 import type { Config } from "../core/config/schema.ts";
 import { rebase } from "../core/config/session.ts";
 import type { PgpoolError } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
-import { withItem } from "../core/shared_empty.ts";
 import type { StatementFacts } from "../core/sql/facts.ts";
 import { errorResponse, toErrorResponse } from "../core/wire/backend.ts";
 import { FRONTEND } from "../core/wire/codes.ts";
@@ -19,11 +18,13 @@ import { type Channel, ChannelClosed } from "./channel.ts";
 import { type ClientSource, logDisconnection, logError, logMistake } from "./client_log.ts";
 import type { EngineServices } from "./engine_services.ts";
 import { greetingOf } from "./greeting.ts";
+import { HeldMessages, isUnfinished } from "./held_messages.ts";
 import { type LateResets, mayBeResetLate } from "./late_resets.ts";
 import { Meter } from "./meter.ts";
 import { NotedStatements } from "./noted_statements.ts";
 import { BackendSet } from "./pool.ts";
 import { ClientLeases, type LeaseHost, type SharedAccess } from "./pooling/client_leases.ts";
+import { isDenied } from "./pooling/login_refused.ts";
 import { Reconnection } from "./reconnection.ts";
 import { SessionReset, usedIn } from "./reset.ts";
 import { resetQueriesOf } from "./reset_queries.ts";
@@ -82,6 +83,8 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   lastHeardAt: number;
   /** `lastHeardAt` at the last tick. */
   #heardBeforeTick = 0;
+  /** The last tick at which the client waited for an answer. */
+  busySeenAt = 0;
   /** The last time when the client was seen idle while others waited for a slot. */
   idleSeenAt = 0;
   /** Only the `ChangingSet` of `Clients` uses this. */
@@ -90,7 +93,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   #own: Config | undefined;
   #cancelKey: CancelKey | undefined;
   /** The client's messages while its database is paused. */
-  #held: Uint8Array[] | undefined;
+  #held: HeldMessages | undefined;
   /** Is created when a server is lost. */
   #reconnection: Reconnection | undefined;
   /** Whether a server has reported a new value, which the next client must not be greeted with. */
@@ -193,7 +196,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
 
   /** A waiting statement of a client that leaves must not run, nor delay those behind it. */
   onLeaving(): void {
-    if (this.leases?.isWaiting)
+    if (this.isHeld || this.leases?.isWaiting)
       this.session.end({ kind: "broken", why: "the client left while it waited" });
   }
 
@@ -204,25 +207,29 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
 
   /** Keeps messages that begin something while the database is paused. Running transactions may end. */
   #hold(chunk: Uint8Array): boolean {
-    const { session, request } = this;
-    if (session.busy || session.inTransaction || chunk[0] === FRONTEND.Terminate) return false;
-    if (!this.#engine.gate.isPaused(request.database)) return false;
-    this.#held = withItem(this.#held, chunk.slice());
-    this.conn.pause();
+    if (!this.isHeld && (chunk[0] === FRONTEND.Terminate || this.#mayGoOn)) return false;
+    this.#held ??= new HeldMessages();
+    if (!this.#held.add(chunk)) this.conn.pause();
     return true;
   }
 
-  /** The client's database may not be paused any more. */
+  get #mayGoOn(): boolean {
+    if (!this.#engine.gate.isPaused(this.request.database)) return true;
+    return isUnfinished(this.session) || this.leases?.keepsAwaited === true;
+  }
+
+  /** The pause may be over, or a request in front of the held messages may have begun a transaction. */
   goOn(): void {
-    if (!this.isHeld || this.#engine.gate.isPaused(this.request.database)) return;
-    this.lastHeardAt = this.#engine.coarseNow;
-    for (const chunk of this.#held?.splice(0) ?? []) this.meter.fromClient(chunk);
+    if (this.#held === undefined || !this.#mayGoOn) return;
+    const { chunks } = this.#held;
+    this.#held = undefined;
     if (!this.#done) this.conn.resume();
+    for (const chunk of chunks) this.onData(chunk);
   }
 
   /** Whether messages of the client wait. */
   get isHeld(): boolean {
-    return this.#held !== undefined && this.#held.length > 0;
+    return this.#held !== undefined;
   }
 
   // ---------------------------------------------------------------- tasks of the session
@@ -230,6 +237,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   /** Is called once a second. `live` are the nodes in use. */
   tick(live: readonly NodeId[]): void {
     const { session } = this;
+    if (session.busy) this.busySeenAt = this.#engine.coarseNow;
     session.tick();
     session.adjustIdleTimers(this.lastHeardAt !== this.#heardBeforeTick);
     this.#heardBeforeTick = this.lastHeardAt;
@@ -352,8 +360,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   }
 
   failed(error: PgpoolError): void {
-    const isOurs = error instanceof BackendRefused && !error.isTemporary;
-    if (isOurs || !this.session.cancelWaiting(toErrorResponse(error)))
+    if (isDenied(error) || !this.session.cancelWaiting(toErrorResponse(error)))
       this.terminate(error, "FATAL");
     else logError(this.log, error);
   }

@@ -12,6 +12,8 @@ export type IdleClient = {
   readonly session: { readonly busy: boolean };
   /** Milliseconds, as `now`. */
   readonly lastHeardAt: number;
+  /** When it last waited for an answer. */
+  readonly busySeenAt: number;
   /** Whether it has sent something that waits, as its database is paused. */
   readonly isHeld: boolean;
   /** `bond` says why the client keeps a connection that it shares with others. */
@@ -20,11 +22,11 @@ export type IdleClient = {
 
 /** Returns the error for a client that must leave. `mustAllLeave` is true during online recovery. */
 export function idleTooLong(
-  { config, session, lastHeardAt, isHeld, leases }: IdleClient,
+  { config, session, lastHeardAt, busySeenAt, isHeld, leases }: IdleClient,
   now: number,
   mustAllLeave: boolean,
 ): ClientIdle | undefined {
-  const idleMs = session.busy ? 0 : now - lastHeardAt;
+  const idleMs = session.busy ? 0 : now - Math.max(lastHeardAt, busySeenAt);
   const {
     client_idle_limit: limit,
     client_idle_limit_in_recovery: inRecovery,
@@ -35,7 +37,8 @@ export function idleTooLong(
     if (exceeds(idleMs, inRecovery))
       return overLimit(`client_idle_limit_in_recovery:${inRecovery}`);
   }
-  if (!isHeld && exceeds(idleMs, limit)) return overLimit(`client_idle_limit:${limit}`);
+  if (isHeld) return undefined;
+  if (exceeds(idleMs, limit)) return overLimit(`client_idle_limit:${limit}`);
   if (leases?.bond === undefined || !exceeds(idleMs, kept)) return undefined;
   return new ClientIdle("terminating connection that kept a shared server connection", {
     detail: `It was idle for kept_connection_timeout (${kept} s), and keeps the connection for this: ${leases.bond}.`,

@@ -1,8 +1,10 @@
 /** Carries out an operator's action on one database, or on all. */
+
 import { ConsoleError, type DatabaseAction } from "../core/admin/console_command.ts";
 import type { Client } from "./client.ts";
 import { byAdministrator } from "./clients.ts";
 import type { Engine } from "./engine.ts";
+import { isUnfinished } from "./held_messages.ts";
 
 const LOOK_AGAIN_MS = 25;
 
@@ -29,8 +31,11 @@ export async function actOnDatabase(
     case "pause":
       if (!gate.pause(database)) throw new ConsoleError("already suspended/paused");
       try {
-        const isRunning = ({ session }: Client) => session.busy || session.inTransaction;
-        await until(() => !gate.isPaused(database) || !clients().some(isRunning));
+        const isRunning = ({ session }: Client) => session.busy || isUnfinished(session);
+        await until(() => {
+          engine.clients.each((client) => client.goOn());
+          return !gate.isPaused(database) || !clients().some(isRunning);
+        });
       } catch (error) {
         engine.resume(database);
         throw error;

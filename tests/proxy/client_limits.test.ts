@@ -12,6 +12,7 @@ const idle: IdleClient = {
   config,
   session: { busy: false },
   lastHeardAt: 0,
+  busySeenAt: 0,
   isHeld: false,
   leases: undefined,
 };
@@ -34,6 +35,14 @@ const cases: readonly [string, IdleClient, number, boolean, string | undefined][
   ["a negative limit ends everybody in recovery", rushed, 0, true, "online recovery"],
   ["and nobody else", rushed, 99_000, false, undefined],
   ["nobody keeps a shared connection for long", keeping, 10_001, false, "LISTEN"],
+  ["unless it waits for RESUME", { ...keeping, isHeld: true }, 99_000, false, undefined],
+  [
+    "the time of a statement does not count",
+    { ...idle, busySeenAt: 90_000 },
+    99_000,
+    true,
+    undefined,
+  ],
   ["but for a while", keeping, 10_000, false, undefined],
 ];
 

@@ -1,0 +1,104 @@
+/** PAUSE with clients that send pipelines, leave, or keep a connection for which others wait. */
+// No second run: a statement may run that must not.
+import { expect, test } from "bun:test";
+import {
+  bind,
+  cString,
+  eventually,
+  execute,
+  frame,
+  gatherResult,
+  parse,
+  type RawClient,
+  sync,
+} from "./harness.ts";
+import { upkeepStage } from "./upkeep_stage.ts";
+
+const withStage = upkeepStage();
+const statement = (sql: string) => [parse("", sql), bind(""), execute()];
+const untilPaused = (watcher: RawClient) =>
+  eventually(
+    () => watcher.rows("SHOW DATABASES"),
+    (all) => all.some(({ paused }) => paused === "1"),
+  );
+const console = { user: "postgres", database: "pgbouncer" };
+
+const modes = {
+  session: { pool_mode: "session" },
+  transaction: {},
+  replicating: { pool_mode: "session", backend_clustering_mode: "native_replication" },
+};
+for (const [mode, config] of Object.entries(modes)) {
+  test(
+    `${mode}: PAUSE stops a client that always has a request under way`,
+    withStage(config, async ({ connect, operator }) => {
+      const client = await connect();
+      const read = "SELECT pg_sleep(0.03)";
+      for (const texts of [[read], ["BEGIN", read, "COMMIT", read, read]]) {
+        let [sent, answered, isOver] = [0, 0, false];
+        const send = () => client.send(...statement(texts[sent++ % texts.length] ?? ""), sync);
+        const work = async () => {
+          for (send(), send(); answered < sent; answered++) {
+            expect(gatherResult(await client.until("Z")).errors).toEqual([]);
+            if (!isOver) send();
+          }
+        };
+        const working = work();
+        await eventually(
+          () => answered,
+          (count) => count > 3,
+        );
+        await operator.rows("PAUSE test");
+        isOver = true;
+        await operator.rows("RESUME test");
+        await working;
+      }
+    }),
+  );
+
+  test(
+    `${mode}: PAUSE waits for the Sync that commits a write`,
+    withStage(config, async ({ primary, user, connect, operator }) => {
+      const [client, watcher] = [await connect(), await connect(console)];
+      client.send(...statement(`INSERT INTO ${user} VALUES (1)`), frame("H"));
+      await client.until("C");
+      const paused = operator.rows("PAUSE test");
+      await untilPaused(watcher);
+      client.send(sync);
+      await paused;
+      expect(await primary.value(`SELECT count(*) FROM ${user}`)).toBe("1");
+    }),
+  );
+}
+
+test(
+  "a client that leaves during a pause frees its place, and its statement does not run",
+  withStage({}, async ({ primary, user, connect, operator, untilPool }) => {
+    const client = await connect();
+    await client.rows("LISTEN x");
+    await operator.rows("PAUSE test");
+    client.send(frame("Q", cString(`INSERT INTO ${user} VALUES (1)`)));
+    client.destroy();
+    await untilPool("cl_active", 0);
+    await operator.rows("RESUME test");
+    expect(await primary.value(`SELECT count(*) FROM ${user}`)).toBe("0");
+  }),
+);
+
+test(
+  "a client may give back the connection for which another one waits, and that wait is counted",
+  withStage({ default_pool_size: 1 }, async ({ connect, operator, untilPool }) => {
+    const [keeper, waiter, watcher] = [await connect(), await connect(), await connect(console)];
+    await keeper.rows("LISTEN x");
+    const answer = waiter.rows("SELECT 1 AS n");
+    await untilPool("cl_waiting", 1);
+    const paused = operator.rows("PAUSE test");
+    await untilPaused(watcher);
+    await keeper.rows("UNLISTEN x");
+    expect([await paused, await answer]).toEqual([[], [{ n: "1" }]]);
+    await eventually(
+      () => operator.rows("SHOW STATS"),
+      (all) => all.some(({ total_wait_time: time }) => Number(time) > 0),
+    );
+  }),
+);
