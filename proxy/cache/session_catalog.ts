@@ -351,7 +351,8 @@ export class SessionCatalog implements CatalogLookups {
       this.#ownColumns = ownMap(this.#ownColumns);
       this.#ownColumns.set(key, table);
     }
-    if (needsVersion(answer, stores)) return;
+    // With outdated columns the nodes could differ, so those from an old snapshot are shared only by their version.
+    if (ownOnly || stores.transaction !== undefined) return;
     const lifeMs = table === noTable ? DOUBTFUL_EXPIRE_MS : stores.lifeMs;
     stores.lasting?.columns.set(key, this.#entry(table, lifeMs));
   }
@@ -366,7 +367,7 @@ export class SessionCatalog implements CatalogLookups {
   #read(name: RelationName, code: string, stores: Stores): ColumnsAnswer {
     const [version, columns] = splitVersion(code);
     const answer = readColumns(name, columns === "" || columns === ABSENT ? null : columns);
-    if (version === "" || !needsVersion(answer, stores)) return answer;
+    if (version === "" || this.#temporaries.get(name.name) === true) return answer;
     const [key, entry] = [this.#columnsKey(name), this.#entry(answer, DOUBTFUL_EXPIRE_MS)];
     stores.lasting?.versions.set(`${key}\0${version}`, entry);
     stores.lasting?.versions.set(key, entry);
@@ -443,10 +444,6 @@ export class SessionCatalog implements CatalogLookups {
 
 const mayImportSnapshot = ({ reason, multiStatement }: StatementFacts): boolean =>
   multiStatement || reason === "snapshot_setting";
-
-/** With outdated columns the nodes could differ, so those from an old snapshot are not shared without their version. */
-const needsVersion = ({ ownOnly }: ColumnsAnswer, { transaction }: Stores): boolean =>
-  ownOnly || transaction !== undefined;
 
 /** The questions whose answers are valid beyond this session and transaction. */
 const lastingKinds: ReadonlySet<CatalogQuestion["kind"]> = new Set([

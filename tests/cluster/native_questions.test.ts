@@ -18,6 +18,12 @@ const cases = {
     insert,
     "COMMIT",
   ],
+  "behind a CALL": [
+    `${table}; CREATE PROCEDURE p() BEGIN ATOMIC END`,
+    "SELECT count(*) FROM t",
+    "CALL p()",
+    insert,
+  ],
   "two schemas": [`${table}; CREATE SCHEMA x CREATE TABLE t ()`, "SELECT count(*) FROM t", insert],
 };
 
