@@ -360,8 +360,10 @@ export class SessionCatalog implements CatalogLookups {
   /** When the version is unknown, the next question is for the columns themselves. */
   #confirmed(key: string, version: string): ColumnsAnswer | undefined {
     const known = version === "" ? undefined : this.#versioned(`${key}\0${version}`);
-    if (known === undefined) this.#lasting.versions.delete(key);
-    return known;
+    if (known !== undefined) return known;
+    this.#lasting.versions.delete(key);
+    this.#lasting.columns.delete(key);
+    return undefined;
   }
 
   #read(name: RelationName, code: string, stores: Stores): ColumnsAnswer {
