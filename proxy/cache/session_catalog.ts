@@ -184,13 +184,26 @@ export class SessionCatalog implements CatalogLookups {
 
   columns(name: RelationName): TableColumns | undefined {
     const key = this.#columnsKey(name);
-    const own = this.#decision?.columns.get(key) ?? this.#transaction?.columns.get(key);
+    const own =
+      this.#usedColumns.get(key) ??
+      this.#decision?.columns.get(key) ??
+      this.#transaction?.columns.get(key);
     if (own !== undefined || this.#redefined) return own;
     const temporary = this.temporary(name.name);
     // A temporary table of this session may hide the other table of this name.
     if (temporary !== false) return temporary ? this.#ownColumns.get(key) : undefined;
     this.#lasting.follow(this.#shared.generation);
-    return this.#fresh(this.#lasting.columns.get(key));
+    const shared = this.#fresh(this.#lasting.columns.get(key));
+    if (shared !== undefined) this.#usedColumns = ownMap(this.#usedColumns).set(key, shared);
+    return shared;
+  }
+
+  /** A statement is rewritten after its decision, and needs these shared columns even if they have expired meanwhile. */
+  #usedColumns: Map<string, TableColumns> = emptyMap;
+
+  /** A decision begins, or begins again with more answers. */
+  deciding(): void {
+    this.#usedColumns = emptyMap;
   }
 
   get dependsOnSettings(): boolean {

@@ -90,6 +90,7 @@ export class CatalogQuestions {
 
   /** The next statement is decided, for which answers about the last one are not valid. */
   deciding(): void {
+    this.#catalog.deciding();
     if (!this.#decided) return;
     this.#decided = false;
     this.#catalog.decided();

@@ -50,6 +50,19 @@ describe("the relation cache", () => {
     expect(cache.session("another").relation(table)).toBeUndefined();
   });
 
+  test.each([
+    ["expire", () => (now += 10_000)],
+    ["are removed", () => cache.invalidate("db")],
+  ])("keeps the columns of a decision until the next one, although they %s", (_, lose) => {
+    learn(other, { kind: "columns", relation: table }, "[]");
+    mine.temporariesPossible = false;
+    expect(mine.columns(table)).toBeDefined();
+    lose();
+    expect(mine.columns(table)).toBeDefined();
+    mine.deciding();
+    expect(mine.columns(table)).toBeUndefined();
+  });
+
   test("keeps temporary tables to the session that asked", () => {
     learn(mine, askTemporary, "e");
     expect([mine.temporary("t"), other.temporary("t")]).toEqual([true, undefined]);
