@@ -126,6 +126,9 @@ export class ModelPostgres {
     if (!asides.has(message.kind)) {
       const lost = this.#losses.get(this.#count);
       this.#losses.delete(this.#count);
+      const isDeallocate =
+        message.kind === "CommandComplete" && message.tag.startsWith("DEALLOCATE");
+      if (lost !== undefined && isDeallocate) this.sql.undoDeallocate();
       if (lost !== undefined && message.kind !== "ErrorResponse") throw new Lost(lost);
       this.#count++;
       if (lost !== undefined) {

@@ -281,6 +281,12 @@ export class SqlSession {
     this.settings.set("transaction_isolation", level);
   }
 
+  /** The node that ran the last DEALLOCATE was lost, so the others still have the statements. */
+  undoDeallocate(): void {
+    for (const [name, plan] of this.#beforeDeallocate) this.statements.set(name, plan);
+  }
+  #beforeDeallocate: readonly (readonly [string, Plan])[] = [];
+
   refuseWhenFailed(plan: Plan): void {
     if (this.#block !== "failed" || plan.ends) return;
     throw new ModelError(
@@ -538,6 +544,7 @@ export class SqlSession {
       case "execute":
         return this.#execute(name);
       case "deallocate":
+        this.#beforeDeallocate = [...this.statements];
         if (name === "ALL") this.#dropNamed();
         else if (!this.statements.delete(name)) throw unknownStatement(name);
         return done(name === "ALL" ? "DEALLOCATE ALL" : "DEALLOCATE");
