@@ -43,12 +43,19 @@ export const forAnySession = (text: string, { strings, schemas }: PrintedWith): 
 /** A date in another DateStyle than ISO. */
 const styledDate = /'(?!\d{4}-)\w[^']*\d{4}[^']*'::(?:date|timestamp)/;
 
+/** With the IntervalStyle sql_standard one sign is valid for the days and the time. */
+const styledInterval = /'-\d+ \d[^']*'::interval/;
+
 /** A collation, or the name of an object as a constant. */
 const namedObject = / COLLATE |'::reg/;
 
 /** Whether even the result of `forAnySession` is valid only with the present settings, when it is cast to this type. */
 export function dependsOnSettings(text: string, type: string, printed: PrintedWith): boolean {
-  if (printed.hasOperator || styledDate.test(text) || namedObject.test(text)) return true;
+  if (
+    printed.hasOperator ||
+    [styledDate, styledInterval, namedObject].some((each) => each.test(text))
+  )
+    return true;
   if (printed.types?.some((name) => `${text}::${type}`.includes(`::${name}`))) return true;
   // An overloaded function cannot get its schema, as the text may also call another one of its name.
   return Object.entries(printed.schemas ?? {}).some(

@@ -1,6 +1,6 @@
 /**
- * A short text that changes whenever the answer about a table's columns (table_columns.ts) may. A server finds it much
- * faster. It does not show a change of a domain's default, or a new name of a function, type or schema.
+ * The version of a table tells whether an earlier answer about its columns (table_columns.ts) is still valid, and a server finds
+ * it faster than these. It stays the same when a schema, or a function or type in a default, gets another name.
  */
 import { inHex } from "./any_encoding.ts";
 import type { RelationName } from "./parse_tree.ts";
@@ -8,12 +8,14 @@ import { tablesNamed } from "./table_columns.ts";
 
 /** A server prints defaults and types by these settings. */
 const settings = inHex(
-  "pg_catalog.concat(pg_catalog.current_schemas(false), pg_catalog.current_setting('DateStyle'))",
+  "pg_catalog.concat(pg_catalog.current_schemas(false), pg_catalog.current_setting('DateStyle'), " +
+    "pg_catalog.current_setting('IntervalStyle'))",
 );
 
-/** Each change of a column, also of its default, makes a new row in pg_attribute. */
+/** Each change of a column, also of its default, makes a new row in pg_attribute. The default of a domain is in pg_type. */
 const columnRows =
-  "ARRAY(SELECT ROW(a.xmin, a.ctid) FROM pg_catalog.pg_attribute AS a " +
+  "ARRAY(SELECT ROW(a.xmin, a.ctid, (SELECT t.xmin FROM pg_catalog.pg_type AS t " +
+  "WHERE t.oid OPERATOR(pg_catalog.=) a.atttypid)) FROM pg_catalog.pg_attribute AS a " +
   "WHERE a.attrelid OPERATOR(pg_catalog.=) c.oid AND a.attnum OPERATOR(pg_catalog.>) 0)";
 
 /** An SQL expression for the version in angle brackets. It is null when the session finds no such table. */

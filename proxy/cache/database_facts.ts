@@ -16,7 +16,7 @@ export class DatabaseFacts {
   readonly columns: TwoGenerations<Entry<TableColumns>>;
   /**
    * Columns that are valid only while a server confirms their version (core/sql/table_version.ts), by the table's key with
-   * that version. The key alone has the latest, and so tells that a question for the version may suffice.
+   * that version. An entry under the key without a version shows that some version of the table is known.
    */
   readonly versions: TwoGenerations<Entry<ColumnsAnswer>>;
   readonly name: string;

@@ -350,7 +350,8 @@ export class SessionCatalog implements CatalogLookups {
 
   #storeColumns(name: RelationName, code: string, stores: Stores): void {
     const key = this.#columnsKey(name);
-    const answer = code.startsWith(ONLY_VERSION)
+    const isVersion = code.startsWith(ONLY_VERSION);
+    const answer = isVersion
       ? this.#confirmed(key, code.slice(ONLY_VERSION.length))
       : this.#read(name, code, stores);
     if (answer === undefined) return;
@@ -366,7 +367,7 @@ export class SessionCatalog implements CatalogLookups {
     }
     // With outdated columns the nodes could differ, so those from an old snapshot are shared only by their version.
     if (ownOnly || stores.transaction !== undefined) return;
-    const lifeMs = table === noTable ? DOUBTFUL_EXPIRE_MS : stores.lifeMs;
+    const lifeMs = table === noTable || isVersion ? DOUBTFUL_EXPIRE_MS : stores.lifeMs;
     stores.lasting?.columns.set(key, this.#entry(table, lifeMs));
   }
 

@@ -62,6 +62,7 @@ const conversations = {
   ),
   "a domain over a domain": `CREATE DOMAIN b AS int[] | CREATE DOMAIN d AS b | CREATE TABLE t (i int, a d DEFAULT ARRAY[sign(extract(year FROM now())) * 1.6]) | ${insert}`,
   DateStyle: `${table("date", noon)} | SET DateStyle = SQL, DMY | ${insert} | RESET DateStyle | ${insert}`,
+  IntervalStyle: `${table("int", "extract(epoch FROM interval '-1 day -2 hours')")} | SET IntervalStyle = sql_standard | ${insert} | RESET IntervalStyle | ${insert}`,
   backslashes: `${table("text", "'ä\\'")} | SET client_encoding = LATIN1 | SET standard_conforming_strings = off | ${insert} | RESET standard_conforming_strings | ${insert}`,
   "a table that is made anew": `${plain} | ${update} | DROP TABLE t | EXECUTE s | ${plain}; EXECUTE s; COMMIT`,
   "DEALLOCATE of what cannot be prepared again": `${plain} | ${update} | ALTER TABLE t DROP a | EXECUTE s | DEALLOCATE s | PREPARE s AS ${insert} | EXECUTE s`,
