@@ -170,7 +170,7 @@ export class ServerPool {
   wait(lessee: Lessee): void {
     this.#waiting.add(lessee, this.#world.clock());
     const { size } = this.#world.limits();
-    if (this.#waiting.size <= this.#opening) return;
+    if (this.#waiting.size <= this.#opening || this.#isRefused) return;
     if (this.size < size || (lessee.holdsOther && isStuck(this))) this.#openIfAllowed();
   }
 
@@ -225,6 +225,7 @@ export class ServerPool {
   add(server: ServerConnection): void {
     if (!server.backend.closed) {
       this.refusal = undefined;
+      this.#isRefused = false;
       this.newest = server;
       this.#keep(server);
     }
@@ -326,7 +327,8 @@ export class ServerPool {
       lessee.granted(server);
     }
     const { size } = this.#world.limits();
-    if (this.#waiting.size > this.#opening && this.size < size) this.#openIfAllowed();
+    if (this.#waiting.size > this.#opening && this.size < size && !this.#isRefused)
+      this.#openIfAllowed();
   }
 
   /** Called once a second. */

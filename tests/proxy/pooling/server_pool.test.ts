@@ -164,6 +164,8 @@ test("a server that is full is asked again, and nobody is refused", async () => 
   const client = new Client().ask(stage.pool);
   await settle();
   expect(client.error).toBeUndefined();
+  new Client().ask(stage.pool);
+  expect(stage.pool.isOpening).toBe(false);
   stage.fails = undefined;
   stage.pool.tick();
   await settle();
