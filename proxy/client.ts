@@ -11,7 +11,6 @@ import type { PgpoolError } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
 import type { StatementFacts } from "../core/sql/facts.ts";
 import { errorResponse, toErrorResponse } from "../core/wire/backend.ts";
-import { FRONTEND } from "../core/wire/codes.ts";
 import { type Backend, changedParameters } from "./backend.ts";
 import { type CancelKey, type CancelKeys, cancelOn } from "./cancel_keys.ts";
 import { type Channel, ChannelClosed } from "./channel.ts";
@@ -207,15 +206,21 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
 
   /** Keeps messages that begin something while the database is paused. Running transactions may end. */
   #hold(chunk: Uint8Array): boolean {
-    if (!this.isHeld && (chunk[0] === FRONTEND.Terminate || this.#mayGoOn)) return false;
+    if (!this.isHeld && this.#mayGoOn) return false;
     this.#held ??= new HeldMessages();
     if (!this.#held.add(chunk)) this.conn.pause();
+    // Running statements may end, as in front of any Terminate. The held ones do not run.
+    const { terminate } = this.#held;
+    if (terminate === undefined || this.session.stream.hasPartialMessage) return true;
+    this.#held = undefined;
+    this.meter.fromClient(terminate);
     return true;
   }
 
   get #mayGoOn(): boolean {
-    if (!this.#engine.gate.isPaused(this.request.database)) return true;
-    return isUnfinished(this.session) || this.leases?.keepsAwaited === true;
+    const { session, request, leases } = this;
+    if (request.replication || !this.#engine.gate.isPaused(request.database)) return true;
+    return isUnfinished(session) || (!session.busy && leases?.isAwaited === true);
   }
 
   /** The pause may be over, or a request in front of the held messages may have begun a transaction. */

@@ -1,4 +1,7 @@
 /** Keeps what a client sends while its database is paused. */
+
+import { int32At } from "../core/wire/bytes.ts";
+import { FRONTEND } from "../core/wire/codes.ts";
 import type { Session } from "./session/session.ts";
 
 /** The client's socket is read up to this size, so that its end is noticed. */
@@ -14,13 +17,24 @@ export class HeldMessages {
     this.#size += chunk.length;
     return this.#size < HELD_BYTES_MAX;
   }
+
+  /** The Terminate at the end, if whole messages lead up to it. */
+  get terminate(): Uint8Array | undefined {
+    const bytes = Buffer.concat(this.chunks);
+    const last = bytes.length - 5;
+    let at = 0;
+    while (at < last) at += 1 + Math.max(4, int32At(bytes, at + 1));
+    const isThere = at === last && bytes[at] === FRONTEND.Terminate && int32At(bytes, at + 1) === 4;
+    return isThere ? bytes.subarray(at) : undefined;
+  }
 }
 
 /** Whether only further messages of the client can end what it has begun on a server. */
 export function isUnfinished(session: Session): boolean {
-  const { expects, links } = session.requests;
+  const { expects, segment } = session.requests;
   if (session.inTransaction) return true;
-  if (expects === "request" && session.router.transaction.own !== "none") return true;
-  if (expects === "data" || expects === "sync" || session.stream.isMidMessage) return true;
-  return links.some((link) => link?.inSegment);
+  if (expects !== "nothing" && session.router.transaction.own !== "none") return true;
+  if (expects === "data" || session.stream.isMidMessage) return true;
+  // asyncpg sends no Sync behind the Parse of a statement that it only prepares.
+  return segment?.isOpen === true && (segment.hasExecuted || session.busy);
 }

@@ -347,9 +347,9 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     return this.#remains?.bond;
   }
 
-  /** Whether other clients wait for a connection that this one keeps. */
-  get keepsAwaited(): boolean {
-    return this.#leases.some((lease) => lease?.isAwaited && this.#keeps(lease.node));
+  /** Whether other clients wait for a connection that this one has. */
+  get isAwaited(): boolean {
+    return this.#leases.some((lease) => lease?.isAwaited);
   }
 
   get left(): Leaves {

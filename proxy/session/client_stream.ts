@@ -114,6 +114,11 @@ export class ClientStream {
     return this.#bodyLeft > 0;
   }
 
+  /** Whether the beginning of a message is stored here until its end arrives. */
+  get hasPartialMessage(): boolean {
+    return this.#partial !== undefined;
+  }
+
   /** Whether the next bytes may be sent on without being read here. */
   get isAtRest(): boolean {
     return this.#isReady && !this.#nodesFull && this.#isBetweenMessages;

@@ -68,6 +68,8 @@ export interface RequestHandler extends MessageReader, TimedNodes {
   observer: Observer | undefined;
   /** Only native replication and snapshot isolation have it. */
   readonly wait?: NodeWait;
+  /** Only the other modes have it. */
+  readonly segment?: { readonly isOpen: boolean; readonly hasExecuted: boolean };
 
   // ---------------------------------------------------------------- the client's messages
 

@@ -1,5 +1,6 @@
 /** PAUSE with clients that send pipelines, leave, or keep a connection for which others wait. */
 // No second run: a statement may run that must not.
+
 import { expect, test } from "bun:test";
 import {
   bind,
@@ -12,6 +13,7 @@ import {
   type RawClient,
   sync,
 } from "./harness.ts";
+import { untilWaiting } from "./replicated_stage.ts";
 import { upkeepStage } from "./upkeep_stage.ts";
 
 const withStage = upkeepStage();
@@ -57,9 +59,15 @@ for (const [mode, config] of Object.entries(modes)) {
   );
 
   test(
-    `${mode}: PAUSE waits for the Sync that commits a write`,
+    `${mode}: PAUSE waits for the Sync that commits a write, but not for one behind a Parse`,
     withStage(config, async ({ primary, user, connect, operator }) => {
-      const [client, watcher] = [await connect(), await connect(console)];
+      const [client, watcher, preparing] = [
+        await connect(),
+        await connect(console),
+        await connect(),
+      ];
+      preparing.send(parse("s", "SELECT 1"), frame("H"));
+      await preparing.until("1");
       client.send(...statement(`INSERT INTO ${user} VALUES (1)`), frame("H"));
       await client.until("C");
       const paused = operator.rows("PAUSE test");
@@ -99,6 +107,26 @@ test(
     await eventually(
       () => operator.rows("SHOW STATS"),
       (all) => all.some(({ total_wait_time: time }) => Number(time) > 0),
+    );
+  }),
+);
+
+test(
+  "a running write is completed when a held statement and a Terminate follow it",
+  withStage({}, async ({ primary, user, connect, operator }) => {
+    const [client, locker, watcher] = [await connect(), await connect(), await connect(console)];
+    await locker.rows(`BEGIN; LOCK ${user}`);
+    const insert = frame("Q", cString(`INSERT INTO ${user} VALUES (1)`));
+    client.send(insert);
+    await untilWaiting(primary);
+    const paused = operator.rows("PAUSE test");
+    await untilPaused(watcher);
+    client.send(insert, frame("X"));
+    await locker.rows("COMMIT");
+    await Promise.all([paused, client.closed()]);
+    await eventually(
+      () => primary.value(`SELECT count(*) FROM ${user}`),
+      (count) => count === "1",
     );
   }),
 );

@@ -108,6 +108,11 @@ export class Segment {
     return this.#here !== "nothing" || this.#elsewhere !== "nothing";
   }
 
+  /** Whether a node has executed something of the segment. */
+  get hasExecuted(): boolean {
+    return this.#here !== "nothing" || this.#elsewhere === "ran" || this.#elsewhere === "read";
+  }
+
   /** Whether the rest of the segment must run on the node for writes. */
   get staysOnPrimary(): boolean {
     return this.#here === "ran";
