@@ -148,7 +148,7 @@ const EVENTS_SHOWN = 10;
 
 /** Ends with a newline. */
 export function screenText(overview: Overview, screen: Pick<Screen, "now" | "colours">): string {
-  const { server, sessions, pool } = overview;
+  const { server, sessions, pool, shared } = overview;
   const now = screen.now();
   const life =
     server === undefined
@@ -166,6 +166,9 @@ export function screenText(overview: Overview, screen: Pick<Screen, "now" | "col
         return `           ${count} ${printable(user)} in ${printable(database)}`;
       }),
       `pool       ${pool.used} of ${pool.places} places hold connections, ${pool.inUse} in use`,
+      ...(shared
+        ? [`shared     ${shared.clients} clients, ${shared.waiting} waiting for a connection`]
+        : []),
       ...(overview.cache === undefined ? [] : [cacheLine(overview.cache)]),
     ].join("\n"),
     ...(server === undefined ? [] : [eventLines(overview)]),

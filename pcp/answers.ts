@@ -7,7 +7,7 @@ import type { Table } from "../core/admin/table.ts";
 import type { AdminView } from "../core/admin/view.ts";
 import { type BackendNode, roleOf, STATUS_NUMBERS } from "../core/cluster/state.ts";
 import { PcpError } from "../core/pcp/frame.ts";
-import { CACHE_MARK } from "../core/pcp/overview.ts";
+import { CACHE_MARK, type OverviewShared, SHARED_MARK } from "../core/pcp/overview.ts";
 import { encodeNodeRecord, type NodeRecord, roleNames } from "../core/pcp/records.ts";
 import { encodeArray, encodeTexts } from "../core/pcp/reply.ts";
 import { numberIn } from "../core/pcp/request.ts";
@@ -108,7 +108,7 @@ export const poolStatus = (view: AdminView): Frames =>
 /**
  * A request that Pgpool-II does not have: the version and start time, and the last events as triples of
  * time, node and text. With the query cache there is one more triple, whose node is `cache` and whose text
- * is JSON.
+ * is JSON. Shared connections have such a triple too.
  */
 export function status(services: PcpServices): Frames {
   const view = services.view();
@@ -118,7 +118,22 @@ export function status(services: PcpServices): Frames {
   const events = services
     .events()
     .flatMap(({ at, node, text }) => [seconds(at), node === undefined ? "" : String(node), text]);
-  const numbers = cache === undefined ? [] : ["", CACHE_MARK, JSON.stringify(cache)];
+  const numbers = [...marked(CACHE_MARK, cache), ...marked(SHARED_MARK, sharedNumbers(view))];
   const words = [productVersion, seconds(startedAt), cluster.mode, ...events, ...numbers];
   return [encodeTexts("s", words)];
+}
+
+const marked = (mark: string, numbers: object | undefined): readonly string[] =>
+  numbers === undefined ? [] : ["", mark, JSON.stringify(numbers)];
+
+function sharedNumbers(view: AdminView): OverviewShared | undefined {
+  const pools = view.serverPools();
+  if (pools.length === 0) return undefined;
+  const sum = (key: "inUse" | "idle" | "waiting", id?: number) =>
+    pools.reduce((total, pool) => total + ((id ?? pool.node) === pool.node ? pool[key] : 0), 0);
+  const nodes = view.cluster.nodes.map(({ id }) => ({
+    inUse: sum("inUse", id),
+    idle: sum("idle", id),
+  }));
+  return { clients: view.sharingClients().length, waiting: sum("waiting"), nodes };
 }

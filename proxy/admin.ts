@@ -198,7 +198,7 @@ function sharingClientOf(engine: Engine, client: Client, leases: ClientLeases): 
     pid: source.pid,
     database: request.database,
     user: request.user,
-    applicationName: source.applicationName,
+    applicationName: request.applicationName,
     host: hostOf(conn.peer),
     port: portOf(conn.peer),
     connectedAt: client.startedAt,

@@ -52,7 +52,7 @@ export function consoleTable(
 const shows: {
   readonly [S in Exclude<ConsoleShow, "help">]: (view: AdminView, facts: ConsoleFacts) => Table;
 } = {
-  clients: (view, { now }) => table(socketShape, [...clients(view), ...waiters(view, now)]),
+  clients: (view, { now }) => table(socketShape, [...clients(view, now), ...waiters(view, now)]),
   servers: (view) => table(socketShape, servers(view)),
   pools,
   stats,
@@ -113,14 +113,21 @@ const socketShape: Shape = [
 const clientMark = (pid: number): string => `client-${pid}`;
 const serverMark = (node: number, pid: number): string => `server-${node}-${pid}`;
 
-const clients = (view: AdminView): readonly Row[] =>
+/** The columns wait and wait_us. */
+function waitSince(since: number, now: number): readonly number[] {
+  const ms = Math.max(0, now - since);
+  return [Math.floor(ms / 1000), Math.floor(ms % 1000) * 1000];
+}
+
+const clients = (view: AdminView, now: number): readonly Row[] =>
   clientsOf(view).map((client) => {
     const { user, database, host, server, pid } = client;
     const address = host === "[local]" ? "unix" : host;
     const state = client.status === WAITS_FOR_SERVER ? "waiting" : "active";
     return [
       ...["C", user, database, state, address, Number(client.port), "", view.config.port],
-      ...[formatTime(client.connectedAt), formatTime(client.heardAt), 0, 0, 0, clientMark(pid)],
+      ...[formatTime(client.connectedAt), formatTime(client.heardAt)],
+      ...[...waitSince(state === "waiting" ? client.heardAt : now, now), 0, clientMark(pid)],
       ...[server === undefined ? "" : serverMark(server.node, server.pid), 0, client.tls],
       ...[client.applicationName, 0, pid],
     ];
@@ -128,11 +135,10 @@ const clients = (view: AdminView): readonly Row[] =>
 
 const waiters = (view: AdminView, now: number): readonly Row[] =>
   view.waiting().map(({ user, database, since }) => {
-    const ms = Math.max(0, now - since);
     const time = formatTime(since);
     return [
       ...["C", user, database, "waiting", "", 0, "", view.config.port, time, time],
-      ...[Math.floor(ms / 1000), Math.round(ms % 1000) * 1000, 0, "", "", 0, "", "", 0, 0],
+      ...[...waitSince(since, now), 0, "", "", 0, "", "", 0, 0],
     ];
   });
 

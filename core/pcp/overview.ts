@@ -26,6 +26,8 @@ export type Overview = {
   };
   /** The sets of server connections in the pool. */
   readonly pool: { readonly places: number; readonly used: number; readonly inUse: number };
+  /** Undefined when no connections are shared. Those that are count in `nodes`, but not in `sessions` and `pool`. */
+  readonly shared?: OverviewShared | undefined;
   /** Undefined when the query cache is off, and for Pgpool-II. */
   readonly cache: OverviewCache | undefined;
   /** The oldest first; empty for Pgpool-II. */
@@ -54,8 +56,19 @@ export type OverviewNode = {
 
 /** Marks the cache statistics, in the place of an event's node. */
 export const CACHE_MARK = "cache";
+/** The same for the numbers of shared connections. */
+export const SHARED_MARK = "shared";
 
 const count = z.number().catch(0);
+
+const sharedNumbers = z.object({
+  clients: count,
+  waiting: count,
+  /** By node id. */
+  nodes: z.array(z.object({ inUse: count, idle: count })).catch([]),
+});
+
+export type OverviewShared = Readonly<z.infer<typeof sharedNumbers>>;
 
 /**
  * The statistics of the query cache. A value that another release does not send is 0. All are counts since
@@ -89,12 +102,14 @@ export function overviewOf(
   const sets = new Map(processes.map((row) => [setOf(row), row]));
   const used = [...sets.values()].filter(isUsed);
   const [version = "", startedAt = "", mode = "", ...events] = own ?? [];
+  const shared = sharedNumbers.optional().parse(marked(events, SHARED_MARK));
   return {
     server: own && { version, startedAt: Number(startedAt), mode },
-    nodes: nodes.map((node, id) => overviewNode(node, id, processes)),
+    nodes: nodes.map((node, id) => overviewNode(node, id, processes, shared?.nodes[id])),
     sessions: { places: places.size, ...sessionsOf(processes) },
     pool: { places: sets.size, used: used.length, inUse: used.filter(isConnected).length },
-    cache: cacheOf(events),
+    shared,
+    cache: cacheStatistics.optional().parse(marked(events, CACHE_MARK)),
     events: eventsOf(events),
   };
 }
@@ -108,6 +123,7 @@ function overviewNode(
   node: NodeRecord,
   id: number,
   processes: readonly ProcessRecord[],
+  shared = { inUse: 0, idle: 0 },
 ): OverviewNode {
   const own = processes.filter(
     (row) =>
@@ -128,8 +144,8 @@ function overviewNode(
     replicationState: node.replicationState ?? "",
     replicationSyncState: node.replicationSyncState ?? "",
     lastStatusChange,
-    pooledConnections: own.length,
-    connectionsInUse: own.filter(isConnected).length,
+    pooledConnections: own.length + shared.inUse + shared.idle,
+    connectionsInUse: own.filter(isConnected).length + shared.inUse,
   };
 }
 
@@ -165,16 +181,16 @@ function countEach(values: readonly string[]): ReadonlyMap<string, number> {
   return counts;
 }
 
-function cacheOf(texts: readonly string[]): OverviewCache | undefined {
-  const at = texts.indexOf(CACHE_MARK);
-  return at % 3 === 1 ? cacheStatistics.parse(JSON.parse(texts[at + 1] ?? "{}")) : undefined;
+function marked(texts: readonly string[], mark: string): unknown {
+  const at = texts.indexOf(mark);
+  return at % 3 === 1 ? JSON.parse(texts[at + 1] ?? "{}") : undefined;
 }
 
 function eventsOf(texts: readonly string[]): readonly OverviewEvent[] {
   const events: OverviewEvent[] = [];
   for (let at = 0; at + 2 < texts.length; at += 3) {
     const [time = "", node = "", text = ""] = texts.slice(at, at + 3);
-    if (node === CACHE_MARK) continue;
+    if (node === CACHE_MARK || node === SHARED_MARK) continue;
     events.push({ at: Number(time), node: node === "" ? undefined : Number(node), text });
   }
   return events;
