@@ -1,7 +1,7 @@
 /** Opens a connection to a node. A node that does not answer is reported to the control plane. */
 import type { BackendSecret } from "../core/auth/dialogue.ts";
 import { lackOf } from "../core/cluster/lack.ts";
-import type { NodeId } from "../core/cluster/state.ts";
+import { type ClusterState, isLive, type NodeId } from "../core/cluster/state.ts";
 import type { Config } from "../core/config/schema.ts";
 import { BackendUnavailable, NotAccepting } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
@@ -39,6 +39,7 @@ export const furtherLogin = ({
 
 export interface NodeOpener {
   readonly config: Config;
+  readonly state: ClusterState;
   readonly backendWorld: BackendWorld;
   readonly control: EngineControl;
   addressOf(node: NodeId): BackendAddress;
@@ -49,18 +50,44 @@ export async function openNode(
   log: Log,
   node: NodeId,
   login: BackendLogin,
-  signal?: AbortSignal,
+  outer: AbortSignal,
 ): Promise<Backend> {
+  const detached = new AbortController();
+  const timer = abortWhenDetached(detached, engine, node);
+  const signal = AbortSignal.any([outer, detached.signal]);
   try {
     const backend = await openBackend(engine.backendWorld, engine.addressOf(node), login, signal);
     engine.control.connected(node);
     return backend;
   } catch (error) {
-    if (error instanceof BackendUnavailable && signal?.aborted !== true) {
+    if (error instanceof BackendUnavailable && !signal.aborted) {
       throw unreachable(engine, log, node, error);
     }
     throw error;
+  } finally {
+    clearInterval(timer);
   }
+}
+
+/** A server that works ends a log-in within this time after it was detached. One that hangs never does. */
+const DETACHED_MS = 1000;
+
+function abortWhenDetached(
+  login: AbortController,
+  engine: NodeOpener,
+  node: NodeId,
+): ReturnType<typeof setInterval> {
+  let wasLive = true;
+  return setInterval(() => {
+    const isLiveNow = engine.state.nodes.some((each) => each.id === node && isLive(each));
+    if (!wasLive && !isLiveNow)
+      login.abort(
+        new NotAccepting(`DB node ${node} was detached during the log-in`, {
+          hint: "Connect again.",
+        }),
+      );
+    wasLive = isLiveNow;
+  }, DETACHED_MS);
 }
 
 /**

@@ -3,25 +3,24 @@
  * client has shown its password, and how the next client is let in without one of its own.
  */
 
-import { isDeepStrictEqual } from "node:util";
 import { BackendRefused } from "../../core/auth/client.ts";
 import type { BackendSecret } from "../../core/auth/dialogue.ts";
-import { type ClusterState, type NodeId, primaryOrMain } from "../../core/cluster/state.ts";
+import { type NodeId, primaryOrMain } from "../../core/cluster/state.ts";
 import type { Limits } from "../../core/config/workers.ts";
 import { BackendUnavailable } from "../../core/errors.ts";
 import type { Clock, Log } from "../../core/ports.ts";
-import type { Backend, Greeting, SetDemand } from "../backend.ts";
+import type { Greeting, SetDemand } from "../backend.ts";
 import { cancelOn } from "../cancel_keys.ts";
 import type { Gate } from "../gate.ts";
-import type { KeptAccess, OpenedAs } from "../kept_access.ts";
+import type { OpenedAs } from "../kept_access.ts";
 import type { Meters } from "../meter.ts";
-import { type NodeOpener, openNode } from "../open_node.ts";
-import type { LogIn, LoginWorld } from "../session/login/startup.ts";
+import type { LogIn } from "../session/login/startup.ts";
 import { SharedStatements } from "../session/statements/shared_statements.ts";
 import type { ConnectionCaps } from "./connection_caps.ts";
+import { byNode, ConnectionOpener, type OpeningEngine } from "./connection_opener.ts";
 import type { HiddenCode } from "./hidden_code.ts";
-import { isDenied, isFull, noPassword } from "./login_refused.ts";
-import { ServerConnection } from "./server_connection.ts";
+import { isDenied, isFull } from "./login_refused.ts";
+import type { ServerConnection } from "./server_connection.ts";
 import { type Lessee, type PoolLimits, ServerPool } from "./server_pool.ts";
 import {
   AUTHORIZATION,
@@ -32,17 +31,12 @@ import {
 } from "./session_settings.ts";
 import { type SharedStartup, withAsciiName } from "./startup_settings.ts";
 
-export interface PoolingEngine extends NodeOpener {
-  readonly state: ClusterState;
+export interface PoolingEngine extends OpeningEngine {
   readonly gate: Gate;
   /** The limits of this engine, which are a part of the configured ones when there are several engines. */
   readonly limits: Limits;
-  readonly keptAccess: KeptAccess;
-  readonly login: Pick<LoginWorld, "credentialOf">;
   readonly meters: Meters;
   readonly clock: Clock;
-  /** Milliseconds of a clock that does not change when the machine's clock is set. */
-  readonly steadyClock: Clock;
 }
 
 type UserPoolsWorld = {
@@ -77,7 +71,7 @@ export class UserPools {
   readonly hiddenCode: HiddenCode;
   readonly user: string;
   readonly database: string;
-  readonly #startup: SharedStartup;
+  readonly #opener: ConnectionOpener;
   readonly #world: UserPoolsWorld;
   readonly #pools: (ServerPool | undefined)[] = [];
   #access: Access | undefined;
@@ -112,7 +106,10 @@ export class UserPools {
   }) {
     this.user = options.user;
     this.database = options.database;
-    this.#startup = options.startup;
+    const { user, startup, world } = options;
+    this.#opener = new ConnectionOpener(world, { user, startup: startup.packet }, () =>
+      this.doubtAccess(),
+    );
     this.#world = options.world;
     this.hiddenCode = options.hiddenCode;
   }
@@ -152,32 +149,7 @@ export class UserPools {
   async #open(node: NodeId): Promise<ServerConnection> {
     const access = this.#access;
     if (access === undefined) throw new BackendUnavailable("no client has logged in yet");
-    const { secret } = access;
-    try {
-      return await this.#connect(node, () =>
-        secret ? Promise.resolve(secret) : Promise.reject(noPassword()),
-      );
-    } catch (error) {
-      // Connected clients outlast a change of their password when pool_passwd has the new one.
-      const entry = isDenied(error) ? this.#world.engine.login.credentialOf(this.user) : undefined;
-      const isOther =
-        (entry?.kind === "clear" || entry?.kind === "md5") && !isDeepStrictEqual(entry, secret);
-      if (!isOther) throw error;
-      const server = await this.#connect(node, async () => entry);
-      if (node === primaryOrMain(this.#world.engine.state)) this.doubtAccess();
-      return server;
-    }
-  }
-
-  async #connect(node: NodeId, secretFor: LogIn["secretFor"]): Promise<ServerConnection> {
-    const { engine, log } = this.#world;
-    const since = engine.steadyClock();
-    const login = { startup: this.#startup.packet, user: this.user, secretFor };
-    const backend = await openNode(engine, log, node, login);
-    const { demand } = backend;
-    const openedAs = await engine.keptAccess.note(at(node, backend), { node, since, demand });
-    if (backend.closed) throw new BackendUnavailable("the server has closed the new connection");
-    return new ServerConnection(backend, openedAs, engine.steadyClock());
+    return await this.#opener.withSecret(node, access.secret);
   }
 
   #watch(node: NodeId, server: ServerConnection): void {
@@ -276,7 +248,7 @@ export class UserPools {
           continue; // meanwhile there may be a shared connection
         }
         try {
-          return await this.#enterAlone(logIn, settings, node);
+          return await this.#enterAlone(logIn, settings, node, signal);
         } catch (error) {
           if (verdict === "busy" && this.#mustAwaitShared(node, error)) continue;
           throw error;
@@ -311,7 +283,7 @@ export class UserPools {
     const { openedAs, backend } = server;
     try {
       if (server.settings.values.has(AUTHORIZATION)) await server.become(noSettings);
-      const backends = at(node, backend);
+      const backends = byNode(backend);
       const { keptAccess } = this.#world.engine;
       if (!(await keptAccess.isCurrent({ identity: this, backends, openedAs }))) return "changed";
       const isAsProven = !this.#mustProve && backend.demand === this.#access?.demand;
@@ -335,8 +307,13 @@ export class UserPools {
   }
 
   /** Opens a connection with the client's own password. Only some clients may do so at the same time. */
-  async #enterAlone(logIn: LogIn, settings: SessionSettings, node: NodeId): Promise<LoginResult> {
-    const opening = this.#connectAs(logIn, node).catch((error) => {
+  async #enterAlone(
+    logIn: LogIn,
+    settings: SessionSettings,
+    node: NodeId,
+    signal: AbortSignal,
+  ): Promise<LoginResult> {
+    const opening = this.#connectAs(logIn, node, signal).catch((error) => {
       throw logIn.toldOf(error);
     });
     return await this.#withOwn(node, opening, async (server) => {
@@ -349,14 +326,14 @@ export class UserPools {
     });
   }
 
-  async #connectAs(logIn: LogIn, node: NodeId): Promise<ServerConnection> {
+  async #connectAs(logIn: LogIn, node: NodeId, signal: AbortSignal): Promise<ServerConnection> {
     const secretFor = logIn.secretFor.bind(logIn);
     try {
-      return await this.#connect(node, secretFor);
+      return await this.#opener.open(node, secretFor, signal);
     } catch (error) {
       if (!isFull(error) || !this.#mustProve) throw error;
       this.#renew(); // the outdated connections may take all the room that the server has
-      return await this.#connect(node, secretFor);
+      return await this.#opener.open(node, secretFor, signal);
     }
   }
 
@@ -453,11 +430,4 @@ export class UserPools {
     const { privileged } = remains;
     return { settings: remains.settings, privileged, reported, greeting, demand };
   }
-}
-
-/** An array by node id, as in a `BackendSet`. */
-function at(node: NodeId, backend: Backend): readonly (Backend | undefined)[] {
-  const backends: (Backend | undefined)[] = [];
-  backends[node] = backend;
-  return backends;
 }

@@ -60,6 +60,7 @@ class Stage {
       limits: config,
       state: clusterOf([{}, {}]),
       meters: new Meters(() => this.now),
+      slowStandbys: { isDoubtful: () => false },
       gate: { isPaused: () => false },
       keptAccess: { note: async () => undefined },
       control: { connected() {}, lost() {} },

@@ -1,0 +1,97 @@
+/** Opens the shared connections of one user in one database. */
+import { isDeepStrictEqual } from "node:util";
+import type { BackendSecret } from "../../core/auth/dialogue.ts";
+import { type NodeId, primaryOrMain } from "../../core/cluster/state.ts";
+import { BackendUnavailable } from "../../core/errors.ts";
+import type { Clock, Log } from "../../core/ports.ts";
+import type { Backend, BackendLogin } from "../backend.ts";
+import type { KeptAccess } from "../kept_access.ts";
+import { type NodeOpener, openNode } from "../open_node.ts";
+import { within } from "../server_questions.ts";
+import type { LoginWorld } from "../session/login/startup.ts";
+import type { SlowStandbys } from "../slow_standbys.ts";
+import { isDenied, noPassword } from "./login_refused.ts";
+import { ServerConnection } from "./server_connection.ts";
+
+export interface OpeningEngine extends NodeOpener {
+  readonly keptAccess: KeptAccess;
+  readonly login: Pick<LoginWorld, "credentialOf">;
+  readonly slowStandbys: SlowStandbys;
+  /** Milliseconds of a clock that does not change when the machine's clock is set. */
+  readonly steadyClock: Clock;
+}
+
+type OpenerWorld = { readonly engine: OpeningEngine; readonly log: Log };
+
+/** A log-in that never ends would take a place in the pool for good. This is PostgreSQL's default of authentication_timeout. */
+const LOGIN_WITHIN_MS = 60_000;
+/** The timeout of the connection itself must come first, as only that may cause a failover. */
+const CONNECT_FIRST_MS = 100;
+
+export class ConnectionOpener {
+  readonly #world: OpenerWorld;
+  readonly #login: Omit<BackendLogin, "secretFor">;
+  readonly #onNewPassword: () => void;
+
+  /** `onNewPassword` is called when the primary has accepted only the entry of pool_passwd. */
+  constructor(
+    world: OpenerWorld,
+    login: Omit<BackendLogin, "secretFor">,
+    onNewPassword: () => void,
+  ) {
+    this.#world = world;
+    this.#login = login;
+    this.#onNewPassword = onNewPassword;
+  }
+
+  async open(
+    node: NodeId,
+    secretFor: BackendLogin["secretFor"],
+    signal: AbortSignal,
+  ): Promise<ServerConnection> {
+    const { engine, log } = this.#world;
+    const since = engine.steadyClock();
+    const backend = await openNode(engine, log, node, { ...this.#login, secretFor }, signal);
+    const { demand } = backend;
+    const openedAs = await engine.keptAccess.note(byNode(backend), { node, since, demand });
+    if (backend.closed) throw new BackendUnavailable("the server has closed the new connection");
+    return new ServerConnection(backend, openedAs, engine.steadyClock());
+  }
+
+  /** Uses the secret of an earlier log-in. When the server denies that, pool_passwd may have the new password. */
+  async withSecret(node: NodeId, secret: BackendSecret | undefined): Promise<ServerConnection> {
+    const { engine } = this.#world;
+    try {
+      return await this.#openInTime(node, secret);
+    } catch (error) {
+      const entry = isDenied(error) ? engine.login.credentialOf(this.#login.user) : undefined;
+      const isUsable = entry?.kind === "clear" || entry?.kind === "md5";
+      if (!isUsable || isDeepStrictEqual(entry, secret)) throw error;
+      const server = await this.#openInTime(node, entry);
+      if (node === primaryOrMain(engine.state)) this.#onNewPassword();
+      return server;
+    }
+  }
+
+  /** A standby that takes longer than connect_timeout is passed over until it answers again. */
+  async #openInTime(node: NodeId, secret: BackendSecret | undefined): Promise<ServerConnection> {
+    const { engine } = this.#world;
+    const isStandby = node !== primaryOrMain(engine.state);
+    if (isStandby && engine.slowStandbys.isDoubtful(node))
+      throw new BackendUnavailable(`DB node ${node} keeps log-ins waiting`);
+    const limitMs = (isStandby && engine.addressOf(node).connectTimeoutMs) || LOGIN_WITHIN_MS;
+    const secretFor = () => (secret ? Promise.resolve(secret) : Promise.reject(noPassword()));
+    return await within(limitMs + CONNECT_FIRST_MS, (signal) =>
+      this.open(node, secretFor, signal).finally(() => {
+        if (isStandby && signal.aborted) engine.slowStandbys.doubt(node);
+      }),
+    );
+  }
+}
+
+/** An array by node id, as in a `BackendSet`. */
+export function byNode(backend: Backend): readonly (Backend | undefined)[] {
+  const backends: (Backend | undefined)[] = [];
+  backends[backend.node] = backend;
+  return backends;
+}
