@@ -289,7 +289,8 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   dropped(link: NodeLink, why: string): void {
     const text = `DB node id: ${link.id} is not used by this session any more`;
     this.log.write("LOG", text, { detail: why });
-    this.set.backends[link.id]?.close();
+    const isDraining = this.#engine.state.nodes[link.id]?.isDraining === true;
+    if (!isDraining || !this.#reconnect().spare(link)) this.set.backends[link.id]?.close();
   }
 
   parameterStatus(link: NodeLink, frame: Uint8Array): void {
@@ -299,6 +300,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
 
   primaryMoved({ id: from }: NodeLink, { id: to }: NodeLink): void {
     const { backends } = this.set;
+    this.#reconnection?.closeSpared();
     this.#tellDifferences(backends[from]?.parameters, backends[to]?.parameters);
   }
 
@@ -329,6 +331,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
       if (isRetired) session.retire(link, isDraining);
       else session.nodeLost(link, "the node was detached");
     }
+    this.#reconnection?.clusterChanged();
     if (this.#reconnection?.isSearching === true || this.leases !== undefined)
       session.nodesChanged();
   }

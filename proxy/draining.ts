@@ -6,6 +6,7 @@ import type { Drained, Quiesced } from "../core/cluster/control.ts";
 import {
   type ClusterState,
   hasPrimary,
+  isLive,
   type NodeId,
   primaryOrMain,
   replicates,
@@ -62,6 +63,11 @@ export class Draining {
   seen(told: ClusterState): ClusterState {
     this.#told = told;
     return drainedView(told, this.#nodes);
+  }
+
+  /** Whether the node is not detached yet, although sessions may see it so. */
+  isStillLive(node: NodeId): boolean {
+    return this.#told.nodes.some((each) => each.id === node && isLive(each));
   }
 
   /** Whether `quiesce` waits. */

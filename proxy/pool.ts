@@ -67,7 +67,8 @@ export class BackendSet {
 
   /** Replaces a connection that was lost. */
   replace(backend: Backend): void {
-    this.#backends[backend.node]?.close();
+    const before = this.#backends[backend.node];
+    if (before !== backend) before?.close();
     this.#backends[backend.node] = backend;
   }
 

@@ -42,8 +42,8 @@ interface WaitingClient {
   follow(): void;
   /** Changes to any node that is live, even if that node takes no writes. */
   acceptAnyNode(): void;
-  /** Whether the session can continue on a new connection, without anything that the lost one held. */
-  mayAdopt(): boolean;
+  /** Whether the session can continue on the connection that `open` would give, without losing anything. */
+  mayAdopt(node: NodeId): boolean;
   /** Rejects when no connection is open within `limitMs`. */
   open(node: NodeId, limitMs: number): Promise<Backend>;
   adopt(backend: Backend): void;
@@ -66,7 +66,7 @@ export async function findPrimary(
       return client.isOver() ? undefined : (failure ?? nobodyTakesWrites());
     }
     const node = settledPrimaryOrMain(cluster.state);
-    if (node !== undefined && client.mayAdopt()) {
+    if (node !== undefined && client.mayAdopt(node)) {
       try {
         const backend = await client.open(node, Math.min(leftMs, ATTEMPT_MS));
         // Meanwhile the client may have left, or the node may be detached.

@@ -2,18 +2,20 @@
  * What a session needs when it has lost a server: whether that goes down or has only ended this session, and a
  * connection to the next primary.
  */
-import type { NodeId } from "../core/cluster/state.ts";
+
+import { type NodeId, replicates } from "../core/cluster/state.ts";
 import type { PgpoolError } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
 import { type Backend, changedParameters } from "./backend.ts";
 import { openBackend } from "./backend_login.ts";
+import { queryRows } from "./backend_query.ts";
 import type { EngineServices } from "./engine_services.ts";
 import { furtherLogin, openNode } from "./open_node.ts";
 import type { BackendSet } from "./pool.ts";
 import type { ClientLeases } from "./pooling/client_leases.ts";
 import { findPrimary } from "./primary_search.ts";
 import { within } from "./server_questions.ts";
-import type { NodeLink } from "./session/due_response.ts";
+import { IDLE, type NodeLink } from "./session/due_response.ts";
 import type { StartupRequest } from "./session/login/startup.ts";
 import type { Session } from "./session/session.ts";
 
@@ -30,12 +32,16 @@ interface ConnectedClient {
   terminate(error: PgpoolError): void;
 }
 
+const DEALLOCATE_WITHIN_MS = 5000;
+
 export class Reconnection {
   readonly #client: ConnectedClient;
   readonly #engine: EngineServices;
   /** Set while a statement waits for a primary. */
   #search: AbortController | undefined;
   #isGivenUp = false;
+  /** The idle connection to a primary that is being drained. It has the session's settings, in case that the order is refused. */
+  #spared: Backend | undefined;
 
   constructor(client: ConnectedClient, engine: EngineServices) {
     this.#client = client;
@@ -63,6 +69,30 @@ export class Reconnection {
     session.verdict(link, isAlive);
   }
 
+  /** The session no longer uses this connection. Returns whether it must stay open. */
+  spare(link: NodeLink): boolean {
+    const { session, leases, set } = this.#client;
+    const backend = set.backends[link.id];
+    if (leases !== undefined || replicates(this.#engine.state) || backend?.closed !== false)
+      return false;
+    const isIdle = link.status === IDLE && link.queue.size === 0 && !link.inSegment && !link.fatal;
+    if (!isIdle || link !== session.primaryLink || session.leftNothing) return false;
+    this.#spared = backend;
+    backend.watch(() => this.closeSpared());
+    return true;
+  }
+
+  /** The spared connection is closed when its server was detached after all. */
+  clusterChanged(): void {
+    const node = this.#spared?.node;
+    if (node !== undefined && !this.#engine.draining.isStillLive(node)) this.closeSpared();
+  }
+
+  closeSpared(): void {
+    this.#spared?.close();
+    this.#spared = undefined;
+  }
+
   get isSearching(): boolean {
     return this.#search !== undefined;
   }
@@ -78,7 +108,7 @@ export class Reconnection {
       {
         isOver: () =>
           this.#client.activeSession === undefined || this.#isGivenUp || !session.primaryLink.lost,
-        mayAdopt: () => session.leftNothing,
+        mayAdopt: (node) => session.leftNothing || this.#spared?.node === node,
         follow: () => session.nodesChanged(),
         acceptAnyNode: () => {
           session.router.acceptAnyNode();
@@ -97,7 +127,18 @@ export class Reconnection {
   async #open(node: NodeId, signal: AbortSignal): Promise<Backend> {
     const { leases, log } = this.#client;
     if (leases !== undefined) return await leases.reach(node, signal);
+    if (this.#spared?.node === node) return await this.#takeSpared(this.#spared);
     return await openNode(this.#engine, log, node, furtherLogin(this.#client), signal);
+  }
+
+  /** The session prepares its statements again, as on a new connection. */
+  async #takeSpared(backend: Backend): Promise<Backend> {
+    await queryRows(backend, "DEALLOCATE ALL", DEALLOCATE_WITHIN_MS).catch((error: unknown) => {
+      this.closeSpared();
+      throw error;
+    });
+    this.#spared = undefined;
+    return backend;
   }
 
   #adopt(backend: Backend): void {
@@ -115,5 +156,6 @@ export class Reconnection {
   /** Connections that are still being opened are not needed any more. */
   end(reason: Error): void {
     this.#search?.abort(reason);
+    this.closeSpared();
   }
 }

@@ -1,7 +1,7 @@
 /** A primary and a standby for all tests of a file. Each test has a pgpool and a user of its own, whose password is `old`. */
 import { afterAll, beforeAll } from "bun:test";
 import { type Config, telling } from "./failover_stage.ts";
-import { eventually, Pgpool, Postgres, RawClient, Scope, superuser } from "./harness.ts";
+import { eventually, Pgpool, Postgres, pcpAdmin, RawClient, Scope, superuser } from "./harness.ts";
 
 const hba = [
   "local all all trust",
@@ -32,6 +32,7 @@ export function upkeepStage() {
       config: { pool_mode: "transaction", admin_users: superuser, ...config },
       passwd: "auth_user" in config ? [] : [`${user}:TEXTold`],
       hba,
+      pcpUsers: [pcpAdmin],
     });
     await pgpool.untilServing();
     const connect = async (login = {}) => {

@@ -1,4 +1,5 @@
 /** Closes connections that the session no longer needs, as soon as no answer is due on them. */
+import { isLive } from "../../../core/cluster/state.ts";
 import type { Leaves } from "../../../core/sql/facts.ts";
 import { type DueResponse, IDLE, type NodeLink } from "../due_response.ts";
 import type { SessionContext } from "../ports.ts";
@@ -63,6 +64,8 @@ export class LeavingNodes {
     for (const leaving of this.#leaving.splice(0)) {
       const { link, why, atLeisure = false } = leaving;
       if (session.replies.links[link.id] !== link) continue;
+      const node = session.router.cluster.nodes[link.id];
+      if (atLeisure && node !== undefined && isLive(node)) continue; // the order was refused
       if (atLeisure && !this.#isDoneWith(link)) {
         this.#leaving.push(leaving);
         continue;

@@ -1,0 +1,103 @@
+/** Servers that hang, a drain that is refused, and what an operator sees of clients that share connections. */
+// No second run: a session may lose its settings.
+import { expect, test } from "bun:test";
+import { bind, eventually, execute, gatherResult, parse, sync } from "./harness.ts";
+import { upkeepStage } from "./upkeep_stage.ts";
+
+const withStage = upkeepStage();
+const port = "SELECT current_setting('port') AS port";
+
+for (const pool_mode of ["session", "transaction"])
+  test(
+    `${pool_mode}: a log-in ends when its hanging primary is detached`,
+    withStage(
+      {
+        pool_mode,
+        backend_flag0: "ALLOW_TO_FAILOVER",
+        health_check_period: 1,
+        health_check_timeout: 2,
+        health_check_user: "postgres",
+      },
+      async ({ primary, connect }) => {
+        primary.suspend();
+        try {
+          await expect(connect()).rejects.toThrow("57P03");
+        } finally {
+          primary.continue();
+        }
+      },
+    ),
+  );
+
+test(
+  "reads that need a shared connection pass over a standby while it hangs",
+  withStage(
+    { backend_weight0: 0, connect_timeout: 1000 },
+    async ({ primary, standby, pgpool, connect }) => {
+      const read = async () => await (await connect()).rows(port);
+      standby.suspend();
+      try {
+        for (const _ of [1, 2]) expect(await read()).toEqual([{ port: String(primary.port) }]);
+      } finally {
+        standby.continue();
+      }
+      await pgpool.logged(/is used by log-ins again/);
+      expect(await read()).toEqual([{ port: String(standby.port) }]);
+    },
+  ),
+);
+
+test(
+  "sessions keep their settings and statements when a drain of the primary is refused",
+  withStage(
+    {
+      pool_mode: "session",
+      backend_weight0: 1,
+      load_balance_mode: false,
+      backend_flag0: "ALLOW_TO_FAILOVER",
+      recovery_timeout: 1,
+    },
+    async ({ pgpool, user, connect }) => {
+      const [busy, idle, waiting] = [await connect(), await connect(), await connect()];
+      for (const client of [busy, idle, waiting]) {
+        await client.rows("SET work_mem = '7MB'");
+        client.send(
+          parse("s", `INSERT INTO ${user} VALUES (1) RETURNING current_setting('work_mem')`),
+          sync,
+        );
+        await client.until("Z");
+      }
+      await busy.rows("BEGIN");
+      const refused = pgpool.pcp(["detach-node", "-g", "-n", "0"]);
+      await pgpool.logged(/not used by this session any more/);
+      waiting.send(bind("s"), execute(), sync);
+      await refused;
+      await busy.rows("COMMIT");
+      for (const client of [busy, idle]) client.send(bind("s"), execute(), sync);
+      for (const client of [busy, idle, waiting])
+        expect(gatherResult(await client.until("Z"))).toMatchObject({
+          errors: [],
+          rows: [["7MB"]],
+        });
+    },
+  ),
+);
+
+test(
+  "pcp status and SHOW CLIENTS tell of a client that waits for a shared connection",
+  withStage({ default_pool_size: 1 }, async ({ pgpool, connect, operator }) => {
+    const [holder, waiter] = [await connect(), await connect()];
+    await holder.rows("BEGIN; SELECT 1");
+    const answer = waiter.rows(port);
+    const shown = await eventually(
+      async () => (await operator.rows("SHOW CLIENTS")).filter(({ wait_us }) => wait_us !== "0"),
+      (rows) => rows.length > 0,
+    );
+    expect(shown).toMatchObject([{ state: "waiting", application_name: "" }]);
+    expect((await pgpool.pcp(["status"])).stdout).toMatch(
+      / 1 of \d in use.*shared +2 clients, 1 waiting/s,
+    );
+    await holder.rows("COMMIT");
+    await answer;
+  }),
+);
