@@ -1,5 +1,7 @@
 /** Clients are served by this process or by several workers, as the parameter `workers` says. */
+
 import { availableParallelism } from "node:os";
+import type { PoolKey } from "../core/auth/pool_key.ts";
 import { workerCountOf } from "../core/config/workers.ts";
 import { PgpoolError } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
@@ -21,6 +23,7 @@ export type ServiceParts = {
   readonly console: ConsoleAnswer;
   readonly cancelElsewhere: (key: CancelKey) => void;
   readonly processSecret: Uint8Array;
+  readonly poolKey: () => PoolKey | undefined;
   readonly files: WorkerFiles;
   readonly destination: LogDestination;
   readonly log: Log;
@@ -44,6 +47,7 @@ export async function clientServiceOf(parts: ServiceParts): Promise<ClientServic
     program: workerProgram(parts.files),
     engine,
     processSecret: parts.processSecret,
+    poolKey: parts.poolKey,
     duties: {
       connected: (node) => cluster.connected(node),
       suspect: (node, reason) => cluster.suspect(node, reason),

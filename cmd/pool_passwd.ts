@@ -93,6 +93,11 @@ export class PasswordFile {
     this.#log = later;
   }
 
+  /** Replaces the key until the next `open`. */
+  useKey(key: PoolKey): void {
+    this.#key = { key, missing: undefined, messages: [] };
+  }
+
   /** Undefined when there is no key file. */
   get key(): PoolKey | undefined {
     return this.#key.key;

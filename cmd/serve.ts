@@ -273,6 +273,7 @@ class Server {
       transport,
       console: (text, operator) => consoleAnswer(text, operator, services),
       cancelElsewhere: (key) => predecessor?.cancel(key),
+      poolKey: () => this.#worlds.passwords.key,
       processSecret: this.#processSecret,
       files: { configFile, hbaFile, keyFile, debug },
       destination,

@@ -143,6 +143,7 @@ class Worker {
     });
     this.#worlds = worlds;
     worlds.openPasswords(silent, log);
+    if (setup.poolKey !== undefined) worlds.passwords.useKey(setup.poolKey);
     worlds.serverPasswords = new AuthQuery({
       config: () => settings.config,
       backendWorld: () => this.#engine.backendWorld,

@@ -1,7 +1,9 @@
 /** The functions that a worker and the main process call in each other. */
+
 import type { DatabaseAction } from "../../core/admin/console_command.ts";
 import type { WorkerReport } from "../../core/admin/joined_view.ts";
 import type { LoginOrigin } from "../../core/auth/failed_logins.ts";
+import type { PoolKey } from "../../core/auth/pool_key.ts";
 import type { NodeHealth } from "../../core/cluster/health.ts";
 import type { ClusterState, NodeId } from "../../core/cluster/state.ts";
 import type { Config } from "../../core/config/schema.ts";
@@ -28,6 +30,8 @@ export type WorkerSetup = {
   readonly firstNumber: number;
   /** The same in all workers, so that unknown users look the same in each of them. */
   readonly processSecret: Uint8Array;
+  /** The key that the main process has read. Its file may have changed since. */
+  readonly poolKey: PoolKey | undefined;
 };
 
 export type WorkerLoad = {

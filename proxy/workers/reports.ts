@@ -16,6 +16,8 @@ export class Reports {
   #former: readonly WorkerReport[] = [];
   /** Workers that wait for an answer themselves. Their report came with the request. */
   readonly #asking = new Set<Reporter>();
+  /** Workers whose answer is overdue. They are not asked again until it comes, since a SHOW blocks its own worker. */
+  readonly #late = new WeakSet<Reporter>();
   readonly #onTold = new Map<Reporter, Set<() => void>>();
 
   constructor(workers: () => readonly Reporter[]) {
@@ -41,13 +43,17 @@ export class Reports {
   }
 
   async #ask(worker: Reporter): Promise<void> {
-    if (this.#asking.has(worker)) return;
+    if (this.#asking.has(worker) || this.#late.has(worker)) return;
     const { promise, resolve } = Promise.withResolvers<void>();
     const waiting = this.#onTold.get(worker) ?? new Set();
     this.#onTold.set(worker, waiting);
     waiting.add(resolve);
-    const timer = setTimeout(resolve, PATIENCE_MS);
+    const timer = setTimeout(() => {
+      this.#late.add(worker);
+      resolve();
+    }, PATIENCE_MS);
     worker.calls.ask("report", []).then((report) => {
+      this.#late.delete(worker);
       if (this.#workers().includes(worker)) this.#last.set(worker, report);
       resolve();
     }, resolve);

@@ -2,9 +2,11 @@
  * Serves clients by several worker processes. This process accepts them and passes each to the worker with
  * the fewest clients. It also passes on what concerns all clients.
  */
+
 import type { DatabaseAction } from "../../core/admin/console_command.ts";
 import { joinedView } from "../../core/admin/joined_view.ts";
 import type { AdminView } from "../../core/admin/view.ts";
+import type { PoolKey } from "../../core/auth/pool_key.ts";
 import type { Drained, Quiesced } from "../../core/cluster/control.ts";
 import type { ClusterState, NodeId } from "../../core/cluster/state.ts";
 import type { Config } from "../../core/config/schema.ts";
@@ -32,6 +34,7 @@ export type WorkersOptions = {
   /** The engine of this process. It has no clients, and its state is that for all workers. */
   readonly engine: Engine;
   readonly processSecret: Uint8Array;
+  readonly poolKey: () => PoolKey | undefined;
   readonly duties: Pick<
     MainDuties,
     "connected" | "suspect" | "lost" | "disagreed" | "log" | "console"
@@ -57,6 +60,9 @@ const RESTART_MS = 1000;
 const RETRY_MS = 10;
 /** The time limit in milliseconds for the end of workers. */
 const END_WITHIN_MS = 2000;
+/** How much longer than its own time limit a worker may take to answer, in milliseconds. */
+const ANSWER_WITHIN_MS = 1000;
+const TIMER_MAX_MS = 2 ** 31 - 1;
 /** The size of each worker's range of numbers for clients without a slot. */
 const NUMBERS_EACH = 10_000_000;
 
@@ -139,6 +145,7 @@ export class Workers implements ClientService {
       sharedPlaces: this.#sharedPlaces[index] ?? 0,
       firstNumber: engine.pid + config.num_init_children + index * NUMBERS_EACH,
       processSecret: this.#options.processSecret,
+      poolKey: this.#options.poolKey(),
     };
     try {
       worker.load = await worker.calls.ask("begin", [setup]);
@@ -356,7 +363,10 @@ export class Workers implements ClientService {
 
   async drain(nodes: readonly NodeId[], timeoutMs: number): Promise<Drained> {
     const own = this.#engine.draining.drain(nodes, timeoutMs);
-    const all = await this.#hold(({ calls }) => calls.ask("drain", [nodes, timeoutMs]));
+    const all = await this.#hold(
+      ({ calls }) => calls.ask("drain", [nodes, timeoutMs]),
+      timeoutMs + ANSWER_WITHIN_MS,
+    );
     const { empty, release } = await own;
     return {
       empty: empty && all.empty,
@@ -386,10 +396,15 @@ export class Workers implements ClientService {
     };
   }
 
-  async #hold(begin: Hold["begin"]): Promise<Drained> {
+  /** A worker that has not answered after `limitMs` counts as one with clients. */
+  async #hold(begin: Hold["begin"], limitMs = TIMER_MAX_MS): Promise<Drained> {
     const hold: Hold = { begin, ids: new Map() };
     this.#holds.add(hold);
-    const empty = await Promise.all(this.#serving.map((worker) => this.#join(hold, worker)));
+    const late = Promise.withResolvers<readonly boolean[]>();
+    const timer = setTimeout(() => late.resolve([false]), Math.min(limitMs, TIMER_MAX_MS));
+    const answers = Promise.all(this.#serving.map((worker) => this.#join(hold, worker)));
+    const empty = await Promise.race([answers, late.promise]);
+    clearTimeout(timer);
     return {
       empty: !empty.includes(false),
       release: () => {

@@ -3,6 +3,7 @@
 
 import { describe, expect } from "bun:test";
 import { copyFileSync, rmSync, writeFileSync } from "node:fs";
+import { derivePoolKey, encryptPassword } from "../../core/auth/pool_key.ts";
 import {
   type ConfigValue,
   cancelRequest,
@@ -23,6 +24,7 @@ import { clientsAt, workersOf } from "./worker_processes.ts";
 
 const workersTest = await testNeeding("dist/pgpool");
 const login = { user: "ann", database: "test" };
+const bob = { user: "bob", database: "test", password: "secret" };
 const operator = { user: "ann", database: "pgpool" };
 
 /** Two workers in front of servers made of scripts: how clients are served does not depend on them. */
@@ -39,7 +41,11 @@ async function withWorkers(
     program: { kind: "ours", path: program(scope) },
     backends: [server, spare],
     pcpUsers: [pcpAdmin],
-    hba: ["host all all 127.0.0.1/32 trust"],
+    hba: ["host all bob 127.0.0.1/32 md5", "host all all 127.0.0.1/32 trust"],
+    key: "a key",
+    passwd: [
+      `bob:AES${encryptPassword(Buffer.from(bob.password), derivePoolKey(Buffer.from("a key")))}`,
+    ],
     config: { workers: 2, backend_clustering_mode: "raw", admin_users: "ann", ...config },
   });
   await pgpool.untilServing();
@@ -52,9 +58,9 @@ function copyOfProgram(scope: Scope): string {
   return copy;
 }
 
-async function enter(pgpool: Pgpool, count: number): Promise<readonly RawClient[]> {
+async function enter(pgpool: Pgpool, count: number, as = login): Promise<readonly RawClient[]> {
   const clients: RawClient[] = [];
-  for (let i = 0; i < count; i++) clients.push(await RawClient.login(pgpool.tcp, login, 20_000));
+  for (let i = 0; i < count; i++) clients.push(await RawClient.login(pgpool.tcp, as, 20_000));
   return clients;
 }
 
@@ -190,6 +196,7 @@ describe("workers = 2", () => {
         const clients = await enter(pgpool, 4);
         // What has changed on the disk meanwhile is not in force.
         writeFileSync(`${pgpool.dir}/pool_hba.conf`, "host all all 127.0.0.1/32 reject\n");
+        rmSync(`${pgpool.dir}/.pgpoolkey`);
         if (pgpool.program.kind === "ours") rmSync(pgpool.program.path);
         process.kill(victim, "SIGKILL");
         await eventually(
@@ -201,7 +208,7 @@ describe("workers = 2", () => {
         const workers = workersOf(pgpool);
         expect(workers).toHaveLength(2);
         expect(workers).toContain(other);
-        const newcomers = await enter(pgpool, 4); // all places are there again
+        const newcomers = await enter(pgpool, 4, bob); // all places are there again
         expect(await aliveOf(newcomers)).toEqual([true, true, true, true]);
         await leave(newcomers);
       },

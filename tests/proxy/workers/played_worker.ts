@@ -21,6 +21,7 @@ const duties = {
     waitingSince: Infinity,
   }),
   quiesce: () => left.promise.then(() => ({ id: 1, empty: true })),
+  drain: () => new Promise(() => {}),
   turnAway: () => left.resolve(),
   release() {},
 };

@@ -1,23 +1,30 @@
-import { expect, test } from "bun:test";
+import { expect, mock, test } from "bun:test";
 import type { Log } from "../../../core/ports.ts";
 import type { MainDuties } from "../../../proxy/workers/duties.ts";
+import { Reports } from "../../../proxy/workers/reports.ts";
 import { Workers } from "../../../proxy/workers/workers.ts";
 import { engineStage } from "../engine_stage.ts";
 
 const silent: Log = { enabled: () => false, write() {}, as: () => silent };
 
+async function started() {
+  const { engine } = engineStage();
+  const workers = new Workers({
+    ...{ count: 1, engine, processSecret: new Uint8Array(), log: silent },
+    program: { file: process.execPath, args: [`${import.meta.dir}/played_worker.ts`] },
+    duties: {} as MainDuties,
+    poolKey: () => undefined,
+    readsAllStats: () => false,
+    cancelElsewhere() {},
+  });
+  await workers.start();
+  return { engine, workers };
+}
+
 test.skipIf(process.platform !== "linux")(
   "clients have left when the workers say so, whatever was known of them before",
   async () => {
-    const { engine } = engineStage();
-    const workers = new Workers({
-      ...{ count: 1, engine, processSecret: new Uint8Array(), log: silent },
-      program: { file: process.execPath, args: [`${import.meta.dir}/played_worker.ts`] },
-      duties: {} as MainDuties,
-      readsAllStats: () => false,
-      cancelElsewhere() {},
-    });
-    await workers.start();
+    const { engine, workers } = await started();
     const quiet = workers.quiesce(60_000);
     expect(workers.busyCount).toBe(1);
     workers.turnAway();
@@ -28,3 +35,27 @@ test.skipIf(process.platform !== "linux")(
     await engine.untilEmpty();
   },
 );
+
+test.skipIf(process.platform !== "linux")(
+  "a drain ends although a worker does not answer",
+  async () => {
+    const { engine, workers } = await started();
+    const { empty, release } = await workers.drain([], 0);
+    expect(empty).toBe(false);
+    release();
+    await workers.close();
+    await engine.untilEmpty();
+  },
+);
+
+test("a worker whose report is overdue is asked again only when that has come", async () => {
+  const report = Promise.withResolvers();
+  const worker = { calls: { ask: mock(() => report.promise) } };
+  const reports = new Reports(() => [worker as never]);
+  for (const _ of [1, 2]) await reports.refresh();
+  expect(worker.calls.ask).toHaveBeenCalledTimes(1);
+  report.resolve({});
+  await report.promise;
+  await reports.refresh();
+  expect(worker.calls.ask).toHaveBeenCalledTimes(2);
+});
