@@ -279,9 +279,9 @@ export class Engine implements LoginEngine {
 
   /** A statement concerns connections that are kept for other clients. */
   keptConcerned({ vacates, altersRoles }: KeptConnectionFacts): void {
-    if (vacates !== undefined) {
-      this.vacate(vacates);
-      this.others?.vacate(vacates);
+    for (const database of vacates) {
+      this.vacate(database);
+      this.others?.vacate(database);
     }
     if (!altersRoles) return;
     this.others?.rolesAltered();

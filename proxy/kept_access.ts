@@ -35,6 +35,8 @@ export type OpenedAs = {
   readonly answer: string;
   /** The settings of ALTER ROLE and ALTER DATABASE. */
   readonly settings?: string | undefined;
+  /** The OIDs of the role and the database. */
+  readonly oids?: string | undefined;
   /** When the connection expires for other clients, by the steady clock. */
   readonly expiresAt: number;
 };
@@ -91,8 +93,8 @@ export class KeptAccess {
       isUntold ? since + UNTOLD_MS : Infinity,
       demand === "trust" ? Infinity : this.#clock() + main.validMs,
     );
-    const { question, answer, settings } = main;
-    return { since, node, question, answer, settings, expiresAt };
+    const { question, answer, settings, oids } = main;
+    return { since, node, question, answer, settings, oids, expiresAt };
   }
 
   /**
@@ -212,6 +214,7 @@ type Told = {
   readonly answer: string;
   /** The settings in their order and without OIDs, which differ between servers that pgpool replicates. */
   readonly settings: string | undefined;
+  readonly oids?: string;
   /** How long the role's password is still valid. */
   readonly validMs: number;
 };
@@ -226,7 +229,7 @@ async function askFirst(backend: Backend): Promise<Told> {
   const counts = Number(after) - Number(before) === 1;
   const question = counts ? `SELECT ${changeable(oid(role), oid(database))}` : undefined;
   const settings = rest.pop();
-  return { question, answer: answerIn(rest), settings, validMs };
+  return { question, answer: answerIn(rest), settings, oids: `${role} ${database}`, validMs };
 }
 
 const oid = (number: string | undefined): string => `'${number}'::pg_catalog.oid`;

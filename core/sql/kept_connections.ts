@@ -12,23 +12,25 @@ import {
 } from "./parse_tree.ts";
 
 export type KeptConnectionFacts = {
-  /** The database to which no other client may be connected while the statement runs. */
-  readonly vacates: string | undefined;
+  /** The databases to which no other client may be connected while the statement runs. */
+  readonly vacates: readonly string[];
   /** The statement may change who can log in, or how. */
   readonly altersRoles: boolean;
 };
 
-export const nothingKept: KeptConnectionFacts = { vacates: undefined, altersRoles: false };
+export const nothingKept: KeptConnectionFacts = { vacates: [], altersRoles: false };
 
 /** `statements`: all of a text. */
 export function keptConnectionFacts(statements: readonly TaggedNode[]): KeptConnectionFacts {
-  const vacates = statements.length === 1 ? vacatedBy(statements[0]) : undefined;
+  // PostgreSQL refuses the others in a text of several statements.
+  const allowed = statements.filter(({ tag }) => statements.length === 1 || tag === "RenameStmt");
+  const vacates = allowed.flatMap((statement) => vacatedBy(statement) ?? []);
   const altersRoles = statements.some(altersRole);
-  return vacates === undefined && !altersRoles ? nothingKept : { vacates, altersRoles };
+  return vacates.length === 0 && !altersRoles ? nothingKept : { vacates, altersRoles };
 }
 
-function vacatedBy(statement: TaggedNode | undefined): string | undefined {
-  switch (statement?.tag) {
+function vacatedBy(statement: TaggedNode): string | undefined {
+  switch (statement.tag) {
     case "DropdbStmt":
       return textField(statement.node, "dbname");
     case "RenameStmt":

@@ -1,6 +1,6 @@
 /**
- * The version of a table tells whether an earlier answer about its columns (table_columns.ts) is still valid, and a server finds
- * it faster than these. It stays the same when a schema, or a function or type in a default, gets another name.
+ * The version of a table tells whether an earlier answer about its columns (table_columns.ts) is still valid. A server finds the
+ * version faster than the columns. It stays the same when a schema, or a function or type in a default, gets another name.
  */
 import { inHex } from "./any_encoding.ts";
 import type { RelationName } from "./parse_tree.ts";

@@ -303,7 +303,7 @@ export class UserPools {
     const before = this.#greetedAs;
     this.#greetedAs = openedAs;
     if (openedAs?.answer !== before?.answer) this.#greetings.clear();
-    return openedAs?.settings === before?.settings;
+    return openedAs?.settings === before?.settings && openedAs?.oids === before?.oids;
   }
 
   /** Opens a connection with the client's own password. Only some clients may do so at the same time. */

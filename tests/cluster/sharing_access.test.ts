@@ -109,3 +109,21 @@ for (const [title, statements] of Object.entries({
         }
       }),
     );
+
+test(
+  "a new client reads on a standby in the database that has the name now",
+  withStage({ backend_weight0: 0 }, async ({ primary, standby, user, connect }) => {
+    const read = async () => {
+      await primary.sql(`CREATE DATABASE ${user}`);
+      await standby.catchUpWith(primary);
+      return await (await connect({ database: user })).rows(`${port}, current_database()`);
+    };
+    const before = await read();
+    await primary.sql(
+      `SELECT pg_terminate_backend(pid, 9000) FROM pg_stat_activity WHERE datname = '${user}'`,
+    );
+    await primary.sql(`ALTER DATABASE ${user} RENAME TO former`);
+    expect(before).toEqual([{ port: String(standby.port), current_database: user }]);
+    expect(await read()).toEqual(before);
+  }),
+);

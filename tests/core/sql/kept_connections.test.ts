@@ -11,6 +11,7 @@ describe("the database that others must leave first", () => {
     ["DROP DATABASE x", "x"],
     ['drop database if exists "X y" with (force)', "X y"],
     ["ALTER DATABASE x RENAME TO y", "x"],
+    ["ALTER DATABASE x RENAME TO y; ALTER DATABASE z RENAME TO x", "x,z"],
     ["ALTER DATABASE x SET TABLESPACE t", "x"],
     ["CREATE DATABASE y TEMPLATE x", "x"],
     ["CREATE DATABASE y WITH OWNER z TEMPLATE = 'x'", "x"],
@@ -21,7 +22,9 @@ describe("the database that others must leave first", () => {
     ["ALTER TABLE x RENAME TO y", undefined],
     ["SELECT 1; DROP DATABASE x", undefined], // PostgreSQL refuses this text
   ];
-  test.each(rows)("%s", (sql, database) => expect(parser.facts(sql).kept.vacates).toBe(database));
+  test.each(rows)("%s", (sql, database) =>
+    expect(parser.facts(sql).kept.vacates.join()).toBe(database ?? ""),
+  );
 });
 
 describe("whether it may change who can log in", () => {
