@@ -7,7 +7,6 @@ import type { QueryCache } from "./cache/query_cache.ts";
 import type { CancelKey } from "./cancel_keys.ts";
 import type { ConsoleAnswer } from "./console.ts";
 import type { Counters } from "./counters.ts";
-import type { Draining } from "./draining.ts";
 import type { LoginDelays } from "./login_delays.ts";
 import type { Meters } from "./meter.ts";
 import type { OtherEngines } from "./other_engines.ts";
@@ -31,7 +30,6 @@ export interface EngineServices extends PoolingEngine, RoutingEngine {
   readonly changes: QueryCache | undefined;
   readonly readConsistency: Config["read_consistency"];
   readonly pool: Pool;
-  readonly draining: Pick<Draining, "isStillLive">;
   readonly slowStandbys: SlowStandbys;
   readonly snapshots: SnapshotGate;
   readonly counters: Counters;

@@ -1,12 +1,14 @@
 /** Opens a connection to a node. A node that does not answer is reported to the control plane. */
+
 import type { BackendSecret } from "../core/auth/dialogue.ts";
 import { lackOf } from "../core/cluster/lack.ts";
-import { type ClusterState, isLive, type NodeId } from "../core/cluster/state.ts";
+import type { ClusterState, NodeId } from "../core/cluster/state.ts";
 import type { Config } from "../core/config/schema.ts";
 import { BackendUnavailable, NotAccepting } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
 import type { Backend, BackendAddress, BackendLogin, BackendWorld } from "./backend.ts";
 import { openBackend } from "./backend_login.ts";
+import type { Draining } from "./draining.ts";
 import type { EngineControl } from "./engine_control.ts";
 import { ownLack } from "./own_lack.ts";
 import type { BackendSet } from "./pool.ts";
@@ -40,6 +42,7 @@ export const furtherLogin = ({
 export interface NodeOpener {
   readonly config: Config;
   readonly state: ClusterState;
+  readonly draining: Pick<Draining, "isStillLive">;
   readonly backendWorld: BackendWorld;
   readonly control: EngineControl;
   addressOf(node: NodeId): BackendAddress;
@@ -69,7 +72,7 @@ export async function openNode(
   }
 }
 
-/** A server that works ends a log-in within this time after it was detached. One that hangs never does. */
+/** A detached server has at least this time to complete a log-in. */
 const DETACHED_MS = 1000;
 
 function abortWhenDetached(
@@ -79,7 +82,7 @@ function abortWhenDetached(
 ): ReturnType<typeof setInterval> {
   let wasLive = true;
   return setInterval(() => {
-    const isLiveNow = engine.state.nodes.some((each) => each.id === node && isLive(each));
+    const isLiveNow = engine.draining.isStillLive(node);
     if (!wasLive && !isLiveNow)
       login.abort(
         new NotAccepting(`DB node ${node} was detached during the log-in`, {

@@ -40,7 +40,7 @@ export class Reconnection {
   /** Set while a statement waits for a primary. */
   #search: AbortController | undefined;
   #isGivenUp = false;
-  /** The idle connection to a primary that is being drained. It has the session's settings, in case that the order is refused. */
+  /** The idle connection to a primary that is being drained. It has the session's settings, in case the drain is refused. */
   #spared: Backend | undefined;
 
   constructor(client: ConnectedClient, engine: EngineServices) {
