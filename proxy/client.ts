@@ -17,7 +17,7 @@ import { type Channel, ChannelClosed } from "./channel.ts";
 import { type ClientSource, logDisconnection, logError, logMistake } from "./client_log.ts";
 import type { EngineServices } from "./engine_services.ts";
 import { greetingOf } from "./greeting.ts";
-import { HeldMessages, isUnfinished } from "./held_messages.ts";
+import { HeldMessages } from "./held_messages.ts";
 import { type LateResets, mayBeResetLate } from "./late_resets.ts";
 import { Meter } from "./meter.ts";
 import { NotedStatements } from "./noted_statements.ts";
@@ -92,7 +92,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   #own: Config | undefined;
   #cancelKey: CancelKey | undefined;
   /** The client's messages while its database is paused. */
-  #held: HeldMessages | undefined;
+  held: HeldMessages | undefined;
   /** Is created when a server is lost. */
   #reconnection: Reconnection | undefined;
   /** Whether a server has reported a new value, which the next client must not be greeted with. */
@@ -204,37 +204,15 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     this.session.end({ kind: "broken", why: "the client closed the connection" });
   }
 
-  /** Keeps messages that begin something while the database is paused. Running transactions may end. */
+  /** Returns whether the bytes must wait for the end of a pause. */
   #hold(chunk: Uint8Array): boolean {
-    if (!this.isHeld && this.#mayGoOn) return false;
-    this.#held ??= new HeldMessages();
-    if (!this.#held.add(chunk)) this.conn.pause();
-    // Running statements may end, as in front of any Terminate. The held ones do not run.
-    const { terminate } = this.#held;
-    if (terminate === undefined || this.session.stream.hasPartialMessage) return true;
-    this.#held = undefined;
-    this.meter.fromClient(terminate);
-    return true;
-  }
-
-  get #mayGoOn(): boolean {
-    const { session, request, leases } = this;
-    if (request.replication || !this.#engine.gate.isPaused(request.database)) return true;
-    return isUnfinished(session) || (!session.busy && leases?.isAwaited === true);
-  }
-
-  /** The pause may be over, or a request in front of the held messages may have begun a transaction. */
-  goOn(): void {
-    if (this.#held === undefined || !this.#mayGoOn) return;
-    const { chunks } = this.#held;
-    this.#held = undefined;
-    if (!this.#done) this.conn.resume();
-    for (const chunk of chunks) this.onData(chunk);
+    this.held ??= new HeldMessages(this, this.#engine.gate);
+    return this.held.takes(chunk);
   }
 
   /** Whether messages of the client wait. */
   get isHeld(): boolean {
-    return this.#held !== undefined;
+    return this.held?.isEmpty === false;
   }
 
   // ---------------------------------------------------------------- tasks of the session
@@ -242,7 +220,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   /** Is called once a second. `live` are the nodes in use. */
   tick(live: readonly NodeId[]): void {
     const { session } = this;
-    if (session.busy) this.busySeenAt = this.#engine.coarseNow;
+    if (session.busy || this.isHeld) this.busySeenAt = this.#engine.coarseNow;
     session.tick();
     session.adjustIdleTimers(this.lastHeardAt !== this.#heardBeforeTick);
     this.#heardBeforeTick = this.lastHeardAt;

@@ -33,7 +33,7 @@ export async function actOnDatabase(
       try {
         const isRunning = ({ session }: Client) => session.busy || isUnfinished(session);
         await until(() => {
-          engine.clients.each((client) => client.goOn());
+          for (const { session, held } of clients()) session.run(() => held?.goOn(true));
           return !gate.isPaused(database) || !clients().some(isRunning);
         });
       } catch (error) {

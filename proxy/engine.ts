@@ -322,7 +322,7 @@ export class Engine implements LoginEngine {
 
   resume(database: string | undefined): boolean {
     const isResumed = this.gate.resume(database);
-    this.clients.each((client) => client.goOn());
+    this.clients.each((client) => client.held?.goOn());
     return isResumed;
   }
 

@@ -112,21 +112,35 @@ test(
 );
 
 test(
-  "a running write is completed when a held statement and a Terminate follow it",
+  "a running transaction is committed when COMMIT and Terminate follow it",
   withStage({}, async ({ primary, user, connect, operator }) => {
     const [client, locker, watcher] = [await connect(), await connect(), await connect(console)];
     await locker.rows(`BEGIN; LOCK ${user}`);
-    const insert = frame("Q", cString(`INSERT INTO ${user} VALUES (1)`));
-    client.send(insert);
+    client.send(frame("Q", cString(`BEGIN; INSERT INTO ${user} VALUES (1)`)));
     await untilWaiting(primary);
     const paused = operator.rows("PAUSE test");
     await untilPaused(watcher);
-    client.send(insert, frame("X"));
+    client.send(frame("Q", cString("COMMIT")), frame("X"));
     await locker.rows("COMMIT");
     await Promise.all([paused, client.closed()]);
     await eventually(
       () => primary.value(`SELECT count(*) FROM ${user}`),
       (count) => count === "1",
     );
+  }),
+);
+
+test(
+  "a Sync may release the lock of a Parse for which another client waits",
+  withStage({}, async ({ primary, user, connect, operator }) => {
+    const [client, other, watcher] = [await connect(), await connect(), await connect(console)];
+    client.send(parse("", `TABLE ${user}`), frame("H"));
+    await client.until("1");
+    const truncated = other.query(`TRUNCATE ${user}`);
+    await untilWaiting(primary);
+    const paused = operator.rows("PAUSE test");
+    await untilPaused(watcher);
+    client.send(sync);
+    expect([await paused, (await truncated).tags]).toEqual([[], ["TRUNCATE TABLE"]]);
   }),
 );
