@@ -41,9 +41,10 @@ export class HeldMessages {
     this.#chunks.push(new Uint8Array(chunk));
     const bytes = Buffer.concat(this.#chunks);
     if (endsWithTerminate(bytes) && !session.stream.hasPartialMessage) {
-      this.#chunks.length = 0;
+      const chunks = this.#chunks.splice(0);
       // A running request may begin a transaction, whose COMMIT is among the held messages.
-      meter.fromClient(new Uint8Array(session.busy ? bytes : bytes.subarray(-TERMINATE_SIZE)));
+      for (const each of session.busy ? chunks : [bytes.subarray(-TERMINATE_SIZE)])
+        meter.fromClient(each);
     } else if (bytes.length >= HELD_BYTES_MAX || this.#chunks.length >= HELD_CHUNKS_MAX)
       conn.pause();
     return true;
