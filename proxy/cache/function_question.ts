@@ -26,6 +26,7 @@ const letters = {
   hidden: "h",
   role: "r",
   locks: "l",
+  ofUser: "u",
 } as const;
 
 export function functionAnswer(code: string): FunctionAnswer {
@@ -37,6 +38,9 @@ export function functionAnswer(code: string): FunctionAnswer {
     ...(code.includes(letters.locks) && { mayLock: true }),
   };
 }
+
+/** Whether a user has made a function of this name, and may replace it. */
+export const isOfUser = (code: string): boolean => code.includes(letters.ofUser);
 
 function leavesIn(code: string): FunctionLeaves {
   if (code.includes(letters.settings)) return "settings";
@@ -109,6 +113,7 @@ export function functionSql(called: FunctionName): string {
     `pg_catalog.regexp_matches(pg_catalog.lower(c.source), ${calledName}, 'g') AS called (parts) ` +
     `JOIN pg_catalog.pg_proc AS p ON p.proname ${EQUALS} called.parts[1]::pg_catalog.name) ` +
     `SELECT pg_catalog.concat(COALESCE((SELECT '${letters.exists}' FROM calls LIMIT 1), '-'), ` +
+    `${when(`NOT ${isOwn}`, letters.ofUser)}, ` +
     `${when(writes, letters.volatile)}, ${when(keeps, letters.objects)}, ` +
     `${when(`c.source ${MATCHES} ${localSetting}`, letters.local)}, ` +
     `${when(`c.source ${MATCHES} ${hidingWords}`, letters.hidden)}, ` +

@@ -32,7 +32,7 @@ import {
   SOME_TEMPORARIES,
 } from "./catalog_sql.ts";
 import type { DatabaseFacts, Entry } from "./database_facts.ts";
-import { functionAnswer } from "./function_question.ts";
+import { functionAnswer, isOfUser } from "./function_question.ts";
 
 /**
  * How long doubtful facts are cached: those from a standby or an old snapshot, and that a name does not exist. Changes that
@@ -66,6 +66,7 @@ type Stores = {
   transaction: Answers | undefined;
   lasting: DatabaseFacts | undefined;
   readonly lifeMs: number;
+  readonly replicates: boolean;
 };
 
 /** The source of a fact. */
@@ -74,6 +75,8 @@ type AnswerSource = {
   readonly oldSnapshot: boolean;
   /** A standby may not have all definitions yet, so the fact is valid only for a short time. */
   readonly standby: boolean;
+  /** pgpool sends writes to all nodes, which would differ after a write that it takes for a read. */
+  readonly replicates?: boolean;
 };
 
 /** The facts for one session. Look-ups never wait: for an unknown fact the session must run a query. */
@@ -283,6 +286,7 @@ export class SessionCatalog implements CatalogLookups {
       decision: this.#decision,
       transaction: undefined,
       lasting: undefined,
+      replicates: source.replicates === true,
       lifeMs: source.standby || source.oldSnapshot ? DOUBTFUL_EXPIRE_MS : 0,
     };
     if (source.oldSnapshot || this.#redefined) {
@@ -319,8 +323,9 @@ export class SessionCatalog implements CatalogLookups {
         stores.decision.functions.set(key, answer);
         stores.transaction?.functions.set(key, answer);
         const doubtful = code === ABSENT && schema !== "pg_catalog";
-        // The function may be newer than the snapshot, and may write.
-        if (doubtful && stores.transaction !== undefined) return;
+        // A function that writes may have been made since the snapshot, or have replaced this one.
+        const mayWrite = doubtful || (stores.replicates && isOfUser(code) && !answer.volatile);
+        if (mayWrite && stores.transaction !== undefined) return;
         const lifeMs = doubtful ? DOUBTFUL_EXPIRE_MS : stores.lifeMs;
         stores.lasting?.functions.set(key, this.#entry(answer, lifeMs));
         return;

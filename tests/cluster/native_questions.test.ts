@@ -48,3 +48,20 @@ for (const [title, [definitions = "", ...statements]] of Object.entries(cases))
       expect(second).toBe(first);
     }),
   );
+
+questionsTest("an old snapshot does not tell other clients that a function only reads", () =>
+  withReplicas(async ({ pgpool, nodes }) => {
+    await pgpool.sql(`${table}; CREATE FUNCTION f() RETURNS int STABLE RETURN 1`);
+    const client = await connect(pgpool.tcp);
+    await client.during(async () => {
+      await run(client, "BEGIN ISOLATION LEVEL REPEATABLE READ", "TABLE t");
+      for (const node of nodes)
+        await node.sql(
+          `CREATE OR REPLACE FUNCTION f() RETURNS int LANGUAGE sql AS '${insert} RETURNING i'`,
+        );
+      await run(client, "SELECT f() WHERE false", "COMMIT");
+    });
+    await pgpool.sql("SELECT f()");
+    expect(await valuesOn(nodes, "SELECT count(*) FROM t")).toEqual(["1", "1"]);
+  }),
+);

@@ -3,7 +3,7 @@
  * answer tells the session, and how long that is valid.
  */
 
-import type { NodeId } from "../../../core/cluster/state.ts";
+import { type NodeId, replicates } from "../../../core/cluster/state.ts";
 import type { Log } from "../../../core/ports.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import type { SessionCatalog } from "../../cache/session_catalog.ts";
@@ -72,7 +72,11 @@ export class CatalogQuestions {
       this.#isolationAskedAt = this.#clock();
     }
     const standby = node !== this.#cluster.primary;
-    const source = { oldSnapshot: this.snapshotIsOld, standby };
+    const source = {
+      oldSnapshot: this.snapshotIsOld,
+      standby,
+      replicates: replicates(this.#cluster.state),
+    };
     if (this.#catalog.answer(questions, row, source) && this.#log?.enabled("DEBUG1")) {
       const detail = `Query="${this.#sql}"`;
       this.#log.write("DEBUG1", "committing relation cache to cache storage", { detail });
