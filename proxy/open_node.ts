@@ -2,7 +2,7 @@
 
 import type { BackendSecret } from "../core/auth/dialogue.ts";
 import { lackOf } from "../core/cluster/lack.ts";
-import type { ClusterState, NodeId } from "../core/cluster/state.ts";
+import type { NodeId } from "../core/cluster/state.ts";
 import type { Config } from "../core/config/schema.ts";
 import { BackendUnavailable, NotAccepting } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
@@ -15,7 +15,7 @@ import type { BackendSet } from "./pool.ts";
 import type { StartupRequest } from "./session/login/startup.ts";
 
 /** The secret with which connections were opened, for another one. */
-export async function secretOf({
+async function secretOf({
   secret,
 }: {
   readonly secret: BackendSecret | undefined;
@@ -41,7 +41,6 @@ export const furtherLogin = ({
 
 export interface NodeOpener {
   readonly config: Config;
-  readonly state: ClusterState;
   readonly draining: Pick<Draining, "isStillLive">;
   readonly backendWorld: BackendWorld;
   readonly control: EngineControl;

@@ -294,9 +294,9 @@ export class SessionCatalog implements CatalogLookups {
       stores.transaction = this.#transaction;
     }
     this.#answeredGeneration = this.#askedGeneration;
+    // An answer is shared only when it is newer than the last change of definitions.
     const seen = source.oldSnapshot ? this.#snapshotGeneration : this.#askedGeneration;
     if (seen === this.#shared.generation && !this.#redefined) {
-      // Otherwise the result may be older than the last change of definitions.
       this.#lasting.follow(this.#shared.generation);
       stores.lasting = this.#lasting;
     }

@@ -1,7 +1,7 @@
 /** Opens the shared connections of one user in one database. */
 import { isDeepStrictEqual } from "node:util";
 import type { BackendSecret } from "../../core/auth/dialogue.ts";
-import { type NodeId, primaryOrMain } from "../../core/cluster/state.ts";
+import { type ClusterState, type NodeId, primaryOrMain } from "../../core/cluster/state.ts";
 import { BackendUnavailable } from "../../core/errors.ts";
 import type { Clock, Log } from "../../core/ports.ts";
 import type { Backend, BackendLogin } from "../backend.ts";
@@ -14,6 +14,7 @@ import { isDenied, noPassword } from "./login_refused.ts";
 import { ServerConnection } from "./server_connection.ts";
 
 export interface OpeningEngine extends NodeOpener {
+  readonly state: ClusterState;
   readonly keptAccess: KeptAccess;
   readonly login: Pick<LoginWorld, "credentialOf">;
   readonly slowStandbys: SlowStandbys;

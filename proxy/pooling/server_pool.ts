@@ -67,8 +67,8 @@ type PoolWorld = {
   readonly caps?: PoolCaps;
   /** Connections may be opened that nobody needs at the moment. */
   isServing(): boolean;
-  /** Whether min_pool_size is a reason to open connections. */
-  isWanted(): boolean;
+  /** min_pool_size opens connections only while the pool has clients. */
+  hasClients(): boolean;
   /** Whether clients can do without this server. */
   isStandby(): boolean;
   open(): Promise<ServerConnection>;
@@ -94,6 +94,7 @@ export class ServerPool {
   #isRefused = false;
   /** The server's last refusal, and the time of the first one since it has accepted a connection. */
   refusal: { readonly error: Error; readonly since: number } | undefined;
+  /** Counts the calls of `renew`, which also concern connections that are being opened. */
   #renewals = 0;
   /** The time for which clients have waited, since the caller has last set it to 0. */
   waitedMs = 0;
@@ -349,7 +350,7 @@ export class ServerPool {
       if (now - since >= ABANDONED_MS) this.#world.cancel(server);
     this.#closeIdle(limits, now);
     const mayFill =
-      this.#world.isServing() && this.#world.isWanted() && !isDenied(this.refusal?.error);
+      this.#world.isServing() && this.#world.hasClients() && !isDenied(this.refusal?.error);
     while (mayFill && this.size < limits.min && this.hasRoom) this.open();
     this.#mayHaveTooMany = this.#world.caps?.areSet === true || this.#isOversized;
   }

@@ -123,7 +123,7 @@ export class UserPools {
         clock: () => world.engine.steadyClock(),
         caps: world.caps,
         isServing: () => world.isServing(node),
-        isWanted: () => this.clientCount > 0,
+        hasClients: () => this.clientCount > 0,
         isStandby: () => node !== primaryOrMain(world.engine.state),
         open: () => this.#open(node),
         watch: (server) => this.#watch(node, server),
@@ -287,7 +287,7 @@ export class UserPools {
       const { keptAccess } = this.#world.engine;
       if (!(await keptAccess.isCurrent({ identity: this, backends, openedAs }))) return "changed";
       const isAsProven = !this.#mustProve && backend.demand === this.#access?.demand;
-      if (!isAsProven || !this.#isAsGreeted(server)) return "changed";
+      if (!isAsProven || this.#noteRole(server) === "changed") return "changed";
       this.#checked = server;
       return "same";
     } catch {
@@ -298,12 +298,13 @@ export class UserPools {
     }
   }
 
-  /** A connection that was opened after a change does not report that change, but shows it in its own facts. */
-  #isAsGreeted({ openedAs }: ServerConnection): boolean {
+  /** Compares role, database and settings with those of the last log-in, since `KeptAccess` sees no change before a connection was opened. */
+  #noteRole({ openedAs }: ServerConnection): "same" | "changed" {
     const before = this.#greetedAs;
     this.#greetedAs = openedAs;
     if (openedAs?.answer !== before?.answer) this.#greetings.clear();
-    return openedAs?.settings === before?.settings && openedAs?.oids === before?.oids;
+    const isSame = openedAs?.settings === before?.settings && openedAs?.oids === before?.oids;
+    return isSame ? "same" : "changed";
   }
 
   /** Opens a connection with the client's own password. Only some clients may do so at the same time. */
@@ -320,7 +321,7 @@ export class UserPools {
       const { demand } = server.backend;
       logIn.conclude([demand]);
       this.#access = { demand, secret: await logIn.secretGiven(demand) };
-      if (!this.#isAsGreeted(server) || this.#mustProve) this.#renew();
+      if (this.#noteRole(server) === "changed" || this.#mustProve) this.#renew();
       this.#mustProve = false;
       return await this.#greeting(settings, () => this.#greet(settings, server));
     });

@@ -28,7 +28,7 @@ class Stage {
   now = 0;
   opened = 0;
   isServing = true;
-  isWanted = true;
+  hasClients = true;
   fails: Error | undefined;
   readonly pool: ServerPool;
 
@@ -37,7 +37,7 @@ class Stage {
       limits: () => ({ ...limits, ...own }),
       clock: () => this.now,
       isServing: () => this.isServing,
-      isWanted: () => this.isWanted,
+      hasClients: () => this.hasClients,
       isStandby: () => false,
       watch: () => {},
       cancel: () => {},
@@ -290,10 +290,10 @@ test("a new connection that its server has closed is lent to nobody", async () =
 
 test("min_pool_size opens nothing without clients, or once the server has denied a log-in", async () => {
   const stage = new Stage({ min: 1 });
-  stage.isWanted = false;
+  stage.hasClients = false;
   stage.pool.tick();
   expect(stage.pool.isOpening).toBe(false);
-  stage.isWanted = true;
+  stage.hasClients = true;
   stage.fails = new BackendRefused(
     "",
     "",
