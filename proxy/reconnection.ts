@@ -15,7 +15,7 @@ import type { BackendSet } from "./pool.ts";
 import type { ClientLeases } from "./pooling/client_leases.ts";
 import { findPrimary } from "./primary_search.ts";
 import { within } from "./server_questions.ts";
-import { IDLE, type NodeLink } from "./session/due_response.ts";
+import type { NodeLink } from "./session/due_response.ts";
 import type { StartupRequest } from "./session/login/startup.ts";
 import type { Session } from "./session/session.ts";
 
@@ -75,7 +75,7 @@ export class Reconnection {
     const backend = set.backends[link.id];
     if (leases !== undefined || replicates(this.#engine.state) || backend?.closed !== false)
       return false;
-    const isIdle = link.status === IDLE && link.queue.size === 0 && !link.inSegment && !link.fatal;
+    const isIdle = link.isAtRest && !link.fatal;
     if (!isIdle || link !== session.primaryLink || session.leftNothing) return false;
     this.#spared = backend;
     backend.watch(() => this.closeSpared());

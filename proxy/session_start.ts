@@ -43,6 +43,7 @@ export function newSession(owner: SessionOwner, engine: EngineServices): Session
     applicationName: request.applicationName,
     nodes: backends.map(({ node }) => node),
     reset: set.useCount === 1 || resetQueriesOf(config, false).dropsTemporaries,
+    lot: owner.leases && engine.random(),
     log: owner.log,
   });
   router.standardStrings = main.standardStrings;

@@ -12,7 +12,7 @@ import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
 import { type Backend, changedParameters } from "../backend.ts";
 import { reasonOf } from "../cluster/connection.ts";
 import { BackendSet } from "../pool.ts";
-import { IDLE, type NodeLink } from "../session/due_response.ts";
+import type { NodeLink } from "../session/due_response.ts";
 import type { StartupRequest } from "../session/login/startup.ts";
 import type { NodeStatementLabel, Restoration, SharedConnections } from "../session/ports.ts";
 import type { Session } from "../session/session.ts";
@@ -22,6 +22,7 @@ import { Lease, LentBackend, type Tenant } from "./lease.ts";
 import { leavingOf, unsettles } from "./leaving.ts";
 import { isDenied, sessionDenied } from "./login_refused.ts";
 import type { NamedChanges } from "./named_changes.ts";
+import { Rebalancing } from "./rebalancing.ts";
 import { mayForgetAll, SessionStateLost } from "./remains.ts";
 import type { Reported } from "./reported.ts";
 import { restorationAfter } from "./restored_settings.ts";
@@ -67,6 +68,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   readonly #leases: (Lease | undefined)[] = [];
   /** Undefined until the client may have left something, which most clients never do. */
   #remains: ClientRemains | undefined;
+  #rebalancing: Rebalancing | undefined;
 
   constructor({ mode, pools, login }: SharedAccess, host: LeaseHost) {
     this.mode = mode;
@@ -281,7 +283,8 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   #refused(lease: Lease, error: Error): void {
     const { session } = this.#host;
     const isLogin = this.#pools.pool(lease.node).refusal?.error === error;
-    const link = isLogin ? session.links[lease.node] : undefined;
+    // A standby may also refuse one of the client's settings, as it does not have a new role yet.
+    const link = isLogin || isDenied(error) ? session.links[lease.node] : undefined;
     // A server that is starting or stopping counts as one that is down.
     const isThere = error instanceof WaitedTooLong || isDenied(error);
     if (link !== undefined && link !== session.primaryLink) session.nodeLost(link, reasonOf(error));
@@ -364,15 +367,23 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   /** Called once a second. `live` are the nodes in use. */
   tick(live: readonly NodeId[]): void {
     const { activeSession: session } = this.#host;
-    if (session === undefined || session.busy) return;
-    if (session.inTransaction) {
-      session.nodesChanged(); // it may have to begin on a server that had no free connection
-      return;
-    }
-    for (const id of live) {
-      if (session.links[id] === undefined) this.#host.joined(this.open(id));
-    }
-    this.heard();
+    if (session === undefined) return;
+    for (const id of live) if (session.lacks(id)) this.rebalance();
+    this.#rebalancing?.tick();
+    if (session.busy) return;
+    // A transaction may have to begin on a server that had no free connection.
+    if (session.inTransaction) session.nodesChanged();
+    else this.heard();
+  }
+
+  /** The nodes or their weights have changed. Must not be called in raw mode. */
+  rebalance(): void {
+    this.#rebalancing ??= new Rebalancing(this, this.#pools);
+    this.#rebalancing.want();
+  }
+
+  join(node: NodeId): void {
+    this.#host.joined(this.open(node));
   }
 
   // ---------------------------------------------------------------- giving back
@@ -384,6 +395,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
       else if (relay.inTransaction) return;
       else if (this.#isUnchangedSinceLease(from)) from.giveBack();
       else this.#heard();
+      if (this.#rebalancing?.isDue === true) this.#rebalancing.run(this.#host.session);
     } catch (error) {
       this.#host.session.fail(error);
     }
@@ -406,7 +418,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
       if (isSetting && this.#mayHaveSet(lease.node)) continue;
       if (awaited !== undefined && this.#isNext(lease, awaited)) continue;
       const link = session.links[lease.node];
-      if (link === undefined || isAtRest(link)) this.#release(session, lease, link);
+      if (link === undefined || link.isAtRest) this.#release(session, lease, link);
     }
   }
 
@@ -416,7 +428,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
    * which the same was set.
    */
   #isSettingOn(primary: NodeLink): boolean {
-    return this.#remains?.isToExamineWithOthers(primary.id) === true && !isAtRest(primary);
+    return this.#remains?.isToExamineWithOthers(primary.id) === true && !primary.isAtRest;
   }
 
   /** Whether the statement that waits for another connection has this one already, and in its turn. */
@@ -513,7 +525,3 @@ class NoTransactions extends PgpoolError {
     });
   }
 }
-
-/** Whether no statement runs and no transaction is open on this connection, and no notification has arrived in part. */
-const isAtRest = (link: NodeLink): boolean =>
-  link.status === IDLE && link.queue.size === 0 && !link.inSegment && link.partial === undefined;

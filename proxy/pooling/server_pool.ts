@@ -14,6 +14,8 @@ import { type Waiter, WaitQueue } from "./wait_queue.ts";
 const FULL_MS = 500;
 /** How long the statement of a client that has vanished may go on, in milliseconds. Then it is cancelled. */
 const ABANDONED_MS = 1000;
+/** The pause between attempts to reach a server that no client needs yet, in milliseconds. */
+const PROBE_MS = 5000;
 
 /** A lease that needs a connection. */
 export interface Lessee extends Waiter {
@@ -96,6 +98,7 @@ export class ServerPool {
   refusal: { readonly error: Error; readonly since: number } | undefined;
   /** Counts the calls of `renew`, which also concern connections that are being opened. */
   #renewals = 0;
+  #probedAt = Number.NEGATIVE_INFINITY;
   /** The time for which clients have waited, since the caller has last set it to 0. */
   waitedMs = 0;
   /** The connection that was opened last; it may be closed by now. */
@@ -201,6 +204,17 @@ export class ServerPool {
   /** Whether the pool may have one more connection for which no client waits. */
   get hasRoom(): boolean {
     return this.size < this.#world.limits().size && this.#world.caps?.hasRoom(this) !== false;
+  }
+
+  /** Returns whether the server is known to accept this pool's connections. If not, one is opened now and then. */
+  probe(): boolean {
+    if (this.hasConnections) return true;
+    if (!this.hasRoom) return this.isServed && this.refusal === undefined;
+    const now = this.#world.clock();
+    if (this.isOpening || now < this.#probedAt + PROBE_MS || !this.#world.isServing()) return false;
+    this.#probedAt = now;
+    this.open();
+    return false;
   }
 
   /** Opens a connection, whatever the limits are. */

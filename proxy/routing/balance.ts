@@ -67,6 +67,15 @@ export function chooseLoadBalanceNode(
   return winner;
 }
 
+export const haveOtherWeights = (before: ClusterState, after: ClusterState): boolean =>
+  after.mode !== "raw" && before.nodes.some(({ id, weight }) => after.nodes[id]?.weight !== weight);
+
+/** The random numbers of one choice, which can be repeated: the low bits of `lot`, and then `lot` itself. */
+export function drawsOf(lot: number): Random {
+  let count = 0;
+  return () => (count++ === 0 ? (lot * 2 ** 20) % 1 : lot);
+}
+
 /** The redirect list that applies: application_name comes before database, database before user. */
 export function redirectOf(
   reader: Reader,

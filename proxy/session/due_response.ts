@@ -209,6 +209,13 @@ export class NodeLink {
     return this.bodyLeft === 0 && (this.partial ?? this.held ?? this.filter) === undefined;
   }
 
+  /** Whether no statement runs and no transaction is open here, and no notification has arrived in part. */
+  get isAtRest(): boolean {
+    return (
+      this.status === IDLE && this.queue.size === 0 && !this.inSegment && this.partial === undefined
+    );
+  }
+
   /** Whether the client's transaction has failed here. */
   get hasFailed(): boolean {
     if (this.diverged) return false;

@@ -68,6 +68,10 @@ export class Session implements HandledSession {
     return this.requests.links;
   }
 
+  lacks(node: NodeId): boolean {
+    return this.#requests.links[node] === undefined;
+  }
+
   get primaryLink(): NodeLink {
     return this.#requests.primaryLink;
   }

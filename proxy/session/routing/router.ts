@@ -14,7 +14,7 @@ import type { RecentWrites } from "../../cache/recent_writes.ts";
 import type { RelationCache } from "../../cache/relcache.ts";
 import type { SessionCatalog } from "../../cache/session_catalog.ts";
 import type { StatementParser } from "../../parser.ts";
-import { chooseLoadBalanceNode } from "../../routing/balance.ts";
+import { chooseLoadBalanceNode, drawsOf } from "../../routing/balance.ts";
 import type { CatalogQuestion } from "../../routing/catalog_lookups.ts";
 import type { ClientTransaction, FailurePlace } from "../../routing/client_transaction.ts";
 import type { Freshness } from "../../routing/freshness.ts";
@@ -83,6 +83,7 @@ export class SessionRouter extends ClientTexts {
   readonly catalog: SessionCatalog;
   readonly #writes: RecentlyWritten;
   readonly #cluster: SessionCluster;
+  readonly #lot: number | undefined;
   readonly questions: CatalogQuestions;
   /** The texts of statements for several nodes, in native replication. */
   get texts(): NodeTexts {
@@ -106,6 +107,8 @@ export class SessionRouter extends ClientTexts {
     readonly nodes: readonly NodeId[];
     /** The connections were reset, so they have no temporary tables. */
     readonly reset?: boolean;
+    /** A random number that decides on the load-balance node, now and in `nodeOfLot`. */
+    readonly lot?: number | undefined;
     readonly log?: Log;
   }) {
     super();
@@ -125,9 +128,9 @@ export class SessionRouter extends ClientTexts {
     for (const { id } of options.engine.state.nodes) {
       if (!options.nodes.includes(id)) this.#leaveOut(id);
     }
-    const { state, rules, random } = options.engine;
-    if (state.mode !== "raw") {
-      this.session.loadBalanceNode = chooseLoadBalanceNode(this.session, state, rules, random);
+    this.#lot = options.lot;
+    if (options.engine.state.mode !== "raw") {
+      this.session.loadBalanceNode = this.nodeOfLot;
       logChoice(this.#log, this.session.loadBalanceNode);
     }
     this.catalog.temporariesPossible = options.reset !== true;
@@ -158,6 +161,20 @@ export class SessionRouter extends ClientTexts {
 
   get loadBalanceNode(): NodeId | undefined {
     return this.session.loadBalanceNode;
+  }
+
+  /** The load-balance node that the session would get if it logged in now. */
+  get nodeOfLot(): NodeId {
+    const { state, random } = this.#engine;
+    const draws = this.#lot === undefined ? random : drawsOf(this.#lot);
+    return chooseLoadBalanceNode(this.session, state, this.#rules, draws);
+  }
+
+  /** The session must be between two transactions, and the node must have its settings. */
+  moveReads(node: NodeId): void {
+    this.#forgetRoutes();
+    this.session.loadBalanceNode = node;
+    logChoice(this.#log, node);
   }
 
   /** Whether this node is the one for all reads of the session. */

@@ -28,11 +28,11 @@ const greeting = { processId: 0, secretKey: new Uint8Array(), parameters: new Ma
 /** "fails": the client's statement does; "goes on": the session does without the server. */
 function outcome(node: NodeId, code: string): string {
   const told: string[] = [];
-  const host = {
-    activeSession: { primaryLink: { id: primary }, nodesChanged: () => told.push("goes on") },
-    failed: () => told.push("fails"),
-    session: { run: (work: () => void) => work() },
-  };
+  const links = [{ id: primary }, { id: standby }];
+  const goOn = () => told.push("goes on");
+  const run = (work: () => void) => work();
+  const session = { links, primaryLink: links[0], nodesChanged: goOn, nodeLost: goOn, run };
+  const host = { activeSession: session, session, failed: () => told.push("fails") };
   const leases = new ClientLeases(
     {
       mode: "transaction",
@@ -52,7 +52,7 @@ test("a server that starts or stops fails no statement, which goes elsewhere or 
   expect(outcome(standby, "57P01")).toBe("goes on");
   expect(outcome(primary, "57P03")).toBe("goes on");
   expect(outcome(primary, "28P01")).toBe("fails");
-  expect(outcome(standby, "28P01")).toBe("fails");
+  expect(outcome(standby, "28P01")).toBe("goes on");
 });
 
 /** What a server is told by a client whose connection to it is being cleaned at this step. */
@@ -339,7 +339,13 @@ test("a transaction that found no free connection is reminded once a second to b
     let reminded = 0;
     const links = [new NodeLink(primary, { send: () => true, pause() {}, resume() {} })];
     const host = {
-      activeSession: { busy: false, inTransaction, links, nodesChanged: () => reminded++ },
+      activeSession: {
+        busy: false,
+        inTransaction,
+        links,
+        lacks: () => false,
+        nodesChanged: () => reminded++,
+      },
       session: { run: (work: () => void) => work() },
     };
     const leases = new ClientLeases(

@@ -1,0 +1,60 @@
+/**
+ * Lets a client that shares connections use a node that has returned or is new, and follow changed weights. Such clients
+ * stay for weeks, so after a restart of each standby all of them would otherwise read on the primary.
+ */
+import { isLive, type NodeId, primaryOrMain } from "../../core/cluster/state.ts";
+import type { Session } from "../session/session.ts";
+import type { UserPools } from "./user_pools.ts";
+
+interface RebalancedClient {
+  /** Why the client keeps its connections, if it does. */
+  readonly bond: string | undefined;
+  join(node: NodeId): void;
+}
+
+/** The pause after a move doubles up to these seconds, as the client may lose the node again for a reason of its own. */
+const PAUSE_MAX = 300;
+
+export class Rebalancing {
+  /** Whether `run` is to be called as soon as the client is between two transactions. */
+  isDue = false;
+  readonly #client: RebalancedClient;
+  readonly #pools: Pick<UserPools, "pool">;
+  #isWanted = false;
+  /** The length of the last pause, and the time since it has begun, in seconds. */
+  #pause = 0;
+  #sinceMove = 0;
+
+  constructor(client: RebalancedClient, pools: Pick<UserPools, "pool">) {
+    this.#client = client;
+    this.#pools = pools;
+  }
+
+  want(): void {
+    this.#isWanted = true;
+  }
+
+  /** Called once a second. */
+  tick(): void {
+    if (++this.#sinceMove > 2 * PAUSE_MAX) this.#pause = 0;
+    this.isDue = this.#isWanted;
+  }
+
+  run(session: Session): void {
+    if (session.ended || session.busy || session.inTransaction || session.stream.isReading) return;
+    const { router, links } = session;
+    this.isDue = false;
+    for (const { id } of router.cluster.nodes.filter(isLive))
+      if (session.lacks(id)) this.#client.join(id);
+    if (this.#client.bond !== undefined || this.#sinceMove < this.#pause) return;
+    if (links.some((link) => link?.isAtRest === false)) return;
+    const node = router.nodeOfLot;
+    if (node !== router.loadBalanceNode) {
+      if (node !== primaryOrMain(router.cluster) && !this.#pools.pool(node).probe()) return;
+      router.moveReads(node);
+      this.#pause = Math.min(2 * this.#pause || 1, PAUSE_MAX);
+      this.#sinceMove = 0;
+    }
+    this.#isWanted = false;
+  }
+}

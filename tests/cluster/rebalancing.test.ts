@@ -1,0 +1,90 @@
+/** Clients that share connections read on a standby again when it has returned. */
+import { afterEach, expect, test } from "bun:test";
+import pg from "pg";
+import { eventually, type Postgres, type RawClient } from "./harness.ts";
+import { upkeepStage } from "./upkeep_stage.ts";
+
+const withStage = upkeepStage();
+const onStandby = { backend_weight0: 0, backend_flag1: "ALLOW_TO_FAILOVER" };
+const read = "SELECT current_setting('port')::int AS port, current_setting('work_mem') AS memory";
+/** `eventually` would hide the error of a read. */
+const errors: unknown[] = [];
+afterEach(() => expect(errors.splice(0)).toEqual([]));
+
+const portOf = (client: RawClient) =>
+  client.rows(read).then(
+    ([{ port } = {}]) => Number(port),
+    (error) => errors.push(error),
+  );
+const untilOn = (client: RawClient, { port }: Postgres) =>
+  eventually(async () => (await portOf(client)) === port);
+
+test(
+  "each client returns to its node, with the settings that it has made meanwhile",
+  withStage({ ...onStandby, backend_weight0: 1 }, async ({ primary, standby, pgpool, connect }) => {
+    const clients = await Promise.all(Array.from({ length: 24 }, () => connect()));
+    const ports = () => Promise.all(clients.map(portOf));
+    const before = await ports();
+    expect(new Set(before)).toEqual(new Set([primary.port, standby.port]));
+    await pgpool.pcp(["detach_node", "-n", "1"]);
+    for (const client of clients) await client.rows("SET work_mem = '5MB'");
+    expect(new Set(await ports())).toEqual(new Set([primary.port]));
+    await pgpool.pcp(["attach_node", "-n", "1"]);
+    await eventually(ports, (now) => now.join() === before.join());
+    for (const client of clients)
+      expect(await client.rows(read)).toMatchObject([{ memory: "5MB" }]);
+  }),
+);
+
+test(
+  "a client that is never idle takes its prepared statement to a node that was down at its log-in",
+  withStage(onStandby, async ({ primary, standby, pgpool, user }) => {
+    await pgpool.pcp(["detach_node", "-n", "1"]);
+    const client = new pg.Client({ ...pgpool.tcp, user, password: "old", database: "test" });
+    await client.connect();
+    try {
+      const text = `${read}, count(*) FROM generate_series(1, 100000)`;
+      const port = async () => (await client.query({ name: "read", text })).rows[0].port;
+      expect(await port()).toBe(primary.port);
+      await pgpool.pcp(["attach_node", "-n", "1"]);
+      const deadline = performance.now() + 15_000;
+      while ((await port()) !== standby.port) expect(performance.now()).toBeLessThan(deadline);
+    } finally {
+      await client.end();
+    }
+  }),
+);
+
+test(
+  "clients follow a change of weights, each behind its transaction",
+  withStage(onStandby, async ({ primary, standby, pgpool, connect }) => {
+    const [idle, working] = [await connect(), await connect()];
+    await working.rows("BEGIN READ ONLY");
+    expect([await portOf(idle), await portOf(working)]).toEqual([standby.port, standby.port]);
+    pgpool.reload({ backend_weight0: 1, backend_weight1: 0 });
+    await untilOn(idle, primary);
+    expect(await portOf(working)).toBe(standby.port);
+    await working.rows("COMMIT");
+    expect(await portOf(working)).toBe(primary.port);
+  }),
+);
+
+test(
+  "a client reads on the primary as long as the standby lacks its role",
+  withStage(onStandby, async ({ primary, standby, pgpool, user, connect }) => {
+    const client = await connect();
+    await standby.sql("SELECT pg_wal_replay_pause()");
+    try {
+      await primary.sql(`CREATE ROLE newer ROLE ${user}`);
+      await client.rows("SET ROLE newer");
+      await eventually(
+        async () => expect(await portOf(client)).toBe(primary.port),
+        () => pgpool.log().includes('role "newer" does not exist'),
+      );
+    } finally {
+      await standby.sql("SELECT pg_wal_replay_resume()");
+    }
+    await untilOn(client, standby);
+    expect(await client.rows("SELECT current_user")).toEqual([{ current_user: "newer" }]);
+  }),
+);
