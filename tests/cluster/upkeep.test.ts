@@ -101,3 +101,19 @@ test(
     await answer;
   }),
 );
+
+test(
+  "an old snapshot does not send other clients' calls of a replaced function to a standby",
+  withStage({ backend_weight0: 0 }, async ({ primary, standby, user, connect }) => {
+    await primary.sql("CREATE FUNCTION f() RETURNS int STABLE RETURN 1");
+    await standby.catchUpWith(primary);
+    const [early, late] = [await connect(), await connect()];
+    await early.rows("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY");
+    await early.rows(`TABLE ${user}`);
+    const write = `INSERT INTO ${user} VALUES (2) RETURNING n`;
+    await primary.sql(`CREATE OR REPLACE FUNCTION f() RETURNS int LANGUAGE sql AS '${write}'`);
+    await standby.catchUpWith(primary);
+    await early.rows("SELECT f() WHERE false");
+    expect(await late.rows("SELECT f()")).toEqual([{ f: "2" }]);
+  }),
+);

@@ -3,7 +3,7 @@
  * answer tells the session, and how long that is valid.
  */
 
-import { type NodeId, replicates } from "../../../core/cluster/state.ts";
+import type { NodeId } from "../../../core/cluster/state.ts";
 import type { Log } from "../../../core/ports.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import type { SessionCatalog } from "../../cache/session_catalog.ts";
@@ -75,7 +75,7 @@ export class CatalogQuestions {
     const source = {
       oldSnapshot: this.snapshotIsOld,
       standby,
-      replicates: replicates(this.#cluster.state),
+      hasSeveralNodes: this.#cluster.state.nodes.length > 1,
     };
     if (this.#catalog.answer(questions, row, source) && this.#log?.enabled("DEBUG1")) {
       const detail = `Query="${this.#sql}"`;
