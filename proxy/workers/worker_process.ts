@@ -28,6 +28,7 @@ const LOOK_MS = 5000;
  * ever.
  */
 const SILENT_LOOKS_MAX = 6;
+const TERMINATE_WITHIN_MS = 5000;
 
 export class WorkerProcess {
   readonly calls: Calls<WorkerDuties>;
@@ -185,6 +186,13 @@ export class WorkerProcess {
 
   get #hangs(): boolean {
     return this.#silentLooks >= SILENT_LOOKS_MAX;
+  }
+
+  /** Ends its clients for a stop. A worker that hangs is killed, which ends them too. */
+  terminateAll(): void {
+    const late = setTimeout(() => this.kill(), TERMINATE_WITHIN_MS);
+    const done = () => clearTimeout(late);
+    this.calls.ask("terminateAll", []).then(done, done);
   }
 
   kill(): void {

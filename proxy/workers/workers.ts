@@ -475,7 +475,7 @@ export class Workers implements ClientService {
   }
 
   terminateAll(): void {
-    this.#tellAll((calls) => calls.tell("terminateAll"));
+    for (const worker of this.#serving) worker.terminateAll();
   }
 
   async untilEmpty(): Promise<void> {

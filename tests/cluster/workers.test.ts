@@ -294,6 +294,16 @@ describe("workers = 2", () => {
     }),
   );
 
+  workersTest("a worker that hangs does not hold up a fast stop", () =>
+    withWorkers({}, async (pgpool) => {
+      const workers = workersOf(pgpool);
+      expect(workers).toHaveLength(2);
+      process.kill(workers[0] as number, "SIGSTOP");
+      pgpool.signal("SIGINT");
+      await eventually(() => !workers.some(isRunning));
+    }),
+  );
+
   workersTest("when the main process is killed its workers end, too", () =>
     withWorkers({}, async (pgpool) => {
       const workers = workersOf(pgpool);
