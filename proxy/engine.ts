@@ -9,6 +9,7 @@ import { isLive, primaryOrMain, replicates } from "../core/cluster/state.ts";
 import { consistencyOf } from "../core/config/read_consistency.ts";
 import type { Config } from "../core/config/schema.ts";
 import { type Limits, limitsOf, type Part } from "../core/config/workers.ts";
+import type { PgpoolError } from "../core/errors.ts";
 import type { Clock, Log, Random } from "../core/ports.ts";
 import type { StatementFacts } from "../core/sql/facts.ts";
 import type { KeptConnectionFacts } from "../core/sql/kept_connections.ts";
@@ -37,6 +38,7 @@ import type { OtherEngines } from "./other_engines.ts";
 import type { StatementParser } from "./parser.ts";
 import { type BackendSet, isComplete, Pool } from "./pool.ts";
 import { SharedPools } from "./pooling/shared_pools.ts";
+import type { UserPools } from "./pooling/user_pools.ts";
 import { randomBytes } from "./random_bytes.ts";
 import { haveOtherWeights } from "./routing/balance.ts";
 import { type RoutingRules, routingRules } from "./routing/rules.ts";
@@ -470,6 +472,10 @@ export class Engine implements LoginEngine {
   #retire(): void {
     this.isClosing = true;
     this.closeIdle(undefined);
+  }
+
+  terminateClientsOf(pools: UserPools, error: PgpoolError): void {
+    this.clients.each((client) => client.leases?.pools === pools && client.terminate(error));
   }
 
   /** Ends all clients, and stops pooling. */

@@ -58,7 +58,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   readonly mode: SharedMode;
   readonly statements: ClientStatements;
   readonly #host: LeaseHost;
-  readonly #pools: UserPools;
+  readonly pools: UserPools;
   readonly #login: LoginResult;
   settings: SessionSettings;
   learning: Promise<void> | undefined;
@@ -73,7 +73,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   constructor({ mode, pools, login }: SharedAccess, host: LeaseHost) {
     this.mode = mode;
     this.#host = host;
-    this.#pools = pools;
+    this.pools = pools;
     this.#login = login;
     this.settings = login.settings;
     this.#told = login.reported;
@@ -100,7 +100,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
 
   /** The client has left. Must be called before its connections are closed. */
   end(): void {
-    this.#pools.clientCount--;
+    this.pools.clientCount--;
     const { hasSaidGoodbye, links, stream } = this.#host.session;
     if (hasSaidGoodbye) return; // PostgreSQL completes a statement in front of a Terminate
     if (stream.isMidMessage) return; // the server would wait for the rest
@@ -131,7 +131,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   }
 
   get needsOwnPlans(): boolean {
-    return this.#pools.hiddenCode.summaries.hasSettingsInPlans;
+    return this.pools.hiddenCode.summaries.hasSettingsInPlans;
   }
 
   get setsIsolation(): boolean {
@@ -161,7 +161,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
 
   /** Returns the node's connection, which the session uses like one of its own. */
   open(node: NodeId): LentBackend {
-    const lease = new Lease(node, this.#pools.pool(node), this);
+    const lease = new Lease(node, this.pools.pool(node), this);
     this.#leases[node] = lease;
     const { greeting, demand } = this.#login;
     return new LentBackend(lease, greeting, demand, this);
@@ -169,8 +169,8 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
 
   /** The same, after the server has answered. */
   async reach(node: NodeId, signal: AbortSignal): Promise<LentBackend> {
-    const server = await this.#pools.lease(node, this.settings, signal);
-    this.#pools.pool(node).give(server);
+    const server = await this.pools.lease(node, this.settings, signal);
+    this.pools.pool(node).give(server);
     return this.open(node);
   }
 
@@ -180,14 +180,14 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     signal: AbortSignal,
     question: (backend: Backend) => Promise<T>,
   ): Promise<T> {
-    const server = await this.#pools.lease(node, this.settings, signal);
+    const server = await this.pools.lease(node, this.settings, signal);
     try {
       return await question(server.backend);
     } catch (error) {
       server.isOutdated = true;
       throw error;
     } finally {
-      this.#pools.pool(node).give(server);
+      this.pools.pool(node).give(server);
     }
   }
 
@@ -282,7 +282,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
 
   #refused(lease: Lease, error: Error): void {
     const { session } = this.#host;
-    const isLogin = this.#pools.pool(lease.node).refusal?.error === error;
+    const isLogin = this.pools.pool(lease.node).refusal?.error === error;
     // A standby may also refuse one of the client's settings, as it does not have a new role yet.
     const link = isLogin || isDenied(error) ? session.links[lease.node] : undefined;
     // A server that is starting or stopping counts as one that is down.
@@ -312,7 +312,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   note(node: NodeId, label: NodeStatementLabel, sql: string, facts: StatementFacts): void {
     if (label === "Bind") return;
     if (label !== "Parse" && mayForgetAll(facts)) this.serverOf(node)?.statements.clear();
-    const leaving = leavingOf(this.#pools, node, label, facts, this.#keeps(node));
+    const leaving = leavingOf(this.pools, node, label, facts, this.#keeps(node));
     const remains = leaving !== "nothing" || unsettles(facts) ? this.#ownRemains() : this.#remains;
     remains?.note(node, label, sql, facts, leaving);
   }
@@ -335,7 +335,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     this.#remains ??= new ClientRemains({
       client: this,
       host: this.#host,
-      pools: this.#pools,
+      pools: this.pools,
       startup: this.#login.settings,
     });
     return this.#remains;
@@ -378,7 +378,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
 
   /** The nodes or their weights have changed. Must not be called in raw mode. */
   rebalance(): void {
-    this.#rebalancing ??= new Rebalancing(this, this.#pools);
+    this.#rebalancing ??= new Rebalancing(this, this.pools);
     this.#rebalancing.want();
   }
 

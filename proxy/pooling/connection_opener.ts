@@ -5,7 +5,7 @@ import { type ClusterState, type NodeId, primaryOrMain } from "../../core/cluste
 import { BackendUnavailable } from "../../core/errors.ts";
 import type { Clock, Log } from "../../core/ports.ts";
 import type { Backend, BackendLogin } from "../backend.ts";
-import type { KeptAccess } from "../kept_access.ts";
+import { isRoleReplaced, type KeptAccess, type OpenedAs } from "../kept_access.ts";
 import { type NodeOpener, openNode } from "../open_node.ts";
 import { within } from "../server_questions.ts";
 import type { LoginWorld } from "../session/login/startup.ts";
@@ -24,6 +24,12 @@ export interface OpeningEngine extends NodeOpener {
 
 type OpenerWorld = { readonly engine: OpeningEngine; readonly log: Log };
 
+interface AccessChanges {
+  /** The primary has accepted only the entry of pool_passwd. */
+  doubtAccess(): void;
+  roleReplaced(): void;
+}
+
 /** A log-in that never ends would take a place in the pool for good. This is PostgreSQL's default of authentication_timeout. */
 const LOGIN_WITHIN_MS = 60_000;
 /** The timeout of the connection itself must come first, as only that may cause a failover. */
@@ -32,17 +38,13 @@ const CONNECT_FIRST_MS = 100;
 export class ConnectionOpener {
   readonly #world: OpenerWorld;
   readonly #login: Omit<BackendLogin, "secretFor">;
-  readonly #onNewPassword: () => void;
+  readonly #changes: AccessChanges;
+  #newestOnPrimary: OpenedAs | undefined;
 
-  /** `onNewPassword` is called when the primary has accepted only the entry of pool_passwd. */
-  constructor(
-    world: OpenerWorld,
-    login: Omit<BackendLogin, "secretFor">,
-    onNewPassword: () => void,
-  ) {
+  constructor(world: OpenerWorld, login: Omit<BackendLogin, "secretFor">, changes: AccessChanges) {
     this.#world = world;
     this.#login = login;
-    this.#onNewPassword = onNewPassword;
+    this.#changes = changes;
   }
 
   async open(
@@ -56,7 +58,15 @@ export class ConnectionOpener {
     const { demand } = backend;
     const openedAs = await engine.keptAccess.note(byNode(backend), { node, since, demand });
     if (backend.closed) throw new BackendUnavailable("the server has closed the new connection");
+    if (openedAs !== undefined && node === primaryOrMain(engine.state)) this.#compareRole(openedAs);
     return new ServerConnection(backend, openedAs, engine.steadyClock());
+  }
+
+  #compareRole(openedAs: OpenedAs): void {
+    const before = this.#newestOnPrimary ?? openedAs;
+    if (openedAs.since < before.since) return;
+    this.#newestOnPrimary = openedAs;
+    if (isRoleReplaced(before, openedAs)) this.#changes.roleReplaced();
   }
 
   /** Uses the secret of an earlier log-in. When the server denies that, pool_passwd may have the new password. */
@@ -69,7 +79,7 @@ export class ConnectionOpener {
       const isUsable = entry?.kind === "clear" || entry?.kind === "md5";
       if (!isUsable || isDeepStrictEqual(entry, secret)) throw error;
       const server = await this.#openInTime(node, entry);
-      if (node === primaryOrMain(engine.state)) this.#onNewPassword();
+      if (node === primaryOrMain(engine.state)) this.#changes.doubtAccess();
       return server;
     }
   }

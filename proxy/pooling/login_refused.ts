@@ -3,6 +3,7 @@ import { BackendRefused } from "../../core/auth/client.ts";
 import { AuthenticationFailed } from "../../core/errors.ts";
 
 const TOO_MANY_CONNECTIONS = "53300";
+const INVALID_AUTHORIZATION = "28000";
 const INVALID_PASSWORD = "28P01";
 
 export const isFull = (error: unknown): boolean =>
@@ -25,4 +26,11 @@ export function sessionDenied(error: AuthenticationFailed): AuthenticationFailed
 export const noPassword = (): AuthenticationFailed =>
   new AuthenticationFailed("failed to authenticate with backend", {
     detail: "It asks for a password, and the last log-in needed none.",
+  });
+
+export const roleReplaced = (user: string): AuthenticationFailed =>
+  new AuthenticationFailed(`terminating connection because role "${user}" was replaced`, {
+    sqlstate: INVALID_AUTHORIZATION,
+    detail: "The role of this session was dropped or renamed, and another one has its name.",
+    hint: "Connect again.",
   });

@@ -7,7 +7,7 @@ import { BackendRefused } from "../../core/auth/client.ts";
 import type { BackendSecret } from "../../core/auth/dialogue.ts";
 import { type NodeId, primaryOrMain } from "../../core/cluster/state.ts";
 import type { Limits } from "../../core/config/workers.ts";
-import { BackendUnavailable } from "../../core/errors.ts";
+import { BackendUnavailable, type PgpoolError } from "../../core/errors.ts";
 import type { Clock, Log } from "../../core/ports.ts";
 import type { Greeting, SetDemand } from "../backend.ts";
 import { cancelOn } from "../cancel_keys.ts";
@@ -19,7 +19,7 @@ import { SharedStatements } from "../session/statements/shared_statements.ts";
 import type { ConnectionCaps } from "./connection_caps.ts";
 import { byNode, ConnectionOpener, type OpeningEngine } from "./connection_opener.ts";
 import type { HiddenCode } from "./hidden_code.ts";
-import { isDenied, isFull } from "./login_refused.ts";
+import { isDenied, isFull, roleReplaced } from "./login_refused.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import { type Lessee, type PoolLimits, ServerPool } from "./server_pool.ts";
 import {
@@ -37,6 +37,7 @@ export interface PoolingEngine extends OpeningEngine {
   readonly limits: Limits;
   readonly meters: Meters;
   readonly clock: Clock;
+  terminateClientsOf(pools: UserPools, error: PgpoolError): void;
 }
 
 type UserPoolsWorld = {
@@ -107,9 +108,7 @@ export class UserPools {
     this.user = options.user;
     this.database = options.database;
     const { user, startup, world } = options;
-    this.#opener = new ConnectionOpener(world, { user, startup: startup.packet }, () =>
-      this.doubtAccess(),
-    );
+    this.#opener = new ConnectionOpener(world, { user, startup: startup.packet }, this);
     this.#world = options.world;
     this.hiddenCode = options.hiddenCode;
   }
@@ -204,6 +203,13 @@ export class UserPools {
    */
   doubtAccess(): void {
     this.#mustProve = true;
+  }
+
+  /** Another role has the user's name now. The present clients must not get its rights. */
+  roleReplaced(): void {
+    this.doubtAccess();
+    this.#world.engine.terminateClientsOf(this, roleReplaced(this.user));
+    this.#renew();
   }
 
   #renew(): void {

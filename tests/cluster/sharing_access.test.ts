@@ -127,3 +127,17 @@ test(
     expect(await read()).toEqual(before);
   }),
 );
+
+for (const opener of ["a new client", "its own statement"])
+  test(
+    `a client gets no connection that ${opener} has opened as another role of its name`,
+    withStage({}, async ({ primary, user, connect, operator }) => {
+      const early = await connect();
+      await primary.sql(`ALTER ROLE ${user} RENAME TO former_${user}`);
+      await primary.createRole(user, "old");
+      if (opener === "a new client") await connect();
+      else await operator.rows("RECONNECT");
+      expect((await early.query(port)).errors).toMatchObject([{ S: "FATAL", C: "28000" }]);
+      expect(await (await connect()).rows("SELECT user")).toEqual([{ user }]);
+    }),
+  );
