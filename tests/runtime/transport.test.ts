@@ -27,12 +27,16 @@ test("the kernel transport speaks io_uring here, and epoll when told to", () => 
   expect([uring.sockets, epoll.sockets]).toEqual(["io_uring", "epoll"]);
 });
 
-test.each(["io_uring", "epoll"])("a process ends after its last socket (%s)", (sockets) => {
-  const program = fileURLToPath(new URL("./last_socket.ts", import.meta.url));
-  const options = { encoding: "utf8", timeout: 20_000 } as const;
-  const { status, stderr } = spawnSync(process.execPath, [program, sockets], options);
-  expect({ status, stderr }).toEqual({ status: 0, stderr: "" });
-});
+for (const [file, title] of Object.entries({
+  "last_socket.ts": "a process ends after its last socket",
+  "shared_listener.ts": "no client is missed when a listener leaves a shared socket",
+}))
+  test.each(["io_uring", "epoll"])(`${title} (%s)`, (sockets) => {
+    const program = fileURLToPath(new URL(file, import.meta.url));
+    const options = { encoding: "utf8", timeout: 20_000 } as const;
+    const { status, stderr } = spawnSync(process.execPath, [program, sockets], options);
+    expect({ status, stderr }).toEqual({ status: 0, stderr: "" });
+  });
 
 for (const [name, transport] of [
   ["io_uring", uring.transport],

@@ -114,7 +114,7 @@ class UringAcceptor implements Acceptor, Subject {
   readonly #onAccepted: (descriptor: number) => void;
   readonly #subject: number;
   #retry: ReturnType<typeof setTimeout> | undefined;
-  #closed: (() => void) | undefined;
+  #onCancelled: (() => void) | undefined;
 
   constructor(shared: UringRequests, descriptor: number, onAccepted: (descriptor: number) => void) {
     this.#shared = shared;
@@ -133,23 +133,30 @@ class UringAcceptor implements Acceptor, Subject {
   outcome(_kind: number, result: number, flags: number): void {
     if (result >= 0) this.#onAccepted(result);
     if ((flags & IORING_CQE_F_MORE) !== 0) return;
-    if (this.#closed !== undefined) this.#end(this.#closed);
+    if (this.#onCancelled !== undefined) this.#onCancelled();
     else if (result >= 0) this.#accept();
     else this.#retry = setTimeout(() => this.#accept(), ACCEPT_PAUSE_MS);
   }
 
-  close(): Promise<void> {
-    return new Promise((resolve) => {
-      this.#closed = resolve;
-      if (this.#retry === undefined) return this.#shared.cancel(this.#subject, outcomeOf.accept);
-      clearTimeout(this.#retry);
-      this.#end(resolve);
-    });
-  }
-
-  #end(closed: () => void): void {
+  /**
+   * For a new client the kernel wakes only the oldest request, even if that is just being cancelled. Another process that
+   * shares the socket would not hear of that client, so one more request takes it.
+   */
+  async close(): Promise<void> {
+    if (this.#retry === undefined) {
+      await this.#cancel();
+      this.#accept();
+      await this.#cancel();
+    }
+    clearTimeout(this.#retry);
     this.#shared.remove(this.#subject);
     libc().close(this.#descriptor);
-    closed();
+  }
+
+  #cancel(): Promise<void> {
+    return new Promise((resolve) => {
+      this.#onCancelled = resolve;
+      this.#shared.cancel(this.#subject, outcomeOf.accept);
+    });
   }
 }
