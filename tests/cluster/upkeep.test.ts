@@ -108,12 +108,28 @@ test(
     await primary.sql("CREATE FUNCTION f() RETURNS int STABLE RETURN 1");
     await standby.catchUpWith(primary);
     const [early, late] = [await connect(), await connect()];
-    await early.rows("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY");
+    await early.rows("BEGIN ISOLATION LEVEL REPEATABLE READ");
     await early.rows(`TABLE ${user}`);
     const write = `INSERT INTO ${user} VALUES (2) RETURNING n`;
     await primary.sql(`CREATE OR REPLACE FUNCTION f() RETURNS int LANGUAGE sql AS '${write}'`);
     await standby.catchUpWith(primary);
-    await early.rows("SELECT f() WHERE false");
+    await early.rows("EXPLAIN ANALYZE SELECT f() WHERE false");
     expect(await late.rows("SELECT f()")).toEqual([{ f: "2" }]);
+  }),
+);
+
+test(
+  "a server that is lost while it prepares a statement again has not changed its columns",
+  withStage({}, async ({ primary, user, connect }) => {
+    const [client, locker] = [await connect(), await connect()];
+    await client.rows(`PREPARE w AS INSERT INTO ${user} VALUES (1) RETURNING n`);
+    await client.rows("EXECUTE w");
+    await locker.rows(`BEGIN; LOCK ${user}`);
+    const executed = client.query("EXECUTE w");
+    await eventually(() => primary.value("SELECT max(pid) FROM pg_locks WHERE NOT granted"));
+    await primary.stop("immediate");
+    await primary.start();
+    expect((await executed).errors.filter(({ C }) => C !== "57P01")).toEqual([]);
+    expect(await client.rows("EXECUTE w")).toEqual([{ n: "1" }]);
   }),
 );

@@ -443,13 +443,11 @@ export class Replies extends DueOrder {
         if (due?.kind === "Close") noteAnswered(link, due);
         return true;
       case 0x74: // ParameterDescription
-        if (due?.kind === "Describe") due.collect?.(bytes.subarray(at, end));
-        return true;
       case 0x54: // RowDescription
       case 0x6e: // NoData
         if (due?.kind !== "Describe") return true;
-        due.collect?.(bytes.subarray(at, end));
-        noteAnswered(link, due);
+        if (!link.lost) due.collect?.(bytes.subarray(at, end)); // `LostServer` knows no columns
+        if (type !== 0x74) noteAnswered(link, due);
         return true;
       case 0x45: // ErrorResponse
         return this.#noteError(link, due, bytes.subarray(at, end));
