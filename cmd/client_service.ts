@@ -22,6 +22,7 @@ export type ServiceParts = {
   readonly transport: Transport;
   readonly console: ConsoleAnswer;
   readonly cancelElsewhere: (key: CancelKey) => void;
+  readonly onRedefined: (database: string | undefined) => void;
   readonly processSecret: Uint8Array;
   readonly poolKey: () => PoolKey | undefined;
   readonly files: WorkerFiles;
@@ -65,6 +66,7 @@ export async function clientServiceOf(parts: ServiceParts): Promise<ClientServic
     },
     readsAllStats: (user) => cluster.readsAllStats(user),
     cancelElsewhere: parts.cancelElsewhere,
+    onRedefined: parts.onRedefined,
     log,
   });
 }

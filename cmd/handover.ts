@@ -2,12 +2,24 @@
  * The messages between the old and the new process of `pgpool upgrade`: lines of JSON on a pair of
  * connected sockets.
  */
+import type { DatabaseAction } from "../core/admin/console_command.ts";
+import type { NodeId } from "../core/cluster/state.ts";
 import type { StopMode } from "../core/ports.ts";
 import type { CancelKey } from "../proxy/cancel_keys.ts";
 import type { SharedSocket } from "../proxy/transport/conn.ts";
 import type { MovedPlace } from "../watchdog/host_side.ts";
 import type { BackendView } from "../watchdog/node.ts";
 
+/** What an operator asks of the new process, and the old one must do too. */
+export type Order =
+  | {
+      readonly kind: "act";
+      readonly action: DatabaseAction;
+      readonly database?: string | undefined;
+    }
+  | { readonly kind: "drain"; readonly nodes: readonly NodeId[]; readonly timeoutMs: number };
+
+/** The processes may be of different versions, so each ignores the kinds that it does not know. */
 export type Note =
   /** The new process asks for the old one's place in the watchdog cluster. */
   | { readonly kind: "node_wanted" }
@@ -22,15 +34,27 @@ export type Note =
   | { readonly kind: "servers"; readonly status: BackendView["status"] }
   /** A cancel request for a client of the old process. The secret key is in hexadecimal. */
   | { readonly kind: "cancel"; readonly processId: number; readonly secret: string }
+  | { readonly kind: "reload" }
+  | (Order & { readonly id: number })
+  /** The answer to an order. `isComplete` is false when clients have not left a drained node in time. */
+  | { readonly kind: "done"; readonly id: number; readonly isComplete: boolean }
+  /** The order no longer holds, or nobody waits for it. */
+  | { readonly kind: "release"; readonly id: number }
+  /** From either process: a client has changed definitions in a database, or in all. */
+  | { readonly kind: "redefined"; readonly database?: string | undefined }
   /** The new process was stopped, and the old one stops too. */
   | { readonly kind: "stop"; readonly mode: StopMode };
 
 /** The environment variable in which the new process finds its `Inheritance`. */
 export const inheritanceVariable = "PGPOOL_INHERITANCE";
-/** The descriptors that the old process has given to the new one. */
+/** The descriptors that the old process has given to the new one, and what else that must know at its start. */
 export type Inheritance = {
   readonly channel: number;
   readonly sockets: readonly SharedSocket[];
+  /** The databases that an operator has disabled. */
+  readonly disabled?: readonly string[];
+  /** The kinds of orders that the old process answers. */
+  readonly orders?: readonly Order["kind"][];
 };
 
 type NoteHandler = {
@@ -44,13 +68,24 @@ export interface Channel {
 
 /** Opens one end of the pair. */
 export async function openChannel(descriptor: number, handler: NoteHandler): Promise<Channel> {
+  const decoder = new TextDecoder();
   let rest = "";
+  const unsent: Uint8Array[] = [];
+  const flush = (to: Bun.Socket) => {
+    for (let line = unsent.shift(); line !== undefined; line = unsent.shift()) {
+      const written = to.write(line); // negative when the other process has ended
+      if (written < 0 || written === line.length) continue;
+      unsent.unshift(line.subarray(written));
+      return;
+    }
+  };
   const socket = {
     data(_socket: unknown, chunk: Uint8Array) {
-      const lines = (rest + Buffer.from(chunk).toString()).split("\n");
+      const lines = (rest + decoder.decode(chunk, { stream: true })).split("\n");
       rest = lines.pop() ?? "";
       for (const line of lines) handler.onNote(JSON.parse(line) as Note);
     },
+    drain: flush,
     close: handler.onClose,
     error() {}, // `close` follows
   };
@@ -59,7 +94,8 @@ export async function openChannel(descriptor: number, handler: NoteHandler): Pro
   connected.unref();
   return {
     send(note) {
-      connected.write(`${JSON.stringify(note)}\n`);
+      unsent.push(Buffer.from(`${JSON.stringify(note)}\n`));
+      flush(connected);
     },
   };
 }

@@ -43,6 +43,8 @@ export type PcpParts = {
   readonly config: () => Config;
   readonly pcpFile: string;
   readonly clients: ClientService;
+  /** Also acts on the clients of older processes. */
+  readonly act: ClientService["act"];
   readonly cluster: ControlPlane;
   readonly recovery: OnlineRecovery;
   readonly process: ProcessControl;
@@ -152,7 +154,7 @@ export function pcpServicesOf(parts: PcpParts): PcpServices {
     onDatabase: (action, database, signal) => {
       const what = database === undefined ? "all databases" : `database "${database}"`;
       log.write("LOG", `${action.toUpperCase()} of ${what}`);
-      return clients.act(action, database, signal);
+      return parts.act(action, database, signal);
     },
     killClient: async (pid) => {
       if (!(await clients.killClient(pid))) throw new ConsoleError(`client ${pid} is not there`);

@@ -4,7 +4,6 @@
  */
 import type { ClusterState } from "../core/cluster/state.ts";
 import { PgpoolError } from "../core/errors.ts";
-import type { StopMode } from "../core/ports.ts";
 import type { CancelKey } from "../proxy/cancel_keys.ts";
 import type { ControlPlane } from "../proxy/cluster/control_plane.ts";
 import type { InheritedSockets } from "../proxy/transport/conn.ts";
@@ -16,6 +15,7 @@ import {
   type Inheritance,
   inheritanceVariable,
   type Note,
+  type Order,
   openChannel,
 } from "./handover.ts";
 
@@ -26,24 +26,32 @@ export const isSuccessor = (env: NodeJS.ProcessEnv = process.env): boolean =>
 export class Predecessor {
   /** The listening sockets of the old process. */
   readonly sockets: InheritedSockets;
-  /** Resolves when the old process has ended. */
-  readonly gone: Promise<void>;
-  readonly #channel: Channel;
+  /** The databases that an operator has disabled there. */
+  readonly disabled: readonly string[];
+  onRedefined: ((database: string | undefined) => void) | undefined;
+  /** Undefined when the old process has ended. */
+  #channel: Channel | undefined;
   readonly #accept: () => void;
-  readonly #told: Promise<Note>;
-  #isGone = false;
+  readonly #ended = Promise.withResolvers<void>();
+  readonly #toldOfNode = Promise.withResolvers<Note>();
+  readonly #knownOrders: readonly Order["kind"][];
+  /** The orders without an answer, by id. */
+  readonly #unanswered = new Map<number, (isComplete: boolean) => void>();
+  #lastId = 0;
 
   /** Whether the old process may still serve clients. */
   get isThere(): boolean {
-    return !this.#isGone;
+    return this.#channel !== undefined;
   }
 
-  private constructor(
-    channel: Channel,
-    told: Promise<Note>,
-    gone: Promise<void>,
-    { sockets }: Inheritance,
-  ) {
+  /** Resolves when the old process has ended. */
+  get gone(): Promise<void> {
+    return this.#ended.promise;
+  }
+
+  private constructor({ sockets, disabled = [], orders = [] }: Inheritance) {
+    this.disabled = disabled;
+    this.#knownOrders = orders;
     const left = new Map(sockets.map(({ name, descriptor }) => [name, descriptor]));
     const { promise: mayAccept, resolve } = Promise.withResolvers<void>();
     let areTheirs = true;
@@ -63,11 +71,6 @@ export class Predecessor {
         return descriptor;
       },
     };
-    this.#channel = channel;
-    this.#told = told;
-    this.gone = gone.then(() => {
-      this.#isGone = true;
-    });
   }
 
   /** Undefined when this process was not started by `pgpool upgrade`. */
@@ -76,10 +79,44 @@ export class Predecessor {
     if (text === undefined) return undefined;
     delete env[inheritanceVariable]; // the server's commands must not inherit it
     const inheritance = JSON.parse(text) as Inheritance;
-    const { promise: gone, resolve: onClose } = Promise.withResolvers<void>();
-    const { promise: told, resolve: onNote } = Promise.withResolvers<Note>();
-    const channel = await openChannel(inheritance.channel, { onNote, onClose });
-    return new Predecessor(channel, told, gone, inheritance);
+    const old = new Predecessor(inheritance);
+    old.#channel = await openChannel(inheritance.channel, {
+      onNote: (note) => old.#hear(note),
+      onClose: () => old.#hasEnded(),
+    });
+    return old;
+  }
+
+  #hear(note: Note): void {
+    if (note.kind === "node" || note.kind === "node_stays") this.#toldOfNode.resolve(note);
+    else if (note.kind === "done") this.#unanswered.get(note.id)?.(note.isComplete);
+    else if (note.kind === "redefined") this.onRedefined?.(note.database);
+  }
+
+  #hasEnded(): void {
+    this.#channel = undefined;
+    for (const answer of this.#unanswered.values()) answer(true);
+    this.#ended.resolve();
+  }
+
+  send(note: Note): void {
+    this.#channel?.send(note);
+  }
+
+  /** Resolves to whether the old process has completed the order. The order holds until `signal` aborts, which also ends the wait. */
+  async order(order: Order, signal: AbortSignal): Promise<boolean> {
+    if (!this.isThere || !this.#knownOrders.includes(order.kind)) return true;
+    const id = ++this.#lastId;
+    const { promise, resolve } = Promise.withResolvers<boolean>();
+    const release = () => {
+      this.send({ kind: "release", id });
+      resolve(false);
+    };
+    this.#unanswered.set(id, resolve);
+    this.send({ ...order, id });
+    if (signal.aborted) release();
+    else signal.addEventListener("abort", release, { once: true });
+    return await promise.finally(() => this.#unanswered.delete(id));
   }
 
   /**
@@ -88,8 +125,8 @@ export class Predecessor {
    * @throws PgpoolError when the old process cannot hand it over now
    */
   async takeNode(): Promise<MovedPlace | undefined> {
-    this.#channel.send({ kind: "node_wanted" });
-    const note = await Promise.race([this.#told, this.gone]);
+    this.send({ kind: "node_wanted" });
+    const note = await Promise.race([this.#toldOfNode.promise, this.gone]);
     if (note?.kind === "node_stays") throw new PgpoolError(note.why);
     return note?.kind === "node" ? note.node : undefined;
   }
@@ -97,22 +134,28 @@ export class Predecessor {
   /** From now on this process accepts clients, and the old one does not. */
   takeOver(): void {
     this.#accept();
-    this.#channel.send({ kind: "started" });
+    this.send({ kind: "started" });
+    this.send({ kind: "reload" }); // the files may name servers that it does not know
   }
 
   /** This process could not start, and the old one goes on. */
   failed(why: string): void {
-    this.#channel.send({ kind: "failed", why });
+    this.send({ kind: "failed", why });
   }
 
-  /** Sends the status of the PostgreSQL servers to the old process, now and after each change. */
-  sendStatus(cluster: Pick<ControlPlane, "state" | "subscribe">): void {
+  /** Sends the status of the PostgreSQL servers to the old process, now and after each change while this one is in charge. */
+  sendStatus(
+    cluster: Pick<ControlPlane, "state" | "subscribe">,
+    decisions: { readonly isInCharge: boolean },
+  ): void {
     let sent = "";
     const send = (state: ClusterState) => {
       const summary = summaryOf(state);
-      if (this.#isGone || state.ongoing !== undefined || summary === sent) return;
+      // Without a primary the old process would send writes to a standby.
+      const isSettled = state.ongoing === undefined && state.quarantinedPrimary === undefined;
+      if (!decisions.isInCharge || !isSettled || summary === sent) return;
       sent = summary;
-      this.#channel.send({ kind: "servers", status: viewOf(state, true).status });
+      this.send({ kind: "servers", status: viewOf(state, true).status });
     };
     send(cluster.state);
     cluster.subscribe(send);
@@ -120,10 +163,6 @@ export class Predecessor {
 
   /** Passes on a cancel request for a client of the old process. */
   cancel(key: CancelKey): void {
-    if (!this.#isGone) this.#channel.send(cancelNote(key));
-  }
-
-  stop(mode: StopMode): void {
-    if (!this.#isGone) this.#channel.send({ kind: "stop", mode });
+    this.send(cancelNote(key));
   }
 }

@@ -31,7 +31,7 @@ import { openListeners } from "../proxy/listener.ts";
 import type { LoginWorld } from "../proxy/session/login/startup.ts";
 import type { SharedSocket, Transport } from "../proxy/transport/conn.ts";
 import { withKnownNames } from "../proxy/transport/names.ts";
-import { adoptionOf } from "../watchdog/requests.ts";
+import { AllClients } from "./all_clients.ts";
 import { clientServiceOf } from "./client_service.ts";
 import { workDirectory } from "./default_paths.ts";
 import { FailoverDecisions } from "./failover_decisions.ts";
@@ -238,7 +238,7 @@ class Server {
       clock: Date.now,
       pid: process.pid,
       downRequests: () => readText(`${this.#workDir}/backend_down_request`),
-      drain: (nodes, timeoutMs) => clients.drain(nodes, timeoutMs),
+      drain: (nodes, timeoutMs) => allClients.drain(nodes, timeoutMs),
     });
     cluster.recall(this.#options.discardStatus);
     const engine: Engine = new Engine({
@@ -256,6 +256,7 @@ class Server {
         predecessor?.cancel(key);
         return false;
       },
+      onRedefined: (database) => allClients.redefined(database, "here"),
       hasClientsElsewhere: () => predecessor?.isThere === true,
       console: (text, operator) => consoleAnswer(text, operator, services),
       log,
@@ -273,12 +274,14 @@ class Server {
       transport,
       console: (text, operator) => consoleAnswer(text, operator, services),
       cancelElsewhere: (key) => predecessor?.cancel(key),
+      onRedefined: (database) => allClients.redefined(database, "here"),
       poolKey: () => this.#worlds.passwords.key,
       processSecret: this.#processSecret,
       files: { configFile, hbaFile, keyFile, debug },
       destination,
       log,
     });
+    const allClients: AllClients = new AllClients(clients, predecessor);
     cluster.subscribe((state) => clients.publish(state));
 
     const recovery = new OnlineRecovery({
@@ -300,25 +303,22 @@ class Server {
         cluster.stop();
         sockets.clients.close();
       },
-      untilEmpty: async () => {
-        await clients.untilEmpty();
-        await predecessor?.gone;
-      },
-      endClients: () => {
-        clients.terminateAll();
-        predecessor?.stop("fast");
-      },
+      untilEmpty: () => allClients.untilEmpty(),
+      endClients: () => allClients.terminateAll(),
       reload: () => {
         this.#reload(log, transport, clients, cluster);
-        http.renew(engine.login.tls);
+        predecessor?.send({ kind: "reload" });
+        if (!control.stopping) http.renew(engine.login.tls);
       },
       rotateLog: () => destination.rotate(),
     });
     control.handleSignals(); // the search for the primary, which comes later, may take long
-    new UpgradeRequests({
+    const upgrades = new UpgradeRequests({
       log,
       pidFile: this.#path(config.pid_file_name),
-      clientCount: () => clients.clientCount,
+      clients: allClients,
+      cluster,
+      process: control,
       sockets: () => sharedSockets([sockets, pcpSockets]),
       refusal: () =>
         control.stopping || http.phase !== "serving"
@@ -345,14 +345,15 @@ class Server {
           await Promise.all([sockets.leave(), pcpSockets.leave(), http.close()]);
         });
       },
-      adopt: (status) => void cluster.carryOut(adoptionOf(cluster.state, status)),
-      cancel: (key) => void clients.cancel(key),
-      stop: (mode) => control.stop(mode),
     });
     const parts: PcpParts = {
       config: () => this.#config,
       pcpFile: this.#options.pcpFile,
       clients,
+      act: async (action, database, signal) => {
+        upgrades.requireNewest();
+        await allClients.act(action, database, signal);
+      },
       cluster,
       recovery,
       process: control,
@@ -398,7 +399,7 @@ class Server {
           writePidFile(this.#path(config.pid_file_name));
           watchdog?.keep();
           predecessor.takeOver();
-          predecessor.sendStatus(cluster);
+          predecessor.sendStatus(cluster, decisions);
         }
         log.write("LOG", `pgpool-II successfully started. version ${compatibleVersion}`);
         if (watchdog === undefined) this.#options.onStarted?.();

@@ -7,13 +7,13 @@ import { spawn } from "node:child_process";
 import { lstatSync, readFileSync, writeFileSync } from "node:fs";
 import { getuid } from "node:process";
 import { z } from "zod";
-import type { Log, StopMode } from "../core/ports.ts";
-import type { CancelKey } from "../proxy/cancel_keys.ts";
+import { ConsoleError } from "../core/admin/console_command.ts";
+import type { Log } from "../core/ports.ts";
 import type { SharedSocket } from "../proxy/transport/conn.ts";
 import type { MovedPlace } from "../watchdog/host_side.ts";
-import type { BackendView } from "../watchdog/node.ts";
-import { type Inheritance, inheritanceVariable, keyOf, openChannel } from "./handover.ts";
+import { type Inheritance, inheritanceVariable, openChannel } from "./handover.ts";
 import type { Self } from "./self.ts";
+import { knownOrders, type OrderedServer, SuccessorOrders } from "./successor_orders.ts";
 
 const upgradeAnswer = z.discriminatedUnion("kind", [
   z.object({ kind: z.literal("starting") }),
@@ -32,20 +32,15 @@ export type UpgradeRequest = z.infer<typeof upgradeRequest>;
 export const requestPath = (pidFile: string): string => `${pidFile}.upgrade`;
 
 /** What the requests need of this server. */
-type OldServer = {
+type OldServer = OrderedServer & {
   readonly log: Log;
   readonly pidFile: string;
-  readonly clientCount: () => number;
   /** The listening sockets; undefined when they cannot be shared. */
   readonly sockets: () => readonly SharedSocket[] | undefined;
   /** Why the server cannot be replaced now; undefined when it can. */
   readonly refusal: () => string | undefined;
   /** Accepts no more clients, and ends when those that it has have left. `pid` is the new process. */
   readonly retire: (pid: number) => void;
-  readonly cancel: (key: CancelKey) => void;
-  readonly stop: (mode: StopMode) => void;
-  /** Takes over the status of the PostgreSQL servers from the new process. */
-  readonly adopt: (status: BackendView["status"]) => void;
   /** Hands over the place in the watchdog cluster; undefined when there is none. */
   readonly handOverNode: () => MovedPlace | undefined;
   /** The new process has failed, and may have taken that place. */
@@ -64,6 +59,20 @@ export class UpgradeRequests {
     process.on("SIGUSR2", () => void this.#begin());
   }
 
+  /** @throws ConsoleError when an operator's order would not reach the clients of a new process */
+  requireNewest(): void {
+    if (!this.#isUnderWay) return;
+    throw new ConsoleError("this process is being replaced by pgpool upgrade", {
+      hint: "Connect again when the new process has taken over.",
+    });
+  }
+
+  get #refusal(): string | undefined {
+    const { clients, refusal } = this.#server;
+    if (this.#isUnderWay) return "another one is starting";
+    return clients.own.gate.isShut ? "a database is paused: RESUME it first" : refusal();
+  }
+
   async #begin(): Promise<void> {
     const { log, pidFile } = this.#server;
     const path = requestPath(pidFile);
@@ -80,7 +89,7 @@ export class UpgradeRequests {
       }
     };
     const sockets = this.#server.sockets();
-    const refusal = this.#isUnderWay ? "another one is starting" : this.#server.refusal();
+    const refusal = this.#refusal;
     if (refusal !== undefined) return answer({ kind: "failed", why: refusal });
     if (sockets === undefined) return answer({ kind: "failed", why: needsKernel });
     this.#isUnderWay = true;
@@ -98,14 +107,15 @@ export class UpgradeRequests {
     sockets: readonly SharedSocket[],
     answer: (given: UpgradeAnswer) => void,
   ): Promise<void> {
-    const { log, clientCount, retire, refusal, adopt, cancel, stop } = this.#server;
-    const { handOverNode, takeNodeBack } = this.#server;
+    const { log, clients, retire, refusal, handOverNode, takeNodeBack } = this.#server;
     const { socketPair, closeDescriptor } = await import("../proxy/transport/kernel/pair.ts");
     const [own, theirs] = socketPair();
     const given = [theirs, ...sockets.map(({ descriptor }) => descriptor)];
     const inheritance: Inheritance = {
       channel: FIRST_DESCRIPTOR,
       sockets: sockets.map(({ name }, i) => ({ name, descriptor: FIRST_DESCRIPTOR + 1 + i })),
+      disabled: clients.own.gate.named,
+      orders: knownOrders,
     };
     log.write("LOG", `starting ${file} to take over from this process`);
     const child = spawn(file, [...args, ...process.argv.slice(2)], {
@@ -114,11 +124,14 @@ export class UpgradeRequests {
       stdio: ["ignore", "inherit", "inherit", ...given],
     });
     closeDescriptor(theirs);
+    const orders = new SuccessorOrders(this.#server);
+    const endDoubt = clients.own.doubtWrites();
     let state: "starting" | "serving" | "failed" = "starting";
     const fail = (why: string) => {
       if (state !== "starting") return;
       state = "failed";
       this.#isUnderWay = false;
+      endDoubt();
       takeNodeBack();
       answer({ kind: "failed", why });
     };
@@ -136,23 +149,19 @@ export class UpgradeRequests {
           case "started":
             state = "serving";
             child.unref();
-            answer({ kind: "done", pid: child.pid ?? 0, clients: clientCount() });
+            answer({ kind: "done", pid: child.pid ?? 0, clients: clients.own.clientCount });
             return retire(child.pid ?? 0);
           case "failed":
             return fail(note.why);
-          case "servers":
-            return adopt(note.status);
-          case "cancel":
-            return cancel(keyOf(note));
-          case "stop":
-            return stop(note.mode);
-          case "node":
-          case "node_stays":
-            return; // only this process sends these
+          default:
+            return orders.hear(note);
         }
       },
-      onClose() {},
+      onClose() {
+        if (state === "serving") orders.releaseAll();
+      },
     });
+    clients.successor = channel;
   }
 }
 

@@ -186,6 +186,7 @@ class Worker {
       },
       cancelElsewhere: (key) => main.ask("cancel", [key]),
       console: (text, { signal, ...operator }) => main.ask("console", [text, operator], signal),
+      onRedefined: (database) => redefinitions.note(database),
       among: {
         part,
         slots,
@@ -197,7 +198,6 @@ class Worker {
           },
           vacate: (database) => main.tell("vacate", database),
           rolesAltered: () => main.tell("rolesAltered"),
-          redefined: (database) => redefinitions.note(database),
           loginEnded: (origin, isRight) => main.tell("loginEnded", origin, isRight),
           findSlot: () => main.ask("findSlot", []),
           findSharedPlace: () => main.ask("findSharedPlace", []),

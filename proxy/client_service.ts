@@ -13,6 +13,7 @@ import type { QueryCache } from "./cache/query_cache.ts";
 import type { CancelKey } from "./cancel_keys.ts";
 import { actOnDatabase } from "./database_actions.ts";
 import type { Engine } from "./engine.ts";
+import type { Gate } from "./gate.ts";
 import type { LoginWorld } from "./session/login/startup.ts";
 import type { Conn } from "./transport/conn.ts";
 
@@ -27,6 +28,7 @@ export interface ClientService {
   readonly busyCount: number;
   /** Whether new clients have to wait. */
   readonly isShut: boolean;
+  readonly gate: Pick<Gate, "isShut" | "isPaused" | "named">;
   /** Undefined while memory_cache_enabled is off. */
   readonly queryCache: Pick<QueryCache, "clear"> | undefined;
 
@@ -41,6 +43,10 @@ export interface ClientService {
    * any table.
    */
   startCold(): void;
+  /** Clients of another process may write to any table, until the returned function is called. */
+  doubtWrites(): () => void;
+  /** A client of another process has changed definitions in a database, or in all. */
+  redefinedElsewhere(database: string | undefined): void;
 
   /** Brings `view` up to date. */
   refresh(): Promise<void>;
@@ -72,6 +78,7 @@ export const serviceOf = (engine: Engine): ClientService => ({
   get isShut() {
     return engine.slots.isShut;
   },
+  gate: engine.gate,
   get queryCache() {
     return engine.queryCache;
   },
@@ -80,6 +87,8 @@ export const serviceOf = (engine: Engine): ClientService => ({
   drain: (nodes, timeoutMs) => engine.draining.drain(nodes, timeoutMs),
   quiesce: (timeoutMs, signal) => engine.draining.quiesce(timeoutMs, signal),
   startCold: () => engine.startCold(),
+  doubtWrites: () => engine.changes?.doubtWrites() ?? (() => {}),
+  redefinedElsewhere: (database) => engine.redefinedElsewhere(database),
   refresh: async () => {},
   view: () => adminView(engine),
   act: (action, database, signal) => actOnDatabase(engine, action, database, signal),

@@ -39,7 +39,6 @@ interface ServingEngine {
   };
   readonly slots: { shut(): void; open(): void };
   readonly busyCount: number;
-  readonly isClosing: boolean;
   steadyClock(): number;
   publish(state: ClusterState): void;
 }
@@ -93,7 +92,7 @@ export class Draining {
     const isFree = () =>
       [...engine.clients.inSession].every((client) => nodes.every((id) => client.leave(id)));
     let empty = isFree();
-    while (!empty && !engine.isClosing && engine.steadyClock() < until) {
+    while (!empty && engine.steadyClock() < until) {
       await pause(LOOK_AGAIN_MS);
       empty = isFree();
     }

@@ -3,6 +3,8 @@
  * may be several. The control plane gives it each new `ClusterState`, and learns of lost connections and
  * the like.
  */
+
+import { setImmediate } from "node:timers/promises";
 import type { AdminAnswer } from "../core/admin/answer.ts";
 import type { ClusterState, NodeId } from "../core/cluster/state.ts";
 import { isLive, primaryOrMain, replicates } from "../core/cluster/state.ts";
@@ -75,6 +77,8 @@ export type EngineOptions = {
   readonly cancelElsewhere?: (key: CancelKey) => Promise<boolean>;
   /** Whether another process of this pgpool may still serve clients. */
   readonly hasClientsElsewhere?: () => boolean;
+  /** A client has changed definitions in a database, or in all. */
+  readonly onRedefined?: (database: string | undefined) => void;
   /** Set when there are several engines. */
   readonly among?: {
     readonly part: Part;
@@ -173,7 +177,7 @@ export class Engine implements LoginEngine {
       clock,
       onRedefined: (database) => {
         this.#doubtHiddenCode(database);
-        this.others?.redefined(database);
+        options.onRedefined?.(database);
       },
     });
     this.firstRoutes = config.enable_shared_relcache ? new FirstRoutes() : undefined;
@@ -458,6 +462,10 @@ export class Engine implements LoginEngine {
   async untilEmpty(): Promise<void> {
     this.#retire();
     await this.clients.untilEmpty();
+    await this.sharedPools.close();
+    // Sockets send the clients' last errors in their next turn, which lies between these two.
+    await setImmediate();
+    await setImmediate();
     clearInterval(this.#ticker);
     this.changes?.shared?.close();
     this.slowStandbys.stop();

@@ -11,8 +11,6 @@ export interface OtherEngines {
   vacate(database: string): void;
   /** Roles have changed, so the next client of each role must log in to a server. */
   rolesAltered(): void;
-  /** Definitions have changed in a database, or in all, so what is known of its catalogs is invalid. */
-  redefined(database: string | undefined): void;
   loginEnded(origin: LoginOrigin, isRight: boolean): void;
   /** Gets a free slot from one of them. False when none has one to spare. */
   findSlot(): Promise<boolean>;

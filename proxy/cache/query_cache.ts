@@ -230,6 +230,17 @@ export class QueryCache {
     this.versions.forget(this.versions.database(""), everything, "failover");
   }
 
+  /**
+   * Clients of another process may write until the returned function is called. Meanwhile no result is cached, and no standby
+   * counts as up to date. Undefined when memcached tells all that matters of their writes.
+   */
+  doubtWrites(): (() => void) | undefined {
+    if (this.shared !== undefined && !this.#mindsFreshness) return undefined;
+    const database = this.versions.database("");
+    const flux = this.versions.beginFlux(database, everything);
+    return () => this.versions.endFlux(database, flux);
+  }
+
   /** Removes all results. */
   clear(cause: InvalidationCause): void {
     void this.shared?.clear();

@@ -7,6 +7,9 @@ import type { ServerPoolView } from "../../core/admin/view.ts";
 import { type ClusterState, isLive, type NodeId } from "../../core/cluster/state.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { Log } from "../../core/ports.ts";
+import type { Backend } from "../backend.ts";
+import { cancelOn } from "../cancel_keys.ts";
+import { inTimeOr } from "../in_time.ts";
 import { add, TRAFFIC } from "../sums.ts";
 import { CodeSummaries } from "./code_summaries.ts";
 import { ConnectionCaps } from "./connection_caps.ts";
@@ -21,11 +24,15 @@ export type PoolTold = {
   readonly pool: ServerPool;
 };
 
+const CANCELS_WITHIN_MS = 1000;
+
 export class SharedPools {
   readonly #engine: PoolingEngine;
   readonly #log: Log;
   readonly #all = new Map<string, UserPools>();
   readonly #caps: ConnectionCaps;
+  /** The cancel requests that are on their way. */
+  readonly #cancels = new Set<Promise<void>>();
 
   constructor(engine: PoolingEngine, log: Log) {
     this.#engine = engine;
@@ -50,11 +57,24 @@ export class SharedPools {
           limits: () => this.#limits,
           caps: this.#caps,
           isServing: (node) => this.#isServing(node, client.database),
+          cancel: (backend) => this.#cancel(backend),
         },
       });
       this.#all.set(startup.key, pools);
     }
     return pools;
+  }
+
+  #cancel(backend: Backend): void {
+    const sent = cancelOn(backend, this.#engine.backendWorld, this.#log);
+    this.#cancels.add(sent);
+    void sent.then(() => this.#cancels.delete(sent));
+  }
+
+  /** The last client has left. Resolves when servers have the cancel requests for statements that still run. */
+  async close(): Promise<void> {
+    this.renew(undefined);
+    await inTimeOr(Promise.all(this.#cancels), CANCELS_WITHIN_MS, []);
   }
 
   #hiddenCodeOf(database: string): HiddenCode {

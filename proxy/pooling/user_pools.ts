@@ -9,8 +9,7 @@ import { type NodeId, primaryOrMain } from "../../core/cluster/state.ts";
 import type { Limits } from "../../core/config/workers.ts";
 import { BackendUnavailable, type PgpoolError } from "../../core/errors.ts";
 import type { Clock, Log } from "../../core/ports.ts";
-import type { Greeting, SetDemand } from "../backend.ts";
-import { cancelOn } from "../cancel_keys.ts";
+import type { Backend, Greeting, SetDemand } from "../backend.ts";
 import type { Gate } from "../gate.ts";
 import type { OpenedAs } from "../kept_access.ts";
 import type { Meters } from "../meter.ts";
@@ -47,6 +46,7 @@ type UserPoolsWorld = {
   readonly caps: ConnectionCaps;
   /** Whether the node is in use and the database is not paused. */
   isServing(node: NodeId): boolean;
+  cancel(backend: Backend): void;
 };
 
 /** The password or key that opens connections. The next client is checked against it. */
@@ -126,7 +126,7 @@ export class UserPools {
         isStandby: () => node !== primaryOrMain(world.engine.state),
         open: () => this.#open(node),
         watch: (server) => this.#watch(node, server),
-        cancel: ({ backend }) => void cancelOn(backend, world.engine.backendWorld, world.log),
+        cancel: ({ backend }) => world.cancel(backend),
       });
       this.#pools[node] = pool;
       world.caps.add(pool, { node, user: this.user, database: this.database });

@@ -22,8 +22,9 @@ import type { Engine } from "../engine.ts";
 import type { LoginWorld } from "../session/login/startup.ts";
 import type { Conn } from "../transport/conn.ts";
 import { closeDescriptor } from "../transport/kernel/pair.ts";
-import type { Held, MainDuties, WorkerLoad, WorkerSetup } from "./duties.ts";
+import type { MainDuties, WorkerLoad, WorkerSetup } from "./duties.ts";
 import { filesInForce } from "./files_in_force.ts";
+import { Holds } from "./holds.ts";
 import { Reports } from "./reports.ts";
 import { SlotOwners } from "./slot_owners.ts";
 import { type GivenClient, WorkerProcess, type WorkerProgram } from "./worker_process.ts";
@@ -42,13 +43,8 @@ export type WorkersOptions = {
   readonly readsAllStats: (user: string) => boolean;
   /** Passes on a cancel request for a client that no worker has. */
   readonly cancelElsewhere: (key: CancelKey) => void;
+  readonly onRedefined: (database: string | undefined) => void;
   readonly log: Log;
-};
-
-/** A drain or quiet period, which also applies to new workers. */
-type Hold = {
-  readonly begin: (worker: WorkerProcess) => Promise<Held>;
-  readonly ids: Map<WorkerProcess, number>;
 };
 
 /**
@@ -62,7 +58,6 @@ const RETRY_MS = 10;
 const END_WITHIN_MS = 2000;
 /** How much longer than its own time limit a worker may take to answer, in milliseconds. */
 const ANSWER_WITHIN_MS = 1000;
-const TIMER_MAX_MS = 2 ** 31 - 1;
 /** The size of each worker's range of numbers for clients without a slot. */
 const NUMBERS_EACH = 10_000_000;
 
@@ -78,11 +73,13 @@ export class Workers implements ClientService {
   /** By worker: places of max_client_conn that it has of others, less those that others have of it. */
   readonly #sharedPlaces: number[];
   readonly #reports: Reports;
-  readonly #holds = new Set<Hold>();
+  readonly #holds = new Holds();
   /** Quiet periods in which not all workers have confirmed yet that their clients have left. */
   readonly #unquiet = new Set<object>();
   /** Clients that no worker could take yet. */
   #waiting: GivenClient[] = [];
+  /** The number of accepted clients whose sockets are not ready to be passed on yet. */
+  #arriving = 0;
   #retry: ReturnType<typeof setTimeout> | undefined;
   #phase: "serving" | "emptying" | "closed" = "serving";
   readonly queryCache = undefined;
@@ -162,7 +159,7 @@ export class Workers implements ClientService {
       worker.calls.tell("reconfigure", engine.config, filesInForce(engine));
     if (this.#state !== state) worker.calls.tell("publish", this.#state);
     this.#repeatGate(worker);
-    for (const hold of this.#holds) void this.#join(hold, worker);
+    this.#holds.repeatFor(worker);
     const late = this.#slots.of(index).filter((slot) => !setup.slots.includes(slot));
     if (late.length > 0) worker.calls.tell("takeSlots", late);
     this.#workers[index] = worker;
@@ -228,7 +225,10 @@ export class Workers implements ClientService {
       cancel: (key) => this.#cancel(key, index),
       vacate: (database) => others((calls) => calls.tell("vacate", database)),
       rolesAltered: () => others((calls) => calls.tell("rolesAltered")),
-      redefined: (databases) => others((calls) => calls.tell("redefined", databases)),
+      redefined: (databases) => {
+        others((calls) => calls.tell("redefined", databases));
+        for (const database of databases) this.#options.onRedefined(database);
+      },
       loginEnded: (origin, isRight) => others((calls) => calls.tell("loginEnded", origin, isRight)),
       findSlot: () =>
         this.#findAt(index, (_, from) => this.#slots.move(this.#workers, from, index, 1)),
@@ -280,7 +280,9 @@ export class Workers implements ClientService {
 
   accept(conn: Conn): void {
     const { kind } = conn.peer;
+    this.#arriving++;
     void conn.release?.().then((socket) => {
+      this.#arriving--;
       if (socket !== undefined) this.#give({ socket, kind });
     });
   }
@@ -336,6 +338,10 @@ export class Workers implements ClientService {
     return Math.max(told, this.#unquiet.size);
   }
 
+  get gate(): ClientService["gate"] {
+    return this.#engine.gate;
+  }
+
   get isShut(): boolean {
     return this.#engine.slots.isShut;
   }
@@ -361,9 +367,19 @@ export class Workers implements ClientService {
     this.#tellAll((calls) => calls.tell("startCold"));
   }
 
+  /** Workers have neither a query cache nor read_consistency. */
+  doubtWrites(): () => void {
+    return () => {};
+  }
+
+  redefinedElsewhere(database: string | undefined): void {
+    this.#tellAll((calls) => calls.tell("redefined", [database]));
+  }
+
   async drain(nodes: readonly NodeId[], timeoutMs: number): Promise<Drained> {
     const own = this.#engine.draining.drain(nodes, timeoutMs);
-    const all = await this.#hold(
+    const all = await this.#holds.add(
+      this.#serving,
       ({ calls }) => calls.ask("drain", [nodes, timeoutMs]),
       timeoutMs + ANSWER_WITHIN_MS,
     );
@@ -382,7 +398,9 @@ export class Workers implements ClientService {
     const own = this.#engine.draining.quiesce(timeoutMs, signal);
     const request = {};
     this.#unquiet.add(request);
-    const all = await this.#hold(({ calls }) => calls.ask("quiesce", [timeoutMs], signal));
+    const all = await this.#holds.add(this.#serving, ({ calls }) =>
+      calls.ask("quiesce", [timeoutMs], signal),
+    );
     if (all.empty) this.#unquiet.delete(request);
     const { empty, doubt, release } = await own;
     return {
@@ -394,36 +412,6 @@ export class Workers implements ClientService {
         all.release();
       },
     };
-  }
-
-  /** A worker that has not answered after `limitMs` counts as one with clients. */
-  async #hold(begin: Hold["begin"], limitMs = TIMER_MAX_MS): Promise<Drained> {
-    const hold: Hold = { begin, ids: new Map() };
-    this.#holds.add(hold);
-    const late = Promise.withResolvers<readonly boolean[]>();
-    const timer = setTimeout(() => late.resolve([false]), Math.min(limitMs, TIMER_MAX_MS));
-    const answers = Promise.all(this.#serving.map((worker) => this.#join(hold, worker)));
-    const empty = await Promise.race([answers, late.promise]);
-    clearTimeout(timer);
-    return {
-      empty: !empty.includes(false),
-      release: () => {
-        this.#holds.delete(hold);
-        for (const [{ calls }, id] of hold.ids) calls.tell("release", id);
-      },
-    };
-  }
-
-  /** Resolves to false when clients were still there at the end. */
-  async #join(hold: Hold, worker: WorkerProcess): Promise<boolean> {
-    try {
-      const { id, empty } = await hold.begin(worker);
-      if (this.#holds.has(hold)) hold.ids.set(worker, id);
-      else worker.calls.tell("release", id);
-      return empty;
-    } catch {
-      return true; // it has ended, and its clients with it
-    }
   }
 
   // ---------------------------------------------------------------- operators
@@ -480,6 +468,8 @@ export class Workers implements ClientService {
 
   async untilEmpty(): Promise<void> {
     if (this.#phase === "serving") this.#phase = "emptying";
+    // Workers refuse the clients that reach them after this call.
+    while (this.#arriving > 0) await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
     const all = this.#serving.map(({ calls }) => calls.ask("untilEmpty", []).catch(() => {}));
     await Promise.all([...all, this.#engine.untilEmpty()]);
   }

@@ -4,10 +4,8 @@
 import { expect } from "bun:test";
 import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
-import { parsePid } from "../../cmd/pid_file.ts";
 import { checked, script, telling } from "./failover_stage.ts";
 import {
-  type ConfigValue,
   cancelRequest,
   eventually,
   freePort,
@@ -15,42 +13,18 @@ import {
   mustRun,
   occupy,
   ourBinary,
-  Pgpool,
   Postgres,
-  pcpAdmin,
   RawClient,
-  runCommand,
   Scope,
   superuser,
   testNeeding,
 } from "./harness.ts";
 import { Site } from "./replicated_site.ts";
+import { start } from "./upgrade_stage.ts";
 import { WriteLoad } from "./write_load.ts";
 
 const upgradeTest = await testNeeding("dist/pgpool", "postgres");
 const login = { user: superuser, database: "test" };
-
-/** A pgpool that has left its caller; whoever has its pid file at the end is stopped. */
-async function start(
-  scope: Scope,
-  backends: readonly Postgres[],
-  config: Record<string, ConfigValue>,
-  env: Record<string, string> = {},
-) {
-  const pcpUsers = [pcpAdmin];
-  const pgpool = await Pgpool.create(scope, { backends, config, pcpUsers, startLater: true });
-  const argv = pgpool.argv.filter((word) => word !== "-n") as [string, ...string[]];
-  const pidFile = join(pgpool.dir, "pgpool.pid");
-  const pid = () => parsePid(readFileSync(pidFile, "latin1")) ?? 0;
-  scope.defer(async () => {
-    if (existsSync(pidFile)) await runCommand([...argv, "-m", "i", "stop"]);
-  });
-  await mustRun(argv, { env });
-  await pgpool.untilServing();
-  const upgrade = () => runCommand([pgpool.program.path, "upgrade", "-f", pgpool.configPath]);
-  const stop = () => runCommand([...argv, "-m", "fast", "stop"]);
-  return { pgpool, pid, upgrade, stop };
-}
 
 /** Goes to the log in a file, since a daemon has no other. */
 const logFile = (scope: Scope) => ({

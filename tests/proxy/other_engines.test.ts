@@ -33,7 +33,6 @@ function full(hasPlace: boolean) {
     nodeOfPid: () => undefined,
     vacate() {},
     rolesAltered() {},
-    redefined() {},
     loginEnded() {},
     loadChanged() {},
     tick() {},

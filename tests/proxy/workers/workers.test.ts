@@ -16,6 +16,7 @@ async function started() {
     poolKey: () => undefined,
     readsAllStats: () => false,
     cancelElsewhere() {},
+    onRedefined() {},
   });
   await workers.start();
   return { engine, workers };

@@ -1,0 +1,81 @@
+/**
+ * The clients of this process, and those that older processes still serve after `pgpool upgrade`. An operator's order holds
+ * for all of them.
+ */
+import type { DatabaseAction } from "../core/admin/console_command.ts";
+import type { Drained } from "../core/cluster/control.ts";
+import type { NodeId } from "../core/cluster/state.ts";
+import type { ClientService } from "../proxy/client_service.ts";
+import { inTimeOr } from "../proxy/in_time.ts";
+import type { Channel } from "./handover.ts";
+import type { Predecessor } from "./predecessor.ts";
+
+/** How much longer than its own time limit the old process may take to answer, in milliseconds. */
+const ANSWER_WITHIN_MS = 2000;
+const never = new AbortController().signal;
+
+export class AllClients {
+  readonly own: ClientService;
+  readonly predecessor: Predecessor | undefined;
+  /** The connection to the new process, when this one is being replaced. */
+  successor: Channel | undefined;
+
+  constructor(own: ClientService, predecessor: Predecessor | undefined) {
+    this.own = own;
+    this.predecessor = predecessor;
+    if (predecessor === undefined) return;
+    predecessor.onRedefined = (database) => this.redefined(database, "older");
+    for (const database of predecessor.disabled) void own.act("disable", database, never);
+    void predecessor.gone.then(own.doubtWrites());
+  }
+
+  /** All processes have the same databases paused, so the error of this one stands for all. */
+  async act(action: DatabaseAction, database: string | undefined, signal = never): Promise<void> {
+    const isPausing = action === "pause" && !this.own.gate.isPaused(database);
+    try {
+      await Promise.all([
+        this.own.act(action, database, signal),
+        this.predecessor?.order({ kind: "act", action, database }, signal),
+      ]);
+    } finally {
+      // The operator has left, and one of the processes may have completed the pause.
+      if (isPausing && signal.aborted && this.predecessor !== undefined) this.resume(database);
+    }
+  }
+
+  /** The database need not be paused. */
+  resume(database: string | undefined): void {
+    this.act("resume", database).catch(() => {});
+  }
+
+  async drain(nodes: readonly NodeId[], timeoutMs: number): Promise<Drained> {
+    const hold = new AbortController();
+    const older = this.predecessor?.order({ kind: "drain", nodes, timeoutMs }, hold.signal);
+    const [own, isOlderEmpty = true] = await Promise.all([
+      this.own.drain(nodes, timeoutMs),
+      older && inTimeOr(older, timeoutMs + ANSWER_WITHIN_MS, false),
+    ]);
+    const release = () => {
+      own.release();
+      hold.abort();
+    };
+    return { empty: own.empty && isOlderEmpty, release };
+  }
+
+  /** Tells the other processes that a client of one has changed definitions in a database, or in all. */
+  redefined(database: string | undefined, where: "older" | "here" | "newer"): void {
+    if (where !== "here") this.own.redefinedElsewhere(database);
+    if (where !== "older") this.predecessor?.send({ kind: "redefined", database });
+    if (where !== "newer") this.successor?.send({ kind: "redefined", database });
+  }
+
+  async untilEmpty(): Promise<void> {
+    await this.own.untilEmpty();
+    await this.predecessor?.gone;
+  }
+
+  terminateAll(): void {
+    this.own.terminateAll();
+    this.predecessor?.send({ kind: "stop", mode: "fast" });
+  }
+}

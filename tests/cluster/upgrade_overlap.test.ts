@@ -1,0 +1,151 @@
+/** After `pgpool upgrade` the old process still has clients, for whom all must hold that holds for those of the new one. */
+// No second run: a client may read stale rows, or write during a pause.
+import { afterAll, beforeAll, expect, test } from "bun:test";
+import { type Config, checked } from "./failover_stage.ts";
+import { eventually, isAlive, Postgres, RawClient, Scope, superuser } from "./harness.ts";
+import { start } from "./upgrade_stage.ts";
+
+const servers = new Scope();
+let primary: Postgres;
+let standby: Postgres;
+beforeAll(async () => {
+  primary = await Postgres.create(servers);
+  standby = await primary.createStandby();
+}, 300_000);
+afterAll(() => servers.close());
+
+/** `old` is a client from before any upgrade. Reads go to the standby, and the table `t` is empty. */
+async function stage(scope: Scope, config: Config = {}, backends = [primary, standby]) {
+  await primary.sql("DROP TABLE IF EXISTS t; CREATE TABLE t (n int)");
+  await standby.catchUpWith(primary);
+  const usual = { pool_mode: "transaction", backend_weight0: 0, admin_users: superuser };
+  const started = await start(scope, backends, { ...usual, ...config });
+  const connect = async (database = "test") => {
+    const client = await RawClient.login(started.pgpool.tcp, {
+      user: superuser,
+      database,
+      password: "secret",
+    });
+    scope.defer(() => client.destroy());
+    return client;
+  };
+  const mustUpgrade = async () => expect(await started.upgrade()).toMatchObject({ code: 0 });
+  return { ...started, connect, mustUpgrade, old: await connect() };
+}
+
+const insert = "INSERT INTO t VALUES (1)";
+const rowCount = () => primary.value("SELECT count(*) FROM t");
+const readsOnStandby = async (client: RawClient) => {
+  const [{ port } = {}] = await client.rows("SELECT current_setting('port') AS port");
+  return port === String(standby.port);
+};
+
+test("the orders of the console hold for the clients of both", async () => {
+  await using scope = new Scope();
+  const { old, pgpool, connect, upgrade, mustUpgrade } = await stage(scope);
+  await Bun.write(`${pgpool.dir}/pool_passwd`, `${superuser}:TEXTsecret\n`);
+  const oldOperator = await connect("pgbouncer");
+  await oldOperator.rows("DISABLE template1");
+  await oldOperator.rows("PAUSE");
+  expect((await upgrade()).stderr).toContain("RESUME it first");
+  await oldOperator.rows("RESUME");
+  await mustUpgrade();
+  await expect(oldOperator.rows("PAUSE")).rejects.toThrow("being replaced");
+  await expect(connect("template1")).rejects.toThrow("does not allow");
+
+  const operator = await connect("pgbouncer");
+  await old.rows(`BEGIN; ${insert}`);
+  const rowsAtPause = operator.rows("PAUSE").then(rowCount);
+  await old.rows("SELECT pg_sleep(0.2); COMMIT");
+  expect(await rowsAtPause).toBe("1");
+  const held = old.rows(insert);
+  expect(await rowCount()).toBe("1");
+  await operator.rows("RESUME");
+  await held;
+  await operator.rows("KILL test");
+  expect((await old.query(insert)).errors).toMatchObject([{ C: "57P01" }]);
+}, 60_000);
+
+test("the old process uses a node that a reload adds, and a drain of it waits for its clients", async () => {
+  await using scope = new Scope();
+  const { old, pgpool, mustUpgrade } = await stage(scope, { recovery_timeout: 1 }, [primary]);
+  await mustUpgrade();
+  pgpool.writeFiles({
+    backend_hostname1: standby.host,
+    backend_port1: standby.port,
+    backend_weight1: 1,
+  });
+  await pgpool.pcp(["reload_config"]);
+  await pgpool.pcp(["attach_node", "-n", "1"]);
+  await eventually(() => readsOnStandby(old));
+  await old.rows("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY");
+  expect(await readsOnStandby(old)).toBe(true);
+  const drain = () => pgpool.pcp(["detach_node", "-g", "-n", "1"]);
+  expect((await drain()).stderr).toContain("did not leave in time");
+  await old.rows("TABLE t");
+  await old.rows("COMMIT");
+  expect(await drain()).toMatchObject({ code: 0 });
+  expect(await readsOnStandby(old)).toBe(false);
+}, 60_000);
+
+test("no client misses a write of the other process, and the cache works when the old one has ended", async () => {
+  await using scope = new Scope();
+  const config = { memory_cache_enabled: true, read_consistency: "global" };
+  const { old, pid, connect, mustUpgrade } = await stage(scope, config);
+  const oldPid = pid();
+  expect(await old.rows("TABLE t")).toHaveLength(0);
+  await mustUpgrade();
+  const young = await connect();
+  await standby.sql("SELECT pg_wal_replay_pause()");
+  try {
+    await young.rows(insert);
+    for (const client of [old, young]) expect(await client.rows("TABLE t")).toHaveLength(1);
+    await old.rows(insert);
+    expect(await young.rows("TABLE t")).toHaveLength(2);
+  } finally {
+    await standby.sql("SELECT pg_wal_replay_resume()");
+  }
+  await old.terminate();
+  await eventually(() => !isAlive(oldPid));
+  await eventually(
+    () => young.rows("TABLE t").then(() => young.rows("SHOW pool_cache")),
+    ([{ num_cache_hits } = {}]) => Number(num_cache_hits) > 0,
+  );
+}, 60_000);
+
+test("workers and a single process hear of each other's definitions, and a fast stop ends all statements", async () => {
+  await using scope = new Scope();
+  const { old, pgpool, connect, mustUpgrade, stop } = await stage(scope);
+  pgpool.writeFiles({ workers: 2 });
+  await mustUpgrade();
+  const young = await connect();
+  for (const [reader, writer] of [
+    [old, young],
+    [young, old],
+  ] as const) {
+    await reader.rows("ALTER TABLE t SET LOGGED");
+    await standby.catchUpWith(primary);
+    await reader.rows("TABLE t");
+    await writer.rows("ALTER TABLE t SET UNLOGGED");
+    await standby.catchUpWith(primary);
+    await eventually(() => reader.rows("TABLE t"));
+  }
+  const sleeping = () =>
+    primary.value("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'");
+  const running = old.query("INSERT INTO t SELECT 1 FROM pg_sleep(60)");
+  await eventually(sleeping, (count) => count === "1");
+  await stop();
+  expect((await running).errors).toMatchObject([{ S: "FATAL", C: "57P01" }]);
+  await eventually(sleeping, (count) => count === "0");
+}, 60_000);
+
+// This test comes last, as it stops the primary.
+test("after two upgrades the clients of the oldest process wait for the next primary", async () => {
+  await using scope = new Scope();
+  const config = { ...checked(2), failover_method: "promote", fence_command: "sleep 1" };
+  const { old, mustUpgrade } = await stage(scope, config);
+  await mustUpgrade();
+  await mustUpgrade();
+  await primary.stop();
+  expect((await old.query(insert)).errors).toEqual([]);
+}, 60_000);
