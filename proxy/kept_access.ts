@@ -36,18 +36,11 @@ export type OpenedAs = {
   /** The settings of ALTER ROLE and ALTER DATABASE. */
   readonly settings?: string | undefined;
   /** The OIDs of the role and the database. */
-  readonly oids?: string | undefined;
-  readonly role?: RoleOnServer | undefined;
+  readonly role?: string | undefined;
+  readonly database?: string | undefined;
   /** When the connection expires for other clients, by the steady clock. */
   readonly expiresAt: number;
 };
-
-/** The OID of a role, and the start of the server. A server that was restored from a dump has other OIDs. */
-type RoleOnServer = { readonly oid: string | undefined; readonly serverStart: string | undefined };
-
-/** Whether another role has got the user's name between these log-ins. */
-export const isRoleReplaced = ({ role: before }: OpenedAs, { role: after }: OpenedAs): boolean =>
-  before?.serverStart === after?.serverStart && before?.oid !== after?.oid;
 
 /** The properties of a pooled connection that are needed here. */
 type Kept = {
@@ -101,8 +94,8 @@ export class KeptAccess {
       isUntold ? since + UNTOLD_MS : Infinity,
       demand === "trust" ? Infinity : this.#clock() + main.validMs,
     );
-    const { question, answer, settings, oids, role } = main;
-    return { since, node, question, answer, settings, oids, role, expiresAt };
+    const { question, answer, settings, role, database } = main;
+    return { since, node, question, answer, settings, role, database, expiresAt };
   }
 
   /**
@@ -211,8 +204,7 @@ const firstQuestion = `SELECT r.oid, d.oid, extract(epoch FROM r.rolvaliduntil),
    ${searches}, pg_catalog.to_regrole('"pgpool: no such role"'), ${searches},
    ${changeable("r.oid", "d.oid")},
    (SELECT pg_catalog.string_agg(setconfig::pg_catalog.text, ' ' ORDER BY setdatabase = 0, setrole = 0)
-      FROM ${settingsOf("r.oid", "d.oid")}),
-   extract(epoch FROM pg_catalog.pg_postmaster_start_time())
+      FROM ${settingsOf("r.oid", "d.oid")})
   FROM pg_catalog.pg_roles r, pg_catalog.pg_database d
  WHERE r.rolname = session_user AND d.datname = pg_catalog.current_database()`;
 
@@ -223,8 +215,8 @@ type Told = {
   readonly answer: string;
   /** The settings in their order and without OIDs, which differ between servers that pgpool replicates. */
   readonly settings: string | undefined;
-  readonly oids?: string;
-  readonly role?: RoleOnServer;
+  readonly role?: string | undefined;
+  readonly database?: string | undefined;
   /** How long the role's password is still valid. */
   readonly validMs: number;
 };
@@ -238,9 +230,8 @@ async function askFirst(backend: Backend): Promise<Told> {
   const validMs = until === undefined ? Infinity : (Number(until) - Number(now)) * 1000;
   const counts = Number(after) - Number(before) === 1;
   const question = counts ? `SELECT ${changeable(oid(role), oid(database))}` : undefined;
-  const [settings, serverStart] = rest.splice(-2);
-  const identity = { oids: `${role} ${database}`, role: { oid: role, serverStart } };
-  return { question, answer: answerIn(rest), settings, ...identity, validMs };
+  const settings = rest.pop();
+  return { question, answer: answerIn(rest), settings, role, database, validMs };
 }
 
 const oid = (number: string | undefined): string => `'${number}'::pg_catalog.oid`;
@@ -257,7 +248,7 @@ const answerIn = ([before, mayConnect, after, ...rest]: Row): string =>
  * Undefined when there is no answer. The connection is closed then, as the answer may still come, unless
  * the server has refused the query.
  */
-async function rowOf(backend: Backend, question: string): Promise<Row | undefined> {
+export async function rowOf(backend: Backend, question: string): Promise<Row | undefined> {
   try {
     return (await queryRows(backend, question, ANSWER_WITHIN_MS))[0];
   } catch (error) {

@@ -5,12 +5,13 @@ import { type ClusterState, type NodeId, primaryOrMain } from "../../core/cluste
 import { BackendUnavailable } from "../../core/errors.ts";
 import type { Clock, Log } from "../../core/ports.ts";
 import type { Backend, BackendLogin } from "../backend.ts";
-import { isRoleReplaced, type KeptAccess, type OpenedAs } from "../kept_access.ts";
+import type { KeptAccess } from "../kept_access.ts";
 import { type NodeOpener, openNode } from "../open_node.ts";
 import { within } from "../server_questions.ts";
 import type { LoginWorld } from "../session/login/startup.ts";
 import type { SlowStandbys } from "../slow_standbys.ts";
 import { isDenied, noPassword } from "./login_refused.ts";
+import { RoleIdentity } from "./role_identity.ts";
 import { ServerConnection } from "./server_connection.ts";
 
 export interface OpeningEngine extends NodeOpener {
@@ -39,7 +40,7 @@ export class ConnectionOpener {
   readonly #world: OpenerWorld;
   readonly #login: Omit<BackendLogin, "secretFor">;
   readonly #changes: AccessChanges;
-  #newestOnPrimary: OpenedAs | undefined;
+  readonly #role = new RoleIdentity();
 
   constructor(world: OpenerWorld, login: Omit<BackendLogin, "secretFor">, changes: AccessChanges) {
     this.#world = world;
@@ -57,16 +58,11 @@ export class ConnectionOpener {
     const backend = await openNode(engine, log, node, { ...this.#login, secretFor }, signal);
     const { demand } = backend;
     const openedAs = await engine.keptAccess.note(byNode(backend), { node, since, demand });
+    const isPrimary = node === primaryOrMain(engine.state);
+    if (isPrimary && openedAs && (await this.#role.isReplacedOn(backend, openedAs)))
+      this.#changes.roleReplaced();
     if (backend.closed) throw new BackendUnavailable("the server has closed the new connection");
-    if (openedAs !== undefined && node === primaryOrMain(engine.state)) this.#compareRole(openedAs);
     return new ServerConnection(backend, openedAs, engine.steadyClock());
-  }
-
-  #compareRole(openedAs: OpenedAs): void {
-    const before = this.#newestOnPrimary ?? openedAs;
-    if (openedAs.since < before.since) return;
-    this.#newestOnPrimary = openedAs;
-    if (isRoleReplaced(before, openedAs)) this.#changes.roleReplaced();
   }
 
   /** Uses the secret of an earlier log-in. When the server denies that, pool_passwd may have the new password. */

@@ -309,7 +309,9 @@ export class UserPools {
     const before = this.#greetedAs;
     this.#greetedAs = openedAs;
     if (openedAs?.answer !== before?.answer) this.#greetings.clear();
-    const isSame = openedAs?.settings === before?.settings && openedAs?.oids === before?.oids;
+    const isSame = (["settings", "role", "database"] as const).every(
+      (fact) => openedAs?.[fact] === before?.[fact],
+    );
     return isSame ? "same" : "changed";
   }
 

@@ -61,6 +61,7 @@ for (const pool_mode of ["session", "transaction"])
     `${pool_mode}: nobody gets a pooled connection to a database that allows none`,
     withStage({ pool_mode }, async ({ primary, user, connect, untilPool }) => {
       await primary.sql(`CREATE DATABASE ${user}`);
+      await primary.sql("REVOKE ALL ON FUNCTION pg_postmaster_start_time FROM PUBLIC", user);
       await (await connect({ database: user })).terminate();
       await untilPool("sv_idle", 1);
       await primary.sql(`ALTER DATABASE ${user} ALLOW_CONNECTIONS false`);
