@@ -66,7 +66,7 @@ type Stores = {
   transaction: Answers | undefined;
   lasting: DatabaseFacts | undefined;
   readonly lifeMs: number;
-  readonly hasSeveralNodes: boolean;
+  readonly doubtsFunctions: boolean;
 };
 
 /** The source of a fact. */
@@ -75,8 +75,8 @@ type AnswerSource = {
   readonly oldSnapshot: boolean;
   /** A standby may not have all definitions yet, so the fact is valid only for a short time. */
   readonly standby: boolean;
-  /** A write that pgpool takes for a read would then fail on a standby, or reach only one replica. */
-  readonly hasSeveralNodes?: boolean;
+  /** Whether it matters that a function may have begun to write since the snapshot. Its call would fail on a standby, or reach only one replica. */
+  readonly doubtsFunctions?: boolean;
 };
 
 /** The facts for one session. Look-ups never wait: for an unknown fact the session must run a query. */
@@ -286,7 +286,7 @@ export class SessionCatalog implements CatalogLookups {
       decision: this.#decision,
       transaction: undefined,
       lasting: undefined,
-      hasSeveralNodes: source.hasSeveralNodes === true,
+      doubtsFunctions: source.doubtsFunctions === true,
       lifeMs: source.standby || source.oldSnapshot ? DOUBTFUL_EXPIRE_MS : 0,
     };
     if (source.oldSnapshot || this.#redefined) {
@@ -324,7 +324,7 @@ export class SessionCatalog implements CatalogLookups {
         stores.transaction?.functions.set(key, answer);
         const doubtful = code === ABSENT && schema !== "pg_catalog";
         // A function that writes may have been made since the snapshot, or have replaced this one.
-        const mayWrite = doubtful || (stores.hasSeveralNodes && isOfUser(code) && !answer.volatile);
+        const mayWrite = doubtful || (stores.doubtsFunctions && isOfUser(code) && !answer.volatile);
         if (mayWrite && stores.transaction !== undefined) return;
         const lifeMs = doubtful ? DOUBTFUL_EXPIRE_MS : stores.lifeMs;
         stores.lasting?.functions.set(key, this.#entry(answer, lifeMs));

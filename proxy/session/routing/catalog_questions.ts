@@ -3,7 +3,7 @@
  * answer tells the session, and how long that is valid.
  */
 
-import type { NodeId } from "../../../core/cluster/state.ts";
+import { type NodeId, replicates } from "../../../core/cluster/state.ts";
 import type { Log } from "../../../core/ports.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import type { SessionCatalog } from "../../cache/session_catalog.ts";
@@ -72,10 +72,13 @@ export class CatalogQuestions {
       this.#isolationAskedAt = this.#clock();
     }
     const standby = node !== this.#cluster.primary;
+    const { state } = this.#cluster;
+    // The question for the first statement takes the snapshot itself.
+    const hasSnapshot = this.#session.snapshotNode !== undefined;
     const source = {
       oldSnapshot: this.snapshotIsOld,
       standby,
-      hasSeveralNodes: this.#cluster.state.nodes.length > 1,
+      doubtsFunctions: replicates(state) || (hasSnapshot && state.nodes.length > 1),
     };
     if (this.#catalog.answer(questions, row, source) && this.#log?.enabled("DEBUG1")) {
       const detail = `Query="${this.#sql}"`;
