@@ -156,6 +156,8 @@ function changesOf(statement: TaggedNode, below: TreeFindings): Changes {
   if (writingTags.has(tag))
     return mergedChanges(changesByRows(statement, below), changesByCalls(below));
   switch (tag) {
+    case "ExecuteStmt": // these are the calls in its arguments
+      return changesByCalls(below);
     case "CopyStmt": {
       const writes = flagField(node, "is_from") || below.targets.length > 0;
       const calls = changesByCalls(below);
@@ -228,7 +230,7 @@ const harmless: ReadonlySet<string> = new Set([
   ...["VariableSetStmt", "VariableShowStmt", "DeallocateStmt", "DiscardStmt", "FetchStmt"],
   ...["ListenStmt", "UnlistenStmt", "NotifyStmt", "LockStmt", "ConstraintsSetStmt"],
   ...["PrepareStmt", "CheckPointStmt", "ClosePortalStmt", "VacuumStmt", "ReindexStmt"],
-  ...["LoadStmt", "ExecuteStmt", "IndexStmt", "CreateStatsStmt", "ClusterStmt"],
+  ...["LoadStmt", "IndexStmt", "CreateStatsStmt", "ClusterStmt"],
 ]);
 
 /** PostgreSQL's CURSOR_OPT_HOLD (parsenodes.h). */

@@ -299,6 +299,7 @@ function readTablesOf(
  */
 function examinedFunctions(first: TaggedNode, statement: Statement): boolean {
   if (first.tag === "SelectStmt" || statement.kind === "prepare") return true;
+  if (statement.kind === "execute" || executedBy(first)?.creates === false) return true;
   if (statement.kind === "copy") return statement.toClient;
   return statement.kind === "explain" && statement.analyze && statement.ofSelect;
 }

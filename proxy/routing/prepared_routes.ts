@@ -3,10 +3,11 @@
 import { isLive, type NodeId } from "../../core/cluster/state.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import { primaryOf } from "./balance.ts";
+import { callsWriter } from "./functions.ts";
 import { questionsOfSnapshot, readsOnPrimary } from "./one_snapshot.ts";
 import type { KnownStatement } from "./prepared_statements.ts";
 import { leftByFunctions, questionsOfRan } from "./ran_functions.ts";
-import { mayHoldLock, writtenLately, wroteTable } from "./reads.ts";
+import { askAboutCalls, decideRead, mayHoldLock, writtenLately, wroteTable } from "./reads.ts";
 import type { Route } from "./routes.ts";
 import { everywhere } from "./session_nodes.ts";
 import type { RoutingSession } from "./session_routing.ts";
@@ -32,7 +33,9 @@ export function decidePrepared(
   if (known === undefined) {
     return rules.routes.one(primary, "unknown_statement");
   }
-  const { nodes } = known;
+  const anew = statement.kind === "execute" ? routeAnew(facts, known, session, view) : undefined;
+  if (anew?.kind === "ask") return anew;
+  const { nodes } = anew?.kind === "nodes" && anew.main !== primary ? anew : known;
   const first = nodes[0] ?? primary;
   const isHere = nodes.includes(primary);
   const executes = statement.kind === "execute";
@@ -41,10 +44,12 @@ export function decidePrepared(
   // have run.
   const isPrimarys = executes ? known.usesNames : facts.multiStatement;
   const reader = isRead ? nodes.find((node) => node !== primary) : undefined;
+  const aboutCalls = reader === undefined ? undefined : askAboutCalls(facts, view);
+  if (aboutCalls !== undefined) return aboutCalls;
   const shown = reader === undefined ? undefined : view.freshness?.of(undefined, reader);
   if (typeof shown === "object") return { kind: "ask", questions: [], freshness: shown };
   const moves =
-    shown === "missing" || ((!isHere || isRead) && mustMove(facts, known, session, view));
+    shown === "missing" || ((!isHere || isRead) && mustMove(facts, nodes, known, session, view));
   if (isPrimarys || moves) {
     const route = rules.routes.one(primary, isHere ? "prepared_statement" : "prepared_again");
     return isHere ? route : { ...route, reprepare: { name, sql: known.sql } };
@@ -59,6 +64,19 @@ export function decidePrepared(
     return rules.routes.one(elsewhere, "prepared_statement");
   }
   return rules.routes.several(nodes, isHere ? primary : first, "prepared_statement");
+}
+
+/** A read that no shared connection has any more goes where its PREPARE would go now. The caller minds `read_consistency`. */
+function routeAnew(
+  { multiStatement }: StatementFacts,
+  { nodes, readFacts, sql = "" }: KnownStatement,
+  session: RoutingSession,
+  view: RoutingView,
+): Route | undefined {
+  if (nodes.length > 0 || readFacts === undefined || view.cluster.nodes.length === 1)
+    return undefined;
+  if (multiStatement) return undefined;
+  return decideRead(readFacts, sql, session, { ...view, freshness: undefined });
 }
 
 /** EXPLAIN EXECUTE goes where EXECUTE would. CREATE TABLE AS goes to the primary. */
@@ -77,12 +95,13 @@ export function decideExecuting(
 }
 
 /**
- * Whether the node with the prepared statement cannot run it now: there was a write before, or the node is
- * down.
+ * Whether the node with the prepared statement cannot run it now: there was a write before or is one in the
+ * arguments, or the node is down.
  */
 function mustMove(
   facts: StatementFacts,
-  { nodes, readTables }: KnownStatement,
+  nodes: readonly NodeId[],
+  { readTables }: KnownStatement,
   session: RoutingSession,
   view: RoutingView,
 ): boolean {
@@ -95,6 +114,12 @@ function mustMove(
   if (facts.multiStatement) return true;
   if (facts.statement.kind === "deallocate") return false;
   if (nodes.some(isGone)) return true;
+  if (
+    facts.needsPrimary ||
+    facts.asksSession ||
+    callsWriter(facts.calledFunctions, rules, catalog) === true
+  )
+    return true;
   if (!rules.loadBalance) return false;
   if (session.status !== "I" && readsOnPrimary(session, view)) return true;
   if (session.setOnPrimary !== "nothing") return true;

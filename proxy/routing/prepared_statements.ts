@@ -10,6 +10,8 @@ export type KnownStatement = {
   /** The text of SQL's PREPARE. A statement of Parse has none. */
   readonly sql?: string;
   readonly reads: boolean;
+  /** The facts about that text, if it is a read. */
+  readonly readFacts?: StatementFacts | undefined;
   /** The tables that each execution reads, if it only reads. */
   readonly readTables: readonly RelationName[];
   /** The functions that such a read calls, which may write all the same. */

@@ -265,6 +265,11 @@ export function explainedWriter(
 ): Route | undefined {
   if (facts.statement.kind !== "explain" || facts.calledFunctions.length === 0) return undefined;
   if (session.status === "I" && view.rules.onWrite !== "always") return undefined;
+  return askAboutCalls(facts, view);
+}
+
+/** Undefined when it is known which of the statement's functions write. */
+export function askAboutCalls(facts: StatementFacts, view: RoutingView): Route | undefined {
   const questions: CatalogQuestion[] = [];
   askFunctions(facts.calledFunctions, view.rules, view.catalog, (each) => questions.push(each));
   return questions.length > 0 ? { kind: "ask", questions } : undefined;

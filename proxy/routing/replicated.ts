@@ -33,9 +33,10 @@ export function decideReplicated(
     if (statement.kind === "execute") {
       // A statement that writes runs on all nodes, and is prepared first where it is missing.
       if (!prepared.reads) return onAll(view, "replicated");
-      const questions = questionsOf(prepared, session, view);
+      const calledFunctions = [...prepared.calledFunctions, ...facts.calledFunctions];
+      const questions = questionsOf({ calledFunctions }, session, view);
       if (questions.length > 0) return ask(questions, session);
-      if (callsWriter(prepared.calledFunctions, rules, view.catalog) !== false)
+      if (callsWriter(calledFunctions, rules, view.catalog) !== false)
         return onAll(view, "replicated");
       const held = heldByTransaction(session, view);
       if (held !== undefined) return rules.routes.one(primaryOf(cluster), held);

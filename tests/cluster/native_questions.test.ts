@@ -65,3 +65,14 @@ questionsTest("an old snapshot does not tell other clients that a function only 
     expect(await valuesOn(nodes, "SELECT count(*) FROM t")).toEqual(["1", "1"]);
   }),
 );
+
+questionsTest("a function in the arguments of EXECUTE writes on all nodes", () =>
+  withReplicas(async ({ pgpool, nodes }) => {
+    await pgpool.sql("CREATE SEQUENCE s");
+    const client = await connect(pgpool.tcp);
+    await client.during(() =>
+      run(client, "PREPARE q (int) AS SELECT $1", "EXECUTE q (nextval('s'))"),
+    );
+    expect(await valuesOn(nodes, "SELECT is_called FROM s")).toEqual(["t", "t"]);
+  }),
+);

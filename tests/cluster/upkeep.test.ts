@@ -133,3 +133,21 @@ test(
     expect(await client.rows("EXECUTE w")).toEqual([{ n: "1" }]);
   }),
 );
+
+test(
+  "a function in the arguments of EXECUTE writes on the primary, and removes cached results",
+  withStage(
+    { backend_weight0: 0, pool_mode: "session", memory_cache_enabled: true },
+    async ({ primary, standby, user, connect }) => {
+      const write = `INSERT INTO ${user} VALUES (1) RETURNING n`;
+      await primary.sql(`CREATE FUNCTION writes() RETURNS int LANGUAGE sql AS '${write}'`);
+      await standby.catchUpWith(primary);
+      const client = await connect();
+      await client.rows("PREPARE q (int) AS SELECT $1");
+      for (const _ of [1, 2]) await client.rows(`TABLE ${user}`);
+      await client.rows("EXECUTE q (writes())");
+      await standby.catchUpWith(primary);
+      expect(await client.rows(`TABLE ${user}`)).toHaveLength(1);
+    },
+  ),
+);

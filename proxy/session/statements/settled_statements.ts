@@ -44,6 +44,7 @@ export class SqlStatement extends SettledStatement implements KnownStatement {
   nodes: readonly NodeId[];
   readonly sql: string;
   readonly reads: boolean;
+  readonly readFacts: StatementFacts | undefined;
   readonly readTables: readonly RelationName[];
   readonly calledFunctions: readonly FunctionName[];
   readonly changedTables: readonly string[];
@@ -72,6 +73,7 @@ export class SqlStatement extends SettledStatement implements KnownStatement {
     this.nodes = nodes;
     this.sql = this.text = prepare.sql;
     this.reads = facts.destination === "either" && !facts.multiStatement;
+    this.readFacts = this.reads ? facts : undefined;
     this.calledFunctions = facts.calledFunctions;
     this.readTables = this.reads ? facts.maybeTemporary : none;
     this.changedTables = prepare.changedTables;
