@@ -368,7 +368,8 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   tick(live: readonly NodeId[]): void {
     const { activeSession: session } = this.#host;
     if (session === undefined) return;
-    for (const id of live) if (session.lacks(id)) this.rebalance();
+    for (const id of live) if (session.lacks(id)) this.rebalance("client");
+    if (live.length > 1 && session.router.hasLeftLot) this.rebalance("client");
     this.#rebalancing?.tick();
     if (session.busy) return;
     // A transaction may have to begin on a server that had no free connection.
@@ -376,10 +377,10 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     else this.heard();
   }
 
-  /** The nodes or their weights have changed. Must not be called in raw mode. */
-  rebalance(): void {
+  /** The cluster has other nodes or weights, or this client lacks a node. Must not be called in raw mode. */
+  rebalance(cause: "cluster" | "client"): void {
     this.#rebalancing ??= new Rebalancing(this, this.pools);
-    this.#rebalancing.want();
+    this.#rebalancing.want(cause);
   }
 
   join(node: NodeId): void {

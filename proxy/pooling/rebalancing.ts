@@ -30,8 +30,9 @@ export class Rebalancing {
     this.#pools = pools;
   }
 
-  want(): void {
+  want(cause: "cluster" | "client"): void {
     this.#isWanted = true;
+    if (cause === "cluster") this.#pause = 0;
   }
 
   /** Called once a second. */
@@ -49,6 +50,7 @@ export class Rebalancing {
     if (this.#client.bond !== undefined || this.#sinceMove < this.#pause) return;
     if (links.some((link) => link?.isAtRest === false)) return;
     const node = router.nodeOfLot;
+    if (node === undefined) return;
     if (node !== router.loadBalanceNode) {
       if (node !== primaryOrMain(router.cluster) && !this.#pools.pool(node).probe()) return;
       router.moveReads(node);

@@ -6,6 +6,7 @@
 import {
   type BackendNode,
   type ClusterState,
+  changeOf,
   isLive,
   type NodeId,
   nodeId,
@@ -67,8 +68,24 @@ export function chooseLoadBalanceNode(
   return winner;
 }
 
-export const haveOtherWeights = (before: ClusterState, after: ClusterState): boolean =>
-  after.mode !== "raw" && before.nodes.some(({ id, weight }) => after.nodes[id]?.weight !== weight);
+/** Whether a node was attached, or a weight has changed. */
+export function attractsReads(before: ClusterState, after: ClusterState): boolean {
+  if (after.mode === "raw") return false;
+  const isReweighted = before.nodes.some(({ id, weight }) => after.nodes[id]?.weight !== weight);
+  return isReweighted || changeOf(before, after).joined.length > 0;
+}
+
+/** The node that this lot wins when no standby lags; undefined while that one does. */
+export function nodeOfLot(
+  reader: Reader,
+  cluster: ClusterState,
+  rules: RoutingRules,
+  lot: number,
+): NodeId | undefined {
+  const plainRules = rules.preferLowerDelay ? { ...rules, preferLowerDelay: false } : rules;
+  const node = chooseLoadBalanceNode(reader, cluster, plainRules, drawsOf(lot));
+  return isTooLate(cluster, rules, node) ? undefined : node;
+}
 
 /** The random numbers of one choice, which can be repeated: the low bits of `lot`, and then `lot` itself. */
 export function drawsOf(lot: number): Random {

@@ -88,3 +88,38 @@ test(
     expect(await client.rows("SELECT current_user")).toEqual([{ current_user: "newer" }]);
   }),
 );
+
+test(
+  "a client that has left a lagging standby returns when that has caught up",
+  withStage(
+    { ...onStandby, sr_check_period: 1, delay_threshold: 10_000, prefer_lower_delay_standby: true },
+    async ({ primary, standby, user, connect }) => {
+      const client = await connect();
+      await standby.sql("SELECT pg_wal_replay_pause()");
+      try {
+        await primary.sql(`INSERT INTO ${user} SELECT generate_series(1, 1000)`);
+        await untilOn(client, primary);
+      } finally {
+        await standby.sql("SELECT pg_wal_replay_resume()");
+      }
+      await untilOn(client, standby);
+    },
+  ),
+);
+
+test(
+  "EXECUTE reads on the standby, unless the statement or its arguments need the primary",
+  withStage(onStandby, async ({ primary, standby, user, connect }) => {
+    const client = await connect();
+    const at = ({ port }: Postgres) => [{ port: String(port) }];
+    await client.rows(`PREPARE q (bigint) AS ${read}, count(*) FROM ${user}`);
+    await client.rows(`PREPARE w AS ${read}, txid_current()`);
+    for (const _ of [1, 2]) {
+      expect(await client.rows("EXECUTE q (1)")).toMatchObject(at(standby));
+      expect(await client.rows("EXECUTE w")).toMatchObject(at(primary));
+      expect(await client.rows("EXECUTE q (txid_current())")).toMatchObject(at(primary));
+    }
+    await client.rows(`CREATE TEMP TABLE ${user} AS SELECT 1 AS n`);
+    expect(await client.rows("EXECUTE q (1)")).toMatchObject([{ count: "1" }]);
+  }),
+);

@@ -14,7 +14,7 @@ import type { RecentWrites } from "../../cache/recent_writes.ts";
 import type { RelationCache } from "../../cache/relcache.ts";
 import type { SessionCatalog } from "../../cache/session_catalog.ts";
 import type { StatementParser } from "../../parser.ts";
-import { chooseLoadBalanceNode, drawsOf } from "../../routing/balance.ts";
+import { chooseLoadBalanceNode, drawsOf, nodeOfLot } from "../../routing/balance.ts";
 import type { CatalogQuestion } from "../../routing/catalog_lookups.ts";
 import type { ClientTransaction, FailurePlace } from "../../routing/client_transaction.ts";
 import type { Freshness } from "../../routing/freshness.ts";
@@ -129,8 +129,10 @@ export class SessionRouter extends ClientTexts {
       if (!options.nodes.includes(id)) this.#leaveOut(id);
     }
     this.#lot = options.lot;
-    if (options.engine.state.mode !== "raw") {
-      this.session.loadBalanceNode = this.nodeOfLot;
+    const { state, rules, random } = options.engine;
+    if (state.mode !== "raw") {
+      const draws = options.lot === undefined ? random : drawsOf(options.lot);
+      this.session.loadBalanceNode = chooseLoadBalanceNode(this.session, state, rules, draws);
       logChoice(this.#log, this.session.loadBalanceNode);
     }
     this.catalog.temporariesPossible = options.reset !== true;
@@ -163,11 +165,15 @@ export class SessionRouter extends ClientTexts {
     return this.session.loadBalanceNode;
   }
 
-  /** The load-balance node that the session would get if it logged in now. */
-  get nodeOfLot(): NodeId {
-    const { state, random } = this.#engine;
-    const draws = this.#lot === undefined ? random : drawsOf(this.#lot);
-    return chooseLoadBalanceNode(this.session, state, this.#rules, draws);
+  /** Undefined while that node lags. */
+  get nodeOfLot(): NodeId | undefined {
+    return nodeOfLot(this.session, this.#engine.state, this.#rules, this.#lot ?? 0);
+  }
+
+  /** Whether a lag may have sent the reads to another node. */
+  get hasLeftLot(): boolean {
+    const { preferLowerDelay, statementLevel } = this.#rules;
+    return preferLowerDelay && !statementLevel && this.nodeOfLot !== this.loadBalanceNode;
   }
 
   /** The session must be between two transactions, and the node must have its settings. */
