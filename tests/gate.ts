@@ -83,6 +83,7 @@ const lateCompilation: Environment = {
   BUN_JSC_thresholdForOptimizeAfterWarmUp: "20000",
   BUN_JSC_thresholdForOptimizeAfterLongWarmUp: "20000",
   BUN_JSC_useOMGJIT: "0",
+  BUN_JSC_useWarmUpMarkedBlocks: "0", // it prepares memory that short programs never use
 };
 const timings = "--timings=tests/durations.json";
 const longestFirst = [timings, ...(DURATIONS === "write" ? ["--update-timings"] : [])];

@@ -19,11 +19,14 @@ const imageTest = await testNeeding(
 );
 
 const image = "localhost/pgpool-test-image:latest";
+const { PGPOOL_TEST_DEBIAN_ROOT: root = "" } = process.env;
 
 imageTest(
   "runs as any user on a read-only root, with settings from the environment",
   async () => {
-    await mustRun([join(import.meta.dirname, "pgpool_image"), image], { deadlineMs: 400_000 });
+    await mustRun([join(import.meta.dirname, "pgpool_image"), image, root], {
+      deadlineMs: 400_000,
+    });
 
     await using scope = new Scope();
     const server = await Postgres.create(scope);

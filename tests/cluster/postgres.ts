@@ -250,6 +250,7 @@ export class Postgres {
       jit: "off",
       dynamic_shared_memory_type: "mmap", // a killed server would leave its segments in /dev/shm
       max_connections: 300, // several pgpools keep connections for each user and database
+      max_pred_locks_per_transaction: 10, // each start clears their memory for all connections
       wal_keep_size: "64MB",
       max_wal_senders: 8,
       log_line_prefix: "%m [%p] %q%u@%d ",
