@@ -56,7 +56,7 @@ export class Reconnection {
     const isAlive =
       (await servers.takesConnections(link.id, request.packet)) &&
       !(await servers.isStartedSince(openedAt, link.id, async (signal, question) => {
-        if (leases !== undefined) return await leases.ask(link.id, signal, question);
+        if (leases !== undefined) return await leases.pools.ask(link.id, signal, question);
         const address = this.#engine.addressOf(link.id);
         const backend = await openBackend(
           backendWorld,

@@ -22,7 +22,7 @@ import { Lease, LentBackend, type Tenant } from "./lease.ts";
 import { leavingOf, unsettles } from "./leaving.ts";
 import { isDenied, sessionDenied } from "./login_refused.ts";
 import type { NamedChanges } from "./named_changes.ts";
-import { Rebalancing } from "./rebalancing.ts";
+import { isUnbalanced, Rebalancing } from "./rebalancing.ts";
 import { mayForgetAll, SessionStateLost } from "./remains.ts";
 import type { Reported } from "./reported.ts";
 import { restorationAfter } from "./restored_settings.ts";
@@ -172,23 +172,6 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     const server = await this.pools.lease(node, this.settings, signal);
     this.pools.pool(node).give(server);
     return this.open(node);
-  }
-
-  /** Asks a server on a connection that no client is using. */
-  async ask<T>(
-    node: NodeId,
-    signal: AbortSignal,
-    question: (backend: Backend) => Promise<T>,
-  ): Promise<T> {
-    const server = await this.pools.lease(node, this.settings, signal);
-    try {
-      return await question(server.backend);
-    } catch (error) {
-      server.isOutdated = true;
-      throw error;
-    } finally {
-      this.pools.pool(node).give(server);
-    }
   }
 
   // ---------------------------------------------------------------- needing connections
@@ -368,8 +351,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   tick(live: readonly NodeId[]): void {
     const { activeSession: session } = this.#host;
     if (session === undefined) return;
-    for (const id of live) if (session.lacks(id)) this.rebalance("client");
-    if (live.length > 1 && session.router.hasLeftLot) this.rebalance("client");
+    if (isUnbalanced(session, live)) this.rebalance("client");
     this.#rebalancing?.tick();
     if (session.busy) return;
     // A transaction may have to begin on a server that had no free connection.

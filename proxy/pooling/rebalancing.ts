@@ -3,6 +3,8 @@
  * stay for weeks, so after a restart of each standby all of them would otherwise read on the primary.
  */
 import { isLive, type NodeId, primaryOrMain } from "../../core/cluster/state.ts";
+import { nodeOfLot } from "../routing/balance.ts";
+import type { SessionRouter } from "../session/routing/router.ts";
 import type { Session } from "../session/session.ts";
 import type { UserPools } from "./user_pools.ts";
 
@@ -14,6 +16,18 @@ interface RebalancedClient {
 
 /** The pause after a move doubles up to these seconds, as the client may lose the node again for a reason of its own. */
 const PAUSE_MAX = 300;
+
+const ownNode = ({ session, cluster, rules }: SessionRouter) =>
+  nodeOfLot(session, cluster, rules, session.lot);
+
+/** Whether the session lacks one of these nodes, or a lag may have sent its reads to another one. */
+export function isUnbalanced(session: Session, live: readonly NodeId[]): boolean {
+  for (const id of live) if (session.lacks(id)) return true;
+  const { router } = session;
+  const mayHaveMoved =
+    live.length > 1 && router.rules.preferLowerDelay && !router.rules.statementLevel;
+  return mayHaveMoved && ownNode(router) !== router.loadBalanceNode;
+}
 
 export class Rebalancing {
   /** Whether `run` is to be called as soon as the client is between two transactions. */
@@ -49,7 +63,7 @@ export class Rebalancing {
       if (session.lacks(id)) this.#client.join(id);
     if (this.#client.bond !== undefined || this.#sinceMove < this.#pause) return;
     if (links.some((link) => link?.isAtRest === false)) return;
-    const node = router.nodeOfLot;
+    const node = ownNode(router);
     if (node === undefined) return;
     if (node !== router.loadBalanceNode) {
       if (node !== primaryOrMain(router.cluster) && !this.#pools.pool(node).probe()) return;

@@ -197,6 +197,23 @@ export class UserPools {
     });
   }
 
+  /** Asks a server on a connection that no client is using. */
+  async ask<T>(
+    node: NodeId,
+    signal: AbortSignal,
+    question: (backend: Backend) => Promise<T>,
+  ): Promise<T> {
+    const server = await this.lease(node, noSettings, signal);
+    try {
+      return await question(server.backend);
+    } catch (error) {
+      server.isOutdated = true;
+      throw error;
+    } finally {
+      this.pool(node).give(server);
+    }
+  }
+
   /**
    * Roles or settings may have changed since the connections were opened, so new clients must not get them. They serve the
    * present clients until the next log-in, as the old password may open no others.

@@ -26,7 +26,9 @@ export class RoutingSession extends ClientTransaction implements SettingsMade {
 
   /** The node for reads; undefined until the first statement that needs one. */
   loadBalanceNode: NodeId | undefined;
-  /** How often it was chosen. */
+  /** With shared connections: the random number of the first choice, which is repeated when the nodes change. */
+  readonly lot: number;
+  /** How often the node was chosen. */
   choices = 0;
   /** Nodes of the cluster to which this session has no connection. */
   lostNodes: Set<NodeId> = emptySet;
@@ -65,11 +67,13 @@ export class RoutingSession extends ClientTransaction implements SettingsMade {
       readonly database: string;
       readonly applicationName?: string;
       readonly protocolMajor?: number;
+      readonly lot?: number | undefined;
     },
     statements = noStatements,
   ) {
     super();
     this.statements = statements;
+    this.lot = client.lot ?? 0;
     this.user = client.user;
     this.database = client.database;
     this.applicationName = client.applicationName ?? "";

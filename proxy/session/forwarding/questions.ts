@@ -2,6 +2,8 @@
  * Sends pgpool's own statements on the session's connections, in order with the client's. The client sees
  * only an error of such a statement, which is then the answer to its own one.
  */
+
+import type { NodeId } from "../../../core/cluster/state.ts";
 import { emptySet, ownSet } from "../../../core/shared_empty.ts";
 import type { CatalogQuestion } from "../../routing/catalog_lookups.ts";
 import type { Protocol } from "../../routing/route.ts";
@@ -9,6 +11,7 @@ import type { AskRoute } from "../../routing/routes.ts";
 import { type DueResponse, FAILED, type NodeLink } from "../due_response.ts";
 import { flushMessage, forgetOwn, runKinds, runOwn, syncMessage } from "../own_messages.ts";
 import type { SessionContext } from "../ports.ts";
+import type { SessionRouter } from "../routing/router.ts";
 
 /** Marks the last answer that a simple query waits for. An earlier error is the answer to the query. */
 export const AWAITED = "awaited";
@@ -200,8 +203,23 @@ export class Questions {
 
   #linkToAsk(questions: readonly CatalogQuestion[]): NodeLink {
     const { router, replies, primaryLink } = this.#session;
-    const node = router.askedNode(questions);
+    const node = askedNode(router, questions);
     const link = node === undefined ? undefined : replies.links[node];
     return link === undefined || link.skipping || link.status === FAILED ? primaryLink : link;
   }
+}
+
+/**
+ * The node for questions to the catalogs (relcache_query_target); undefined for the primary. Only the
+ * primary knows uncommitted changes and the temporary tables of the session.
+ */
+function askedNode(
+  router: SessionRouter,
+  questions: readonly CatalogQuestion[],
+): NodeId | undefined {
+  if (!router.rules.asksReadingNode || !router.catalog.standbyKnows) return undefined;
+  // The question would take the transaction's snapshot before pgpool knows whether the standby is up to date.
+  if (router.freshness !== undefined && router.questions.snapshotIsOld) return undefined;
+  const own = questions.some(({ kind }) => kind !== "relation" && kind !== "function");
+  return own ? undefined : router.loadBalanceNode;
 }

@@ -14,8 +14,7 @@ import type { RecentWrites } from "../../cache/recent_writes.ts";
 import type { RelationCache } from "../../cache/relcache.ts";
 import type { SessionCatalog } from "../../cache/session_catalog.ts";
 import type { StatementParser } from "../../parser.ts";
-import { chooseLoadBalanceNode, drawsOf, nodeOfLot } from "../../routing/balance.ts";
-import type { CatalogQuestion } from "../../routing/catalog_lookups.ts";
+import { chooseLoadBalanceNode, drawsOf } from "../../routing/balance.ts";
 import type { ClientTransaction, FailurePlace } from "../../routing/client_transaction.ts";
 import type { Freshness } from "../../routing/freshness.ts";
 import { looksAtData, snapshotElsewhere } from "../../routing/one_snapshot.ts";
@@ -83,7 +82,6 @@ export class SessionRouter extends ClientTexts {
   readonly catalog: SessionCatalog;
   readonly #writes: RecentlyWritten;
   readonly #cluster: SessionCluster;
-  readonly #lot: number | undefined;
   readonly questions: CatalogQuestions;
   /** The texts of statements for several nodes, in native replication. */
   get texts(): NodeTexts {
@@ -91,7 +89,7 @@ export class SessionRouter extends ClientTexts {
       statements: this.statements,
       catalog: this.catalog,
       parser: this.#engine.parser,
-      rules: () => this.#rules,
+      rules: () => this.rules,
       facts: (sql) => this.facts(sql),
     });
     return this.#texts;
@@ -107,7 +105,6 @@ export class SessionRouter extends ClientTexts {
     readonly nodes: readonly NodeId[];
     /** The connections were reset, so they have no temporary tables. */
     readonly reset?: boolean;
-    /** A random number that decides on the load-balance node, now and in `nodeOfLot`. */
     readonly lot?: number | undefined;
     readonly log?: Log;
   }) {
@@ -128,7 +125,6 @@ export class SessionRouter extends ClientTexts {
     for (const { id } of options.engine.state.nodes) {
       if (!options.nodes.includes(id)) this.#leaveOut(id);
     }
-    this.#lot = options.lot;
     const { state, rules, random } = options.engine;
     if (state.mode !== "raw") {
       const draws = options.lot === undefined ? random : drawsOf(options.lot);
@@ -157,23 +153,12 @@ export class SessionRouter extends ClientTexts {
   }
   #ownRules: RoutingRules | undefined;
 
-  get #rules(): RoutingRules {
+  get rules(): RoutingRules {
     return this.#ownRules ?? this.#engine.rules;
   }
 
   get loadBalanceNode(): NodeId | undefined {
     return this.session.loadBalanceNode;
-  }
-
-  /** Undefined while that node lags. */
-  get nodeOfLot(): NodeId | undefined {
-    return nodeOfLot(this.session, this.#engine.state, this.#rules, this.#lot ?? 0);
-  }
-
-  /** Whether a lag may have sent the reads to another node. */
-  get hasLeftLot(): boolean {
-    const { preferLowerDelay, statementLevel } = this.#rules;
-    return preferLowerDelay && !statementLevel && this.nodeOfLot !== this.loadBalanceNode;
   }
 
   /** The session must be between two transactions, and the node must have its settings. */
@@ -185,7 +170,7 @@ export class SessionRouter extends ClientTexts {
 
   /** Whether this node is the one for all reads of the session. */
   keepsReadsOn(node: NodeId): boolean {
-    return this.session.loadBalanceNode === node && !this.#rules.statementLevel;
+    return this.session.loadBalanceNode === node && !this.rules.statementLevel;
   }
 
   get mustKeepNode(): boolean {
@@ -265,31 +250,31 @@ export class SessionRouter extends ClientTexts {
   #view(cluster: ClusterState): RoutingView {
     const { random } = this.#engine;
     const { catalog, freshness } = this;
-    return { cluster, rules: this.#rules, random, catalog, writes: this.#writes, freshness };
+    return { cluster, rules: this.rules, random, catalog, writes: this.#writes, freshness };
   }
 
   /** Whether the settings may treat functions in a plain read as writes. */
   get mindsCalls(): boolean {
-    const { onWrite, tracksWrites } = this.#rules;
+    const { onWrite, tracksWrites } = this.rules;
     return tracksWrites || onWrite === "always";
   }
 
   /** Whether the settings let a write change the routes of reads beyond its transaction, or by its tables. */
   get mindsWrites(): boolean {
-    const rules = this.#rules;
+    const rules = this.rules;
     return rules.tracksWrites || rules.dmlAdaptive || !forgetsWrites(rules);
   }
 
   /** Whether a BEGIN of its own has opened the transaction, nothing has failed, and its reads keep their node. */
   get isInPlainTransaction(): boolean {
     const { status, failed, begunOn } = this.session;
-    return status === "T" && !failed && begunOn !== "primary" && !this.#rules.statementLevel;
+    return status === "T" && !failed && begunOn !== "primary" && !this.rules.statementLevel;
   }
 
   /** What the routes of plain statements depend on; undefined when none may be remembered. */
   get #grounds(): RoutingFacts | undefined {
     const { state: cluster } = this.#engine;
-    const rules = this.#rules;
+    const rules = this.rules;
     if (cluster !== this.#cluster.state || !isSteady(rules)) return undefined;
     if (this.freshness?.alwaysAsks) return undefined;
     const { database } = this.catalog;
@@ -430,7 +415,7 @@ export class SessionRouter extends ClientTexts {
 
   #ahead(facts: StatementFacts, protocol: Protocol): Route | undefined {
     if (this.session.failed) return undefined;
-    const { routes } = this.#rules;
+    const { routes } = this.rules;
     return facts.signalledPid === undefined
       ? routeOfTakenName(facts, this.statements, this.#cluster.state, routes)
       : routeOfPid(facts, protocol, this.#engine, routes);
@@ -464,14 +449,14 @@ export class SessionRouter extends ClientTexts {
     else if (discardsAll(facts.statement)) this.catalog.noteTemporaries("discarded");
     this.questions.noteSent(facts, this.statements);
     if (mayFollowFailure(facts)) this.catalog.doubtTemporaries();
-    noteSent(this.session, facts, this.#rules);
-    noteWriteSent(this.session, facts, this.#rules);
+    noteSent(this.session, facts, this.rules);
+    noteWriteSent(this.session, facts, this.rules);
   }
 
   /** The next statements are routed before this BEGIN has been answered. `noteDone` follows as usual. */
   assumeBegun(facts: StatementFacts): void {
     this.questions.doubtIsolation();
-    noteSuccess(this.session, facts, this.#rules, this.catalog, []);
+    noteSuccess(this.session, facts, this.rules, this.catalog, []);
   }
 
   noteReady(status: TransactionStatus): void {
@@ -487,7 +472,7 @@ export class SessionRouter extends ClientTexts {
 
   noteDone(facts: StatementFacts, nodes: readonly NodeId[]): void {
     if (this.#mayChangeRoutes(facts)) this.#forgetRoutes();
-    const rules = this.#rules;
+    const rules = this.rules;
     const { failed } = this.session;
     this.statements.sqlDone(facts, nodes, this.catalog, this.#texts?.rewritten);
     noteSuccess(this.session, facts, rules, this.catalog, nodes);
@@ -498,13 +483,13 @@ export class SessionRouter extends ClientTexts {
   /** The text has failed, but what it did before may last. */
   noteDoneInPart(facts: StatementFacts): void {
     this.#forgetRoutes();
-    notePartialSuccess(this.session, facts, this.#rules, this.catalog);
-    if (this.#rules.tracksWrites) this.#noteCommitted(facts, false);
+    notePartialSuccess(this.session, facts, this.rules, this.catalog);
+    if (this.rules.tracksWrites) this.#noteCommitted(facts, false);
     this.catalog.noteRedefinitions(facts, this.session.hasBegun);
   }
 
   #noteCommitted(facts: StatementFacts, hadFailed: boolean): void {
-    const committed = takeCommitted(this.session, facts, this.#rules, hadFailed);
+    const committed = takeCommitted(this.session, facts, this.rules, hadFailed);
     if (committed.length === 0) return;
     this.#engine.writes.record(this.session.database, committed);
     this.#log?.write("DEBUG2", `track_table_mutation: marked written: ${committed.join(", ")}`);
@@ -531,19 +516,6 @@ export class SessionRouter extends ClientTexts {
     this.#forgetRoutes();
     this.session.lostNodes.delete(node);
     this.statements.reconnected(node);
-  }
-
-  /**
-   * The node for questions to the catalogs (relcache_query_target); undefined for the primary. Only the
-   * primary knows uncommitted changes and the temporary tables of the session.
-   */
-  askedNode(questions: readonly CatalogQuestion[]): NodeId | undefined {
-    if (!this.#rules.asksReadingNode || !this.catalog.standbyKnows) return undefined;
-    // The question would take the transaction's snapshot before pgpool knows whether the standby is up to
-    // date.
-    if (this.freshness !== undefined && this.questions.snapshotIsOld) return undefined;
-    const own = questions.some(({ kind }) => kind !== "relation" && kind !== "function");
-    return own ? undefined : this.session.loadBalanceNode;
   }
 }
 
