@@ -137,7 +137,7 @@ function returnsOfLost(facts: ReturnFacts): readonly NodeId[] {
     .filter((node) => answers.has(node) && !isOutdated(node, facts))
     .sort((a, b) => a - b);
   if (!hasPrimary(state)) return here;
-  const followers = here.filter((node) => answers.get(node) !== "primary");
+  const followers = here.filter((node) => roleOf(node, facts) !== "primary");
   if (state.primary !== undefined) return followers;
   const isAlone = !state.nodes.some(isLive);
   if (!isAlone && promoter !== "nobody") return [];
@@ -149,8 +149,12 @@ function returnsOfLost(facts: ReturnFacts): readonly NodeId[] {
   return primaries.length === 1 || isLate || here.length === lost.awaited.size ? all : [];
 }
 
+/** In logical replication each server calls itself a primary. */
+const roleOf = (node: NodeId, { state, answers }: ReturnFacts): ServerAnswer | undefined =>
+  state.mode === "logical_replication" ? "there" : answers.get(node);
+
 /** A node that does not tell its role has the one that it had. */
-function isPrimary(node: NodeId, { lost, answers }: ReturnFacts): boolean {
-  const answer = answers.get(node);
-  return answer === "primary" || (answer === "there" && node === lost.lastPrimary);
+function isPrimary(node: NodeId, facts: ReturnFacts): boolean {
+  const role = roleOf(node, facts);
+  return role === "primary" || (role === "there" && node === facts.lost.lastPrimary);
 }

@@ -187,3 +187,15 @@ describe("a server that was away", () => {
     expect([...lost.awaited]).toEqual([nodeId(0)]);
   });
 });
+
+test("in logical replication the subscribers return behind the publisher, although all take writes", () => {
+  const back = (steps: readonly string[], answering: readonly number[]) =>
+    decideReturns({
+      ...after(steps, "logical_replication"),
+      answers: new Map(answering.map((id) => [nodeId(id), "primary"])),
+      ...{ lineages: new Map(), promoter: "nobody", isLate: false },
+    }).join();
+  expect(back(["uu 1", "dd"], [0, 1])).toBe("1,0");
+  expect(back(["uu 1", "dd"], [0])).toBe("");
+  expect(back(["uu 1", "dd", "du 1"], [0])).toBe("0");
+});
