@@ -112,7 +112,10 @@ function unreachable(
       detail: "executing failover on backend",
     });
   }
+  const why = config.failover_on_backend_error
+    ? `backend_flag${node} has DISALLOW_TO_FAILOVER`
+    : "failover_on_backend_error is off";
   return new NotAccepting(`failed to create a backend ${node} connection`, {
-    detail: "not executing failover because failover_on_backend_error is off",
+    detail: `not executing failover because ${why}`,
   });
 }

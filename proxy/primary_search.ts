@@ -44,6 +44,8 @@ interface WaitingClient {
   acceptAnyNode(): void;
   /** Whether the session can continue on the connection that `open` would give, without losing anything. */
   mayAdopt(node: NodeId): boolean;
+  /** Whether this node is the lost one, which may get a successor, or the session has a connection to it. */
+  mayFollowLater(node: NodeId): boolean;
   /** Rejects when no connection is open within `limitMs`. */
   open(node: NodeId, limitMs: number): Promise<Backend>;
   adopt(backend: Backend): void;
@@ -66,7 +68,11 @@ export async function findPrimary(
       return client.isOver() ? undefined : (failure ?? nobodyTakesWrites());
     }
     const node = settledPrimaryOrMain(cluster.state);
-    if (node !== undefined && client.mayAdopt(node)) {
+    failure = node === undefined && failure instanceof SettingsLost ? undefined : failure;
+    if (node !== undefined && !client.mayAdopt(node)) {
+      failure = new SettingsLost(node);
+      if (!client.mayFollowLater(node)) return failure;
+    } else if (node !== undefined) {
       try {
         const backend = await client.open(node, Math.min(leftMs, ATTEMPT_MS));
         // Meanwhile the client may have left, or the node may be detached.
@@ -92,6 +98,16 @@ export async function awaitPrimary(cluster: ClusterWatch, signal: AbortSignal): 
     if (isDraining(cluster.state)) until = cluster.steadyClock() + PRIMARY_WAIT_MS;
     if (cluster.steadyClock() >= until || signal.aborted) return;
     await cluster.stateChanged(RETRY_MS);
+  }
+}
+
+class SettingsLost extends BackendUnavailable {
+  constructor(node: NodeId) {
+    super("the settings of this session were lost with its connection", {
+      sqlstate: "57P01",
+      detail: `A new connection to DB node ${node} would not have them.`,
+      hint: "Connect again.",
+    });
   }
 }
 

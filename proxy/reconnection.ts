@@ -9,6 +9,7 @@ import type { Log } from "../core/ports.ts";
 import { type Backend, changedParameters } from "./backend.ts";
 import { openBackend } from "./backend_login.ts";
 import { queryRows } from "./backend_query.ts";
+import { isDraining } from "./draining.ts";
 import type { EngineServices } from "./engine_services.ts";
 import { furtherLogin, openNode } from "./open_node.ts";
 import type { BackendSet } from "./pool.ts";
@@ -109,6 +110,7 @@ export class Reconnection {
         isOver: () =>
           this.#client.activeSession === undefined || this.#isGivenUp || !session.primaryLink.lost,
         mayAdopt: (node) => session.leftNothing || this.#spared?.node === node,
+        mayFollowLater: (node) => !session.lacks(node) || isDraining(this.#engine.state),
         follow: () => session.nodesChanged(),
         acceptAnyNode: () => {
           session.router.acceptAnyNode();

@@ -123,3 +123,33 @@ test(
     expect(await client.rows("EXECUTE q (1)")).toMatchObject([{ count: "1" }]);
   }),
 );
+
+for (const pool_mode of ["session", "transaction"])
+  test(
+    `raw, ${pool_mode}: no client stays on the second node when the first is attached again`,
+    withStage(
+      {
+        ...onStandby,
+        pool_mode,
+        backend_clustering_mode: "raw",
+        backend_flag0: "ALLOW_TO_FAILOVER",
+      },
+      async ({ primary, standby, pgpool, connect }) => {
+        await pgpool.pcp(["detach_node", "-n", "0"]);
+        const [idle, working, setting] = [await connect(), await connect(), await connect()];
+        await working.rows("BEGIN");
+        await setting.rows("SET work_mem = '5MB'");
+        for (const _ of [1, 2, 3, 4]) expect(await portOf(idle)).toBe(standby.port);
+        expect(await portOf(working)).toBe(standby.port);
+        await pgpool.pcp(["attach_node", "-n", "0"]);
+        expect([await portOf(idle), await portOf(working)]).toEqual([primary.port, standby.port]);
+        await working.rows("COMMIT");
+        expect(await portOf(working)).toBe(primary.port);
+        expect(await setting.query(read)).toMatchObject(
+          pool_mode === "session"
+            ? { errors: [{ S: "FATAL", C: "57P01", M: expect.stringContaining("settings") }] }
+            : { rows: [[String(primary.port), "5MB"]] },
+        );
+      },
+    ),
+  );

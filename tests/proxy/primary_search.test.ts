@@ -61,6 +61,7 @@ async function play(watch: Watch, behaviour: Behaviour) {
       over = true;
     },
     mayAdopt: () => mayAdopt,
+    mayFollowLater: (node: NodeId) => node === 0,
     open: async (node: NodeId, limitMs: number) => {
       done.push(`opened ${node}`);
       expect(limitMs).toBeWithin(1, 5001);

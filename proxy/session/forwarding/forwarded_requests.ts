@@ -163,7 +163,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     if (this.#transparent) this.out.send(this.primaryLink, chunk);
     else if (this.replies.empty) followPrimary(this);
     else this.replies.takeApart();
-    return this.#transparent;
+    return this.#transparent || this.ended;
   }
 
   begin(bytes: Uint8Array): void {
@@ -332,6 +332,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.#extended.places.drained();
     if (waitingType === undefined) this.segment.releaseLocks();
     followPrimary(this);
+    if (this.ended) return;
     this.nodeTransactions.drained();
     if (this.replies.empty) this.#session.answered();
   }
@@ -449,6 +450,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     if (!this.replies.empty) this.replies.isSteady = false; // `drained` must follow the answer
     if (this.ended || !this.replies.empty || stream.isReading) return;
     followPrimary(this);
+    if (this.ended) return;
     stream.goOn();
     if (!stream.isBusy) this.nodes.unbegun?.nodesChanged();
   }

@@ -1,18 +1,33 @@
 /** Moves a session to another primary or to a new connection. Both happen between transactions only. */
 import type { NodeId } from "../../../core/cluster/state.ts";
+import type { Leaves } from "../../../core/sql/facts.ts";
 import type { ByteSink, NodeLink } from "../due_response.ts";
 import type { SessionContext } from "../ports.ts";
 
-/** Changes to the new primary, if there is one and the session is connected to it. */
-export function followPrimary(session: SessionContext): void {
+interface MovingSession extends SessionContext {
+  readonly left: Leaves;
+  nodeLost(link: NodeLink, why: string): void;
+}
+
+/** Changes to the new primary, if there is one. Without a connection to it the session's next statement waits for one. */
+export function followPrimary(session: MovingSession): void {
   const { router, replies, primaryLink: from } = session;
   const { primary } = router;
   if (primary === undefined || primary === from.id || session.transaction.isOpen) return;
   const link = replies.links[primary];
+  if (link === undefined && mustLeave(session))
+    session.nodeLost(from, `DB node ${primary} takes the writes now`);
   if (link === undefined || link.lost || (from.lost && from.inSegment)) return;
   if (from.lost) replies.drop(from);
   sendWritesTo(session, link);
   router.followCluster();
+}
+
+/** Whether the session must give up its former node for writes, which still works. Otherwise clients would write to two servers. */
+function mustLeave({ primaryLink: from, router, left }: MovingSession): boolean {
+  if (from.connection !== "sound" || !from.isAtRest || from.unexamined !== "nothing") return false;
+  // A standby refuses writes, so a session may stay there when it would lose something.
+  return !router.replaysWal || (left === "nothing" && router.cluster.primary !== undefined);
 }
 
 /** Uses this connection to the node from now on. No answer may be expected. */
