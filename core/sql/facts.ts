@@ -250,7 +250,9 @@ function parsedFacts(
     prepares: preparesOf(sql, all),
     ...namesOf(all),
     reachesUnnamed:
-      readBits === 0 ? "nothing" : reachesUnnamed(below.functions, below.plainTypesOnly),
+      readBits === 0 && statement.kind !== "execute"
+        ? "nothing"
+        : reachesUnnamed(below.functions, below.plainTypesOnly),
     asksSession: asksSession(statement, below),
     readsLastNumber: readsLastNumber(all, below),
     needsPrimary: needsPrimary(statement, below),

@@ -114,12 +114,7 @@ function mustMove(
   if (facts.multiStatement) return true;
   if (facts.statement.kind === "deallocate") return false;
   if (nodes.some(isGone)) return true;
-  if (
-    facts.needsPrimary ||
-    facts.asksSession ||
-    callsWriter(facts.calledFunctions, rules, catalog) === true
-  )
-    return true;
+  if (argumentsNeedPrimary(facts, view)) return true;
   if (!rules.loadBalance) return false;
   if (session.status !== "I" && readsOnPrimary(session, view)) return true;
   if (session.setOnPrimary !== "nothing") return true;
@@ -128,4 +123,10 @@ function mustMove(
   if (session.writing && session.status === "T" && rules.onWrite !== "off") return true;
   if (session.dmlTransaction && readTables.some((table) => wroteTable(session, table))) return true;
   return rules.tracksWrites && writtenLately(readTables, writes) !== undefined;
+}
+
+function argumentsNeedPrimary(facts: StatementFacts, { rules, catalog }: RoutingView): boolean {
+  if (facts.needsPrimary || facts.asksSession) return true;
+  if (facts.reachesUnnamed !== "nothing" && catalog.anyTemporary() !== false) return true;
+  return callsWriter(facts.calledFunctions, rules, catalog) === true;
 }

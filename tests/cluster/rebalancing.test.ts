@@ -119,8 +119,11 @@ test(
       expect(await client.rows("EXECUTE w")).toMatchObject(at(primary));
       expect(await client.rows("EXECUTE q (txid_current())")).toMatchObject(at(primary));
     }
-    await client.rows(`CREATE TEMP TABLE ${user} AS SELECT 1 AS n`);
+    await client.rows(`CREATE TEMP TABLE ${user} AS SELECT 1 AS n; CREATE TEMP TABLE z ()`);
     expect(await client.rows("EXECUTE q (1)")).toMatchObject([{ count: "1" }]);
+    await client.rows("PREPARE v (text) AS SELECT $1 AS name");
+    for (const table of ["to_regclass('z')", "'z'::regclass"])
+      expect(await client.rows(`EXECUTE v (${table})`)).toEqual([{ name: "z" }]);
   }),
 );
 
