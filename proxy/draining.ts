@@ -39,6 +39,7 @@ interface ServingEngine {
   };
   readonly slots: { shut(): void; open(): void };
   readonly busyCount: number;
+  readonly isClosing: boolean;
   steadyClock(): number;
   publish(state: ClusterState): void;
 }
@@ -92,7 +93,9 @@ export class Draining {
     const isFree = () =>
       [...engine.clients.inSession].every((client) => nodes.every((id) => client.leave(id)));
     let empty = isFree();
-    while (!empty && engine.steadyClock() < until) {
+    // A stop ends the wait. The old process of an upgrade has been closing all along, and waits.
+    const wasClosing = engine.isClosing;
+    while (!empty && engine.isClosing === wasClosing && engine.steadyClock() < until) {
       await pause(LOOK_AGAIN_MS);
       empty = isFree();
     }

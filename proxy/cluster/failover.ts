@@ -174,10 +174,12 @@ export class Failover {
   stop(): void {
     this.#stop.abort(new Error("stopping"));
     this.#interrupt.abort();
+    for (const { settle } of this.#queue.splice(0)) settle(refused(STOPPING));
   }
 
   /** Why the request is refused at present, which is also logged; undefined when it is accepted. */
   refusalOf(request: FailoverRequest): string | undefined {
+    if (this.#stop.signal.aborted) return STOPPING;
     const { controller, rules, log, pid } = this.#ports;
     const refusal = refusalOf(request, controller.state, rules(), pid);
     if (refusal !== undefined) log.write("LOG", refusal);
@@ -430,6 +432,7 @@ const WORDS: { readonly [K in FailoverRequest["kind"]]: string } = {
   find: "find primary",
 };
 
+const STOPPING = "pgpool is shutting down";
 const NOT_LEADER = "this pgpool node has ceased to be the leader since the request was accepted";
 const NOT_AGREED = "the other pgpool nodes did not agree";
 

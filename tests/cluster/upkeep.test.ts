@@ -151,3 +151,22 @@ test(
     },
   ),
 );
+
+test(
+  "a smart stop refuses a drain that waits, and clients go on",
+  withStage({ backend_flag0: "ALLOW_TO_FAILOVER" }, async ({ pgpool, connect }) => {
+    const client = await connect();
+    await client.rows("BEGIN; SELECT 1");
+    const drain = () => pgpool.pcp(["detach_node", "-g", "-n", "0"]);
+    const waiting = drain();
+    await eventually(
+      () => client.rows("SHOW pool_nodes"),
+      ([{ status } = {}]) => status === "down",
+    );
+    pgpool.signal("SIGTERM");
+    expect(await waiting).toMatchObject({ code: 1 });
+    expect((await drain()).stderr).toContain("shutting down");
+    await client.rows("COMMIT");
+    expect(await client.rows(port)).toHaveLength(1);
+  }),
+);
