@@ -391,7 +391,9 @@ export class ControlPlane implements ClusterControl, EngineControl {
     const drained = await this.#options.drain(leaving, seconds * 1000);
     try {
       if (first !== false) return first;
-      if (drained.empty) return await this.#failover.request(request, details);
+      // A stop ends the wait too, and the request is then refused for that reason.
+      if (drained.empty || this.#stop.signal.aborted)
+        return await this.#failover.request(request, details);
       const detail = `after recovery_timeout (${seconds} seconds) the node was still in use`;
       return { kind: "refused", why: "clients did not leave in time", detail };
     } finally {

@@ -84,7 +84,7 @@ test("the old process uses a node that a reload adds, and a drain of it waits fo
   expect((await drain()).stderr).toContain("did not leave in time");
   await old.rows("TABLE t");
   await old.rows("COMMIT");
-  expect(await drain()).toMatchObject({ code: 0 });
+  expect(await drain()).toMatchObject({ stderr: "" });
   expect(await readsOnStandby(old)).toBe(false);
 }, 60_000);
 

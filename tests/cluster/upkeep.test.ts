@@ -164,7 +164,7 @@ test(
       ([{ status } = {}]) => status === "down",
     );
     pgpool.signal("SIGTERM");
-    expect(await waiting).toMatchObject({ code: 1 });
+    expect((await waiting).stderr).toContain("shutting down");
     expect((await drain()).stderr).toContain("shutting down");
     await client.rows("COMMIT");
     expect(await client.rows(port)).toHaveLength(1);
