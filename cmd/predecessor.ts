@@ -151,10 +151,10 @@ export class Predecessor {
     let sent = "";
     const send = (state: ClusterState) => {
       const summary = summaryOf(state);
-      // Without a primary the old process would send writes to a standby.
-      const isSettled = state.ongoing === undefined && state.quarantinedPrimary === undefined;
-      if (!decisions.isInCharge || !isSettled || summary === sent) return;
+      if (!decisions.isInCharge || state.ongoing !== undefined || summary === sent) return;
       sent = summary;
+      // Without a primary the old process would send writes to a standby.
+      if (state.quarantinedPrimary !== undefined) return;
       this.send({ kind: "servers", status: viewOf(state, true).status });
     };
     send(cluster.state);
