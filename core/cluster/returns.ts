@@ -139,6 +139,11 @@ function returnsOfLost(facts: ReturnFacts): readonly NodeId[] {
   if (!hasPrimary(state)) return here;
   const followers = here.filter((node) => roleOf(node, facts) !== "primary");
   if (state.primary !== undefined) return followers;
+  // A subscriber would take the writes, although it may lack the last ones of the publisher.
+  const { lastPrimary } = lost;
+  const isPublisherMissing =
+    lastPrimary !== undefined && lost.awaited.has(lastPrimary) && !here.includes(lastPrimary);
+  if (state.mode === "logical_replication" && isPublisherMissing) return [];
   const isAlone = !state.nodes.some(isLive);
   if (!isAlone && promoter !== "nobody") return [];
   if (promoter === "pgpool") return isLate ? followers : [];

@@ -193,7 +193,7 @@ test("in logical replication the subscribers return behind the publisher, althou
     decideReturns({
       ...after(steps, "logical_replication"),
       answers: new Map(answering.map((id) => [nodeId(id), "primary"])),
-      ...{ lineages: new Map(), promoter: "nobody", isLate: false },
+      ...{ lineages: new Map(), promoter: "nobody", isLate: true },
     }).join();
   expect(back(["uu 1", "dd"], [0, 1])).toBe("1,0");
   expect(back(["uu 1", "dd"], [0])).toBe("");
