@@ -167,10 +167,10 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     return new LentBackend(lease, greeting, demand, this);
   }
 
-  /** The same, after the server has answered. */
+  /** The same, after the server has answered. For a busy pool the statement itself waits, up to query_wait_timeout. */
   async reach(node: NodeId, signal: AbortSignal): Promise<LentBackend> {
-    const server = await this.pools.lease(node, this.settings, signal);
-    this.pools.pool(node).give(server);
+    const pool = this.pools.pool(node);
+    if (!pool.isFull) pool.give(await this.pools.lease(node, this.settings, signal));
     return this.open(node);
   }
 

@@ -130,6 +130,10 @@ export class ServerPool {
   get isServed(): boolean {
     return this.hasConnections || this.#world.caps?.isServed(this) === true;
   }
+  /** Whether clients have all the connections that the limits allow. */
+  get isFull(): boolean {
+    return this.#idle.length === 0 && this.isServed && !this.hasRoom;
+  }
   get isOpening(): boolean {
     return this.#opening > 0;
   }
