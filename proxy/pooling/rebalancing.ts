@@ -59,8 +59,10 @@ export class Rebalancing {
     if (session.ended || session.busy || session.inTransaction || session.stream.isReading) return;
     const { router, links } = session;
     this.isDue = false;
+    // A node may be about to take the writes. The session moves there by itself, when it knows what it would lose.
+    if (router.cluster.ongoing === "failback") return;
     for (const { id } of router.cluster.nodes.filter(isLive))
-      if (session.lacks(id)) this.#client.join(id);
+      if (session.lacks(id) && id !== router.primary) this.#client.join(id);
     if (this.#client.bond !== undefined || this.#sinceMove < this.#pause) return;
     if (links.some((link) => link?.isAtRest === false)) return;
     const node = ownNode(router);

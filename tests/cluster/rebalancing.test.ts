@@ -156,3 +156,28 @@ for (const pool_mode of ["session", "transaction"])
       },
     ),
   );
+
+test(
+  "slony: a client does not move to the attached node without the lock that its transaction has taken",
+  withStage(
+    {
+      backend_weight0: 1,
+      backend_weight1: 0,
+      backend_clustering_mode: "slony",
+      backend_flag0: "ALLOW_TO_FAILOVER",
+      query_wait_timeout: 1,
+      default_pool_size: 1,
+    },
+    async ({ pgpool, connect }) => {
+      await pgpool.pcp(["detach_node", "-n", "0"]);
+      const [client, holder, waiter] = [await connect(), await connect(), await connect()];
+      await client.rows("BEGIN; SELECT pg_advisory_lock(1)");
+      await pgpool.pcp(["attach_node", "-n", "0"]);
+      await holder.rows("BEGIN; SELECT 1");
+      await expect(waiter.rows(read)).rejects.toThrow("53300"); // so there has been a tick
+      await holder.rows("COMMIT");
+      await client.rows("COMMIT");
+      expect((await client.query(read)).errors).toMatchObject([{ S: "FATAL", C: "57P01" }]);
+    },
+  ),
+);

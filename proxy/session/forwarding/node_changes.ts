@@ -15,8 +15,10 @@ export function followPrimary(session: MovingSession): void {
   const { primary } = router;
   if (primary === undefined || primary === from.id || session.transaction.isOpen) return;
   const link = replies.links[primary];
-  if (link === undefined && mustLeave(session))
+  if ((link === undefined || session.left === "state") && mustLeave(session)) {
     session.nodeLost(from, `DB node ${primary} takes the writes now`);
+    return;
+  }
   if (link === undefined || link.lost || (from.lost && from.inSegment)) return;
   if (from.lost) replies.drop(from);
   sendWritesTo(session, link);
