@@ -30,11 +30,10 @@ export function isUnbalanced(session: Session, live: readonly NodeId[]): boolean
 }
 
 export class Rebalancing {
-  /** Whether `run` is to be called as soon as the client is between two transactions. */
-  isDue = false;
+  /** `wanted` becomes `due` at the next tick, so a client that cannot move tries only once a second. */
+  #state: "balanced" | "wanted" | "due" = "balanced";
   readonly #client: RebalancedClient;
   readonly #pools: Pick<UserPools, "pool">;
-  #isWanted = false;
   /** The length of the last pause, and the time since it has begun, in seconds. */
   #pause = 0;
   #sinceMove = 0;
@@ -44,21 +43,26 @@ export class Rebalancing {
     this.#pools = pools;
   }
 
+  /** Whether `run` is to be called as soon as the client is between two transactions. */
+  get isDue(): boolean {
+    return this.#state === "due";
+  }
+
   want(cause: "cluster" | "client"): void {
-    this.#isWanted = true;
+    if (this.#state === "balanced") this.#state = "wanted";
     if (cause === "cluster") this.#pause = 0;
   }
 
   /** Called once a second. */
   tick(): void {
     if (++this.#sinceMove > 2 * PAUSE_MAX) this.#pause = 0;
-    this.isDue = this.#isWanted;
+    if (this.#state === "wanted") this.#state = "due";
   }
 
   run(session: Session): void {
     if (session.ended || session.busy || session.inTransaction || session.stream.isReading) return;
     const { router, links } = session;
-    this.isDue = false;
+    this.#state = "wanted";
     // A node may be about to take the writes. The session moves there by itself, when it knows what it would lose.
     if (router.cluster.ongoing === "failback") return;
     for (const { id } of router.cluster.nodes.filter(isLive))
@@ -73,6 +77,6 @@ export class Rebalancing {
       this.#pause = Math.min(2 * this.#pause || 1, PAUSE_MAX);
       this.#sinceMove = 0;
     }
-    this.#isWanted = false;
+    this.#state = "balanced";
   }
 }
