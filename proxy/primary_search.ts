@@ -63,15 +63,12 @@ export async function findPrimary(
     client.follow();
     if (client.isOver()) return undefined;
     const leftMs = until - cluster.steadyClock();
-    if (leftMs <= 0) {
+    const node = settledPrimaryOrMain(cluster.state);
+    if (node !== undefined && !client.mayAdopt(node)) {
+      if (leftMs <= 0 || !client.mayFollowLater(node)) return settingsLost(node);
+    } else if (leftMs <= 0) {
       client.acceptAnyNode();
       return client.isOver() ? undefined : (failure ?? nobodyTakesWrites());
-    }
-    const node = settledPrimaryOrMain(cluster.state);
-    failure = node === undefined && failure instanceof SettingsLost ? undefined : failure;
-    if (node !== undefined && !client.mayAdopt(node)) {
-      failure = new SettingsLost(node);
-      if (!client.mayFollowLater(node)) return failure;
     } else if (node !== undefined) {
       try {
         const backend = await client.open(node, Math.min(leftMs, ATTEMPT_MS));
@@ -101,15 +98,12 @@ export async function awaitPrimary(cluster: ClusterWatch, signal: AbortSignal): 
   }
 }
 
-class SettingsLost extends BackendUnavailable {
-  constructor(node: NodeId) {
-    super("the settings of this session were lost with its connection", {
-      sqlstate: "57P01",
-      detail: `A new connection to DB node ${node} would not have them.`,
-      hint: "Connect again.",
-    });
-  }
-}
+const settingsLost = (node: NodeId) =>
+  new BackendUnavailable("the settings of this session were lost with its connection", {
+    sqlstate: "57P01",
+    detail: `A new connection to DB node ${node} would not have them.`,
+    hint: "Connect again.",
+  });
 
 const nobodyTakesWrites = () =>
   new BackendUnavailable("there is no DB node that takes writes", {
