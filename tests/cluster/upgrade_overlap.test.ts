@@ -56,7 +56,11 @@ test("the orders of the console hold for the clients of both", async () => {
   const operator = await connect("pgbouncer");
   await old.rows(`BEGIN; ${insert}`);
   const rowsAtPause = operator.rows("PAUSE").then(rowCount);
-  await old.rows("SELECT pg_sleep(0.2); COMMIT");
+  await eventually(
+    () => oldOperator.rows("SHOW STATE"),
+    (rows) => rows.some(({ key, value }) => key === "paused" && value === "yes"),
+  );
+  await old.rows("COMMIT");
   expect(await rowsAtPause).toBe("1");
   const held = old.rows(insert);
   expect(await rowCount()).toBe("1");
