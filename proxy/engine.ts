@@ -42,7 +42,7 @@ import { type BackendSet, isComplete, Pool } from "./pool.ts";
 import { SharedPools } from "./pooling/shared_pools.ts";
 import type { UserPools } from "./pooling/user_pools.ts";
 import { randomBytes } from "./random_bytes.ts";
-import { attractsReads } from "./routing/balance.ts";
+import { needsRebalancing } from "./routing/balance.ts";
 import { type RoutingRules, routingRules } from "./routing/rules.ts";
 import { ServerQuestions } from "./server_questions.ts";
 import type { LoginWorld } from "./session/login/startup.ts";
@@ -397,7 +397,7 @@ export class Engine implements LoginEngine {
       ? state.nodes.filter((node) => isLive(node) && !isLiveIn(before, node.id))
       : [];
     this.clients.each((client) => client.clusterChanged(gone, joined));
-    if (attractsReads(before, state))
+    if (needsRebalancing(before, state))
       this.clients.each(({ leases }) => leases?.rebalance("cluster"));
     for (const tell of this.#stateWaiters) tell();
   }

@@ -137,7 +137,7 @@ function returnsOfLost(facts: ReturnFacts): readonly NodeId[] {
     .filter((node) => answers.has(node) && !isOutdated(node, facts))
     .sort((a, b) => a - b);
   if (!hasPrimary(state)) return here;
-  const followers = here.filter((node) => roleOf(node, facts) !== "primary");
+  const followers = here.filter((node) => answerOf(node, facts) !== "primary");
   if (state.primary !== undefined) return followers;
   // A subscriber would take the writes, although it may lack the last ones of the publisher.
   const { lastPrimary } = lost;
@@ -155,11 +155,11 @@ function returnsOfLost(facts: ReturnFacts): readonly NodeId[] {
 }
 
 /** In logical replication each server calls itself a primary. */
-const roleOf = (node: NodeId, { state, answers }: ReturnFacts): ServerAnswer | undefined =>
+const answerOf = (node: NodeId, { state, answers }: ReturnFacts): ServerAnswer | undefined =>
   state.mode === "logical_replication" ? "there" : answers.get(node);
 
 /** A node that does not tell its role has the one that it had. */
 function isPrimary(node: NodeId, facts: ReturnFacts): boolean {
-  const role = roleOf(node, facts);
-  return role === "primary" || (role === "there" && node === facts.lost.lastPrimary);
+  const answer = answerOf(node, facts);
+  return answer === "primary" || (answer === "there" && node === facts.lost.lastPrimary);
 }

@@ -170,7 +170,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   /** The same, after the server has answered. For a busy pool the statement itself waits, up to query_wait_timeout. */
   async reach(node: NodeId, signal: AbortSignal): Promise<LentBackend> {
     const pool = this.pools.pool(node);
-    if (!pool.isFull) pool.give(await this.pools.lease(node, this.settings, signal));
+    if (!pool.isExhausted) pool.give(await this.pools.lease(node, this.settings, signal));
     return this.open(node);
   }
 

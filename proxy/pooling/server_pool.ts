@@ -131,7 +131,7 @@ export class ServerPool {
     return this.hasConnections || this.#world.caps?.isServed(this) === true;
   }
   /** Whether clients have all the connections that the limits allow. */
-  get isFull(): boolean {
+  get isExhausted(): boolean {
     return this.#idle.length === 0 && this.isServed && !this.hasRoom;
   }
   get isOpening(): boolean {

@@ -69,7 +69,7 @@ export function chooseLoadBalanceNode(
 }
 
 /** Whether a node was attached, or a weight has changed. */
-export function attractsReads(before: ClusterState, after: ClusterState): boolean {
+export function needsRebalancing(before: ClusterState, after: ClusterState): boolean {
   if (after.mode === "raw") return false;
   const isReweighted = before.nodes.some(({ id, weight }) => after.nodes[id]?.weight !== weight);
   return isReweighted || changeOf(before, after).joined.length > 0;
