@@ -72,7 +72,7 @@ export class ServerControl implements ProcessControl {
    * After `pgpool upgrade`: the new process accepts clients, and this one ends when its own clients have
    * left, or by a harder stop.
    */
-  retire(successor: number, leave: () => Promise<void>): void {
+  retire(successor: number, socketsLeft: Promise<unknown>): void {
     if (this.#mode !== undefined) return;
     this.#mode = "smart";
     const { log, untilEmpty } = this.#server;
@@ -80,7 +80,7 @@ export class ServerControl implements ProcessControl {
       "LOG",
       `process ${successor} has taken over: this one serves its clients to their end`,
     );
-    leave()
+    socketsLeft
       .then(async () => {
         await untilEmpty();
         if (this.#mode === "smart") this.#end();

@@ -341,9 +341,9 @@ class Server {
         decisions.isInCharge = false;
         left ??= watchdog?.stop();
         recovery.stop();
-        control.retire(pid, async () => {
-          await Promise.all([sockets.leave(), pcpSockets.leave(), http.close()]);
-        });
+        const acceptsNoMore = Promise.all([sockets.leave(), pcpSockets.leave()]);
+        control.retire(pid, Promise.all([acceptsNoMore, http.close()]));
+        return acceptsNoMore;
       },
     });
     const parts: PcpParts = {

@@ -87,9 +87,11 @@ async function ask(
     const deadline = performance.now() + FIRST_ANSWER_MS;
     for (;;) {
       await delay(POLL_MS);
+      // A process without clients ends right after its answer, so the file is read second.
+      const hasEnded = !isAlive(pid);
       const answer = answerIn(path);
       if (answer !== undefined && answer.kind !== "starting") return answer;
-      if (!isAlive(pid)) return { kind: "failed", why: `process ${pid} has ended` };
+      if (hasEnded) return { kind: "failed", why: `process ${pid} has ended` };
       if (answer === undefined && performance.now() > deadline) {
         return { kind: "failed", why: "the running pgpool is too old to hand over: restart it" };
       }

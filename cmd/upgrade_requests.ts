@@ -39,8 +39,11 @@ type OldServer = OrderedServer & {
   readonly sockets: () => readonly SharedSocket[] | undefined;
   /** Why the server cannot be replaced now; undefined when it can. */
   readonly refusal: () => string | undefined;
-  /** Accepts no more clients, and ends when those that it has have left. `pid` is the new process. */
-  readonly retire: (pid: number) => void;
+  /**
+   * Accepts no more clients, and ends when those that it has have left. `pid` is the new process. Resolves as soon as all
+   * new clients reach that one.
+   */
+  readonly retire: (pid: number) => Promise<unknown>;
   /** Hands over the place in the watchdog cluster; undefined when there is none. */
   readonly handOverNode: () => MovedPlace | undefined;
   /** The new process has failed, and may have taken that place. */
@@ -146,11 +149,13 @@ export class UpgradeRequests {
             else channel.send({ kind: "node_stays", why });
             return;
           }
-          case "started":
+          case "started": {
             state = "serving";
             child.unref();
-            answer({ kind: "done", pid: child.pid ?? 0, clients: clients.own.clientCount });
-            return retire(child.pid ?? 0);
+            const { pid = 0 } = child;
+            const report = () => answer({ kind: "done", pid, clients: clients.own.clientCount });
+            return void retire(pid).then(report, report);
+          }
           case "failed":
             return fail(note.why);
           default:
