@@ -20,6 +20,8 @@ const RETRY_MS = 250;
  * have changed.
  */
 const ATTEMPT_MS = 5000;
+/** The time for a lost primary to show that it has returned. */
+const RETURN_MS = 1000;
 
 /** What the search uses of the engine. */
 export interface ClusterWatch {
@@ -46,6 +48,8 @@ interface WaitingClient {
   mayAdopt(node: NodeId): boolean;
   /** Whether this node is the lost one, which may get a successor, or the session has a connection to it. */
   mayFollowLater(node: NodeId): boolean;
+  /** Whether this lost node takes writes again, so that it will get no successor. False without an answer within `limitMs`. */
+  hasReturned(node: NodeId, limitMs: number): Promise<boolean>;
   /** Rejects when no connection is open within `limitMs`. */
   open(node: NodeId, limitMs: number): Promise<Backend>;
   adopt(backend: Backend): void;
@@ -66,6 +70,9 @@ export async function findPrimary(
     const node = settledPrimaryOrMain(cluster.state);
     if (node !== undefined && !client.mayAdopt(node)) {
       if (leftMs <= 0 || !client.mayFollowLater(node)) return settingsLost(node);
+      const { state } = cluster;
+      const hasReturned = !isDraining(state) && (await client.hasReturned(node, RETURN_MS));
+      if (hasReturned && cluster.state === state && !client.isOver()) return settingsLost(node);
     } else if (leftMs <= 0) {
       client.acceptAnyNode();
       return client.isOver() ? undefined : (failure ?? nobodyTakesWrites());

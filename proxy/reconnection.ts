@@ -15,7 +15,7 @@ import { furtherLogin, openNode } from "./open_node.ts";
 import type { BackendSet } from "./pool.ts";
 import type { ClientLeases } from "./pooling/client_leases.ts";
 import { findPrimary } from "./primary_search.ts";
-import { within } from "./server_questions.ts";
+import { takesWrites, within } from "./server_questions.ts";
 import type { NodeLink } from "./session/due_response.ts";
 import type { StartupRequest } from "./session/login/startup.ts";
 import type { Session } from "./session/session.ts";
@@ -51,23 +51,29 @@ export class Reconnection {
 
   /** Tells the session whether a server still runs that has ended its connection. */
   async judge(link: NodeLink): Promise<void> {
-    const { request, set, leases, session } = this.#client;
-    const { servers, backendWorld } = this.#engine;
+    const { request, set, session } = this.#client;
+    const { servers } = this.#engine;
     const { openedAt = Number.POSITIVE_INFINITY } = set.backends[link.id] ?? {};
     const isAlive =
       (await servers.takesConnections(link.id, request.packet)) &&
-      !(await servers.isStartedSince(openedAt, link.id, async (signal, question) => {
-        if (leases !== undefined) return await leases.pools.ask(link.id, signal, question);
-        const address = this.#engine.addressOf(link.id);
-        const backend = await openBackend(
-          backendWorld,
-          address,
-          furtherLogin(this.#client),
-          signal,
-        );
-        return await question(backend).finally(() => backend.close());
-      }));
+      !(await servers.isStartedSince(openedAt, link.id, (signal, question) =>
+        this.#ask(link.id, signal, question),
+      ));
     session.verdict(link, isAlive);
+  }
+
+  /** Asks on a connection that the session does not keep. */
+  async #ask<T>(
+    node: NodeId,
+    signal: AbortSignal,
+    question: (backend: Backend) => Promise<T>,
+  ): Promise<T> {
+    const { leases } = this.#client;
+    if (leases !== undefined) return await leases.pools.ask(node, signal, question);
+    const address = this.#engine.addressOf(node);
+    const login = furtherLogin(this.#client);
+    const backend = await openBackend(this.#engine.backendWorld, address, login, signal);
+    return await question(backend).finally(() => backend.close());
   }
 
   /** The session no longer uses this connection. Returns whether it must stay open. */
@@ -111,6 +117,12 @@ export class Reconnection {
           this.#client.activeSession === undefined || this.#isGivenUp || !session.primaryLink.lost,
         mayAdopt: (node) => session.leftNothing || this.#spared?.node === node,
         mayFollowLater: (node) => !session.lacks(node) || isDraining(this.#engine.state),
+        hasReturned: async (node, limitMs) => {
+          const ask = (signal: AbortSignal) =>
+            this.#ask(node, signal, (backend) => takesWrites(backend, limitMs));
+          if (node !== session.primaryLink.id) return false;
+          return await within(limitMs, ask, search.signal).catch(() => false);
+        },
         follow: () => session.nodesChanged(),
         acceptAnyNode: () => {
           session.router.acceptAnyNode();

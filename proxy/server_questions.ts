@@ -87,6 +87,11 @@ export async function startOf(backend: Backend): Promise<number> {
   return askedAt - Number(row?.[0]);
 }
 
+export async function takesWrites(backend: Backend, limitMs: number): Promise<boolean> {
+  const [row] = await queryRows(backend, "SELECT pg_catalog.pg_is_in_recovery()", limitMs);
+  return row?.[0] === "f";
+}
+
 /** Limits the time of some work, which must end when its signal is aborted. */
 export async function within<T>(
   limitMs: number,

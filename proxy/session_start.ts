@@ -125,10 +125,9 @@ async function judge(
 ): Promise<void> {
   const until = engine.steadyClock() + LEAVES_WITHIN_MS;
   const isMember = () => engine.state.nodes.some((node) => node.id === link.id && isLive(node));
-  if (!(await engine.servers.takesConnections(link.id, packet))) {
-    while (isMember() && !session.ended && engine.steadyClock() < until)
-      await engine.stateChanged(1000);
-  }
+  const isUndecided = () => isMember() && !session.ended && engine.steadyClock() < until;
+  while (isUndecided() && !(await engine.servers.takesConnections(link.id, packet)))
+    await engine.stateChanged(1000);
   if (isMember()) session.verdict(link, true);
 }
 

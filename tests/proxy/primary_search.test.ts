@@ -38,6 +38,8 @@ type Behaviour = {
   open?(node: NodeId): Promise<Backend>;
   /** The client is gone when this comes true. */
   isGone?(): boolean;
+  /** When the lost node 0 takes writes again. */
+  readonly returnsAt?: number;
   /** Each connection ends as soon as it is taken over. */
   readonly adoptsInVain?: boolean;
 };
@@ -62,6 +64,7 @@ async function play(watch: Watch, behaviour: Behaviour) {
     },
     mayAdopt: () => mayAdopt,
     mayFollowLater: (node: NodeId) => node === 0,
+    hasReturned: async () => watch.now === behaviour.returnsAt,
     open: async (node: NodeId, limitMs: number) => {
       done.push(`opened ${node}`);
       expect(limitMs).toBeWithin(1, 5001);
@@ -92,6 +95,12 @@ test("a new connection is opened when there is none, unless something would be l
   const kept = await play(new Watch({ 0: promoted }), { mayAdopt: false });
   expect(kept.done).toEqual([]);
   expect(kept.failure).toMatchObject({ sqlstate: "57P01", severity: "FATAL" });
+});
+
+test("a session with settings waits for a successor only until its primary has returned", async () => {
+  const watch = new Watch({ 0: clusterOf([{}, {}]) });
+  const { failure } = await play(watch, { mayAdopt: false, links: [1], returnsAt: 750 });
+  expect([failure?.sqlstate, watch.now]).toEqual(["57P01", 750]);
 });
 
 test("a server that is starting is tried again, one that refuses for good is not", async () => {
