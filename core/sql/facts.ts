@@ -4,6 +4,7 @@ import { blankCacheFacts, cacheFactsOf, unknownCacheFacts } from "./cache_facts.
 import { changedTables, noTables } from "./changed_tables.ts";
 import { destinationOf, type KindReason } from "./destination.ts";
 import { locksExclusively } from "./exclusive_locks.ts";
+import { holding, holdingFacts } from "./holdings.ts";
 import { keptConnectionFacts, nothingKept } from "./kept_connections.ts";
 import {
   addedBy,
@@ -80,7 +81,9 @@ export function factsOf(sql: string, outcome: ParseOutcome): StatementFacts {
     const leaves = sets || seemsToKeepObjects(sql) ? "state" : "nothing";
     const savepointsWithin = facts.multiStatement && seemsToUseSavepoints(sql) ? "some" : "none";
     const setting = { setsHere: setsIf(sets), hidesRole: sets && namesRole(sql) };
-    return { ...facts, ...setting, isAnalysed: false, leaves, savepointsWithin };
+    const takes = leaves === "state" ? holding.other : holding.nothing;
+    const holdings = { takes, releases: holding.nothing };
+    return { ...facts, ...setting, isAnalysed: false, leaves, holdings, savepointsWithin };
   }
   const statements = statementsOf(outcome.tree);
   const first = statements[0];
@@ -113,6 +116,7 @@ const blank: StatementFacts = {
   leaves: "nothing",
   leavesOnlyLocal: false,
   adds: "anything",
+  holdings: { takes: holding.nothing, releases: holding.nothing },
   prepares: none,
   deallocates: none,
   deallocatesAfter: none,
@@ -247,6 +251,7 @@ function parsedFacts(
     leaves: onlySettings ? "settings" : leavesOf(all, all.length === 1),
     leavesOnlyLocal: setsHere === "transaction" && !all.some(outlastsTransaction),
     adds: addedBy(all, below),
+    holdings: holdingFacts(all, onlySettings),
     prepares: preparesOf(sql, all),
     ...namesOf(all),
     reachesUnnamed:

@@ -5,6 +5,14 @@
 
 import { destinationOf } from "./destination.ts";
 import {
+  type Holdings,
+  holding,
+  lockingFunctions,
+  onAllNodes,
+  setsByUpdate,
+  takenOnOneNode,
+} from "./holdings.ts";
+import {
   anyField,
   childList,
   childNode,
@@ -15,7 +23,6 @@ import {
   textField,
   unwrap,
 } from "./parse_tree.ts";
-import { redefinedBy } from "./redefines.ts";
 import { calledInCode, mayBeCode } from "./session_objects.ts";
 import { isLocalSet } from "./setting_changes.ts";
 import { statementOf } from "./statement.ts";
@@ -62,18 +69,6 @@ export function isResetAll({ tag, node }: TaggedNode): boolean {
   return tag === "VariableSetStmt" && textField(node, "kind") === "VAR_RESET_ALL";
 }
 
-const lockingFunctions: ReadonlySet<string> = new Set([
-  ...["pg_advisory_lock", "pg_advisory_lock_shared"],
-  ...["pg_try_advisory_lock", "pg_try_advisory_lock_shared"],
-]);
-
-/** Functions whose effect lasts as long as the session. */
-const lastingFunctions: ReadonlySet<string> = new Set([
-  ...lockingFunctions,
-  "set_config",
-  "setseed",
-]);
-
 /**
  * The most that a text can add to the session, apart from the code that it runs: the settings that it names, these and
  * advisory locks, or anything.
@@ -97,57 +92,24 @@ export function addedBy(all: readonly TaggedNode[], below: TreeFindings): Adds {
   return adds;
 }
 
-/** CURSOR_OPT_HOLD of PostgreSQL's parse tree: the cursor outlives its transaction. */
-const CURSOR_OPT_HOLD = 0x20;
-
-/** Whether the DECLARE says WITH HOLD. */
-export function isHeld(declare: TreeNode): boolean {
-  const options = anyField(declare, "options");
-  return typeof options === "number" && (options & CURSOR_OPT_HOLD) !== 0;
-}
-
 /** `everywhere`: whether settings are made on all nodes. */
 export function leavesOf(all: readonly TaggedNode[], everywhere: boolean): Leaves {
   let leaves: Leaves = "nothing";
   for (const raw of all) {
-    if (leavesState(raw)) return "state";
+    if (takenOnOneNode(raw) !== holding.nothing) return "state";
     if (raw.tag === "VariableSetStmt" && !isLocalSet(raw.node)) leaves = "settings";
   }
   return leaves === "nothing" || everywhere ? leaves : "state";
 }
 
-/** Whether the statement leaves other state than a setting of set_config(). */
-export const outlastsTransaction = (raw: TaggedNode): boolean => leavesState(raw, "set_config");
-
-/** `ignored`: a function whose calls do not count. */
-function leavesState(raw: TaggedNode, ignored?: string): boolean {
-  switch (raw.tag) {
-    case "ListenStmt":
-    case "LoadStmt":
-      return true;
-    case "DeclareCursorStmt":
-      return isHeld(raw.node) || callsLasting(raw.node, ignored);
-    case "CreateSeqStmt":
-      return isTemporary(childNode(raw.node, "sequence"));
-    case "SelectStmt": {
-      if (isTemporary(childNode(childNode(raw.node, "intoClause") ?? {}, "rel"))) return true;
-      return callsLasting(raw.node, ignored);
-    }
-    case "DiscardStmt":
-      return false;
-    case "CreateFunctionStmt":
-    case "DropStmt":
-      // Who makes a function in pg_temp drops it at once, as Sequelize does.
-      return false;
-    default:
-      if (callsLasting(raw.node, ignored) || setsByUpdate(raw)) return true;
-      return redefinedBy(raw) === "temporary" && raw.tag !== "CallStmt";
-  }
+export function leavesOfHoldings(held: Holdings): Leaves {
+  if (held === holding.nothing) return "nothing";
+  return (held & ~onAllNodes) === 0 ? "settings" : "state";
 }
 
-/** An UPDATE of the view pg_settings changes settings of the session. */
-const setsByUpdate = ({ tag, node }: TaggedNode): boolean =>
-  tag === "UpdateStmt" && textField(childNode(node, "relation") ?? {}, "relname") === "pg_settings";
+/** Whether the statement leaves other state than what set_config() sets for the transaction. */
+export const outlastsTransaction = (raw: TaggedNode): boolean =>
+  (takenOnOneNode(raw) & ~holding.localSettings) !== 0;
 
 export function setsHereBy(all: readonly TaggedNode[], below: TreeFindings): SetsHere {
   if (all.some(setsByUpdate)) return "session";
@@ -198,12 +160,6 @@ export function functionsRun(
     return mayBeCode(findInTree(call).functions);
   });
 }
-
-const callsLasting = (node: TreeNode, ignored: string | undefined): boolean =>
-  findInTree(node).functions.some(({ name }) => name !== ignored && lastingFunctions.has(name));
-
-const isTemporary = (relation: TreeNode | undefined): boolean =>
-  relation !== undefined && textField(relation, "relpersistence") === "t";
 
 export const namesRoleInCode = ({ tag, node }: TaggedNode): boolean =>
   tag === "DoStmt" && codeOf(node).some(namesRole);

@@ -39,7 +39,7 @@ export function settingChangesOf(
 export const isLocalSet = (set: TreeNode): boolean =>
   flagField(set, "is_local") || isTransactionMode(settingName(textField(set, "name")));
 
-function changesOfSet(raw: TaggedNode): readonly SettingChange[] {
+export function changesOfSet(raw: TaggedNode): readonly SettingChange[] {
   const statement = statementOf(raw);
   if (statement.kind !== "set") return none;
   const { form } = statement;

@@ -6,6 +6,7 @@
 
 import type { CacheFacts } from "./cache_facts.ts";
 import type { Destination, KindReason } from "./destination.ts";
+import type { HoldingFacts } from "./holdings.ts";
 import type { KeptConnectionFacts } from "./kept_connections.ts";
 import type { Adds, Leaves } from "./left_in_session.ts";
 import type { FunctionName, RelationName } from "./parse_tree.ts";
@@ -70,6 +71,7 @@ export type StatementFacts = ReplicatedFacts & {
   /** Whether that is only what set_config() sets for the transaction. */
   readonly leavesOnlyLocal: boolean;
   readonly adds: Adds;
+  readonly holdings: HoldingFacts;
   /** Every PREPARE of the text. */
   readonly prepares: readonly PreparedFacts[];
   /** The names in all DEALLOCATE statements of a text with several statements; "" for ALL. */

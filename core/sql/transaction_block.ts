@@ -2,7 +2,8 @@
  * Whether pgpool can run a text in a transaction block of its own, so that it can be undone on all nodes
  * until each has run it. PostgreSQL accepts all statements in a block that are not in these lists.
  */
-import { codeOf, concernsSession, isHeld } from "./left_in_session.ts";
+import { isHeld } from "./holdings.ts";
+import { codeOf, concernsSession } from "./left_in_session.ts";
 import {
   anyField,
   childList,

@@ -1,6 +1,7 @@
 /** The effects of a statement on the session's transactions, names and portals. */
 
-import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
+import type { StatementFacts } from "../../core/sql/facts.ts";
+import { type Holdings, holding } from "../../core/sql/holdings.ts";
 import { discardsAll } from "../../core/sql/statement.ts";
 import { isBegin, undoesPart } from "../../core/sql/transaction_end.ts";
 import { mayEnd } from "./transaction_ends.ts";
@@ -169,11 +170,9 @@ export function concernsAll({ destination, statement }: StatementFacts): boolean
   return destination === "both" || kind === "deallocate" || kind === "prepare";
 }
 
-/** What the session will have left on its servers when this statement has succeeded. */
-export function leftAfter(before: Leaves, { statement, leaves }: StatementFacts): Leaves {
-  if (statement.kind === "discard") return statement.target === "all" ? "nothing" : before;
-  return before === "nothing" || leaves === "state" ? leaves : before;
-}
+/** What the session holds when this statement has succeeded. Its transaction may still be rolled back. */
+export const heldAfter = (before: Holdings, { statement, holdings }: StatementFacts): Holdings =>
+  discardsAll(statement) ? holding.nothing : before | holdings.takes;
 
 /**
  * Whether the text shows that the statement may change the session beyond its transaction. What functions,

@@ -229,4 +229,6 @@ export interface SessionContext {
   violation(message: string): true;
   /** A statement of the client has succeeded, and may have left something on its servers. */
   noteLeft(facts: StatementFacts): void;
+  /** A query of the client has succeeded, and no rollback can undo it. */
+  noteCommitted(facts: StatementFacts): void;
 }

@@ -43,6 +43,8 @@ export interface HandledSession {
   readonly left: Leaves;
   /** A statement of the client has succeeded. */
   noteLeft(facts: StatementFacts): void;
+  /** A query of the client has succeeded, and no rollback can undo it. */
+  noteCommitted(facts: StatementFacts): void;
   /** Everything was answered: the waiting message is read again, or the session ends. */
   answered(): void;
   nodeLost(link: NodeLink, message: string): void;

@@ -7,10 +7,12 @@
  */
 import type { NodeId } from "../../core/cluster/state.ts";
 import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
+import { type Holdings, holding } from "../../core/sql/holdings.ts";
+import { leavesOfHoldings } from "../../core/sql/left_in_session.ts";
 import { errorResponse } from "../../core/wire/backend.ts";
 import { ClientStream } from "./client_stream.ts";
 import type { ByteSink, NodeLink } from "./due_response.ts";
-import { leftAfter } from "./effects.ts";
+import { heldAfter } from "./effects.ts";
 import { ForwardedRequests } from "./forwarding/forwarded_requests.ts";
 import { internalError } from "./guarded.ts";
 import { startIdleTimers, stopIdleTimers } from "./idle_timeouts.ts";
@@ -39,14 +41,14 @@ export class Session implements HandledSession {
   readonly router: SessionRouter;
   readonly stream: ClientStream;
   readonly #requests: RequestHandler;
-  #left: Leaves;
+  #held: Holdings;
   /** How the session will end when the nodes have finished what they are doing. */
   #leaving: SessionEnd | undefined;
 
   constructor(options: SessionOptions) {
     this.ports = options.ports;
     this.router = options.router;
-    this.#left = options.transparent === true ? "state" : "nothing";
+    this.#held = options.transparent === true ? holding.other : holding.nothing;
     this.stream = new ClientStream(this, options.wholeSizeMax);
     const { replication } = options;
     this.#requests =
@@ -100,7 +102,7 @@ export class Session implements HandledSession {
   }
 
   get left(): Leaves {
-    return this.ports.leases?.left ?? this.#left;
+    return this.ports.leases?.left ?? leavesOfHoldings(this.#held);
   }
 
   /** Whether the session can continue on a new connection without losing anything. */
@@ -299,7 +301,11 @@ export class Session implements HandledSession {
   // ---------------------------------------------------------------- what its handler tells
 
   noteLeft(facts: StatementFacts): void {
-    this.#left = leftAfter(this.#left, facts);
+    this.#held = heldAfter(this.#held, facts);
+  }
+
+  noteCommitted({ holdings }: StatementFacts): void {
+    this.#held &= ~holdings.releases;
   }
 
   answered(): void {

@@ -170,3 +170,53 @@ test(
     expect(await client.rows(port)).toHaveLength(1);
   }),
 );
+
+const asyncpgReset = "SELECT pg_advisory_unlock_all(); CLOSE ALL; UNLISTEN *; RESET ALL;";
+const npgsqlReset = `SET SESSION AUTHORIZATION DEFAULT; ${asyncpgReset} DISCARD SEQUENCES; DISCARD TEMP`;
+const lock = "SELECT pg_advisory_lock_shared(1)";
+const temporary = "CREATE TEMP TABLE own (n int)";
+const setTenant = (isLocal: boolean) => `SELECT set_config('app.tenant', '1', ${isLocal})`;
+
+test(
+  "in session mode a restart of the primary ends only the clients that still hold something there",
+  withStage({ pool_mode: "session", backend_weight0: 1 }, async ({ primary, user, connect }) => {
+    const holdNothing = [
+      ["BEGIN", setTenant(true), "COMMIT"],
+      ["BEGIN", `${temporary} ON COMMIT DROP`, "COMMIT"],
+      ["CREATE TEMP TABLE own ON COMMIT DROP AS SELECT 1"],
+      [asyncpgReset],
+      ["SET work_mem = 100", setTenant(false), "RESET ALL"],
+      [lock, "LISTEN a", "DECLARE c CURSOR WITH HOLD FOR SELECT 1", asyncpgReset],
+      [`SET ROLE ${user}`, temporary, npgsqlReset],
+      [lock, "SELECT pg_advisory_unlock_all()"],
+    ];
+    const holdSomething = [
+      [setTenant(false), "BEGIN", "RESET ALL", "ROLLBACK"],
+      ["LISTEN a", "BEGIN", asyncpgReset, "ROLLBACK"],
+      ["LISTEN a", "UNLISTEN *; SET work_mem = wrong"],
+      ["LISTEN a", "LISTEN b", "UNLISTEN b"],
+      ["RESET ALL; SET work_mem = 100"],
+      [`SET ROLE ${user}`, asyncpgReset],
+      [`SELECT set_config('role', '${user}', false)`, asyncpgReset],
+      [temporary, asyncpgReset],
+      [`${temporary} ON COMMIT DELETE ROWS`],
+      [lock, "SELECT pg_advisory_unlock_all() WHERE false"],
+      [`${setTenant(true)}, pg_advisory_lock_shared(1)`],
+    ];
+    const clients = await Promise.all(
+      [...holdNothing, ...holdSomething].map(async (texts) => {
+        const client = await connect();
+        for (const text of texts) await client.query(text);
+        return { texts, client };
+      }),
+    );
+    await primary.stop();
+    await primary.start();
+    const goOn: string[][] = [];
+    for (const { texts, client } of clients) {
+      const rows = await client.rows(`INSERT INTO ${user} VALUES (1)`).catch(() => undefined);
+      if (rows !== undefined) goOn.push(texts);
+    }
+    expect(goOn).toEqual(holdNothing);
+  }),
+);

@@ -130,7 +130,7 @@ export class Answers {
       isUndone = hasUndone(facts, due);
       this.#session.nodeTransactions.textEnded(facts, due);
       this.#extended.places.noteForgotten(facts, due);
-      if (!due.failed) this.#noteDone(due, facts);
+      if (!due.failed) this.#querySucceeded(due, facts);
       else this.#queryFailed(due, facts);
       // The text may have begun its transaction itself.
       if (facts.savepointsWithin === "some" && due.completed > 0)
@@ -144,6 +144,12 @@ export class Answers {
     if (segment.isLeftOpen && nodeTransactions.mayHaveSet && transaction.begunOn === "primary")
       router.session.setOnPrimary = "session";
     segment.queryEnded(isUndone);
+  }
+
+  #querySucceeded(due: DueResponse, facts: StatementFacts): void {
+    this.#noteDone(due, facts);
+    const { transaction, primaryLink } = this.#session;
+    if (!transaction.isOpen && due.links.includes(primaryLink)) this.#session.noteCommitted(facts);
   }
 
   /** What the text has done before its error may last. */

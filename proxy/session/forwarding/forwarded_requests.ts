@@ -364,6 +364,10 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.#session.noteLeft(facts);
   }
 
+  noteCommitted(facts: StatementFacts): void {
+    this.#session.noteCommitted(facts);
+  }
+
   takenApart(): void {
     this.#extended.plain.takenApart();
   }
