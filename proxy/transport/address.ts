@@ -20,7 +20,7 @@ export type ConnectLimits = {
  * refusal only when all addresses have refused, because callers take that as a proof that no server is
  * there. `dial` must close what it has opened after its signal is aborted.
  */
-export async function connectAny<T>(
+export async function connectAny<T extends { destroy(): void }>(
   target: ConnectTarget,
   limits: ConnectLimits,
   dial: (address: DialAddress, signal: AbortSignal) => Promise<T>,
@@ -34,7 +34,7 @@ export async function connectAny<T>(
     const left = leftMs();
     const share = left === undefined ? undefined : left / (addresses.length - index);
     try {
-      return await limited((signal) => dial(address, signal), share, limits.signal);
+      return await limited((signal) => dial(address, signal), share, limits.signal, destroy);
     } catch (error) {
       if (limits.signal?.aborted) throw error;
       if (isForeignFamily(error, address)) untried = error;
@@ -43,6 +43,8 @@ export async function connectAny<T>(
   }
   throw failure ?? untried;
 }
+
+const destroy = (conn: { destroy(): void }) => conn.destroy();
 
 /** A slow resolver says nothing about the server. */
 async function located(
@@ -78,12 +80,13 @@ export async function resolveHost(host: string): Promise<readonly string[]> {
 
 /**
  * Runs `run` with a time limit. At the limit, or when `outer` is aborted, this rejects and aborts the
- * signal of `run`, which must then close what it opens later.
+ * signal of `run`, which must then close what it opens later. `discard` gets a result that was already on its way.
  */
 function limited<T>(
   run: (signal: AbortSignal) => Promise<T>,
   limitMs: number | undefined,
   outer: AbortSignal | undefined,
+  discard?: (result: T) => void,
 ): Promise<T> {
   return new Promise((resolve, reject) => {
     const inner = new AbortController();
@@ -103,7 +106,8 @@ function limited<T>(
     };
     if (outer?.aborted) return onAbort();
     outer?.addEventListener("abort", onAbort);
-    run(inner.signal).then(resolve, reject).finally(forget);
+    const finish = (result: T) => (inner.signal.aborted ? discard?.(result) : resolve(result));
+    run(inner.signal).then(finish, reject).finally(forget);
   });
 }
 

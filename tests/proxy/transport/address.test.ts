@@ -17,9 +17,12 @@ describe("connecting to every address of localhost", () => {
     const attempt = connectAny(target, { timeoutMs: 0, signal: undefined }, async () => {
       const answer = answers[Math.min(dialled++, answers.length - 1)] ?? "";
       if (answer !== "ok") throw failing(answer);
-      return "ok";
+      return { destroy() {} };
     });
-    const outcome = await attempt.catch((error: { readonly code: string }) => error.code);
+    const outcome = await attempt.then(
+      () => "ok",
+      (error: { readonly code: string }) => error.code,
+    );
     // Where localhost has one address only, its answer is all there is.
     expect(outcome).toBe(dialled === 1 ? (answers[0] ?? "") : expected);
   });
@@ -57,10 +60,24 @@ describe("a name that has several addresses", () => {
     };
     const impatient = new AbortController();
     for (const limits of [{ timeoutMs: 10 }, { timeoutMs: 0, signal: impatient.signal }]) {
-      const attempt = connectAny(target as never, limits, async () => "never");
+      const attempt = connectAny(target as never, limits, async () => ({ destroy() {} }));
       if (limits.signal !== undefined) impatient.abort(new Error("too slow"));
       const code = await attempt.catch((error: { readonly code: string }) => error.code);
       expect(code).toBe("EAI_AGAIN");
     }
   });
+});
+
+test("a connection is closed that opens just when it is given up", async () => {
+  const leaving = new AbortController();
+  const { promise: closed, resolve } = Promise.withResolvers<string>();
+  const dial = async () => {
+    leaving.abort(new Error("the client has left"));
+    return { destroy: () => resolve("closed") };
+  };
+  const limits = { timeoutMs: 0, signal: leaving.signal };
+  await expect(connectAny({ kind: "unix", path: "unused" }, limits, dial)).rejects.toThrow(
+    "has left",
+  );
+  expect(await closed).toBe("closed");
 });
