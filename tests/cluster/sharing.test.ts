@@ -354,7 +354,9 @@ test("pool_mode = statement refuses transactions, and users and databases may ha
   ]) {
     const hasty = await RawClient.login(pgpool.tcp, login);
     hasty.send(Buffer.concat([...pipeline, frame("X")]));
-    expect((await hasty.closed()).at(-1)?.body.toString()).toContain("pool_mode");
+    const told = await hasty.closed();
+    expect(told.at(-1)?.body.toString()).toContain("pool_mode");
+    expect(told.map(({ type }) => type)).not.toContain("Z");
   }
   expect(await inserted()).toBe(0);
   // A block within one request holds the connection no longer than that request does.

@@ -17,6 +17,8 @@ import type { Pipeline } from "./pipeline.ts";
 
 /** The events for the session. They are called while bytes are being read, and must not call `receive`. */
 export interface ReplyEvents {
+  /** Whether the session ends when a request leaves a transaction block open. */
+  readonly refusesBlocks: boolean;
   /** An answer has come completely, from every node that was asked. */
   settled(due: DueResponse): void;
   /**

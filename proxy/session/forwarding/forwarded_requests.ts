@@ -129,6 +129,10 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     return this.#session.ended;
   }
 
+  get refusesBlocks(): boolean {
+    return this.ports.leases?.refusesBlocks === true;
+  }
+
   get left(): Leaves {
     return this.#session.left;
   }

@@ -271,11 +271,21 @@ export class Replies extends DueOrder {
       this.events.settled(due);
       if (due.instead !== undefined) this.#tellLost(due);
       else if (answersReady && due.asked > 1 && due.shows === "all" && due.isRead !== "no") {
-        this.toClient(readyWith(this.#statusAt(due)));
+        this.#tellReady(due);
       }
       if (diverged !== undefined) for (const link of diverged) this.events.diverged(link, true);
       this.recycle(due);
     }
+  }
+
+  #tellReady(due: DueResponse): void {
+    const status = this.#statusAt(due);
+    if (!this.#isRefused(status)) this.toClient(readyWith(status));
+  }
+
+  /** The client then gets the refusal in place of ReadyForQuery, or its driver would report a successful BEGIN. */
+  #isRefused(status: number): boolean {
+    return status !== IDLE && this.events.refusesBlocks;
   }
 
   #statusAt(due: DueResponse | undefined): number {
@@ -287,7 +297,7 @@ export class Replies extends DueOrder {
   #tellLost(due: DueResponse): void {
     const { instead = nothing } = due;
     if (instead.length > 0) this.toClient(instead);
-    if (endsRequest(due)) this.toClient(readyWith(this.#statusAt(due)));
+    if (endsRequest(due)) this.#tellReady(due);
   }
 
   #walk(link: NodeLink, received: Uint8Array): void {
@@ -472,8 +482,9 @@ export class Replies extends DueOrder {
     if (due === undefined || !endsRequest(due)) return false;
     noteAnswered(link, due);
     if (due.asked > 1) return false; // #settle answers it when the last node is ready
-    bytes[at + 5] = this.#statusAt(due);
-    return !due.goesOn;
+    const status = this.#statusAt(due);
+    bytes[at + 5] = status;
+    return !due.goesOn && !this.#isRefused(status);
   }
 
   #noteError(link: NodeLink, due: DueResponse | undefined, frame: Uint8Array): boolean {

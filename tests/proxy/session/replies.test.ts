@@ -6,6 +6,7 @@ import type { ReplyEvents } from "../../../proxy/session/forwarding/due_order.ts
 import { Replies } from "../../../proxy/session/forwarding/replies.ts";
 
 const quiet: ReplyEvents = {
+  refusesBlocks: false,
   settled() {},
   failed: () => true,
   diverged() {},
