@@ -21,7 +21,7 @@ export type Order =
 
 /** The processes may be of different versions, so each ignores the kinds that it does not know. */
 export type Note =
-  /** The new process asks for the old one's place in the watchdog cluster. */
+  /** The new process asks for the decisions on the servers, and for the old one's place in the watchdog cluster. */
   | { readonly kind: "node_wanted" }
   /** The old process hands it over; `node` is undefined without a watchdog. */
   | { readonly kind: "node"; readonly node?: MovedPlace | undefined }
@@ -32,6 +32,8 @@ export type Note =
   | { readonly kind: "failed"; readonly why: string }
   /** The status of the PostgreSQL servers has changed, also for the clients of the old process. */
   | { readonly kind: "servers"; readonly status: BackendView["status"] }
+  /** Where pgpool replicates: the clients of the old process write without these nodes. */
+  | { readonly kind: "lost"; readonly nodes: readonly NodeId[] }
   /** A cancel request for a client of the old process. The secret key is in hexadecimal. */
   | { readonly kind: "cancel"; readonly processId: number; readonly secret: string }
   | { readonly kind: "reload" }
@@ -55,6 +57,8 @@ export type Inheritance = {
   readonly disabled?: readonly string[];
   /** The kinds of orders that the old process answers. */
   readonly orders?: readonly Order["kind"][];
+  /** Whether the old process has no watchdog, and gives up its decisions at `node_wanted`. */
+  readonly givesUpCharge?: boolean;
 };
 
 type NoteHandler = {

@@ -2,11 +2,12 @@
  * `pgpool upgrade` in the new process: the connection to the old process. The old one serves until this one
  * has started, and then serves the clients that it has to their end.
  */
-import type { ClusterState } from "../core/cluster/state.ts";
+import { closeSync, rmSync } from "node:fs";
+import { type ClusterState, type NodeId, replicates } from "../core/cluster/state.ts";
 import { PgpoolError } from "../core/errors.ts";
 import type { CancelKey } from "../proxy/cancel_keys.ts";
 import type { ControlPlane } from "../proxy/cluster/control_plane.ts";
-import type { InheritedSockets } from "../proxy/transport/conn.ts";
+import type { InheritedSockets, SharedSocket } from "../proxy/transport/conn.ts";
 import type { MovedPlace } from "../watchdog/host_side.ts";
 import { summaryOf, viewOf } from "../watchdog/requests.ts";
 import {
@@ -38,6 +39,8 @@ export class Predecessor {
   /** The orders without an answer, by id. */
   readonly #unanswered = new Map<number, (isComplete: boolean) => void>();
   #lastId = 0;
+  readonly #givesUpCharge: boolean;
+  #onLost: ((nodes: readonly NodeId[]) => void) | undefined;
 
   /** Whether the old process may still serve clients. */
   get isThere(): boolean {
@@ -49,7 +52,8 @@ export class Predecessor {
     return this.#ended.promise;
   }
 
-  private constructor({ sockets, disabled = [], orders = [] }: Inheritance) {
+  private constructor({ sockets, disabled = [], orders = [], givesUpCharge = false }: Inheritance) {
+    this.#givesUpCharge = givesUpCharge;
     this.disabled = disabled;
     this.#knownOrders = orders;
     const left = new Map(sockets.map(({ name, descriptor }) => [name, descriptor]));
@@ -57,6 +61,8 @@ export class Predecessor {
     let areTheirs = true;
     this.#accept = () => {
       areTheirs = false;
+      for (const [name, descriptor] of left) closeUnused({ name, descriptor });
+      left.clear();
       resolve();
     };
     this.sockets = {
@@ -91,6 +97,7 @@ export class Predecessor {
     if (note.kind === "node" || note.kind === "node_stays") this.#toldOfNode.resolve(note);
     else if (note.kind === "done") this.#unanswered.get(note.id)?.(note.isComplete);
     else if (note.kind === "redefined") this.onRedefined?.(note.database);
+    else if (note.kind === "lost") this.#onLost?.(note.nodes);
   }
 
   #hasEnded(): void {
@@ -131,6 +138,15 @@ export class Predecessor {
     return note?.kind === "node" ? note.node : undefined;
   }
 
+  /**
+   * Without a watchdog: the old process begins no failover from now on, and no longer writes pgpool_status.
+   *
+   * @throws PgpoolError when it cannot give that up now
+   */
+  async takeCharge(): Promise<void> {
+    if (this.#givesUpCharge) await this.takeNode();
+  }
+
   /** From now on this process accepts clients, and the old one does not. */
   takeOver(): void {
     this.#accept();
@@ -143,15 +159,24 @@ export class Predecessor {
     this.send({ kind: "failed", why });
   }
 
-  /** Sends the status of the PostgreSQL servers to the old process, now and after each change while this one is in charge. */
-  sendStatus(
-    cluster: Pick<ControlPlane, "state" | "subscribe">,
+  /**
+   * Sends the status of the PostgreSQL servers to the old process, now and after each change while this one is in charge.
+   * Detaches the nodes that the old one reports as lost.
+   */
+  shareStatus(
+    cluster: Pick<ControlPlane, "state" | "subscribe" | "disagreed">,
     decisions: { readonly isInCharge: boolean },
   ): void {
+    const why = "clients of the process before the upgrade write without it";
+    this.#onLost = (nodes) => {
+      for (const node of nodes) void cluster.disagreed([node], why);
+    };
     let sent = "";
     const send = (state: ClusterState) => {
       const summary = summaryOf(state);
-      if (!decisions.isInCharge || state.ongoing !== undefined || summary === sent) return;
+      // Replicated writes follow a new status before the command of its transition has ended.
+      const isInForce = state.ongoing === undefined || replicates(state);
+      if (!decisions.isInCharge || !isInForce || summary === sent) return;
       sent = summary;
       // Without a primary the old process would send writes to a standby.
       if (state.quarantinedPrimary !== undefined) return;
@@ -165,4 +190,10 @@ export class Predecessor {
   cancel(key: CancelKey): void {
     this.send(cancelNote(key));
   }
+}
+
+/** The new configuration lacks this address. Clients would wait there for ever while the socket is open. */
+function closeUnused({ name, descriptor }: SharedSocket): void {
+  closeSync(descriptor);
+  if (name.includes("/")) rmSync(name, { force: true });
 }

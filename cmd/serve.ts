@@ -240,6 +240,7 @@ class Server {
       downRequests: () => readText(`${this.#workDir}/backend_down_request`),
       drain: (nodes, timeoutMs) => allClients.drain(nodes, timeoutMs),
     });
+    if (watchdog === undefined) await predecessor?.takeCharge();
     cluster.recall(this.#options.discardStatus);
     const engine: Engine = new Engine({
       config,
@@ -324,13 +325,16 @@ class Server {
         control.stopping || http.phase !== "serving"
           ? "it starts or stops itself"
           : watchdog?.reasonToStay,
-      handOverNode: () => {
-        decisions.isInCharge = watchdog === undefined;
-        return watchdog?.handOver();
+      recovery,
+      hasWatchdog: watchdog !== undefined,
+      giveUpCharge: () => {
+        decisions.isInCharge = false;
       },
-      takeNodeBack: () => {
+      handOverNode: () => watchdog?.handOver(),
+      takeBack: () => {
         if (decisions.isInCharge) return;
         decisions.isInCharge = true;
+        if (watchdog === undefined) void cluster.voteAgain();
         watchdog?.takeBack().catch((error: unknown) => {
           log.write("FATAL", "the watchdog could not go on", { detail: String(error) });
           giveUp();
@@ -399,7 +403,7 @@ class Server {
           writePidFile(this.#path(config.pid_file_name));
           watchdog?.keep();
           predecessor.takeOver();
-          predecessor.sendStatus(cluster, decisions);
+          predecessor.shareStatus(cluster, decisions);
         }
         log.write("LOG", `pgpool-II successfully started. version ${compatibleVersion}`);
         if (watchdog === undefined) this.#options.onStarted?.();

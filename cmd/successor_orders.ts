@@ -1,14 +1,15 @@
 /** `pgpool upgrade` in the old process: does for its clients what the new process has done for its own. */
 import { once } from "node:events";
+import { type ClusterState, nodeId, replicates } from "../core/cluster/state.ts";
 import type { ProcessControl } from "../core/ports.ts";
 import type { ControlPlane } from "../proxy/cluster/control_plane.ts";
-import { adoptionOf } from "../watchdog/requests.ts";
+import { adoptionOf, viewOf } from "../watchdog/requests.ts";
 import type { AllClients } from "./all_clients.ts";
 import { keyOf, type Note, type Order } from "./handover.ts";
 
 export type OrderedServer = {
   readonly clients: AllClients;
-  readonly cluster: Pick<ControlPlane, "state" | "carryOut">;
+  readonly cluster: Pick<ControlPlane, "state" | "carryOut" | "subscribe" | "isFailingOver">;
   readonly process: Pick<ProcessControl, "stop" | "reload">;
 };
 
@@ -54,6 +55,17 @@ export class SuccessorOrders {
       default:
         return;
     }
+  }
+
+  /** From now on the new process hears of each node that misses replicated writes here, and detaches it. */
+  reportLosses(): void {
+    const { clients, cluster } = this.#server;
+    const report = (state: ClusterState) => {
+      const nodes = viewOf(state, true).quarantined.map(nodeId);
+      if (replicates(state) && nodes.length > 0) clients.successor?.send({ kind: "lost", nodes });
+    };
+    report(cluster.state);
+    cluster.subscribe(report);
   }
 
   /** The new process has died, so no operator could take its orders back. */

@@ -37,17 +37,21 @@ type OldServer = OrderedServer & {
   readonly pidFile: string;
   /** The listening sockets; undefined when they cannot be shared. */
   readonly sockets: () => readonly SharedSocket[] | undefined;
-  /** Why the server cannot be replaced now; undefined when it can. */
+  readonly recovery: { readonly isRunning: boolean };
+  /** Why the state of the process or of its watchdog allows no upgrade now; undefined when it does. */
   readonly refusal: () => string | undefined;
   /**
    * Accepts no more clients, and ends when those that it has have left. `pid` is the new process. Resolves as soon as all
    * new clients reach that one.
    */
   readonly retire: (pid: number) => Promise<unknown>;
+  readonly hasWatchdog: boolean;
+  /** Leaves the decisions on the servers to the new process. */
+  readonly giveUpCharge: () => void;
   /** Hands over the place in the watchdog cluster; undefined when there is none. */
   readonly handOverNode: () => MovedPlace | undefined;
-  /** The new process has failed, and may have taken that place. */
-  readonly takeNodeBack: () => void;
+  /** The new process has failed, and may have taken the decisions and that place. */
+  readonly takeBack: () => void;
 };
 
 /** 0, 1 and 2 are the standard streams. */
@@ -71,8 +75,10 @@ export class UpgradeRequests {
   }
 
   get #refusal(): string | undefined {
-    const { clients, refusal } = this.#server;
-    if (this.#isUnderWay) return "another one is starting";
+    const { clients, cluster, recovery, refusal } = this.#server;
+    if (cluster.state.mode === "snapshot_isolation") return needsOneProcess;
+    if (cluster.isFailingOver) return "a failover is under way";
+    if (recovery.isRunning) return "an online recovery is under way";
     return clients.own.gate.isShut ? "a database is paused: RESUME it first" : refusal();
   }
 
@@ -92,7 +98,7 @@ export class UpgradeRequests {
       }
     };
     const sockets = this.#server.sockets();
-    const refusal = this.#refusal;
+    const refusal = this.#isUnderWay ? "another one is starting" : this.#refusal;
     if (refusal !== undefined) return answer({ kind: "failed", why: refusal });
     if (sockets === undefined) return answer({ kind: "failed", why: needsKernel });
     this.#isUnderWay = true;
@@ -110,7 +116,7 @@ export class UpgradeRequests {
     sockets: readonly SharedSocket[],
     answer: (given: UpgradeAnswer) => void,
   ): Promise<void> {
-    const { log, clients, retire, refusal, handOverNode, takeNodeBack } = this.#server;
+    const { log, clients, retire, giveUpCharge, handOverNode, takeBack } = this.#server;
     const { socketPair, closeDescriptor } = await import("../proxy/transport/kernel/pair.ts");
     const [own, theirs] = socketPair();
     const given = [theirs, ...sockets.map(({ descriptor }) => descriptor)];
@@ -119,6 +125,7 @@ export class UpgradeRequests {
       sockets: sockets.map(({ name }, i) => ({ name, descriptor: FIRST_DESCRIPTOR + 1 + i })),
       disabled: clients.own.gate.named,
       orders: knownOrders,
+      givesUpCharge: !this.#server.hasWatchdog,
     };
     log.write("LOG", `starting ${file} to take over from this process`);
     const child = spawn(file, [...args, ...process.argv.slice(2)], {
@@ -135,7 +142,7 @@ export class UpgradeRequests {
       state = "failed";
       this.#isUnderWay = false;
       endDoubt();
-      takeNodeBack();
+      takeBack();
       answer({ kind: "failed", why });
     };
     child.once("error", ({ message }) => fail(message));
@@ -144,14 +151,15 @@ export class UpgradeRequests {
       onNote: (note) => {
         switch (note.kind) {
           case "node_wanted": {
-            const why = refusal();
-            if (why === undefined) channel.send({ kind: "node", node: handOverNode() });
-            else channel.send({ kind: "node_stays", why });
-            return;
+            const why = this.#refusal;
+            if (why !== undefined) return channel.send({ kind: "node_stays", why });
+            giveUpCharge();
+            return channel.send({ kind: "node", node: handOverNode() });
           }
           case "started": {
             state = "serving";
             child.unref();
+            orders.reportLosses();
             const { pid = 0 } = child;
             const report = () => answer({ kind: "done", pid, clients: clients.own.clientCount });
             return void retire(pid).then(report, report);
@@ -170,6 +178,8 @@ export class UpgradeRequests {
   }
 }
 
+const needsOneProcess =
+  "snapshot isolation holds only among the clients of one process: restart pgpool";
 const needsKernel =
   "its sockets cannot be handed on: that takes transport = kernel, which needs Linux";
 

@@ -222,8 +222,7 @@ export class Watchdog implements OtherPgpools {
 
   /** Why an upgrade is not possible now; undefined when it is. */
   get reasonToStay(): string | undefined {
-    const isMoving = this.#server?.cluster.state.ongoing !== undefined;
-    return isMoving ? "a failover is under way" : this.#service.reasonToStay;
+    return this.#service.reasonToStay;
   }
 
   /** Hands the place in the cluster over to the new process of an upgrade. */

@@ -172,6 +172,10 @@ export class ControlPlane implements ClusterControl, EngineControl {
     return this.#controller.state;
   }
 
+  get isFailingOver(): boolean {
+    return this.#failover.isUnderWay;
+  }
+
   /** Called with each new snapshot, after the one current now. */
   subscribe(subscriber: (state: ClusterState) => void): void {
     this.#controller.subscribe(subscriber);

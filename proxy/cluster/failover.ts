@@ -112,6 +112,13 @@ export class Failover {
     return this.#working !== undefined || this.#queue.length > 0;
   }
 
+  /** Whether a step of a transition remains: the search for a lost primary's successor and follow_primary_command count too. */
+  get isUnderWay(): boolean {
+    const isSearching = this.#lost !== undefined && this.busy;
+    const { ongoing } = this.#ports.controller.state;
+    return ongoing !== undefined || this.#queue.length > 0 || isSearching || this.following;
+  }
+
   /** Resolves when it is carried out or refused; never rejects. */
   async request(request: FailoverRequest, options: RequestOptions = {}): Promise<OrderResult> {
     const refusal = this.refusalOf(request);

@@ -65,6 +65,10 @@ export class OnlineRecovery {
     this.#options = options;
   }
 
+  get isRunning(): boolean {
+    return this.#running;
+  }
+
   /** The progress for the list of events; undefined when no recovery is running. */
   get event(): Omit<ClusterEvent, "at"> | undefined {
     return this.#progress && { node: this.#progress.node, text: progressText(this.#progress) };

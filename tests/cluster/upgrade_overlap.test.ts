@@ -1,8 +1,9 @@
 /** After `pgpool upgrade` the old process still has clients, for whom all must hold that holds for those of the new one. */
 // No second run: a client may read stale rows, or write during a pause.
 import { afterAll, beforeAll, expect, test } from "bun:test";
+import { existsSync } from "node:fs";
 import { type Config, checked } from "./failover_stage.ts";
-import { eventually, isAlive, Postgres, RawClient, Scope, superuser } from "./harness.ts";
+import { eventually, freePort, isAlive, Postgres, RawClient, Scope, superuser } from "./harness.ts";
 import { start } from "./upgrade_stage.ts";
 
 const servers = new Scope();
@@ -141,6 +142,67 @@ test("workers and a single process hear of each other's definitions, and a fast 
   await stop();
   expect((await running).errors).toMatchObject([{ S: "FATAL", C: "57P01" }]);
   await eventually(sleeping, (count) => count === "0");
+}, 60_000);
+
+/** A command that runs until the test ends it. */
+function heldCommand({ dir }: Scope) {
+  const mark = `${dir}/running`;
+  return {
+    text: `touch ${mark}; while test -e ${mark}; do sleep 0.05; done`,
+    untilRunning: () => eventually(() => existsSync(mark)),
+    end: () => Bun.file(mark).delete(),
+  };
+}
+
+test("an upgrade is refused during a failover, and later closes the addresses that it gives up", async () => {
+  await using scope = new Scope();
+  const command = heldCommand(scope);
+  const config = { backend_flag1: "ALLOW_TO_FAILOVER", failover_command: command.text };
+  const { pgpool, connect, upgrade, mustUpgrade } = await stage(scope, config);
+  const detached = pgpool.pcp(["detach_node", "-n", "1"]);
+  await command.untilRunning();
+  expect((await upgrade()).stderr).toContain("a failover is under way");
+  await command.end();
+  await detached;
+  pgpool.writeFiles({ port: await freePort() });
+  await mustUpgrade();
+  await expect(connect()).rejects.toThrow("ECONNREFUSED");
+  expect(existsSync(pgpool.socketPath)).toBe(false);
+}, 60_000);
+
+test("in native replication both processes write to the same nodes", async () => {
+  await using scope = new Scope();
+  const replica = await Postgres.create(scope);
+  await replica.sql(`CREATE TABLE t (n int); ${insert}`);
+  const command = heldCommand(scope);
+  const config = {
+    backend_clustering_mode: "native_replication",
+    pool_mode: "session",
+    backend_flag1: "ALLOW_TO_FAILOVER",
+    failover_if_affected_tuples_mismatch: true,
+    failback_command: command.text,
+  };
+  const { old, pgpool, connect, mustUpgrade } = await stage(scope, config, [primary, replica]);
+  const bystander = await connect();
+  await mustUpgrade();
+  await old.query("DELETE FROM t");
+  // The old process says "down" only when the new one has detached the node.
+  await eventually(
+    () => bystander.rows("SHOW pool_nodes"),
+    ([, { status } = {}]) => status === "down",
+  );
+  const attached = pgpool.pcp(["attach_node", "-n", "1"]);
+  await command.untilRunning();
+  expect((await bystander.closed()).at(-1)?.body.toString()).toContain("was attached");
+  await command.end();
+  await attached;
+}, 60_000);
+
+test("snapshot isolation allows no second process", async () => {
+  await using scope = new Scope();
+  const config = { backend_clustering_mode: "snapshot_isolation" };
+  const { upgrade } = await start(scope, [primary], config);
+  expect(await upgrade()).toMatchObject({ code: 1, stderr: expect.stringContaining("restart") });
 }, 60_000);
 
 // This test comes last, as it stops the primary.
