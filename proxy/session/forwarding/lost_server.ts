@@ -3,8 +3,11 @@
  * transaction like PostgreSQL in a failed transaction. So the client learns what was lost. The session then
  * continues on another server, when nothing else was lost with the old one.
  */
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { undoesPart } from "../../../core/sql/transaction_end.ts";
 import { commandComplete, errorResponse, readyForQuery } from "../../../core/wire/backend.ts";
 import { type DueResponse, endsRequest, IDLE, type NodeLink } from "../due_response.ts";
+import { isSavepoint } from "../effects.ts";
 import { transactionFailed } from "../messages.ts";
 import { commitOf, endAlone } from "../transaction_ends.ts";
 import { acceptanceOf, EmulatedServer, type EmulationOptions, factsOf } from "./emulated_server.ts";
@@ -33,9 +36,9 @@ export class LostServer extends EmulatedServer {
   #halfDone: boolean;
   /**
    * `waiting`: no answer may be given yet. `untold`: the client has not received the error about the lost
-   * connection. `told`: it has.
+   * connection. `told`: it has. `misled`: it has, but may think that only the work behind a savepoint is lost.
    */
-  #state: "waiting" | "untold" | "told" = "waiting";
+  #state: "waiting" | "untold" | "told" | "misled" = "waiting";
 
   /** No answer is given before `begin`. */
   constructor(options: EmulationOptions & { readonly why: string }) {
@@ -67,10 +70,31 @@ export class LostServer extends EmulatedServer {
       case "Parse":
       case "Bind":
       case "Describe":
-        return this.#fails(due) ? this.#failure(due) : acceptanceOf(due);
+        return this.#prepare(due);
       case "Close":
         return due.interrupted && this.#fails(due) ? this.#failure(due) : acceptanceOf(due);
     }
+  }
+
+  /** A COMMIT ends its transaction also when it fails, as drivers send no ROLLBACK then. */
+  #prepare(due: DueResponse): Uint8Array {
+    const failsAtExecute = !due.interrupted && endingOf(due) !== undefined;
+    if (failsAtExecute || !this.#fails(due)) return acceptanceOf(due);
+    const failure = this.#failure(due);
+    if (this.#endsNext) this.#inTransaction = false;
+    return failure;
+  }
+
+  /** Whether the client's next messages do nothing but execute a COMMIT or ROLLBACK. */
+  get #endsNext(): boolean {
+    const { queue } = this.link;
+    for (let i = 0; i < queue.size; i++) {
+      const due = queue.at(i) as DueResponse;
+      if (due.kind === "Close") continue;
+      if (endingOf(due) === undefined) return false;
+      if (due.kind === "Execute") return true;
+    }
+    return false;
   }
 
   /** The work since the last Sync is lost, although each message was answered. */
@@ -108,12 +132,15 @@ export class LostServer extends EmulatedServer {
     if (isAsking(due.subject) && mayMove) return false;
     if (due.interrupted) return true;
     const ending = endingOf(due);
-    return ending === undefined || (ending === "commit" && this.#state === "untold");
+    return ending === undefined || (ending === "commit" && this.#state !== "told");
   }
 
   #failure(due: DueResponse): Uint8Array {
-    if (this.#state === "told" && !due.interrupted) return transactionFailed;
-    this.#state = "told";
+    const facts = factsOf(due);
+    const isKnown = this.#state !== "untold" && !due.interrupted && endingOf(due) === undefined;
+    if (facts !== undefined && usesSavepoint(facts)) this.#state = "misled";
+    else if (this.#state === "untold") this.#state = "told";
+    if (isKnown) return transactionFailed;
     const hint = due.interrupted && this.#mayBeDone() ? unknownOutcome : undefined;
     return connectionLost("ERROR", this.link, this.#why, hint);
   }
@@ -137,6 +164,9 @@ function endingOf(due: DueResponse): "commit" | "rollback" | undefined {
   const facts = factsOf(due);
   return facts && endAlone(facts);
 }
+
+const usesSavepoint = (facts: StatementFacts): boolean =>
+  isSavepoint(facts) || undoesPart(facts.statement) || facts.savepointsWithin !== "none";
 
 function mayCommit(due: DueResponse): boolean {
   const facts = factsOf(due);
