@@ -30,6 +30,15 @@ export class ProtocolViolation extends PgpoolError {
   override readonly severity = "FATAL";
 }
 
+/** A cancel request has hit a statement that no server had received. */
+export class CanceledWhileWaiting extends PgpoolError {
+  override readonly sqlstate = "57014";
+
+  constructor(awaited: string) {
+    super("canceling statement due to user request", { detail: `It was waiting for ${awaited}.` });
+  }
+}
+
 /** The log-in is refused. The messages are those of Pgpool-II. */
 export class AuthenticationFailed extends PgpoolError {
   override readonly sqlstate: string;

@@ -7,10 +7,10 @@ import type { AdminAnswer } from "../core/admin/answer.ts";
 import type { BackendNode, NodeId } from "../core/cluster/state.ts";
 import type { Config } from "../core/config/schema.ts";
 import { rebase } from "../core/config/session.ts";
-import type { PgpoolError } from "../core/errors.ts";
+import { CanceledWhileWaiting, type PgpoolError } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
 import type { StatementFacts } from "../core/sql/facts.ts";
-import { errorResponse, toErrorResponse } from "../core/wire/backend.ts";
+import { toErrorResponse } from "../core/wire/backend.ts";
 import { type Backend, changedParameters } from "./backend.ts";
 import { type CancelKey, type CancelKeys, cancelOn } from "./cancel_keys.ts";
 import { type Channel, ChannelClosed } from "./channel.ts";
@@ -346,8 +346,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   }
 
   failed(error: PgpoolError): void {
-    if (isDenied(error) || !this.session.cancelWaiting(toErrorResponse(error)))
-      this.terminate(error, "FATAL");
+    if (isDenied(error) || !this.session.cancelWaiting(error)) this.terminate(error, "FATAL");
     else logError(this.log, error);
   }
 
@@ -381,6 +380,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     const { session, set } = this;
     const waits = this.leases?.isWaiting === true || this.#reconnection?.isSearching === true;
     if (waits && session.cancelWaiting(this.leases?.isWaiting ? cancelledInQueue : undefined)) {
+      if (session.ended) return;
       if (!session.busy) this.#reconnection?.giveUp();
       if (session.stream.waitingType === undefined) this.leases?.giveUp();
       return;
@@ -487,10 +487,5 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
 
 /** How long the requests of an idle client are remembered, in milliseconds. */
 const REQUESTS_KEPT_MS = 5000;
-const cancelledInQueue = errorResponse({
-  severity: "ERROR",
-  code: "57014",
-  message: "canceling statement due to user request",
-  detail: "It was waiting for a free server connection.",
-});
+const cancelledInQueue = new CanceledWhileWaiting("a free server connection");
 const lostByEof = "EOF encountered with backend";

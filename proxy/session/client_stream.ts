@@ -5,6 +5,7 @@
  */
 import { withItem } from "../../core/shared_empty.ts";
 import { copyOfChunk } from "../transport/garbage.ts";
+import type { WaitingBegin } from "./forwarding/waiting_begin.ts";
 import { BEGINNING_SIZE, WHOLE_SIZE_MAX } from "./messages.ts";
 import { PartialFrame } from "./partial_frame.ts";
 import type { Observer } from "./ports.ts";
@@ -45,6 +46,8 @@ export interface MessageReader {
   hasRest?(end: number): boolean;
   /** The first `size` bytes belong to that rest. */
   passRest?(size: number, isLast: boolean): void;
+  /** Whether the first message of these bytes belongs to a BEGIN that waits for a connection. */
+  waitingBegin?(bytes: Uint8Array): WaitingBegin;
 }
 
 /** The session, as far as this class needs it. */
@@ -127,6 +130,12 @@ export class ClientStream {
   /** The type of the waiting message, if there is one. */
   get waitingType(): number | undefined {
     return this.#state === "stalled" ? this.#backlog?.[0]?.[0] : undefined;
+  }
+
+  get waitingBegin(): WaitingBegin {
+    const [first, next] = (this.#isStalled && this.#backlog) || [];
+    const begin = (first && this.#session.requests.waitingBegin?.(first)) ?? "none";
+    return begin === "alone" && next !== undefined ? "followed" : begin;
   }
 
   get isReading(): boolean {
@@ -298,7 +307,9 @@ export class ClientStream {
       return; // the client is paused when it sends more
     }
     this.#backlog.unshift(copyOfChunk(rest));
-    ports.client.pause();
+    // The session must know whether more follows, in case it refuses the BEGIN.
+    if (this.waitingBegin === "alone" && !this.#nodesFull) ports.client.resume();
+    else ports.client.pause();
   }
 
   /** Continues to read where the session has stopped. It may have to stop there again. */

@@ -6,10 +6,11 @@
  * An exception in a session ends only this session, and its client gets an "internal error".
  */
 import type { NodeId } from "../../core/cluster/state.ts";
+import { CanceledWhileWaiting, type PgpoolError } from "../../core/errors.ts";
 import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
 import { type Holdings, holding } from "../../core/sql/holdings.ts";
 import { leavesOfHoldings } from "../../core/sql/left_in_session.ts";
-import { errorResponse } from "../../core/wire/backend.ts";
+import { errorResponse, toErrorResponse } from "../../core/wire/backend.ts";
 import { ClientStream } from "./client_stream.ts";
 import type { ByteSink, NodeLink } from "./due_response.ts";
 import { heldAfter } from "./effects.ts";
@@ -22,12 +23,7 @@ import { ReplicatedRequests } from "./replication/replicated_requests.ts";
 import type { HandledSession, RequestHandler, SessionOptions } from "./request_handler.ts";
 import type { SessionRouter } from "./routing/router.ts";
 
-const cancelled = errorResponse({
-  severity: "ERROR",
-  code: "57014",
-  message: "canceling statement due to user request",
-  detail: "It was waiting for a DB node that takes writes.",
-});
+const cancelled = new CanceledWhileWaiting("a DB node that takes writes");
 const failedEnd: SessionEnd = { kind: "broken", why: "internal error" };
 
 /** CopyData, CopyDone, CopyFail, Flush, Sync, Terminate. */
@@ -194,12 +190,17 @@ export class Session implements HandledSession {
 
   /**
    * Makes a statement fail that waits for a node and was sent to no server, with this error or that of a
-   * cancel request. Returns whether one was waiting.
+   * cancel request. Returns whether one was waiting. The session ends when later requests would run without their BEGIN.
    */
-  cancelWaiting(error = cancelled): boolean {
+  cancelWaiting(error: PgpoolError = cancelled): boolean {
     const type = this.run(() => this.stream.waitingType);
     if (type === undefined) return false;
-    const wasWaiting = this.run(() => this.requests.refuseWaiting?.(type, error)) === true;
+    if (this.run(() => this.stream.waitingBegin) === "followed") {
+      this.end({ kind: "broken", why: error.message }, toErrorResponse(error, "FATAL"));
+      return true;
+    }
+    const response = toErrorResponse(error);
+    const wasWaiting = this.run(() => this.requests.refuseWaiting?.(type, response)) === true;
     if (wasWaiting) this.run(() => this.stream.goOn());
     return wasWaiting;
   }

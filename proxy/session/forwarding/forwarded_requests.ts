@@ -35,6 +35,7 @@ import { Segment } from "./segment.ts";
 import { SimpleQueries } from "./simple_queries.ts";
 import { flush, sync } from "./sync.ts";
 import { Unanswered } from "./unanswered.ts";
+import { beginIn, type WaitingBegin } from "./waiting_begin.ts";
 
 export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionContext {
   readonly #session: HandledSession;
@@ -313,9 +314,17 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.unanswered.spoil();
   }
 
+  get #mayLackConnection(): boolean {
+    return this.replies.empty && (this.primaryLink.lost || this.nodes.areShared);
+  }
+
+  waitingBegin(bytes: Uint8Array): WaitingBegin {
+    if (!this.#mayLackConnection || this.transaction.isOpen) return "none";
+    return beginIn(bytes, this.router, this.#extended.names);
+  }
+
   refuseWaiting(type: number, error: Uint8Array): boolean {
-    const mayWait = this.primaryLink.lost || this.nodes.areShared;
-    if (type === 0x53 || !this.replies.empty || !mayWait) return false;
+    if (type === 0x53 || !this.#mayLackConnection) return false;
     this.dropStalled();
     if (type === 0x51 || type === 0x46) this.#queries.refuse(error);
     else this.#extended.ownRequests.refuse(error);
