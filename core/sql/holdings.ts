@@ -102,6 +102,11 @@ export function takenOnOneNode(raw: TaggedNode): Holdings {
     }
     case "CallStmt":
       return takenByCalls(node);
+    case "PrepareStmt": {
+      // Each EXECUTE makes the calls again, also behind a statement that releases them.
+      const taken = takenByCalls(node);
+      return (taken & ~endsWithTransaction) === 0 ? taken : holding.other;
+    }
     case "DiscardStmt":
       return holding.nothing;
     case "CreateFunctionStmt":

@@ -199,6 +199,7 @@ test(
       [`SET ROLE ${user}`, asyncpgReset],
       [`SELECT set_config('role', '${user}', false)`, asyncpgReset],
       [temporary, asyncpgReset],
+      [`PREPARE p AS ${lock}`, asyncpgReset, "EXECUTE p"],
       [`${temporary} ON COMMIT DELETE ROWS`],
       [lock, "SELECT pg_advisory_unlock_all() WHERE false"],
       [`${setTenant(true)}, pg_advisory_lock_shared(1)`],
