@@ -351,6 +351,7 @@ test("pool_mode = statement refuses transactions, and users and databases may ha
     [query("SELECT 1; BEGIN"), query(`${insert}; COMMIT`)],
     [run("BEGIN"), sync, run(insert), sync, run("COMMIT"), sync],
     [run("BEGIN"), query(insert), query("COMMIT")],
+    [parse("b", "BEGIN"), query("EXECUTE b"), query(insert), query("COMMIT")],
   ]) {
     const hasty = await RawClient.login(pgpool.tcp, login);
     hasty.send(Buffer.concat([...pipeline, frame("X")]));

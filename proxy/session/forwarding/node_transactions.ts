@@ -81,7 +81,8 @@ export class NodeTransactions {
     this.mayHaveSet ||= isForSession(facts);
     this.mayHaveSavepoint ||= facts.multiStatement || isSavepoint(facts);
     if (this.#session.ports.leases?.refusesBlocks === true)
-      this.#mayBeRefused ||= begins(facts) || mayHoldSeveral(facts);
+      this.#mayBeRefused ||=
+        begins(facts) || mayHoldSeveral(facts) || facts.statement.kind === "execute";
   }
   /** Whether the request may leave a transaction block open where that is refused. */
   #mayBeRefused = false;
