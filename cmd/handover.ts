@@ -24,7 +24,7 @@ export type Note =
   /** The new process asks for the decisions on the servers, and for the old one's place in the watchdog cluster. */
   | { readonly kind: "node_wanted" }
   /** The old process hands it over; `node` is undefined without a watchdog. */
-  | { readonly kind: "node"; readonly node?: MovedPlace | undefined }
+  | { readonly kind: "node"; readonly node?: MovedPlace | undefined; readonly hasPrimary?: boolean }
   /** The old process keeps it, for this reason. */
   | { readonly kind: "node_stays"; readonly why: string }
   /** The new process serves clients. */

@@ -3,7 +3,8 @@
  * has started, and then serves the clients that it has to their end.
  */
 import { closeSync, rmSync } from "node:fs";
-import { type ClusterState, type NodeId, replicates } from "../core/cluster/state.ts";
+import { type ClusterState, hasPrimary, type NodeId, replicates } from "../core/cluster/state.ts";
+import type { Config } from "../core/config/schema.ts";
 import { PgpoolError } from "../core/errors.ts";
 import type { CancelKey } from "../proxy/cancel_keys.ts";
 import type { ControlPlane } from "../proxy/cluster/control_plane.ts";
@@ -39,6 +40,7 @@ export class Predecessor {
   /** The orders without an answer, by id. */
   readonly #unanswered = new Map<number, (isComplete: boolean) => void>();
   #lastId = 0;
+  #hadPrimary = false;
   readonly #givesUpCharge: boolean;
   #onLost: ((nodes: readonly NodeId[]) => void) | undefined;
 
@@ -135,16 +137,32 @@ export class Predecessor {
     this.send({ kind: "node_wanted" });
     const note = await Promise.race([this.#toldOfNode.promise, this.gone]);
     if (note?.kind === "node_stays") throw new PgpoolError(note.why);
-    return note?.kind === "node" ? note.node : undefined;
+    if (note?.kind !== "node") return undefined;
+    this.#hadPrimary = note.hasPrimary === true;
+    return note.node;
   }
 
   /**
    * Without a watchdog: the old process begins no failover from now on, and no longer writes pgpool_status.
    *
-   * @throws PgpoolError when it cannot give that up now
+   * @throws PgpoolError when this process cannot take over now
    */
-  async takeCharge(): Promise<void> {
-    if (this.#givesUpCharge) await this.takeNode();
+  async takeCharge({ backend_clustering_mode: mode, use_watchdog }: Config): Promise<void> {
+    if (mode === "snapshot_isolation") throw new PgpoolError(needsOneProcess);
+    if (this.#givesUpCharge && !use_watchdog) await this.takeNode();
+  }
+
+  /**
+   * Only a process that has seen the primary gives it a successor.
+   *
+   * @throws PgpoolError when the old process has a primary, and the first search here has found none
+   */
+  requirePrimary(cluster: Pick<ControlPlane, "state" | "stop">): void {
+    const { state } = cluster;
+    if (!this.isThere || !this.#hadPrimary || !hasPrimary(state) || state.primary !== undefined)
+      return;
+    cluster.stop();
+    throw new PgpoolError("the new process does not find the primary");
   }
 
   /** From now on this process accepts clients, and the old one does not. */
@@ -191,6 +209,9 @@ export class Predecessor {
     this.send(cancelNote(key));
   }
 }
+
+const needsOneProcess =
+  "snapshot isolation holds only among the clients of one process: restart pgpool";
 
 /** The new configuration lacks this address. Clients would wait there for ever while the socket is open. */
 function closeUnused({ name, descriptor }: SharedSocket): void {

@@ -240,7 +240,7 @@ class Server {
       downRequests: () => readText(`${this.#workDir}/backend_down_request`),
       drain: (nodes, timeoutMs) => allClients.drain(nodes, timeoutMs),
     });
-    if (watchdog === undefined) await predecessor?.takeCharge();
+    await predecessor?.takeCharge(config);
     cluster.recall(this.#options.discardStatus);
     const engine: Engine = new Engine({
       config,
@@ -383,6 +383,7 @@ class Server {
       if (!control.stopping) {
         await sockets.open();
         await cluster.start();
+        predecessor?.requirePrimary(cluster);
         this.#members?.follow({
           changed: () => {
             cluster.reconfigured();

@@ -56,6 +56,8 @@ type OldServer = OrderedServer & {
 
 /** 0, 1 and 2 are the standard streams. */
 const FIRST_DESCRIPTOR = 3;
+/** No failover begins while the new process has the decisions and does not serve yet. */
+const STARTS_WITHIN_MS = 60_000;
 
 export class UpgradeRequests {
   readonly #server: OldServer;
@@ -76,7 +78,6 @@ export class UpgradeRequests {
 
   get #refusal(): string | undefined {
     const { clients, cluster, recovery, refusal } = this.#server;
-    if (cluster.state.mode === "snapshot_isolation") return needsOneProcess;
     if (cluster.isFailingOver) return "a failover is under way";
     if (recovery.isRunning) return "an online recovery is under way";
     return clients.own.gate.isShut ? "a database is paused: RESUME it first" : refusal();
@@ -116,7 +117,8 @@ export class UpgradeRequests {
     sockets: readonly SharedSocket[],
     answer: (given: UpgradeAnswer) => void,
   ): Promise<void> {
-    const { log, clients, retire, giveUpCharge, handOverNode, takeBack } = this.#server;
+    const { log, clients, cluster, hasWatchdog, retire, giveUpCharge, handOverNode, takeBack } =
+      this.#server;
     const { socketPair, closeDescriptor } = await import("../proxy/transport/kernel/pair.ts");
     const [own, theirs] = socketPair();
     const given = [theirs, ...sockets.map(({ descriptor }) => descriptor)];
@@ -125,7 +127,7 @@ export class UpgradeRequests {
       sockets: sockets.map(({ name }, i) => ({ name, descriptor: FIRST_DESCRIPTOR + 1 + i })),
       disabled: clients.own.gate.named,
       orders: knownOrders,
-      givesUpCharge: !this.#server.hasWatchdog,
+      givesUpCharge: !hasWatchdog,
     };
     log.write("LOG", `starting ${file} to take over from this process`);
     const child = spawn(file, [...args, ...process.argv.slice(2)], {
@@ -145,6 +147,9 @@ export class UpgradeRequests {
       takeBack();
       answer({ kind: "failed", why });
     };
+    const endIfHanging = () => {
+      if (state === "starting") child.kill("SIGKILL");
+    };
     child.once("error", ({ message }) => fail(message));
     child.once("exit", (code, signal) => fail(`the new process ended with ${signal ?? code}`));
     const channel = await openChannel(own, {
@@ -154,7 +159,9 @@ export class UpgradeRequests {
             const why = this.#refusal;
             if (why !== undefined) return channel.send({ kind: "node_stays", why });
             giveUpCharge();
-            return channel.send({ kind: "node", node: handOverNode() });
+            if (!hasWatchdog) setTimeout(endIfHanging, STARTS_WITHIN_MS).unref();
+            const hasPrimary = cluster.state.primary !== undefined;
+            return channel.send({ kind: "node", node: handOverNode(), hasPrimary });
           }
           case "started": {
             state = "serving";
@@ -178,8 +185,6 @@ export class UpgradeRequests {
   }
 }
 
-const needsOneProcess =
-  "snapshot isolation holds only among the clients of one process: restart pgpool";
 const needsKernel =
   "its sockets cannot be handed on: that takes transport = kernel, which needs Linux";
 

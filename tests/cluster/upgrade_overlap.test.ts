@@ -198,6 +198,15 @@ test("in native replication both processes write to the same nodes", async () =>
   await attached;
 }, 60_000);
 
+test("the old process stays in charge when the new one does not find the primary", async () => {
+  await using scope = new Scope();
+  const { pgpool, upgrade } = await stage(scope, { backend_flag1: "ALLOW_TO_FAILOVER" });
+  pgpool.writeFiles({ backend_port0: await freePort() });
+  expect((await upgrade()).stderr).toContain("does not find the primary");
+  await pgpool.pcp(["detach_node", "-n", "1"]);
+  expect(pgpool.status()).toMatch(/^(up|waiting)\ndown\n$/);
+}, 60_000);
+
 test("snapshot isolation allows no second process", async () => {
   await using scope = new Scope();
   const config = { backend_clustering_mode: "snapshot_isolation" };
