@@ -346,8 +346,9 @@ export class Failover {
     this.#unfinished = false;
     for (;;) {
       const found = await this.#findOnce();
-      this.#searched();
-      if (found !== undefined) this.#lost = undefined;
+      // With a primary `search` resolves only when the state has it.
+      if (found === undefined) this.#searched();
+      else this.#lost = undefined;
       if (found !== undefined || this.#isHopeless(this.#searchingSince)) {
         this.#searchingSince = undefined;
         if (found === undefined) controller.forgetLostPrimary();
