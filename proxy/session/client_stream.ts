@@ -46,8 +46,8 @@ export interface MessageReader {
   hasRest?(end: number): boolean;
   /** The first `size` bytes belong to that rest. */
   passRest?(size: number, isLast: boolean): void;
-  /** Whether the first message of these bytes belongs to a BEGIN that waits for a connection. */
-  waitingBegin?(bytes: Uint8Array): WaitingBegin;
+  /** Whether the first message of these chunks belongs to a BEGIN that waits for a connection. */
+  waitingBegin?(chunks: readonly Uint8Array[]): WaitingBegin;
 }
 
 /** The session, as far as this class needs it. */
@@ -133,9 +133,8 @@ export class ClientStream {
   }
 
   get waitingBegin(): WaitingBegin {
-    const [first, next] = (this.#isStalled && this.#backlog) || [];
-    const begin = (first && this.#session.requests.waitingBegin?.(first)) ?? "none";
-    return begin === "alone" && next !== undefined ? "followed" : begin;
+    if (!this.#isStalled || this.#backlog === undefined) return "none";
+    return this.#session.requests.waitingBegin?.(this.#backlog) ?? "none";
   }
 
   get isReading(): boolean {
@@ -166,7 +165,7 @@ export class ClientStream {
     if (state === "ended" || state === "leaving") return;
     if (state !== "ready") {
       this.#backlog = withItem(this.#backlog, copyOfChunk(chunk));
-      this.#session.ports.client.pause();
+      this.#limitBacklog();
       return;
     }
     const { requests } = this.#session;
@@ -299,7 +298,7 @@ export class ClientStream {
   // ---------------------------------------------------------------- waiting
 
   #stall(rest: Uint8Array): void {
-    const { ports, requests } = this.#session;
+    const { requests } = this.#session;
     this.#state = "stalled";
     this.#backlog ??= [];
     if (requests.keepsMessages) {
@@ -307,9 +306,14 @@ export class ClientStream {
       return; // the client is paused when it sends more
     }
     this.#backlog.unshift(copyOfChunk(rest));
-    // The session must know whether more follows, in case it refuses the BEGIN.
-    if (this.waitingBegin === "alone" && !this.#nodesFull) ports.client.resume();
-    else ports.client.pause();
+    this.#limitBacklog();
+  }
+
+  /** Pauses the client, except behind a BEGIN: the session must know whether more follows, in case it refuses that. */
+  #limitBacklog(): void {
+    const { client } = this.#session.ports;
+    if (this.waitingBegin === "alone" && !this.#nodesFull) client.resume();
+    else client.pause();
   }
 
   /** Continues to read where the session has stopped. It may have to stop there again. */

@@ -34,6 +34,8 @@ export type NodeStatementLabel = "" | "Parse" | "Bind" | "Execute";
 /** The functions that a session calls. */
 export interface SessionPorts {
   readonly client: ByteSink;
+  /** Whether a PAUSE keeps messages of the client from the session. */
+  readonly isHeld?: boolean;
   /** Is called at least once. */
   ended(end: SessionEnd): void;
   /** The session has thrown this, and ends. */
@@ -187,6 +189,7 @@ export interface SessionContext {
   readonly stream: {
     readonly isAtRest: boolean;
     readonly isReadingLast: boolean;
+    readonly waitingType: number | undefined;
     readonly isMidMessage: boolean;
     readAgain(bytes: Uint8Array): void;
     pauseForNodes(): void;

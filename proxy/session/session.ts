@@ -195,7 +195,8 @@ export class Session implements HandledSession {
   cancelWaiting(error: PgpoolError = cancelled): boolean {
     const type = this.run(() => this.stream.waitingType);
     if (type === undefined) return false;
-    if (this.run(() => this.stream.waitingBegin) === "followed") {
+    const begin = this.run(() => this.stream.waitingBegin);
+    if (begin === "followed" || (begin === "alone" && this.ports.isHeld === true)) {
       this.end({ kind: "broken", why: error.message }, toErrorResponse(error, "FATAL"));
       return true;
     }

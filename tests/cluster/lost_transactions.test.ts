@@ -3,12 +3,16 @@
 import { expect, test } from "bun:test";
 import {
   bind,
+  cancelRequest,
+  closeStatement,
   cString,
+  eventually,
   execute,
   frame,
   gatherResult,
   parse,
-  type RawClient,
+  RawClient,
+  superuser,
   sync,
 } from "./harness.ts";
 import { upkeepStage } from "./upkeep_stage.ts";
@@ -25,36 +29,52 @@ async function outcomeOf(client: RawClient, request: Uint8Array): Promise<string
 }
 
 test(
-  "no write runs behind a BEGIN that has found no connection",
-  withStage(
-    { default_pool_size: 1, query_wait_timeout: 3 },
-    async ({ user, connect, untilPool }) => {
-      const write = simple(`INSERT INTO ${user} VALUES (1)`);
-      const prepared = Buffer.concat([bind("begin"), execute(), sync]);
-      const cases = [];
-      for (const begin of [simple("BEGIN"), extended("BEGIN"), prepared])
-        for (const follows of ["at once", "later", "never"]) {
-          const client = await connect();
-          await outcomeOf(client, Buffer.concat([parse("begin", "BEGIN"), sync]));
-          for (const _ of [1, 2, 3])
-            for (const request of [begin, write, simple("ROLLBACK")])
-              await outcomeOf(client, request);
-          cases.push({ client, begin, follows });
-        }
-      const holder = await connect();
+  "no write runs behind a BEGIN that is cancelled while it waits for a connection",
+  withStage({ default_pool_size: 1 }, async ({ pgpool, operator, user, connect, untilPool }) => {
+    const write = simple(`INSERT INTO ${user} VALUES (1)`);
+    const prepared = Buffer.concat([bind("begin"), execute(), sync]);
+    const holder = await connect();
+    const observer = await connect({ user: superuser, database: "pgbouncer" });
+    /** The client sends `first`, and `later` while that waits. Returns the severity of its error. */
+    const cancelled = async (
+      first: readonly Uint8Array[],
+      later: readonly Uint8Array[],
+      pauses = false,
+    ) => {
+      const client = await RawClient.connect(pgpool.tcp);
+      const { key } = await client.login({ user, database: "test", password: "old" });
+      if (key === undefined) throw new Error("there is no cancel key");
+      await outcomeOf(client, Buffer.concat([parse("begin", "BEGIN"), sync]));
+      for (const _ of [1, 2, 3])
+        for (const request of [simple("BEGIN"), write, simple("ROLLBACK")])
+          await outcomeOf(client, request);
       await holder.rows("BEGIN; SELECT 1");
-      for (const { client, begin, follows } of cases)
-        client.send(follows === "at once" ? Buffer.concat([begin, write]) : begin);
-      await untilPool("cl_waiting", cases.length);
-      for (const { client, follows } of cases) if (follows === "later") client.send(write);
-      for (const { client, follows } of cases) {
-        const { errors } = gatherResult(await client.until("E"));
-        expect(errors).toMatchObject([{ C: "53300", S: follows === "never" ? "ERROR" : "FATAL" }]);
-      }
-      await holder.rows("COMMIT");
-      expect(await holder.rows(`TABLE ${user}`)).toEqual([]);
-    },
-  ),
+      client.send(Buffer.concat(first));
+      await untilPool("cl_waiting", 1);
+      const paused = pauses && operator.rows("PAUSE");
+      if (pauses)
+        await eventually(
+          () => observer.rows("SHOW STATE"),
+          (rows) => rows.some(({ key, value }) => key === "paused" && value === "yes"),
+        );
+      client.send(...later);
+      const canceller = await RawClient.connect(pgpool.tcp);
+      canceller.send(cancelRequest(key.pid, key.secret));
+      const [error] = gatherResult(await client.until("E")).errors;
+      await Promise.all([canceller.closed(), holder.rows("COMMIT"), paused]);
+      client.destroy();
+      return error?.S;
+    };
+    for (const begin of [simple("BEGIN"), extended("BEGIN"), prepared]) {
+      expect(await cancelled([begin], [])).toBe("ERROR");
+      expect(await cancelled([begin, write], [])).toBe("FATAL");
+      expect(await cancelled([begin], [write])).toBe("FATAL");
+    }
+    expect(await cancelled([closeStatement("none"), prepared, write], [])).toBe("FATAL");
+    expect(await cancelled([bind("begin"), execute()], [sync])).toBe("ERROR");
+    expect(await holder.rows(`TABLE ${user}`)).toEqual([]);
+    expect(await cancelled([prepared], [write], true)).toBe("FATAL");
+  }),
 );
 
 for (const pool_mode of ["session", "transaction"])

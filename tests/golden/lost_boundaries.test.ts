@@ -1,32 +1,53 @@
-/** Drivers send no ROLLBACK after a failed COMMIT, so that must leave no transaction. */
-import { expect, test } from "bun:test";
+/** The primary is lost while a BEGIN or a COMMIT is under way. */
+import { describe, expect, test } from "bun:test";
+import { FrameDecoder } from "../../core/wire/frame.ts";
 import { messageOf } from "./conversation.ts";
 import { concat, Stage, type StageNode } from "./stage.ts";
 
 const run = (sql: string) => [`P "" ${sql}`, 'B "" ""', 'E ""'];
 const write = "INSERT INTO t VALUES (1)";
 
-for (const shares of [false, true])
+describe.each([false, true])("with shared connections: %p", (shares) => {
+  /** The status in each ReadyForQuery for `unanswered`. */
+  function statusesOf(answered: readonly string[], unanswered: readonly string[]): string {
+    const told: Uint8Array[] = [];
+    const stage = new Stage({
+      nodes: 1,
+      shares,
+      onClient: (bytes) => void told.push(bytes.slice()),
+    });
+    stage.say(concat(answered.map(messageOf)));
+    stage.settle();
+    told.length = 0;
+    stage.say(concat(unanswered.map(messageOf)));
+    const primary = stage.nodes[0] as StageNode;
+    primary.gone = true;
+    stage.session.nodeLost(primary.link, "lost");
+    stage.settle();
+    expect(Buffer.concat(told).toString()).toContain("57P01");
+    const frames = [...new FrameDecoder({ bodySizeMax: 0xffff }).push(concat(told))];
+    return Buffer.concat(
+      frames.filter(({ type }) => type === 0x5a).map(({ body }) => body),
+    ).toString();
+  }
+
+  // Drivers send no ROLLBACK after a failed COMMIT, nor after a failed BEGIN.
   test.each([
     [run("COMMIT"), "I"],
     [run("ROLLBACK"), "I"],
     [['P "" COMMIT'], "E"],
     [[...run(write), ...run("COMMIT")], "E"],
-  ])(`shared: ${shares}; the primary is lost with %j under way`, (messages, status) => {
-    let told = "";
-    const onClient = (bytes: Uint8Array) => {
-      told += Buffer.from(bytes).toString();
-    };
-    const stage = new Stage({ nodes: 1, shares, onClient });
-    for (const sql of ["BEGIN", write]) {
-      stage.say(messageOf(`Q ${sql}`));
-      stage.settle();
-    }
-    stage.say(concat([...messages, "S"].map(messageOf)));
-    const primary = stage.nodes[0] as StageNode;
-    primary.gone = true;
-    stage.session.nodeLost(primary.link, "lost");
-    stage.settle();
-    expect(told).toContain("57P01");
-    expect(told.at(-1)).toBe(status);
+  ])("%j leaves the status %s", (messages, status) => {
+    expect(statusesOf(["Q BEGIN", `Q ${write}`], [...messages, "S"])).toBe(status);
   });
+
+  test.each([
+    [[`Q ${write}`], ["Q BEGIN"]],
+    [[`Q ${write}`], [...run("BEGIN"), "S"]],
+    [[...run("BEGIN"), "H"], ["S"]],
+  ])("%j, %j leaves a failed transaction only for requests behind it", (answered, begin) => {
+    const rest = ["Q SELECT n FROM t", `Q ${write}`, "Q ROLLBACK"];
+    expect(statusesOf(answered, begin)).toBe("I");
+    expect(statusesOf(answered, [...begin, ...rest])).toBe("EEEI");
+  });
+});

@@ -101,6 +101,9 @@ class Ledger {
   /** It has been told that it cannot know. */
   isUncertain = false;
   readonly contradictions: string[] = [];
+  /** The client sends a BEGIN. If that is lost, the requests behind it fail as its transaction. */
+  sendsBegin = false;
+  #mayLackBegin = false;
   #pending = 0;
   #status = "I";
   #copiesOut = false;
@@ -122,6 +125,7 @@ class Ledger {
         this.#pending = 0;
         this.#copiesOut = false;
         this.#heard.error = true;
+        this.#mayLackBegin ||= this.sendsBegin && errorField(told, "C") === "57P01";
         if (errorField(told, "H")?.startsWith("It may have been executed")) this.isUncertain = true;
         break;
       case "ReadyForQuery":
@@ -150,6 +154,7 @@ class Ledger {
       before === status ||
       (status === "I" && (ended || error)) ||
       (before === "I" && (began || ended)) ||
+      (status === "E" && error && this.#mayLackBegin) ||
       (before === "T" && error) ||
       (before === "E" && ended);
     if (!isExplained) this.contradictions.push(`${before} and then ${status} for no reason`);
@@ -375,6 +380,7 @@ function checkWrites(
   const happened: string[] = [];
   const decoder = new FrameDecoder({ bodySizeMax: 0x3fff_ffff });
   const ledger = new Ledger();
+  ledger.sendsBegin = script.some((raw) => sqlOf(raw).startsWith("BEGIN"));
   const inputs = new WeakMap<StageNode, FrameDecoder>();
   const stage = new Stage({
     nodes,

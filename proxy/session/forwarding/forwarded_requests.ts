@@ -318,9 +318,9 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     return this.replies.empty && (this.primaryLink.lost || this.nodes.areShared);
   }
 
-  waitingBegin(bytes: Uint8Array): WaitingBegin {
+  waitingBegin(chunks: readonly Uint8Array[]): WaitingBegin {
     if (!this.#mayLackConnection || this.transaction.isOpen) return "none";
-    return beginIn(bytes, this.router, this.#extended.names);
+    return beginIn(chunks, this.router, this.#extended.names);
   }
 
   refuseWaiting(type: number, error: Uint8Array): boolean {

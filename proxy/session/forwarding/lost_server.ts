@@ -7,9 +7,9 @@ import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { undoesPart } from "../../../core/sql/transaction_end.ts";
 import { commandComplete, errorResponse, readyForQuery } from "../../../core/wire/backend.ts";
 import { type DueResponse, endsRequest, IDLE, type NodeLink } from "../due_response.ts";
-import { isSavepoint } from "../effects.ts";
+import { begins, isSavepoint } from "../effects.ts";
 import { transactionFailed } from "../messages.ts";
-import { commitOf, endAlone } from "../transaction_ends.ts";
+import { commitOf, endAlone, mayEnd } from "../transaction_ends.ts";
 import { acceptanceOf, EmulatedServer, type EmulationOptions, factsOf } from "./emulated_server.ts";
 import { isAsking } from "./questions.ts";
 
@@ -28,7 +28,18 @@ export function connectionLost(
 
 const unknownOutcome = "It may have been executed all the same: look before you repeat it.";
 
+interface LossOptions extends EmulationOptions {
+  readonly why: string;
+  /** Whether the client has run a BEGIN, of which no ReadyForQuery may have told. */
+  readonly hasBegun: boolean;
+  /** Whether the client has sent messages that no node has received. */
+  readonly hasSentMore: () => boolean;
+}
+
 export class LostServer extends EmulatedServer {
+  readonly #hasSentMore: () => boolean;
+  /** Whether the client expects a block behind the present request, which the server has not confirmed. */
+  #expectsBlock: boolean;
   readonly #why: string;
   /** Whether a transaction was open that the client has not ended yet. Undefined until the first answer. */
   #inTransaction: boolean | undefined;
@@ -41,9 +52,11 @@ export class LostServer extends EmulatedServer {
   #state: "waiting" | "untold" | "told" | "misled" = "waiting";
 
   /** No answer is given before `begin`. */
-  constructor(options: EmulationOptions & { readonly why: string }) {
+  constructor(options: LossOptions) {
     super(options);
     this.#why = options.why;
+    this.#hasSentMore = options.hasSentMore;
+    this.#expectsBlock = options.hasBegun && options.link.status === IDLE;
     this.#halfDone = options.link.inSegment;
   }
 
@@ -76,7 +89,7 @@ export class LostServer extends EmulatedServer {
     }
   }
 
-  /** A COMMIT ends its transaction also when it fails, as drivers send no ROLLBACK then. */
+  /** A plain COMMIT ends its transaction also when it fails, as drivers send no ROLLBACK then. */
   #prepare(due: DueResponse): Uint8Array {
     const failsAtExecute = !due.interrupted && endingOf(due) !== undefined;
     if (failsAtExecute || !this.#fails(due)) return acceptanceOf(due);
@@ -108,14 +121,17 @@ export class LostServer extends EmulatedServer {
   }
 
   #ready(): Uint8Array {
-    this.#halfDone = false;
+    // Requests that were sent behind a lost BEGIN must fail, or the next server would commit them one by one.
+    if (this.#expectsBlock && (this.link.queue.size > 1 || this.#hasSentMore()))
+      this.#inTransaction = true;
+    this.#halfDone = this.#expectsBlock = false;
     return readyForQuery(this.#inTransaction ? "E" : "I");
   }
 
   #execute(due: DueResponse): Uint8Array {
     const fails = this.#fails(due);
     const answer = fails ? this.#failure(due) : rolledBack;
-    if (endingOf(due) !== undefined) this.#inTransaction = false;
+    if (endingOf(due) !== undefined) this.#inTransaction = this.#expectsBlock = false;
     return answer;
   }
 
@@ -137,12 +153,27 @@ export class LostServer extends EmulatedServer {
 
   #failure(due: DueResponse): Uint8Array {
     const facts = factsOf(due);
+    this.#noteSkipped();
     const isKnown = this.#state !== "untold" && !due.interrupted && endingOf(due) === undefined;
     if (facts !== undefined && usesSavepoint(facts)) this.#state = "misled";
     else if (this.#state === "untold") this.#state = "told";
     if (isKnown) return transactionFailed;
     const hint = due.interrupted && this.#mayBeDone() ? unknownOutcome : undefined;
     return connectionLost("ERROR", this.link, this.#why, hint);
+  }
+
+  /** Follows the BEGIN and COMMIT in the rest of the request, which an error ends. */
+  #noteSkipped(): void {
+    const { queue } = this.link;
+    for (let i = 0; i < queue.size; i++) {
+      const due = queue.at(i) as DueResponse;
+      const facts = factsOf(due);
+      // The Execute of a statement may still come while its segment is open.
+      const mayRun = due.kind === "Query" || due.kind === "Execute" || this.link.inSegment;
+      if (facts !== undefined && mayRun)
+        this.#expectsBlock = !mayEnd(facts) && (this.#expectsBlock || begins(facts));
+      if (endsRequest(due)) return;
+    }
   }
 
   /** Whether the server may have committed this message, or one that will be skipped with it. */

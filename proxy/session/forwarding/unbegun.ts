@@ -139,7 +139,7 @@ export class Unbegun extends EmulatedServer {
     const answer = this.#answer(due, follows && due.failed);
     if (!endsRequest(due)) return answer;
     // After an error of the main node alone, pgpool makes the transaction fail here by a message that is kept.
-    if (follows && main.status !== FAILED) this.status = main.status;
+    if (follows && (main.status !== FAILED || main.lost)) this.status = main.status;
     this.#mainSkips = false;
     this.told = this.status;
     return Buffer.concat([answer, readyWith(this.status)]);

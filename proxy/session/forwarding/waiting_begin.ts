@@ -13,20 +13,36 @@ import type { ClientNames } from "../statements/client_names.ts";
 /** `followed`: the client has sent more behind the request with the BEGIN. */
 export type WaitingBegin = "none" | "alone" | "followed";
 
-/** `bytes` begin with the message that waits. */
+/** A request beyond these limits counts as followed, as the session stops reading. */
+const REQUEST_SIZE_MAX = 64 * 1024;
+const CHUNKS_MAX = 64;
+
+/** `chunks` begin with the message that waits. */
 export function beginIn(
-  bytes: Uint8Array,
+  chunks: readonly Uint8Array[],
   router: SessionRouter,
   names: ClientNames,
 ): WaitingBegin {
-  const facts = firstStatementIn(bytes, router, names);
+  const bytes = (chunks.length === 1 && chunks[0]) || Buffer.concat(chunks);
+  const facts = firstStatementIn(behindCloses(bytes), router, names);
   if (facts === undefined || !begins(facts)) return "none";
+  if (bytes.length > REQUEST_SIZE_MAX || chunks.length > CHUNKS_MAX) return "followed";
   for (let at = 0; at + 5 <= bytes.length; ) {
     const endsRequest = bytes[at] === FRONTEND.Query || bytes[at] === FRONTEND.Sync;
-    at += 1 + Math.max(4, int32(bytes, at + 1));
+    at = endOfMessage(bytes, at);
     if (endsRequest && at < bytes.length) return "followed";
   }
   return "alone";
+}
+
+/** The session has not checked these lengths yet. */
+const endOfMessage = (bytes: Uint8Array, at: number): number =>
+  at + 1 + Math.max(4, int32(bytes, at + 1));
+
+function behindCloses(bytes: Uint8Array): Uint8Array {
+  let at = 0;
+  while (bytes[at] === FRONTEND.Close) at = endOfMessage(bytes, at);
+  return at === 0 ? bytes : bytes.subarray(at);
 }
 
 function firstStatementIn(
@@ -34,7 +50,7 @@ function firstStatementIn(
   router: SessionRouter,
   names: ClientNames,
 ): StatementFacts | undefined {
-  const end = 1 + int32(bytes, 1);
+  const end = endOfMessage(bytes, 0);
   if (end > bytes.length) return undefined;
   const [type] = bytes;
   // A Parse has the statement's name in front, and a Bind that of the portal.
