@@ -34,7 +34,15 @@ function client(shares: boolean) {
     standby.gone = true;
     stage.session.nodeLost(standby.link, "lost");
   };
-  return { say, loseStandby };
+  /** The standby is lost before any node has answered these messages. */
+  const loseDuring = (...requests: readonly (readonly string[])[]) => {
+    stage.say(concat(requests.flat().map(messageOf)));
+    stage.runTasks();
+    loseStandby();
+    stage.settle();
+    return told.splice(0);
+  };
+  return { say, loseStandby, loseDuring };
 }
 
 describe.each([false, true])("with shared connections: %p", (shares) => {
@@ -51,6 +59,21 @@ describe.each([false, true])("with shared connections: %p", (shares) => {
       "25P02",
     ]);
     expect(say(...["COMMIT", read].map(request))).toEqual(["ROLLBACK", "SELECT 1"]);
+  });
+
+  test("the next transaction goes on when the COMMIT was sent", () => {
+    const { say, loseDuring } = client(shares);
+    say(extended(begin), extended(read));
+    const told = loseDuring(run("COMMIT"), run("BEGIN"), extended("INSERT INTO t VALUES (1)"));
+    expect(told.slice(0, 3)).toEqual(["COMMIT", "BEGIN", "INSERT 0 1"]);
+    expect(say(extended("COMMIT"))).toEqual(["COMMIT"]);
+  });
+
+  test("each request under way gets an error", () => {
+    const { say, loseDuring } = client(shares);
+    say(...[begin, read, "COMMIT"].map(extended));
+    const told = loseDuring(run(begin), ...[read, read, "ROLLBACK"].map(extended));
+    expect(told).toHaveLength(4);
   });
 
   test("a segment that is open on the primary gets the error", () => {

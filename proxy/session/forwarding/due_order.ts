@@ -264,8 +264,16 @@ export class DueOrder {
   #failWith(error: Uint8Array, dues: readonly DueResponse[]): Lost {
     let lost: Lost = "none";
     let last: DueResponse | undefined;
-    for (const due of dues) {
-      if (due.shows === "all" && due.isRead !== "no") {
+    const failing = new Set(dues);
+    for (let i = 0; failing.size > 0 && i < this.order.size; i++) {
+      const due = this.order.at(i) as DueResponse;
+      const isSeen = due.shows === "all" && due.isRead !== "no";
+      if (!failing.delete(due)) {
+        // Another node answers the end of this request, and the next request needs an error of its own.
+        if (lost === "open" && isSeen && endsRequest(due)) [due.hasLost, lost] = [true, "failed"];
+        continue;
+      }
+      if (isSeen) {
         due.instead = lost === "open" ? nothing : error;
         lost = endsRequest(due) ? "failed" : "open";
         last = due;

@@ -12,6 +12,7 @@ import type { SessionContext, SessionEnd } from "../ports.ts";
 import type { Lost } from "./due_order.ts";
 import { DIVERGED } from "./leaving_nodes.ts";
 import { connectionLost, LostServer } from "./lost_server.ts";
+import { isEndDue } from "./node_transactions.ts";
 
 /** The session whose connections are lost. */
 export interface LosingSession extends SessionContext {
@@ -99,7 +100,7 @@ export class Losses {
       replies.proceed();
       return;
     }
-    const hadSnapshot = this.#session.router.snapshotNode === link.id;
+    const hadSnapshot = this.#session.router.snapshotNode === link.id && !isEndDue(replies, link);
     const error = connectionLost("ERROR", link, message);
     const lost = replies.drop(link, error);
     if (lost !== "none") this.#failTransaction(lost);

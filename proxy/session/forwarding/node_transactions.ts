@@ -307,7 +307,7 @@ export class NodeTransactions {
 }
 
 /** Whether the node was sent a later COMMIT or ROLLBACK. Then a further message would reach it behind its transaction. */
-function isEndDue(replies: Replies, link: NodeLink): boolean {
+export function isEndDue(replies: Replies, link: NodeLink): boolean {
   for (let i = 0; i < replies.size; i++) {
     const due = replies.at(i);
     const facts = due?.kind === "Query" || due?.kind === "Execute" ? factsOf(due) : undefined;
