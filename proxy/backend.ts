@@ -69,6 +69,8 @@ export class Backend implements ConnHandler {
   /** The server's NegotiateProtocolVersion, which each client of the connection gets. */
   readonly negotiated: Uint8Array | undefined;
   onIdleLost: IdleListener | undefined;
+  /** A query of pgpool's own that waits for its answer. */
+  ownQuery: { abandon(): void } | undefined;
   /**
    * While pgpool runs statements of its own on a client's connection: the bytes that answer none of them, such as
    * notifications. They may end within a message. Undefined at other times.
@@ -201,6 +203,7 @@ export class Backend implements ConnHandler {
     if (this.#closed) return;
     this.#closed = true;
     this.onIdleLost = undefined;
+    this.ownQuery?.abandon();
     this.conn.handler = deaf;
     this.conn.send(terminateMessage);
     this.conn.end();

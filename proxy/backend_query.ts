@@ -79,7 +79,7 @@ class RowReader implements ConnHandler {
     const giveUp = () => this.#end(new Error(`no answer within ${timeoutMs} ms`));
     if (timeoutMs !== undefined) this.#timer = setTimeout(giveUp, timeoutMs);
     for (const bytes of unasked?.splice(0) ?? []) this.#decoder.add(bytes);
-    conn.handler = this;
+    conn.handler = this.#backend.ownQuery = this;
     conn.resume(); // a client that read slowly may have left it paused
     conn.send(messages);
   }
@@ -115,7 +115,13 @@ class RowReader implements ConnHandler {
     this.#backend.onClose();
   }
 
+  /** pgpool closes the connection. */
+  abandon(): void {
+    this.#end(new ChannelClosed("connection closed"));
+  }
+
   #end(error: Error | undefined): void {
+    this.#backend.ownQuery = undefined;
     clearTimeout(this.#timer);
     this.#backend.conn.handler = this.#backend;
     if (error === undefined) this.#resolve(this.#rows);

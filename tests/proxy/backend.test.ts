@@ -31,6 +31,13 @@ describe("a backend", () => {
     await expect(queryRows(backend, "SELECT 1")).rejects.toThrow("connection closed");
   }, 2000);
 
+  test("that pgpool closes keeps no question waiting", async () => {
+    const backend = await open(new ServerConn([says(letIn)]));
+    const answer = queryRows(backend, "SELECT 1");
+    backend.close();
+    await expect(answer).rejects.toThrow("connection closed");
+  }, 2000);
+
   test("may be cancelled until the server has dealt with the request", async () => {
     const backend = await open(new ServerConn([says(letIn)]));
     const request = new ServerConn([]);
