@@ -346,7 +346,7 @@ export class Failover {
     this.#unfinished = false;
     for (;;) {
       const found = await this.#findOnce();
-      // With a primary `search` resolves only when the state has it.
+      // A search that has succeeded resolves later, when the state has the primary.
       if (found === undefined) this.#searched();
       else this.#lost = undefined;
       if (found !== undefined || this.#isHopeless(this.#searchingSince)) {

@@ -122,6 +122,11 @@ export class ClientStream {
     return this.#partial !== undefined;
   }
 
+  /** Whether a message, or its beginning, has arrived that the session has not handled. */
+  get hasUnhandled(): boolean {
+    return this.#isStalled || this.hasPartialMessage;
+  }
+
   /** Whether the next bytes may be sent on without being read here. */
   get isAtRest(): boolean {
     return this.#isReady && !this.#nodesFull && this.#isBetweenMessages;

@@ -189,7 +189,7 @@ export interface SessionContext {
   readonly stream: {
     readonly isAtRest: boolean;
     readonly isReadingLast: boolean;
-    readonly waitingType: number | undefined;
+    readonly hasUnhandled: boolean;
     readonly isMidMessage: boolean;
     readAgain(bytes: Uint8Array): void;
     pauseForNodes(): void;

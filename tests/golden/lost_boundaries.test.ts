@@ -31,6 +31,32 @@ describe.each([false, true])("with shared connections: %p", (shares) => {
     ).toString();
   }
 
+  /** The primary has run all of `pipeline`, and is lost when it has answered so many messages. The standby answers later. */
+  function toldOf(pipeline: readonly string[], answers: number, nodes: number): string {
+    const told: Uint8Array[] = [];
+    const stage = new Stage({ nodes, shares, onClient: (bytes) => void told.push(bytes.slice()) });
+    const primary = stage.nodes[0] as StageNode;
+    stage.say(concat(["Q BEGIN", `Q ${write}`].map(messageOf)));
+    stage.settle();
+    stage.say(concat(pipeline.map(messageOf)));
+    stage.runTasks();
+    stage.hear(primary, answers);
+    primary.work();
+    primary.gone = true;
+    stage.session.nodeLost(primary.link, "lost");
+    stage.settle();
+    return Buffer.concat(told).toString();
+  }
+
+  test("writes behind an answered COMMIT leave no transaction", () => {
+    expect(toldOf(["Q COMMIT", `Q ${write}`, `Q ${write}`], 1, 2)).toEndWith("I");
+  });
+
+  test("the client hears that a write behind an unanswered COMMIT may have run", () => {
+    const told = toldOf([...run(write), ...run("COMMIT"), "S", ...run(write), "S"], 0, 1);
+    expect(told.match(/may have been executed/g)).toHaveLength(2);
+  });
+
   // Drivers send no ROLLBACK after a failed COMMIT, nor after a failed BEGIN.
   test.each([
     [run("COMMIT"), "I"],

@@ -163,8 +163,8 @@ export class Losses {
     const lostServer = new LostServer({
       link,
       why: message,
-      hasBegun: session.transaction.status !== "I",
-      hasSentMore: () => session.stream.waitingType !== undefined || session.ports.isHeld === true,
+      hasBegun: () => session.transaction.status !== "I",
+      hasSentMore: () => session.stream.hasUnhandled || session.ports.isHeld === true,
       deliver: (bytes) => this.#heardInstead(link, bytes),
       soon: (task) => session.ports.soon(task),
     });

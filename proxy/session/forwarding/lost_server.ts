@@ -30,17 +30,18 @@ const unknownOutcome = "It may have been executed all the same: look before you 
 
 interface LossOptions extends EmulationOptions {
   readonly why: string;
-  /** Whether the client has run a BEGIN, of which no ReadyForQuery may have told. */
-  readonly hasBegun: boolean;
+  /** Whether a BEGIN was answered, be it without its Sync. */
+  readonly hasBegun: () => boolean;
   /** Whether the client has sent messages that no node has received. */
   readonly hasSentMore: () => boolean;
 }
 
 export class LostServer extends EmulatedServer {
-  readonly #hasSentMore: () => boolean;
-  /** Whether the client expects a block behind the present request, which the server has not confirmed. */
-  #expectsBlock: boolean;
-  readonly #why: string;
+  readonly #loss: LossOptions;
+  /** Whether the present request would have opened a transaction block. */
+  #expectsBlock = false;
+  /** Whether the server may have ended the block, and so have committed later requests. */
+  #mayHaveEnded = false;
   /** Whether a transaction was open that the client has not ended yet. Undefined until the first answer. */
   #inTransaction: boolean | undefined;
   /** The server has answered a part of a segment, which only its Sync would have committed. */
@@ -54,9 +55,7 @@ export class LostServer extends EmulatedServer {
   /** No answer is given before `begin`. */
   constructor(options: LossOptions) {
     super(options);
-    this.#why = options.why;
-    this.#hasSentMore = options.hasSentMore;
-    this.#expectsBlock = options.hasBegun && options.link.status === IDLE;
+    this.#loss = options;
     this.#halfDone = options.link.inSegment;
   }
 
@@ -67,7 +66,10 @@ export class LostServer extends EmulatedServer {
 
   protected answerTo(due: DueResponse): Uint8Array | undefined {
     if (this.#state === "waiting") return undefined;
-    this.#inTransaction ??= this.link.status !== IDLE;
+    if (this.#inTransaction === undefined) {
+      this.#inTransaction = this.link.status !== IDLE;
+      this.#expectsBlock = !this.#inTransaction && this.#loss.hasBegun();
+    }
     return this.#answer(due);
   }
 
@@ -122,7 +124,7 @@ export class LostServer extends EmulatedServer {
 
   #ready(): Uint8Array {
     // Requests that were sent behind a lost BEGIN must fail, or the next server would commit them one by one.
-    if (this.#expectsBlock && (this.link.queue.size > 1 || this.#hasSentMore()))
+    if (this.#expectsBlock && (this.link.queue.size > 1 || this.#loss.hasSentMore()))
       this.#inTransaction = true;
     this.#halfDone = this.#expectsBlock = false;
     return readyForQuery(this.#inTransaction ? "E" : "I");
@@ -153,13 +155,13 @@ export class LostServer extends EmulatedServer {
 
   #failure(due: DueResponse): Uint8Array {
     const facts = factsOf(due);
+    const hint = due.interrupted && this.#mayBeDone() ? unknownOutcome : undefined;
     this.#noteSkipped();
     const isKnown = this.#state !== "untold" && !due.interrupted && endingOf(due) === undefined;
     if (facts !== undefined && usesSavepoint(facts)) this.#state = "misled";
     else if (this.#state === "untold") this.#state = "told";
     if (isKnown) return transactionFailed;
-    const hint = due.interrupted && this.#mayBeDone() ? unknownOutcome : undefined;
-    return connectionLost("ERROR", this.link, this.#why, hint);
+    return connectionLost("ERROR", this.link, this.#loss.why, hint);
   }
 
   /** Follows the BEGIN and COMMIT in the rest of the request, which an error ends. */
@@ -170,15 +172,17 @@ export class LostServer extends EmulatedServer {
       const facts = factsOf(due);
       // The Execute of a statement may still come while its segment is open.
       const mayRun = due.kind === "Query" || due.kind === "Execute" || this.link.inSegment;
-      if (facts !== undefined && mayRun)
+      if (facts !== undefined && mayRun) {
         this.#expectsBlock = !mayEnd(facts) && (this.#expectsBlock || begins(facts));
+        this.#mayHaveEnded ||= mayEnd(facts);
+      }
       if (endsRequest(due)) return;
     }
   }
 
   /** Whether the server may have committed this message, or one that will be skipped with it. */
   #mayBeDone(): boolean {
-    if (!this.#inTransaction) return true;
+    if (!this.#inTransaction || this.#mayHaveEnded) return true;
     const { queue } = this.link;
     for (let i = 0; i < queue.size; i++) {
       const due = queue.at(i);

@@ -139,6 +139,7 @@ export class Unbegun extends EmulatedServer {
     const answer = this.#answer(due, follows && due.failed);
     if (!endsRequest(due)) return answer;
     // After an error of the main node alone, pgpool makes the transaction fail here by a message that is kept.
+    // A lost main node may have failed the BEGIN itself, so its status counts at once.
     if (follows && (main.status !== FAILED || main.lost)) this.status = main.status;
     this.#mainSkips = false;
     this.told = this.status;
