@@ -213,7 +213,8 @@ siteTest(
     await site.untilStatuses("up down");
     await site.configure("recovery_timeout = 2");
     const argv = [ourBinary()?.path ?? "", "upgrade", "-f", join(site.dir, "etc/pgpool.conf")];
-    await mustRun(argv as [string, ...string[]], { owner: scope.owner });
+    // The upgrade is refused until failover_command has ended.
+    await eventually(() => mustRun(argv as [string, ...string[]], { owner: scope.owner }));
     expect(await site.recover(1)).toContain("waiting connection closed in the other pgpools");
     await old.rows("INSERT INTO t VALUES (2)");
     await old.terminate();
