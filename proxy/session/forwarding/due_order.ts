@@ -270,7 +270,10 @@ export class DueOrder {
       const isSeen = due.shows === "all" && due.isRead !== "no";
       if (!failing.delete(due)) {
         // Another node answers the end of this request, and the next request needs an error of its own.
-        if (lost === "open" && isSeen && endsRequest(due)) [due.hasLost, lost] = [true, "failed"];
+        if (lost === "open" && isSeen && endsRequest(due)) {
+          due.hasLost = true;
+          lost = "failed";
+        }
         continue;
       }
       if (isSeen) {
