@@ -30,7 +30,7 @@ const unknownOutcome = "It may have been executed all the same: look before you 
 
 interface LossOptions extends EmulationOptions {
   readonly why: string;
-  /** Whether a BEGIN was answered, be it without its Sync. */
+  /** Whether a BEGIN was answered, even if its Sync was not. */
   readonly hasBegun: () => boolean;
   /** Whether the client has sent messages that no node has received. */
   readonly hasSentMore: () => boolean;
@@ -102,9 +102,7 @@ export class LostServer extends EmulatedServer {
 
   /** Whether the client's next messages do nothing but execute a COMMIT or ROLLBACK. */
   get #endsNext(): boolean {
-    const { queue } = this.link;
-    for (let i = 0; i < queue.size; i++) {
-      const due = queue.at(i) as DueResponse;
+    for (const due of this.#restOfRequest()) {
       if (due.kind === "Close") continue;
       if (endingOf(due) === undefined) return false;
       if (due.kind === "Execute") return true;
@@ -164,11 +162,19 @@ export class LostServer extends EmulatedServer {
     return connectionLost("ERROR", this.link, this.#loss.why, hint);
   }
 
-  /** Follows the BEGIN and COMMIT in the rest of the request, which an error ends. */
-  #noteSkipped(): void {
+  /** The message that is being answered, and those that were sent behind it in its request. */
+  *#restOfRequest(): Generator<DueResponse> {
     const { queue } = this.link;
     for (let i = 0; i < queue.size; i++) {
       const due = queue.at(i) as DueResponse;
+      yield due;
+      if (endsRequest(due)) return;
+    }
+  }
+
+  /** Follows the BEGIN and COMMIT in the rest of the request, which an error ends. */
+  #noteSkipped(): void {
+    for (const due of this.#restOfRequest()) {
       const facts = factsOf(due);
       // The Execute of a statement may still come while its segment is open.
       const mayRun = due.kind === "Query" || due.kind === "Execute" || this.link.inSegment;
@@ -176,19 +182,15 @@ export class LostServer extends EmulatedServer {
         this.#expectsBlock = !mayEnd(facts) && (this.#expectsBlock || begins(facts));
         this.#mayHaveEnded ||= mayEnd(facts);
       }
-      if (endsRequest(due)) return;
     }
   }
 
   /** Whether the server may have committed this message, or one that will be skipped with it. */
   #mayBeDone(): boolean {
     if (!this.#inTransaction || this.#mayHaveEnded) return true;
-    const { queue } = this.link;
-    for (let i = 0; i < queue.size; i++) {
-      const due = queue.at(i);
-      if (!due?.interrupted) return false;
+    for (const due of this.#restOfRequest()) {
+      if (!due.interrupted) return false;
       if (mayCommit(due)) return true;
-      if (endsRequest(due)) return false;
     }
     return false;
   }
