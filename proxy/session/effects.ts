@@ -171,8 +171,10 @@ export function concernsAll({ destination, statement }: StatementFacts): boolean
 }
 
 /** What the session holds when this statement has succeeded. Its transaction may still be rolled back. */
-export const heldAfter = (before: Holdings, { statement, holdings }: StatementFacts): Holdings =>
-  discardsAll(statement) ? holding.nothing : before | holdings.takes;
+export const holdingsAfter = (
+  before: Holdings,
+  { statement, holdings }: StatementFacts,
+): Holdings => (discardsAll(statement) ? holding.nothing : before | holdings.takes);
 
 /**
  * Whether the text shows that the statement may change the session beyond its transaction. What functions,

@@ -13,7 +13,7 @@ import { leavesOfHoldings } from "../../core/sql/left_in_session.ts";
 import { errorResponse, toErrorResponse } from "../../core/wire/backend.ts";
 import { ClientStream } from "./client_stream.ts";
 import type { ByteSink, NodeLink } from "./due_response.ts";
-import { heldAfter } from "./effects.ts";
+import { holdingsAfter } from "./effects.ts";
 import { ForwardedRequests } from "./forwarding/forwarded_requests.ts";
 import { internalError } from "./guarded.ts";
 import { startIdleTimers, stopIdleTimers } from "./idle_timeouts.ts";
@@ -37,14 +37,14 @@ export class Session implements HandledSession {
   readonly router: SessionRouter;
   readonly stream: ClientStream;
   readonly #requests: RequestHandler;
-  #held: Holdings;
+  #holdings: Holdings;
   /** How the session will end when the nodes have finished what they are doing. */
   #leaving: SessionEnd | undefined;
 
   constructor(options: SessionOptions) {
     this.ports = options.ports;
     this.router = options.router;
-    this.#held = options.transparent === true ? holding.other : holding.nothing;
+    this.#holdings = options.transparent === true ? holding.other : holding.nothing;
     this.stream = new ClientStream(this, options.wholeSizeMax);
     const { replication } = options;
     this.#requests =
@@ -98,7 +98,7 @@ export class Session implements HandledSession {
   }
 
   get left(): Leaves {
-    return this.ports.leases?.left ?? leavesOfHoldings(this.#held);
+    return this.ports.leases?.left ?? leavesOfHoldings(this.#holdings);
   }
 
   /** Whether the session can continue on a new connection without losing anything. */
@@ -303,11 +303,11 @@ export class Session implements HandledSession {
   // ---------------------------------------------------------------- what its handler tells
 
   noteLeft(facts: StatementFacts): void {
-    this.#held = heldAfter(this.#held, facts);
+    this.#holdings = holdingsAfter(this.#holdings, facts);
   }
 
   noteCommitted({ holdings }: StatementFacts): void {
-    this.#held &= ~holdings.releases;
+    this.#holdings &= ~holdings.releases;
   }
 
   answered(): void {
