@@ -70,6 +70,9 @@ test(
       expect(await cancelled([begin, write], [])).toBe("FATAL");
       expect(await cancelled([begin], [write])).toBe("FATAL");
     }
+    for (const sql of ["start transaction", "/* app */ BEGIN"])
+      expect(await cancelled([simple(sql), write], [])).toBe("FATAL");
+    expect(await cancelled([write, simple("SELECT 1")], [])).toBe("ERROR");
     expect(await cancelled([closeStatement("none"), prepared, write], [])).toBe("FATAL");
     expect(await cancelled([bind("begin"), execute()], [sync])).toBe("ERROR");
     expect(await holder.rows(`TABLE ${user}`)).toEqual([]);

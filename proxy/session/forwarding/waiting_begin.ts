@@ -17,6 +17,9 @@ export type WaitingBegin = "none" | "alone" | "followed";
 const REQUEST_SIZE_MAX = 64 * 1024;
 const CHUNKS_MAX = 64;
 
+/** A text with these first letters is no BEGIN or START TRANSACTION, and need not be decoded. */
+const otherCommand = /^(?!be|st)[a-z]/i;
+
 /** `chunks` begin with the message that waits. */
 export function beginIn(
   chunks: readonly Uint8Array[],
@@ -60,6 +63,7 @@ function firstStatementIn(
   switch (type) {
     case FRONTEND.Query:
     case FRONTEND.Parse:
+      if (otherCommand.test(text(bytes, from, Math.min(from + 2, to)))) return undefined;
       return router.facts(router.sqlIn(bytes, from, to));
     case FRONTEND.Bind:
       return names.statements.parsed(text(bytes, from, to))?.facts;
