@@ -87,7 +87,7 @@ export async function startOf(backend: Backend): Promise<number> {
   return askedAt - Number(row?.[0]);
 }
 
-export async function takesWrites(backend: Backend, limitMs: number): Promise<boolean> {
+export async function takesWrites(backend: Backend, limitMs?: number): Promise<boolean> {
   const [row] = await queryRows(backend, "SELECT pg_catalog.pg_is_in_recovery()", limitMs);
   return row?.[0] === "f";
 }

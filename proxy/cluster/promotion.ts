@@ -31,6 +31,7 @@ import type { Config } from "../../core/config/schema.ts";
 import type { Log } from "../../core/ports.ts";
 import type { Backend } from "../backend.ts";
 import { queryRows } from "../backend_query.ts";
+import { takesWrites } from "../server_questions.ts";
 import {
   type Asker,
   failingOf,
@@ -238,10 +239,7 @@ export class Promotion {
   /** Examines the address of the old primary. */
   async #look(node: NodeId): Promise<OldPrimary> {
     try {
-      const inRecovery = await this.#ask(node, async (backend) => {
-        const [row] = await queryRows(backend, "SELECT pg_catalog.pg_is_in_recovery()");
-        return row?.[0] === "t";
-      });
+      const inRecovery = await this.#ask(node, async (backend) => !(await takesWrites(backend)));
       return { kind: inRecovery ? "standby" : "primary" };
     } catch (error) {
       const [failing, why] = [failingOf(error), reasonOf(error)];
@@ -491,8 +489,7 @@ async function promoted(backend: Backend): Promise<boolean> {
   const end = performance.now() + PROMOTE_SECONDS * 1000;
   await queryRows(backend, "SELECT pg_catalog.pg_promote(false)");
   for (;;) {
-    const [row] = await queryRows(backend, "SELECT pg_catalog.pg_is_in_recovery()");
-    if (row?.[0] === "f") return true;
+    if (await takesWrites(backend)) return true;
     if (performance.now() >= end) return false;
     await new Promise((resolve) => setTimeout(resolve, PROMOTED_MS));
   }
