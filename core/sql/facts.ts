@@ -33,6 +33,7 @@ import { type Redefines, redefinedBy, worseOf } from "./redefines.ts";
 import { nothingReplicated, replicatedFacts } from "./replicated_facts.ts";
 import { asksSession, needsPrimary, reachesUnnamed, readsLastNumber } from "./session_objects.ts";
 import { settingChangesOf } from "./setting_changes.ts";
+import { settingStatementsOf } from "./setting_statements.ts";
 import { readsOnly, type Statement, statementOf } from "./statement.ts";
 import type { StatementCounter, StatementFacts } from "./statement_facts.ts";
 import { inBlock } from "./transaction_block.ts";
@@ -105,6 +106,7 @@ const blank: StatementFacts = {
   onlySettings: false,
   resetsAll: false,
   settingChanges: none,
+  settingStatements: none,
   counter: "other",
   readTables: none,
   maybeTemporary: none,
@@ -240,6 +242,7 @@ function parsedFacts(
     onlySettings,
     resetsAll: onlySettings && all.some(isResetAll),
     settingChanges: settingChangesOf(all, below),
+    settingStatements: settingStatementsOf(sql, all, onlySettings),
     counter: counterOf(first.tag),
     readTables: readTablesOf(first, below.tables, readBits),
     maybeTemporary: readBits !== 0 ? below.tables : none,

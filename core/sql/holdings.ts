@@ -14,7 +14,7 @@ import {
   unwrap,
 } from "./parse_tree.ts";
 import { redefinedBy } from "./redefines.ts";
-import { changesOfSet } from "./setting_changes.ts";
+import { changesOfSet, survivesResetAll } from "./setting_changes.ts";
 import { findInTree, type SettingChange } from "./tree_findings.ts";
 
 /** A sum of the values of `holding`. */
@@ -67,15 +67,11 @@ export function holdingFacts(all: readonly TaggedNode[], onlySettings: boolean):
   return { takes, releases };
 }
 
-/** Undefined stands for a name that is computed. */
-const survivesResetAll: ReadonlySet<string | undefined> = new Set([
-  ...["role", "session_authorization", "seed", undefined],
-]);
-
 function takenBySettings(changes: readonly SettingChange[], everywhere: boolean): Holdings {
-  const takenBy = ({ name, to, isLocal }: SettingChange): Holdings => {
+  const takenBy = (change: SettingChange): Holdings => {
+    const { name, to, isLocal } = change;
     if (isLocal) return holding.localSettings;
-    const survives = survivesResetAll.has(name);
+    const survives = survivesResetAll(change);
     if (!everywhere) return survives ? holding.other : holding.settingsOfOne;
     if (to === "reset") return holding.nothing;
     if (name === "role") return holding.role;

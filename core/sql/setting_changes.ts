@@ -39,6 +39,13 @@ export function settingChangesOf(
 export const isLocalSet = (set: TreeNode): boolean =>
   flagField(set, "is_local") || isTransactionMode(settingName(textField(set, "name")));
 
+/** Undefined stands for a name that is computed. */
+const lastingNames: ReadonlySet<string | undefined> = new Set([
+  ...["role", "session_authorization", "seed", undefined],
+]);
+
+export const survivesResetAll = ({ name }: SettingChange): boolean => lastingNames.has(name);
+
 export function changesOfSet(raw: TaggedNode): readonly SettingChange[] {
   const statement = statementOf(raw);
   if (statement.kind !== "set") return none;

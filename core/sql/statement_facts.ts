@@ -15,6 +15,7 @@ import type { Executed, PreparedFacts } from "./prepared_facts.ts";
 import type { Redefines } from "./redefines.ts";
 import type { ReplicatedFacts } from "./replicated_facts.ts";
 import type { Unnamed } from "./session_objects.ts";
+import type { SettingStatement } from "./setting_statements.ts";
 import type { Statement } from "./statement.ts";
 import type { InBlock } from "./transaction_block.ts";
 import type { SetsHere, SettingChange } from "./tree_findings.ts";
@@ -41,6 +42,8 @@ export type StatementFacts = ReplicatedFacts & {
   readonly resetsAll: boolean;
   /** What all statements of the text do to settings, apart from the code of DO and of functions. */
   readonly settingChanges: readonly SettingChange[];
+  /** The statements that make those changes for the session, unless the text also does other work. */
+  readonly settingStatements: readonly SettingStatement[];
   readonly counter: StatementCounter;
   /**
    * The tables that may be system catalogs or unlogged, in a statement that may be load balanced. (In

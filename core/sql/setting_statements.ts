@@ -1,0 +1,61 @@
+/** Finds the statements of a text that change settings beyond the transaction, so that a new connection can run them again. */
+import { type RawStatement, textField } from "./parse_tree.ts";
+import { isPlainText } from "./set_values.ts";
+import { changesOfSet, survivesResetAll } from "./setting_changes.ts";
+import { findInTree } from "./tree_findings.ts";
+
+export type SettingStatement = {
+  /** A later statement with the same key replaces the effect of this one. */
+  readonly key: string;
+  /** Whether RESET ALL leaves its effect. */
+  readonly survivesResetAll: boolean;
+  /** Undefined when the statement may have another effect on a new connection. */
+  readonly sql: string | undefined;
+};
+
+/** The key of RESET ALL. */
+export const ALL_SETTINGS = "";
+
+const none: readonly never[] = [];
+
+/**
+ * `onlySettings`: all statements of the text change only the session. Among other statements a SET is not listed, as
+ * it makes the session depend on its server.
+ */
+export function settingStatementsOf(
+  sql: string,
+  all: readonly RawStatement[],
+  onlySettings: boolean,
+): readonly SettingStatement[] {
+  if (!onlySettings && (all.length > 1 || all[0]?.tag !== "VariableSetStmt")) return none;
+  // The meaning of other characters depends on client_encoding and standard_conforming_strings.
+  const isPortable = isPlainText(sql.replace(/[\t\n\r]/g, ""));
+  return all.flatMap((raw) => {
+    if (raw.tag !== "VariableSetStmt") return callsIn(raw);
+    const text = sql.slice(raw.offset, raw.length === 0 ? undefined : raw.offset + raw.length);
+    return setIn(raw, text, isPortable);
+  });
+}
+
+function setIn(set: RawStatement, text: string, isPortable: boolean): readonly SettingStatement[] {
+  const changes = changesOfSet(set).filter(({ isLocal }) => !isLocal);
+  if (changes.length === 0) return none;
+  const names = changes.map(({ name }) => name).join();
+  // The same seed would give the same random numbers again, and FROM CURRENT may take the value of a SET LOCAL.
+  const isRepeatable =
+    isPortable && names !== "seed" && textField(set.node, "kind") !== "VAR_SET_CURRENT";
+  // A value of DateStyle may name only the format or only the order, and keeps the other.
+  const key = names === "datestyle" ? `${names} ${text}` : names;
+  const sql = isRepeatable ? text : undefined;
+  return [{ key, survivesResetAll: changes.some(survivesResetAll), sql }];
+}
+
+/** The arguments of set_config() may be computed, and its statement may not come to the call. */
+const callsIn = ({ node }: RawStatement): readonly SettingStatement[] =>
+  findInTree(node)
+    .configured.filter(({ isLocal }) => !isLocal)
+    .map((change) => ({
+      key: change.name || "a computed name",
+      survivesResetAll: survivesResetAll(change),
+      sql: undefined,
+    }));
