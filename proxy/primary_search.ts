@@ -2,7 +2,7 @@
  * Finds the next primary for a session that has lost its own, and for a client that logs in during a
  * failover (in modes without a primary: the main node). The session goes over to a node to which it has a
  * connection as soon as the control plane has chosen that node as the primary. It gets a new connection
- * when the old one held nothing but committed data.
+ * when the old one held nothing but committed data, and settings that pgpool can make again.
  */
 import { BackendRefused } from "../core/auth/client.ts";
 import type { ClusterState, NodeId } from "../core/cluster/state.ts";
@@ -11,6 +11,7 @@ import { BackendUnavailable, PgpoolError } from "../core/errors.ts";
 import type { Clock } from "../core/ports.ts";
 import type { Backend } from "./backend.ts";
 import { isDraining } from "./draining.ts";
+import { SettingsLost } from "./repeated_settings.ts";
 
 /** How long a statement or a log-in waits for a primary. */
 export const PRIMARY_WAIT_MS = 30_000;
@@ -87,6 +88,7 @@ export async function findPrimary(
       } catch (error) {
         failure = error instanceof PgpoolError ? error : undefined;
         if (error instanceof BackendRefused && !error.isTemporary) return error;
+        if (error instanceof SettingsLost) return error;
       }
     }
     await cluster.stateChanged(RETRY_MS);
@@ -106,11 +108,7 @@ export async function awaitPrimary(cluster: ClusterWatch, signal: AbortSignal): 
 }
 
 const settingsLost = (node: NodeId) =>
-  new BackendUnavailable("the settings of this session were lost with its connection", {
-    sqlstate: "57P01",
-    detail: `A new connection to DB node ${node} would not have them.`,
-    hint: "Connect again.",
-  });
+  new SettingsLost(`A new connection to DB node ${node} would not have them.`);
 
 const nobodyTakesWrites = () =>
   new BackendUnavailable("there is no DB node that takes writes", {

@@ -15,6 +15,7 @@ import { furtherLogin, openNode } from "./open_node.ts";
 import type { BackendSet } from "./pool.ts";
 import type { ClientLeases } from "./pooling/client_leases.ts";
 import { findPrimary } from "./primary_search.ts";
+import { repeatSettings } from "./repeated_settings.ts";
 import { takesWrites, within } from "./server_questions.ts";
 import type { NodeLink } from "./session/due_response.ts";
 import type { StartupRequest } from "./session/login/startup.ts";
@@ -115,7 +116,8 @@ export class Reconnection {
       {
         isOver: () =>
           this.#client.activeSession === undefined || this.#isGivenUp || !session.primaryLink.lost,
-        mayAdopt: (node) => session.leftNothing || this.#spared?.node === node,
+        mayAdopt: (node) =>
+          session.leftNothing || this.#spared?.node === node || session.settingsSql !== undefined,
         mayFollowLater: (node) => !session.lacks(node) || isDraining(this.#engine.state),
         hasReturned: async (node, limitMs) => {
           const ask = (signal: AbortSignal) =>
@@ -139,10 +141,13 @@ export class Reconnection {
   }
 
   async #open(node: NodeId, signal: AbortSignal): Promise<Backend> {
-    const { leases, log } = this.#client;
+    const { leases, log, session } = this.#client;
     if (leases !== undefined) return await leases.reach(node, signal);
     if (this.#spared?.node === node) return await this.#takeSpared(this.#spared);
-    return await openNode(this.#engine, log, node, furtherLogin(this.#client), signal);
+    const { settingsSql, router } = session;
+    const backend = await openNode(this.#engine, log, node, furtherLogin(this.#client), signal);
+    if (settingsSql !== undefined) await repeatSettings(backend, settingsSql, router.session);
+    return backend;
   }
 
   /** The session prepares its statements again, as on a new connection. */

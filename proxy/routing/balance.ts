@@ -23,6 +23,8 @@ export type Reader = {
   readonly applicationName: string;
   /** Nodes to which the session has no connection. */
   readonly lostNodes: ReadonlySet<NodeId>;
+  /** Nodes whose connection has missed one of the session's settings. */
+  readonly nodesWithoutSettings: ReadonlySet<NodeId>;
 };
 
 const isStreaming = (cluster: ClusterState): boolean =>
@@ -32,7 +34,7 @@ const isStreaming = (cluster: ClusterState): boolean =>
 export const primaryOf = (cluster: ClusterState): NodeId => primaryOrMain(cluster) ?? nodeId(0);
 
 export const isUsable = (reader: Reader, node: BackendNode): boolean =>
-  isLive(node) && !reader.lostNodes.has(node.id);
+  isLive(node) && !reader.lostNodes.has(node.id) && !reader.nodesWithoutSettings.has(node.id);
 
 /**
  * Chooses the load-balance node of a session. It needs one random number, or two when the first has not

@@ -1,8 +1,8 @@
 /** Decides where SQL's EXECUTE and DEALLOCATE go when the servers replicate. */
 
-import { isLive, type NodeId } from "../../core/cluster/state.ts";
+import type { NodeId } from "../../core/cluster/state.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
-import { primaryOf } from "./balance.ts";
+import { isUsable, primaryOf } from "./balance.ts";
 import { callsWriter } from "./functions.ts";
 import { questionsOfSnapshot, readsOnPrimary } from "./one_snapshot.ts";
 import type { KnownStatement } from "./prepared_statements.ts";
@@ -108,7 +108,7 @@ function mustMove(
   const { catalog, cluster, rules, writes } = view;
   const isGone = (id: NodeId) => {
     const node = cluster.nodes[id];
-    return node === undefined || !isLive(node) || session.lostNodes.has(id);
+    return node === undefined || !isUsable(session, node);
   };
   if (nodes.every(isGone)) return true;
   if (facts.multiStatement) return true;

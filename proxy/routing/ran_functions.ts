@@ -62,7 +62,10 @@ export function resetRan(session: SettingsMade, withRole: boolean): void {
 }
 
 /** What the functions have left whose code is known. Those that have left nothing are forgotten. */
-export function leftByFunctions({ ran }: SettingsMade, catalog: CatalogLookups): Left {
+export function leftByFunctions(
+  { ran }: SettingsMade,
+  catalog: Pick<CatalogLookups, "function">,
+): Left {
   if (ran.size === 0) return "nothing";
   let worst: Left = "nothing";
   for (const { called, when } of ran.values()) {

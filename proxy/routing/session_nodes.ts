@@ -25,12 +25,16 @@ export function everywhere(
     return rules.routes.several(live, primary, why, otherSql);
   }
   const reader = readingNode(session, view);
-  if (why === "session_setting" && view.freshness !== undefined && session.status === "I") {
+  if (why === "session_setting" && session.status === "I" && readsMayMove(session, view)) {
     const nodes = nodesWithSettings(primary, reader, session, cluster);
     return rules.routes.several(nodes, primary, why, otherSql);
   }
   return rules.routes.pair(primary, reader, why, otherSql);
 }
+
+/** Whether a lag sends reads to another standby, which must have the settings by then. A shared connection gets them when it is taken. */
+const readsMayMove = (session: RoutingSession, { freshness, rules }: RoutingView): boolean =>
+  freshness !== undefined || (rules.preferLowerDelay && !session.sharesConnections);
 
 /** The session's load-balance node. It is chosen now if there is none, or if it is down. */
 export function readingNode(session: RoutingSession, view: RoutingView): NodeId {

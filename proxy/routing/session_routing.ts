@@ -28,10 +28,13 @@ export class RoutingSession extends ClientTransaction implements SettingsMade {
   loadBalanceNode: NodeId | undefined;
   /** With shared connections: the random number of the first choice, which is repeated when the nodes change. */
   readonly lot: number;
+  readonly sharesConnections: boolean;
   /** How often the node was chosen. */
   choices = 0;
   /** Nodes of the cluster to which this session has no connection. */
   lostNodes: Set<NodeId> = emptySet;
+  /** Nodes whose connection has missed a SET. There are none when connections are shared, as each gets the settings. */
+  nodesWithoutSettings: ReadonlySet<NodeId> = emptySet;
 
   /** Whether there was a write, as disable_load_balance_on_write defines it. */
   writing = false;
@@ -74,6 +77,7 @@ export class RoutingSession extends ClientTransaction implements SettingsMade {
     super();
     this.statements = statements;
     this.lot = client.lot ?? 0;
+    this.sharesConnections = client.lot !== undefined;
     this.user = client.user;
     this.database = client.database;
     this.applicationName = client.applicationName ?? "";

@@ -41,6 +41,8 @@ export interface HandledSession {
   readonly ended: boolean;
   /** What the session has left on its servers. */
   readonly left: Leaves;
+  /** Whether a SET may still have an effect. */
+  readonly holdsSettings: boolean;
   /** A statement of the client has succeeded. */
   noteLeft(facts: StatementFacts): void;
   /** A query of the client has succeeded, and no rollback can undo it. */
@@ -72,6 +74,8 @@ export interface RequestHandler extends MessageReader, TimedNodes {
   readonly wait?: NodeWait;
   /** Only the other modes have it. */
   readonly segment?: { readonly isOpen: boolean; readonly hasExecuted: boolean };
+  /** Only they have this too, after a SET on connections that are not shared. */
+  readonly settings?: { readonly sql: string | undefined } | undefined;
 
   // ---------------------------------------------------------------- the client's messages
 

@@ -8,7 +8,7 @@
 import type { NodeId } from "../../core/cluster/state.ts";
 import { CanceledWhileWaiting, type PgpoolError } from "../../core/errors.ts";
 import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
-import { type Holdings, holding } from "../../core/sql/holdings.ts";
+import { type Holdings, holding, onAllNodes } from "../../core/sql/holdings.ts";
 import { leavesOfHoldings } from "../../core/sql/left_in_session.ts";
 import { errorResponse, toErrorResponse } from "../../core/wire/backend.ts";
 import { ClientStream } from "./client_stream.ts";
@@ -104,6 +104,15 @@ export class Session implements HandledSession {
   /** Whether the session can continue on a new connection without losing anything. */
   get leftNothing(): boolean {
     return this.left === "nothing";
+  }
+
+  get holdsSettings(): boolean {
+    return (this.#holdings & onAllNodes) !== 0;
+  }
+
+  /** A query string that gives a new connection all that the session has left, if that is nothing but known settings. */
+  get settingsSql(): string | undefined {
+    return this.left === "settings" ? this.requests.settings?.sql : undefined;
   }
 
   /** Tells `ports.notes` the last statement of each node, if that was only counted. */

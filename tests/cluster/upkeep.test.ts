@@ -189,14 +189,14 @@ test(
       [lock, "LISTEN a", "DECLARE c CURSOR WITH HOLD FOR SELECT 1", asyncpgReset],
       [`SET ROLE ${user}`, temporary, npgsqlReset],
       [lock, "SELECT pg_advisory_unlock_all()"],
+      ["RESET ALL; SET work_mem = 100"],
+      [`SET ROLE ${user}`, asyncpgReset],
     ];
     const holdSomething = [
       [setTenant(false), "BEGIN", "RESET ALL", "ROLLBACK"],
       ["LISTEN a", "BEGIN", asyncpgReset, "ROLLBACK"],
       ["LISTEN a", "UNLISTEN *; SET work_mem = wrong"],
       ["LISTEN a", "LISTEN b", "UNLISTEN b"],
-      ["RESET ALL; SET work_mem = 100"],
-      [`SET ROLE ${user}`, asyncpgReset],
       [`SELECT set_config('role', '${user}', false)`, asyncpgReset],
       [temporary, asyncpgReset],
       [`PREPARE p AS ${lock}`, asyncpgReset, "EXECUTE p"],

@@ -277,3 +277,31 @@ test.each([
     expect(play(steps.flatMap((step) => [step, null]))).toBe("same");
   },
 );
+
+/** The primary is lost after these requests, and node 2 is promoted, from which the session has not read. */
+function afterFailover(...requests: readonly string[]): Stage {
+  const stage = new Stage({ nodes: 3, random: () => 0 });
+  for (const request of requests) settles(stage, request.split(" | ").map(messageOf));
+  const [primary, , next] = stage.nodes as [StageNode, StageNode, StageNode];
+  primary.gone = true;
+  stage.session.nodeLost(primary.link, "lost");
+  stage.promote(next);
+  return stage;
+}
+
+test.each([
+  ["no SET", [], true],
+  ["a SET", [`Q ${set}`], false],
+  ["a SET LOCAL", ["Q BEGIN", "Q SET LOCAL work_mem = '1'", "Q COMMIT"], true],
+  ["a SET and DISCARD ALL", [`Q ${set}`, "Q DISCARD ALL"], true],
+  ["a SET and RESET ALL", [`Q ${set}`, "Q RESET ALL"], true],
+])("whether a session with %s keeps its connection to the next primary", (_, requests, keeps) => {
+  expect(afterFailover(...requests).session.primaryLink.id === 2).toBe(keeps);
+});
+
+test("a new connection that has got the settings is reset for the next client, even if no statement follows", () => {
+  const stage = afterFailover(`Q ${set}`);
+  expect(stage.session.settingsSql).toBe(set);
+  stage.renew(2);
+  expect(stage.session.primaryLink).toMatchObject({ id: 2, touched: true });
+});

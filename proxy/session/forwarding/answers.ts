@@ -25,18 +25,21 @@ import { Portal, Prepared, UNKNOWN } from "../statements/statements.ts";
 import { hasUndone } from "../transaction_ends.ts";
 import { factsOf } from "./emulated_server.ts";
 import type { Extended } from "./extended.ts";
+import { NodeSettings, type SettingSession } from "./node_settings.ts";
 import { AWAITED, isAsking } from "./questions.ts";
 import { Joining } from "./unbegun.ts";
 
 const noNodes: readonly NodeLink["id"][] = [];
 
 export class Answers {
-  readonly #session: SessionContext;
+  readonly #session: SessionContext & SettingSession;
   readonly #extended: Extended;
   /** A RESET ALL has removed settings that only the primary had, and its segment has not ended yet. */
   #isResetOpen = false;
+  /** Is created with the first SET on connections that are not shared. */
+  settings: NodeSettings | undefined;
 
-  constructor(session: SessionContext, extended: Extended) {
+  constructor(session: SessionContext & SettingSession, extended: Extended) {
     this.#session = session;
     this.#extended = extended;
   }
@@ -50,6 +53,7 @@ export class Answers {
     }
     const { cache, copyIn, router, nodes, segment, transaction, nodeTransactions } = this.#session;
     if (this.#isResetOpen) this.#followReset(due);
+    if (due.failed || nodes.primaryLink.lost) this.settings?.noteFailure();
     cache?.settled(due);
     copyIn.settled(due);
     // A Sync that COPY has ignored ends nothing, and the node's status is still that of an earlier request.
@@ -83,6 +87,7 @@ export class Answers {
     }
     if (status === "I") {
       if (due.failed || due.kind === "Sync") router.noteOver();
+      if (due.main === nodes.primaryLink) this.settings?.noteIdle();
       this.#transactionEnded(due.shows === "all");
     } else if (due.subject !== FAILING && transaction.told === "E") {
       nodeTransactions.failEverywhere(status === "E" ? "primary" : "elsewhere");
@@ -149,7 +154,9 @@ export class Answers {
   #querySucceeded(due: DueResponse, facts: StatementFacts): void {
     this.#noteDone(due, facts);
     const { transaction, primaryLink } = this.#session;
-    if (!transaction.isOpen && due.links.includes(primaryLink)) this.#session.noteCommitted(facts);
+    if (transaction.isOpen || !due.links.includes(primaryLink)) return;
+    this.#session.noteCommitted(facts);
+    if (facts.settingStatements.length > 0) this.settings?.noteReleased();
   }
 
   /** What the text has done before its error may last. */
@@ -216,7 +223,16 @@ export class Answers {
   #noteInPart(facts: StatementFacts | undefined): void {
     if (facts === undefined) return;
     this.#session.router.noteDoneInPart(facts);
-    this.#session.noteLeft(facts);
+    this.#noteLeft(this.#session.nodes.write, facts);
+    this.settings?.noteFailure();
+  }
+
+  #noteLeft(links: readonly NodeLink[], facts: StatementFacts): void {
+    const session = this.#session;
+    session.noteLeft(facts);
+    if (session.holdsSettings && !session.nodes.areShared)
+      this.settings ??= new NodeSettings(session);
+    this.settings?.noteDone(facts, links);
   }
 
   #note(links: readonly NodeLink[], facts: StatementFacts): void {
@@ -229,7 +245,7 @@ export class Answers {
     const isKept = facts.prepares.length > 0 || isForSession(facts);
     router.noteDone(facts, isKept ? links.map(({ id }) => id) : noNodes);
     if (facts.counter === "select") cache?.noteSelect();
-    this.#session.noteLeft(facts);
+    this.#noteLeft(links, facts);
     this.#session.nodeTransactions.noteDone(facts, links);
   }
 
@@ -250,6 +266,9 @@ export class Answers {
     if (link !== primaryLink && primaryLink.status === IN_TRANSACTION && !primaryLink.skipping) {
       session.nodeTransactions.fail(primaryLink);
     }
+    // The commit of the segment has failed. The other nodes have their own Sync, which commits its SET there.
+    if (due.kind === "Sync" && session.nodeTransactions.mayHaveSet && !session.nodes.areShared)
+      session.router.session.setOnPrimary = "session";
     const where = link === primaryLink ? "primary" : "elsewhere";
     session.router.noteError(where, session.transaction.isOpen || link.status !== IDLE);
     // In a failed transaction PostgreSQL refuses a message before it answers any of it.

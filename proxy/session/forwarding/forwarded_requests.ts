@@ -26,6 +26,7 @@ import { Extended } from "./extended.ts";
 import { LeavingNodes, leavesNothing } from "./leaving_nodes.ts";
 import { Losses } from "./losses.ts";
 import { adopt, followPrimary } from "./node_changes.ts";
+import type { NodeSettings } from "./node_settings.ts";
 import { NodeTransactions } from "./node_transactions.ts";
 import { SessionNodes } from "./nodes.ts";
 import { Outbound } from "./outbound.ts";
@@ -136,6 +137,14 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   get left(): Leaves {
     return this.#session.left;
+  }
+
+  get holdsSettings(): boolean {
+    return this.#session.holdsSettings;
+  }
+
+  get settings(): NodeSettings | undefined {
+    return this.#answers.settings;
   }
 
   get expects(): Expected {

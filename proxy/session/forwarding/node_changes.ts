@@ -3,9 +3,11 @@ import type { NodeId } from "../../../core/cluster/state.ts";
 import type { Leaves } from "../../../core/sql/facts.ts";
 import type { ByteSink, NodeLink } from "../due_response.ts";
 import type { SessionContext } from "../ports.ts";
+import type { NodeSettings } from "./node_settings.ts";
 
 interface MovingSession extends SessionContext {
   readonly left: Leaves;
+  readonly settings: NodeSettings | undefined;
   nodeLost(link: NodeLink, why: string): void;
 }
 
@@ -15,6 +17,10 @@ export function followPrimary(session: MovingSession): void {
   const { primary } = router;
   if (primary === undefined || primary === from.id || session.transaction.isOpen) return;
   const link = replies.links[primary];
+  if (link !== undefined && session.settings?.areOn(primary) === false) {
+    session.nodeLost(link, "its connection lacks settings of the session");
+    return;
+  }
   if ((link === undefined || session.left === "state") && mustLeave(session)) {
     session.nodeLost(from, `DB node ${primary} takes the writes now`);
     return;
@@ -26,18 +32,21 @@ export function followPrimary(session: MovingSession): void {
 }
 
 /** Whether the session must give up its former node for writes, which still works. Otherwise clients would write to two servers. */
-function mustLeave({ primaryLink: from, router, left }: MovingSession): boolean {
+function mustLeave({ primaryLink: from, router, left, settings }: MovingSession): boolean {
   if (from.connection !== "sound" || !from.isAtRest || from.unexamined !== "nothing") return false;
   // A standby refuses writes, so a session may stay there when it would lose something.
-  return !router.replaysWal || (left === "nothing" && router.cluster.primary !== undefined);
+  const losesNothing = left === "nothing" || (left === "settings" && settings?.sql !== undefined);
+  return !router.replaysWal || (losesNothing && router.cluster.primary !== undefined);
 }
 
-/** Uses this connection to the node from now on. No answer may be expected. */
-export function adopt(session: SessionContext, id: NodeId, sink: ByteSink): NodeLink {
+/** Uses this connection to the node from now on, which has the session's settings. No answer may be expected. */
+export function adopt(session: MovingSession, id: NodeId, sink: ByteSink): NodeLink {
   const { replies, router, cache } = session;
   const before = replies.links[id];
   if (before !== undefined) replies.drop(before);
   const link = replies.attach(id, sink);
+  link.touched = session.settings !== undefined; // the next client must not find these settings
+  session.settings?.noteConnected(id);
   router.regained(id);
   cache?.connected(link);
   if (before === replies.primaryLink) sendWritesTo(session, link);

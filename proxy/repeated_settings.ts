@@ -1,0 +1,44 @@
+/** Gives a session's new connection the settings that its lost one had. */
+import { BackendRefused } from "../core/auth/client.ts";
+import { BackendUnavailable } from "../core/errors.ts";
+import type { Backend } from "./backend.ts";
+import { queryRows } from "./backend_query.ts";
+import { functionAnswer, functionSql } from "./cache/function_question.ts";
+import { leftByFunctions, type SettingsMade } from "./routing/ran_functions.ts";
+
+const ANSWER_WITHIN_MS = 5000;
+
+/** The session must end, as no connection can have its settings. */
+export class SettingsLost extends BackendUnavailable {
+  constructor(detail: string) {
+    const fields = { sqlstate: "57P01", detail, hint: "Connect again." };
+    super("the settings of this session were lost with its connection", fields);
+  }
+}
+
+/** Closes the connection when it rejects. Another attempt may succeed, unless the error is `SettingsLost`. */
+export async function repeatSettings(
+  backend: Backend,
+  sql: string,
+  made: SettingsMade,
+): Promise<void> {
+  try {
+    if (await mayHaveSetInFunctions(backend, made))
+      throw new SettingsLost("A function that it has called may have changed them.");
+    await queryRows(backend, sql, ANSWER_WITHIN_MS);
+  } catch (error) {
+    backend.close();
+    if (!(error instanceof BackendRefused) || error.isTemporary) throw error;
+    throw new SettingsLost(`DB node ${backend.node} has refused them: ${error.detail}`);
+  }
+}
+
+/** The session has not needed the code of these functions yet if it has only read on the primary. */
+async function mayHaveSetInFunctions(backend: Backend, made: SettingsMade): Promise<boolean> {
+  const calls = [...made.ran.values()].map(({ called }) => called);
+  if (calls.length === 0) return false;
+  const question = `SELECT ${calls.map(functionSql).join(", ")}`;
+  const [row = []] = await queryRows(backend, question, ANSWER_WITHIN_MS);
+  const answers = new Map(calls.map(({ key }, at) => [key, functionAnswer(row[at] ?? "")]));
+  return leftByFunctions(made, { function: ({ key }) => answers.get(key) }) === "settings";
+}

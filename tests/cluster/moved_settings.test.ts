@@ -1,0 +1,265 @@
+/**
+ * A session that goes on with another server has the settings that it would have on one connection to PostgreSQL, or it ends.
+ * `FC_SEED` chooses the generated conversations, and `FC_RUNS` their number, up to 250.
+ */
+// No second run: a session may lose its role or its search_path.
+import { expect, test } from "bun:test";
+import { type Dice, diceOf } from "../random.ts";
+import { type Config, type Team, untilStatuses, withTeam } from "./failover_stage.ts";
+import {
+  bind,
+  cString,
+  eventually,
+  execute,
+  frame,
+  type Postgres,
+  parse,
+  RawClient,
+  superuser,
+  sync,
+} from "./harness.ts";
+
+const { FC_RUNS = 40, FC_SEED = 20_261_122 } = process.env;
+const login = { user: superuser, database: "test" };
+const names = [
+  ...["search_path", "role", "session_authorization", "work_mem", "DateStyle", "TimeZone"],
+  ...["application_name", "default_transaction_isolation", "extra_float_digits", "app.tenant"],
+];
+const columns = names.map((name) => `NULLIF(current_setting('${name}', true), '') AS "${name}"`);
+/** A standby does not get `serializable` as its default. */
+const onReader = `SELECT ${columns.filter((each) => !each.includes("isolation")).join()}`;
+const onPrimary = `SELECT ${columns.join()}; SELECT WHERE false`;
+
+/** A text is a Query, and a list is one segment of the extended protocol. */
+type Request = string | readonly string[];
+type Talk = readonly Request[];
+
+async function say(client: RawClient, talk: Talk): Promise<void> {
+  for (const request of talk) {
+    if (typeof request === "string") client.send(frame("Q", cString(request)));
+    else client.send(...request.flatMap((sql) => [parse("", sql), bind(""), execute()]), sync);
+    await client.until("Z");
+  }
+}
+
+/** Undefined when the session has ended. */
+async function settingsOf(client: RawClient) {
+  const found = [];
+  for (const sql of [onReader, onPrimary]) {
+    const { errors, rows } = await client.query(sql);
+    if (errors.some(({ S, C }) => S === "FATAL" && C === "57P01")) return undefined;
+    found.push({ errors, rows });
+  }
+  return found;
+}
+
+/** Sessions that end are returned. The others must have the settings of a direct connection. */
+async function endedBy(
+  { pgpool, nodes }: Team,
+  talks: readonly Talk[],
+  event: () => Promise<void>,
+): Promise<Talk[]> {
+  const [primary] = nodes as [Postgres];
+  await primary.sql(`CREATE TABLE deferred (n int UNIQUE DEFERRABLE INITIALLY DEFERRED);
+    GRANT ALL ON deferred TO PUBLIC;
+    CREATE FUNCTION harmless() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN 1; END';
+    CREATE FUNCTION sets_tenant() RETURNS text RETURN set_config('app.tenant', 'by code', false)`);
+  for (const standby of nodes.slice(1)) await standby.catchUpWith(primary);
+  const server = { host: "127.0.0.1", port: primary.port };
+  const sessions = [];
+  try {
+    for (const talk of talks) {
+      const client = await RawClient.login(pgpool.tcp, login, 60_000);
+      const expected = await RawClient.session(server, login, async (direct) => {
+        await say(direct, talk);
+        return await settingsOf(direct);
+      });
+      sessions.push({ talk, client, expected });
+      await say(client, talk);
+    }
+    await event();
+    const ended: Talk[] = [];
+    for (const { talk, client, expected } of sessions) {
+      const found = { talk, settings: await settingsOf(client) };
+      if (found.settings === undefined) ended.push(talk);
+      else expect(found).toEqual({ talk, settings: expected });
+    }
+    return ended;
+  } finally {
+    for (const { client } of sessions) client.destroy();
+  }
+}
+
+const tenant = ["SET search_path = tenant", "SET ROLE pg_monitor"];
+const known: readonly Talk[] = [
+  tenant,
+  [["SET extra_float_digits = 3"], ["SET application_name = 'PostgreSQL JDBC Driver'"]],
+  ["SET client_min_messages TO warning; SET TIME ZONE INTERVAL '+02:00' HOUR TO MINUTE;"],
+  [["SET SESSION CHARACTERISTICS AS TRANSACTION ISOLATION LEVEL SERIALIZABLE"]],
+  ["SET DateStyle = 'SQL' -- the format", "SET DateStyle = 'DMY'"],
+  ["BEGIN", "SET app.tenant = 1", "COMMIT", "BEGIN", "SET app.tenant = 2", "ROLLBACK"],
+  ["BEGIN", "SET app.tenant = 1", "SELECT 1/0", "ROLLBACK", "SET app.tenant = 2"],
+  [...tenant, "SELECT pg_advisory_unlock_all(); CLOSE ALL; UNLISTEN *; RESET ALL;"],
+  [...tenant, "DISCARD ALL", "SET work_mem = '7MB'"],
+  ["SET work_mem = '7MB'", "SET SESSION AUTHORIZATION pg_monitor"],
+  [...tenant, "SELECT public.harmless()"],
+];
+const unknown: readonly Talk[] = [
+  ["BEGIN", "SAVEPOINT a", "SET app.tenant = 1", "ROLLBACK TO a", "COMMIT"],
+  ["BEGIN", "SET LOCAL work_mem = '7MB'", "SET work_mem FROM CURRENT", "COMMIT"],
+  ["SET app.tenant = 'ü'"],
+  ["SET app.tenant = 1", "SELECT sets_tenant()"],
+  ["SET app.tenant = 1", "DO 'BEGIN SET ROLE pg_monitor; END'"],
+  ["SET work_mem = '7MB'; SELECT set_config('app.tenant', current_setting('work_mem'), false)"],
+  [["INSERT INTO deferred VALUES (1), (1)", "SET work_mem = '7MB'"]],
+  [Array.from({ length: 201 }, (_, i) => `SET app.n${i} = 1`)],
+];
+
+const statements = [
+  ...tenant,
+  ...["SET work_mem = '5MB'", "SET work_mem = '6MB'", "SET LOCAL work_mem = '7MB'"],
+  ...["SET app.tenant = 1", "SET app.tenant = 2", "SET app.tenant TO DEFAULT", "SET work_mem = x"],
+  ...["SET DateStyle = 'SQL'", "SET DateStyle = 'DMY'", "RESET DateStyle", "SET TIME ZONE 3"],
+  ...["SET default_transaction_isolation = 'repeatable read'", "RESET ALL", "RESET ROLE"],
+  ...["BEGIN", "BEGIN", "COMMIT", "COMMIT", "ROLLBACK", "COMMIT AND CHAIN", "ROLLBACK AND CHAIN"],
+  ...["SAVEPOINT a", "ROLLBACK TO a", "RELEASE a", "SELECT 1", "SELECT 1/0"],
+  "INSERT INTO public.deferred VALUES (1), (1)",
+];
+
+function anyTalk(dice: Dice): Talk {
+  const some = (most: number) =>
+    Array.from({ length: 1 + dice(most) }, () => statements[dice(statements.length)] as string);
+  const requests = Array.from({ length: 2 + dice(7) }, () => {
+    const way = dice(20);
+    if (way === 0) return "DISCARD ALL";
+    return way < 7 ? some(3) : some(way < 10 ? 3 : 1).join("; ");
+  });
+  return [...requests, dice(2) === 0 ? "COMMIT" : "ROLLBACK"];
+}
+
+const dice = diceOf(Number(FC_SEED));
+const generated = () => Array.from({ length: Math.min(Number(FC_RUNS), 250) }, () => anyTalk(dice));
+const withCluster = (standbys: number, config: Config, body: (team: Team) => Promise<void>) => () =>
+  withTeam(standbys, { num_init_children: 280, max_pool: 1, ...config }, body);
+
+async function restart({ nodes: [primary], pgpool }: Team): Promise<void> {
+  await primary?.stop();
+  await primary?.start();
+  await pgpool.untilServing();
+}
+
+async function failOver({ nodes: [primary], pgpool }: Team): Promise<void> {
+  await primary?.stop();
+  await pgpool.logged(/failover: set new primary node: [12]/, 30_000);
+}
+
+const restarting = { backend_flag0: "DISALLOW_TO_FAILOVER" };
+const promoting = { failover_method: "promote", recovery_user: superuser };
+
+for (const [what, standbys, config, event] of [
+  ["a restart of the only server", 0, restarting, restart],
+  ["a restart of the primary", 1, { ...restarting, backend_weight0: 0 }, restart],
+  [
+    "a failover to a standby that no session reads",
+    1,
+    { ...promoting, backend_weight1: 0 },
+    failOver,
+  ],
+  ["a failover without load balancing", 1, { ...promoting, load_balance_mode: false }, failOver],
+] as const)
+  test(
+    `${what} ends only the sessions whose settings are unknown`,
+    withCluster(standbys, config, async (team) => {
+      const others = generated();
+      const ended = await endedBy(team, [...known, ...unknown, ...others], () => event(team));
+      expect(ended.filter((talk) => !others.includes(talk))).toEqual([...unknown]);
+      expect(ended.length - unknown.length).toBeLessThan(others.length / 2);
+    }),
+  );
+
+for (const statement_level_load_balance of [false, true])
+  test(
+    `a failover keeps the settings of sessions that read on any node, statement_level_load_balance = ${statement_level_load_balance}`,
+    withCluster(2, { ...promoting, statement_level_load_balance }, async (team) => {
+      const ended = await endedBy(team, [...known, ...generated()], () => failOver(team));
+      expect(ended.filter((talk) => known.includes(talk))).toEqual([]);
+    }),
+  );
+
+for (const pool_mode of ["session", "transaction"])
+  test(
+    `${pool_mode}: reads keep their settings when their standby is lost`,
+    withCluster(2, { pool_mode, backend_weight0: 0 }, async (team) => {
+      const lose = async () => {
+        await team.nodes[1]?.stop();
+        await untilStatuses(team.pgpool, "up down up");
+      };
+      expect(await endedBy(team, [...known, ...unknown, ...generated()], lose)).toEqual([]);
+    }),
+  );
+
+test(
+  "no read finds a SET whose segment has failed at its Sync",
+  withCluster(1, { backend_weight0: 0 }, async (team) => {
+    const segment = ["INSERT INTO deferred VALUES (1), (1)", "SET work_mem = '7MB'"];
+    const talks = [[segment], [segment.toReversed()], ...generated()];
+    expect(await endedBy(team, talks, async () => {})).toEqual([]);
+  }),
+);
+
+test(
+  "a session ends when the next primary refuses one of its settings",
+  withCluster(0, restarting, async (team) => {
+    await team.nodes[0]?.sql("CREATE ROLE dropped");
+    const client = await RawClient.login(team.pgpool.tcp, login);
+    await client.rows("SET ROLE dropped");
+    await team.nodes[0]?.sql("DROP ROLE dropped");
+    await restart(team);
+    expect((await client.query("SELECT 1")).errors).toMatchObject([
+      { S: "FATAL", C: "57P01", D: 'DB node 0 has refused them: role "dropped" does not exist' },
+    ]);
+    client.destroy();
+  }),
+);
+
+test(
+  "reads keep their settings when a lag moves them to another standby",
+  withCluster(
+    2,
+    { backend_weight0: 0, delay_threshold: 1, prefer_lower_delay_standby: true },
+    async ({ pgpool, nodes }) => {
+      const [primary] = nodes as [Postgres];
+      const read = "SELECT current_setting('port') AS port, current_user";
+      const readOn = (client: RawClient, isWanted: (port: number) => boolean) =>
+        eventually(
+          async () => (await client.rows(read))[0] ?? {},
+          ({ port }) => isWanted(Number(port)),
+        );
+      await RawClient.session(pgpool.tcp, login, async (client) => {
+        await say(client, tenant);
+        const { port } = await readOn(client, (port) => port !== primary.port);
+        const lagging = nodes.find((node) => node.port === Number(port)) as Postgres;
+        await lagging.sql("SELECT pg_wal_replay_pause()");
+        await primary.sql("CREATE TABLE t ()");
+        const isOther = (port: number) => port !== primary.port && port !== lagging.port;
+        expect(await readOn(client, isOther)).toMatchObject({ current_user: "pg_monitor" });
+      });
+    },
+  ),
+);
+
+test(
+  "reads keep their settings when a reload begins to balance each statement",
+  withCluster(2, { backend_weight0: 0 }, async ({ pgpool }) => {
+    await RawClient.session(pgpool.tcp, login, async (client) => {
+      await say(client, tenant);
+      pgpool.reload({ statement_level_load_balance: true });
+      await eventually(
+        async () => (await client.query("PGPOOL SHOW statement_level_load_balance")).rows,
+        (rows) => rows[0]?.[0] === "on",
+      );
+      for (let i = 0; i < 40; i++)
+        expect(await client.rows("SELECT current_user")).toEqual([{ current_user: "pg_monitor" }]);
+    });
+  }),
+);
