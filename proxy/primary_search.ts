@@ -79,9 +79,12 @@ export async function findPrimary(
       return client.isOver() ? undefined : (failure ?? nobodyTakesWrites());
     } else if (node !== undefined) {
       try {
+        const { primary } = cluster.state;
         const backend = await client.open(node, Math.min(leftMs, ATTEMPT_MS));
-        // Meanwhile the client may have left, or the node may be detached.
-        if (client.isOver() || settledPrimaryOrMain(cluster.state) !== node) backend.close();
+        // Meanwhile the client may have left, or the node may be detached or promoted.
+        const { state } = cluster;
+        const isOutdated = settledPrimaryOrMain(state) !== node || state.primary !== primary;
+        if (client.isOver() || isOutdated) backend.close();
         else client.adopt(backend);
         client.follow();
         if (client.isOver()) return undefined;

@@ -117,7 +117,9 @@ export class Reconnection {
         isOver: () =>
           this.#client.activeSession === undefined || this.#isGivenUp || !session.primaryLink.lost,
         mayAdopt: (node) =>
-          session.leftNothing || this.#spared?.node === node || session.settingsSql !== undefined,
+          session.leftNothing ||
+          this.#spared?.node === node ||
+          session.settingStatements !== undefined,
         mayFollowLater: (node) => !session.lacks(node) || isDraining(this.#engine.state),
         hasReturned: async (node, limitMs) => {
           const ask = (signal: AbortSignal) =>
@@ -144,9 +146,10 @@ export class Reconnection {
     const { leases, log, session } = this.#client;
     if (leases !== undefined) return await leases.reach(node, signal);
     if (this.#spared?.node === node) return await this.#takeSpared(this.#spared);
-    const { settingsSql, router } = session;
+    const { settingStatements, router } = session;
     const backend = await openNode(this.#engine, log, node, furtherLogin(this.#client), signal);
-    if (settingsSql !== undefined) await repeatSettings(backend, settingsSql, router.session);
+    if (settingStatements !== undefined)
+      await repeatSettings(backend, settingStatements, router.session);
     return backend;
   }
 

@@ -7,6 +7,8 @@ import { functionAnswer, functionSql } from "./cache/function_question.ts";
 import { leftByFunctions, type SettingsMade } from "./routing/ran_functions.ts";
 
 const ANSWER_WITHIN_MS = 5000;
+const readAsLogged = "SET client_encoding = 'UTF8'; SET standard_conforming_strings = on";
+const readAsAtLogin = "RESET client_encoding; RESET standard_conforming_strings";
 
 /** The session must end, as no connection can have its settings. */
 export class SettingsLost extends BackendUnavailable {
@@ -19,13 +21,16 @@ export class SettingsLost extends BackendUnavailable {
 /** Closes the connection when it rejects. Another attempt may succeed, unless the error is `SettingsLost`. */
 export async function repeatSettings(
   backend: Backend,
-  sql: string,
+  statements: readonly string[],
   made: SettingsMade,
 ): Promise<void> {
   try {
     if (await mayHaveSetInFunctions(backend, made))
       throw new SettingsLost("A function that it has called may have changed them.");
-    await queryRows(backend, sql, ANSWER_WITHIN_MS);
+    // The server reads a whole query string by the settings that it has at its beginning.
+    await queryRows(backend, readAsLogged, ANSWER_WITHIN_MS);
+    // A statement may end with a comment.
+    await queryRows(backend, [readAsAtLogin, ...statements].join("\n;"), ANSWER_WITHIN_MS);
   } catch (error) {
     backend.close();
     if (!(error instanceof BackendRefused) || error.isTemporary) throw error;

@@ -1,6 +1,6 @@
 /** Finds the statements of a text that change settings beyond the transaction, so that a new connection can run them again. */
+import { decodeText, encodeText } from "../wire/text.ts";
 import { type RawStatement, textField } from "./parse_tree.ts";
-import { isPlainText } from "./set_values.ts";
 import { changesOfSet, survivesResetAll } from "./setting_changes.ts";
 import { findInTree } from "./tree_findings.ts";
 
@@ -28,22 +28,21 @@ export function settingStatementsOf(
   onlySettings: boolean,
 ): readonly SettingStatement[] {
   if (!onlySettings && (all.length > 1 || all[0]?.tag !== "VariableSetStmt")) return none;
-  // The meaning of other characters depends on client_encoding and standard_conforming_strings.
-  const isPortable = isPlainText(sql.replace(/[\t\n\r]/g, ""));
+  // Offsets of the parser count bytes of UTF-8.
+  const bytes = sql.isWellFormed() ? encodeText(sql) : undefined;
   return all.flatMap((raw) => {
     if (raw.tag !== "VariableSetStmt") return callsIn(raw);
-    const text = sql.slice(raw.offset, raw.length === 0 ? undefined : raw.offset + raw.length);
-    return setIn(raw, text, isPortable);
+    const end = raw.length === 0 ? undefined : raw.offset + raw.length;
+    return setIn(raw, bytes && decodeText(bytes.subarray(raw.offset, end)));
   });
 }
 
-function setIn(set: RawStatement, text: string, isPortable: boolean): readonly SettingStatement[] {
+function setIn(set: RawStatement, text: string | undefined): readonly SettingStatement[] {
   const changes = changesOfSet(set).filter(({ isLocal }) => !isLocal);
   if (changes.length === 0) return none;
   const names = changes.map(({ name }) => name).join();
   // The same seed would give the same random numbers again, and FROM CURRENT may take the value of a SET LOCAL.
-  const isRepeatable =
-    isPortable && names !== "seed" && textField(set.node, "kind") !== "VAR_SET_CURRENT";
+  const isRepeatable = names !== "seed" && textField(set.node, "kind") !== "VAR_SET_CURRENT";
   // A value of DateStyle may name only the format or only the order, and keeps the other.
   const key = names === "datestyle" ? `${names} ${text}` : names;
   const sql = isRepeatable ? text : undefined;

@@ -34,7 +34,10 @@ const isStreaming = (cluster: ClusterState): boolean =>
 export const primaryOf = (cluster: ClusterState): NodeId => primaryOrMain(cluster) ?? nodeId(0);
 
 export const isUsable = (reader: Reader, node: BackendNode): boolean =>
-  isLive(node) && !reader.lostNodes.has(node.id) && !reader.nodesWithoutSettings.has(node.id);
+  isLive(node) && !reader.lostNodes.has(node.id);
+
+const mayRead = (reader: Reader, node: BackendNode): boolean =>
+  isUsable(reader, node) && !reader.nodesWithoutSettings.has(node.id);
 
 /**
  * Chooses the load-balance node of a session. It needs one random number, or two when the first has not
@@ -110,7 +113,7 @@ export function redirectOf(
   if (found === undefined || typeof found.node === "string") return found;
   const node = cluster.nodes[found.node];
   if (node === undefined) return { ...found, node: firstUsable(reader, cluster) };
-  return isUsable(reader, node) ? found : undefined;
+  return mayRead(reader, node) ? found : undefined;
 }
 
 function firstMatch(list: readonly Redirect[], name: string): Redirect | undefined {
@@ -119,7 +122,7 @@ function firstMatch(list: readonly Redirect[], name: string): Redirect | undefin
 
 /** The live node of the lowest id that the session can use. */
 function firstUsable(reader: Reader, cluster: ClusterState): NodeId {
-  return cluster.nodes.find((node) => isUsable(reader, node))?.id ?? primaryOf(cluster);
+  return cluster.nodes.find((node) => mayRead(reader, node))?.id ?? primaryOf(cluster);
 }
 
 /** Chooses a node by weight: each node has its part of [0, 1), in the order of ids. */
@@ -131,13 +134,13 @@ function drawByWeight(
 ): NodeId {
   let total = 0;
   for (const node of cluster.nodes) {
-    if (node.id !== excluded && isUsable(reader, node)) total += node.weight;
+    if (node.id !== excluded && mayRead(reader, node)) total += node.weight;
   }
   const ticket = draw * total;
   let sum = 0;
   let winner: NodeId | undefined;
   for (const node of cluster.nodes) {
-    if (node.id === excluded || node.weight <= 0 || !isUsable(reader, node)) continue;
+    if (node.id === excluded || node.weight <= 0 || !mayRead(reader, node)) continue;
     if (winner !== undefined && ticket < sum) break;
     winner = node.id;
     sum += node.weight;
@@ -162,7 +165,7 @@ function leastDelayed(reader: Reader, cluster: ClusterState, rules: RoutingRules
   const primary = primaryOf(cluster);
   let best: BackendNode | undefined;
   for (const node of cluster.nodes) {
-    if (node.id === primary || node.weight <= 0 || !isUsable(reader, node)) continue;
+    if (node.id === primary || node.weight <= 0 || !mayRead(reader, node)) continue;
     if (isTooLate(cluster, rules, node.id)) continue;
     const isBetter =
       best === undefined ||

@@ -1,8 +1,8 @@
 /** Decides where SQL's EXECUTE and DEALLOCATE go when the servers replicate. */
 
-import type { NodeId } from "../../core/cluster/state.ts";
+import { isLive, type NodeId } from "../../core/cluster/state.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
-import { isUsable, primaryOf } from "./balance.ts";
+import { primaryOf } from "./balance.ts";
 import { callsWriter } from "./functions.ts";
 import { questionsOfSnapshot, readsOnPrimary } from "./one_snapshot.ts";
 import type { KnownStatement } from "./prepared_statements.ts";
@@ -108,12 +108,12 @@ function mustMove(
   const { catalog, cluster, rules, writes } = view;
   const isGone = (id: NodeId) => {
     const node = cluster.nodes[id];
-    return node === undefined || !isUsable(session, node);
+    return node === undefined || !isLive(node) || session.lostNodes.has(id);
   };
   if (nodes.every(isGone)) return true;
   if (facts.multiStatement) return true;
   if (facts.statement.kind === "deallocate") return false;
-  if (nodes.some(isGone)) return true;
+  if (nodes.some((id) => isGone(id) || session.nodesWithoutSettings.has(id))) return true;
   if (argumentsNeedPrimary(facts, view)) return true;
   if (!rules.loadBalance) return false;
   if (session.status !== "I" && readsOnPrimary(session, view)) return true;

@@ -5,6 +5,7 @@
  */
 import type { NodeId } from "../../core/cluster/state.ts";
 import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
+import type { Holdings } from "../../core/sql/holdings.ts";
 import type { CacheWorld } from "./cache/session_cache.ts";
 import type { ClientStream, MessageReader } from "./client_stream.ts";
 import type { ByteSink, NodeLink } from "./due_response.ts";
@@ -41,8 +42,8 @@ export interface HandledSession {
   readonly ended: boolean;
   /** What the session has left on its servers. */
   readonly left: Leaves;
-  /** Whether a SET may still have an effect. */
-  readonly holdsSettings: boolean;
+  /** The kinds of settings that a SET has made, and that may still have an effect. */
+  readonly settingsHeld: Holdings;
   /** A statement of the client has succeeded. */
   noteLeft(facts: StatementFacts): void;
   /** A query of the client has succeeded, and no rollback can undo it. */
@@ -75,7 +76,7 @@ export interface RequestHandler extends MessageReader, TimedNodes {
   /** Only the other modes have it. */
   readonly segment?: { readonly isOpen: boolean; readonly hasExecuted: boolean };
   /** Only they have this too, after a SET on connections that are not shared. */
-  readonly settings?: { readonly sql: string | undefined } | undefined;
+  readonly settings?: { readonly statements: readonly string[] | undefined } | undefined;
 
   // ---------------------------------------------------------------- the client's messages
 

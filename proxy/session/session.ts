@@ -106,13 +106,13 @@ export class Session implements HandledSession {
     return this.left === "nothing";
   }
 
-  get holdsSettings(): boolean {
-    return (this.#holdings & onAllNodes) !== 0;
+  get settingsHeld(): Holdings {
+    return this.#holdings & onAllNodes;
   }
 
-  /** A query string that gives a new connection all that the session has left, if that is nothing but known settings. */
-  get settingsSql(): string | undefined {
-    return this.left === "settings" ? this.requests.settings?.sql : undefined;
+  /** The statements that give a new connection all that the session has left, if that is nothing but known settings. */
+  get settingStatements(): readonly string[] | undefined {
+    return this.left === "settings" ? this.requests.settings?.statements : undefined;
   }
 
   /** Tells `ports.notes` the last statement of each node, if that was only counted. */

@@ -103,11 +103,19 @@ const known: readonly Talk[] = [
   [...tenant, "DISCARD ALL", "SET work_mem = '7MB'"],
   ["SET work_mem = '7MB'", "SET SESSION AUTHORIZATION pg_monitor"],
   [...tenant, "SELECT public.harmless()"],
+  ["SET app.tenant = 'José\\'; SET work_mem = '7MB'", "SET client_encoding = LATIN1"],
+  ["BEGIN; SELECT 1", "SET app.tenant = 1", "ANALYZE deferred", "COMMIT"],
+  [
+    "SET app.tenant = 1",
+    "BEGIN; SELECT 1",
+    "SET LOCAL work_mem = 99; SET LOCAL app.n = 1",
+    "COMMIT",
+  ],
 ];
 const unknown: readonly Talk[] = [
   ["BEGIN", "SAVEPOINT a", "SET app.tenant = 1", "ROLLBACK TO a", "COMMIT"],
   ["BEGIN", "SET LOCAL work_mem = '7MB'", "SET work_mem FROM CURRENT", "COMMIT"],
-  ["SET app.tenant = 'ü'"],
+  ["SET client_encoding = LATIN1", "SET app.tenant = 'ü'"],
   ["SET app.tenant = 1", "SELECT sets_tenant()"],
   ["SET app.tenant = 1", "DO 'BEGIN SET ROLE pg_monitor; END'"],
   ["SET work_mem = '7MB'; SELECT set_config('app.tenant', current_setting('work_mem'), false)"],
@@ -199,11 +207,32 @@ for (const pool_mode of ["session", "transaction"])
   );
 
 test(
-  "no read finds a SET whose segment has failed at its Sync",
+  "no read finds a SET whose commit has failed",
   withCluster(1, { backend_weight0: 0 }, async (team) => {
     const segment = ["INSERT INTO deferred VALUES (1), (1)", "SET work_mem = '7MB'"];
-    const talks = [[segment], [segment.toReversed()], ...generated()];
+    const ends = ["COMMIT; SELECT 1", "SELECT 1; COMMIT", "PREPARE TRANSACTION 'a'"];
+    const blocks = ends.map((end) => ["BEGIN", ...segment, end]);
+    const talks = [[segment], [segment.toReversed()], ...blocks, ...generated()];
     expect(await endedBy(team, talks, async () => {})).toEqual([]);
+  }),
+);
+
+test(
+  "without a primary a serializable session reads on the standby, and gets its level back at the promotion",
+  withCluster(1, { search_primary_node_timeout: 1 }, async ({ pgpool, nodes }) => {
+    const [primary, standby] = nodes as [Postgres, Postgres];
+    const ask = "SELECT current_setting('transaction_isolation') AS level, current_user; SELECT";
+    await RawClient.session(pgpool.tcp, login, async (client) => {
+      await say(client, [...tenant, "SET default_transaction_isolation = serializable"]);
+      await primary.stop();
+      await pgpool.logged(/failover: set new primary node: -1/, 30_000);
+      expect((await client.query(ask)).rows[0]).toEqual(["read committed", "pg_monitor"]);
+      await standby.sql("SELECT pg_promote()");
+      await eventually(
+        async () => (await client.query(ask)).rows[0],
+        (row) => row?.join() === "serializable,pg_monitor",
+      );
+    });
   }),
 );
 

@@ -301,7 +301,39 @@ test.each([
 
 test("a new connection that has got the settings is reset for the next client, even if no statement follows", () => {
   const stage = afterFailover(`Q ${set}`);
-  expect(stage.session.settingsSql).toBe(set);
+  expect(stage.session.settingStatements).toEqual([set]);
   stage.renew(2);
   expect(stage.session.primaryLink).toMatchObject({ id: 2, touched: true });
+});
+
+/** The node that gets a read after these requests. The session has begun with node 1 for its reads. */
+function readerAfter(...steps: readonly string[]): number {
+  const stage = new Stage({ nodes: 3, random: () => 0 });
+  for (const step of steps) {
+    if (step === "loss") stage.session.nodeLost((stage.nodes[1] as StageNode).link, "lost");
+    else settles(stage, [query(step)]);
+  }
+  stage.say(query("SELECT 1"));
+  return stage.session.links.findIndex((link) => link?.busy);
+}
+
+test.each([
+  [["loss"], 2],
+  [[set, "loss"], 0],
+  [[set, "loss", "SELECT 1", "DISCARD ALL"], 2],
+  [[set, "loss", "SELECT 1", "RESET ALL"], 2],
+  [["BEGIN; SELECT 1", set, "COMMIT"], 0],
+  [["BEGIN; SELECT 1", set, "COMMIT", "DISCARD ALL"], 1],
+])("after %j a read goes to node %d", (steps, node) => {
+  expect(readerAfter(...steps)).toBe(node);
+});
+
+test("a session keeps its standby as the next primary after a DO block that only seems to set something", () => {
+  const stage = new Stage({ nodes: 2 });
+  const [primary, standby] = stage.nodes as [StageNode, StageNode];
+  for (const sql of [set, "DO $$BEGIN PERFORM set_config('app.n', '1', true); END$$"])
+    settles(stage, [query(sql)]);
+  stage.session.nodeLost(primary.link, "lost");
+  stage.promote(standby);
+  expect(stage.session.primaryLink).toBe(standby.link);
 });

@@ -3,6 +3,7 @@
  * routing needs, and the state of the segment and the transaction.
  */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { holding } from "../../../core/sql/holdings.ts";
 import { isForSession, noteSavepointsOnPrimary } from "../../routing/session_routing.ts";
 import {
   type DueResponse,
@@ -22,7 +23,7 @@ import { DescribedParse } from "../statements/descriptions.ts";
 import { OwnName } from "../statements/repeated_parses.ts";
 import { inWordsOf } from "../statements/shared_statements.ts";
 import { Portal, Prepared, UNKNOWN } from "../statements/statements.ts";
-import { hasUndone } from "../transaction_ends.ts";
+import { endsTransaction, hasUndone } from "../transaction_ends.ts";
 import { factsOf } from "./emulated_server.ts";
 import type { Extended } from "./extended.ts";
 import { NodeSettings, type SettingSession } from "./node_settings.ts";
@@ -88,7 +89,8 @@ export class Answers {
     if (status === "I") {
       if (due.failed || due.kind === "Sync") router.noteOver();
       if (due.main === nodes.primaryLink) this.settings?.noteIdle();
-      this.#transactionEnded(due.shows === "all");
+      const hasFailed = due.kind === "Query" && due.failed && due.main === nodes.primaryLink;
+      this.#transactionEnded(due.shows === "all", hasFailed ? "rollback" : "commit");
     } else if (due.subject !== FAILING && transaction.told === "E") {
       nodeTransactions.failEverywhere(status === "E" ? "primary" : "elsewhere");
     }
@@ -99,7 +101,9 @@ export class Answers {
     const { router, primaryLink, transaction } = this.#session;
     router.noteReady(primaryLink.statusLetter);
     this.#note(links, facts);
-    if (!transaction.isOpen) this.#transactionEnded(true);
+    if (transaction.isOpen) return;
+    if (links[0] === primaryLink) this.settings?.noteIdle();
+    this.#transactionEnded(true, "commit");
   }
 
   /** A Parse, Bind or Close was answered. */
@@ -117,13 +121,13 @@ export class Answers {
   }
 
   /** `isClients`: the client has ended it, and not a message of pgpool's own while the client's segment is open. */
-  #transactionEnded(isClients: boolean): void {
+  #transactionEnded(isClients: boolean, end: "commit" | "rollback"): void {
     const { nodes, nodeTransactions, replies, segment } = this.#session;
     const { portals } = this.#extended.names;
     if (replies.empty && !segment.isOpen) portals.clear();
     else if (isClients) portals.transactionEnded();
     nodeTransactions.noteOver();
-    nodeTransactions.endElsewhere();
+    nodeTransactions.endElsewhere(end);
     nodes.unbegun?.over();
   }
 
@@ -137,6 +141,9 @@ export class Answers {
       this.#extended.places.noteForgotten(facts, due);
       if (!due.failed) this.#querySucceeded(due, facts);
       else this.#queryFailed(due, facts);
+      // The other nodes have followed a COMMIT at the beginning of the text before its answer.
+      const commitFailed = facts.multiStatement && endsTransaction(facts) && due.completed === 0;
+      if (facts.savepointsWithin === "some" || commitFailed) this.settings?.noteDivided();
       // The text may have begun its transaction itself.
       if (facts.savepointsWithin === "some" && due.completed > 0)
         noteSavepointsOnPrimary(
@@ -146,8 +153,10 @@ export class Answers {
     }
     const { nodeTransactions, router, segment, transaction } = this.#session;
     // The other nodes commit the segment's SET now. On the primary it has become a part of a block, which may roll back.
-    if (segment.isLeftOpen && nodeTransactions.mayHaveSet && transaction.begunOn === "primary")
+    if (segment.isLeftOpen && nodeTransactions.mayHaveSet && transaction.begunOn === "primary") {
       router.session.setOnPrimary = "session";
+      this.settings?.noteDivided();
+    }
     segment.queryEnded(isUndone);
   }
 
@@ -156,7 +165,7 @@ export class Answers {
     const { transaction, primaryLink } = this.#session;
     if (transaction.isOpen || !due.links.includes(primaryLink)) return;
     this.#session.noteCommitted(facts);
-    if (facts.settingStatements.length > 0) this.settings?.noteReleased();
+    this.settings?.noteCommitted(facts, due.links);
   }
 
   /** What the text has done before its error may last. */
@@ -230,8 +239,8 @@ export class Answers {
   #noteLeft(links: readonly NodeLink[], facts: StatementFacts): void {
     const session = this.#session;
     session.noteLeft(facts);
-    if (session.holdsSettings && !session.nodes.areShared)
-      this.settings ??= new NodeSettings(session);
+    const mayHaveSet = session.settingsHeld !== holding.nothing || facts.setsHere === "session";
+    if (mayHaveSet && !session.nodes.areShared) this.settings ??= new NodeSettings(session);
     this.settings?.noteDone(facts, links);
   }
 
@@ -267,8 +276,7 @@ export class Answers {
       session.nodeTransactions.fail(primaryLink);
     }
     // The commit of the segment has failed. The other nodes have their own Sync, which commits its SET there.
-    if (due.kind === "Sync" && session.nodeTransactions.mayHaveSet && !session.nodes.areShared)
-      session.router.session.setOnPrimary = "session";
+    if (due.kind === "Sync" && (!link.lost || link.status === IDLE)) this.settings?.noteDivided();
     const where = link === primaryLink ? "primary" : "elsewhere";
     session.router.noteError(where, session.transaction.isOpen || link.status !== IDLE);
     // In a failed transaction PostgreSQL refuses a message before it answers any of it.

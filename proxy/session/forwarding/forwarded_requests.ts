@@ -8,6 +8,7 @@
  * (messages up to a Sync, one implicit transaction) has reached the primary, the rest of it stays there.
  */
 import type { Leaves, StatementFacts } from "../../../core/sql/facts.ts";
+import type { Holdings } from "../../../core/sql/holdings.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import { KeptAnswers } from "../cache/kept_answers.ts";
 import { type CacheWorld, SessionCache } from "../cache/session_cache.ts";
@@ -139,8 +140,8 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     return this.#session.left;
   }
 
-  get holdsSettings(): boolean {
-    return this.#session.holdsSettings;
+  get settingsHeld(): Holdings {
+    return this.#session.settingsHeld;
   }
 
   get settings(): NodeSettings | undefined {

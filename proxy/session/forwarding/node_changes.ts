@@ -15,12 +15,13 @@ interface MovingSession extends SessionContext {
 export function followPrimary(session: MovingSession): void {
   const { router, replies, primaryLink: from } = session;
   const { primary } = router;
-  if (primary === undefined || primary === from.id || session.transaction.isOpen) return;
+  if (primary === undefined || session.transaction.isOpen) return;
   const link = replies.links[primary];
-  if (link !== undefined && session.settings?.areOn(primary) === false) {
+  if (session.settings?.areOn(primary) === false && link?.lost === false) {
     session.nodeLost(link, "its connection lacks settings of the session");
     return;
   }
+  if (primary === from.id) return;
   if ((link === undefined || session.left === "state") && mustLeave(session)) {
     session.nodeLost(from, `DB node ${primary} takes the writes now`);
     return;
@@ -35,7 +36,8 @@ export function followPrimary(session: MovingSession): void {
 function mustLeave({ primaryLink: from, router, left, settings }: MovingSession): boolean {
   if (from.connection !== "sound" || !from.isAtRest || from.unexamined !== "nothing") return false;
   // A standby refuses writes, so a session may stay there when it would lose something.
-  const losesNothing = left === "nothing" || (left === "settings" && settings?.sql !== undefined);
+  const losesNothing =
+    left === "nothing" || (left === "settings" && settings?.statements !== undefined);
   return !router.replaysWal || (losesNothing && router.cluster.primary !== undefined);
 }
 

@@ -1,66 +1,79 @@
 /**
  * Knows which of a session's own connections have its settings. A SET goes to the primary and to the nodes from which the
- * session reads at that time. So another node must not serve its reads later, and needs a new connection before it takes
- * the writes. Shared connections get the settings from their leases.
+ * session reads at that time. So another node must not be chosen for its reads later, and needs a new connection before it
+ * takes the writes. Shared connections get the settings from their leases.
  */
 import type { NodeId } from "../../../core/cluster/state.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { isForSession, type RoutingSession } from "../../routing/session_routing.ts";
+import { type Holdings, holding, onAllNodes } from "../../../core/sql/holdings.ts";
+import { discardsAll } from "../../../core/sql/statement.ts";
+import { isForSession } from "../../routing/session_routing.ts";
 import type { NodeLink } from "../due_response.ts";
+import { holdingsAfter } from "../effects.ts";
+import type { SessionRouter } from "../routing/router.ts";
 import { SettingLog } from "./setting_log.ts";
 
 export interface SettingSession {
   /** By node id. */
   readonly links: readonly (NodeLink | undefined)[];
-  readonly router: { readonly session: RoutingSession };
-  /** Whether a SET may still have an effect. */
-  readonly holdsSettings: boolean;
+  readonly primaryLink: NodeLink;
+  readonly router: SessionRouter;
+  /** The kinds of settings that a SET has made, and that may still have an effect. */
+  readonly settingsHeld: Holdings;
 }
 
 export class NodeSettings {
   readonly #session: SettingSession;
   readonly #log = new SettingLog();
-  /** The nodes that have run a setting statement. */
-  readonly #changed = new Set<NodeId>();
-  /** The nodes that have missed one. That may be a setting which no standby accepts, and which its reads do not need. */
-  readonly #lacking = new Set<NodeId>();
-  /** Those among them that must not serve reads. */
+  /** The kinds of settings that each node has. */
+  readonly #held = new Map<NodeId, Holdings>();
+  /** The nodes whose settings may differ from the session's. */
+  readonly #unfitForWrites = new Set<NodeId>();
+  /** The same without the nodes that only lack what no standby gets, such as a serializable default. */
   readonly #unfitForReads = new Set<NodeId>();
+  /** How often the node for reads had been chosen when the first node became unfit for them. */
+  #choices = 0;
+  /** Whether the present transaction has had a SET for the session. */
+  #hasOpenSet = false;
 
   constructor(session: SettingSession) {
     this.#session = session;
     session.router.session.nodesWithoutSettings = this.#unfitForReads;
   }
 
-  /** Whether the present connection to this node has all settings. */
+  /** Whether the session's connection to this node can take the place of that to the primary. */
   areOn(node: NodeId): boolean {
-    return !this.#lacking.has(node) && !this.#areOnPrimaryAlone;
+    return !(this.#hasPrimary ? this.#unfitForWrites : this.#unfitForReads).has(node);
   }
 
-  /** A query string that gives a new connection all settings. Undefined when they are not known. */
-  get sql(): string | undefined {
-    return this.#areOnPrimaryAlone ? undefined : this.#log.sql;
+  /** The statements that give a new connection the settings. Undefined when they are not known. */
+  get statements(): readonly string[] | undefined {
+    return this.#log.statementsFor(this.#hasPrimary ? "primary" : "standby");
   }
 
-  /** Whether the primary may have settings that no statement in the log has made. */
-  get #areOnPrimaryAlone(): boolean {
-    const { holdsSettings, router } = this.#session;
-    return holdsSettings && router.session.setOnPrimary === "session";
+  /** Without a primary the session goes on with a standby. */
+  get #hasPrimary(): boolean {
+    const { router } = this.#session;
+    return !router.replaysWal || router.cluster.primary !== undefined;
   }
 
   /** A text of the client has succeeded on these nodes. */
   noteDone(facts: StatementFacts, ranOn: readonly NodeLink[]): void {
-    this.#log.noteDone(facts);
-    if (facts.settingStatements.length === 0 && !isForSession(facts)) return;
-    for (const link of this.#session.links) {
-      if (link === undefined) continue;
-      if (ranOn.includes(link)) this.#changed.add(link.id);
-      else {
-        this.#lacking.add(link.id);
-        if (isForSession(facts)) this.#unfitForReads.add(link.id);
-      }
-    }
-    this.noteReleased();
+    const { router } = this.#session;
+    this.#log.noteDone(facts, router.transaction.status !== "I", router.encoding);
+    if (facts.settingStatements.length === 0 && !discardsAll(facts.statement)) return;
+    this.#hasOpenSet = true;
+    for (const { id } of ranOn)
+      this.#held.set(id, holdingsAfter(this.#heldOn(id), facts) & onAllNodes);
+    this.#markOthers(ranOn, isForSession(facts));
+    this.#forgetEqualNodes();
+  }
+
+  /** A query of the client has succeeded on these nodes, and no rollback can undo it. */
+  noteCommitted({ holdings, settingStatements }: StatementFacts, ranOn: readonly NodeLink[]): void {
+    if (settingStatements.length === 0) return;
+    for (const { id } of ranOn) this.#held.set(id, this.#heldOn(id) & ~holdings.releases);
+    this.#forgetEqualNodes();
   }
 
   /** A message has failed, or the primary is lost. */
@@ -68,26 +81,52 @@ export class NodeSettings {
     this.#log.doubt();
   }
 
+  /** The transaction may end in another way on the other nodes than on the primary. */
+  noteDivided(): void {
+    if (!this.#hasOpenSet) return;
+    this.#markOthers([], true);
+    this.#session.router.session.setOnPrimary = "session";
+  }
+
   /** The primary has said that no transaction is open. */
   noteIdle(): void {
     this.#log.commit();
+    this.#hasOpenSet = false;
   }
 
-  /** The session may have reset all its settings. Then only a node differs that has got some of them and has missed the reset. */
-  noteReleased(): void {
-    if (this.#session.holdsSettings) return;
-    this.#log.clear();
-    for (const node of [...this.#changed, ...this.#lacking])
-      if (!this.#changed.has(node) || !this.#unfitForReads.has(node)) this.#forget(node);
-  }
-
-  /** A new connection to this node has all settings. */
+  /** A new connection to this node has run `statements`. */
   noteConnected(node: NodeId): void {
-    this.#forget(node);
-    if (this.#session.holdsSettings) this.#changed.add(node);
+    this.#held.set(node, this.#session.settingsHeld);
+    this.#unfitForReads.delete(node);
+    const lacksSome = this.statements?.length !== this.#log.statementsFor("primary")?.length;
+    if (lacksSome) this.#unfitForWrites.add(node);
+    else this.#unfitForWrites.delete(node);
   }
 
-  #forget(node: NodeId): void {
-    for (const nodes of [this.#changed, this.#lacking, this.#unfitForReads]) nodes.delete(node);
+  #heldOn(node: NodeId): Holdings {
+    return this.#held.get(node) ?? holding.nothing;
+  }
+
+  #markOthers(ranOn: readonly NodeLink[], concernsReads: boolean): void {
+    const { links, primaryLink, router } = this.#session;
+    if (this.#unfitForReads.size === 0) this.#choices = router.session.choices;
+    for (const link of links) {
+      if (link === undefined || link === primaryLink || ranOn.includes(link)) continue;
+      this.#unfitForWrites.add(link.id);
+      if (concernsReads) this.#unfitForReads.add(link.id);
+    }
+  }
+
+  /** When the session has no settings any more, each node without any is fit again. */
+  #forgetEqualNodes(): void {
+    const { settingsHeld, router } = this.#session;
+    if (settingsHeld !== holding.nothing) return;
+    for (const node of this.#unfitForWrites) {
+      if (this.#heldOn(node) !== holding.nothing) continue;
+      this.#unfitForWrites.delete(node);
+      // The node for reads is chosen again if this one was left out of the last choice.
+      if (this.#unfitForReads.delete(node) && router.session.choices !== this.#choices)
+        router.session.loadBalanceNode = undefined;
+    }
   }
 }

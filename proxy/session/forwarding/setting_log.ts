@@ -4,67 +4,85 @@
  */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { ALL_SETTINGS, type SettingStatement } from "../../../core/sql/setting_statements.ts";
+import { discardsAll } from "../../../core/sql/statement.ts";
 import { endOf, undoesPart } from "../../../core/sql/transaction_end.ts";
+import { UTF8 } from "../../../core/wire/encodings.ts";
+import { isForSession } from "../../routing/session_routing.ts";
 import { mayCommitByItself } from "../transaction_ends.ts";
 
+/** `needsPrimary`: a standby refuses the statement, or would refuse the reads behind it. */
+type Entry = SettingStatement & { readonly needsPrimary?: boolean };
 /** By their keys, in the order in which they have run last. */
-type Statements = Map<string, SettingStatement>;
+type Entries = Map<string, Entry>;
 
 /** The most statements in one list. */
-const STATEMENTS_MAX = 200;
-/** Stands for the statements beyond that limit. */
-const tooMany: SettingStatement = { key: "too many", survivesResetAll: true, sql: undefined };
+const ENTRIES_MAX = 200;
+
+const unknown = (key: string, survivesResetAll: boolean): Entry => ({
+  key,
+  survivesResetAll,
+  sql: undefined,
+});
+const tooMany = unknown("too many", true);
+const setByCode = unknown("code", false);
+const roleSetByCode = unknown("role in code", true);
 
 export class SettingLog {
-  readonly #committed: Statements = new Map();
+  readonly #committed: Entries = new Map();
   /** Those of the open transaction. */
-  readonly #open: Statements = new Map();
+  readonly #open: Entries = new Map();
 
-  /** A query string that makes all settings. Undefined when one is unknown. */
-  get sql(): string | undefined {
-    const texts = [...this.#committed.values()].map(({ sql }) => sql);
-    if (this.#open.size > 0 || texts.includes(undefined)) return undefined;
-    return texts.join("\n;"); // a statement may end with a comment
+  /** The statements that make all settings, in UTF-8 and with standard strings. Undefined when one is unknown. */
+  statementsFor(role: "primary" | "standby"): readonly string[] | undefined {
+    const entries = [...this.#committed.values()];
+    if (this.#open.size > 0 || entries.some(({ sql }) => sql === undefined)) return undefined;
+    return entries
+      .filter(({ needsPrimary }) => role === "primary" || !needsPrimary)
+      .flatMap(({ sql }) => sql ?? []);
   }
 
-  /** A text of the client has succeeded. */
-  noteDone(facts: StatementFacts): void {
-    if (this.#open.size > 0) this.#followEnd(facts);
-    for (const statement of facts.settingStatements) add(this.#open, statement);
+  /** A text of the client has succeeded. `encoding` is the client's. */
+  noteDone(facts: StatementFacts, inBlock: boolean, encoding: string): void {
+    if (discardsAll(facts.statement)) {
+      this.#committed.clear();
+      this.#open.clear();
+    }
+    if (this.#open.size > 0) this.#followEnd(facts, inBlock);
+    if (facts.setsHere === "session") add(this.#open, facts.hidesRole ? roleSetByCode : setByCode);
+    for (const statement of facts.settingStatements) {
+      const isReadable = encoding === UTF8 || !/[^\t-~]/.test(statement.sql ?? "");
+      const sql = isReadable ? statement.sql : undefined;
+      add(this.#open, { ...statement, sql, needsPrimary: !isForSession(facts) });
+    }
   }
 
-  #followEnd(facts: StatementFacts): void {
-    const { statement, endsWithin, savepointsWithin } = facts;
+  #followEnd(facts: StatementFacts, inBlock: boolean): void {
+    const { statement, endsWithin, savepointsWithin, isAnalysed } = facts;
     const end = endOf(statement);
     const mayEndInPart = endsWithin || savepointsWithin !== "none" || undoesPart(statement);
-    if (mayEndInPart || end === "two_phase" || mayCommitByItself(facts)) this.doubt();
+    const mayCommitUnseen = mayCommitByItself(facts) && (!inBlock || !isAnalysed);
+    if (mayEndInPart || mayCommitUnseen || end === "two_phase") this.doubt();
     else if (end === "commit") this.commit();
     else if (end === "rollback") this.#open.clear();
   }
 
   /** The transaction has ended without an error. */
   commit(): void {
-    for (const statement of this.#open.values()) add(this.#committed, statement);
+    for (const entry of this.#open.values()) add(this.#committed, entry);
     this.#open.clear();
   }
 
   /** The statements of the open transaction may have been undone. */
   doubt(): void {
-    for (const statement of this.#open.values())
-      add(this.#committed, { ...statement, sql: undefined });
-    this.#open.clear();
-  }
-
-  clear(): void {
-    this.#committed.clear();
+    for (const entry of this.#open.values()) add(this.#committed, { ...entry, sql: undefined });
     this.#open.clear();
   }
 }
 
-function add(statements: Statements, added: SettingStatement): void {
+function add(entries: Entries, added: Entry): void {
   if (added.key === ALL_SETTINGS)
-    for (const [key, each] of statements) if (!each.survivesResetAll) statements.delete(key);
-  statements.delete(added.key);
-  const kept = statements.size < STATEMENTS_MAX ? added : tooMany;
-  statements.set(kept.key, kept);
+    for (const [key, each] of entries) if (!each.survivesResetAll) entries.delete(key);
+  entries.delete(added.key);
+  const kept = entries.size < ENTRIES_MAX ? added : tooMany;
+  entries.set(kept.key, kept);
 }
