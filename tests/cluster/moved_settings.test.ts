@@ -5,7 +5,7 @@
 // No second run: a session may lose its role or its search_path.
 import { expect, test } from "bun:test";
 import { type Dice, diceOf } from "../random.ts";
-import { type Config, type Team, untilStatuses, withTeam } from "./failover_stage.ts";
+import { type Config, pcp, type Team, untilStatuses, withTeam } from "./failover_stage.ts";
 import {
   bind,
   cString,
@@ -292,3 +292,17 @@ test(
     });
   }),
 );
+
+for (const pool_mode of ["session", "transaction"])
+  test(
+    `${pool_mode}: pcp_promote_node ends a session that would lose its temporary table`,
+    withCluster(1, { pool_mode, sr_check_period: 600 }, async ({ pgpool, nodes }) => {
+      const client = await RawClient.login(pgpool.tcp, login);
+      await client.rows("CREATE TEMP TABLE own (n int)");
+      await nodes[1]?.promote();
+      await pcp(pgpool, "promote_node", "1");
+      await untilStatuses(pgpool, "down up");
+      expect((await client.query("TABLE own")).errors).toMatchObject([{ S: "FATAL", C: "57P01" }]);
+      client.destroy();
+    }),
+  );

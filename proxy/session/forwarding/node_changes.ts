@@ -22,7 +22,8 @@ export function followPrimary(session: MovingSession): void {
     return;
   }
   if (primary === from.id) return;
-  if ((link === undefined || session.left === "state") && mustLeave(session)) {
+  // The session ends when it would leave a temporary table or the like behind.
+  if (link === undefined ? mustLeave(session) : session.left === "state") {
     session.nodeLost(from, `DB node ${primary} takes the writes now`);
     return;
   }
