@@ -11,6 +11,7 @@ import {
   type FunctionName,
   flagField,
   isReadable,
+  isTemporary,
   numberField,
   type RelationName,
   type TaggedNode,
@@ -256,7 +257,7 @@ function concernsDatabase(node: TreeNode): boolean {
 function createsTemporary(tag: string, node: TreeNode): boolean {
   const holder = tag === "CreateStmt" ? node : (childNode(node, "into") ?? node);
   const relation = childNode(holder, tag === "CreateStmt" ? "relation" : "rel");
-  return relation !== undefined && textField(relation, "relpersistence") === "t";
+  return relation !== undefined && isTemporary(relation);
 }
 
 /** Whether the statement may change the role, settings or temporary objects of the session. */

@@ -8,6 +8,7 @@ import {
   childList,
   childNode,
   functionOf,
+  isTemporary,
   type TaggedNode,
   type TreeNode,
   textField,
@@ -134,7 +135,7 @@ function takenByCalls(node: TreeNode): Holdings {
 }
 
 const takenByRelation = (relation = absent): Holdings =>
-  textField(relation, "relpersistence") === "t" ? holding.temporaryObjects : holding.nothing;
+  isTemporary(relation) ? holding.temporaryObjects : holding.nothing;
 
 function dropsOnCommit(create: TreeNode): boolean {
   const into = childNode(create, "into");

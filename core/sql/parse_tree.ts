@@ -140,6 +140,10 @@ export function functionOf(call: unknown): FunctionName | undefined {
   return name === undefined ? undefined : qualifiedName(parts.at(-2), name);
 }
 
+/** Whether the relation that a statement creates is declared TEMPORARY, or named with the schema pg_temp. */
+export const isTemporary = (relation: TreeNode): boolean =>
+  textField(relation, "relpersistence") === "t" || textField(relation, "schemaname") === "pg_temp";
+
 /** `offset` and `length` in bytes of UTF-8; length 0 is up to the end of the text. */
 export type RawStatement = TaggedNode & { readonly offset: number; readonly length: number };
 

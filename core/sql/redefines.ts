@@ -3,6 +3,7 @@
 import {
   childList,
   childNode,
+  isTemporary,
   nameParts,
   type TaggedNode,
   textField,
@@ -55,8 +56,7 @@ export function redefinedBy(raw: TaggedNode): Redefines {
     const owner = raw.tag === "CreateTableAsStmt" ? childNode(raw.node, "into") : raw.node;
     const relation = childNode(owner ?? raw.node, owner === raw.node ? "relation" : "rel");
     const view = childNode(raw.node, "view");
-    const persistence = textField(view ?? relation ?? raw.node, "relpersistence");
-    return persistence === "t" ? "temporary" : "catalog";
+    return isTemporary(view ?? relation ?? raw.node) ? "temporary" : "catalog";
   }
   if (raw.tag === "SelectStmt") {
     return childNode(raw.node, "intoClause") === undefined ? "nothing" : "catalog";

@@ -43,9 +43,11 @@ function setIn(set: RawStatement, text: string | undefined): readonly SettingSta
   const names = changes.map(({ name }) => name).join();
   // The same seed would give the same random numbers again, and FROM CURRENT may take the value of a SET LOCAL.
   const isRepeatable = names !== "seed" && textField(set.node, "kind") !== "VAR_SET_CURRENT";
+  // With this search_path each new table is a temporary one, which the new connection would lack.
+  const makesTemporaries = names === "search_path" && /^pg_temp\b/.test(changes[0]?.value ?? "");
   // A value of DateStyle may name only the format or only the order, and keeps the other.
   const key = names === "datestyle" ? `${names} ${text}` : names;
-  const sql = isRepeatable ? text : undefined;
+  const sql = isRepeatable && !makesTemporaries ? text : undefined;
   return [{ key, survivesResetAll: changes.some(survivesResetAll), sql }];
 }
 

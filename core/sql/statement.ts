@@ -9,6 +9,7 @@ import {
   childNode,
   constantOf,
   flagField,
+  isTemporary,
   nameParts,
   type TaggedNode,
   type TreeNode,
@@ -336,7 +337,7 @@ function explainOf(node: TreeNode): Statement {
 function tableDefinitionOf({ tag, node }: TaggedNode): Statement {
   if (tag === "CreateStmt") {
     const relation = childNode(node, "relation");
-    if (relation !== undefined && textField(relation, "relpersistence") === "t") {
+    if (relation !== undefined && isTemporary(relation)) {
       return { kind: "create_temp_table", name: textField(relation, "relname") };
     }
     return { kind: "other", tag };

@@ -203,6 +203,11 @@ test(
       [`${temporary} ON COMMIT DELETE ROWS`],
       [lock, "SELECT pg_advisory_unlock_all() WHERE false"],
       [`${setTenant(true)}, pg_advisory_lock_shared(1)`],
+      [`${lock}, 1 / (0 * random())::int`],
+      ["CREATE TABLE pg_temp.own (n int)"],
+      ["CREATE VIEW pg_temp.own AS SELECT 1"],
+      ["SELECT 1 AS n INTO pg_temp.own"],
+      ["SET search_path = pg_temp, public", "CREATE TABLE own (n int)"],
     ];
     const clients = await Promise.all(
       [...holdNothing, ...holdSomething].map(async (texts) => {

@@ -90,7 +90,8 @@ export class Answers {
       if (due.failed || due.kind === "Sync") router.noteOver();
       if (due.main === nodes.primaryLink) this.settings?.noteIdle();
       const hasFailed = due.kind === "Query" && due.failed && due.main === nodes.primaryLink;
-      this.#transactionEnded(due.shows === "all", hasFailed ? "rollback" : "commit");
+      const mustUndoSet = hasFailed && nodeTransactions.mayHaveSet;
+      this.#transactionEnded(due.shows === "all", mustUndoSet ? "rollback" : "commit");
     } else if (due.subject !== FAILING && transaction.told === "E") {
       nodeTransactions.failEverywhere(status === "E" ? "primary" : "elsewhere");
     }
@@ -173,8 +174,6 @@ export class Answers {
     if (facts.multiStatement && due.completed === 0) return;
     this.#extended.places.noteFailed(facts, due);
     this.#noteFailed(facts);
-    // No rollback releases an advisory lock that an earlier statement has taken.
-    if (facts.multiStatement && facts.leaves === "state") this.#session.noteLeft(facts);
   }
 
   #executed(due: DueResponse): void {
@@ -226,6 +225,10 @@ export class Answers {
 
   #noteFailed(facts: StatementFacts): void {
     if (mayLastInPart(facts, this.#session.transaction.isOpen)) this.#noteInPart(facts);
+    // No rollback releases an advisory lock that was taken before the error.
+    const mayHaveLocked = (facts.holdings.takes & holding.advisoryLocks) !== 0;
+    if (mayHaveLocked || (facts.multiStatement && facts.leaves === "state"))
+      this.#session.noteLeft(facts);
   }
 
   /** The effects of this statement may last. It may have been undone, too. */
