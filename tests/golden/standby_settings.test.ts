@@ -337,3 +337,15 @@ test("a session keeps its standby as the next primary after a DO block that only
   stage.promote(standby);
   expect(stage.session.primaryLink).toBe(standby.link);
 });
+
+test("a session goes on that was waiting for an advisory lock when its primary was lost", () => {
+  const stage = new Stage({ nodes: 2 });
+  const [primary, standby] = stage.nodes as [StageNode, StageNode];
+  stage.say(query("/* on the primary */ SELECT pg_advisory_lock(1)"));
+  primary.gone = true;
+  stage.session.nodeLost(primary.link, "lost");
+  stage.settle();
+  stage.promote(standby);
+  expect(stage.session.leftNothing).toBe(true);
+  expect(stage.session.primaryLink).toBe(standby.link);
+});

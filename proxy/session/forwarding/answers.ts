@@ -225,6 +225,7 @@ export class Answers {
 
   #noteFailed(facts: StatementFacts): void {
     if (mayLastInPart(facts, this.#session.transaction.isOpen)) this.#noteInPart(facts);
+    if (this.#session.primaryLink.lost) return;
     // No rollback releases an advisory lock that was taken before the error.
     const mayHaveLocked = (facts.holdings.takes & holding.advisoryLocks) !== 0;
     if (mayHaveLocked || (facts.multiStatement && facts.leaves === "state"))

@@ -23,7 +23,7 @@ export function followPrimary(session: MovingSession): void {
   }
   if (primary === from.id) return;
   // The session ends when it would leave a temporary table or the like behind.
-  if (link === undefined ? mustLeave(session) : session.left === "state") {
+  if (link === undefined ? mustLeave(session) : session.left === "state" && !from.lost) {
     session.nodeLost(from, `DB node ${primary} takes the writes now`);
     return;
   }
