@@ -50,13 +50,17 @@ const pause = (ms: number) => new Promise<void>((resolve) => setTimeout(resolve,
 export class Draining {
   readonly #engine: ServingEngine;
   readonly #nodes = new Set<NodeId>();
-  /** The last state that the control plane has published. */
   #told: ClusterState;
   #quietings = 0;
 
   constructor(engine: ServingEngine, told: ClusterState) {
     this.#engine = engine;
     this.#told = told;
+  }
+
+  /** The last state that the control plane has published. */
+  get told(): ClusterState {
+    return this.#told;
   }
 
   /** What sessions see of this state, which is the latest. */

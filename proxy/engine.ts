@@ -384,11 +384,15 @@ export class Engine implements LoginEngine {
 
   publish(told: ClusterState): void {
     const before = this.#state;
+    const toldBefore = this.draining.told;
     const state = this.draining.seen(told);
     this.#state = state;
     this.writes.noteDelay(longestDelayMs(state));
-    if (primaryOrMain(before) !== primaryOrMain(state)) this.changes?.clear("failover");
-    const gone = state.nodes.filter((node) => !isLive(node) && isLiveIn(before, node.id));
+    // A drained node is gone twice: when sessions begin to leave it, and when it really goes down.
+    if (movesWrites(before, state) || movesWrites(toldBefore, told))
+      this.changes?.clear("failover");
+    const drained = goneNodes(before, state).filter(({ isDraining }) => isDraining);
+    const gone = [...drained, ...goneNodes(toldBefore, told)];
     const unusable = this.pool.removeIdle((set) => !this.isUsable(set));
     for (const set of unusable) set.close();
     this.sharedPools.publish(state);
@@ -507,6 +511,12 @@ const isLiveIn = (state: ClusterState, id: NodeId): boolean => {
   const node = state.nodes[id];
   return node !== undefined && isLive(node);
 };
+
+const goneNodes = (before: ClusterState, after: ClusterState) =>
+  after.nodes.filter((node) => !isLive(node) && isLiveIn(before, node.id));
+
+const movesWrites = (before: ClusterState, after: ClusterState): boolean =>
+  primaryOrMain(before) !== primaryOrMain(after);
 
 const isOf = ({ identity }: BackendSet, database: string | undefined): boolean =>
   database === undefined || identity.database === database;

@@ -42,10 +42,10 @@ export class LeavingNodes {
     const isFree = link.queue.size === 0 && !link.inSegment;
     const isPrimary = link === this.#session.primaryLink;
     const mayGo = atLeisure ? isFree && this.#isDoneWith(link) : isFree || isPrimary;
+    // A detachment does not wait as long as a drain that has begun before it.
+    const leavesAsSoon = (each: Leaving) => each.link === link && (atLeisure || !each.atLeisure);
     if (mayGo) this.#session.nodeLost(link, why);
-    else if (!this.#leaving.some((each) => each.link === link)) {
-      this.#leaving.push({ link, why, atLeisure });
-    }
+    else if (!this.#leaving.some(leavesAsSoon)) this.#leaving.push({ link, why, atLeisure });
   }
 
   /**
