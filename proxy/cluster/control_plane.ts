@@ -395,6 +395,10 @@ export class ControlPlane implements ClusterControl, EngineControl {
     const drained = await this.#options.drain(leaving, seconds * 1000);
     try {
       if (first !== false) return first;
+      const { primary: successor = primary } = this.state;
+      // The order would depose a primary that was not drained.
+      if (successor !== primary && deposes(request, successor))
+        return { kind: "refused", why: `node ${successor} has become the primary meanwhile` };
       // A stop ends the wait too, and the request is then refused for that reason.
       if (drained.empty || this.#stop.signal.aborted)
         return await this.#failover.request(request, details);
@@ -475,3 +479,6 @@ function after(ms: number, wake: () => void): () => void {
 function logOf(log: Log, pid: number, processName: string, applicationName: string): Log {
   return log.as({ processName, applicationName, pid });
 }
+
+const deposes = (request: FailoverRequest, primary: NodeId | undefined): boolean =>
+  request.kind === "switchover" || (request.kind === "promote" && request.node !== primary);

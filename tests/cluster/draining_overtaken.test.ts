@@ -82,3 +82,19 @@ describe.each([
     }),
   );
 });
+
+pgTest("a switchover is refused when others have replaced the primary that it drains", () =>
+  withTeam(1, patient, async ({ nodes, pgpool }) => {
+    const writer = await RawClient.login(pgpool.tcp, login);
+    await writer.rows("BEGIN; SELECT 1");
+    const order = pcp(pgpool, "promote_node", "1", "-g", "-s");
+    await eventually(
+      () => writer.rows("SHOW pool_nodes"),
+      ([{ status } = {}]) => status === "down",
+    );
+    await nodes[1]?.promote();
+    expect((await order).stderr).toContain("node 1 has become the primary meanwhile");
+    await untilStatuses(pgpool, "down up");
+    writer.destroy();
+  }),
+);
