@@ -484,10 +484,12 @@ export class Extended {
   /** The unnamed statement is rarely used again after a Sync. */
   #noteDescribed(due: DueResponse, subject: Prepared | Portal | undefined, link: NodeLink): void {
     if (subject === undefined) return;
-    const statement = subject instanceof Portal ? subject.statement : subject;
+    const isPortal = subject instanceof Portal;
+    const statement = isPortal ? subject.statement : subject;
     due.cannotFail = !mayReturnRows(statement.facts, statement.sql);
-    if (statement.name === "" || statement.columns !== undefined) return;
-    due.collect = this.#columns.remembering(statement, link);
+    const known = isPortal ? statement.columns : statement.description;
+    if (statement.name === "" || known !== undefined) return;
+    due.collect = this.#columns.remembering(statement, link, isPortal);
   }
 
   /** Undefined when the node has the statement or was sent its Parse. */

@@ -15,7 +15,7 @@ import {
   sendSync,
 } from "../own_messages.ts";
 import type { SessionContext } from "../ports.ts";
-import { areSame, type Columns, columnsFor, mayChange } from "./columns.ts";
+import { areSame, type Columns, columnsFor, descriptionFor, mayChange } from "./columns.ts";
 import type { RepeatedParses } from "./repeated_parses.ts";
 import type { Prepared } from "./statements.ts";
 
@@ -99,11 +99,19 @@ export class ColumnCheck {
     return nodes.areShared && status === IDLE && (!inSegment || segment.isBlind);
   }
 
-  /** Returns a function that reads the node's answer to a Describe of the statement, and remembers the columns. */
-  remembering(statement: Prepared, link: NodeLink): DueResponse["collect"] {
-    return columnsFor((columns) => {
-      statement.columns = columns;
+  /**
+   * Returns a function that reads the node's answer to a Describe of the statement or of its portal, and remembers it.
+   * That for a portal has no parameters.
+   */
+  remembering(statement: Prepared, link: NodeLink, isPortal = false): DueResponse["collect"] {
+    const remember = (columns: Columns) => {
+      statement.columns ??= columns;
       this.#keep(statement, link, columns);
+    };
+    if (isPortal) return columnsFor(remember);
+    return descriptionFor((answer, columns) => {
+      statement.description ??= { answer, generation: statement.generation };
+      remember(columns);
     });
   }
 

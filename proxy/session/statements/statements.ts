@@ -67,7 +67,7 @@ export class Prepared {
    */
   definitions = 0;
   sentUnder = 0;
-  /** The answer to a Describe when it was parsed, where clients share connections. */
+  /** The first answer to a Describe of it. Where clients share connections, pgpool asks behind the Parse. */
   description: Description | undefined;
   /**
    * Whether the description was right for this client when its Parse was answered. Others may have seen other

@@ -1,0 +1,63 @@
+/**
+ * A session that goes on with another server has the prepared statements that it would have on one connection to
+ * PostgreSQL.
+ */
+import { expect, test } from "bun:test";
+import { untilStatuses, withTeam } from "./failover_stage.ts";
+import { cString, errorFields, frame, type Postgres, RawClient, superuser } from "./harness.ts";
+import { bind, describePortal, describeStatement, execute, parse, sync } from "./messages.ts";
+import { query } from "./pipelines_talk.ts";
+import { int32s } from "./raw_peer.ts";
+
+/** Each request ends with one ReadyForQuery. A text is a Query. */
+type Talk = readonly (string | readonly Uint8Array[])[];
+
+async function answers(client: RawClient, talk: Talk): Promise<readonly string[]> {
+  const lines: string[] = [];
+  for (const request of talk) {
+    client.send(...(typeof request === "string" ? [query(request)] : [...request, sync]));
+    for (const { type, body } of await client.until("Z"))
+      lines.push(`${type} ${type === "E" ? errorFields(body).C : body.toString("hex")}`);
+  }
+  return lines;
+}
+
+const counting = parse("s", "SELECT count(*) FROM altered WHERE n = $1");
+/** One binary parameter, which is 1 as an integer of four bytes. */
+const binary = [Buffer.from([0, 1, 0, 1, 0, 1]), int32s(4, 1), Buffer.from([0, 0])];
+const runBinary = [frame("B", cString(""), cString("s"), ...binary), execute()];
+
+/** What a client says before its standby is stopped, and after that. */
+const cases: Record<string, readonly [before: Talk, after: Talk]> = {
+  "a parameter keeps its type": [[[counting, describeStatement("s")]], [runBinary]],
+  "a parameter keeps its type when a portal was described first": [
+    [[counting, bind("s", [1]), describePortal(), execute()], [describeStatement("s")]],
+    [[describeStatement("s")], runBinary],
+  ],
+};
+
+test("statements outlast the loss of their standby", () =>
+  withTeam(1, { backend_weight0: 0 }, async ({ nodes, pgpool }) => {
+    const [primary, standby] = nodes as [Postgres, Postgres];
+    await primary.sql("CREATE TABLE altered AS SELECT 1 AS n");
+    await standby.catchUpWith(primary);
+    const direct: Record<string, unknown> = {};
+    const pooled: Record<string, unknown> = {};
+    const sessions = [];
+    for (const [title, [before, after]] of Object.entries(cases)) {
+      for (const told of [direct, pooled]) {
+        const target = told === pooled ? pgpool.tcp : { host: "127.0.0.1", port: primary.port };
+        const client = await RawClient.login(target, { user: superuser, database: "test" });
+        await answers(client, before);
+        sessions.push({ title, told, client, after });
+      }
+    }
+    await primary.sql("ALTER TABLE altered ALTER n TYPE bigint");
+    await standby.stop();
+    await untilStatuses(pgpool, "up down");
+    for (const { title, told, client, after } of sessions) {
+      told[title] = await answers(client, after);
+      client.destroy();
+    }
+    expect(pooled).toEqual(direct);
+  }));
