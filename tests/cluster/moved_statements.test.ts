@@ -5,7 +5,15 @@
 import { expect, test } from "bun:test";
 import { untilStatuses, withTeam } from "./failover_stage.ts";
 import { cString, errorFields, frame, type Postgres, RawClient, superuser } from "./harness.ts";
-import { bind, describePortal, describeStatement, execute, parse, sync } from "./messages.ts";
+import {
+  bind,
+  closeStatement,
+  describePortal,
+  describeStatement,
+  execute,
+  parse,
+  sync,
+} from "./messages.ts";
 import { query } from "./pipelines_talk.ts";
 import { int32s } from "./raw_peer.ts";
 
@@ -26,6 +34,8 @@ const counting = parse("s", "SELECT count(*) FROM altered WHERE n = $1");
 /** One binary parameter, which is 1 as an integer of four bytes. */
 const binary = [Buffer.from([0, 1, 0, 1, 0, 1]), int32s(4, 1), Buffer.from([0, 0])];
 const runBinary = [frame("B", cString(""), cString("s"), ...binary), execute()];
+const reading = "SELECT n FROM dropped";
+const usedAgain = [[parse("s", "SELECT 2"), bind("s"), execute()], "EXECUTE s"];
 
 /** What a client says before its standby is stopped, and after that. */
 const cases: Record<string, readonly [before: Talk, after: Talk]> = {
@@ -34,12 +44,28 @@ const cases: Record<string, readonly [before: Talk, after: Talk]> = {
     [[counting, bind("s", [1]), describePortal(), execute()], [describeStatement("s")]],
     [[describeStatement("s")], runBinary],
   ],
+  "DEALLOCATE removes an invalid statement of Parse": [
+    [[parse("s", reading)]],
+    ["BEGIN", "DEALLOCATE s", "COMMIT", ...usedAgain],
+  ],
+  "DEALLOCATE removes an invalid statement of PREPARE": [
+    [`PREPARE s AS ${reading}`],
+    [[parse("", "DEALLOCATE s"), bind(""), execute()], ...usedAgain],
+  ],
+  "an invalid statement keeps its name from PREPARE": [
+    [[parse("s", reading)]],
+    ["PREPARE s AS SELECT 1", "EXECUTE s", [closeStatement("s")], ...usedAgain],
+  ],
+  "a statement runs after its name was refused to PREPARE": [
+    [[parse("s", "SELECT 1")]],
+    ["PREPARE s AS SELECT 2", [bind("s"), execute()], "EXECUTE s"],
+  ],
 };
 
 test("statements outlast the loss of their standby", () =>
   withTeam(1, { backend_weight0: 0 }, async ({ nodes, pgpool }) => {
     const [primary, standby] = nodes as [Postgres, Postgres];
-    await primary.sql("CREATE TABLE altered AS SELECT 1 AS n");
+    await primary.sql("CREATE TABLE altered AS SELECT 1 AS n; CREATE TABLE dropped (n int)");
     await standby.catchUpWith(primary);
     const direct: Record<string, unknown> = {};
     const pooled: Record<string, unknown> = {};
@@ -52,7 +78,7 @@ test("statements outlast the loss of their standby", () =>
         sessions.push({ title, told, client, after });
       }
     }
-    await primary.sql("ALTER TABLE altered ALTER n TYPE bigint");
+    await primary.sql("ALTER TABLE altered ALTER n TYPE bigint; DROP TABLE dropped");
     await standby.stop();
     await untilStatuses(pgpool, "up down");
     for (const { title, told, client, after } of sessions) {

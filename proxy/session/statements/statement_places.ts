@@ -154,7 +154,7 @@ export class StatementPlaces {
     if (missing.length === 0) return true;
     // Only then is it known whether the transaction has failed: it may have ended before an error.
     if (!replies.empty) return false;
-    const isNeeded = (name: string) => mayExecute(facts, name) && !this.#needsOnlyName(facts);
+    const isNeeded = (name: string) => mayExecute(facts, name) && !needsOnlyName(facts);
     const executed = transaction.failed ? [] : missing.filter(isNeeded);
     const undone = missing.filter((name) => !isNeeded(name));
     if (executed.length + undone.length === 0) return true;
@@ -219,15 +219,6 @@ export class StatementPlaces {
       const links = this.#linksKnowing(name, this.#reserved.linksOf(name));
       for (const link of links) this.#forgetOn(link, name);
     }
-  }
-
-  /**
-   * Whether the statement is a DEALLOCATE, or a PREPARE whose name is taken. Where clients share connections, the
-   * statement of that name may have to be prepared anew, and could fail for reasons of its own.
-   */
-  #needsOnlyName({ statement: { kind }, multiStatement }: StatementFacts): boolean {
-    const isAboutName = kind === "prepare" || kind === "deallocate";
-    return this.#session.nodes.areShared && isAboutName && !multiStatement;
   }
 
   /**
@@ -320,6 +311,13 @@ export class StatementPlaces {
     sendFlushOrSync(this.#session, link);
   }
 }
+
+/**
+ * Whether the statement is a DEALLOCATE, or a PREPARE whose name is taken. The statement of that name is not prepared
+ * again for it, which could fail for reasons of its own.
+ */
+const needsOnlyName = ({ statement: { kind }, multiStatement }: StatementFacts): boolean =>
+  (kind === "prepare" || kind === "deallocate") && !multiStatement;
 
 const nameExecuted = ({ statement, executes }: StatementFacts): string | undefined =>
   statement.kind === "execute" ? statement.name : executes?.name;
