@@ -60,6 +60,14 @@ const cases: Record<string, readonly [before: Talk, after: Talk]> = {
     [[parse("s", "SELECT 1")]],
     ["PREPARE s AS SELECT 2", [bind("s"), execute()], "EXECUTE s"],
   ],
+  "a statement of PREPARE is described": [
+    ["PREPARE s AS SELECT 1"],
+    [[describeStatement("s")], "EXECUTE s"],
+  ],
+  "a statement of PREPARE keeps its name from a Parse": [
+    ["PREPARE s AS SELECT 1"],
+    [[parse("s", "SELECT 2")], "EXECUTE s", [closeStatement("s")], ...usedAgain],
+  ],
 };
 
 test("statements outlast the loss of their standby", () =>

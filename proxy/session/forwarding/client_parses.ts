@@ -95,7 +95,7 @@ export class ClientParses {
     if (hasFailed && isParsed && !facts.multiStatement && names.statements.isTaken(name))
       return this.#extended.ownRequests.refuse(alreadyPrepared(name));
     // The statement of SQL's PREPARE is not prepared again, which could fail for reasons of its own.
-    const mustReserve = !failed && known === undefined && names.statements.isNowhere(name);
+    const mustReserve = !failed && known === undefined && places.isNowhere(name);
     if (mustReserve && !session.replies.empty) return session.waitDrained();
     if (failed && name !== "" && !session.replies.empty) return session.waitDrained();
     const taken = known !== undefined && !failed;

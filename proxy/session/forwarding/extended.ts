@@ -249,7 +249,7 @@ export class Extended {
       );
     }
     if (this.#mayBeReopened(kind, name)) return session.waitDrained();
-    if (kind === "S" && this.names.statements.isNowhere(name)) {
+    if (kind === "S" && this.places.isNowhere(name)) {
       const known = this.names.statements.bySql(name)?.descriptionWithoutColumns;
       if (known !== undefined) return this.ownRequests.describe(known);
       if (!this.places.carriedBySql(name)) return this.places.waitToPrepare();

@@ -121,6 +121,12 @@ export class StatementPlaces {
     return !this.#columns.compare(primaryLink, name);
   }
 
+  /** Whether SQL's PREPARE has made the statement only on connections that are lost, or serve other clients now. */
+  isNowhere(name: string): boolean {
+    const nodes = this.#statements.bySql(name)?.nodes;
+    return nodes?.every((id) => this.#session.replies.links[id] === undefined) === true;
+  }
+
   /** The nodes on which SQL's PREPARE has made a statement of this name. */
   preparedBySql(name: string): readonly NodeLink[] | undefined {
     const nodes = this.#statements.bySql(name)?.nodes;

@@ -145,11 +145,6 @@ export class StatementRegistry<S extends Prepared = Prepared>
     return statement !== undefined && !statement.hasNoParse && !statement.isOn(link);
   }
 
-  /** Whether SQL's PREPARE has made the statement on connections that now serve other clients. */
-  isNowhere(name: string): boolean {
-    return this.bySql(name)?.nodes.length === 0;
-  }
-
   lastPreparedOn(): readonly NodeId[] {
     const { names } = this;
     const last =
