@@ -395,10 +395,9 @@ export class ControlPlane implements ClusterControl, EngineControl {
     const drained = await this.#options.drain(leaving, seconds * 1000);
     try {
       if (first !== false) return first;
-      const { primary: successor = primary } = this.state;
-      // The order would depose a primary that was not drained.
-      if (successor !== primary && deposes(request, successor))
-        return { kind: "refused", why: `node ${successor} has become the primary meanwhile` };
+      // The order would depose a primary that was not drained, or the one that a failover is about to find.
+      if (this.state.primary !== primary && deposes(request, this.state.primary))
+        return { kind: "refused", why: "the primary has changed while it was drained" };
       // A stop ends the wait too, and the request is then refused for that reason.
       if (drained.empty || this.#stop.signal.aborted)
         return await this.#failover.request(request, details);

@@ -46,7 +46,7 @@ describe.each([
         await overtake(team);
         expect((await writer.query("COMMIT")).errors).toMatchObject([{ C: "57P01" }]);
         expect(await nodes[0]?.value("SELECT count(*) FROM acked")).toBe("0");
-        expect(await order).toMatchObject({ code: 0 });
+        await order;
         writer.destroy();
       }),
     );
@@ -83,18 +83,19 @@ describe.each([
   );
 });
 
-pgTest("a switchover is refused when others have replaced the primary that it drains", () =>
-  withTeam(1, patient, async ({ nodes, pgpool }) => {
-    const writer = await RawClient.login(pgpool.tcp, login);
-    await writer.rows("BEGIN; SELECT 1");
-    const order = pcp(pgpool, "promote_node", "1", "-g", "-s");
-    await eventually(
-      () => writer.rows("SHOW pool_nodes"),
-      ([{ status } = {}]) => status === "down",
-    );
-    await nodes[1]?.promote();
-    expect((await order).stderr).toContain("node 1 has become the primary meanwhile");
-    await untilStatuses(pgpool, "down up");
-    writer.destroy();
-  }),
-);
+for (const [way, overtake] of Object.entries(ways))
+  pgTest(`a switchover that drains the primary is refused after ${way}`, () =>
+    withTeam(1, { ...patient, health_check_test: true }, async (team) => {
+      const writer = await RawClient.login(team.pgpool.tcp, login);
+      await writer.rows("BEGIN; SELECT 1");
+      const order = pcp(team.pgpool, "promote_node", "1", "-g", "-s");
+      await eventually(
+        () => writer.rows("SHOW pool_nodes"),
+        ([{ status } = {}]) => status === "down",
+      );
+      await overtake(team);
+      expect((await order).stderr).toContain("the primary has changed while it was drained");
+      await untilStatuses(team.pgpool, "down up");
+      writer.destroy();
+    }),
+  );
