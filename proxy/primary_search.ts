@@ -91,7 +91,7 @@ export async function findPrimary(
       } catch (error) {
         failure = error instanceof PgpoolError ? error : undefined;
         if (error instanceof BackendRefused && !error.isTemporary) return error;
-        if (error instanceof SettingsLost) return error;
+        if (error instanceof SettingsLost && !client.isOver()) return error;
       }
     }
     await cluster.stateChanged(RETRY_MS);

@@ -4,7 +4,7 @@ import { BackendUnavailable } from "../core/errors.ts";
 import type { Backend } from "./backend.ts";
 import { queryRows } from "./backend_query.ts";
 import { functionAnswer, functionSql } from "./cache/function_question.ts";
-import { leftByFunctions, type SettingsMade } from "./routing/ran_functions.ts";
+import { endRan, leftByFunctions, type SettingsMade } from "./routing/ran_functions.ts";
 
 const ANSWER_WITHIN_MS = 5000;
 const readAsLogged = "SET client_encoding = 'UTF8'; SET standard_conforming_strings = on";
@@ -40,6 +40,7 @@ export async function repeatSettings(
 
 /** The session has not needed the code of these functions yet if it has only read on the primary. */
 async function mayHaveSetInFunctions(backend: Backend, made: SettingsMade): Promise<boolean> {
+  endRan(made); // their transaction may have ended by an error
   const calls = [...made.ran.values()].map(({ called }) => called);
   if (calls.length === 0) return false;
   const question = `SELECT ${calls.map(functionSql).join(", ")}`;

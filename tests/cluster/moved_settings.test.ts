@@ -237,6 +237,19 @@ test(
 );
 
 test(
+  "a session goes on after the COMMIT of a lost transaction in which a function has made a local setting",
+  withCluster(0, restarting, async (team) => {
+    await team.nodes[0]?.sql("CREATE FUNCTION f() RETURNS text RETURN set_config('a.b', '', true)");
+    await RawClient.session(team.pgpool.tcp, login, async (client) => {
+      await say(client, ["SET work_mem = '7MB'", "BEGIN", "SELECT f()"]);
+      await restart(team);
+      await say(client, ["COMMIT"]);
+      expect(await client.rows("SHOW work_mem")).toEqual([{ work_mem: "7MB" }]);
+    });
+  }),
+);
+
+test(
   "a session ends when the next primary refuses one of its settings",
   withCluster(0, restarting, async (team) => {
     await team.nodes[0]?.sql("CREATE ROLE dropped");

@@ -18,13 +18,14 @@ export function followPrimary(session: MovingSession): void {
   if (primary === undefined || session.transaction.isOpen) return;
   const link = replies.links[primary];
   if (session.settings?.areOn(primary) === false && link?.lost === false) {
+    if (link !== from) session.nodeLost(from, takesWrites(primary));
     session.nodeLost(link, "its connection lacks settings of the session");
     return;
   }
   if (primary === from.id) return;
   // The session ends when it would leave a temporary table or the like behind.
   if (link === undefined ? mustLeave(session) : session.left === "state" && !from.lost) {
-    session.nodeLost(from, `DB node ${primary} takes the writes now`);
+    session.nodeLost(from, takesWrites(primary));
     return;
   }
   if (link === undefined || link.lost || (from.lost && from.inSegment)) return;
@@ -33,12 +34,14 @@ export function followPrimary(session: MovingSession): void {
   router.followCluster();
 }
 
+const takesWrites = (node: NodeId): string => `DB node ${node} takes the writes now`;
+
 /** Whether the session must give up its former node for writes, which still works. Otherwise clients would write to two servers. */
 function mustLeave({ primaryLink: from, router, left, settings }: MovingSession): boolean {
   if (from.connection !== "sound" || !from.isAtRest || from.unexamined !== "nothing") return false;
   // A standby refuses writes, so a session may stay there when it would lose something.
-  const losesNothing =
-    left === "nothing" || (left === "settings" && settings?.statements !== undefined);
+  const areKnown = settings?.statements !== undefined && router.session.ran.size === 0;
+  const losesNothing = left === "nothing" || (left === "settings" && areKnown);
   return !router.replaysWal || (losesNothing && router.cluster.primary !== undefined);
 }
 

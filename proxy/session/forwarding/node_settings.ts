@@ -94,12 +94,11 @@ export class NodeSettings {
     this.#hasOpenSet = false;
   }
 
-  /** A new connection to this node has run `statements`. */
+  /** The session has another connection to this node, which has got the settings that `statements` make. */
   noteConnected(node: NodeId): void {
     this.#held.set(node, this.#session.settingsHeld);
     this.#unfitForReads.delete(node);
-    const lacksSome = this.statements?.length !== this.#log.statementsFor("primary")?.length;
-    if (lacksSome) this.#unfitForWrites.add(node);
+    if (!this.#hasPrimary && this.#log.needsPrimary) this.#unfitForWrites.add(node);
     else this.#unfitForWrites.delete(node);
   }
 

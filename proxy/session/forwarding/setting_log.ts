@@ -41,6 +41,11 @@ export class SettingLog {
       .flatMap(({ sql }) => sql ?? []);
   }
 
+  /** Whether a standby does not get all statements. */
+  get needsPrimary(): boolean {
+    return [...this.#committed.values()].some(({ needsPrimary }) => needsPrimary);
+  }
+
   /** A text of the client has succeeded. `encoding` is the client's. */
   noteDone(facts: StatementFacts, inBlock: boolean, encoding: string): void {
     if (discardsAll(facts.statement)) {
