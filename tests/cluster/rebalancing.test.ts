@@ -148,11 +148,7 @@ for (const pool_mode of ["session", "transaction"])
         expect([await portOf(idle), await portOf(working)]).toEqual([primary.port, standby.port]);
         await working.rows("COMMIT");
         expect(await portOf(working)).toBe(primary.port);
-        expect(await setting.query(read)).toMatchObject(
-          pool_mode === "session"
-            ? { errors: [{ S: "FATAL", C: "57P01", M: expect.stringContaining("settings") }] }
-            : { rows: [[String(primary.port), "5MB"]] },
-        );
+        expect(await setting.query(read)).toMatchObject({ rows: [[String(primary.port), "5MB"]] });
       },
     ),
   );
