@@ -98,7 +98,9 @@ const known: readonly Talk[] = [
   [["SET SESSION CHARACTERISTICS AS TRANSACTION ISOLATION LEVEL SERIALIZABLE"]],
   ["SET DateStyle = 'SQL' -- the format", "SET DateStyle = 'DMY'"],
   ["BEGIN", "SET app.tenant = 1", "COMMIT", "BEGIN", "SET app.tenant = 2", "ROLLBACK"],
-  ["BEGIN", "SET app.tenant = 1", "SELECT 1/0", "ROLLBACK", "SET app.tenant = 2"],
+  ["BEGIN", "SET app.tenant = 1", "SELECT 1/0", "ROLLBACK"],
+  [["SET app.tenant = 1", "SELECT 1/0"]],
+  ["BEGIN", "SET app.tenant = 1", "SELECT 1/0; COMMIT", "ROLLBACK", "SET app.tenant = 2"],
   [...tenant, "SELECT pg_advisory_unlock_all(); CLOSE ALL; UNLISTEN *; RESET ALL;"],
   [...tenant, "DISCARD ALL", "SET work_mem = '7MB'"],
   ["SET work_mem = '7MB'", "SET SESSION AUTHORIZATION pg_monitor"],
@@ -114,6 +116,7 @@ const known: readonly Talk[] = [
 ];
 const unknown: readonly Talk[] = [
   ["BEGIN", "SAVEPOINT a", "SET app.tenant = 1", "ROLLBACK TO a", "COMMIT"],
+  ["BEGIN", "SET app.tenant = 1", "SAVEPOINT a", "SELECT 1/0", "ROLLBACK TO a", "COMMIT"],
   ["BEGIN", "SET LOCAL work_mem = '7MB'", "SET work_mem FROM CURRENT", "COMMIT"],
   ["SET client_encoding = LATIN1", "SET app.tenant = 'ü'"],
   ["SET app.tenant = 1", "SELECT sets_tenant()"],

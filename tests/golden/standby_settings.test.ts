@@ -352,7 +352,8 @@ test("a session goes on that was waiting for an advisory lock when its primary w
 
 test("a session whose settings are unknown does not go on writing to a former primary that still runs", () => {
   const stage = new Stage({ nodes: 3, random: () => 0 });
-  for (const sql of ["BEGIN", set, failing, "ROLLBACK"]) settles(stage, [query(sql)]);
+  for (const sql of ["BEGIN", set, "SAVEPOINT a", failing, "ROLLBACK"])
+    settles(stage, [query(sql)]);
   stage.promote(stage.nodes[2] as StageNode);
   stage.say(query("INSERT INTO t VALUES (1)"));
   expect(stage.session.links[0]?.busy).toBe(false);

@@ -54,7 +54,8 @@ export class Answers {
     }
     const { cache, copyIn, router, nodes, segment, transaction, nodeTransactions } = this.#session;
     if (this.#isResetOpen) this.#followReset(due);
-    if (due.failed || nodes.primaryLink.lost) this.settings?.noteFailure();
+    if (due.failed || nodes.primaryLink.lost)
+      this.settings?.noteFailure(due.shows === "all" ? factsOf(due) : undefined);
     cache?.settled(due);
     copyIn.settled(due);
     // A Sync that COPY has ignored ends nothing, and the node's status is still that of an earlier request.

@@ -76,9 +76,9 @@ export class NodeSettings {
     this.#forgetEqualNodes();
   }
 
-  /** A message has failed, or the primary is lost. */
-  noteFailure(): void {
-    this.#log.doubt();
+  /** A message has failed, or the primary is lost. `facts` are undefined unless the message is part of a client's statement. */
+  noteFailure(facts?: StatementFacts): void {
+    this.#log.noteFailure(facts);
   }
 
   /** The transaction may end in another way on the other nodes than on the primary. */

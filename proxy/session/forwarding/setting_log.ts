@@ -8,7 +8,8 @@ import { discardsAll } from "../../../core/sql/statement.ts";
 import { endOf, undoesPart } from "../../../core/sql/transaction_end.ts";
 import { UTF8 } from "../../../core/wire/encodings.ts";
 import { isForSession } from "../../routing/session_routing.ts";
-import { mayCommitByItself } from "../transaction_ends.ts";
+import { isSavepoint } from "../effects.ts";
+import { commitOf, mayCommitByItself } from "../transaction_ends.ts";
 
 /** `needsPrimary`: a standby refuses the statement, or would refuse the reads behind it. */
 type Entry = SettingStatement & { readonly needsPrimary?: boolean };
@@ -31,6 +32,8 @@ export class SettingLog {
   readonly #committed: Entries = new Map();
   /** Those of the open transaction. */
   readonly #open: Entries = new Map();
+  /** Whether a SAVEPOINT has followed one of these, which may then outlive an error. */
+  #hasSavepoint = false;
 
   /** The statements that make all settings, in UTF-8 and with standard strings. Undefined when one is unknown. */
   statementsFor(role: "primary" | "standby"): readonly string[] | undefined {
@@ -53,6 +56,7 @@ export class SettingLog {
       this.#open.clear();
     }
     if (this.#open.size > 0) this.#followEnd(facts, inBlock);
+    this.#hasSavepoint = this.#open.size > 0 && (this.#hasSavepoint || isSavepoint(facts));
     if (facts.setsHere === "session") add(this.#open, facts.hidesRole ? roleSetByCode : setByCode);
     for (const statement of facts.settingStatements) {
       const isReadable = encoding === UTF8 || !/[^\t-~]/.test(statement.sql ?? "");
@@ -66,7 +70,7 @@ export class SettingLog {
     const end = endOf(statement);
     const mayEndInPart = endsWithin || savepointsWithin !== "none" || undoesPart(statement);
     const mayCommitUnseen = mayCommitByItself(facts) && (!inBlock || !isAnalysed);
-    if (mayEndInPart || mayCommitUnseen || end === "two_phase") this.doubt();
+    if (mayEndInPart || mayCommitUnseen || end === "two_phase") this.#doubt();
     else if (end === "commit") this.commit();
     else if (end === "rollback") this.#open.clear();
   }
@@ -77,8 +81,15 @@ export class SettingLog {
     this.#open.clear();
   }
 
+  /** The transaction has failed. `facts` are those of the client's statement that has made it fail, if there is one. */
+  noteFailure(facts: StatementFacts | undefined): void {
+    const mayCommit = facts === undefined || commitOf(facts) === "may" || mayCommitByItself(facts);
+    if (mayCommit || this.#hasSavepoint) this.#doubt();
+    else this.#open.clear();
+  }
+
   /** The statements of the open transaction may have been undone. */
-  doubt(): void {
+  #doubt(): void {
     for (const entry of this.#open.values()) add(this.#committed, { ...entry, sql: undefined });
     this.#open.clear();
   }
