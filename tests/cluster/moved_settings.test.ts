@@ -1,6 +1,6 @@
 /**
  * A session that goes on with another server has the settings that it would have on one connection to PostgreSQL, or it ends.
- * `FC_SEED` chooses the generated conversations, and `FC_RUNS` their number, up to 250.
+ * `FC_SEED` chooses the generated conversations, and `FC_RUNS` their number, up to 120.
  */
 // No second run: a session may lose its role or its search_path.
 import { expect, test } from "bun:test";
@@ -113,16 +113,22 @@ const known: readonly Talk[] = [
     "SET LOCAL work_mem = 99; SET LOCAL app.n = 1",
     "COMMIT",
   ],
-];
-const unknown: readonly Talk[] = [
   ["BEGIN", "SAVEPOINT a", "SET app.tenant = 1", "ROLLBACK TO a", "COMMIT"],
   ["BEGIN", "SET app.tenant = 1", "SAVEPOINT a", "SELECT 1/0", "ROLLBACK TO a", "COMMIT"],
+  ["BEGIN", "SET app.tenant = 1", "SAVEPOINT a", "SELECT 1/0", "COMMIT"],
+  ["BEGIN", "SET app.tenant = 1", "SELEKT", "ROLLBACK"],
+  ["BEGIN", "SET app.tenant = 1", `DELETE FROM deferred ${" ".repeat(2 ** 21)}`, "END"],
+  ["BEGIN", "SET app.tenant = 1", "INSERT INTO deferred VALUES (1), (1)", "COMMIT"],
+  [["INSERT INTO deferred VALUES (1), (1)", "SET work_mem = '7MB'"]],
+];
+const unknown: readonly Talk[] = [
+  ["BEGIN", "SAVEPOINT a", "SET app.tenant = 1", "ROLLBACK TO a; RELEASE a", "COMMIT"],
+  ["BEGIN", "SET app.tenant = 1", Array.from({ length: 1000 }, () => "SAVEPOINT a"), "COMMIT"],
   ["BEGIN", "SET LOCAL work_mem = '7MB'", "SET work_mem FROM CURRENT", "COMMIT"],
   ["SET client_encoding = LATIN1", "SET app.tenant = 'ü'"],
   ["SET app.tenant = 1", "SELECT sets_tenant()"],
   ["SET app.tenant = 1", "DO 'BEGIN SET ROLE pg_monitor; END'"],
   ["SET work_mem = '7MB'; SELECT set_config('app.tenant', current_setting('work_mem'), false)"],
-  [["INSERT INTO deferred VALUES (1), (1)", "SET work_mem = '7MB'"]],
   [Array.from({ length: 201 }, (_, i) => `SET app.n${i} = 1`)],
 ];
 
@@ -138,20 +144,36 @@ const statements = [
 ];
 
 function anyTalk(dice: Dice): Talk {
-  const some = (most: number) =>
+  const several = (most: number) =>
     Array.from({ length: 1 + dice(most) }, () => statements[dice(statements.length)] as string);
   const requests = Array.from({ length: 2 + dice(7) }, () => {
     const way = dice(20);
     if (way === 0) return "DISCARD ALL";
-    return way < 7 ? some(3) : some(way < 10 ? 3 : 1).join("; ");
+    return way < 7 ? several(3) : several(way < 10 ? 3 : 1).join("; ");
   });
   return [...requests, dice(2) === 0 ? "COMMIT" : "ROLLBACK"];
 }
 
+const withSavepoints = [
+  ...["SET work_mem = '5MB'", "SET work_mem = '6MB'", "SET app.tenant = 1", "SET TIME ZONE 3"],
+  ...["RESET ALL", "SAVEPOINT a", "SAVEPOINT a", "SAVEPOINT b", "SAVEPOINT b", "SELECT 1/0"],
+  ...["ROLLBACK TO a", "ROLLBACK TO a", "ROLLBACK TO b", "RELEASE a", "RELEASE b"],
+];
+
+/** No text has several statements, so all settings are known. */
+function anyBlock(dice: Dice): Talk {
+  const one = () => withSavepoints[dice(withSavepoints.length)] as string;
+  const requests = Array.from({ length: 3 + dice(9) }, () => (dice(3) ? one() : [one(), one()]));
+  const repair = dice(2) === 0 ? [] : ["ROLLBACK TO b"];
+  return ["BEGIN", "SAVEPOINT a", one(), "SAVEPOINT b", ...requests, ...repair, "COMMIT"];
+}
+
 const dice = diceOf(Number(FC_SEED));
-const generated = () => Array.from({ length: Math.min(Number(FC_RUNS), 250) }, () => anyTalk(dice));
+const some = (anyOne: (dice: Dice) => Talk) =>
+  Array.from({ length: Math.min(Number(FC_RUNS), 120) }, () => anyOne(dice));
+const generated = () => some(anyTalk);
 const withCluster = (standbys: number, config: Config, body: (team: Team) => Promise<void>) => () =>
-  withTeam(standbys, { num_init_children: 280, max_pool: 1, ...config }, body);
+  withTeam(standbys, { num_init_children: 290, max_pool: 1, ...config }, body);
 
 async function restart({ nodes: [primary], pgpool }: Team): Promise<void> {
   await primary?.stop();
@@ -182,7 +204,8 @@ for (const [what, standbys, config, event] of [
     `${what} ends only the sessions whose settings are unknown`,
     withCluster(standbys, config, async (team) => {
       const others = generated();
-      const ended = await endedBy(team, [...known, ...unknown, ...others], () => event(team));
+      const talks = [...known, ...some(anyBlock), ...unknown, ...others];
+      const ended = await endedBy(team, talks, () => event(team));
       expect(ended.filter((talk) => !others.includes(talk))).toEqual([...unknown]);
       expect(ended.length - unknown.length).toBeLessThan(others.length / 2);
     }),

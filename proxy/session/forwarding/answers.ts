@@ -54,8 +54,7 @@ export class Answers {
     }
     const { cache, copyIn, router, nodes, segment, transaction, nodeTransactions } = this.#session;
     if (this.#isResetOpen) this.#followReset(due);
-    if (due.failed || nodes.primaryLink.lost)
-      this.settings?.noteFailure(due.shows === "all" ? factsOf(due) : undefined);
+    this.settings?.noteSettled(due);
     cache?.settled(due);
     copyIn.settled(due);
     // A Sync that COPY has ignored ends nothing, and the node's status is still that of an earlier request.
@@ -237,16 +236,15 @@ export class Answers {
   #noteInPart(facts: StatementFacts | undefined): void {
     if (facts === undefined) return;
     this.#session.router.noteDoneInPart(facts);
-    this.#noteLeft(this.#session.nodes.write, facts);
-    this.settings?.noteFailure();
+    this.#noteLeft(facts);
+    this.settings?.noteDoneInPart(facts, this.#session.nodes.write);
   }
 
-  #noteLeft(links: readonly NodeLink[], facts: StatementFacts): void {
+  #noteLeft(facts: StatementFacts): void {
     const session = this.#session;
     session.noteLeft(facts);
     const mayHaveSet = session.settingsHeld !== holding.nothing || facts.setsHere === "session";
     if (mayHaveSet && !session.nodes.areShared) this.settings ??= new NodeSettings(session);
-    this.settings?.noteDone(facts, links);
   }
 
   #note(links: readonly NodeLink[], facts: StatementFacts): void {
@@ -259,7 +257,8 @@ export class Answers {
     const isKept = facts.prepares.length > 0 || isForSession(facts);
     router.noteDone(facts, isKept ? links.map(({ id }) => id) : noNodes);
     if (facts.counter === "select") cache?.noteSelect();
-    this.#noteLeft(links, facts);
+    this.#noteLeft(facts);
+    this.settings?.noteDone(facts, links);
     this.#session.nodeTransactions.noteDone(facts, links);
   }
 

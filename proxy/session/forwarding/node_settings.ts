@@ -8,9 +8,10 @@ import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { type Holdings, holding, onAllNodes } from "../../../core/sql/holdings.ts";
 import { discardsAll } from "../../../core/sql/statement.ts";
 import { isForSession } from "../../routing/session_routing.ts";
-import type { NodeLink } from "../due_response.ts";
+import type { DueResponse, NodeLink } from "../due_response.ts";
 import { holdingsAfter } from "../effects.ts";
 import type { SessionRouter } from "../routing/router.ts";
+import { factsOf } from "./emulated_server.ts";
 import { SettingLog } from "./setting_log.ts";
 
 export interface SettingSession {
@@ -76,9 +77,21 @@ export class NodeSettings {
     this.#forgetEqualNodes();
   }
 
-  /** A message has failed, or the primary is lost. `facts` are undefined unless the message is part of a client's statement. */
-  noteFailure(facts?: StatementFacts): void {
-    this.#log.noteFailure(facts);
+  /** A text of the client may have succeeded on these nodes, or may have been undone. */
+  noteDoneInPart(facts: StatementFacts, ranOn: readonly NodeLink[]): void {
+    this.#log.doubt();
+    this.noteDone(facts, ranOn);
+    this.#log.doubt();
+  }
+
+  /** A message was answered. An error that neither the client nor the primary has had undoes nothing. */
+  noteSettled(due: DueResponse): void {
+    const { primaryLink, router } = this.#session;
+    const { outcome, shows, main, completed } = due;
+    const isLost = primaryLink.lost;
+    if (!isLost && (outcome !== "failed" || (shows === "nothing" && main !== primaryLink))) return;
+    const facts = shows === "all" ? factsOf(due) : undefined;
+    this.#log.noteFailure({ facts, completed, inBlock: router.transaction.status !== "I", isLost });
   }
 
   /** The transaction may end in another way on the other nodes than on the primary. */
@@ -90,7 +103,7 @@ export class NodeSettings {
 
   /** The primary has said that no transaction is open. */
   noteIdle(): void {
-    this.#log.commit();
+    this.#log.end();
     this.#hasOpenSet = false;
   }
 

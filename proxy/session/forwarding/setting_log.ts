@@ -5,10 +5,9 @@
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { ALL_SETTINGS, type SettingStatement } from "../../../core/sql/setting_statements.ts";
 import { discardsAll } from "../../../core/sql/statement.ts";
-import { endOf, undoesPart } from "../../../core/sql/transaction_end.ts";
+import { endOf, endsFailure } from "../../../core/sql/transaction_end.ts";
 import { UTF8 } from "../../../core/wire/encodings.ts";
 import { isForSession } from "../../routing/session_routing.ts";
-import { isSavepoint } from "../effects.ts";
 import { commitOf, mayCommitByItself } from "../transaction_ends.ts";
 
 /** `needsPrimary`: a standby refuses the statement, or would refuse the reads behind it. */
@@ -16,8 +15,23 @@ type Entry = SettingStatement & { readonly needsPrimary?: boolean };
 /** By their keys, in the order in which they have run last. */
 type Entries = Map<string, Entry>;
 
-/** The most statements in one list. */
+/** What a transaction has done: a setting, or the name of a savepoint. */
+type Step = Entry | string;
+
+/** A message that has failed, or whose node for writes is lost. */
+export type Failure = {
+  /** Undefined unless the message is part of a client's statement. */
+  readonly facts: StatementFacts | undefined;
+  /** How many statements of its text have succeeded. */
+  readonly completed: number;
+  readonly inBlock: boolean;
+  readonly isLost: boolean;
+};
+
+/** The most settings of a session. */
 const ENTRIES_MAX = 200;
+/** The most steps of a transaction. */
+const STEPS_MAX = 1000;
 
 const unknown = (key: string, survivesResetAll: boolean): Entry => ({
   key,
@@ -30,15 +44,15 @@ const roleSetByCode = unknown("role in code", true);
 
 export class SettingLog {
   readonly #committed: Entries = new Map();
-  /** Those of the open transaction. */
-  readonly #open: Entries = new Map();
-  /** Whether a SAVEPOINT has followed one of these, which may then outlive an error. */
-  #hasSavepoint = false;
+  /** The open transaction from its first setting on. A savepoint that is not here is older than all of these settings. */
+  #open: Step[] = [];
+  /** Whether these steps lie in front of a savepoint behind which the transaction has failed. */
+  #hasFailed = false;
 
   /** The statements that make all settings, in UTF-8 and with standard strings. Undefined when one is unknown. */
   statementsFor(role: "primary" | "standby"): readonly string[] | undefined {
     const entries = [...this.#committed.values()];
-    if (this.#open.size > 0 || entries.some(({ sql }) => sql === undefined)) return undefined;
+    if (this.#open.length > 0 || entries.some(({ sql }) => sql === undefined)) return undefined;
     return entries
       .filter(({ needsPrimary }) => role === "primary" || !needsPrimary)
       .flatMap(({ sql }) => sql ?? []);
@@ -51,48 +65,88 @@ export class SettingLog {
 
   /** A text of the client has succeeded. `encoding` is the client's. */
   noteDone(facts: StatementFacts, inBlock: boolean, encoding: string): void {
-    if (discardsAll(facts.statement)) {
-      this.#committed.clear();
-      this.#open.clear();
-    }
-    if (this.#open.size > 0) this.#followEnd(facts, inBlock);
-    this.#hasSavepoint = this.#open.size > 0 && (this.#hasSavepoint || isSavepoint(facts));
-    if (facts.setsHere === "session") add(this.#open, facts.hidesRole ? roleSetByCode : setByCode);
+    if (this.#open.length > 0) this.#follow(facts, inBlock);
+    if (discardsAll(facts.statement)) this.#committed.clear();
+    if (facts.setsHere === "session") this.#push(facts.hidesRole ? roleSetByCode : setByCode);
     for (const statement of facts.settingStatements) {
       const isReadable = encoding === UTF8 || !/[^\t-~]/.test(statement.sql ?? "");
       const sql = isReadable ? statement.sql : undefined;
-      add(this.#open, { ...statement, sql, needsPrimary: !isForSession(facts) });
+      this.#push({ ...statement, sql, needsPrimary: !isForSession(facts) });
     }
   }
 
-  #followEnd(facts: StatementFacts, inBlock: boolean): void {
-    const { statement, endsWithin, savepointsWithin, isAnalysed } = facts;
-    const end = endOf(statement);
-    const mayEndInPart = endsWithin || savepointsWithin !== "none" || undoesPart(statement);
-    const mayCommitUnseen = mayCommitByItself(facts) && (!inBlock || !isAnalysed);
-    if (mayEndInPart || mayCommitUnseen || end === "two_phase") this.#doubt();
-    else if (end === "commit") this.commit();
-    else if (end === "rollback") this.#open.clear();
+  #follow(facts: StatementFacts, inBlock: boolean): void {
+    const { statement } = facts;
+    const isUnexpected = this.#hasFailed && !endsFailure(statement);
+    if (mayEndUnseen(facts, inBlock) || isUnexpected || endOf(statement) === "two_phase") {
+      this.doubt();
+      return;
+    }
+    if (statement.kind !== "transaction") return;
+    const { control } = statement;
+    if (control.kind === "commit") this.end();
+    else if (control.kind === "rollback") this.#keep(0);
+    else if (control.kind === "savepoint") this.#push(control.name);
+    else if (control.kind === "rollback_to") this.#keep(this.#open.lastIndexOf(control.name) + 1);
+    else if (control.kind === "release") this.#release(control.name);
   }
 
-  /** The transaction has ended without an error. */
-  commit(): void {
-    for (const entry of this.#open.values()) add(this.#committed, entry);
-    this.#open.clear();
+  /** The transaction has ended. It has committed unless it had failed. */
+  end(): void {
+    if (!this.#hasFailed)
+      for (const step of this.#open) if (!isSavepoint(step)) add(this.#committed, step);
+    this.#keep(0);
   }
 
-  /** The transaction has failed. `facts` are those of the client's statement that has made it fail, if there is one. */
-  noteFailure(facts: StatementFacts | undefined): void {
-    const mayCommit = facts === undefined || commitOf(facts) === "may" || mayCommitByItself(facts);
-    if (mayCommit || this.#hasSavepoint) this.#doubt();
-    else this.#open.clear();
+  /** An error undoes what has followed the last savepoint. */
+  noteFailure({ facts, completed, inBlock, isLost }: Failure): void {
+    if (this.#open.length === 0) return;
+    const mayHaveRun = isLost || completed > 0 || !inBlock;
+    const mayCommit = facts === undefined || commitOf(facts) === "may";
+    const isOutcomeLost = isLost && mayCommit && !this.#hasFailed;
+    if (isOutcomeLost || (mayHaveRun && facts !== undefined && mayEndUnseen(facts, inBlock))) {
+      this.doubt();
+      return;
+    }
+    this.#keep(this.#open.findLastIndex(isSavepoint) + 1);
+    this.#hasFailed = this.#open.length > 0;
   }
 
-  /** The statements of the open transaction may have been undone. */
-  #doubt(): void {
-    for (const entry of this.#open.values()) add(this.#committed, { ...entry, sql: undefined });
-    this.#open.clear();
+  /** The settings of the open transaction may last, or may have been undone. */
+  doubt(): void {
+    for (const step of this.#open)
+      if (!isSavepoint(step)) add(this.#committed, { ...step, sql: undefined });
+    this.#keep(0);
   }
+
+  #keep(steps: number): void {
+    this.#open.length = steps;
+    this.#hasFailed = false;
+  }
+
+  #release(name: string): void {
+    const from = this.#open.lastIndexOf(name);
+    this.#open = this.#open.filter((step, at) => at < from || !isSavepoint(step));
+  }
+
+  #push(added: Step): void {
+    if (!isSavepoint(added)) {
+      const from = this.#open.findLastIndex(isSavepoint);
+      const isReplaced = (step: Step) => !isSavepoint(step) && step.key === added.key;
+      this.#open = this.#open.filter((step, at) => at < from || !isReplaced(step));
+    }
+    if (this.#open.length === STEPS_MAX) this.doubt();
+    if (this.#open.length > 0 || !isSavepoint(added)) this.#open.push(added);
+  }
+}
+
+const isSavepoint = (step: Step): step is string => typeof step === "string";
+
+/** Whether the text may commit or undo the transaction or a part of it, other than as its only statement. */
+function mayEndUnseen(facts: StatementFacts, inBlock: boolean): boolean {
+  const { statement, endsWithin, savepointsWithin } = facts;
+  if (endsWithin || savepointsWithin !== "none" || statement.kind === "unparsable") return true;
+  return !inBlock && mayCommitByItself(facts);
 }
 
 function add(entries: Entries, added: Entry): void {
