@@ -31,16 +31,18 @@ export const holding = {
   lastingSettings: 1 << 2,
   /** Settings that only one node has, and that RESET ALL resets. */
   settingsOfOne: 1 << 3,
-  advisoryLocks: 1 << 4,
-  channels: 1 << 5,
-  heldCursors: 1 << 6,
-  temporaryObjects: 1 << 7,
-  /** Anything else that only one node has. */
-  other: 1 << 8,
+  /** Settings that only one node has, and that may survive RESET ALL. */
+  lastingOfOne: 1 << 4,
+  advisoryLocks: 1 << 5,
+  channels: 1 << 6,
+  heldCursors: 1 << 7,
+  temporaryObjects: 1 << 8,
+  /** Anything else that only one node has. A rollback may not undo it. */
+  other: 1 << 9,
   /** set_config() for the transaction. */
-  localSettings: 1 << 9,
+  localSettings: 1 << 10,
   /** Temporary tables ON COMMIT DROP. */
-  localTables: 1 << 10,
+  localTables: 1 << 11,
 } as const;
 
 export const onAllNodes: Holdings = holding.settings | holding.role | holding.lastingSettings;
@@ -73,7 +75,7 @@ function takenBySettings(changes: readonly SettingChange[], everywhere: boolean)
     const { name, to, isLocal } = change;
     if (isLocal) return holding.localSettings;
     const survives = survivesResetAll(change);
-    if (!everywhere) return survives ? holding.other : holding.settingsOfOne;
+    if (!everywhere) return survives ? holding.lastingOfOne : holding.settingsOfOne;
     if (to === "reset") return holding.nothing;
     if (name === "role") return holding.role;
     return survives ? holding.lastingSettings : holding.settings;
@@ -111,7 +113,7 @@ export function takenOnOneNode(raw: TaggedNode): Holdings {
       // A client that makes a function in pg_temp drops it at once, as Sequelize does.
       return holding.nothing;
     default: {
-      if (setsByUpdate(raw)) return holding.other;
+      if (setsByUpdate(raw)) return holding.lastingOfOne;
       if (redefinedBy(raw) !== "temporary") return takenByCalls(node);
       const created = dropsOnCommit(node) ? holding.localTables : holding.temporaryObjects;
       return takenByCalls(node) | created;

@@ -120,11 +120,17 @@ export const runsCode = ({ statement, multiStatement }: StatementFacts): boolean
 
 /**
  * Whether the first part of a text that has failed may last: it was committed, or ROLLBACK TO can return to it.
- * `inTransaction`: the error has left a transaction block.
+ * `inTransaction`: the error has left a transaction block. `completed` of its statements have succeeded.
  */
-export function mayLastInPart(facts: StatementFacts, inTransaction: boolean): boolean {
+export function mayLastInPart(
+  facts: StatementFacts,
+  inTransaction: boolean,
+  completed = Number.POSITIVE_INFINITY,
+): boolean {
   if (!facts.multiStatement) return !inTransaction && runsCode(facts);
-  return !facts.onlySettings && (inTransaction || facts.endsWithin || !facts.isAnalysed);
+  if (facts.onlySettings) return false;
+  const hasEnded = facts.endsWithin && completed > facts.endsAfter;
+  return hasEnded || !facts.isAnalysed || (inTransaction && facts.savepointsWithin !== "none");
 }
 
 /** Whether PostgreSQL refuses the statement after a query in the same transaction. */

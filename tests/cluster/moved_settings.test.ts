@@ -120,8 +120,13 @@ const known: readonly Talk[] = [
   ["BEGIN", "SET app.tenant = 1", `DELETE FROM deferred ${" ".repeat(2 ** 21)}`, "END"],
   ["BEGIN", "SET app.tenant = 1", "INSERT INTO deferred VALUES (1), (1)", "COMMIT"],
   [["INSERT INTO deferred VALUES (1), (1)", "SET work_mem = '7MB'"]],
+  ["SET ROLE pg_monitor; SET app.tenant = 1; SELECT 1/0"],
+  ["BEGIN; SET app.tenant = 1; CREATE TEMP TABLE own (); SELECT 1/0; COMMIT", "ROLLBACK"],
 ];
 const unknown: readonly Talk[] = [
+  ["SET app.tenant = 1; COMMIT; SELECT 1/0"],
+  ["BEGIN; SET app.tenant = 1; SAVEPOINT a; SELECT 1/0", "ROLLBACK TO a", "COMMIT"],
+  ["SELECT setseed(0); SELECT 1/0"],
   ["BEGIN", "SAVEPOINT a", "SET app.tenant = 1", "ROLLBACK TO a; RELEASE a", "COMMIT"],
   ["BEGIN", "SET app.tenant = 1", Array.from({ length: 1000 }, () => "SAVEPOINT a"), "COMMIT"],
   ["BEGIN", "SET LOCAL work_mem = '7MB'", "SET work_mem FROM CURRENT", "COMMIT"],

@@ -74,7 +74,7 @@ export class Answers {
       case "Execute":
         if (!due.failed) this.#executed(due);
         else if (due.outcome === "skipped") transaction.mayLackBegin ||= due.asked > 1;
-        else if (due.subject instanceof Prepared) this.#noteFailed(due.subject.facts);
+        else if (due.subject instanceof Prepared) this.#noteFailed(due.subject.facts, due);
         return;
       case "Parse":
       case "Bind":
@@ -173,7 +173,7 @@ export class Answers {
   #queryFailed(due: DueResponse, facts: StatementFacts): void {
     if (facts.multiStatement && due.completed === 0) return;
     this.#extended.places.noteFailed(facts, due);
-    this.#noteFailed(facts);
+    this.#noteFailed(facts, due);
   }
 
   #executed(due: DueResponse): void {
@@ -223,13 +223,13 @@ export class Answers {
     else for (const name of facts.executed) this.#noteInPart(statements.parsed(name)?.facts);
   }
 
-  #noteFailed(facts: StatementFacts): void {
-    if (mayLastInPart(facts, this.#session.transaction.isOpen)) this.#noteInPart(facts);
-    if (this.#session.primaryLink.lost) return;
-    // No rollback releases an advisory lock that was taken before the error.
-    const mayHaveLocked = (facts.holdings.takes & holding.advisoryLocks) !== 0;
-    if (mayHaveLocked || (facts.multiStatement && facts.leaves === "state"))
-      this.#session.noteLeft(facts);
+  #noteFailed(facts: StatementFacts, { completed }: DueResponse): void {
+    const { primaryLink, transaction } = this.#session;
+    if (mayLastInPart(facts, transaction.isOpen, completed)) this.#noteInPart(facts);
+    // No rollback releases an advisory lock that was taken before the error, or unloads a library.
+    const lasting =
+      holding.advisoryLocks | (facts.multiStatement ? holding.other : holding.nothing);
+    if (!primaryLink.lost && (facts.holdings.takes & lasting) !== 0) this.#session.noteLeft(facts);
   }
 
   /** The effects of this statement may last. It may have been undone, too. */
