@@ -84,7 +84,8 @@ export class Reconnection {
     if (leases !== undefined || replicates(this.#engine.state) || backend?.closed !== false)
       return false;
     const isIdle = link.isAtRest && !link.fatal;
-    if (!isIdle || link !== session.primaryLink || session.leftNothing) return false;
+    const holdsNothing = session.leftNothing && session.router.session.ran.size === 0;
+    if (!isIdle || link !== session.primaryLink || holdsNothing) return false;
     this.#spared = backend;
     backend.watch(() => this.closeSpared());
     return true;
@@ -146,10 +147,9 @@ export class Reconnection {
     const { leases, log, session } = this.#client;
     if (leases !== undefined) return await leases.reach(node, signal);
     if (this.#spared?.node === node) return await this.#takeSpared(this.#spared);
-    const { settingStatements, router } = session;
+    const { settingStatements = [], router } = session;
     const backend = await openNode(this.#engine, log, node, furtherLogin(this.#client), signal);
-    if (settingStatements !== undefined)
-      await repeatSettings(backend, settingStatements, router.session);
+    await repeatSettings(backend, settingStatements, router.session, signal);
     return backend;
   }
 

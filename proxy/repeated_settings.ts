@@ -23,28 +23,42 @@ export async function repeatSettings(
   backend: Backend,
   statements: readonly string[],
   made: SettingsMade,
+  signal: AbortSignal,
 ): Promise<void> {
+  const close = () => backend.close();
+  signal.addEventListener("abort", close);
   try {
     if (await mayHaveSetInFunctions(backend, made))
       throw new SettingsLost("A function that it has called may have changed them.");
+    if (statements.length === 0) return;
     // The server reads a whole query string by the settings that it has at its beginning.
     await queryRows(backend, readAsLogged, ANSWER_WITHIN_MS);
     // A statement may end with a comment.
     await queryRows(backend, [readAsAtLogin, ...statements].join("\n;"), ANSWER_WITHIN_MS);
   } catch (error) {
-    backend.close();
+    close();
     if (!(error instanceof BackendRefused) || error.isTemporary) throw error;
     throw new SettingsLost(`DB node ${backend.node} has refused them: ${error.detail}`);
+  } finally {
+    signal.removeEventListener("abort", close);
   }
 }
 
-/** The session has not needed the code of these functions yet if it has only read on the primary. */
+/**
+ * The session has not needed the code of these functions yet if it has only read on the primary. A function counts as
+ * harmless when it no longer exists, or when the user may not read its code.
+ */
 async function mayHaveSetInFunctions(backend: Backend, made: SettingsMade): Promise<boolean> {
   endRan(made); // their transaction may have ended by an error
   const calls = [...made.ran.values()].map(({ called }) => called);
   if (calls.length === 0) return false;
   const question = `SELECT ${calls.map(functionSql).join(", ")}`;
-  const [row = []] = await queryRows(backend, question, ANSWER_WITHIN_MS);
+  const [row = []] = await queryRows(backend, question, ANSWER_WITHIN_MS).catch(noneIfForbidden);
   const answers = new Map(calls.map(({ key }, at) => [key, functionAnswer(row[at] ?? "")]));
   return leftByFunctions(made, { function: ({ key }) => answers.get(key) }) === "settings";
+}
+
+function noneIfForbidden(error: unknown): readonly never[] {
+  if (error instanceof BackendRefused && error.code === "42501") return [];
+  throw error;
 }

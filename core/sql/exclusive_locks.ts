@@ -2,8 +2,7 @@
  * Finds the statements that may take an ACCESS EXCLUSIVE lock. Standbys replay that lock and no other, so a read of
  * the same transaction would wait there for good.
  */
-import { codeOf } from "./left_in_session.ts";
-import { anyField, childNode, flagField, type TaggedNode } from "./parse_tree.ts";
+import { anyField, childNode, codeOf, flagField, type TaggedNode } from "./parse_tree.ts";
 
 const ACCESS_EXCLUSIVE = 8;
 

@@ -4,7 +4,7 @@ import { blankCacheFacts, cacheFactsOf, unknownCacheFacts } from "./cache_facts.
 import { changedTables, noTables } from "./changed_tables.ts";
 import { destinationOf, type KindReason } from "./destination.ts";
 import { locksExclusively } from "./exclusive_locks.ts";
-import { holding, holdingFacts } from "./holdings.ts";
+import { holding, holdingFacts, settingsIn } from "./holdings.ts";
 import { keptConnectionFacts, nothingKept } from "./kept_connections.ts";
 import {
   addedBy,
@@ -73,8 +73,11 @@ export function factsOf(sql: string, outcome: ParseOutcome): StatementFacts {
   const command = pgpoolCommandOf(sql);
   if (command !== undefined) return pgpoolFacts(command);
   // A server of another version may accept what this grammar refuses.
-  if (outcome.kind === "error")
-    return { ...unparsable("unparsable", false), setsHere: setsIf(seemsToSet(sql)) };
+  if (outcome.kind === "error") {
+    const sets = seemsToSet(sql);
+    const holdings = { takes: sets ? settingsIn(sql) : holding.nothing, releases: holding.nothing };
+    return { ...unparsable("unparsable", false), setsHere: setsIf(sets), holdings };
+  }
   if (outcome.kind === "not_analysed") {
     const write = outcome.multiStatement ? undefined : writeByBeginning(sql);
     const facts = write ?? unparsable("not_analysed", outcome.multiStatement);

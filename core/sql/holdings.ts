@@ -7,6 +7,7 @@ import {
   anyField,
   childList,
   childNode,
+  codeOf,
   functionOf,
   isTemporary,
   type TaggedNode,
@@ -17,6 +18,7 @@ import {
 import { redefinedBy } from "./redefines.ts";
 import { changesOfSet, survivesResetAll } from "./setting_changes.ts";
 import { findInTree, type SettingChange } from "./tree_findings.ts";
+import { namesRole, setsLastingInCode } from "./unparsed_texts.ts";
 
 /** A sum of the values of `holding`. */
 export type Holdings = number;
@@ -63,7 +65,7 @@ export function holdingFacts(all: readonly TaggedNode[], onlySettings: boolean):
     let taken: Holdings;
     if (raw.tag === "VariableSetStmt") taken = takenBySettings(changesOfSet(raw), everywhere);
     else if (onlySettings) taken = takenBySettings(findInTree(raw.node).configured, true);
-    else taken = takenOnOneNode(raw);
+    else taken = takenOnOneNode(raw) | takenByCode(raw);
     takes |= taken & ~endsWithTransaction;
     if (everywhere) releases = (releases | releasedBy(raw)) & ~taken;
   }
@@ -81,6 +83,15 @@ function takenBySettings(changes: readonly SettingChange[], everywhere: boolean)
     return survives ? holding.lastingSettings : holding.settings;
   };
   return changes.reduce((sum, change) => sum | takenBy(change), 0);
+}
+
+/** What a text takes that was not parsed, and that seems to change settings. */
+export const settingsIn = (text: string): Holdings =>
+  namesRole(text) ? holding.lastingOfOne : holding.settingsOfOne;
+
+function takenByCode({ tag, node }: TaggedNode): Holdings {
+  const code = tag === "DoStmt" ? codeOf(node).find(setsLastingInCode) : undefined;
+  return code === undefined ? holding.nothing : settingsIn(code);
 }
 
 /** What a statement other than SET takes on the one server that runs it. */

@@ -13,15 +13,13 @@ import {
   takenOnOneNode,
 } from "./holdings.ts";
 import {
-  anyField,
-  childList,
   childNode,
+  codeOf,
   type FunctionName,
   qualifiedName,
   type TaggedNode,
   type TreeNode,
   textField,
-  unwrap,
 } from "./parse_tree.ts";
 import { calledInCode, mayBeCode } from "./session_objects.ts";
 import { isLocalSet } from "./setting_changes.ts";
@@ -127,19 +125,6 @@ function setsBy(tag: TaggedNode["tag"], node: TreeNode): SetsHere {
   if (tag === "DoStmt" && codeOf(node).some(setsInCode)) return "session";
   if (tag !== "VariableSetStmt") return findInTree(node).sets;
   return isLocalSet(node) ? "transaction" : "session";
-}
-
-/** The code of a DO block, without the name of its language. */
-export const codeOf = (block: TreeNode): readonly string[] =>
-  childList(block, "args").flatMap((option) => {
-    const element = unwrap(option, "DefElem") ?? {};
-    const code = constantOfText(anyField(element, "arg"));
-    return code === undefined || textField(element, "defname") !== "as" ? [] : [code];
-  });
-
-function constantOfText(value: unknown): string | undefined {
-  const text = unwrap(value, "String");
-  return text === undefined ? undefined : textField(text, "sval");
 }
 
 export function functionsRun(

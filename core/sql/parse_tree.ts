@@ -165,3 +165,16 @@ export function statementsOf(tree: unknown): readonly RawStatement[] {
   }
   return found;
 }
+
+/** The code of a DO block, without the name of its language. */
+export const codeOf = (block: TreeNode): readonly string[] =>
+  childList(block, "args").flatMap((option) => {
+    const element = unwrap(option, "DefElem") ?? {};
+    const code = constantOfText(anyField(element, "arg"));
+    return code === undefined || textField(element, "defname") !== "as" ? [] : [code];
+  });
+
+function constantOfText(value: unknown): string | undefined {
+  const text = unwrap(value, "String");
+  return text === undefined ? undefined : textField(text, "sval");
+}

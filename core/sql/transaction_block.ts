@@ -3,10 +3,11 @@
  * until each has run it. PostgreSQL accepts all statements in a block that are not in these lists.
  */
 import { isHeld } from "./holdings.ts";
-import { codeOf, concernsSession } from "./left_in_session.ts";
+import { concernsSession } from "./left_in_session.ts";
 import {
   anyField,
   childList,
+  codeOf,
   flagField,
   isNode,
   type TaggedNode,

@@ -30,6 +30,12 @@ export const seemsToSet = (sql: string): boolean =>
 /** The same for the code of a DO block. */
 export const setsInCode = (code: string): boolean => setsPlainly(code) || setInCode.test(code);
 
+const localSetConfig = /\bset_config\s*\((?:(?!set_config)[^;])*?,\s*true\s*\)/gi;
+
+/** The same without the calls of set_config() that seem to last until the end of the transaction only. */
+export const setsLastingInCode = (code: string): boolean =>
+  setsInCode(code.replace(localSetConfig, ""));
+
 /** Whether a text that sets something may set the role, which RESET ALL leaves as it is. */
 export const namesRole = (sql: string): boolean => /\brole\b|authorization\b/i.test(sql);
 

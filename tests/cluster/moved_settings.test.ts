@@ -63,7 +63,8 @@ async function endedBy(
   await primary.sql(`CREATE TABLE deferred (n int UNIQUE DEFERRABLE INITIALLY DEFERRED);
     GRANT ALL ON deferred TO PUBLIC;
     CREATE FUNCTION harmless() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN 1; END';
-    CREATE FUNCTION sets_tenant() RETURNS text RETURN set_config('app.tenant', 'by code', false)`);
+    CREATE PROCEDURE enters() LANGUAGE plpgsql AS 'BEGIN SET ROLE pg_monitor; END';
+    CREATE FUNCTION sets_tenant() RETURNS text RETURN set_config('search_path', 'tenant', false)`);
   for (const standby of nodes.slice(1)) await standby.catchUpWith(primary);
   const server = { host: "127.0.0.1", port: primary.port };
   const sessions = [];
@@ -121,7 +122,22 @@ const known: readonly Talk[] = [
   ["BEGIN", "SET app.tenant = 1", "INSERT INTO deferred VALUES (1), (1)", "COMMIT"],
   [["INSERT INTO deferred VALUES (1), (1)", "SET work_mem = '7MB'"]],
   ["SET ROLE pg_monitor; SET app.tenant = 1; SELECT 1/0"],
+  ["SELECT harmless()"],
+  ["DELETE FROM deferred WHERE n < harmless()"],
+  ["SELECT sets_tenant()", "RESET ALL"],
+  ["DO 'BEGIN SET app.tenant = 1; END'", "RESET ALL"],
+  ["DO $$ BEGIN PERFORM set_config('app.tenant', '1', true); UPDATE deferred SET n = n; END $$"],
   ["BEGIN; SET app.tenant = 1; CREATE TEMP TABLE own (); SELECT 1/0; COMMIT", "ROLLBACK"],
+];
+/** Only the primary has these settings. */
+const setByCode: readonly Talk[] = [
+  ["SELECT sets_tenant()"],
+  [["SELECT sets_tenant()"], "SELECT 1"],
+  ["CALL enters()"],
+  ["DO 'BEGIN PERFORM sets_tenant(); END'"],
+  ["DO 'BEGIN SET ROLE pg_monitor; END'", "RESET ALL"],
+  ["SET app.tenant = 1", "SELECT sets_tenant()"],
+  ["SET app.tenant = 1", "DO 'BEGIN SET ROLE pg_monitor; END'"],
 ];
 const unknown: readonly Talk[] = [
   ["SET app.tenant = 1; COMMIT; SELECT 1/0"],
@@ -131,8 +147,7 @@ const unknown: readonly Talk[] = [
   ["BEGIN", "SET app.tenant = 1", Array.from({ length: 1000 }, () => "SAVEPOINT a"), "COMMIT"],
   ["BEGIN", "SET LOCAL work_mem = '7MB'", "SET work_mem FROM CURRENT", "COMMIT"],
   ["SET client_encoding = LATIN1", "SET app.tenant = 'ü'"],
-  ["SET app.tenant = 1", "SELECT sets_tenant()"],
-  ["SET app.tenant = 1", "DO 'BEGIN SET ROLE pg_monitor; END'"],
+  ...setByCode,
   ["SET work_mem = '7MB'; SELECT set_config('app.tenant', current_setting('work_mem'), false)"],
   [Array.from({ length: 201 }, (_, i) => `SET app.n${i} = 1`)],
 ];
@@ -220,8 +235,9 @@ for (const statement_level_load_balance of [false, true])
   test(
     `a failover keeps the settings of sessions that read on any node, statement_level_load_balance = ${statement_level_load_balance}`,
     withCluster(2, { ...promoting, statement_level_load_balance }, async (team) => {
-      const ended = await endedBy(team, [...known, ...generated()], () => failOver(team));
-      expect(ended.filter((talk) => known.includes(talk))).toEqual([]);
+      const others = generated();
+      const ended = await endedBy(team, [...known, ...setByCode, ...others], () => failOver(team));
+      expect(ended.filter((talk) => !others.includes(talk))).toEqual([...setByCode]);
     }),
   );
 
@@ -276,6 +292,19 @@ test(
       await restart(team);
       await say(client, ["COMMIT"]);
       expect(await client.rows("SHOW work_mem")).toEqual([{ work_mem: "7MB" }]);
+    });
+  }),
+);
+
+test(
+  "a session that may not read the code of its functions goes on",
+  withCluster(0, restarting, async (team) => {
+    await team.nodes[0]?.sql(`CREATE FUNCTION f() RETURNS int RETURN 1; CREATE USER blind;
+      REVOKE SELECT ON pg_proc FROM PUBLIC`);
+    await RawClient.session(team.pgpool.tcp, { ...login, user: "blind" }, async (client) => {
+      await client.rows("DO 'BEGIN PERFORM f(); END'");
+      await restart(team);
+      expect(await client.rows("SELECT current_user")).toEqual([{ current_user: "blind" }]);
     });
   }),
 );

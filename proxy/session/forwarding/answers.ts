@@ -243,8 +243,8 @@ export class Answers {
   #noteLeft(facts: StatementFacts): void {
     const session = this.#session;
     session.noteLeft(facts);
-    const mayHaveSet = session.settingsHeld !== holding.nothing || facts.setsHere === "session";
-    if (mayHaveSet && !session.nodes.areShared) this.settings ??= new NodeSettings(session);
+    if (session.settingsHeld !== holding.nothing && !session.nodes.areShared)
+      this.settings ??= new NodeSettings(session);
   }
 
   #note(links: readonly NodeLink[], facts: StatementFacts): void {

@@ -17,9 +17,9 @@ export function followPrimary(session: MovingSession): void {
   const { primary } = router;
   if (primary === undefined || session.transaction.isOpen) return;
   const link = replies.links[primary];
-  if (session.settings?.areOn(primary) === false && link?.lost === false) {
+  if (link?.lost === false && mayLackSettings(session, primary)) {
     if (link !== from) session.nodeLost(from, takesWrites(primary));
-    session.nodeLost(link, "its connection lacks settings of the session");
+    session.nodeLost(link, "its connection may lack settings of the session");
     return;
   }
   if (primary === from.id) return;
@@ -32,6 +32,13 @@ export function followPrimary(session: MovingSession): void {
   if (from.lost) replies.drop(from);
   sendWritesTo(session, link);
   router.followCluster();
+}
+
+/** Whether functions have made settings is asked on a new connection. Shared connections were examined after the call. */
+function mayLackSettings(session: MovingSession, node: NodeId): boolean {
+  const { settings, router, nodes, primaryLink } = session;
+  if (settings?.areOn(node) === false) return true;
+  return node !== primaryLink.id && router.session.ran.size > 0 && !nodes.areShared;
 }
 
 const takesWrites = (node: NodeId): string => `DB node ${node} takes the writes now`;

@@ -33,14 +33,7 @@ const ENTRIES_MAX = 200;
 /** The most steps of a transaction. */
 const STEPS_MAX = 1000;
 
-const unknown = (key: string, survivesResetAll: boolean): Entry => ({
-  key,
-  survivesResetAll,
-  sql: undefined,
-});
-const tooMany = unknown("too many", true);
-const setByCode = unknown("code", false);
-const roleSetByCode = unknown("role in code", true);
+const tooMany: Entry = { key: "too many", survivesResetAll: true, sql: undefined };
 
 export class SettingLog {
   readonly #committed: Entries = new Map();
@@ -67,7 +60,6 @@ export class SettingLog {
   noteDone(facts: StatementFacts, inBlock: boolean, encoding: string): void {
     if (this.#open.length > 0) this.#follow(facts, inBlock);
     if (discardsAll(facts.statement)) this.#committed.clear();
-    if (facts.setsHere === "session") this.#push(facts.hidesRole ? roleSetByCode : setByCode);
     for (const statement of facts.settingStatements) {
       const isReadable = encoding === UTF8 || !/[^\t-~]/.test(statement.sql ?? "");
       const sql = isReadable ? statement.sql : undefined;
