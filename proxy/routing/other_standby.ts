@@ -23,8 +23,7 @@ export function otherStandby(
   for (let step = 1; step < nodes.length; step++) {
     const node = nodes[(first + step) % nodes.length];
     if (node === undefined || node.id === preferred || !isReader(node, session, cluster)) continue;
-    const hasSettings = session.settingsOn?.includes(node.id) ?? true;
-    if (!hasSettings || isTooLate(cluster, rules, node.id)) continue;
+    if (session.nodesWithoutSettings.has(node.id) || isTooLate(cluster, rules, node.id)) continue;
     if (freshness.showsInstead(node.id)) return node.id;
   }
   return undefined;

@@ -43,8 +43,6 @@ export class RoutingSession extends ClientTransaction implements SettingsMade {
   /** The client may have changed the defaults of transactions, which standbys need not have. */
   mayHaveDefaults = false;
 
-  /** The nodes that have all settings of the session; undefined before the first setting. */
-  settingsOn: readonly NodeId[] | undefined;
   /** Settings that only the primary has. Reads must go there too. (In Pgpool-II they go to any node.) */
   setOnPrimary: SetsHere = "nothing";
   ran: SettingsMade["ran"] = emptyMap;
@@ -197,7 +195,6 @@ function setsInIt(facts: StatementFacts): SetsHere {
 }
 
 function noteSettings(session: RoutingSession, nodes: readonly NodeId[]): void {
-  session.settingsOn = session.settingsOn?.filter((node) => nodes.includes(node)) ?? nodes;
   // The node for reads gets no statement of a transaction that it lacks.
   const { loadBalanceNode: reader } = session;
   if (reader !== undefined && !nodes.includes(reader)) session.setOnPrimary = "session";

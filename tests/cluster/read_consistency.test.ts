@@ -213,29 +213,38 @@ describe("what a read depends on", () => {
     );
   }, 60_000);
 
-  test("what one standby lacks another serves, with the session's settings", async () => {
-    const clients = await Promise.all(Array.from({ length: 8 }, () => login(pgpool)));
-    for (const each of clients) await each.query("SET DateStyle = 'German'");
-    await standbys[0]?.sql("SELECT pg_wal_replay_pause()");
-    try {
-      await client.query("UPDATE t SET v = 1002");
-      const before = await routed(pgpool, "other_standby");
-      await eventually(
-        async () => {
-          for (const each of clients) {
-            const { rows } = await each.query("SELECT v, date '2020-01-31' FROM t");
-            expect(rows).toEqual([["1002", "31.01.2020"]]);
-          }
-          return await routed(pgpool, "other_standby");
-        },
-        (count) => count > before,
-        { what: "a read on the other standby" },
-      );
-    } finally {
-      await standbys[0]?.sql("SELECT pg_wal_replay_resume()");
-      for (const each of clients) each.destroy();
-    }
-  }, 60_000);
+  test.each(["session", "transaction"])(
+    "%s: what one standby lacks another serves, with the session's settings",
+    async (pool_mode) => {
+      await using here = new Scope();
+      const pgpool = await start(here, { read_consistency: "global", pool_mode });
+      const clients = await Promise.all(Array.from({ length: 16 }, () => login(pgpool)));
+      // A SET in a transaction reaches only one of the standbys.
+      const set = "SET DateStyle = 'German'";
+      for (const [at, each] of clients.entries())
+        for (const sql of at % 2 === 0 ? [set] : ["BEGIN", set, "COMMIT"]) await each.query(sql);
+      await standbys[0]?.sql("SELECT pg_wal_replay_pause()");
+      try {
+        await clients[0]?.query("UPDATE t SET v = 1002");
+        const before = await routed(pgpool, "other_standby");
+        await eventually(
+          async () => {
+            for (const each of clients) {
+              const { rows } = await each.query("SELECT v, date '2020-01-31' FROM t");
+              expect(rows).toEqual([["1002", "31.01.2020"]]);
+            }
+            return await routed(pgpool, "other_standby");
+          },
+          (count) => count > before,
+          { what: "a read on the other standby" },
+        );
+      } finally {
+        await standbys[0]?.sql("SELECT pg_wal_replay_resume()");
+        for (const each of clients) each.destroy();
+      }
+    },
+    60_000,
+  );
 
   test.each([
     ["others are written", "UPDATE c SET v = v + 1 WHERE k = 0"],

@@ -136,8 +136,8 @@ test(
       }
       for (const { server } of stage.nodes) server.forgetLosses();
       settles(stage, [query("ROLLBACK")]);
-      const { settingsOn } = stage.session.router.session;
-      if (stage.dropped.length > 0 || settingsOn?.includes(standby.link.id) === false) return;
+      const { nodesWithoutSettings } = stage.session.router.session;
+      if (stage.dropped.length > 0 || nodesWithoutSettings.has(standby.link.id)) return;
       const stateOf = ({ server: { sql } }: StageNode) => [sql.status, sql.settings];
       expect(stateOf(standby)).toEqual(stateOf(primary));
     });
