@@ -4,7 +4,7 @@
  */
 
 import type { AdminAnswer } from "../core/admin/answer.ts";
-import type { BackendNode, NodeId } from "../core/cluster/state.ts";
+import { type BackendNode, isLive, type NodeId } from "../core/cluster/state.ts";
 import type { Config } from "../core/config/schema.ts";
 import { rebase } from "../core/config/session.ts";
 import { CanceledWhileWaiting, type PgpoolError } from "../core/errors.ts";
@@ -292,9 +292,9 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   }
 
   /**
-   * The state of the cluster has changed. `gone`: nodes that were in use until now. `joined`: in native
-   * replication, nodes that receive every write from now on. A session without a connection to them would
-   * not write there, so it must end.
+   * The state of the cluster has changed. `gone`: nodes that were in use until now, or a deposed primary.
+   * `joined`: in native replication, nodes that receive every write from now on. A session without a
+   * connection to them would not write there, so it must end.
    */
   clusterChanged(gone: readonly BackendNode[], joined: readonly BackendNode[]): void {
     const { session } = this;
@@ -303,11 +303,11 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
       this.terminate(attachedMeanwhile());
       return;
     }
-    for (const { id, isRetired, isDraining } of gone) {
-      const link = session.links[id];
+    for (const node of gone) {
+      const link = session.links[node.id];
       if (link === undefined) continue;
-      if (isRetired) session.retire(link, isDraining);
-      else session.nodeLost(link, "the node was detached");
+      if (node.isRetired) session.retire(link, node.isDraining);
+      else session.nodeLost(link, `the node was ${isLive(node) ? "deposed" : "detached"}`);
     }
     this.#reconnection?.clusterChanged();
     if (this.#reconnection?.isSearching === true || this.leases !== undefined)

@@ -8,6 +8,7 @@ import { setImmediate } from "node:timers/promises";
 import type { AdminAnswer } from "../core/admin/answer.ts";
 import type { ClusterState, NodeId } from "../core/cluster/state.ts";
 import { isLive, primaryOrMain, replicates } from "../core/cluster/state.ts";
+import { deposedNodes } from "../core/cluster/succession.ts";
 import { consistencyOf } from "../core/config/read_consistency.ts";
 import type { Config } from "../core/config/schema.ts";
 import { type Limits, limitsOf, type Part } from "../core/config/workers.ts";
@@ -392,7 +393,7 @@ export class Engine implements LoginEngine {
     if (movesWrites(before, state) || movesWrites(toldBefore, told))
       this.changes?.clear("failover");
     const drained = goneNodes(before, state).filter(({ isDraining }) => isDraining);
-    const gone = [...drained, ...goneNodes(toldBefore, told)];
+    const gone = [...drained, ...goneNodes(toldBefore, told), ...deposedNodes(toldBefore, told)];
     const unusable = this.pool.removeIdle((set) => !this.isUsable(set));
     for (const set of unusable) set.close();
     this.sharedPools.publish(state);

@@ -292,9 +292,25 @@ function* failback(
   if (isNew && primary !== undefined) {
     yield* follow(primary, undefined, rules, state);
   }
-  yield* conclude(primary);
+  const former = state.nodes.find((each) => each.id === before.primary);
+  // The attached node may have been promoted while it was down.
+  if (primary !== undefined && isDeposed(former, primary, state, rules))
+    yield* takeOver(primary, before.primary);
+  else yield* conclude(primary);
   yield log(`=== Failback done. reconnect host ${placeOf(node)} ===`);
   return "done";
+}
+
+/** Whether the former primary must be detached. With ALWAYS_PRIMARY both nodes may be the same server. */
+function isDeposed(
+  former: BackendNode | undefined,
+  primary: NodeId,
+  state: ClusterState,
+  rules: FailoverRules,
+): boolean {
+  if (former === undefined || state.mode !== "streaming_replication") return false;
+  if (rules.backends[primary]?.flag.alwaysPrimary) return false;
+  return isRival(former, primary) && mayBeDetached(former.id, state, rules);
 }
 
 /** Whether the node's server is a primary besides the one in use. */

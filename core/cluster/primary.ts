@@ -34,6 +34,8 @@ export type PrimaryRules = {
    * in Pgpool-II.
    */
   readonly present: NodeId | undefined;
+  /** What the primary in use has said last. While it is silent, none of its predecessors replaces it. */
+  readonly presentLineage?: Lineage | undefined;
 };
 
 export type PrimaryVerdict = {
@@ -44,7 +46,12 @@ export type PrimaryVerdict = {
 
 export function judgePrimary(answers: readonly RoleAnswer[], rules: PrimaryRules): PrimaryVerdict {
   if (rules.alwaysPrimary !== undefined) return { primary: rules.alwaysPrimary, invalid: [] };
-  const calling = answers.filter((answer) => !answer.inRecovery);
+  const silent = answers.some(({ node }) => node === rules.present)
+    ? undefined
+    : rules.presentLineage;
+  const calling = answers.filter(
+    ({ inRecovery, lineage }) => !inRecovery && !succeeds(silent, lineage),
+  );
   const primaries = calling.map(({ node }) => node);
   const standbys = answers.filter((answer) => answer.inRecovery);
   if (primaries.length > 1 && standbys.length === 0) {

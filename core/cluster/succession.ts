@@ -3,7 +3,7 @@
  * own answers decide. Of two primaries the one that was promoted last counts.
  */
 import { type Lineage, type RoleAnswer, succeeds } from "./primary.ts";
-import type { NodeId } from "./state.ts";
+import { type BackendNode, type ClusterState, isLive, type NodeId } from "./state.ts";
 
 export type Succession = {
   /** Undefined: the primary has become a standby, and there is no other primary yet. */
@@ -33,4 +33,17 @@ export function successionOf(facts: SuccessionFacts): Succession | undefined {
   const heir = answers.find(({ node }) => node === found)?.lineage;
   const isSucceeded = found !== undefined && succeeds(heir, own?.lineage ?? lineages.get(present));
   return isSucceeded ? { primary: found, deposed: present } : undefined;
+}
+
+/**
+ * The former primary, if it stays attached and may still take writes. The next primary will not get what
+ * that server commits. In the other modes a transaction ends where it began.
+ */
+export function deposedNodes(before: ClusterState, after: ClusterState): readonly BackendNode[] {
+  const { mode, nodes, primary } = after;
+  if (mode !== "streaming_replication" || primary === undefined || primary === before.primary)
+    return [];
+  return nodes.filter(
+    (node) => node.id === before.primary && isLive(node) && node.serverRole !== "standby",
+  );
 }

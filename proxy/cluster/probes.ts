@@ -171,6 +171,7 @@ async function judge(
   world: ProbeWorld,
   state: ClusterState,
   answers: readonly NodeAnswer[],
+  lineages: ReadonlyMap<NodeId, Lineage>,
 ): Promise<PrimaryVerdict> {
   const config = world.config();
   const { backends } = config;
@@ -184,6 +185,7 @@ async function judge(
     detachFalsePrimary: config.detach_false_primary && streams(state),
     // Without this an old primary with a lower id would become the primary again.
     present: state.primary,
+    presentLineage: state.primary === undefined ? undefined : lineages.get(state.primary),
   });
 }
 
@@ -236,7 +238,7 @@ export class StreamingCheck {
     const { controller, world } = this.#ports;
     const { state } = controller;
     const answers = await this.#ask(state, SEARCH_MS_MAX);
-    const { primary, invalid } = await judge(world, state, answers);
+    const { primary, invalid } = await judge(world, state, answers, this.#lineages);
     // With replication_delay_source_cmd the delays are measured in the regular rounds.
     const byCommand = world.config().replication_delay_source_cmd !== "";
     this.#report(answers, primary, byCommand ? noDelays : undefined);
@@ -258,7 +260,7 @@ export class StreamingCheck {
     const known = this.#lineages.get(lost);
     if (known === undefined) return undefined;
     const answers = await this.#ask(controller.state, SEARCH_MS_MAX);
-    const { primary } = await judge(world, controller.state, answers);
+    const { primary } = await judge(world, controller.state, answers, this.#lineages);
     const heir = answers.find(({ node }) => node === primary);
     return succeeds(heir?.lineage, known) ? primary : undefined;
   }
@@ -348,7 +350,7 @@ export class StreamingCheck {
       const delays = await this.#delaysByCommand(controller.state.primary);
       const { state } = controller;
       const answers = await this.#ask(state);
-      const { primary: found, invalid } = await judge(world, state, answers);
+      const { primary: found, invalid } = await judge(world, state, answers, this.#lineages);
       // After a change in the meantime these answers are outdated.
       if (controller.state.ongoing === undefined && mayJudge()) {
         const present = controller.state.primary;
@@ -403,7 +405,7 @@ export class StreamingCheck {
     const config = world.config();
     const primaryAnswer = answers.find((answer) => answer.node === primary);
     const delayByTime = commanded !== undefined || config.delay_threshold_by_time > 0;
-    for (const { node, inRecovery, lsn } of answers) {
+    for (const { node, inRecovery, lsn, lineage } of answers) {
       const serverRole = inRecovery ? "standby" : "primary";
       const row = node === primary || commanded ? undefined : this.#rowOf(primaryAnswer, node);
       const behind = bytesBehind(primaryAnswer?.lsn, lsn);
@@ -415,6 +417,7 @@ export class StreamingCheck {
       const delay = !lags ? 0 : ((delayByTime ? byTime : behind) ?? unknown);
       controller.report(node, {
         serverRole,
+        ...(primaryAnswer && { isSuperseded: succeeds(primaryAnswer.lineage, lineage) }),
         replicationState: row?.state ?? "",
         replicationSyncState: row?.syncState ?? "",
         ...(lsn === undefined ? {} : { walPosition: lsnText(lsn) }),

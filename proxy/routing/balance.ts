@@ -149,15 +149,15 @@ function drawByWeight(
 }
 
 /**
- * Whether the node lags more than allowed. Only in streaming replication. Bytes are compared with the limit
- * in bytes, and times with that in time. (Pgpool-II compares any number with both.)
+ * Whether the node lags more than allowed, or never catches up. Only in streaming replication. Bytes are
+ * compared with the limit in bytes, and times with that in time. (Pgpool-II compares any number with both.)
  */
 export function isTooLate(cluster: ClusterState, rules: RoutingRules, id: NodeId): boolean {
   const node = cluster.nodes[id];
   if (node === undefined || cluster.mode !== "streaming_replication") return false;
   if (id === cluster.primary) return false;
   const limit = node.delayByTime ? rules.delayMaxMicroseconds : rules.delayMaxBytes;
-  return limit > 0 && node.delay > limit;
+  return (limit > 0 && node.delay > limit) || node.isSuperseded === true;
 }
 
 /** The standby with the least delay within the limit. Among equal ones the greater weight decides. */

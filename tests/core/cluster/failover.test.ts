@@ -251,6 +251,18 @@ describe("carryOut, event by event", () => {
     expect(told(back, cluster("duu"), rules, 2)).toContain("> follow 1: f 1");
   });
 
+  test.each([
+    [{}, "> dWu failback, awaited"],
+    [{ backend_flag0: "DISALLOW_TO_FAILOVER" }, "> uWu"],
+    [{ backend_flag1: "ALWAYS_PRIMARY" }, "> uWu"],
+  ])(
+    "a primary that an attached node replaces leaves, unless a flag keeps it: %j",
+    (flags, change) => {
+      const claims = withNode(cluster("Udu"), nodeId(0), { serverRole: "primary" }, 0);
+      expect(told(attach(1), claims, rulesOf(flags), 1)).toContain(change);
+    },
+  );
+
   test("an old primary beside its successor is turned away where we promote ourselves", () => {
     const claims = withNode(cluster("dUu"), nodeId(0), { serverRole: "primary" }, 0);
     const rules = rulesOf({ failover_method: "promote" });

@@ -1,0 +1,111 @@
+/** The primary changes while the former one still takes writes: that server acknowledges nothing more. */
+// No second run: rows may be lost, or differ between servers.
+
+import { expect } from "bun:test";
+import { pcp, primaryOf, statuses, type Team, withTeam } from "./failover_stage.ts";
+import { eventually, RawClient, superuser, testNeeding } from "./harness.ts";
+import { bind, execute, flush, parse, sync } from "./messages.ts";
+import { gatherResult } from "./raw_client.ts";
+import { cString, frame } from "./raw_peer.ts";
+
+const pgTest = await testNeeding("postgres", "dist/pgpool");
+const login = { user: superuser, database: "test" };
+const insert = "INSERT INTO acked VALUES (1)";
+
+/** Each begins a write, and returns the messages that would commit it. */
+const writes: Record<string, (client: RawClient) => Promise<Uint8Array[]>> = {
+  block: async (client) => {
+    for (const sql of ["BEGIN", insert]) await client.rows(sql);
+    return [frame("Q", cString("COMMIT"))];
+  },
+  relayed: async (client) => {
+    for (let i = 0; i < 10; i++)
+      for (const sql of ["BEGIN", "DELETE FROM acked", "COMMIT"]) await client.rows(sql);
+    for (const sql of ["BEGIN", "DELETE FROM acked"]) await client.rows(sql);
+    return [frame("Q", cString("COMMIT"))];
+  },
+  pipeline: async (client) => {
+    client.send(parse("", insert), bind(""), execute(), flush);
+    await client.until("C");
+    return [sync];
+  },
+  copy: async (client) => {
+    client.send(frame("Q", cString("COPY acked FROM STDIN")));
+    await client.until("G");
+    return [frame("d", Buffer.from("1\n")), frame("c")];
+  },
+};
+
+/** Begins all writes, lets `depose` make node 1 the primary, and tries to commit them. */
+async function expectNoCommit({ nodes, pgpool, scope }: Team, depose: () => Promise<unknown>) {
+  const connect = async () => {
+    const client = await RawClient.login(pgpool.tcp, login);
+    scope.defer(() => client.destroy());
+    return client;
+  };
+  const idle = await connect();
+  const begun = [];
+  for (const [name, begin] of Object.entries(writes)) {
+    const client = await connect();
+    begun.push({ name, client, end: await begin(client) });
+  }
+  await depose();
+  const codes: Record<string, string | undefined> = {};
+  for (const { name, client, end } of begun) {
+    client.send(...end);
+    codes[name] = gatherResult(await client.until("Z")).errors[0]?.C;
+  }
+  expect(codes).toEqual({ block: "57P01", relayed: "57P01", pipeline: "57P01", copy: "57P01" });
+  for (const client of [idle, ...begun.map(({ client }) => client)]) await client.rows(insert);
+  const counts = nodes.map((node) => node.value("SELECT count(*) FROM acked"));
+  expect(await Promise.all(counts)).toEqual(["0", "5"]);
+}
+
+async function createTable({ nodes: [primary, standby] }: Team) {
+  if (primary === undefined || standby === undefined) throw new Error("a server is missing");
+  await primary.sql("CREATE TABLE acked (id int)");
+  await standby.catchUpWith(primary);
+  return { primary, standby };
+}
+
+for (const config of [
+  { pool_mode: "session" },
+  { pool_mode: "transaction", backend_weight1: 0, workers: 2 },
+])
+  pgTest(`a primary that may not be detached commits nothing, with ${JSON.stringify(config)}`, () =>
+    withTeam(1, { ...config, backend_flag0: "DISALLOW_TO_FAILOVER" }, async (team) => {
+      const { standby } = await createTable(team);
+      await expectNoCommit(team, async () => {
+        await standby.promote();
+        await team.pgpool.logged(/set new primary node: 1/);
+      });
+      expect(await statuses(team.pgpool)).toBe("up up");
+      expect(await team.pgpool.sql("TABLE acked")).toHaveLength(5);
+    }),
+  );
+
+pgTest("the primary is detached when a node is attached that was promoted after it", () =>
+  withTeam(1, {}, async (team) => {
+    const { standby } = await createTable(team);
+    await pcp(team.pgpool, "detach_node", "1");
+    await standby.promote();
+    await expectNoCommit(team, () => pcp(team.pgpool, "attach_node", "1"));
+    expect(await statuses(team.pgpool)).toBe("down up");
+  }),
+);
+
+pgTest("a former primary that is attached does not replace one that fails to answer", () =>
+  withTeam(1, { health_check_period: 0, connect_timeout: 1000 }, async (team) => {
+    const { pgpool } = team;
+    const { standby } = await createTable(team);
+    await standby.promote();
+    await eventually(
+      () => statuses(pgpool),
+      (found) => found === "down up",
+    );
+    standby.suspend();
+    await pcp(pgpool, "attach_node", "0").finally(() => standby.continue());
+    expect(pgpool.log()).not.toContain("set new primary node: 0");
+    expect(await primaryOf(pgpool)).toBe(1);
+  }),
+);
