@@ -147,6 +147,9 @@ export function* carryOut(
     case "promote":
       return yield* promote(request.node, state, rules);
     case "switchover": {
+      // The node may have been lost or promoted while the request was in the queue.
+      const heir = state.nodes[request.node];
+      if (!heir || !isDetachable(heir) || heir.id === state.primary) return "nothing_to_do";
       const nodes = state.primary === undefined ? [] : [state.primary];
       const why = `switchover to node ${request.node}`;
       return yield* degenerate({ nodes, state, rules, why, heir: request.node, byOperator: true });

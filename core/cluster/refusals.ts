@@ -30,7 +30,9 @@ export function refusalOf(
       if (rules.failover_method === "promote" && rules.failover_command === "") {
         return "a switchover needs failover_command: the present primary cannot be stopped over SQL";
       }
-      return detachRefusal(state.primary, state, backends, pid);
+      return (
+        statusRefusal(request.node, state) ?? detachRefusal(state.primary, state, backends, pid)
+      );
     case "adopt":
     case "succeed":
     case "find":
@@ -52,12 +54,7 @@ const NODE_COUNT_MAX = 128;
 const isConfigured = (id: NodeId, state: ClusterState): boolean =>
   (state.nodes[id]?.port ?? 0) !== 0;
 
-function detachRefusal(
-  id: NodeId,
-  state: ClusterState,
-  backends: FailoverRules["backends"],
-  pid: number,
-): string | undefined {
+function statusRefusal(id: NodeId, state: ClusterState): string | undefined {
   const node = state.nodes[id];
   if (node === undefined || !isConfigured(id, state)) {
     return `invalid degenerate backend request, node id: ${id} is out of range. node id must be between [0 and ${NODE_COUNT_MAX}]`;
@@ -65,16 +62,30 @@ function detachRefusal(
   if (!isDetachable(node)) {
     return `invalid degenerate backend request, node id : ${id} status: [${STATUS_NUMBERS[node.status]}] is not valid for failover`;
   }
-  if (backends[id]?.flag.allowToFailover === false) {
-    return `degenerate backend request for node_id: ${id} from pid [${pid}] is canceled because failover is disallowed on the node`;
-  }
   return undefined;
+}
+
+function detachRefusal(
+  id: NodeId,
+  state: ClusterState,
+  backends: FailoverRules["backends"],
+  pid: number,
+): string | undefined {
+  const refusal = statusRefusal(id, state);
+  if (refusal !== undefined || backends[id]?.flag.allowToFailover !== false) return refusal;
+  return `degenerate backend request for node_id: ${id} from pid [${pid}] is canceled because failover is disallowed on the node`;
 }
 
 /** Whether the second request would change nothing after the first, so that it is not queued. */
 export function isSameRequest(one: FailoverRequest, other: FailoverRequest): boolean {
   if (one.kind !== other.kind || one.kind === "adopt") return false;
   return nodesOf(one).join() === nodesOf(other).join();
+}
+
+/** Whether the later request may take back what the earlier one has done. A promotion may detach any node. */
+export function mayUndo(later: FailoverRequest, earlier: FailoverRequest): boolean {
+  if (later.kind === "promote" || later.kind === "switchover") return true;
+  return later.kind !== earlier.kind && nodesOf(later).some((id) => nodesOf(earlier).includes(id));
 }
 
 /** The nodes that a request names. */

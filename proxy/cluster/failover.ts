@@ -14,7 +14,7 @@ import {
   type LostPrimary,
 } from "../../core/cluster/failover.ts";
 import { REFUSALS } from "../../core/cluster/outcome.ts";
-import { isSameRequest, nodesOf, refusalOf } from "../../core/cluster/refusals.ts";
+import { isSameRequest, mayUndo, nodesOf, refusalOf } from "../../core/cluster/refusals.ts";
 import {
   type ClusterState,
   hasPrimary,
@@ -129,10 +129,9 @@ export class Failover {
     // The vote took time, and other sessions may have sent the same request.
     const again = this.refusalOf(asked);
     if (again !== undefined) return refused(again);
-    const same = this.#queue.find(
-      (item) => isSameRequest(item.request, asked) && this.#isValid(item),
-    );
-    if (same !== undefined) return await same.done;
+    const isSame = (item: Item) => isSameRequest(item.request, asked) && this.#isValid(item);
+    const last = this.#queue.findLast((item) => isSame(item) || mayUndo(item.request, asked));
+    if (last !== undefined && isSame(last)) return await last.done;
     if (this.#queue.length >= QUEUE_MAX) return refused("too many failover requests are waiting");
     return await this.#push(asked);
   }

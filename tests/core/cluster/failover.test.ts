@@ -310,6 +310,13 @@ describe("carryOut, event by event", () => {
     ]);
   });
 
+  test.each(["Uud", "duU"])(
+    "a switchover to node 2 that has waited until %s does nothing",
+    (text) => {
+      expect(told({ kind: "switchover", node: nodeId(2) }, cluster(text), rulesOf())).toEqual([]);
+    },
+  );
+
   test("a switchover detaches the primary and names the heir to the command", () => {
     const rules = rulesOf({ failover_command: command });
     const request = { kind: "switchover", node: nodeId(2) } as const;
@@ -533,6 +540,12 @@ describe("at the door", () => {
       { kind: "switchover", node: nodeId(1) },
       "uuu",
       /no primary/,
+    ],
+    [
+      "a switchover to a node that is down",
+      { kind: "switchover", node: nodeId(2) },
+      "Uud",
+      /node id : 2 status: \[3\] is not valid for failover$/,
     ],
     ["a switchover", { kind: "switchover", node: nodeId(1) }, "Uuu", undefined],
   ];

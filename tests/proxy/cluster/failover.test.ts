@@ -123,6 +123,17 @@ describe("the queue of transitions", () => {
     expect(desk.said.filter((line) => line.startsWith("=== Starting"))).toHaveLength(2);
   });
 
+  test("a request is repeated behind one that takes it back", async () => {
+    const desk = new Desk({ failover_command: "%d" });
+    void desk.detach(1);
+    void desk.detach(2);
+    void desk.failover.request({ kind: "attach", node: nodeId(2) });
+    const last = desk.detach(2);
+    for (let run = 0; run < 3; run++) await desk.endRun();
+    expect(await last).toEqual({ kind: "done" });
+    expect(desk.statuses).toBe("waiting down down");
+  });
+
   test("holds ten; what is beyond is refused", async () => {
     const desk = new Desk({ failover_command: "%d" });
     void desk.detach(1);
