@@ -32,6 +32,8 @@ export type Note =
   | { readonly kind: "failed"; readonly why: string }
   /** The status of the PostgreSQL servers has changed, also for the clients of the old process. */
   | { readonly kind: "servers"; readonly status: BackendView["status"] }
+  /** The same during the failover of the primary. Writes wait until there is another one. */
+  | { readonly kind: "primary_lost"; readonly status: BackendView["status"] }
   /** Where pgpool replicates: the clients of the old process write without these nodes. */
   | { readonly kind: "lost"; readonly nodes: readonly NodeId[] }
   /** A cancel request for a client of the old process. The secret key is in hexadecimal. */

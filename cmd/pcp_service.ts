@@ -45,6 +45,8 @@ export type PcpParts = {
   readonly clients: ClientService;
   /** Also acts on the clients of older processes. */
   readonly act: ClientService["act"];
+  /** Carries out an order for a node, unless `pgpool upgrade` replaces this process. */
+  readonly order: <T>(carryOut: () => Promise<T>) => Promise<T>;
   readonly cluster: ControlPlane;
   readonly recovery: OnlineRecovery;
   readonly process: ProcessControl;
@@ -105,7 +107,7 @@ export async function readPasswords(path: string): Promise<Uint8Array> {
 
 /** What operators can see and do by PCP, HTTP and the console. */
 export function pcpServicesOf(parts: PcpParts): PcpServices {
-  const { clients, cluster, recovery, process: own, watchdog, world, log } = parts;
+  const { clients, order, cluster, recovery, process: own, watchdog, world, log } = parts;
   const history = new EventHistory(cluster.state);
   cluster.subscribe((state) => history.note(state, Date.now()));
   return {
@@ -123,10 +125,18 @@ export function pcpServicesOf(parts: PcpParts): PcpServices {
       const { ongoing } = cluster.state;
       return ongoing && `${ongoing} is in progress`;
     },
-    attachNode: (node) => carriedOut(cluster.attachNode(node)),
-    detachNode: (node, options) => carriedOut(cluster.detachNode(node, options), options),
-    promoteNode: (node, options) => carriedOut(cluster.promoteNode(node, options), options),
-    recoverNode: (node) => recovery.recover(node),
+    attachNode: (node) => carriedOut(order(() => cluster.attachNode(node))),
+    detachNode: (node, options) =>
+      carriedOut(
+        order(() => cluster.detachNode(node, options)),
+        options,
+      ),
+    promoteNode: (node, options) =>
+      carriedOut(
+        order(() => cluster.promoteNode(node, options)),
+        options,
+      ),
+    recoverNode: (node) => order(() => recovery.recover(node)),
     stop: (mode, scope) => {
       const told =
         isForAll(scope) && watchdog?.command("SHUTDOWN_CLUSTER", { mode: mode.charAt(0) });

@@ -3,7 +3,7 @@
  * has started, and then serves the clients that it has to their end.
  */
 import { closeSync, rmSync } from "node:fs";
-import { type ClusterState, hasPrimary, type NodeId, replicates } from "../core/cluster/state.ts";
+import { type ClusterState, hasPrimary, type NodeId } from "../core/cluster/state.ts";
 import type { Config } from "../core/config/schema.ts";
 import { PgpoolError } from "../core/errors.ts";
 import type { CancelKey } from "../proxy/cancel_keys.ts";
@@ -191,14 +191,13 @@ export class Predecessor {
     };
     let sent = "";
     const send = (state: ClusterState) => {
-      const summary = summaryOf(state);
-      // Replicated writes follow a new status before the command of its transition has ended.
-      const isInForce = state.ongoing === undefined || replicates(state);
-      if (!decisions.isInCharge || !isInForce || summary === sent) return;
+      const kind = statusKind(state);
+      const summary = `${kind} ${summaryOf(state)}`;
+      if (!decisions.isInCharge || kind === undefined || summary === sent) return;
       sent = summary;
       // Without a primary the old process would send writes to a standby.
       if (state.quarantinedPrimary !== undefined) return;
-      this.send({ kind: "servers", status: viewOf(state, true).status });
+      this.send({ kind, status: viewOf(state, true).status });
     };
     send(cluster.state);
     cluster.subscribe(send);
@@ -208,6 +207,15 @@ export class Predecessor {
   cancel(key: CancelKey): void {
     this.send(cancelNote(key));
   }
+}
+
+/**
+ * The note for this state; undefined when it can wait for the end of the transition. Writes must leave a detached
+ * node at once, since failover_command may promote another one long before it ends.
+ */
+function statusKind(state: ClusterState): "servers" | "primary_lost" | undefined {
+  if (state.ongoing === undefined || !hasPrimary(state)) return "servers";
+  return state.lostPrimary === undefined ? undefined : "primary_lost";
 }
 
 const needsOneProcess =

@@ -297,6 +297,7 @@ class Server {
       log,
       refuseClients: async () => {
         http.phase = "stopping";
+        await upgrades.abandon();
         void tellServiceManager("STOPPING=1", log);
         left ??= watchdog?.stop();
         recovery.stop();
@@ -309,12 +310,13 @@ class Server {
       reload: () => {
         this.#reload(log, transport, clients, cluster);
         predecessor?.send({ kind: "reload" });
+        upgrades.reloaded();
         if (!control.stopping) http.renew(engine.login.tls);
       },
       rotateLog: () => destination.rotate(),
     });
     control.handleSignals(); // the search for the primary, which comes later, may take long
-    const upgrades = new UpgradeRequests({
+    const upgrades: UpgradeRequests = new UpgradeRequests({
       log,
       pidFile: this.#path(config.pid_file_name),
       clients: allClients,
@@ -331,11 +333,11 @@ class Server {
         decisions.isInCharge = false;
       },
       handOverNode: () => watchdog?.handOver(),
-      takeBack: () => {
+      takeBack: async () => {
         if (decisions.isInCharge) return;
         decisions.isInCharge = true;
         if (watchdog === undefined) void cluster.voteAgain();
-        watchdog?.takeBack().catch((error: unknown) => {
+        await watchdog?.takeBack().catch((error: unknown) => {
           log.write("FATAL", "the watchdog could not go on", { detail: String(error) });
           giveUp();
         });
@@ -358,6 +360,7 @@ class Server {
         upgrades.requireNewest();
         await allClients.act(action, database, signal);
       },
+      order: (carryOut) => upgrades.order(carryOut),
       cluster,
       recovery,
       process: control,

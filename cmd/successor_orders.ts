@@ -30,9 +30,12 @@ export class SuccessorOrders {
     const { clients, cluster, process } = this.#server;
     switch (note.kind) {
       case "servers":
+      case "primary_lost": {
         clients.predecessor?.send(note);
-        this.#adopted = cluster.carryOut(adoptionOf(cluster.state, note.status));
+        const search = note.kind === "primary_lost" && { primary: undefined, isSearching: true };
+        this.#adopted = cluster.carryOut({ ...adoptionOf(cluster.state, note.status), ...search });
         return;
+      }
       case "act":
       case "drain":
         void this.#carryOut(note);

@@ -3,7 +3,8 @@
  * file. It starts the program named there and gives it the listening sockets. When the new process serves
  * clients, the old one accepts no more. When the new process fails, the old one goes on.
  */
-import { spawn } from "node:child_process";
+import { type ChildProcess, spawn } from "node:child_process";
+import { once } from "node:events";
 import { lstatSync, readFileSync, writeFileSync } from "node:fs";
 import { getuid } from "node:process";
 import { z } from "zod";
@@ -51,7 +52,7 @@ type OldServer = OrderedServer & {
   /** Hands over the place in the watchdog cluster; undefined when there is none. */
   readonly handOverNode: () => MovedPlace | undefined;
   /** The new process has failed, and may have taken the decisions and that place. */
-  readonly takeBack: () => void;
+  readonly takeBack: () => Promise<void>;
 };
 
 /** 0, 1 and 2 are the standard streams. */
@@ -62,6 +63,11 @@ const STARTS_WITHIN_MS = 60_000;
 export class UpgradeRequests {
   readonly #server: OldServer;
   #isUnderWay = false;
+  /** The number of orders for nodes that are not carried out yet. */
+  #orders = 0;
+  /** The new process until it serves clients, and whether this one has reloaded meanwhile. */
+  #starting: { readonly child: ChildProcess; missedReload: boolean } | undefined;
+  #takenBack: Promise<void> | undefined;
 
   constructor(server: OldServer) {
     this.#server = server;
@@ -76,10 +82,35 @@ export class UpgradeRequests {
     });
   }
 
+  /**
+   * Carries out an operator's order for a node. A new process would not learn of it, so neither begins during the other.
+   *
+   * @throws ConsoleError during an upgrade, and after it
+   */
+  async order<T>(carryOut: () => Promise<T>): Promise<T> {
+    this.requireNewest();
+    this.#orders++;
+    return await carryOut().finally(() => this.#orders--);
+  }
+
+  /** Ends a new process that has not taken over yet. A stop begins with this, as it would not reach that one. */
+  async abandon(): Promise<void> {
+    const child = this.#starting?.child;
+    if (child?.kill("SIGKILL") !== true) return;
+    await once(child, "exit");
+    await this.#takenBack;
+  }
+
+  /** This process has read the files again, which a new one may have read before. */
+  reloaded(): void {
+    if (this.#starting !== undefined) this.#starting.missedReload = true;
+  }
+
   get #refusal(): string | undefined {
     const { clients, cluster, recovery, refusal } = this.#server;
     if (cluster.isFailingOver) return "a failover is under way";
     if (recovery.isRunning) return "an online recovery is under way";
+    if (this.#orders > 0) return "an order for a node is under way";
     return clients.own.gate.isShut ? "a database is paused: RESUME it first" : refusal();
   }
 
@@ -136,15 +167,17 @@ export class UpgradeRequests {
       stdio: ["ignore", "inherit", "inherit", ...given],
     });
     closeDescriptor(theirs);
+    this.#starting = { child, missedReload: false };
     const orders = new SuccessorOrders(this.#server);
     const endDoubt = clients.own.doubtWrites();
     let state: "starting" | "serving" | "failed" = "starting";
     const fail = (why: string) => {
       if (state !== "starting") return;
       state = "failed";
+      this.#starting = undefined;
       this.#isUnderWay = false;
       endDoubt();
-      takeBack();
+      this.#takenBack = takeBack();
       answer({ kind: "failed", why });
     };
     const endIfHanging = () => {
@@ -165,6 +198,8 @@ export class UpgradeRequests {
           }
           case "started": {
             state = "serving";
+            if (this.#starting?.missedReload) child.kill("SIGHUP");
+            this.#starting = undefined;
             child.unref();
             orders.reportLosses();
             const { pid = 0 } = child;

@@ -143,7 +143,10 @@ export const summaryOf = ({ nodes, primary }: ClusterState): string =>
   JSON.stringify([nodes.map(({ status }) => kindOf(status)), primary]);
 
 /** The request that takes over the status from another pgpool. */
-export function adoptionOf(state: ClusterState, told: BackendView["status"]): FailoverRequest {
+export function adoptionOf(
+  state: ClusterState,
+  told: BackendView["status"],
+): Extract<FailoverRequest, { readonly kind: "adopt" }> {
   const own = {
     statuses: state.nodes.map(({ status }) => STATUS_NUMBERS[status]),
     quarantined: [],

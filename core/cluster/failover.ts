@@ -57,6 +57,8 @@ export type FailoverRequest =
       readonly kind: "adopt";
       readonly statuses: ReadonlyMap<NodeId, "unused" | "waiting" | "down">;
       readonly primary: NodeId | undefined;
+      /** The search for the next primary goes on elsewhere, so writes wait. */
+      readonly isSearching?: boolean;
     }
   /** Others, such as Patroni, have changed the primary: see `Succession`. */
   | ({ readonly kind: "succeed" } & Succession)

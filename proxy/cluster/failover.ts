@@ -282,7 +282,7 @@ export class Failover {
       const steps = carryOut(request, controller.state, rules());
       let step = steps.next();
       while (step.done !== true) step = steps.next(await this.#do(step.value));
-      if (request.kind === "adopt") controller.forgetLostPrimary();
+      if (request.kind === "adopt" && request.isSearching !== true) controller.forgetLostPrimary();
       return step.value === "done" ? { kind: "done" } : refused(REFUSALS[step.value]);
     } catch (error) {
       const detail = error instanceof Error ? (error.stack ?? error.message) : String(error);

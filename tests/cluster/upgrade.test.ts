@@ -20,18 +20,11 @@ import {
   testNeeding,
 } from "./harness.ts";
 import { Site } from "./replicated_site.ts";
-import { start } from "./upgrade_stage.ts";
+import { logFile, start } from "./upgrade_stage.ts";
 import { WriteLoad } from "./write_load.ts";
 
 const upgradeTest = await testNeeding("dist/pgpool", "postgres");
 const login = { user: superuser, database: "test" };
-
-/** Goes to the log in a file, since a daemon has no other. */
-const logFile = (scope: Scope) => ({
-  logging_collector: true,
-  log_directory: scope.makeDir("logs"),
-  log_filename: "log",
-});
 
 upgradeTest(
   "clients that stay, that come and that go notice nothing, twice over",

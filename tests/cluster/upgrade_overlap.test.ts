@@ -1,10 +1,19 @@
 /** After `pgpool upgrade` the old process still has clients, for whom all must hold that holds for those of the new one. */
 // No second run: a client may read stale rows, or write during a pause.
 import { afterAll, beforeAll, expect, test } from "bun:test";
-import { existsSync } from "node:fs";
+import { existsSync, readFileSync } from "node:fs";
 import { type Config, checked } from "./failover_stage.ts";
-import { eventually, freePort, isAlive, Postgres, RawClient, Scope, superuser } from "./harness.ts";
-import { start } from "./upgrade_stage.ts";
+import {
+  eventually,
+  freePort,
+  isAlive,
+  Postgres,
+  processTree,
+  RawClient,
+  Scope,
+  superuser,
+} from "./harness.ts";
+import { logFile, start } from "./upgrade_stage.ts";
 
 const servers = new Scope();
 let primary: Postgres;
@@ -168,6 +177,99 @@ test("an upgrade is refused during a failover, and later closes the addresses th
   await mustUpgrade();
   await expect(connect()).rejects.toThrow("ECONNREFUSED");
   expect(existsSync(pgpool.socketPath)).toBe(false);
+}, 60_000);
+
+test.each(["streaming_replication", "raw"])(
+  "in %s the old process gives up a detached node for writes before failover_command has ended",
+  async (mode) => {
+    await using scope = new Scope();
+    const command = heldCommand(scope);
+    const { old, pgpool, connect, mustUpgrade } = await stage(scope, {
+      backend_clustering_mode: mode,
+      backend_flag0: "ALLOW_TO_FAILOVER",
+      failover_command: command.text,
+      search_primary_node_timeout: 1,
+    });
+    const bystander = await connect();
+    await old.rows(`BEGIN; ${insert}`);
+    await mustUpgrade();
+    const detached = pgpool.pcp(["detach_node", "-n", "0"]);
+    await command.untilRunning();
+    try {
+      await eventually(
+        () => bystander.rows("SHOW pool_nodes"),
+        ([{ status } = {}]) => status === "down",
+      );
+      expect((await old.query("COMMIT")).errors).toMatchObject([{ C: "57P01" }]);
+    } finally {
+      await command.end();
+      await detached;
+    }
+    expect(await rowCount()).toBe("0");
+  },
+  60_000,
+);
+
+test("an upgrade is refused while a node is drained", async () => {
+  await using scope = new Scope();
+  const { old, pgpool, upgrade } = await stage(scope, { backend_flag1: "ALLOW_TO_FAILOVER" });
+  await old.rows("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY");
+  expect(await readsOnStandby(old)).toBe(true);
+  const detached = pgpool.pcp(["detach_node", "-g", "-n", "1"]);
+  await eventually(
+    () => pgpool.show("pool_nodes"),
+    ([, { status } = {}]) => status === "down",
+  );
+  const { stderr } = await upgrade();
+  await old.rows("COMMIT");
+  expect(await detached).toMatchObject({ stderr: "" });
+  expect(pgpool.status()).toMatch(/\ndown\n$/);
+  expect(stderr).toContain("an order for a node is under way");
+}, 60_000);
+
+/** Begins an upgrade whose new process has read its files, and waits for the standby until `finish`. */
+async function heldUpgrade(scope: Scope) {
+  const staged = await stage(scope, { backend_flag1: "ALLOW_TO_FAILOVER", ...logFile(scope) });
+  const log = () => readFileSync(`${scope.dir}/logs/log`, "utf8");
+  const searches = () => log().split("waiting for finding a primary node").length;
+  const before = searches();
+  standby.suspend();
+  scope.defer(() => standby.continue());
+  const upgraded = staged.upgrade();
+  await eventually(() => searches() > before);
+  const finish = () => {
+    standby.continue();
+    return upgraded;
+  };
+  return { ...staged, log, finish };
+}
+
+test("while the new process starts, an order for a node is refused, and a reload holds for both", async () => {
+  await using scope = new Scope();
+  const { pgpool, pid, finish } = await heldUpgrade(scope);
+  const detached = pgpool.pcp(["detach_node", "-n", "1"]);
+  pgpool.writeFiles({ client_idle_limit: 77 });
+  process.kill(pid(), "SIGHUP");
+  const { stderr } = await detached;
+  expect(await finish()).toMatchObject({ code: 0 });
+  // On a busy machine the new process may have got the order.
+  if (!pgpool.status().includes("down")) expect(stderr).toContain("being replaced");
+  await eventually(
+    () => pgpool.sql("PGPOOL SHOW client_idle_limit"),
+    ([{ client_idle_limit: limit } = {}]) => limit === "77s",
+  );
+}, 60_000);
+
+test("a stop while the new process starts ends that too", async () => {
+  await using scope = new Scope();
+  const { pid, connect, log, finish } = await heldUpgrade(scope);
+  const processes = processTree(pid());
+  expect(processes).toHaveLength(2);
+  process.kill(pid(), "SIGINT");
+  await eventually(() => log().includes("shutting down by signal"));
+  await finish();
+  await eventually(() => !processes.some(isAlive));
+  await expect(connect()).rejects.toThrow("ECONNREFUSED");
 }, 60_000);
 
 test("in native replication both processes write to the same nodes", async () => {

@@ -11,6 +11,13 @@ import {
   type Scope,
 } from "./harness.ts";
 
+/** Goes to the log in a file, since a daemon has no other. */
+export const logFile = (scope: Scope) => ({
+  logging_collector: true,
+  log_directory: scope.makeDir("logs"),
+  log_filename: "log",
+});
+
 /** A pgpool that has left its caller; whoever has its pid file at the end is stopped. */
 export async function start(
   scope: Scope,
