@@ -27,6 +27,7 @@ import {
   type Call,
   callOf,
   isCarriedOut,
+  needsConfirmation,
   requestsOf,
   summaryOf,
   verdictText,
@@ -366,7 +367,7 @@ export class Watchdog implements OtherPgpools {
   async judge(request: FailoverRequest, details: RequestDetails): Promise<Verdict> {
     const call = callOf(request, details);
     if (call === undefined) return "proceed";
-    const key = JSON.stringify(call);
+    const key = JSON.stringify([call, needsConfirmation(call, details)]);
     const asked = this.#asking.get(key);
     if (asked !== undefined) return await asked;
     const asking = this.#judge(call, details).finally(() => this.#asking.delete(key));
@@ -391,11 +392,7 @@ export class Watchdog implements OtherPgpools {
           return "quarantine";
         case "wait":
           if (result !== "WILL_BE_DONE") return "open";
-          if (await this.#untilCarriedOut(call)) return "done_elsewhere";
-          // The server may still be detached, and must not count as attached.
-          if (call.name !== "FAILBACK_REQUEST") return "done_elsewhere";
-          this.#log.write("WARNING", "the leader has not attached the node in time");
-          return "cancelled";
+          return await this.#awaitLeader(call, needsConfirmation(call, details));
         case "retry":
         case "cancelled":
         case "refused":
@@ -469,18 +466,20 @@ export class Watchdog implements OtherPgpools {
     if (this.#service.isTrueLeader) void this.#service.ask({ kind: "failover_indication", begins });
   }
 
-  /** Resolves to true when the leader has carried it out and this node knows it, to false at the time limit. */
-  async #untilCarriedOut(call: Call): Promise<boolean> {
+  /** Waits until the leader has carried it out and this node knows it, or until the time limit. */
+  async #awaitLeader(call: Call, mustConfirm: boolean): Promise<Verdict> {
     const { cluster } = this.#server ?? {};
     const isDone = () => cluster === undefined || isCarriedOut(call, cluster.state);
-    // Attaching gets more time: a client that does not write to the new server would make it differ.
     const { recovery_timeout: seconds } = this.#options.config();
-    const limitMs = call.name === "FAILBACK_REQUEST" ? seconds * 1000 : 0;
+    const limitMs = mustConfirm ? seconds * 1000 : 0;
     const { promise: late, resolve } = Promise.withResolvers<"late">();
     const timer = setTimeout(() => resolve("late"), Math.max(ELSEWHERE_MS, limitMs));
     while (!isDone() && (await Promise.race([this.#leaders.next(), late])) !== "late");
     clearTimeout(timer);
-    return isDone();
+    if (isDone() || !mustConfirm) return "done_elsewhere";
+    const what = call.name === "FAILBACK_REQUEST" ? "attached the node" : "carried out the order";
+    this.#log.write("WARNING", `the leader has not ${what} in time`);
+    return "cancelled";
   }
 
   async #startLifeCheck(): Promise<void> {

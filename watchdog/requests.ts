@@ -84,6 +84,13 @@ export function isCarriedOut({ name, nodes, flags }: Call, state: ClusterState):
   return every(name === "FAILBACK_REQUEST" ? isLive : ({ status }) => status === "down");
 }
 
+/**
+ * Whether a request counts as done only when the leader has said so. A client that does not write to an attached
+ * server would make it differ, and the clients of a drained primary would return to it.
+ */
+export const needsConfirmation = ({ name }: Call, { gracefully }: RequestDetails): boolean =>
+  name === "FAILBACK_REQUEST" || gracefully === true;
+
 const FUNCTION_WORDS: { readonly [F in FailoverFunction]: string } = {
   DEGENERATE_BACKEND_REQUEST: "degenerate backend",
   FAILBACK_REQUEST: "failback",

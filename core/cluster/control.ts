@@ -80,6 +80,8 @@ export type RequestDetails = {
   readonly switchover: boolean;
   /** The request repeats a vote on a node in quarantine. */
   readonly again: boolean;
+  /** The node is drained until the answer comes, and the operator takes that for the end of the transition. */
+  readonly gracefully?: boolean;
 };
 
 /** The other pgpools of a watchdog cluster, which vote on failovers. */

@@ -194,10 +194,10 @@ export class Failover {
 
   async #agreed(
     request: FailoverRequest,
-    { confirmed = false, switchover = false, again = false }: RequestOptions,
+    { confirmed = false, switchover = false, again = false, gracefully = false }: RequestOptions,
   ): Promise<FailoverRequest | { readonly done: OrderResult }> {
     if (!IS_COMMON[request.kind]) return request;
-    const verdict = await this.#ports.judge(request, { confirmed, switchover, again });
+    const verdict = await this.#ports.judge(request, { confirmed, switchover, again, gracefully });
     switch (verdict) {
       case "proceed":
         return request;

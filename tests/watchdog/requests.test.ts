@@ -2,7 +2,14 @@ import { describe, expect, test } from "bun:test";
 import type { RequestDetails } from "../../core/cluster/control.ts";
 import type { FailoverRequest } from "../../core/cluster/failover.ts";
 import { type ClusterState, type NodeStatus, nodeId } from "../../core/cluster/state.ts";
-import { type Call, callOf, isCarriedOut, requestsOf, viewOf } from "../../watchdog/requests.ts";
+import {
+  type Call,
+  callOf,
+  isCarriedOut,
+  needsConfirmation,
+  requestsOf,
+  viewOf,
+} from "../../watchdog/requests.ts";
 
 const order: RequestDetails = { confirmed: true, switchover: false, again: false };
 const vote: RequestDetails = { confirmed: false, switchover: false, again: false };
@@ -77,6 +84,13 @@ describe("what another node carries out", () => {
     ["an attach of no node there is", call("FAILBACK_REQUEST"), state(0, "up"), false],
   ])("%s", (_, asked, heard, done) => {
     expect(isCarriedOut(asked, heard)).toBe(done);
+  });
+
+  test("an attachment and a graceful order are not taken for done without the leader's word", () => {
+    const detach = call("DEGENERATE_BACKEND_REQUEST");
+    expect(needsConfirmation(detach, order)).toBe(false);
+    expect(needsConfirmation(detach, { ...order, gracefully: true })).toBe(true);
+    expect(needsConfirmation(call("FAILBACK_REQUEST"), order)).toBe(true);
   });
 });
 
