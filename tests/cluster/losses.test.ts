@@ -149,6 +149,27 @@ describe("while there is no primary", () => {
     expect(await primary.value("SELECT count(*) FROM t WHERE a IN (16, 17)")).toBe("1");
     await client.terminate();
   }, 300_000);
+
+  // psycopg sends one when it leaves a pipeline whose statement was cancelled.
+  test.each(["session", "transaction"])(
+    "%s: a Sync that ends nothing is answered at once",
+    async (pool_mode) => {
+      await using own = new Scope();
+      const pgpool = await inFront(own, { pool_mode });
+      await RawClient.session(pgpool.tcp, login, async (client) => {
+        await client.rows("BEGIN; INSERT INTO t VALUES (18)");
+        await primary.stop("fast");
+        try {
+          expect(await errorOf(client, "COMMIT")).toMatchObject({ C: "57P01" });
+          client.send(sync);
+          expect(gatherResult(await client.until("Z"))).toMatchObject({ errors: [], status: "I" });
+        } finally {
+          await primary.start();
+        }
+      });
+    },
+    300_000,
+  );
 });
 
 describe("pg_terminate_backend", () => {

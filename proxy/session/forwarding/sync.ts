@@ -11,15 +11,10 @@ export function observe(
   if (observer !== undefined) for (const link of links) observer.toNode(link.id, statement);
 }
 
-/** Whether a Sync that ends nothing would have to wait for a shared connection. */
-function wouldTakeConnection({
-  ports,
-  primaryLink,
-  replies,
-  transaction,
-}: SessionContext): boolean {
-  if (!replies.empty || transaction.isOpen || primaryLink.lost) return false;
-  return ports.leases?.isFree(primaryLink.id) === true;
+/** Whether a Sync that ends nothing would have to wait for the next primary or for a shared connection. */
+function wouldWait({ ports, primaryLink, replies, transaction }: SessionContext): boolean {
+  if (!replies.empty || transaction.isOpen) return false;
+  return primaryLink.lost || ports.leases?.isFree(primaryLink.id) === true;
 }
 
 /** Ends the segment on its nodes. */
@@ -27,7 +22,7 @@ export function sync(session: SessionContext, at: number, end: number): boolean 
   const { segment } = session;
   const open = segment.linksForSync;
   // When pgpool itself has sent the error, no node needs a Sync.
-  if (open.length === 0 && (segment.discarding || wouldTakeConnection(session))) {
+  if (open.length === 0 && (segment.discarding || wouldWait(session))) {
     segment.discarding = false;
     session.replies.ready();
     return true;
