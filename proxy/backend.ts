@@ -3,6 +3,7 @@ import type { BackendDemand, BackendSecret } from "../core/auth/dialogue.ts";
 import type { ScramKeyCache } from "../core/auth/key_cache.ts";
 import type { NodeId } from "../core/cluster/state.ts";
 import type { Log } from "../core/ports.ts";
+import { encodeBackend } from "../core/wire/backend.ts";
 import { BACKEND } from "../core/wire/codes.ts";
 import { encodeFrontend } from "../core/wire/frontend.ts";
 import {
@@ -253,6 +254,13 @@ export function changedParameters(
   }
   return changed;
 }
+
+const HOT_STANDBY = "in_hot_standby";
+const notInHotStandby = encodeBackend({ kind: "ParameterStatus", name: HOT_STANDBY, value: "off" });
+
+/** The parameters of a connection whose server is the primary now. It reports its promotion only with its next answer. */
+export const asPromoted = (reported: Backend["parameters"]): Backend["parameters"] =>
+  reported.has(HOT_STANDBY) ? new Map(reported).set(HOT_STANDBY, notInHotStandby) : reported;
 
 export type Greeting = {
   readonly processId: number;

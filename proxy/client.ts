@@ -11,7 +11,7 @@ import { CanceledWhileWaiting, type PgpoolError } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
 import type { StatementFacts } from "../core/sql/facts.ts";
 import { toErrorResponse } from "../core/wire/backend.ts";
-import { type Backend, changedParameters } from "./backend.ts";
+import { asPromoted, type Backend, changedParameters } from "./backend.ts";
 import { type CancelKey, type CancelKeys, cancelOn } from "./cancel_keys.ts";
 import { type Channel, ChannelClosed } from "./channel.ts";
 import { type ClientSource, logDisconnection, logError, logMistake } from "./client_log.ts";
@@ -279,11 +279,10 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   primaryMoved({ id: from }: NodeLink, { id: to }: NodeLink): void {
     const { backends } = this.set;
     this.#reconnection?.closeSpared();
-    this.#tellDifferences(backends[from]?.parameters, backends[to]?.parameters);
-  }
-
-  #tellDifferences(...servers: Parameters<typeof changedParameters>): void {
-    for (const frame of changedParameters(...servers)) this.session.aside(frame);
+    const reported = backends[to]?.parameters;
+    const now = reported && to === this.#engine.state.primary ? asPromoted(reported) : reported;
+    for (const frame of changedParameters(backends[from]?.parameters, now))
+      this.session.aside(frame);
   }
 
   async disagreed(links: readonly NodeLink[], why: string): Promise<boolean> {

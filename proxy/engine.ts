@@ -266,7 +266,9 @@ export class Engine implements LoginEngine {
   // ---------------------------------------------------------------- backends
 
   /** Whether a client may use these connections now. */
-  isUsable({ backends }: BackendSet): boolean {
+  isUsable({ backends, openedAs }: BackendSet): boolean {
+    // Only that server is asked before a log-in, so the parameters of another one may be outdated.
+    if (openedAs !== undefined && openedAs.node !== primaryOrMain(this.#state)) return false;
     return isComplete(backends, this.#state, (node) => this.slowStandbys.isDoubtful(node));
   }
 
@@ -397,6 +399,7 @@ export class Engine implements LoginEngine {
     const unusable = this.pool.removeIdle((set) => !this.isUsable(set));
     for (const set of unusable) set.close();
     this.sharedPools.publish(state);
+    if (before.primary !== state.primary) this.sharedPools.forgetGreetings();
     for (const { id } of gone) this.slowStandbys.trust(id);
     const joined = replicates(state)
       ? state.nodes.filter((node) => isLive(node) && !isLiveIn(before, node.id))

@@ -151,6 +151,11 @@ export class SharedPools {
     }
   }
 
+  /** The primary has changed, and a promoted server reports other parameters than before. */
+  forgetGreetings(): void {
+    for (const pools of this.#all.values()) pools.forgetGreetings();
+  }
+
   /** Closes the connections to a database, or all: those in use when their clients are done with them. */
   renew(database: string | undefined): void {
     for (const { pools, pool } of this.all()) {

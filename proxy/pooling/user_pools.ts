@@ -229,8 +229,12 @@ export class UserPools {
     this.#renew();
   }
 
-  #renew(): void {
+  forgetGreetings(): void {
     this.#greetings.clear();
+  }
+
+  #renew(): void {
+    this.forgetGreetings();
     for (const pool of this.#pools) pool?.renew();
   }
 
@@ -325,7 +329,7 @@ export class UserPools {
   #noteRole({ openedAs }: ServerConnection): "same" | "changed" {
     const before = this.#greetedAs;
     this.#greetedAs = openedAs;
-    if (openedAs?.answer !== before?.answer) this.#greetings.clear();
+    if (openedAs?.answer !== before?.answer) this.forgetGreetings();
     const isSame = (["settings", "role", "database"] as const).every(
       (fact) => openedAs?.[fact] === before?.[fact],
     );
