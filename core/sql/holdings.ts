@@ -66,11 +66,16 @@ export function holdingFacts(all: readonly TaggedNode[], onlySettings: boolean):
     if (raw.tag === "VariableSetStmt") taken = takenBySettings(changesOfSet(raw), everywhere);
     else if (onlySettings) taken = takenBySettings(findInTree(raw.node).configured, true);
     else taken = takenOnOneNode(raw) | takenByCode(raw);
+    if (taken === holding.settingsOfOne && setsOnlyJit(raw)) continue;
     takes |= taken & ~endsWithTransaction;
     if (everywhere) releases = (releases | releasedBy(raw)) & ~taken;
   }
   return { takes, releases };
 }
+
+/** asyncpg turns `jit` off and on again by set_config() when it looks up a type. No result depends on that setting. */
+const setsOnlyJit = ({ tag, node }: TaggedNode): boolean =>
+  tag === "SelectStmt" && findInTree(node).configured.every(({ name }) => name === "jit");
 
 function takenBySettings(changes: readonly SettingChange[], everywhere: boolean): Holdings {
   const takenBy = (change: SettingChange): Holdings => {

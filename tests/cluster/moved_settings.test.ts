@@ -95,6 +95,8 @@ const tenant = ["SET search_path = tenant", "SET ROLE pg_monitor"];
 const known: readonly Talk[] = [
   tenant,
   [["SET extra_float_digits = 3"], ["SET application_name = 'PostgreSQL JDBC Driver'"]],
+  [["SELECT current_setting('jit'), set_config('jit', 'off', false)"]],
+  [...tenant, ["SELECT set_config('jit', 'off', false)"]],
   ["SET client_min_messages TO warning; SET TIME ZONE INTERVAL '+02:00' HOUR TO MINUTE;"],
   [["SET SESSION CHARACTERISTICS AS TRANSACTION ISOLATION LEVEL SERIALIZABLE"]],
   ["SET DateStyle = 'SQL' -- the format", "SET DateStyle = 'DMY'"],
@@ -147,6 +149,7 @@ const unknown: readonly Talk[] = [
   ["BEGIN", "SET app.tenant = 1", Array.from({ length: 1000 }, () => "SAVEPOINT a"), "COMMIT"],
   ["BEGIN", "SET LOCAL work_mem = '7MB'", "SET work_mem FROM CURRENT", "COMMIT"],
   ["SET client_encoding = LATIN1", "SET app.tenant = 'ü'"],
+  ["SELECT set_config('jit', 'off', false), set_config('app.tenant', '1', false)"],
   ...setByCode,
   ["SET work_mem = '7MB'; SELECT set_config('app.tenant', current_setting('work_mem'), false)"],
   [Array.from({ length: 201 }, (_, i) => `SET app.n${i} = 1`)],
