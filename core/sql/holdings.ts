@@ -16,7 +16,7 @@ import {
   unwrap,
 } from "./parse_tree.ts";
 import { redefinedBy } from "./redefines.ts";
-import { changesOfSet, survivesResetAll } from "./setting_changes.ts";
+import { areOnlyJit, changesOfSet, survivesResetAll } from "./setting_changes.ts";
 import { findInTree, type SettingChange } from "./tree_findings.ts";
 import { namesRole, setsLastingInCode } from "./unparsed_texts.ts";
 
@@ -73,9 +73,8 @@ export function holdingFacts(all: readonly TaggedNode[], onlySettings: boolean):
   return { takes, releases };
 }
 
-/** asyncpg turns `jit` off and on again by set_config() when it looks up a type. No result depends on that setting. */
 const setsOnlyJit = ({ tag, node }: TaggedNode): boolean =>
-  tag === "SelectStmt" && findInTree(node).configured.every(({ name }) => name === "jit");
+  tag === "SelectStmt" && areOnlyJit(findInTree(node).configured);
 
 function takenBySettings(changes: readonly SettingChange[], everywhere: boolean): Holdings {
   const takenBy = (change: SettingChange): Holdings => {

@@ -46,6 +46,10 @@ const lastingNames: ReadonlySet<string | undefined> = new Set([
 
 export const survivesResetAll = ({ name }: SettingChange): boolean => lastingNames.has(name);
 
+/** asyncpg turns `jit` off and on again by set_config() when it looks up a type. That setting changes no other result. */
+export const areOnlyJit = (changes: readonly SettingChange[]): boolean =>
+  changes.length > 0 && changes.every(({ name }) => name === "jit");
+
 export function changesOfSet(raw: TaggedNode): readonly SettingChange[] {
   const statement = statementOf(raw);
   if (statement.kind !== "set") return none;

@@ -6,6 +6,7 @@
 import type { NodeId } from "../../core/cluster/state.ts";
 import { emptyMap, emptySet, ownMap } from "../../core/shared_empty.ts";
 import type { SetsHere, StatementFacts, TransactionControl } from "../../core/sql/facts.ts";
+import { areOnlyJit } from "../../core/sql/setting_changes.ts";
 import { discardsAll } from "../../core/sql/statement.ts";
 import type { CatalogLookups } from "./catalog_lookups.ts";
 import { ClientTransaction } from "./client_transaction.ts";
@@ -160,7 +161,8 @@ function noteChangesHere(
   if (facts.locksExclusively) session.noteLock();
   if (!rules.replicates) noteCode(session, facts, catalog);
   const setsHere = session.begunOn === "primary" ? setsInIt(facts) : facts.setsHere;
-  if (setsHere !== "nothing") noteSetHere(session, setsHere, inTransaction);
+  if (setsHere !== "nothing" && !selectsOnlyJit(facts))
+    noteSetHere(session, setsHere, inTransaction);
   const effect = effectOnDefaults(facts, catalog);
   if (effect === "none" || (effect === "resets" && !session.mayHaveDefaults)) return;
   session.defaultIsolation = "unknown";
@@ -169,6 +171,9 @@ function noteChangesHere(
   const isCommitted = !inTransaction && (facts.onlySettings || discardsAll(facts.statement));
   session.mayHaveDefaults = effect === "may_change" || !isCommitted;
 }
+
+const selectsOnlyJit = ({ statement, multiStatement, settingChanges }: StatementFacts): boolean =>
+  statement.kind === "select" && !multiStatement && areOnlyJit(settingChanges);
 
 /** Records the functions and the prepared statements that the text has run. */
 function noteCode(session: RoutingSession, facts: StatementFacts, catalog: CatalogLookups): void {

@@ -583,6 +583,14 @@ describe("what functions leave where they ran", () => {
     expect(why("SELECT * FROM t")).toBe("load_balanced");
   });
 
+  test("asyncpg's look-up of a type leaves the reads balanced", () => {
+    ran("SELECT current_setting('jit') AS cur, set_config('jit', 'off', false) AS new", "I");
+    ran("SELECT set_config('jit', $1, false)", "I");
+    expect(why("SELECT * FROM t")).toBe("load_balanced");
+    ran("SELECT set_config('jit', 'off', false), set_config($1, $2, false)", "I");
+    expect(why("SELECT * FROM t")).toBe("set_on_primary");
+  });
+
   test("settings of a transaction are heeded until its end", () => {
     const settings = { disable_load_balance_on_write: "off" };
     ran("BEGIN", "T", settings);
