@@ -4,10 +4,14 @@ import type { Config } from "../core/config/schema.ts";
 import { BackendUnavailable, NotAccepting } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
 import { type Backend, majorIn } from "./backend.ts";
+import { openBackend } from "./backend_login.ts";
+import { queryRows } from "./backend_query.ts";
 import { cancelOn } from "./cancel_keys.ts";
 import type { EngineServices } from "./engine_services.ts";
+import { furtherLogin } from "./open_node.ts";
 import type { BackendSet } from "./pool.ts";
 import { resetQueriesOf } from "./reset_queries.ts";
+import { within } from "./server_questions.ts";
 import type { CacheWorld } from "./session/cache/session_cache.ts";
 import type { NodeLink } from "./session/due_response.ts";
 import type { StartupRequest } from "./session/login/startup.ts";
@@ -15,6 +19,7 @@ import type { ReplicationPorts, SessionPorts } from "./session/ports.ts";
 import { encodingIn } from "./session/routing/client_texts.ts";
 import { SessionRouter } from "./session/routing/router.ts";
 import { Session } from "./session/session.ts";
+import { asError } from "./transport/delivery.ts";
 
 /** The client that the session is for. */
 export interface SessionOwner extends SessionPorts {
@@ -105,9 +110,33 @@ function replicationPorts(
     warn: (message, detail) => log.write("WARNING", message, { detail }),
     cancel: ({ id }) => cancelOn(set.backends[id], engine.backendWorld, engine.log),
     lost: (link) => session().follow(judge(link, owner.request, session(), engine)),
+    askApart: (link, setUp, query) => askApart(link, owner, engine, setUp, query).catch(asError),
     enter: (use) => engine.snapshots.enter(use),
     leave: (turn) => engine.snapshots.leave(turn),
   };
+}
+
+/** The time limit for each step on a session's further connection. */
+const APART_WITHIN_MS = 5000;
+
+async function askApart(
+  { id }: NodeLink,
+  owner: SessionOwner,
+  engine: EngineServices,
+  setUp: string,
+  query: string,
+): Promise<string> {
+  const backend = await within(APART_WITHIN_MS, (signal) =>
+    openBackend(engine.backendWorld, engine.addressOf(id), furtherLogin(owner), signal),
+  );
+  try {
+    // A server does not notice a closed connection while it waits for a lock.
+    await queryRows(backend, `SET lock_timeout = ${APART_WITHIN_MS}; ${setUp}`, APART_WITHIN_MS);
+    const [row] = await queryRows(backend, query, APART_WITHIN_MS);
+    return row?.[0] ?? "";
+  } finally {
+    backend.close();
+  }
 }
 
 /** How long a session waits for the decision on a node that does not answer, in milliseconds. */

@@ -4,6 +4,7 @@
  */
 import { inHex } from "./any_encoding.ts";
 import type { RelationName } from "./parse_tree.ts";
+import { nameLiteral } from "./quoting.ts";
 import { tablesNamed } from "./table_columns.ts";
 
 /** A server prints defaults and types by these settings. */
@@ -25,6 +26,28 @@ export function versionSql(table: RelationName): string {
   return (
     `(SELECT pg_catalog.concat('<', pg_catalog.count(*), ' ', ${meant}, ${settings}, '>') ` +
     `${tablesNamed(table)} HAVING pg_catalog.bool_or(${isMeant}))`
+  );
+}
+
+/** currtid2() follows the updates of a row with the latest snapshot, whatever the isolation level is. */
+const isUpdated = (catalog: string, row: string): string =>
+  `pg_catalog.currtid2('pg_catalog.${catalog}', ${row}.ctid) OPERATOR(pg_catalog.<>) ${row}.ctid`;
+
+/** An SQL condition: another transaction has created or changed the table, or a domain of it, since this one's snapshot. */
+export function changedSinceSnapshotSql({ schema, name }: RelationName): string {
+  const parts = schema === undefined ? [name] : [schema, name];
+  const quoted = parts.map((part) => `pg_catalog.quote_ident(${nameLiteral(part)})`);
+  const present = `pg_catalog.to_regclass(pg_catalog.concat_ws('.', ${quoted.join(", ")}))::pg_catalog.oid`;
+  const updates = [
+    isUpdated("pg_class", "c"),
+    isUpdated("pg_attribute", "a"),
+    isUpdated("pg_type", "t"),
+  ];
+  return (
+    `COALESCE((SELECT pg_catalog.bool_or(${updates.join(" OR ")}) FROM pg_catalog.pg_class AS c ` +
+    "JOIN pg_catalog.pg_attribute AS a ON a.attrelid OPERATOR(pg_catalog.=) c.oid " +
+    "JOIN pg_catalog.pg_type AS t ON t.oid OPERATOR(pg_catalog.=) a.atttypid " +
+    `WHERE c.oid OPERATOR(pg_catalog.=) ${present}), ${present} IS NOT NULL)`
   );
 }
 

@@ -142,6 +142,11 @@ export class SessionCatalog implements CatalogLookups {
     return this.#redefined || this.#shared.generation !== generation;
   }
 
+  /** Whether other sessions may have changed definitions since the transaction's snapshot. */
+  get othersMayHaveRedefined(): boolean {
+    return this.#snapshotGeneration !== this.#shared.generation;
+  }
+
   /** False as long as this session cannot have created a temporary table. Then no query is needed. */
   temporariesPossible = true;
   /** Whether the last statement that concerns temporary tables is a DISCARD ALL, which may not be answered yet. */

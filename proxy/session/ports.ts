@@ -167,6 +167,8 @@ export interface ReplicationPorts {
    * this session must end. Otherwise the node is detached.
    */
   lost(link: NodeLink): void;
+  /** Runs `setUp` and then `query` on a new connection to this node. Resolves to the query's value, and never rejects. */
+  askApart(link: NodeLink, setUp: string, query: string): Promise<string | Error>;
   /** Waits for the session's turn to take a snapshot or to commit. */
   enter(use: GateUse): Turn;
   leave(turn: Turn): void;

@@ -382,6 +382,7 @@ export class Stage {
         this.judging.push(link);
         this.noted.push(`node ${link.id} is lost`);
       },
+      askApart: async () => new Error("the stage has no further connections"),
       enter: (use) => gate.enter(use),
       leave: (turn) => gate.leave(turn),
     };

@@ -10,6 +10,7 @@ import type { Rewriting } from "../../../core/sql/rewrite.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { AskRoute, Route } from "../../routing/routes.ts";
 import { isQuestion } from "../own_answers.ts";
+import { PresentColumns } from "./present_columns.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
 import type { ReplicaGroupHost, Script } from "./scripts.ts";
@@ -33,10 +34,12 @@ const UNREAD_DETAIL =
 export class Destinations {
   readonly #host: ReplicaGroupHost;
   readonly #group: ReplicaGroup;
+  readonly presentColumns: PresentColumns;
 
   constructor(host: ReplicaGroupHost, group: ReplicaGroup) {
     this.#host = host;
     this.#group = group;
+    this.presentColumns = new PresentColumns(host, group);
   }
 
   *decide(facts: StatementFacts, sql: string, protocol: Protocol): Script<Destination> {
@@ -109,7 +112,13 @@ export class Destinations {
       const { main } = group;
       if (main === undefined) return yield* group.nobodyLeft();
       waits.begin();
-      const answer = yield* group.askRow(main, router.questions.sqlOf(questions));
+      let answer = yield* group.askRow(main, router.questions.sqlOf(questions));
+      if (
+        answer?.values &&
+        !answer.error &&
+        router.questions.mayMissDefinitions(questions, answer.values)
+      )
+        answer = yield* this.presentColumns.inAnswer(main, questions, answer.values);
       waits.end();
       if (answer === undefined) continue;
       if (answer.error !== undefined) {

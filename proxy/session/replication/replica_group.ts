@@ -326,7 +326,7 @@ export class ReplicaGroup {
   }
 }
 
-type Row = { readonly values: Values | undefined; readonly error: Uint8Array | undefined };
+export type Row = { readonly values: Values | undefined; readonly error: Uint8Array | undefined };
 
 export type OwnQuestion = { readonly rows: readonly Uint8Array[]; readonly exchange: Exchange };
 

@@ -315,6 +315,8 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
         return this.isClientFull;
       case "turn":
         return this.group.turn.isAwaited;
+      case "columns":
+        return this.destinations.presentColumns.isAwaited;
     }
   }
 

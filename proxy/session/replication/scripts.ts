@@ -15,9 +15,10 @@ import type { Replica } from "./replica.ts";
 
 /**
  * A script waits for `answers` (all nodes have answered, and the state of lost ones is known), for the
- * data of the `client`, for a slow `reader` to take what it was sent, or for its `turn`.
+ * data of the `client`, for a slow `reader` to take what it was sent, for its `turn`, or for a table's
+ * `columns` from another connection.
  */
-export type Pause = "answers" | "client" | "reader" | "turn";
+export type Pause = "answers" | "client" | "reader" | "turn" | "columns";
 export type Script<T = void> = Generator<Pause, T, void>;
 
 /** Messages of the client that run together, on one node or on several. */

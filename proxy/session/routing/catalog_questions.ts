@@ -65,8 +65,7 @@ export class CatalogQuestions {
     node: NodeId | undefined = this.#cluster.primary,
   ): void {
     if (row === undefined) return;
-    const asked = questions.findIndex(({ kind }) => kind === "isolation");
-    const isolation = asked < 0 ? undefined : row[asked];
+    const isolation = isolationIn(questions, row);
     if (isolation) {
       noteIsolation(this.#session, isolation);
       this.#isolationAskedAt = this.#clock();
@@ -93,6 +92,15 @@ export class CatalogQuestions {
   get snapshotIsOld(): boolean {
     const { hasBegun, isolation } = this.#session;
     return hasBegun && isolation !== "read_committed";
+  }
+
+  /** Whether this answer may lack definitions that other sessions have committed since the transaction's snapshot. */
+  mayMissDefinitions(
+    questions: readonly CatalogQuestion[],
+    row: readonly (string | null)[],
+  ): boolean {
+    if (!this.snapshotIsOld || !this.#catalog.othersMayHaveRedefined) return false;
+    return isolationIn(questions, row)?.startsWith("read committed") !== true;
   }
 
   /** The next statement is decided, for which answers about the last one are not valid. */
@@ -131,3 +139,6 @@ export class CatalogQuestions {
     if (age > ISOLATION_EXPIRE_MS) this.#session.defaultIsolation = "unknown";
   }
 }
+
+const isolationIn = (questions: readonly CatalogQuestion[], row: readonly (string | null)[]) =>
+  row[questions.findIndex(({ kind }) => kind === "isolation")];

@@ -1,0 +1,97 @@
+/**
+ * Above READ COMMITTED a query finds the catalogs as of its transaction's snapshot, but a write uses the present
+ * definitions. So the columns of a table that has changed since the snapshot are read on another connection.
+ */
+import { inHex, withNamesFor } from "../../../core/sql/any_encoding.ts";
+import type { RelationName } from "../../../core/sql/parse_tree.ts";
+import { literal } from "../../../core/sql/quoting.ts";
+import { changedSinceSnapshotSql } from "../../../core/sql/table_version.ts";
+import { errorResponse } from "../../../core/wire/backend.ts";
+import { catalogSql } from "../../cache/catalog_sql.ts";
+import type { CatalogQuestion } from "../../routing/catalog_lookups.ts";
+import type { Replica } from "./replica.ts";
+import type { ReplicaGroup, Row } from "./replica_group.ts";
+import type { ReplicaGroupHost, Script, Values } from "./scripts.ts";
+
+/** These settings decide which table a name means, and how the server prints its columns. */
+const settings = ["search_path", "DateStyle", "IntervalStyle", "client_encoding", "role"];
+
+const settingsSql = settings
+  .map((name) => inHex(name === "role" ? "CURRENT_USER" : `pg_catalog.current_setting('${name}')`))
+  .join(", ");
+
+/** The values of these settings if the table has changed, and otherwise an empty text. */
+const settingsIfChangedSql = (table: RelationName): string =>
+  `SELECT CASE WHEN ${changedSinceSnapshotSql(table)} THEN pg_catalog.concat_ws(',', ${settingsSql}) ELSE '' END`;
+
+function restoringSql(told: string): string {
+  const values = told.split(",");
+  const calls = settings.map((name, at) => {
+    const bytes = `pg_catalog.decode(${literal(values[at] ?? "")}, 'hex')`;
+    const value = `pg_catalog.convert_from(${bytes}, pg_catalog.getdatabaseencoding())`;
+    return `pg_catalog.set_config('${name}', ${value}, false) IS NULL`;
+  });
+  return `SELECT ${calls.join(", ")}`;
+}
+
+const serializationFailure = ({ message }: Error): Uint8Array =>
+  errorResponse({
+    severity: "ERROR",
+    code: "40001",
+    message: "could not serialize access due to a concurrent change of the table's definition",
+    detail: `pgpool could not read the present columns on another connection: ${message}`,
+    hint: "The transaction might succeed if retried.",
+  });
+
+export class PresentColumns {
+  readonly #host: ReplicaGroupHost;
+  readonly #group: ReplicaGroup;
+  /** Whether the other connection has not answered yet. */
+  isAwaited = false;
+
+  constructor(host: ReplicaGroupHost, group: ReplicaGroup) {
+    this.#host = host;
+    this.#group = group;
+  }
+
+  /** Returns the main node's answer to these questions with the present columns; undefined when that node is lost. */
+  *inAnswer(
+    main: Replica,
+    questions: readonly CatalogQuestion[],
+    values: Values,
+  ): Script<Row | undefined> {
+    const { encoding } = this.#host.router;
+    const present = [...values];
+    for (const [at, question] of questions.entries()) {
+      if (question.kind !== "columns") continue;
+      if (main.lost) return undefined;
+      const sql = settingsIfChangedSql(question.relation);
+      const changed = yield* this.#group.askRow(main, withNamesFor(encoding, sql));
+      if (changed === undefined || changed.error !== undefined) return changed;
+      const told = changed.values?.[0];
+      if (!told) continue;
+      const columns = yield* this.#askApart(main, question, restoringSql(told));
+      if (columns instanceof Error)
+        return { values: undefined, error: serializationFailure(columns) };
+      present[at] = columns;
+    }
+    return { values: present, error: undefined };
+  }
+
+  /** The answer comes in hex digits, so that it has the bytes which the session's own connection would give. */
+  *#askApart(main: Replica, question: CatalogQuestion, setUp: string): Script<string | Error> {
+    const { router, replication } = this.#host;
+    const answer = catalogSql([question], false, false, router.encoding);
+    const sql = `SELECT pg_catalog.encode(pg_catalog.convert_to((${answer}), pg_catalog.pg_client_encoding()), 'hex')`;
+    let outcome: string | Error = "";
+    this.isAwaited = true;
+    void replication.askApart(main, setUp, sql).then((hex) => {
+      const bytes = hex instanceof Error ? hex : Buffer.from(hex, "hex");
+      outcome = bytes instanceof Error ? bytes : router.sqlIn(bytes, 0, bytes.length);
+      this.isAwaited = false;
+      this.#host.wake();
+    });
+    yield "columns";
+    return outcome;
+  }
+}
