@@ -72,6 +72,6 @@ export const asShown = (text: string): string => asDecoded(text).toWellFormed();
 /** For positions in errors. Each escaped byte counts as a character. */
 export const characterCount = (text: string): number => [...text.replace(marks, "")].length;
 
-/** Marks do not count. They are at most half of a text. */
+/** The length is that before `escapeFor`, which makes at most three bytes and a mark of one code unit. */
 export const isLongerThan = (text: string, length: number): boolean =>
-  text.length > length && (text.length > 2 * length || text.replace(marks, "").length > length);
+  text.length > length && (text.length > 4 * length || asDecoded(text).length > length);

@@ -1,7 +1,13 @@
 import { expect, test } from "bun:test";
 import fc from "fast-check";
 import { literal } from "../../../core/sql/quoting.ts";
-import { asShown, characterCount, encodingOf, escapeFor } from "../../../core/wire/encodings.ts";
+import {
+  asShown,
+  characterCount,
+  encodingOf,
+  escapeFor,
+  isLongerThan,
+} from "../../../core/wire/encodings.ts";
 import { decodeText, encodeText } from "../../../core/wire/text.ts";
 
 test.each([
@@ -38,4 +44,13 @@ test("a constant with escaped bytes ends at the same place in each encoding", ()
 
 test("UTF-8 is shown as such when the client has declared another encoding", () => {
   expect(asShown(escapeFor("größe \udce9", "LATIN1"))).toBe("größe \ufffd");
+});
+
+test.each(["EUC_JP", "LATIN1", "SJIS"])("a text is no longer in %s than in UTF-8", (encoding) => {
+  for (const piece of ["Ź", "日", "a日"]) {
+    const text = piece.repeat(100);
+    const escaped = escapeFor(text, encoding);
+    expect(isLongerThan(escaped, text.length)).toBe(false);
+    expect(isLongerThan(escaped, text.length - 1)).toBe(true);
+  }
 });
