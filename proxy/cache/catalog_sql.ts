@@ -8,6 +8,7 @@ import { UTF8 } from "../../core/wire/encodings.ts";
 import type { CatalogQuestion, RelationAnswer } from "../routing/catalog_lookups.ts";
 import { catalogOid, EQUALS, relationExists, relationFrom } from "./catalog_names.ts";
 import { functionSql } from "./function_question.ts";
+import { procAccessSql } from "./proc_access.ts";
 
 const SYSTEM = "s";
 const UNLOGGED = "u";
@@ -23,10 +24,14 @@ export const AS_BEFORE = "=";
 /** The answer to the question for a version begins with this. */
 export const ONLY_VERSION = "!";
 
-/** The question for a table's version may take the place of the one for its columns. */
+/**
+ * The question for a table's version may take the place of the one for its columns, and that for a privilege the place of
+ * any that reads pg_proc. Without the privilege a relation is asked without its functions.
+ */
 export type SentQuestion =
   | CatalogQuestion
-  | { readonly kind: "version"; readonly relation: RelationName };
+  | { readonly kind: "version" | "relation_alone"; readonly relation: RelationName }
+  | { readonly kind: "proc_access" };
 
 /** The answer for a relation is a code with a letter for each property. */
 export function relationAnswer(code: string): RelationAnswer {
@@ -77,7 +82,11 @@ const ifAnyTemporary = (then: string, otherwise: string): string =>
 function expressionOf(question: SentQuestion, encoding: string): string {
   switch (question.kind) {
     case "relation":
-      return relationSql(question.relation);
+      return relationSql(question.relation, volatileBelow);
+    case "relation_alone":
+      return relationSql(question.relation, `FROM below WHERE below.relkind ${EQUALS} 'v'`);
+    case "proc_access":
+      return procAccessSql;
     case "temporary": {
       // This includes the parent of such a table, since a read of the parent includes its rows.
       const found = `EXISTS (WITH RECURSIVE ${belowSql(question.name, undefined)} SELECT 1 FROM below`;
@@ -102,16 +111,16 @@ function expressionOf(question: SentQuestion, encoding: string): string {
 
 /**
  * The properties include those of all relations and functions that a view uses, at any depth, and of
- * partitions and children of a table. A materialized view has its own rows.
+ * partitions and children of a table. A materialized view has its own rows. `fromVolatile` has rows when a view may call a volatile function.
  */
-function relationSql({ schema, name }: RelationName): string {
+function relationSql({ schema, name }: RelationName, fromVolatile: string): string {
   const inCatalog = `${relationExists(name)} AND n.nspname ${EQUALS} 'pg_catalog'`;
   return (
     `CASE WHEN ${inCatalog}) THEN '${SYSTEM}' ELSE (WITH RECURSIVE ${belowSql(name, schema)} ` +
     `SELECT pg_catalog.concat(COALESCE((SELECT '${PRESENT}' FROM below LIMIT 1), '${ABSENT}'), ` +
     `(SELECT '${UNLOGGED}' FROM below WHERE below.relpersistence ${EQUALS} 'u' LIMIT 1), ` +
     `(SELECT '${SEQUENCE}' FROM below WHERE below.relkind ${EQUALS} 'S' LIMIT 1), ` +
-    `(SELECT '${VOLATILE}' ${volatileBelow} LIMIT 1))) END`
+    `(SELECT '${VOLATILE}' ${fromVolatile} LIMIT 1))) END`
   );
 }
 

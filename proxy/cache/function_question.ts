@@ -39,6 +39,9 @@ export function functionAnswer(code: string): FunctionAnswer {
   };
 }
 
+/** What pgpool assumes of a function when the user may not read pg_proc. */
+export const unreadFunction: FunctionAnswer = functionAnswer(letters.volatile + letters.hidden);
+
 /** Whether a user has made a function of this name, and may replace it. */
 export const isOfUser = (code: string): boolean => code.includes(letters.ofUser);
 

@@ -32,7 +32,8 @@ import {
   SOME_TEMPORARIES,
 } from "./catalog_sql.ts";
 import type { DatabaseFacts, Entry } from "./database_facts.ts";
-import { functionAnswer, isOfUser } from "./function_question.ts";
+import { functionAnswer, isOfUser, unreadFunction } from "./function_question.ts";
+import { ProcAccess } from "./proc_access.ts";
 
 /**
  * How long doubtful facts are cached: those from a standby or an old snapshot, and that a name does not exist. Changes that
@@ -97,6 +98,8 @@ export class SessionCatalog implements CatalogLookups {
   #redefinedSincePrepare = false;
   #temporariesChanged = false;
   #askedGeneration = 0;
+  #isUnanswered = false;
+  readonly procAccess: ProcAccess;
   /** The generation at the last answer. Statements behind a question wait for it, so later transactions have newer snapshots. */
   #answeredGeneration: number;
   /** A generation from before the transaction's snapshot; undefined when that may be imported. */
@@ -107,6 +110,7 @@ export class SessionCatalog implements CatalogLookups {
     this.#cache = cache;
     this.#shared = shared;
     this.#lasting = lasting;
+    this.procAccess = new ProcAccess(shared);
     this.#answeredGeneration = shared.generation;
     this.#snapshotGeneration = shared.generation;
   }
@@ -122,9 +126,10 @@ export class SessionCatalog implements CatalogLookups {
   function(name: FunctionName): FunctionAnswer | undefined {
     const own =
       this.#decision?.functions.get(name.key) ?? this.#transaction?.functions.get(name.key);
-    if (own !== undefined || this.#redefined) return own;
+    if (own !== undefined) return own;
     this.#lasting.follow(this.#shared.generation);
-    return this.#fresh(this.#lasting.functions.get(name.key));
+    const known = this.#redefined ? undefined : this.#fresh(this.#lasting.functions.get(name.key));
+    return known ?? (this.procAccess.isGranted === false ? unreadFunction : undefined);
   }
 
   /** The object with `generation` that all sessions of the database share. */
@@ -263,6 +268,7 @@ export class SessionCatalog implements CatalogLookups {
   /** The SELECT with one row and a column for each question, in order. Call this when it is sent. */
   ask(questions: readonly CatalogQuestion[], mayLook = false): string {
     this.#askedGeneration = this.#shared.generation;
+    this.#isUnanswered = true;
     // Where columns are stored depends on whether their table is temporary.
     const isQuick = this.#found !== "some" && !questions.some(({ kind }) => kind === "columns");
     const sent = questions.map((question) => this.#asSent(question));
@@ -270,6 +276,11 @@ export class SessionCatalog implements CatalogLookups {
   }
 
   #asSent(question: CatalogQuestion): SentQuestion {
+    const { isGranted } = this.procAccess;
+    if (!isGranted && (question.kind === "relation" || question.kind === "function")) {
+      const isAlone = isGranted === false && question.kind === "relation";
+      return isAlone ? { ...question, kind: "relation_alone" } : { kind: "proc_access" };
+    }
     if (question.kind !== "columns") return question;
     const { relation } = question;
     return this.#versioned(this.#columnsKey(relation)) ? { kind: "version", relation } : question;
@@ -286,6 +297,7 @@ export class SessionCatalog implements CatalogLookups {
     row: readonly (string | null)[],
     source: AnswerSource,
   ): boolean {
+    this.#isUnanswered = false;
     this.#decision ??= new Answers();
     const stores: Stores = {
       decision: this.#decision,
@@ -312,12 +324,15 @@ export class SessionCatalog implements CatalogLookups {
   }
 
   #store(question: CatalogQuestion, code: string, stores: Stores): void {
+    if (this.procAccess.note(code)) return;
     switch (question.kind) {
       case "relation": {
         const { key } = question.relation;
         const answer = relationAnswer(code);
         stores.decision.relations.set(key, answer);
         stores.transaction?.relations.set(key, answer);
+        // Other users may find that the view calls no such function.
+        if (answer.callsVolatile && this.procAccess.isGranted === false) return;
         const lifeMs = code === ABSENT ? DOUBTFUL_EXPIRE_MS : stores.lifeMs;
         stores.lasting?.relations.set(key, this.#entry(answer, lifeMs));
         return;
@@ -458,6 +473,8 @@ export class SessionCatalog implements CatalogLookups {
 
   /** ReadyForQuery has the status "idle": a transaction has ended. */
   transactionEnded(): void {
+    if (this.#isUnanswered) this.procAccess.doubt();
+    this.#isUnanswered = false;
     this.#snapshotGeneration = this.#answeredGeneration;
     this.#transaction = undefined;
     if (this.#temporariesChanged) this.#forgetTemporaries();

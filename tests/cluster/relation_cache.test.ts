@@ -454,7 +454,7 @@ for (const install of await everyPostgres()) {
               expect(await where(client, "t")).toBe(1);
               expect(await where(client, "v_unlogged")).toBe(0);
             });
-            expect(onStandby).toBe(2);
+            expect(onStandby).toBe(3); // the first is whether pg_proc may be read
           });
           expect(onPrimary).toBe(0);
           await client.rows("BEGIN");

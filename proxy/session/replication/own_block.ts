@@ -5,6 +5,7 @@
 import { withNamesFor } from "../../../core/sql/any_encoding.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { isAtomicSql } from "../../cache/function_question.ts";
+import { procAccessSql } from "../../cache/proc_access.ts";
 import { IDLE } from "../due_response.ts";
 import { begins, needsBlock, runsCode } from "../effects.ts";
 import { fieldOf } from "../server_frames.ts";
@@ -87,12 +88,17 @@ export class OwnBlock {
   *#isAtomicCall({ procedure }: StatementFacts): Script<boolean | Uint8Array> {
     if (procedure === undefined) return false;
     const group = this.#group;
-    const sql = withNamesFor(this.#host.router.encoding, isAtomicSql(procedure));
+    const { encoding, catalog } = this.#host.router;
+    const { procAccess } = catalog;
+    const sql = withNamesFor(encoding, isAtomicSql(procedure));
     for (let { main } = group; main !== undefined; { main } = group) {
-      const answer = yield* group.askRow(main, sql);
-      if (answer === undefined) continue;
+      if (procAccess.isGranted === false) return false;
+      const asksAccess = group.internal && procAccess.isGranted === undefined;
+      const answer = yield* group.askRow(main, asksAccess ? `SELECT ${procAccessSql}` : sql);
+      if (answer === undefined || procAccess.note(answer.values?.[0])) continue;
       const { values, error } = answer;
       if (error === undefined) return values?.[0] === "t";
+      procAccess.doubt();
       // A user who may not read pg_proc may still call the procedure, unless the error has made the block fail.
       return fieldOf(error, "C") === INSUFFICIENT_PRIVILEGE && !group.internal ? false : error;
     }

@@ -1,0 +1,61 @@
+/** pgpool's questions do not fail the statements of a user who may not read pg_proc. */
+// No second run: the tests count questions in the server's log.
+
+import { expect } from "bun:test";
+import {
+  bind,
+  execute,
+  gatherResult,
+  parse,
+  RawClient,
+  sync,
+  testNeeding,
+  withCluster,
+} from "./harness.ts";
+import { codesOf, run, valuesOn, withReplicas } from "./replicated_stage.ts";
+
+const procTest = await testNeeding("dist/pgpool", "postgres");
+
+const definitions = `CREATE ROLE app LOGIN; CREATE TABLE t (i serial);
+  CREATE VIEW next AS SELECT nextval('t_i_seq'); GRANT ALL ON t, next, t_i_seq TO app;
+  CREATE PROCEDURE commits() LANGUAGE plpgsql AS 'BEGIN INSERT INTO t VALUES (2); COMMIT; END'`;
+const revoke = "REVOKE SELECT ON pg_proc FROM PUBLIC";
+const app = { user: "app", database: "test" };
+
+procTest("with a standby such a user reads tables there, and views on the primary", async () => {
+  const postgres = { settings: { log_statement: "all" } };
+  const pgpool = { config: { backend_weight0: 0 } };
+  await withCluster({ standbys: 1, postgres, pgpool }, async ({ pgpool, primary, standbys }) => {
+    await pgpool.sql(definitions);
+    for (const sql of ["SELECT abs(1)", "SELECT sign(1)"]) await pgpool.sql(sql);
+    expect(primary.log().match(/execute .*has_table_privilege/g)).toHaveLength(1);
+    await pgpool.sql(revoke);
+    await standbys[0]?.catchUpWith(primary);
+    const client = await pgpool.loginWhole(app);
+    await client.during(async () => {
+      // pgpool learns of the REVOKE by this error.
+      expect(codesOf(await client.query("TABLE t"))).toEqual(["42501"]);
+      await run(client, "BEGIN", "TABLE t LIMIT 7", "COMMIT");
+      await run(client, "TABLE next", "SELECT nextval('t_i_seq')");
+      await run(client, "INSERT INTO t VALUES (floor(1))", "SELECT 1");
+    });
+    expect(standbys[0]?.log()).toContain("TABLE t LIMIT 7");
+    await pgpool.sql("SELECT ceil(1)");
+  });
+});
+
+procTest("in native replication such a user calls functions and procedures", () =>
+  withReplicas(2, { write_function_list: "nextval" }, async ({ pgpool, nodes }) => {
+    await pgpool.sql(`${definitions}; ${revoke}`);
+    await RawClient.session(pgpool.tcp, app, async (client) => {
+      const statements = ["DO 'BEGIN INSERT INTO t VALUES (1); END'", "CALL commits()"];
+      client.send(...statements.flatMap((sql) => [parse("", sql), bind(""), execute()]), sync);
+      expect(codesOf(gatherResult(await client.until("Z")))).toEqual([]);
+    });
+    await RawClient.session(pgpool.tcp, app, (client) =>
+      run(client, "BEGIN", "SELECT count(*) FROM t", "SELECT nextval('t_i_seq')", "COMMIT"),
+    );
+    expect(await valuesOn(nodes, "SELECT sum(i) FROM t")).toEqual(["3", "3"]);
+    expect(await valuesOn(nodes, "SELECT is_called FROM t_i_seq")).toEqual(["t", "t"]);
+  }),
+);
