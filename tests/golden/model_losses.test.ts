@@ -125,6 +125,8 @@ class Ledger {
         this.#pending = 0;
         this.#copiesOut = false;
         this.#heard.error = true;
+        if (errorField(told, "C") === "25P02" && this.#status === "I" && !this.#heard.began)
+          this.contradictions.push("a transaction has failed, but none is open");
         this.#mayLackBegin ||= this.sendsBegin && errorField(told, "C") === "57P01";
         if (errorField(told, "H")?.startsWith("It may have been executed")) this.isUncertain = true;
         break;

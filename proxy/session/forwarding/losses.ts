@@ -165,6 +165,7 @@ export class Losses {
       why: message,
       hasBegun: () => session.transaction.status !== "I",
       hasSentMore: () => session.stream.hasUnhandled || session.ports.isHeld === true,
+      closeSegment: () => session.segment.close(),
       deliver: (bytes) => this.#heardInstead(link, bytes),
       soon: (task) => session.ports.soon(task),
     });

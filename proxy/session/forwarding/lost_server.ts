@@ -34,6 +34,8 @@ interface LossOptions extends EmulationOptions {
   readonly hasBegun: () => boolean;
   /** Whether the client has sent messages that no node has received. */
   readonly hasSentMore: () => boolean;
+  /** Ends the open segment by a Sync of pgpool's own. */
+  readonly closeSegment: () => void;
 }
 
 export class LostServer extends EmulatedServer {
@@ -131,7 +133,12 @@ export class LostServer extends EmulatedServer {
   #execute(due: DueResponse): Uint8Array {
     const fails = this.#fails(due);
     const answer = fails ? this.#failure(due) : rolledBack;
-    if (endingOf(due) !== undefined) this.#inTransaction = this.#expectsBlock = false;
+    if (endingOf(due) === undefined) return answer;
+    this.#inTransaction = this.#expectsBlock = false;
+    if (fails) return answer;
+    this.#halfDone = false;
+    // The rest of the segment is another transaction, which the next primary can run.
+    if (this.link.inSegment && this.link.queue.size === 1) this.#loss.closeSegment();
     return answer;
   }
 

@@ -140,8 +140,10 @@ export class SessionNodes {
    */
   #needsPrimary(links: readonly NodeLink[]): boolean {
     const lost = this.primaryLink;
-    if (lost.status !== IDLE || lost.inSegment || !links.includes(lost)) return false;
-    if (this.#replies.empty) this.#ports.primaryNeeded();
+    if (lost.inSegment || !links.includes(lost)) return false;
+    if (!this.#replies.empty) return true; // an answer that is due may end that transaction
+    if (lost.status !== IDLE) return false;
+    this.#ports.primaryNeeded();
     return true;
   }
 
