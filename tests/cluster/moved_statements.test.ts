@@ -4,7 +4,15 @@
  */
 import { expect, test } from "bun:test";
 import { untilStatuses, withTeam } from "./failover_stage.ts";
-import { cString, errorFields, frame, type Postgres, RawClient, superuser } from "./harness.ts";
+import {
+  cString,
+  errorFields,
+  frame,
+  type Pgpool,
+  type Postgres,
+  RawClient,
+  superuser,
+} from "./harness.ts";
 import {
   bind,
   closeStatement,
@@ -16,6 +24,7 @@ import {
 } from "./messages.ts";
 import { query } from "./pipelines_talk.ts";
 import { int32s } from "./raw_peer.ts";
+import { withReplicas } from "./replicated_stage.ts";
 
 /** Each request ends with one ReadyForQuery. A text is a Query. */
 type Talk = readonly (string | readonly Uint8Array[])[];
@@ -56,6 +65,14 @@ const cases: Record<string, readonly [before: Talk, after: Talk]> = {
     [[parse("s", reading)]],
     ["PREPARE s AS SELECT 1", "EXECUTE s", [closeStatement("s")], ...usedAgain],
   ],
+  "an invalid statement keeps its name from a Parse": [
+    [[parse("s", reading)]],
+    [[parse("s", "SELECT 1")], [bind("s"), execute()], [closeStatement("s")], ...usedAgain],
+  ],
+  "a statement runs after its name was refused to a Parse": [
+    [[parse("s", "SELECT 1")]],
+    [[parse("s", "SELECT 2")], "EXECUTE s", [parse("s", "SELECT 2")], [bind("s"), execute()]],
+  ],
   "a statement runs after its name was refused to PREPARE": [
     [[parse("s", "SELECT 1")]],
     ["PREPARE s AS SELECT 2", [bind("s"), execute()], "EXECUTE s"],
@@ -70,28 +87,42 @@ const cases: Record<string, readonly [before: Talk, after: Talk]> = {
   ],
 };
 
+/** Expects the same answers as from the first node alone, when the second one is stopped in the middle of each case. */
+async function expectSame(pgpool: Pgpool, nodes: readonly Postgres[], titles: RegExp) {
+  const [first, second] = nodes as [Postgres, Postgres];
+  const direct: Record<string, unknown> = {};
+  const pooled: Record<string, unknown> = {};
+  const sessions = [];
+  for (const [title, [before, after]] of Object.entries(cases)) {
+    for (const told of titles.test(title) ? [direct, pooled] : []) {
+      const target = told === pooled ? pgpool.tcp : { host: "127.0.0.1", port: first.port };
+      const client = await RawClient.login(target, { user: superuser, database: "test" });
+      await answers(client, before);
+      sessions.push({ title, told, client, after });
+    }
+  }
+  await first.sql("ALTER TABLE altered ALTER n TYPE bigint; DROP TABLE dropped");
+  await second.stop();
+  await untilStatuses(pgpool, "up down");
+  for (const { title, told, client, after } of sessions) {
+    told[title] = await answers(client, after);
+    client.destroy();
+  }
+  expect(pooled).toEqual(direct);
+}
+
+const tables = "CREATE TABLE altered AS SELECT 1 AS n; CREATE TABLE dropped (n int)";
+
 test("statements outlast the loss of their standby", () =>
   withTeam(1, { backend_weight0: 0 }, async ({ nodes, pgpool }) => {
     const [primary, standby] = nodes as [Postgres, Postgres];
-    await primary.sql("CREATE TABLE altered AS SELECT 1 AS n; CREATE TABLE dropped (n int)");
+    await primary.sql(tables);
     await standby.catchUpWith(primary);
-    const direct: Record<string, unknown> = {};
-    const pooled: Record<string, unknown> = {};
-    const sessions = [];
-    for (const [title, [before, after]] of Object.entries(cases)) {
-      for (const told of [direct, pooled]) {
-        const target = told === pooled ? pgpool.tcp : { host: "127.0.0.1", port: primary.port };
-        const client = await RawClient.login(target, { user: superuser, database: "test" });
-        await answers(client, before);
-        sessions.push({ title, told, client, after });
-      }
-    }
-    await primary.sql("ALTER TABLE altered ALTER n TYPE bigint; DROP TABLE dropped");
-    await standby.stop();
-    await untilStatuses(pgpool, "up down");
-    for (const { title, told, client, after } of sessions) {
-      told[title] = await answers(client, after);
-      client.destroy();
-    }
-    expect(pooled).toEqual(direct);
+    await expectSame(pgpool, nodes, /./);
+  }));
+
+test("names outlast the loss of their node in native replication", () =>
+  withReplicas(2, { backend_weight0: 0, health_check_period: 1 }, async ({ nodes, pgpool }) => {
+    await pgpool.sql(tables);
+    await expectSame(pgpool, nodes, /invalid|name/);
   }));

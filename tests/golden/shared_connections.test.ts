@@ -377,6 +377,20 @@ test("a Parse finds a name of SQL's PREPARE taken, though that statement is not 
   expect(sent.join()).not.toContain("PREPARE");
 });
 
+test.each(['B "" "s" | E "" | S', 'D S "s" | S', "Q EXECUTE s"])(
+  "a statement that was too long to be kept holds its name, and is missing for %s",
+  (use) => {
+    const stage = new Stage({ nodes: 1, shares: true, wholeSizeMax: 64 });
+    const long = [`P "s" INSERT INTO t VALUES (${"1".repeat(200)})`, "S"];
+    const refused = ["Q BEGIN", "Q SAVEPOINT a", 'P "s" SELECT 1', "S", "Q ROLLBACK TO a"];
+    for (const said of [long, refused, use.split(" | ")]) {
+      stage.say(concat(said.map(messageOf)), 70);
+      stage.settle();
+    }
+    expect(Buffer.from(stage.seen).toString("latin1")).toMatch(/C42P05.*C26000/s);
+  },
+);
+
 test("the primary refuses another isolation level after a standby's read and a statement of its own", () => {
   const stage = new Stage({ nodes: 2, mindsQueries: true });
   const texts = ["SELECT 1", "LISTEN c", "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"];

@@ -105,6 +105,9 @@ export class ClientParses {
     const links = taken ? this.#linksForTaken(known) : (bySql ?? placement.route(facts, sql));
     if (links === undefined) return false;
     const main = session.nodes.mainOf(links);
+    // The client's next Bind would run an empty statement that keeps this name, as no Parse could replace that.
+    if (taken && known.hasNoParse && !known.isOn(main))
+      return this.#extended.ownRequests.refuse(alreadyPrepared(name));
     // Only the server can tell that the name is taken.
     const isFree = isWhole && !taken && bySql === undefined;
     const need = isFree ? needOf(facts, sql, int16(bytes, sqlEnd + 1)) : undefined;
@@ -158,14 +161,9 @@ export class ClientParses {
         return true;
       }
     } else {
-      // PostgreSQL will report that the name exists. The old statement stays.
+      // PostgreSQL will report that the name exists. The old statement stays, but may be too invalid to be prepared again.
       const only = links[0];
-      if (taken && only !== undefined && !known.named.includes(only)) {
-        // An EXECUTE would have no columns there, as the node may lack its statement.
-        const isRepeated = known.shared === undefined && known.facts.statement.kind !== "execute";
-        if (isRepeated) repeatedParses.nameOn(only, known);
-        else reserved.reserve(only, name);
-      }
+      if (taken && only !== undefined && !known.named.includes(only)) reserved.reserve(only, name);
       session.replies.expect("Parse", main, links, undefined);
     }
     session.out.passAll(links, at, end);

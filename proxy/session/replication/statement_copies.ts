@@ -16,7 +16,7 @@ import { endOfText, text } from "../messages.ts";
 import { closeOf, forgetOwn, parseOf, runOwn } from "../own_messages.ts";
 import { needsRenewal } from "../routing/node_texts.ts";
 import { Closing, type NameChange } from "../statements/client_names.ts";
-import { namesUsed } from "../statements/names_used.ts";
+import { namesUsed, needsOnlyName } from "../statements/names_used.ts";
 import type { StatementText } from "./batch_rules.ts";
 import type { Replica } from "./replica.ts";
 import type { Asked, MissingStatements } from "./scripts.ts";
@@ -115,14 +115,15 @@ export class StatementCopies {
     const missing = this.#closingLeftovers(replica);
     for (const { label, statement, forget, change, bytes } of pending) {
       if (forget !== undefined) missing.messages.push(forget);
-      // A node describes a statement of SQL's PREPARE, or refuses a Parse of its name, only if it has that statement.
-      const isNamed = label === "Parse" || bytes[0] === FRONTEND.Describe;
-      if (statement && (label === "Bind" || (isNamed && statement.hasNoParse))) {
-        this.#carry(statement.facts, statement.sql, replica, missing);
-      }
-      if (statement && label === "Execute")
-        this.#reserveOwnNames(statement.facts, replica, missing);
       if (statement === undefined || bytes[0] === FRONTEND.Close) continue;
+      if (label === "Parse" && change !== statement) {
+        this.#reserveIfMissing(statement.name, replica, missing);
+        continue;
+      }
+      // A node describes a statement of SQL's PREPARE only if it has that statement.
+      if (label === "Bind" || (bytes[0] === FRONTEND.Describe && statement.hasNoParse))
+        this.#carry(statement.facts, statement.sql, replica, missing);
+      if (label === "Execute") this.#reserveNames(statement.facts, replica, missing);
       if (change !== statement) this.#bring(statement, replica, missing);
       // one of the messages is its Parse
       else if (!statement.on.includes(replica)) statement.on.push(replica);
@@ -133,20 +134,28 @@ export class StatementCopies {
   /** The statements that a text may execute and that this node lacks. They are prepared there. */
   carried(facts: StatementFacts, sql: string, replica: Replica): MissingStatements {
     const missing = this.#closingLeftovers(replica);
-    const unwanted = this.#deallocatedWithoutCopy(facts, replica);
-    if (unwanted === undefined) this.#carry(facts, sql, replica, missing);
-    else this.#reserve(unwanted, replica, missing);
-    this.#reserveOwnNames(facts, replica, missing);
+    this.#carry(facts, sql, replica, missing);
+    this.#reserveNames(facts, replica, missing);
     return missing;
   }
 
   /**
-   * Prepares an empty statement for each one that pgpool answers itself and whose name the text needs. So the server
-   * refuses a PREPARE and accepts a DEALLOCATE.
+   * Prepares an empty statement for each name that the text needs without its statement, which pgpool may answer itself.
+   * So the server refuses a PREPARE and accepts a DEALLOCATE.
    */
-  #reserveOwnNames(facts: StatementFacts, replica: Replica, missing: MissingStatements): void {
+  #reserveNames(facts: StatementFacts, replica: Replica, missing: MissingStatements): void {
     for (const name of this.#session.names.statements.ownNamesIn(facts))
       this.#reserve(name, replica, missing);
+    if (!needsOnlyName(facts) || replica.status === FAILED) return;
+    for (const name of namesUsed(facts, "")) this.#reserveIfMissing(name, replica, missing);
+  }
+
+  /** The statement of this name is not prepared on a node that lacks it, as its text may no longer be valid. */
+  #reserveIfMissing(name: string, replica: Replica, missing: MissingStatements): void {
+    const { statements } = this.#session.names;
+    const isOn =
+      statements.bySql(name)?.isOn(replica) ?? statements.parsedNamed(name)?.on.includes(replica);
+    if (isOn === false) this.#reserve(name, replica, missing);
   }
 
   #reserve(name: string, replica: Replica, missing: MissingStatements): void {
@@ -154,24 +163,10 @@ export class StatementCopies {
     this.#leave(name, [...(this.#leftovers.get(name) ?? []), replica]);
   }
 
-  /** The name in a single DEALLOCATE, if this node lacks the statement. Its text may no longer be valid. */
-  #deallocatedWithoutCopy(
-    { statement, multiStatement }: StatementFacts,
-    replica: Replica,
-  ): string | undefined {
-    if (statement.kind !== "deallocate" || multiStatement || replica.status === FAILED)
-      return undefined;
-    const { name = "" } = statement;
-    const { statements } = this.#session.names;
-    const isOn =
-      statements.bySql(name)?.isOn(replica) ?? statements.parsedNamed(name)?.on.includes(replica);
-    return isOn === false ? name : undefined;
-  }
-
   #carry(facts: StatementFacts, sql: string, replica: Replica, missing: MissingStatements): void {
     const { names } = this.#session;
     // The main node runs a text first, so the transaction may have failed there and not yet here.
-    if (replica.status === FAILED) return;
+    if (replica.status === FAILED || needsOnlyName(facts)) return;
     for (const name of namesUsed(facts, sql)) {
       const statement = names.statements.parsedNamed(name);
       if (statement !== undefined) this.#bring(statement, replica, missing);

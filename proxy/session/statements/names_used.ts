@@ -23,6 +23,13 @@ export function namesUsed(facts: StatementFacts, sql: string): Iterable<string> 
   }
 }
 
+/**
+ * Whether the statement is a DEALLOCATE, or a PREPARE whose name is taken. The statement of that name is not prepared
+ * again for it, which could fail for reasons of its own.
+ */
+export const needsOnlyName = ({ statement: { kind }, multiStatement }: StatementFacts): boolean =>
+  (kind === "prepare" || kind === "deallocate") && !multiStatement;
+
 /** A word, or an escape sequence in a string, which is not part of the next word. */
 const wordPattern = /\\.|[\w$\x80-\uffff]+/gs;
 /** A longer word, in characters, is not a name. PostgreSQL's names have at most 63 bytes. */

@@ -13,7 +13,7 @@ import { transactionFailed } from "../messages.ts";
 import { sendClose, sendFlushOrSync, sendSync } from "../own_messages.ts";
 import type { SessionContext } from "../ports.ts";
 import type { ClientNames } from "./client_names.ts";
-import { namesUsed } from "./names_used.ts";
+import { namesUsed, needsOnlyName } from "./names_used.ts";
 import { PreparedColumns } from "./prepared_columns.ts";
 import type { RepeatedParses } from "./repeated_parses.ts";
 import type { ReservedNames } from "./reserved_names.ts";
@@ -317,13 +317,6 @@ export class StatementPlaces {
     sendFlushOrSync(this.#session, link);
   }
 }
-
-/**
- * Whether the statement is a DEALLOCATE, or a PREPARE whose name is taken. The statement of that name is not prepared
- * again for it, which could fail for reasons of its own.
- */
-const needsOnlyName = ({ statement: { kind }, multiStatement }: StatementFacts): boolean =>
-  (kind === "prepare" || kind === "deallocate") && !multiStatement;
 
 const nameExecuted = ({ statement, executes }: StatementFacts): string | undefined =>
   statement.kind === "execute" ? statement.name : executes?.name;
