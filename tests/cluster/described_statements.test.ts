@@ -357,6 +357,20 @@ test.each([
   }
 });
 
+test("a Describe that has found the same columns after a change takes no snapshot again", async () => {
+  const isolated = [query("BEGIN"), describeStatement("s"), sync];
+  const ending = [query("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"), query("ROLLBACK")];
+  const sql = "SELECT a FROM t";
+  const lines = await expectSame({
+    sql,
+    made: [[parse("s", sql), sync]],
+    change: "ALTER TABLE t ADD c int",
+    asked: Array(3).fill([...isolated, ...ending]),
+  });
+  // PostgreSQL needs a snapshot too when it revalidates the statement.
+  expect(lines.filter((line) => line.includes("25001"))).toHaveLength(1);
+});
+
 test("a DEALLOCATE leaves the shared statements of its connection prepared", () =>
   RawClient.session(servers.pgpool.tcp, login, async (client) => {
     await answers(client, [parse("kept", "SELECT 1 AS kept"), parse("s", "SELECT 1"), sync]);

@@ -5,6 +5,7 @@
  * columns with the old description.
  */
 
+import { areEqual } from "../../../core/wire/compare.ts";
 import { type DueResponse, IDLE, type NodeLink } from "../due_response.ts";
 import { askingFor } from "../forwarding/questions.ts";
 import {
@@ -145,8 +146,12 @@ export class ColumnCheck {
   #askNew(statement: Prepared, link: NodeLink): void {
     const found = { statement, link, columns: undefined as Columns };
     this.#found = found;
-    const collect = columnsFor((columns) => {
+    const { generation } = this.#session.router.catalog;
+    const collect = descriptionFor((answer, columns) => {
       found.columns = columns;
+      // The description holds again, so that the next Describe needs no Parse and takes no snapshot.
+      if (statement.description !== undefined && areEqual(statement.description.answer, answer))
+        statement.description = { answer, generation };
       this.#keep(statement, link, columns);
     });
     sendDescribe(this.#session, link, statement.nameThere, collect).shows = "errors";
