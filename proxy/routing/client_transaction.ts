@@ -50,6 +50,8 @@ export class ClientTransaction {
   snapshotNode: NodeId | undefined;
   /** Whether the nodes besides `snapshotNode` know that the transaction has read, or need not know it. */
   areReadsShown = false;
+  /** Where pgpool replicates: whether a node has read without the knowledge of the others. */
+  hasReadAlone = false;
   /**
    * Whether the node for reads may lack the transaction: it was chosen after the BEGIN, or it has run a COMMIT
    * that the primary skipped.
@@ -155,7 +157,7 @@ export class ClientTransaction {
     this.written = "nothing";
     this.hasLocked = false;
     this.snapshotNode = undefined;
-    this.areReadsShown = false;
+    this.areReadsShown = this.hasReadAlone = false;
   }
 
   noteWritten(what: "data" | "savepoint" | "release"): void {

@@ -26,6 +26,7 @@ import {
   closeOf,
   copyDone,
   execute,
+  flush,
   functionCall,
   mostlyBatched,
   parse,
@@ -250,6 +251,31 @@ for (const [title, script, moves] of cases) test(title, () => check(script, move
 const statement = (sql: string, name = "") => [parse(name, sql), bind("", name), execute("")];
 const insert = "INSERT INTO t VALUES (1)";
 const read = "SELECT n FROM t";
+
+describe.each([
+  ["a read of its segment", statement(read)],
+  ["a read", [query("BEGIN"), ...statement(read), sync]],
+  ["a Query", [query("BEGIN"), query(read)]],
+  ["a Parse", [query("BEGIN"), parse("s1", read), sync]],
+])("another isolation level is refused behind %s whose node is lost", (_, looked) => {
+  const level = "BEGIN ISOLATION LEVEL SERIALIZABLE";
+  test.each([
+    ["Query", [query(level)]],
+    ["Execute", statement(level)],
+  ])("in %s", (_, refused) => {
+    const first = [query("BEGIN"), query(read), query(read), query("COMMIT"), ...looked, flush];
+    const script = [...first, ...refused, sync, query("ROLLBACK"), query(level)];
+    const everyNode = [0, 1, 2].map((id): Move => ({ kind: "node", id, messages: 99 }));
+    const before: readonly Move[] = [
+      { kind: "client", bytes: concat(first).length },
+      ...Array.from({ length: 12 }, () => everyNode).flat(),
+    ];
+    for (const id of [1, 2]) {
+      check(script, [...before, dies(id)], [0]);
+      check(script, [...before, all, dies(id)], [0]);
+    }
+  });
+});
 
 describe.each([
   ["Query", [query("BEGIN")]],

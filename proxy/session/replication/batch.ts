@@ -304,6 +304,8 @@ export class Batch {
     for (const { facts } of new Set(done.slice(0, failed ? executions - 1 : undefined))) {
       session.noteDone(facts, false, replicas);
     }
+    const read = failed ? undefined : gathered.find(needsSnapshot)?.statement;
+    if (read !== undefined) session.group.noteRead(read.facts, replicas);
     if (looks) session.group.turn.tellRouter(); // `noteDone` of the BEGIN has reset it
     if (untold !== undefined) session.toClient(untold);
     if (!failed) return readyTold;

@@ -66,7 +66,10 @@ export class PlainNotes {
   done(query: NodeQuery): void {
     const { facts, replicas } = query;
     if (this.#begin === undefined) {
-      if (isMereRead(facts)) return;
+      if (isMereRead(facts)) {
+        this.#session.group.noteRead(facts, replicas);
+        return;
+      }
       this.period++;
       this.#session.runs.noteRun(query, false);
       this.#session.queryDone(facts, false, replicas);

@@ -1,8 +1,10 @@
 /** The servers of a session in native replication, and the state of the transaction on them. */
+import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import type { Protocol } from "../../routing/route.ts";
 import { IDLE, IN_TRANSACTION } from "../due_response.ts";
+import { mindsReads } from "../effects.ts";
 import { queryMessage } from "../messages.ts";
 import {
   closeOf,
@@ -39,6 +41,7 @@ const snapshotMessages = runAnew(
   "SELECT pg_catalog.current_setting('transaction_read_only'), " +
     "pg_catalog.current_setting('transaction_isolation')",
 );
+const anyQueryMessages = runAnew("SELECT 1");
 const beginMessages = Buffer.concat([runAnew("BEGIN"), flushMessage]);
 /** See `ExchangeEnd` for the Close. */
 const closeAndFlush = Buffer.concat([closeOf(OWN_NAME), flushMessage]);
@@ -258,6 +261,29 @@ export class ReplicaGroup {
   /** The nodes on which the transaction has begun, or will begin with what was sent. */
   get opened(): readonly Replica[] {
     return this.members.filter((each) => each.status !== IDLE || this.#isOpening(each));
+  }
+
+  /** These nodes have parsed or run the statement. Behind a write all nodes have looked at data. */
+  noteRead({ statement }: StatementFacts, replicas: readonly Replica[]): void {
+    const transaction = this.#transaction;
+    if (replicas.length > 1 || !transaction.hasBegun || transaction.wroteData) return;
+    transaction.hasReadAlone ||= statement.kind === "select";
+  }
+
+  /**
+   * PostgreSQL refuses another isolation level behind a query. The node that has read may be lost before it says so.
+   * So all nodes get a query in front of such a statement.
+   */
+  showReads(facts: StatementFacts): void {
+    const transaction = this.#transaction;
+    if (!transaction.hasReadAlone || !(mindsReads(facts) || facts.multiStatement)) return;
+    transaction.hasReadAlone = false; // a query string may begin another transaction
+    if (!mindsReads(facts) || !transaction.hasBegun || this.failed || this.hasSnapshot) return;
+    for (const replica of this.members) {
+      this.open(replica);
+      const exchange = this.askInFront(replica, new Exchange("nothing"), anyQueryMessages);
+      this.#unchecked.push({ replica, exchange });
+    }
   }
 
   // ---------------------------------------------------------------- snapshot isolation

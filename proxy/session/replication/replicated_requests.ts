@@ -472,6 +472,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
 
   queryDone(facts: StatementFacts, failed: boolean, replicas: readonly Replica[]): void {
     this.noteDone(facts, failed, replicas);
+    if (!failed) this.group.noteRead(facts, replicas);
     if (this.group.inTransaction) return;
     this.router.noteReady("I"); // its definitions are committed
     this.names.queryEnded();

@@ -97,6 +97,7 @@ export class UnitRuns {
   *#run(unit: NodeRequest, targets: readonly Replica[]): Script<Outcome> {
     const ownError = this.#group.ownError();
     if (ownError !== undefined) return yield* this.#fail(ownError);
+    if (unit.executes) this.#group.showReads(unit.facts);
     const wraps = yield* this.#block.prepare(unit, targets);
     if (wraps instanceof Uint8Array) return yield* this.#fail(wraps);
     // When these messages are the whole transaction, only their nodes need a snapshot.
