@@ -20,6 +20,10 @@ const CHUNKS_MAX = 64;
 /** A text with these first letters is no BEGIN or START TRANSACTION, and need not be decoded. */
 const otherCommand = /^(?!be|st)[a-z]/i;
 
+/** A long query string may not be analysed, so its first word decides. It is looked for in so many bytes. */
+const FIRST_WORD_WITHIN = 4096;
+const firstWordBegins = /^(?:\s|--[^\n]*\n|\/\*(?:[^*]|\*(?!\/))*\*\/)*(?:begin|start)\b/i;
+
 /** `chunks` begin with the message that waits. */
 export function beginIn(
   chunks: readonly Uint8Array[],
@@ -27,7 +31,9 @@ export function beginIn(
   names: ClientNames,
 ): WaitingBegin {
   const bytes = (chunks.length === 1 && chunks[0]) || Buffer.concat(chunks);
-  const facts = firstStatementIn(behindCloses(bytes), router, names);
+  const first = behindCloses(bytes);
+  if (isLongBegin(first)) return "followed";
+  const facts = firstStatementIn(first, router, names);
   if (facts === undefined || !begins(facts)) return "none";
   if (bytes.length > REQUEST_SIZE_MAX || chunks.length > CHUNKS_MAX) return "followed";
   for (let at = 0; at + 5 <= bytes.length; ) {
@@ -47,6 +53,11 @@ function behindCloses(bytes: Uint8Array): Uint8Array {
   while (bytes[at] === FRONTEND.Close) at = endOfMessage(bytes, at);
   return at === 0 ? bytes : bytes.subarray(at);
 }
+
+const isLongBegin = (bytes: Uint8Array): boolean =>
+  bytes[0] === FRONTEND.Query &&
+  endOfMessage(bytes, 0) > REQUEST_SIZE_MAX &&
+  firstWordBegins.test(text(bytes, 5, Math.min(FIRST_WORD_WITHIN, bytes.length)));
 
 function firstStatementIn(
   bytes: Uint8Array,
