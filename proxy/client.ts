@@ -30,6 +30,7 @@ import { resetQueriesOf } from "./reset_queries.ts";
 import { routingRules } from "./routing/rules.ts";
 import { ServerHandler } from "./server_handler.ts";
 import { IDLE, type NodeLink } from "./session/due_response.ts";
+import { UNEXAMINED } from "./session/forwarding/node_changes.ts";
 import type { StartupRequest } from "./session/login/startup.ts";
 import type { SessionEnd } from "./session/ports.ts";
 import type { Session } from "./session/session.ts";
@@ -268,6 +269,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     const text = `DB node id: ${link.id} is not used by this session any more`;
     this.log.write("LOG", text, { detail: why });
     const isDraining = this.#engine.state.nodes[link.id]?.isDraining === true;
+    if (why === UNEXAMINED && this.#reconnect().keep(link)) return;
     if (!isDraining || !this.#reconnect().spare(link)) this.set.backends[link.id]?.close();
   }
 
@@ -278,7 +280,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
 
   primaryMoved({ id: from }: NodeLink, { id: to }: NodeLink): void {
     const { backends } = this.set;
-    this.#reconnection?.closeSpared();
+    this.#reconnection?.closeUnused();
     const reported = backends[to]?.parameters;
     const now = reported && to === this.#engine.state.primary ? asPromoted(reported) : reported;
     for (const frame of changedParameters(backends[from]?.parameters, now))

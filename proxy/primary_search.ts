@@ -43,8 +43,8 @@ interface WaitingClient {
   isOver(): boolean;
   /** Changes to the primary if the client has a connection to it. */
   follow(): void;
-  /** Changes to any node that is live, even if that node takes no writes. */
-  acceptAnyNode(): void;
+  /** Changes to any node that is live, even if that node takes no writes. Rejects as `open` does. */
+  acceptAnyNode(limitMs: number): Promise<void>;
   /** Whether the session can continue on the connection that `open` would give, without losing anything. */
   mayAdopt(node: NodeId): boolean;
   /** Whether this node is the lost one, which may get a successor, or the session has a connection to it. */
@@ -75,7 +75,11 @@ export async function findPrimary(
       const hasReturned = !isDraining(state) && (await client.hasReturned(node, RETURN_MS));
       if (hasReturned && cluster.state === state && !client.isOver()) return settingsLost(node);
     } else if (leftMs <= 0) {
-      client.acceptAnyNode();
+      try {
+        await client.acceptAnyNode(ATTEMPT_MS);
+      } catch (error) {
+        if (error instanceof SettingsLost) failure = error;
+      }
       return client.isOver() ? undefined : (failure ?? nobodyTakesWrites());
     } else if (node !== undefined) {
       try {

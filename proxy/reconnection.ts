@@ -44,6 +44,8 @@ export class Reconnection {
   #isGivenUp = false;
   /** The idle connection to a primary that is being drained. It has the session's settings, in case the drain is refused. */
   #spared: Backend | undefined;
+  /** The idle connection to the next primary, until the session's functions are examined there. A new log-in might fail. */
+  #kept: Backend | undefined;
 
   constructor(client: ConnectedClient, engine: EngineServices) {
     this.#client = client;
@@ -87,19 +89,46 @@ export class Reconnection {
     const holdsNothing = session.leftNothing && session.router.session.ran.size === 0;
     if (!isIdle || link !== session.primaryLink || holdsNothing) return false;
     this.#spared = backend;
-    backend.watch(() => this.closeSpared());
+    backend.watch(() => this.#close(backend));
     return true;
   }
 
-  /** The spared connection is closed when its server was detached after all. */
-  clusterChanged(): void {
-    const node = this.#spared?.node;
-    if (node !== undefined && !this.#engine.draining.isStillLive(node)) this.closeSpared();
+  /** The session may use this connection again when its functions are examined. Returns whether it must stay open. */
+  keep(link: NodeLink): boolean {
+    const backend = this.#client.set.backends[link.id];
+    if (backend?.closed !== false || !link.isAtRest || link.fatal) return false;
+    this.#close(this.#kept);
+    this.#kept = backend;
+    backend.watch(() => this.#close(backend));
+    return true;
   }
 
-  closeSpared(): void {
-    this.#spared?.close();
-    this.#spared = undefined;
+  /** Closes the unused connections to servers that were detached. */
+  clusterChanged(): void {
+    for (const backend of [this.#spared, this.#kept])
+      if (backend && !this.#engine.draining.isStillLive(backend.node)) this.#close(backend);
+  }
+
+  closeUnused(): void {
+    this.#close(this.#spared);
+    this.#close(this.#kept);
+  }
+
+  #close(backend: Backend | undefined): void {
+    backend?.close();
+    this.#forget(backend);
+  }
+
+  #forget(backend: Backend | undefined): void {
+    if (this.#spared === backend) this.#spared = undefined;
+    if (this.#kept === backend) this.#kept = undefined;
+  }
+
+  /** The unused connection to this node, if it has all that SET has made in the session. */
+  #unused(node: NodeId): Backend | undefined {
+    if (this.#spared?.node === node) return this.#spared;
+    const { settings } = this.#client.session.requests;
+    return this.#kept?.node === node && settings?.areOn(node) !== false ? this.#kept : undefined;
   }
 
   get isSearching(): boolean {
@@ -119,7 +148,7 @@ export class Reconnection {
           this.#client.activeSession === undefined || this.#isGivenUp || !session.primaryLink.lost,
         mayAdopt: (node) =>
           session.leftNothing ||
-          this.#spared?.node === node ||
+          this.#unused(node) !== undefined ||
           session.settingStatements !== undefined,
         mayFollowLater: (node) => !session.lacks(node) || isDraining(this.#engine.state),
         hasReturned: async (node, limitMs) => {
@@ -129,10 +158,8 @@ export class Reconnection {
           return await within(limitMs, ask, search.signal).catch(() => false);
         },
         follow: () => session.nodesChanged(),
-        acceptAnyNode: () => {
-          session.router.acceptAnyNode();
-          session.nodesChanged();
-        },
+        acceptAnyNode: (limitMs) =>
+          within(limitMs, (signal) => this.#acceptAnyNode(signal), search.signal),
         open: (node, limitMs) =>
           within(limitMs, (signal) => this.#open(node, signal), search.signal),
         adopt: (backend) => this.#adopt(backend),
@@ -143,10 +170,24 @@ export class Reconnection {
     if (failure !== undefined) this.#client.terminate(failure);
   }
 
+  async #acceptAnyNode(signal: AbortSignal): Promise<void> {
+    const { session } = this.#client;
+    session.router.acceptAnyNode();
+    session.nodesChanged();
+    const node = session.router.primary;
+    if (node === undefined || this.#unused(node) === undefined) return;
+    const backend = await this.#open(node, signal);
+    if (this.#client.activeSession === undefined || session.router.primary !== node)
+      return backend.close();
+    this.#adopt(backend);
+    session.nodesChanged();
+  }
+
   async #open(node: NodeId, signal: AbortSignal): Promise<Backend> {
     const { leases, log, session } = this.#client;
     if (leases !== undefined) return await leases.reach(node, signal);
-    if (this.#spared?.node === node) return await this.#takeSpared(this.#spared);
+    const unused = this.#unused(node);
+    if (unused !== undefined) return await this.#reuse(unused, signal);
     const { settingStatements = [], router } = session;
     const backend = await openNode(this.#engine, log, node, furtherLogin(this.#client), signal);
     await repeatSettings(backend, settingStatements, router.session, signal);
@@ -154,12 +195,14 @@ export class Reconnection {
   }
 
   /** The session prepares its statements again, as on a new connection. */
-  async #takeSpared(backend: Backend): Promise<Backend> {
+  async #reuse(backend: Backend, signal: AbortSignal): Promise<Backend> {
+    const isKept = backend === this.#kept;
     await queryRows(backend, "DEALLOCATE ALL", DEALLOCATE_WITHIN_MS).catch((error: unknown) => {
-      this.closeSpared();
+      this.#close(backend);
       throw error;
     });
-    this.#spared = undefined;
+    this.#forget(backend);
+    if (isKept) await repeatSettings(backend, [], this.#client.session.router.session, signal);
     return backend;
   }
 
@@ -178,6 +221,6 @@ export class Reconnection {
   /** Connections that are still being opened are not needed any more. */
   end(reason: Error): void {
     this.#search?.abort(reason);
-    this.closeSpared();
+    this.closeUnused();
   }
 }

@@ -3,12 +3,14 @@
  * to its nodes as soon as it was read, and passes the answers on as they come. `ReplicatedRequests` is for
  * native replication and snapshot isolation: it gathers messages, and sends them to one node after the other.
  */
+
 import type { NodeId } from "../../core/cluster/state.ts";
 import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
 import type { Holdings } from "../../core/sql/holdings.ts";
 import type { CacheWorld } from "./cache/session_cache.ts";
 import type { ClientStream, MessageReader } from "./client_stream.ts";
 import type { ByteSink, NodeLink } from "./due_response.ts";
+import type { NodeSettings } from "./forwarding/node_settings.ts";
 import type { TimedNodes } from "./idle_timeouts.ts";
 import type { RequestRelay } from "./plain/request_relay.ts";
 import type { Observer, ReplicationPorts, SessionEnd, SessionPorts } from "./ports.ts";
@@ -76,7 +78,7 @@ export interface RequestHandler extends MessageReader, TimedNodes {
   /** Only the other modes have it. */
   readonly segment?: { readonly isOpen: boolean; readonly hasExecuted: boolean };
   /** Only they have this too, after a SET on connections that are not shared. */
-  readonly settings?: { readonly statements: readonly string[] | undefined } | undefined;
+  readonly settings?: Pick<NodeSettings, "statements" | "areOn"> | undefined;
 
   // ---------------------------------------------------------------- the client's messages
 

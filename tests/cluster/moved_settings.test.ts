@@ -313,6 +313,35 @@ test(
 );
 
 test(
+  "a session that has called a harmless function needs no new log-in to the next primary",
+  withCluster(1, { ...promoting, backend_weight0: 0 }, async (team) => {
+    const [primary, standby] = team.nodes as [Postgres, Postgres];
+    await primary.sql("CREATE FUNCTION f() RETURNS int RETURN 1; CREATE USER app SUPERUSER");
+    await standby.catchUpWith(primary);
+    await RawClient.session(team.pgpool.tcp, { ...login, user: "app" }, async (client) => {
+      await say(client, ["PREPARE p AS SELECT current_user", "EXECUTE p"]);
+      await say(client, [...tenant, "SELECT public.f(); SELECT"]);
+      await primary.sql("ALTER USER app NOLOGIN");
+      await standby.catchUpWith(primary);
+      await failOver(team);
+      expect(await client.rows("EXECUTE p")).toEqual([{ current_user: "pg_monitor" }]);
+    });
+  }),
+);
+
+test(
+  "a session that has called a harmless function reads on the standby while no primary is found",
+  withCluster(1, { search_primary_node_timeout: 0, backend_weight0: 0 }, async (team) => {
+    const talk = [...tenant, "SELECT public.harmless(); SELECT"];
+    const lose = async () => {
+      await team.nodes[0]?.stop();
+      await untilStatuses(team.pgpool, "down up");
+    };
+    expect(await endedBy(team, [talk], lose)).toEqual([]);
+  }),
+);
+
+test(
   "a session ends when the next primary refuses one of its settings",
   withCluster(0, restarting, async (team) => {
     await team.nodes[0]?.sql("CREATE ROLE dropped");

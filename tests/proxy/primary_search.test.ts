@@ -56,7 +56,7 @@ async function play(watch: Watch, behaviour: Behaviour) {
       done.push(`followed ${primary}`);
       over = true;
     },
-    acceptAnyNode: () => {
+    acceptAnyNode: async () => {
       const main = watch.state.nodes.find(({ status }) => status === "up")?.id;
       if (main === undefined || !links.includes(main)) return;
       done.push(`made do with ${main}`);

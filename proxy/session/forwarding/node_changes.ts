@@ -17,9 +17,10 @@ export function followPrimary(session: MovingSession): void {
   const { primary } = router;
   if (primary === undefined || session.transaction.isOpen) return;
   const link = replies.links[primary];
-  if (link?.lost === false && mayLackSettings(session, primary)) {
+  const doubt = link?.lost === false ? doubtOfSettings(session, primary) : undefined;
+  if (link !== undefined && doubt !== undefined) {
     if (link !== from) session.nodeLost(from, takesWrites(primary));
-    session.nodeLost(link, "its connection may lack settings of the session");
+    session.nodeLost(link, doubt);
     return;
   }
   if (primary === from.id) return;
@@ -34,11 +35,15 @@ export function followPrimary(session: MovingSession): void {
   router.followCluster();
 }
 
-/** Whether functions have made settings is asked on a new connection. Shared connections were examined after the call. */
-function mayLackSettings(session: MovingSession, node: NodeId): boolean {
+/** A connection that is dropped for this reason stays open. `Reconnection` asks there for the code of the functions. */
+export const UNEXAMINED = "functions may have made settings that its connection lacks";
+
+/** Why the session's connection to this node cannot take the writes as it is. Shared connections were examined after each call. */
+function doubtOfSettings(session: MovingSession, node: NodeId): string | undefined {
   const { settings, router, nodes, primaryLink } = session;
-  if (settings?.areOn(node) === false) return true;
-  return node !== primaryLink.id && router.session.ran.size > 0 && !nodes.areShared;
+  if (settings?.areOn(node) === false) return "its connection lacks settings of the session";
+  const hasCalled = router.session.ran.size > 0 && !nodes.areShared;
+  return hasCalled && node !== primaryLink.id ? UNEXAMINED : undefined;
 }
 
 const takesWrites = (node: NodeId): string => `DB node ${node} takes the writes now`;
