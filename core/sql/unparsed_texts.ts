@@ -30,11 +30,22 @@ export const seemsToSet = (sql: string): boolean =>
 /** The same for the code of a DO block. */
 export const setsInCode = (code: string): boolean => setsPlainly(code) || setInCode.test(code);
 
-const localSetConfig = /\bset_config\s*\((?:(?!set_config)[^;])*?,\s*true\s*\)/gi;
+/** The arguments of a call, with parentheses up to five levels deep and without another set_config(). */
+const callArguments = [0, 1, 2, 3, 4].reduce(
+  (inner) => String.raw`(?:(?!set_config)[^();]|\(${inner}\))*`,
+  "[^();]*",
+);
+/** What changes a setting until the end of the transaction only. PostgreSQL reads this expression too. */
+export const LOCAL_SETTING =
+  String.raw`set_config\s*\(${callArguments},\s*true\s*(?:::\s*\w+\s*)?\)|` +
+  String.raw`set\s+(?:local(?=\s)|(?:constraints|transaction)(?=\s+[\w"]))`;
+/** The beginning of an UPDATE or ALTER that is put together from strings, up to its SET. PostgreSQL reads this too. */
+export const SET_CLAUSE = String.raw`'\s*(?:update|alter)\s[^;]{0,200}\|\|\s*'\s*set\s`;
+const notLasting = new RegExp(`${LOCAL_SETTING}|${SET_CLAUSE}`, "gi");
 
-/** The same without the calls of set_config() that seem to last until the end of the transaction only. */
+/** Whether the code of a DO block seems to change a setting beyond its transaction. */
 export const setsLastingInCode = (code: string): boolean =>
-  setsInCode(code.replace(localSetConfig, ""));
+  setsInCode(code.replace(notLasting, ""));
 
 /** Whether a text that sets something may set the role, which RESET ALL leaves as it is. */
 export const namesRole = (sql: string): boolean => /\brole\b|authorization\b/i.test(sql);

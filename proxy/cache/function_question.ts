@@ -13,6 +13,7 @@ import {
 import type { FunctionName } from "../../core/sql/parse_tree.ts";
 import { literal } from "../../core/sql/quoting.ts";
 import { ENDING_WORDS } from "../../core/sql/transaction_block.ts";
+import { LOCAL_SETTING, SET_CLAUSE } from "../../core/sql/unparsed_texts.ts";
 import type { FunctionAnswer, FunctionLeaves } from "../routing/catalog_lookups.ts";
 import { EQUALS, functionFrom } from "./catalog_names.ts";
 
@@ -60,10 +61,8 @@ const isCode =
 /** A body in SQL-standard form has no source text. */
 const source = `CASE p.prosrc WHEN '' THEN pg_catalog.ltrim(pg_catalog.pg_get_functiondef(p.oid), 'CREATE') ELSE p.prosrc END`;
 const calledName = literal('([a-z_][a-z0-9_$]*)"?\\s*\\(');
-/** set_config() until the end of the transaction; between its brackets there is no other. */
-const localSetting = literal(
-  "set_config\\s*\\((?:(?!set_config)[^;])*?,\\s*true\\s*\\)|set\\s+local(?=\\s)",
-);
+const localSetting = literal(LOCAL_SETTING);
+const notLasting = literal(`${LOCAL_SETTING}|${SET_CLAUSE}`);
 /** Blanks and comments. They are not removed first, as an odd quote would then hide code. */
 const gap = String.raw`(?:\s|--[^\n]*\n|/\*(?:[^*]|\*+[^*/])*\*+/)*`;
 const statementStart = String.raw`(?:^|;|\m(?:begin|then|else|loop)\M)${gap}`;
@@ -90,7 +89,7 @@ const locking = literal(
   String.raw`${statementStart}${LOCKING_WORDS}\s|\mexecute\M.*${lockingText}|${lockingText}.*\mexecute\M`,
 );
 const hidingWords = literal(String.raw`\m(?:execute|reset)\M`);
-const lasting = `pg_catalog.regexp_replace(c.source, ${localSetting}, '', 'gi')`;
+const lasting = `pg_catalog.regexp_replace(c.source, ${notLasting}, '', 'gi')`;
 
 const isAmong = (names: ReadonlySet<string>): string =>
   `c.proname ${EQUALS} ANY ('{${[...names].join()}}'::pg_catalog.name[])`;

@@ -30,6 +30,12 @@ const columns = names.map((name) => `NULLIF(current_setting('${name}', true), ''
 const onReader = `SELECT ${columns.filter((each) => !each.includes("isolation")).join()}`;
 const onPrimary = `SELECT ${columns.join()}; SELECT WHERE false`;
 
+const seemsToSet = `BEGIN SET CONSTRAINTS ALL DEFERRED;
+  EXECUTE 'UPDATE ' || quote_ident(name) || ' SET n = n';
+  PERFORM set_config('app.tenant', lower(current_setting('app.n', true)), true::boolean); END`;
+const copiesTenant =
+  "BEGIN PERFORM set_config('app.tenant', current_setting('work_mem', true), false); END";
+
 /** A text is a Query, and a list is one segment of the extended protocol. */
 type Request = string | readonly string[];
 type Talk = readonly Request[];
@@ -64,6 +70,8 @@ async function endedBy(
     GRANT ALL ON deferred TO PUBLIC;
     CREATE FUNCTION harmless() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN 1; END';
     CREATE PROCEDURE enters() LANGUAGE plpgsql AS 'BEGIN SET ROLE pg_monitor; END';
+    CREATE FUNCTION seems_to_set(name text) RETURNS void LANGUAGE plpgsql AS $$ ${seemsToSet} $$;
+    CREATE FUNCTION copies_tenant() RETURNS void LANGUAGE plpgsql AS $$ ${copiesTenant} $$;
     CREATE FUNCTION sets_tenant() RETURNS text RETURN set_config('search_path', 'tenant', false)`);
   for (const standby of nodes.slice(1)) await standby.catchUpWith(primary);
   const server = { host: "127.0.0.1", port: primary.port };
@@ -130,12 +138,16 @@ const known: readonly Talk[] = [
   ["DO 'BEGIN SET app.tenant = 1; END'", "RESET ALL"],
   ["DO $$ BEGIN PERFORM set_config('app.tenant', '1', true); UPDATE deferred SET n = n; END $$"],
   ["BEGIN; SET app.tenant = 1; CREATE TEMP TABLE own (); SELECT 1/0; COMMIT", "ROLLBACK"],
+  ["SELECT seems_to_set('deferred')"],
+  [`DO $$ DECLARE name text := 'deferred'; ${seemsToSet} $$`],
 ];
 /** Only the primary has these settings. */
 const setByCode: readonly Talk[] = [
   ["SELECT sets_tenant()"],
   [["SELECT sets_tenant()"], "SELECT 1"],
   ["CALL enters()"],
+  ["SELECT copies_tenant()"],
+  [`DO $$ ${copiesTenant} $$`],
   ["DO 'BEGIN PERFORM sets_tenant(); END'"],
   ["DO 'BEGIN SET ROLE pg_monitor; END'", "RESET ALL"],
   ["SET app.tenant = 1", "SELECT sets_tenant()"],
