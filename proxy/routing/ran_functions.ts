@@ -1,6 +1,6 @@
 /**
  * The functions that a session has run, and that may have left a setting or a lock on the primary. Their code is
- * looked up only when a read could go to a standby.
+ * looked up only when a read could go to a standby, or when the session moves to another connection.
  */
 import { ownMap } from "../../core/shared_empty.ts";
 import type { FunctionName, SetsHere } from "../../core/sql/facts.ts";
