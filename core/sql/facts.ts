@@ -17,6 +17,7 @@ import {
   setsHereBy,
 } from "./left_in_session.ts";
 import {
+  absent,
   qualifiedName,
   type RawStatement,
   type RelationName,
@@ -231,9 +232,7 @@ function parsedFacts(
   const { destination, reason } = destinationOf(first, statement, below);
   const readBits = readBitsOf(sql, first, statement);
   const examined = examinedFunctions(first, statement);
-  const isRollback = endOf(statement) === "rollback" && !isChained(statement);
-  const settings = isRollback ? all.slice(1) : all;
-  const onlySettings = all.length > 1 && settings.every(concernsSession);
+  const onlySettings = all.length > 1 && areOnlySettings(all, statement);
   const setsHere = onlySettings ? "nothing" : setsHereBy(all, below);
   const facts = {
     statement,
@@ -386,6 +385,16 @@ const cursorTags: ReadonlySet<string> = new Set([
   "FetchStmt",
   "ClosePortalStmt",
 ]);
+
+/** `first` is the first of these statements. psqlODBC asks for the isolation level behind its settings. */
+function areOnlySettings(all: readonly TaggedNode[], first: Statement): boolean {
+  const isRollback = endOf(first) === "rollback" && !isChained(first);
+  const { tag, node = absent } = all.at(-1) ?? {};
+  const asksLevel =
+    tag === "VariableShowStmt" && textField(node, "name") === "transaction_isolation";
+  const settings = all.slice(isRollback ? 1 : 0, asksLevel ? -1 : undefined);
+  return settings.length > 0 && settings.every(concernsSession);
+}
 
 const isEnd = (raw: TaggedNode): boolean => endOf(statementOf(raw)) !== "none";
 

@@ -37,6 +37,17 @@ export function settingStatementsOf(
   });
 }
 
+const timeZoneCall = /^SELECT set_config\('TimeZone', ('[\w+\-/]+'), false\)$/;
+
+/**
+ * Django sets the time zone of each connection by set_config(), which only the primary would run. Returns a text of several
+ * settings with the same effect, so that all nodes get the call. Undefined for any other text.
+ */
+export function withEqualSet(sql: string): string | undefined {
+  const [, zone] = timeZoneCall.exec(sql) ?? [];
+  return zone && `${sql}; SET TimeZone = ${zone}`;
+}
+
 function setIn(set: RawStatement, text: string | undefined): readonly SettingStatement[] {
   const changes = changesOfSet(set).filter(({ isLocal }) => !isLocal);
   if (changes.length === 0) return none;

@@ -100,8 +100,14 @@ async function endedBy(
 }
 
 const tenant = ["SET search_path = tenant", "SET ROLE pg_monitor"];
+/** What Django and psqlODBC send on each new connection. */
+const atLogin = [
+  "SELECT set_config('TimeZone', 'America/Chicago', false)",
+  "SET DateStyle = 'ISO';SET extra_float_digits = 2;show transaction_isolation",
+];
 const known: readonly Talk[] = [
   tenant,
+  ...atLogin.flatMap((sql) => [[sql], ["BEGIN", sql, "COMMIT"], ["BEGIN", sql, "ROLLBACK"]]),
   [["SET extra_float_digits = 3"], ["SET application_name = 'PostgreSQL JDBC Driver'"]],
   [["SELECT current_setting('jit'), set_config('jit', 'off', false)"]],
   [...tenant, ["SELECT set_config('jit', 'off', false)"]],
@@ -265,6 +271,24 @@ for (const pool_mode of ["session", "transaction"])
         await untilStatuses(team.pgpool, "up down up");
       };
       expect(await endedBy(team, [...known, ...unknown, ...generated()], lose)).toEqual([]);
+    }),
+  );
+
+for (const pool_mode of ["session", "transaction"])
+  test(
+    `${pool_mode}: reads are balanced behind the settings of Django and psqlODBC`,
+    withCluster(1, { pool_mode, backend_weight0: 0 }, async ({ pgpool, nodes }) => {
+      const read = `SELECT ${["port", "TimeZone", "extra_float_digits"].map((name) => `current_setting('${name}')`)}`;
+      await RawClient.session(pgpool.tcp, login, async (client) => {
+        const answers = [];
+        for (const sql of atLogin) answers.push((await client.query(sql)).rows);
+        expect(answers).toEqual([[["America/Chicago"]], [["read committed"]]]);
+        const [row] = await eventually(
+          async () => (await client.query(read)).rows,
+          (rows) => rows[0]?.[0] === String(nodes[1]?.port),
+        );
+        expect(row?.slice(1)).toEqual(["America/Chicago", "2"]);
+      });
     }),
   );
 

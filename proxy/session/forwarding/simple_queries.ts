@@ -5,6 +5,7 @@
 import { mayHoldOwn, type TextPart } from "../../../core/admin/in_text.ts";
 import type { ProxyReason } from "../../../core/routing/reasons.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { withEqualSet } from "../../../core/sql/setting_statements.ts";
 import type { KeptAnswers } from "../cache/kept_answers.ts";
 import { FAILED, type NodeLink } from "../due_response.ts";
 import { begins, forgets, takesSnapshot } from "../effects.ts";
@@ -37,7 +38,8 @@ export class SimpleQueries {
     const session = this.#session;
     const sql = session.router.sqlIn(bytes, at + 5, end - 1);
     if (bytes[end - 1] !== 0) return session.violation(noEndOfText);
-    const facts = session.router.facts(sql);
+    let facts = session.router.facts(sql);
+    if (facts.setsHere === "session") facts = session.router.facts(withEqualSet(sql) ?? sql);
     if (said === undefined) {
       if (facts.isPlain) {
         const outcome = this.#extended.plain.query(sql, facts, bytes, at, end);
