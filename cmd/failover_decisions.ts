@@ -36,6 +36,10 @@ export class FailoverDecisions implements OtherPgpools {
     if (this.isInCharge) await this.#cluster?.follow(begins);
   }
 
+  async awaitOthers(): Promise<void> {
+    if (this.isInCharge) await this.#cluster?.awaitOthers();
+  }
+
   /** The same file, which only the process in charge writes. */
   writtenInCharge(store: StatusStore): StatusStore {
     return {

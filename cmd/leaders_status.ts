@@ -1,18 +1,26 @@
 /** Gets the status of the PostgreSQL servers from the leader of the watchdog's cluster, and takes it over. */
+import { setTimeout as delay } from "node:timers/promises";
 import { type ClusterState, STATUS_NUMBERS } from "../core/cluster/state.ts";
+import type { Log } from "../core/ports.ts";
 import type { ControlPlane } from "../proxy/cluster/control_plane.ts";
-import { type BackendStatus, NO_SECRETS } from "../watchdog/bodies.ts";
+import { type BackendStatus, type DetachedPrimary, NO_SECRETS } from "../watchdog/bodies.ts";
 import type { ClusterService } from "../watchdog/host_side.ts";
+import { type LeadersFailover, requestAfterSilence } from "../watchdog/leaders_failover.ts";
 import { adoptionOf } from "../watchdog/requests.ts";
 
 /** There may be no leader yet, so it is asked again after this time. */
 const RETRY_MS = 1000;
+/** The longest time by which a pgpool that does not answer delays a failover. */
+const INFORM_MS = 500;
+const LOOK_MS = 2;
 
 type Host = {
   log(message: string): void;
   service(): ClusterService;
   /** Undefined before the server has started. */
   cluster(): ControlPlane | undefined;
+  /** Whether this pgpool leads, and has the quorum that a failover needs. */
+  isLeader(): boolean;
   isStopped(): boolean;
 };
 
@@ -24,9 +32,16 @@ export class LeadersStatus {
   #asked = 0;
   #answered = 0;
   readonly #onAnswer: (() => void)[] = [];
+  #failover: LeadersFailover | undefined;
+  #timer: ReturnType<typeof setTimeout> | undefined;
 
   constructor(host: Host) {
     this.#host = host;
+  }
+
+  /** The primary whose failover another pgpool has begun, until that is over. */
+  get detached(): DetachedPrimary | undefined {
+    return this.#failover?.detached;
   }
 
   /** Asks the leader, and once more if this is called meanwhile. */
@@ -37,6 +52,7 @@ export class LeadersStatus {
     }
     this.#asking = this.#takeOver().then(() => {
       this.#asking = undefined;
+      this.#watchFailover();
       for (const tell of this.#onAnswer.splice(0)) tell();
       if (!this.#asksAgain) return;
       this.#asksAgain = false;
@@ -83,11 +99,51 @@ export class LeadersStatus {
     const request = { ...NO_SECRETS, type: "BackendStatus" };
     const answer = await service.ask({ kind: "leader_data", request });
     if (service.isTrueLeader) this.#answered = number; // its own status is the right one
-    if (answer.kind !== "backend_status") return;
-    this.#host.log("syncing the backend states from the LEADER watchdog node");
-    for (const message of differences(cluster.state, answer.status)) this.#host.log(message);
-    await this.adopt(answer.status);
+    if (answer.kind !== "backend_status") {
+      void this.#goOnAlone(cluster, answer.kind === "ok" && this.#host.isLeader());
+      return;
+    }
+    const { status } = answer;
+    const [{ detached }, told] = [status, JSON.stringify(status)];
+    const isKnown = this.#failover?.told === told;
+    this.#failover = detached && { detached, told, heardAt: performance.now() };
+    if (!isKnown) {
+      this.#host.log("syncing the backend states from the LEADER watchdog node");
+      for (const message of differences(cluster.state, status)) this.#host.log(message);
+      await this.adopt(status);
+    }
     this.#answered = number;
+  }
+
+  /** During its failover the leader is asked every second, since it may be lost. */
+  #watchFailover(): void {
+    clearTimeout(this.#timer);
+    if (this.#failover === undefined || this.#host.isStopped()) return;
+    this.#timer = setTimeout(() => this.sync(), RETRY_MS).unref();
+  }
+
+  async #goOnAlone(cluster: ControlPlane, isLeader: boolean): Promise<void> {
+    const before = this.#failover;
+    const request = before && requestAfterSilence(before, isLeader, performance.now());
+    if (before === undefined || request === undefined) return;
+    const failover = { ...before, begun: request.kind };
+    this.#failover = failover;
+    const { kind } = await cluster.carryOut(request);
+    if (request.kind !== "resume" || this.#failover !== failover) return;
+    // The request is cancelled when this pgpool ceases to lead before its turn.
+    this.#failover = kind === "refused" && !this.#host.isLeader() ? before : undefined;
+  }
+}
+
+/** On the leader: waits a short time until the other pgpools have stopped using the detached primary. */
+export async function awaitInformed(service: ClusterService, log: Log): Promise<void> {
+  const end = performance.now() + INFORM_MS;
+  const uninformed = () => (service.isTrueLeader ? service.view.uninformed : []);
+  while (uninformed().length > 0 && performance.now() < end) await delay(LOOK_MS);
+  for (const name of uninformed()) {
+    log.write("WARNING", `clients of "${name}" may still use the detached primary`, {
+      detail: `that pgpool has not confirmed the detachment within ${INFORM_MS} ms`,
+    });
   }
 }
 

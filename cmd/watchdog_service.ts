@@ -26,6 +26,7 @@ import type { Notice, WatchdogRules } from "../watchdog/node.ts";
 import {
   type Call,
   callOf,
+  detachmentOf,
   isCarriedOut,
   needsConfirmation,
   requestsOf,
@@ -36,7 +37,7 @@ import {
 import { heartbeatTargets, rulesOf } from "../watchdog/settings.ts";
 import { WatchdogService } from "../watchdog/watchdog.ts";
 import { resolveHostQuestion } from "./host_questions.ts";
-import { LeadersStatus } from "./leaders_status.ts";
+import { awaitInformed, LeadersStatus } from "./leaders_status.ts";
 import { type LifeCheckOptions, listening, startLifeCheck } from "./watchdog_life.ts";
 import { etcdOf, provesAbsence, tlsOf } from "./watchdog_links.ts";
 
@@ -81,6 +82,7 @@ export class Watchdog implements OtherPgpools {
     log: (message) => this.#log.write("LOG", message),
     service: () => this.#service,
     cluster: () => this.#server?.cluster,
+    isLeader: () => this.isLeader,
     isStopped: () => this.#isStopped,
   });
   #told = "";
@@ -364,6 +366,10 @@ export class Watchdog implements OtherPgpools {
     await this.#service.followLock(begins);
   }
 
+  async awaitOthers(): Promise<void> {
+    await awaitInformed(this.#service, this.#log);
+  }
+
   async judge(request: FailoverRequest, details: RequestDetails): Promise<Verdict> {
     const call = callOf(request, details);
     if (call === undefined) return "proceed";
@@ -458,7 +464,8 @@ export class Watchdog implements OtherPgpools {
   }
 
   #showBackends(state: ClusterState): void {
-    this.#service.showBackends(viewOf(state, this.#isSearched));
+    const detached = detachmentOf(state, this.#leaders.detached);
+    this.#service.showBackends(viewOf(state, this.#isSearched, detached));
   }
 
   /** As the leader, tells the others that a failover begins or has ended. */

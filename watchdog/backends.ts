@@ -4,6 +4,7 @@
  */
 
 import { type BackendStatus, REQUEST_FLAGS } from "./bodies.ts";
+import type { BackendView } from "./node.ts";
 
 export type OwnBackends = {
   /** By node id, as in BackendStatus. A backend in quarantine has the status 3. */
@@ -50,6 +51,12 @@ function primaryAfter(own: OwnBackends, leader: Pick<BackendStatus, "primary">):
   const isLive = own.primary >= 0 && own.statuses[own.primary] !== DOWN;
   return leader.primary < 0 && isLive ? own.primary : leader.primary;
 }
+
+/** Whether the failover of a primary has begun between these two views. */
+export const isNewDetachment = (
+  { status: before }: BackendView,
+  { status }: BackendView,
+): boolean => status.detached !== undefined && status.detached.node !== before.detached?.node;
 
 /** The backends that the leader's pgpool attaches again when the quorum changes. */
 export const attachAfterQuorum = (

@@ -279,13 +279,21 @@ export type BackendStatus = {
   /** -1 none, -2 not looked for yet. */
   readonly primary: number;
   readonly nodeName: string;
+  /** Set during the failover of the primary. Pgpool-II and earlier releases neither send nor read it. */
+  readonly detached?: DetachedPrimary;
 };
+
+export type DetachedPrimary = { readonly node: number; readonly byOperator: boolean };
+
+export const isDown = (status: number | undefined): boolean => status === 3;
 
 export const encodeBackendStatus = (status: BackendStatus): Uint8Array =>
   writeJson({
     BackendNodeStatusList: status.statuses,
     PrimaryNodeId: status.primary,
     NodeName: status.nodeName,
+    DetachedPrimaryId: status.detached?.node,
+    DetachedByOperator: status.detached && Number(status.detached.byOperator),
   });
 
 export const decodeBackendStatus = (bytes: Uint8Array): BackendStatus | undefined => {
@@ -293,15 +301,22 @@ export const decodeBackendStatus = (bytes: Uint8Array): BackendStatus | undefine
     statuses: fields.ints("BackendNodeStatusList"),
     primary: fields.int("PrimaryNodeId"),
     nodeName: fields.text("NodeName"),
+    ...(fields.has("DetachedPrimaryId") && {
+      detached: {
+        node: fields.int("DetachedPrimaryId"),
+        byOperator: fields.flag("DetachedByOperator"),
+      },
+    }),
   }));
   if (status === undefined) return undefined;
-  const { statuses, primary } = status;
+  const { statuses, primary, detached } = status;
   const isReadable =
     statuses.length > 0 &&
     statuses.length <= NODES_MAX &&
     statuses.every((each) => each >= 0 && each <= 3) &&
     primary >= -2 &&
-    primary < statuses.length;
+    primary < statuses.length &&
+    (detached === undefined || isDown(statuses[detached.node]));
   return isReadable ? status : undefined;
 };
 

@@ -5,6 +5,7 @@
  * answers to the node's own messages.
  */
 
+import { showBackends } from "./detachment.ts";
 import { ask, askFollowLock, dropOldVotes, reportStatus } from "./ipc_requests.ts";
 import type { Remote, Watchdog, WatchdogEffect, WatchdogEvent, WatchdogRules } from "./node.ts";
 import { sendBeacon, settleCommands } from "./outcomes.ts";
@@ -84,7 +85,7 @@ function happen(turn: Turn, event: WatchdogEvent): void {
       );
       return;
     case "backends":
-      node.backends = event.view;
+      showBackends(turn, event.view);
       return;
     case "client_count":
       node.clientCount = event.count;

@@ -91,6 +91,8 @@ export type ClusterView = {
   readonly isFollowing: boolean;
   /** The name of a node that may have let clients in during this pgpool's recovery of a backend. */
   readonly recoveryDoubt: string | undefined;
+  /** After this leader has detached the primary: the names of the nodes that may still use it. */
+  readonly uninformed: readonly string[];
 };
 
 export class HostSide {

@@ -131,7 +131,7 @@ export type Command = {
 };
 
 export type CommandPurpose =
-  | { readonly kind: "request_info" | "stand" | "declare" | "join" | "beacon" }
+  | { readonly kind: "request_info" | "stand" | "declare" | "join" | "beacon" | "detachment" }
   | {
       readonly kind: "failover" | "leader_data" | "recovery" | "recovery_check";
       readonly client: number;
@@ -232,6 +232,10 @@ export type WatchdogNode = {
   beaconAt: number;
   promise: { readonly to: number; readonly until: number } | undefined;
   backends: BackendView;
+  /** The leader's message about a detached primary, which is answered when this pgpool has left that. */
+  unconfirmed:
+    | { readonly leader: number; readonly id: number; readonly backend: number }
+    | undefined;
   /** The present or last online recovery of this node. */
   recovery: OwnRecovery | undefined;
   /** The present or last online recovery of another node. */
@@ -388,6 +392,7 @@ export function initialWatchdog(rules: WatchdogRules, now: number): Watchdog {
       quarantined: [],
       quarantinedPrimary: undefined,
     },
+    unconfirmed: undefined,
     recovery: undefined,
     hold: undefined,
     clientCount: 0,

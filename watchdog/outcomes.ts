@@ -21,6 +21,8 @@ export function commandFinished(turn: Turn, { command, outcome }: Finished): voi
     case "recovery_check":
       finishForClient(turn, purpose, outcome);
       return;
+    case "detachment":
+      return;
     case "request_info":
       turn.meet("all have answered");
       return;

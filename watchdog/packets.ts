@@ -5,6 +5,7 @@
 
 import { isBackendStatusRequest } from "./bodies.ts";
 import { takeReply } from "./commands.ts";
+import { hearStatus } from "./detachment.ts";
 import { obey, receiveFailover, tellFollowLock } from "./ipc_requests.ts";
 import type { Postponed, Remote } from "./node.ts";
 import { commandFinished, sendBeacon } from "./outcomes.ts";
@@ -50,6 +51,8 @@ export function receive(turn: Turn, remote: Remote, id: number, message: Receive
       receiveRecovery(turn, remote, message.call, id);
       return;
     case "backend_status":
+      hearStatus(turn, remote, id, message.status);
+      return;
     case "failover_result":
       return;
     default:

@@ -8,13 +8,19 @@ import type { FailoverRequest } from "../core/cluster/failover.ts";
 import {
   type BackendNode,
   type ClusterState,
+  detachedPrimary,
   isLive,
   type NodeStatus,
   nodeId,
   STATUS_NUMBERS,
 } from "../core/cluster/state.ts";
 import { syncBackends } from "./backends.ts";
-import { type FailoverFunction, type FailoverResult, REQUEST_FLAGS } from "./bodies.ts";
+import {
+  type DetachedPrimary,
+  type FailoverFunction,
+  type FailoverResult,
+  REQUEST_FLAGS,
+} from "./bodies.ts";
 import type { BackendView } from "./node.ts";
 
 export type Call = {
@@ -46,6 +52,7 @@ export function callOf(request: FailoverRequest, details: RequestDetails): Call 
     case "adopt":
     case "succeed":
     case "find":
+    case "resume":
       return undefined;
   }
 }
@@ -77,6 +84,7 @@ export function requestsOf(
 
 /** Whether the request has been carried out according to the status in this pgpool. */
 export function isCarriedOut({ name, nodes, flags }: Call, state: ClusterState): boolean {
+  if (detachedPrimary(state) !== undefined) return false;
   const every = (holds: (node: BackendNode) => boolean) =>
     nodes.every((id) => state.nodes.some((node) => node.id === id && holds(node)));
   const isPromotion = name === "PROMOTE_BACKEND_REQUEST" || (flags & REQUEST_FLAGS.promote) !== 0;
@@ -134,15 +142,33 @@ const toldStatus = (status: NodeStatus): number =>
  * `isSearched`: whether the search for the primary has ended, so that a missing one means that there is
  * none.
  */
-export function viewOf(state: ClusterState, isSearched: boolean): BackendView {
+export function viewOf(
+  state: ClusterState,
+  isSearched: boolean,
+  detached?: DetachedPrimary,
+): BackendView {
   return {
     status: {
       statuses: state.nodes.map(({ status }) => toldStatus(status)),
       primary: state.primary ?? (isSearched ? -1 : -2),
+      ...(detached && { detached }),
     },
     quarantined: state.nodes.filter(({ status }) => status === "quarantine").map(({ id }) => id),
     quarantinedPrimary: state.quarantinedPrimary,
   };
+}
+
+/**
+ * The primary whose failover is under way. `heard` is the leader's word on it: only the pgpool that has
+ * detached a node knows whether an operator gave the order.
+ */
+export function detachmentOf(
+  state: ClusterState,
+  heard: DetachedPrimary | undefined,
+): DetachedPrimary | undefined {
+  const lost = detachedPrimary(state);
+  if (lost === undefined) return undefined;
+  return heard?.node === lost.id ? heard : { node: lost.id, byOperator: lost.isRetired === true };
 }
 
 /** A text that changes whenever the other pgpools need the new status. */
@@ -161,5 +187,8 @@ export function adoptionOf(
   };
   const sync = syncBackends(own, told, state.mode === "streaming_replication");
   const statuses = new Map(sync.statuses.map((status, id) => [nodeId(id), status]));
+  // This pgpool may have found the next primary already.
+  if (told.detached !== undefined && statuses.get(nodeId(sync.primary)) !== "waiting")
+    return { kind: "adopt", statuses, primary: undefined, isSearching: true, ongoing: "failover" };
   return { kind: "adopt", statuses, primary: sync.primary < 0 ? undefined : nodeId(sync.primary) };
 }

@@ -4,6 +4,7 @@
  */
 
 import { setTimeout as delay } from "node:timers/promises";
+import { uninformedNodes } from "./detachment.ts";
 import { stepWatchdog } from "./election.ts";
 import {
   type ClusterService,
@@ -196,6 +197,7 @@ export class WatchdogService implements ClusterService {
       quarantined: backends.quarantined,
       isFollowing: followLock.holder === "leader",
       recoveryDoubt: recoveryDoubt(this.#node),
+      uninformed: uninformedNodes(this.#node),
     };
   }
 

@@ -93,6 +93,8 @@ export interface OtherPgpools {
    * primary meanwhile.
    */
   follow(begins: boolean): Promise<void>;
+  /** Resolves when the other pgpools have stopped using the detached primary, or after a short time. */
+  awaitOthers(): Promise<void>;
   /** Whether another pgpool is running follow_primary_command. */
   readonly isFollowing: boolean;
   /**

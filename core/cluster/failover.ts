@@ -21,6 +21,7 @@ import {
   type Ongoing,
   primaryOrMain,
   replicates,
+  withNode,
 } from "./state.ts";
 import type { Succession } from "./succession.ts";
 
@@ -59,7 +60,11 @@ export type FailoverRequest =
       readonly primary: NodeId | undefined;
       /** The search for the next primary goes on elsewhere, so writes wait. */
       readonly isSearching?: boolean;
+      /** The leader's transition, which counts as under way here until the next request has ended. */
+      readonly ongoing?: Ongoing;
     }
+  /** Goes on with the failover of this primary, which an earlier leader has begun. */
+  | { readonly kind: "resume"; readonly node: NodeId; readonly byOperator: boolean }
   /** Others, such as Patroni, have changed the primary: see `Succession`. */
   | ({ readonly kind: "succeed" } & Succession)
   /**
@@ -100,6 +105,8 @@ export type FailoverEffect =
     }
   /** Writes pgpool_status. */
   | { readonly kind: "record" }
+  /** Waits until the other pgpools have stopped using the detached primary. */
+  | { readonly kind: "await_others" }
   /** Runs a shell command, and waits for its end. */
   | { readonly kind: "run"; readonly text: string }
   /**
@@ -158,6 +165,8 @@ export function* carryOut(
     }
     case "adopt":
       return yield* adopt(request, state);
+    case "resume":
+      return yield* resume(request, state, rules);
     case "succeed":
       return yield* succeed(request, state, rules);
     case "find":
@@ -202,6 +211,7 @@ function* degenerate({ nodes, state: before, rules, why, heir, byOperator }: Los
     ...(primaryLost ? { primary: { is: undefined }, quarantinedPrimary: { is: undefined } } : {}),
   };
   yield { kind: "record" };
+  if (primaryLost) yield { kind: "await_others" };
   const main = mainNode(state);
   if (main === undefined) yield log("failover: no valid backend node found");
   const mayBeSucceeded =
@@ -235,6 +245,27 @@ function* degenerate({ nodes, state: before, rules, why, heir, byOperator }: Los
   yield* conclude(primary);
   for (const node of lost) yield log(`=== Failover done. shutdown host ${placeOf(node)} ===`);
   return "done";
+}
+
+/**
+ * The earlier leader may have promoted a standby, and may still be doing so. An operator's order is not repeated,
+ * since it may have named another successor than this pgpool would choose.
+ */
+function* resume(
+  { node, byOperator }: Extract<FailoverRequest, { readonly kind: "resume" }>,
+  before: ClusterState,
+  rules: FailoverRules,
+): Steps<Outcome> {
+  if (before.primary !== undefined || before.nodes[node]?.status !== "down") return "nothing_to_do";
+  yield { kind: "change", ongoing: { is: "failover" } };
+  const { state, primary } = yield { kind: "find_primary" };
+  if (primary !== undefined || byOperator) {
+    yield* conclude(primary);
+    return "done";
+  }
+  const former = { ...withNode(state, node, { status: "up" }, 0), primary: node };
+  const why = "an earlier leader has not ended the failover";
+  return yield* degenerate({ nodes: [node], state: former, rules, why });
 }
 
 function* quarantine(nodes: readonly NodeId[], before: ClusterState, why: string): Steps<Outcome> {

@@ -36,6 +36,7 @@ export function refusalOf(
     case "adopt":
     case "succeed":
     case "find":
+    case "resume":
       return undefined;
   }
 }

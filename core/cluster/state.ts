@@ -123,6 +123,16 @@ export function settledPrimaryOrMain(state: ClusterState): NodeId | undefined {
   return state.ongoing === undefined && state.lostPrimary === undefined ? node : undefined;
 }
 
+/** The former primary while its failover is under way, and no other node has taken its place. */
+export function detachedPrimary({
+  nodes,
+  ongoing,
+  lostPrimary,
+}: ClusterState): BackendNode | undefined {
+  if (ongoing !== "failover") return undefined;
+  return nodes.find(({ id, status }) => id === lostPrimary && status === "down");
+}
+
 /** The role of a node, for SHOW pool_nodes. */
 export function roleOf(state: ClusterState, id: NodeId): NodeRole {
   if (hasPrimary(state)) return state.primary === id ? "primary" : "standby";

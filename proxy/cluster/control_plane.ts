@@ -122,6 +122,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
       judge: async (request, details) => (await otherPgpools?.judge(request, details)) ?? "proceed",
       leaderSince: () => otherPgpools?.leaderSince,
       follow: async (begins) => await otherPgpools?.follow(begins),
+      awaitOthers: async () => await otherPgpools?.awaitOthers(),
     });
     const healthLog = logOf(log, pid, "HEALTH_CHECK", "health_check");
     this.#health = new HealthChecks({

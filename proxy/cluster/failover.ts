@@ -47,6 +47,8 @@ export type FailoverPorts = {
   readonly leaderSince: () => number | undefined;
   /** Reports the beginning and the end of follow_primary_command. Never rejects. */
   readonly follow: (begins: boolean) => Promise<void>;
+  /** See OtherPgpools. */
+  readonly awaitOthers: () => Promise<void>;
 };
 
 export type RequestOptions = Partial<RequestDetails> & {
@@ -69,6 +71,7 @@ const IS_COMMON: { readonly [K in FailoverRequest["kind"]]: boolean } = {
   attach: true,
   promote: true,
   switchover: true,
+  resume: true,
   quarantine: false,
   restore: false,
   adopt: false,
@@ -289,7 +292,8 @@ export class Failover {
       this.#ports.log.write("ERROR", "internal error", { detail });
       return refused("internal error");
     } finally {
-      if (controller.state.ongoing !== undefined) controller.change({ ongoing: { is: undefined } });
+      const is = request.kind === "adopt" ? request.ongoing : undefined;
+      if (controller.state.ongoing !== is) controller.change({ ongoing: { is } });
     }
   }
 
@@ -305,6 +309,9 @@ export class Failover {
         break;
       case "record":
         controller.record();
+        break;
+      case "await_others":
+        await this.#ports.awaitOthers();
         break;
       case "run":
         await this.#ports.run(effect.text);
@@ -437,6 +444,7 @@ const WORDS: { readonly [K in FailoverRequest["kind"]]: string } = {
   adopt: "sync backend",
   succeed: "promote backend",
   find: "find primary",
+  resume: "resume failover",
 };
 
 const STOPPING = "pgpool is shutting down";

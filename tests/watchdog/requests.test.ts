@@ -76,6 +76,12 @@ describe("what another node carries out", () => {
   test.each<[string, Call, ClusterState, boolean]>([
     ["a detach, not yet", call("DEGENERATE_BACKEND_REQUEST"), state(0, "up", "up"), false],
     ["a detach", call("DEGENERATE_BACKEND_REQUEST"), state(0, "up", "down"), true],
+    [
+      "a detach of the primary, while the leader's failover goes on",
+      call("DEGENERATE_BACKEND_REQUEST"),
+      { ...state(undefined, "up", "down"), ongoing: "failover", lostPrimary: one },
+      false,
+    ],
     ["an attach, not yet", call("FAILBACK_REQUEST"), state(0, "up", "down"), false],
     ["an attach", call("FAILBACK_REQUEST"), state(0, "up", "waiting"), true],
     ["a promotion, not yet", call("PROMOTE_BACKEND_REQUEST"), state(0, "up", "up"), false],

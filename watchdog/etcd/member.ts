@@ -54,6 +54,7 @@ export type Purpose =
         | "publish"
         | "tidy"
         | "held"
+        | "informed"
         | "end";
     }
   | { readonly kind: "read" }
@@ -141,7 +142,7 @@ export type MemberNode = {
   changes: readonly number[];
   /** Whether this pgpool is running follow_primary_command. */
   follows: boolean;
-  /** Whether a failover is under way in this pgpool. The status of the backends is written afterwards. */
+  /** Whether a failover is under way in this pgpool. The status is written afterwards, unless it names a detached primary. */
   isMoving: boolean;
   hasNews: boolean;
   /**

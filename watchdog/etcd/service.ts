@@ -17,6 +17,7 @@ import type { IpcCommand } from "../ipc.ts";
 import { checkIdentity, clockShiftMs } from "../moving.ts";
 import type { Answer, BackendView } from "../node.ts";
 import { EtcdClient, type EtcdSettings } from "./client.ts";
+import { uninformedMembers } from "./detachment.ts";
 import {
   initialMember,
   type Member,
@@ -197,6 +198,7 @@ export class EtcdService implements ClusterService {
       quarantined: backends.quarantined,
       isFollowing: place !== undefined && store?.isFollowing === true && !this.isTrueLeader,
       recoveryDoubt: recovery?.doubt,
+      uninformed: uninformedMembers(this.#member, this.#options.rules().self.id),
     };
   }
 

@@ -3,11 +3,13 @@
  * out come the member as it is then and what is to be done. Its states are in `MEMBER_TRANSITIONS` (step.ts).
  */
 
-import { NO_SECRETS } from "../bodies.ts";
+import { isNewDetachment } from "../backends.ts";
+import { isDown, NO_SECRETS } from "../bodies.ts";
 import type { IpcCommand, ListedNode, NodeList } from "../ipc.ts";
 import { argumentOf, CLUSTER_COMMANDS, effectOf, FOLLOW_LOCK } from "../ipc_requests.ts";
 import type { BackendView } from "../node.ts";
 import { stateNumber } from "../states.ts";
+import { confirmDetachment } from "./detachment.ts";
 import {
   confirmRecovery,
   endRecovery,
@@ -123,6 +125,7 @@ function settle(step: Step): void {
   watchOwnRecovery(step, store);
   takeOrders(step, store);
   publish(step, store);
+  confirmDetachment(step, store);
   tidy(step, store);
 }
 
@@ -248,8 +251,7 @@ function ask(step: Step, client: number, command: IpcCommand): void {
       return;
     case "failover_indication":
       node.isMoving = command.begins;
-      // Without the last leader's status it would write an old one over that.
-      if (!command.begins && step.isLeader) node.hasNews = step.isInformed || isWriting(step);
+      if (!command.begins) noteNews(step);
       step.answer(client, {
         kind: "failover_result",
         result: step.isLeader ? "PROCEED" : "NOT_ALLOWED",
@@ -361,25 +363,31 @@ function nodeList(step: Step, id: number): NodeList {
 
 // ---------------------------------------------------------------- backends
 
-const DOWN = 3;
-
-function showBackends({ node }: Step, view: BackendView): void {
+function showBackends(step: Step, view: BackendView): void {
+  const { node } = step;
   const before = node.backends.status.statuses;
+  if (isNewDetachment(node.backends, view)) noteNews(step);
   node.backends = view;
   if (node.state === "JOINING" || node.state === "STANDBY") return; // the leader counts
   node.changes = view.status.statuses.map((status, id) => {
-    const isChanged = (status === DOWN) !== (before[id] === DOWN);
+    const isChanged = isDown(status) !== isDown(before[id]);
     return (node.changes[id] ?? 0) + (isChanged ? 1 : 0);
   });
+}
+
+/** Without the last leader's status the leader would write an old one over that. */
+function noteNews(step: Step): void {
+  if (step.isLeader) step.node.hasNews = step.isInformed || isWriting(step);
 }
 
 /** The record in etcd may be this leader's own, the answer to which has not arrived yet. */
 const isWriting = (step: Step): boolean => step.node.hasNews || step.isPending("publish");
 
-/** The leader writes the status of the backends after each failover. */
+/** The leader writes the status of the backends after each failover, and when it has detached the primary. */
 function publish(step: Step, store: Store): void {
   const { node, rules } = step;
-  if (!step.isLeader || !node.hasNews || node.isMoving || step.isPending("publish")) return;
+  const canWait = node.isMoving && node.backends.status.detached === undefined;
+  if (!step.isLeader || !node.hasNews || canWait || step.isPending("publish")) return;
   if (!isMine(step, store.leader)) return;
   node.hasNews = false;
   if (store.backends !== undefined && isAlike(store.backends, node)) {
@@ -395,6 +403,7 @@ function publish(step: Step, store: Store): void {
 
 const isAlike = (told: BackendsRecord, { backends: { status }, changes }: MemberNode): boolean =>
   told.primary === status.primary &&
+  told.detached?.node === status.detached?.node &&
   told.statuses.length === status.statuses.length &&
   status.statuses.every(
     (own, id) =>
@@ -431,8 +440,9 @@ function tellBackends(step: Step, client: number, store: Store | undefined): voi
     node.adopted = backends.modified;
     node.changes = backends.changes;
     node.hasNews = false; // this pgpool's own status is older
-    const { statuses, nodeName } = backends;
+    const { statuses, nodeName, detached } = backends;
     const primary = isFromBefore(step, store) ? NO_PRIMARY : backends.primary;
-    step.answer(client, { kind: "backend_status", status: { statuses, primary, nodeName } });
+    const status = { statuses, primary, nodeName, ...(detached && { detached }) };
+    step.answer(client, { kind: "backend_status", status });
   }
 }

@@ -56,6 +56,7 @@ export const KEYS = {
   following: "following",
   node: (id: number) => `nodes/${id}`,
   held: (id: number) => `held/${id}`,
+  informed: (id: number) => `informed/${id}`,
   votes: (question: string) => `votes/${question}`,
   order: (id: string) => `orders/${id}`,
   command: (id: string) => `commands/${id}`,
@@ -87,6 +88,8 @@ export type BackendsRecord = BackendStatus & {
   /** By backend, how often it has been detached and attached: a vote is about one of these times. */
   readonly changes: readonly number[];
 };
+/** A pgpool has left the detached primary that the record of the backends named at this revision. */
+export type InformedRecord = { readonly revision: number };
 /** A failover with enough votes, which the leader has to carry out. */
 export type OrderRecord = {
   /** As the votes were written down; undefined in an order of an earlier version. */
@@ -114,6 +117,7 @@ export type Store = {
   readonly isFollowing: boolean;
   readonly nodes: readonly Kept<NodeRecord>[];
   readonly held: readonly Kept<HeldRecord>[];
+  readonly informed: readonly Kept<InformedRecord>[];
   readonly votes: readonly Kept<VoteObject>[];
   readonly orders: readonly Kept<OrderRecord>[];
   readonly commands: readonly Kept<CommandRecord>[];
@@ -137,6 +141,7 @@ export function storeOf({ revision, entries }: Contents): Store {
     isFollowing: entries.some(({ key }) => key === KEYS.following),
     nodes: all("nodes/"),
     held: all("held/"),
+    informed: all("informed/"),
     votes: all("votes/"),
     orders: all("orders/"),
     commands: all("commands/"),

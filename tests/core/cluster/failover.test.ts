@@ -105,6 +105,8 @@ function told(
         primary = found === undefined ? undefined : nodeId(found);
         break;
       }
+      case "await_others":
+        break;
       case "find_successor":
         primary = successor === undefined ? undefined : nodeId(successor);
         break;

@@ -19,6 +19,8 @@ class Desk {
   searches = 0;
   now = 0;
   verdict: Verdict = "proceed";
+  /** Resolves when the other pgpools have left a detached primary. */
+  others = Promise.resolve();
   leaderSince: number | undefined;
   readonly motions: RequestDetails[] = [];
   readonly controller: Controller;
@@ -71,6 +73,7 @@ class Desk {
       },
       leaderSince: () => this.leaderSince,
       follow: async (begins) => void this.said.push(begins ? "follow begins" : "follow ends"),
+      awaitOthers: () => this.others,
     });
   }
 
@@ -93,6 +96,52 @@ const detachOf = (...nodes: number[]): FailoverRequest => ({
   kind: "detach",
   nodes: nodes.map((id): NodeId => nodeId(id)),
   why: "",
+});
+
+describe("the failover of a primary among several pgpools", () => {
+  const decided = { decided: true };
+  const statuses = new Map([[nodeId(0), "down"] as const]);
+  const adoption = { kind: "adopt", statuses, primary: undefined } as const;
+  const begun = { ...adoption, isSearching: true, ongoing: "failover" } as const;
+
+  test("failover_command waits for the others", async () => {
+    const desk = new Desk({ failover_command: "%d" });
+    const { promise, resolve } = Promise.withResolvers<void>();
+    desk.others = promise;
+    void desk.detach(0);
+    await settled();
+    expect([desk.statuses, desk.runs.length]).toEqual(["down waiting waiting", 0]);
+    resolve();
+    await settled();
+    expect(desk.runs).toHaveLength(1);
+  });
+
+  test("the leader's failover is under way here until its next status, even one without a primary", async () => {
+    const desk = new Desk({ failover_command: "%d" });
+    await desk.failover.request(begun, decided);
+    expect(desk.controller.state).toMatchObject({ ongoing: "failover", lostPrimary: 0 });
+    await desk.failover.request(adoption, decided);
+    expect(desk.controller.state).toMatchObject({ ongoing: undefined, lostPrimary: undefined });
+    expect(desk.runs).toEqual([]);
+  });
+
+  test.each<[string, boolean, number | undefined, readonly string[]]>([
+    ["uses a standby that was promoted", false, 2, []],
+    ["repeats a failover by votes", false, undefined, ["0 0 0 1"]],
+    ["does not repeat an operator's order", true, undefined, []],
+  ])("the next leader %s", async (_, byOperator, promoted, commands) => {
+    const desk = new Desk({ failover_command: "%d %P %M %m" });
+    await desk.failover.request(begun, decided);
+    desk.primary = promoted;
+    void desk.failover.request({ kind: "resume", node: nodeId(0), byOperator }, decided);
+    await settled();
+    expect(desk.runs.map(({ text }) => text)).toEqual([...commands]);
+    desk.primary ??= 1;
+    await desk.endRun();
+    for (const wake of desk.pauses.splice(0)) wake();
+    await settled();
+    expect(desk.controller.state).toMatchObject({ primary: desk.primary, ongoing: undefined });
+  });
 });
 
 describe("the queue of transitions", () => {

@@ -147,6 +147,7 @@ class World {
       judge: async () => "proceed",
       leaderSince: () => undefined,
       follow: async () => {},
+      awaitOthers: async () => {},
     });
     this.health = new HealthChecks({
       factsOf: (node) => this.#healthFacts(node),

@@ -1,0 +1,141 @@
+/** The leader detaches a primary, and failover_command takes its time: what the other pgpools do meanwhile. */
+// No second run: a client may commit on the former primary.
+import { expect } from "bun:test";
+import { rmSync, writeFileSync } from "node:fs";
+import { EtcdMembers } from "./etcd.ts";
+import { type Config, pcp, primaryOf, script } from "./failover_stage.ts";
+import { eventually, Postgres, RawClient, Scope, superuser, testNeeding } from "./harness.ts";
+import { WatchdogCluster, type WatchdogNode } from "./watchdog_cluster.ts";
+
+const tests = {
+  watchdog: await testNeeding("postgres", "dist/pgpool"),
+  etcd: await testNeeding("postgres", "dist/pgpool", "etcd"),
+};
+type Store = keyof typeof tests;
+
+async function storeConfig(scope: Scope, store: Store): Promise<Config> {
+  if (store === "watchdog") return {};
+  const { endpoints } = await EtcdMembers.startQuick(scope);
+  return { wd_store: "etcd", wd_etcd_endpoints: endpoints };
+}
+
+/** Only the leader's word tells of a new primary, and failover_command runs until `endCommand`. */
+async function stage(scope: Scope, store: Store) {
+  const primary = await Postgres.create(scope);
+  await primary.sql("CREATE TABLE t (n int)");
+  const standby = await primary.createStandby();
+  const spare = await primary.createStandby();
+  const mark = `${scope.dir}/held`;
+  const holdCommand = () => writeFileSync(mark, "");
+  const endCommand = () => rmSync(mark, { force: true });
+  holdCommand();
+  const failover = script(scope, "failover", `while test -e ${mark}; do sleep 0.05; done`);
+  const cluster = await WatchdogCluster.create(scope, {
+    backends: [primary, standby, spare],
+    config: {
+      ...(await storeConfig(scope, store)),
+      sr_check_period: 0,
+      health_check_max_retries: 0,
+    },
+    configOf: (id) => ({ failover_command: `${failover.path} ${id} %d %P %M %m` }),
+  });
+  scope.defer(endCommand);
+  await cluster.telling(() => cluster.start());
+  const leader = await cluster.untilAgreed();
+  const others = cluster.nodes.filter((node) => node !== leader);
+  const connect = async ({ pgpool }: WatchdogNode) => {
+    const client = await RawClient.login(pgpool.tcp, { user: superuser, database: "test" });
+    scope.defer(() => client.destroy());
+    return client;
+  };
+  const untilCalls = (count: number) =>
+    eventually(() => failover.calls().split("\n").length > count, undefined, {
+      deadlineMs: 60_000,
+    });
+  const command = { failover, untilCalls, holdCommand, endCommand };
+  return { primary, standby, spare, cluster, leader, others, connect, ...command };
+}
+
+const insert = "INSERT INTO t VALUES (1)";
+const count = "SELECT count(*) FROM t";
+
+/** Asks clients that are connected, since a log-in waits for the end of the failover. */
+async function untilDown(clients: readonly RawClient[], node: number): Promise<void> {
+  for (const client of clients) {
+    await eventually(
+      () => client.rows("SHOW pool_nodes"),
+      ({ [node]: { status } = {} }) => status === "down",
+    );
+  }
+}
+
+async function untilPrimary(nodes: readonly WatchdogNode[], wanted: number): Promise<void> {
+  for (const { pgpool } of nodes) {
+    const isWanted = (id: number | undefined) => id === wanted;
+    await eventually(() => primaryOf(pgpool), isWanted, { deadlineMs: 60_000 });
+  }
+}
+
+for (const store of ["watchdog", "etcd"] as const) {
+  tests[store](
+    `${store}: clients of the others leave a detached primary at once, and wait for the next one`,
+    async () => {
+      await using scope = new Scope();
+      const { primary, standby, cluster, leader, others, ...staged } = await stage(scope, store);
+      await cluster.telling(async () => {
+        const open = await Promise.all(others.map(staged.connect));
+        const idle = await Promise.all(others.map(staged.connect));
+        for (const client of open) await client.rows(`BEGIN; ${insert}`);
+        const order = pcp(leader.pgpool, "promote_node", "1", "-s");
+        await staged.untilCalls(1);
+        // On a busy machine the leader may have given up waiting for them.
+        const isLate = leader.pgpool.log().includes("may still use the detached primary");
+        if (isLate) await untilDown(idle, 0);
+        for (const client of open)
+          expect((await client.query("COMMIT")).errors).toMatchObject([{ C: "57P01" }]);
+        const writes = Promise.all([
+          ...idle.map((client) => client.rows(insert)),
+          ...others.map(async (node) => await (await staged.connect(node)).rows(insert)),
+        ]);
+        await standby.promote();
+        staged.endCommand();
+        await writes;
+        expect(await order).toMatchObject({ code: 0 });
+        expect([await primary.value(count), await standby.value(count)]).toEqual(["0", "4"]);
+        expect(staged.failover.calls()).toBe(`${leader.id} 0 0 0 1\n`);
+
+        // The leader dies during an operator's order. The next one runs no command, and finds the primary.
+        staged.holdCommand();
+        const lostOrder = pcp(leader.pgpool, "detach_node", "1");
+        await staged.untilCalls(2);
+        await untilDown(idle, 1);
+        await leader.pgpool.kill();
+        await lostOrder;
+        await staged.spare.promote();
+        await untilPrimary(others, 2);
+        expect(staged.failover.calls()).toBe(`${leader.id} 0 0 0 1\n${leader.id} 1 1 1 2\n`);
+      });
+    },
+    180_000,
+  );
+}
+
+tests.watchdog(
+  "the next leader repeats a failover on which the pgpools had agreed, if nobody was promoted",
+  async () => {
+    await using scope = new Scope();
+    const { primary, standby, cluster, leader, others, ...staged } = await stage(scope, "watchdog");
+    await cluster.telling(async () => {
+      await primary.stop("immediate");
+      await staged.untilCalls(1);
+      await leader.pgpool.kill();
+      await staged.untilCalls(2);
+      const next = await cluster.untilAgreed(others.map(({ id }) => id));
+      await standby.promote();
+      staged.endCommand();
+      await untilPrimary(others, 1);
+      expect(staged.failover.calls()).toBe(`${leader.id} 0 0 0 1\n${next.id} 0 0 0 1\n`);
+    });
+  },
+  180_000,
+);
