@@ -4,7 +4,7 @@
  * using servers that it loses.
  */
 import type { OtherPgpools, RequestDetails, Verdict } from "../core/cluster/control.ts";
-import type { FailoverRequest } from "../core/cluster/failover.ts";
+import type { FailoverRequest } from "../core/cluster/failover_request.ts";
 import type { StatusStore } from "../proxy/cluster/controller.ts";
 
 export class FailoverDecisions implements OtherPgpools {

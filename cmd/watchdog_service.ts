@@ -6,7 +6,7 @@
 import { randomInt } from "node:crypto";
 import { hostname, type as systemName } from "node:os";
 import type { OtherPgpools, Quiesced, RequestDetails, Verdict } from "../core/cluster/control.ts";
-import type { FailoverRequest } from "../core/cluster/failover.ts";
+import type { FailoverRequest } from "../core/cluster/failover_request.ts";
 import { RecoveryFailed } from "../core/cluster/recovery.ts";
 import { type ClusterState, nodeId } from "../core/cluster/state.ts";
 import type { Config } from "../core/config/schema.ts";

@@ -1,6 +1,6 @@
 /** Decides what a pgpool does when the leader falls silent during the failover of the primary. */
 
-import type { FailoverRequest } from "../core/cluster/failover.ts";
+import type { FailoverRequest } from "../core/cluster/failover_request.ts";
 import { nodeId } from "../core/cluster/state.ts";
 import type { DetachedPrimary } from "./bodies.ts";
 

@@ -4,7 +4,7 @@
  */
 
 import type { RequestDetails } from "../core/cluster/control.ts";
-import type { FailoverRequest } from "../core/cluster/failover.ts";
+import type { FailoverRequest } from "../core/cluster/failover_request.ts";
 import {
   type BackendNode,
   type ClusterState,

@@ -4,7 +4,7 @@
  * the way in which the control plane asks the other pgpools of a watchdog cluster; cmd/ implements it.
  */
 
-import type { FailoverRequest } from "./failover.ts";
+import type { FailoverRequest } from "./failover_request.ts";
 import type { NodeHealth } from "./health.ts";
 import type { ClusterState, NodeId } from "./state.ts";
 

@@ -13,7 +13,7 @@ import type {
   OtherPgpools,
   PromoteOptions,
 } from "../../core/cluster/control.ts";
-import type { FailoverRequest } from "../../core/cluster/failover.ts";
+import type { FailoverRequest } from "../../core/cluster/failover_request.ts";
 import type { HealthFacts, NodeHealth } from "../../core/cluster/health.ts";
 import {
   type BackendNode,

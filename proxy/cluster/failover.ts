@@ -8,11 +8,11 @@ import {
   carryOut,
   type FailoverEffect,
   type FailoverFacts,
-  type FailoverRequest,
   type FailoverRules,
   type FollowRun,
   type LostPrimary,
 } from "../../core/cluster/failover.ts";
+import type { FailoverRequest } from "../../core/cluster/failover_request.ts";
 import { REFUSALS } from "../../core/cluster/outcome.ts";
 import { isSameRequest, mayUndo, nodesOf, refusalOf } from "../../core/cluster/refusals.ts";
 import {

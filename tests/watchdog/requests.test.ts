@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
 import type { RequestDetails } from "../../core/cluster/control.ts";
-import type { FailoverRequest } from "../../core/cluster/failover.ts";
+import type { FailoverRequest } from "../../core/cluster/failover_request.ts";
 import { type ClusterState, type NodeStatus, nodeId } from "../../core/cluster/state.ts";
 import {
   type Call,

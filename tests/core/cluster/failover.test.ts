@@ -2,9 +2,9 @@ import { describe, expect, test } from "bun:test";
 import {
   carryOut,
   type FailoverEffect,
-  type FailoverRequest,
   type FailoverRules,
 } from "../../../core/cluster/failover.ts";
+import type { FailoverRequest } from "../../../core/cluster/failover_request.ts";
 import { isSameRequest, refusalOf } from "../../../core/cluster/refusals.ts";
 import {
   type ClusteringMode,

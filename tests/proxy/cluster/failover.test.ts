@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
 import type { OrderResult, RequestDetails, Verdict } from "../../../core/cluster/control.ts";
-import type { FailoverRequest } from "../../../core/cluster/failover.ts";
+import type { FailoverRequest } from "../../../core/cluster/failover_request.ts";
 import { type NodeId, nodeId } from "../../../core/cluster/state.ts";
 import { loadConfig } from "../../../core/config/load.ts";
 import type { Log } from "../../../core/ports.ts";
