@@ -95,10 +95,11 @@ const BASE_TYPE =
 
 /**
  * An SQL expression of type text, for a SELECT that may have other columns. All names have their schema. It
- * works with the catalogs of PostgreSQL 9.6 and later, the earlier of which lack some columns.
+ * works with the catalogs of PostgreSQL 9.6 and later, the earlier of which lack some columns. With `mayLock` it may
+ * wait for a lock on the table.
  */
-export function columnsSql(table: WrittenTable, encoding: string): string {
-  const sql = tablesSql(table);
+export function columnsSql(table: WrittenTable, encoding: string, mayLock = true): string {
+  const sql = tablesSql(table, mayLock);
   return encoding === UTF8 ? sql : inHexIf(allowsEscapes(encoding), sql);
 }
 
@@ -120,13 +121,17 @@ export function tablesNamed({ schema, name }: RelationName): string {
   );
 }
 
-function tablesSql(table: WrittenTable): string {
+function tablesSql(table: WrittenTable, mayLock: boolean): string {
   const { schema, encodedNames } = table;
   const meant =
     encodedNames && `, ARRAY[${encodedNames.map(nameLiteral).join(", ")}]::pg_catalog.name[]`;
   const attribute = (field: string) =>
     `COALESCE(pg_catalog.to_json(a) OPERATOR(pg_catalog.->>) '${field}', '')`;
-  const text = `pg_catalog.substring(pg_catalog.pg_get_expr(${DEFAULT_TREE}, a.attrelid), '${TIME_OR_SEQUENCE}')`;
+  // pg_get_expr() locks the table that it is given, and needs one only for a generated column.
+  const printed = mayLock
+    ? `pg_catalog.pg_get_expr(${DEFAULT_TREE}, a.attrelid)`
+    : `CASE WHEN ${attribute("attgenerated")} OPERATOR(pg_catalog.=) '' THEN pg_catalog.pg_get_expr(${DEFAULT_TREE}, 0) END`;
+  const text = `pg_catalog.substring(${printed}, '${TIME_OR_SEQUENCE}')`;
   const column =
     "pg_catalog.json_build_array(a.attname, pg_catalog.format_type(a.atttypid, a.atttypmod), " +
     `${text}, ${attribute("attgenerated")}, ${attribute("attidentity")}, t.typcategory, ` +

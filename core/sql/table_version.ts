@@ -33,18 +33,32 @@ export function versionSql(table: RelationName): string {
 const isUpdated = (catalog: string, row: string): string =>
   `pg_catalog.currtid2('pg_catalog.${catalog}', ${row}.ctid) OPERATOR(pg_catalog.<>) ${row}.ctid`;
 
-/** An SQL condition: another transaction has created or changed the table, or a domain of it, since this one's snapshot. */
-export function changedSinceSnapshotSql({ schema, name }: RelationName): string {
+/** to_regclass() finds the table that the name means now, whatever the isolation level is. */
+function presentOid({ schema, name }: RelationName): string {
   const parts = schema === undefined ? [name] : [schema, name];
   const quoted = parts.map((part) => `pg_catalog.quote_ident(${nameLiteral(part)})`);
-  const present = `pg_catalog.to_regclass(pg_catalog.concat_ws('.', ${quoted.join(", ")}))::pg_catalog.oid`;
+  return `pg_catalog.to_regclass(pg_catalog.concat_ws('.', ${quoted.join(", ")}))::pg_catalog.oid`;
+}
+
+/** An SQL condition: this transaction has the lock that it takes when it creates the table or alters its columns. */
+export const isLockedHereSql = (table: RelationName): string =>
+  "EXISTS (SELECT 1 FROM pg_catalog.pg_locks AS l WHERE l.pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid() " +
+  `AND l.mode OPERATOR(pg_catalog.=) 'AccessExclusiveLock' AND l.relation OPERATOR(pg_catalog.=) ${presentOid(table)})`;
+
+/**
+ * An SQL condition: another transaction has created or changed the table, or a domain of it, since this one's snapshot.
+ * It is false for a temporary table.
+ */
+export function changedSinceSnapshotSql(table: RelationName): string {
+  const present = presentOid(table);
   const updates = [
     isUpdated("pg_class", "c"),
     isUpdated("pg_attribute", "a"),
     isUpdated("pg_type", "t"),
   ];
+  const isChanged = `c.relpersistence OPERATOR(pg_catalog.<>) 't' AND (${updates.join(" OR ")})`;
   return (
-    `COALESCE((SELECT pg_catalog.bool_or(${updates.join(" OR ")}) FROM pg_catalog.pg_class AS c ` +
+    `COALESCE((SELECT pg_catalog.bool_or(${isChanged}) FROM pg_catalog.pg_class AS c ` +
     "JOIN pg_catalog.pg_attribute AS a ON a.attrelid OPERATOR(pg_catalog.=) c.oid " +
     "JOIN pg_catalog.pg_type AS t ON t.oid OPERATOR(pg_catalog.=) a.atttypid " +
     `WHERE c.oid OPERATOR(pg_catalog.=) ${present}), ${present} IS NOT NULL)`

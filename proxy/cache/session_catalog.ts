@@ -147,6 +147,11 @@ export class SessionCatalog implements CatalogLookups {
     return this.#redefined || this.#shared.generation !== generation;
   }
 
+  /** Whether the present transaction has changed definitions. */
+  get hasRedefined(): boolean {
+    return this.#redefined;
+  }
+
   /** Whether other sessions may have changed definitions since the transaction's snapshot. */
   get othersMayHaveRedefined(): boolean {
     return this.#snapshotGeneration !== this.#shared.generation;

@@ -44,6 +44,54 @@ for (const [title, [definitions, change]] of Object.entries(changes))
     }),
   );
 
+const withDefault = "CREATE TABLE t (i int, a timestamptz DEFAULT now())";
+const domain = "CREATE DOMAIN d AS int";
+const changeDomain = "ALTER DOMAIN d SET DEFAULT 1";
+
+/** The definitions before the snapshot, another client's change behind it, and what the transaction does before its write. */
+const ownChanges = {
+  truncated: [withDefault, setDefault, "TRUNCATE t"],
+  locked: [
+    `${withDefault}; ALTER TABLE t ADD g int GENERATED ALWAYS AS (i + 1) STORED`,
+    setDefault,
+    "LOCK t",
+  ],
+  altered: [
+    "CREATE TABLE t (i int)",
+    "ALTER TABLE t ADD b int",
+    `ALTER TABLE t ADD a timestamptz ${later}`,
+  ],
+  created: [domain, changeDomain, `CREATE TABLE t (i d, a timestamptz ${later})`],
+} as const;
+
+for (const [title, [definitions, change, own]] of Object.entries(ownChanges))
+  snapshotTest(`a changed table that the transaction has ${title} gets one time`, () =>
+    withReplicas(async ({ pgpool, nodes }) => {
+      await pgpool.sql(definitions);
+      const client = await connect(pgpool.tcp);
+      await client.during(async () => {
+        await run(client, begin, "SELECT 1");
+        await pgpool.sql(change);
+        await run(client, own, insert, "COMMIT");
+      });
+      const [first, second] = await valuesOn(nodes, "SELECT max(a) FROM t WHERE a > now()");
+      expect(first).not.toBeNull();
+      expect(second).toBe(first);
+    }),
+  );
+
+snapshotTest("a temporary table does not get the columns of the table that it hides", () =>
+  withReplicas(async ({ pgpool }) => {
+    await pgpool.sql(`${domain}; ${withDefault}`);
+    const client = await connect(pgpool.tcp);
+    await client.during(async () => {
+      await run(client, "CREATE TEMP TABLE t (i d)", begin, "SELECT 1");
+      await pgpool.sql(changeDomain);
+      await run(client, insert, "COMMIT", "DROP TABLE t");
+    });
+  }),
+);
+
 snapshotTest("the present columns are read with the session's search_path and encoding", () =>
   withReplicas(async ({ pgpool, nodes }) => {
     await pgpool.sql(`CREATE TABLE 表 (i int); CREATE SCHEMA x CREATE TABLE 表 (i int)`);

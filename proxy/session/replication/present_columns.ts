@@ -3,11 +3,11 @@
  * definitions. So the columns of a table that has changed since the snapshot are read on another connection.
  */
 import { inHex, withNamesFor } from "../../../core/sql/any_encoding.ts";
-import type { RelationName } from "../../../core/sql/parse_tree.ts";
 import { literal } from "../../../core/sql/quoting.ts";
-import { changedSinceSnapshotSql } from "../../../core/sql/table_version.ts";
+import { columnsSql } from "../../../core/sql/table_columns.ts";
+import { changedSinceSnapshotSql, isLockedHereSql } from "../../../core/sql/table_version.ts";
+import type { WrittenTable } from "../../../core/sql/written_table.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
-import { catalogSql } from "../../cache/catalog_sql.ts";
 import type { CatalogQuestion } from "../../routing/catalog_lookups.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup, Row } from "./replica_group.ts";
@@ -20,9 +20,14 @@ const settingsSql = settings
   .map((name) => inHex(name === "role" ? "CURRENT_USER" : `pg_catalog.current_setting('${name}')`))
   .join(", ");
 
-/** The values of these settings if the table has changed, and otherwise an empty text. */
-const settingsIfChangedSql = (table: RelationName): string =>
-  `SELECT CASE WHEN ${changedSinceSnapshotSql(table)} THEN pg_catalog.concat_ws(',', ${settingsSql}) ELSE '' END`;
+/**
+ * The values of these settings if the table has changed, and otherwise an empty text. That is also the value when this
+ * transaction may have created or altered the table, as another connection would not see that.
+ */
+function settingsIfChangedSql(table: WrittenTable, hasRedefined: boolean): string {
+  const unlessOwn = hasRedefined ? ` AND NOT ${isLockedHereSql(table)}` : "";
+  return `SELECT CASE WHEN ${changedSinceSnapshotSql(table)}${unlessOwn} THEN pg_catalog.concat_ws(',', ${settingsSql}) ELSE '' END`;
+}
 
 function restoringSql(told: string): string {
   const values = told.split(",");
@@ -60,17 +65,17 @@ export class PresentColumns {
     questions: readonly CatalogQuestion[],
     values: Values,
   ): Script<Row | undefined> {
-    const { encoding } = this.#host.router;
+    const { encoding, catalog } = this.#host.router;
     const present = [...values];
     for (const [at, question] of questions.entries()) {
       if (question.kind !== "columns") continue;
       if (main.lost) return undefined;
-      const sql = settingsIfChangedSql(question.relation);
+      const sql = settingsIfChangedSql(question.relation, catalog.hasRedefined);
       const changed = yield* this.#group.askRow(main, withNamesFor(encoding, sql));
       if (changed === undefined || changed.error !== undefined) return changed;
       const told = changed.values?.[0];
       if (!told) continue;
-      const columns = yield* this.#askApart(main, question, restoringSql(told));
+      const columns = yield* this.#askApart(main, question.relation, restoringSql(told));
       if (columns instanceof Error)
         return { values: undefined, error: serializationFailure(columns) };
       present[at] = columns;
@@ -79,9 +84,10 @@ export class PresentColumns {
   }
 
   /** The answer comes in hex digits, so that it has the bytes which the session's own connection would give. */
-  *#askApart(main: Replica, question: CatalogQuestion, setUp: string): Script<string | Error> {
+  *#askApart(main: Replica, table: WrittenTable, setUp: string): Script<string | Error> {
     const { router, replication } = this.#host;
-    const answer = catalogSql([question], false, false, router.encoding);
+    // The session itself may hold a lock on the table, or make another client wait for one.
+    const answer = withNamesFor(router.encoding, columnsSql(table, router.encoding, false));
     const sql = `SELECT pg_catalog.encode(pg_catalog.convert_to((${answer}), pg_catalog.pg_client_encoding()), 'hex')`;
     let outcome: string | Error = "";
     this.isAwaited = true;
