@@ -2,6 +2,7 @@
  * Whether a session may read pg_proc. A query that names this catalog fails without that privilege, whichever branch it
  * takes, and so does the client's transaction. So the privilege is asked first, once for a database in which all users have it.
  */
+import type { SettingChange } from "../../core/sql/tree_findings.ts";
 import type { DatabaseFacts } from "./database_facts.ts";
 
 export const procAnswers = { all: "@a", own: "@o", denied: "@d" } as const;
@@ -13,9 +14,15 @@ export const procAccessSql =
   `CASE WHEN ${isGranted("'public'")} THEN '${procAnswers.all}' ` +
   `WHEN ${isGranted("CURRENT_USER")} THEN '${procAnswers.own}' ELSE '${procAnswers.denied}' END`;
 
+/** A computed name may be that of the role. */
+const mayBeRole = ({ name }: SettingChange): boolean =>
+  name === undefined || name === "role" || name === "session_authorization";
+
 export class ProcAccess {
   readonly #database: DatabaseFacts;
   #own: boolean | undefined;
+  /** The transaction has changed the role, which its end may undo. */
+  #hasChangedRole = false;
 
   constructor(database: DatabaseFacts) {
     this.#database = database;
@@ -32,6 +39,18 @@ export class ProcAccess {
     this.#database.allReadProc = code === procAnswers.all;
     if (code !== procAnswers.all) this.#own = code === procAnswers.own;
     return true;
+  }
+
+  /** A statement has changed these settings. Another role may have other privileges. */
+  noteChanges(changes: readonly SettingChange[]): void {
+    if (!changes.some(mayBeRole)) return;
+    this.#own = undefined;
+    this.#hasChangedRole = true;
+  }
+
+  transactionEnded(): void {
+    if (this.#hasChangedRole) this.#own = undefined;
+    this.#hasChangedRole = false;
   }
 
   /** A question has failed, perhaps because the privilege was revoked or the role has changed. */

@@ -439,6 +439,7 @@ export class SessionCatalog implements CatalogLookups {
     if (!inTransaction && facts.statement.kind === "transaction") this.transactionEnded();
     if (inTransaction && mayImportSnapshot(facts)) this.#snapshotGeneration = undefined;
     this.#noteTwoPhase(facts);
+    this.procAccess.noteChanges(facts.settingChanges);
     if (facts.statement.kind === "create_temp_table") this.#found = "some";
     if (this.#discardsTemporaries && discardsAll(facts.statement)) this.temporariesPossible = false;
     this.noteRedefinitions(facts, inTransaction);
@@ -479,6 +480,7 @@ export class SessionCatalog implements CatalogLookups {
   /** ReadyForQuery has the status "idle": a transaction has ended. */
   transactionEnded(): void {
     if (this.#isUnanswered) this.procAccess.doubt();
+    this.procAccess.transactionEnded();
     this.#isUnanswered = false;
     this.#snapshotGeneration = this.#answeredGeneration;
     this.#transaction = undefined;

@@ -12,7 +12,7 @@ import {
   testNeeding,
   withCluster,
 } from "./harness.ts";
-import { codesOf, run, valuesOn, withReplicas } from "./replicated_stage.ts";
+import { codesOf, connect, run, valuesOn, withReplicas } from "./replicated_stage.ts";
 
 const procTest = await testNeeding("dist/pgpool", "postgres");
 
@@ -41,6 +41,24 @@ procTest("with a standby such a user reads tables there, and views on the primar
     });
     expect(standbys[0]?.log()).toContain("TABLE t LIMIT 7");
     await pgpool.sql("SELECT ceil(1)");
+  });
+});
+
+procTest("the privilege is that of the session's present role", async () => {
+  const postgres = { settings: { log_statement: "all" } };
+  const pgpool = { config: { backend_weight0: 0 } };
+  await withCluster({ standbys: 1, postgres, pgpool }, async ({ pgpool, primary, standbys }) => {
+    await pgpool.sql(`${definitions}; ${revoke}`);
+    await standbys[0]?.catchUpWith(primary);
+    const client = await connect(pgpool.tcp);
+    await client.during(async () => {
+      await run(client, "SELECT abs(1)", "SET ROLE app", "SELECT sign(1)");
+      await run(client, "RESET ROLE", "SELECT floor(1)");
+      await run(client, "BEGIN", "SET LOCAL ROLE app", "SELECT ceil(1)", "COMMIT");
+      await run(client, "SELECT round(1)");
+    });
+    for (const sql of ["SELECT floor(1)", "SELECT round(1)"])
+      expect(standbys[0]?.log()).toContain(sql);
   });
 });
 
