@@ -3,8 +3,23 @@
 
 import { expect } from "bun:test";
 import { speaking } from "./encoded_client.ts";
-import { RawClient, testNeeding } from "./harness.ts";
-import { codesOf, connect, run, sharedReplicas, valuesOn } from "./replicated_stage.ts";
+import {
+  cString,
+  eventually,
+  frame,
+  gatherResult,
+  RawClient,
+  superuser,
+  testNeeding,
+} from "./harness.ts";
+import {
+  codesOf,
+  connect,
+  run,
+  sharedReplicas,
+  valuesOn,
+  withReplicas as withOwnReplicas,
+} from "./replicated_stage.ts";
 
 const snapshotTest = await testNeeding("dist/pgpool", "postgres");
 const withReplicas = sharedReplicas("x");
@@ -121,4 +136,30 @@ snapshotTest("without a further connection only the write to a changed table fai
       await run(client, "ROLLBACK", begin, "SELECT 1", insert, "COMMIT");
     });
   }),
+);
+
+snapshotTest("the write goes on when the main node is lost during the further log-in", () =>
+  withOwnReplicas(
+    2,
+    { failover_on_backend_shutdown: true },
+    async ({ pgpool, nodes: [main, other] }) => {
+      await pgpool.sql(plain);
+      const parameters = { options: "-c post_auth_delay=2", application_name: "slow" };
+      const login = { user: superuser, database: "test", parameters };
+      await RawClient.session(pgpool.tcp, login, async (client) => {
+        await run(client, begin, "SELECT 1");
+        await pgpool.sql(setDefault);
+        client.send(frame("Q", cString(insert)));
+        await eventually(
+          async () => main?.log().match(/connection authorized.*=slow/g)?.length,
+          (logIns) => logIns === 2,
+        );
+        await main?.stop("immediate");
+        expect(codesOf(gatherResult(await client.until("Z")))).toEqual([]);
+        await run(client, "COMMIT");
+      });
+      expect(await other?.value("SELECT count(*) FROM t WHERE a > now()")).toBe("1");
+    },
+    { log_connections: "on" },
+  ),
 );

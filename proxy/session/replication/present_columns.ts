@@ -76,8 +76,12 @@ export class PresentColumns {
       const told = changed.values?.[0];
       if (!told) continue;
       const columns = yield* this.#askApart(main, question.relation, restoringSql(told));
-      if (columns instanceof Error)
+      if (main.lost) return undefined;
+      if (columns instanceof Error) {
+        // The other connection may be the first to notice that the server is gone.
+        if ((yield* this.#group.askRow(main, "SELECT 1")) === undefined) return undefined;
         return { values: undefined, error: serializationFailure(columns) };
+      }
       present[at] = columns;
     }
     return { values: present, error: undefined };
@@ -98,6 +102,8 @@ export class PresentColumns {
       this.#host.wake();
     });
     yield "columns";
+    // A node may have been lost meanwhile, which must leave the cluster before the others get the write.
+    yield "answers";
     return outcome;
   }
 }
