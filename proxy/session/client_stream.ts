@@ -46,6 +46,8 @@ export interface MessageReader {
   hasRest?(end: number): boolean;
   /** The first `size` bytes belong to that rest. */
   passRest?(size: number, isLast: boolean): void;
+  /** This message is ignored, as its segment has failed. */
+  skipped?(bytes: Uint8Array, at: number, end: number): void;
   /** Whether the first message of these chunks belongs to a BEGIN that waits for a connection. */
   waitingBegin?(chunks: readonly Uint8Array[]): WaitingBegin;
 }

@@ -160,7 +160,10 @@ export class Session implements HandledSession {
     const { expects } = requests;
     if (expects !== "request") {
       if (expects === "nothing") return false;
-      if (expects === "sync" && type !== 0x53 && type !== 0x58) return true;
+      if (expects === "sync" && type !== 0x53 && type !== 0x58) {
+        requests.skipped?.(bytes, at, end);
+        return true;
+      }
       if (expects === "data" && !copyTypes.includes(type)) return requests.misplaced(type, at, end);
     }
     switch (type) {

@@ -93,6 +93,34 @@ describe.each([
     expect(stage.store.rows).toBe(1);
   });
 
+  describe.each(["before", "behind"])("the primary is lost %s the requests", (when) => {
+    function play(first: string) {
+      const { stage, say } = inTransaction(nodes, shares);
+      say('P "b" BEGIN | S');
+      if (when === "before") lose(stage);
+      stage.say(bytesOf(`${run("COMMIT")} | ${first} | S | ${run(write)} | S | Q ${write}`));
+      if (when === "behind") lose(stage);
+      stage.settle();
+      replacePrimary(stage);
+      say("Q ROLLBACK");
+      return stage;
+    }
+
+    test.each([run("BEGIN"), `B "" "b" | E "" | ${run(write)}`, "Q BEGIN"])(
+      "no write is committed behind %j, which the error of a COMMIT skips",
+      (begin) => {
+        const stage = play(begin);
+        expect(stage.ended).toBeUndefined();
+        expect(stage.store.rows).toBe(0);
+      },
+    );
+
+    test("a transaction that is skipped as a whole does not concern the next requests", () => {
+      const stage = play(["BEGIN", write, "ROLLBACK"].map(run).join(" | "));
+      expect(Buffer.from(stage.seen).toString()).not.toContain("25P02");
+    });
+  });
+
   test("a Sync behind an answered ROLLBACK needs no primary", () => {
     const { say, told } = afterLoss(nodes, shares);
     const chunks = [`${run("ROLLBACK")} | H`, "S"];

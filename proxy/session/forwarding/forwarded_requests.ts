@@ -37,7 +37,7 @@ import { Segment } from "./segment.ts";
 import { SimpleQueries } from "./simple_queries.ts";
 import { flush, sync } from "./sync.ts";
 import { Unanswered } from "./unanswered.ts";
-import { beginIn, type WaitingBegin } from "./waiting_begin.ts";
+import { beginIn, skippedIn, type WaitingBegin } from "./waiting_begin.ts";
 
 export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionContext {
   readonly #session: HandledSession;
@@ -275,6 +275,12 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   flushMessage(_: Uint8Array, at: number, end: number): boolean {
     return flush(this, at, end);
+  }
+
+  skipped(bytes: Uint8Array, at: number, end: number): void {
+    if (!this.primaryLink.lost) return;
+    const facts = skippedIn(bytes.subarray(at, end), this.router, this.#extended.names);
+    if (facts !== undefined) this.#losses.skipped(facts);
   }
 
   functionCall(_: Uint8Array, at: number, end: number): boolean {

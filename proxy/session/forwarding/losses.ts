@@ -6,7 +6,7 @@
  * unless more was lost than the transaction.
  */
 import { emptyMap, ownMap } from "../../../core/shared_empty.ts";
-import type { Leaves } from "../../../core/sql/facts.ts";
+import type { Leaves, StatementFacts } from "../../../core/sql/facts.ts";
 import { IDLE, IN_TRANSACTION, type NodeLink, nobody } from "../due_response.ts";
 import type { SessionContext, SessionEnd } from "../ports.ts";
 import type { Lost } from "./due_order.ts";
@@ -174,6 +174,11 @@ export class Losses {
     session.nodeDrained(); // the lost node may be the one that was too slow
     if (saidGoodbye) session.ports.saidGoodbye(link);
     else lostServer.begin();
+  }
+
+  /** An error of the lost primary has made the session skip this statement. */
+  skipped(facts: StatementFacts): void {
+    this.#lostServer?.skipped(facts);
   }
 
   #heardInstead(link: NodeLink, bytes: Uint8Array): void {

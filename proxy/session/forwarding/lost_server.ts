@@ -66,6 +66,11 @@ export class LostServer extends EmulatedServer {
     this.schedule();
   }
 
+  /** This statement of the present request does not run, as an error has come before it. */
+  skipped(facts: StatementFacts): void {
+    this.#expectsBlock = !mayEnd(facts) && (this.#expectsBlock || begins(facts));
+  }
+
   protected answerTo(due: DueResponse): Uint8Array | undefined {
     if (this.#state === "waiting") return undefined;
     if (this.#inTransaction === undefined) {
@@ -134,9 +139,9 @@ export class LostServer extends EmulatedServer {
     const fails = this.#fails(due);
     const answer = fails ? this.#failure(due) : rolledBack;
     if (endingOf(due) === undefined) return answer;
-    this.#inTransaction = this.#expectsBlock = false;
+    this.#inTransaction = false;
     if (fails) return answer;
-    this.#halfDone = false;
+    this.#halfDone = this.#expectsBlock = false;
     // The rest of the segment is another transaction, which the next primary can run.
     if (this.link.inSegment && this.link.queue.size === 1) this.#loss.closeSegment();
     return answer;
@@ -186,7 +191,7 @@ export class LostServer extends EmulatedServer {
       // The Execute of a statement may still come while its segment is open.
       const mayRun = due.kind === "Query" || due.kind === "Execute" || this.link.inSegment;
       if (facts !== undefined && mayRun) {
-        this.#expectsBlock = !mayEnd(facts) && (this.#expectsBlock || begins(facts));
+        this.skipped(facts);
         this.#mayHaveEnded ||= mayEnd(facts);
       }
     }

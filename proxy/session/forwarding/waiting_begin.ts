@@ -1,6 +1,6 @@
 /**
- * A BEGIN that waits for a connection may be refused. Drivers do not expect that, and send the next requests behind it,
- * which would then be committed one by one.
+ * A BEGIN that waits for a connection may be refused, and a lost server's error may skip one. Drivers do not expect that, and
+ * send the next requests behind it, which would then be committed one by one.
  */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
@@ -19,6 +19,8 @@ const CHUNKS_MAX = 64;
 
 /** A text with these first letters is no BEGIN or START TRANSACTION, and need not be decoded. */
 const otherCommand = /^(?!be|st)[a-z]/i;
+/** With these it is no COMMIT, END, ROLLBACK, ABORT or PREPARE TRANSACTION either. */
+const neitherBeginNorEnd = /^(?!be|st|co|en|ro|ab|pr)[a-z]/i;
 
 /** A long query string may not be analysed, so its first word decides. It is looked for in so many bytes. */
 const FIRST_WORD_WITHIN = 4096;
@@ -44,6 +46,19 @@ export function beginIn(
   return "alone";
 }
 
+/** Facts that tell whether a skipped message would have begun or ended a transaction. */
+export function skippedIn(
+  message: Uint8Array,
+  router: SessionRouter,
+  names: ClientNames,
+): StatementFacts | undefined {
+  const [type] = message;
+  // The Parse of the unnamed statement may have been skipped too, so that the session knows an older one.
+  const bindsNamed = type === FRONTEND.Bind && message[endOfText(message, 5, message.length) + 1];
+  if (!bindsNamed && type !== FRONTEND.Parse && type !== FRONTEND.Query) return undefined;
+  return firstStatementIn(message, router, names, neitherBeginNorEnd);
+}
+
 /** The session has not checked these lengths yet. */
 const endOfMessage = (bytes: Uint8Array, at: number): number =>
   at + 1 + Math.max(4, int32(bytes, at + 1));
@@ -63,6 +78,7 @@ function firstStatementIn(
   bytes: Uint8Array,
   router: SessionRouter,
   names: ClientNames,
+  ignored = otherCommand,
 ): StatementFacts | undefined {
   const end = endOfMessage(bytes, 0);
   if (end > bytes.length) return undefined;
@@ -74,7 +90,7 @@ function firstStatementIn(
   switch (type) {
     case FRONTEND.Query:
     case FRONTEND.Parse:
-      if (otherCommand.test(text(bytes, from, Math.min(from + 2, to)))) return undefined;
+      if (ignored.test(text(bytes, from, Math.min(from + 2, to)))) return undefined;
       return router.facts(router.sqlIn(bytes, from, to));
     case FRONTEND.Bind:
       return names.statements.parsed(text(bytes, from, to))?.facts;
