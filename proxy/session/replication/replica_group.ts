@@ -264,10 +264,11 @@ export class ReplicaGroup {
   }
 
   /** These nodes have parsed or run the statement. Behind a write all nodes have looked at data. */
-  noteRead({ statement }: StatementFacts, replicas: readonly Replica[]): void {
+  noteRead({ statement, endsWithin }: StatementFacts, replicas: readonly Replica[]): void {
     const transaction = this.#transaction;
     if (replicas.length > 1 || !transaction.hasBegun || transaction.wroteData) return;
-    transaction.hasReadAlone ||= statement.kind === "select";
+    // The last node runs a query string alone, whose read may belong to a transaction that has ended.
+    transaction.hasReadAlone ||= statement.kind === "select" && !endsWithin;
   }
 
   /**
