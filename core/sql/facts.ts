@@ -386,13 +386,14 @@ const cursorTags: ReadonlySet<string> = new Set([
   "ClosePortalStmt",
 ]);
 
-/** `first` is the first of these statements. psqlODBC asks for the isolation level behind its settings. */
+/** `first` is the first of these statements. psqlODBC asks for the isolation level behind its SETs. */
 function areOnlySettings(all: readonly TaggedNode[], first: Statement): boolean {
   const isRollback = endOf(first) === "rollback" && !isChained(first);
   const { tag, node = absent } = all.at(-1) ?? {};
   const asksLevel =
     tag === "VariableShowStmt" && textField(node, "name") === "transaction_isolation";
   const settings = all.slice(isRollback ? 1 : 0, asksLevel ? -1 : undefined);
+  if (asksLevel && settings.some((each) => each.tag !== "VariableSetStmt")) return false;
   return settings.length > 0 && settings.every(concernsSession);
 }
 

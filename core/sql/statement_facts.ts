@@ -35,7 +35,8 @@ export type StatementFacts = ReplicatedFacts & {
   readonly isAnalysed: boolean;
   /**
    * Whether the text has several statements that all change only the session, so that each node needs them:
-   * the settings of a driver, or the reset of a pooled connection, which may begin with ROLLBACK.
+   * the settings of a driver, or the reset of a pooled connection, which may begin with ROLLBACK. Behind SETs it may end
+   * with SHOW transaction_isolation.
    */
   readonly onlySettings: boolean;
   /** RESET ALL is among them. */

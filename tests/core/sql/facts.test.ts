@@ -169,6 +169,9 @@ describe("several statements", () => {
     ["ROLLBACK AND CHAIN; RESET ALL", false],
     ["COMMIT; RESET ALL", false],
     ["RESET ALL; ROLLBACK", false],
+    ["SET a.b TO 1; SHOW transaction_isolation", true],
+    ["ROLLBACK; SHOW transaction_isolation", false],
+    ["SELECT set_config('a.b', '1', false); SHOW transaction_isolation", false],
   ])("%s is settings alone: %s", (sql, only) => {
     expect(parser.facts(sql).onlySettings).toBe(only);
   });
