@@ -39,8 +39,11 @@ const callArguments = [0, 1, 2, 3, 4].reduce(
 export const LOCAL_SETTING =
   String.raw`set_config\s*\(${callArguments},\s*true\s*(?:::\s*\w+\s*)?\)|` +
   String.raw`set\s+(?:local(?=\s)|(?:constraints|transaction)(?=\s+[\w"]))`;
-/** The beginning of an UPDATE or ALTER that is put together from strings, up to its SET. PostgreSQL reads this too. */
-export const SET_CLAUSE = String.raw`'\s*(?:update|alter)\s[^;]{0,200}\|\|\s*'\s*set\s`;
+/**
+ * The beginning of an UPDATE or ALTER that is put together from strings, up to its SET. PostgreSQL reads this too. It is
+ * slow with a limit on the characters, so the quotes are limited.
+ */
+export const SET_CLAUSE = String.raw`'\s*(?:update|alter)\s[^;']*(?:'[^;']*){0,10}\|\|\s*'\s*set\s`;
 const notLasting = new RegExp(`${LOCAL_SETTING}|${SET_CLAUSE}`, "gi");
 
 /** Whether the code of a DO block seems to change a setting beyond its transaction. */
