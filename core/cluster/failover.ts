@@ -69,6 +69,8 @@ export type FailoverEffect =
   | { readonly kind: "find_primary"; readonly lost?: LostPrimary }
   /** Asks once whether others have promoted a successor of `lost`, which `facts.primary` returns. */
   | { readonly kind: "find_successor"; readonly lost: NodeId }
+  /** Asks once whether this detached node may be a primary again. Then `facts.primary` returns it. */
+  | { readonly kind: "ask_former"; readonly node: NodeId }
   /** Runs these commands one after the other, and does not wait for their end. */
   | { readonly kind: "follow"; readonly runs: readonly FollowRun[] };
 
@@ -83,7 +85,7 @@ export type LostPrimary = {
 /** The reply to each effect. */
 export type FailoverFacts = {
   readonly state: ClusterState;
-  /** The result of find_primary and find_successor. */
+  /** The result of find_primary, find_successor and ask_former. */
   readonly primary: NodeId | undefined;
 };
 
@@ -202,7 +204,8 @@ function* degenerate({ nodes, state: before, rules, why, heir, byOperator }: Los
 
 /**
  * The earlier leader may have promoted a standby, and may still be doing so. An operator's order is not repeated,
- * since it may have named another successor than this pgpool would choose.
+ * since it may have named another successor than this pgpool would choose. The votes may be hours old, so
+ * failover_command does not run beside a former primary that answers again.
  */
 function* resume(
   { node, byOperator }: Extract<FailoverRequest, { readonly kind: "resume" }>,
@@ -212,8 +215,22 @@ function* resume(
   if (before.primary !== undefined || before.nodes[node]?.status !== "down") return "nothing_to_do";
   yield { kind: "change", ongoing: { is: "failover" } };
   const { state, primary } = yield { kind: "find_primary" };
-  if (primary !== undefined || byOperator) {
+  if (byOperator) {
     yield* conclude(primary);
+    return "done";
+  }
+  // In logical replication each server calls itself a primary.
+  const streams = state.mode === "streaming_replication";
+  if (streams && primary !== undefined) {
+    yield* takeOver(primary, node);
+    return "done";
+  }
+  const mayPromote = streams && rules.failover_command !== "";
+  if (mayPromote && (yield { kind: "ask_former", node }).primary === node) {
+    const message = `the failover of node ${node} is not repeated, because it answers again`;
+    const detail = "Attach it if no standby is being promoted, or promote a standby.";
+    yield { kind: "log", severity: "WARNING", message, detail };
+    yield* conclude(undefined);
     return "done";
   }
   const former = { ...withNode(state, node, { status: "up" }, 0), primary: node };

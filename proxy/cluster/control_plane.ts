@@ -115,6 +115,10 @@ export class ControlPlane implements ClusterControl, EngineControl {
       pid,
       findPrimary: () => this.#streaming.findPrimary(),
       findSuccessor: (lost) => this.#streaming.findSuccessor(lost),
+      isBack: async (node) => {
+        const answer = this.#isSaidDown(node) ? undefined : await this.#streaming.answerOf(node);
+        return answer === "primary" || answer === "there";
+      },
       elect: async (lost) => (this.#leads ? await this.#promotion.elect(lost) : undefined),
       run: async (text) => void (await runCommand(text, log, this.#stop.signal)),
       pause,

@@ -34,6 +34,8 @@ export type FailoverPorts = {
   readonly findPrimary: () => Promise<NodeId | undefined>;
   /** Asks the live nodes once whether one of them was promoted in the place of this primary. */
   readonly findSuccessor: (lost: NodeId) => Promise<NodeId | undefined>;
+  /** Asks a detached node once whether its server runs, and not as a standby. */
+  readonly isBack: (node: NodeId) => Promise<boolean>;
   /** Tries once to promote a successor; undefined when that is not safe or has failed. */
   readonly elect: (lost: LostPrimary) => Promise<NodeId | undefined>;
   /** Runs a command of the configuration; never rejects. */
@@ -325,6 +327,9 @@ export class Failover {
         break;
       case "find_successor":
         primary = await this.#ports.findSuccessor(effect.lost);
+        break;
+      case "ask_former":
+        if (await this.#ports.isBack(effect.node)) primary = effect.node;
         break;
       case "follow":
         this.#follow(effect.runs);

@@ -106,6 +106,7 @@ function told(
         break;
       }
       case "await_others":
+      case "ask_former":
         break;
       case "find_successor":
         primary = successor === undefined ? undefined : nodeId(successor);

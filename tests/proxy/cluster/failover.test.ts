@@ -16,6 +16,8 @@ class Desk {
   readonly runs: { readonly text: string; end(): void }[] = [];
   readonly pauses: (() => void)[] = [];
   primary: number | undefined = 0;
+  /** Whether a detached primary answers again. */
+  isBack = false;
   searches = 0;
   now = 0;
   verdict: Verdict = "proceed";
@@ -42,7 +44,7 @@ class Desk {
     const store = { path: "s", read: () => undefined, write() {}, remove() {} };
     const { backends } = config;
     this.controller = new Controller({
-      mode: "streaming_replication",
+      mode: config.backend_clustering_mode,
       backends,
       store,
       log,
@@ -60,6 +62,7 @@ class Desk {
         return this.primary === undefined ? undefined : nodeId(this.primary);
       },
       findSuccessor: async () => undefined,
+      isBack: async () => this.isBack,
       elect: async () => undefined,
       run: (text) => new Promise((end) => void this.runs.push({ text, end })),
       pause: (_, signal) =>
@@ -141,6 +144,36 @@ describe("the failover of a primary among several pgpools", () => {
     for (const wake of desk.pauses.splice(0)) wake();
     await settled();
     expect(desk.controller.state).toMatchObject({ primary: desk.primary, ongoing: undefined });
+  });
+
+  async function resumed(desk: Desk, primary: number | undefined): Promise<Desk> {
+    await desk.failover.request(begun, decided);
+    desk.primary = primary;
+    void desk.failover.request({ kind: "resume", node: nodeId(0), byOperator: false }, decided);
+    await settled();
+    return desk;
+  }
+
+  test("the next leader runs no command beside a former primary that answers again", async () => {
+    const desk = new Desk({ failover_command: "%d" });
+    desk.isBack = true;
+    await resumed(desk, undefined);
+    expect([desk.statuses, desk.runs]).toEqual(["down waiting waiting", []]);
+    expect(desk.controller.state).toMatchObject({ primary: undefined, ongoing: undefined });
+  });
+
+  test("the next leader awaits the former primary as a standby of the one that others promoted", async () => {
+    const { nodes, primary } = (await resumed(new Desk(), 2)).controller.state;
+    expect<unknown>([primary, nodes[0]?.isAwaited]).toEqual([2, true]);
+  });
+
+  test("the next leader does not take a subscriber for a promoted standby", async () => {
+    const desk = new Desk({
+      backend_clustering_mode: "logical_replication",
+      failover_command: "%d",
+    });
+    await resumed(desk, 1);
+    expect(desk.runs.map(({ text }) => text)).toEqual(["0"]);
   });
 });
 

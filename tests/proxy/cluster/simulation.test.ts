@@ -140,6 +140,7 @@ class World {
       pid: 1,
       findPrimary: () => this.#findPrimary(),
       findSuccessor: (lost) => this.#findSuccessor(lost),
+      isBack: async () => false,
       elect: (lost) => this.#elect(lost),
       run: (text) => this.#run(text),
       pause: (ms, signal) => this.time.sleep(ms, signal),
