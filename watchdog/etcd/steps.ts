@@ -440,8 +440,14 @@ function tellBackends(step: Step, client: number, store: Store | undefined): voi
     node.adopted = backends.modified;
     node.changes = backends.changes;
     node.hasNews = false; // this pgpool's own status is older
-    const { statuses, nodeName, detached } = backends;
-    const primary = isFromBefore(step, store) ? NO_PRIMARY : backends.primary;
+    const { statuses, nodeName } = backends;
+    const isOld = isFromBefore(step, store);
+    const primary = isOld ? NO_PRIMARY : backends.primary;
+    // The former primary may be starting too, so an old failover is not repeated, like an operator's order.
+    const detached = backends.detached && {
+      ...backends.detached,
+      ...(isOld && { byOperator: true }),
+    };
     const status = { statuses, primary, nodeName, ...(detached && { detached }) };
     step.answer(client, { kind: "backend_status", status });
   }

@@ -98,7 +98,7 @@ describe("an etcd that has lost what it knew", () => {
 
 describe("a pgpool that is started while no other one is there", () => {
   /** It has read in its pgpool_status that both backends are up. */
-  function startedAfter(statuses: readonly number[], discardsStatus = false): Alone {
+  function startedAfter(statuses: readonly number[], discardsStatus = false, more = {}): Alone {
     const alone = new Alone();
     alone.rules = { ...alone.rules, discardsStatus };
     const value = JSON.stringify({
@@ -106,6 +106,7 @@ describe("a pgpool that is started while no other one is there", () => {
       primary: 1,
       nodeName: "the last leader",
       changes: [1, 0],
+      ...more,
     });
     const put = { kind: "put", key: "backends", value, lease: undefined } as const;
     alone.etcd.answerTo({ kind: "write", conditions: [], changes: [put] });
@@ -124,6 +125,13 @@ describe("a pgpool that is started while no other one is there", () => {
       status: { statuses: [3, 2], primary: -1 },
     });
     expect(alone.member.store?.backends).toMatchObject({ nodeName: "the last leader" });
+  });
+
+  test("does not repeat the failover during which the last leader ended", () => {
+    const more = { primary: -1, detached: { node: 0, byOperator: false } };
+    expect(startedAfter([3, 2], false, more).of("answer").at(-1)?.answer).toMatchObject({
+      status: { statuses: [3, 2], detached: { node: 0, byOperator: true } },
+    });
   });
 
   test.each([
