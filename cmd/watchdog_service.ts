@@ -8,7 +8,7 @@ import { hostname, type as systemName } from "node:os";
 import type { OtherPgpools, Quiesced, RequestDetails, Verdict } from "../core/cluster/control.ts";
 import type { FailoverRequest } from "../core/cluster/failover_request.ts";
 import { RecoveryFailed } from "../core/cluster/recovery.ts";
-import { type ClusterState, nodeId } from "../core/cluster/state.ts";
+import { type ClusterState, type NodeId, nodeId } from "../core/cluster/state.ts";
 import type { Config } from "../core/config/schema.ts";
 import { ConfigError } from "../core/errors.ts";
 import type { Log, ProcessControl } from "../core/ports.ts";
@@ -382,6 +382,7 @@ export class Watchdog implements OtherPgpools {
   }
 
   async #judge(call: Call, details: RequestDetails): Promise<Verdict> {
+    const former = this.#server?.cluster.state.primary;
     for (let tries = 0; ; tries++) {
       const result = await this.#vote(call);
       const action = requesterAction(call.name, result);
@@ -398,7 +399,7 @@ export class Watchdog implements OtherPgpools {
           return "quarantine";
         case "wait":
           if (result !== "WILL_BE_DONE") return "open";
-          return await this.#awaitLeader(call, needsConfirmation(call, details));
+          return await this.#awaitLeader(call, former, needsConfirmation(call, details));
         case "retry":
         case "cancelled":
         case "refused":
@@ -474,9 +475,13 @@ export class Watchdog implements OtherPgpools {
   }
 
   /** Waits until the leader has carried it out and this node knows it, or until the time limit. */
-  async #awaitLeader(call: Call, mustConfirm: boolean): Promise<Verdict> {
+  async #awaitLeader(
+    call: Call,
+    former: NodeId | undefined,
+    mustConfirm: boolean,
+  ): Promise<Verdict> {
     const { cluster } = this.#server ?? {};
-    const isDone = () => cluster === undefined || isCarriedOut(call, cluster.state);
+    const isDone = () => cluster === undefined || isCarriedOut(call, cluster.state, former);
     const { recovery_timeout: seconds } = this.#options.config();
     const limitMs = mustConfirm ? seconds * 1000 : 0;
     const { promise: late, resolve } = Promise.withResolvers<"late">();

@@ -10,6 +10,7 @@ import {
   type ClusterState,
   detachedPrimary,
   isLive,
+  type NodeId,
   type NodeStatus,
   nodeId,
   STATUS_NUMBERS,
@@ -82,13 +83,24 @@ export function requestsOf(
   }
 }
 
-/** Whether the request has been carried out according to the status in this pgpool. */
-export function isCarriedOut({ name, nodes, flags }: Call, state: ClusterState): boolean {
+/**
+ * Whether the request has been carried out according to the status in this pgpool. `former` was the primary
+ * when the request was made.
+ */
+export function isCarriedOut(
+  { name, nodes, flags }: Call,
+  state: ClusterState,
+  former: NodeId | undefined,
+): boolean {
   if (detachedPrimary(state) !== undefined) return false;
+  const isSwitchover =
+    name === "DEGENERATE_BACKEND_REQUEST" && (flags & REQUEST_FLAGS.promote) !== 0;
+  // failover_command may promote another node than the named one, or none.
+  if (isSwitchover && former !== undefined && state.nodes[former]?.status === "down") return true;
   const every = (holds: (node: BackendNode) => boolean) =>
     nodes.every((id) => state.nodes.some((node) => node.id === id && holds(node)));
-  const isPromotion = name === "PROMOTE_BACKEND_REQUEST" || (flags & REQUEST_FLAGS.promote) !== 0;
-  if (isPromotion) return every(({ id }) => id === state.primary);
+  if (isSwitchover || name === "PROMOTE_BACKEND_REQUEST")
+    return every(({ id }) => id === state.primary);
   return every(name === "FAILBACK_REQUEST" ? isLive : ({ status }) => status === "down");
 }
 

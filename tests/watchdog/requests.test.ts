@@ -87,9 +87,22 @@ describe("what another node carries out", () => {
     ["a promotion, not yet", call("PROMOTE_BACKEND_REQUEST"), state(0, "up", "up"), false],
     ["a promotion", call("PROMOTE_BACKEND_REQUEST"), state(1, "down", "up"), true],
     ["a switchover", call("DEGENERATE_BACKEND_REQUEST", 21), state(1, "down", "up"), true],
+    ["a switchover, not yet", call("DEGENERATE_BACKEND_REQUEST", 21), state(0, "up", "up"), false],
+    [
+      "a switchover in which failover_command has promoted another node",
+      call("DEGENERATE_BACKEND_REQUEST", 21),
+      state(2, "down", "up", "up"),
+      true,
+    ],
+    [
+      "a switchover in which it has promoted none",
+      call("DEGENERATE_BACKEND_REQUEST", 21),
+      state(undefined, "down", "up"),
+      true,
+    ],
     ["an attach of no node there is", call("FAILBACK_REQUEST"), state(0, "up"), false],
   ])("%s", (_, asked, heard, done) => {
-    expect(isCarriedOut(asked, heard)).toBe(done);
+    expect(isCarriedOut(asked, heard, nodeId(0))).toBe(done);
   });
 
   test("an attachment and a graceful order are not taken for done without the leader's word", () => {
