@@ -44,8 +44,12 @@ export function concernsSession(raw: TaggedNode): boolean {
     case "ClosePortalStmt":
       return textField(raw.node, "portalname") === ""; // only CLOSE ALL: a single cursor is on one node
     case "SelectStmt": {
-      const { functions, tables, targets, locksRows, selectsInto } = findInTree(raw.node);
+      const { functions, tables, targets, locksRows, selectsInto, configured } = findInTree(
+        raw.node,
+      );
       if (locksRows || selectsInto || targets.length > 0) return false;
+      // A standby runs no statement while `serializable` is the default.
+      if (configured.some(({ name }) => name === "default_transaction_isolation")) return false;
       return (
         functions.some(({ name }) => settingFunctions.has(name)) &&
         functions.every(({ name }) => settingFunctions.has(name) || readsSettings.has(name)) &&

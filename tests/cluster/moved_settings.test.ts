@@ -293,6 +293,18 @@ for (const pool_mode of ["session", "transaction"])
   );
 
 test(
+  "a serializable default that set_config() makes among SETs fails no read",
+  withCluster(1, { backend_weight0: 0 }, ({ pgpool }) =>
+    RawClient.session(pgpool.tcp, login, async (client) => {
+      const call = "SELECT set_config('default_transaction_isolation', 'serializable', false)";
+      await say(client, [`${call}; SET app.tenant = 1`]);
+      for (const sql of ["SELECT 1", "BEGIN ISOLATION LEVEL READ COMMITTED", "SELECT 1", "COMMIT"])
+        expect([sql, (await client.query(sql)).errors]).toEqual([sql, []]);
+    }),
+  ),
+);
+
+test(
   "no read finds a SET whose commit has failed",
   withCluster(1, { backend_weight0: 0 }, async (team) => {
     const segment = ["INSERT INTO deferred VALUES (1), (1)", "SET work_mem = '7MB'"];
