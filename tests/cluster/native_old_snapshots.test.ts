@@ -43,20 +43,24 @@ const changes = {
   ],
 } as const;
 
+/** Another client makes `change` behind the snapshot. The transaction runs `own` before its INSERT. */
+const expectOneTime = (definitions: string, change: string, ...own: string[]) =>
+  withReplicas(async ({ pgpool, nodes }) => {
+    await pgpool.sql(definitions);
+    const client = await connect(pgpool.tcp);
+    await client.during(async () => {
+      await run(client, begin, "SELECT 1");
+      await pgpool.sql(change);
+      await run(client, ...own, insert, "COMMIT");
+    });
+    const [first, second] = await valuesOn(nodes, "SELECT max(a) FROM t WHERE a > now()");
+    expect(first).not.toBeNull();
+    expect(second).toBe(first);
+  });
+
 for (const [title, [definitions, change]] of Object.entries(changes))
   snapshotTest(`${title} behind the snapshot gives the same time on all nodes`, () =>
-    withReplicas(async ({ pgpool, nodes }) => {
-      await pgpool.sql(definitions);
-      const client = await connect(pgpool.tcp);
-      await client.during(async () => {
-        await run(client, begin, "SELECT 1");
-        await pgpool.sql(change);
-        await run(client, insert, "COMMIT");
-      });
-      const [first, second] = await valuesOn(nodes, "SELECT max(a) FROM t WHERE a > now()");
-      expect(first).not.toBeNull();
-      expect(second).toBe(first);
-    }),
+    expectOneTime(definitions, change),
   );
 
 const withDefault = "CREATE TABLE t (i int, a timestamptz DEFAULT now())";
@@ -81,18 +85,7 @@ const ownChanges = {
 
 for (const [title, [definitions, change, own]] of Object.entries(ownChanges))
   snapshotTest(`a changed table that the transaction has ${title} gets one time`, () =>
-    withReplicas(async ({ pgpool, nodes }) => {
-      await pgpool.sql(definitions);
-      const client = await connect(pgpool.tcp);
-      await client.during(async () => {
-        await run(client, begin, "SELECT 1");
-        await pgpool.sql(change);
-        await run(client, own, insert, "COMMIT");
-      });
-      const [first, second] = await valuesOn(nodes, "SELECT max(a) FROM t WHERE a > now()");
-      expect(first).not.toBeNull();
-      expect(second).toBe(first);
-    }),
+    expectOneTime(definitions, change, own),
   );
 
 snapshotTest("a temporary table does not get the columns of the table that it hides", () =>
