@@ -40,8 +40,9 @@ export function settingStatementsOf(
 const timeZoneCall = /^SELECT set_config\('TimeZone', ('[\w+\-/]+'), false\)$/;
 
 /**
- * Django sets the time zone of each connection by set_config(), which only the primary would run. Returns a text of several
- * settings with the same effect, so that all nodes get the call. Undefined for any other text.
+ * Django sets the time zone of each connection by set_config(), which only the primary would run. Returns that call with an equal
+ * SET behind it: its facts send the call to all nodes, and let a new connection get the zone. No server gets this text.
+ * Undefined for any other query.
  */
 export function withEqualSet(sql: string): string | undefined {
   const [, zone] = timeZoneCall.exec(sql) ?? [];

@@ -38,8 +38,7 @@ export class SimpleQueries {
     const session = this.#session;
     const sql = session.router.sqlIn(bytes, at + 5, end - 1);
     if (bytes[end - 1] !== 0) return session.violation(noEndOfText);
-    let facts = session.router.facts(sql);
-    if (facts.setsHere === "session") facts = session.router.facts(withEqualSet(sql) ?? sql);
+    const facts = this.#factsOf(sql);
     if (said === undefined) {
       if (facts.isPlain) {
         const outcome = this.#extended.plain.query(sql, facts, bytes, at, end);
@@ -55,6 +54,14 @@ export class SimpleQueries {
       if (cut !== undefined) return this.#runPart(cut, bytes);
     }
     return this.#run(sql, facts, said ?? sql, at, end, bytes);
+  }
+
+  /** Django's call for its time zone counts as a SET. */
+  #factsOf(sql: string): StatementFacts {
+    const { router } = this.#session;
+    const facts = router.facts(sql);
+    const equal = facts.setsHere === "session" ? withEqualSet(sql) : undefined;
+    return equal === undefined ? facts : router.facts(equal);
   }
 
   /** Sends the next part of a query string. The client's message in the chunk `bytes` waits until the last one is sent. */
