@@ -46,6 +46,10 @@ const lastingNames: ReadonlySet<string | undefined> = new Set([
 
 export const survivesResetAll = ({ name }: SettingChange): boolean => lastingNames.has(name);
 
+/** A computed name may be that of the role. */
+export const mayBeRole = ({ name }: SettingChange): boolean =>
+  name === undefined || name === "role" || name === "session_authorization";
+
 /** asyncpg turns `jit` off and on again by set_config() when it looks up a type. That setting changes no other result. */
 export const areOnlyJit = (changes: readonly SettingChange[]): boolean =>
   changes.length > 0 && changes.every(({ name }) => name === "jit");

@@ -2,6 +2,7 @@
  * Whether a session may read pg_proc. A query that names this catalog fails without that privilege, whichever branch it
  * takes, and so does the client's transaction. So the privilege is asked first, once for a database in which all users have it.
  */
+import { mayBeRole } from "../../core/sql/setting_changes.ts";
 import type { SettingChange } from "../../core/sql/tree_findings.ts";
 import type { DatabaseFacts } from "./database_facts.ts";
 
@@ -13,10 +14,6 @@ const isGranted = (role: string): string =>
 export const procAccessSql =
   `CASE WHEN ${isGranted("'public'")} THEN '${procAnswers.all}' ` +
   `WHEN ${isGranted("CURRENT_USER")} THEN '${procAnswers.own}' ELSE '${procAnswers.denied}' END`;
-
-/** A computed name may be that of the role. */
-const mayBeRole = ({ name }: SettingChange): boolean =>
-  name === undefined || name === "role" || name === "session_authorization";
 
 export class ProcAccess {
   readonly #database: DatabaseFacts;

@@ -6,7 +6,7 @@
 import type { NodeId } from "../../core/cluster/state.ts";
 import { emptyMap, emptySet, ownMap } from "../../core/shared_empty.ts";
 import type { SetsHere, StatementFacts, TransactionControl } from "../../core/sql/facts.ts";
-import { areOnlyJit } from "../../core/sql/setting_changes.ts";
+import { areOnlyJit, mayBeRole } from "../../core/sql/setting_changes.ts";
 import { discardsAll } from "../../core/sql/statement.ts";
 import type { CatalogLookups } from "./catalog_lookups.ts";
 import { ClientTransaction } from "./client_transaction.ts";
@@ -328,8 +328,8 @@ function noteResets(session: RoutingSession, facts: StatementFacts, inTransactio
 }
 
 /** A computed name may be that of the role. */
-const isRole = ({ name, isLocal }: StatementFacts["settingChanges"][number]): boolean =>
-  !isLocal && (name === undefined || name === "role" || name === "session_authorization");
+const isRole = (change: StatementFacts["settingChanges"][number]): boolean =>
+  !change.isLocal && mayBeRole(change);
 
 function noteObjects(session: RoutingSession, facts: StatementFacts, inTransaction: boolean): void {
   const { statement } = facts;
