@@ -219,10 +219,15 @@ describe("what a read depends on", () => {
       await using here = new Scope();
       const pgpool = await start(here, { read_consistency: "global", pool_mode });
       const clients = await Promise.all(Array.from({ length: 16 }, () => login(pgpool)));
-      // A SET in a transaction reaches only one of the standbys.
+      // A SET in a transaction reaches only one of the standbys. A local one leaves both fit for reads.
       const set = "SET DateStyle = 'German'";
+      const local = ["BEGIN", "SET TRANSACTION READ ONLY", "SET LOCAL search_path = b", "COMMIT"];
+      const talks = [
+        [set, ...local],
+        ["BEGIN", set, "COMMIT"],
+      ];
       for (const [at, each] of clients.entries())
-        for (const sql of at % 2 === 0 ? [set] : ["BEGIN", set, "COMMIT"]) await each.query(sql);
+        for (const sql of talks[at % 2] ?? []) await each.query(sql);
       await standbys[0]?.sql("SELECT pg_wal_replay_pause()");
       try {
         await clients[0]?.query("UPDATE t SET v = 1002");
