@@ -36,7 +36,7 @@ class NewClients {
   }
 }
 
-/** The listening sockets for SQL or for PCP. With a watchdog they are opened and shut more than once. */
+/** The listening sockets for SQL or for PCP. */
 export class ListenSockets {
   readonly clients = new NewClients();
   readonly #listen: (add: NewClients["add"]) => Promise<readonly Listener[]>;
@@ -50,15 +50,16 @@ export class ListenSockets {
     if (this.#listeners.length === 0) this.#listeners = await this.#listen(this.clients.add);
   }
 
-  async shut(): Promise<void> {
-    const listeners = this.#listeners;
-    this.#listeners = [];
-    await Promise.all(listeners.map((listener) => listener.close()));
+  /** Opens the sockets and closes them again. A client that connects in that moment is disconnected. */
+  async checkAddresses(): Promise<void> {
+    await closeAll(await this.#listen((conn) => conn.destroy()));
   }
 
   async close(): Promise<void> {
     this.clients.close();
-    await this.shut();
+    const listeners = this.#listeners;
+    this.#listeners = [];
+    await closeAll(listeners);
   }
 
   /** The sockets for another process that listens too; undefined when one of them cannot be shared. */
@@ -73,6 +74,10 @@ export class ListenSockets {
     this.#listeners = [];
     await Promise.all(listeners.map((listener) => listener.leave?.()));
   }
+}
+
+async function closeAll(listeners: readonly Listener[]): Promise<void> {
+  await Promise.all(listeners.map((listener) => listener.close()));
 }
 
 /** The addresses for SQL. @throws ConfigError when the group in unix_socket_group does not exist */

@@ -168,10 +168,10 @@ class Server {
     // This comes first, so that a start beside a running server fails before it changes any file.
     const addresses = addressesOf(config);
     const sockets = new ListenSockets((add) => openListeners(transport, addresses, add, log));
-    await sockets.open();
     // With a watchdog clients are refused until this pgpool has joined the cluster, so that they try another
     // one. In an upgrade the old process still serves them.
-    if (config.use_watchdog && this.#options.predecessor === undefined) await sockets.shut();
+    const joinsFirst = config.use_watchdog && this.#options.predecessor === undefined;
+    await (joinsFirst ? sockets.checkAddresses() : sockets.open());
     try {
       const pcpSockets = await openPcpSockets(transport, config, log);
       const http = new HttpService({

@@ -216,9 +216,14 @@ export class Pgpool {
    * Starts the program in the foreground and waits for its port. When it ends first, the error has its log.
    */
   async start(): Promise<void> {
+    const { use_watchdog: isWatched } = this.#options.config ?? {};
     await this.launch().untilReady(async () => {
-      const client = await RawClient.connect(this.tcp);
-      client.destroy();
+      // With a watchdog the port is open for a moment to check it, and then closed until the node has joined.
+      // PCP listens only after that moment.
+      if (isWatched === true && this.program.kind === "ours") {
+        (await RawClient.connect({ path: join(this.dir, `.s.PGSQL.${this.pcpPort}`) })).destroy();
+      }
+      (await RawClient.connect(this.tcp)).destroy();
       // This socket is created after the others.
       const isElsewhere = "unix_socket_directories" in (this.#options.config ?? {});
       return isElsewhere || existsSync(this.socketPath);
