@@ -11,7 +11,7 @@ import { IDLE, IN_TRANSACTION, type NodeLink, nobody } from "../due_response.ts"
 import type { SessionContext, SessionEnd } from "../ports.ts";
 import type { Lost } from "./due_order.ts";
 import { DIVERGED } from "./leaving_nodes.ts";
-import { connectionLost, LostServer } from "./lost_server.ts";
+import { connectionLost, isAnsweredBegin, LostServer } from "./lost_server.ts";
 import { isEndDue } from "./node_transactions.ts";
 
 /** The session whose connections are lost. */
@@ -163,7 +163,7 @@ export class Losses {
     const lostServer = new LostServer({
       link,
       why: message,
-      hasBegun: () => session.transaction.status !== "I",
+      hasBegun: () => session.transaction.status !== "I" || isAnsweredBegin(session.replies.at(0)),
       hasSentMore: () => session.stream.hasUnhandled || session.ports.isHeld === true,
       closeSegment: () => session.segment.close(),
       deliver: (bytes) => this.#heardInstead(link, bytes),

@@ -208,6 +208,13 @@ export class LostServer extends EmulatedServer {
   }
 }
 
+/** Whether the lost primary has executed this BEGIN. The session does not know that before the other nodes have answered. */
+export function isAnsweredBegin(due: DueResponse | undefined): boolean {
+  if (due?.kind !== "Execute" || due.interrupted || due.failed) return false;
+  const facts = factsOf(due);
+  return facts !== undefined && begins(facts);
+}
+
 /** How the statement ends the transaction, if it does only that. */
 function endingOf(due: DueResponse): "commit" | "rollback" | undefined {
   const facts = factsOf(due);
