@@ -167,7 +167,8 @@ export class NodeLink {
   /** The server has answered with an error, and discards messages until the next Sync. */
   skipping = false;
   /**
-   * The node has failed where the main node has not. The session stops using it when all answers have come.
+   * The node's state is not the session's any more: it has failed where the main node has not, or it shuts down.
+   * The session stops using it when all answers have come.
    */
   diverged = false;
   /** Received bytes that wait for an earlier answer of another node. */

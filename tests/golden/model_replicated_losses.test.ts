@@ -6,21 +6,11 @@
 import { describe, test } from "bun:test";
 import fc from "fast-check";
 import type { ClusteringMode } from "../../core/cluster/state.ts";
-import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { FrameDecoder, frameOf } from "../../core/wire/frame.ts";
 import { decodeFrontend } from "../../core/wire/frontend.ts";
 import { traceFrontend } from "../core/wire/trace.ts";
-import {
-  alone,
-  chance,
-  isSame,
-  Report,
-  seed,
-  timeoutMs,
-  traceOf,
-  numRuns as usualRuns,
-} from "./model_play.ts";
-import { asides } from "./model_postgres.ts";
+import { answersOf, likeOneServer } from "./model_loss_errors.ts";
+import { chance, Report, seed, timeoutMs, numRuns as usualRuns } from "./model_play.ts";
 import {
   bind,
   closeOf,
@@ -128,7 +118,7 @@ function check(
   stage.settle();
   if (stage.ended !== undefined) report.fail(`it has ended: ${JSON.stringify(stage.ended)}`);
   if (stage.session.busy) report.fail("answers are due");
-  const { rows } = compare(stage, script, report);
+  const { rows } = likeOneServer(answersOf(stage), script, report, true);
   const survivors = stage.nodes.filter(({ gone }) => !gone).map(({ id }) => stage.stores[id]);
   const held = survivors.map((store) => ({ rows: store?.rows, sequence: store?.sequence }));
   const isTrue = script.some(endsWithin) || held[0]?.rows === rows;
@@ -141,39 +131,6 @@ function check(
 function endsWithin(raw: Uint8Array): boolean {
   const said = decodeFrontend(frameOf(raw));
   return said.kind === "Parse" && /^(?:BEGIN|COMMIT|ROLLBACK|DISCARD)/.test(said.sql);
-}
-
-/** What one server holds in the end that has failed the same as its client was told. */
-function compare(stage: Stage, script: Script, report: Report) {
-  const told = [...new FrameDecoder({ bodySizeMax: 0x3fff_ffff }).push(stage.seen)]
-    .filter((frame) => !asides.has(decodeBackend(frame).kind))
-    .map(({ raw }) => raw);
-  const lines = traceOf(told);
-  const losses = new Map<number, Uint8Array>();
-  for (;;) {
-    const { said, store, hasRefusedBehindParse } = alone(script, losses, true);
-    fc.pre(!hasRefusedBehindParse);
-    const expected = traceOf(said.filter((raw) => !asides.has(decodeBackend(frameOf(raw)).kind)));
-    const length = Math.max(lines.length, expected.length);
-    const wrong = Array.from({ length }, (_, i) => i).find(
-      (i) => !isSame(expected[i] ?? "", lines[i] ?? ""),
-    );
-    if (wrong === undefined) return store;
-    const raw = told[wrong];
-    if (raw !== undefined && tellsOfLoss(raw) && !losses.has(wrong)) {
-      losses.set(wrong, raw);
-      continue;
-    }
-    report.note("expected", expected);
-    report.note("told", lines);
-    return report.fail(`message ${wrong}: expected ${expected[wrong]}, got ${lines[wrong]}`);
-  }
-}
-
-function tellsOfLoss(raw: Uint8Array): boolean {
-  const message = decodeBackend(frameOf(raw));
-  if (message.kind !== "ErrorResponse") return false;
-  return errorField(message, "M")?.startsWith("unable to read data from DB node") === true;
 }
 
 const all: Move = { kind: "client", bytes: 1000 };

@@ -213,12 +213,12 @@ export class DueOrder {
     this.order.push(sync);
   }
 
-  /** The last message of the request to which this one belongs, if it was sent. */
+  /** The last message of the client's request to which this one belongs, if it was sent. */
   #endOf(part: DueResponse | undefined): DueResponse | undefined {
     let isBehind = false;
     for (let i = 0; i < this.order.size; i++) {
       const due = this.order.at(i);
-      if (isBehind && endsRequest(due)) return due;
+      if (isBehind && endsRequest(due) && due?.shows === "all") return due;
       isBehind ||= due === part;
     }
     return undefined;

@@ -85,6 +85,7 @@ export class Losses {
     session.nodeDrained(); // the lost node may be the one that was too slow
     if (this.#farewells.has(link)) {
       session.replies.replace(link, nobody);
+      link.diverged = true; // its last status must not make the client's next transaction fail
       this.#judged = ownMap(this.#judged);
       this.#judged.set(link, message);
       session.ports.saidGoodbye(link);
@@ -146,6 +147,8 @@ export class Losses {
     // The BEGIN may not have been answered yet.
     if (primaryLink.status === IN_TRANSACTION || transaction.status === "T")
       this.#session.nodeTransactions.failOnPrimary();
+    // The segment is one implicit transaction, so its Sync must not commit a SET on the other nodes.
+    else if (lost === "open") segment.fail();
   }
 
   #primaryLost(link: NodeLink, message: string): void {
