@@ -395,7 +395,8 @@ export class Engine implements LoginEngine {
     if (movesWrites(before, state) || movesWrites(toldBefore, told))
       this.changes?.clear("failover");
     const drained = goneNodes(before, state).filter(({ isDraining }) => isDraining);
-    const gone = [...drained, ...goneNodes(toldBefore, told), ...deposedNodes(toldBefore, told)];
+    const deposed = deposedNodes(toldBefore, told, this.config.backends);
+    const gone = [...drained, ...goneNodes(toldBefore, told), ...deposed];
     const unusable = this.pool.removeIdle((set) => !this.isUsable(set));
     for (const set of unusable) set.close();
     this.sharedPools.publish(state);

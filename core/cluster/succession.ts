@@ -2,6 +2,7 @@
  * Notices when others have changed the roles of the servers: Patroni, repmgr or an operator. The servers'
  * own answers decide. Of two primaries the one that was promoted last counts.
  */
+import type { BackendConfig } from "../config/schema.ts";
 import { type Lineage, type RoleAnswer, succeeds } from "./primary.ts";
 import { type BackendNode, type ClusterState, isLive, type NodeId } from "./state.ts";
 
@@ -37,13 +38,19 @@ export function successionOf(facts: SuccessionFacts): Succession | undefined {
 
 /**
  * The former primary, if it stays attached and may still take writes. The next primary will not get what
- * that server commits. In the other modes a transaction ends where it began.
+ * that server commits. In the other modes a transaction ends where it began. A node with ALWAYS_PRIMARY may
+ * be another address of the same server, so it deposes only a primary that is known to be on an older timeline.
  */
-export function deposedNodes(before: ClusterState, after: ClusterState): readonly BackendNode[] {
+export function deposedNodes(
+  before: ClusterState,
+  after: ClusterState,
+  backends: readonly BackendConfig[],
+): readonly BackendNode[] {
   const { mode, nodes, primary } = after;
   if (mode !== "streaming_replication" || primary === undefined || primary === before.primary)
     return [];
-  return nodes.filter(
-    (node) => node.id === before.primary && isLive(node) && node.serverRole !== "standby",
-  );
+  const former = nodes.find(({ id }) => id === before.primary);
+  if (former === undefined || !isLive(former) || former.serverRole === "standby") return [];
+  const mayBeSame = backends[primary]?.flag.alwaysPrimary && former.isSuperseded !== true;
+  return mayBeSame ? [] : [former];
 }

@@ -2,8 +2,8 @@
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
-import { pcp, primaryOf, statuses, type Team, withTeam } from "./failover_stage.ts";
-import { eventually, RawClient, superuser, testNeeding } from "./harness.ts";
+import { pcp, primaryOf, statuses, type Team, withPgpool, withTeam } from "./failover_stage.ts";
+import { eventually, Postgres, RawClient, Scope, superuser, testNeeding } from "./harness.ts";
 import { bind, execute, flush, parse, sync } from "./messages.ts";
 import { gatherResult } from "./raw_client.ts";
 import { cString, frame } from "./raw_peer.ts";
@@ -92,6 +92,27 @@ pgTest("the primary is detached when a node is attached that was promoted after 
     await expectNoCommit(team, () => pcp(team.pgpool, "attach_node", "1"));
     expect(await statuses(team.pgpool)).toBe("down up");
   }),
+);
+
+pgTest(
+  "a transaction goes on when its own server is attached as an ALWAYS_PRIMARY node",
+  async () => {
+    await using scope = new Scope();
+    const server = await Postgres.create(scope);
+    await server.sql("CREATE TABLE acked (id int)");
+    const config = { backend_flag0: "ALWAYS_PRIMARY" };
+    await withPgpool(scope, [server, server], config, async ({ pgpool }) => {
+      await pcp(pgpool, "detach_node", "0");
+      expect(await primaryOf(pgpool)).toBe(1);
+      const client = await RawClient.login(pgpool.tcp, login);
+      scope.defer(() => client.destroy());
+      for (const sql of ["BEGIN", insert]) await client.rows(sql);
+      await pcp(pgpool, "attach_node", "0");
+      expect(await primaryOf(pgpool)).toBe(0);
+      for (const sql of [insert, "COMMIT", insert]) await client.rows(sql);
+      expect(await server.value("SELECT count(*) FROM acked")).toBe("3");
+    });
+  },
 );
 
 pgTest("a former primary that is attached does not replace one that fails to answer", () =>

@@ -1,7 +1,8 @@
 import { expect, test } from "bun:test";
 import type { Lineage, RoleAnswer } from "../../../core/cluster/primary.ts";
 import { nodeId } from "../../../core/cluster/state.ts";
-import { successionOf } from "../../../core/cluster/succession.ts";
+import { deposedNodes, successionOf } from "../../../core/cluster/succession.ts";
+import { clusterOf, configOf } from "../../proxy/routing/rules.ts";
 
 const lineage = (timeline: number, systemIdentifier = "1"): Lineage => ({
   systemIdentifier,
@@ -61,4 +62,15 @@ test("one that an operator has named ahead of its promotion keeps its role", () 
   const present = nodeId(0);
   const facts = { present, found: undefined, answers: [standby(0)], lineages: new Map() };
   expect(successionOf(facts)).toBeUndefined();
+});
+
+test.each([
+  ["ALLOW_TO_FAILOVER", false, [0]],
+  ["ALWAYS_PRIMARY", false, []],
+  ["ALWAYS_PRIMARY", true, [0]],
+])("a new primary with %s, on a later timeline: %p, deposes %j", (flag, isSuperseded, expected) => {
+  const { backends } = configOf({ backend_flag1: flag }).config;
+  const before = clusterOf([{ serverRole: "primary", isSuperseded }, {}]);
+  const deposed = deposedNodes(before, { ...before, primary: nodeId(1) }, backends);
+  expect(deposed.map(({ id }): number => id)).toEqual(expected);
 });
