@@ -12,7 +12,13 @@ import {
   succeeds,
 } from "../../core/cluster/primary.ts";
 import type { ServerAnswer } from "../../core/cluster/returns.ts";
-import { type ClusterState, hasPrimary, isLive, type NodeId } from "../../core/cluster/state.ts";
+import {
+  type BackendNode,
+  type ClusterState,
+  hasPrimary,
+  isLive,
+  type NodeId,
+} from "../../core/cluster/state.ts";
 import { type Succession, successionOf } from "../../core/cluster/succession.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { Backend } from "../backend.ts";
@@ -208,7 +214,7 @@ const OFF_MS = 30_000;
 const LOOK_MS = 250;
 /** The interval while there is no primary, in milliseconds. */
 const LEADERLESS_MS = 500;
-/** The interval while auto_failback waits for a node, in milliseconds. */
+/** The interval while a node is expected to become a standby that can be used again, in milliseconds. */
 const AWAITED_MS = 2000;
 
 const noDelays: ReadonlyMap<NodeId, number> = new Map();
@@ -331,11 +337,11 @@ export class StreamingCheck {
 
   /**
    * The time until the next round. It is short while auto_failback waits for a node, since only this check
-   * sees that it streams again.
+   * sees that it streams again. Without the check it is short while a former primary is attached.
    */
   #pauseNow(): number {
     const { sr_check_period: seconds, auto_failback } = this.#ports.world.config();
-    if (seconds === 0) return OFF_MS;
+    if (seconds === 0) return this.#superseded.length > 0 ? AWAITED_MS : OFF_MS;
     const { nodes, lostPrimary } = this.#ports.controller.state;
     if (lostPrimary !== undefined) return LEADERLESS_MS;
     const isAwaited = auto_failback && nodes.some(({ status }) => status === "down");
@@ -345,6 +351,7 @@ export class StreamingCheck {
   async #round(enabled: boolean): Promise<void> {
     this.#timer = undefined;
     const { controller, world, mayJudge, succeed } = this.#ports;
+    if (!enabled) await this.#askSuperseded();
     if (enabled && hasPrimary(controller.state) && mayJudge()) {
       // The command comes first, since it may take long, and the nodes' answers would be outdated then.
       const delays = await this.#delaysByCommand(controller.state.primary);
@@ -368,6 +375,21 @@ export class StreamingCheck {
       }
     }
     this.#schedule();
+  }
+
+  /** The attached nodes that get no reads because they are former primaries. */
+  get #superseded(): readonly BackendNode[] {
+    const { nodes, primary } = this.#ports.controller.state;
+    return nodes.filter((node) => node.isSuperseded && isLive(node) && node.id !== primary);
+  }
+
+  /** While the check is off, nothing else notices that a former primary has become a standby. */
+  async #askSuperseded(): Promise<void> {
+    for (const { id } of this.#superseded) {
+      const answer = await this.answerOf(id);
+      if (answer === "standby" || answer === "streaming")
+        this.#ports.controller.report(id, { isSuperseded: false });
+    }
   }
 
   /** Removes the old answers of servers that do not answer now. */

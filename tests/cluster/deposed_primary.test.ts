@@ -2,13 +2,22 @@
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
-import { pcp, primaryOf, statuses, type Team, withPgpool, withTeam } from "./failover_stage.ts";
+import {
+  pcp,
+  primaryOf,
+  rejoin,
+  statuses,
+  type Team,
+  withPgpool,
+  withTeam,
+} from "./failover_stage.ts";
 import { eventually, Postgres, RawClient, Scope, superuser, testNeeding } from "./harness.ts";
 import { bind, execute, flush, parse, sync } from "./messages.ts";
 import { gatherResult } from "./raw_client.ts";
 import { cString, frame } from "./raw_peer.ts";
 
 const pgTest = await testNeeding("postgres", "dist/pgpool");
+const rewindTest = await testNeeding("postgres (system)", "dist/pgpool");
 const login = { user: superuser, database: "test" };
 const insert = "INSERT INTO acked VALUES (1)";
 
@@ -114,6 +123,34 @@ pgTest(
     });
   },
 );
+
+rewindTest("without sr_check_period a former primary gets reads again when it is a standby", () => {
+  const config = {
+    sr_check_period: 0,
+    backend_flag0: "DISALLOW_TO_FAILOVER",
+    backend_weight1: 0,
+  };
+  return withTeam(
+    1,
+    config,
+    async (team) => {
+      const { pgpool, scope } = team;
+      const { primary, standby } = await createTable(team);
+      const readPort = async () => {
+        const [{ port } = {}] = await pgpool.sql("SELECT inet_server_port() AS port");
+        return Number(port);
+      };
+      await pcp(pgpool, "detach_node", "1");
+      await standby.promote();
+      await pcp(pgpool, "attach_node", "1");
+      expect(await readPort()).toBe(standby.port);
+      await primary.stop();
+      await rejoin(primary, standby, "server0", scope);
+      await eventually(readPort, (port) => port === primary.port, { what: "a read on node 0" });
+    },
+    { settings: { wal_log_hints: "on" } },
+  );
+});
 
 pgTest("a former primary that is attached does not replace one that fails to answer", () =>
   withTeam(1, { health_check_period: 0, connect_timeout: 1000 }, async (team) => {
