@@ -35,7 +35,7 @@ import { nothingReplicated, replicatedFacts } from "./replicated_facts.ts";
 import { asksSession, needsPrimary, reachesUnnamed, readsLastNumber } from "./session_objects.ts";
 import { settingChangesOf } from "./setting_changes.ts";
 import { settingStatementsOf } from "./setting_statements.ts";
-import { readsOnly, type Statement, statementOf } from "./statement.ts";
+import { readsOnly, type Statement, statementOf, type TransactionControl } from "./statement.ts";
 import type { StatementCounter, StatementFacts } from "./statement_facts.ts";
 import { inBlock } from "./transaction_block.ts";
 import { endOf, isChained, undoesPart } from "./transaction_end.ts";
@@ -134,6 +134,7 @@ const blank: StatementFacts = {
   executes: undefined,
   lastParameter: 0,
   cursor: undefined,
+  controls: none,
   endsWithin: false,
   endsAfter: 0,
   undoesFirst: false,
@@ -272,6 +273,7 @@ function parsedFacts(
       all.length === 1 && cursorTags.has(first.tag)
         ? textField(first.node, "portalname")
         : undefined,
+    controls: all.some(isControl) ? all.flatMap(controlOf) : none,
     endsWithin: all.length > 1 && all.some(isEnd),
     endsAfter: Math.max(0, all.findIndex(isEnd)),
     undoesFirst: all.length > 1 && endOf(statementOf(all.find(isEnd) ?? first)) === "rollback",
@@ -395,6 +397,13 @@ function areOnlySettings(all: readonly TaggedNode[], first: Statement): boolean 
   const settings = all.slice(isRollback ? 1 : 0, asksLevel ? -1 : undefined);
   if (asksLevel && settings.some((each) => each.tag !== "VariableSetStmt")) return false;
   return settings.length > 0 && settings.every(concernsSession);
+}
+
+const isControl = ({ tag }: TaggedNode): boolean => tag === "TransactionStmt";
+
+function controlOf(raw: TaggedNode): readonly TransactionControl[] {
+  const statement = statementOf(raw);
+  return statement.kind === "transaction" ? [statement.control] : none;
 }
 
 const isEnd = (raw: TaggedNode): boolean => endOf(statementOf(raw)) !== "none";

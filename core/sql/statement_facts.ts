@@ -16,7 +16,7 @@ import type { Redefines } from "./redefines.ts";
 import type { ReplicatedFacts } from "./replicated_facts.ts";
 import type { Unnamed } from "./session_objects.ts";
 import type { SettingStatement } from "./setting_statements.ts";
-import type { Statement } from "./statement.ts";
+import type { Statement, TransactionControl } from "./statement.ts";
 import type { InBlock } from "./transaction_block.ts";
 import type { SetsHere, SettingChange } from "./tree_findings.ts";
 
@@ -103,6 +103,8 @@ export type StatementFacts = ReplicatedFacts & {
   readonly lastParameter: number | undefined;
   /** The cursor that DECLARE, FETCH, MOVE or CLOSE names. */
   readonly cursor: string | undefined;
+  /** All statements of the text that begin or end a transaction or concern its savepoints, in their order. */
+  readonly controls: readonly TransactionControl[];
   /** A COMMIT or ROLLBACK is among several statements. */
   readonly endsWithin: boolean;
   /** The number of statements before the first of these ends. */

@@ -133,6 +133,10 @@ const known: readonly Talk[] = [
   ["BEGIN", "SAVEPOINT a", "SET app.tenant = 1", "ROLLBACK TO a", "COMMIT"],
   ["BEGIN", "SET app.tenant = 1", "SAVEPOINT a", "SELECT 1/0", "ROLLBACK TO a", "COMMIT"],
   ["BEGIN", "SET app.tenant = 1", "SAVEPOINT a", "SELECT 1/0", "COMMIT"],
+  ["BEGIN", "SAVEPOINT a", "SET app.tenant = 1", "ROLLBACK TO a; RELEASE a", "COMMIT"],
+  ["BEGIN", "SET app.tenant = 1", "SAVEPOINT a", "SELECT 1/0", "ROLLBACK TO a; RELEASE a", "END"],
+  ["BEGIN", "SET app.tenant = 1", "SAVEPOINT a; SELECT 1; RELEASE a", "COMMIT; BEGIN", "ROLLBACK"],
+  ["BEGIN", "SET app.tenant = 1", "ROLLBACK; BEGIN", "COMMIT"],
   ["BEGIN", "SET app.tenant = 1", "SELEKT", "ROLLBACK"],
   ["BEGIN", "SET app.tenant = 1", `DELETE FROM deferred ${" ".repeat(2 ** 21)}`, "END"],
   ["BEGIN", "SET app.tenant = 1", "INSERT INTO deferred VALUES (1), (1)", "COMMIT"],
@@ -163,7 +167,7 @@ const unknown: readonly Talk[] = [
   ["SET app.tenant = 1; COMMIT; SELECT 1/0"],
   ["BEGIN; SET app.tenant = 1; SAVEPOINT a; SELECT 1/0", "ROLLBACK TO a", "COMMIT"],
   ["SELECT setseed(0); SELECT 1/0"],
-  ["BEGIN", "SAVEPOINT a", "SET app.tenant = 1", "ROLLBACK TO a; RELEASE a", "COMMIT"],
+  ["BEGIN", "SET app.tenant = 1", "SAVEPOINT a; RELEASE b", "ROLLBACK TO a", "COMMIT"],
   ["BEGIN", "SET app.tenant = 1", Array.from({ length: 1000 }, () => "SAVEPOINT a"), "COMMIT"],
   ["BEGIN", "SET LOCAL work_mem = '7MB'", "SET work_mem FROM CURRENT", "COMMIT"],
   ["SET client_encoding = LATIN1", "SET app.tenant = 'ü'"],
@@ -335,15 +339,29 @@ test(
 );
 
 test(
-  "a session goes on after the COMMIT of a lost transaction in which a function has made a local setting",
+  "a session goes on without what its lost transaction has set",
   withCluster(0, restarting, async (team) => {
-    await team.nodes[0]?.sql("CREATE FUNCTION f() RETURNS text RETURN set_config('a.b', '', true)");
-    await RawClient.session(team.pgpool.tcp, login, async (client) => {
-      await say(client, ["SET work_mem = '7MB'", "BEGIN", "SELECT f()"]);
-      await restart(team);
-      await say(client, ["COMMIT"]);
-      expect(await client.rows("SHOW work_mem")).toEqual([{ work_mem: "7MB" }]);
-    });
+    await team.nodes[0]?.sql(`CREATE FUNCTION f(is_local bool) RETURNS text RETURN set_config('work_mem', '8MB', is_local);
+      CREATE FUNCTION local() RETURNS text RETURN set_config('a.b', '', true)`);
+    const transactions: readonly (readonly [before: Talk, after: Talk])[] = [
+      [["SELECT local()"], ["COMMIT"]],
+      [
+        ["SET work_mem = '8MB'", "SAVEPOINT a"],
+        ["SELECT 1", "ROLLBACK TO a; RELEASE a", "ROLLBACK"],
+      ],
+    ];
+    const sessions = [];
+    for (const [before, after] of transactions) {
+      const client = await RawClient.login(team.pgpool.tcp, login, 60_000);
+      await say(client, ["SET work_mem = '7MB'", "BEGIN", ...before]);
+      sessions.push({ client, after });
+    }
+    await restart(team);
+    for (const { client, after } of sessions) {
+      await say(client, after);
+      expect([after, await client.rows("SHOW work_mem")]).toEqual([after, [{ work_mem: "7MB" }]]);
+      client.destroy();
+    }
   }),
 );
 

@@ -2,10 +2,10 @@
  * Keeps the SET and RESET statements of a session whose effects still last, so that a new connection can get the same
  * settings. When it cannot tell whether one was committed, that setting is unknown until it is set again.
  */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts, TransactionControl } from "../../../core/sql/facts.ts";
 import { ALL_SETTINGS, type SettingStatement } from "../../../core/sql/setting_statements.ts";
 import { discardsAll } from "../../../core/sql/statement.ts";
-import { endOf, endsFailure } from "../../../core/sql/transaction_end.ts";
+import { endsFailure } from "../../../core/sql/transaction_end.ts";
 import { UTF8 } from "../../../core/wire/encodings.ts";
 import { isForSession } from "../../routing/session_routing.ts";
 import { commitOf, mayCommitByItself } from "../transaction_ends.ts";
@@ -58,7 +58,11 @@ export class SettingLog {
 
   /** A text of the client has succeeded. `encoding` is the client's. */
   noteDone(facts: StatementFacts, inBlock: boolean, encoding: string): void {
-    if (this.#open.length > 0) this.#follow(facts, inBlock);
+    if (this.#open.length > 0) {
+      const isUnexpected = this.#hasFailed && !endsFailure(facts.statement);
+      if (isUnexpected || mayEndUnseen(facts, inBlock)) this.doubt();
+      else for (const control of facts.controls) this.#follow(control);
+    }
     if (discardsAll(facts.statement)) this.#committed.clear();
     for (const statement of facts.settingStatements) {
       const isReadable = encoding === UTF8 || !/[^\t-~]/.test(statement.sql ?? "");
@@ -67,16 +71,9 @@ export class SettingLog {
     }
   }
 
-  #follow(facts: StatementFacts, inBlock: boolean): void {
-    const { statement } = facts;
-    const isUnexpected = this.#hasFailed && !endsFailure(statement);
-    if (mayEndUnseen(facts, inBlock) || isUnexpected || endOf(statement) === "two_phase") {
-      this.doubt();
-      return;
-    }
-    if (statement.kind !== "transaction") return;
-    const { control } = statement;
-    if (control.kind === "commit") this.end();
+  #follow(control: TransactionControl): void {
+    if (control.kind === "two_phase") this.doubt();
+    else if (control.kind === "commit") this.end();
     else if (control.kind === "rollback") this.#keep(0);
     else if (control.kind === "savepoint") this.#push(control.name);
     else if (control.kind === "rollback_to") this.#keep(this.#open.lastIndexOf(control.name) + 1);
@@ -91,12 +88,9 @@ export class SettingLog {
   }
 
   /** An error undoes what has followed the last savepoint. */
-  noteFailure({ facts, completed, inBlock, isLost }: Failure): void {
+  noteFailure(failure: Failure): void {
     if (this.#open.length === 0) return;
-    const mayHaveRun = isLost || completed > 0 || !inBlock;
-    const mayCommit = facts === undefined || commitOf(facts) === "may";
-    const isOutcomeLost = isLost && mayCommit && !this.#hasFailed;
-    if (isOutcomeLost || (mayHaveRun && facts !== undefined && mayEndUnseen(facts, inBlock))) {
+    if (isInDoubt(failure, this.#hasFailed)) {
       this.doubt();
       return;
     }
@@ -134,11 +128,17 @@ export class SettingLog {
 
 const isSavepoint = (step: Step): step is string => typeof step === "string";
 
-/** Whether the text may commit or undo the transaction or a part of it, other than as its only statement. */
-function mayEndUnseen(facts: StatementFacts, inBlock: boolean): boolean {
-  const { statement, endsWithin, savepointsWithin } = facts;
-  if (endsWithin || savepointsWithin !== "none" || statement.kind === "unparsable") return true;
-  return !inBlock && mayCommitByItself(facts);
+/** Whether the text may commit or undo the transaction or a part of it, other than by its `controls`. */
+const mayEndUnseen = (facts: StatementFacts, inBlock: boolean): boolean =>
+  facts.statement.kind === "unparsable" || (!inBlock && mayCommitByItself(facts));
+
+/** Whether the message may have ended the transaction or changed its savepoints before it failed. */
+function isInDoubt({ facts, completed, inBlock, isLost }: Failure, hadFailed: boolean): boolean {
+  if (facts === undefined) return isLost && !hadFailed;
+  if (facts.savepointsWithin === "all") return completed > 0;
+  if (isLost && !hadFailed && commitOf(facts) === "may") return true;
+  if (!isLost && completed === 0 && inBlock) return false;
+  return facts.endsWithin || facts.savepointsWithin === "some" || mayEndUnseen(facts, inBlock);
 }
 
 function add(entries: Entries, added: Entry): void {
