@@ -29,7 +29,7 @@ export async function repeatSettings(
   signal.addEventListener("abort", close);
   try {
     if (await mayHaveSetInFunctions(backend, made))
-      throw new SettingsLost("A function that it has called may have changed them.");
+      throw new SettingsLost("A function or DO block that it has run may have changed them.");
     if (statements.length === 0) return;
     // The server reads a whole query string by the settings that it has at its beginning.
     await queryRows(backend, readAsLogged, ANSWER_WITHIN_MS);
@@ -50,8 +50,8 @@ export async function repeatSettings(
  */
 async function mayHaveSetInFunctions(backend: Backend, made: SettingsMade): Promise<boolean> {
   endRan(made); // their transaction may have ended by an error
-  const calls = [...made.ran.values()].map(({ called }) => called);
-  if (calls.length === 0) return false;
+  if (made.ran.size === 0) return false;
+  const calls = [...made.ran.values()].flatMap(({ called, answer }) => (answer ? [] : [called]));
   const question = `SELECT ${calls.map(functionSql).join(", ")}`;
   const [row = []] = await queryRows(backend, question, ANSWER_WITHIN_MS).catch(noneIfForbidden);
   const answers = new Map(calls.map(({ key }, at) => [key, functionAnswer(row[at] ?? "")]));

@@ -15,6 +15,7 @@ import {
   namesRoleInCode,
   outlastsTransaction,
   setsHereBy,
+  setsLastingByBlock,
 } from "./left_in_session.ts";
 import {
   absent,
@@ -144,6 +145,7 @@ const blank: StatementFacts = {
   laterWrites: false,
   setsHere: "nothing",
   hidesRole: false,
+  setsByBlock: false,
   locksExclusively: false,
   runs: none,
   ...nothingReplicated,
@@ -283,6 +285,7 @@ function parsedFacts(
     laterWrites: all.some((each) => each !== first && mayWrite(each)),
     setsHere,
     hidesRole: setsHere === "session" && all.some(namesRoleInCode),
+    setsByBlock: all.some(setsLastingByBlock),
     locksExclusively: all.some(locksExclusively),
     runs: onlySettings ? none : functionsRun(all, below),
     ...replicatedFacts(all, below),

@@ -7,7 +7,6 @@ import {
   anyField,
   childList,
   childNode,
-  codeOf,
   functionOf,
   isTemporary,
   type TaggedNode,
@@ -18,7 +17,7 @@ import {
 import { redefinedBy } from "./redefines.ts";
 import { areOnlyJit, changesOfSet, survivesResetAll } from "./setting_changes.ts";
 import { findInTree, type SettingChange } from "./tree_findings.ts";
-import { namesRole, setsLastingInCode } from "./unparsed_texts.ts";
+import { namesRole } from "./unparsed_texts.ts";
 
 /** A sum of the values of `holding`. */
 export type Holdings = number;
@@ -65,7 +64,7 @@ export function holdingFacts(all: readonly TaggedNode[], onlySettings: boolean):
     let taken: Holdings;
     if (raw.tag === "VariableSetStmt") taken = takenBySettings(changesOfSet(raw), everywhere);
     else if (onlySettings) taken = takenBySettings(findInTree(raw.node).configured, true);
-    else taken = takenOnOneNode(raw) | takenByCode(raw);
+    else taken = takenOnOneNode(raw);
     if (taken === holding.settingsOfOne && setsOnlyJit(raw)) continue;
     takes |= taken & ~endsWithTransaction;
     if (everywhere) releases = (releases | releasedBy(raw)) & ~taken;
@@ -92,11 +91,6 @@ function takenBySettings(changes: readonly SettingChange[], everywhere: boolean)
 /** What a text takes that was not parsed, and that seems to change settings. */
 export const settingsIn = (text: string): Holdings =>
   namesRole(text) ? holding.lastingOfOne : holding.settingsOfOne;
-
-function takenByCode({ tag, node }: TaggedNode): Holdings {
-  const code = tag === "DoStmt" ? codeOf(node).find(setsLastingInCode) : undefined;
-  return code === undefined ? holding.nothing : settingsIn(code);
-}
 
 /** What a statement other than SET takes on the one server that runs it. */
 export function takenOnOneNode(raw: TaggedNode): Holdings {

@@ -25,7 +25,7 @@ import { calledInCode, mayBeCode } from "./session_objects.ts";
 import { isLocalSet } from "./setting_changes.ts";
 import { statementOf } from "./statement.ts";
 import { findInTree, type SetsHere, type TreeFindings, writingTags } from "./tree_findings.ts";
-import { namesRole, setsInCode } from "./unparsed_texts.ts";
+import { namesRole, setsInCode, setsLastingInCode } from "./unparsed_texts.ts";
 
 /**
  * The effect on the server's session, besides committed changes: none; settings, which all nodes get; or
@@ -149,6 +149,9 @@ export function functionsRun(
     return mayBeCode(findInTree(call).functions);
   });
 }
+
+export const setsLastingByBlock = ({ tag, node }: TaggedNode): boolean =>
+  tag === "DoStmt" && codeOf(node).some(setsLastingInCode);
 
 export const namesRoleInCode = ({ tag, node }: TaggedNode): boolean =>
   tag === "DoStmt" && codeOf(node).some(namesRole);

@@ -123,6 +123,8 @@ export type StatementFacts = ReplicatedFacts & {
   readonly setsHere: SetsHere;
   /** Whether that may be the role, by a statement that `settingChanges` lacks. */
   readonly hidesRole: boolean;
+  /** Whether the code of a DO block seems to change a setting beyond its transaction. */
+  readonly setsByBlock: boolean;
   /** Whether a statement may take a lock that standbys replay. */
   readonly locksExclusively: boolean;
   /** The functions in all statements that may change the session of the server. */

@@ -12,7 +12,14 @@ import type { CatalogLookups } from "./catalog_lookups.ts";
 import { ClientTransaction } from "./client_transaction.ts";
 import { callsWriter } from "./functions.ts";
 import { noStatements, type PreparedStatements } from "./prepared_statements.ts";
-import { endRan, noteRan, resetRan, type SettingsMade } from "./ran_functions.ts";
+import {
+  dateRan,
+  endRan,
+  keepRan,
+  noteRan,
+  noteSetByBlock,
+  type SettingsMade,
+} from "./ran_functions.ts";
 import type { RoutingRules } from "./rules.ts";
 import { effectOnDefaults } from "./transaction_defaults.ts";
 
@@ -175,16 +182,18 @@ function noteChangesHere(
 const selectsOnlyJit = ({ statement, multiStatement, settingChanges }: StatementFacts): boolean =>
   statement.kind === "select" && !multiStatement && areOnlyJit(settingChanges);
 
-/** Records the functions and the prepared statements that the text has run. */
+/** Records the functions, DO blocks and prepared statements that the text has run. */
 function noteCode(session: RoutingSession, facts: StatementFacts, catalog: CatalogLookups): void {
   const inTransaction = session.status !== "I";
   if (facts.runs.length > 0) noteRan(session, facts.runs, catalog, inTransaction);
+  if (facts.setsByBlock) noteSetByBlock(session, facts.hidesRole, inTransaction);
   for (const name of facts.executed) {
     const setting = session.statements.known(name)?.setting;
     if (setting === undefined) continue;
     noteRan(session, setting.runs, catalog, inTransaction);
     if (setting.setsHere !== "nothing") noteSetHere(session, setting.setsHere, inTransaction);
   }
+  if (facts.endsWithin || facts.statement.kind === "unparsable") keepRan(session);
 }
 
 /** Whether the statement makes settings for later transactions. */
@@ -238,6 +247,7 @@ function noteTransaction(
     case "commit":
     case "rollback":
       settleTracedTables(session, control.kind === "commit" && !session.failed);
+      if (control.kind === "rollback" && session.ran.size > 0) endRan(session, true);
       endTransaction(session, rules, control.chain);
       return;
     case "rollback_to":
@@ -315,16 +325,23 @@ function noteResets(session: RoutingSession, facts: StatementFacts, inTransactio
   const isAll =
     discardsAll(statement) || (statement.kind === "set" && statement.form === "reset_all");
   const resetsAll = !inTransaction && (facts.resetsAll || (isAll && !multiStatement));
-  let resetsRole = false;
   for (const change of settingChanges) {
     if (!isRole(change)) continue;
     if (change.to === "value") session.hasSetRole = true;
     else if (resetsAll && change.name === "session_authorization") {
       session.hasSetRole = false;
-      resetsRole = true;
+      session.ran.clear();
     }
   }
-  if (resetsAll && !session.hasSetRole) resetRan(session, resetsRole);
+  if (!resetsAll) return;
+  if (!session.hasSetRole) session.setOnPrimary = "nothing";
+  dateRan(session, session.hasSetRole ? "before_reset_in_role" : "before_reset");
+}
+
+/** The segment of a RESET ALL may not have been committed. */
+export function noteResetUndone(session: RoutingSession): void {
+  session.setOnPrimary = "session";
+  dateRan(session, "earlier");
 }
 
 /** A computed name may be that of the role. */

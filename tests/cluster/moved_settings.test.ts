@@ -70,6 +70,7 @@ async function endedBy(
     GRANT ALL ON deferred TO PUBLIC;
     CREATE FUNCTION harmless() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN 1; END';
     CREATE PROCEDURE enters() LANGUAGE plpgsql AS 'BEGIN SET ROLE pg_monitor; END';
+    CREATE FUNCTION leaves_role() RETURNS void LANGUAGE plpgsql AS 'BEGIN RESET ROLE; END';
     CREATE FUNCTION seems_to_set(name text) RETURNS void LANGUAGE plpgsql AS $$ ${seemsToSet} $$;
     CREATE FUNCTION copies_tenant() RETURNS void LANGUAGE plpgsql AS $$ ${copiesTenant} $$;
     CREATE FUNCTION sets_tenant() RETURNS text RETURN set_config('search_path', 'tenant', false)`);
@@ -149,6 +150,9 @@ const known: readonly Talk[] = [
   ["DO $$ BEGIN PERFORM set_config('app.tenant', '1', true); UPDATE deferred SET n = n; END $$"],
   ["BEGIN; SET app.tenant = 1; CREATE TEMP TABLE own (); SELECT 1/0; COMMIT", "ROLLBACK"],
   ["SELECT seems_to_set('deferred')"],
+  ["BEGIN", "SELECT sets_tenant()", "DO 'BEGIN SET ROLE pg_monitor; END'", "ROLLBACK"],
+  ["BEGIN", "CALL enters()", "SELECT 1/0", "ROLLBACK AND CHAIN", "COMMIT"],
+  ["SET ROLE pg_monitor", "SELECT sets_tenant()", "RESET ALL"],
   [`DO $$ DECLARE name text := 'deferred'; ${seemsToSet} $$`],
 ];
 /** Only the primary has these settings. */
@@ -161,6 +165,12 @@ const setByCode: readonly Talk[] = [
   ["DO 'BEGIN PERFORM sets_tenant(); END'"],
   ["DO 'BEGIN SET ROLE pg_monitor; END'", "RESET ALL"],
   ["SET app.tenant = 1", "SELECT sets_tenant()"],
+  ["CALL enters()", "BEGIN", "CALL enters()", "ROLLBACK"],
+  ["BEGIN", "CALL enters()", "COMMIT AND CHAIN", "ROLLBACK"],
+  ["BEGIN", "CALL enters()", "SELECT 1; COMMIT; BEGIN; SELECT 1/0", "ROLLBACK"],
+  ["BEGIN", "CALL enters(); COMMIT; BEGIN", "ROLLBACK"],
+  ["SELECT sets_tenant()", ["RESET ALL", "SELECT 1/0"]],
+  ["SET ROLE pg_monitor", "SELECT leaves_role()", "RESET ALL"],
   ["SET app.tenant = 1", "DO 'BEGIN SET ROLE pg_monitor; END'"],
 ];
 const unknown: readonly Talk[] = [
@@ -345,6 +355,10 @@ test(
       CREATE FUNCTION local() RETURNS text RETURN set_config('a.b', '', true)`);
     const transactions: readonly (readonly [before: Talk, after: Talk])[] = [
       [["SELECT local()"], ["COMMIT"]],
+      [
+        ["SELECT f(false)", "DO 'BEGIN SET work_mem = 99; END'"],
+        ["SELECT 1", "ROLLBACK"],
+      ],
       [
         ["SET work_mem = '8MB'", "SAVEPOINT a"],
         ["SELECT 1", "ROLLBACK TO a; RELEASE a", "ROLLBACK"],

@@ -4,7 +4,11 @@
  */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { holding } from "../../../core/sql/holdings.ts";
-import { isForSession, noteSavepointsOnPrimary } from "../../routing/session_routing.ts";
+import {
+  isForSession,
+  noteResetUndone,
+  noteSavepointsOnPrimary,
+} from "../../routing/session_routing.ts";
 import {
   type DueResponse,
   endsRequest,
@@ -202,7 +206,7 @@ export class Answers {
     const facts = factsOf(due);
     const mayUndo = facts && (facts.statement.kind === "transaction" || mayHoldSeveral(facts));
     const isUndone = due.failed || mayUndo === true;
-    if (isUndone) this.#session.router.session.setOnPrimary = "session";
+    if (isUndone) noteResetUndone(this.#session.router.session);
     if (isUndone || endsRequest(due)) this.#isResetOpen = false;
   }
 

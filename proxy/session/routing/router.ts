@@ -19,6 +19,7 @@ import type { ClientTransaction, FailurePlace } from "../../routing/client_trans
 import type { Freshness } from "../../routing/freshness.ts";
 import { looksAtData, snapshotElsewhere } from "../../routing/one_snapshot.ts";
 import { previewRoute, type RoutePreview } from "../../routing/preview.ts";
+import { endRan } from "../../routing/ran_functions.ts";
 import type { RecentlyWritten } from "../../routing/recently_written.ts";
 import { decideRoute, type Protocol } from "../../routing/route.ts";
 import type { NodesRoute, Route, RouteReason } from "../../routing/routes.ts";
@@ -468,6 +469,7 @@ export class SessionRouter extends ClientTexts {
   noteOver(): void {
     if (this.session.failed || this.session.begunOn !== "none") this.#forgetRoutes();
     this.session.noteOver();
+    if (this.session.ran.size > 0) endRan(this.session);
   }
 
   noteDone(facts: StatementFacts, nodes: readonly NodeId[]): void {
