@@ -30,14 +30,24 @@ export const seemsToSet = (sql: string): boolean =>
 /** The same for the code of a DO block. */
 export const setsInCode = (code: string): boolean => setsPlainly(code) || setInCode.test(code);
 
+/** A character of an expression, or a string. */
+const plainPart = String.raw`(?!set_config|--|/\*|\$\w*\$)[^();'"\\]|'(?:(?!set_config)[^'\\])*'`;
 /** The arguments of a call, with parentheses up to five levels deep and without another set_config(). */
 const callArguments = [0, 1, 2, 3, 4].reduce(
   (inner) => String.raw`(?:(?!set_config)[^();]|\(${inner}\))*`,
   "[^();]*",
 );
-/** What changes a setting until the end of the transaction only. PostgreSQL reads this expression too. */
+/** The same up to two levels deep, where strings may hold any parentheses. A comment or another way of quoting would hide their ends. */
+const argumentsWithStrings = [0, 1].reduce(
+  (inner) => String.raw`(?:${plainPart}|\(${inner}\))*`,
+  `(?:${plainPart})*`,
+);
+/**
+ * What changes a setting until the end of the transaction only. Parentheses alone tell the last argument where the strings
+ * cannot be told. PostgreSQL reads this expression too.
+ */
 export const LOCAL_SETTING =
-  String.raw`set_config\s*\(${callArguments},\s*true\s*(?:::\s*\w+\s*)?\)|` +
+  String.raw`set_config\s*\((?:${argumentsWithStrings}|(?!${argumentsWithStrings}\))${callArguments}),\s*true\s*(?:::\s*\w+\s*)?\)|` +
   String.raw`set\s+(?:local(?=\s)|(?:constraints|transaction)(?=\s+[\w"]))`;
 /**
  * The beginning of an UPDATE or ALTER that is put together from strings, up to its SET. PostgreSQL reads this too. It is

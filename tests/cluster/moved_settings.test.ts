@@ -32,6 +32,7 @@ const onPrimary = `SELECT ${columns.join()}; SELECT WHERE false`;
 
 const seemsToSet = `BEGIN SET CONSTRAINTS ALL DEFERRED;
   EXECUTE 'UPDATE ' || quote_ident(name) || ' SET n = n';
+  PERFORM set_config('app.n', concat(':-)', 'it''s; ('), true);
   PERFORM set_config('app.tenant', lower(current_setting('app.n', true)), true::boolean); END`;
 const copiesTenant =
   "BEGIN PERFORM set_config('app.tenant', current_setting('work_mem', true), false); END";

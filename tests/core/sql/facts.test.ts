@@ -347,6 +347,19 @@ describe("what only the server that runs it hears is set", () => {
   ])("%s: for the %s", (sql, sets) => {
     expect(parser.facts(sql).setsHere).toBe(sets as SetsHere);
   });
+
+  test.each([
+    ["'a.b', '(', true", false],
+    ["'a.b', lower(';)'), true", false],
+    ["'a.b', c /* it's local */, true", false],
+    ["'a.b', 'c, true)', false", true],
+    ["'a.b', '(', false), f(')', true", true],
+    ["'a.b', E'\\'', false); PERFORM f(E'\\'', true", true],
+    ["'a.b', c /* ' */, false); PERFORM f(c /* ' */, true", true],
+    ["'a.b', $c$'$c$, false); PERFORM f($c$'$c$, true", true],
+  ])("a DO block with set_config(%s) sets something for the session: %p", (list, sets) => {
+    expect(parser.facts(`DO $$BEGIN PERFORM set_config(${list}); END$$`).setsByBlock).toBe(sets);
+  });
 });
 
 describe("what is left behind in the server's session", () => {

@@ -16,6 +16,10 @@ const texts: readonly [string, string][] = [
   ["quotes without an end", many((i) => `$a${i}$`).join(" ")],
   ["a long word in a block", `DO '${"a".repeat(50_000)}'`],
   ["quoted words in a block", `DO '${many(() => '"a"').join("")}'`],
+  [
+    "calls with strings in a block",
+    `DO $$${many(() => "set_config('(', ('', ", 10_000).join("")}$$`,
+  ],
   ["a long number", `PGPOOL SET client_min_messages TO ${"1".repeat(16_000)}x`],
   ["passwords", many((i) => `PASSWORD $a${i}$`).join(" ")],
   ["passwords in a string", `SELECT '${many(() => "password=").join("")}'`],
