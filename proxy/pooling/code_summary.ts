@@ -11,7 +11,12 @@ import {
   oidOf,
   sourceWithoutComments,
 } from "./source_patterns.ts";
-import { changingTreesSql, outlastsTransaction } from "./stored_trees.ts";
+import {
+  callsInBodiesSql,
+  changingTreesSql,
+  namesInTrees,
+  outlastsTransaction,
+} from "./stored_trees.ts";
 
 const versionOf = (rows: string): string =>
   `(SELECT ARRAY[pg_catalog.count(*), pg_catalog.sum(xmin::pg_catalog.text::pg_catalog.int8)] FROM pg_catalog.${rows})`;
@@ -24,7 +29,7 @@ export const codeVersionSql = `pg_catalog.concat(${[
 ].join(", ")})`;
 
 export type CodeSummary = {
-  /** The application's own settings that functions may make. */
+  /** The application's own settings that functions and views may make. */
   readonly settings: readonly string[];
   /** The functions of triggers. Undefined when there are neither triggers nor rules. */
   readonly ofTriggers: readonly string[] | undefined;
@@ -71,18 +76,20 @@ export const codeSummarySql = `SELECT ${namesInFunctionsSql}, pg_catalog.json_st
     isUsersFunction,
   )},
   'trees', ${changingTreesSql},
+  'calls', ${callsInBodiesSql},
   'ofRelations', ${calledBy(["pg_policy", ...writeCatalogs])},
   'wronglyImmutable', ${wronglyImmutable}))`;
 
 type Told = Omit<CodeSummary, "settings" | "isInViews" | "lastsInViews"> & {
   readonly trees: readonly string[];
+  readonly calls: readonly string[];
 };
 
 export function codeSummaryIn([settings, json = ""]: readonly (string | undefined)[]): CodeSummary {
-  const { trees, ...told } = JSON.parse(json) as Told;
+  const { trees, calls, ...told } = JSON.parse(json) as Told;
   return {
     ...told,
-    settings: namesIn(settings),
+    settings: namesIn(settings, namesInTrees([...calls, ...trees.filter(outlastsTransaction)])),
     isInViews: trees.length > 0,
     lastsInViews: trees.some(outlastsTransaction),
   };

@@ -9,6 +9,7 @@ import { isUsersFunction } from "./source_patterns.ts";
 const NAMES_MAX = 200;
 
 const part = "[a-z_][a-z0-9_$]*";
+const ownName = new RegExp(String.raw`^${part}(?:\.${part})+$`);
 /** Quotes are doubled where the code stands in a string. The group is the name, of which parts may be quoted. */
 const assignment = String.raw`(?:\mset_config\s*\(\s*E?'+|\mset\s+(?:session\s+)?)("?${part}(?:"?\."?${part})+)`;
 
@@ -18,12 +19,12 @@ export const namesInFunctionsSql = `(SELECT pg_catalog.string_agg(name, ' ') FRO
   FROM pg_catalog.pg_proc AS function, pg_catalog.regexp_matches(prosrc, ${literal(assignment)}, 'gi') AS found
   WHERE ${isUsersFunction} ORDER BY name LIMIT ${NAMES_MAX}) AS names)`;
 
-/** Reads the value of `namesInFunctionsSql`. */
-export const namesIn = (column: string | undefined): readonly string[] =>
-  settingName(column ?? "")
-    .replaceAll('"', "")
-    .split(" ")
-    .filter((name) => /^[\w$.]+$/.test(name));
+/** Reads the value of `namesInFunctionsSql`, and adds the application's own among the names `inTrees`. */
+export function namesIn(column: string | undefined, inTrees: readonly string[]): readonly string[] {
+  const inSource = (column ?? "").replaceAll('"', "").split(" ");
+  const names = new Set([...inSource, ...inTrees].map(settingName));
+  return [...names].filter((name) => ownName.test(name)).slice(0, NAMES_MAX);
+}
 
 /**
  * An SQL expression: an object with those of the settings that differ from what a RESET would give. `listed` is a

@@ -1,8 +1,9 @@
 /**
- * Finds the calls that change the session in the stored parse trees of views and rules. pg_depend lacks the uses
+ * Finds the calls that change the session in the stored parse trees of views, rules and functions. pg_depend lacks the uses
  * of PostgreSQL's own functions, whose OIDs are the same in all versions.
  */
-import { isLastingRule, isViewRule } from "./source_patterns.ts";
+import { literal } from "./session_settings.ts";
+import { isLastingRule, isUsersFunction, isViewRule } from "./source_patterns.ts";
 
 const SET_CONFIG = ":funcid 2078 ";
 const SETSEED = ":funcid 1599 ";
@@ -31,6 +32,24 @@ export function outlastsTransaction(tree: string): boolean {
     if (!constantTrue.test(lastArgument(tree.slice(index)))) return true;
   return false;
 }
+
+/** A call whose first argument is a constant. The group has its bytes, without the four that tell its length. */
+const namedCall = String.raw`${SET_CONFIG}[^{]*\{CONST [^}]*:constvalue \d+ \[(?: -?\d+){4} ([\d ]+) \]`;
+
+/**
+ * An SQL expression: such calls in the functions with a body in SQL-standard form. It searches the whole row, as servers
+ * before PostgreSQL 14 lack the column. pg_get_functiondef() would wait for the locks on the tables of a body.
+ */
+export const callsInBodiesSql = `ARRAY(SELECT DISTINCT found[1] FROM (
+    SELECT pg_catalog.concat(function) AS tree FROM pg_catalog.pg_proc AS function
+    WHERE prosrc = '' AND ${isUsersFunction} OFFSET 0) AS trees,
+  pg_catalog.regexp_matches(tree, ${literal(`(${namedCall})`)}, 'g') AS found)`;
+
+/** The names that these trees, or parts of trees, give to set_config() as constants. */
+export const namesInTrees = (trees: readonly string[]): readonly string[] =>
+  trees
+    .flatMap((tree) => [...tree.matchAll(new RegExp(namedCall, "g"))])
+    .map(([, bytes = ""]) => Buffer.from(bytes.split(" ").map(Number)).toString());
 
 const constantTrue = /^\{CONST .*:constvalue 1 \[[0 ]* 1 /;
 

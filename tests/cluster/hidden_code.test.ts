@@ -96,6 +96,25 @@ test.each([
   }),
 );
 
+const setsTenant = "set_config('App.Tenant', '7', false)";
+
+test.each([
+  ["RETURN", `CREATE FUNCTION f() RETURNS text RETURN ${setsTenant}`, "SELECT f()"],
+  [
+    "BEGIN ATOMIC",
+    `CREATE FUNCTION f() RETURNS text BEGIN ATOMIC SELECT ${sets}; SELECT ${setsTenant}; END; CREATE VIEW v AS SELECT f()`,
+    "TABLE v",
+  ],
+  ["a view", `CREATE VIEW v AS SELECT ${setsTenant}`, "TABLE v"],
+])("a name of the application's own that is set in %s follows its client", (_, definitions, sql) =>
+  sharing(definitions, async (a, b) => {
+    const tenant = "SELECT NULLIF(current_setting('app.tenant', true), '') AS tenant";
+    await a.rows(sql);
+    expect(await b.rows(tenant)).toEqual([{ tenant: null }]);
+    expect(await a.rows(tenant)).toEqual([{ tenant: "7" }]);
+  }),
+);
+
 test("a first read in the extended protocol makes pgpool read the code too", () =>
   sharing(`CREATE VIEW v AS SELECT ${sets}`, async (a, b) => {
     await a.extended("TABLE v", []);

@@ -1,5 +1,5 @@
 /** What a server tells of a database without code. */
 export const noCode = {
   ...{ settings: [], ofTriggers: undefined, unnamed: [], ofRelations: [] },
-  ...{ trees: [], isInViews: false, lastsInViews: false, wronglyImmutable: undefined },
+  ...{ trees: [], calls: [], isInViews: false, lastsInViews: false, wronglyImmutable: undefined },
 };
