@@ -19,6 +19,7 @@ import {
   relationExists,
 } from "./catalog_names.ts";
 import { belowSql } from "./catalog_sql.ts";
+import { procAccessSql } from "./proc_access.ts";
 
 export type CacheQuestion =
   /** The user and the settings of the session, on the node for the read. */
@@ -27,6 +28,8 @@ export type CacheQuestion =
   | { readonly kind: "database" }
   | { readonly kind: "relation"; readonly relation: RelationName }
   | { readonly kind: "function"; readonly function: FunctionName }
+  /** Whether the session may read pg_proc, as the questions about the database and its functions do. */
+  | { readonly kind: "proc_access" }
   /** The end of the primary's WAL, or the replay position of a standby. PostgreSQL 10 and later. */
   | { readonly kind: "position" }
   | { readonly kind: "replayed" }
@@ -210,6 +213,8 @@ function expressionOf(question: CacheQuestion): string {
       return relationSql(question.relation);
     case "function":
       return functionSql(question.function);
+    case "proc_access":
+      return procAccessSql;
     case "position":
       return (
         "CASE WHEN pg_catalog.pg_is_in_recovery() THEN NULL " +

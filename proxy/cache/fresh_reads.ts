@@ -179,10 +179,12 @@ export class FreshReads implements Freshness {
   /** The tables that a statement reads, or the questions that must be asked first. */
   #dependenciesOf(facts: StatementFacts | undefined): Dependencies | readonly CacheQuestion[] {
     const { catalog } = this.#database;
-    const pids = this.#cache.orphans();
     const known = facts === undefined ? "anything" : catalog?.dependencies.get(facts);
+    if (known !== undefined && catalog !== undefined && !this.#cache.mustAsk(catalog)) return known;
+    const mayRead = this.#session.mayReadProc();
+    if (!mayRead) return mayRead === false ? "anything" : [{ kind: "proc_access" }];
+    const pids = this.#cache.orphans();
     const isOld = catalog !== undefined && this.#cache.mustRenew(catalog);
-    if (known !== undefined && catalog !== undefined && pids === undefined && !isOld) return known;
     const questions = questionsAbout(facts, catalog);
     if (isOld) questions.unshift({ kind: "database" });
     if (pids !== undefined) questions.unshift({ kind: "processes", pids });

@@ -62,6 +62,24 @@ procTest("the privilege is that of the session's present role", async () => {
   });
 });
 
+procTest("the query cache and read_consistency fail no read of such a user", async () => {
+  const config = { backend_weight0: 0, memory_cache_enabled: true, read_consistency: "global" };
+  await withCluster({ standbys: 1, pgpool: { config } }, async ({ pgpool, primary, standbys }) => {
+    await pgpool.sql(`${definitions}; ${revoke}`);
+    await standbys[0]?.catchUpWith(primary);
+    await RawClient.session(pgpool.tcp, app, async (client) => {
+      // pgpool may learn of the REVOKE by an error.
+      await client.query("SELECT now()");
+      await run(client, "SELECT now()", "BEGIN", "SELECT abs(i) FROM t", "COMMIT");
+      for (const count of ["1", "2"]) {
+        await run(client, "INSERT INTO t DEFAULT VALUES");
+        expect(await client.rows("SELECT count(*) FROM t")).toEqual([{ count }]);
+        expect(await client.rows("SELECT i FROM t")).toHaveLength(Number(count));
+      }
+    });
+  });
+});
+
 procTest("in native replication such a user calls functions and procedures", () =>
   withReplicas(2, { write_function_list: "nextval" }, async ({ pgpool, nodes }) => {
     await pgpool.sql(`${definitions}; ${revoke}`);

@@ -126,6 +126,9 @@ export class CacheKnowledge {
     const known = catalog?.verdicts[hint].get(facts);
     if (known !== undefined && pids === undefined && knows(catalog, facts)) return known;
     const missing = this.#missing(facts, hint, pids);
+    const { isGranted } = this.#session.router.catalog.procAccess;
+    if (!isGranted && missing.some(({ kind }) => kind === "database" || kind === "function"))
+      return isGranted === false ? "never" : this.askAll([{ kind: "proc_access" }], protocol);
     if (catalog === undefined || missing.length > 0) return this.askAll(missing, protocol);
     const verdict = this.#judge(facts, hint, catalog);
     catalog.verdicts[hint].set(facts, verdict);
@@ -228,6 +231,9 @@ export class CacheKnowledge {
           question.function.key,
           functionNature(answer, (sql) => this.#session.router.facts(sql)),
         );
+        return;
+      case "proc_access":
+        this.#session.router.catalog.procAccess.note(answer);
         return;
       case "position":
         this.#cache.standbys.notePosition(version, lsnOf(answer));

@@ -129,6 +129,7 @@ export class SessionCache {
         return link !== undefined && this.#tellsPosition(link);
       },
       mayAsk: () => this.#session.replies.empty,
+      mayReadProc: () => this.#session.router.catalog.procAccess.isGranted,
       uncommitted: () => this.#changes.uncommitted,
       keepsSnapshot: () => this.#session.router.questions.snapshotIsOld,
     };
@@ -316,6 +317,7 @@ export class SessionCache {
   /** A statement has failed because a question for it has failed. */
   questionFailed(): void {
     this.freshness?.readFailed();
+    this.#session.router.catalog.procAccess.doubt();
   }
 
   /** The statement without a stored result will be sent now, and its answer is recorded. */

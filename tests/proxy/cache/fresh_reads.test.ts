@@ -53,6 +53,7 @@ function scene(scope: "session" | "global") {
       openSince: () => cache.standbys.since(connection),
       tellsPosition: () => true,
       mayAsk: () => true,
+      mayReadProc: () => true,
       uncommitted: () => uncommitted,
       keepsSnapshot: () => keepsSnapshot,
     },

@@ -17,6 +17,7 @@ function scene(more = {}) {
     openSince: () => cache.standbys.since(connection),
     tellsPosition: () => true,
     mayAsk: () => true,
+    mayReadProc: () => true,
     uncommitted: () => ({ kind: "nothing" }),
     keepsSnapshot: () => false,
     ...more,
