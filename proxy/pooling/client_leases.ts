@@ -494,6 +494,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
       return;
     }
     lease.giveBack();
+    if (mustExamine && this.nodesInUse.length === 0) session.router.noteSettingsFollow();
     this.#host.activeSession?.nodesChanged();
   }
 }

@@ -497,6 +497,15 @@ export class SessionRouter extends ClientTexts {
     this.#log?.write("DEBUG2", `track_table_mutation: marked written: ${committed.join(", ")}`);
   }
 
+  /** The client shares connections and holds none. Each one that it gets is given all of its settings. */
+  noteSettingsFollow(): void {
+    const { setOnPrimary, ran } = this.session;
+    if (setOnPrimary !== "session" && ran.size === 0) return;
+    this.#forgetRoutes();
+    if (setOnPrimary === "session") this.session.setOnPrimary = "nothing";
+    ran.clear();
+  }
+
   noteError(where: FailurePlace, inTransaction: boolean): void {
     this.#forgetRoutes();
     this.session.noteError(where, inTransaction);

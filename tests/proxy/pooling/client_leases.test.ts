@@ -108,6 +108,7 @@ async function sentDuring(step: "examine" | "resetSettings"): Promise<readonly s
       links: [undefined, link],
       nodesChanged() {},
       queried() {},
+      router: { noteSettingsFollow() {} },
       released: () => true,
     },
     session: { run: (work: () => void) => work() },
@@ -161,6 +162,7 @@ test.each([false, true])(
         links: [link],
         nodesChanged() {},
         queried() {},
+        router: { noteSettingsFollow() {} },
         released: () => false,
       },
       session: { run: (work: () => void) => work() },
@@ -230,6 +232,7 @@ async function learned(
         links,
         nodesChanged() {},
         queried() {},
+        router: { noteSettingsFollow() {} },
         released: () => true,
       },
       session: { run: (work: () => void) => work() },
@@ -404,6 +407,7 @@ async function examined(sql: string, examination: Examination) {
     links,
     nodesChanged() {},
     queried() {},
+    router: { noteSettingsFollow() {} },
     released: () => false,
   };
   const host = {
