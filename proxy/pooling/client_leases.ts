@@ -115,8 +115,8 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     return this.#leases[node]?.server;
   }
 
-  #mayHaveSet(node: NodeId): boolean {
-    return this.#remains?.isToExamine(node) === true;
+  isToExamine(node: NodeId): boolean {
+    return this.#remains?.isToExamine(node) === true && this.serverOf(node) !== undefined;
   }
 
   mayMeanOtherwise(node: NodeId): boolean {
@@ -398,7 +398,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     const isSetting = this.#isSettingOn(session.primaryLink);
     for (const lease of this.#leases) {
       if (lease?.server === undefined || lease.isBusy) continue;
-      if (isSetting && this.#mayHaveSet(lease.node)) continue;
+      if (isSetting && this.isToExamine(lease.node)) continue;
       if (awaited !== undefined && this.#isNext(lease, awaited)) continue;
       const link = session.links[lease.node];
       if (link === undefined || link.isAtRest) this.#release(session, lease, link);
@@ -460,7 +460,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
         // The client may have reset start-up parameters in a way that its text does not show.
         if (isPrimary && this.#keeps(lease.node)) await server.become(this.settings);
       }
-      isKept = this.#keeps(lease.node) || this.#mayHaveSet(lease.node);
+      isKept = this.#keeps(lease.node) || this.isToExamine(lease.node);
       if (!isKept) {
         if (session.released(link) !== false) server.hasNames = true;
         if (this.#remains?.takeResetAll(lease.node) === true) await server.resetSettings();

@@ -41,7 +41,7 @@ export class RoutingSession extends ClientTransaction implements SettingsMade {
   choices = 0;
   /** Nodes of the cluster to which this session has no connection. */
   lostNodes: Set<NodeId> = emptySet;
-  /** Nodes whose connection has missed a SET. There are none when connections are shared, as each gets the settings. */
+  /** Nodes whose connection has missed a SET. When connections are shared, that counts only until the primary is examined. */
   nodesWithoutSettings: ReadonlySet<NodeId> = emptySet;
 
   /** Whether there was a write, as disable_load_balance_on_write defines it. */

@@ -63,6 +63,7 @@ export class Lending {
       },
       isWithout: (id) => !this.#lent.has(id) && !this.#lost.has(id),
       isFree: (id) => !this.#lent.has(id) && !this.#lost.has(id),
+      isToExamine: () => false,
       heardInstead,
       ranUnknown() {},
       left: undefined,

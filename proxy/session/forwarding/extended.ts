@@ -372,7 +372,7 @@ export class Extended {
    * of this client.
    */
   released(link: NodeLink): boolean {
-    link.unexamined = "nothing";
+    this.#session.nodeTransactions.noteExamined(link);
     const hadReserved = this.reserved.take(link);
     const hasQuestion = this.questions.released(link);
     return this.names.statements.moveAway(link) || hadReserved || hasQuestion;
@@ -383,7 +383,7 @@ export class Extended {
    * client has set.
    */
   queried(link: NodeLink): void {
-    link.unexamined = "nothing";
+    this.#session.nodeTransactions.noteExamined(link);
     this.names.statements.parsed("")?.moveAway(link);
   }
 

@@ -93,7 +93,8 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   get mustKeepNode(): boolean {
     const { lost, inSegment } = this.primaryLink;
-    return !this.replies.empty || this.transaction.isOpen || (lost && inSegment);
+    const isUnderWay = !this.replies.empty || this.transaction.isOpen || (lost && inSegment);
+    return isUnderWay || this.nodes.awaitsExamination;
   }
 
   #newCache(world: CacheWorld): SessionCache {

@@ -52,8 +52,8 @@ export class LeavingNodes {
    * Whether the session has neither a transaction on the node nor anything else that only this node has.
    */
   #isDoneWith(link: NodeLink): boolean {
-    const { primaryLink, left } = this.#session;
-    const hasMore = left === "state" || link.unexamined === "committed";
+    const { primaryLink, left, nodes } = this.#session;
+    const hasMore = left === "state" || link.unexamined === "committed" || nodes.awaitsExamination;
     return link.status === IDLE && (link !== primaryLink || !hasMore);
   }
 

@@ -23,7 +23,7 @@ export function followPrimary(session: MovingSession): void {
     session.nodeLost(link, doubt);
     return;
   }
-  if (primary === from.id) return;
+  if (primary === from.id || session.nodes.awaitsExamination) return;
   // The session ends when it would leave a temporary table or the like behind.
   if (link === undefined ? mustLeave(session) : session.left === "state" && !from.lost) {
     session.nodeLost(from, takesWrites(primary));

@@ -33,6 +33,7 @@ import { factsOf } from "./emulated_server.ts";
 import type { SessionNodes } from "./nodes.ts";
 import type { Outbound } from "./outbound.ts";
 import type { Replies } from "./replies.ts";
+import { UnexaminedSettings } from "./unexamined_settings.ts";
 
 /**
  * A text that no server can parse, so that the transaction fails. The server's log shows why it was sent.
@@ -178,13 +179,22 @@ export class NodeTransactions {
 
   // ---------------------------------------------------------------- settings on shared connections
 
+  /** Is created when a node first misses a SET. */
+  #unexamined: UnexaminedSettings | undefined;
+
   /** A statement of the client has succeeded on these nodes. */
   noteDone(facts: StatementFacts, links: readonly NodeLink[]): void {
     // No SET or SAVEPOINT is sent to several nodes behind AND CHAIN before its answer.
     if (isChained(facts.statement) && !facts.multiStatement)
       this.mayHaveSet = this.mayHaveSavepoint = false;
-    const { areShared, primaryLink: link } = this.#session.nodes;
-    if (!areShared || link.unexamined === "committed") return;
+    const { nodes, router } = this.#session;
+    const { areShared, primaryLink: link } = nodes;
+    if (!areShared) return;
+    if (isForSession(facts) && links.length < router.cluster.nodes.length) {
+      this.#unexamined ??= new UnexaminedSettings(router);
+      this.#unexamined.noteSet(links);
+    }
+    if (link.unexamined === "committed") return;
     if (maySet(facts) && links.includes(link)) link.unexamined = "uncommitted";
     if (link.unexamined === "nothing") return;
     if (commitOf(facts) === "rollback") link.unexamined = "nothing";
@@ -195,6 +205,12 @@ export class NodeTransactions {
   noteOver(): void {
     const link = this.#session.nodes.primaryLink;
     if (link.unexamined === "uncommitted") link.unexamined = "committed";
+  }
+
+  /** This node is being asked what the client has set, or its connection is given back. */
+  noteExamined(link: NodeLink): void {
+    link.unexamined = "nothing";
+    if (link === this.#session.nodes.primaryLink) this.#unexamined?.noteExamined();
   }
 
   // ---------------------------------------------------------------- reading

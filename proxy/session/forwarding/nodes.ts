@@ -7,9 +7,14 @@ import { FAILED, IDLE, type NodeLink } from "../due_response.ts";
 import type { Replies } from "./replies.ts";
 import type { Need, UnbegunNodes } from "./unbegun_nodes.ts";
 
+interface Leases {
+  hold(links: readonly NodeLink[]): boolean;
+  isToExamine(node: NodeId): boolean;
+}
+
 interface Ports {
   primaryNeeded(): void;
-  readonly leases?: { hold(links: readonly NodeLink[]): boolean } | undefined;
+  readonly leases?: Leases | undefined;
 }
 
 interface Judged {
@@ -95,6 +100,12 @@ export class SessionNodes {
   /** Other clients use the connections too. */
   get areShared(): boolean {
     return this.#ports.leases !== undefined;
+  }
+
+  /** Whether the session must not leave its primary yet, since a statement may have set something there that only it can tell. */
+  get awaitsExamination(): boolean {
+    const { id, lost } = this.primaryLink;
+    return !lost && this.#ports.leases?.isToExamine(id) === true;
   }
 
   /**

@@ -1,0 +1,96 @@
+/** A client that shares connections keeps a new setting when it needs another server before pgpool has read that back. */
+// No second run: a statement may have run without its client's role.
+import { expect } from "bun:test";
+import { pcp, primaryOf, type Team, withPgpool, withTeam } from "./failover_stage.ts";
+import { eventually, Postgres, RawClient, Scope, superuser, testNeeding } from "./harness.ts";
+import { gatherResult } from "./raw_client.ts";
+import { cString, frame } from "./raw_peer.ts";
+
+const pgTest = await testNeeding("postgres", "dist/pgpool");
+const login = { user: superuser, database: "test" };
+const send = (client: RawClient, ...texts: readonly string[]) =>
+  client.send(...texts.map((sql) => frame("Q", cString(sql))));
+
+async function rowsOfLast(client: RawClient, count: number) {
+  for (let i = 1; i < count; i++) await client.until("Z");
+  return gatherResult(await client.until("Z")).rows;
+}
+
+pgTest("reads behind a SET in a pipeline keep it when their standby shuts down", () =>
+  withTeam(
+    2,
+    { pool_mode: "transaction", backend_weight0: 0 },
+    async ({ pgpool, nodes, scope }) => {
+      const client = await RawClient.login(pgpool.tcp, login);
+      scope.defer(() => client.destroy());
+      const portOfReader = async () =>
+        (await client.query("SELECT inet_server_port()")).rows[0]?.[0];
+      const port = Number(await portOfReader());
+      const reader = nodes.slice(1).find((node) => node.port === port) as Postgres;
+
+      // Only that standby needs more than a moment for the first read.
+      const slow = `SELECT count(*) FROM generate_series(1, (inet_server_port() = ${port})::int * 30000) a,
+      generate_series(1, 1000000) b`;
+      send(client, "SET ROLE pg_monitor", slow, "SELECT current_user");
+      await eventually(
+        () => reader.sql("SELECT FROM pg_stat_activity WHERE query LIKE 'SELECT count%'"),
+        (running) => running.length > 0,
+      );
+      await reader.stop("fast");
+      expect(await rowsOfLast(client, 3)).toEqual([["pg_monitor"]]);
+
+      const other = nodes.slice(1).find((node) => node !== reader);
+      await eventually(portOfReader, (found) => Number(found) === other?.port);
+      expect((await client.query("SELECT current_user")).rows).toEqual([["pg_monitor"]]);
+    },
+  ),
+);
+
+/** Clients set a role in a transaction, and commit it after `move` has begun. Each must keep that role. */
+async function expectRolesKept({ pgpool, scope }: Team, move: () => Promise<unknown>) {
+  const cases = [];
+  for (const set of ["SET ROLE pg_monitor", "SELECT enters()"]) {
+    for (const isPipelined of [false, true]) {
+      const client = await RawClient.login(pgpool.tcp, login);
+      scope.defer(() => client.destroy());
+      for (const sql of ["BEGIN", set]) await client.rows(sql);
+      cases.push({ client, set, isPipelined });
+    }
+  }
+  await move();
+  const onPrimary = "SELECT current_user, txid_current() > 0";
+  const found = await Promise.all(
+    cases.map(async ({ client, set, isPipelined }) => {
+      if (isPipelined) send(client, "COMMIT", onPrimary);
+      else await client.rows("COMMIT").then(() => send(client, onPrimary));
+      const first = await rowsOfLast(client, isPipelined ? 2 : 1);
+      const later = (await client.query(onPrimary)).rows;
+      return { set, isPipelined, roles: [first[0]?.[0], later[0]?.[0]] };
+    }),
+  );
+  expect(found).toEqual(found.map((each) => ({ ...each, roles: ["pg_monitor", "pg_monitor"] })));
+}
+
+pgTest("a transaction's settings last when its primary is replaced and still runs", async () => {
+  await using scope = new Scope();
+  const server = await Postgres.create(scope);
+  await server.sql(`CREATE FUNCTION enters() RETURNS void LANGUAGE plpgsql
+    AS 'BEGIN SET ROLE pg_monitor; END'`);
+  const config = { pool_mode: "transaction", backend_flag0: "ALWAYS_PRIMARY", backend_weight1: 0 };
+  await withPgpool(scope, [server, server], config, async (team) => {
+    const { pgpool } = team;
+    // This client leaves the node at once, which shows that the drain has begun.
+    const idle = await RawClient.login(pgpool.tcp, login);
+    scope.defer(() => idle.destroy());
+    let drain: Promise<unknown> | undefined;
+    await expectRolesKept(team, async () => {
+      drain = pcp(pgpool, "detach_node", "0", "-g");
+      await pgpool.logged(/DB node id: 0 is not used by this session any more/);
+    });
+    expect(await drain).toMatchObject({ code: 0 });
+    expect(await primaryOf(pgpool)).toBe(1);
+
+    await expectRolesKept(team, () => pcp(pgpool, "attach_node", "0"));
+    expect(await primaryOf(pgpool)).toBe(0);
+  });
+});
