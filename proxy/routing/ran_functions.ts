@@ -30,7 +30,7 @@ export type SettingsMade = {
   ran: Map<string, Ran>;
 };
 
-/** The most functions in this list. With more of them all reads go to the primary. */
+/** A longer list takes no further function whose code is unknown, and all reads go to the primary. */
 const RAN_MAX = 100;
 
 type Left = "nothing" | "lock" | "settings";
@@ -57,7 +57,8 @@ export function noteRan(
   for (const called of runs) {
     const answer = catalog.function(called);
     if (answer !== undefined && leftBy(answer, when) === "nothing") continue;
-    if (session.ran.size >= RAN_MAX) session.setOnPrimary = "session";
+    const isTooMany = session.ran.size >= RAN_MAX && !session.ran.has(called.key);
+    if (answer === undefined && isTooMany) session.setOnPrimary = "session";
     else add(session, called, undefined, inTransaction);
   }
 }
