@@ -12,10 +12,11 @@ import { concat, Stage } from "./stage.ts";
 /** These show what has lasted. */
 const ending = ["COMMIT", "SHOW statement_timeout", "SHOW application_name"].map(query);
 
+/** The session reads on the last node, which is the one that is lost. */
 function check(shares: boolean, said: Script, loss: Loss): void {
   const script = [...said, ...ending];
   const begin = () => {
-    const stage = new Stage({ nodes: 2, shares });
+    const stage = new Stage({ nodes: loss.node + 1, shares });
     stage.say(concat(script));
     return stage;
   };
@@ -53,6 +54,11 @@ test.each([
     check(false, scriptOf(line), { node: 1, goodbye, turns: [] });
 });
 
+test("the next standby's shared connection does not lack a SET of the same pipeline", () => {
+  const script = scriptOf("Q SET statement_timeout = '7' | Q SELECT n FROM t");
+  check(true, script, { node: 2, goodbye: true, turns: [] });
+});
+
 test(
   "the client is told what one server would tell that has failed at the same messages",
   () => {
@@ -61,7 +67,7 @@ test(
       .oneof(mixed(), mixedWithNames, transactions)
       .map((script) => script.filter(([type]) => type !== FRONTEND.Close));
     const options = { seed, numRuns: Math.ceil(numRuns / 3), includeErrorInReport: true };
-    fc.assert(fc.property(fc.boolean(), anyScript, anyLoss(fc.constant(1)), check), options);
+    fc.assert(fc.property(fc.boolean(), anyScript, anyLoss(fc.constantFrom(1, 2)), check), options);
   },
   timeoutMs,
 );
