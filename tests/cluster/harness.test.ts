@@ -13,6 +13,7 @@ import {
   runCommand,
   Scope,
   testNeeding,
+  withCluster,
 } from "./harness.ts";
 
 test("eventually() returns the first value that holds", async () => {
@@ -145,6 +146,24 @@ originalTest(
     expect(await pgpool.stop("fast")).toBe("exit 0");
   },
   90_000,
+);
+
+const ourTest = await testNeeding("postgres", "dist/pgpool");
+ourTest("loginWhole() gives no session that began while a standby was skipped", () =>
+  withCluster(
+    { standbys: 1, pgpool: { config: { backend_weight0: 0 } } },
+    async ({ pgpool, standbys: [standby] }) => {
+      const login = { user: "postgres", database: "postgres" };
+      standby?.suspend();
+      await RawClient.session(pgpool.tcp, login, async () => {}).finally(() => standby?.continue());
+      // The standby is used again before this log-in has ended.
+      const slow = { ...login, parameters: { options: "-c post_auth_delay=2" } };
+      const { rows } = await pgpool.sessionWhole(slow, (client) =>
+        client.query("SELECT current_setting('port')"),
+      );
+      expect(rows).toEqual([[String(standby?.port)]]);
+    },
+  ),
 );
 
 const bouncerTest = await testNeeding("pgbouncer");

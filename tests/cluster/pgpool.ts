@@ -318,7 +318,8 @@ export class Pgpool {
       const before = this.#leftOut();
       const client = await RawClient.login(this.tcp, login, deadlineMs);
       const after = this.#leftOut();
-      if (after.now === 0 && after.times === before.times) return client;
+      // A node that was skipped at the beginning may be used again by now, but not by this session.
+      if (before.now === 0 && after.times === before.times) return client;
       await client.terminate();
       return undefined;
     };
@@ -329,6 +330,11 @@ export class Pgpool {
     );
     if (found instanceof RawClient) return found;
     throw found;
+  }
+
+  /** Like `RawClient.session`, with `loginWhole`. */
+  async sessionWhole<T>(login: Login, body: (client: RawClient) => Promise<T>): Promise<T> {
+    return (await this.loginWhole(login)).during(body);
   }
 
   /** The number of nodes that log-ins have begun to skip, and of those that they skip now. */
