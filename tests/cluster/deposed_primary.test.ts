@@ -15,6 +15,7 @@ import { eventually, Postgres, RawClient, Scope, superuser, testNeeding } from "
 import { bind, execute, flush, parse, sync } from "./messages.ts";
 import { gatherResult } from "./raw_client.ts";
 import { cString, frame } from "./raw_peer.ts";
+import { untilWorkersLeft } from "./worker_processes.ts";
 
 const pgTest = await testNeeding("postgres", "dist/pgpool");
 const rewindTest = await testNeeding("postgres (system)", "dist/pgpool");
@@ -87,6 +88,7 @@ for (const config of [
       await expectNoCommit(team, async () => {
         await standby.promote();
         await team.pgpool.logged(/set new primary node: 1/);
+        if ("workers" in config) await untilWorkersLeft(team.nodes[0]);
       });
       expect(await statuses(team.pgpool)).toBe("up up");
       expect(await team.pgpool.sql("TABLE acked")).toHaveLength(5);

@@ -6,6 +6,7 @@ import { writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { pcp, type Team, untilStatuses, withTeam } from "./failover_stage.ts";
 import { eventually, RawClient, superuser, testNeeding } from "./harness.ts";
+import { untilWorkersLeft } from "./worker_processes.ts";
 
 const pgTest = await testNeeding("postgres", "dist/pgpool");
 const login = { user: superuser, database: "test" };
@@ -44,6 +45,7 @@ describe.each([
           ([{ status } = {}]) => status === "down",
         );
         await overtake(team);
+        if ("workers" in config) await untilWorkersLeft(nodes[0]);
         expect((await writer.query("COMMIT")).errors).toMatchObject([{ C: "57P01" }]);
         expect(await nodes[0]?.value("SELECT count(*) FROM acked")).toBe("0");
         await order;

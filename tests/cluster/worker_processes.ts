@@ -1,11 +1,24 @@
 /** Looks from outside at the workers of a pgpool. */
 import { readdirSync, readFileSync, readlinkSync } from "node:fs";
-import { type Pgpool, processTree } from "./harness.ts";
+import { eventually, type Pgpool, type Postgres, processTree } from "./harness.ts";
 
 /** Their ids, in the order of their start. */
 export const workersOf = (pgpool: Pgpool): readonly number[] =>
   processTree(pgpool.pid).filter((pid) =>
     readFileSync(`/proc/${pid}/cmdline`, "utf8").includes("\0worker\0"),
+  );
+
+/**
+ * Waits until the workers have ended their clients' transactions on a server that is given up. The main process logs
+ * a change of the cluster without waiting for them.
+ */
+export const untilWorkersLeft = (node: Postgres | undefined) =>
+  eventually(
+    () =>
+      node?.sql(`SELECT state, query FROM pg_stat_activity WHERE datname = 'test'
+        AND backend_type = 'client backend' AND xact_start IS NOT NULL AND pid <> pg_backend_pid()`),
+    (rows) => rows?.length === 0,
+    { what: "the workers to end their transactions" },
   );
 
 /** How many clients a process serves: its connected sockets at the port of pgpool. */
