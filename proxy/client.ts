@@ -260,8 +260,9 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   serverClosed(link: NodeLink, error: Error | undefined): void {
     logMistake(this.log, error);
     const message = error?.message ?? lostByEof;
-    this.session.nodeLost(link, message);
+    // A link that is lost no longer tells whether the server had announced the end.
     const sign = link.fatal ? "shutdown" : error === undefined ? "eof" : "error";
+    this.session.nodeLost(link, message);
     this.#engine.control.lost(link.id, sign, message);
   }
 

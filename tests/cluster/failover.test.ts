@@ -346,6 +346,18 @@ describe("signs of failure", () => {
     60_000,
   );
 
+  for (const [id, wanted] of ["down up", "up down"].entries())
+    pgTest(`the shutdown of node ${id} is one when only an idle session notices it`, () => {
+      const others = { failover_on_backend_error: false, health_check_period: 0 };
+      const config = { ...others, connection_cache: false, search_primary_node_timeout: 1 };
+      return withTeam(1, { ...config, failover_on_backend_shutdown: true }, ({ nodes, pgpool }) =>
+        pgpool.sessionWhole({ user: superuser, database: "test" }, async () => {
+          await nodes[id]?.stop("fast");
+          await untilStatuses(pgpool, wanted, 5000);
+        }),
+      );
+    });
+
   pgTest(
     "a false primary is detached, when that is wanted",
     async () => {
