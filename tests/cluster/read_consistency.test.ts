@@ -72,6 +72,16 @@ async function start(
 const login = (pgpool: Pgpool) =>
   RawClient.login(pgpool.tcp, { user: "postgres", database: "test" }, 30_000);
 
+/** A client that has drawn this node for its reads, and may use all others. */
+const readerOf = (pgpool: Pgpool, node: number) =>
+  eventually(async () => {
+    const client = await pgpool.loginWhole({ user: "postgres", database: "test" }, 30_000);
+    const { [node]: { load_balance_node } = {} } = await client.rows("SHOW pool_nodes");
+    if (load_balance_node === "true") return client;
+    await client.terminate();
+    throw new Error(`the client has not drawn node ${node}`);
+  });
+
 /** How many statements went where for this reason, on all nodes together. */
 async function routed(pgpool: Pgpool, reason: string): Promise<number> {
   const client = await login(pgpool);
@@ -218,7 +228,9 @@ describe("what a read depends on", () => {
     async (pool_mode) => {
       await using here = new Scope();
       const pgpool = await start(here, { read_consistency: "global", pool_mode });
-      const clients = await Promise.all(Array.from({ length: 16 }, () => login(pgpool)));
+      // Each standby has clients of both kinds. pgpool learns how far a standby is only from reads on it.
+      const clients: RawClient[] = [];
+      for (const node of [1, 1, 2, 2, 1, 1, 2, 2]) clients.push(await readerOf(pgpool, node));
       // A SET in a transaction reaches only one of the standbys. A local one leaves both fit for reads.
       const set = "SET DateStyle = 'German'";
       const local = ["BEGIN", "SET TRANSACTION READ ONLY", "SET LOCAL search_path = b", "COMMIT"];
