@@ -108,12 +108,14 @@ describe("the binary, with sources and node_modules hidden", () => {
       });
       await pgpool.untilServing();
       // Only who parsed it knows that the one may be read anywhere and the other locks a row.
-      const read = await pgpool.sql("SELECT inet_server_port() AS port");
-      expect(read).toEqual([{ port: String(standby.port) }]);
-      const lock = await pgpool.sql(
-        "SELECT inet_server_port() AS port FROM (SELECT 1 FROM pg_class LIMIT 1 FOR UPDATE) AS x",
-      );
-      expect(lock).toEqual([{ port: String(primary.port) }]);
+      await pgpool.sessionWhole({ user: "postgres", database: "test" }, async (client) => {
+        const read = await client.rows("SELECT inet_server_port() AS port");
+        expect(read).toEqual([{ port: String(standby.port) }]);
+        const lock = await client.rows(
+          "SELECT inet_server_port() AS port FROM (SELECT 1 FROM pg_class LIMIT 1 FOR UPDATE) AS x",
+        );
+        expect(lock).toEqual([{ port: String(primary.port) }]);
+      });
     },
     300_000,
   );

@@ -35,7 +35,7 @@ describe.each(["session", "transaction"])("pcp_detach_node -g with pool_mode = %
       withTeam(1, { pool_mode, backend_weight0: 0 }, async ({ nodes, pgpool }: Team) => {
         const [primary, standby] = nodes;
         await pgpool.sql("CREATE TABLE acked (id int)");
-        const settled = await RawClient.login(pgpool.tcp, login);
+        const settled = await pgpool.loginWhole(login);
         await eventually(() => settled.rows("SELECT FROM acked").catch(() => undefined), Boolean);
         await settled.rows("BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY");
         expect(await portOf(settled)).toBe(standby?.port ?? 0);

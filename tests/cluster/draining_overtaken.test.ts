@@ -68,7 +68,7 @@ describe.each([
           (locks) => locks.length > 0,
         );
       await untilLock("mode = 'AccessExclusiveLock'");
-      const reader = await RawClient.login(pgpool.tcp, login);
+      const reader = await pgpool.loginWhole(login);
       await reader.rows("BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY");
       const read = reader.rows("SELECT id FROM acked");
       await untilLock("NOT granted");

@@ -146,7 +146,7 @@ describe("orders", () => {
 
   pgTest("given gracefully wait for what runs on the node, and give up in time", async () => {
     const parameters = { application_name: "reader" };
-    const client = await RawClient.login(pgpool.tcp, { ...login, parameters });
+    const client = await pgpool.loginWhole({ ...login, parameters });
     await client.rows("BEGIN");
     expect(await pcp(pgpool, "detach_node", "1", "-g")).toMatchObject({
       stderr: expect.stringContaining("clients did not leave in time"),

@@ -1,6 +1,6 @@
 /** idle_in_transaction_session_timeout counts the time in which the client is idle, and not that of one of its servers. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
-import { Pgpool, Postgres, RawClient, Scope } from "./harness.ts";
+import { Pgpool, Postgres, Scope } from "./harness.ts";
 import { errorFields } from "./raw_peer.ts";
 
 const login = { user: "postgres", database: "test" };
@@ -26,7 +26,7 @@ async function play(config: Record<string, string>) {
   });
   await pgpool.untilServing();
   const withReads = async (reads: readonly string[]) => {
-    const client = await RawClient.login(pgpool.tcp, { ...login, parameters });
+    const client = await pgpool.loginWhole({ ...login, parameters });
     await client.rows("BEGIN");
     await client.rows("SHOW transaction_read_only"); // on the primary
     for (const read of reads) {
@@ -48,7 +48,7 @@ test("a standby that hangs keeps the primary neither from answering nor from end
     config: { backend_weight0: 0 },
   });
   await pgpool.untilServing();
-  const client = await RawClient.login(pgpool.tcp, { ...login, parameters });
+  const client = await pgpool.loginWhole({ ...login, parameters });
   await client.rows("BEGIN");
   const [{ pid } = {}] = await client.rows("SELECT pg_backend_pid() AS pid");
   expect(await standby.value(`SELECT count(*) FROM pg_stat_activity WHERE pid = ${pid}`)).toBe("1");

@@ -73,8 +73,8 @@ describe("nodes that disagree", () => {
       () => pgpool.show("pool_nodes"),
       (rows) => rows.every(({ status }) => status === "up"),
     );
-    const refused = { M: "authentication failed" };
-    expect(await attempt(pgpool, "alice", "wrong")).toMatchObject(refused);
+    const wrong = pgpool.loginWhole({ user: "alice", database: "test", password: "wrong" });
+    await expect(wrong).rejects.toThrow(": authentication failed ");
     expect(await attempt(pgpool, "alice", "secret")).toBeUndefined();
     expect(await attempt(pgpool, "alice", "secret")).toBeUndefined();
     await primary.setHba([trust]);

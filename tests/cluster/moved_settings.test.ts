@@ -80,7 +80,7 @@ async function endedBy(
   const sessions = [];
   try {
     for (const talk of talks) {
-      const client = await RawClient.login(pgpool.tcp, login, 60_000);
+      const client = await pgpool.loginWhole(login, 60_000);
       const expected = await RawClient.session(server, login, async (direct) => {
         await say(direct, talk);
         return await settingsOf(direct);
@@ -294,7 +294,7 @@ for (const pool_mode of ["session", "transaction"])
     `${pool_mode}: reads are balanced behind the settings of Django and psqlODBC`,
     withCluster(1, { pool_mode, backend_weight0: 0 }, async ({ pgpool, nodes }) => {
       const read = `SELECT ${["port", "TimeZone", "extra_float_digits"].map((name) => `current_setting('${name}')`)}`;
-      await RawClient.session(pgpool.tcp, login, async (client) => {
+      await pgpool.sessionWhole(login, async (client) => {
         const answers = [];
         for (const sql of atLogin) answers.push((await client.query(sql)).rows);
         expect(answers).toEqual([[["America/Chicago"]], [["read committed"]]]);
@@ -399,7 +399,7 @@ test(
     const [primary, standby] = team.nodes as [Postgres, Postgres];
     await primary.sql("CREATE FUNCTION f() RETURNS int RETURN 1; CREATE USER app SUPERUSER");
     await standby.catchUpWith(primary);
-    await RawClient.session(team.pgpool.tcp, { ...login, user: "app" }, async (client) => {
+    await team.pgpool.sessionWhole({ ...login, user: "app" }, async (client) => {
       await say(client, ["PREPARE p AS SELECT current_user", "EXECUTE p"]);
       await say(client, [...tenant, "SELECT public.f(); SELECT"]);
       await primary.sql("ALTER USER app NOLOGIN");
@@ -450,7 +450,7 @@ test(
           async () => (await client.rows(read))[0] ?? {},
           ({ port }) => isWanted(Number(port)),
         );
-      await RawClient.session(pgpool.tcp, login, async (client) => {
+      await pgpool.sessionWhole(login, async (client) => {
         await say(client, tenant);
         const { port } = await readOn(client, (port) => port !== primary.port);
         const lagging = nodes.find((node) => node.port === Number(port)) as Postgres;

@@ -8,11 +8,12 @@ import {
   gatherResult,
   parse,
   RawClient,
+  superuser,
   sync,
   testNeeding,
   withCluster,
 } from "./harness.ts";
-import { codesOf, connect, run, valuesOn, withReplicas } from "./replicated_stage.ts";
+import { codesOf, run, valuesOn, withReplicas } from "./replicated_stage.ts";
 
 const procTest = await testNeeding("dist/pgpool", "postgres");
 
@@ -50,7 +51,7 @@ procTest("the privilege is that of the session's present role", async () => {
   await withCluster({ standbys: 1, postgres, pgpool }, async ({ pgpool, primary, standbys }) => {
     await pgpool.sql(`${definitions}; ${revoke}`);
     await standbys[0]?.catchUpWith(primary);
-    const client = await connect(pgpool.tcp);
+    const client = await pgpool.loginWhole({ ...app, user: superuser });
     await client.during(async () => {
       await run(client, "SELECT abs(1)", "SET ROLE app", "SELECT sign(1)");
       await run(client, "RESET ROLE", "SELECT floor(1)");

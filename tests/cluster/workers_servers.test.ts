@@ -132,8 +132,8 @@ const enterEach = (pgpool: Pgpool, ...users: [string, string]) =>
   eventually(() => enterBoth(pgpool, ...users));
 
 async function enterBoth(pgpool: Pgpool, ...users: [string, string]) {
-  const one = await RawClient.login(pgpool.tcp, { user: users[0], database: "test" });
-  const other = await RawClient.login(pgpool.tcp, { user: users[1], database: "test" });
+  const one = await pgpool.loginWhole({ user: users[0], database: "test" });
+  const other = await pgpool.loginWhole({ user: users[1], database: "test" });
   if (workersOf(pgpool).every((pid) => clientsAt(pid, pgpool) === 1)) return [one, other] as const;
   await Promise.all([one.terminate(), other.terminate()]);
   throw new Error("one worker has both clients");

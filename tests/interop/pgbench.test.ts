@@ -4,7 +4,7 @@
 import { afterAll, beforeAll, expect } from "bun:test";
 import { writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { mustRun, Scope, testNeeding } from "../cluster/harness.ts";
+import { mustRun, Scope, superuser, testNeeding } from "../cluster/harness.ts";
 import { type Route, routeEnv, startTopology, type Topology } from "./topology.ts";
 
 const pgbenchTest = await testNeeding("pgbench");
@@ -51,6 +51,8 @@ for (const mode of ["simple", "extended", "prepared"]) {
 
   pgbenchTest(`runs SELECTs ${mode} on the standby`, async () => {
     const readThere = async () => {
+      // After one slow log-in all others skip the standby for a second or more.
+      await balanced().pgpool.sessionWhole({ user: superuser, database: "test" }, async () => {});
       const before = await selects();
       const output = await pgbench(balanced(), "-S", "-n", "-M", mode, "-c", "8", "-t", "50");
       expect(output).toContain("actually processed: 400/400");
