@@ -36,6 +36,8 @@ async function stage(scope: Scope, store: Store) {
       ...(await storeConfig(scope, store)),
       sr_check_period: 0,
       health_check_max_retries: 0,
+      // Otherwise a pgpool whose next check comes before the others' votes puts the node in quarantine, which changes %M.
+      allow_multiple_failover_requests_from_node: true,
     },
     configOf: (id) => ({ failover_command: `${failover.path} ${id} %d %P %M %m` }),
   });
@@ -128,6 +130,8 @@ tests.watchdog(
     await cluster.telling(async () => {
       await primary.stop("immediate");
       await staged.untilCalls(1);
+      // The leader waits only half a second for the others to hear of it.
+      for (const { pgpool } of others) await eventually(() => pgpool.status().startsWith("down"));
       await leader.pgpool.kill();
       await staged.untilCalls(2);
       const next = await cluster.untilAgreed(others.map(({ id }) => id));
