@@ -8,6 +8,7 @@ import { emptyMap, emptySet, ownMap } from "../../core/shared_empty.ts";
 import type { SetsHere, StatementFacts, TransactionControl } from "../../core/sql/facts.ts";
 import { areOnlyJit, mayBeRole } from "../../core/sql/setting_changes.ts";
 import { discardsAll } from "../../core/sql/statement.ts";
+import { endOf } from "../../core/sql/transaction_end.ts";
 import type { CatalogLookups } from "./catalog_lookups.ts";
 import { ClientTransaction } from "./client_transaction.ts";
 import { callsWriter } from "./functions.ts";
@@ -193,7 +194,10 @@ function noteCode(session: RoutingSession, facts: StatementFacts, catalog: Catal
     noteRan(session, setting.runs, catalog, inTransaction);
     if (setting.setsHere !== "nothing") noteSetHere(session, setting.setsHere, inTransaction);
   }
-  if (facts.endsWithin || facts.statement.kind === "unparsable") keepRan(session);
+  // Behind a PREPARE TRANSACTION the transaction counts as open until the Sync.
+  const { endsWithin, statement } = facts;
+  if (endsWithin || statement.kind === "unparsable" || endOf(statement) === "two_phase")
+    keepRan(session);
 }
 
 /** Whether the statement makes settings for later transactions. */

@@ -380,6 +380,20 @@ test(
   }),
 );
 
+test("a ROLLBACK does not undo what code has set in a prepared transaction", () =>
+  withTeam(
+    0,
+    restarting,
+    (team) =>
+      RawClient.session(team.pgpool.tcp, login, async (client) => {
+        const block = "DO 'BEGIN SET app.tenant = 1; END'";
+        await say(client, ["BEGIN", block, ["PREPARE TRANSACTION 'a'", "BEGIN"], "ROLLBACK"]);
+        await restart(team);
+        expect(await settingsOf(client)).toBeUndefined();
+      }),
+    { settings: { max_prepared_transactions: 1 } },
+  ));
+
 test(
   "a session that may not read the code of its functions goes on",
   withCluster(0, restarting, async (team) => {
