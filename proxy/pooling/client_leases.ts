@@ -115,8 +115,13 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     return this.#leases[node]?.server;
   }
 
-  isToExamine(node: NodeId): boolean {
-    return this.#remains?.isToExamine(node) === true && this.serverOf(node) !== undefined;
+  #isToExamine(node: NodeId): boolean {
+    return this.#remains?.isToExamine(node) === true;
+  }
+
+  awaitsExamination(node: NodeId): boolean {
+    if (this.learning !== undefined && this.#leases[node]?.ownWork === "examining") return true;
+    return this.#isToExamine(node) && this.serverOf(node) !== undefined;
   }
 
   mayMeanOtherwise(node: NodeId): boolean {
@@ -394,11 +399,19 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     const { activeSession: session } = this.#host;
     if (session === undefined) return;
     const awaited = session.busy ? this.#awaited : undefined;
-    if (session.busy && awaited === undefined) return;
+    if (!session.busy || awaited !== undefined) this.#releaseAtRest(session, awaited);
+  }
+
+  examineNow(): void {
+    const { activeSession: session } = this.#host;
+    if (session !== undefined) this.#releaseAtRest(session, this.#awaited);
+  }
+
+  #releaseAtRest(session: Session, awaited: Lease | undefined): void {
     const isSetting = this.#isSettingOn(session.primaryLink);
     for (const lease of this.#leases) {
       if (lease?.server === undefined || lease.isBusy) continue;
-      if (isSetting && this.isToExamine(lease.node)) continue;
+      if (isSetting && this.#isToExamine(lease.node)) continue;
       if (awaited !== undefined && this.#isNext(lease, awaited)) continue;
       const link = session.links[lease.node];
       if (link === undefined || link.isAtRest) this.#release(session, lease, link);
@@ -460,7 +473,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
         // The client may have reset start-up parameters in a way that its text does not show.
         if (isPrimary && this.#keeps(lease.node)) await server.become(this.settings);
       }
-      isKept = this.#keeps(lease.node) || this.isToExamine(lease.node);
+      isKept = this.#keeps(lease.node) || this.#isToExamine(lease.node);
       if (!isKept) {
         if (session.released(link) !== false) server.hasNames = true;
         if (this.#remains?.takeResetAll(lease.node) === true) await server.resetSettings();

@@ -85,7 +85,9 @@ export interface SharedConnections {
   /** Whether a transaction can begin before the session has a connection to this node. */
   isWithout(node: NodeId): boolean;
   /** Whether the connection to this node may have settings that pgpool has not read back. */
-  isToExamine(node: NodeId): boolean;
+  awaitsExamination(node: NodeId): boolean;
+  /** Examines and gives back the connections that are at rest, although a message waits. No answer may be due. */
+  examineNow(): void;
   /** pgpool itself has answered in the place of this node. The session must receive the answer. */
   heardInstead(node: NodeId, bytes: Uint8Array): void;
   /** The client calls a function by its OID, or executes or closes a portal that pgpool does not know. */

@@ -71,26 +71,51 @@ async function expectRolesKept({ pgpool, scope }: Team, move: () => Promise<unkn
   expect(found).toEqual(found.map((each) => ({ ...each, roles: ["pg_monitor", "pg_monitor"] })));
 }
 
-pgTest("a transaction's settings last when its primary is replaced and still runs", async () => {
+/** Two nodes stand for one server, so that the second one can take the writes at once. */
+async function withTwoAddresses(body: (team: Team) => Promise<void>) {
   await using scope = new Scope();
   const server = await Postgres.create(scope);
   await server.sql(`CREATE FUNCTION enters() RETURNS void LANGUAGE plpgsql
     AS 'BEGIN SET ROLE pg_monitor; END'`);
   const config = { pool_mode: "transaction", backend_flag0: "ALWAYS_PRIMARY", backend_weight1: 0 };
-  await withPgpool(scope, [server, server], config, async (team) => {
+  await withPgpool(scope, [server, server], { ...config, recovery_timeout: 30 }, body);
+}
+
+/** Resolves when the drain of node 0 has begun. */
+async function beginDrain({ pgpool, scope }: Team) {
+  // This client leaves the node at once, which the log shows.
+  const idle = await RawClient.login(pgpool.tcp, login);
+  scope.defer(() => idle.destroy());
+  const ended = pcp(pgpool, "detach_node", "0", "-g");
+  await pgpool.logged(/DB node id: 0 is not used by this session any more/);
+  return { ended };
+}
+
+pgTest("a transaction's settings last when its primary is replaced and still runs", () =>
+  withTwoAddresses(async (team) => {
     const { pgpool } = team;
-    // This client leaves the node at once, which shows that the drain has begun.
-    const idle = await RawClient.login(pgpool.tcp, login);
-    scope.defer(() => idle.destroy());
     let drain: Promise<unknown> | undefined;
     await expectRolesKept(team, async () => {
-      drain = pcp(pgpool, "detach_node", "0", "-g");
-      await pgpool.logged(/DB node id: 0 is not used by this session any more/);
+      drain = (await beginDrain(team)).ended;
     });
     expect(await drain).toMatchObject({ code: 0 });
     expect(await primaryOf(pgpool)).toBe(1);
 
     await expectRolesKept(team, () => pcp(pgpool, "attach_node", "0"));
     expect(await primaryOf(pgpool)).toBe(0);
-  });
-});
+  }),
+);
+
+pgTest("a pipeline that has called a function begins no transaction on a drained primary", () =>
+  withTwoAddresses(async (team) => {
+    const client = await RawClient.login(team.pgpool.tcp, login);
+    team.scope.defer(() => client.destroy());
+    for (const sql of ["BEGIN", "SELECT enters()"]) await client.rows(sql);
+    const { ended } = await beginDrain(team);
+    // pgpool answers the SHOW itself, so the rest waits until the COMMIT has been answered.
+    send(client, "COMMIT", "SHOW pool_version", "BEGIN", "SELECT current_user, txid_current() > 0");
+    expect(await rowsOfLast(client, 4)).toEqual([["pg_monitor", "t"]]);
+    expect(await ended).toMatchObject({ stderr: "" });
+    expect(await primaryOf(team.pgpool)).toBe(1);
+  }),
+);

@@ -364,7 +364,23 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     followPrimary(this);
     if (this.ended) return;
     this.nodeTransactions.drained();
-    if (this.replies.empty) this.#session.answered();
+    if (!this.replies.empty) return;
+    if (waitingType !== undefined && this.#staysForExamination)
+      this.ports.soon(() => this.#examineFirst());
+    else this.#session.answered();
+  }
+
+  /** Whether the session would leave its primary now if that had told the client's settings. */
+  get #staysForExamination(): boolean {
+    const { nodes, primaryLink, router } = this;
+    return nodes.awaitsExamination && primaryLink.isAtRest && router.primary !== primaryLink.id;
+  }
+
+  /** Otherwise a client whose pipeline never ends would write to that server for good. */
+  #examineFirst(): void {
+    if (this.ended || !this.replies.empty) return;
+    this.ports.leases?.examineNow();
+    this.#session.answered();
   }
 
   resume(): void {
@@ -483,7 +499,9 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     const { stream } = this.#session;
     if (!this.replies.empty) this.replies.isSteady = false; // `drained` must follow the answer
     if (this.ended || !this.replies.empty || stream.isReading) return;
-    followPrimary(this);
+    // A drain may have waited for an examination.
+    if (this.nodes.areShared && !this.segment.isOpen) this.#leaving?.drop();
+    if (!this.ended) followPrimary(this);
     if (this.ended) return;
     stream.goOn();
     if (!stream.isBusy) this.nodes.unbegun?.nodesChanged();

@@ -9,7 +9,7 @@ import type { Need, UnbegunNodes } from "./unbegun_nodes.ts";
 
 interface Leases {
   hold(links: readonly NodeLink[]): boolean;
-  isToExamine(node: NodeId): boolean;
+  awaitsExamination(node: NodeId): boolean;
 }
 
 interface Ports {
@@ -105,7 +105,7 @@ export class SessionNodes {
   /** Whether the session must not leave its primary yet, since a statement may have set something there that only it can tell. */
   get awaitsExamination(): boolean {
     const { id, lost } = this.primaryLink;
-    return !lost && this.#ports.leases?.isToExamine(id) === true;
+    return !lost && this.#ports.leases?.awaitsExamination(id) === true;
   }
 
   /**
