@@ -4,8 +4,22 @@
 import { describe, expect } from "bun:test";
 import { writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { pcp, script, statuses, type Team, withTeam } from "./failover_stage.ts";
-import { eventually, type Pgpool, RawClient, superuser, testNeeding } from "./harness.ts";
+import { pcp, script, statuses, type Team, withPgpool, withTeam } from "./failover_stage.ts";
+import {
+  bind,
+  eventually,
+  execute,
+  frame,
+  gatherResult,
+  type Pgpool,
+  Postgres,
+  parse,
+  RawClient,
+  Scope,
+  superuser,
+  sync,
+  testNeeding,
+} from "./harness.ts";
 import { WriteLoad } from "./write_load.ts";
 
 const pgTest = await testNeeding("postgres", "dist/pgpool");
@@ -105,4 +119,27 @@ describe.each(["session", "transaction"])("pcp_detach_node -g with pool_mode = %
       }),
     120_000,
   );
+
+  pgTest("lets the statements in front of a Sync end on the primary", async () => {
+    await using scope = new Scope();
+    const server = await Postgres.create(scope);
+    // The second node is the same server, so it can take the writes at once.
+    const config = { pool_mode, backend_flag0: "ALWAYS_PRIMARY", backend_weight1: 0 };
+    await withPgpool(scope, [server, server], config, async ({ pgpool }) => {
+      const client = await RawClient.login(pgpool.tcp, login);
+      const idle = await RawClient.login(pgpool.tcp, login);
+      for (const each of [client, idle]) scope.defer(() => each.destroy());
+      const run = async (sql: string) => {
+        client.send(parse("", sql), bind(""), execute(), frame("H"));
+        await client.until("C");
+      };
+      await run("CREATE TABLE a ()");
+      const order = pcp(pgpool, "detach_node", "0", "-g");
+      await pgpool.logged(/DB node id: 0 is not used by this session any more/);
+      await run("CREATE TABLE b ()");
+      client.send(sync);
+      expect(gatherResult(await client.until("Z")).errors).toEqual([]);
+      expect(await order).toMatchObject({ code: 0, stderr: "" });
+    });
+  });
 });

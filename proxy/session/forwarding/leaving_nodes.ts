@@ -54,7 +54,7 @@ export class LeavingNodes {
   #isDoneWith(link: NodeLink): boolean {
     const { primaryLink, left, nodes } = this.#session;
     const hasMore = left === "state" || link.unexamined === "committed" || nodes.awaitsExamination;
-    return link.status === IDLE && (link !== primaryLink || !hasMore);
+    return link.status === IDLE && (link !== primaryLink || !(hasMore || link.inSegment));
   }
 
   /** All answers have come. */
