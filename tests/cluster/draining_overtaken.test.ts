@@ -74,7 +74,7 @@ describe.each([
       await untilLock("NOT granted");
       const order = pcp(pgpool, "detach_node", "1", "-g");
       await untilStatuses(pgpool, "up down");
-      expect(await pcp(pgpool, "detach_node", "1")).toMatchObject({ code: 0 });
+      expect(await pcp(pgpool, "detach_node", "1")).toMatchObject({ code: 0, stderr: "" });
       await holder.rows("COMMIT");
       await holder.terminate();
       expect(await read).toHaveLength(1);

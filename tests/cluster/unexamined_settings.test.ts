@@ -98,7 +98,7 @@ pgTest("a transaction's settings last when its primary is replaced and still run
     await expectRolesKept(team, async () => {
       drain = (await beginDrain(team)).ended;
     });
-    expect(await drain).toMatchObject({ code: 0 });
+    expect(await drain).toMatchObject({ code: 0, stderr: "" });
     expect(await primaryOf(pgpool)).toBe(1);
 
     await expectRolesKept(team, () => pcp(pgpool, "attach_node", "0"));

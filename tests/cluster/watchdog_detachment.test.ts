@@ -102,7 +102,7 @@ for (const store of ["watchdog", "etcd"] as const) {
         await standby.promote();
         staged.endCommand();
         await writes;
-        expect(await order).toMatchObject({ code: 0 });
+        expect(await order).toMatchObject({ code: 0, stderr: "" });
         expect([await primary.value(count), await standby.value(count)]).toEqual(["0", "4"]);
         expect(staged.failover.calls()).toBe(`${leader.id} 0 0 0 1\n`);
 
