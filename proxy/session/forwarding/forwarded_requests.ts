@@ -26,7 +26,7 @@ import type { ReplyEvents } from "./due_order.ts";
 import { Extended } from "./extended.ts";
 import { LeavingNodes, leavesNothing } from "./leaving_nodes.ts";
 import { Losses } from "./losses.ts";
-import { adopt, followPrimary } from "./node_changes.ts";
+import { adopt, examineBeforeLeaving, followPrimary } from "./node_changes.ts";
 import type { NodeSettings } from "./node_settings.ts";
 import { NodeTransactions } from "./node_transactions.ts";
 import { SessionNodes } from "./nodes.ts";
@@ -365,22 +365,8 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     if (this.ended) return;
     this.nodeTransactions.drained();
     if (!this.replies.empty) return;
-    if (waitingType !== undefined && this.#staysForExamination)
-      this.ports.soon(() => this.#examineFirst());
-    else this.#session.answered();
-  }
-
-  /** Whether the session would leave its primary now if that had told the client's settings. */
-  get #staysForExamination(): boolean {
-    const { nodes, primaryLink, router } = this;
-    return nodes.awaitsExamination && primaryLink.isAtRest && router.primary !== primaryLink.id;
-  }
-
-  /** Otherwise a client whose pipeline never ends would write to that server for good. */
-  #examineFirst(): void {
-    if (this.ended || !this.replies.empty) return;
-    this.ports.leases?.examineNow();
-    this.#session.answered();
+    if (waitingType === undefined) this.#session.answered();
+    else examineBeforeLeaving(this, this.#session);
   }
 
   resume(): void {

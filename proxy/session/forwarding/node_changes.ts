@@ -6,6 +6,7 @@ import type { SessionContext } from "../ports.ts";
 import type { NodeSettings } from "./node_settings.ts";
 
 interface MovingSession extends SessionContext {
+  readonly ended: boolean;
   readonly left: Leaves;
   readonly settings: NodeSettings | undefined;
   nodeLost(link: NodeLink, why: string): void;
@@ -33,6 +34,23 @@ export function followPrimary(session: MovingSession): void {
   if (from.lost) replies.drop(from);
   sendWritesTo(session, link);
   router.followCluster();
+}
+
+/**
+ * Lets the client's waiting message go on. A primary that the session is to leave is examined first, as a client whose
+ * pipeline never ends would otherwise write there for good.
+ */
+export function examineBeforeLeaving(session: MovingSession, client: { answered(): void }): void {
+  const { nodes, ports, primaryLink, replies, router } = session;
+  if (!nodes.awaitsExamination || !primaryLink.isAtRest || router.primary === primaryLink.id) {
+    client.answered();
+    return;
+  }
+  ports.soon(() => {
+    if (session.ended || !replies.empty) return;
+    ports.leases?.examineNow();
+    client.answered();
+  });
 }
 
 /** A connection that is dropped for this reason stays open. `Reconnection` asks there for the code of the functions. */
