@@ -49,12 +49,13 @@ export class LeavingNodes {
   }
 
   /**
-   * Whether the session has neither a transaction on the node nor anything else that only this node has.
+   * Whether the session has neither a transaction on the node nor anything else that only this node has. The status
+   * does not show a transaction before its Sync.
    */
   #isDoneWith(link: NodeLink): boolean {
     const { primaryLink, left, nodes } = this.#session;
     const hasMore = left === "state" || link.unexamined === "committed" || nodes.awaitsExamination;
-    return link.status === IDLE && (link !== primaryLink || !(hasMore || link.inSegment));
+    return link.status === IDLE && !link.inSegment && (link !== primaryLink || !hasMore);
   }
 
   /** All answers have come. */

@@ -1,0 +1,72 @@
+/** What is under way when a primary is drained or replaced stays whole, although that server still runs. */
+// No second run: a transaction may have been committed in part.
+import { describe, expect } from "bun:test";
+import { pcp, type Team, withPgpool } from "./failover_stage.ts";
+import { Postgres, type RawClient, Scope, superuser, testNeeding } from "./harness.ts";
+import { bind, execute, flush, parse, sync } from "./messages.ts";
+import { gatherResult } from "./raw_client.ts";
+
+const pgTest = await testNeeding("postgres", "dist/pgpool");
+const statement = (sql: string) => [parse("", sql), bind(""), execute()];
+
+/** Nodes 0 and 2 are two addresses of the primary, of which 0 is preferred. Node 1 serves the reads. */
+async function withTwoAddresses(pool_mode: string, body: (team: Team) => Promise<void>) {
+  await using scope = new Scope();
+  const hba = ["host all ann 127.0.0.1/32 password", "host all all 127.0.0.1/32 trust"];
+  const server = await Postgres.create(scope, { hba });
+  await server.createRole("ann", "secret");
+  await server.sql("CREATE TABLE notes (id int); GRANT ALL ON notes TO ann");
+  const nodes = [server, await server.createStandby(), server];
+  const config = { backend_flag0: "ALWAYS_PRIMARY", backend_weight0: 0, backend_weight2: 0 };
+  await withPgpool(scope, nodes, { ...config, pool_mode }, async (team) => {
+    await writeFirst(team);
+    await body(team);
+  });
+}
+
+async function connect({ pgpool, scope }: Team): Promise<RawClient> {
+  const client = await pgpool.loginWhole({ user: superuser, database: "test" });
+  scope.defer(() => client.destroy());
+  return client;
+}
+
+/** Behind the first writes on a node pgpool reads the database's code. A session stays on its primary for that in any case. */
+async function writeFirst(team: Team): Promise<void> {
+  const client = await connect(team);
+  for (let i = 0; i < 3; i++) await client.rows("INSERT INTO notes SELECT 0 WHERE false");
+}
+
+/** Runs a statement without a Sync, so that its implicit transaction stays open. */
+async function runInSegment(client: RawClient, sql: string): Promise<void> {
+  client.send(...statement(sql), flush);
+  expect(gatherResult(await client.until("C", "E")).errors).toEqual([]);
+}
+
+async function endSegment(client: RawClient, sql: string) {
+  client.send(...statement(sql), sync);
+  return gatherResult(await client.until("Z"));
+}
+
+/** Returns when sessions see that node 0 is drained, which the first client shows by leaving it at once. */
+async function beginDrain(team: Team) {
+  const order = pcp(team.pgpool, "detach_node", "0", "-g");
+  await team.pgpool.logged(/DB node id: 0 is not used by this session any more/);
+  return { order };
+}
+
+const notesOf = ({ nodes }: Team) =>
+  nodes[0]?.value("SELECT string_agg(id::text, ' ' ORDER BY id) FROM notes");
+
+describe.each(["session", "transaction"])("with pool_mode = %s", (mode) => {
+  pgTest("a drain waits for the Sync of an implicit transaction", () =>
+    withTwoAddresses(mode, async (team) => {
+      const client = await connect(team);
+      await runInSegment(client, "INSERT INTO notes VALUES (1)");
+      const { order } = await beginDrain(team);
+      await runInSegment(client, "INSERT INTO notes VALUES (2)");
+      expect((await endSegment(client, "INSERT INTO notes VALUES (3)")).errors).toEqual([]);
+      expect(await order).toMatchObject({ code: 0 });
+      expect(await notesOf(team)).toBe("1 2 3");
+    }),
+  );
+});
