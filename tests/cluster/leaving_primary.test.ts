@@ -1,8 +1,8 @@
 /** What is under way when a primary is drained or replaced stays whole, although that server still runs. */
 // No second run: a transaction may have been committed in part.
 import { describe, expect } from "bun:test";
-import { pcp, type Team, withPgpool } from "./failover_stage.ts";
-import { Postgres, type RawClient, Scope, superuser, testNeeding } from "./harness.ts";
+import { pcp, primaryOf, type Team, withPgpool } from "./failover_stage.ts";
+import { eventually, Postgres, type RawClient, Scope, superuser, testNeeding } from "./harness.ts";
 import { bind, execute, flush, parse, sync } from "./messages.ts";
 import { gatherResult } from "./raw_client.ts";
 
@@ -54,6 +54,12 @@ async function beginDrain(team: Team) {
   return { order };
 }
 
+const untilPrimary = ({ pgpool }: Team, wanted: number) =>
+  eventually(
+    () => primaryOf(pgpool),
+    (node) => node === wanted,
+  );
+
 const notesOf = ({ nodes }: Team) =>
   nodes[0]?.value("SELECT string_agg(id::text, ' ' ORDER BY id) FROM notes");
 
@@ -67,6 +73,29 @@ describe.each(["session", "transaction"])("with pool_mode = %s", (mode) => {
       expect((await endSegment(client, "INSERT INTO notes VALUES (3)")).errors).toEqual([]);
       expect(await order).toMatchObject({ code: 0 });
       expect(await notesOf(team)).toBe("1 2 3");
+    }),
+  );
+
+  pgTest("SET and BEGIN reach the former primary while a session still writes there", () =>
+    withTwoAddresses(mode, async (team) => {
+      const { pgpool } = team;
+      await pcp(pgpool, "detach_node", "0");
+      await untilPrimary(team, 2);
+      await writeFirst(team);
+      const [sets, begins, stays] = [await connect(team), await connect(team), await connect(team)];
+      await runInSegment(sets, "INSERT INTO notes VALUES (1)");
+      await runInSegment(begins, "INSERT INTO notes VALUES (2)");
+      await stays.rows("CREATE TEMPORARY TABLE scratch ()");
+      await pcp(pgpool, "attach_node", "0");
+      await untilPrimary(team, 0);
+
+      await endSegment(sets, "SET ROLE pg_monitor");
+      const [role] = (await sets.query("SELECT current_user, txid_current()")).rows[0] ?? [];
+      const { status } = await endSegment(begins, "BEGIN");
+      await begins.rows("ROLLBACK");
+      for (const sql of ["BEGIN", "INSERT INTO notes VALUES (3)", "ROLLBACK"])
+        await stays.rows(sql);
+      expect([role, status, await notesOf(team)]).toEqual(["pg_monitor", "T", "1"]);
     }),
   );
 });

@@ -77,7 +77,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     if (primaryLink === undefined) throw new Error(`no connection to node ${options.primary}`);
     this.replies.primaryLink = primaryLink;
     this.#losses = new Losses(this, session);
-    this.nodes = new SessionNodes(this.replies, ports, this.#losses);
+    this.nodes = new SessionNodes(this.replies, ports, this.#losses, router);
     this.nodeTransactions = new NodeTransactions(this);
     this.segment = new Segment(this);
     this.#transparent = options.transparent === true;
@@ -92,8 +92,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   }
 
   get mustKeepNode(): boolean {
-    const { lost, inSegment } = this.primaryLink;
-    const isUnderWay = !this.replies.empty || this.transaction.isOpen || (lost && inSegment);
+    const isUnderWay = !this.replies.empty || this.transaction.isOpen || this.primaryLink.inSegment;
     return isUnderWay || this.nodes.awaitsExamination;
   }
 

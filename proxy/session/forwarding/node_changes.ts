@@ -16,7 +16,7 @@ interface MovingSession extends SessionContext {
 export function followPrimary(session: MovingSession): void {
   const { router, replies, primaryLink: from } = session;
   const { primary } = router;
-  if (primary === undefined || session.transaction.isOpen) return;
+  if (primary === undefined || session.transaction.isOpen || (from.inSegment && !from.lost)) return;
   const link = replies.links[primary];
   const doubt = link?.lost === false ? doubtOfSettings(session, primary) : undefined;
   if (link !== undefined && doubt !== undefined) {

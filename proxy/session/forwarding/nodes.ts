@@ -22,19 +22,26 @@ interface Judged {
   areJudged(links: readonly NodeLink[]): boolean;
 }
 
+interface Router {
+  /** The cluster's primary, which may differ from the session's node for writes. */
+  readonly primary: NodeId | undefined;
+}
+
 export class SessionNodes {
   readonly #replies: Replies;
   readonly #ports: Ports;
   readonly #losses: Judged;
+  readonly #router: Router;
   /** The messages that must wait until all answers have come. */
   #held: "nothing" | "statements" | "all" = "nothing";
   /** Is created with the first transaction that need not begin on all nodes at once. */
   unbegun: UnbegunNodes | undefined;
 
-  constructor(replies: Replies, ports: Ports, losses: Judged) {
+  constructor(replies: Replies, ports: Ports, losses: Judged, router: Router) {
     this.#replies = replies;
     this.#ports = ports;
     this.#losses = losses;
+    this.#router = router;
   }
 
   // ---------------------------------------------------------------- who
@@ -48,9 +55,20 @@ export class SessionNodes {
     const only = nodes[0];
     if (nodes.length === 1 && only !== undefined) return this.only(links[only] ?? this.primaryLink);
     const found = nodes.map((id) => links[id]).filter((link) => link !== undefined);
-    // The missing node may be the next primary. A statement for all nodes must then wait, and not run on standbys alone.
-    const lacksPrimary = found.length < nodes.length && this.primaryLink.lost;
-    return found.length === 0 || lacksPrimary ? this.write : found;
+    if (found.length === 0) return this.write;
+    return found.length === nodes.length ? found : this.#withNodeForWrites(nodes, found);
+  }
+
+  /**
+   * The session lacks one of `nodes`, which may be the next primary. A statement for all nodes must not run on standbys
+   * alone then. It waits for that primary, or also goes to the former one if the session still writes there.
+   */
+  #withNodeForWrites(nodes: readonly NodeId[], found: readonly NodeLink[]): readonly NodeLink[] {
+    const { primaryLink } = this;
+    if (primaryLink.lost) return this.write;
+    const isForPrimary = nodes.some((id) => id === this.#router.primary);
+    if (!isForPrimary || found.includes(primaryLink)) return found;
+    return [...found, primaryLink].sort((a, b) => a.id - b.id);
   }
 
   only(link: NodeLink): readonly NodeLink[] {
