@@ -22,7 +22,7 @@ import type { BackendSet } from "./pool.ts";
 import type { SharedAccess, SharedMode } from "./pooling/client_leases.ts";
 import { sharedStartup } from "./pooling/startup_settings.ts";
 import type { UserPools } from "./pooling/user_pools.ts";
-import { awaitPrimary } from "./primary_search.ts";
+import { awaitPrimary, withPrimary } from "./primary_search.ts";
 import { type Ready, readyFor, sharedAccessFor } from "./prompt_login.ts";
 import { openSet } from "./server_logins.ts";
 import { internalError } from "./session/guarded.ts";
@@ -263,9 +263,11 @@ export class ClientLogin implements ConnHandler {
   async #connect(channel: Channel, request: StartupRequest, slot: Slot): Promise<void> {
     const engine = this.#engine;
     const logIn = await LogIn.begin(engine.login, channel, request);
-    await awaitPrimary(engine, this.#abort.signal);
-    this.set = await this.#checkOut(logIn, request, slot);
-    this.#letIn(request, this.set);
+    const set = await withPrimary(engine, this.#abort.signal, async () => {
+      this.set = await this.#checkOut(logIn, request, slot);
+      return this.set;
+    });
+    this.#letIn(request, set);
   }
 
   /** Asks the server whether the client may still have the connections that are ready. */
@@ -273,7 +275,7 @@ export class ClientLogin implements ConnHandler {
     const engine = this.#engine;
     const isCurrent = await engine.keptAccess.isCurrent(set);
     this.#abort.signal.throwIfAborted();
-    if (isCurrent) {
+    if (isCurrent && engine.isUsable(set)) {
       this.#letIn(request, set);
       return;
     }
@@ -293,15 +295,15 @@ export class ClientLogin implements ConnHandler {
       signal.throwIfAborted();
     }
     const logIn = await LogIn.begin(engine.login, channel, request);
-    await awaitPrimary(engine, signal);
-    const node = primaryOrMain(engine.state);
-    if (node === undefined) throw allNodesDown();
-    const startup = sharedStartup(request);
-    const pools = engine.sharedPools.of(startup, request);
-    pools.clientCount++;
-    this.#sharedPools = pools;
-    const login = await pools.enter(logIn, startup.settings, node, signal);
-    return { mode, pools, login };
+    return await withPrimary(engine, signal, async () => {
+      const node = primaryOrMain(engine.state);
+      if (node === undefined) throw allNodesDown();
+      const startup = sharedStartup(request);
+      const pools = engine.sharedPools.of(startup, request);
+      pools.clientCount++;
+      this.#sharedPools = pools;
+      return { mode, pools, login: await pools.enter(logIn, startup.settings, node, signal) };
+    });
   }
 
   async #checkOut(logIn: LogIn, request: StartupRequest, slot: Slot): Promise<BackendSet> {

@@ -114,6 +114,19 @@ export async function awaitPrimary(cluster: ClusterWatch, signal: AbortSignal): 
   }
 }
 
+/** Runs the part of a log-in that needs a primary. When a failover or drain begins meanwhile, its end is awaited too. */
+export async function withPrimary<T>(
+  cluster: ClusterWatch,
+  signal: AbortSignal,
+  logIn: () => Promise<T>,
+): Promise<T> {
+  await awaitPrimary(cluster, signal);
+  const hadPrimary = settledPrimaryOrMain(cluster.state) !== undefined;
+  const result = await logIn();
+  if (hadPrimary) await awaitPrimary(cluster, signal);
+  return result;
+}
+
 const settingsLost = (node: NodeId) =>
   new SettingsLost(`A new connection to DB node ${node} would not have them.`);
 

@@ -2,9 +2,10 @@
 // No second run: a transaction may have been committed in part.
 import { describe, expect } from "bun:test";
 import { pcp, primaryOf, type Team, withPgpool } from "./failover_stage.ts";
-import { eventually, Postgres, type RawClient, Scope, superuser, testNeeding } from "./harness.ts";
+import { eventually, Postgres, RawClient, Scope, superuser, testNeeding } from "./harness.ts";
 import { bind, execute, flush, parse, sync } from "./messages.ts";
 import { gatherResult } from "./raw_client.ts";
+import { cString, frame, startupPacket } from "./raw_peer.ts";
 
 const pgTest = await testNeeding("postgres", "dist/pgpool");
 const statement = (sql: string) => [parse("", sql), bind(""), execute()];
@@ -96,6 +97,29 @@ describe.each(["session", "transaction"])("with pool_mode = %s", (mode) => {
       for (const sql of ["BEGIN", "INSERT INTO notes VALUES (3)", "ROLLBACK"])
         await stays.rows(sql);
       expect([role, status, await notesOf(team)]).toEqual(["pg_monitor", "T", "1"]);
+    }),
+  );
+
+  pgTest("a log-in that a drain overtakes waits for the next primary", () =>
+    withTwoAddresses(mode, async (team) => {
+      const holder = await connect(team);
+      for (const sql of ["BEGIN", "INSERT INTO notes VALUES (1)"]) await holder.rows(sql);
+      const client = await RawClient.connect(team.pgpool.tcp);
+      team.scope.defer(() => client.destroy());
+      client.send(startupPacket({ user: "ann", database: "test" }));
+      await client.until("R");
+      const { order } = await beginDrain(team);
+
+      client.send(frame("p", cString("secret")));
+      const written = client.until("Z").then(() => client.query("INSERT INTO notes VALUES (2)"));
+      await eventually(
+        () => team.nodes[0]?.sql("SELECT FROM pg_stat_activity WHERE usename = 'ann'"),
+        (rows) => rows?.length !== 0,
+      );
+      await holder.rows("COMMIT");
+      expect((await written).errors).toEqual([]);
+      expect(await order).toMatchObject({ code: 0 });
+      expect(await notesOf(team)).toBe("1 2");
     }),
   );
 });
