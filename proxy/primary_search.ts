@@ -102,16 +102,17 @@ export async function findPrimary(
   }
 }
 
-/** Waits, before a log-in, for the end of a failover. */
-export async function awaitPrimary(cluster: ClusterWatch, signal: AbortSignal): Promise<void> {
+/** Waits, before a log-in, for the end of a failover. Returns false when it has given up. */
+export async function awaitPrimary(cluster: ClusterWatch, signal: AbortSignal): Promise<boolean> {
   let until = cluster.steadyClock() + PRIMARY_WAIT_MS;
   const isExpected = ({ ongoing, lostPrimary }: ClusterState) =>
     ongoing !== undefined || (cluster.othersPromote === true && lostPrimary !== undefined);
   while (settledPrimaryOrMain(cluster.state) === undefined && isExpected(cluster.state)) {
     if (isDraining(cluster.state)) until = cluster.steadyClock() + PRIMARY_WAIT_MS;
-    if (cluster.steadyClock() >= until || signal.aborted) return;
+    if (cluster.steadyClock() >= until || signal.aborted) return false;
     await cluster.stateChanged(RETRY_MS);
   }
+  return true;
 }
 
 /** Runs the part of a log-in that needs a primary. When a failover or drain begins meanwhile, its end is awaited too. */
@@ -120,10 +121,9 @@ export async function withPrimary<T>(
   signal: AbortSignal,
   logIn: () => Promise<T>,
 ): Promise<T> {
-  await awaitPrimary(cluster, signal);
-  const hadPrimary = settledPrimaryOrMain(cluster.state) !== undefined;
+  const mayWaitAgain = await awaitPrimary(cluster, signal);
   const result = await logIn();
-  if (hadPrimary) await awaitPrimary(cluster, signal);
+  if (mayWaitAgain) await awaitPrimary(cluster, signal);
   return result;
 }
 

@@ -10,13 +10,18 @@ import { cString, frame, startupPacket } from "./raw_peer.ts";
 const pgTest = await testNeeding("postgres", "dist/pgpool");
 const statement = (sql: string) => [parse("", sql), bind(""), execute()];
 
-/** Nodes 0 and 2 are two addresses of the primary, of which 0 is preferred. Node 1 serves the reads. */
-async function withTwoAddresses(pool_mode: string, body: (team: Team) => Promise<void>) {
-  await using scope = new Scope();
+async function createServer(scope: Scope): Promise<Postgres> {
   const hba = ["host all ann 127.0.0.1/32 password", "host all all 127.0.0.1/32 trust"];
   const server = await Postgres.create(scope, { hba });
   await server.createRole("ann", "secret");
   await server.sql("CREATE TABLE notes (id int); GRANT ALL ON notes TO ann");
+  return server;
+}
+
+/** Nodes 0 and 2 are two addresses of the primary, of which 0 is preferred. Node 1 serves the reads. */
+async function withTwoAddresses(pool_mode: string, body: (team: Team) => Promise<void>) {
+  await using scope = new Scope();
+  const server = await createServer(scope);
   const nodes = [server, await server.createStandby(), server];
   const config = { backend_flag0: "ALWAYS_PRIMARY", backend_weight0: 0, backend_weight2: 0 };
   await withPgpool(scope, nodes, { ...config, pool_mode }, async (team) => {
@@ -53,6 +58,23 @@ async function beginDrain(team: Team) {
   const order = pcp(team.pgpool, "detach_node", "0", "-g");
   await team.pgpool.logged(/DB node id: 0 is not used by this session any more/);
   return { order };
+}
+
+/** Logs in up to the question for the password. The result gives that, and sends `sql` as soon as the client is let in. */
+async function beginLogin({ pgpool, nodes, scope }: Team) {
+  const client = await RawClient.connect(pgpool.tcp, 60_000);
+  scope.defer(() => client.destroy());
+  client.send(startupPacket({ user: "ann", database: "test" }));
+  await client.until("R");
+  return async (sql: string) => {
+    client.send(frame("p", cString("secret")));
+    const answer = client.until("Z").then(() => client.query(sql));
+    await eventually(
+      () => nodes[0]?.sql("SELECT FROM pg_stat_activity WHERE usename = 'ann'"),
+      (rows) => rows?.length !== 0,
+    );
+    return { answer };
+  };
 }
 
 const untilPrimary = ({ pgpool }: Team, wanted: number) =>
@@ -104,22 +126,35 @@ describe.each(["session", "transaction"])("with pool_mode = %s", (mode) => {
     withTwoAddresses(mode, async (team) => {
       const holder = await connect(team);
       for (const sql of ["BEGIN", "INSERT INTO notes VALUES (1)"]) await holder.rows(sql);
-      const client = await RawClient.connect(team.pgpool.tcp);
-      team.scope.defer(() => client.destroy());
-      client.send(startupPacket({ user: "ann", database: "test" }));
-      await client.until("R");
+      const finishLogin = await beginLogin(team);
       const { order } = await beginDrain(team);
-
-      client.send(frame("p", cString("secret")));
-      const written = client.until("Z").then(() => client.query("INSERT INTO notes VALUES (2)"));
-      await eventually(
-        () => team.nodes[0]?.sql("SELECT FROM pg_stat_activity WHERE usename = 'ann'"),
-        (rows) => rows?.length !== 0,
-      );
+      const { answer } = await finishLogin("INSERT INTO notes VALUES (2)");
       await holder.rows("COMMIT");
-      expect((await written).errors).toEqual([]);
+      expect((await answer).errors).toEqual([]);
       expect(await order).toMatchObject({ code: 0 });
       expect(await notesOf(team)).toBe("1 2");
     }),
   );
+});
+
+pgTest("a log-in that begins without a primary waits for a search that overtakes it", async () => {
+  await using scope = new Scope();
+  const standby = await (await createServer(scope)).createStandby();
+  const config = { backend_weight0: 0, backend_weight1: 0, search_primary_node_timeout: 1 };
+  await withPgpool(scope, [standby, standby, standby], config, async (team) => {
+    const { pgpool } = team;
+    await pcp(pgpool, "detach_node", "0");
+    pgpool.reload({ search_primary_node_timeout: 77 });
+    await eventually(
+      () => pgpool.sql("PGPOOL SHOW search_primary_node_timeout"),
+      (rows) => JSON.stringify(rows).includes("77"),
+    );
+    const finishLogin = await beginLogin(team);
+    const order = pcp(pgpool, "attach_node", "0");
+    await pgpool.logged(/Starting fail back.*waiting for finding a primary node/s);
+    const { answer } = await finishLogin("BEGIN READ WRITE");
+    await standby.promote();
+    expect(await answer).toMatchObject({ errors: [], status: "T" });
+    await order;
+  });
 });

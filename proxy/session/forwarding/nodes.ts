@@ -23,8 +23,8 @@ interface Judged {
 }
 
 interface Router {
-  /** The cluster's primary, which may differ from the session's node for writes. */
-  readonly primary: NodeId | undefined;
+  /** The node to which routes send writes, which may differ from that of the session. */
+  readonly routedPrimary: NodeId;
 }
 
 export class SessionNodes {
@@ -66,7 +66,7 @@ export class SessionNodes {
   #withNodeForWrites(nodes: readonly NodeId[], found: readonly NodeLink[]): readonly NodeLink[] {
     const { primaryLink } = this;
     if (primaryLink.lost) return this.write;
-    const isForPrimary = nodes.some((id) => id === this.#router.primary);
+    const isForPrimary = nodes.includes(this.#router.routedPrimary);
     if (!isForPrimary || found.includes(primaryLink)) return found;
     return [...found, primaryLink].sort((a, b) => a.id - b.id);
   }

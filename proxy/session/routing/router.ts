@@ -14,7 +14,7 @@ import type { RecentWrites } from "../../cache/recent_writes.ts";
 import type { RelationCache } from "../../cache/relcache.ts";
 import type { SessionCatalog } from "../../cache/session_catalog.ts";
 import type { StatementParser } from "../../parser.ts";
-import { chooseLoadBalanceNode, drawsOf } from "../../routing/balance.ts";
+import { chooseLoadBalanceNode, drawsOf, primaryOf } from "../../routing/balance.ts";
 import type { ClientTransaction, FailurePlace } from "../../routing/client_transaction.ts";
 import type { Freshness } from "../../routing/freshness.ts";
 import { looksAtData, snapshotElsewhere } from "../../routing/one_snapshot.ts";
@@ -189,6 +189,11 @@ export class SessionRouter extends ClientTexts {
 
   get primary(): NodeId | undefined {
     return this.#cluster.primary;
+  }
+
+  /** The node for writes in the last decision. There is one also while `primary` is not known. */
+  get routedPrimary(): NodeId {
+    return primaryOf(this.#cluster.state);
   }
 
   /** The session has moved to that primary. During the next failover its routes must not name the earlier one. */
