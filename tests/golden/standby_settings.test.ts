@@ -41,6 +41,24 @@ test.each([
     [`${run(set)} | ${run("BEGIN")} | S`, null, `Q ${failing}; COMMIT`],
   ],
   [
+    "a SET whose COMMIT begins a query string in the pipeline",
+    ["Q BEGIN", null, `Q ${set}`, null, `Q ${failing} | Q COMMIT; SELECT 1`],
+  ],
+  [
+    "the same, behind the extended protocol",
+    ["Q BEGIN", null, `Q ${set}`, null, `${run(failing)} | S | Q COMMIT; SELECT 1`],
+  ],
+  [
+    "the same, behind a skipped ROLLBACK",
+    [
+      "Q BEGIN",
+      null,
+      `Q ${set}`,
+      null,
+      `${run(failing)} | ${run("ROLLBACK")} | S | Q COMMIT; SELECT 1`,
+    ],
+  ],
+  [
     "a SET that is not answered",
     [
       "Q BEGIN",

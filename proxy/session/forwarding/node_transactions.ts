@@ -265,6 +265,17 @@ export class NodeTransactions {
   }
 
   /**
+   * Whether this text must wait for the answers that are due. `endByText` would commit a SET on the other nodes, although
+   * the transaction may be failing on the node for writes.
+   */
+  commitsTooEarly(facts: StatementFacts): boolean {
+    const { replies, nodes } = this.#session;
+    if (!this.mayHaveSet || replies.empty || !facts.endsWithin || facts.onlySettings) return false;
+    if (endOf(facts.statement) !== "commit") return false;
+    return replies.links.some((link) => link?.isAtRest === false && link !== nodes.primaryLink);
+  }
+
+  /**
    * A text of several statements ends the transaction, and goes to the node for writes alone. It may begin
    * another one, which only that node has. So the others end theirs at once, unless what was set in it depends
    * on statements before the COMMIT, which may fail.

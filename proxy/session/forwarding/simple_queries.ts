@@ -153,6 +153,7 @@ export class SimpleQueries {
       if (found !== "pass") return found === "answered";
     }
     if (cache?.mayGo(facts) === false) return false;
+    if (session.nodeTransactions.commitsTooEarly(facts)) return session.waitDrained();
     const changed = places.changedFor(facts);
     if (changed !== undefined) {
       if (!replies.empty) return session.waitDrained();
