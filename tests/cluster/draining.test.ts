@@ -85,6 +85,38 @@ describe.each(["session", "transaction"])("pcp_detach_node -g with pool_mode = %
     120_000,
   );
 
+  pgTest("repairs and ends a failed transaction on that standby too", () =>
+    withTeam(1, { pool_mode, backend_weight0: 0 }, async ({ nodes, pgpool, scope }: Team) => {
+      const begin = async () => {
+        const client = await pgpool.loginWhole(login);
+        scope.defer(() => client.destroy());
+        await client.rows("BEGIN");
+        expect(await portOf(client)).toBe(nodes[1]?.port ?? 0);
+        return client;
+      };
+      const [simple, extended, chained] = [await begin(), await begin(), await begin()];
+      const order = pcp(pgpool, "detach_node", "1", "-g");
+      await eventually(
+        () => statuses(pgpool),
+        (seen) => seen === "up down",
+      );
+
+      for (const sql of ["SAVEPOINT a", "SELECT 1 / 0", "ROLLBACK TO a"]) {
+        await simple.query(sql);
+        await extended.extended(sql);
+      }
+      await chained.query("SELECT 1 / 0");
+      const run = (sql: string) => [parse("", sql), bind(""), execute()];
+      chained.send(...run("ROLLBACK"), ...run("BEGIN"), sync);
+      expect(gatherResult(await chained.until("Z")).errors).toEqual([]);
+      const tags = [];
+      for (const client of [simple, extended, chained])
+        tags.push(...(await client.query("COMMIT")).tags);
+      expect(tags).toEqual(["COMMIT", "COMMIT", "COMMIT"]);
+      expect(await order).toMatchObject({ code: 0 });
+    }),
+  );
+
   pgTest(
     "lets the transactions on the primary end, and writes go on with the next one",
     () =>

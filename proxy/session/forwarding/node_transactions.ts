@@ -3,6 +3,7 @@
  * node, it fails or ends on the others.
  */
 import type { NodeId } from "../../../core/cluster/state.ts";
+import type { RouteReason } from "../../../core/routing/reasons.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { discardsAll } from "../../../core/sql/statement.ts";
 import { endOf, isChained, undoesPart } from "../../../core/sql/transaction_end.ts";
@@ -242,6 +243,25 @@ export class NodeTransactions {
   }
 
   // ---------------------------------------------------------------- ending
+
+  /**
+   * A lag or a drain may move the session's reads within a transaction. Its savepoints and its end must still reach the
+   * former node, whose failure would otherwise outlast them.
+   */
+  withFormerReaders(
+    facts: StatementFacts,
+    why: RouteReason,
+    links: readonly NodeLink[],
+  ): readonly NodeLink[] {
+    if (why !== "transaction_control" || begins(facts)) return links;
+    const { links: all } = this.#session.replies;
+    const isMissed = (link: NodeLink | undefined) =>
+      link !== undefined && link.status !== IDLE && !links.includes(link);
+    if (!all.some(isMissed)) return links;
+    return all
+      .filter((link) => link !== undefined)
+      .filter((link) => links.includes(link) || isMissed(link));
+  }
 
   /**
    * The nodes for a statement that ends or changes a transaction. When the transaction began within a query

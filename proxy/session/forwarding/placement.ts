@@ -120,9 +120,12 @@ export class Placement {
       case "proxy":
         this.why = route.why === "show_pool" ? "read" : route.why;
         return nodes.write;
-      case "nodes":
+      case "nodes": {
         this.why = route.why;
-        return this.#carried(facts, sql, this.#inTransaction(facts, nodes.linksOf(route.nodes)));
+        const links = this.#inTransaction(facts, nodes.linksOf(route.nodes));
+        const all = session.nodeTransactions.withFormerReaders(facts, route.why, links);
+        return this.#carried(facts, sql, all);
+      }
     }
   }
 

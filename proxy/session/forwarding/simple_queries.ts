@@ -122,8 +122,8 @@ export class SimpleQueries {
       if (!replies.empty) return session.waitDrained();
       return this.#answerOwn(route.kind === "proxy" ? route.why : undefined, sql, facts);
     }
-    let links = nodes.linksOf(route.nodes);
     let { why } = route;
+    let links = session.nodeTransactions.withFormerReaders(facts, why, nodes.linksOf(route.nodes));
     if (joined !== undefined && !links.includes(joined)) {
       links = nodes.only(joined);
       why = "segment";

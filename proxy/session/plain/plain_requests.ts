@@ -325,7 +325,7 @@ export class PlainRequests implements RequestSender {
 
   /** The one node for the statement; "usual" when there are several, or when that node lacks the transaction. */
   #decide(facts: StatementFacts, sql: string, protocol: Protocol): NodeLink | "asks" | "usual" {
-    const { router, nodes, primaryLink } = this.#session;
+    const { router, nodes, nodeTransactions, primaryLink } = this.#session;
     const route = router.decidePlain(facts, sql, protocol);
     if (route.kind === "ask") {
       // A second decision would see that the question was just sent.
@@ -334,7 +334,9 @@ export class PlainRequests implements RequestSender {
     }
     if (route.kind !== "nodes" || route.nodes.length !== 1) return "usual";
     this.#why = route.why;
-    const link = nodes.mainOf(nodes.linksOf(route.nodes));
+    const links = nodeTransactions.withFormerReaders(facts, route.why, nodes.linksOf(route.nodes));
+    if (links.length > 1) return "usual";
+    const link = nodes.mainOf(links);
     return link.status === primaryLink.status && nodes.unbegun?.has(link) !== true ? link : "usual";
   }
 
