@@ -15,6 +15,7 @@ import { asPromoted, type Backend, changedParameters } from "./backend.ts";
 import { type CancelKey, type CancelKeys, cancelOn } from "./cancel_keys.ts";
 import { type Channel, ChannelClosed } from "./channel.ts";
 import { type ClientSource, logDisconnection, logError, logMistake } from "./client_log.ts";
+import { isDraining } from "./draining.ts";
 import type { EngineServices } from "./engine_services.ts";
 import { greetingOf } from "./greeting.ts";
 import { HeldMessages } from "./held_messages.ts";
@@ -269,9 +270,9 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   dropped(link: NodeLink, why: string): void {
     const text = `DB node id: ${link.id} is not used by this session any more`;
     this.log.write("LOG", text, { detail: why });
-    const isDraining = this.#engine.state.nodes[link.id]?.isDraining === true;
+    const isDrained = this.#engine.state.nodes[link.id]?.isDraining === true;
     if (why === UNEXAMINED && this.#reconnect().keep(link)) return;
-    if (!isDraining || !this.#reconnect().spare(link)) this.set.backends[link.id]?.close();
+    if (!isDrained || !this.#reconnect().spare(link)) this.set.backends[link.id]?.close();
   }
 
   parameterStatus(link: NodeLink, frame: Uint8Array): void {
@@ -330,6 +331,10 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
 
   primaryNeeded(): void {
     this.session.follow(this.#reconnect().findPrimary());
+    const { leases } = this;
+    // The drain may be waiting for a connection that this client holds from now on.
+    if (leases !== undefined && this.awaitsDrain)
+      for (const node of leases.nodesInUse) leases.pools.pool(node).openWanted();
   }
 
   #reconnect(): Reconnection {
@@ -345,6 +350,10 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
 
   get activeSession(): Session | undefined {
     return this.#done ? undefined : this.session;
+  }
+
+  get awaitsDrain(): boolean {
+    return this.#reconnection?.isSearching === true && isDraining(this.#engine.state);
   }
 
   failed(error: PgpoolError): void {

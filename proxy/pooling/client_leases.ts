@@ -38,6 +38,7 @@ export interface LeaseHost {
   readonly session: Session;
   /** Undefined when it is over. */
   readonly activeSession: Session | undefined;
+  readonly awaitsDrain?: boolean;
   /** A statement cannot get a connection, although the server works. */
   failed(error: PgpoolError): void;
   /** There is a connection to this node. */
@@ -238,6 +239,10 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
 
   get awaits(): ServerPool | undefined {
     return this.#awaited?.waitsFor;
+  }
+
+  get awaitsDrain(): boolean {
+    return this.#host.awaitsDrain === true;
   }
 
   get #awaited(): Lease | undefined {

@@ -18,6 +18,7 @@ export interface Tenant {
   /** Resolves when a server has told what the client has set; undefined when none is being asked. */
   readonly learning: Promise<void> | undefined;
   readonly awaits: ServerPool | undefined;
+  readonly awaitsDrain?: boolean;
   /** Whether the client must not run the plans that a connection has made for another one. */
   readonly needsOwnPlans: boolean;
   /** Whether other leases of the client have a connection. */
@@ -89,6 +90,10 @@ export class Lease implements Conn, Lessee, ConnHandler {
   /** The pool for which the client waits, which may be that of another server. */
   get awaits(): ServerPool | undefined {
     return this.#tenant.awaits;
+  }
+
+  get awaitsDrain(): boolean {
+    return this.#tenant.awaitsDrain === true;
   }
 
   get holdsOther(): boolean {

@@ -28,6 +28,8 @@ export interface Lessee extends Waiter {
    * connection.
    */
   readonly awaits: ServerPool | undefined;
+  /** The client waits for the next primary, which comes only when the transactions on a drained one have ended. */
+  readonly awaitsDrain?: boolean;
   /** The client has a connection to another server, which it gives back only later. */
   readonly holdsOther: boolean;
   granted(server: ServerConnection): void;
@@ -363,7 +365,7 @@ export class ServerPool {
       const isCapped = this.size < limits.size && this.#world.caps?.hasRoom(this) === false;
       lessee.refused(waitedTooLong(limits, isCapped));
     }
-    this.#openWanted();
+    this.openWanted();
     for (const [server, since] of this.#abandoned)
       if (now - since >= ABANDONED_MS) this.#world.cancel(server);
     this.#closeIdle(limits, now);
@@ -373,8 +375,8 @@ export class ServerPool {
     this.#mayHaveTooMany = this.#world.caps?.areSet === true || this.#isOversized;
   }
 
-  /** Opens the reserve for all waiting clients at once. */
-  #openWanted(): void {
+  /** Opens the reserve for all waiting clients at once, or one connection for a deadlock. */
+  openWanted(): void {
     for (let before = -1; this.size > before && this.wantsMore; this.#openIfAllowed())
       before = this.size;
   }
@@ -431,14 +433,15 @@ function placeOfBest(idle: readonly ServerConnection[], lessee: Lessee): number 
 
 /**
  * Whether there is a deadlock: all clients that hold a connection of this pool wait for a
- * connection of another pool, whose clients wait in their turn.
+ * connection of another pool, whose clients wait in their turn, or for a drain, which may wait for this pool.
  */
 function isStuck(pool: ServerPool, seen: Set<ServerPool> = new Set()): boolean {
   if (seen.has(pool)) return true;
   seen.add(pool);
   const { leasedCount, size } = pool;
   if (leasedCount === 0 || leasedCount < size) return false; // one is idle, or being opened
-  for (const { awaits } of pool.lessees) {
+  for (const { awaits, awaitsDrain } of pool.lessees) {
+    if (awaitsDrain === true) continue;
     if (awaits === undefined || !isStuck(awaits, seen)) return false;
   }
   return true;

@@ -1,7 +1,7 @@
 /** What is under way when a primary is drained or replaced stays whole, although that server still runs. */
 // No second run: a transaction may have been committed in part.
 import { describe, expect } from "bun:test";
-import { pcp, primaryOf, type Team, withPgpool } from "./failover_stage.ts";
+import { type Config, pcp, primaryOf, type Team, withPgpool } from "./failover_stage.ts";
 import { eventually, Postgres, RawClient, Scope, superuser, testNeeding } from "./harness.ts";
 import { bind, execute, flush, parse, sync } from "./messages.ts";
 import { gatherResult } from "./raw_client.ts";
@@ -19,12 +19,16 @@ async function createServer(scope: Scope): Promise<Postgres> {
 }
 
 /** Nodes 0 and 2 are two addresses of the primary, of which 0 is preferred. Node 1 serves the reads. */
-async function withTwoAddresses(pool_mode: string, body: (team: Team) => Promise<void>) {
+async function withTwoAddresses(
+  pool_mode: string,
+  body: (team: Team) => Promise<void>,
+  more: Config = {},
+) {
   await using scope = new Scope();
   const server = await createServer(scope);
   const nodes = [server, await server.createStandby(), server];
   const config = { backend_flag0: "ALWAYS_PRIMARY", backend_weight0: 0, backend_weight2: 0 };
-  await withPgpool(scope, nodes, { ...config, pool_mode }, async (team) => {
+  await withPgpool(scope, nodes, { ...config, pool_mode, ...more }, async (team) => {
     await writeFirst(team);
     await body(team);
   });
@@ -94,7 +98,7 @@ describe.each(["session", "transaction"])("with pool_mode = %s", (mode) => {
       const { order } = await beginDrain(team);
       await runInSegment(client, "INSERT INTO notes VALUES (2)");
       expect((await endSegment(client, "INSERT INTO notes VALUES (3)")).errors).toEqual([]);
-      expect(await order).toMatchObject({ code: 0 });
+      expect(await order).toMatchObject({ code: 0, stderr: "" });
       expect(await notesOf(team)).toBe("1 2 3");
     }),
   );
@@ -131,11 +135,31 @@ describe.each(["session", "transaction"])("with pool_mode = %s", (mode) => {
       const { answer } = await finishLogin("INSERT INTO notes VALUES (2)");
       await holder.rows("COMMIT");
       expect((await answer).errors).toEqual([]);
-      expect(await order).toMatchObject({ code: 0 });
+      expect(await order).toMatchObject({ code: 0, stderr: "" });
       expect(await notesOf(team)).toBe("1 2");
     }),
   );
 });
+
+pgTest(
+  "a drained transaction gets a standby's connection from a pool whose clients wait for the drain",
+  () =>
+    withTwoAddresses(
+      "transaction",
+      async (team) => {
+        const [drained, waiting] = [await connect(team), await connect(team)];
+        for (const sql of ["BEGIN", "INSERT INTO notes VALUES (1)"]) await drained.rows(sql);
+        const { order } = await beginDrain(team);
+        await runInSegment(waiting, "SELECT 1");
+        const written = endSegment(waiting, "INSERT INTO notes VALUES (2)");
+        for (const sql of ["SET search_path = public", "COMMIT"]) await drained.rows(sql);
+        expect((await written).errors).toEqual([]);
+        expect(await order).toMatchObject({ code: 0, stderr: "" });
+        expect(await notesOf(team)).toBe("1 2");
+      },
+      { default_pool_size: 1 },
+    ),
+);
 
 pgTest("a log-in that begins without a primary waits for a search that overtakes it", async () => {
   await using scope = new Scope();
