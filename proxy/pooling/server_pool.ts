@@ -341,7 +341,7 @@ export class ServerPool {
 
   /** Gives free connections to those who have waited longest. */
   serve(): void {
-    for (let lessee = this.#waiting.first; lessee !== undefined; lessee = this.#waiting.first) {
+    for (let lessee = this.#next; lessee !== undefined; lessee = this.#next) {
       const server = this.#lend(lessee);
       if (server === undefined) break;
       this.#endWait(lessee, this.#world.clock());
@@ -350,6 +350,13 @@ export class ServerPool {
     const { size } = this.#world.limits();
     if (this.#waiting.size > this.#opening && this.size < size && !this.#isRefused)
       this.#openIfAllowed();
+  }
+
+  /** A connection beyond the limits is for a deadlock. Any other client might keep it, so that one more would be needed. */
+  get #next(): Lessee | undefined {
+    const isExtra = this.#idle.length > 0 && this.#isOversized;
+    const holder = isExtra ? this.#waiting.all().find((each) => each.holdsOther) : undefined;
+    return holder ?? this.#waiting.first;
   }
 
   /** Called once a second. */

@@ -199,6 +199,20 @@ test("clients that wait for each other get one more connection", async () => {
   expect(b2.server).toBeDefined();
 });
 
+test("the connection that ends a deadlock goes to a client for which the others wait", async () => {
+  const stage = new Stage({ size: 1 });
+  const { pool } = stage;
+  const others = [1, 2, 3, 4].map(() => Object.assign(new Client(), { awaitsDrain: true }));
+  for (const each of others) each.ask(pool);
+  await settle();
+  const drained = Object.assign(new Client(), { holdsOther: true }).ask(pool);
+  for (const _ of others) {
+    await settle();
+    pool.openWanted();
+  }
+  expect([drained.server !== undefined, stage.opened]).toEqual([true, 2]);
+});
+
 test("who waits while connections are being opened is not stuck", async () => {
   const stage = new Stage({ size: 2 });
   const clients = Array.from({ length: 10 }, () => {
