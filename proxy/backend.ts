@@ -200,6 +200,11 @@ export class Backend implements ConnHandler {
     this.#parameters.set(Buffer.from(frame.subarray(5, nameEnd)).toString(), frame.slice());
   }
 
+  /** The server has become the primary, which it reports only with its next answer. */
+  notePromoted(): void {
+    if (this.#parameters.has(HOT_STANDBY)) this.rememberParameter(notInHotStandby);
+  }
+
   close(): void {
     if (this.#closed) return;
     this.#closed = true;

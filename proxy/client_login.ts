@@ -263,10 +263,13 @@ export class ClientLogin implements ConnHandler {
   async #connect(channel: Channel, request: StartupRequest, slot: Slot): Promise<void> {
     const engine = this.#engine;
     const logIn = await LogIn.begin(engine.login, channel, request);
-    const set = await withPrimary(engine, this.#abort.signal, async () => {
+    const { set, former } = await withPrimary(engine, this.#abort.signal, async () => {
+      const former = engine.state.primary;
       this.set = await this.#checkOut(logIn, request, slot);
-      return this.set;
+      return { set: this.set, former };
     });
+    const { primary } = engine.state;
+    if (primary !== undefined && primary !== former) set.backends[primary]?.notePromoted();
     this.#letIn(request, set);
   }
 

@@ -72,12 +72,13 @@ async function beginLogin({ pgpool, nodes, scope }: Team) {
   await client.until("R");
   return async (sql: string) => {
     client.send(frame("p", cString("secret")));
-    const answer = client.until("Z").then(() => client.query(sql));
+    const greeting = client.until("Z");
+    const answer = greeting.then(() => client.query(sql));
     await eventually(
       () => nodes[0]?.sql("SELECT FROM pg_stat_activity WHERE usename = 'ann'"),
       (rows) => rows?.length !== 0,
     );
-    return { answer };
+    return { greeting, answer };
   };
 }
 
@@ -160,6 +161,29 @@ pgTest(
       { default_pool_size: 1 },
     ),
 );
+
+pgTest("a log-in that waits for a promotion is not told of a hot standby", async () => {
+  await using scope = new Scope();
+  const primary = await createServer(scope);
+  const standby = await primary.createStandby();
+  await withPgpool(scope, [primary, standby], {}, async (team) => {
+    const [holder] = [await connect(team), await connect(team)];
+    await holder.rows("BEGIN");
+    const finishLogin = await beginLogin(team);
+    const { order } = await beginDrain(team);
+    const { greeting, answer } = await finishLogin("INSERT INTO notes VALUES (1)");
+    await eventually(
+      () => standby.sql("SELECT FROM pg_stat_activity WHERE usename = 'ann' AND state = 'idle'"),
+      (rows) => rows.length !== 0,
+    );
+    await holder.rows("COMMIT");
+    await standby.promote();
+    const told = (await greeting).map(({ body }) => Buffer.from(body).toString());
+    expect(told).not.toContain("in_hot_standby\0on\0");
+    expect((await answer).errors).toEqual([]);
+    expect(await order).toMatchObject({ code: 0, stderr: "" });
+  });
+});
 
 pgTest("a log-in that begins without a primary waits for a search that overtakes it", async () => {
   await using scope = new Scope();
