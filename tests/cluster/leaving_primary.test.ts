@@ -1,7 +1,8 @@
 /** What is under way when a primary is drained or replaced stays whole, although that server still runs. */
 // No second run: a transaction may have been committed in part.
 import { describe, expect } from "bun:test";
-import { type Config, pcp, primaryOf, type Team, withPgpool } from "./failover_stage.ts";
+import { rmSync } from "node:fs";
+import { type Config, pcp, primaryOf, script, type Team, withPgpool } from "./failover_stage.ts";
 import { eventually, Postgres, RawClient, Scope, superuser, testNeeding } from "./harness.ts";
 import { bind, execute, flush, parse, sync } from "./messages.ts";
 import { gatherResult } from "./raw_client.ts";
@@ -188,21 +189,19 @@ pgTest("a log-in that waits for a promotion is not told of a hot standby", async
 pgTest("a log-in that begins without a primary waits for a search that overtakes it", async () => {
   await using scope = new Scope();
   const standby = await (await createServer(scope)).createStandby();
-  const config = { backend_weight0: 0, backend_weight1: 0, search_primary_node_timeout: 1 };
+  // Without a lost primary an attachment asks the servers only once, so its command makes it last.
+  const hold = script(scope, "hold", 'while [ -e "$0" ]; do sleep 0.05; done');
+  const config = { backend_weight0: 0, backend_weight1: 0, failback_command: hold.path };
   await withPgpool(scope, [standby, standby, standby], config, async (team) => {
     const { pgpool } = team;
     await pcp(pgpool, "detach_node", "0");
-    pgpool.reload({ search_primary_node_timeout: 77 });
-    await eventually(
-      () => pgpool.sql("PGPOOL SHOW search_primary_node_timeout"),
-      (rows) => JSON.stringify(rows).includes("77"),
-    );
     const finishLogin = await beginLogin(team);
     const order = pcp(pgpool, "attach_node", "0");
-    await pgpool.logged(/Starting fail back.*waiting for finding a primary node/s);
+    await eventually(hold.calls, (calls) => calls !== "");
     const { answer } = await finishLogin("BEGIN READ WRITE");
     await standby.promote();
+    rmSync(hold.path);
     expect(await answer).toMatchObject({ errors: [], status: "T" });
-    await order;
+    expect(await order).toMatchObject({ code: 0, stderr: "" });
   });
 });
