@@ -2,6 +2,7 @@
  * Finds what a text that was not parsed leaves in the session, such as a very long one or the code of a DO block. Words
  * within strings may count too. Each search takes a time that grows with the length only.
  */
+import { TokenText } from "./tokens.ts";
 
 const setWord = /\b(?:re)?set\s+(?!\s|(?:local|transaction|constraints)\s)/gi;
 const doBlock = /\bdo\s*(?:\$|E?'|language\b)/i;
@@ -30,35 +31,29 @@ export const seemsToSet = (sql: string): boolean =>
 /** The same for the code of a DO block. */
 export const setsInCode = (code: string): boolean => setsPlainly(code) || setInCode.test(code);
 
-/** A character of an expression, or a string. */
-const plainPart = String.raw`(?!set_config|--|/\*|\$\w*\$)[^();'"\\]|'(?:(?!set_config)[^'\\])*'`;
-/** The arguments of a call, with parentheses up to five levels deep and without another set_config(). */
-const callArguments = [0, 1, 2, 3, 4].reduce(
-  (inner) => String.raw`(?:(?!set_config)[^();]|\(${inner}\))*`,
-  "[^();]*",
-);
-/** The same up to two levels deep, where strings may hold any parentheses. A comment or another way of quoting would hide their ends. */
-const argumentsWithStrings = [0, 1].reduce(
-  (inner) => String.raw`(?:${plainPart}|\(${inner}\))*`,
-  `(?:${plainPart})*`,
-);
-/**
- * What changes a setting until the end of the transaction only. Parentheses alone tell the last argument where the strings
- * cannot be told. PostgreSQL reads this expression too.
- */
-export const LOCAL_SETTING =
-  String.raw`set_config\s*\((?:${argumentsWithStrings}|(?!${argumentsWithStrings}\))${callArguments}),\s*true\s*(?:::\s*\w+\s*)?\)|` +
-  String.raw`set\s+(?:local(?=\s)|(?:constraints|transaction)(?=\s+[\w"]))`;
+/** A SET that holds until the end of the transaction only. PostgreSQL reads this expression too. */
+export const LOCAL_SET = String.raw`set\s+(?:local(?=\s)|(?:constraints|transaction)(?=\s+[\w"]))`;
 /**
  * The beginning of an UPDATE or ALTER that is put together from strings, up to its SET. PostgreSQL reads this too. It is
  * slow with a limit on the characters, so the quotes are limited.
  */
 export const SET_CLAUSE = String.raw`'\s*(?:update|alter)\s[^;']*(?:'[^;']*){0,10}\|\|\s*'\s*set\s`;
-const notLasting = new RegExp(`${LOCAL_SETTING}|${SET_CLAUSE}`, "gi");
+const notLasting = new RegExp(`${LOCAL_SET}|${SET_CLAUSE}`, "gi");
+const beforeCall = /(?=set_config\s*\()/i;
 
 /** Whether the code of a DO block seems to change a setting beyond its transaction. */
 export const setsLastingInCode = (code: string): boolean =>
-  setsInCode(code.replace(notLasting, ""));
+  setsInCode(code.split(beforeCall).map(withoutLocalCall).join("").replace(notLasting, ""));
+
+/** Removes a call of set_config() at the beginning of the code, if its last argument is plainly `true`. */
+function withoutLocalCall(code: string): string {
+  const text = new TokenText(code);
+  if (!text.is(0, "set_config") || !text.is(1, "(")) return code;
+  const close = text.close(1);
+  const last = text.is(close - 2, "::") ? close - 3 : close - 1;
+  const isLocal = text.is(last - 1, ",") && text.is(last, "true") && text.is(close, ")");
+  return isLocal ? code.slice(text.toOf(close)) : code;
+}
 
 /** Whether a text that sets something may set the role, which RESET ALL leaves as it is. */
 export const namesRole = (sql: string): boolean => /\brole\b|authorization\b/i.test(sql);

@@ -13,7 +13,7 @@ import {
 import type { FunctionName } from "../../core/sql/parse_tree.ts";
 import { literal } from "../../core/sql/quoting.ts";
 import { ENDING_WORDS } from "../../core/sql/transaction_block.ts";
-import { LOCAL_SETTING, SET_CLAUSE } from "../../core/sql/unparsed_texts.ts";
+import { LOCAL_SET, SET_CLAUSE } from "../../core/sql/unparsed_texts.ts";
 import type { FunctionAnswer, FunctionLeaves } from "../routing/catalog_lookups.ts";
 import { EQUALS, functionFrom } from "./catalog_names.ts";
 
@@ -61,6 +61,20 @@ const isCode =
 /** A body in SQL-standard form has no source text. */
 const source = `CASE p.prosrc WHEN '' THEN pg_catalog.ltrim(pg_catalog.pg_get_functiondef(p.oid), 'CREATE') ELSE p.prosrc END`;
 const calledName = literal('([a-z_][a-z0-9_$]*)"?\\s*\\(');
+/** A character of an expression, or a string. */
+const plainPart = String.raw`(?!set_config|--|/\*|\$\w*\$)[^();'"\\]|'(?:(?!set_config)[^'\\])*'`;
+/** The arguments of a call, with parentheses up to five levels deep and without another set_config(). */
+const callArguments = [0, 1, 2, 3, 4].reduce(
+  (inner) => String.raw`(?:(?!set_config)[^();]|\(${inner}\))*`,
+  "[^();]*",
+);
+/** The same up to two levels deep, where strings may hold any parentheses. A comment or another way of quoting would hide their ends. */
+const argumentsWithStrings = [0, 1].reduce(
+  (inner) => String.raw`(?:${plainPart}|\(${inner}\))*`,
+  `(?:${plainPart})*`,
+);
+/** What changes a setting until the end of the transaction only. Parentheses alone tell the last argument where the strings cannot be told. */
+const LOCAL_SETTING = String.raw`set_config\s*\((?:${argumentsWithStrings}|(?!${argumentsWithStrings}\))${callArguments}),\s*true\s*(?:::\s*\w+\s*)?\)|${LOCAL_SET}`;
 const localSetting = literal(LOCAL_SETTING);
 const notLasting = literal(`${LOCAL_SETTING}|${SET_CLAUSE}`);
 /** Blanks and comments. They are not removed first, as an odd quote would then hide code. */
