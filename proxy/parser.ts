@@ -13,6 +13,7 @@ import type { RewriteContext, Rewriting } from "../core/sql/rewrite.ts";
 import { editsAlike, RewritingPattern } from "../core/sql/rewrite_pattern.ts";
 import { planRewriting } from "../core/sql/rewrite_plan.ts";
 import { condensedShapeOf, type Shape, shapeOf } from "../core/sql/shape.ts";
+import { lexesSlowly } from "../core/sql/slow_lexing.ts";
 import type { TableColumns } from "../core/sql/table_columns.ts";
 import { PatternMemory } from "../core/sql/text_pattern.ts";
 import { TokenText, tokensOf } from "../core/sql/tokens.ts";
@@ -243,7 +244,8 @@ export class StatementParser {
     lengthMax = PARSE_LENGTH_MAX,
   ): ParseOutcome | undefined {
     if (text === "") return { kind: "error", message: "empty" };
-    if (isLongerThan(text, lengthMax)) return { kind: "not_analysed", multiStatement };
+    if (isLongerThan(text, lengthMax) || lexesSlowly(text))
+      return { kind: "not_analysed", multiStatement };
     if (this.#grammar === undefined) {
       this.#reload();
       return undefined;

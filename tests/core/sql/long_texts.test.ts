@@ -1,6 +1,7 @@
 /** Whatever a client writes is read in a time that grows with its length: everybody else waits meanwhile. */
 import { expect, test } from "bun:test";
 import { join } from "node:path";
+import { StatementParser } from "../../../proxy/parser.ts";
 
 const many = (part: (i: number) => string, length = 50_000) =>
   Array.from({ length }, (_, i) => part(i));
@@ -62,3 +63,22 @@ test("no text keeps everybody waiting", () => {
   );
   expect(stdout.toString().trim().split("\n")).toEqual([...texts.map(([name]) => name), "done"]);
 }, 90_000);
+
+const parser = await StatementParser.load();
+const row = (part: string) => part.repeat(2000);
+
+test.each([
+  ["signs", `SELECT 1 ${row("+-")} 1`, false],
+  ["comments", `SELECT 1 ${row("/**/")}`, false],
+  ["nested comments", `SET a = 1 ${row("/*")}${row("*/")}`, false],
+  ["signs behind a comment", `SET a = /* b */${row("+")}1`, false],
+  ["stars in a comment", `SET a = 1 /*${row("*")}*/`, true],
+  ["dashes in a comment", `SET a = 1 /*${row("-")}*/ ${row("-")}`, true],
+  ["signs and comments in a string", `SET a = '${row("+/*")}'`, true],
+  ["signs in a block", `DO $$${row("+")}$$`, true],
+])(
+  "a row of %s is parsed unless the lexer would read it again for each",
+  (_name, sql, isParsed) => {
+    expect(parser.facts(sql).isAnalysed).toBe(isParsed);
+  },
+);
