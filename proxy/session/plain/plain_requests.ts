@@ -365,5 +365,5 @@ const changesNothing = ({ isPlainRead }: StatementFacts, stage: Stage): boolean 
 /** The session has found its shared statement on the connection to this node. */
 function noteUse({ unit, link }: PlainRequest): void {
   const statement = unit?.statement;
-  if (statement?.shared !== undefined && !statement.on.includes(link)) statement.on.push(link);
+  if (statement?.shared !== undefined && !statement.on.includes(link)) statement.addLink(link);
 }

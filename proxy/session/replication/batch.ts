@@ -336,7 +336,7 @@ export class Batch {
         this.#copies.doneBy(change, requests.doneBy(i));
         continue;
       }
-      if (change instanceof ReplicatedStatement) change.on.length = 0;
+      if (change instanceof ReplicatedStatement) change.setLinks([]);
       names.settled(change, replicas, i === completed ? "failed" : "skipped");
     }
   }

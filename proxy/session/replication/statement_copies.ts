@@ -126,7 +126,7 @@ export class StatementCopies {
       if (label === "Execute") this.#reserveNames(statement.facts, replica, missing);
       if (change !== statement) this.#bring(statement, replica, missing);
       // one of the messages is its Parse
-      else if (!statement.on.includes(replica)) statement.on.push(replica);
+      else if (!statement.on.includes(replica)) statement.addLink(replica);
     }
     return missing;
   }
@@ -181,7 +181,7 @@ export class StatementCopies {
   #bring(statement: ReplicatedStatement, replica: Replica, missing: MissingStatements): void {
     const { parse, on } = statement;
     if (parse === undefined || on.includes(replica)) return;
-    on.push(replica);
+    statement.addLink(replica);
     missing.undo.push(() => statement.forget(replica));
     // The node may have another statement of this name.
     if (statement.name !== "") missing.messages.push(closeOf(statement.name));
@@ -219,7 +219,7 @@ export class StatementCopies {
   /** These nodes have executed the message. Others did not receive it, as a later message has failed. */
   doneBy(change: NameChange<ReplicatedStatement, Replica>, by: readonly Replica[]): void {
     if (change instanceof ReplicatedStatement) {
-      change.on.splice(0, change.on.length, ...by);
+      change.setLinks(by);
       return;
     }
     if (!(change instanceof Closing) || change.kind === "P") return;

@@ -69,7 +69,7 @@ export class ColumnCheck {
     }
     if (statement.hasNoParse || isHere) return "same";
     const kept = keptVerdict(this.#session, statement, link);
-    if (kept === "same") statement.on.push(link);
+    if (kept === "same") statement.addLink(link);
     if (kept === "changed" && !this.#session.replies.empty) {
       this.#session.waitDrained(); // the error must come behind the answers that are due
       return "wait";

@@ -41,7 +41,7 @@ export class RepeatedParses {
     const session = this.#session;
     const { shared } = statement;
     if (shared && session.ports.statements?.find(link, shared)) {
-      statement.on.push(link);
+      statement.addLink(link);
       return;
     }
     if (shared === undefined) this.#reserved.free(link, statement.name);
@@ -50,7 +50,7 @@ export class RepeatedParses {
     const { otherMessage = message } = statement;
     const own = link === session.nodes.primaryLink ? message : otherMessage;
     this.#parseOn(link, statement, shared?.messagesOf(message) ?? own, statement);
-    statement.on.push(link);
+    statement.addLink(link);
     if (statement.state === "confirmed") statement.state = "repeated";
     statement.parsedIn = session.segment.number;
   }

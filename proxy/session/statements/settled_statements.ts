@@ -29,6 +29,8 @@ abstract class SettledStatement {
   readonly state = "confirmed";
   /** It is older than any Parse or Close that is not answered yet. */
   readonly serial = 0;
+  /** The statement adds its name there whenever a node gets it. */
+  placedNames: Set<string> | undefined;
 
   constructor(name: string) {
     this.name = name;
@@ -110,6 +112,7 @@ export class SqlStatement extends SettledStatement implements KnownStatement {
 
   addNode(node: NodeId): void {
     if (!this.nodes.includes(node)) this.nodes = [...this.nodes, node].sort((a, b) => a - b);
+    this.placedNames?.add(this.name);
   }
 
   removeNode(node: NodeId): void {

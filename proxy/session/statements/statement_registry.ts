@@ -35,21 +35,40 @@ export class StatementRegistry<S extends Prepared = Prepared>
   places: ParsedPlaces<S> | undefined;
   /** The number of names that stand for a statement of SQL's PREPARE. */
   #sqlCount = 0;
+  /**
+   * The names of the statements that a node may have. A client may keep thousands of statements, of which a shared
+   * connection has only those of the last transaction.
+   */
+  #placed: Set<string> | undefined;
 
   override set(name: string, statement: NamedStatement<S>): void {
     this.#uncount(name);
     if (statement instanceof SqlStatement) this.#sqlCount++;
     super.set(name, statement);
+    this.#notePlaced(statement);
   }
 
   override delete(name: string): void {
     this.#uncount(name);
+    this.#placed?.delete(name);
     super.delete(name);
   }
 
   override clearNamed(): void {
     this.#sqlCount = 0;
+    this.#placed?.clear();
     super.clearNamed();
+  }
+
+  override reopen(closed: NamedStatement<S> | undefined): void {
+    super.reopen(closed);
+    if (closed !== undefined) this.#notePlaced(closed);
+  }
+
+  #notePlaced(statement: NamedStatement): void {
+    if (statement.name === "") return;
+    this.#placed ??= new Set();
+    statement.placedNames = this.#placed.add(statement.name);
   }
 
   #uncount(name: string): void {
@@ -157,21 +176,31 @@ export class StatementRegistry<S extends Prepared = Prepared>
    * name of the client.
    */
   moveAway(link: NodeLink): boolean {
-    if (!this.hasNamed) return this.parsed("")?.moveAway(link) === true;
-    let hadNames = false;
-    for (const statement of this.values()) {
-      const bySql = sqlIn(statement);
+    // A repeated PREPARE may have run there although it has ended with an error.
+    let hadNames = this.parsed("")?.moveAway(link) === true || this.hasBySql;
+    for (const name of this.#placed ?? none) {
+      const bySql = this.bySql(name);
       bySql?.removeNode(link.id);
-      const wasNamed = statement instanceof Prepared && statement.moveAway(link);
-      if (wasNamed || bySql !== undefined) hadNames = true;
+      if (this.parsed(name)?.moveAway(link) === true || bySql !== undefined) hadNames = true;
+      this.#checkPlaced(name);
     }
     return hadNames;
   }
 
   /** The node does not have this shared statement any more. */
   loseShared(link: NodeLink, shared: S["shared"], except?: S): void {
-    for (const each of this.values())
-      if (each instanceof Prepared && each.shared === shared && each !== except) each.loseOn(link);
+    for (const name of ["", ...(this.#placed ?? none)]) {
+      const each = this.parsed(name);
+      if (each === undefined || each.shared !== shared || each === except) continue;
+      each.loseOn(link);
+      this.#checkPlaced(name);
+    }
+  }
+
+  #checkPlaced(name: string): void {
+    const isPlaced =
+      this.parsed(name)?.isPlaced === true || this.bySql(name)?.nodes[0] !== undefined;
+    if (!isPlaced) this.#placed?.delete(name);
   }
 
   /** The session has a new connection to this node. Statements of Parse refer to the old one. */
@@ -230,7 +259,10 @@ export class StatementRegistry<S extends Prepared = Prepared>
       each = each.previous;
     }
     if (later === undefined) this.set(statement.name, statement);
-    else later.previous = statement;
+    else {
+      later.previous = statement;
+      this.#notePlaced(statement);
+    }
   }
 
   // ---------------------------------------------------------------- answers to Parse and Close

@@ -40,8 +40,9 @@ export class Prepared {
   readonly message: Uint8Array;
   /** The Parse message for standbys, without options that they refuse. */
   readonly otherMessage: Uint8Array | undefined;
-  /** The nodes that have the statement, or will have it after their answer. */
-  readonly on: NodeLink[] = [];
+  readonly #on: NodeLink[] = [];
+  /** The statement adds its name there whenever a node gets it. */
+  placedNames: Set<string> | undefined;
   /**
    * The shared statement, when clients share connections; undefined when the server has the client's own
    * name.
@@ -106,7 +107,27 @@ export class Prepared {
     this.parsedIn = this.segment = options.segment ?? 0;
     this.links = options.links;
     this.why = options.why;
-    for (const link of options.links) this.on.push(link);
+    for (const link of options.links) this.#on.push(link);
+  }
+
+  /** The nodes that have the statement, or will have it after their answer. */
+  get on(): readonly NodeLink[] {
+    return this.#on;
+  }
+
+  addLink(link: NodeLink): void {
+    this.#on.push(link);
+    this.placedNames?.add(this.name);
+  }
+
+  setLinks(links: readonly NodeLink[]): void {
+    this.#on.length = 0;
+    for (const link of links) this.addLink(link);
+  }
+
+  /** Whether any node has the statement, under whichever name. */
+  get isPlaced(): boolean {
+    return this.#named.length > 0 || this.#on.some(isSomewhere);
   }
 
   /** The same Parse was sent to these nodes only. It may find other types and columns than the earlier one. */
@@ -117,9 +138,7 @@ export class Prepared {
     this.state = "confirmed";
     this.parsedIn = this.segment = 0;
     this.description = this.isDescriptionRight = this.columns = undefined;
-    if (this.on.length === 1 && this.on[0] === links[0]) return;
-    this.on.length = 0;
-    for (const link of links) this.on.push(link);
+    if (this.#on.length !== 1 || this.#on[0] !== links[0]) this.setLinks(links);
   }
 
   /** Whether pgpool has no Parse message to repeat on another node. */
@@ -166,12 +185,12 @@ export class Prepared {
 
   /** False when its Parse has failed. */
   get exists(): boolean {
-    return this.origin === "cache" || this.on.length > 0;
+    return this.origin === "cache" || this.#on.length > 0;
   }
 
   /** The nodes on which SQL finds the statement by the client's name. */
   get named(): readonly NodeLink[] {
-    return this.shared === undefined ? this.on : this.#named;
+    return this.shared === undefined ? this.#on : this.#named;
   }
 
   isOn(link: NodeLink): boolean {
@@ -180,11 +199,12 @@ export class Prepared {
 
   /** Whether a Bind finds the statement on each of these nodes. */
   isOnAll(links: readonly NodeLink[]): boolean {
-    return links.every((link) => this.on.includes(link));
+    return links.every((link) => this.#on.includes(link));
   }
 
   nameOn(link: NodeLink): void {
     this.#named.push(link);
+    this.placedNames?.add(this.name);
   }
 
   /** The name on the servers. */
@@ -204,10 +224,10 @@ export class Prepared {
 
   /** A Bind will not find the statement on the node, though SQL may. Returns whether it did. */
   loseOn(link: NodeLink): boolean {
-    const index = this.on.indexOf(link);
+    const index = this.#on.indexOf(link);
     if (index < 0) return false;
-    if (this.on.includes(nowhere)) this.on.splice(index, 1);
-    else this.on[index] = nowhere;
+    if (this.#on.includes(nowhere)) this.#on.splice(index, 1);
+    else this.#on[index] = nowhere;
     return true;
   }
 
@@ -219,10 +239,12 @@ export class Prepared {
   }
 
   forget(link: NodeLink): void {
-    const index = this.on.indexOf(link);
-    if (index >= 0) this.on.splice(index, 1);
+    const index = this.#on.indexOf(link);
+    if (index >= 0) this.#on.splice(index, 1);
   }
 }
+
+const isSomewhere = (link: NodeLink): boolean => link !== nowhere;
 
 export class Portal<S extends Prepared = Prepared, L extends NodeLink = NodeLink> {
   readonly name: string;

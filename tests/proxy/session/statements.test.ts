@@ -5,6 +5,9 @@ import { NodeLink } from "../../../proxy/session/due_response.ts";
 import { StatementRegistry } from "../../../proxy/session/statements/statement_registry.ts";
 import { Prepared } from "../../../proxy/session/statements/statements.ts";
 
+const linkTo = (id: number) =>
+  new NodeLink(nodeId(id), { send: () => true, pause() {}, resume() {} });
+
 /** An unnamed statement that no node knows. */
 function statement(serial: number): Prepared {
   return new Prepared({
@@ -53,14 +56,56 @@ test("a Parse that is sent again after it had failed is what a discarded one lea
   const again = statement(1);
   names.set("", again);
   names.notParsed(again, [], false);
-  again.parsedAnew(
-    [new NodeLink(nodeId(1), { send: () => true, pause() {}, resume() {} })],
-    "read",
-  );
+  again.parsedAnew([linkTo(1)], "read");
   names.set("", again);
   const discarded = statement(2);
   discarded.previous = again;
   names.set("", discarded);
   names.notParsed(discarded, [], true);
   expect(names.get("")).toBe(again);
+});
+
+function named(name: string, link: NodeLink): Prepared {
+  const { sql, facts, message, why } = statement(0);
+  return new Prepared({ name, sql, facts, message, why, links: [link] });
+}
+
+test("a connection that is given back concerns only the statements that were used on it", () => {
+  const names = new StatementRegistry();
+  const link = linkTo(0);
+  const all = Array.from({ length: 100 }, (_, at) => named(`s${at}`, link));
+  for (const each of all) names.set(each.name, each);
+  names.moveAway(link);
+  const asked: string[] = [];
+  for (const each of all) {
+    each.loseOn = (from) => {
+      asked.push(each.name);
+      return Prepared.prototype.loseOn.call(each, from);
+    };
+  }
+  all[7]?.addLink(link);
+  expect(names.moveAway(link)).toBe(true);
+  expect(names.moveAway(link)).toBe(false);
+  names.loseShared(link, undefined);
+  expect(asked).toEqual(["s7"]);
+  expect(all.filter((each) => each.isOn(link))).toEqual([]);
+});
+
+test("a statement leaves a second connection after it has left the first one", () => {
+  const names = new StatementRegistry();
+  const [first, second] = [linkTo(0), linkTo(1)];
+  const both = named("s", first);
+  names.set("s", both);
+  both.addLink(second);
+  expect([first, second, second].map((link) => names.moveAway(link))).toEqual([true, true, false]);
+});
+
+test("a statement leaves its connection when its Close was discarded", () => {
+  const names = new StatementRegistry();
+  const link = linkTo(0);
+  const kept = named("s", link);
+  names.set("s", kept);
+  names.delete("s");
+  names.notClosed(kept);
+  expect(names.moveAway(link)).toBe(true);
 });
