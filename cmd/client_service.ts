@@ -21,7 +21,7 @@ export type ServiceParts = {
   readonly cluster: ControlPlane;
   readonly transport: Transport;
   readonly console: ConsoleAnswer;
-  readonly cancelElsewhere: (key: CancelKey) => void;
+  readonly cancelElsewhere: (key: CancelKey) => Promise<boolean>;
   readonly onRedefined: (database: string | undefined) => void;
   readonly processSecret: Uint8Array;
   readonly poolKey: () => PoolKey | undefined;

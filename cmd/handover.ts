@@ -10,14 +10,16 @@ import type { SharedSocket } from "../proxy/transport/conn.ts";
 import type { MovedPlace } from "../watchdog/host_side.ts";
 import type { BackendView } from "../watchdog/node.ts";
 
-/** What an operator asks of the new process, and the old one must do too. */
+/** What an operator or a client asks of the new process, and the old one must do too. */
 export type Order =
   | {
       readonly kind: "act";
       readonly action: DatabaseAction;
       readonly database?: string | undefined;
     }
-  | { readonly kind: "drain"; readonly nodes: readonly NodeId[]; readonly timeoutMs: number };
+  | { readonly kind: "drain"; readonly nodes: readonly NodeId[]; readonly timeoutMs: number }
+  /** A cancel request for a client of the old process. The secret key is in hexadecimal. */
+  | { readonly kind: "cancel"; readonly processId: number; readonly secret: string };
 
 /** The processes may be of different versions, so each ignores the kinds that it does not know. */
 export type Note =
@@ -36,11 +38,9 @@ export type Note =
   | { readonly kind: "primary_lost"; readonly status: BackendView["status"] }
   /** Where pgpool replicates: the clients of the old process write without these nodes. */
   | { readonly kind: "lost"; readonly nodes: readonly NodeId[] }
-  /** A cancel request for a client of the old process. The secret key is in hexadecimal. */
-  | { readonly kind: "cancel"; readonly processId: number; readonly secret: string }
   | { readonly kind: "reload" }
   | (Order & { readonly id: number })
-  /** The answer to an order. `isComplete` is false when clients have not left a drained node in time. */
+  /** The answer to an order. `isComplete` is false when clients have not left a drained node in time, or none has the cancel key. */
   | { readonly kind: "done"; readonly id: number; readonly isComplete: boolean }
   /** The order no longer holds, or nobody waits for it. */
   | { readonly kind: "release"; readonly id: number }
@@ -106,13 +106,13 @@ export async function openChannel(descriptor: number, handler: NoteHandler): Pro
   };
 }
 
-export const cancelNote = ({ processId, secretKey }: CancelKey): Note => ({
+export const cancelOrder = ({ processId, secretKey }: CancelKey): Order => ({
   kind: "cancel",
   processId,
   secret: Buffer.from(secretKey).toString("hex"),
 });
 
-export const keyOf = ({ processId, secret }: Extract<Note, { kind: "cancel" }>): CancelKey => ({
+export const keyOf = ({ processId, secret }: Extract<Order, { kind: "cancel" }>): CancelKey => ({
   processId,
   secretKey: Buffer.from(secret, "hex"),
 });

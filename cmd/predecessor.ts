@@ -6,14 +6,14 @@ import { closeSync, rmSync } from "node:fs";
 import { type ClusterState, hasPrimary, type NodeId } from "../core/cluster/state.ts";
 import type { Config } from "../core/config/schema.ts";
 import { PgpoolError } from "../core/errors.ts";
-import type { CancelKey } from "../proxy/cancel_keys.ts";
+import { CANCEL_TIMEOUT_MS, type CancelKey } from "../proxy/cancel_keys.ts";
 import type { ControlPlane } from "../proxy/cluster/control_plane.ts";
 import type { InheritedSockets, SharedSocket } from "../proxy/transport/conn.ts";
 import type { MovedPlace } from "../watchdog/host_side.ts";
 import { summaryOf, viewOf } from "../watchdog/requests.ts";
 import {
   type Channel,
-  cancelNote,
+  cancelOrder,
   type Inheritance,
   inheritanceVariable,
   type Note,
@@ -203,9 +203,16 @@ export class Predecessor {
     cluster.subscribe(send);
   }
 
-  /** Passes on a cancel request for a client of the old process. */
-  cancel(key: CancelKey): void {
-    this.send(cancelNote(key));
+  /**
+   * Passes on a cancel request, and resolves to whether the old process has the client. The sender must wait for that, or
+   * the request could hit its next statement.
+   */
+  async cancel(key: CancelKey): Promise<boolean> {
+    const order = cancelOrder(key);
+    if (this.isThere && this.#knownOrders.includes("cancel"))
+      return await this.order(order, AbortSignal.timeout(CANCEL_TIMEOUT_MS));
+    this.send({ ...order, id: 0 }); // an earlier version does not answer
+    return false;
   }
 }
 

@@ -21,6 +21,7 @@ import { adminAnswer, adminView } from "../proxy/admin.ts";
 import { AuthQuery } from "../proxy/auth_query.ts";
 import type { BackendWorld } from "../proxy/backend.ts";
 import { queryRows } from "../proxy/backend_query.ts";
+import type { CancelKey } from "../proxy/cancel_keys.ts";
 import type { ClientService } from "../proxy/client_service.ts";
 import { type ProbeWorld, withServer } from "../proxy/cluster/connection.ts";
 import { ControlPlane } from "../proxy/cluster/control_plane.ts";
@@ -242,6 +243,7 @@ class Server {
     });
     await predecessor?.takeCharge(config);
     cluster.recall(this.#options.discardStatus);
+    const cancelElsewhere = async (key: CancelKey) => (await predecessor?.cancel(key)) === true;
     const engine: Engine = new Engine({
       config,
       state: cluster.state,
@@ -253,10 +255,7 @@ class Server {
         adminAnswer(adminView(engine, client), client, facts, (user) =>
           cluster.readsAllStats(user),
         ),
-      cancelElsewhere: async (key) => {
-        predecessor?.cancel(key);
-        return false;
-      },
+      cancelElsewhere,
       onRedefined: (database) => allClients.redefined(database, "here"),
       hasClientsElsewhere: () => predecessor?.isThere === true,
       console: (text, operator) => consoleAnswer(text, operator, services),
@@ -274,7 +273,7 @@ class Server {
       cluster,
       transport,
       console: (text, operator) => consoleAnswer(text, operator, services),
-      cancelElsewhere: (key) => predecessor?.cancel(key),
+      cancelElsewhere,
       onRedefined: (database) => allClients.redefined(database, "here"),
       poolKey: () => this.#worlds.passwords.key,
       processSecret: this.#processSecret,

@@ -13,7 +13,7 @@ export type OrderedServer = {
   readonly process: Pick<ProcessControl, "stop" | "reload">;
 };
 
-export const knownOrders: readonly Order["kind"][] = ["act", "drain"];
+export const knownOrders: readonly Order["kind"][] = ["act", "drain", "cancel"];
 
 export class SuccessorOrders {
   readonly #server: OrderedServer;
@@ -38,6 +38,7 @@ export class SuccessorOrders {
       }
       case "act":
       case "drain":
+      case "cancel":
         void this.#carryOut(note);
         return;
       case "release":
@@ -45,9 +46,6 @@ export class SuccessorOrders {
         return;
       case "redefined":
         clients.redefined(note.database, "newer");
-        return;
-      case "cancel":
-        void clients.own.cancel(keyOf(note));
         return;
       case "reload":
         process.reload();
@@ -83,7 +81,8 @@ export class SuccessorOrders {
     const answer = (isComplete: boolean) =>
       clients.successor?.send({ kind: "done", id, isComplete });
     this.#orders.set(id, hold);
-    if (order.kind === "act") {
+    if (order.kind === "cancel") answer(await clients.own.cancel(keyOf(order)));
+    else if (order.kind === "act") {
       const acted = clients.act(order.action, order.database, hold.signal);
       answer(
         await acted.then(

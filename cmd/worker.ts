@@ -225,11 +225,8 @@ class Worker {
         }
         this.#loadChanged();
       },
-      cancel: async (key) => {
-        if (engine.cancelKeys.holderOf(key) === undefined) return false;
-        await engine.cancel(key);
-        return true;
-      },
+      cancel: async (key) =>
+        engine.cancelKeys.holderOf(key) !== undefined && (await engine.cancel(key)),
       publish: (next) => engine.publish(next),
       reconfigure: (config, inForceNow) => {
         settings.config = config;

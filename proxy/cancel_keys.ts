@@ -70,7 +70,7 @@ export class CancelKeys<Holder> {
 const areEqual = (left: Uint8Array, right: Uint8Array): boolean =>
   left.length === right.length && timingSafeEqual(left, right);
 
-const CANCEL_TIMEOUT_MS = 10_000;
+export const CANCEL_TIMEOUT_MS = 10_000;
 
 /**
  * Passes a client's cancel request on to a server that is answering the client. Resolves when the server has

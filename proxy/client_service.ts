@@ -21,7 +21,8 @@ export interface ClientService {
   /** Resolves when clients can be accepted. */
   start(): Promise<void>;
   accept(conn: Conn): void;
-  cancel(key: CancelKey): Promise<void>;
+  /** Resolves when the servers have the request, or to false when no client has the key. */
+  cancel(key: CancelKey): Promise<boolean>;
   /** Clients of any kind: in a session, logging in, waiting for a place. */
   readonly clientCount: number;
   /** The number of clients that are served. */

@@ -375,12 +375,13 @@ export class Engine implements LoginEngine {
 
   // ---------------------------------------------------------------- cancel requests
 
-  async cancel(key: CancelKey, log = this.log): Promise<void> {
+  async cancel(key: CancelKey, log = this.log): Promise<boolean> {
     const client = this.cancelKeys.holderOf(key);
-    if (client !== undefined) return await client.cancel(log);
-    if ((await this.#cancelElsewhere?.(key)) === true) return;
+    await client?.cancel(log);
+    if (client !== undefined || (await this.#cancelElsewhere?.(key)) === true) return true;
     const { processId, secretKey } = key;
     log.write("LOG", `invalid cancel key: pid:${processId} keylen:${secretKey.length}`);
+    return false;
   }
 
   // ---------------------------------------------------------------- changes from outside

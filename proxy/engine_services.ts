@@ -62,5 +62,5 @@ export interface LoginServices extends EngineServices {
   /** Undefined where one engine serves all clients. */
   readonly others: OtherEngines | undefined;
   /** Passes a cancel request on to the nodes that are answering the client with this key. */
-  cancel(key: CancelKey, log: Log): Promise<void>;
+  cancel(key: CancelKey, log: Log): Promise<boolean>;
 }

@@ -42,7 +42,7 @@ export type WorkersOptions = {
   >;
   readonly readsAllStats: (user: string) => boolean;
   /** Passes on a cancel request for a client that no worker has. */
-  readonly cancelElsewhere: (key: CancelKey) => void;
+  readonly cancelElsewhere: (key: CancelKey) => Promise<boolean>;
   readonly onRedefined: (database: string | undefined) => void;
   readonly log: Log;
 };
@@ -222,7 +222,7 @@ export class Workers implements ClientService {
         const worker = this.#workers[index];
         if (worker !== undefined) this.#reports.noteCounts(worker, counts);
       },
-      cancel: (key) => this.#cancel(key, index),
+      cancel: (key) => this.cancel(key, index),
       vacate: (database) => others((calls) => calls.tell("vacate", database)),
       rolesAltered: () => others((calls) => calls.tell("rolesAltered")),
       redefined: (databases) => {
@@ -311,18 +311,12 @@ export class Workers implements ClientService {
     for (const client of this.#waiting.splice(0)) this.#give(client);
   }
 
-  async cancel(key: CancelKey): Promise<void> {
-    await this.#cancel(key);
-  }
-
-  /** Passes a cancel request on. False when no worker has the client. `from` has checked already. */
-  async #cancel(key: CancelKey, from?: number): Promise<boolean> {
+  /** Passes a cancel request on. False when no process has the client. `from` has checked already. */
+  async cancel(key: CancelKey, from?: number): Promise<boolean> {
     const asked = this.#workers.map((worker, index) =>
       index === from ? false : worker?.calls.ask("cancel", [key]).catch(() => false),
     );
-    const isFound = (await Promise.all(asked)).includes(true);
-    if (!isFound) this.#options.cancelElsewhere(key);
-    return isFound;
+    return (await Promise.all(asked)).includes(true) || (await this.#options.cancelElsewhere(key));
   }
 
   get clientCount(): number {

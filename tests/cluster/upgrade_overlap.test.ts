@@ -4,6 +4,7 @@ import { afterAll, beforeAll, expect, test } from "bun:test";
 import { existsSync, readFileSync } from "node:fs";
 import { type Config, checked } from "./failover_stage.ts";
 import {
+  cancelRequest,
   eventually,
   freePort,
   isAlive,
@@ -45,6 +46,8 @@ async function stage(scope: Scope, config: Config = {}, backends = [primary, sta
 
 const insert = "INSERT INTO t VALUES (1)";
 const rowCount = () => primary.value("SELECT count(*) FROM t");
+const sleeping = () =>
+  primary.value("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'");
 const readsOnStandby = async (client: RawClient) => {
   const [{ port } = {}] = await client.rows("SELECT current_setting('port') AS port");
   return port === String(standby.port);
@@ -144,14 +147,42 @@ test("workers and a single process hear of each other's definitions, and a fast 
     await standby.catchUpWith(primary);
     await eventually(() => reader.rows("TABLE t"));
   }
-  const sleeping = () =>
-    primary.value("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'");
   const running = old.query("INSERT INTO t SELECT 1 FROM pg_sleep(60)");
   await eventually(sleeping, (count) => count === "1");
   await stop();
   expect((await running).errors).toMatchObject([{ S: "FATAL", C: "57P01" }]);
   await eventually(sleeping, (count) => count === "0");
 }, 60_000);
+
+test.each([1, 2])(
+  "with workers = %d the sender of a cancel request waits until the old process has passed it on",
+  async (workers) => {
+    await using scope = new Scope();
+    const config = { workers, ...logFile(scope) };
+    const { pgpool, pid, connect, mustUpgrade } = await stage(scope, config, [primary]);
+    const [old, oldPid] = [await RawClient.connect(pgpool.tcp), pid()];
+    scope.defer(() => old.destroy());
+    const { key } = await old.login({ user: superuser, database: "test" });
+    await mustUpgrade();
+    const running = old.query("SELECT pg_sleep(60)");
+    await eventually(sleeping, (count) => count === "1");
+    const request = await RawClient.connect(pgpool.tcp);
+    const log = () => readFileSync(`${scope.dir}/logs/log`, "utf8");
+    const logAtClose = request.closed().then(log);
+    process.kill(oldPid, "SIGSTOP");
+    try {
+      request.send(cancelRequest(key?.pid ?? 0, key?.secret ?? Buffer.alloc(0)));
+      await (await connect()).rows("SELECT 1");
+      // A driver sends its next statement when this connection is closed.
+      expect(await Promise.race([logAtClose, "open"])).toBe("open");
+    } finally {
+      process.kill(oldPid, "SIGCONT");
+    }
+    expect(await logAtClose).not.toContain("invalid cancel key");
+    expect((await running).errors).toMatchObject([{ C: "57014" }]);
+  },
+  60_000,
+);
 
 /** A command that runs until the test ends it. */
 function heldCommand({ dir }: Scope) {

@@ -19,7 +19,7 @@ test("a client that has left is not ended again while its connection is cleaned"
 
 test("a log-in that takes too long is logged once, however long its end takes", async () => {
   const { engine, logged } = engineStage();
-  const { promise, resolve } = Promise.withResolvers<void>();
+  const { promise, resolve } = Promise.withResolvers<boolean>();
   engine.cancel = () => promise;
   const conn = new ServerConn([]);
   engine.accept(conn);
@@ -27,7 +27,7 @@ test("a log-in that takes too long is logged once, however long its end takes", 
   conn.handler.onData(encodeFrontend({ kind: "CancelRequest", processId: 1, secretKey }));
   engine.coarseNow = 1_000_000;
   for (let second = 0; second < 3; second++) engine.clients.tick(false);
-  resolve();
+  resolve(true);
   await engine.untilEmpty();
   expect(logged.filter((lines) => lines.includes("authentication timeout"))).toHaveLength(1);
 });

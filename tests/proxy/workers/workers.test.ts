@@ -15,7 +15,7 @@ async function started() {
     duties: {} as MainDuties,
     poolKey: () => undefined,
     readsAllStats: () => false,
-    cancelElsewhere() {},
+    cancelElsewhere: async () => false,
     onRedefined() {},
   });
   await workers.start();
