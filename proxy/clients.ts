@@ -111,7 +111,8 @@ export class Clients {
 
   async admitShared(login: ClientLogin, signal: AbortSignal): Promise<void> {
     const { others, config } = this.#engine;
-    if (!this.hasSharedPlace) {
+    // After a reload this engine may lack several places, which it has given to others before.
+    while (!this.hasSharedPlace) {
       if (!(await others?.findSharedPlace())) throw tooManyShared(config.max_client_conn);
       this.#sharedPlacesTaken++;
       signal.throwIfAborted();

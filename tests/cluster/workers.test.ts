@@ -152,6 +152,27 @@ describe("workers = 2", () => {
     });
   });
 
+  workersTest("a lower max_client_conn holds after a worker has given all its places away", () =>
+    withWorkers({ ...shared, max_client_conn: 8 }, async (pgpool) => {
+      const workers = workersOf(pgpool);
+      const untilClients = (...wanted: number[]) =>
+        eventually(
+          () => workers.map((pid) => clientsAt(pid, pgpool)).sort(),
+          (counts) => String(counts) === String(wanted),
+        );
+      // The operators of one worker make the clients go to the other.
+      const consoles = await enter(pgpool, 16, operator);
+      await leave(consoles.filter((_, at) => at % 2 === 0));
+      await leave([...(await enter(pgpool, 8)), ...consoles.filter((_, at) => at % 2 === 1)]);
+      await untilClients(0, 0);
+      pgpool.reload({ max_client_conn: 2 });
+      await pgpool.logged(/reload config files/);
+      const clients = await enter(pgpool, 2);
+      await expect(enter(pgpool, 1)).rejects.toThrow("sorry, too many clients already");
+      await leave(clients);
+    }),
+  );
+
   workersTest("a cancel request may come to the other worker", () =>
     withWorkers({}, async (pgpool, server) => {
       const forwarded = () => pgpool.log().match(/forwarding cancel request to backend 0/g)?.length;
