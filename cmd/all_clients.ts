@@ -7,7 +7,7 @@ import type { Drained } from "../core/cluster/control.ts";
 import type { NodeId } from "../core/cluster/state.ts";
 import type { ClientService } from "../proxy/client_service.ts";
 import { inTimeOr } from "../proxy/in_time.ts";
-import type { Channel } from "./handover.ts";
+import type { Change, Channel } from "./handover.ts";
 import type { Predecessor } from "./predecessor.ts";
 
 /** How much longer than its own time limit the old process may take to answer, in milliseconds. */
@@ -24,7 +24,7 @@ export class AllClients {
     this.own = own;
     this.predecessor = predecessor;
     if (predecessor === undefined) return;
-    predecessor.onRedefined = (database) => this.redefined(database, "older");
+    predecessor.onChange = (change) => this.changed(change, "older");
     for (const database of predecessor.disabled) void own.act("disable", database, never);
     void predecessor.gone.then(own.doubtWrites());
   }
@@ -62,11 +62,13 @@ export class AllClients {
     return { empty: own.empty && isOlderEmpty, release };
   }
 
-  /** Tells the other processes that a client of one has changed definitions in a database, or in all. */
-  redefined(database: string | undefined, where: "older" | "here" | "newer"): void {
-    if (where !== "here") this.own.redefinedElsewhere(database);
-    if (where !== "older") this.predecessor?.send({ kind: "redefined", database });
-    if (where !== "newer") this.successor?.send({ kind: "redefined", database });
+  /** Tells the other processes what a client of one has changed. */
+  changed(change: Change, where: "older" | "here" | "newer"): void {
+    if (where !== "older") this.predecessor?.send(change);
+    if (where !== "newer") this.successor?.send(change);
+    if (where === "here") return;
+    if (change.kind === "kept") this.own.adjustKept(change.facts);
+    else this.own.redefinedElsewhere(change.database);
   }
 
   async untilEmpty(): Promise<void> {

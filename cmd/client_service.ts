@@ -5,6 +5,7 @@ import type { PoolKey } from "../core/auth/pool_key.ts";
 import { workerCountOf } from "../core/config/workers.ts";
 import { PgpoolError } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
+import type { KeptConnectionFacts } from "../core/sql/kept_connections.ts";
 import { toErrorResponse } from "../core/wire/backend.ts";
 import type { CancelKey } from "../proxy/cancel_keys.ts";
 import { type ClientService, serviceOf } from "../proxy/client_service.ts";
@@ -22,6 +23,7 @@ export type ServiceParts = {
   readonly transport: Transport;
   readonly console: ConsoleAnswer;
   readonly cancelElsewhere: (key: CancelKey) => Promise<boolean>;
+  readonly onKeptConcerned: (facts: KeptConnectionFacts) => void;
   readonly onRedefined: (database: string | undefined) => void;
   readonly processSecret: Uint8Array;
   readonly poolKey: () => PoolKey | undefined;
@@ -66,6 +68,7 @@ export async function clientServiceOf(parts: ServiceParts): Promise<ClientServic
     },
     readsAllStats: (user) => cluster.readsAllStats(user),
     cancelElsewhere: parts.cancelElsewhere,
+    onKeptConcerned: parts.onKeptConcerned,
     onRedefined: parts.onRedefined,
     log,
   });

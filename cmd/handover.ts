@@ -2,9 +2,11 @@
  * The messages between the old and the new process of `pgpool upgrade`: lines of JSON on a pair of
  * connected sockets.
  */
+
 import type { DatabaseAction } from "../core/admin/console_command.ts";
 import type { NodeId } from "../core/cluster/state.ts";
 import type { StopMode } from "../core/ports.ts";
+import type { KeptConnectionFacts } from "../core/sql/kept_connections.ts";
 import type { CancelKey } from "../proxy/cancel_keys.ts";
 import type { SharedSocket } from "../proxy/transport/conn.ts";
 import type { MovedPlace } from "../watchdog/host_side.ts";
@@ -20,6 +22,13 @@ export type Order =
   | { readonly kind: "drain"; readonly nodes: readonly NodeId[]; readonly timeoutMs: number }
   /** A cancel request for a client of the old process. The secret key is in hexadecimal. */
   | { readonly kind: "cancel"; readonly processId: number; readonly secret: string };
+
+/** What either process tells the other of its clients' statements. */
+export type Change =
+  /** Definitions have changed in a database, or in all. */
+  | { readonly kind: "redefined"; readonly database?: string | undefined }
+  /** The statement concerns connections that are kept for other clients. */
+  | { readonly kind: "kept"; readonly facts: KeptConnectionFacts };
 
 /** The processes may be of different versions, so each ignores the kinds that it does not know. */
 export type Note =
@@ -44,8 +53,7 @@ export type Note =
   | { readonly kind: "done"; readonly id: number; readonly isComplete: boolean }
   /** The order no longer holds, or nobody waits for it. */
   | { readonly kind: "release"; readonly id: number }
-  /** From either process: a client has changed definitions in a database, or in all. */
-  | { readonly kind: "redefined"; readonly database?: string | undefined }
+  | Change
   /** The new process was stopped, and the old one stops too. */
   | { readonly kind: "stop"; readonly mode: StopMode };
 

@@ -12,6 +12,7 @@ import type { InheritedSockets, SharedSocket } from "../proxy/transport/conn.ts"
 import type { MovedPlace } from "../watchdog/host_side.ts";
 import { summaryOf, viewOf } from "../watchdog/requests.ts";
 import {
+  type Change,
   type Channel,
   cancelOrder,
   type Inheritance,
@@ -30,7 +31,7 @@ export class Predecessor {
   readonly sockets: InheritedSockets;
   /** The databases that an operator has disabled there. */
   readonly disabled: readonly string[];
-  onRedefined: ((database: string | undefined) => void) | undefined;
+  onChange: ((change: Change) => void) | undefined;
   /** Undefined when the old process has ended. */
   #channel: Channel | undefined;
   readonly #accept: () => void;
@@ -98,7 +99,7 @@ export class Predecessor {
   #hear(note: Note): void {
     if (note.kind === "node" || note.kind === "node_stays") this.#toldOfNode.resolve(note);
     else if (note.kind === "done") this.#unanswered.get(note.id)?.(note.isComplete);
-    else if (note.kind === "redefined") this.onRedefined?.(note.database);
+    else if (note.kind === "redefined" || note.kind === "kept") this.onChange?.(note);
     else if (note.kind === "lost") this.#onLost?.(note.nodes);
   }
 

@@ -21,7 +21,6 @@ import { adminAnswer, adminView } from "../proxy/admin.ts";
 import { AuthQuery } from "../proxy/auth_query.ts";
 import type { BackendWorld } from "../proxy/backend.ts";
 import { queryRows } from "../proxy/backend_query.ts";
-import type { CancelKey } from "../proxy/cancel_keys.ts";
 import type { ClientService } from "../proxy/client_service.ts";
 import { type ProbeWorld, withServer } from "../proxy/cluster/connection.ts";
 import { ControlPlane } from "../proxy/cluster/control_plane.ts";
@@ -33,7 +32,7 @@ import type { LoginWorld } from "../proxy/session/login/startup.ts";
 import type { SharedSocket, Transport } from "../proxy/transport/conn.ts";
 import { withKnownNames } from "../proxy/transport/names.ts";
 import { AllClients } from "./all_clients.ts";
-import { clientServiceOf } from "./client_service.ts";
+import { clientServiceOf, type ServiceParts } from "./client_service.ts";
 import { workDirectory } from "./default_paths.ts";
 import { FailoverDecisions } from "./failover_decisions.ts";
 import { HttpService } from "./http_service.ts";
@@ -243,7 +242,14 @@ class Server {
     });
     await predecessor?.takeCharge(config);
     cluster.recall(this.#options.discardStatus);
-    const cancelElsewhere = async (key: CancelKey) => (await predecessor?.cancel(key)) === true;
+    const otherProcesses: Pick<
+      ServiceParts,
+      "cancelElsewhere" | "onRedefined" | "onKeptConcerned"
+    > = {
+      cancelElsewhere: async (key) => (await predecessor?.cancel(key)) === true,
+      onRedefined: (database) => allClients.changed({ kind: "redefined", database }, "here"),
+      onKeptConcerned: (facts) => allClients.changed({ kind: "kept", facts }, "here"),
+    };
     const engine: Engine = new Engine({
       config,
       state: cluster.state,
@@ -255,8 +261,7 @@ class Server {
         adminAnswer(adminView(engine, client), client, facts, (user) =>
           cluster.readsAllStats(user),
         ),
-      cancelElsewhere,
-      onRedefined: (database) => allClients.redefined(database, "here"),
+      ...otherProcesses,
       hasClientsElsewhere: () => predecessor?.isThere === true,
       console: (text, operator) => consoleAnswer(text, operator, services),
       log,
@@ -273,8 +278,7 @@ class Server {
       cluster,
       transport,
       console: (text, operator) => consoleAnswer(text, operator, services),
-      cancelElsewhere,
-      onRedefined: (database) => allClients.redefined(database, "here"),
+      ...otherProcesses,
       poolKey: () => this.#worlds.passwords.key,
       processSecret: this.#processSecret,
       files: { configFile, hbaFile, keyFile, debug },

@@ -45,7 +45,8 @@ export class SuccessorOrders {
         this.#orders.get(note.id)?.abort();
         return;
       case "redefined":
-        clients.redefined(note.database, "newer");
+      case "kept":
+        clients.changed(note, "newer");
         return;
       case "reload":
         process.reload();

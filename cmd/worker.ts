@@ -187,6 +187,7 @@ class Worker {
       cancelElsewhere: (key) => main.ask("cancel", [key]),
       console: (text, { signal, ...operator }) => main.ask("console", [text, operator], signal),
       onRedefined: (database) => redefinitions.note(database),
+      onKeptConcerned: (facts) => main.tell("keptConcerned", facts),
       among: {
         part,
         slots,
@@ -196,8 +197,6 @@ class Worker {
             const servers = this.#ask("")?.reports.flatMap((report) => report.servers);
             return servers?.find((server) => server.pid === pid)?.node;
           },
-          vacate: (database) => main.tell("vacate", database),
-          rolesAltered: () => main.tell("rolesAltered"),
           loginEnded: (origin, isRight) => main.tell("loginEnded", origin, isRight),
           findSlot: () => main.ask("findSlot", []),
           findSharedPlace: () => main.ask("findSharedPlace", []),
@@ -260,12 +259,7 @@ class Worker {
         engine.slots.take(given);
         this.#loadChanged();
       },
-      vacate: (database) => engine.vacate(database),
-      rolesAltered: () => {
-        engine.keptAccess.doubt();
-        engine.sharedPools.mustProve();
-        worlds.serverPasswords?.forget();
-      },
+      keptConcerned: (facts) => engine.adjustKept(facts),
       redefined: (databases) => {
         for (const database of databases) engine.redefinedElsewhere(database);
       },

@@ -2,11 +2,13 @@
  * The part of pgpool that serves clients, for the control plane, operators and the watchdog. It is one
  * engine in this process, or several in worker processes (`workers/`).
  */
+
 import type { DatabaseAction } from "../core/admin/console_command.ts";
 import type { AdminView } from "../core/admin/view.ts";
 import type { Drained, Quiesced } from "../core/cluster/control.ts";
 import type { ClusterState, NodeId } from "../core/cluster/state.ts";
 import type { Config } from "../core/config/schema.ts";
+import type { KeptConnectionFacts } from "../core/sql/kept_connections.ts";
 import { adminView } from "./admin.ts";
 import type { BackendWorld } from "./backend.ts";
 import type { QueryCache } from "./cache/query_cache.ts";
@@ -48,6 +50,8 @@ export interface ClientService {
   doubtWrites(): () => void;
   /** A client of another process has changed definitions in a database, or in all. */
   redefinedElsewhere(database: string | undefined): void;
+  /** A statement of a client of another process concerns the connections that are kept here. */
+  adjustKept(facts: KeptConnectionFacts): void;
 
   /** Brings `view` up to date. */
   refresh(): Promise<void>;
@@ -90,6 +94,7 @@ export const serviceOf = (engine: Engine): ClientService => ({
   startCold: () => engine.startCold(),
   doubtWrites: () => engine.changes?.doubtWrites() ?? (() => {}),
   redefinedElsewhere: (database) => engine.redefinedElsewhere(database),
+  adjustKept: (facts) => engine.adjustKept(facts),
   refresh: async () => {},
   view: () => adminView(engine),
   act: (action, database, signal) => actOnDatabase(engine, action, database, signal),

@@ -80,6 +80,8 @@ export type EngineOptions = {
   readonly hasClientsElsewhere?: () => boolean;
   /** A client has changed definitions in a database, or in all. */
   readonly onRedefined?: (database: string | undefined) => void;
+  /** A statement of a client concerns the connections that other processes keep. */
+  readonly onKeptConcerned?: (facts: KeptConnectionFacts) => void;
   /** Set when there are several engines. */
   readonly among?: {
     readonly part: Part;
@@ -152,6 +154,7 @@ export class Engine implements LoginEngine {
   /** Returns the statement for the log, without passwords. */
   readonly shown: (sql: string) => string;
   readonly #cancelElsewhere: EngineOptions["cancelElsewhere"];
+  readonly #onKeptConcerned: EngineOptions["onKeptConcerned"];
   readonly #hasClientsElsewhere: () => boolean;
   readonly cancelKeys = new CancelKeys<Client>(randomBytes);
   #state: ClusterState;
@@ -208,6 +211,7 @@ export class Engine implements LoginEngine {
     this.console = options.console;
     this.shown = options.redact;
     this.#cancelElsewhere = options.cancelElsewhere;
+    this.#onKeptConcerned = options.onKeptConcerned;
     this.#hasClientsElsewhere = options.hasClientsElsewhere ?? (() => false);
     this.#state = options.state;
     this.draining = new Draining(this, options.state);
@@ -288,13 +292,15 @@ export class Engine implements LoginEngine {
   }
 
   /** A statement concerns connections that are kept for other clients. */
-  keptConcerned({ vacates, altersRoles }: KeptConnectionFacts): void {
-    for (const database of vacates) {
-      this.vacate(database);
-      this.others?.vacate(database);
-    }
+  keptConcerned(facts: KeptConnectionFacts): void {
+    this.#onKeptConcerned?.(facts);
+    this.adjustKept(facts);
+  }
+
+  /** Gives up what such a statement makes invalid. It may be that of a client of another engine. */
+  adjustKept({ vacates, altersRoles }: KeptConnectionFacts): void {
+    for (const database of vacates) this.vacate(database);
     if (!altersRoles) return;
-    this.others?.rolesAltered();
     this.keptAccess.doubt();
     this.sharedPools.mustProve();
     this.login.serverPasswords?.forget();

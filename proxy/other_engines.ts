@@ -5,12 +5,6 @@ import type { NodeId } from "../core/cluster/state.ts";
 export interface OtherEngines {
   /** The node with the server process of this id, if it serves one of their connections. */
   nodeOfPid(pid: number): NodeId | undefined;
-  /**
-   * A statement such as DROP DATABASE is about to run, which needs a database without other connections.
-   */
-  vacate(database: string): void;
-  /** Roles have changed, so the next client of each role must log in to a server. */
-  rolesAltered(): void;
   loginEnded(origin: LoginOrigin, isRight: boolean): void;
   /** Gets a free slot from one of them. False when none has one to spare. */
   findSlot(): Promise<boolean>;

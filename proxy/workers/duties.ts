@@ -9,6 +9,7 @@ import type { ClusterState, NodeId } from "../../core/cluster/state.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { Part } from "../../core/config/workers.ts";
 import type { LogSeverity } from "../../core/ports.ts";
+import type { KeptConnectionFacts } from "../../core/sql/kept_connections.ts";
 import type { CancelKey } from "../cancel_keys.ts";
 import type { Operator } from "../console.ts";
 import type { EngineControl } from "../engine_control.ts";
@@ -72,8 +73,7 @@ export interface WorkerDuties {
   areSlotsHeldForGood(): boolean;
   /** False when it has no place of max_client_conn to spare. */
   giveSharedPlace(): boolean;
-  vacate(database: string): void;
-  rolesAltered(): void;
+  keptConcerned(facts: KeptConnectionFacts): void;
   redefined(databases: Redefined): void;
   loginEnded(origin: LoginOrigin, isRight: boolean): void;
   startCold(): void;
@@ -94,8 +94,7 @@ export interface MainDuties extends Omit<EngineControl, "healthOf"> {
     operator: Omit<Operator, "signal">,
     signal: AbortSignal,
   ): Promise<Uint8Array>;
-  vacate(database: string): void;
-  rolesAltered(): void;
+  keptConcerned(facts: KeptConnectionFacts): void;
   redefined(databases: Redefined): void;
   loginEnded(origin: LoginOrigin, isRight: boolean): void;
   findSlot(): Promise<boolean>;

@@ -13,6 +13,7 @@ import type { Config } from "../../core/config/schema.ts";
 import { reloadedFor } from "../../core/config/workers.ts";
 import { PgpoolError } from "../../core/errors.ts";
 import type { Log } from "../../core/ports.ts";
+import type { KeptConnectionFacts } from "../../core/sql/kept_connections.ts";
 import { adminView } from "../admin.ts";
 import type { BackendWorld } from "../backend.ts";
 import type { CancelKey } from "../cancel_keys.ts";
@@ -43,6 +44,7 @@ export type WorkersOptions = {
   readonly readsAllStats: (user: string) => boolean;
   /** Passes on a cancel request for a client that no worker has. */
   readonly cancelElsewhere: (key: CancelKey) => Promise<boolean>;
+  readonly onKeptConcerned: (facts: KeptConnectionFacts) => void;
   readonly onRedefined: (database: string | undefined) => void;
   readonly log: Log;
 };
@@ -223,8 +225,10 @@ export class Workers implements ClientService {
         if (worker !== undefined) this.#reports.noteCounts(worker, counts);
       },
       cancel: (key) => this.cancel(key, index),
-      vacate: (database) => others((calls) => calls.tell("vacate", database)),
-      rolesAltered: () => others((calls) => calls.tell("rolesAltered")),
+      keptConcerned: (facts) => {
+        others((calls) => calls.tell("keptConcerned", facts));
+        this.#options.onKeptConcerned(facts);
+      },
       redefined: (databases) => {
         others((calls) => calls.tell("redefined", databases));
         for (const database of databases) this.#options.onRedefined(database);
@@ -368,6 +372,10 @@ export class Workers implements ClientService {
 
   redefinedElsewhere(database: string | undefined): void {
     this.#tellAll((calls) => calls.tell("redefined", [database]));
+  }
+
+  adjustKept(facts: KeptConnectionFacts): void {
+    this.#tellAll((calls) => calls.tell("keptConcerned", facts));
   }
 
   async drain(nodes: readonly NodeId[], timeoutMs: number): Promise<Drained> {

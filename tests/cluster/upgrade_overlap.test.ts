@@ -184,6 +184,25 @@ test.each([1, 2])(
   60_000,
 );
 
+test.each([1, 2])(
+  "with workers = %d the idle connections of one process do not keep the other from dropping a database",
+  async (workers) => {
+    await using scope = new Scope();
+    const { old, connect, mustUpgrade } = await stage(scope, { workers }, [primary]);
+    const [first, second] = [`first${workers}`, `second${workers}`];
+    await old.rows(`CREATE DATABASE ${first}`);
+    await old.rows(`CREATE DATABASE ${second}`);
+    const visitor = await connect(first);
+    await mustUpgrade();
+    const young = await connect();
+    await visitor.rows("SELECT 1");
+    await young.rows(`DROP DATABASE ${first}`);
+    await (await connect(second)).terminate();
+    await old.rows(`DROP DATABASE ${second}`);
+  },
+  60_000,
+);
+
 /** A command that runs until the test ends it. */
 function heldCommand({ dir }: Scope) {
   const mark = `${dir}/running`;

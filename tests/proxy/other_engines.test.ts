@@ -31,8 +31,6 @@ function full(hasPlace: boolean) {
     findSharedPlace: find,
     areSlotsHeldForGood: find,
     nodeOfPid: () => undefined,
-    vacate() {},
-    rolesAltered() {},
     loginEnded() {},
     loadChanged() {},
     tick() {},

@@ -16,6 +16,7 @@ async function started() {
     poolKey: () => undefined,
     readsAllStats: () => false,
     cancelElsewhere: async () => false,
+    onKeptConcerned() {},
     onRedefined() {},
   });
   await workers.start();
