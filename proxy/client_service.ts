@@ -64,7 +64,7 @@ export interface ClientService {
   /** Ends the sessions of clients that wait for a place. */
   turnAway(): void;
   terminateAll(): void;
-  /** Resolves when the last client has left. From now on server connections are not pooled. */
+  /** Resolves when the last client has left. From now on no server connections are kept for further clients. */
   untilEmpty(): Promise<void>;
   /** Stops everything. */
   close(): Promise<void>;

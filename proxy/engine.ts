@@ -333,6 +333,10 @@ export class Engine implements LoginEngine {
 
   closeIdle(database: string | undefined): void {
     this.sharedPools.renew(database);
+    this.#closeSets(database);
+  }
+
+  #closeSets(database: string | undefined): void {
     for (const set of this.pool.removeIdle((each) => isOf(each, database))) set.close();
   }
 
@@ -475,9 +479,13 @@ export class Engine implements LoginEngine {
 
   // ---------------------------------------------------------------- the end
 
-  /** Stops pooling, and resolves when the last client has left. */
+  /**
+   * Keeps no connections for further clients, and resolves when the last one has left. Those that the present clients share
+   * stay open, as the server may not accept their log-in again.
+   */
   async untilEmpty(): Promise<void> {
-    this.#retire();
+    this.isClosing = true;
+    this.#closeSets(undefined);
     await this.clients.untilEmpty();
     await this.sharedPools.close();
     // Sockets send the clients' last errors in their next turn, which lies between these two.
@@ -494,18 +502,14 @@ export class Engine implements LoginEngine {
     return this.changes?.keepsResults ? this.changes : undefined;
   }
 
-  #retire(): void {
-    this.isClosing = true;
-    this.closeIdle(undefined);
-  }
-
   terminateClientsOf(pools: UserPools, error: PgpoolError): void {
     this.clients.each((client) => client.leases?.pools === pools && client.terminate(error));
   }
 
   /** Ends all clients, and stops pooling. */
   terminateAll(): void {
-    this.#retire();
+    this.isClosing = true;
+    this.closeIdle(undefined);
     this.clients.terminateAll();
   }
 }

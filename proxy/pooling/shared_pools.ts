@@ -130,6 +130,7 @@ export class SharedPools {
 
   tick(): void {
     for (const { pools, pool } of this.all()) {
+      if (this.#engine.isClosing && pools.clientCount === 0) pool.renew();
       pool.tick();
       if (pool.waitedMs > 0)
         add(this.#engine.meters.of(pools.database), TRAFFIC.waitMs, pool.waitedMs);

@@ -34,6 +34,8 @@ export interface PoolingEngine extends OpeningEngine {
   readonly gate: Gate;
   /** The limits of this engine, which are a part of the configured ones when there are several engines. */
   readonly limits: Limits;
+  /** Whether no further clients are let in. */
+  readonly isClosing: boolean;
   readonly meters: Meters;
   readonly clock: Clock;
   terminateClientsOf(pools: UserPools, error: PgpoolError): void;

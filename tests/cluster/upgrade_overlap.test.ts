@@ -203,6 +203,23 @@ test.each([1, 2])(
   60_000,
 );
 
+test("a client whose log-in the server no longer accepts keeps its shared connection until it leaves", async () => {
+  await using scope = new Scope();
+  const { pgpool, mustUpgrade } = await stage(scope, {}, [primary]);
+  await primary.sql("CREATE ROLE former LOGIN");
+  const client = await RawClient.login(pgpool.tcp, { user: "former", database: "test" });
+  scope.defer(() => client.destroy());
+  await primary.sql("ALTER ROLE former NOLOGIN");
+  await client.rows("SELECT 1");
+  await mustUpgrade();
+  expect((await client.query("SELECT 1")).errors).toEqual([]);
+  await client.terminate();
+  await eventually(
+    () => primary.value("SELECT count(*) FROM pg_stat_activity WHERE usename = 'former'"),
+    (count) => count === "0",
+  );
+}, 60_000);
+
 /** A command that runs until the test ends it. */
 function heldCommand({ dir }: Scope) {
   const mark = `${dir}/running`;
