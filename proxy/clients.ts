@@ -30,6 +30,8 @@ export class Clients {
   /** By the index of the slot. */
   readonly #holders: (ClientLogin | Client | undefined)[] = [];
   readonly #growth = new ClientGrowth();
+  /** The last tick at which a pause held up a client with a slot, which might have left otherwise. */
+  #pausedAt = Number.NEGATIVE_INFINITY;
   #onEmpty: (() => void) | undefined;
 
   /** Places of max_client_conn that other engines have given, less those given to them. */
@@ -249,13 +251,14 @@ export class Clients {
         if (login.isLoggingIn && login.since < before) login.timedOut();
       }
     }
-    if (slots.waitingCount > 0 && !slots.isShut) void this.#endVainWaits();
     const live = state.mode === "raw" ? [] : state.nodes.filter(isLive).map(({ id }) => id);
     this.each((client) => {
       const error = idleTooLong(client, now, mustAllLeave);
       if (error !== undefined) client.terminate(error);
+      if (client.isHeld && client.slot !== undefined) this.#pausedAt = now;
       client.tick(live);
     });
+    if (slots.waitingCount > 0 && !slots.isShut) void this.#endVainWaits();
     if (config.child_life_time > 0) this.#renewIdle(config.child_life_time);
   }
 
@@ -284,7 +287,8 @@ export class Clients {
       const holder = this.holderOf(slot);
       return holder instanceof Client ? holder : undefined;
     });
-    return areHeldForGood(holders, coarseNow - VAIN_WAIT_MS);
+    const before = coarseNow - VAIN_WAIT_MS;
+    return this.#pausedAt < before && areHeldForGood(holders, before);
   }
 
   /**

@@ -1,8 +1,9 @@
 /** Clients that leave or are sent away. */
 import { edenGC, fullGC } from "bun:jsc";
 import { expect, test } from "bun:test";
+import { setImmediate as nextTurn } from "node:timers/promises";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
-import { type EngineClient, engineStage } from "./engine_stage.ts";
+import { EngineClient, engineStage } from "./engine_stage.ts";
 import { ServerConn } from "./server_conn.ts";
 
 test("a client that has left is not ended again while its connection is cleaned", async () => {
@@ -30,6 +31,30 @@ test("a log-in that takes too long is logged once, however long its end takes", 
   resolve(true);
   await engine.untilEmpty();
   expect(logged.filter((lines) => lines.includes("authentication timeout"))).toHaveLength(1);
+});
+
+test("a client does not wait for a slot in vain while a PAUSE holds up the holder", async () => {
+  const { engine, enter } = engineStage({ num_init_children: "1" });
+  const holder = await enter();
+  const waiter = new EngineClient(engine);
+  await nextTurn();
+  expect(engine.slots.waitingCount).toBe(1);
+  const isRefusedAt = async (now: number) => {
+    engine.coarseNow = now;
+    engine.clients.tick(false);
+    await nextTurn();
+    return waiter.closed;
+  };
+  engine.gate.pause(undefined);
+  const answer = holder.query("SELECT 1");
+  await nextTurn();
+  expect(await isRefusedAt(60_000)).toBe(false);
+  engine.resume(undefined);
+  await answer;
+  expect(await isRefusedAt(61_000)).toBe(false);
+  expect(await isRefusedAt(70_000)).toBe(true);
+  engine.terminateAll();
+  await engine.untilEmpty();
 });
 
 test("clients that have left are freed without a full collection", async () => {
