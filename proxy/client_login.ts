@@ -248,7 +248,9 @@ export class ClientLogin implements ConnHandler {
       return true;
     }
     if (sharesConnections(engine.config) && this.#isFull) await this.#findSlot();
-    await this.#connect(channel, request, await this.#awaitSlot());
+    const slot = await this.#awaitSlot();
+    await this.#passGate(request); // a pause may have begun meanwhile, for a restart of the server
+    await this.#connect(channel, request, slot);
     return true;
   }
 

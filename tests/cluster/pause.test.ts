@@ -144,3 +144,25 @@ test(
     expect([await paused, (await truncated).tags]).toEqual([[], ["TRUNCATE TABLE"]]);
   }),
 );
+
+test(
+  "a client that gets its place during a PAUSE does not connect to the server before RESUME",
+  withStage(
+    { pool_mode: "session", num_init_children: 1, connection_cache: false },
+    async ({ primary, connect, operator, untilPool }) => {
+      const holder = await connect();
+      const waiting = connect();
+      await untilPool("cl_waiting", 1);
+      await operator.rows("PAUSE");
+      await primary.stop();
+      try {
+        await holder.terminate();
+        await untilPool("cl_active", 0);
+      } finally {
+        await primary.start();
+      }
+      await operator.rows("RESUME");
+      expect(await (await waiting).rows("SELECT 1 AS n")).toEqual([{ n: "1" }]);
+    },
+  ),
+);
