@@ -364,9 +364,9 @@ export class ClientLogin implements ConnHandler {
     return config.reserved_connections > 0 && clients.unreservedPlaces < 0;
   }
 
-  /** Asks other engines for a slot. */
+  /** Asks other engines for a slot. Meanwhile one may become free here. */
   async #findSlot(): Promise<void> {
-    if (!(await this.#engine.others?.findSlot())) throw onlyReservedLeft();
+    if (!(await this.#engine.others?.findSlot()) && this.#isFull) throw onlyReservedLeft();
   }
 
   /** Waits if log-ins of this user from the same address have failed before. */

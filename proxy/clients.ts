@@ -115,8 +115,8 @@ export class Clients {
     const { others, config } = this.#engine;
     // After a reload this engine may lack several places, which it has given to others before.
     while (!this.hasSharedPlace) {
-      if (!(await others?.findSharedPlace())) throw tooManyShared(config.max_client_conn);
-      this.#sharedPlacesTaken++;
+      if (await others?.findSharedPlace()) this.#sharedPlacesTaken++;
+      else if (!this.hasSharedPlace) throw tooManyShared(config.max_client_conn);
       signal.throwIfAborted();
     }
     this.takeSharedPlace(login);

@@ -252,25 +252,28 @@ export class Workers implements ClientService {
   }
 
   /**
-   * Looks for something that another worker than `index` may have, and returns whether one has it. Those that
-   * are being started come last, as they must be waited for.
+   * Looks for something that another worker than `index` may have, and returns whether one has it. When one of them has
+   * ended, all are asked again as soon as its successor serves.
    */
   async #findAt(
     index: number,
     look: (worker: WorkerProcess, at: number) => Promise<boolean>,
   ): Promise<boolean> {
     const asking = this.#workers[index];
-    const others = [...this.#workers.keys()].filter((at) => at !== index);
-    const isStarting = (at: number) => this.#workers[at] === undefined;
-    for (const at of [...others.filter((at) => !isStarting(at)), ...others.filter(isStarting)]) {
-      while (isStarting(at) && this.#phase === "serving") {
+    const isAway = (worker: WorkerProcess | undefined) => worker?.calls.hasGone !== false;
+    for (;;) {
+      const asked = [...this.#workers];
+      for (const [at, worker] of asked.entries()) {
+        if (this.#workers[index] !== asking) return false; // it has ended meanwhile
+        if (at === index || worker === undefined) continue;
+        if (await look(worker, at).catch(() => false)) return true;
+      }
+      const away = [...asked.keys()].filter((at) => isAway(asked[at]));
+      if (away.length === 0 || this.#phase !== "serving") return false;
+      while (away.every((at) => isAway(this.#workers[at])) && this.#phase === "serving") {
         await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
       }
-      const worker = this.#workers[at];
-      if (this.#workers[index] !== asking) return false; // it has ended meanwhile
-      if (worker !== undefined && (await look(worker, at).catch(() => false))) return true;
     }
-    return false;
   }
 
   #loadChanged(index: number, load: WorkerLoad): void {

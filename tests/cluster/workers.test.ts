@@ -173,6 +173,26 @@ describe("workers = 2", () => {
     }),
   );
 
+  workersTest("a client is not refused because the worker with a free place dies", () =>
+    withWorkers({ ...shared, max_client_conn: 2 }, async (pgpool) => {
+      const workers = workersOf(pgpool);
+      // The operators of one worker make the clients go to the other.
+      const consoles = await enter(pgpool, 8, operator);
+      await leave(consoles.filter((_, at) => at % 2 === 0));
+      const clients = await enter(pgpool, 1);
+      const [asking = 0, victim = 0] = workers.toSorted(
+        (a, b) => clientsAt(a, pgpool) - clientsAt(b, pgpool),
+      );
+      process.kill(victim, "SIGSTOP");
+      const waiting = enter(pgpool, 1);
+      await eventually(() => clientsAt(asking, pgpool) === 2);
+      expect(await aliveOf(clients)).toEqual([true]);
+      process.kill(victim, "SIGKILL");
+      await leave([...clients, ...(await waiting)]);
+      for (const each of consoles) each.destroy();
+    }),
+  );
+
   workersTest("a cancel request may come to the other worker", () =>
     withWorkers({}, async (pgpool, server) => {
       const forwarded = () => pgpool.log().match(/forwarding cancel request to backend 0/g)?.length;

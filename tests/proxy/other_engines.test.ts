@@ -3,6 +3,7 @@ import { expect, test } from "bun:test";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import type { OtherEngines } from "../../proxy/other_engines.ts";
 import { engineStage } from "./engine_stage.ts";
+import type { Settings } from "./routing/rules.ts";
 import { ServerConn } from "./server_conn.ts";
 
 const startup = encodeFrontend({
@@ -19,12 +20,14 @@ async function until(isSo: () => boolean): Promise<void> {
   }
 }
 
-/** An engine whose only place is reserved. The others answer as they are told. */
-function full(hasPlace: boolean) {
+const allReserved = { num_init_children: "1", reserved_connections: "1" };
+
+/** An engine with one slot. The others answer as they are told. */
+function full(hasPlace: boolean | Promise<boolean>, settings: Settings = allReserved) {
   let asked = 0;
   const find = async () => {
     asked++;
-    return hasPlace;
+    return await hasPlace;
   };
   const others: OtherEngines = {
     findSlot: find,
@@ -35,7 +38,6 @@ function full(hasPlace: boolean) {
     loadChanged() {},
     tick() {},
   };
-  const settings = { num_init_children: "1", reserved_connections: "1" };
   const { engine } = engineStage(settings, false, {
     part: { index: 0, count: 1 },
     others,
@@ -73,5 +75,23 @@ test("and refused when none does", async () => {
   engine.accept(conn);
   await until(() => engine.clientCount === 0);
   expect(said()).toContain("Sorry, too many clients already");
+  await end();
+});
+
+test.each([
+  ["a slot", allReserved],
+  ["a place of max_client_conn", { pool_mode: "transaction", max_client_conn: "1" }],
+])("a client gets %s that has become free while the others were asked", async (_, settings) => {
+  const answer = Promise.withResolvers<boolean>();
+  const { engine, conn, said, asked, end } = full(answer.promise, settings);
+  const shares = settings !== allReserved;
+  if (shares) engine.clients.giveSharedPlace();
+  engine.accept(conn);
+  if (shares) conn.handler.onData(startup);
+  await until(() => asked() === 1);
+  engine.limits = { ...engine.limits, reserved_connections: 0, max_client_conn: 2 };
+  answer.resolve(false);
+  await new Promise((resolve) => setImmediate(resolve));
+  expect(said()).not.toContain("too many clients");
   await end();
 });
