@@ -111,6 +111,9 @@ type Step = readonly [HealthState, readonly HealthEffect[]];
 /** The interval in milliseconds of looking whether a reload has turned the check on. */
 const OFF_MS = 30_000;
 
+/** The pause in milliseconds between the checks of a node in quarantine when health checks are off. */
+const QUARANTINE_MS = 1000;
+
 /** The pause in milliseconds after a check for which pgpool lacked a resource. */
 const LACK_MS = 1000;
 
@@ -157,7 +160,8 @@ export const wakeAt = ({ phase }: HealthState): number | undefined =>
 
 function beginRound(state: HealthState, facts: HealthFacts): Step {
   const { settings, status, now } = facts;
-  if (settings.health_check_period <= 0 || status === "unused") {
+  // Only a check ends a quarantine.
+  if ((settings.health_check_period <= 0 && status !== "quarantine") || status === "unused") {
     return [{ ...state, answers: undefined, phase: { name: "resting", wakeAt: now + OFF_MS } }, []];
   }
   const purpose = purposeOf(state, facts);
@@ -261,7 +265,7 @@ const trying = ({ since, retries, purpose }: Round<"pausing">): Round<"trying"> 
 
 const rest = (state: HealthState, { settings, now }: HealthFacts): HealthState => ({
   ...state,
-  phase: { name: "resting", wakeAt: now + settings.health_check_period * 1000 },
+  phase: { name: "resting", wakeAt: now + (settings.health_check_period * 1000 || QUARANTINE_MS) },
 });
 
 /**

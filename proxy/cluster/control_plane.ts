@@ -197,8 +197,15 @@ export class ControlPlane implements ClusterControl, EngineControl {
     this.subscribe((state) => {
       const { joined, primary } = changeOf(before, state);
       const streaming = state.nodes.filter((node) => streamsAgain(before.nodes[node.id], node));
+      const { backends } = this.#options.world.config();
+      const unchecked = state.nodes.filter(
+        ({ id, status }) =>
+          status === "quarantine" &&
+          before.nodes[id]?.status !== status &&
+          backends[id]?.health_check_period === 0,
+      );
       before = state;
-      const due = [...joined, ...streaming.map(({ id }) => id)];
+      const due = [...joined, ...[...streaming, ...unchecked].map(({ id }) => id)];
       if (due.length > 0) this.#health.check(due);
       this.#streaming.clusterChanged();
       if (!this.#leads) return;

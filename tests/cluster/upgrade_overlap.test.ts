@@ -376,6 +376,23 @@ test("the old process stays in charge when the new one does not find the primary
   expect(pgpool.status()).toMatch(/^(up|waiting)\ndown\n$/);
 }, 60_000);
 
+test("without health checks the old process uses a primary again that only it has missed", async () => {
+  await using scope = new Scope();
+  const config = { ...checked(2), health_check_period: 0, ...logFile(scope) };
+  const { old, mustUpgrade } = await stage(scope, config);
+  await mustUpgrade();
+  await primary.stop();
+  const inserted = old.query(insert);
+  try {
+    await eventually(() =>
+      readFileSync(`${scope.dir}/logs/log`, "utf8").includes("Quarantine done"),
+    );
+  } finally {
+    await primary.start();
+  }
+  expect((await inserted).errors).toEqual([]);
+}, 60_000);
+
 test("snapshot isolation allows no second process", async () => {
   await using scope = new Scope();
   const config = { backend_clustering_mode: "snapshot_isolation" };
