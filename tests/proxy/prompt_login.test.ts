@@ -203,7 +203,12 @@ describe("a client that sends its first statement together with its start-up pac
     const first = new Client(engine);
     const said = enter(engine, Buffer.concat([startupOf("alice"), query]));
     await until(() => engine.slots.waitingCount === 1);
-    engine.gate.pause("alice");
+    // The pause begins when the log-in has passed the gate.
+    const take = engine.pool.take.bind(engine.pool);
+    engine.pool.take = (...wanted) => {
+      engine.gate.pause("alice");
+      return take(...wanted);
+    };
     first.leave();
     await until(() => said().includes("Z\0\0\0\x05I"));
     expect(said()).not.toContain("SELECT 1");
