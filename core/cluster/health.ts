@@ -29,6 +29,8 @@ export type HealthFacts = {
   readonly status: NodeStatus;
   /** `backend_flagN`. */
   readonly allowToFailover: boolean;
+  /** An answer ends a quarantine. It does not where pgpool replicates, as the node may have missed a write. */
+  readonly mayRestore: boolean;
   /** The node is down but streams from the primary again, and auto_failback is on. */
   readonly streamsAgain: boolean;
   /** `auto_failback_interval` in milliseconds. */
@@ -160,8 +162,8 @@ export const wakeAt = ({ phase }: HealthState): number | undefined =>
 
 function beginRound(state: HealthState, facts: HealthFacts): Step {
   const { settings, status, now } = facts;
-  // Only a check ends a quarantine.
-  if ((settings.health_check_period <= 0 && status !== "quarantine") || status === "unused") {
+  const endsQuarantine = status === "quarantine" && facts.mayRestore;
+  if ((settings.health_check_period <= 0 && !endsQuarantine) || status === "unused") {
     return [{ ...state, answers: undefined, phase: { name: "resting", wakeAt: now + OFF_MS } }, []];
   }
   const purpose = purposeOf(state, facts);
@@ -224,7 +226,9 @@ function failed(
   const { node, now, settings } = facts;
   const ill = { ...state, answers: false };
   if (phase.purpose === "look") return [ended(ill, phase, facts), []];
-  if (phase.retries < settings.health_check_max_retries) {
+  // Without health checks a try can only end a quarantine, also when the node was attached meanwhile.
+  const isOn = settings.health_check_period > 0;
+  if (isOn && phase.retries < settings.health_check_max_retries) {
     const retries = phase.retries + 1;
     const wakeAt = now + settings.health_check_retry_delay * 1000;
     const { stats } = state;
@@ -239,7 +243,7 @@ function failed(
   if (phase.purpose === "failback") return [rest(ill, facts), []];
   const stats = timed(state.stats, phase, now);
   const counted = { ...stats, fail: stats.fail + 1, lastFail: now };
-  return [rest({ ...ill, stats: counted }, facts), verdict(event, facts)];
+  return [rest({ ...ill, stats: counted }, facts), isOn ? verdict(event, facts) : []];
 }
 
 /** What happens to a node after its last try has failed. */

@@ -434,6 +434,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
       settings,
       status: node.status,
       allowToFailover: settings.flag.allowToFailover,
+      mayRestore: !replicates(this.state),
       streamsAgain: auto_failback && this.state.mode === "streaming_replication" && streams,
       autoFailbackIntervalMs: auto_failback_interval * 1000,
     };

@@ -14,7 +14,7 @@ import {
 import { type NodeStatus, nodeId } from "../../../core/cluster/state.ts";
 
 type Settings = Partial<HealthFacts["settings"]> &
-  Partial<Pick<HealthFacts, "status" | "allowToFailover" | "streamsAgain">>;
+  Partial<Pick<HealthFacts, "status" | "allowToFailover" | "streamsAgain" | "mayRestore">>;
 
 /** One machine with a clock of its own. */
 class Bench {
@@ -28,7 +28,7 @@ class Bench {
   }
 
   step(event: HealthEvent): readonly HealthEffect[] {
-    const { status, allowToFailover, streamsAgain, ...changes } = this.settings;
+    const { status, allowToFailover, streamsAgain, mayRestore, ...changes } = this.settings;
     const [state, effects] = stepHealth(this.state, event, {
       node: nodeId(1),
       settings: {
@@ -41,6 +41,7 @@ class Bench {
       status: status ?? this.status,
       allowToFailover: allowToFailover ?? true,
       streamsAgain: streamsAgain ?? false,
+      mayRestore: mayRestore ?? true,
       autoFailbackIntervalMs: 60_000,
       now: this.now,
     });
@@ -191,6 +192,22 @@ describe("the health check of a node", () => {
     expect(bench.fail()).toEqual([]);
     bench.tick();
     expect(bench.answer()).toEqual([{ kind: "attach", restore: true }]);
+  });
+
+  test("without health checks a quarantine is checked silently, and that detaches nobody", () => {
+    const bench = new Bench({ health_check_period: 0, health_check_max_retries: 1 });
+    bench.status = "quarantine";
+    expect(kinds(bench.tick())).toBe("try");
+    expect(bench.fail()).toEqual([]);
+    expect(kinds(bench.tick())).toBe("try");
+    bench.status = "waiting"; // an operator has attached the node during the try
+    expect(bench.fail()).toEqual([]);
+    expect(bench.tick()).toEqual([]);
+  });
+
+  test("without health checks a quarantine that no answer would end is not checked", () => {
+    const bench = new Bench({ health_check_period: 0, status: "quarantine", mayRestore: false });
+    expect(bench.tick()).toEqual([]);
   });
 
   test("a node that streams again is tried once, attached, and then left alone for a while", () => {

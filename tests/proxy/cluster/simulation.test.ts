@@ -276,6 +276,7 @@ class World {
       },
       status,
       allowToFailover: true,
+      mayRestore: !isNative(this.method),
       streamsAgain:
         !isNative(this.method) &&
         server.life === "up" &&
