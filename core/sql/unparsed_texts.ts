@@ -40,6 +40,7 @@ export const LOCAL_SET = String.raw`set\s+(?:local(?=\s)|(?:constraints|transact
 export const SET_CLAUSE = String.raw`'\s*(?:update|alter)\s[^;']*(?:'[^;']*){0,10}\|\|\s*'\s*set\s`;
 const notLasting = new RegExp(`${LOCAL_SET}|${SET_CLAUSE}`, "gi");
 const beforeCall = /(?=set_config\s*\()/i;
+const callInString = /^set_config\s*\(\s*''\w/i;
 
 /** Whether the code of a DO block seems to change a setting beyond its transaction. */
 export const setsLastingInCode = (code: string): boolean =>
@@ -47,7 +48,8 @@ export const setsLastingInCode = (code: string): boolean =>
 
 /** Removes a call of set_config() at the beginning of the code, if its last argument is plainly `true`. */
 function withoutLocalCall(code: string): string {
-  const text = new TokenText(code);
+  // A call within a string for EXECUTE has its quotes doubled. The blank keeps all positions as they are.
+  const text = new TokenText(callInString.test(code) ? code.replaceAll("''", "' ") : code);
   if (!text.is(0, "set_config") || !text.is(1, "(")) return code;
   const close = text.close(1);
   const last = text.is(close - 2, "::") ? close - 3 : close - 1;

@@ -362,6 +362,17 @@ describe("what only the server that runs it hears is set", () => {
   ])("a DO block with set_config(%s) sets something for the session: %p", (list, sets) => {
     expect(parser.facts(`DO $$BEGIN PERFORM set_config(${list}); END$$`).setsByBlock).toBe(sets);
   });
+
+  test.each([
+    ["'SELECT set_config(''a.b'', ''a--b'', true)'", false],
+    ["'SELECT set_config(''a.b'', ''' || v || ''', true)'", false],
+    ["'SELECT set_config(''a.b'', ' || quote_literal(v) || ', true)'", false],
+    ["'SELECT set_config(''a.b'', ''' || v || ''', false)'; PERFORM f('', true)", true],
+    ["'SELECT set_config(''a.b'', ''('', false)'; PERFORM f('a', true)", true],
+    ["format('SELECT set_config(''a.b'', ''['', false), %L', true)", true],
+  ])("a DO block with EXECUTE %s sets something for the session: %p", (code, sets) => {
+    expect(parser.facts(`DO $$BEGIN EXECUTE ${code}; END$$`).setsByBlock).toBe(sets);
+  });
 });
 
 describe("what is left behind in the server's session", () => {
