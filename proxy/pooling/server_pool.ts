@@ -71,8 +71,8 @@ type PoolWorld = {
   readonly caps?: PoolCaps;
   /** Connections may be opened that nobody needs at the moment. */
   isServing(): boolean;
-  /** min_pool_size opens connections only while the pool has clients. */
-  hasClients(): boolean;
+  /** min_pool_size opens connections only while the pool has clients, and further ones may come. */
+  keepsMin(): boolean;
   /** Whether clients can do without this server. */
   isStandby(): boolean;
   open(): Promise<ServerConnection>;
@@ -377,7 +377,7 @@ export class ServerPool {
       if (now - since >= ABANDONED_MS) this.#world.cancel(server);
     this.#closeIdle(limits, now);
     const mayFill =
-      this.#world.isServing() && this.#world.hasClients() && !isDenied(this.refusal?.error);
+      this.#world.isServing() && this.#world.keepsMin() && !isDenied(this.refusal?.error);
     while (mayFill && this.size < limits.min && this.hasRoom) this.open();
     this.#mayHaveTooMany = this.#world.caps?.areSet === true || this.#isOversized;
   }

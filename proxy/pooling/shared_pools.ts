@@ -130,7 +130,7 @@ export class SharedPools {
 
   tick(): void {
     for (const { pools, pool } of this.all()) {
-      if (this.#engine.isClosing && pools.clientCount === 0) pool.renew();
+      if (this.#engine.isClosing) closeSpare(pool, pools.clientCount);
       pool.tick();
       if (pool.waitedMs > 0)
         add(this.#engine.meters.of(pools.database), TRAFFIC.waitMs, pool.waitedMs);
@@ -184,6 +184,12 @@ export class SharedPools {
       for (const { backend } of pool.connections()) yield { node, pid: backend.processId };
     }
   }
+}
+
+/** No further clients come, and the new process of an upgrade may need the room on the server. */
+function closeSpare(pool: ServerPool, clientCount: number): void {
+  if (clientCount === 0) pool.renew();
+  while (pool.idleCount > clientCount) pool.closeOneIdle();
 }
 
 function poolLimits({ config, limits }: Pick<PoolingEngine, "config" | "limits">): PoolLimits {

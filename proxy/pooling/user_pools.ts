@@ -124,7 +124,7 @@ export class UserPools {
         clock: () => world.engine.steadyClock(),
         caps: world.caps,
         isServing: () => world.isServing(node),
-        hasClients: () => this.clientCount > 0,
+        keepsMin: () => this.clientCount > 0 && !world.engine.isClosing,
         isStandby: () => node !== primaryOrMain(world.engine.state),
         open: () => this.#open(node),
         watch: (server) => this.#watch(node, server),

@@ -220,6 +220,26 @@ test("a client whose log-in the server no longer accepts keeps its shared connec
   );
 }, 60_000);
 
+test("the old process keeps no more shared connections than it has clients", async () => {
+  await using scope = new Scope();
+  const { pgpool, mustUpgrade } = await stage(scope, { min_pool_size: 2 }, [primary]);
+  await primary.sql("CREATE ROLE crowd LOGIN");
+  const connections = () =>
+    primary.value("SELECT count(*) FROM pg_stat_activity WHERE usename = 'crowd'");
+  const clients: RawClient[] = [];
+  for (let i = 0; i < 4; i++) {
+    const client = await RawClient.login(pgpool.tcp, { user: "crowd", database: "test" });
+    scope.defer(() => client.destroy());
+    await client.rows("BEGIN; SELECT 1");
+    clients.push(client);
+  }
+  for (const client of clients) await client.rows("COMMIT");
+  for (const client of clients.slice(1)) await client.terminate();
+  expect(await connections()).toBe("4");
+  await mustUpgrade();
+  await eventually(connections, (count) => count === "1");
+}, 60_000);
+
 /** A command that runs until the test ends it. */
 function heldCommand({ dir }: Scope) {
   const mark = `${dir}/running`;

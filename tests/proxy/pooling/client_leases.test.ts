@@ -91,7 +91,7 @@ async function sentDuring(step: "examine" | "resetSettings"): Promise<readonly s
     limits: () => limits,
     clock: () => 0,
     isServing: () => true,
-    hasClients: () => true,
+    keepsMin: () => true,
     isStandby: () => false,
     open: () => Promise.reject(new Error("there is only one connection")),
     watch() {},

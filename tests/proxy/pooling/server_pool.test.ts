@@ -28,7 +28,7 @@ class Stage {
   now = 0;
   opened = 0;
   isServing = true;
-  hasClients = true;
+  keepsMin = true;
   fails: Error | undefined;
   readonly pool: ServerPool;
 
@@ -37,7 +37,7 @@ class Stage {
       limits: () => ({ ...limits, ...own }),
       clock: () => this.now,
       isServing: () => this.isServing,
-      hasClients: () => this.hasClients,
+      keepsMin: () => this.keepsMin,
       isStandby: () => false,
       watch: () => {},
       cancel: () => {},
@@ -304,10 +304,10 @@ test("a new connection that its server has closed is lent to nobody", async () =
 
 test("min_pool_size opens nothing without clients, or once the server has denied a log-in", async () => {
   const stage = new Stage({ min: 1 });
-  stage.hasClients = false;
+  stage.keepsMin = false;
   stage.pool.tick();
   expect(stage.pool.isOpening).toBe(false);
-  stage.hasClients = true;
+  stage.keepsMin = true;
   stage.fails = new BackendRefused(
     "",
     "",
