@@ -36,7 +36,13 @@ import { nothingReplicated, replicatedFacts } from "./replicated_facts.ts";
 import { asksSession, needsPrimary, reachesUnnamed, readsLastNumber } from "./session_objects.ts";
 import { settingChangesOf } from "./setting_changes.ts";
 import { settingStatementsOf } from "./setting_statements.ts";
-import { readsOnly, type Statement, statementOf, type TransactionControl } from "./statement.ts";
+import {
+  namesSerializable,
+  readsOnly,
+  type Statement,
+  statementOf,
+  type TransactionControl,
+} from "./statement.ts";
 import type { StatementCounter, StatementFacts } from "./statement_facts.ts";
 import { inBlock } from "./transaction_block.ts";
 import { endOf, isChained, undoesPart } from "./transaction_end.ts";
@@ -136,6 +142,7 @@ const blank: StatementFacts = {
   lastParameter: 0,
   cursor: undefined,
   controls: none,
+  namesSerializable: false,
   endsWithin: false,
   endsAfter: 0,
   undoesFirst: false,
@@ -276,6 +283,9 @@ function parsedFacts(
         ? textField(first.node, "portalname")
         : undefined,
     controls: all.some(isControl) ? all.flatMap(controlOf) : none,
+    namesSerializable: all.some((each) =>
+      namesSerializable(all.length > 1 ? statementOf(each) : statement),
+    ),
     endsWithin: all.length > 1 && all.some(isEnd),
     endsAfter: Math.max(0, all.findIndex(isEnd)),
     undoesFirst: all.length > 1 && endOf(statementOf(all.find(isEnd) ?? first)) === "rollback",

@@ -230,6 +230,12 @@ function setOf(node: TreeNode): Statement {
   return { kind: "set", name, form, local, effect, isolation: isolationSet(node, form, name) };
 }
 
+export function namesSerializable(statement: Statement): boolean {
+  if (statement.kind === "set") return statement.effect === "serializable";
+  if (statement.kind !== "transaction") return false;
+  return statement.control.kind === "begin" && statement.control.isolation === "serializable";
+}
+
 function isolationSet(node: TreeNode, form: string, name: string): string | undefined {
   const args = childList(node, "args");
   if (form === "multi") return modesOf(args).isolation;

@@ -105,6 +105,8 @@ export type StatementFacts = ReplicatedFacts & {
   readonly cursor: string | undefined;
   /** All statements of the text that begin or end a transaction or concern its savepoints, in their order. */
   readonly controls: readonly TransactionControl[];
+  /** A BEGIN or SET in the text chooses SERIALIZABLE, also as the default. */
+  readonly namesSerializable: boolean;
   /** A COMMIT or ROLLBACK is among several statements. */
   readonly endsWithin: boolean;
   /** The number of statements before the first of these ends. */

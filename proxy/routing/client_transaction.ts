@@ -40,6 +40,8 @@ export class ClientTransaction {
   /** Whether a statement may have taken a lock that standbys replay. */
   hasLocked = false;
   isolation: Isolation = "unknown";
+  /** Whether a statement or a server has shown SERIALIZABLE in this session. It outlasts the transaction. */
+  hasBeenSerializable = false;
   /** Whether `isolation` is the session's default, as BEGIN has named no level. */
   isolationByDefault = true;
   /** Whether a SET of this transaction has named its level. */
@@ -179,6 +181,7 @@ export class ClientTransaction {
   /** SET has changed the characteristics, or a server has told them. Undefined ones stay. */
   noteModes(level: string | undefined, readOnly: boolean | undefined): void {
     if (level !== undefined) this.isolation = levelOf(level);
+    if (this.isolation === "serializable") this.hasBeenSerializable = true;
     // After a savepoint READ ONLY may be undone.
     if (readOnly !== undefined) this.readOnlyTransaction = readOnly && this.written === "nothing";
   }

@@ -69,7 +69,8 @@ export class GroupEnds {
   /**
    * Commits on the other nodes first and on the main node last, because other sessions wait for the main
    * node's locks. One of the other nodes commits before all: when it refuses, no node has committed, and
-   * none will. When `last` is due afterwards, `asked` lacks the main node.
+   * none will. In a session that uses SERIALIZABLE the main node does, since only it knows what the
+   * transactions have read. When `last` is due afterwards, `asked` lacks the main node.
    */
   *conclude(
     targets: readonly Replica[],
@@ -89,7 +90,8 @@ export class GroupEnds {
       return { replica, exchange };
     };
     let refusal: Uint8Array | undefined;
-    const ahead = commits ? others.shift() : undefined;
+    const isMainAhead = this.#host.router.transaction.hasBeenSerializable && others.length > 0;
+    const ahead = commits ? (isMainAhead ? main : others.shift()) : undefined;
     if (ahead !== undefined) {
       ahead.commit = "ahead";
       asked.push(asking(ahead));
@@ -107,7 +109,7 @@ export class GroupEnds {
     if (refusal === undefined) {
       for (const replica of group.alive(others)) asked.push(asking(replica));
       if (others.length > 0) yield "answers";
-      if (main !== undefined && group.alive([main]).length > 0) {
+      if (main !== undefined && main !== ahead && group.alive([main]).length > 0) {
         const sent = asking(main);
         if (main === group.main && last?.mayBeLeft(asked)) {
           group.release();

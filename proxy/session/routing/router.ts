@@ -455,6 +455,7 @@ export class SessionRouter extends ClientTexts {
     else if (discardsAll(facts.statement)) this.catalog.noteTemporaries("discarded");
     this.questions.noteSent(facts, this.statements);
     if (mayFollowFailure(facts)) this.catalog.doubtTemporaries();
+    if (facts.namesSerializable) this.session.hasBeenSerializable = true;
     noteSent(this.session, facts, this.rules);
     noteWriteSent(this.session, facts, this.rules);
   }
