@@ -396,9 +396,10 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
       if (session.stream.waitingType === undefined) this.leases?.giveUp();
       return;
     }
-    session.requests.noteCancel?.();
     const busy = set.backends.filter((each) => each && session.links[each.node]?.isCancellable);
-    await Promise.all(busy.map((each) => cancelOn(each, this.#engine.backendWorld, log)));
+    const sending = Promise.all(busy.map((each) => cancelOn(each, this.#engine.backendWorld, log)));
+    session.run(() => session.requests.noteCancel?.(busy.length > 0 ? sending : undefined));
+    await sending;
   }
 
   /** Ends the session from outside: shutdown, an idle limit, an operator. */

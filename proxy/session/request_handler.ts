@@ -117,8 +117,8 @@ export interface RequestHandler extends MessageReader, TimedNodes {
   leave(error: Uint8Array | undefined): boolean;
   /** The session is over. */
   finished(): void;
-  /** The client has sent a cancel request. */
-  noteCancel?(): void;
+  /** The client has sent a cancel request. `sending` resolves when the busy nodes have received it, if there are any. */
+  noteCancel?(sending: Promise<unknown> | undefined): void;
   /** A second has passed. */
   tick?(): void;
   /** Tells `ports.notes` the texts of the last statements, if they were only counted. */

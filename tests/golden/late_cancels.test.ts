@@ -103,6 +103,26 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     expect([cluster.answer(line), cluster.rows[1]]).toEqual([answer, 0]);
   });
 
+  test.each([
+    ["S", `Q ${insert(1)}`, "Ci"],
+    ["S", `${run(insert(1))} | S`, "12Ci"],
+    ["Q BEGIN", `Q ${insert(1)} | Q COMMIT`, "CtCi"],
+  ])(
+    "no node commits while a cancel request is on its way: %s, %s",
+    async (begin, line, answer) => {
+      const cluster = new Cluster(mode);
+      cluster.answer(begin);
+      cluster.say(line);
+      const sending = Promise.withResolvers<void>();
+      cluster.requests.noteCancel(sending.promise);
+      const early = cluster.answer();
+      expect(cluster.rows).toEqual([0, 0]);
+      sending.resolve();
+      await sending.promise;
+      expect([early + cluster.answer(), cluster.rows]).toEqual([answer, [1, 1]]);
+    },
+  );
+
   test.each([0, 1])("PREPARE TRANSACTION on node %d: it is prepared on all nodes", (id) => {
     const cluster = new Cluster(mode);
     cluster.answer(`Q BEGIN | Q ${insert(1)}`);

@@ -32,7 +32,7 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
   test("a cancel request that finds the nodes idle ends the string before its next part", () => {
     const cluster = new Cluster(mode);
     cluster.say(`Q ${block}; ${block}`);
-    cluster.requests.noteCancel();
+    cluster.requests.noteCancel(undefined);
     expect(cluster.answer("Q ROLLBACK")).toBe("CEeCi");
     expect([cluster.answer(`Q ${block}`), cluster.rows]).toEqual(["CCCCi", [2, 2]]);
   });

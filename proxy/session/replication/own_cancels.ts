@@ -1,4 +1,4 @@
-/** The cancel requests that pgpool itself sends for a session that goes on afterwards. */
+/** The cancel requests that pgpool sends for a session that goes on afterwards, by itself or for the client. */
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroupHost } from "./scripts.ts";
 
@@ -10,7 +10,7 @@ export class OwnCancels {
     this.#host = host;
   }
 
-  /** The next statement must wait while this is true, as a request could cancel it. */
+  /** The next statement must wait while this is true, as a request could cancel it. That may be a COMMIT on one node. */
   get areUnderWay(): boolean {
     return this.#count > 0;
   }
@@ -18,8 +18,13 @@ export class OwnCancels {
   /** `error` replaces the server's error for the cancel request. */
   send(replica: Replica, error?: Uint8Array): void {
     replica.insteadOfCancel = error;
+    this.waitFor(this.#host.replication.cancel(replica));
+  }
+
+  /** `sending` resolves when the servers have received a request. */
+  waitFor(sending: Promise<unknown>): void {
     this.#count++;
-    void this.#host.replication.cancel(replica).then(() => {
+    void sending.then(() => {
       this.#count--;
       this.#host.wake();
     });

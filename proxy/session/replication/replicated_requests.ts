@@ -423,8 +423,11 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     return link;
   }
 
-  noteCancel(): void {
+  noteCancel(sending: Promise<unknown> | undefined): void {
     this.#queries.isCancelled = true;
+    if (sending === undefined) return;
+    this.#plain.stop();
+    this.group.cancels.waitFor(sending);
   }
 
   tick(): void {
