@@ -114,6 +114,27 @@ for (const [title, before, after] of around) {
 }
 
 faultsTest(
+  "an INSERT that lock_timeout has ended on the main node takes no further numbers on the others",
+  async () => {
+    await withWaiting(2, async ({ team: { nodes }, holder, client, run }) => {
+      const [main] = nodes as [Postgres];
+      await holder.query("ROLLBACK");
+      // A transaction that commits has its locks longer on the main node than on the others.
+      const committing = await RawClient.login({ host: main.host, port: main.port }, login);
+      await committing.query("BEGIN; LOCK parent");
+      await run("SET lock_timeout = 10");
+      const told = await client.query(`DELETE FROM parent WHERE n = 3; ${cancelled}`);
+      expect(told.errors.map(({ C }) => C)).toEqual(["55P03"]);
+      await committing.query("COMMIT");
+      await run("RESET lock_timeout");
+      await run("INSERT INTO child (p) VALUES (1)");
+      expect(await valuesOn(nodes, rowsOfChild)).toEqual(["(1,-1,1)", "(1,-1,1)"]);
+    });
+  },
+  120_000,
+);
+
+faultsTest(
   "a cancelled INSERT is told where its numbers may differ, and waits for nobody",
   async () => {
     await withWaiting(2, async ({ team: { pgpool, nodes }, holder, client, run }) => {

@@ -36,6 +36,16 @@ test("lock_timeout on another node fails the transaction on all, and the session
   expect([cluster.answer(`Q ${alter}`), cluster.statuses]).toEqual(["Ee", "EE"]);
 });
 
+test("lock_timeout in different statements of a query string is no difference in rows", () => {
+  const cluster = new Cluster("native_replication", { failover_if_affected_tuples_mismatch: "on" });
+  cluster.answer("Q BEGIN");
+  const timeout = errorResponse({ severity: "ERROR", code: "55P03", message: "lock timeout" });
+  cluster.main.server.failAfter(1, timeout);
+  cluster.other.server.failAfter(0, timeout);
+  const told = cluster.answer(`Q ${insert(1)}; ${insert(2)}`);
+  expect([told, cluster.statuses, cluster.stage.noted]).toEqual(["CEe", "EE", []]);
+});
+
 test("COMMIT AND CHAIN makes changed definitions valid for all sessions", () => {
   const cluster = new Cluster();
   const { catalog } = cluster.stage.router;

@@ -38,6 +38,7 @@ import { timeIn, timeQuestion } from "./time_question.ts";
 const none: readonly never[] = [];
 const ABORTED_BY = "deadlock, serialization failure or cancel";
 const STOPPED = "it was stopped on the main node";
+const CANCELLED = "it was cancelled on some nodes";
 const STEPS_LEFT = "the nodes may differ after a statement that commits in steps";
 const same: Agreement = { kind: "same" };
 
@@ -304,7 +305,7 @@ export class UnitRuns {
     if (asked.some(({ exchange }) => exchange.copying)) yield* this.copyIn.run(asked, unit);
     for (const each of asked) forgetLateError(unit, each, texts);
     const heard = asked.filter(({ replica }) => !this.abandoned.wasCancelledOn(replica));
-    if (heard.length < asked.length) this.#numbers.warn(unit, "it was cancelled on some nodes");
+    if (heard.length < asked.length) this.#numbers.warn(unit, CANCELLED);
     return yield* this.#agree(unit, heard, isInBlock);
   }
 
@@ -365,10 +366,12 @@ export class UnitRuns {
     const agreement = isSame(asked) ? same : this.#group.differences.agreementOf(asked);
     switch (agreement.kind) {
       case "same":
+        if (main.failure !== undefined && asked.some(({ exchange }) => isGivenUp(exchange)))
+          this.#numbers.warn(unit, CANCELLED);
         break;
       case "rows": {
-        // The main node has released its locks at its error, so the others may have failed at another execution.
-        if (main.failure !== undefined && unit.protocol === "extended") {
+        // The main node has released its locks at its error, so the others may have failed at another statement.
+        if (main.failure !== undefined && asked.every(({ exchange }) => exchange.commits === 0)) {
           const replicas = asked.map(({ replica }) => replica);
           if (isInBlock) yield* this.#numbers.level(unit, replicas);
           break;
