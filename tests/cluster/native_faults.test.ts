@@ -14,7 +14,7 @@ import {
   superuser,
   testNeeding,
 } from "./harness.ts";
-import { valuesOn, withReplicas } from "./replicated_stage.ts";
+import { untilWaiting, valuesOn, withReplicas } from "./replicated_stage.ts";
 
 const faultsTest = await testNeeding("dist/pgpool", "postgres");
 const login = { user: superuser, database: "test" };
@@ -135,6 +135,21 @@ faultsTest(
 );
 
 faultsTest(
+  "the log warns of the numbers of an INSERT whose process is terminated",
+  async () => {
+    await withWaiting(2, async ({ team: { pgpool, nodes }, client, run }) => {
+      await run("RESET statement_timeout");
+      const told = client.query(cancelled);
+      await untilWaiting(nodes[0]);
+      await nodes[0]?.sql("SELECT pg_terminate_backend(pid) FROM pg_locks WHERE NOT granted");
+      expect((await told).errors.map(({ C }) => C)).toEqual(["57P01"]);
+      await pgpool.logged(/sequences of "public"."child" may differ among the nodes/);
+    });
+  },
+  120_000,
+);
+
+faultsTest(
   "a cancelled INSERT is told where its numbers may differ, and waits for nobody",
   async () => {
     await withWaiting(2, async ({ team: { pgpool, nodes }, holder, client, run }) => {
@@ -158,17 +173,17 @@ faultsTest(
       if (main === undefined) return;
       for (const sql of ["SET statement_timeout = 0", "BEGIN"]) await run(sql);
       const codes = codesOf(cancelled);
-      const untilWaiting = (count: number) =>
+      const untilSoManyWait = (count: number) =>
         eventually(
           () => main.value("SELECT count(*) FROM pg_locks WHERE NOT granted"),
           (waiting) => Number(waiting) === count,
           { deadlineMs: 30_000, what: `${count} to wait for a lock` },
         );
-      await untilWaiting(1);
+      await untilSoManyWait(1);
       const overtaking = await RawClient.login({ host: main.host, port: main.port }, login, 30_000);
       await overtaking.query("BEGIN");
       const altered = overtaking.query("ALTER SEQUENCE child_id_seq MINVALUE -7");
-      await untilWaiting(2);
+      await untilSoManyWait(2);
       await main.sql(
         "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE query LIKE 'INSERT INTO child%SELECT 1%'",
       );

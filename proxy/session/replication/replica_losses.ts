@@ -11,6 +11,7 @@ import type { ReplicaGroupHost } from "./scripts.ts";
 
 interface Session extends ReplicaGroupHost {
   readonly group: ReplicaGroup;
+  readonly runs: { noteBroken(why: string): void };
 }
 
 export class ReplicaLosses {
@@ -78,6 +79,7 @@ export class ReplicaLosses {
     const end = { kind: "broken", why: link.why } as const;
     session.toClient(link.lastWords ?? connectionLost("FATAL", link, link.why));
     this.#doubtful.delete(link);
+    session.runs.noteBroken(`the connection to node ${link.id} has ended`);
     if (link.commit === "bound") {
       // The other nodes have committed what this one may lack, so they finish the work.
       group.differences.parted(link);

@@ -61,6 +61,8 @@ export class UnitRuns {
   readonly #numbers: UsedNumbers;
   readonly copyIn: CopyToAll;
   readonly abandoned: AbandonedWork;
+  /** The running unit, once a node has got it. */
+  #sent: NodeRequest | undefined;
 
   constructor(host: Session, group: ReplicaGroup, ends: GroupEnds) {
     this.#host = host;
@@ -75,6 +77,7 @@ export class UnitRuns {
   *run(unit: NodeRequest, targets: readonly Replica[]): Script<Outcome> {
     const { opening } = unit;
     const outcome = yield* opening ? this.#open(unit, opening, targets) : this.#run(unit, targets);
+    this.#sent = undefined;
     if (this.#brought.length > 0) {
       for (const { exchange, undo } of this.#brought.splice(0)) {
         if (exchange.error !== undefined) for (const each of undo) each(exchange);
@@ -93,6 +96,11 @@ export class UnitRuns {
   /** The client's statement was executed. */
   noteRun({ facts, sql }: Pick<NodeRequest, "facts" | "sql">, failed: boolean): void {
     this.#numbers.savepoints.note(facts, sql, this.#group.main?.status ?? IDLE, failed);
+  }
+
+  /** The session ends with a connection, so only some nodes may have run the present statement. */
+  noteBroken(why: string): void {
+    if (this.#sent !== undefined) this.#numbers.warn(this.#sent, why);
   }
 
   *#run(unit: NodeRequest, targets: readonly Replica[]): Script<Outcome> {
@@ -157,6 +165,7 @@ export class UnitRuns {
   }
 
   #ask(unit: NodeRequest, replica: Replica, audience: Audience): Exchange {
+    this.#sent = unit;
     this.#group.open(replica);
     const before = this.#bring(unit, replica);
     // When the preparation fails the client receives its error, and not the one that follows from it.
