@@ -123,6 +123,16 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     },
   );
 
+  test.each(["S", "H | S", "D S s | S", 'B "" s | S'])(
+    "a Parse outside of a block with %s, on the other node: the session goes on",
+    (rest) => {
+      const cluster = new Cluster(mode);
+      cluster.other.server.failAfter(0, cancelled);
+      expect(cluster.answer(`P s ${insert(1)} | ${rest}`)).toMatch(/^1.*Ei$/);
+      expect([cluster.answer('B "" s | E "" | S'), cluster.rows]).toEqual(["2Ci", [1, 1]]);
+    },
+  );
+
   test.each([0, 1])("PREPARE TRANSACTION on node %d: it is prepared on all nodes", (id) => {
     const cluster = new Cluster(mode);
     cluster.answer(`Q BEGIN | Q ${insert(1)}`);

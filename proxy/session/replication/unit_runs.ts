@@ -397,7 +397,7 @@ export class UnitRuns {
         const mayFail =
           endOfLocks(unit.facts) === undefined &&
           asked.every(({ exchange }) => exchange.commits === main.commits) &&
-          (this.#group.internal || this.#group.inTransaction);
+          (this.#group.internal || this.#group.inTransaction || !unit.executes);
         const others = asked.every(
           ({ exchange }) => exchange.failure === undefined || isGivenUp(exchange),
         );
