@@ -49,6 +49,21 @@ export function needsParts(
 }
 
 /**
+ * Whether the string leaves a transaction open that it has begun or repaired itself. In snapshot isolation each node
+ * would otherwise take the snapshot of that transaction when it runs the string, and not in the session's turn.
+ */
+export function leavesBlockOpen(
+  { multiStatement, controls }: StatementFacts,
+  sql: string,
+  status: PartsContext["status"],
+): boolean {
+  const last = controls.findLast(({ kind }) => kind !== "savepoint" && kind !== "release");
+  if (!multiStatement || last === undefined || status === "T" || lexerSettings.test(sql))
+    return false;
+  return last.kind === "begin" || last.kind === "rollback_to" || ("chain" in last && last.chain);
+}
+
+/**
  * In a transaction block each transaction statement is a part. So are SET and LOCK, which must run before a query of
  * pgpool takes the snapshot. Outside of a block a part includes the next statement that begins or ends a transaction,
  * as the statements before that belong to this transaction.

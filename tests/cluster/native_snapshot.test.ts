@@ -3,8 +3,16 @@
 
 import { expect } from "bun:test";
 import type { Team } from "./failover_stage.ts";
-import { cString, eventually, frame, RawClient, superuser, testNeeding } from "./harness.ts";
-import { valuesOn, withReplicas } from "./replicated_stage.ts";
+import {
+  cString,
+  eventually,
+  frame,
+  type Postgres,
+  RawClient,
+  superuser,
+  testNeeding,
+} from "./harness.ts";
+import { untilWaiting, valuesOn, withReplicas } from "./replicated_stage.ts";
 
 const snapshotTest = await testNeeding("dist/pgpool", "postgres");
 const login = { user: superuser, database: "test" };
@@ -144,6 +152,34 @@ snapshotTest(
       const config = { ...mode(name), statement_level_load_balance: true };
       await withReplicas(2, config, body, settings);
     }
+  },
+  120_000,
+);
+
+snapshotTest(
+  "a transaction that a query string leaves open has the same snapshot on all nodes",
+  async () => {
+    const body = async (team: Team) => {
+      const { nodes, pgpool } = team;
+      await pgpool.sql("CREATE TABLE t (v int); CREATE TABLE seen (n bigint)");
+      const client = await connect(team);
+      const [main, other] = nodes as [Postgres, Postgres];
+      const holder = await RawClient.login({ host: main.host, port: main.port }, login);
+      const waits = "SELECT pg_advisory_xact_lock(1)";
+      for (const text of [`BEGIN; ${waits}`, `BEGIN; COMMIT; BEGIN; ${waits}`]) {
+        await holder.rows("SELECT pg_advisory_lock(1)");
+        const told = client.rows(text);
+        await untilWaiting(main);
+        await pgpool.sql("INSERT INTO t VALUES (1)");
+        await holder.rows("SELECT pg_advisory_unlock(1)");
+        await told;
+        await client.rows("INSERT INTO seen SELECT count(*) FROM t");
+        await client.rows("COMMIT");
+        const sum = "SELECT sum(n) FROM seen";
+        expect([text, await other.value(sum)]).toEqual([text, await main.value(sum)]);
+      }
+    };
+    await withReplicas(2, mode("snapshot_isolation"), body, settings);
   },
   120_000,
 );

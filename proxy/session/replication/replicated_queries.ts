@@ -5,6 +5,7 @@ import type { ProxyReason, RouteReason } from "../../../core/routing/reasons.ts"
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import type { InsertLock } from "../../../core/sql/insert_lock.ts";
 import {
+  leavesBlockOpen,
   mayPrecedeSnapshot,
   needsParts,
   partsBeforeSnapshot,
@@ -173,7 +174,10 @@ export class ReplicatedQueries {
     const context = { status, factsOf: (part: string) => router.facts(part) };
     const areSeveral = group.members.length > 1;
     let parts: readonly QueryPart[] = [{ from: 0, to: sql.length }];
-    if (areSeveral && needsParts(facts, sql, status)) parts = queryParts(sql, context);
+    const lacksSnapshot =
+      group.isSnapshotMode && !group.hasSnapshot && leavesBlockOpen(facts, sql, status);
+    if (areSeveral && (lacksSnapshot || needsParts(facts, sql, status)))
+      parts = queryParts(sql, context);
     else if (!group.hasSnapshot && mayPrecedeSnapshot(facts, status))
       parts = partsBeforeSnapshot(sql, context);
     if (!areSeveral || !mayUseDefaults(facts)) return parts;
