@@ -302,16 +302,14 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
       void parserReloading.then(() => this.wake());
       return true;
     }
+    // The other nodes must commit nothing that a node would lack which stays in the cluster.
+    if (this.#losses.areJudged && this.#pause !== "client") return true;
     switch (this.#pause) {
       case undefined:
       case "client":
         return false;
       case "answers":
-        return (
-          this.#losses.areJudged ||
-          this.group.cancels.areUnderWay ||
-          this.group.members.some(({ rests }) => !rests)
-        );
+        return this.group.cancels.areUnderWay || this.group.members.some(({ rests }) => !rests);
       case "reader":
         return this.isClientFull;
       case "turn":
