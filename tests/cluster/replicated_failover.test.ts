@@ -4,7 +4,7 @@
 import { expect } from "bun:test";
 import { pcp, script, untilStatuses } from "./failover_stage.ts";
 import { eventually, type Postgres, RawClient, Scope, superuser, testNeeding } from "./harness.ts";
-import { withReplicas } from "./replicated_stage.ts";
+import { untilWaiting, withReplicas } from "./replicated_stage.ts";
 
 const replicasTest = await testNeeding("dist/pgpool", "postgres");
 const login = { user: superuser, database: "test" };
@@ -65,6 +65,30 @@ replicasTest(
       expect([await numbersOn(n1), await numbersOn(n2)]).toEqual(["1 2 3 4 5 7", "1 2 3 4 5 7"]);
       expect(failback.calls()).toBe(`2 1 1 1 ${host} ${host}\n`);
     });
+  },
+  120_000,
+);
+
+replicasTest(
+  "the client hears nothing of a node that shuts down while it waits there for insert_lock",
+  async () => {
+    await withReplicas(
+      2,
+      {},
+      async ({ pgpool, nodes: [, other] }) => {
+        if (other === undefined) return;
+        await pgpool.sql("CREATE TABLE t (id serial)");
+        const holder = await RawClient.login({ host: other.host, port: other.port }, login);
+        // The lock of a prepared transaction lasts until the server has stopped.
+        await holder.rows("BEGIN; LOCK t; PREPARE TRANSACTION 'holder'");
+        const client = await RawClient.login(pgpool.tcp, login, 60_000);
+        const told = client.query("INSERT INTO t DEFAULT VALUES");
+        await untilWaiting(other);
+        await other.stop("fast");
+        expect(await told).toMatchObject({ errors: [], tags: ["INSERT 0 1"] });
+      },
+      { max_prepared_transactions: 1 },
+    );
   },
   120_000,
 );

@@ -5,7 +5,7 @@
 import { errorResponse } from "../../../core/wire/backend.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { syncMessage } from "../own_messages.ts";
-import { fieldOf, isFatal } from "../server_frames.ts";
+import { fieldOf } from "../server_frames.ts";
 import type { Exchange } from "./exchange.ts";
 import type { Asked, NodeRequest, ReplicaGroupHost, Script } from "./scripts.ts";
 
@@ -56,9 +56,7 @@ export class CopyToAll {
   }
 
   /** Ends COPY on the other nodes, and lets it fail there with this node's error, which tells the cause. */
-  #failLike({ error: itsError }: Exchange): void {
-    // The FATAL of a dying node is not for the client, whose session goes on.
-    const cause = itsError && !isFatal(itsError) ? itsError : undefined;
+  #failLike({ error: cause }: Exchange): void {
     for (const { exchange } of this.#began) {
       const { instead } = exchange;
       exchange.instead = (error) =>

@@ -288,13 +288,14 @@ export class Replica extends NodeLink {
   #failed(exchange: Exchange, raw: Uint8Array, events: ReplicaEvents): boolean {
     const { audience } = exchange;
     exchange.kind = BACKEND.ErrorResponse;
-    const own = this.insteadOfCancel && isCancel(raw) ? this.insteadOfCancel : undefined;
-    exchange.error = own ?? exchange.instead?.(raw) ?? raw;
     exchange.state = "sent";
+    // A FATAL is no error of the statement, as the session may go on with other nodes.
     if (isFatal(raw)) {
       this.#endsWith(raw, exchange.hasExecuted);
-      return false; // the connection ends, and pgpool then checks the server
+      return false;
     }
+    const own = this.insteadOfCancel && isCancel(raw) ? this.insteadOfCancel : undefined;
+    exchange.error = own ?? exchange.instead?.(raw) ?? raw;
     events.noteError(this, own ?? raw);
     if (exchange.end.kind === "flush" && this.#lastWithSync?.isAnswered !== false)
       this.ask(new Exchange("nothing"), syncMessage);
