@@ -37,9 +37,9 @@ import { asksSession, needsPrimary, reachesUnnamed, readsLastNumber } from "./se
 import { settingChangesOf } from "./setting_changes.ts";
 import { settingStatementsOf } from "./setting_statements.ts";
 import {
-  namesSerializable,
   readsOnly,
   type Statement,
+  serializedBy,
   statementOf,
   type TransactionControl,
 } from "./statement.ts";
@@ -142,7 +142,7 @@ const blank: StatementFacts = {
   lastParameter: 0,
   cursor: undefined,
   controls: none,
-  namesSerializable: false,
+  serializes: "nothing",
   endsWithin: false,
   endsAfter: 0,
   undoesFirst: false,
@@ -283,9 +283,7 @@ function parsedFacts(
         ? textField(first.node, "portalname")
         : undefined,
     controls: all.some(isControl) ? all.flatMap(controlOf) : none,
-    namesSerializable: all.some((each) =>
-      namesSerializable(all.length > 1 ? statementOf(each) : statement),
-    ),
+    serializes: serializedBy(all.length > 1 ? all.map((each) => statementOf(each)) : [statement]),
     endsWithin: all.length > 1 && all.some(isEnd),
     endsAfter: Math.max(0, all.findIndex(isEnd)),
     undoesFirst: all.length > 1 && endOf(statementOf(all.find(isEnd) ?? first)) === "rollback",

@@ -230,10 +230,30 @@ function setOf(node: TreeNode): Statement {
   return { kind: "set", name, form, local, effect, isolation: isolationSet(node, form, name) };
 }
 
-export function namesSerializable(statement: Statement): boolean {
+/** What the statements make SERIALIZABLE. The default counts for the present transaction too. */
+export function serializedBy(
+  statements: readonly Statement[],
+): "nothing" | "transaction" | "default" {
+  const naming = statements.filter(namesSerializable);
+  if (naming.length === 0) return "nothing";
+  return naming.some((each) => defaultLevelSet(each) === "level") ? "default" : "transaction";
+}
+
+function namesSerializable(statement: Statement): boolean {
   if (statement.kind === "set") return statement.effect === "serializable";
   if (statement.kind !== "transaction") return false;
   return statement.control.kind === "begin" && statement.control.isolation === "serializable";
+}
+
+/** Whether the statement gives the session a default isolation level, or returns to that of its log-in. */
+export function defaultLevelSet(statement: Statement): "level" | "reset" | undefined {
+  if (statement.kind === "discard") return statement.target === "all" ? "reset" : undefined;
+  if (statement.kind !== "set" || statement.local) return undefined;
+  const { name, form, isolation } = statement;
+  if (form === "reset_all") return "reset";
+  if (name === "session characteristics") return isolation === undefined ? undefined : "level";
+  if (name !== "default_transaction_isolation") return undefined;
+  return form === "value" ? "level" : "reset";
 }
 
 function isolationSet(node: TreeNode, form: string, name: string): string | undefined {

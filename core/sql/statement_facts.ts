@@ -105,8 +105,8 @@ export type StatementFacts = ReplicatedFacts & {
   readonly cursor: string | undefined;
   /** All statements of the text that begin or end a transaction or concern its savepoints, in their order. */
   readonly controls: readonly TransactionControl[];
-  /** A BEGIN or SET in the text chooses SERIALIZABLE, also as the default. */
-  readonly namesSerializable: boolean;
+  /** What a BEGIN or SET in the text makes SERIALIZABLE: its transaction, or the session's default. */
+  readonly serializes: "nothing" | "transaction" | "default";
   /** A COMMIT or ROLLBACK is among several statements. */
   readonly endsWithin: boolean;
   /** The number of statements before the first of these ends. */

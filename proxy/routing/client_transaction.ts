@@ -8,6 +8,7 @@ import type { NodeId } from "../../core/cluster/state.ts";
 import type { StatementFacts, TransactionControl } from "../../core/sql/facts.ts";
 import { endOf, isBegin, isChained } from "../../core/sql/transaction_end.ts";
 import type { TransactionStatus } from "../../core/wire/backend.ts";
+import { Serializable } from "./serializable.ts";
 
 type Isolation = "unknown" | "read_committed" | "repeatable_read" | "serializable";
 export type FailurePlace = "primary" | "elsewhere";
@@ -40,8 +41,8 @@ export class ClientTransaction {
   /** Whether a statement may have taken a lock that standbys replay. */
   hasLocked = false;
   isolation: Isolation = "unknown";
-  /** Whether a statement or a server has shown SERIALIZABLE in this session. It outlasts the transaction. */
-  hasBeenSerializable = false;
+  /** Unlike `isolation`, this also knows of query strings, and of a default that has not been asked for. */
+  readonly serializable = new Serializable();
   /** Whether `isolation` is the session's default, as BEGIN has named no level. */
   isolationByDefault = true;
   /** Whether a SET of this transaction has named its level. */
@@ -181,7 +182,6 @@ export class ClientTransaction {
   /** SET has changed the characteristics, or a server has told them. Undefined ones stay. */
   noteModes(level: string | undefined, readOnly: boolean | undefined): void {
     if (level !== undefined) this.isolation = levelOf(level);
-    if (this.isolation === "serializable") this.hasBeenSerializable = true;
     // After a savepoint READ ONLY may be undone.
     if (readOnly !== undefined) this.readOnlyTransaction = readOnly && this.written === "nothing";
   }

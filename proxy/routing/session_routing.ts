@@ -404,6 +404,7 @@ function settleTracedTables(session: RoutingSession, committed: boolean): void {
 export function noteIsolation(session: RoutingSession, answer: string): void {
   const [, level = "", readOnly] = /^(.*?)(?: (on|off))?$/.exec(answer) ?? [];
   session.noteModes(level, readOnly === "on" && !session.readOnlyTransaction ? true : undefined);
+  if (session.isolation === "serializable") session.serializable.noteShown(false);
   if (session.isolationByDefault) session.defaultIsolation = session.isolation;
 }
 

@@ -2,8 +2,8 @@
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
-import { testNeeding } from "./harness.ts";
-import { codesOf, connect, run, valuesOn, withReplicas } from "./replicated_stage.ts";
+import { type Postgres, testNeeding } from "./harness.ts";
+import { codesOf, connect, run, untilWaiting, valuesOn, withReplicas } from "./replicated_stage.ts";
 
 const serializableTest = await testNeeding("dist/pgpool", "postgres");
 
@@ -49,3 +49,48 @@ for (const mode of ["native_replication", "snapshot_isolation"]) {
     60_000,
   );
 }
+
+const byDefault = "SET default_transaction_isolation = serializable";
+const characteristics = "SET SESSION CHARACTERISTICS AS TRANSACTION";
+/** What a session has run before a transaction, and whether that transaction is SERIALIZABLE. */
+const histories: readonly (readonly [isSerializable: boolean, ...statements: string[]])[] = [
+  [false, `BEGIN ${level}`, "SELECT * FROM t", "COMMIT"],
+  [false, byDefault, "BEGIN", "SELECT * FROM t", "COMMIT", "DISCARD ALL"],
+  [false, byDefault, "RESET ALL"],
+  [false, byDefault, "RESET default_transaction_isolation"],
+  [false, `${characteristics} ${level}`, `${characteristics} ISOLATION LEVEL READ COMMITTED`],
+  [true, `${characteristics} ${level}`, `${characteristics} READ WRITE`],
+  [true, byDefault, "BEGIN", "RESET ALL", "ROLLBACK"],
+  [true, `RESET ALL; ${byDefault}`],
+];
+
+serializableTest(
+  "the main node commits last again when a session has left SERIALIZABLE",
+  async () => {
+    await withReplicas(2, {}, async ({ pgpool, nodes }) => {
+      const [main, other] = nodes as [Postgres, Postgres];
+      await pgpool.sql(`CREATE TABLE t (n int);
+        CREATE FUNCTION waits() RETURNS trigger LANGUAGE plpgsql
+          AS 'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NULL; END';
+        CREATE CONSTRAINT TRIGGER waits AFTER INSERT ON t INITIALLY DEFERRED
+          FOR EACH ROW EXECUTE PROCEDURE waits()`);
+      const holder = await connect({ host: other.host, port: other.port });
+      for (const [n, [isSerializable, ...history]] of histories.entries()) {
+        const client = await connect(pgpool.tcp);
+        for (const sql of history) {
+          const told = await (sql.includes(";") ? client.query(sql) : client.extended(sql));
+          expect(codesOf(told)).toEqual([]);
+        }
+        await run(holder, "SELECT pg_advisory_lock(1)");
+        const committed = run(client, "BEGIN", `INSERT INTO t VALUES (${n})`, "COMMIT");
+        await untilWaiting(other);
+        const onMain = await main.value(`SELECT count(*) FROM t WHERE n = ${n}`);
+        await run(holder, "SELECT pg_advisory_unlock(1)");
+        await committed;
+        expect([history, onMain]).toEqual([history, isSerializable ? "1" : "0"]);
+        await client.terminate();
+      }
+    });
+  },
+  60_000,
+);

@@ -69,7 +69,7 @@ export class GroupEnds {
   /**
    * Commits on the other nodes first and on the main node last, because other sessions wait for the main
    * node's locks. One of the other nodes commits before all: when it refuses, no node has committed, and
-   * none will. In a session that uses SERIALIZABLE the main node does, since only it knows what the
+   * none will. When the transaction may be SERIALIZABLE the main node does, since only it knows what the
    * transactions have read. When `last` is due afterwards, `asked` lacks the main node.
    */
   *conclude(
@@ -90,7 +90,7 @@ export class GroupEnds {
       return { replica, exchange };
     };
     let refusal: Uint8Array | undefined;
-    const isMainAhead = this.#host.router.transaction.hasBeenSerializable && others.length > 0;
+    const isMainAhead = this.#host.router.transaction.serializable.isPossible && others.length > 0;
     const ahead = commits ? (isMainAhead ? main : others.shift()) : undefined;
     if (ahead !== undefined) {
       ahead.commit = "ahead";

@@ -55,7 +55,7 @@ export class PlainNotes {
     if (this.#begin === undefined) {
       names.querySent(facts, false);
       // The session's first write is recorded, as its triggers may create temporary tables.
-      const opens = facts.plainKind === "begin" && facts.isPlain && !facts.namesSerializable;
+      const opens = facts.plainKind === "begin" && facts.isPlain && facts.serializes === "nothing";
       if (opens && !router.mindsWrites && router.catalog.temporariesPossible) this.#begin = facts;
       else router.noteSent(facts);
     }

@@ -216,7 +216,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   get isSteady(): boolean {
     const { backend_clustering_mode, num_init_children } = this.replication.settings();
     if (backend_clustering_mode !== "native_replication" || num_init_children === 1) return false;
-    if (this.router.transaction.hasBeenSerializable) return false; // see `GroupEnds.conclude`
+    if (this.router.transaction.serializable.isPossible) return false; // see `GroupEnds.conclude`
     if (this.discarding || this.group.internal || this.#segments.isPending) return false;
     if (
       this.#losses.areJudged ||

@@ -95,7 +95,7 @@ export class SnapshotTurn {
     const [readOnly, isolation] = valuesOf(row) ?? [];
     this.#isReadOnly = readOnly === "on";
     this.tellRouter();
-    if (isolation === "serializable") this.#host.router.transaction.hasBeenSerializable = true;
+    if (isolation === "serializable") this.#host.router.transaction.serializable.noteShown(true);
     if (this.#toldIsolation || isolation !== "read committed") return;
     this.#toldIsolation = true;
     const detail =

@@ -455,7 +455,7 @@ export class SessionRouter extends ClientTexts {
     else if (discardsAll(facts.statement)) this.catalog.noteTemporaries("discarded");
     this.questions.noteSent(facts, this.statements);
     if (mayFollowFailure(facts)) this.catalog.doubtTemporaries();
-    if (facts.namesSerializable) this.session.hasBeenSerializable = true;
+    this.session.serializable.noteSent(facts, this.session.hasBegun);
     noteSent(this.session, facts, this.rules);
     noteWriteSent(this.session, facts, this.rules);
   }
@@ -484,6 +484,7 @@ export class SessionRouter extends ClientTexts {
     const { failed } = this.session;
     this.statements.sqlDone(facts, nodes, this.catalog, this.#texts?.rewritten);
     noteSuccess(this.session, facts, rules, this.catalog, nodes);
+    if (!this.session.hasBegun) this.session.serializable.noteCommitted(facts);
     if (rules.tracksWrites) this.#noteCommitted(facts, failed);
     this.catalog.noteSuccess(facts, this.session.hasBegun && !isChained(facts.statement));
   }
