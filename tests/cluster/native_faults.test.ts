@@ -114,7 +114,7 @@ for (const [title, before, after] of around) {
 }
 
 faultsTest(
-  "an INSERT that lock_timeout has ended on the main node takes no further numbers on the others",
+  "an INSERT that lock_timeout has ended on the main node leaves the same numbers on all",
   async () => {
     await withWaiting(2, async ({ team: { nodes }, holder, client, run }) => {
       const [main] = nodes as [Postgres];
@@ -128,7 +128,30 @@ faultsTest(
       await committing.query("COMMIT");
       await run("RESET lock_timeout");
       await run("INSERT INTO child (p) VALUES (1)");
-      expect(await valuesOn(nodes, rowsOfChild)).toEqual(["(1,-1,1)", "(1,-1,1)"]);
+      expect(await valuesOn(nodes, rowsOfChild)).toEqual(["(4,-16,1)", "(4,-16,1)"]);
+    });
+  },
+  120_000,
+);
+
+faultsTest(
+  "a trigger takes the same numbers on all nodes when lock_timeout ends its INSERT",
+  async () => {
+    await withWaiting(2, async ({ team: { pgpool, nodes }, holder, client, run }) => {
+      await holder.query("ROLLBACK");
+      await pgpool.sql(`CREATE TABLE audit (id serial);
+        CREATE FUNCTION audits() RETURNS trigger LANGUAGE plpgsql
+          AS 'BEGIN INSERT INTO audit DEFAULT VALUES; RETURN NEW; END';
+        CREATE TRIGGER audits BEFORE INSERT ON child FOR EACH ROW EXECUTE PROCEDURE audits()`);
+      const insert = "INSERT INTO child (p) VALUES (1)";
+      await holder.rows("BEGIN; SELECT FROM parent FOR UPDATE");
+      await run("RESET statement_timeout");
+      await run("SET lock_timeout = 100");
+      expect((await client.query(insert)).errors.map(({ C }) => C)).toEqual(["55P03"]);
+      await holder.query("ROLLBACK");
+      await run("RESET lock_timeout");
+      await run(insert);
+      expect(await valuesOn(nodes, "SELECT id FROM audit")).toEqual(["2", "2"]);
     });
   },
   120_000,

@@ -10,6 +10,7 @@ import { takesSnapshot } from "../effects.ts";
 import { fieldOf } from "../server_frames.ts";
 import { commitOf, endsPlainly } from "../transaction_ends.ts";
 import type { Exchange } from "./exchange.ts";
+import type { Replica } from "./replica.ts";
 import type { Asked, NodeRequest } from "./scripts.ts";
 
 /** Whether all nodes have succeeded with the same result. This is the usual case, and needs no text. */
@@ -31,6 +32,12 @@ export const isAborted = ({ failure: error }: Exchange): boolean =>
 export const isGivenUp = (exchange: Exchange): boolean =>
   isAborted(exchange) ||
   (exchange.failure !== undefined && sqlstateOf(exchange.failure) === "55P03");
+
+/** The nodes by the number of statements that they have completed. Among equals the main node stays in front. */
+export const furthestFirst = (asked: readonly Asked[]): readonly Replica[] =>
+  asked
+    .toSorted((a, b) => b.exchange.rowCounts.length - a.exchange.rowCounts.length)
+    .map(({ replica }) => replica);
 
 /**
  * Whether all nodes may run the messages at once, as they take no locks for which other sessions could

@@ -84,7 +84,7 @@ export class UsedNumbers {
     this.#abandoned = abandoned;
   }
 
-  /** Uses the numbers on all these nodes, whose transaction has failed on some. The main node is the first. */
+  /** Uses the numbers on all these nodes, whose transaction has failed on some. The first one has got furthest. */
   *level(unit: NodeRequest, replicas: readonly Replica[]): Script {
     if (unit.numbered.length === 0) return;
     const undo = this.#group.internal ? "ROLLBACK AND CHAIN" : this.savepoints.undo;
@@ -111,11 +111,11 @@ export class UsedNumbers {
     const failed = replicas.filter(({ status }) => status === FAILED);
     const undone = yield* ask(failed, undo);
     if (undone.some(({ error }) => error !== undefined)) return errorOf(undone);
-    const [main, ...others] = replicas.filter(({ lost }) => !lost);
-    if (main === undefined || others.length === 0) return undefined;
-    const told = yield* ask([main], sequenceLevelsSql(numbered));
+    const [first, ...others] = replicas.filter(({ lost }) => !lost);
+    if (first === undefined || others.length === 0) return undefined;
+    const told = yield* ask([first], sequenceLevelsSql(numbered));
     if (told.some(({ error }) => error !== undefined)) return errorOf(told);
-    if (main.lost) return "the main node was lost";
+    if (first.lost) return `node ${first.id} was lost`;
     const { levels, unsure } = readSequenceLevels(
       this.#host.router.valuesIn(told[0]?.rows[0])?.[0],
     );

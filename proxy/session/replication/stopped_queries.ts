@@ -29,15 +29,14 @@ export function forOthers(
   if (!isGivenUp(exchange)) return unit;
   // The other nodes still run a CALL or DO, which may have committed. It usually stops there behind the same commits.
   if (isOutsideOfBlock(unit, replica) && !runsCode(unit.facts)) return undefined;
-  // Behind lock_timeout the others could get further, and take numbers that the main node has not taken.
-  const isLeftOut = isAborted(exchange) || unit.numbered.length > 0;
-  if (unit.protocol !== "simple") return isLeftOut ? undefined : unit;
+  if (unit.protocol !== "simple") return isAborted(exchange) ? undefined : unit;
   const { facts } = unit;
   const count = exchange.rowCounts.length;
   // The answer shows the commits also of a text that pgpool has not parsed.
   const hasEnded = exchange.commits > 0 || (facts.endsWithin && count > facts.endsAfter);
   const mayHaveSavepoint = count > 0 && replica.status !== IDLE && savepointWords.test(unit.sql);
-  if (!hasEnded && !mayHaveSavepoint) return isLeftOut || mayCommit(facts) ? undefined : unit;
+  if (!hasEnded && !mayHaveSavepoint)
+    return isAborted(exchange) || mayCommit(facts) ? undefined : unit;
   const query = unit.message(replica);
   const sql = sqlOfQuery(query, texts);
   const done = sql.slice(0, endOfStatements(sql, count, texts.standardStrings));

@@ -15,7 +15,7 @@ import { type Audience, Exchange } from "./exchange.ts";
 import type { GroupEnds } from "./group_ends.ts";
 import type { LastCommit } from "./last_commit.ts";
 import { forgetLateError, undoLateErrors } from "./late_errors.ts";
-import { isGivenUp, isSame, mayRunAtOnce } from "./node_requests.ts";
+import { furthestFirst, isGivenUp, isSame, mayRunAtOnce } from "./node_requests.ts";
 import { beginWith, undoBegin } from "./opening_begin.ts";
 import { OwnBlock } from "./own_block.ts";
 import type { Replica } from "./replica.ts";
@@ -381,8 +381,7 @@ export class UnitRuns {
       case "rows": {
         // The main node has released its locks at its error, so the others may have failed at another statement.
         if (main.failure !== undefined && asked.every(({ exchange }) => exchange.commits === 0)) {
-          const replicas = asked.map(({ replica }) => replica);
-          if (isInBlock) yield* this.#numbers.level(unit, replicas);
+          if (isInBlock) yield* this.#numbers.level(unit, furthestFirst(asked));
           break;
         }
         const error = this.#group.differences.rowsDiffer(unit.sql, agreement);
@@ -424,8 +423,7 @@ export class UnitRuns {
     main: Exchange,
   ): Script<Outcome> {
     this.#host.toClient(error);
-    const replicas = all.map(({ replica }) => replica);
-    if (isInBlock) yield* this.#numbers.level(unit, replicas);
+    if (isInBlock) yield* this.#numbers.level(unit, furthestFirst(all));
     yield* this.#group.failTogether();
     return failure(main);
   }
