@@ -4,6 +4,7 @@ import { errorResponse } from "../../core/wire/backend.ts";
 import { Cluster, insert, read, run } from "./replicating_pair.ts";
 
 const alter = "ALTER TABLE t ALTER n TYPE int";
+const lockTimeout = errorResponse({ severity: "ERROR", code: "55P03", message: "lock timeout" });
 
 test.each([
   ["a write", run(insert(1)), {}, 0],
@@ -39,11 +40,18 @@ test("lock_timeout on another node fails the transaction on all, and the session
 test("lock_timeout in different statements of a query string is no difference in rows", () => {
   const cluster = new Cluster("native_replication", { failover_if_affected_tuples_mismatch: "on" });
   cluster.answer("Q BEGIN");
-  const timeout = errorResponse({ severity: "ERROR", code: "55P03", message: "lock timeout" });
-  cluster.main.server.failAfter(1, timeout);
-  cluster.other.server.failAfter(0, timeout);
+  cluster.main.server.failAfter(1, lockTimeout);
+  cluster.other.server.failAfter(0, lockTimeout);
   const told = cluster.answer(`Q ${insert(1)}; ${insert(2)}`);
   expect([told, cluster.statuses, cluster.stage.noted]).toEqual(["CEe", "EE", []]);
+});
+
+test("a failed query string whose savepoint keeps rows on one node only is a difference in rows", () => {
+  const cluster = new Cluster();
+  cluster.answer("Q BEGIN");
+  cluster.other.server.failAfter(0, lockTimeout);
+  cluster.answer(`Q ${insert(1)}; SAVEPOINT a; SELECT 1/0`);
+  expect(Buffer.from(cluster.stage.seen).includes("XX001")).toBe(true);
 });
 
 test("COMMIT AND CHAIN makes changed definitions valid for all sessions", () => {

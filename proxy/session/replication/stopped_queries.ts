@@ -44,6 +44,10 @@ export function forOthers(
   return { ...unit, message: () => message };
 }
 
+/** Whether something of a failed answer may outlast its error, by a commit or a savepoint. */
+export const mayOutlastError = ({ facts, sql }: NodeRequest, { exchange }: Asked): boolean =>
+  exchange.commits > 0 || (mayHoldSeveral(facts) && savepointWords.test(sql));
+
 /** Whether the main node was stopped in a statement of which it may have committed some steps. */
 export function mayHaveLeftSteps(unit: NodeRequest, { replica, exchange }: Asked): boolean {
   if (!isGivenUp(exchange) || !isOutsideOfBlock(unit, replica)) return false;

@@ -32,7 +32,7 @@ import {
   type Undo,
 } from "./scripts.ts";
 import { UsedNumbers } from "./sequences.ts";
-import { forOthers, mayHaveLeftSteps } from "./stopped_queries.ts";
+import { forOthers, mayHaveLeftSteps, mayOutlastError } from "./stopped_queries.ts";
 import { timeIn, timeQuestion } from "./time_question.ts";
 
 const none: readonly never[] = [];
@@ -380,7 +380,7 @@ export class UnitRuns {
         break;
       case "rows": {
         // The main node has released its locks at its error, so the others may have failed at another statement.
-        if (main.failure !== undefined && asked.every(({ exchange }) => exchange.commits === 0)) {
+        if (main.failure !== undefined && !asked.some((each) => mayOutlastError(unit, each))) {
           if (isInBlock) yield* this.#numbers.level(unit, furthestFirst(asked));
           break;
         }
