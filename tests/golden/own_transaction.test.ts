@@ -54,6 +54,17 @@ test("a failed query string whose savepoint keeps rows on one node only is a dif
   expect(Buffer.from(cluster.stage.seen).includes("XX001")).toBe(true);
 });
 
+test.each([
+  ["S", "S"],
+  ["Q BEGIN", 'B "" s | E "" | S | Q ROLLBACK'],
+])("a Parse can be repeated after lock_timeout on the main node: %s, %s", (before, rest) => {
+  const cluster = new Cluster();
+  cluster.answer(before);
+  cluster.main.server.failAfter(0, lockTimeout);
+  expect(cluster.answer(`P s ${insert(1)} | ${rest}`)).toStartWith("E");
+  expect([cluster.answer(`${run(insert(2), "s")} | S`), cluster.rows]).toEqual(["12Ci", [1, 1]]);
+});
+
 test("COMMIT AND CHAIN makes changed definitions valid for all sessions", () => {
   const cluster = new Cluster();
   const { catalog } = cluster.stage.router;

@@ -336,7 +336,7 @@ export class Batch {
         this.#copies.doneBy(change, requests.doneBy(i));
         continue;
       }
-      if (change instanceof ReplicatedStatement) change.setLinks([]);
+      if (change instanceof ReplicatedStatement) this.#copies.refused(change, requests.doneBy(i));
       names.settled(change, replicas, i === completed ? "failed" : "skipped");
     }
   }

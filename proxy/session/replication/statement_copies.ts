@@ -28,8 +28,8 @@ const noMessage = new Uint8Array(0);
 export class StatementCopies {
   readonly #session: SegmentsHost;
   /**
-   * Nodes that have a name to close: they did not receive the client's Close, or the name was reserved there for
-   * one statement.
+   * Nodes that have a name to close: they did not receive the client's Close, they have executed a Parse that failed
+   * for the client, or the name was reserved there for one statement.
    */
   readonly #leftovers = new Map<string, readonly Replica[]>();
 
@@ -232,6 +232,13 @@ export class StatementCopies {
       name,
       members.filter((each) => isThere(each) && !by.includes(each)),
     );
+  }
+
+  /** The client's Parse has failed or was skipped. These nodes have executed it all the same, and must close its name. */
+  refused(statement: ReplicatedStatement, by: readonly Replica[]): void {
+    const { name } = statement;
+    statement.setLinks([]);
+    if (name !== "") this.#leave(name, [...(this.#leftovers.get(name) ?? []), ...by]);
   }
 
   /**
