@@ -64,7 +64,7 @@ export function leavesBlockOpen(
 }
 
 /**
- * In a transaction block each transaction statement is a part. So are SET and LOCK, which must run before a query of
+ * In a transaction block each transaction statement is a part. So are SET, LOCK and their like, which must run before a query of
  * pgpool takes the snapshot. Outside of a block a part includes the next statement that begins or ends a transaction,
  * as the statements before that belong to this transaction.
  */
@@ -192,6 +192,7 @@ function needsWholeText(facts: StatementFacts): boolean {
 const controlWords: ReadonlySet<string> = new Set([
   ...["begin", "start", "commit", "end", "rollback", "abort"],
   ...["prepare", "savepoint", "release", "set", "lock"],
+  ...["show", "listen", "unlisten", "notify"],
 ]);
 
 /** `control`: a statement that is a part of its own in a block, and leaves the block open. */

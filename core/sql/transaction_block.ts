@@ -103,7 +103,13 @@ function isRefused({ tag, node }: TaggedNode): boolean {
   });
 }
 
-/** LOCK and SET CONSTRAINTS take no snapshot. So a transaction sees what others commit while its LOCK waits. */
+const tagsWithoutSnapshot: readonly string[] = ["LockStmt", "ConstraintsSetStmt", "NotifyStmt"];
+
+/**
+ * These take no snapshot. So SET TRANSACTION may follow them, and a transaction sees what others commit while its LOCK
+ * waits.
+ */
 export const precedesSnapshot = (statement: Statement): boolean =>
-  statement.kind === "other" &&
-  (statement.tag === "LockStmt" || statement.tag === "ConstraintsSetStmt");
+  statement.kind === "show" ||
+  statement.kind === "listen" ||
+  (statement.kind === "other" && tagsWithoutSnapshot.includes(statement.tag));

@@ -183,3 +183,21 @@ snapshotTest(
   },
   120_000,
 );
+
+snapshotTest(
+  "SET TRANSACTION may follow the statements of a query string that take no snapshot",
+  async () => {
+    const body = async (team: Team) => {
+      const client = await connect(team);
+      for (const before of ["SHOW work_mem; SHOW DateStyle", "LISTEN a; NOTIFY a; UNLISTEN a"]) {
+        const told = await client.query(
+          `BEGIN; ${before}; SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; SELECT 1`,
+        );
+        expect([before, told.errors, told.status]).toEqual([before, [], "T"]);
+        await client.rows("COMMIT");
+      }
+    };
+    await withReplicas(2, mode("snapshot_isolation"), body, settings);
+  },
+  120_000,
+);
