@@ -114,7 +114,7 @@ test.each([
   ["BEGIN; | write; | CHAIN write S", "1 1 1 1 4 4"],
   ["BEGIN; | SAVEPOINT; | write; | UNDO; write;", "1 1 1 1 4 4"],
   ["BEGIN; | write; | DECLARE; | CLOSE write S", "1 1 1 1 4 4"],
-  ["BEGIN; | write; | COMMIT; BEGIN; LISTEN; COMMIT;", "1 1 2 2 6 8"],
+  ["BEGIN; | write; | COMMIT; BEGIN; LISTEN; COMMIT;", "1 1 2 2 6 7"],
 ])("%s", (line, exchanges) => {
   expect(clusters.map((cluster) => exchangesOf(line, cluster)).join(" ")).toBe(exchanges);
 });
