@@ -12,36 +12,43 @@ export const RECENT_SIZE_MAX = 1024;
 export class RecentParses {
   /** Is created with the first statement. */
   #statements: Prepared[] | undefined;
+  /** The `keyOf` each message. They lie side by side in memory, so a search reads only the statement that it finds. */
+  #keys: number[] | undefined;
   /** The statement that is replaced next when the list is full. */
   #oldest = 0;
 
   find(bytes: Uint8Array, from: number, to: number): Prepared | undefined {
-    const at = this.#indexOf(bytes, from, to);
-    return at < 0 ? undefined : this.#statements?.[at];
+    if (this.#keys === undefined || to - from > RECENT_SIZE_MAX) return undefined;
+    const at = this.#keys.indexOf(keyOf(bytes, from, to));
+    const statement = at < 0 ? undefined : this.#statements?.[at];
+    const isEqual =
+      statement?.message.length === to - from && hasAt(bytes, from, statement.message);
+    return isEqual ? statement : undefined;
   }
 
+  /** The statement replaces one with the same key, which nearly always has the same message. */
   add(statement: Prepared): void {
     const { message } = statement;
     if (message.length > RECENT_SIZE_MAX) return;
-    const statements = this.#statements;
-    const at = this.#indexOf(message, 0, message.length);
-    if (statements === undefined) this.#statements = [statement];
-    else if (at >= 0) statements[at] = statement;
-    else if (statements.length < COUNT_MAX) statements.push(statement);
-    else statements[this.#oldest++ % COUNT_MAX] = statement;
+    const key = keyOf(message, 0, message.length);
+    if (this.#statements === undefined || this.#keys === undefined) {
+      this.#statements = [statement];
+      this.#keys = [key];
+      return;
+    }
+    let at = this.#keys.indexOf(key);
+    if (at < 0) at = this.#keys.length < COUNT_MAX ? this.#keys.length : this.#oldest++ % COUNT_MAX;
+    this.#statements[at] = statement;
+    this.#keys[at] = key;
   }
 
   clear(): void {
-    this.#statements = undefined;
+    this.#statements = this.#keys = undefined;
   }
+}
 
-  #indexOf(bytes: Uint8Array, from: number, to: number): number {
-    const statements = this.#statements;
-    if (statements === undefined) return -1;
-    for (let at = 0; at < statements.length; at++) {
-      const { message } = statements[at] as Prepared;
-      if (message.length === to - from && hasAt(bytes, from, message)) return at;
-    }
-    return -1;
-  }
+function keyOf(bytes: Uint8Array, from: number, to: number): number {
+  let key = 0;
+  for (let at = from; at < to; at++) key = (key * 31 + (bytes[at] as number)) & 0xff_ffff;
+  return key;
 }

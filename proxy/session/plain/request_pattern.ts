@@ -115,9 +115,11 @@ export class Renaming {
 export function requestKey(bytes: Uint8Array): number {
   const isQuery = bytes[0] === FRONTEND.Query;
   let key = 0;
+  let previous = 0;
   for (let at = isQuery ? 5 : 6; at < bytes.length; at++) {
     const byte = bytes[at] as number;
-    if (byte === 0 || (isQuery && mayBeginConstant(byte))) break;
+    if (byte === 0 || (isQuery && mayBeginConstant(byte, previous))) break;
+    previous = byte;
     key = (key * 31 + byte) & 0xff_ffff;
   }
   return key;
