@@ -65,6 +65,7 @@ export function allCases(idleClients: number): Case[] {
     ...(["reset", "discard", "search_path", "set_config"] as const).map((name) =>
       scripted(name, "simple", shared),
     ),
+    ...modes.map((mode) => scripted("many reads", mode, shared)),
     connections(shared),
     connections({ ...shared, auth: "scram-sha-256" }),
     ...[1000, 10_000].map((count) => idle({ ...plain, clients: count + 10, shared: 20 }, count)),
@@ -139,6 +140,10 @@ SELECT sum(abalance) FROM pgbench_accounts WHERE aid = ANY (ARRAY(SELECT generat
 const scripts = {
   "two reads": `SELECT abalance FROM pgbench_accounts WHERE aid = :aid;
 SELECT bid FROM pgbench_accounts WHERE aid = :aid;`,
+  // A client has more kinds of statements than are relayed.
+  "many reads": Array.from({ length: 150 }, (_, at) =>
+    read.replace("abalance", `abalance AS a${at}`),
+  ).join(""),
   transaction: `BEGIN;
 SELECT abalance FROM pgbench_accounts WHERE aid = :aid;
 UPDATE pgbench_accounts SET abalance = abalance + 1 WHERE aid = :aid;
