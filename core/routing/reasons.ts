@@ -64,7 +64,7 @@ export const REASON_TEXTS: { readonly [R in RouteReason | ProxyReason]: string }
   utility: "It is a command that may change something.",
   unparsable: "It cannot be parsed, so it may do anything; the primary will say what is wrong.",
   not_analysed:
-    "It is too long to be analysed, or escapes in the old manner, so it may do anything.",
+    "It is too long to be analysed, has over 500 signs or comments in a row, or escapes in the old manner, so it may do anything.",
   serializable_setting: "A standby cannot run serializable transactions.",
   read_write_setting: "A standby cannot run read-write transactions.",
   session_setting: "It changes the session, which must be the same wherever it may read.",
