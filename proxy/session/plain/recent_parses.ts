@@ -12,7 +12,7 @@ export const RECENT_SIZE_MAX = 1024;
 export class RecentParses {
   /** Is created with the first statement. */
   #statements: Prepared[] | undefined;
-  /** The `keyOf` each message. They lie side by side in memory, so a search reads only the statement that it finds. */
+  /** A hash of each message. A search compares these first, so it reads only the statement that it finds. */
   #keys: number[] | undefined;
   /** The statement that is replaced next when the list is full. */
   #oldest = 0;

@@ -29,7 +29,7 @@ abstract class SettledStatement {
   readonly state = "confirmed";
   /** It is older than any Parse or Close that is not answered yet. */
   readonly serial = 0;
-  /** The statement adds its name there whenever a node gets it. */
+  /** The registry lists the statements that a node may have. The statement adds its name when a node gets it. */
   placedNames: Set<string> | undefined;
 
   constructor(name: string) {

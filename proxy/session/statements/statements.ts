@@ -41,7 +41,7 @@ export class Prepared {
   /** The Parse message for standbys, without options that they refuse. */
   readonly otherMessage: Uint8Array | undefined;
   readonly #on: NodeLink[] = [];
-  /** The statement adds its name there whenever a node gets it. */
+  /** The registry lists the statements that a node may have. The statement adds its name when a node gets it. */
   placedNames: Set<string> | undefined;
   /**
    * The shared statement, when clients share connections; undefined when the server has the client's own
