@@ -29,7 +29,7 @@ const none: readonly never[] = [];
 const QUESTIONS_MAX = 500;
 const UNREAD = "the nodes may differ after a statement that pgpool cannot analyse";
 const UNREAD_DETAIL =
-  "It is too long, or has a backslash while standard_conforming_strings is off. Each node uses its own time for it, also in defaults.";
+  "It is too long, has over 500 signs or comments in a row, or has a backslash while standard_conforming_strings is off. Each node uses its own time for it, also in defaults.";
 
 export class Destinations {
   readonly #host: ReplicaGroupHost;
