@@ -47,6 +47,7 @@ import { needsRebalancing } from "./routing/balance.ts";
 import { type RoutingRules, routingRules } from "./routing/rules.ts";
 import { ServerQuestions } from "./server_questions.ts";
 import type { LoginWorld } from "./session/login/startup.ts";
+import { CommonRequests } from "./session/plain/known_requests.ts";
 import { FirstRoutes } from "./session/routing/remembered_routes.ts";
 import { type SlotRecord, Slots } from "./slots.ts";
 import { SlowStandbys } from "./slow_standbys.ts";
@@ -117,6 +118,7 @@ export class Engine implements LoginEngine {
   readonly relcache: RelationCache;
   /** Undefined when each session asks the catalogs itself. */
   readonly firstRoutes: FirstRoutes | undefined;
+  readonly commonRequests = new CommonRequests();
   readonly writes: RecentWrites;
   readonly readConsistency: Config["read_consistency"];
   /** Records changes and reads for the query cache and read_consistency; undefined without both. */

@@ -19,7 +19,7 @@ import type { BackendSet } from "./pool.ts";
 import type { ClientLeases } from "./pooling/client_leases.ts";
 import { QuestionWaits } from "./question_waits.ts";
 import type { NodeLink } from "./session/due_response.ts";
-import type { RepetitionCounter } from "./session/plain/request_relay.ts";
+import type { RepetitionCounter } from "./session/plain/relayed_routes.ts";
 import type { NodeStatementLabel, Observer, StatementNotes } from "./session/ports.ts";
 import type { Session } from "./session/session.ts";
 import type { Conn } from "./transport/conn.ts";
@@ -125,23 +125,12 @@ export class NotedStatements implements StatementNotes {
 
   counterOf(
     { id }: NodeLink,
-    label: NodeStatementLabel,
-    sql: string,
     facts: StatementFacts,
     why: RouteReason,
     isFurtherNode = false,
   ): RepetitionCounter {
-    const { leases, meter } = this.#client;
-    const traffic = isFurtherNode ? undefined : meter.traffic;
-    const counter = this.#engine.counters.repetitionsOf(id, facts.counter, why, traffic);
-    if (leases === undefined || facts.isPlainRead) return counter;
-    // A trigger that was created since the last write may leave something on a shared connection.
-    return {
-      add() {
-        counter.add();
-        leases.note(id, label, sql, facts);
-      },
-    };
+    const traffic = isFurtherNode ? undefined : this.#client.meter.traffic;
+    return this.#engine.counters.repetitionsOf(id, facts.counter, why, traffic);
   }
 
   #logSent(node: NodeId, label: NodeStatementLabel, sql: string): void {

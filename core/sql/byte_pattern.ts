@@ -2,7 +2,6 @@
  * The bytes of a text with placeholders for its integers and plain strings. A message can be compared with them
  * without being decoded. A word such as 'now' matches no placeholder, as it makes a statement depend on the time.
  */
-import { isWord } from "./characters.ts";
 import { DIGITS_MAX, integers, isDigit } from "./text_pattern.ts";
 import { mayBeTimeWord } from "./time_of_day.ts";
 
@@ -101,7 +100,3 @@ function endOfString(bytes: Uint8Array, from: number, to: number): number {
 
 /** Only the quote continues a pattern. A zero would end the text for the server. */
 const endsString = (byte: number): boolean => byte === QUOTE || byte === BACKSLASH || byte === 0;
-
-/** Whether the first placeholder of a pattern may begin at this byte of a text. The digits of a name such as `t1` begin none. */
-export const mayBeginConstant = (byte: number, previous: number): boolean =>
-  byte === QUOTE || (isDigit(byte) && !isWord(previous));

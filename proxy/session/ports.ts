@@ -17,7 +17,8 @@ import type { Outbound } from "./forwarding/outbound.ts";
 import type { Replies } from "./forwarding/replies.ts";
 import type { Segment } from "./forwarding/segment.ts";
 import type { Unanswered } from "./forwarding/unanswered.ts";
-import type { RepetitionCounter, RequestRelay } from "./plain/request_relay.ts";
+import type { RepetitionCounter } from "./plain/relayed_routes.ts";
+import type { RequestRelay } from "./plain/request_relay.ts";
 import type { SessionRouter } from "./routing/router.ts";
 import type { StatementSharing } from "./statements/shared_statements.ts";
 
@@ -90,6 +91,8 @@ export interface SharedConnections {
   examineNow(): void;
   /** pgpool itself has answered in the place of this node. The session must receive the answer. */
   heardInstead(node: NodeId, bytes: Uint8Array): void;
+  /** A statement is about to be sent to a node. `StatementNotes.sent` calls this too. */
+  note(node: NodeId, label: NodeStatementLabel, sql: string, facts: StatementFacts): void;
   /** The client calls a function by its OID, or executes or closes a portal that pgpool does not know. */
   ranUnknown(node: NodeId): void;
   /** What the session has left on its connections. Undefined when only the session knows. */
@@ -139,7 +142,10 @@ export interface StatementNotes {
    * of the same statement it replaces only `sent`.
    */
   counterOf?(
-    ...statement: [...Parameters<StatementNotes["sent"]>, isFurtherNode?: boolean]
+    link: NodeLink,
+    facts: StatementFacts,
+    why: RouteReason,
+    isFurtherNode?: boolean,
   ): RepetitionCounter;
   /** Records the text of the last statement that such a counter has counted. */
   setLastStatement?(link: NodeLink, sql: string): void;

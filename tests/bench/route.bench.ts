@@ -13,6 +13,7 @@ import { shapeOf } from "../../core/sql/shape.ts";
 import { RelationCache } from "../../proxy/cache/relcache.ts";
 import { StatementParser } from "../../proxy/parser.ts";
 import { text } from "../../proxy/session/messages.ts";
+import { CommonRequests } from "../../proxy/session/plain/known_requests.ts";
 import { SessionRouter } from "../../proxy/session/routing/router.ts";
 import { loadAfresh } from "../core/sql/afresh.ts";
 import { clusterOf, rulesOf, trackingOf } from "../proxy/routing/rules.ts";
@@ -32,6 +33,7 @@ const router = new SessionRouter({
     relcache: new RelationCache({ sizeMax: 256, expireMs: 0, clock: Date.now }),
     random: Math.random,
     writes: trackingOf(Date.now),
+    commonRequests: new CommonRequests(),
     nodeOfPid: () => undefined,
   },
   user: "u",

@@ -2,6 +2,7 @@
  * Measures a session without sockets for one query: from the client's bytes to those for the node, and the
  * answer back. Run it with `bun tests/bench/session.bench.ts`.
  */
+
 import { bench, group, run } from "mitata";
 import { nodeId } from "../../core/cluster/state.ts";
 import { commandComplete, encodeBackend, readyForQuery } from "../../core/wire/backend.ts";
@@ -12,6 +13,7 @@ import { RelationCache } from "../../proxy/cache/relcache.ts";
 import { StatementParser } from "../../proxy/parser.ts";
 import { QuestionWaits } from "../../proxy/question_waits.ts";
 import type { ByteSink } from "../../proxy/session/due_response.ts";
+import { CommonRequests } from "../../proxy/session/plain/known_requests.ts";
 import { SessionRouter } from "../../proxy/session/routing/router.ts";
 import { Session } from "../../proxy/session/session.ts";
 import { cacheParams } from "../proxy/cache/cache_params.ts";
@@ -33,6 +35,7 @@ function sessionOf(nodes: number, cache?: QueryCache) {
     relcache: new RelationCache({ sizeMax: 256, expireMs: 0, clock: () => 0 }),
     coarseNow: 0,
     writes: trackingOf(() => 0),
+    commonRequests: new CommonRequests(),
     nodeOfPid: () => undefined,
     random: Math.random,
     state: clusterOf(Array.from({ length: nodes }, () => ({}))),

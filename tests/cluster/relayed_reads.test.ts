@@ -98,6 +98,28 @@ describe.each(["session", "transaction"])("pool_mode = %s", (mode) => {
   });
 });
 
+test("what a view sets reaches no other client, although the reads before it use no table", async () => {
+  await using own = new Scope();
+  await primary.sql("CREATE DATABASE marked");
+  await primary.sql(
+    `CREATE FUNCTION mark(n int) RETURNS text STABLE LANGUAGE sql
+       AS $$SELECT CASE WHEN n > 50 THEN set_config('work_mem', '77kB', false) END$$;
+     CREATE VIEW marks AS SELECT n, mark(n) FROM generate_series(1, 99) AS n`,
+    "marked",
+  );
+  const pgpool = await start(own, "transaction");
+  const marked = { ...login, database: "marked" };
+  await RawClient.session(pgpool.tcp, marked, async (client) => {
+    for (const n of [1, 2, 3, 4, 5, 6, 7, 8, 60]) {
+      for (let time = 0; time < 3; time++) await client.query(`SELECT ${n}`);
+      await client.query(`SELECT mark FROM marks WHERE n = ${n}`);
+    }
+    const workMem = async (of: RawClient) => (await of.query("SHOW work_mem")).rows;
+    expect(await RawClient.session(pgpool.tcp, marked, workMem)).toEqual([["4MB"]]);
+    expect(await workMem(client)).toEqual([["77kB"]]);
+  });
+});
+
 test("SHOW pool_pools has the numbers of the last read", async () => {
   await using own = new Scope();
   const pgpool = await start(own, "session");

@@ -66,6 +66,7 @@ export class Lending {
       awaitsExamination: () => false,
       examineNow() {},
       heardInstead,
+      note() {},
       ranUnknown() {},
       left: undefined,
       setsIsolation: false,

@@ -138,7 +138,7 @@ export function planOf(sql: string): Plan {
     throw new ModelError("42P01", 'relation "missing" does not exist');
   }
   for (const [kind, pattern, trait] of grammar) {
-    const found = pattern.exec(sql);
+    const found = pattern.exec(sql.trimEnd());
     if (found === null) continue;
     return {
       kind,

@@ -69,6 +69,7 @@ export const events = {
     for (const { server } of nodes) server.sql.statements.clear();
   },
   "a cancel request": (stage) => void stage.session.cancelWaiting(),
+  "a check of the servers": (stage) => stage.setStatus(0, stage.state.nodes[0]?.status ?? "up"),
   "a detached standby": (stage) => {
     if (stage.state.primary === 0) stage.setStatus(1, "down");
   },

@@ -4,6 +4,7 @@
  */
 import { expect, test } from "bun:test";
 import fc from "fast-check";
+import { CommonRequests } from "../../proxy/session/plain/known_requests.ts";
 import { numRuns, seed, timeoutMs } from "./model_play.ts";
 import { bind, execute, parse, query, sync } from "./model_scripts.ts";
 import { allEvents, anyEvent, type Event, play as playRequests, type Way } from "./relay_play.ts";
@@ -67,12 +68,14 @@ test.each(setUps)("each event meets a relayed read: %j", (setUp) => {
 });
 
 test.each(setUps.filter(({ shares }) => shares))(
-  "each event meets a first read that the relay keeps while it waits for a connection: %j",
+  "each event meets a client's first read that the relay keeps while it waits for a connection: %j",
   ({ protocol, ...cluster }) => {
     const read = (value: number) => readOf(protocol, value);
+    const commonRequests = new CommonRequests();
+    playRequests({ ...cluster, commonRequests }, [[read(1)], [read(2)]], "relayed");
     const playAll = (event: Event, way: Way) =>
       playRequests(
-        cluster,
+        { ...cluster, commonRequests },
         [
           [query("SELECT true"), "nothing", "no free connection"],
           [read(1), event, "a free connection"],

@@ -19,6 +19,7 @@ import { StatementParser } from "../../proxy/parser.ts";
 import { QuestionWaits } from "../../proxy/question_waits.ts";
 import type { CacheWorld } from "../../proxy/session/cache/session_cache.ts";
 import type { ByteSink, NodeLink } from "../../proxy/session/due_response.ts";
+import { CommonRequests } from "../../proxy/session/plain/known_requests.ts";
 import type { ReplicationPorts, SessionEnd, SessionPorts } from "../../proxy/session/ports.ts";
 import { SessionRouter } from "../../proxy/session/routing/router.ts";
 import { Session } from "../../proxy/session/session.ts";
@@ -122,6 +123,8 @@ export type StageOptions = {
   readonly pidOf?: CacheWorld["pidOf"];
   /** Which node's backend has this process id. */
   readonly nodeOfPid?: (pid: number) => NodeId | undefined;
+  /** The requests that other sessions have sent. */
+  readonly commonRequests?: CommonRequests;
   /** Prepared statements, where clients share connections. */
   readonly statements?: SessionPorts["statements"];
   /** The session has connections only while it needs them, as others use them, too. */
@@ -195,6 +198,7 @@ export class Stage {
       relcache,
       coarseNow: 0,
       writes: trackingOf(() => 0),
+      commonRequests: options.commonRequests ?? new CommonRequests(),
       nodeOfPid: options.nodeOfPid ?? (() => undefined),
       random,
       get state() {

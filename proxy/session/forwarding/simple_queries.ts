@@ -38,7 +38,7 @@ export class SimpleQueries {
     const session = this.#session;
     const sql = session.router.sqlIn(bytes, at + 5, end - 1);
     if (bytes[end - 1] !== 0) return session.violation(noEndOfText);
-    const facts = this.#factsOf(sql);
+    const facts = this.#extended.plain.knownAt(bytes, at, end)?.facts ?? this.#factsOf(sql);
     if (said === undefined) {
       if (facts.isPlain) {
         const outcome = this.#extended.plain.query(sql, facts, bytes, at, end);

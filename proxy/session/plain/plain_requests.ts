@@ -5,7 +5,7 @@
  * as a whole. After any other answer each message of the request is handled alone, as usual.
  */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
-import type { Protocol } from "../../routing/route.ts";
+import { otherNodesSql, type Protocol } from "../../routing/route.ts";
 import type { RouteReason } from "../../routing/routes.ts";
 import { OUTSIDE, type Stage, stageOf } from "../../routing/stage.ts";
 import { FAILED, IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
@@ -19,7 +19,8 @@ import { isBoundAsText } from "../statements/parameters.ts";
 import { renamed } from "../statements/shared_statements.ts";
 import { Portal, Prepared } from "../statements/statements.ts";
 import { endsTransaction } from "../transaction_ends.ts";
-import { RECENT_SIZE_MAX, RecentParses } from "./recent_parses.ts";
+import { KNOWN_SIZE_MAX, type KnownRequest } from "./known_requests.ts";
+import { RecentParses } from "./recent_parses.ts";
 import { type PlainRequest, RepeatedRequests, type RequestSender } from "./repeated_requests.ts";
 import { type StatementRequest, statementRequestAt } from "./statement_request.ts";
 
@@ -93,6 +94,14 @@ export class PlainRequests implements RequestSender {
   get #stage(): Stage {
     const { transaction, router } = this.#session;
     return transaction.isOpen ? stageOf(router.session) : OUTSIDE;
+  }
+
+  /** The request at [at, end), if clients have sent it before. Then its text need not be analysed. */
+  knownAt(bytes: Uint8Array, at: number, end: number): KnownRequest | undefined {
+    const { cache, router } = this.#session;
+    if (at > 0 || end < bytes.length || cache?.keepsResults === true) return undefined;
+    const known = router.standardStrings ? router.commonRequests.find(bytes) : undefined;
+    return known?.isMeantIn(router.encoding) ? known : undefined;
   }
 
   /** Handles a Query. */
@@ -222,8 +231,7 @@ export class PlainRequests implements RequestSender {
     }
     if (request.unit === undefined) this.#sent = undefined; // its text may be long
     this.#noteAnswered(request);
-    request.next = this.#stage;
-    this.repeated.answered(request);
+    this.repeated.answered(request, this.#stage);
   }
 
   #noteAnswered({ facts, link, why, unit }: PlainRequest): void {
@@ -244,11 +252,12 @@ export class PlainRequests implements RequestSender {
   }
 
   /** In a transaction the state of the session was checked at the BEGIN. */
-  mayRepeat({ facts, link, stage, unit }: PlainRequest): boolean {
+  mayRepeat(facts: StatementFacts, stage: Stage): boolean {
     if (stage === OUTSIDE && (this.#session.transaction.isOpen || !this.#isPossible)) return false;
-    if (!this.#isPlain(facts, stage)) return false;
-    if (unit === undefined || unit.request.parse !== undefined) return true;
-    const { statement } = unit;
+    return this.#isPlain(facts, stage);
+  }
+
+  mayBind(statement: Prepared, link: NodeLink): boolean {
     if (this.#named(statement.name) !== statement) return false;
     return statement.shared !== undefined || statement.on.includes(link);
   }
@@ -278,26 +287,43 @@ export class PlainRequests implements RequestSender {
   }
 
   #statementOf(
-    { parse, nameAt, valuesAt }: StatementRequest,
+    { parse, nameAt, valuesAt, end }: StatementRequest,
     bytes: Uint8Array,
   ): Prepared | undefined {
     if (parse === undefined)
       return this.#named(nameAt + 1 === valuesAt ? "" : text(bytes, nameAt, valuesAt - 1));
-    const { at, end } = parse;
-    return this.#recent.find(bytes, at, end) ?? this.#firstRead(bytes, at, end);
+    const recent = this.#recent.find(bytes, parse.at, parse.end);
+    return (
+      recent ?? this.#firstParse(bytes, parse.at, parse.end, this.knownAt(bytes, parse.at, end))
+    );
   }
 
-  /** The statement of an unnamed Parse that the client has not sent lately, if it is a plain read. */
-  #firstRead(bytes: Uint8Array, at: number, end: number): Prepared | undefined {
+  /** The statement of an unnamed Parse that the client has not sent lately, if it is plain. */
+  #firstParse(
+    bytes: Uint8Array,
+    at: number,
+    end: number,
+    known: KnownRequest | undefined,
+  ): Prepared | undefined {
     const { cache, ports, router } = this.#session;
     const sqlEnd = endOfText(bytes, at + 6, end);
-    if (sqlEnd < 0 || end - at > RECENT_SIZE_MAX || cache !== undefined) return undefined;
+    if (sqlEnd < 0 || end - at > KNOWN_SIZE_MAX || cache !== undefined) return undefined;
     // `ClientParses` may have to ask for the types of the parameters.
     if (ports.statements !== undefined && !isBoundAsText(bytes, at, end)) return undefined;
-    const sql = router.sqlIn(bytes, at + 6, sqlEnd);
-    const facts = router.facts(sql);
-    if (!this.isPlainRead(facts)) return undefined;
-    const message = bytes.slice(at, end);
+    const sql = known?.sql ?? router.sqlIn(bytes, at + 6, sqlEnd);
+    const facts = known?.facts ?? router.facts(sql);
+    if (!this.#isPlain(facts, this.#stage) || otherNodesSql(facts) !== undefined) return undefined;
+    const message = known?.parse ?? bytes.slice(at, end);
+    return this.#addRecent(sql, facts, message, router.catalog.generation);
+  }
+
+  statementOf({ sql, facts }: KnownRequest, parse: Uint8Array, generation: number): Prepared {
+    return (
+      this.#recent.find(parse, 0, parse.length) ?? this.#addRecent(sql, facts, parse, generation)
+    );
+  }
+
+  #addRecent(sql: string, facts: StatementFacts, message: Uint8Array, generation: number) {
     const serial = this.#names.nextSerial();
     const statement = new Prepared({
       name: "",
@@ -308,7 +334,7 @@ export class PlainRequests implements RequestSender {
       why: "read",
       serial,
     });
-    statement.generation = router.catalog.generation;
+    statement.generation = generation;
     this.#recent.add(statement);
     return statement;
   }

@@ -4,10 +4,10 @@
  */
 import { hasAt } from "../../../core/wire/compare.ts";
 import type { Prepared } from "../statements/statements.ts";
+import { KNOWN_SIZE_MAX } from "./known_requests.ts";
+import { keyOfBytes } from "./request_keys.ts";
 
 const COUNT_MAX = 16;
-/** The longest message that is compared, in bytes. */
-export const RECENT_SIZE_MAX = 1024;
 
 export class RecentParses {
   /** Is created with the first statement. */
@@ -18,8 +18,8 @@ export class RecentParses {
   #oldest = 0;
 
   find(bytes: Uint8Array, from: number, to: number): Prepared | undefined {
-    if (this.#keys === undefined || to - from > RECENT_SIZE_MAX) return undefined;
-    const at = this.#keys.indexOf(keyOf(bytes, from, to));
+    if (this.#keys === undefined || to - from > KNOWN_SIZE_MAX) return undefined;
+    const at = this.#keys.indexOf(keyOfBytes(bytes, from, to));
     const statement = at < 0 ? undefined : this.#statements?.[at];
     const isEqual =
       statement?.message.length === to - from && hasAt(bytes, from, statement.message);
@@ -29,8 +29,8 @@ export class RecentParses {
   /** The statement replaces one with the same key, which nearly always has the same message. */
   add(statement: Prepared): void {
     const { message } = statement;
-    if (message.length > RECENT_SIZE_MAX) return;
-    const key = keyOf(message, 0, message.length);
+    if (message.length > KNOWN_SIZE_MAX) return;
+    const key = keyOfBytes(message, 0, message.length);
     if (this.#statements === undefined || this.#keys === undefined) {
       this.#statements = [statement];
       this.#keys = [key];
@@ -45,10 +45,4 @@ export class RecentParses {
   clear(): void {
     this.#statements = this.#keys = undefined;
   }
-}
-
-function keyOf(bytes: Uint8Array, from: number, to: number): number {
-  let key = 0;
-  for (let at = from; at < to; at++) key = (key * 31 + (bytes[at] as number)) & 0xff_ffff;
-  return key;
 }

@@ -1,44 +1,45 @@
 /**
- * Learns which plain requests a client sends, so that the next ones of the same kinds go to their node without
+ * Learns where the plain requests of a client go, so that the next ones of the same kinds go there without
  * another decision (`RequestRelay`). It also does in the session what the relay leaves out while it can.
  */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { FRONTEND } from "../../../core/wire/codes.ts";
 import type { RouteReason } from "../../routing/routes.ts";
 import { OUTSIDE, type Stage } from "../../routing/stage.ts";
 import type { NodeLink } from "../due_response.ts";
-import { begins } from "../effects.ts";
 import { text } from "../messages.ts";
-import type { SessionContext } from "../ports.ts";
+import type { NodeStatementLabel, SessionContext } from "../ports.ts";
 import type { RouteGrounds } from "../routing/remembered_routes.ts";
 import { keptVerdict } from "../statements/column_check.ts";
+import { isBoundAsText } from "../statements/parameters.ts";
 import type { Prepared } from "../statements/statements.ts";
-import {
-  RELAYED_SIZE_MAX,
-  type RelayHost,
-  type RepetitionCounter,
-  RequestRelay,
-} from "./request_relay.ts";
-import type { StatementRequest } from "./statement_request.ts";
+import { KNOWN_SIZE_MAX, KnownRequest, type Unit } from "./known_requests.ts";
+import { type RelayedRoute, RelayedRoutes, type RepetitionCounter } from "./relayed_routes.ts";
+import { type RelayHost, RequestRelay } from "./request_relay.ts";
 
 /** A request with one plain statement that was sent to one node. */
 export type PlainRequest = {
   readonly sql: string;
   readonly facts: StatementFacts;
   readonly link: NodeLink;
-  /** A later decision may choose the same node for another reason. */
-  why: RouteReason;
-  /** Its messages and its statement in the extended protocol; undefined for a Query. */
-  readonly unit: { readonly request: StatementRequest; readonly statement: Prepared } | undefined;
+  readonly why: RouteReason;
+  /** Undefined for a Query. */
+  readonly unit: Unit | undefined;
   readonly stage: Stage;
-  next: Stage | undefined;
-  /** In a transaction: what the remembered routes depended on when this request was last decided. */
-  grounds: RouteGrounds | undefined;
+  /** The stage after it; undefined when only its answer shows that. */
+  readonly next: Stage | undefined;
+  /** In a transaction: what the remembered routes depended on when this request was decided. */
+  readonly grounds: RouteGrounds | undefined;
 };
 
 /** Sends the requests that are not relayed (`PlainRequests`). */
 export interface RequestSender {
-  /** Whether such a request may be sent as a whole now, if routing chooses the same node. */
-  mayRepeat(request: PlainRequest): boolean;
+  /** Whether a request with such a statement may be sent as a whole now, if routing chooses the same node. */
+  mayRepeat(facts: StatementFacts, stage: Stage): boolean;
+  /** Whether the client's name still stands for this statement, and the node may have it. */
+  mayBind(statement: Prepared, link: NodeLink): boolean;
+  /** The client's unnamed statement for this Parse message. `generation` is that of the catalogs when it was sent. */
+  statementOf(known: KnownRequest, parse: Uint8Array, generation: number): Prepared;
   replaceUnnamed(request: PlainRequest): void;
   /** The answer to this request is due. */
   expect(request: PlainRequest): void;
@@ -46,33 +47,18 @@ export interface RequestSender {
   ran(request: PlainRequest): void;
 }
 
-/** The most kinds of requests that are relayed for one client. */
-const KINDS_MAX = 16;
-/**
- * Until a client has had so many misses, a request is learned only when it comes twice in a row. A pattern takes
- * about a kilobyte, which adds up with thousands of clients that send few requests.
- */
-const MISSES_MIN = 16;
-/** After so many misses learning begins anew. */
-const MISSES_MAX = 256;
-
 /** Whether the query cache or the log needs each request. */
 const seesEachRequest = ({ cache, ports }: SessionContext): boolean =>
   cache?.mustSeeReads === true || ports.notes.areLogged === true;
 
-/** A statement of Parse, or the facts of a Query. */
-const statementOf = ({ unit, facts }: PlainRequest): Prepared | StatementFacts =>
-  unit?.statement ?? facts;
-
-export class RepeatedRequests implements RelayHost<PlainRequest> {
+export class RepeatedRequests implements RelayHost {
   readonly #session: SessionContext;
   readonly #sender: RequestSender;
-  #relay: RequestRelay<PlainRequest> | undefined;
-  /** The first request of each kind, also of those that have no pattern. */
-  #kinds: PlainRequest[] | undefined;
-  #lastFacts: StatementFacts | undefined;
-  /** The number of requests that were neither relayed nor learned. */
-  #misses = 0;
+  #relay: RequestRelay | undefined;
+  /** A client gets a relay with its second request, as many send only one. */
+  #hasSent = false;
+  /** The request that was sent last, if its answer completes its route. */
+  #unanswered: { request: PlainRequest; known: KnownRequest; grounds: RouteGrounds } | undefined;
 
   constructor(session: SessionContext, sender: RequestSender) {
     this.#session = session;
@@ -81,164 +67,210 @@ export class RepeatedRequests implements RelayHost<PlainRequest> {
 
   /** The session has sent this request itself. `bytes` are its messages, as the client sent them. */
   sent(request: PlainRequest, bytes: Uint8Array): void {
-    if (seesEachRequest(this.#session)) return;
+    const session = this.#session;
+    const { facts, link, why, stage, next } = request;
+    const isFirst = !this.#hasSent;
+    this.#hasSent = true;
+    const common = this.#commonOf(request, bytes);
+    if (isFirst || seesEachRequest(session)) return;
     // Only whole transactions are relayed, so their BEGIN must be known.
-    if (request.stage !== OUTSIDE && !this.#kinds?.some(({ facts }) => begins(facts))) {
-      if (this.#misses < MISSES_MIN) this.#misses++;
-      return;
+    if (stage !== OUTSIDE && this.#relay?.routes.beginTransactions !== true) return;
+    const grounds = stage === OUTSIDE ? session.router.groundsOf(facts) : request.grounds;
+    const known = grounds && (common ?? this.#bindOf(request, bytes));
+    if (grounds !== undefined && known !== undefined) {
+      if (next === undefined) this.#unanswered = { request, known, grounds };
+      else this.#ownRelay.routes.keep(known, { link, why, stage, next, grounds });
     }
-    if (this.#misses >= MISSES_MAX) this.forget();
-    const mayComeAgain = request.facts === this.#lastFacts || this.#misses >= MISSES_MIN;
-    this.#lastFacts = request.facts;
-    if (!mayComeAgain || !this.#learn(request, bytes)) this.#misses++;
-    if (this.#relay !== undefined) this.#session.relay(this.#relay);
+    if (this.#relay !== undefined) session.relay(this.#relay);
+  }
+
+  /** The request has had its usual answer, which has led to the stage `next`. */
+  answered(request: PlainRequest, next: Stage): void {
+    const unanswered = this.#unanswered;
+    this.#unanswered = undefined;
+    if (unanswered?.request !== request) return;
+    const { link, why, stage } = request;
+    const relay = this.#ownRelay;
+    relay.routes.keep(unanswered.known, { link, why, stage, next, grounds: unanswered.grounds });
+    this.#session.relay(relay);
   }
 
   /**
-   * The request cannot be sent yet. Returns whether the relay keeps it until the session has a connection. Such a read
-   * is learned at once, as that takes less time than reading it again.
+   * The request cannot be sent yet. Returns whether the relay keeps it until the session has a connection, which takes
+   * less time than reading it again.
    */
   waits(request: PlainRequest, bytes: Uint8Array): boolean {
     const { cache, nodes, replies, router, stream } = this.#session;
-    const { facts, link, stage, next } = request;
+    const { facts, link, why, stage, next } = request;
     if (!nodes.areShared || link.connection !== "sound" || !stream.isReadingLast) return false;
     if (stage !== OUTSIDE || next !== OUTSIDE) return false;
     if (cache !== undefined || seesEachRequest(this.#session)) return false;
     const grounds = router.groundsOf(facts);
-    if (grounds === undefined) return false;
-    this.#learn(request, bytes);
-    const kind = this.#kindOf(request);
-    if (kind?.link !== link || this.#relay?.keepWaiting(kind, bytes, grounds) !== true)
-      return false;
-    kind.why = request.why;
+    const known = grounds && (this.#commonOf(request, bytes) ?? this.#bindOf(request, bytes));
+    if (grounds === undefined || known === undefined) return false;
+    const relay = this.#ownRelay;
+    const route = relay.routes.keep(known, { link, why, stage, next, grounds });
+    if (route === undefined) return false;
+    relay.keepWaiting(known, route, bytes);
     replies.isSteady = true;
-    this.#session.relay(this.#relay);
+    this.#session.relay(relay);
     return true;
-  }
-
-  /** The request has had its usual answer, so its `next` is known. Its kind gets the result of this decision. */
-  answered(request: PlainRequest): void {
-    const kind = this.#kindOf(request);
-    if (kind?.link !== request.link) return;
-    kind.why = request.why;
-    kind.next = request.next;
-    kind.grounds = request.grounds;
   }
 
   /** Frees what was learned. The relay must not be in use. */
   forget(): void {
-    this.#relay = this.#kinds = undefined;
-    this.#misses = 0;
+    this.#relay = this.#unanswered = undefined;
+    this.#hasSent = false;
   }
 
-  #kindOf(request: PlainRequest): PlainRequest | undefined {
-    if (this.#kinds === undefined) return undefined;
-    const statement = statementOf(request);
-    for (const kind of this.#kinds) {
-      if (kind.stage === request.stage && statementOf(kind) === statement) return kind;
-    }
-    return undefined;
-  }
-
-  #learn(request: PlainRequest, bytes: Uint8Array): boolean {
-    const session = this.#session;
-    const { sql, facts, stage, unit } = request;
-    if (this.#kinds?.length === KINDS_MAX || this.#kindOf(request) !== undefined) return false;
-    const grounds = stage === OUTSIDE ? session.router.groundsOf(facts) : request.grounds;
-    if (bytes.length > RELAYED_SIZE_MAX || grounds === undefined) return false;
-    if (unit !== undefined && !this.#staysOnNode(unit)) return false;
-    if (this.#kinds === undefined) this.#kinds = [request];
-    else this.#kinds.push(request);
-    const form = unit?.request ?? session.router.patternOf(sql);
-    if (form === undefined) return false;
+  get #ownRelay(): RequestRelay {
+    const { cache, nodes, ports, router } = this.#session;
     this.#relay ??= new RequestRelay({
       host: this,
-      client: session.ports.client,
-      isShared: session.nodes.areShared,
-      reportsEachRead: session.cache !== undefined,
+      routes: new RelayedRoutes(router.commonRequests),
+      client: ports.client,
+      isShared: nodes.areShared,
+      reportsEachRead: cache !== undefined,
     });
-    this.#relay.learn(request, bytes, form, unit?.statement.shared?.name);
-    return true;
+    return this.#relay;
   }
 
-  /**
-   * Whether the node may have the statement for the next such request. Other relayed requests replace the
-   * unnamed statement, and a shared connection keeps only those with a name of pgpool.
-   */
-  #staysOnNode({ request, statement }: NonNullable<PlainRequest["unit"]>): boolean {
-    if (request.parse !== undefined || statement.shared !== undefined) return true;
-    return statement.name !== "" && !this.#session.nodes.areShared;
+  /** Finds or makes the pattern of a Query, or of a request with a Parse. */
+  #commonOf({ sql, facts, unit }: PlainRequest, bytes: Uint8Array): KnownRequest | undefined {
+    if (bytes[0] === FRONTEND.Bind || bytes.length > KNOWN_SIZE_MAX) return undefined;
+    const { router } = this.#session;
+    const { commonRequests: common, encoding } = router;
+    const found = common.find(bytes);
+    if (found !== undefined) return found.isMeantIn(encoding) ? found : undefined;
+    const form = common.wants(bytes) ? (unit ?? router.patternOf(sql)) : undefined;
+    if (form === undefined) return undefined;
+    const known = new KnownRequest(bytes, facts, form, encoding);
+    common.add(known, bytes);
+    // A string with a backslash does not match the placeholder that was made of it.
+    return known.matches(bytes) ? known : undefined;
+  }
+
+  /** The same for a request that begins with a Bind. */
+  #bindOf({ unit }: PlainRequest, bytes: Uint8Array): KnownRequest | undefined {
+    if (unit === undefined || unit.request.parse || bytes.length > KNOWN_SIZE_MAX) return undefined;
+    const { statement } = unit;
+    // Other relayed requests replace the unnamed statement, and a shared connection keeps only those with a name of pgpool.
+    const isLost = statement.name === "" || this.#session.nodes.areShared;
+    if (isLost && statement.shared === undefined) return undefined;
+    const { routes } = this.#ownRelay;
+    const found = routes.find(bytes);
+    if (found?.named === statement) return found;
+    const known = new KnownRequest(bytes, statement.facts, unit, this.#session.router.encoding);
+    routes.addBind(known, bytes);
+    return known;
   }
 
   // ---------------------------------------------------------------- what the relay asks for
 
-  check(request: PlainRequest): RouteGrounds | undefined {
-    const { replies, router, stream, primaryLink } = this.#session;
-    const { facts, link, stage, grounds } = request;
-    if (!replies.isSteady || !stream.isAtRest || seesEachRequest(this.#session)) return undefined;
-    if (replies.links[link.id] !== link || link.connection !== "sound") return undefined;
-    if (!this.#sender.mayRepeat(request)) return undefined;
-    // The BEGIN has gone to the primary alone, so routing sends all plain statements there.
-    if (stage !== OUTSIDE)
-      return link === primaryLink && grounds === router.currentGrounds ? grounds : undefined;
-    if (router.knownNode(facts) !== link.id) return undefined;
-    request.why = router.knownReason(facts) ?? request.why;
-    return router.groundsOf(facts);
+  routeRead(known: KnownRequest, bytes: Uint8Array): RelayedRoute | undefined {
+    const { cache, ports, replies, router } = this.#session;
+    const { facts, parse } = known;
+    if (cache !== undefined || !this.#isAtRest || !this.#sender.mayRepeat(facts, OUTSIDE))
+      return undefined;
+    if (!known.isMeantIn(router.encoding)) return undefined;
+    // `ClientParses` may have to ask for the types of the parameters.
+    if (parse && ports.statements && !isBoundAsText(bytes, 0, parse.length)) return undefined;
+    const route = router.decideToRemember(facts, known.messages ? "extended" : "simple");
+    const link = route?.nodes.length === 1 ? replies.links[route.main] : undefined;
+    const grounds = router.groundsOf(facts);
+    if (route === undefined || link === undefined || grounds === undefined) return undefined;
+    const decision = { link, why: route.why, stage: OUTSIDE, next: OUTSIDE, grounds };
+    return this.#relay?.routes.keep(known, decision);
   }
 
-  hold({ link }: PlainRequest): boolean {
+  get #isAtRest(): boolean {
+    const { replies, stream } = this.#session;
+    return replies.isSteady && stream.isAtRest && !seesEachRequest(this.#session);
+  }
+
+  mayTake(known: KnownRequest, route: RelayedRoute): boolean {
+    const { replies, router, primaryLink } = this.#session;
+    const { link, stage, grounds } = route;
+    if (!this.#isAtRest) return false;
+    if (replies.links[link.id] !== link || link.connection !== "sound") return false;
+    if (!this.#sender.mayRepeat(known.facts, stage) || !this.mayBind(known, route)) return false;
+    // The BEGIN has gone to the primary alone, so routing sends all plain statements there.
+    if (stage !== OUTSIDE) return link === primaryLink && grounds === router.currentGrounds;
+    return router.mayRouteAgain(known.facts, link.id, grounds);
+  }
+
+  mayBind({ named }: KnownRequest, { link }: RelayedRoute): boolean {
+    return named === undefined || this.#sender.mayBind(named, link);
+  }
+
+  hold({ link }: RelayedRoute): boolean {
     const { nodes, ports } = this.#session;
     return ports.leases?.hold(nodes.only(link)) ?? true;
   }
 
-  hasShared({ unit, link }: PlainRequest): boolean {
-    return unit !== undefined && keptVerdict(this.#session, unit.statement, link) === "same";
+  hasShared({ named }: KnownRequest, { link }: RelayedRoute): boolean {
+    return named !== undefined && keptVerdict(this.#session, named, link) === "same";
   }
 
-  note(request: PlainRequest, bytes: Uint8Array): RepetitionCounter | undefined {
+  note({ known, link, why }: RelayedRoute, bytes: Uint8Array): RepetitionCounter | undefined {
     const { cache, nodes, ports } = this.#session;
-    const { facts, link, why, unit } = request;
-    const sql = sqlOf(request, bytes);
-    const label = unit === undefined ? "" : "Execute";
+    const { facts } = known;
+    const sql = sqlOf(known, bytes);
     cache?.sent(facts, nodes.only(link));
     ports.notes.statement(sql);
-    ports.notes.sent(link, label, sql, facts, why);
-    return cache === undefined ? ports.notes.counterOf?.(link, label, sql, facts, why) : undefined;
+    ports.notes.sent(link, labelOf(known), sql, facts, why);
+    return cache === undefined ? ports.notes.counterOf?.(link, facts, why) : undefined;
   }
 
-  noteLast(request: PlainRequest, bytes: Uint8Array): void {
-    this.#session.ports.notes.setLastStatement?.(request.link, sqlOf(request, bytes));
+  noteShared({ known, link }: RelayedRoute): void {
+    this.#session.ports.leases?.note(link.id, labelOf(known), known.sql, known.facts);
   }
 
-  replaceUnnamed(request: PlainRequest, isOver: boolean): void {
+  noteLast({ known, link, request }: RelayedRoute): void {
+    this.#session.ports.notes.setLastStatement?.(link, sqlOf(known, request));
+  }
+
+  replaceUnnamed(known: KnownRequest, route: RelayedRoute, isOver: boolean): void {
+    const request = this.#requestOf(known, route);
     this.#sender.replaceUnnamed(request);
     // A shared connection may be back in its pool, which the session was not told. Then a Bind repeats the Parse.
     if (isOver && this.#session.nodes.areShared) request.unit?.statement.moveAway(request.link);
   }
 
-  ran(request: PlainRequest): void {
-    this.#sender.ran(request);
+  ran(known: KnownRequest, route: RelayedRoute): void {
+    this.#sender.ran(this.#requestOf(known, route));
   }
 
   stall(bytes: Uint8Array): void {
     this.#session.stream.readAgain(bytes);
   }
 
-  expect(request: PlainRequest, bytes: Uint8Array): void {
+  expect(route: RelayedRoute): void {
     const { replies, unanswered } = this.#session;
-    const { link } = request;
-    this.#sender.expect(request);
+    const { link, request } = route;
+    this.#sender.expect(this.#requestOf(route.known, route));
     replies.isMidRequest = false;
     link.touched = true;
     unanswered.begin(true);
-    if (link !== replies.primaryLink) unanswered.add(bytes, 0, bytes.length);
+    if (link !== replies.primaryLink) unanswered.add(request, 0, request.length);
   }
 
   slowDown(who: "node" | "client"): void {
     if (who === "node") this.#session.stream.pauseForNodes();
     else this.#session.replies.pauseForClient();
   }
+
+  /** The request as the session would have made it. */
+  #requestOf(known: KnownRequest, { link, why, stage, next, grounds }: RelayedRoute): PlainRequest {
+    const { sql, facts, named, messages, parse } = known;
+    const statement = parse ? this.#sender.statementOf(known, parse, grounds.generation) : named;
+    const unit = messages && statement && { request: messages, statement };
+    return { sql, facts, link, why, unit, stage, next, grounds };
+  }
 }
 
-const sqlOf = ({ sql, unit }: PlainRequest, bytes: Uint8Array): string =>
-  unit === undefined ? text(bytes, 5, bytes.length - 1) : sql;
+const labelOf = ({ messages }: KnownRequest): NodeStatementLabel =>
+  messages === undefined ? "" : "Execute";
+
+const sqlOf = ({ sql, messages }: KnownRequest, bytes: Uint8Array): string =>
+  messages === undefined ? text(bytes, 5, bytes.length - 1) : sql;

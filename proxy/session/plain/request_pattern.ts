@@ -1,6 +1,5 @@
 /** Recognizes a request that differs from an earlier one only in its constants, or in the values of its Bind. */
-import { fixedLength, matchesBytes, mayBeginConstant } from "../../../core/sql/byte_pattern.ts";
-import { FRONTEND } from "../../../core/wire/codes.ts";
+import { fixedLength, matchesBytes } from "../../../core/sql/byte_pattern.ts";
 import { areEqualAt } from "../../../core/wire/compare.ts";
 import { int32 } from "../server_frames.ts";
 import { renamed } from "../statements/shared_statements.ts";
@@ -17,60 +16,74 @@ export class RequestPattern {
   readonly #text: Uint8Array | undefined;
   /** The position of the message that has the values: the Bind, or the Query. */
   readonly #messageAt: number = 0;
-  /** The numbers of bytes in front of the first value or constant, and behind that message. */
+  /** The number of bytes in front of the first value or constant. */
   readonly #headSize: number = 0;
-  readonly #tailSize: number = 0;
-  /** Begins with a copy of the last request, which has `#size` bytes. */
-  #copy: Uint8Array;
-  #size: number;
+  /** These bytes, followed by those behind the message that has the values. */
+  readonly #fixed: Uint8Array;
 
   constructor(request: Uint8Array, form: RequestForm) {
-    this.#copy = new Uint8Array(request);
-    this.#size = request.length;
+    let tailAt = request.length;
     if (form instanceof Uint8Array) {
       this.#text = form;
       this.#headSize = HEADER_SIZE + fixedLength(form, request, HEADER_SIZE);
     } else {
       this.#messageAt = form.bindAt;
       this.#headSize = form.valuesAt;
-      this.#tailSize = form.end - form.bindEnd;
+      tailAt = form.bindEnd;
     }
+    this.#fixed = new Uint8Array(this.#headSize + request.length - tailAt);
+    this.#fixed.set(request.subarray(0, this.#headSize));
+    this.#fixed.set(request.subarray(tailAt), this.#headSize);
   }
 
   matches(bytes: Uint8Array): boolean {
-    const before = this.#copy;
+    const fixed = this.#fixed;
     const messageAt = this.#messageAt;
     const bodyAt = messageAt + HEADER_SIZE;
     const headSize = this.#headSize;
-    const tailSize = this.#tailSize;
+    const tailSize = fixed.length - headSize;
     // The length of the message, which follows its type, depends on the values.
     const end = bytes.length - tailSize;
     if (end < headSize || int32(bytes, messageAt + 1) !== end - messageAt - 1) return false;
-    if (bytes[messageAt] !== before[messageAt]) return false;
-    if (!areEqualAt(bytes, bodyAt, before, bodyAt, headSize - bodyAt)) return false;
+    if (bytes[messageAt] !== fixed[messageAt]) return false;
+    if (!areEqualAt(bytes, bodyAt, fixed, bodyAt, headSize - bodyAt)) return false;
     const text = this.#text;
     if (text !== undefined)
       return (
         bytes[end - 1] === 0 && matchesBytes(text, bytes, headSize, end - 1, headSize - bodyAt)
       );
     return (
-      areEqualAt(bytes, 0, before, 0, messageAt) &&
-      areEqualAt(bytes, end, before, this.#size - tailSize, tailSize)
+      areEqualAt(bytes, 0, fixed, 0, messageAt) && areEqualAt(bytes, end, fixed, headSize, tailSize)
     );
   }
 
-  /** Copies the bytes of a matching request that may differ. For so few a loop is faster than the runtime. */
-  keep(bytes: Uint8Array): void {
-    const { length } = bytes;
-    if (length > this.#copy.length) this.#copy = new Uint8Array(bytes);
-    const copy = this.#copy;
+  /** Copies the bytes in which two matching requests may differ. For so few a loop is faster than the runtime. */
+  copyValues(from: Uint8Array, to: Uint8Array): void {
     const messageAt = this.#messageAt;
-    for (let at = messageAt + 1; at < messageAt + HEADER_SIZE; at++) copy[at] = bytes[at] as number;
-    for (let at = this.#headSize; at < length; at++) copy[at] = bytes[at] as number;
-    this.#size = length;
+    for (let at = messageAt + 1; at < messageAt + HEADER_SIZE; at++) to[at] = from[at] as number;
+    for (let at = this.#headSize; at < from.length; at++) to[at] = from[at] as number;
+  }
+}
+
+const nothing = new Uint8Array(0);
+
+/** A copy of the last one of several requests. */
+export class LastRequest {
+  #pattern: RequestPattern | undefined;
+  /** Begins with the request, which has `#size` bytes. */
+  #copy: Uint8Array = nothing;
+  #size = 0;
+
+  /** The request must match the pattern. */
+  keep(request: Uint8Array, pattern: RequestPattern): void {
+    if (request.length > this.#copy.length) this.#copy = new Uint8Array(request);
+    else if (pattern === this.#pattern) pattern.copyValues(request, this.#copy);
+    else this.#copy.set(request);
+    this.#pattern = pattern;
+    this.#size = request.length;
   }
 
-  /** The request that was kept last. The next `keep` may change these bytes, so servers must have answered by then. */
+  /** The next `keep` may change these bytes, so servers must have answered by then. */
   get request(): Uint8Array {
     const copy = this.#copy;
     return copy.length === this.#size ? copy : copy.slice(0, this.#size);
@@ -106,21 +119,4 @@ export class Renaming {
       sent[at + growth] = request[at] as number;
     return sent;
   }
-}
-
-/**
- * A number that is the same for all requests of one pattern, and mostly differs for others. It is made of the
- * name in a Bind, of the text of a Parse, or of the text of a Query up to its first constant.
- */
-export function requestKey(bytes: Uint8Array): number {
-  const isQuery = bytes[0] === FRONTEND.Query;
-  let key = 0;
-  let previous = 0;
-  for (let at = isQuery ? 5 : 6; at < bytes.length; at++) {
-    const byte = bytes[at] as number;
-    if (byte === 0 || (isQuery && mayBeginConstant(byte, previous))) break;
-    previous = byte;
-    key = (key * 31 + byte) & 0xff_ffff;
-  }
-  return key;
 }

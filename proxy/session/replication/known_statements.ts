@@ -6,8 +6,10 @@ import type { StatementFacts } from "../../../core/sql/facts.ts";
 import type { Rewriting } from "../../../core/sql/rewrite.ts";
 import { RewritingTemplate } from "../../../core/sql/rewrite_template.ts";
 import { text } from "../messages.ts";
-import { RequestPattern, requestKey } from "../plain/request_pattern.ts";
-import { RELAYED_SIZE_MAX, type RepetitionCounter } from "../plain/request_relay.ts";
+import { KNOWN_SIZE_MAX } from "../plain/known_requests.ts";
+import type { RepetitionCounter } from "../plain/relayed_routes.ts";
+import { requestKey } from "../plain/request_keys.ts";
+import { LastRequest, RequestPattern } from "../plain/request_pattern.ts";
 import type { NodeQuery } from "./replicated_queries.ts";
 import type { SegmentsHost } from "./segments_host.ts";
 
@@ -23,7 +25,8 @@ const none: readonly never[] = [];
 const NEVER = -1;
 
 /** The Queries that match one pattern. `raw` and `sql` are those of the last one. */
-export class KnownStatement extends RequestPattern implements NodeQuery {
+export class KnownStatement extends LastRequest implements NodeQuery {
+  readonly form: RequestPattern;
   readonly facts: StatementFacts;
   readonly locks = none;
   /** Undefined when no template could be made of it, which is not tried again. */
@@ -39,7 +42,8 @@ export class KnownStatement extends RequestPattern implements NodeQuery {
   counters: readonly RepetitionCounter[] | undefined;
 
   constructor({ raw, facts, why, replicas }: NodeQuery, pattern: Uint8Array) {
-    super(raw, pattern);
+    super();
+    this.form = new RequestPattern(raw, pattern);
     this.facts = facts;
     this.why = why;
     this.replicas = replicas;
@@ -98,11 +102,11 @@ export class KnownStatements {
 
   #matching(bytes: Uint8Array): KnownStatement | undefined {
     const keys = this.#keys;
-    if (keys.length === 0 || bytes.length > RELAYED_SIZE_MAX) return undefined;
+    if (keys.length === 0 || bytes.length > KNOWN_SIZE_MAX) return undefined;
     const key = requestKey(bytes);
     for (let at = 0; at < keys.length; at++) {
       const known = keys[at] === key ? this.#known[at] : undefined;
-      if (known?.matches(bytes)) return known;
+      if (known?.form.matches(bytes)) return known;
     }
     return undefined;
   }
@@ -111,7 +115,7 @@ export class KnownStatements {
   decided(query: NodeQuery, period: number): void {
     const { raw, facts } = query;
     // The strings among the arguments of a function may name prepared statements.
-    if (facts.calledFunctions.length > 0 || raw.length > RELAYED_SIZE_MAX) return;
+    if (facts.calledFunctions.length > 0 || raw.length > KNOWN_SIZE_MAX) return;
     const known = this.#matching(raw) ?? this.#learn(query);
     if (known === undefined || !known.keepDecision(query)) return;
     known.period = period;
@@ -127,17 +131,17 @@ export class KnownStatements {
     if (pattern === undefined) return undefined;
     const known = new KnownStatement(query, pattern);
     // A string with a backslash does not match the placeholder that was made of it.
-    if (!known.matches(query.raw)) return undefined;
+    if (!known.form.matches(query.raw)) return undefined;
     this.#known.push(known);
     this.#keys.push(requestKey(query.raw));
     return known;
   }
 
-  #countersOf({ sql, facts, why, replicas }: NodeQuery): RepetitionCounter[] | undefined {
+  #countersOf({ facts, why, replicas }: NodeQuery): RepetitionCounter[] | undefined {
     const { notes } = this.#session.ports;
     const counterOf = notes.counterOf?.bind(notes);
     if (counterOf === undefined || notes.areLogged === true) return undefined;
-    return replicas.map((replica, at) => counterOf(replica, "", sql, facts, why, at > 0));
+    return replicas.map((replica, at) => counterOf(replica, facts, why, at > 0));
   }
 
   /** A second has passed, in which the facts from the catalogs may have expired. */

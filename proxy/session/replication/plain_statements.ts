@@ -61,7 +61,7 @@ export class PlainStatements {
     if (this.#running !== undefined || chunk[0] !== FRONTEND.Query) return false;
     const known = this.known.find(chunk, notes.period);
     if (known === undefined || !notes.allows(known.facts.plainKind)) return false;
-    known.keep(chunk);
+    known.keep(chunk, known.form);
     notes.sent(known.facts);
     if (known.counters === undefined) this.#session.ports.notes.statement(known.sql);
     this.#begin(known, chunk);

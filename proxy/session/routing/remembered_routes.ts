@@ -11,7 +11,7 @@ import type { RoutingRules } from "../../routing/rules.ts";
 /** All routes are forgotten after this time, so that those of other statements find room. */
 export const ROUTE_LIFE_MS = 10_000;
 /** The most routes of one session, and of all new sessions of a database together. */
-const OWN_COUNT_MAX = 32;
+const OWN_COUNT_MAX = 256;
 const SHARED_COUNT_MAX = 1000;
 const DATABASES_MAX = 1000;
 
@@ -51,17 +51,21 @@ export class RememberedRoutes {
   }
 
   find(facts: StatementFacts, present: RoutingFacts, now: number): NodesRoute | undefined {
-    const grounds = this.#grounds;
-    if (grounds === undefined) return undefined;
-    const { cluster, rules, generation } = present;
-    const isSame =
-      grounds.cluster === cluster && grounds.rules === rules && grounds.generation === generation;
-    if (isSame && now < grounds.until) return this.routeOf(facts);
-    this.forget();
-    return undefined;
+    return this.holdFor(present, now) ? this.#routeOf(facts) : undefined;
   }
 
-  routeOf(facts: StatementFacts): NodesRoute | undefined {
+  /** Whether there are routes that still hold. Otherwise they are forgotten. */
+  holdFor({ cluster, rules, generation }: RoutingFacts, now: number): boolean {
+    const grounds = this.#grounds;
+    if (grounds === undefined) return false;
+    const isSame =
+      grounds.cluster === cluster && grounds.rules === rules && grounds.generation === generation;
+    if (isSame && now < grounds.until) return true;
+    this.forget();
+    return false;
+  }
+
+  #routeOf(facts: StatementFacts): NodesRoute | undefined {
     return facts === this.#first ? this.#firstRoute : this.#others?.get(facts);
   }
 
@@ -84,7 +88,7 @@ export class RememberedRoutes {
 
   /** Undefined when the route of such a statement is not remembered. */
   groundsOf(facts: StatementFacts): RouteGrounds | undefined {
-    return this.routeOf(facts) === undefined ? undefined : this.#grounds;
+    return this.#routeOf(facts) === undefined ? undefined : this.#grounds;
   }
 
   /** The state of the session has changed. */

@@ -22,7 +22,7 @@ import { previewRoute, type RoutePreview } from "../../routing/preview.ts";
 import { endRan } from "../../routing/ran_functions.ts";
 import type { RecentlyWritten } from "../../routing/recently_written.ts";
 import { decideRoute, type Protocol } from "../../routing/route.ts";
-import type { NodesRoute, Route, RouteReason } from "../../routing/routes.ts";
+import type { NodesRoute, Route } from "../../routing/routes.ts";
 import type { RoutingRules } from "../../routing/rules.ts";
 import {
   forgetsWrites,
@@ -34,6 +34,7 @@ import {
 import type { RoutingView } from "../../routing/view.ts";
 import { noteSent, takeCommitted } from "../../routing/written_tables.ts";
 import { mayCreateTemporary } from "../effects.ts";
+import type { CommonRequests } from "../plain/known_requests.ts";
 import { StatementRegistry } from "../statements/statement_registry.ts";
 import { mayFollowFailure } from "../transaction_ends.ts";
 import { CatalogQuestions } from "./catalog_questions.ts";
@@ -66,6 +67,7 @@ export interface RoutingEngine {
   nodeOfPid(pid: number): NodeId | undefined;
   /** The routes that sessions share until their state changes. */
   readonly firstRoutes?: FirstRoutes | undefined;
+  readonly commonRequests: CommonRequests;
   /** The statement as the log may show it, without passwords. */
   shown?(sql: string): string;
 }
@@ -207,6 +209,10 @@ export class SessionRouter extends ClientTexts {
     return parser.facts(sql, this.standardStrings);
   }
 
+  get commonRequests(): CommonRequests {
+    return this.#engine.commonRequests;
+  }
+
   /** The pattern of texts with the same route; undefined when there is none. */
   patternOf(sql: string): Uint8Array | undefined {
     return this.standardStrings ? this.#engine.parser.patternOf(sql) : undefined;
@@ -313,6 +319,16 @@ export class SessionRouter extends ClientTexts {
     return route;
   }
 
+  /**
+   * Like `decidePlain`, outside of a transaction and without `freshness`. The caller may only use a remembered route,
+   * and otherwise decides again. So nothing is decided where none can be remembered, or the log would get two lines.
+   */
+  decideToRemember(facts: StatementFacts, protocol: Protocol): NodesRoute | undefined {
+    if (this.#grounds === undefined || this.#log?.enabled("DEBUG1")) return undefined;
+    const route = this.decidePlain(facts, "", protocol); // no rule reads the text while routes are remembered
+    return route.kind === "nodes" ? route : undefined;
+  }
+
   /** The statement may be decided again before it is sent. So only `notePlainSent` records its snapshot. */
   #decideInTransaction(facts: StatementFacts, sql: string, protocol: Protocol): Route {
     const { snapshotNode } = this.session;
@@ -331,9 +347,12 @@ export class SessionRouter extends ClientTexts {
     return node;
   }
 
-  /** The reason of the remembered route of such a statement. */
-  knownReason(facts: StatementFacts): RouteReason | undefined {
-    return this.#remembered.routeOf(facts)?.why;
+  /** Whether `decidePlain` would send such a statement to this node again, as it has done on these grounds. */
+  mayRouteAgain(facts: StatementFacts, node: NodeId, grounds: RouteGrounds): boolean {
+    const present = this.#grounds;
+    if (present === undefined || grounds !== this.#remembered.grounds) return false;
+    const isCurrent = this.#remembered.holdFor(present, this.#engine.relcache.clock());
+    return isCurrent && this.freshness?.shows(facts, node) !== false;
   }
 
   /** What all remembered routes depend on. It is another object after each change. */

@@ -2,6 +2,7 @@
  * PGPOOL EXPLAIN ROUTE: what it says of a decision, and that it says what would happen and changes
  * nothing.
  */
+
 import { beforeAll, describe, expect, test } from "bun:test";
 import { routeTable } from "../../../core/admin/show_route.ts";
 import { nodeId } from "../../../core/cluster/state.ts";
@@ -10,6 +11,7 @@ import { StatementParser } from "../../../proxy/parser.ts";
 import type { CatalogQuestion } from "../../../proxy/routing/catalog_lookups.ts";
 import type { RoutePreview } from "../../../proxy/routing/preview.ts";
 import type { AskRoute } from "../../../proxy/routing/routes.ts";
+import { CommonRequests } from "../../../proxy/session/plain/known_requests.ts";
 import { SessionRouter } from "../../../proxy/session/routing/router.ts";
 import groups from "./routing_cases.json";
 import { clusterOf, rulesOf, type Settings, trackingOf } from "./rules.ts";
@@ -67,6 +69,7 @@ function routerOf({
     relcache: new RelationCache({ sizeMax: relcacheSize, expireMs: 0, clock: () => 0 }),
     random: () => 0.5,
     writes: trackingOf(() => 0),
+    commonRequests: new CommonRequests(),
     nodeOfPid: () => undefined,
   };
   const nodes = engine.state.nodes.map(({ id }) => id);

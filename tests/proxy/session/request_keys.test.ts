@@ -3,7 +3,7 @@ import { expect, test } from "bun:test";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { RecentParses } from "../../../proxy/session/plain/recent_parses.ts";
-import { requestKey } from "../../../proxy/session/plain/request_pattern.ts";
+import { requestKey } from "../../../proxy/session/plain/request_keys.ts";
 import { Prepared } from "../../../proxy/session/statements/statements.ts";
 
 const keyOf = (sql: string) => requestKey(encodeFrontend({ kind: "Query", sql }));
@@ -14,6 +14,7 @@ test.each([
   ["SELECT a FROM t WHERE b=-1", "SELECT a FROM t WHERE b=-23", true],
   ["SELECT u1_0.a FROM u u1_0 WHERE id = 1", "SELECT u1_0.b FROM u u1_0 WHERE id = 1", false],
   ["SELECT a FROM t1", "SELECT a FROM t2", false],
+  ["SELECT 1 FROM t WHERE a = 'b'", "SELECT 1 FROM u WHERE a = 'b'", false],
 ])("%s and %s have one key: %p", (one, other, isSame) => {
   expect(keyOf(one) === keyOf(other)).toBe(isSame);
 });
@@ -35,9 +36,20 @@ test("the last sixteen Parse messages are found", () => {
   expect(all.filter((each) => found(recent, each) === each)).toEqual(all.slice(4));
 });
 
+function withOneKey(): [Prepared, Prepared] {
+  const byKey = new Map<number, Prepared>();
+  for (let at = 0; ; at++) {
+    const statement = parsed(`SELECT "${Bun.hash(String(at))}"`);
+    const key = requestKey(statement.message);
+    const earlier = byKey.get(key);
+    if (earlier !== undefined) return [earlier, statement];
+    byKey.set(key, statement);
+  }
+}
+
 test("a Parse is not taken for another one with the same key", () => {
   const recent = new RecentParses();
-  const [one, other] = [parsed('SELECT "Aa"'), parsed('SELECT "BB"')];
+  const [one, other] = withOneKey();
   recent.add(one);
   expect(found(recent, other)).toBeUndefined();
   recent.add(other);

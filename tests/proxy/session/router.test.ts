@@ -1,10 +1,12 @@
 /** Routing as sessions use it: what it costs in questions to the catalogs. */
+
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../core/cluster/state.ts";
 import type { Log } from "../../../core/ports.ts";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";
 import { RelationCache } from "../../../proxy/cache/relcache.ts";
 import { StrictReads } from "../../../proxy/cache/strict_reads.ts";
+import { CommonRequests } from "../../../proxy/session/plain/known_requests.ts";
 import { FirstRoutes } from "../../../proxy/session/routing/remembered_routes.ts";
 import { SessionRouter } from "../../../proxy/session/routing/router.ts";
 import { parser } from "../../golden/stage.ts";
@@ -26,6 +28,7 @@ class Asking {
     relcache: new RelationCache({ sizeMax: 256, expireMs: 0, clock: () => 0 }),
     random: () => 0.5,
     writes: trackingOf(() => 0),
+    commonRequests: new CommonRequests(),
     nodeOfPid: () => undefined,
   };
 

@@ -1,0 +1,133 @@
+/**
+ * Finds the statement of a request by the request's bytes, without decoding a text. A Query or a request with a Parse
+ * is the same statement for each client, so an engine has one table of these. The name in a Bind means another
+ * statement for each client, so each has a table of its own for those.
+ */
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { isAscii } from "../../../core/wire/encodings.ts";
+import type { Prepared } from "../statements/statements.ts";
+import { requestKey } from "./request_keys.ts";
+import { Renaming, RequestPattern } from "./request_pattern.ts";
+import type { StatementRequest } from "./statement_request.ts";
+
+/** The longest request that can be known, in bytes. */
+export const KNOWN_SIZE_MAX = 4096;
+/** The most patterns with one key. A text with a fraction, for example, has another pattern for each value. */
+const SAME_KEY_MAX = 4;
+/** The bytes that the objects of a known request take beside its text. */
+const OBJECTS_SIZE = 500;
+
+/** The messages of the extended protocol that run one statement, and that statement. */
+export type Unit = { readonly request: StatementRequest; readonly statement: Prepared };
+
+/** The requests that match one pattern. It has nothing that belongs to one client, unless it begins with a Bind. */
+export class KnownRequest extends RequestPattern {
+  readonly facts: StatementFacts;
+  /** A copy of `facts.isPlainRead`, so that a relayed request need not load the facts. */
+  readonly isRead: boolean;
+  /** The statement that the Bind names; undefined for a Query, and for a request with a Parse. */
+  readonly named: Prepared | undefined;
+  /** Undefined unless servers have the statement under a name of pgpool. */
+  readonly renaming: Renaming | undefined;
+  /** The positions in the first such request; undefined for a Query. */
+  readonly messages: StatementRequest | undefined;
+  /** The Parse message, if the request has one. */
+  readonly parse: Uint8Array | undefined;
+  /** Empty for a Query, whose text differs from request to request. */
+  readonly sql: string = "";
+  /** The client_encoding in which the Parse was read; undefined when all of them give the same text. */
+  readonly #encoding: string | undefined;
+
+  /** `form`: the pattern of the text of a Query, or the messages of the extended protocol. */
+  constructor(bytes: Uint8Array, facts: StatementFacts, form: Uint8Array | Unit, encoding: string) {
+    super(bytes, form instanceof Uint8Array ? form : form.request);
+    this.facts = facts;
+    this.isRead = facts.isPlainRead;
+    if (form instanceof Uint8Array) return;
+    const { request, statement } = form;
+    this.messages = request;
+    this.sql = statement.sql;
+    if (request.parse !== undefined) {
+      this.parse = statement.message;
+      if (!isAscii(statement.sql)) this.#encoding = encoding;
+      return;
+    }
+    this.named = statement;
+    if (statement.shared !== undefined)
+      this.renaming = new Renaming(bytes, request, statement.nameThere);
+  }
+
+  /** Whether the bytes are this statement for a client with this encoding. */
+  isMeantIn(encoding: string): boolean {
+    return this.#encoding === undefined || this.#encoding === encoding;
+  }
+}
+
+export class KnownRequests {
+  /** By `requestKey`. */
+  readonly #byKey = new Map<number, KnownRequest[]>();
+  readonly #sizeMax: number;
+  #size = 0;
+
+  /** All requests are forgotten when they take more than about `sizeMax` bytes. */
+  constructor(sizeMax: number) {
+    this.#sizeMax = sizeMax;
+  }
+
+  find(bytes: Uint8Array): KnownRequest | undefined {
+    if (bytes.length > KNOWN_SIZE_MAX) return undefined;
+    const alike = this.#byKey.get(requestKey(bytes));
+    if (alike === undefined) return undefined;
+    for (let at = 0; at < alike.length; at++) if (alike[at]?.matches(bytes)) return alike[at];
+    return undefined;
+  }
+
+  /** Whether a further request with this key would replace another one. */
+  protected isFull(key: number): boolean {
+    return this.#byKey.get(key)?.length === SAME_KEY_MAX;
+  }
+
+  /** `known` was made of these bytes. It replaces a request that they match too. */
+  add(known: KnownRequest, bytes: Uint8Array): void {
+    const size = OBJECTS_SIZE + 2 * (bytes.length + known.sql.length);
+    if (this.#size + size > this.#sizeMax) {
+      this.#byKey.clear();
+      this.#size = 0;
+    }
+    this.#size += size;
+    const key = requestKey(bytes);
+    const others = this.#byKey.get(key)?.filter((each) => !each.matches(bytes)) ?? [];
+    this.#byKey.set(key, [known, ...others.slice(0, SAME_KEY_MAX - 1)]);
+  }
+}
+
+const COMMON_SIZE_MAX = 8 * 1024 * 1024;
+const MISSED_COUNT_MAX = 4096;
+
+/** The requests that all clients of an engine share. */
+export class CommonRequests extends KnownRequests {
+  /** How often a request of each key was not found. */
+  readonly #misses = new Map<number, number>();
+
+  constructor() {
+    super(COMMON_SIZE_MAX);
+  }
+
+  /**
+   * Whether a request that `find` has not found should be added. Making a pattern takes longer than routing a request,
+   * and fails for some texts. So this is true only for the second, fourth, eighth… request of a key.
+   */
+  wants(bytes: Uint8Array): boolean {
+    const key = requestKey(bytes);
+    if (this.isFull(key)) return false;
+    if (this.#misses.size >= MISSED_COUNT_MAX) this.#misses.clear();
+    const count = (this.#misses.get(key) ?? 0) + 1;
+    this.#misses.set(key, count);
+    return count > 1 && (count & (count - 1)) === 0;
+  }
+
+  override add(known: KnownRequest, bytes: Uint8Array): void {
+    super.add(known, bytes);
+    this.#misses.delete(requestKey(bytes));
+  }
+}

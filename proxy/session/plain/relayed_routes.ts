@@ -1,0 +1,117 @@
+/**
+ * Where the known requests of one client go, while the grounds of its routes stay the same. A program has hundreds of
+ * statements, but they take few routes. So a statement costs the client only an entry in a map.
+ */
+import type { StatementCounter } from "../../../core/sql/facts.ts";
+import { FRONTEND } from "../../../core/wire/codes.ts";
+import type { RouteReason } from "../../routing/routes.ts";
+import { OUTSIDE, type Stage } from "../../routing/stage.ts";
+import { type ByteSink, type NodeLink, nobody } from "../due_response.ts";
+import type { RouteGrounds } from "../routing/remembered_routes.ts";
+import { type KnownRequest, KnownRequests } from "./known_requests.ts";
+import { LastRequest } from "./request_pattern.ts";
+
+/** The most requests with a route in one stage. */
+const COUNT_MAX = 512;
+/** In bytes. The requests keep their statements in memory, also when the client has closed these. */
+const BINDS_SIZE_MAX = 512 * 1024;
+
+export interface RepetitionCounter {
+  add(): void;
+}
+
+/** What the session has decided for a request. */
+export type Decision = {
+  readonly link: NodeLink;
+  readonly why: RouteReason;
+  /** The stage in which the request was sent, and the one after its usual answer. */
+  readonly stage: Stage;
+  readonly next: Stage;
+  readonly grounds: RouteGrounds;
+};
+
+/** The requests for which the session has decided the same, and which have the same counters. It keeps the last one. */
+export class RelayedRoute extends LastRequest implements Decision {
+  known: KnownRequest;
+  readonly link: NodeLink;
+  readonly why: RouteReason;
+  readonly stage: Stage;
+  readonly next: Stage;
+  readonly grounds: RouteGrounds;
+  readonly #counted: StatementCounter;
+  /** The period of the relay in which this route was last checked. The next three fields hold only in that period. */
+  period = -1;
+  node: ByteSink = nobody;
+  counter: RepetitionCounter | undefined;
+  /** The last request of which the shared connections were told. */
+  noted: KnownRequest | undefined;
+  /** The route that has followed this one last time. Its last request is compared first. */
+  successor: RelayedRoute | undefined;
+
+  constructor(known: KnownRequest, { link, why, stage, next, grounds }: Decision) {
+    super();
+    this.known = known;
+    this.link = link;
+    this.why = why;
+    this.stage = stage;
+    this.next = next;
+    this.grounds = grounds;
+    this.#counted = known.facts.counter;
+  }
+
+  isFor({ facts }: KnownRequest, { link, why, stage, next }: Decision): boolean {
+    if (link !== this.link || why !== this.why || facts.counter !== this.#counted) return false;
+    return stage === this.stage && next === this.next;
+  }
+}
+
+export class RelayedRoutes {
+  readonly #common: KnownRequests;
+  /** Is created with the first request that begins with a Bind. */
+  #binds: KnownRequests | undefined;
+  /** All routes have the same grounds. */
+  #routes: RelayedRoute[] = [];
+  #byStage: (Map<KnownRequest, RelayedRoute> | undefined)[] = [];
+
+  constructor(common: KnownRequests) {
+    this.#common = common;
+  }
+
+  find(bytes: Uint8Array): KnownRequest | undefined {
+    return (bytes[0] === FRONTEND.Bind ? this.#binds : this.#common)?.find(bytes);
+  }
+
+  /** `known` was made of these bytes, which begin with a Bind. */
+  addBind(known: KnownRequest, bytes: Uint8Array): void {
+    this.#binds ??= new KnownRequests(BINDS_SIZE_MAX);
+    this.#binds.add(known, bytes);
+  }
+
+  of(known: KnownRequest, stage: Stage): RelayedRoute | undefined {
+    return this.#byStage[stage]?.get(known);
+  }
+
+  /** Whether a request with a route begins a transaction. */
+  get beginTransactions(): boolean {
+    return this.#routes.some(({ stage, next }) => stage === OUTSIDE && next !== OUTSIDE);
+  }
+
+  /** Returns undefined when there is no room. Routes with other grounds are forgotten. */
+  keep(known: KnownRequest, decision: Decision): RelayedRoute | undefined {
+    // The last request of another route may have the same bytes, as the client can give a name to another statement.
+    for (const route of this.#routes) route.successor = undefined;
+    if (this.#routes[0]?.grounds !== decision.grounds) {
+      this.#routes = [];
+      this.#byStage = [];
+    }
+    const ofStage = this.#byStage[decision.stage] ?? new Map<KnownRequest, RelayedRoute>();
+    if (ofStage.size >= COUNT_MAX) return undefined;
+    let route = this.#routes.find((each) => each.isFor(known, decision));
+    if (route === undefined) {
+      route = new RelayedRoute(known, decision);
+      this.#routes.push(route);
+    }
+    this.#byStage[decision.stage] = ofStage.set(known, route);
+    return route;
+  }
+}
