@@ -223,10 +223,12 @@ function expressionOf(question: CacheQuestion): string {
     case "replayed":
       return "pg_catalog.pg_last_wal_replay_lsn()::pg_catalog.text";
     case "processes":
+      // A transaction keeps its first view of pg_stat_activity, which lacks later processes.
       return (
+        "CASE WHEN pg_catalog.pg_stat_clear_snapshot() IS NOT NULL THEN " +
         "(SELECT pg_catalog.string_agg(a.pid::pg_catalog.text, ',') " +
         "FROM pg_catalog.pg_stat_activity AS a WHERE a.pid " +
-        `OPERATOR(pg_catalog.=) ANY ('{${question.pids.join()}}'::pg_catalog.int4[]))`
+        `OPERATOR(pg_catalog.=) ANY ('{${question.pids.join()}}'::pg_catalog.int4[])) END`
       );
   }
 }

@@ -1,0 +1,69 @@
+/** The query cache while other sessions, definitions and servers change beside a reader. */
+// No second run: a client may have been told what is no longer true.
+
+import { afterAll, beforeAll, expect, test } from "bun:test";
+import { cString, eventually, frame, Pgpool, Postgres, RawClient, Scope } from "./harness.ts";
+import { countHits, Twins } from "./query_cache_stage.ts";
+
+let scope: Scope;
+let server: Postgres;
+let pgpool: Pgpool;
+
+beforeAll(async () => {
+  scope = new Scope();
+  server = await Postgres.create(scope);
+  pgpool = await Pgpool.create(scope, {
+    backends: [server],
+    config: { memory_cache_enabled: true },
+  });
+  await pgpool.untilServing();
+}, 300_000);
+afterAll(() => scope.close());
+
+const login = { user: "postgres", database: "test" };
+const query = (sql: string) => frame("Q", cString(sql));
+
+/** Opens a transaction on the server itself that holds the locks of this statement. */
+async function locking(sql: string): Promise<RawClient> {
+  const holder = await RawClient.login(server, login);
+  await holder.rows(`BEGIN; ${sql}`);
+  return holder;
+}
+
+const untilValue = (sql: string, wanted: string) =>
+  eventually(
+    () => server.value(sql),
+    (value) => value === wanted,
+    { what: `${wanted} from ${sql}` },
+  );
+
+const untilBlocked = () => untilValue("SELECT count(*) FROM pg_locks WHERE NOT granted", "1");
+
+test("a lost writer is awaited, although it is newer than a transaction's view of pg_stat_activity", async () => {
+  await pgpool.sql("CREATE TABLE lost AS SELECT 1 AS i");
+  const reader = await Twins.login(pgpool, server);
+  await reader.proxied.rows("BEGIN");
+  await reader.proxied.rows("SELECT pid FROM pg_stat_activity");
+  const holder = await locking("SELECT FROM lost FOR UPDATE");
+  const parameters = { application_name: "leaving" };
+  const writer = await RawClient.login(pgpool.tcp, { ...login, parameters });
+  writer.send(query("UPDATE lost SET i = 2"));
+  await untilBlocked();
+  writer.destroy();
+  await eventually(
+    () => reader.proxied.rows("SHOW pool_processes"),
+    (rows) => rows.filter(({ database }) => database === "test").length === 1,
+    { what: "the writer's session to end" },
+  );
+  await reader.proxied.rows("TABLE lost");
+  await holder.terminate();
+  await untilValue("TABLE lost", "2");
+  expect(await reader.proxied.rows("TABLE lost")).toEqual([{ i: "2" }]);
+  await reader.proxied.rows("COMMIT");
+  await eventually(
+    () => countHits(pgpool, () => reader.thrice("TABLE lost")),
+    (hits) => hits > 0,
+    { what: "the table's results to be kept again" },
+  );
+  reader.leave();
+});
