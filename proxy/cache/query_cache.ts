@@ -152,6 +152,7 @@ export class QueryCache {
     const kept = isSame === true && !this.#mindsFreshness ? before : undefined;
     database.catalog = kept ?? new DatabaseCatalog(answer, this.#naturesMax);
     database.catalog.renewAt = this.coarseNow + BELIEVED_MS;
+    this.versions.extendFluxes(database);
     // What was written meanwhile may have changed more than was thought.
     if (isSame === false) this.versions.forget(database, wholeDatabase, "definition");
   }

@@ -33,7 +33,8 @@ export type ReadMark = {
 
 /** A writer that is committing. It must be ended when the result is known. */
 export type Flux = Member & {
-  readonly targets: readonly Versioned[];
+  readonly database: CachedDatabase;
+  targets: readonly Versioned[];
   readonly changes: Changes;
   /** What the catalogs had said when the targets were found. */
   readonly catalog: DatabaseCatalog | undefined;
@@ -138,14 +139,29 @@ export class TableVersions {
   /** Call this before a message is sent that may commit these changes. */
   beginFlux(database: CachedDatabase, changes: Changes): Flux {
     const targets = this.targetsOf(database, changes);
+    this.#addWriter(targets);
+    const { catalog } = database;
+    const flux: Flux = { database, targets, changes, catalog, isOver: false, indexInSet: -1 };
+    this.#fluxes.add(flux);
+    return flux;
+  }
+
+  #addWriter(targets: readonly Versioned[]): void {
     for (const target of targets) {
       target.writers++;
       this.#change(target, "write");
     }
-    const { catalog } = database;
-    const flux: Flux = { targets, changes, catalog, isOver: false, indexInSet: -1 };
-    this.#fluxes.add(flux);
-    return flux;
+  }
+
+  /** The catalogs were read anew. Running writers may change more tables now, as by a new trigger. */
+  extendFluxes(database: CachedDatabase): void {
+    for (const flux of this.#fluxes) {
+      if (flux.database !== database) continue;
+      const known = new Set(flux.targets);
+      const more = this.targetsOf(database, flux.changes).filter((each) => !known.has(each));
+      this.#addWriter(more);
+      flux.targets = [...flux.targets, ...more];
+    }
   }
 
   /** The changes were committed, or may have been. */

@@ -67,3 +67,31 @@ test("a lost writer is awaited, although it is newer than a transaction's view o
   );
   reader.leave();
 });
+
+test("a trigger that is made while a pipeline waits counts for its writes", async () => {
+  await pgpool.sql(`CREATE TABLE fired AS SELECT 1 AS i; CREATE TABLE noted AS SELECT 1 AS i;
+    CREATE TABLE later (i int); CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS
+    'BEGIN UPDATE noted SET i = new.i; RETURN new; END'`);
+  const reader = await Twins.login(pgpool, server);
+  await reader.thrice("TABLE noted");
+  const [ofLater, ofNoted] = [
+    await locking("LOCK later"),
+    await locking("LOCK noted IN SHARE MODE"),
+  ];
+  const definer = await RawClient.login(pgpool.tcp, login);
+  await definer.rows("BEGIN");
+  await definer.rows("CREATE TRIGGER t AFTER UPDATE ON fired FOR EACH ROW EXECUTE FUNCTION note()");
+  const writer = await RawClient.login(pgpool.tcp, login);
+  writer.send(query("UPDATE fired SET i = 2"), query("INSERT INTO later VALUES (1)"));
+  await untilBlocked();
+  await definer.rows("COMMIT");
+  await reader.thrice("TABLE noted");
+  await ofNoted.terminate();
+  await writer.until("Z");
+  expect((await reader.same("TABLE noted")).rows).toEqual([["2"]]);
+  await ofLater.terminate();
+  await writer.until("Z");
+  expect(await countHits(pgpool, () => reader.thrice("TABLE noted"))).toBe(2);
+  for (const client of [definer, writer]) client.destroy();
+  reader.leave();
+});
