@@ -241,7 +241,7 @@ export class SessionCatalog implements CatalogLookups {
   /** The columns of temporary tables. */
   #ownColumns: Map<string, TableColumns> = emptyMap;
 
-  #forgetTemporaries(): void {
+  forgetTemporaries(): void {
     this.#temporaries.clear();
     this.#ownColumns.clear();
     this.#anyTemporary = undefined;
@@ -449,11 +449,11 @@ export class SessionCatalog implements CatalogLookups {
     if (this.#temporariesChanged && (facts.multiStatement || undoesPart(facts.statement))) {
       // A ROLLBACK TO may have undone definitions.
       this.#transaction = undefined;
-      this.#forgetTemporaries();
+      this.forgetTemporaries();
     }
     if (facts.redefines === "nothing") return;
     this.#transaction?.columns.clear();
-    this.#forgetTemporaries();
+    this.forgetTemporaries();
     this.#temporariesChanged = true;
     if (facts.redefines === "temporary") return;
     if (facts.redefines === "databases") this.#cache.noteRedefined(undefined);
@@ -484,7 +484,7 @@ export class SessionCatalog implements CatalogLookups {
     this.#isUnanswered = false;
     this.#snapshotGeneration = this.#answeredGeneration;
     this.#transaction = undefined;
-    if (this.#temporariesChanged) this.#forgetTemporaries();
+    if (this.#temporariesChanged) this.forgetTemporaries();
     this.#temporariesChanged = false;
     if (!this.#redefined) return;
     this.#redefined = false;

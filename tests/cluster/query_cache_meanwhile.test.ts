@@ -95,3 +95,24 @@ test("a trigger that is made while a pipeline waits counts for its writes", asyn
   for (const client of [definer, writer]) client.destroy();
   reader.leave();
 });
+
+test.each(["SELECT fill($)", "SELECT 1; SELECT fill($)", "INSERT INTO filling VALUES ($)"])(
+  "the temporary table that %s makes is its session's alone",
+  async (call) => {
+    await pgpool.sql(`CREATE TABLE IF NOT EXISTS plain (i int);
+      CREATE OR REPLACE FUNCTION fill(n int) RETURNS int LANGUAGE plpgsql AS
+      'BEGIN CREATE TEMP TABLE own AS SELECT n; RETURN n; END';
+      CREATE TABLE IF NOT EXISTS filling (i int);
+      CREATE OR REPLACE FUNCTION fills() RETURNS trigger LANGUAGE plpgsql AS
+      'BEGIN PERFORM fill(new.i); RETURN new; END';
+      CREATE OR REPLACE TRIGGER t AFTER INSERT ON filling FOR EACH ROW EXECUTE FUNCTION fills()`);
+    const clients = [await Twins.login(pgpool, server), await Twins.login(pgpool, server)];
+    for (const [n, client] of clients.entries()) {
+      await client.both("DELETE FROM plain WHERE false");
+      expect((await client.same("TABLE own")).codes).toEqual(["42P01"]);
+      await client.both(call.replace("$", String(n)));
+    }
+    for (const client of clients) await client.thrice("TABLE own");
+    for (const client of clients) client.leave();
+  },
+);

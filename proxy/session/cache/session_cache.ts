@@ -386,6 +386,9 @@ export class SessionCache {
     if (this.#unsettledHere && (commitOf(facts) !== "none" || undoesPart(facts.statement))) {
       this.#known.spaces.length = 0;
     }
+    // Such code may create a temporary table under a name that the session has already read.
+    if (this.keepsResults && mayWrite && this.#changes.mayRunCode(facts))
+      this.#session.router.catalog.forgetTemporaries();
     this.#changes.sent(facts, mayWrite);
     this.#position?.sent(facts);
   }
@@ -413,6 +416,7 @@ export class SessionCache {
   sentUnknown(): void {
     this.#goesToPrimary();
     this.#unsettle(false);
+    if (this.keepsResults) this.#session.router.catalog.forgetTemporaries();
     this.#changes.sentUnknown();
   }
 

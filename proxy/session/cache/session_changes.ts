@@ -165,7 +165,20 @@ export class SessionChanges {
     return { kind: "committing", changes, flux };
   }
 
+  /** Whether the statement may run code with unknown effects: a function, a trigger or a rule. */
+  mayRunCode(facts: StatementFacts): boolean {
+    const changes = this.#writesByView(facts) ? unknownWrite : this.#allChangesOf(facts);
+    if (changes.kind !== "tables") return changes.kind !== "nothing";
+    return this.#cache.versions.targetsOf(this.#database, changes).includes(this.#database);
+  }
+
+  /** The changes that make results invalid. */
   #changesOf(facts: StatementFacts): Changes {
+    const changes = this.#allChangesOf(facts);
+    return this.#cache.heedsWrites || concernsDefinitions(changes) ? changes : noChanges;
+  }
+
+  #allChangesOf(facts: StatementFacts): Changes {
     const { cache, statement } = facts;
     let { changes } = cache;
     if (this.natureOf(facts) === "writes") changes = mergedChanges(changes, unknownWrite);
@@ -174,8 +187,7 @@ export class SessionChanges {
       const known = this.#session.router.statements.known(statement.name);
       changes = mergedChanges(changes, known?.changes ?? unknownWrite);
     }
-    if (this.#cache.heedsWrites || concernsDefinitions(changes)) return changes;
-    return noChanges;
+    return changes;
   }
 
   /** Whether a view in the statement calls a function that may write, as far as routing knows. */
