@@ -345,6 +345,13 @@ export const isSteadyText = (sql: string): boolean =>
 /** The same for values of parameters. */
 export const isSteadyValue = (text: string): boolean => !clockWords.test(text);
 
+/** Whether the statement may have a constant that is a string. */
+export const mayHaveStrings = (sql: string): boolean => quotes.test(sql);
+
+/** Whether this is a reported parameter by which PostgreSQL reads strings when it parses a statement. */
+export const concernsConstants = (parameter: string): boolean =>
+  /^(?:TimeZone|DateStyle|IntervalStyle|standard_conforming_strings)$/.test(parameter);
+
 export type CacheHint = "force" | "no" | "none";
 
 /** Reads the comment for the query cache at the beginning of the text. */

@@ -2,8 +2,18 @@
 // No second run: a client may have been told what is no longer true.
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
-import { cString, eventually, frame, Pgpool, Postgres, RawClient, Scope } from "./harness.ts";
-import { countHits, Twins } from "./query_cache_stage.ts";
+import {
+  cString,
+  eventually,
+  frame,
+  Pgpool,
+  Postgres,
+  parse,
+  RawClient,
+  Scope,
+  sync,
+} from "./harness.ts";
+import { countHits, run, Twins } from "./query_cache_stage.ts";
 
 let scope: Scope;
 let server: Postgres;
@@ -116,3 +126,24 @@ test.each(["SELECT fill($)", "SELECT 1; SELECT fill($)", "INSERT INTO filling VA
     for (const client of clients) client.leave();
   },
 );
+
+test.each([
+  ["TimeZone", "Asia/Tokyo", "at > '2026-01-02'"],
+  ["DateStyle", "ISO, DMY", "day > '01/03/2026'"],
+  ["IntervalStyle", "sql_standard", "span > '-1 2:03:04'"],
+])("a prepared statement keeps its constants after a change of %s", async (name, value, what) => {
+  await pgpool.sql(`CREATE TABLE IF NOT EXISTS times AS
+    SELECT timestamptz '2026-01-01 20:00+00' AS at, date '2026-02-01' AS day, interval '-1 day' AS span`);
+  const parameters = { TimeZone: "UTC", DateStyle: "ISO, MDY" };
+  const early = await Twins.login(pgpool, server, { parameters });
+  const late = await Twins.login(pgpool, server, { parameters });
+  const prepare = [parse("s", `SELECT ${what} FROM times`), sync];
+  await early.sameFrames(...prepare);
+  for (const client of [early, late]) await client.both(`SET ${name} TO '${value}'`);
+  await late.sameFrames(...prepare);
+  const hits = await countHits(pgpool, async () => {
+    for (const client of [early, late, late, early, early]) await client.sameFrames(...run("s"));
+  });
+  expect(hits).toBe(1);
+  for (const client of [early, late]) client.leave();
+});

@@ -73,8 +73,7 @@ export class KeptAnswers {
     const statement = unit && this.#statementOf(unit, bytes);
     if (unit === undefined || statement === undefined) return "usual";
     const { facts, sql } = statement;
-    const isCurrent = statement.definitions === cache.definitions;
-    if (facts.statement.kind !== "select" || !isCurrent) return "usual";
+    if (facts.statement.kind !== "select" || !cache.isCurrent(statement)) return "usual";
     const isQuiet = this.isQuietFor(facts);
     const route = isQuiet
       ? router.decidePlain(facts, sql, "extended")
@@ -130,7 +129,7 @@ export class KeptAnswers {
     });
     statement.origin = "cache";
     statement.state = "confirmed"; // a node had parsed the statement when the result was stored
-    statement.definitions = cache?.definitions ?? 0;
+    cache?.parsed(statement);
     return statement;
   }
 

@@ -51,7 +51,7 @@ export class RepeatedHits {
     if (name !== undefined) {
       const statement = statements.parsed(name);
       if (statement === undefined || statement.hasNoParse) return false;
-      if (statement.definitions !== cache.definitions) return false;
+      if (!cache.isCurrent(statement)) return false;
       if (statement.identity !== known.identity) return false;
     }
     const node = router.knownNode(facts);

@@ -14,8 +14,10 @@ import type { Config } from "../../../core/config/schema.ts";
 import {
   type CacheHint,
   cacheHintOf,
+  concernsConstants,
   isSteadyText,
   isSteadyValue,
+  mayHaveStrings,
 } from "../../../core/sql/cache_facts.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { isReadable } from "../../../core/sql/parse_tree.ts";
@@ -31,6 +33,7 @@ import type { ReadMark } from "../../cache/table_versions.ts";
 import type { FreshnessQuestions } from "../../routing/freshness.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { DueResponse, NodeLink } from "../due_response.ts";
+import type { Prepared } from "../statements/statements.ts";
 import { commitOf } from "../transaction_ends.ts";
 import { keepable } from "./answer_frames.ts";
 import { type Asker, CacheKnowledge } from "./cache_knowledge.ts";
@@ -94,6 +97,8 @@ export class SessionCache {
   #unsettledHere = false;
   /** The cache has answered a read of this transaction, which the servers have not seen. */
   #readUnseen = false;
+  /** The number of reported changes of TimeZone, DateStyle and their like. */
+  #styles = 0;
   #candidate: Candidate | undefined;
   #fetch: Fetch | undefined;
   #isOver = false;
@@ -425,6 +430,17 @@ export class SessionCache {
     return this.#database.generation;
   }
 
+  /** The client has sent the Parse of this statement. */
+  parsed(statement: Prepared): void {
+    statement.definitions = this.definitions;
+    statement.styles = this.#styles;
+  }
+
+  /** Whether the statement means what its text would mean now, so that it has the results of other clients. */
+  isCurrent({ definitions, styles, sql }: Prepared): boolean {
+    return definitions === this.definitions && (styles === this.#styles || !mayHaveStrings(sql));
+  }
+
   /**
    * The known settings may have changed. `among`: one of several statements may have changed them, and
    * another one may begin a transaction.
@@ -435,8 +451,9 @@ export class SessionCache {
       this.#unsettledHere = true;
   }
 
-  /** A server has reported a changed setting. */
-  parameterChanged(link: NodeLink): void {
+  /** A server has reported a changed setting. `name` is given for the primary's reports, which the client gets. */
+  parameterChanged(link: NodeLink, name: string | undefined): void {
+    if (name !== undefined && concernsConstants(name)) this.#styles++;
     this.#known.spaces[link.id] = undefined;
   }
 

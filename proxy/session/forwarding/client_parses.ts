@@ -133,7 +133,7 @@ export class ClientParses {
         serial: names.nextSerial(),
         segment: session.segment.number,
       });
-      statement.definitions = session.cache?.definitions ?? 0;
+      session.cache?.parsed(statement);
       statement.generation = session.router.catalog.generation;
       if (!isWhole) statement.origin = "long_parse";
       // SQL may have defined this name, or the statement may use it when it is executed.

@@ -454,10 +454,10 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   }
 
   parameterStatus(link: NodeLink, frame: Uint8Array): boolean {
-    const isPassed =
-      link === this.primaryLink && passesReport(this, this.router.noteParameter(frame), frame);
+    const name = link === this.primaryLink ? this.router.noteParameter(frame) : undefined;
+    const isPassed = name !== undefined && passesReport(this, name, frame);
     this.ports.parameterStatus(link, frame);
-    this.cache?.parameterChanged(link);
+    this.cache?.parameterChanged(link, name);
     return isPassed;
   }
 
