@@ -405,8 +405,12 @@ export class Engine implements LoginEngine {
     this.#state = state;
     this.writes.noteDelay(longestDelayMs(state));
     // A drained node is gone twice: when sessions begin to leave it, and when it really goes down.
-    if (movesWrites(before, state) || movesWrites(toldBefore, told))
-      this.changes?.clear("failover");
+    const hasMoved = movesWrites(before, state) || movesWrites(toldBefore, told);
+    // A standby that has served in place of a primary replays the rest of its WAL at its promotion.
+    const isPromoted = state.primary !== undefined && state.primary !== before.primary;
+    // At the start nothing was read yet, and the results in memcached stay valid.
+    const hasRead = (this.changes?.selects ?? 0) > 0;
+    if (hasMoved || (isPromoted && hasRead)) this.changes?.clear("failover");
     const drained = goneNodes(before, state).filter(({ isDraining }) => isDraining);
     const deposed = deposedNodes(toldBefore, told, this.config.backends);
     const gone = [...drained, ...goneNodes(toldBefore, told), ...deposed];

@@ -2,6 +2,7 @@
 // No second run: a client may have been told what is no longer true.
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
+import { pcp, primaryOf, type Team, untilStatuses, withTeam } from "./failover_stage.ts";
 import {
   cString,
   eventually,
@@ -147,3 +148,44 @@ test.each([
   expect(hits).toBe(1);
   for (const client of [early, late]) client.leave();
 });
+
+/** The primary is detached, and its standby has not replayed that `i` has become 2. */
+const withoutPrimary = (body: (team: Team, standby: Postgres) => Promise<void>) =>
+  withTeam(1, { memory_cache_enabled: true, search_primary_node_timeout: 1 }, async (team) => {
+    const [primary, standby] = team.nodes;
+    if (primary === undefined || standby === undefined) throw new Error("a server is missing");
+    await primary.sql("CREATE TABLE t AS SELECT 1 AS i");
+    await standby.catchUpWith(primary);
+    await standby.sql("SELECT pg_wal_replay_pause()");
+    await team.pgpool.sql("UPDATE t SET i = 2");
+    await pcp(team.pgpool, "detach-node", "0");
+    await untilStatuses(team.pgpool, "down up");
+    await body(team, standby);
+  });
+
+const untilPrimary = (within: Pgpool, node: number) =>
+  eventually(
+    () => primaryOf(within),
+    (found) => found === node,
+    { what: `node ${node} to be the primary` },
+  );
+
+test("what a standby has answered in place of a primary is forgotten at its promotion", () =>
+  withoutPrimary(async (team, standby) => {
+    expect(await team.pgpool.sql("TABLE t")).toEqual([{ i: "1" }]);
+    await standby.promote();
+    await untilPrimary(team.pgpool, 1);
+    expect(await team.pgpool.sql("TABLE t")).toEqual([{ i: "2" }]);
+  }));
+
+test("a session that stays on that standby when the primary is back keeps no results", () =>
+  withoutPrimary(async (team) => {
+    const staying = await RawClient.login(team.pgpool.tcp, login);
+    await staying.rows("SELECT pg_advisory_lock(1)");
+    await pcp(team.pgpool, "attach-node", "0");
+    await untilPrimary(team.pgpool, 0);
+    const sql = "/*NO LOAD BALANCE*/ TABLE t";
+    expect(await staying.rows(sql)).toEqual([{ i: "1" }]);
+    expect(await team.pgpool.sql(sql)).toEqual([{ i: "2" }]);
+    staying.destroy();
+  }));

@@ -200,8 +200,10 @@ export class SessionCache {
 
   /** Whether the cache may answer this session now, and store results for it. */
   #isOpen(protocol: Protocol): "open" | "pass" | "stall" {
-    const { replies, transaction, primaryLink } = this.#session;
+    const { replies, router, transaction, primaryLink } = this.#session;
     if (replies.clientFull || primaryLink.lost || primaryLink.inSegment) return "pass";
+    // A session may stay on a node that does not take the writes any more, and lacks some of them.
+    if (primaryLink.id !== router.primary) return "pass";
     const { told, isolation, failed } = transaction;
     if (told === "E" || !this.#changes.none) return "pass";
     if (told === "I") return "open";
