@@ -20,6 +20,11 @@ export const isSavepoint = ({ statement }: StatementFacts): boolean =>
   statement.kind === "transaction" &&
   (statement.control.kind === "savepoint" || statement.control.kind === "release");
 
+/** Whether the text shows that nothing of it stays in the session after its transaction. */
+export const endsWithTransaction = (facts: StatementFacts): boolean =>
+  facts.isPlain ||
+  (!facts.multiStatement && (isSavepoint(facts) || facts.statement.kind === "empty"));
+
 /** DECLARE … CURSOR. */
 export const declares = ({ statement }: StatementFacts): boolean =>
   statement.kind === "other" && statement.tag === "DeclareCursorStmt";

@@ -42,6 +42,7 @@ export const events = {
   "the unnamed portal": (stage) => stage.say(concat([describeOf("P", ""), execute(""), sync])),
   "a failing read": (stage) => stage.say(query("SELECT 1/0")),
   "a savepoint": (stage) => stage.say(query("SAVEPOINT a")),
+  "an empty query": (stage) => stage.say(query(";")),
   "a local setting": (stage) => stage.say(query("SET LOCAL a = 'b'")),
   "another isolation level": (stage) =>
     stage.say(query("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")),

@@ -69,6 +69,24 @@ test.each(["simple", "extended"] as const)(
   },
 );
 
+test.each([[["BEGIN", "SAVEPOINT a", "RELEASE a", "COMMIT"]], [[";"]]])(
+  "the routes outlast %j",
+  (others) => {
+    const relayedOf = (...more: Step[]) =>
+      play(
+        { nodes: 1 },
+        [
+          ...learned("simple"),
+          ...others.map((sql): Step => [query(sql)]),
+          [query("SELECT 5")],
+          ...more,
+        ],
+        "relayed",
+      ).relayed;
+    expect(relayedOf(...round("simple")) - relayedOf()).toBe(round("simple").length);
+  },
+);
+
 test(
   "any statements and events in any order",
   () => {

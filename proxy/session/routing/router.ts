@@ -33,7 +33,7 @@ import {
 } from "../../routing/session_routing.ts";
 import type { RoutingView } from "../../routing/view.ts";
 import { noteSent, takeCommitted } from "../../routing/written_tables.ts";
-import { mayCreateTemporary } from "../effects.ts";
+import { endsWithTransaction, mayCreateTemporary } from "../effects.ts";
 import type { CommonRequests } from "../plain/known_requests.ts";
 import { StatementRegistry } from "../statements/statement_registry.ts";
 import { mayFollowFailure } from "../transaction_ends.ts";
@@ -455,9 +455,10 @@ export class SessionRouter extends ClientTexts {
   }
 
   /** Whether statements outside of a transaction may go elsewhere because of this statement. */
-  #mayChangeRoutes({ isPlain, isPlainRead, calledFunctions }: StatementFacts): boolean {
+  #mayChangeRoutes(facts: StatementFacts): boolean {
+    const { isPlainRead, calledFunctions } = facts;
     if (isPlainRead && calledFunctions.length === 0 && this.session.status === "I") return false;
-    return !isPlain || this.mindsWrites || this.freshness !== undefined;
+    return !endsWithTransaction(facts) || this.mindsWrites || this.freshness !== undefined;
   }
 
   /** Like `noteSent`, for a plain statement on which this router may not have decided. */
