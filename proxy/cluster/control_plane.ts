@@ -453,8 +453,10 @@ export class ControlPlane implements ClusterControl, EngineControl {
     if (this.#isSaidDown(node)) {
       return { kind: "failed", why: "backend_down_request says so", timedOut: false };
     }
+    // PostgreSQL refuses a log-in without a user before it tells that it is starting, which would end a quarantine.
+    const anyUser = this.state.nodes[node]?.status === "quarantine" ? "pgpool" : "";
     const asker = {
-      user: backend?.health_check_user ?? "",
+      user: backend?.health_check_user || anyUser,
       password: backend?.health_check_password ?? "",
       database: backend?.health_check_database || "postgres",
       applicationName: `health_check${node}`,
