@@ -43,6 +43,8 @@ import { type Conn, type ConnHandler, deaf, type PeerAddress } from "./transport
 interface ClientList {
   /** How many more clients may come before only reserved_connections are left; negative after that. */
   readonly unreservedPlaces: number;
+  /** Gets a place for a client beyond `unreservedPlaces`. False when no engine has one. */
+  findPlace(login: ClientLogin): Promise<boolean>;
   /** A number that is different for each client, for the session id of the log (`%c`). */
   nextNumber(): number;
   /** Rejects when too many clients share connections, or with the signal's reason. */
@@ -364,9 +366,8 @@ export class ClientLogin implements ConnHandler {
     return config.reserved_connections > 0 && clients.unreservedPlaces < 0;
   }
 
-  /** Asks other engines for a slot. Meanwhile one may become free here. */
   async #findSlot(): Promise<void> {
-    if (!(await this.#engine.others?.findSlot()) && this.#isFull) throw onlyReservedLeft();
+    if (!(await this.#engine.clients.findPlace(this))) throw onlyReservedLeft();
   }
 
   /** Waits if log-ins of this user from the same address have failed before. */

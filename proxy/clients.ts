@@ -36,6 +36,9 @@ export class Clients {
 
   /** Places of max_client_conn that other engines have given, less those given to them. */
   #sharedPlacesTaken: number;
+  /** Clients that have no place while other engines are asked for a slot, and the answer of those. */
+  readonly #placeless = new Set<ClientLogin>();
+  #slotFound: Promise<boolean> | undefined;
 
   constructor(engine: LoginEngine, sharedPlaces: number) {
     this.#engine = engine;
@@ -111,6 +114,28 @@ export class Clients {
   }
   #seen = 0;
 
+  /**
+   * Other engines are asked for one slot at a time, and only while none is left here. A slot too many would be missing
+   * for the clients of an engine that has asked this one already.
+   */
+  async findPlace(login: ClientLogin): Promise<boolean> {
+    const placeless = this.#placeless.add(login);
+    try {
+      // An answer to an earlier question may be outdated for this client.
+      let questionsLeft = this.#slotFound === undefined ? 1 : 2;
+      while (placeless.has(login) && this.unreservedPlaces + placeless.size <= 0) {
+        if (questionsLeft === 0) return false;
+        this.#slotFound ??= this.#engine.others?.findSlot().finally(() => {
+          this.#slotFound = undefined;
+        });
+        questionsLeft = (await this.#slotFound) ? 1 : questionsLeft - 1;
+      }
+      return true;
+    } finally {
+      placeless.delete(login);
+    }
+  }
+
   async admitShared(login: ClientLogin, signal: AbortSignal): Promise<void> {
     const { others, config } = this.#engine;
     // After a reload this engine may lack several places, which it has given to others before.
@@ -156,6 +181,7 @@ export class Clients {
   gone(client: ClientLogin | Client): void {
     if (client instanceof Client ? !this.#inSession.delete(client) : !this.#logins.delete(client))
       return;
+    if (!(client instanceof Client)) this.#placeless.delete(client);
     if (client.sharesConnections) this.#sharingCount--;
     if (client.sharesConnections && client instanceof Client) this.#sharingSessionCount--;
     const { slots, others, clock } = this.#engine;

@@ -30,7 +30,12 @@ function full(hasPlace: boolean | Promise<boolean>, settings: Settings = allRese
     return await hasPlace;
   };
   const others: OtherEngines = {
-    findSlot: find,
+    async findSlot() {
+      const isFound = await find();
+      const index = engine.slots.all.length;
+      if (isFound) engine.slots.take([{ index, pid: 2 + index, startedAt: 0 }]);
+      return isFound;
+    },
     findSharedPlace: find,
     areSlotsHeldForGood: find,
     nodeOfPid: () => undefined,
@@ -75,6 +80,34 @@ test("and refused when none does", async () => {
   engine.accept(conn);
   await until(() => engine.clientCount === 0);
   expect(said()).toContain("Sorry, too many clients already");
+  await end();
+});
+
+test("no slot is taken from others for a client that can have the place of one that has left", async () => {
+  const answer = Promise.withResolvers<boolean>();
+  const { engine, end } = full(answer.promise);
+  engine.slots.take([{ index: 1, pid: 3, startedAt: 0 }]);
+  const conns = [0, 1, 2].map(() => new ServerConn([]));
+  for (const conn of conns) engine.accept(conn);
+  conns[0]?.destroy();
+  await until(() => engine.clientCount === 2);
+  answer.resolve(true);
+  await new Promise((resolve) => setImmediate(resolve));
+  expect([engine.clientCount, engine.slots.all.length]).toEqual([2, 3]);
+  await end();
+});
+
+test("a client that waits for the others does not keep the next one from a free place", async () => {
+  const { engine, conn, said, asked, end } = full(new Promise(() => {}));
+  engine.slots.take([{ index: 1, pid: 3, startedAt: 0 }]);
+  const [leaving, waiting] = [new ServerConn([]), new ServerConn([])];
+  for (const each of [leaving, waiting]) engine.accept(each);
+  leaving.destroy();
+  await until(() => engine.clientCount === 1);
+  engine.accept(conn);
+  expect(asked()).toBe(1);
+  conn.handler.onData(startup);
+  await until(() => said().endsWith("Z\0\0\0\x05I"));
   await end();
 });
 
