@@ -251,7 +251,6 @@ export class ClientLogin implements ConnHandler {
     }
     if (sharesConnections(engine.config) && this.#isFull) await this.#findSlot();
     const slot = await this.#awaitSlot();
-    await this.#passGate(request); // a pause may have begun meanwhile, for a restart of the server
     await this.#connect(channel, request, slot);
     return true;
   }
@@ -266,8 +265,7 @@ export class ClientLogin implements ConnHandler {
   /** Lets the client prove who it is, and gives it connections to the servers. */
   async #connect(channel: Channel, request: StartupRequest, slot: Slot): Promise<void> {
     const engine = this.#engine;
-    const logIn = await LogIn.begin(engine.login, channel, request);
-    const { set, former } = await withPrimary(engine, this.#abort.signal, async () => {
+    const { set, former } = await this.#atServers(channel, request, async (logIn) => {
       const former = engine.state.primary;
       this.set = await this.#checkOut(logIn, request, slot);
       return { set: this.set, former };
@@ -301,8 +299,7 @@ export class ClientLogin implements ConnHandler {
       await engine.stateChanged(SHUT_LOOK_MS);
       signal.throwIfAborted();
     }
-    const logIn = await LogIn.begin(engine.login, channel, request);
-    return await withPrimary(engine, signal, async () => {
+    return await this.#atServers(channel, request, async (logIn) => {
       const node = primaryOrMain(engine.state);
       if (node === undefined) throw allNodesDown();
       const startup = sharedStartup(request);
@@ -310,6 +307,25 @@ export class ClientLogin implements ConnHandler {
       pools.clientCount++;
       this.#sharedPools = pools;
       return { mode, pools, login: await pools.enter(logIn, startup.settings, node, signal) };
+    });
+  }
+
+  /** Authenticates the client by its rule, and runs `enter`. A pause for a restart of the server may begin during each wait. */
+  async #atServers<T>(
+    channel: Channel,
+    request: StartupRequest,
+    enter: (logIn: LogIn) => Promise<T>,
+  ): Promise<T> {
+    const engine = this.#engine;
+    const { signal } = this.#abort;
+    await this.#passGate(request);
+    const logIn = await LogIn.begin(engine.login, channel, request);
+    return await withPrimary(engine, signal, async () => {
+      while (engine.gate.isPaused(request.database)) {
+        await this.#passGate(request);
+        await awaitPrimary(engine, signal);
+      }
+      return await enter(logIn);
     });
   }
 

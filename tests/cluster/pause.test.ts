@@ -2,6 +2,8 @@
 // No second run: a statement may run that must not.
 
 import { expect, test } from "bun:test";
+import { rmSync, writeFileSync } from "node:fs";
+import { checked, pcp, script, telling } from "./failover_stage.ts";
 import {
   bind,
   cString,
@@ -10,7 +12,10 @@ import {
   frame,
   gatherResult,
   parse,
-  type RawClient,
+  pcpAdmin,
+  RawClient,
+  Scope,
+  startCluster,
   sync,
 } from "./harness.ts";
 import { untilWaiting } from "./replicated_stage.ts";
@@ -166,3 +171,66 @@ test(
     },
   ),
 );
+
+for (const mode of ["session", "transaction"]) {
+  test(`${mode}: a log-in that waits for a primary when a PAUSE begins does not connect before RESUME`, async () => {
+    await using scope = new Scope();
+    const mark = `${scope.dir}/held`;
+    writeFileSync(mark, "");
+    const failover = script(scope, "failover", `while test -e ${mark}; do sleep 0.05; done`);
+    const config = { pool_mode: mode, admin_users: "postgres", failover_command: failover.path };
+    const { pgpool, standbys } = await startCluster(scope, {
+      standbys: 1,
+      pgpool: {
+        config: { ...checked(2), ...config },
+        hba: ["host all all 127.0.0.1/32 trust"],
+        pcpUsers: [pcpAdmin],
+      },
+    });
+    await telling([pgpool], async () => {
+      const operator = await RawClient.login(pgpool.tcp, console);
+      const client = await RawClient.connect(pgpool.tcp, 30_000);
+      const detached = pcp(pgpool, "detach-node", "0");
+      await eventually(() => failover.calls(), Boolean);
+      let isIn = false;
+      const loggedIn = client.login({ user: "postgres" }).finally(() => {
+        isIn = true;
+      });
+      await standbys[0]?.promote();
+      await operator.rows("PAUSE");
+      rmSync(mark);
+      await detached;
+      const isWaiting = async () =>
+        (await operator.rows("SHOW POOLS")).some(({ cl_waiting: count }) => count === "1");
+      await eventually(async () => isIn || (await isWaiting()), Boolean);
+      expect(isIn).toBe(false);
+      await operator.rows("RESUME");
+      expect((await loggedIn).error).toBeUndefined();
+      expect(await client.rows("SELECT 1 AS n")).toEqual([{ n: "1" }]);
+      for (const each of [client, operator]) each.destroy();
+    });
+  });
+
+  test(
+    `${mode}: a client that gives its password during a PAUSE does not connect before RESUME`,
+    withStage({ pool_mode: mode }, async ({ pgpool, user, operator, untilPool }) => {
+      const client = await RawClient.connect(pgpool.tcp);
+      const [asked, paused] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()];
+      const next = client.next.bind(client);
+      client.next = async () => {
+        const received = await next();
+        asked.resolve();
+        await paused.promise;
+        return received;
+      };
+      const loggedIn = client.login({ user, database: "test", password: "old" });
+      await asked.promise;
+      await operator.rows("PAUSE");
+      paused.resolve();
+      await untilPool("cl_waiting", 1);
+      await operator.rows("RESUME");
+      expect((await loggedIn).error).toBeUndefined();
+      client.destroy();
+    }),
+  );
+}
