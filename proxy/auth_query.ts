@@ -12,6 +12,7 @@ import type { Credential } from "../core/auth/password.ts";
 import { parseVerifier } from "../core/auth/scram_keys.ts";
 import type { NodeId } from "../core/cluster/state.ts";
 import { type AuthQuestion, authQuestionOf, ROLES_QUERY } from "../core/config/auth_query.ts";
+import { AuthenticationFailed, BackendUnavailable, NotAccepting } from "../core/errors.ts";
 import type { Clock } from "../core/ports.ts";
 import { quotesOnly } from "../core/redact.ts";
 import { encodeText } from "../core/wire/text.ts";
@@ -24,7 +25,20 @@ export type StoredAtServer = {
   readonly credential: Credential | undefined;
   /** For the log: why there is none. */
   readonly problem?: string | undefined;
+  /** Is set when the server may answer a later query. */
+  readonly outage?: PasswordUnchecked | undefined;
 };
+
+/** The server with the passwords is down, starting or full. */
+export class PasswordUnchecked extends NotAccepting {
+  /** The node to which no connection could be opened, if that is the reason. */
+  readonly unreachable: NodeId | undefined;
+
+  constructor(unreachable: NodeId | undefined) {
+    super("the password cannot be checked now", { hint: "Connect again later." });
+    this.unreachable = unreachable;
+  }
+}
 
 /** The functions for log-ins of clients. */
 export interface ServerPasswords {
@@ -74,6 +88,7 @@ export class AuthQuery implements ServerPasswords {
   }
 
   async #find(question: AuthQuestion, user: string): Promise<StoredAtServer> {
+    const node = this.#world.primary();
     try {
       return await this.#passwords.recall(user, question, async () => {
         const answer = answerOf(await this.#ask(question, user), user);
@@ -81,7 +96,7 @@ export class AuthQuery implements ServerPasswords {
       });
     } catch (error) {
       const problem = this.#tell(error, question, `the password of "${user}"`);
-      return { credential: undefined, problem };
+      return { credential: undefined, problem, outage: outageOf(error, node) };
     }
   }
 
@@ -151,6 +166,13 @@ export class AuthQuery implements ServerPasswords {
       settings,
     );
   }
+}
+
+function outageOf(error: unknown, node: NodeId | undefined): PasswordUnchecked | undefined {
+  const isLasting =
+    error instanceof BackendRefused ? !error.isTemporary : error instanceof AuthenticationFailed;
+  if (isLasting) return undefined;
+  return new PasswordUnchecked(error instanceof BackendUnavailable ? node : undefined);
 }
 
 const REMEMBERED_MAX = 10_000;

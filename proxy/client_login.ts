@@ -24,13 +24,13 @@ import { sharedStartup } from "./pooling/startup_settings.ts";
 import type { UserPools } from "./pooling/user_pools.ts";
 import { awaitPrimary, withPrimary } from "./primary_search.ts";
 import { type Ready, readyFor, sharedAccessFor } from "./prompt_login.ts";
-import { openSet } from "./server_logins.ts";
+import { beginLogIn, openSet } from "./server_logins.ts";
 import { internalError } from "./session/guarded.ts";
 import {
   firstRequest,
   isSslRequest,
   knownRequest,
-  LogIn,
+  type LogIn,
   refusal,
   type StartupRequest,
 } from "./session/login/startup.ts";
@@ -319,7 +319,7 @@ export class ClientLogin implements ConnHandler {
     const engine = this.#engine;
     const { signal } = this.#abort;
     await this.#passGate(request);
-    const logIn = await LogIn.begin(engine.login, channel, request);
+    const logIn = await beginLogIn(engine, channel, request);
     return await withPrimary(engine, signal, async () => {
       while (engine.gate.isPaused(request.database)) {
         await this.#passGate(request);

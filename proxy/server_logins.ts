@@ -1,16 +1,33 @@
 /** Logs a client in to the servers: opens a new connection to each of them. */
 import { isLive, primaryOrMain, replicates } from "../core/cluster/state.ts";
 import type { Log } from "../core/ports.ts";
-import type { EngineServices } from "./engine_services.ts";
+import { PasswordUnchecked } from "./auth_query.ts";
+import type { Channel } from "./channel.ts";
+import type { EngineServices, LoginServices } from "./engine_services.ts";
 import { openNode } from "./open_node.ts";
 import { Opening, openEverywhere } from "./opening.ts";
 import { leaveDescriptor } from "./own_lack.ts";
 import { BackendSet } from "./pool.ts";
-import type { LogIn, StartupRequest } from "./session/login/startup.ts";
+import { LogIn, type StartupRequest } from "./session/login/startup.ts";
 import { allNodesDown } from "./session_start.ts";
 
 /** Databases whose connections are never kept. */
 const neverPooled = new Set(["template0", "template1", "postgres", "regression"]);
+
+/** A server that auth_user cannot reach is reported, as no connection is opened for the client then. */
+export async function beginLogIn(
+  { login, control }: LoginServices,
+  channel: Channel,
+  request: StartupRequest,
+): Promise<LogIn> {
+  try {
+    return await LogIn.begin(login, channel, request);
+  } catch (error) {
+    if (error instanceof PasswordUnchecked && error.unreachable !== undefined)
+      control.lost(error.unreachable, "error", "auth_user could not connect");
+    throw error;
+  }
+}
 
 export async function openSet(
   logIn: LogIn,

@@ -6,6 +6,7 @@ import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import {
   type ErrorFields,
   eventually,
+  MockPostgres,
   Pgpool,
   type PgpoolOptions,
   Postgres,
@@ -229,3 +230,44 @@ test("servers that store other verifiers are named, with the cure, and served wi
   expect(await run("\\password alice", "secret\nsecret\n")).toBe(0);
   expect(await login()).toBeUndefined();
 }, 120_000);
+
+describe("a primary that cannot be asked", () => {
+  const hba = ["host all postgres all trust", "host all all all scram-sha-256"];
+  const unchecked = "57P03 the password cannot be checked now";
+
+  test("makes no password wrong, and delays no later log-in", async () => {
+    await using own = new Scope();
+    await primary.createRole("limited", "secret");
+    await primary.sql(grant.replace("checker", "limited"), "postgres");
+    await primary.sql("ALTER ROLE limited CONNECTION LIMIT 0");
+    const pgpool = await start(own, {
+      hba,
+      config: { auth_user: "limited", login_delay_after: 1 },
+    });
+    for (const user of ["alice", "nobody"])
+      expect(await attempt(pgpool, user, "secret")).toBe(unchecked);
+    expect(await pgpool.show("pool_login_delays")).toEqual([]);
+    await primary.sql("ALTER ROLE limited CONNECTION LIMIT -1");
+    expect(await attempt(pgpool, "alice", "secret")).toBe("in");
+  });
+
+  test("is detached when it refuses the connection", async () => {
+    await using own = new Scope();
+    const lost = await MockPostgres.create(own);
+    const pgpool = await start(own, {
+      hba,
+      backends: [lost, standby],
+      config: {
+        backend_clustering_mode: "raw",
+        backend_flag0: "ALLOW_TO_FAILOVER",
+        failover_on_backend_error: true,
+      },
+    });
+    lost.close();
+    expect(await attempt(pgpool, "alice", "secret")).toBe(unchecked);
+    await eventually(
+      () => attempt(pgpool, "alice", "secret"),
+      (result) => result === "in",
+    );
+  });
+});

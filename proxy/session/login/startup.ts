@@ -247,7 +247,9 @@ export class LogIn {
     if (hba === undefined) return new LogIn(world, channel, request, undefined);
     const { rule, rules } = await ruleFor(hba, world, channel, request);
     const logIn = new LogIn(world, channel, request, rule.method);
-    if (provesPassword(rule.method)) await logIn.#lookUp();
+    const stored = provesPassword(rule.method) ? await logIn.#lookUp() : undefined;
+    // A password in clear text can still be checked by the servers.
+    if (stored?.outage !== undefined && rule.method !== "password") throw stored.outage;
     logIn.#proof = await meetRule({
       ...{ rule, rules, loginChecks: world.loginChecks },
       login: logIn.#access.login,
@@ -259,7 +261,7 @@ export class LogIn {
   }
 
   /** Asks a server for a password that pool_passwd lacks, once, before the client is asked. */
-  async #lookUp(): Promise<void> {
+  async #lookUp(): Promise<StoredAtServer | undefined> {
     if (this.#isLookedUp) return;
     this.#isLookedUp = true;
     const { serverPasswords } = this.#world;
@@ -268,6 +270,7 @@ export class LogIn {
     if (stored === undefined) return;
     const login = loginOf(this.#world, this.#channel.conn, this.#request, stored);
     this.#access = { ...this.#access, login };
+    return stored;
   }
 
   /**
