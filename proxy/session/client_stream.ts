@@ -54,7 +54,10 @@ export interface MessageReader {
 
 /** The session, as far as this class needs it. */
 interface Session {
-  readonly ports: { readonly client: { pause(): void; resume(): void } };
+  readonly ports: {
+    readonly client: { pause(): void; resume(): void; readonly reportsLeaving?: boolean };
+    readonly leases?: { readonly isWaiting?: boolean } | undefined;
+  };
   readonly requests: MessageReader;
   /**
    * Handles a message, of which only the beginning has been received unless `isWhole`. Returns false when it
@@ -63,6 +66,10 @@ interface Session {
   message(type: number, bytes: Uint8Array, at: number, end: number, isWhole: boolean): boolean;
   violation(message: string): true;
 }
+
+/** Up to these limits a client is read behind a statement that waits for a connection. */
+const WATCHED_BYTES_MAX = 32 * 1024;
+const WATCHED_CHUNKS_MAX = 64;
 
 type State =
   | "ready"
@@ -319,8 +326,18 @@ export class ClientStream {
   /** Pauses the client, except behind a BEGIN: the session must know whether more follows, in case it refuses that. */
   #limitBacklog(): void {
     const { client } = this.#session.ports;
-    if (this.waitingBegin === "alone" && !this.#nodesFull) client.resume();
+    if ((this.waitingBegin === "alone" || this.#watchesForEnd) && !this.#nodesFull) client.resume();
     else client.pause();
+  }
+
+  /** A statement that waits for a connection must not run when its client has left, which a paused socket may not report. */
+  get #watchesForEnd(): boolean {
+    const { client, leases } = this.#session.ports;
+    if (client.reportsLeaving === true || !this.#isStalled || leases?.isWaiting !== true)
+      return false;
+    const backlog = this.#backlog ?? [];
+    if (backlog.length > WATCHED_CHUNKS_MAX) return false;
+    return backlog.slice(1).reduce((sum, { length }) => sum + length, 0) < WATCHED_BYTES_MAX;
   }
 
   /** Continues to read where the session has stopped. It may have to stop there again. */

@@ -17,6 +17,8 @@ export interface ByteSink {
   send(bytes: Uint8Array): boolean;
   pause(): void;
   resume(): void;
+  /** Whether the end of a client is noticed while it is paused. */
+  readonly reportsLeaving?: boolean;
   /** Only a shared connection has this. Whether it can be used now; otherwise the session waits for it. */
   hold?(): boolean;
 }

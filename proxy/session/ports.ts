@@ -79,6 +79,8 @@ export interface SharedConnections {
    * `Session.nodesChanged`.
    */
   hold(links: readonly NodeLink[]): boolean;
+  /** Whether a statement waits for a connection. */
+  readonly isWaiting?: boolean;
   /** Must be called before `hold` for a statement that calls currval() or lastval(). */
   willReadLastNumber(): void;
   /** Whether the session has no connection to this node, and waits for none. */

@@ -93,6 +93,8 @@ export interface Conn {
   send(bytes: Uint8Array): boolean;
   /** Bytes accepted by `send` and not yet handed to the kernel. */
   readonly buffered: number;
+  /** Whether the handler's `onLeaving` is called. */
+  readonly reportsLeaving?: boolean;
   pause(): void;
   resume(): void;
   /**

@@ -9,6 +9,7 @@ import { type ConnectionOptions, type TLSSocket, connect as tlsConnect } from "n
 import { Authority } from "./authority.ts";
 import {
   type ConfigValue,
+  cString,
   eventually,
   findProgram,
   frame,
@@ -216,6 +217,34 @@ describe("a client", () => {
       expect(gatherResult(await once.until("Z")).status).toBe("I");
       await once.terminate();
     });
+  });
+});
+
+test("the statement of a client that leaves while it waits for a shared connection does not run", async () => {
+  await server.sql("CREATE TABLE left_behind (n int)");
+  const config = { ...tlsConfig(), pool_mode: "transaction", default_pool_size: 1 };
+  await withPgpool({ config }, async (pgpool) => {
+    const login = { user: "postgres", database: "test" };
+    const holder = await RawClient.login(pgpool.tcp, login);
+    const untilWaiting = (count: string) =>
+      eventually(
+        async () => (await holder.rows("SHOW pool_server_pools"))[0]?.["waiting"],
+        (waiting) => waiting === count,
+      );
+    for (const farewell of [[], [frame("X")]]) {
+      const client = await RawClient.connect(pgpool.tcp);
+      await client.requestTls();
+      await client.login(login);
+      await holder.rows("BEGIN; SELECT 1");
+      client.send(frame("Q", cString("INSERT INTO left_behind VALUES (1)")));
+      await untilWaiting("1");
+      client.send(...farewell);
+      client.end();
+      await untilWaiting("0");
+      await holder.rows("COMMIT");
+    }
+    expect(await holder.rows("TABLE left_behind")).toEqual([]);
+    await holder.terminate();
   });
 });
 

@@ -42,6 +42,10 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
     return this.#secured?.tls;
   }
 
+  get reportsLeaving(): boolean {
+    return this.#secured === undefined;
+  }
+
   get peerAccountId(): number | undefined {
     if (this.peer.kind !== "unix" || this.#phase !== "open") return undefined;
     const credentials = new Int32Array(3); // process, user, group: unix(7)
