@@ -6,7 +6,9 @@
  * The queries use separate connections, on which clients have no influence. A result is used only for
  * log-ins that began before its query was sent, so that no log-in fails because of an old password.
  */
+import { equalSecrets } from "../core/auth/bytes.ts";
 import { BackendRefused } from "../core/auth/client.ts";
+import type { BackendSecret } from "../core/auth/dialogue.ts";
 import type { HbaAnswer } from "../core/auth/hba_match.ts";
 import type { Credential } from "../core/auth/password.ts";
 import { parseVerifier } from "../core/auth/scram_keys.ts";
@@ -55,6 +57,14 @@ export interface ServerPasswords {
     readonly user: string;
     readonly database: string;
   }): Promise<HbaAnswer> | undefined;
+  /**
+   * Returns a function that asks whether the server still stores the password of this secret. Undefined when the
+   * secret is not from `auth_query`. The function never rejects.
+   */
+  checkOf(
+    client: { readonly user: string; readonly database: string },
+    secret: BackendSecret | undefined,
+  ): (() => Promise<boolean>) | undefined;
   /** Removes cached results after a failed log-in or a change of roles, since they may be outdated. */
   forget(user?: string): void;
 }
@@ -119,6 +129,25 @@ export class AuthQuery implements ServerPasswords {
     }
   }
 
+  checkOf(
+    { user, database }: { readonly user: string; readonly database: string },
+    secret: BackendSecret | undefined,
+  ): (() => Promise<boolean>) | undefined {
+    if (secret?.kind !== "scram" && secret?.kind !== "md5") return undefined;
+    const question = authQuestionOf(this.#world.config(), database);
+    if (question === undefined || this.#world.credentialOf(user) !== undefined) return undefined;
+    // One answer is enough, as `KeptAccess` notices later changes.
+    let isStored: boolean | undefined;
+    return async () => {
+      try {
+        isStored ??= isSecretOf(answerOf(await this.#ask(question, user), user), secret);
+      } catch (error) {
+        this.#tell(error, question, `the password of "${user}"`);
+      }
+      return isStored ?? true; // the connection may be the only way to a server that is full
+    };
+  }
+
   #tell(error: unknown, question: AuthQuestion, wanted: string): string {
     const { sql, user, database } = question;
     // A query of somebody's own may fail of a password, which PostgreSQL then quotes.
@@ -166,6 +195,12 @@ export class AuthQuery implements ServerPasswords {
       settings,
     );
   }
+}
+
+function isSecretOf({ credential }: StoredAtServer, secret: BackendSecret): boolean {
+  if (secret.kind === "md5") return credential?.kind === "md5" && credential.hash === secret.hash;
+  if (secret.kind !== "scram" || credential?.kind !== "scram") return false;
+  return equalSecrets(credential.verifier.serverKey, secret.serverKey);
 }
 
 function outageOf(error: unknown, node: NodeId | undefined): PasswordUnchecked | undefined {

@@ -65,6 +65,7 @@ function loginWorldOf({ login }: ConsoleWorld): LoginWorld {
     serverPasswords: {
       find: (client) => serverPasswords.find(elsewhere(client)),
       rolesOf: (client) => serverPasswords.rolesOf(elsewhere(client)),
+      checkOf: (client, secret) => serverPasswords.checkOf(elsewhere(client), secret),
       forget: (user) => serverPasswords.forget(user),
     },
   };

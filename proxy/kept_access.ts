@@ -6,7 +6,7 @@
  *
  * Passwords can only be read by superusers. But a server process caches the rows of pg_authid that it has
  * looked up by name, and drops them when the role is altered. So a look-up that has to read the index again
- * reveals a change.
+ * reveals a change. That misses a change during the log-in, so `auth_user` is asked once more for the password.
  */
 import { BackendRefused } from "../core/auth/client.ts";
 import type { NodeId } from "../core/cluster/state.ts";
@@ -40,6 +40,8 @@ export type OpenedAs = {
   readonly database?: string | undefined;
   /** When the connection expires for other clients, by the steady clock. */
   readonly expiresAt: number;
+  /** Whether the password was not changed during the log-in; undefined when nobody can tell. */
+  readonly hasSamePassword?: (() => Promise<boolean>) | undefined;
 };
 
 /** The properties of a pooled connection that are needed here. */
@@ -81,10 +83,10 @@ export class KeptAccess {
   /** Records the facts about new connections. */
   async note(
     backends: readonly (Backend | undefined)[],
-    opened: { readonly node: NodeId; readonly since: number; readonly demand: SetDemand },
+    opened: Pick<OpenedAs, "node" | "since" | "hasSamePassword"> & { readonly demand: SetDemand },
   ): Promise<OpenedAs | undefined> {
     const told = await Promise.all(backends.map((each) => each && askFirst(each)));
-    const { node, since, demand } = opened;
+    const { node, since, demand, hasSamePassword } = opened;
     const main = told[node];
     // A lagging standby may still have old settings.
     const agree = told.every((each) => each === undefined || each.settings === main?.settings);
@@ -95,7 +97,7 @@ export class KeptAccess {
       demand === "trust" ? Infinity : this.#clock() + main.validMs,
     );
     const { question, answer, settings, role, database } = main;
-    return { since, node, question, answer, settings, role, database, expiresAt };
+    return { since, node, question, answer, settings, role, database, expiresAt, hasSamePassword };
   }
 
   /**
@@ -145,12 +147,15 @@ export class KeptAccess {
   async ask({ openedAs, identity, backends }: Kept): Promise<boolean> {
     const now = this.#clock();
     if (openedAs?.question === undefined || now >= openedAs.expiresAt) return false;
-    const { question, since } = openedAs;
+    const { question, since, hasSamePassword } = openedAs;
     const name = nameOf(identity);
     const known = this.#unchanged.get(name);
     if (known !== undefined) known.askedAt = now;
     const backend = backends[openedAs.node];
-    const isSame = backend !== undefined && (await answerOf(backend, question)) === openedAs.answer;
+    const isSame =
+      backend !== undefined &&
+      (hasSamePassword === undefined || (await hasSamePassword())) &&
+      (await answerOf(backend, question)) === openedAs.answer;
     if (this.#unchanged.size >= REMEMBERED_MAX) this.#unchanged.clear();
     if (isSame) this.#unchanged.set(name, joined(this.#unchanged.get(name), since, now));
     else this.#unchanged.delete(name);

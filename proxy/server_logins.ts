@@ -66,8 +66,9 @@ export async function openSet(
       !neverPooled.has(request.database) &&
       // Otherwise only the server could check the next client's password.
       (demand === "trust" || secret !== undefined);
+    const hasSamePassword = engine.login.serverPasswords?.checkOf(request, secret);
     const openedAs = mayKeep
-      ? await keptAccess.note(backends, { node: needed, since, demand })
+      ? await keptAccess.note(backends, { node: needed, since, demand, hasSamePassword })
       : undefined;
     return new BackendSet({
       identity: request,

@@ -17,13 +17,15 @@ import { ServerConnection } from "./server_connection.ts";
 export interface OpeningEngine extends NodeOpener {
   readonly state: ClusterState;
   readonly keptAccess: KeptAccess;
-  readonly login: Pick<LoginWorld, "credentialOf">;
+  readonly login: Pick<LoginWorld, "credentialOf" | "serverPasswords">;
   readonly slowStandbys: SlowStandbys;
   /** Milliseconds of a clock that does not change when the machine's clock is set. */
   readonly steadyClock: Clock;
 }
 
 type OpenerWorld = { readonly engine: OpeningEngine; readonly log: Log };
+
+type PoolLogin = Omit<BackendLogin, "secretFor"> & { readonly database: string };
 
 interface AccessChanges {
   /** The primary has accepted only the entry of pool_passwd. */
@@ -38,11 +40,11 @@ const CONNECT_FIRST_MS = 100;
 
 export class ConnectionOpener {
   readonly #world: OpenerWorld;
-  readonly #login: Omit<BackendLogin, "secretFor">;
+  readonly #login: PoolLogin;
   readonly #changes: AccessChanges;
   readonly #role = new RoleIdentity();
 
-  constructor(world: OpenerWorld, login: Omit<BackendLogin, "secretFor">, changes: AccessChanges) {
+  constructor(world: OpenerWorld, login: PoolLogin, changes: AccessChanges) {
     this.#world = world;
     this.#login = login;
     this.#changes = changes;
@@ -55,9 +57,21 @@ export class ConnectionOpener {
   ): Promise<ServerConnection> {
     const { engine, log } = this.#world;
     const since = engine.steadyClock();
-    const backend = await openNode(engine, log, node, { ...this.#login, secretFor }, signal);
-    const { demand } = backend;
-    const openedAs = await engine.keptAccess.note(byNode(backend), { node, since, demand });
+    let secret: BackendSecret | undefined;
+    const noting: typeof secretFor = async (asked) => {
+      secret = await secretFor(asked);
+      return secret;
+    };
+    const backend = await openNode(
+      engine,
+      log,
+      node,
+      { ...this.#login, secretFor: noting },
+      signal,
+    );
+    const hasSamePassword = engine.login.serverPasswords?.checkOf(this.#login, secret);
+    const opened = { node, since, demand: backend.demand, hasSamePassword };
+    const openedAs = await engine.keptAccess.note(byNode(backend), opened);
     const isPrimary = node === primaryOrMain(engine.state);
     if (isPrimary && openedAs && (await this.#role.isReplacedOn(backend, openedAs)))
       this.#changes.roleReplaced();

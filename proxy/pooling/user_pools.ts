@@ -109,8 +109,8 @@ export class UserPools {
   }) {
     this.user = options.user;
     this.database = options.database;
-    const { user, startup, world } = options;
-    this.#opener = new ConnectionOpener(world, { user, startup: startup.packet }, this);
+    const { user, database, startup, world } = options;
+    this.#opener = new ConnectionOpener(world, { user, database, startup: startup.packet }, this);
     this.#world = options.world;
     this.hiddenCode = options.hiddenCode;
   }

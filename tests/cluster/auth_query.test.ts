@@ -271,3 +271,30 @@ describe("a primary that cannot be asked", () => {
     );
   });
 });
+
+test.each(["session", "transaction"])(
+  "pool_mode = %s: a password that is changed during a log-in lets no later client in",
+  async (pool_mode) => {
+    await using own = new Scope();
+    const user = `slow_${pool_mode}`;
+    await primary.createRole(user, "old");
+    const pgpool = await start(own, { backends: [primary], config: { pool_mode } });
+    const client = await RawClient.connect(pgpool.tcp);
+    const next = client.next.bind(client);
+    // The server has read the old verifier when the client is asked.
+    client.next = async () => {
+      client.next = next;
+      const request = await next();
+      await primary.sql(`ALTER ROLE ${user} PASSWORD 'new'`);
+      return request;
+    };
+    expect((await client.login({ user, database: "test", password: "old" })).error).toBeUndefined();
+    await client.terminate();
+    await eventually(
+      () => pgpool.show("pool_processes"),
+      (rows) => rows.every(({ username }) => username !== user),
+    );
+    expect(await attempt(pgpool, user, "old")).toBe(wrong);
+    expect(await attempt(pgpool, user, "new")).toBe("in");
+  },
+);

@@ -63,6 +63,7 @@ class Stage {
       slowStandbys: { isDoubtful: () => false },
       gate: { isPaused: () => false },
       keptAccess: { note: async () => undefined },
+      login: {},
       control: { connected() {}, lost() {} },
       backendWorld: { ...world, transport: { ...world.transport, connect } },
       addressOf: (id: number) => ({ id, hostname: "", port: 5432, connectTimeoutMs: 0 }),
