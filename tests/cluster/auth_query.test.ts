@@ -235,19 +235,21 @@ describe("a primary that cannot be asked", () => {
   const hba = ["host all postgres all trust", "host all all all scram-sha-256"];
   const unchecked = "57P03 the password cannot be checked now";
 
-  test("makes no password wrong, and delays no later log-in", async () => {
+  test.each([
+    ["by_rule", "session", { hba }],
+    ["in_session", "session", {}],
+    ["sharing", "transaction", {}],
+  ])("makes no password wrong, and delays no later log-in: %s", async (role, pool_mode, rules) => {
     await using own = new Scope();
-    await primary.createRole("limited", "secret");
-    await primary.sql(grant.replace("checker", "limited"), "postgres");
-    await primary.sql("ALTER ROLE limited CONNECTION LIMIT 0");
-    const pgpool = await start(own, {
-      hba,
-      config: { auth_user: "limited", login_delay_after: 1 },
-    });
+    await primary.createRole(role, "secret");
+    await primary.sql(grant.replace("checker", role), "postgres");
+    await primary.sql(`ALTER ROLE ${role} CONNECTION LIMIT 0`);
+    const config = { pool_mode, auth_user: role, login_delay_after: 1 };
+    const pgpool = await start(own, { ...rules, config });
     for (const user of ["alice", "nobody"])
       expect(await attempt(pgpool, user, "secret")).toBe(unchecked);
     expect(await pgpool.show("pool_login_delays")).toEqual([]);
-    await primary.sql("ALTER ROLE limited CONNECTION LIMIT -1");
+    await primary.sql(`ALTER ROLE ${role} CONNECTION LIMIT -1`);
     expect(await attempt(pgpool, "alice", "secret")).toBe("in");
   });
 

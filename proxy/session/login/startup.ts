@@ -218,6 +218,7 @@ export class LogIn {
   readonly #request: StartupRequest;
   #access: ClientAccess;
   #isLookedUp = false;
+  #outage: StoredAtServer["outage"];
   #proof: ClientProof | undefined;
   /**
    * Answers the servers' requests one after the other, as each answer leaves a proof that the next one can
@@ -247,9 +248,9 @@ export class LogIn {
     if (hba === undefined) return new LogIn(world, channel, request, undefined);
     const { rule, rules } = await ruleFor(hba, world, channel, request);
     const logIn = new LogIn(world, channel, request, rule.method);
-    const stored = provesPassword(rule.method) ? await logIn.#lookUp() : undefined;
+    if (provesPassword(rule.method)) await logIn.#lookUp();
     // A password in clear text can still be checked by the servers.
-    if (stored?.outage !== undefined && rule.method !== "password") throw stored.outage;
+    if (logIn.#outage !== undefined && rule.method !== "password") throw logIn.#outage;
     logIn.#proof = await meetRule({
       ...{ rule, rules, loginChecks: world.loginChecks },
       login: logIn.#access.login,
@@ -261,7 +262,7 @@ export class LogIn {
   }
 
   /** Asks a server for a password that pool_passwd lacks, once, before the client is asked. */
-  async #lookUp(): Promise<StoredAtServer | undefined> {
+  async #lookUp(): Promise<void> {
     if (this.#isLookedUp) return;
     this.#isLookedUp = true;
     const { serverPasswords } = this.#world;
@@ -270,7 +271,7 @@ export class LogIn {
     if (stored === undefined) return;
     const login = loginOf(this.#world, this.#channel.conn, this.#request, stored);
     this.#access = { ...this.#access, login };
-    return stored;
+    this.#outage = stored.outage;
   }
 
   /**
@@ -279,6 +280,7 @@ export class LogIn {
    */
   async proveAlone(): Promise<void> {
     await this.#lookUp();
+    if (this.#outage !== undefined && this.#proof === undefined) throw this.#outage;
     const { login } = this.#access;
     const ask = login.credential?.kind === "md5" ? authenticateMd5 : authenticateScram;
     this.#proof = concludeLogin([], this.#proof ?? (await this.#converse(ask(login))), login);
@@ -359,6 +361,8 @@ export class LogIn {
    * than for a wrong password, not even that the role does not exist.
    */
   toldOf(error: unknown): unknown {
+    const lacksPassword = error === this.#failure?.error && error instanceof AuthenticationFailed;
+    if (lacksPassword && this.#outage !== undefined) return this.#outage;
     const isChecked = this.#proof?.kind !== "claimed" || this.#secrets.size > 0;
     if (isChecked || !(error instanceof BackendRefused)) return error;
     return error.code?.startsWith("28") === true ? uncheckedPassword(error) : error;
