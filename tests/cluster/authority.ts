@@ -35,7 +35,8 @@ export class Authority {
    * Returns the paths of a new key and of its certificate for this name, which is valid for localhost too.
    */
   async issue(commonName: string): Promise<ServerCertificate> {
-    const stem = join(this.#dir, String(++this.#issued));
+    const serial = String(++this.#issued);
+    const stem = join(this.#dir, serial);
     const key = `${stem}.key`;
     const cert = `${stem}.crt`;
     const extensions = `${stem}.ext`;
@@ -45,7 +46,7 @@ export class Authority {
     await this.#openssl("req", "-new", "-key", key, "-out", `${stem}.csr`, ...subject);
     await this.#openssl(
       ...(["x509", "-req", "-in", `${stem}.csr`, "-out", cert, "-days", "2"] as const),
-      ...(["-CA", this.cert, "-CAkey", this.#key, "-CAcreateserial"] as const),
+      ...(["-CA", this.cert, "-CAkey", this.#key, "-set_serial", serial] as const),
       ...["-extfile", extensions],
     );
     return { key, cert };
