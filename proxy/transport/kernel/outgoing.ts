@@ -11,7 +11,7 @@ export const PIECES_MAX = 64;
 
 /** The block of a piece, or the number of its receive buffer. */
 type Place = SendBlock | number;
-type Piece = { readonly address: number; readonly length: number; readonly place: Place };
+type Piece = { readonly address: number; length: number; readonly place: Place };
 
 /** Asks the kernel to send. */
 export interface Sender {
@@ -45,6 +45,17 @@ export class Outgoing {
     }
   }
 
+  /** Adds these bytes to the last piece if they lie just behind it. Returns whether they do. */
+  extend(address: number, length: number, block: SendBlock): boolean {
+    const last = this.pieces > 1 ? this.#others?.at(-1) : undefined;
+    const end = last === undefined ? this.address + this.#length : last.address + last.length;
+    if (end !== address || (last?.place ?? this.#place) !== block) return false;
+    if (last === undefined) this.#length += length;
+    else last.length += length;
+    this.bytes += length;
+    return true;
+  }
+
   #begin(address: number, length: number, place: Place): void {
     this.address = address;
     this.#length = length;
@@ -57,18 +68,16 @@ export class Outgoing {
     const block = memory.reserve(size);
     this.#list = block;
     const at = block.end - size;
-    const view = new DataView(block.memory.bytes.buffer, at, size);
-    for (let offset = 0; offset < msghdr.size; offset += 4) view.setUint32(offset, 0, true);
-    setAddress(view, msghdr.iov, block.memory.address + at + msghdr.size);
-    view.setUint32(msghdr.iovLength, this.pieces, true);
-    let entry = msghdr.size;
-    const list = (address: number, length: number) => {
-      setAddress(view, entry + iovec.base, address);
-      setAddress(view, entry + iovec.length, length);
+    const { view } = block;
+    for (let offset = 0; offset < msghdr.size; offset += 4) view.setUint32(at + offset, 0, true);
+    let entry = at + msghdr.size;
+    setAddress(view, at + msghdr.iov, block.memory.address + entry);
+    view.setUint32(at + msghdr.iovLength, this.pieces, true);
+    setPiece(view, entry, this.address, this.#length);
+    for (const { address, length } of this.#others ?? []) {
       entry += iovec.size;
-    };
-    list(this.address, this.#length);
-    for (const { address, length } of this.#others ?? []) list(address, length);
+      setPiece(view, entry, address, length);
+    }
     return block.memory.address + at;
   }
 
@@ -89,6 +98,11 @@ export class Outgoing {
     this.address += left;
     this.#length -= left;
   }
+}
+
+function setPiece(view: DataView, at: number, address: number, length: number): void {
+  setAddress(view, at + iovec.base, address);
+  setAddress(view, at + iovec.length, length);
 }
 
 function setAddress(view: DataView, at: number, address: number): void {

@@ -9,6 +9,7 @@ export const SEND_BLOCK_SIZE = 64 * 1024;
 
 export class SendBlock {
   readonly memory: FixedMemory = fixedMemory(SEND_BLOCK_SIZE);
+  readonly view = new DataView(this.memory.bytes.buffer);
   /** The number of pieces that were not sent yet, plus one while pieces may be added. */
   uses = 1;
   /** The offset of the next piece. */

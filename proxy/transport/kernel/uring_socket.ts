@@ -115,7 +115,9 @@ export class UringSocket implements StreamSocket, Subject, Sender {
     }
     if (length > SEND_BLOCK_SIZE) return false;
     const block = memory.copy(bytes);
-    this.#add(block.memory.address + block.end - length, length, block);
+    const address = block.memory.address + block.end - length;
+    if (this.#next?.extend(address, length, block) === true) memory.release(block);
+    else this.#add(address, length, block);
     return true;
   }
 
