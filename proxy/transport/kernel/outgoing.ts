@@ -3,6 +3,7 @@
  * `SendMemory`, or still in the buffer into which it was received.
  */
 import { iovec, msghdr } from "./layout.ts";
+import { highHalf, lowHalf } from "./libc.ts";
 import type { ReceiveBuffers } from "./receive_buffers.ts";
 import type { SendBlock, SendMemory } from "./send_memory.ts";
 
@@ -106,6 +107,6 @@ function setPiece(view: DataView, at: number, address: number, length: number): 
 }
 
 function setAddress(view: DataView, at: number, address: number): void {
-  view.setUint32(at, address, true);
-  view.setUint32(at + 4, address / 2 ** 32, true);
+  view.setInt32(at, lowHalf(address), true);
+  view.setInt32(at + 4, highHalf(address), true);
 }
