@@ -95,7 +95,8 @@ export class Segment {
 
   /** Whether a node has received messages of a segment without its Sync. */
   get isOpen(): boolean {
-    return this.links.length > 0;
+    for (const link of this.#session.replies.links) if (link?.inSegment) return true;
+    return false;
   }
 
   /** Whether some nodes must still end the segment that a simple query has ended for the client. */
