@@ -60,6 +60,7 @@ export function allCases(idleClients: number): Case[] {
     connections({ ...plain, tls: true, auth: "scram-sha-256" }),
     ...modes.map((mode) => scripted("two reads", mode)),
     ...modes.map((mode) => scripted("transaction", mode)),
+    ...modes.map((mode) => scripted("program", mode)),
     ...cacheCases(),
     ...modes.map((mode) => sharing(mode, 1000)),
     ...(["reset", "discard", "search_path", "set_config"] as const).map((name) =>
@@ -136,14 +137,24 @@ SELECT sum(abalance) FROM pgbench_accounts WHERE aid = ANY (ARRAY(SELECT generat
   await runPgbench(contender, { ...context, seconds }, setting, what);
 }
 
+/** Statements as an object-relational mapper writes them. Each number gives another kind. */
+const mappedRead = (kind: number) =>
+  `SELECT "a"."aid", "a"."bid", "a"."abalance" AS "c${kind}" FROM "pgbench_accounts" "a" WHERE "a"."aid" = :aid ORDER BY "a"."aid" LIMIT 21;\n`;
+const mappedWrite = (kind: number) =>
+  `UPDATE "pgbench_accounts" AS "u${kind}" SET "abalance" = "abalance" + 1 WHERE "aid" = :aid;\n`;
+
 /** The scripts of pgbench, by the names of their cases. */
 const scripts = {
   "two reads": `SELECT abalance FROM pgbench_accounts WHERE aid = :aid;
 SELECT bid FROM pgbench_accounts WHERE aid = :aid;`,
-  // A client has more kinds of statements than are relayed.
   "many reads": Array.from({ length: 150 }, (_, at) =>
     read.replace("abalance", `abalance AS a${at}`),
   ).join(""),
+  // A program with a hundred statements: mostly reads, some writes, and some transactions.
+  program: Array.from({ length: 80 }, (_, at) => {
+    if (at % 8 === 0) return `BEGIN;\n${mappedRead(at)}${mappedWrite(at)}COMMIT;\n`;
+    return at % 16 === 3 ? mappedWrite(at) : mappedRead(at);
+  }).join(""),
   transaction: `BEGIN;
 SELECT abalance FROM pgbench_accounts WHERE aid = :aid;
 UPDATE pgbench_accounts SET abalance = abalance + 1 WHERE aid = :aid;

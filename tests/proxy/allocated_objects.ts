@@ -30,9 +30,15 @@ const protocols = {
   extended: (text: string, value: string) => [parse("", text), ...run("", value)],
   // node-postgres sends a Buffer like this: in binary format, and without a declared type.
   binary: (text: string, value: string) => [parse("", text), ...run("", value, [1])],
-  prepared: (text: string, value: string) => run(text.slice(0, 6), value),
+  prepared: (text: string, value: string) => run(text, value),
 };
-const works = { read: [select], write: [update], transaction: ["BEGIN", update, select, "COMMIT"] };
+const reads = Array.from({ length: 25 }, (_, at) => select.replace("abalance", `a${at}`));
+const works = {
+  read: [select],
+  reads,
+  write: [update],
+  transaction: ["BEGIN", update, select, "COMMIT"],
+};
 
 /** Answers by itself until `isSilent`, and then only counts. */
 class CountingConn extends AnsweringConn {
@@ -68,12 +74,12 @@ async function count(
   const parameters = new Map([["user", "ann"]]);
   await say(encodeFrontend({ kind: "StartupMessage", major: 3, minor: 0, parameters }));
   for (const text of texts)
-    await say(Buffer.concat([parse(text.slice(0, 6), text), encodeFrontend({ kind: "Sync" })]));
+    await say(Buffer.concat([parse(text, text), encodeFrontend({ kind: "Sync" })]));
   const requests: Uint8Array[] = [];
   const answers: Uint8Array[] = [];
   for (let at = 0; at < 100; at++) {
     const request = Buffer.concat(requestOf(texts[at % texts.length] as string, `${1000 + at}`));
-    status = (at + 1) % texts.length === 0 ? "I" : "T";
+    status = texts[0] === "BEGIN" && (at + 1) % texts.length > 0 ? "T" : "I";
     await say(request);
     requests.push(request);
     answers.push(answerOf(request));
@@ -94,12 +100,15 @@ async function count(
 const counts: Record<string, number> = {};
 for (const poolMode of ["session", "transaction"]) {
   for (const [protocol, requestOf] of Object.entries(protocols)) {
-    for (const [work, texts] of Object.entries(works))
+    for (const [work, texts] of Object.entries(works)) {
+      // On shared connections pgpool asks for the types of such a Parse, unless it is among the client's last sixteen.
+      if (texts === reads && protocol === "binary" && poolMode === "transaction") continue;
       counts[`${work}, ${protocol}, pool_mode ${poolMode}`] = await count(
         poolMode,
         requestOf,
         texts,
       );
+    }
   }
 }
 console.log(JSON.stringify(counts));

@@ -9,6 +9,6 @@ test("a request that the session has seen before allocates no object", async () 
   const env = { ...process.env, BUN_JSC_useGC: "0", BUN_JSC_useDFGJIT: "0" };
   const script = join(import.meta.dirname, "allocated_objects.ts");
   const counts = Object.entries(await Bun.$`${process.execPath} ${script}`.env(env).json());
-  expect(counts).toHaveLength(24);
+  expect(counts).toHaveLength(31);
   expect(counts.filter(([, objects]) => !(Number(objects) < OF_COUNTING))).toEqual([]);
 });
