@@ -143,5 +143,5 @@ test("a driver's first Parse of a read leaves the routes of other reads known", 
     stage.say(bytes);
     stage.settle();
   }
-  expect(stage.router.groundsOf(stage.router.facts("SELECT 1"))).toBeDefined();
+  expect(stage.router.plain.groundsOf(stage.router.facts("SELECT 1"))).toBeDefined();
 });

@@ -76,7 +76,7 @@ export class KeptAnswers {
     if (facts.statement.kind !== "select" || !cache.isCurrent(statement)) return "usual";
     const isQuiet = this.isQuietFor(facts);
     const route = isQuiet
-      ? router.decidePlain(facts, sql, "extended")
+      ? router.plain.decide(facts, sql, "extended")
       : router.decide(facts, sql, "extended");
     if (route.kind === "ask") {
       this.#extended.questions.first(route, "extended", takesSnapshot(facts, "Parse"));

@@ -54,7 +54,7 @@ export class RepeatedHits {
       if (!cache.isCurrent(statement)) return false;
       if (statement.identity !== known.identity) return false;
     }
-    const node = router.knownNode(facts);
+    const node = router.plain.knownNode(facts);
     const answer = node === undefined ? undefined : cache.again(known, node);
     if (answer === undefined) return false;
     if (name === undefined) statements.delete("");

@@ -166,7 +166,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   forgetRequests(): void {
     this.#session.relayed = undefined;
     this.#extended.plain.forget();
-    this.router.forgetOwnRoutes();
+    this.router.plain.forgetOwn();
     this.replies.forgetSpares();
   }
 

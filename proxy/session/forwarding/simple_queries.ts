@@ -111,7 +111,7 @@ export class SimpleQueries {
     if (joined === "wait") return session.waitDrained();
     const isQuiet = cache?.keepsResults === true && this.#kept?.isQuietFor(facts) === true;
     const route = isQuiet
-      ? router.decidePlain(facts, sql, "simple")
+      ? router.plain.decide(facts, sql, "simple")
       : router.decide(facts, sql, "simple");
     if (route.kind === "ask") {
       return questions.first(route, "simple", takesSnapshot(facts, "Execute"));

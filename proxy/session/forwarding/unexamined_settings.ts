@@ -31,6 +31,6 @@ export class UnexaminedSettings {
     this.#missedBy.clear();
     if (this.#router.session.choices === this.#choices) return;
     this.#router.session.loadBalanceNode = undefined;
-    this.#router.forgetOwnRoutes();
+    this.#router.plain.forgetOwn();
   }
 }

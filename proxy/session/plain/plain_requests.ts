@@ -151,7 +151,7 @@ export class PlainRequests implements RequestSender {
     unit: PlainRequest["unit"],
   ): PlainRequest {
     const next = changesNothing(facts, stage) ? OUTSIDE : undefined;
-    const grounds = stage === OUTSIDE ? undefined : this.#session.router.currentGrounds;
+    const grounds = stage === OUTSIDE ? undefined : this.#session.router.plain.currentGrounds;
     return { sql, facts, link, why: this.#why, unit, stage, next, grounds };
   }
 
@@ -352,7 +352,7 @@ export class PlainRequests implements RequestSender {
   /** The one node for the statement; "usual" when there are several, or when that node lacks the transaction. */
   #decide(facts: StatementFacts, sql: string, protocol: Protocol): NodeLink | "asks" | "usual" {
     const { router, nodes, nodeTransactions, primaryLink } = this.#session;
-    const route = router.decidePlain(facts, sql, protocol);
+    const route = router.plain.decide(facts, sql, protocol);
     if (route.kind === "ask") {
       // A second decision would see that the question was just sent.
       this.#questions.first(route, protocol, true);

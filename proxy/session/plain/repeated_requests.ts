@@ -75,7 +75,7 @@ export class RepeatedRequests implements RelayHost {
     if (isFirst || seesEachRequest(session)) return;
     // Only whole transactions are relayed, so their BEGIN must be known.
     if (stage !== OUTSIDE && this.#relay?.routes.beginTransactions !== true) return;
-    const grounds = stage === OUTSIDE ? session.router.groundsOf(facts) : request.grounds;
+    const grounds = stage === OUTSIDE ? session.router.plain.groundsOf(facts) : request.grounds;
     const known = grounds && (common ?? this.#bindOf(request, bytes));
     if (grounds !== undefined && known !== undefined) {
       if (next === undefined) this.#unanswered = { request, known, grounds };
@@ -105,7 +105,7 @@ export class RepeatedRequests implements RelayHost {
     if (!nodes.areShared || link.connection !== "sound" || !stream.isReadingLast) return false;
     if (stage !== OUTSIDE || next !== OUTSIDE) return false;
     if (cache !== undefined || seesEachRequest(this.#session)) return false;
-    const grounds = router.groundsOf(facts);
+    const grounds = router.plain.groundsOf(facts);
     const known = grounds && (this.#commonOf(request, bytes) ?? this.#bindOf(request, bytes));
     if (grounds === undefined || known === undefined) return false;
     const relay = this.#ownRelay;
@@ -175,9 +175,9 @@ export class RepeatedRequests implements RelayHost {
     if (!known.isMeantIn(router.encoding)) return undefined;
     // `ClientParses` may have to ask for the types of the parameters.
     if (parse && ports.statements && !isBoundAsText(bytes, 0, parse.length)) return undefined;
-    const route = router.decideToRemember(facts, known.messages ? "extended" : "simple");
+    const route = router.plain.decideToRemember(facts, known.messages ? "extended" : "simple");
     const link = route?.nodes.length === 1 ? replies.links[route.main] : undefined;
-    const grounds = router.groundsOf(facts);
+    const grounds = router.plain.groundsOf(facts);
     if (route === undefined || link === undefined || grounds === undefined) return undefined;
     const decision = { link, why: route.why, stage: OUTSIDE, next: OUTSIDE, grounds };
     return this.#relay?.routes.keep(known, decision);
@@ -195,8 +195,8 @@ export class RepeatedRequests implements RelayHost {
     if (replies.links[link.id] !== link || link.connection !== "sound") return false;
     if (!this.#sender.mayRepeat(known.facts, stage) || !this.mayBind(known, route)) return false;
     // The BEGIN has gone to the primary alone, so routing sends all plain statements there.
-    if (stage !== OUTSIDE) return link === primaryLink && grounds === router.currentGrounds;
-    return router.mayRouteAgain(known.facts, link.id, grounds);
+    if (stage !== OUTSIDE) return link === primaryLink && grounds === router.plain.currentGrounds;
+    return router.plain.mayRouteAgain(known.facts, link.id, grounds);
   }
 
   mayBind({ named }: KnownRequest, { link }: RelayedRoute): boolean {

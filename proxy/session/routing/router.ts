@@ -6,7 +6,6 @@ import { type ClusterState, type NodeId, roleOf } from "../../../core/cluster/st
 import type { Log, Random } from "../../../core/ports.ts";
 import { ownSet } from "../../../core/shared_empty.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { showsPrepared } from "../../../core/sql/session_objects.ts";
 import { discardsAll } from "../../../core/sql/statement.ts";
 import { isChained } from "../../../core/sql/transaction_end.ts";
 import type { TransactionStatus } from "../../../core/wire/backend.ts";
@@ -22,7 +21,7 @@ import { previewRoute, type RoutePreview } from "../../routing/preview.ts";
 import { endRan } from "../../routing/ran_functions.ts";
 import type { RecentlyWritten } from "../../routing/recently_written.ts";
 import { decideRoute, type Protocol } from "../../routing/route.ts";
-import type { NodesRoute, Route } from "../../routing/routes.ts";
+import type { Route } from "../../routing/routes.ts";
 import type { RoutingRules } from "../../routing/rules.ts";
 import {
   forgetsWrites,
@@ -40,15 +39,8 @@ import { mayFollowFailure } from "../transaction_ends.ts";
 import { CatalogQuestions } from "./catalog_questions.ts";
 import { ClientTexts } from "./client_texts.ts";
 import { NodeTexts } from "./node_texts.ts";
-import {
-  areCurrent,
-  type FirstRoutes,
-  isSteady,
-  RememberedRoutes,
-  ROUTE_LIFE_MS,
-  type RouteGrounds,
-  type RoutingFacts,
-} from "./remembered_routes.ts";
+import { PlainRoutes } from "./plain_routes.ts";
+import type { FirstRoutes } from "./remembered_routes.ts";
 import { logChoice, logNotBalanced } from "./route_log.ts";
 import { routeOfPid, routeOfTakenName } from "./routes_ahead.ts";
 import { SessionCluster } from "./session_cluster.ts";
@@ -86,6 +78,7 @@ export class SessionRouter extends ClientTexts {
   readonly #writes: RecentlyWritten;
   readonly #cluster: SessionCluster;
   readonly questions: CatalogQuestions;
+  readonly plain: PlainRoutes;
   /** The texts of statements for several nodes, in native replication. */
   get texts(): NodeTexts {
     this.#texts ??= new NodeTexts({
@@ -142,8 +135,7 @@ export class SessionRouter extends ClientTexts {
       isLikeOthers && loadBalanceNode !== undefined
         ? firstRoutes?.of(options.database, loadBalanceNode)
         : undefined;
-    this.#remembered = common ?? new RememberedRoutes();
-    this.#remembersAlone = common === undefined;
+    this.plain = new PlainRoutes(this, options.engine, common);
   }
 
   /** Undefined while `read_consistency` is `eventual`. */
@@ -151,7 +143,7 @@ export class SessionRouter extends ClientTexts {
 
   /** Sets the client's own rules after PGPOOL SET; undefined for the common ones. */
   useRules(rules: RoutingRules | undefined): void {
-    this.#forgetRoutes();
+    this.plain.forget();
     this.#ownRules = rules;
   }
   #ownRules: RoutingRules | undefined;
@@ -166,7 +158,7 @@ export class SessionRouter extends ClientTexts {
 
   /** The session must be between two transactions, and the node must have its settings. */
   moveReads(node: NodeId): void {
-    this.#forgetRoutes();
+    this.plain.forget();
     this.session.loadBalanceNode = node;
     logChoice(this.#log, node);
   }
@@ -196,6 +188,16 @@ export class SessionRouter extends ClientTexts {
   /** The node for writes in the last decision. There is one also while `primary` is not known. */
   get routedPrimary(): NodeId {
     return primaryOf(this.#cluster.state);
+  }
+
+  /** Whether the last decision has used the latest state of the cluster. */
+  get hasFollowedCluster(): boolean {
+    return this.#cluster.state === this.#engine.state;
+  }
+
+  /** Whether `decide` may write to the log. */
+  get logsDecisions(): boolean {
+    return this.#log?.enabled("DEBUG1") === true;
   }
 
   /** The session has moved to that primary. During the next failover its routes must not name the earlier one. */
@@ -231,7 +233,7 @@ export class SessionRouter extends ClientTexts {
     const route =
       this.#ahead(facts, protocol) ?? decideRoute(facts, sql, protocol, this.session, view);
     if (this.session.choices !== choices) {
-      this.#forgetRoutes();
+      this.plain.forget();
       logChoice(this.#log, this.session.loadBalanceNode);
     }
     if (
@@ -244,7 +246,7 @@ export class SessionRouter extends ClientTexts {
       // The function may also be called by a view, of which the text of the statement shows nothing.
       if (route.why === "writing_function") {
         this.catalog.noteTemporaries("created");
-        this.#forgetRoutes();
+        this.plain.forget();
       }
       if (this.#log?.enabled("DEBUG1"))
         logNotBalanced(this.#log, route, facts, this.#writes, this.#engine.shown?.(sql) ?? sql);
@@ -254,7 +256,7 @@ export class SessionRouter extends ClientTexts {
       this.catalog.doubtTemporaries();
     if (route.kind !== "ask") this.questions.decided();
     // The answer may hold until the next write, which must therefore not be relayed.
-    else if (route.questions.some(({ kind }) => kind === "temporary")) this.#forgetRoutes();
+    else if (route.questions.some(({ kind }) => kind === "temporary")) this.plain.forget();
     return route;
   }
 
@@ -281,121 +283,6 @@ export class SessionRouter extends ClientTexts {
   get isInPlainTransaction(): boolean {
     const { status, failed, begunOn } = this.session;
     return status === "T" && !failed && begunOn !== "primary" && !this.rules.statementLevel;
-  }
-
-  /** What the routes of plain statements depend on; undefined when none may be remembered. */
-  get #grounds(): RoutingFacts | undefined {
-    const { state: cluster } = this.#engine;
-    const rules = this.rules;
-    if (cluster !== this.#cluster.state || !isSteady(rules)) return undefined;
-    if (this.freshness?.alwaysAsks) return undefined;
-    const { database } = this.catalog;
-    return { cluster, rules, generation: database.generation, engine: this.#engine, database };
-  }
-
-  /** Like `decide`, for a plain statement. Its route is remembered outside of a transaction. */
-  decidePlain(facts: StatementFacts, sql: string, protocol: Protocol): Route {
-    if (this.session.status !== "I") return this.#decideInTransaction(facts, sql, protocol);
-    const grounds = this.#grounds;
-    if (grounds === undefined) return this.decide(facts, sql, protocol);
-    const now = this.#engine.relcache.clock();
-    const known = this.#remembered.find(facts, grounds, now);
-    if (known !== undefined) {
-      const shown = this.#isShown(facts, known);
-      if (shown === "shown") return known;
-      if (shown !== "missing") return { kind: "ask", questions: [], freshness: shown };
-    }
-    this.catalog.takeExpiry();
-    const route = this.decide(facts, sql, protocol);
-    if (known === undefined && route.kind === "nodes" && this.#isUsual(route)) {
-      if (!this.questions.areOpen && !showsPrepared(facts.readTables))
-        this.#remembered.keep(
-          facts,
-          route,
-          grounds,
-          Math.min(now + ROUTE_LIFE_MS, this.catalog.takeExpiry()),
-        );
-    }
-    return route;
-  }
-
-  /**
-   * Like `decidePlain`, outside of a transaction and without `freshness`. The caller may only use a remembered route,
-   * and otherwise decides again. So nothing is decided where none can be remembered, or the log would get two lines.
-   */
-  decideToRemember(facts: StatementFacts, protocol: Protocol): NodesRoute | undefined {
-    if (this.#grounds === undefined || this.#log?.enabled("DEBUG1")) return undefined;
-    const route = this.decidePlain(facts, "", protocol); // no rule reads the text while routes are remembered
-    return route.kind === "nodes" ? route : undefined;
-  }
-
-  /** The statement may be decided again before it is sent. So only `notePlainSent` records its snapshot. */
-  #decideInTransaction(facts: StatementFacts, sql: string, protocol: Protocol): Route {
-    const { snapshotNode } = this.session;
-    const route = this.decide(facts, sql, protocol);
-    this.session.snapshotNode = snapshotNode;
-    return route;
-  }
-
-  /** The node to which `decidePlain` would send such a statement again; undefined when it would decide or ask. */
-  knownNode(facts: StatementFacts): NodeId | undefined {
-    const grounds = this.#grounds;
-    if (grounds === undefined) return undefined;
-    const known = this.#remembered.find(facts, grounds, this.#engine.relcache.clock());
-    const node = known?.nodes.length === 1 ? known.nodes[0] : undefined;
-    if (node === undefined || this.freshness?.shows(facts, node) === false) return undefined;
-    return node;
-  }
-
-  /** Whether `decidePlain` would send such a statement to this node again, as it has done on these grounds. */
-  mayRouteAgain(facts: StatementFacts, node: NodeId, grounds: RouteGrounds): boolean {
-    const present = this.#grounds;
-    if (present === undefined || grounds !== this.#remembered.grounds) return false;
-    const isCurrent = this.#remembered.holdFor(present, this.#engine.relcache.clock());
-    return isCurrent && this.freshness?.shows(facts, node) !== false;
-  }
-
-  /** What all remembered routes depend on. It is another object after each change. */
-  get currentGrounds(): RouteGrounds | undefined {
-    const { grounds } = this.#remembered;
-    return grounds !== undefined && areCurrent(grounds) ? grounds : undefined;
-  }
-
-  /** What the remembered route of such a statement depends on; undefined when it is decided anew each time. */
-  groundsOf(facts: StatementFacts): RouteGrounds | undefined {
-    return this.#remembered.groundsOf(facts);
-  }
-
-  /**
-   * Whether the next read of this kind may go to the same node, if that has all changes that the read must
-   * see.
-   */
-  #isUsual({ notBalanced, why, nodes }: NodesRoute): boolean {
-    if (this.freshness === undefined) return notBalanced === undefined;
-    return why === "load_balanced" && nodes[0] !== this.#cluster.state.primary;
-  }
-
-  #isShown(facts: StatementFacts, { nodes: [node] }: NodesRoute): ReturnType<Freshness["of"]> {
-    if (this.freshness === undefined || node === undefined) return "shown";
-    return this.freshness.of(facts, node);
-  }
-  /** At first the common ones of all new sessions. */
-  #remembered: RememberedRoutes;
-  #remembersAlone = false;
-
-  /** Frees the routes that no other session shares. */
-  forgetOwnRoutes(): void {
-    if (this.#remembersAlone) this.#remembered.forget();
-  }
-
-  /** The state of this session has changed. */
-  #forgetRoutes(): void {
-    if (this.#remembersAlone) {
-      this.#remembered.forget();
-      return;
-    }
-    this.#remembersAlone = true;
-    this.#remembered = new RememberedRoutes();
   }
 
   readonly #log: Log | undefined;
@@ -450,7 +337,7 @@ export class SessionRouter extends ClientTexts {
   requests: RoutedRequests | undefined;
 
   acceptAnyNode(): void {
-    this.#forgetRoutes();
+    this.plain.forget();
     this.#cluster.acceptAnyNode();
   }
 
@@ -470,7 +357,7 @@ export class SessionRouter extends ClientTexts {
   noteSent(facts: StatementFacts): void {
     const mayCreate = mayCreateTemporary(facts);
     if ((mayCreate && !this.catalog.temporariesPossible) || this.#mayChangeRoutes(facts))
-      this.#forgetRoutes();
+      this.plain.forget();
     if (mayCreate) this.catalog.noteTemporaries("created");
     else if (discardsAll(facts.statement)) this.catalog.noteTemporaries("discarded");
     this.questions.noteSent(facts, this.statements);
@@ -493,13 +380,13 @@ export class SessionRouter extends ClientTexts {
   }
 
   noteOver(): void {
-    if (this.session.failed || this.session.begunOn !== "none") this.#forgetRoutes();
+    if (this.session.failed || this.session.begunOn !== "none") this.plain.forget();
     this.session.noteOver();
     if (this.session.ran.size > 0) endRan(this.session);
   }
 
   noteDone(facts: StatementFacts, nodes: readonly NodeId[]): void {
-    if (this.#mayChangeRoutes(facts)) this.#forgetRoutes();
+    if (this.#mayChangeRoutes(facts)) this.plain.forget();
     const rules = this.rules;
     const { failed } = this.session;
     this.statements.sqlDone(facts, nodes, this.catalog, this.#texts?.rewritten);
@@ -511,7 +398,7 @@ export class SessionRouter extends ClientTexts {
 
   /** The text has failed, but what it did before may last. */
   noteDoneInPart(facts: StatementFacts): void {
-    this.#forgetRoutes();
+    this.plain.forget();
     notePartialSuccess(this.session, facts, this.rules, this.catalog);
     if (this.rules.tracksWrites) this.#noteCommitted(facts, false);
     this.catalog.noteRedefinitions(facts, this.session.hasBegun);
@@ -528,18 +415,18 @@ export class SessionRouter extends ClientTexts {
   noteSettingsFollow(): void {
     const { setOnPrimary, ran } = this.session;
     if (setOnPrimary !== "session" && ran.size === 0) return;
-    this.#forgetRoutes();
+    this.plain.forget();
     if (setOnPrimary === "session") this.session.setOnPrimary = "nothing";
     ran.clear();
   }
 
   noteError(where: FailurePlace, inTransaction: boolean): void {
-    this.#forgetRoutes();
+    this.plain.forget();
     this.session.noteError(where, inTransaction);
   }
 
   lost(node: NodeId): void {
-    this.#forgetRoutes();
+    this.plain.forget();
     this.#leaveOut(node);
     if (this.session.loadBalanceNode === node) this.session.loadBalanceNode = undefined;
   }
@@ -551,7 +438,7 @@ export class SessionRouter extends ClientTexts {
 
   /** The session has a new connection to a node whose connection was lost. */
   regained(node: NodeId): void {
-    this.#forgetRoutes();
+    this.plain.forget();
     this.session.lostNodes.delete(node);
     this.statements.reconnected(node);
   }

@@ -86,7 +86,7 @@ test("new sessions share the routes of simple reads until their state changes", 
   const asking = new Asking(new FirstRoutes());
   const sql = "SELECT * FROM a";
   const [first, second, third] = [asking.session(), asking.session(), asking.session()];
-  const route = (router: SessionRouter) => router.decidePlain(router.facts(sql), sql, "simple");
+  const route = (router: SessionRouter) => router.plain.decide(router.facts(sql), sql, "simple");
   expect(route(first).kind).toBe("ask");
   asking.run(first, sql);
   const known = route(first);
@@ -95,7 +95,7 @@ test("new sessions share the routes of simple reads until their state changes", 
   // A driver's first Parse of a read is handled message by message.
   second.noteSent(second.facts(sql));
   second.noteDone(second.facts(sql), [nodeId(1)]);
-  expect(second.knownNode(second.facts(sql))).toBe(nodeId(1));
+  expect(second.plain.knownNode(second.facts(sql))).toBe(nodeId(1));
   const setting = "SET work_mem = '1MB'; SELECT nextval('s')";
   second.noteSent(second.facts(setting));
   second.noteDone(second.facts(setting), [nodeId(0)]);
@@ -135,7 +135,7 @@ test("behind a view whose function may have created a table, a remembered read i
   const router = new Asking().session();
   const decided = (sql: string, answer: string): string => {
     const facts = router.facts(sql);
-    let route = router.decidePlain(facts, sql, "simple");
+    let route = router.plain.decide(facts, sql, "simple");
     while (route.kind === "ask") {
       const { questions } = route;
       router.questions.sqlOf(questions);
@@ -170,7 +170,7 @@ test("strict: a read that the standby lacks goes to the primary, though the last
   /** `lag` is what the standby has not replayed. */
   const decided = (lag: bigint): string => {
     for (let questions = 0; questions < 20; questions++) {
-      const route = router.decidePlain(facts, sql, "simple");
+      const route = router.plain.decide(facts, sql, "simple");
       if (route.kind !== "ask") return route.kind === "nodes" ? route.why : route.kind;
       const { freshness } = route;
       if (freshness === undefined) {
@@ -198,12 +198,12 @@ test("a route ends when a fact from the catalogs expires on which it was decided
   const asking = new Asking(undefined, relcache);
   const router = asking.session();
   const sql = "SELECT * FROM a";
-  const decided = () => router.decidePlain(router.facts(sql), sql, "simple").kind;
+  const decided = () => router.plain.decide(router.facts(sql), sql, "simple").kind;
   asking.run(router, sql);
   now = 1500;
   expect(decided()).toBe("nodes");
   now = 1999;
-  expect(router.knownNode(router.facts(sql))).toBe(nodeId(1));
+  expect(router.plain.knownNode(router.facts(sql))).toBe(nodeId(1));
   now = 2000;
   expect(decided()).toBe("ask");
 });
