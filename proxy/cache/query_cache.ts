@@ -72,6 +72,7 @@ export class QueryCache {
   readonly #expireMs: number;
   readonly #naturesMax: number;
   #mindsFreshness = false;
+  readonly #isStrict: boolean;
   readonly resultMax: number;
   /** False when it only records changes, for `read_consistency`. */
   readonly keepsResults: boolean;
@@ -105,8 +106,9 @@ export class QueryCache {
     this.#countMax = params.memqcache_max_num_cache;
     this.#expireMs = params.memqcache_expire * 1000;
     this.resultMax = params.memqcache_maxcache;
+    this.#isStrict = params.read_consistency === "strict";
     // Writes that did not come through pgpool are unknown here.
-    this.keepsResults = params.memory_cache_enabled && params.read_consistency !== "strict";
+    this.keepsResults = params.memory_cache_enabled && !this.#isStrict;
     this.#naturesMax = Math.max(NATURES_MIN, params.relcache_size);
     this.store = new ResultStore({ bytesMax: this.#bytesMax, countMax: this.#countMax });
     this.versions = new TableVersions(this.store);
@@ -260,7 +262,9 @@ export class QueryCache {
 
   /** The connection of a writer was lost or closed, and it is unknown whether it has committed. */
   abandon(database: CachedDatabase, flux: Flux, counted: readonly Versioned[], pid: number): void {
-    this.#orphans = [...this.#orphans, { database, flux, pid, counted }];
+    // Strict reads ask the servers for commits, so only other pgpools may have to wait for this writer.
+    if (this.#isStrict && counted.length === 0) this.versions.endFlux(database, flux);
+    else this.#orphans = [...this.#orphans, { database, flux, pid, counted }];
   }
 
   /**

@@ -62,7 +62,10 @@ export class StrictReads implements Freshness {
     this.#lacking = this.#wanted;
     if (!tellsPosition(node)) return "missing";
     if (!standbys.knows(this.#wanted)) {
-      return { questions: [{ kind: "position" }], node: undefined };
+      // Other pgpools on the same memcached store no results of a lost writer's tables until its process has ended.
+      const pids = this.#cache.orphans();
+      const aboutWriters = pids === undefined ? [] : [{ kind: "processes", pids } as const];
+      return { questions: [{ kind: "position" }, ...aboutWriters], node: undefined };
     }
     if (this.#hasAsked === this.#wanted) return "missing";
     if (this.#session.mayAsk()) this.#hasAsked = this.#wanted;

@@ -11,7 +11,8 @@ const node = nodeId(1);
 const read = parser.facts("SELECT * FROM a");
 
 function scene(more = {}) {
-  const cache = new QueryCache({ params: cacheParams, clock: () => 0 });
+  const params = { ...cacheParams, read_consistency: "strict" } as const;
+  const cache = new QueryCache({ params, clock: () => 0 });
   const connection = {};
   const reads = new StrictReads(cache, {
     openSince: () => cache.standbys.since(connection),
@@ -22,7 +23,7 @@ function scene(more = {}) {
     keepsSnapshot: () => false,
     ...more,
   });
-  return { reads, standbys: cache.standbys, versions: cache.versions };
+  return { reads, cache, standbys: cache.standbys, versions: cache.versions };
 }
 
 const position: FreshnessQuestions = { questions: [{ kind: "position" }], node: undefined };
@@ -82,4 +83,21 @@ test("what reads nothing asks nothing, and what was written is read where it is"
   const uncommitted = () => ({ kind: "tables", names: ["b"] });
   const { reads } = scene({ uncommitted });
   expect([reads.of(read, node), reads.showsInstead(nodeId(2))]).toEqual(["missing", false]);
+});
+
+test("no record stays of a writer that has vanished", () => {
+  const { cache, versions } = scene();
+  const database = versions.database("db");
+  cache.abandon(database, versions.beginFlux(database, { kind: "all" }), [], 7);
+  expect([cache.orphans(), versions.isQuiet]).toEqual([undefined, true]);
+});
+
+test("a vanished writer that other pgpools know of is looked for together with the position", () => {
+  const { reads, cache, versions } = scene();
+  const database = versions.database("db");
+  cache.abandon(database, versions.beginFlux(database, { kind: "all" }), [database], 7);
+  expect(reads.of(read, node)).toEqual({
+    questions: [{ kind: "position" }, { kind: "processes", pids: [7] }],
+    node: undefined,
+  });
 });
