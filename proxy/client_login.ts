@@ -2,21 +2,20 @@
  * A client from its connection until its session begins, or it is refused. It waits for its turn, proves who
  * it is, and gets connections to the servers.
  */
-import { BackendRefused } from "../core/auth/client.ts";
 import type { LoginAttempt } from "../core/auth/failed_logins.ts";
 import { mainNode, primaryOrMain } from "../core/cluster/state.ts";
 import { sharesConnections } from "../core/config/pool_modes.ts";
 import { poolModeOf } from "../core/config/schema.ts";
-import { NotAccepting, PgpoolError, TooManyClients } from "../core/errors.ts";
+import { NotAccepting, TooManyClients } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
-import { toErrorResponse } from "../core/wire/backend.ts";
-import { ForeignPacket, loginBodySizeMax } from "../core/wire/frame.ts";
-import { Channel, ChannelClosed, HandshakeFailed } from "./channel.ts";
+import { loginBodySizeMax } from "../core/wire/frame.ts";
+import { Channel, ChannelClosed } from "./channel.ts";
 import { Client, type ClientServices } from "./client.ts";
-import { ClientSource, fromWhom, logConnection, logError } from "./client_log.ts";
+import { ClientSource, fromWhom, logConnection } from "./client_log.ts";
 import { isForConsole, serveConsole } from "./console.ts";
 import type { LoginServices } from "./engine_services.ts";
 import { originOf } from "./login_delays.ts";
+import { sendAway, sqlstateOf } from "./login_refusal.ts";
 import { leaveDescriptor } from "./own_lack.ts";
 import type { BackendSet } from "./pool.ts";
 import type { SharedAccess, SharedMode } from "./pooling/client_leases.ts";
@@ -25,7 +24,6 @@ import type { UserPools } from "./pooling/user_pools.ts";
 import { awaitPrimary, withPrimary } from "./primary_search.ts";
 import { type Ready, readyFor, sharedAccessFor } from "./prompt_login.ts";
 import { beginLogIn, openSet } from "./server_logins.ts";
-import { internalError } from "./session/guarded.ts";
 import {
   firstRequest,
   isSslRequest,
@@ -37,7 +35,7 @@ import {
 import { allNodesDown } from "./session_start.ts";
 import type { Slot } from "./slots.ts";
 import { add, TRAFFIC } from "./sums.ts";
-import { type Conn, type ConnHandler, deaf, type PeerAddress } from "./transport/conn.ts";
+import type { Conn, ConnHandler, PeerAddress } from "./transport/conn.ts";
 
 /** The engine's list of clients (`Clients`). */
 interface ClientList {
@@ -473,32 +471,13 @@ export class ClientLogin implements ConnHandler {
   #refuse(thrown: unknown): void {
     try {
       this.#endAttempt(sqlstateOf(thrown));
-      this.#tell(thrown);
+      // When a wait has failed because it was aborted, the client gets the reason for that.
+      const { aborted, reason } = this.#abort.signal;
+      const error: unknown = aborted && !(thrown instanceof ChannelClosed) ? reason : thrown;
+      sendAway(this.#engine, this, error, this.#log);
     } finally {
       this.#release();
     }
-  }
-
-  #tell(thrown: unknown): void {
-    const { conn } = this;
-    // The waiting failed because it was aborted. The reason for that is the error to report.
-    const { aborted, reason } = this.#abort.signal;
-    const error: unknown = aborted && !(thrown instanceof ChannelClosed) ? reason : thrown;
-    const from = fromWhom(this.peer, this.request);
-    if (error instanceof ChannelClosed) {
-      if (error instanceof HandshakeFailed) {
-        const message = `could not accept SSL connection${from}`;
-        this.#log.write("LOG", message, { detail: error.message });
-      }
-      conn.destroy();
-      return;
-    }
-    logError(this.#log, error, from);
-    this.#engine.login.serverPasswords?.forget(this.request?.user);
-    this.#engine.counters.refused(sqlstateOf(error));
-    conn.handler = deaf;
-    if (!(error instanceof ForeignPacket)) conn.send(answerTo(error));
-    conn.end();
   }
 
   /** Releases everything that the client has used, however far it came. */
@@ -510,13 +489,3 @@ export class ClientLogin implements ConnHandler {
 }
 
 const onlyReservedLeft = () => new TooManyClients("Sorry, too many clients already");
-
-function answerTo(error: unknown): Uint8Array {
-  if (error instanceof BackendRefused) return error.response;
-  return error instanceof PgpoolError ? toErrorResponse(error) : internalError;
-}
-
-function sqlstateOf(error: unknown): string {
-  if (error instanceof BackendRefused) return error.code ?? "XX000";
-  return error instanceof PgpoolError ? error.sqlstate : "XX000";
-}
