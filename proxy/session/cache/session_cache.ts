@@ -35,9 +35,9 @@ import type { Protocol } from "../../routing/route.ts";
 import type { DueResponse, NodeLink } from "../due_response.ts";
 import type { Prepared } from "../statements/statements.ts";
 import { commitOf } from "../transaction_ends.ts";
-import { keepable } from "./answer_frames.ts";
 import { type Asker, CacheKnowledge } from "./cache_knowledge.ts";
 import { CommitPosition } from "./commit_position.ts";
+import { RecordedAnswer } from "./recorded_answer.ts";
 import { type CachedSession, SessionChanges } from "./session_changes.ts";
 
 /** The facts that a session's cache needs. */
@@ -73,18 +73,6 @@ type Fetch = { readonly key: string; answer: Fetched | undefined };
 /** The stored answer: a result in this process, or bytes from the shared memory. */
 export type Found = Pick<KeptResult, "bytes">;
 
-type Candidate = {
-  readonly space: ResultSpace;
-  readonly key: string;
-  readonly mark: ReadMark;
-  readonly link: NodeLink;
-  /** The versions in shared memory of the tables on which the result depends. */
-  readonly stamps: readonly Uint8Array[] | undefined;
-  readonly pieces: Uint8Array[];
-  bytes: number;
-  due: DueResponse | undefined;
-};
-
 export class SessionCache {
   readonly #world: CacheWorld;
   readonly #cache: QueryCache;
@@ -99,7 +87,7 @@ export class SessionCache {
   #readUnseen = false;
   /** The number of reported changes of TimeZone, DateStyle and their like. */
   #styles = 0;
-  #candidate: Candidate | undefined;
+  #recorded: RecordedAnswer | undefined;
   #fetch: Fetch | undefined;
   #isOver = false;
   /** A statement without an answer yet was sent to the primary. */
@@ -250,7 +238,7 @@ export class SessionCache {
     if (hint !== "force" && !(isSteadyText(sql) && isSteadyValue(values))) return "pass";
     const mark = this.#cache.versions.begin(reads);
     if (mark === undefined) return "pass";
-    let stamps: Candidate["stamps"];
+    let stamps: readonly Uint8Array[] | undefined;
     if (this.#cache.shared !== undefined) {
       const fetched = this.#fetched(this.#cache.shared, this.#cache.sharedKey(space, key), mark);
       if (fetched === "stall") return "stall";
@@ -262,7 +250,7 @@ export class SessionCache {
       const step = this.#showsAll(link, mark, protocol);
       if (step !== "yes") return step;
     }
-    this.#candidate = { space, key, mark, link, stamps, pieces: [], bytes: 0, due: undefined };
+    this.#recorded = new RecordedAnswer(this.#cache, { space, key, mark, link, stamps });
     return "pass";
   }
 
@@ -329,47 +317,29 @@ export class SessionCache {
 
   /** The statement without a stored result will be sent now, and its answer is recorded. */
   listen(): void {
-    if (this.#candidate !== undefined) this.#session.replies.tap = this.#tap;
+    if (this.#recorded !== undefined) this.#session.replies.tap = this.#tap;
   }
   readonly #tap = (bytes: Uint8Array): void => {
-    if (this.#candidate !== undefined) this.#hear(this.#candidate, bytes);
+    if (this.#recorded?.add(bytes) === false) this.#drop();
   };
 
   /** The recorded answer will be complete with this one. */
   follow(due: DueResponse): void {
-    const candidate = this.#candidate;
-    if (candidate === undefined || candidate.due !== undefined) return;
-    if (due.main !== candidate.link || due.asked > 1) this.#drop();
-    else candidate.due = due;
-  }
-
-  #hear(candidate: Candidate, bytes: Uint8Array): void {
-    candidate.bytes += bytes.length;
-    if (candidate.bytes > this.#cache.resultMax + MESSAGES_BESIDE) this.#drop();
-    else candidate.pieces.push(bytes.slice());
+    if (this.#recorded?.follow(due) === false) this.#drop();
   }
 
   #drop(): void {
-    if (this.#candidate === undefined) return;
-    this.#candidate = undefined;
+    if (this.#recorded === undefined) return;
+    this.#recorded = undefined;
     this.#session.replies.tap = undefined;
   }
 
   /** An answer is complete. If it was recorded, it is stored. */
   settled(due: DueResponse): void {
-    const candidate = this.#candidate;
-    if (candidate === undefined || candidate.due !== due) return;
+    const recorded = this.#recorded;
+    if (recorded?.endsWith(due) !== true) return;
     this.#drop();
-    if (due.failed || due.interrupted || !this.#changes.none) return;
-    const bytes = keepable(candidate.pieces, candidate.bytes, this.#cache.resultMax);
-    if (bytes === undefined) return;
-    const { space, key, mark, stamps } = candidate;
-    if (stamps === undefined) this.#cache.keep(space, key, bytes, mark);
-    else if (this.#cache.versions.holds(mark)) {
-      space.used = true;
-      const name = this.#cache.sharedKey(space, key);
-      void this.#cache.shared?.store(name, mark.reads.dependencies, stamps, bytes);
-    }
+    if (!due.failed && !due.interrupted && this.#changes.none) recorded.store();
   }
 
   // ---------------------------------------------------------------- what the session does
@@ -510,6 +480,3 @@ export class SessionCache {
 /** Most reads call no function, and change neither data nor settings on a standby. */
 const changesNothing = ({ isPlainRead, cache }: StatementFacts): boolean =>
   isPlainRead && cache.functions.length === 0;
-
-/** The bytes of an answer that do not count as its result. */
-const MESSAGES_BESIDE = 16;

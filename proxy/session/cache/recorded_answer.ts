@@ -1,0 +1,65 @@
+/** Records the answer to a read while the client receives it, and stores it in the query cache. */
+
+import type { QueryCache } from "../../cache/query_cache.ts";
+import type { ResultSpace } from "../../cache/result_store.ts";
+import type { ReadMark } from "../../cache/table_versions.ts";
+import type { DueResponse, NodeLink } from "../due_response.ts";
+import { keepable } from "./answer_frames.ts";
+
+/** A read whose result may be stored. */
+type Candidate = {
+  readonly space: ResultSpace;
+  readonly key: string;
+  readonly mark: ReadMark;
+  readonly link: NodeLink;
+  /** The versions in shared memory of the tables on which the result depends. */
+  readonly stamps: readonly Uint8Array[] | undefined;
+};
+
+/** The bytes of an answer that do not count as its result. */
+const MESSAGES_BESIDE = 16;
+
+export class RecordedAnswer {
+  readonly #cache: QueryCache;
+  readonly #read: Candidate;
+  readonly #pieces: Uint8Array[] = [];
+  #size = 0;
+  #due: DueResponse | undefined;
+
+  constructor(cache: QueryCache, read: Candidate) {
+    this.#cache = cache;
+    this.#read = read;
+  }
+
+  /** The first call names the response that completes the answer. Returns false unless the read's node alone gives it. */
+  follow(due: DueResponse): boolean {
+    if (this.#due !== undefined) return true;
+    this.#due = due;
+    return due.main === this.#read.link && due.asked <= 1;
+  }
+
+  endsWith(due: DueResponse): boolean {
+    return this.#due === due;
+  }
+
+  /** Returns false when the answer is too large for the cache. */
+  add(bytes: Uint8Array): boolean {
+    this.#size += bytes.length;
+    if (this.#size > this.#cache.resultMax + MESSAGES_BESIDE) return false;
+    this.#pieces.push(bytes.slice());
+    return true;
+  }
+
+  /** Stores the complete answer, if it is one result and its tables have not changed. */
+  store(): void {
+    const cache = this.#cache;
+    const bytes = keepable(this.#pieces, this.#size, cache.resultMax);
+    if (bytes === undefined) return;
+    const { space, key, mark, stamps } = this.#read;
+    if (stamps === undefined) cache.keep(space, key, bytes, mark);
+    else if (cache.versions.holds(mark)) {
+      space.used = true;
+      void cache.shared?.store(cache.sharedKey(space, key), mark.reads.dependencies, stamps, bytes);
+    }
+  }
+}
