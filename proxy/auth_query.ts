@@ -138,10 +138,13 @@ export class AuthQuery implements ServerPasswords {
     if (question === undefined || this.#world.credentialOf(user) !== undefined) return undefined;
     // One answer is enough, as `KeptAccess` notices later changes.
     let isStored: boolean | undefined;
+    let retryAt = Number.NEGATIVE_INFINITY;
     return async () => {
       try {
-        isStored ??= isSecretOf(answerOf(await this.#ask(question, user), user), secret);
+        if (this.#world.steadyClock() >= retryAt)
+          isStored ??= isSecretOf(answerOf(await this.#ask(question, user), user), secret);
       } catch (error) {
+        retryAt = this.#world.steadyClock() + CHECK_RETRY_MS;
         this.#tell(error, question, `the password of "${user}"`);
       }
       return isStored ?? true; // the connection may be the only way to a server that is full
@@ -210,6 +213,8 @@ function outageOf(error: unknown, node: NodeId | undefined): PasswordUnchecked |
   return new PasswordUnchecked(error instanceof BackendUnavailable ? node : undefined);
 }
 
+/** A failed check of a kept connection is repeated after this time, so that a full server is not asked at each log-in. */
+const CHECK_RETRY_MS = 10_000;
 const REMEMBERED_MAX = 10_000;
 
 /** Caches results for `auth_query_lifetime`. */

@@ -300,3 +300,26 @@ test.each(["session", "transaction"])(
     expect(await attempt(pgpool, user, "new")).toBe("in");
   },
 );
+
+test.each(["session", "transaction"])(
+  "pool_mode = %s: log-ins by a kept connection do not each try to connect auth_user to a full server",
+  async (pool_mode) => {
+    await using own = new Scope();
+    const role = `shut_out_${pool_mode}`;
+    await primary.createRole(role, "secret");
+    await primary.sql(grant.replace("checker", role), "postgres");
+    const config = { pool_mode, auth_user: role, num_init_children: 1 };
+    const pgpool = await start(own, { backends: [primary], config });
+    expect(await attempt(pgpool, "alice", "secret")).toBe("in");
+    await primary.sql(`ALTER ROLE ${role} CONNECTION LIMIT 0`);
+    await primary.sql(
+      `SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE usename = '${role}'`,
+    );
+    for (let round = 0; round < 5; round++) {
+      await Bun.sleep(20); // log-ins that follow each other closely share a check
+      expect(await attempt(pgpool, "alice", "secret")).toBe("in");
+    }
+    const refusals = primary.log().split(`too many connections for role "${role}"`).length - 1;
+    expect(refusals).toBeLessThan(3);
+  },
+);
