@@ -27,11 +27,11 @@ export type StoredAtServer = {
   readonly credential: Credential | undefined;
   /** For the log: why there is none. */
   readonly problem?: string | undefined;
-  /** Is set when the server may answer a later query. */
+  /** The error for the client when the query has failed and may succeed later. */
   readonly outage?: PasswordUnchecked | undefined;
 };
 
-/** The server with the passwords is down, starting or full. */
+/** The server with the passwords is down, starting or full, or does not answer in time. */
 export class PasswordUnchecked extends NotAccepting {
   /** The node to which no connection could be opened, if that is the reason. */
   readonly unreachable: NodeId | undefined;

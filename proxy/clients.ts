@@ -36,8 +36,9 @@ export class Clients {
 
   /** Places of max_client_conn that other engines have given, less those given to them. */
   #sharedPlacesTaken: number;
-  /** Clients that have no place while other engines are asked for a slot, and the answer of those. */
+  /** The clients that wait while other engines are asked for a slot. */
   readonly #placeless = new Set<ClientLogin>();
+  /** The answer to that question, while it is under way. */
   #slotFound: Promise<boolean> | undefined;
 
   constructor(engine: LoginEngine, sharedPlaces: number) {
@@ -115,8 +116,8 @@ export class Clients {
   #seen = 0;
 
   /**
-   * Other engines are asked for one slot at a time, and only while none is left here. A slot too many would be missing
-   * for the clients of an engine that has asked this one already.
+   * Other engines are asked for one slot at a time, and only while none is left here. If this engine took more slots
+   * than it needs, another one that has already asked it would refuse clients.
    */
   async findPlace(login: ClientLogin): Promise<boolean> {
     const placeless = this.#placeless.add(login);

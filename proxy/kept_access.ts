@@ -6,7 +6,8 @@
  *
  * Passwords can only be read by superusers. But a server process caches the rows of pg_authid that it has
  * looked up by name, and drops them when the role is altered. So a look-up that has to read the index again
- * reveals a change. That misses a change during the log-in, so `auth_user` is asked once more for the password.
+ * reveals a change. That misses a change during the connection's own log-in, so `auth_user` reads the password
+ * once more before the connection serves another client.
  */
 import { BackendRefused } from "../core/auth/client.ts";
 import type { NodeId } from "../core/cluster/state.ts";
@@ -40,7 +41,7 @@ export type OpenedAs = {
   readonly database?: string | undefined;
   /** When the connection expires for other clients, by the steady clock. */
   readonly expiresAt: number;
-  /** Whether the password was not changed during the log-in; undefined when nobody can tell. */
+  /** Asks whether the server still has the password of the log-in. Undefined when that is not from `auth_query`. */
   readonly hasSamePassword?: (() => Promise<boolean>) | undefined;
 };
 

@@ -14,7 +14,10 @@ import { allNodesDown } from "./session_start.ts";
 /** Databases whose connections are never kept. */
 const neverPooled = new Set(["template0", "template1", "postgres", "regression"]);
 
-/** A server that auth_user cannot reach is reported, as no connection is opened for the client then. */
+/**
+ * Authenticates the client by pool_hba.conf. When auth_user cannot reach the server, this tells the control plane,
+ * because the log-in ends before `openNode` could do so.
+ */
 export async function beginLogIn(
   { login, control }: LoginServices,
   channel: Channel,

@@ -153,7 +153,7 @@ export class TableVersions {
     }
   }
 
-  /** The catalogs were read anew. Running writers may change more tables now, as by a new trigger. */
+  /** Call this when the catalogs were read again. A new trigger, for example, adds tables to running writes. */
   extendFluxes(database: CachedDatabase): void {
     for (const flux of this.#fluxes) {
       if (flux.database !== database) continue;

@@ -453,7 +453,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
     if (this.#isSaidDown(node)) {
       return { kind: "failed", why: "backend_down_request says so", timedOut: false };
     }
-    // PostgreSQL refuses a log-in without a user before it tells that it is starting, which would end a quarantine.
+    // A starting server refuses a log-in without a user as a running one does, and that answer would end a quarantine.
     const anyUser = this.state.nodes[node]?.status === "quarantine" ? "pgpool" : "";
     const asker = {
       user: backend?.health_check_user || anyUser,

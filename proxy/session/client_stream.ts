@@ -323,7 +323,10 @@ export class ClientStream {
     this.#limitBacklog();
   }
 
-  /** Pauses the client, except behind a BEGIN: the session must know whether more follows, in case it refuses that. */
+  /**
+   * Pauses the client, unless the session must notice its end, or a BEGIN waits. The session must know whether more
+   * follows a BEGIN, in case it refuses that.
+   */
   #limitBacklog(): void {
     const { client } = this.#session.ports;
     if ((this.waitingBegin === "alone" || this.#watchesForEnd) && !this.#nodesFull) client.resume();

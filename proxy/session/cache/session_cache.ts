@@ -85,7 +85,7 @@ export class SessionCache {
   #unsettledHere = false;
   /** The cache has answered a read of this transaction, which the servers have not seen. */
   #readUnseen = false;
-  /** The number of reported changes of TimeZone, DateStyle and their like. */
+  /** The number of reported changes of the settings by which PostgreSQL reads constants, such as TimeZone. */
   #styles = 0;
   #recorded: RecordedAnswer | undefined;
   #fetch: Fetch | undefined;
@@ -363,7 +363,7 @@ export class SessionCache {
     if (this.#unsettledHere && (commitOf(facts) !== "none" || undoesPart(facts.statement))) {
       this.#known.spaces.length = 0;
     }
-    // Such code may create a temporary table under a name that the session has already read.
+    // A function or trigger may create a temporary table under a name that the session has already read.
     if (this.keepsResults && mayWrite && this.#changes.mayRunCode(facts))
       this.#session.router.catalog.forgetTemporaries();
     this.#changes.sent(facts, mayWrite);
@@ -408,7 +408,7 @@ export class SessionCache {
     statement.styles = this.#styles;
   }
 
-  /** Whether the statement means what its text would mean now, so that it has the results of other clients. */
+  /** Whether the statement means what its text would mean now, so that it may share results with other clients. */
   isCurrent({ definitions, styles, sql }: Prepared): boolean {
     return definitions === this.definitions && (styles === this.#styles || !mayHaveStrings(sql));
   }

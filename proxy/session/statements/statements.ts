@@ -68,7 +68,7 @@ export class Prepared {
    */
   definitions = 0;
   sentUnder = 0;
-  /** For the query cache: how often TimeZone and its like had changed at the Parse, which has read the constants by them. */
+  /** For the query cache: how often the settings by which PostgreSQL reads constants had changed before the Parse. */
   styles = 0;
   /** The first answer to a Describe of it. Where clients share connections, pgpool asks behind the Parse. */
   description: Description | undefined;
