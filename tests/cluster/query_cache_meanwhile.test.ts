@@ -189,3 +189,28 @@ test("a session that stays on that standby when the primary is back keeps no res
     expect(await team.pgpool.sql(sql)).toEqual([{ i: "2" }]);
     staying.destroy();
   }));
+
+test("a RESET ALL that leaves the time zone as it was lets prepared statements use the cache", async () => {
+  await using own = new Scope();
+  const config = { memory_cache_enabled: true, pool_mode: "transaction" };
+  const sharing = await Pgpool.create(own, { backends: [server], config });
+  await sharing.untilServing();
+  await sharing.sql("CREATE TABLE zoned AS SELECT timestamptz '2026-01-01 20:00+00' AS at");
+  const client = await Twins.login(sharing, server, { parameters: { TimeZone: "Asia/Tokyo" } });
+  const prepare = (name: string) => [parse(name, "SELECT at > '2026-01-02' FROM zoned"), sync];
+  const hitsOf = (name: string) =>
+    countHits(sharing, async () => {
+      for (let round = 0; round < 3; round++) {
+        client.proxied.send(...run(name));
+        await client.proxied.until("Z");
+      }
+    });
+  await client.sameFrames(...prepare("same"));
+  await client.both("RESET ALL");
+  expect(await hitsOf("same")).toBe(2);
+  await client.both("SET TimeZone TO 'UTC'");
+  await client.sameFrames(...prepare("other"));
+  await client.both("RESET ALL");
+  expect(await hitsOf("other")).toBe(0);
+  client.leave();
+});

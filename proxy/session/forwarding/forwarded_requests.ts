@@ -32,7 +32,7 @@ import { NodeTransactions } from "./node_transactions.ts";
 import { SessionNodes } from "./nodes.ts";
 import { Outbound } from "./outbound.ts";
 import { Replies } from "./replies.ts";
-import { passesReport } from "./restoring.ts";
+import { handleReport } from "./restoring.ts";
 import { Segment } from "./segment.ts";
 import { SimpleQueries } from "./simple_queries.ts";
 import { flush, sync } from "./sync.ts";
@@ -455,10 +455,10 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   parameterStatus(link: NodeLink, frame: Uint8Array): boolean {
     const name = link === this.primaryLink ? this.router.noteParameter(frame) : undefined;
-    const isPassed = name !== undefined && passesReport(this, name, frame);
+    const outcome = name === undefined ? "hidden" : handleReport(this, name, frame);
     this.ports.parameterStatus(link, frame);
-    this.cache?.parameterChanged(link, name);
-    return isPassed;
+    this.cache?.parameterChanged(link, outcome === "hidden" ? undefined : name);
+    return outcome === "passed";
   }
 
   notified(link: NodeLink): void {

@@ -61,19 +61,20 @@ export function restoreBehind(
 }
 
 /**
- * The primary has reported a parameter, which its connection has not stored yet. Returns false when the client must not
- * get that message as it is.
+ * The primary has reported a parameter, which its connection has not stored yet. Returns whether the client gets that
+ * message as it is, has got one of pgpool, or gets none.
  */
-export function passesReport(
+export function handleReport(
   { ports, primaryLink: { id, queue }, replies }: SessionContext,
   name: string,
   frame: Uint8Array,
-): boolean {
-  if (queue.at(0)?.failed === true) return true; // nothing was reset
+): "passed" | "replaced" | "hidden" {
+  if (queue.at(0)?.failed === true) return "passed"; // nothing was reset
   const subjects = [queue.at(0)?.subject, queue.at(1)?.subject];
   const restoring = subjects.find((subject) => subject instanceof Restoring);
-  if (restoring === undefined) return true;
+  if (restoring === undefined) return "passed";
   const report = restoring.reportFor(name, frame, ports.leases?.reportOf(id, name));
-  if (report !== undefined) replies.aside(report);
-  return false;
+  if (report === undefined) return "hidden";
+  replies.aside(report);
+  return "replaced";
 }
