@@ -216,6 +216,7 @@ export class RepeatedRequests implements RelayHost {
     const { cache, nodes, ports } = this.#session;
     const { facts } = known;
     const sql = sqlOf(known, bytes);
+    link.touched = true;
     cache?.sent(facts, nodes.only(link));
     ports.notes.statement(sql);
     ports.notes.sent(link, labelOf(known), sql, facts, why);
