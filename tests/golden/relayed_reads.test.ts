@@ -4,6 +4,7 @@
  */
 import { expect, test } from "bun:test";
 import fc from "fast-check";
+import { nodeId } from "../../core/cluster/state.ts";
 import { CommonRequests } from "../../proxy/session/plain/known_requests.ts";
 import { numRuns, seed, timeoutMs } from "./model_play.ts";
 import { bind, execute, parse, query, sync } from "./model_scripts.ts";
@@ -143,5 +144,5 @@ test("a driver's first Parse of a read leaves the routes of other reads known", 
     stage.say(bytes);
     stage.settle();
   }
-  expect(stage.router.plain.groundsOf(stage.router.facts("SELECT 1"))).toBeDefined();
+  expect(stage.router.plain.groundsOf(stage.router.facts("SELECT 1"), nodeId(1))).toBeDefined();
 });

@@ -1,6 +1,9 @@
 /** A client gets the route of a request from its own decision, and the request from what other clients have sent. */
 import { expect, test } from "bun:test";
+import { nodeId } from "../../core/cluster/state.ts";
+import { QueryCache } from "../../proxy/cache/query_cache.ts";
 import { CommonRequests } from "../../proxy/session/plain/known_requests.ts";
+import { cacheParams } from "../proxy/cache/cache_params.ts";
 import { query } from "./model_scripts.ts";
 import { Stage } from "./stage.ts";
 
@@ -20,4 +23,31 @@ test("a connection that has had only relayed reads is reset for the next client"
   run(stage, query("SELECT 1"));
   expect(stage.session.relayed?.isIdle).toBe(true);
   expect(stage.session.links[1]?.touched).toBe(true);
+});
+
+test("a read returns from another standby when its own one has caught up", () => {
+  let now = 0;
+  const params = {
+    ...cacheParams,
+    memory_cache_enabled: false,
+    read_consistency: "global" as const,
+  };
+  const cache = new QueryCache({ params, clock: () => now });
+  const stage = new Stage({ nodes: 3, cache, readConsistency: "global", random: () => 0 });
+  const read = () => {
+    run(stage, query("SELECT n FROM t"));
+    return stage.statements.at(-1);
+  };
+  for (let time = 0; time < 4; time++) expect(read()).toMatch(/^node 1.*load_balanced/);
+
+  // Another client writes, and only the other standby replays that.
+  const { versions, standbys } = cache;
+  const database = versions.database("db");
+  versions.endFlux(database, versions.beginFlux(database, { kind: "tables", names: ["t"] }));
+  standbys.notePosition(versions.now, 0x10n);
+  standbys.noteReplayed(nodeId(2), 0x10n);
+  expect(read()).toMatch(/^node 2.*other_standby/);
+
+  now += 100;
+  expect(read()).toMatch(/^node 1.*load_balanced/);
 });

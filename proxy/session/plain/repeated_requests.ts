@@ -75,7 +75,8 @@ export class RepeatedRequests implements RelayHost {
     if (isFirst || seesEachRequest(session)) return;
     // Only whole transactions are relayed, so their BEGIN must be known.
     if (stage !== OUTSIDE && this.#relay?.routes.beginTransactions !== true) return;
-    const grounds = stage === OUTSIDE ? session.router.plain.groundsOf(facts) : request.grounds;
+    const grounds =
+      stage === OUTSIDE ? session.router.plain.groundsOf(facts, link.id) : request.grounds;
     const known = grounds && (common ?? this.#bindOf(request, bytes));
     if (grounds !== undefined && known !== undefined) {
       if (next === undefined) this.#unanswered = { request, known, grounds };
@@ -105,7 +106,7 @@ export class RepeatedRequests implements RelayHost {
     if (!nodes.areShared || link.connection !== "sound" || !stream.isReadingLast) return false;
     if (stage !== OUTSIDE || next !== OUTSIDE) return false;
     if (cache !== undefined || seesEachRequest(this.#session)) return false;
-    const grounds = router.plain.groundsOf(facts);
+    const grounds = router.plain.groundsOf(facts, link.id);
     const known = grounds && (this.#commonOf(request, bytes) ?? this.#bindOf(request, bytes));
     if (grounds === undefined || known === undefined) return false;
     const relay = this.#ownRelay;
@@ -177,7 +178,7 @@ export class RepeatedRequests implements RelayHost {
     if (parse && ports.statements && !isBoundAsText(bytes, 0, parse.length)) return undefined;
     const route = router.plain.decideToRemember(facts, known.messages ? "extended" : "simple");
     const link = route?.nodes.length === 1 ? replies.links[route.main] : undefined;
-    const grounds = router.plain.groundsOf(facts);
+    const grounds = link && router.plain.groundsOf(facts, link.id);
     if (route === undefined || link === undefined || grounds === undefined) return undefined;
     const decision = { link, why: route.why, stage: OUTSIDE, next: OUTSIDE, grounds };
     return this.#relay?.routes.keep(known, decision);

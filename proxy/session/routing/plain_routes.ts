@@ -121,9 +121,9 @@ export class PlainRoutes {
     return grounds !== undefined && areCurrent(grounds) ? grounds : undefined;
   }
 
-  /** What the remembered route of such a statement depends on; undefined when it is decided anew each time. */
-  groundsOf(facts: StatementFacts): RouteGrounds | undefined {
-    return this.#remembered.groundsOf(facts);
+  /** What the remembered route of such a statement depends on; undefined when it has none, or one to another node. */
+  groundsOf(facts: StatementFacts, node: NodeId): RouteGrounds | undefined {
+    return this.#remembered.groundsOf(facts, node);
   }
 
   /**

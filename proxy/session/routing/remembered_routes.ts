@@ -86,9 +86,9 @@ export class RememberedRoutes {
     return this.#grounds;
   }
 
-  /** Undefined when the route of such a statement is not remembered. */
-  groundsOf(facts: StatementFacts): RouteGrounds | undefined {
-    return this.#routeOf(facts) === undefined ? undefined : this.#grounds;
+  /** Undefined unless the remembered route of such a statement leads to this node. */
+  groundsOf(facts: StatementFacts, node: NodeId): RouteGrounds | undefined {
+    return this.#routeOf(facts)?.main === node ? this.#grounds : undefined;
   }
 
   /** The state of the session has changed. */
