@@ -1,11 +1,12 @@
 /** A client gets the route of a request from its own decision, and the request from what other clients have sent. */
 import { expect, test } from "bun:test";
 import { nodeId } from "../../core/cluster/state.ts";
+import { encodeBackend } from "../../core/wire/backend.ts";
 import { QueryCache } from "../../proxy/cache/query_cache.ts";
 import { CommonRequests } from "../../proxy/session/plain/known_requests.ts";
 import { cacheParams } from "../proxy/cache/cache_params.ts";
-import { query } from "./model_scripts.ts";
-import { Stage } from "./stage.ts";
+import { bind, execute, parse, query, sync } from "./model_scripts.ts";
+import { concat, Stage } from "./stage.ts";
 
 function run(stage: Stage, request: Uint8Array, times = 1): void {
   for (let time = 0; time < times; time++) {
@@ -50,4 +51,22 @@ test("a read returns from another standby when its own one has caught up", () =>
 
   now += 100;
   expect(read()).toMatch(/^node 1.*load_balanced/);
+});
+
+test("a Parse has the meaning of the client's present encoding, also for other clients", () => {
+  const commonRequests = new CommonRequests();
+  const stage = new Stage({ nodes: 1, commonRequests });
+  const report = (value: string) => {
+    stage.nodes[0]?.put(encodeBackend({ kind: "ParameterStatus", name: "client_encoding", value }));
+    stage.settle();
+  };
+  const sql = "SELECT 'é'";
+  const request = concat([parse("", sql), bind("", ""), execute(""), sync]);
+  report("LATIN1");
+  run(stage, request);
+  report("UTF8");
+  run(stage, request, 2);
+  const other = new Stage({ nodes: 1, commonRequests });
+  run(other, request);
+  expect(other.statements[0]).toBe(sql);
 });

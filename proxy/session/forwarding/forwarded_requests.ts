@@ -455,6 +455,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   parameterStatus(link: NodeLink, frame: Uint8Array): boolean {
     const name = link === this.primaryLink ? this.router.noteParameter(frame) : undefined;
+    if (name === "client_encoding") this.#extended.plain.encodingChanged();
     const outcome = name === undefined ? "hidden" : handleReport(this, name, frame);
     this.ports.parameterStatus(link, frame);
     this.cache?.parameterChanged(link, outcome === "hidden" ? undefined : name);

@@ -276,6 +276,11 @@ export class PlainRequests implements RequestSender {
     this.repeated.forget();
   }
 
+  /** The bytes of an earlier Parse may be another text from now on. */
+  encodingChanged(): void {
+    this.#recent.clear();
+  }
+
   /** A Bind was handled as usual. */
   bound(): void {
     this.#toBring = undefined;
