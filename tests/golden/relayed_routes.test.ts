@@ -3,9 +3,10 @@ import { expect, test } from "bun:test";
 import { nodeId } from "../../core/cluster/state.ts";
 import { encodeBackend } from "../../core/wire/backend.ts";
 import { QueryCache } from "../../proxy/cache/query_cache.ts";
+import { OUTSIDE } from "../../proxy/routing/stage.ts";
 import { CommonRequests } from "../../proxy/session/plain/known_requests.ts";
 import { cacheParams } from "../proxy/cache/cache_params.ts";
-import { bind, execute, parse, query, sync } from "./model_scripts.ts";
+import { bind, closeOf, describeOf, execute, parse, query, sync } from "./model_scripts.ts";
 import { concat, Stage } from "./stage.ts";
 
 function run(stage: Stage, request: Uint8Array, times = 1): void {
@@ -69,4 +70,21 @@ test("a Parse has the meaning of the client's present encoding, also for other c
   const other = new Stage({ nodes: 1, commonRequests });
   run(other, request);
   expect(other.statements[0]).toBe(sql);
+});
+
+test("the routes do not keep many long statements that the client has closed", () => {
+  const stage = new Stage({ nodes: 1 });
+  const request = concat([bind("", "s"), execute(""), sync]);
+  const known = Array.from({ length: 10 }, () => {
+    run(stage, concat([parse("s", "SELECT 1".padEnd(100_000)), describeOf("S", "s"), sync]));
+    run(stage, request, 2);
+    const found = stage.session.relayed?.routes.find(request);
+    run(stage, concat([closeOf("S", "s"), sync]));
+    return found;
+  });
+  run(stage, query("SELECT 1"), 3);
+  const { relayed } = stage.session;
+  expect(relayed?.isIdle).toBe(true);
+  expect(known).not.toContain(undefined);
+  expect(known.filter((each) => each && relayed?.routes.of(each, OUTSIDE)).length).toBeLessThan(3);
 });

@@ -87,19 +87,26 @@ export class KnownRequests {
     return this.#byKey.get(key)?.length === SAME_KEY_MAX;
   }
 
+  /** Whether the request can be added without forgetting all others. */
+  hasRoom(known: KnownRequest, bytes: Uint8Array): boolean {
+    return this.#size + sizeOf(known, bytes) <= this.#sizeMax;
+  }
+
   /** `known` was made of these bytes. It replaces a request that they match too. */
   add(known: KnownRequest, bytes: Uint8Array): void {
-    const size = OBJECTS_SIZE + 2 * (bytes.length + known.sql.length);
-    if (this.#size + size > this.#sizeMax) {
+    if (!this.hasRoom(known, bytes)) {
       this.#byKey.clear();
       this.#size = 0;
     }
-    this.#size += size;
+    this.#size += sizeOf(known, bytes);
     const key = requestKey(bytes);
     const others = this.#byKey.get(key)?.filter((each) => !each.matches(bytes)) ?? [];
     this.#byKey.set(key, [known, ...others.slice(0, SAME_KEY_MAX - 1)]);
   }
 }
+
+const sizeOf = ({ sql }: KnownRequest, bytes: Uint8Array): number =>
+  OBJECTS_SIZE + 2 * (bytes.length + sql.length);
 
 const COMMON_SIZE_MAX = 8 * 1024 * 1024;
 const MISSED_COUNT_MAX = 4096;

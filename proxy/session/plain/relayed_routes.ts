@@ -84,7 +84,14 @@ export class RelayedRoutes {
   /** `known` was made of these bytes, which begin with a Bind. */
   addBind(known: KnownRequest, bytes: Uint8Array): void {
     this.#binds ??= new KnownRequests(BINDS_SIZE_MAX);
+    if (!this.#binds.hasRoom(known, bytes)) this.#forgetRoutesOfBinds();
     this.#binds.add(known, bytes);
+  }
+
+  #forgetRoutesOfBinds(): void {
+    for (const ofStage of this.#byStage) {
+      for (const known of ofStage?.keys() ?? []) if (known.named) ofStage?.delete(known);
+    }
   }
 
   of(known: KnownRequest, stage: Stage): RelayedRoute | undefined {
