@@ -96,7 +96,7 @@ export class PlainRequests implements RequestSender {
     return transaction.isOpen ? stageOf(router.session) : OUTSIDE;
   }
 
-  /** The request at [at, end), if clients have sent it before. Then its text need not be analysed. */
+  /** Finds the request at [at, end) among those of all clients, if it fills `bytes`. Then its text need not be analysed. */
   knownAt(bytes: Uint8Array, at: number, end: number): KnownRequest | undefined {
     const { cache, router } = this.#session;
     if (at > 0 || end < bytes.length || cache?.keepsResults === true) return undefined;

@@ -13,7 +13,7 @@ import { LastRequest } from "./request_pattern.ts";
 
 /** The most requests with a route in one stage. */
 const COUNT_MAX = 512;
-/** In bytes. The requests keep their statements in memory, also when the client has closed these. */
+/** The size of the table of Binds, in bytes. These requests keep their statements in memory, also when the client has closed these. */
 const BINDS_SIZE_MAX = 512 * 1024;
 
 export interface RepetitionCounter {

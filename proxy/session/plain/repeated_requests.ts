@@ -151,7 +151,7 @@ export class RepeatedRequests implements RelayHost {
     return known.matches(bytes) ? known : undefined;
   }
 
-  /** The same for a request that begins with a Bind. */
+  /** Finds or makes the pattern of a request that begins with a Bind. */
   #bindOf({ unit }: PlainRequest, bytes: Uint8Array): KnownRequest | undefined {
     if (unit === undefined || unit.request.parse || bytes.length > KNOWN_SIZE_MAX) return undefined;
     const { statement } = unit;
@@ -252,7 +252,6 @@ export class RepeatedRequests implements RelayHost {
     const { link, request } = route;
     this.#sender.expect(this.#requestOf(route.known, route));
     replies.isMidRequest = false;
-    link.touched = true;
     unanswered.begin(true);
     if (link !== replies.primaryLink) unanswered.add(request, 0, request.length);
   }

@@ -79,8 +79,8 @@ export class PlainRoutes {
   }
 
   /**
-   * Like `decide`, outside of a transaction and without `freshness`. The caller may only use a remembered route,
-   * and otherwise decides again. So nothing is decided where none can be remembered, or the log would get two lines.
+   * Like `decide`, outside of a transaction and without `freshness`. When the route is not remembered, the session
+   * decides a second time. So this returns undefined at once when no route can be remembered, or when each decision is logged.
    */
   decideToRemember(facts: StatementFacts, protocol: Protocol): NodesRoute | undefined {
     if (this.#grounds === undefined || this.#router.logsDecisions) return undefined;
