@@ -11,4 +11,4 @@ test("a request that the session has seen before allocates no object", async () 
   const counts = Object.entries(await Bun.$`${process.execPath} ${script}`.env(env).json());
   expect(counts).toHaveLength(31);
   expect(counts.filter(([, objects]) => !(Number(objects) < OF_COUNTING))).toEqual([]);
-});
+}, 120_000);

@@ -12,7 +12,7 @@ import type { StatementRequest } from "./statement_request.ts";
 
 /** The longest request that can be known, in bytes. */
 export const KNOWN_SIZE_MAX = 4096;
-/** The most patterns with one key. A text with a fraction, for example, has another pattern for each value. */
+/** The most patterns with one key. The strings in a comment, for example, give a text another pattern but no other key. */
 const SAME_KEY_MAX = 4;
 /** The bytes that the objects of a known request take beside its text. */
 const OBJECTS_SIZE = 500;

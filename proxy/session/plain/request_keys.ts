@@ -1,10 +1,11 @@
 /** Hashes by which known requests are found. Whoever finds a request by its key compares the bytes too. */
 import { isWord } from "../../../core/sql/characters.ts";
-import { isDigit } from "../../../core/sql/text_pattern.ts";
+import { DIGITS_MAX, isDigit } from "../../../core/sql/text_pattern.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { int32 } from "../server_frames.ts";
 
 const QUOTE = 0x27;
+const POINT = 0x2e;
 const HEADER_SIZE = 5;
 
 /**
@@ -29,18 +30,31 @@ export function keyOfBytes(bytes: Uint8Array, from: number, to: number): number 
   return key;
 }
 
-/** Strings and integers are left out, but not the digits of a name such as `t1`. */
+/** Strings and integers are left out, but not the digits of a name such as `t1`, of a fraction or of a long number. */
 function keyOfText(bytes: Uint8Array, from: number, to: number): number {
   let key = 0;
   let previous = 0;
   for (let at = from; at < to; at++) {
     const byte = bytes[at] as number;
-    if (isDigit(byte) && !isWord(previous)) continue;
+    const behind = isDigit(byte) && !joinsDigits(previous) ? behindInteger(bytes, at) : at;
+    if (behind > at) {
+      at = behind - 1;
+      continue;
+    }
     if (byte === QUOTE) for (at++; at < to && bytes[at] !== QUOTE; ) at++;
     previous = byte;
     key = mixed(key, byte);
   }
   return key;
 }
+
+/** `at` itself when the digits there are no integer for which a pattern has a placeholder. */
+function behindInteger(bytes: Uint8Array, at: number): number {
+  let end = at;
+  while (isDigit(bytes[end] as number)) end++;
+  return end - at > DIGITS_MAX || joinsDigits(bytes[end] as number) ? at : end;
+}
+
+const joinsDigits = (byte: number): boolean => byte === POINT || isWord(byte);
 
 const mixed = (key: number, value: number): number => (Math.imul(key, 0x0100_0193) + value) | 0;

@@ -138,10 +138,22 @@ describe("the table of all clients", () => {
     ]);
   });
 
-  test("takes only a few texts that differ in their fractions", () => {
+  /** The texts that are known after each has come once. */
+  function knownOf(texts: readonly string[]) {
     const table = new CommonRequests();
-    const texts = Array.from({ length: 100 }, (_, at) => `SELECT 0.${at}`);
-    for (const sql of texts) if (table.wants(query(sql))) withQuery(sql, table);
-    expect(texts.filter((sql) => table.find(query(sql)))).toHaveLength(4);
+    for (const sql of texts)
+      if (!table.find(query(sql)) && table.wants(query(sql))) withQuery(sql, table);
+    return texts.filter((sql) => table.find(query(sql)));
+  }
+  const hundred = (textOf: (at: number) => string) =>
+    Array.from({ length: 100 }, (_, at) => textOf(at));
+
+  test("takes only a few texts that differ in the strings of their comments", () => {
+    expect(knownOf(hundred((at) => `SELECT 1 /* id='a${at}' */`))).toHaveLength(4);
+  });
+
+  test("long numbers leave room for the same text with an integer", () => {
+    const texts = [...hundred((at) => `SELECT ${1e12 + at}`), "SELECT 1", "SELECT 23"];
+    expect(knownOf(texts)).toEqual(["SELECT 1", "SELECT 23"]);
   });
 });
