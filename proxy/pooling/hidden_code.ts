@@ -91,7 +91,10 @@ export class HiddenCode {
 const writes = ({ statement: { kind }, changedTables }: StatementFacts): boolean =>
   kind === "write" || kind === "copy" || kind === "execute" || changedTables.length > 0;
 
-/** The facts show only the tables of a text's first statement, and none of a cursor. */
+/**
+ * The facts show only the tables of a text's first statement, and none of a cursor. Relayed reads depend on this
+ * function treating all reads of tables alike (`areNotedAlike`).
+ */
 function mayUseTables(facts: StatementFacts): boolean {
   const { statement, multiStatement, onlySettings, readTables } = facts;
   if (multiStatement) return !onlySettings;

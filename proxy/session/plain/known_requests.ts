@@ -3,6 +3,7 @@
  * is the same statement for each client, so an engine has one table of these. The name in a Bind means another
  * statement for each client, so each has a table of its own for those.
  */
+import { emptyMap, ownMap } from "../../../core/shared_empty.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { isAscii } from "../../../core/wire/encodings.ts";
 import type { Prepared } from "../statements/statements.ts";
@@ -63,9 +64,12 @@ export class KnownRequest extends RequestPattern {
   }
 }
 
+const none: readonly KnownRequest[] = [];
+
 export class KnownRequests {
-  /** By `requestKey`. */
-  readonly #byKey = new Map<number, KnownRequest[]>();
+  /** The newest request of each `requestKey`, and the older ones. Few keys have any, and a list takes time to load. */
+  readonly #newest = new Map<number, KnownRequest>();
+  #older: Map<number, readonly KnownRequest[]> = emptyMap;
   readonly #sizeMax: number;
   #size = 0;
 
@@ -76,15 +80,17 @@ export class KnownRequests {
 
   find(bytes: Uint8Array): KnownRequest | undefined {
     if (bytes.length > KNOWN_SIZE_MAX) return undefined;
-    const alike = this.#byKey.get(requestKey(bytes));
-    if (alike === undefined) return undefined;
-    for (let at = 0; at < alike.length; at++) if (alike[at]?.matches(bytes)) return alike[at];
+    const key = requestKey(bytes);
+    const newest = this.#newest.get(key);
+    if (newest === undefined || newest.matches(bytes)) return newest;
+    const older = this.#older.get(key) ?? none;
+    for (let at = 0; at < older.length; at++) if (older[at]?.matches(bytes)) return older[at];
     return undefined;
   }
 
   /** Whether a further request with this key would replace another one. */
   protected isFull(key: number): boolean {
-    return this.#byKey.get(key)?.length === SAME_KEY_MAX;
+    return this.#older.get(key)?.length === SAME_KEY_MAX - 1;
   }
 
   /** Whether the request can be added without forgetting all others. */
@@ -95,13 +101,19 @@ export class KnownRequests {
   /** `known` was made of these bytes. It replaces a request that they match too. */
   add(known: KnownRequest, bytes: Uint8Array): void {
     if (!this.hasRoom(known, bytes)) {
-      this.#byKey.clear();
+      this.#newest.clear();
+      this.#older = emptyMap;
       this.#size = 0;
     }
     this.#size += sizeOf(known, bytes);
     const key = requestKey(bytes);
-    const others = this.#byKey.get(key)?.filter((each) => !each.matches(bytes)) ?? [];
-    this.#byKey.set(key, [known, ...others.slice(0, SAME_KEY_MAX - 1)]);
+    const before = this.#newest.get(key);
+    this.#newest.set(key, known);
+    if (before === undefined) return;
+    const others = [before, ...(this.#older.get(key) ?? none)].filter(
+      (each) => !each.matches(bytes),
+    );
+    this.#older = ownMap(this.#older).set(key, others.slice(0, SAME_KEY_MAX - 1));
   }
 }
 

@@ -2,7 +2,7 @@
  * Where the known requests of one client go, while the grounds of its routes stay the same. A program has hundreds of
  * statements, but they take few routes. So a statement costs the client only an entry in a map.
  */
-import type { StatementCounter } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import type { RouteReason } from "../../routing/routes.ts";
 import { OUTSIDE, type Stage } from "../../routing/stage.ts";
@@ -30,7 +30,7 @@ export type Decision = {
   readonly grounds: RouteGrounds;
 };
 
-/** The requests for which the session has decided the same, and which have the same counters. It keeps the last one. */
+/** The requests for which the session has decided the same, and notes the same. It keeps the last one. */
 export class RelayedRoute extends LastRequest implements Decision {
   known: KnownRequest;
   readonly link: NodeLink;
@@ -38,13 +38,11 @@ export class RelayedRoute extends LastRequest implements Decision {
   readonly stage: Stage;
   readonly next: Stage;
   readonly grounds: RouteGrounds;
-  readonly #counted: StatementCounter;
-  /** The period of the relay in which this route was last checked. The next three fields hold only in that period. */
+  readonly #facts: StatementFacts;
+  /** The period of the relay in which this route was last checked. The next two fields hold only in that period. */
   period = -1;
   node: ByteSink = nobody;
   counter: RepetitionCounter | undefined;
-  /** The last request of which the shared connections were told. */
-  noted: KnownRequest | undefined;
   /** The route that has followed this one last time. Its last request is compared first. */
   successor: RelayedRoute | undefined;
 
@@ -56,14 +54,22 @@ export class RelayedRoute extends LastRequest implements Decision {
     this.stage = stage;
     this.next = next;
     this.grounds = grounds;
-    this.#counted = known.facts.counter;
+    this.#facts = known.facts;
   }
 
   isFor({ facts }: KnownRequest, { link, why, stage, next }: Decision): boolean {
-    if (link !== this.link || why !== this.why || facts.counter !== this.#counted) return false;
+    if (link !== this.link || why !== this.why || !areNotedAlike(facts, this.#facts)) return false;
     return stage === this.stage && next === this.next;
   }
 }
+
+/**
+ * Whether the session notes the same for both statements, so that it need only hear of the first. They have one counter.
+ * And shared connections are examined after any read of tables if a view may set something (`HiddenCode`).
+ */
+const areNotedAlike = (one: StatementFacts, other: StatementFacts): boolean =>
+  one.counter === other.counter &&
+  (one.readTables.length === 0) === (other.readTables.length === 0);
 
 export class RelayedRoutes {
   readonly #common: KnownRequests;

@@ -12,48 +12,45 @@ export type RequestForm = Uint8Array | StatementRequest;
 const HEADER_SIZE = 5;
 
 export class RequestPattern {
-  /** Undefined in the extended protocol. */
-  readonly #text: Uint8Array | undefined;
+  readonly #isQuery: boolean;
   /** The position of the message that has the values: the Bind, or the Query. */
   readonly #messageAt: number = 0;
   /** The number of bytes in front of the first value or constant. */
-  readonly #headSize: number = 0;
-  /** These bytes, followed by those behind the message that has the values. */
-  readonly #fixed: Uint8Array;
+  readonly #headSize: number;
+  /** These bytes, followed by the rest of the pattern of a Query's text, or by the messages behind the Bind. */
+  readonly #bytes: Uint8Array;
 
   constructor(request: Uint8Array, form: RequestForm) {
-    let tailAt = request.length;
+    let rest: Uint8Array;
+    this.#isQuery = form instanceof Uint8Array;
     if (form instanceof Uint8Array) {
-      this.#text = form;
       this.#headSize = HEADER_SIZE + fixedLength(form, request, HEADER_SIZE);
+      rest = form.subarray(this.#headSize - HEADER_SIZE);
     } else {
       this.#messageAt = form.bindAt;
       this.#headSize = form.valuesAt;
-      tailAt = form.bindEnd;
+      rest = request.subarray(form.bindEnd);
     }
-    this.#fixed = new Uint8Array(this.#headSize + request.length - tailAt);
-    this.#fixed.set(request.subarray(0, this.#headSize));
-    this.#fixed.set(request.subarray(tailAt), this.#headSize);
+    this.#bytes = new Uint8Array(this.#headSize + rest.length);
+    this.#bytes.set(request.subarray(0, this.#headSize));
+    this.#bytes.set(rest, this.#headSize);
   }
 
   matches(bytes: Uint8Array): boolean {
-    const fixed = this.#fixed;
+    const own = this.#bytes;
     const messageAt = this.#messageAt;
     const bodyAt = messageAt + HEADER_SIZE;
     const headSize = this.#headSize;
-    const tailSize = fixed.length - headSize;
+    const tailSize = this.#isQuery ? 0 : own.length - headSize;
     // The length of the message, which follows its type, depends on the values.
     const end = bytes.length - tailSize;
     if (end < headSize || int32(bytes, messageAt + 1) !== end - messageAt - 1) return false;
-    if (bytes[messageAt] !== fixed[messageAt]) return false;
-    if (!areEqualAt(bytes, bodyAt, fixed, bodyAt, headSize - bodyAt)) return false;
-    const text = this.#text;
-    if (text !== undefined)
-      return (
-        bytes[end - 1] === 0 && matchesBytes(text, bytes, headSize, end - 1, headSize - bodyAt)
-      );
+    if (bytes[messageAt] !== own[messageAt]) return false;
+    if (!areEqualAt(bytes, bodyAt, own, bodyAt, headSize - bodyAt)) return false;
+    if (this.#isQuery)
+      return bytes[end - 1] === 0 && matchesBytes(own, bytes, headSize, end - 1, headSize);
     return (
-      areEqualAt(bytes, 0, fixed, 0, messageAt) && areEqualAt(bytes, end, fixed, headSize, tailSize)
+      areEqualAt(bytes, 0, own, 0, messageAt) && areEqualAt(bytes, end, own, headSize, tailSize)
     );
   }
 

@@ -29,7 +29,7 @@ export interface RelayHost {
   hasShared(known: KnownRequest, route: RelayedRoute): boolean;
   /** The last request of the route is about to be sent. Returns what counts the next ones, unless each must be told here. */
   note(route: RelayedRoute, request: Uint8Array): RepetitionCounter | undefined;
-  /** The last request of the route is about to be sent on a shared connection, and is otherwise only counted. */
+  /** The last request of the route, which is no read, is about to be sent on a shared connection. It is otherwise only counted. */
   noteShared(route: RelayedRoute): void;
   /** The last request of the route was sent to its node last, and was only counted. */
   noteLast(route: RelayedRoute): void;
@@ -190,9 +190,8 @@ export class RequestRelay {
     else {
       counter.add();
       // A trigger that was created since the last write may leave something on a shared connection.
-      if (this.#isShared && (known !== route.noted || !known.isRead)) this.#host.noteShared(route);
+      if (this.#isShared && !known.isRead) this.#host.noteShared(route);
     }
-    route.noted = known;
     if (known.named === undefined) {
       this.#unnamed = known;
       this.#unnamedRoute = route;
