@@ -6,6 +6,7 @@
 import { emptyMap, ownMap } from "../../../core/shared_empty.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { isAscii } from "../../../core/wire/encodings.ts";
+import type { NodeLink } from "../due_response.ts";
 import type { Prepared } from "../statements/statements.ts";
 import { requestKey } from "./request_keys.ts";
 import { Renaming, RequestPattern } from "./request_pattern.ts";
@@ -30,6 +31,9 @@ export class KnownRequest extends RequestPattern {
   readonly named: Prepared | undefined;
   /** Undefined unless servers have the statement under a name of pgpool. */
   readonly renaming: Renaming | undefined;
+  /** For `named`: the period of the relay in which the statement was last checked, and its node then. */
+  period = -1;
+  checkedOn: NodeLink | undefined;
   /** The positions in the first such request; undefined for a Query. */
   readonly messages: StatementRequest | undefined;
   /** The Parse message, if the request has one. */

@@ -194,14 +194,14 @@ export class RepeatedRequests implements RelayHost {
     const { link, stage, grounds } = route;
     if (!this.#isAtRest) return false;
     if (replies.links[link.id] !== link || link.connection !== "sound") return false;
-    if (!this.#sender.mayRepeat(known.facts, stage) || !this.mayBind(known, route)) return false;
+    if (!this.#sender.mayRepeat(known.facts, stage)) return false;
     // The BEGIN has gone to the primary alone, so routing sends all plain statements there.
     if (stage !== OUTSIDE) return link === primaryLink && grounds === router.plain.currentGrounds;
     return router.plain.mayRouteAgain(known.facts, link.id, grounds);
   }
 
   mayBind({ named }: KnownRequest, { link }: RelayedRoute): boolean {
-    return named === undefined || this.#sender.mayBind(named, link);
+    return named !== undefined && this.#sender.mayBind(named, link);
   }
 
   hold({ link }: RelayedRoute): boolean {

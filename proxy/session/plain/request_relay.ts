@@ -152,10 +152,18 @@ export class RequestRelay {
 
   /** Whether the session would send such a request to the same node again. */
   #isValid(known: KnownRequest, route: RelayedRoute): boolean {
-    if (route.period === this.#period && areCurrent(route.grounds))
-      return known === route.known || known.named === undefined || this.#host.mayBind(known, route);
-    if (!this.#host.mayTake(known, route)) return false;
-    this.#noteChecked(route);
+    if (route.period !== this.#period || !areCurrent(route.grounds)) {
+      if (!this.#host.mayTake(known, route)) return false;
+      this.#noteChecked(route);
+    }
+    return known.named === undefined || this.#mayBind(known, route);
+  }
+
+  #mayBind(known: KnownRequest, route: RelayedRoute): boolean {
+    if (known.period === this.#period && known.checkedOn === route.link) return true;
+    if (!this.#host.mayBind(known, route)) return false;
+    known.period = this.#period;
+    known.checkedOn = route.link;
     return true;
   }
 
