@@ -61,6 +61,9 @@ export class RequestRelay {
   #stage: Stage = OUTSIDE;
   /** The route of the request that has come last. */
   #last: RelayedRoute | undefined;
+  /** Copies of two fields of the route that was taken last, so that an answer need not load the route. */
+  #link: NodeLink | undefined;
+  #next: Stage = OUTSIDE;
   /** The last route in this period to another node. */
   #elsewhere: RelayedRoute | undefined;
   /** The last request in this period that has replaced the unnamed statement, and its route. */
@@ -129,7 +132,7 @@ export class RequestRelay {
   #relay(known: KnownRequest, route: RelayedRoute, bytes: Uint8Array): boolean {
     const isHeld = !this.#isShared || this.#hold(route);
     if (isHeld && !this.#hasStatement(known, route)) return false;
-    if (this.#state === "idle" && route.link !== this.#last?.link) this.#elsewhere = this.#last;
+    if (this.#state === "idle" && route.link !== this.#link) this.#elsewhere = this.#last;
     this.#keep(known, route, bytes);
     if (isHeld) this.#send(route, bytes);
     else this.#state = "waiting";
@@ -205,6 +208,8 @@ export class RequestRelay {
       this.#unnamedRoute = route;
     }
     this.#state = "sent";
+    this.#link = route.link;
+    this.#next = route.next;
     if (route.node.send(known.renaming?.of(request) ?? request)) return;
     this.catchUp();
     this.#host.slowDown("node");
@@ -212,16 +217,15 @@ export class RequestRelay {
 
   /** Returns false when the session must read these bytes. */
   fromNode(link: NodeLink, bytes: Uint8Array): boolean {
-    const last = this.#last;
-    if (this.#state !== "sent" || link !== last?.link) return false;
-    const status = last.next === OUTSIDE ? IDLE : IN_TRANSACTION;
+    if (this.#state !== "sent" || link !== this.#link) return false;
+    const status = this.#next === OUTSIDE ? IDLE : IN_TRANSACTION;
     if (!isUsualAnswer(bytes, status)) return false;
     this.#state = "idle";
     if (status === IN_TRANSACTION || this.#stage !== OUTSIDE) {
       link.status = status;
       this.#transaction ??= new RelayedTransaction();
-      this.#transaction.succeeded(last);
-      this.#stage = last.next;
+      this.#transaction.succeeded(this.#last as RelayedRoute);
+      this.#stage = this.#next;
     }
     if (this.#client.send(bytes)) return true;
     this.catchUp();
