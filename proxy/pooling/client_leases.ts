@@ -136,6 +136,10 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     return this.#remains?.isSettled(node) !== false;
   }
 
+  get hiddenCode(): UserPools["hiddenCode"] {
+    return this.pools.hiddenCode;
+  }
+
   get needsOwnPlans(): boolean {
     return this.pools.hiddenCode.summaries.hasSettingsInPlans;
   }

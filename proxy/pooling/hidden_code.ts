@@ -48,11 +48,11 @@ export class HiddenCode {
     const effect = functions.effectOf(runs.map(({ name }) => name));
     if (effect === "leaves" || functions.takeRenewal()) return false;
     if (effect === "nothing") return true;
-    if (isKept || this.#mayReadsLeave || functions.mayUnnamedLeave) return false;
+    if (isKept || this.mayReadsLeave || functions.mayUnnamedLeave) return false;
     return effect === "reads" || !this.#mayWritesLeave(node);
   }
 
-  get #mayReadsLeave(): boolean {
+  get mayReadsLeave(): boolean {
     return this.isInReads || this.summaries.isInReads;
   }
 
@@ -62,7 +62,7 @@ export class HiddenCode {
 
   /** Whether a statement may have a hidden effect on the session. */
   mayLeave(node: NodeId, facts: StatementFacts): boolean {
-    if (this.#mayReadsLeave && mayUseTables(facts)) return true;
+    if (this.mayReadsLeave && mayUseTables(facts)) return true;
     return writes(facts) && this.#mayWritesLeave(node);
   }
 
@@ -92,8 +92,8 @@ const writes = ({ statement: { kind }, changedTables }: StatementFacts): boolean
   kind === "write" || kind === "copy" || kind === "execute" || changedTables.length > 0;
 
 /**
- * The facts show only the tables of a text's first statement, and none of a cursor. Relayed reads depend on this
- * function treating all reads of tables alike (`areNotedAlike`).
+ * The facts show only the tables of a text's first statement, and none of a cursor. The relay tells of only
+ * one of several reads of tables, so this must treat them alike (`areNotedAlike`).
  */
 function mayUseTables(facts: StatementFacts): boolean {
   const { statement, multiStatement, onlySettings, readTables } = facts;

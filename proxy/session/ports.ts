@@ -95,6 +95,8 @@ export interface SharedConnections {
   heardInstead(node: NodeId, bytes: Uint8Array): void;
   /** A statement is about to be sent to a node. `StatementNotes.sent` calls this too. */
   note(node: NodeId, label: NodeStatementLabel, sql: string, facts: StatementFacts): void;
+  /** Whether views or policies may set something, so that `note` must hear of each read. */
+  readonly hiddenCode: { readonly mayReadsLeave: boolean };
   /** The client calls a function by its OID, or executes or closes a portal that pgpool does not know. */
   ranUnknown(node: NodeId): void;
   /** What the session has left on its connections. Undefined when only the session knows. */

@@ -22,6 +22,9 @@ export class Lending {
   #settings: ReadonlyMap<string, string> | undefined;
   /** The nodes that were lent since somebody asked. */
   readonly taken = new Set<number>();
+  readonly hiddenCode = { mayReadsLeave: false };
+  /** The statements of which the relay has told beside counting them. */
+  readonly noted: unknown[] = [];
 
   constructor(servers: readonly ModelPostgres[]) {
     this.#servers = [...servers];
@@ -66,7 +69,8 @@ export class Lending {
       awaitsExamination: () => false,
       examineNow() {},
       heardInstead,
-      note() {},
+      note: (_node, _label, _sql, facts) => void this.noted.push(facts),
+      hiddenCode: this.hiddenCode,
       ranUnknown() {},
       left: undefined,
       setsIsolation: false,

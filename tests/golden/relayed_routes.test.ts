@@ -88,3 +88,22 @@ test("the routes do not keep many long statements that the client has closed", (
   expect(known).not.toContain(undefined);
   expect(known.filter((each) => each && relayed?.routes.of(each, OUTSIDE)).length).toBeLessThan(3);
 });
+
+test("shared connections hear of each relayed read as soon as a view may set something", () => {
+  const stage = new Stage({ nodes: 1, shares: true });
+  const { session, lending } = stage;
+  if (lending === undefined) throw new Error("the connections are not shared");
+  session.ports.notes.counterOf = () => ({ add() {} });
+  lending.heard = () => {}; // a real lease ends without a word to the session
+  const read = (count: number) => {
+    for (let value = 0; value < count; value++) {
+      stage.say(query(`SELECT ${value}`));
+      stage.settle();
+    }
+  };
+  read(10);
+  expect(lending.noted).toHaveLength(0);
+  lending.hiddenCode.mayReadsLeave = true;
+  read(3);
+  expect(lending.noted).toHaveLength(3);
+});

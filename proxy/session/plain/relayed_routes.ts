@@ -65,7 +65,7 @@ export class RelayedRoute extends LastRequest implements Decision {
 
 /**
  * Whether the session notes the same for both statements, so that it need only hear of the first. They have one counter.
- * And shared connections are examined after any read of tables if a view may set something (`HiddenCode`).
+ * And only a statement with tables makes pgpool renew what it knows of the views (`HiddenCode`).
  */
 const areNotedAlike = (one: StatementFacts, other: StatementFacts): boolean =>
   one.counter === other.counter &&

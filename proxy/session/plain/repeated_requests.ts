@@ -125,12 +125,12 @@ export class RepeatedRequests implements RelayHost {
   }
 
   get #ownRelay(): RequestRelay {
-    const { cache, nodes, ports, router } = this.#session;
+    const { cache, ports, router } = this.#session;
     this.#relay ??= new RequestRelay({
       host: this,
       routes: new RelayedRoutes(router.commonRequests),
       client: ports.client,
-      isShared: nodes.areShared,
+      hiddenCode: ports.leases?.hiddenCode,
       reportsEachRead: cache !== undefined,
     });
     return this.#relay;

@@ -29,7 +29,7 @@ export interface RelayHost {
   hasShared(known: KnownRequest, route: RelayedRoute): boolean;
   /** The last request of the route is about to be sent. Returns what counts the next ones, unless each must be told here. */
   note(route: RelayedRoute, request: Uint8Array): RepetitionCounter | undefined;
-  /** The last request of the route, which is no read, is about to be sent on a shared connection. It is otherwise only counted. */
+  /** The last request of the route is about to be sent, and may leave something on a shared connection. It is otherwise only counted. */
   noteShared(route: RelayedRoute): void;
   /** The last request of the route was sent to its node last, and was only counted. */
   noteLast(route: RelayedRoute): void;
@@ -44,6 +44,8 @@ export interface RelayHost {
   /** The node or the client accepts bytes more slowly than they come. */
   slowDown(who: "node" | "client"): void;
 }
+
+type HiddenCode = { readonly mayReadsLeave: boolean };
 
 type State =
   /** Something else has happened in the session, which must be asked before the next request. */
@@ -72,7 +74,8 @@ export class RequestRelay {
   /** Is created with the first transaction. */
   #transaction: RelayedTransaction | undefined;
   readonly #client: ByteSink;
-  readonly #isShared: boolean;
+  /** Undefined unless the connections are shared. */
+  readonly #hiddenCode: HiddenCode | undefined;
   /** The session knows what its client has read, so it must hear of each read and answer. */
   readonly #reportsEachRead: boolean;
   readonly #host: RelayHost;
@@ -82,13 +85,13 @@ export class RequestRelay {
     readonly host: RelayHost;
     readonly routes: RelayedRoutes;
     readonly client: ByteSink;
-    readonly isShared: boolean;
+    readonly hiddenCode: HiddenCode | undefined;
     readonly reportsEachRead: boolean;
   }) {
     this.#host = options.host;
     this.routes = options.routes;
     this.#client = options.client;
-    this.#isShared = options.isShared;
+    this.#hiddenCode = options.hiddenCode;
     this.#reportsEachRead = options.reportsEachRead;
   }
 
@@ -130,7 +133,7 @@ export class RequestRelay {
   }
 
   #relay(known: KnownRequest, route: RelayedRoute, bytes: Uint8Array): boolean {
-    const isHeld = !this.#isShared || this.#hold(route);
+    const isHeld = this.#hiddenCode === undefined || this.#hold(route);
     if (isHeld && !this.#hasStatement(known, route)) return false;
     if (this.#state === "idle" && route.link !== this.#link) this.#elsewhere = this.#last;
     this.#keep(known, route, bytes);
@@ -200,8 +203,9 @@ export class RequestRelay {
     if (counter === undefined) route.counter = this.#host.note(route, request);
     else {
       counter.add();
-      // A trigger that was created since the last write may leave something on a shared connection.
-      if (this.#isShared && !known.isRead) this.#host.noteShared(route);
+      // A trigger or a view that was found since the last request may leave something on a shared connection.
+      const hidden = this.#hiddenCode;
+      if (hidden && (!known.isRead || hidden.mayReadsLeave)) this.#host.noteShared(route);
     }
     if (known.named === undefined) {
       this.#unnamed = known;
