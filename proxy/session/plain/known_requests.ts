@@ -14,7 +14,7 @@ import type { StatementRequest } from "./statement_request.ts";
 
 /** The longest request that can be known, in bytes. */
 export const KNOWN_SIZE_MAX = 4096;
-/** The most patterns with one key. The strings in a comment, for example, give a text another pattern but no other key. */
+/** The most patterns with one key. The strings of a text with a comment, for example, give it another pattern but no other key. */
 const SAME_KEY_MAX = 4;
 /** The bytes that the objects of a known request take beside its text. */
 const OBJECTS_SIZE = 500;
@@ -126,6 +126,9 @@ const sizeOf = ({ sql }: KnownRequest, bytes: Uint8Array): number =>
 
 const COMMON_SIZE_MAX = 8 * 1024 * 1024;
 const MISSED_COUNT_MAX = 4096;
+/** A pattern has no placeholder for such a number. Most are values that come only a few times. */
+const fixedNumber = /\d{10}|\d\.\d/;
+const FIXED_NUMBER_MISSES_MIN = 64;
 
 /** The requests that all clients of an engine share. */
 export class CommonRequests extends KnownRequests {
@@ -140,13 +143,14 @@ export class CommonRequests extends KnownRequests {
    * Whether a request that `find` has not found should be added. Making a pattern takes longer than routing a request,
    * and fails for some texts. So this is true only for the second, fourth, eighth… request of a key.
    */
-  wants(bytes: Uint8Array): boolean {
+  wants(bytes: Uint8Array, sql: string): boolean {
     const key = requestKey(bytes);
     if (this.isFull(key)) return false;
     if (this.#misses.size >= MISSED_COUNT_MAX) this.#misses.clear();
     const count = (this.#misses.get(key) ?? 0) + 1;
     this.#misses.set(key, count);
-    return count > 1 && (count & (count - 1)) === 0;
+    if (count === 1 || (count & (count - 1)) !== 0) return false;
+    return count >= FIXED_NUMBER_MISSES_MIN || !fixedNumber.test(sql);
   }
 
   override add(known: KnownRequest, bytes: Uint8Array): void {

@@ -143,7 +143,7 @@ export class RepeatedRequests implements RelayHost {
     const { commonRequests: common, encoding } = router;
     const found = common.find(bytes);
     if (found !== undefined) return found.isMeantIn(encoding) ? found : undefined;
-    const form = common.wants(bytes) ? (unit ?? router.patternOf(sql)) : undefined;
+    const form = common.wants(bytes, sql) ? (unit ?? router.patternOf(sql)) : undefined;
     if (form === undefined) return undefined;
     const known = new KnownRequest(bytes, facts, form, encoding);
     common.add(known, bytes);

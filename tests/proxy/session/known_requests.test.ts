@@ -129,11 +129,18 @@ test("a full table forgets its requests", () => {
 });
 
 describe("the table of all clients", () => {
+  const wants = (table: CommonRequests, sql: string) => table.wants(query(sql), sql);
+
+  test.each(["SELECT 1234567890123", "SELECT 0.25"])("wants %s only when it comes often", (sql) => {
+    const table = new CommonRequests();
+    expect(Array.from({ length: 100 }, () => wants(table, sql)).indexOf(true)).toBe(63);
+  });
+
   test("wants no text that comes once, and seldom one of which no pattern was made", () => {
     const table = new CommonRequests();
     const times = Array.from({ length: 100 }, (_, at) => at + 1);
-    expect(times.filter((time) => table.wants(query(`SELECT a${time}`)))).toEqual([]);
-    expect(times.filter((time) => table.wants(query(`SELECT é, ${time}`)))).toEqual([
+    expect(times.filter((time) => wants(table, `SELECT a${time}`))).toEqual([]);
+    expect(times.filter((time) => wants(table, `SELECT é, ${time}`))).toEqual([
       2, 4, 8, 16, 32, 64,
     ]);
   });
@@ -142,7 +149,7 @@ describe("the table of all clients", () => {
   function knownOf(texts: readonly string[]) {
     const table = new CommonRequests();
     for (const sql of texts)
-      if (!table.find(query(sql)) && table.wants(query(sql))) withQuery(sql, table);
+      if (!table.find(query(sql)) && wants(table, sql)) withQuery(sql, table);
     return texts.filter((sql) => table.find(query(sql)));
   }
   const hundred = (textOf: (at: number) => string) =>
