@@ -21,6 +21,8 @@ export interface ByteSink {
   readonly reportsLeaving?: boolean;
   /** Only a shared connection has this. Whether it can be used now; otherwise the session waits for it. */
   hold?(): boolean;
+  /** pgpool keeps the bytes and answers them, as the transaction has not begun on this node. */
+  readonly isUnbegun?: boolean;
 }
 
 /** Accepts bytes for a connection that the session does not have, and drops them. */
@@ -105,6 +107,14 @@ export class DueResponse {
 
   get failed(): boolean {
     return this.outcome !== "good";
+  }
+
+  /** Whether this Parse or Close is only for a node on which the transaction has not begun. It cannot fail then. */
+  get isAcceptedByPgpool(): boolean {
+    const isName = this.kind === "Parse" || this.kind === "Close";
+    return (
+      isName && this.asked === 1 && this.subject !== FAILING && this.main?.sink.isUnbegun === true
+    );
   }
 
   /** Whether the client's query string goes on behind this part, so that no ReadyForQuery is due. */

@@ -13,6 +13,7 @@ import { concat, Stage } from "./stage.ts";
 /** Without a name. */
 const run = (sql: string) => `P "" ${sql} | B "" "" | D P "" | E ""`;
 const end = (sql: string) => `P "" ${sql} | B "" "" | E ""`;
+const bound = (name: string) => `B "" "${name}" | D P "" | E ""`;
 const read = "SELECT n FROM t";
 const write = "INSERT INTO t VALUES (1)";
 const set = "SET application_name = 'app'";
@@ -93,10 +94,18 @@ const talks: readonly Talk[] = [
   },
 ];
 
+const boundEnds: Talk = {
+  driver: "libpq with a prepared BEGIN and COMMIT",
+  first: [`P "b" BEGIN | S`, `P "r" ${read} | S`, `P "w" ${write} | S`, `P "c" COMMIT | S`],
+  said: [..."brcbwcbrwc"].map((name) => `${bound(name)} | S`),
+};
+
 type Cluster = {
   readonly mode: ClusteringMode;
   readonly nodes: number;
   readonly shares?: boolean;
+  /** The relay gets no request. */
+  readonly isAlwaysNew?: boolean;
 };
 
 /** Each line with the number of its exchanges, once the catalogs have been asked. */
@@ -104,6 +113,7 @@ function count(cluster: Cluster, { first = [], said }: Talk): readonly string[] 
   const kept = [new KeptStatements(), new KeptStatements()];
   const stage = new Stage({ ...cluster, statements: cluster.shares ? sharingOn(kept) : undefined });
   const say = (line: string) => {
+    if (cluster.isAlwaysNew) stage.session.requests.forgetRequests?.();
     stage.say(concat(line.split(" | ").map(messageOf)));
     return stage.countExchanges();
   };
@@ -119,12 +129,14 @@ describe.each([
   ["one server whose connections are shared", 1, true],
   ["two servers whose connections are shared", 2, true],
 ])("as directly, with %s", (_, nodes, shares) => {
-  test.each(drivers)("%s", (_, talk) => {
+  test.each([...drivers, [boundEnds.driver, boundEnds] as const])("%s", (_, talk) => {
     // pgpool answers a mere BEGIN, and sends it with the first statement.
     const isKept = (line: string) =>
-      shares && nodes > 1 && (line === "Q BEGIN" || line === `${run("BEGIN")} | S`);
+      shares && nodes > 1 && ["Q BEGIN", `${run("BEGIN")} | S`, `${bound("b")} | S`].includes(line);
     const directly = talk.said.map((line) => `${isKept(line) ? 0 : 1}: ${line}`);
-    expect(count({ mode: "streaming_replication", nodes, shares }, talk)).toEqual(directly);
+    const cluster = { mode: "streaming_replication", nodes, shares } as const;
+    expect(count(cluster, talk)).toEqual(directly);
+    expect(count({ ...cluster, isAlwaysNew: true }, talk)).toEqual(directly);
   });
 });
 
@@ -185,7 +197,6 @@ describe.each([
 });
 
 const block = (end: string) => `${run("BEGIN")} | ${run(write)} | ${run(end)}`;
-const bound = (name: string) => `B "" "${name}" | D P "" | E ""`;
 const boundBlock = `${bound("b")} | ${bound("w")} | ${bound("c")}`;
 const failing = `P "" INSERT INTO t VALUES ($1) | B "" "" bad | E ""`;
 const twice = (line: string) => `${line} | ${line}`;

@@ -153,7 +153,8 @@ export class DueOrder {
     for (let i = 0; i < size; i++) {
       const due = this.order.at(i);
       if (endsRequest(due)) return false;
-      const isHarmless = due?.begins || (due?.cannotFail && due.main === main);
+      const isHarmless =
+        due?.begins || (due?.cannotFail && due.main === main) || due?.isAcceptedByPgpool;
       const isSame = due?.asked === links.length || isHarmless;
       if (!isSame || !links.every((link) => due.links.includes(link) || due.asked === 1))
         return false;

@@ -54,6 +54,7 @@ export class Joining {
 }
 
 export class Unbegun extends EmulatedServer {
+  readonly isUnbegun = true;
   /** The way to the server. */
   readonly server: ByteSink;
   /** The messages for the server. */
