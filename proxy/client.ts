@@ -238,7 +238,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   }
 
   later(task: () => void, afterMs: number): void {
-    setTimeout(() => this.session.run(task), afterMs);
+    setTimeout(() => this.session.guard(task), afterMs);
   }
 
   // ---------------------------------------------------------------- its servers

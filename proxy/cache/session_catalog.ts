@@ -224,6 +224,11 @@ export class SessionCatalog implements CatalogLookups {
     this.#usedColumns = emptyMap;
   }
 
+  /** Whether some facts are valid only for the present transaction. */
+  get hasFactsOfTransaction(): boolean {
+    return this.#transaction !== undefined || this.#redefined;
+  }
+
   get dependsOnSettings(): boolean {
     return this.#transaction?.settings === "needed";
   }

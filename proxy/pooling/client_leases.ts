@@ -390,18 +390,20 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
       const relay = from && this.#host.session.relayed;
       if (from === undefined || relay?.isIdle !== true) this.#heard();
       else if (relay.inTransaction) return;
-      else if (this.#isUnchangedSinceLease(from)) from.giveBack();
-      else this.#heard();
+      else if (!relay.wasSentToBoth) this.#giveBackRelayed(from);
+      else for (const lease of this.#leases) if (lease?.server) this.#giveBackRelayed(lease);
       if (this.#rebalancing?.isDue === true) this.#rebalancing.run(this.#host.session);
     } catch (error) {
       this.#host.session.fail(error);
     }
   }
 
-  /** Whether the connection has only answered relayed requests, so that the session need not hear of its return. */
-  #isUnchangedSinceLease({ server }: Lease): boolean {
-    if (server === undefined) return false;
-    return this.#remains?.isNoted !== true && !server.hasNames && !server.mayHaveOthers;
+  /** The session need not hear of the return of a connection that has only answered relayed requests. */
+  #giveBackRelayed(lease: Lease): void {
+    const { server } = lease;
+    const isUnchanged = server !== undefined && !server.hasNames && !server.mayHaveOthers;
+    if (isUnchanged && this.#remains?.isNoted !== true && !lease.isBusy) lease.giveBack();
+    else this.#heard();
   }
 
   #heard(): void {

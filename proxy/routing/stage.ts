@@ -1,7 +1,8 @@
 /**
- * How far a transaction of plain statements has come. The reason for the route of a read depends on it, so a
+ * How far a transaction of plain statements has come. The route of a statement and its reason depend on that, so a
  * route is remembered only for one stage.
  */
+import type { NodeId } from "../../core/cluster/state.ts";
 import type { RoutingSession } from "./session_routing.ts";
 
 export type Stage = number;
@@ -9,14 +10,61 @@ export type Stage = number;
 /** No transaction block is open. */
 export const OUTSIDE: Stage = 0;
 
-const BEGUN = 1;
-const HAS_WRITTEN = 2;
-const REPEATABLE_READ = 4;
-const SERIALIZABLE = 8;
+/** Whether a node has the transaction. `unbegun`: it gets the BEGIN with its first statement. */
+export type Presence = "none" | "unbegun" | "begun";
 
-export function stageOf({ status, writing, isolation }: RoutingSession): Stage {
-  if (status === "I") return OUTSIDE;
-  const stage = writing ? BEGUN | HAS_WRITTEN : BEGUN;
-  if (isolation === "repeatable_read") return stage | REPEATABLE_READ;
-  return isolation === "serializable" ? stage | SERIALIZABLE : stage;
+/** The primary, and the standby for the session's reads. */
+export type Role = "primary" | "reader";
+
+const OPEN = 1;
+const HAS_WRITTEN = 2;
+const WITH_READER = 4;
+const PRIMARY_UNBEGUN = 8;
+const READER_UNBEGUN = 16;
+const LEVEL_SHIFT = 5;
+
+/** The last two are for a transaction that only reads: without a snapshot, and with one on a standby. */
+const levels = [
+  ...(["unknown", "read_committed", "serializable", "repeatable_read"] as const),
+  ...(["repeatable_read", "repeatable_read"] as const),
+];
+const WITHOUT_SNAPSHOT = 4;
+const SNAPSHOT_ON_STANDBY = 5;
+
+/** The stage of the session's open transaction. */
+export function stageOf(
+  session: RoutingSession,
+  primary: NodeId,
+  onPrimary: Presence,
+  onReader: Presence,
+): Stage {
+  if (session.status === "I") return OUTSIDE;
+  let stage = OPEN | (levelOf(session, primary) << LEVEL_SHIFT);
+  if (session.writing) stage |= HAS_WRITTEN;
+  if (onPrimary === "unbegun") stage |= PRIMARY_UNBEGUN;
+  if (onReader !== "none") stage |= WITH_READER;
+  return onReader === "unbegun" ? stage | READER_UNBEGUN : stage;
 }
+
+function levelOf(session: RoutingSession, primary: NodeId): number {
+  const { isolation, readOnlyTransaction, snapshotNode } = session;
+  if (isolation !== "repeatable_read" || !readOnlyTransaction || snapshotNode === primary)
+    return levels.indexOf(isolation);
+  return snapshotNode === undefined ? WITHOUT_SNAPSHOT : SNAPSHOT_ON_STANDBY;
+}
+
+export const isolationIn = (stage: Stage): RoutingSession["isolation"] =>
+  levels[stage >> LEVEL_SHIFT] ?? "unknown";
+
+export function presenceIn(stage: Stage, role: Role): Presence {
+  if ((stage & (role === "primary" ? OPEN : WITH_READER)) === 0) return "none";
+  return stage & (role === "primary" ? PRIMARY_UNBEGUN : READER_UNBEGUN) ? "unbegun" : "begun";
+}
+
+/** Whether two servers have the transaction. */
+export const isOnBoth = (stage: Stage): boolean =>
+  (stage & (WITH_READER | PRIMARY_UNBEGUN | READER_UNBEGUN)) === WITH_READER;
+
+/** Whether the client has opened a transaction of which no server has heard. */
+export const isOnNeither = (stage: Stage): boolean =>
+  (stage & (PRIMARY_UNBEGUN | READER_UNBEGUN)) === (PRIMARY_UNBEGUN | READER_UNBEGUN);

@@ -99,6 +99,8 @@ export class ClientStream {
   #observer: Observer | undefined;
   /** The number of unread messages that the observer has received already. */
   #observed = 0;
+  /** How often bytes were received. */
+  chunkCount = 0;
 
   /** Messages longer than `wholeSizeMax` are sent on in pieces. */
   constructor(session: Session, wholeSizeMax = WHOLE_SIZE_MAX) {
@@ -177,6 +179,7 @@ export class ClientStream {
   receive(chunk: Uint8Array): void {
     const state = this.#state;
     if (state === "ended" || state === "leaving") return;
+    this.chunkCount++;
     if (state !== "ready") {
       this.#backlog = withItem(this.#backlog, copyOfChunk(chunk));
       this.#limitBacklog();

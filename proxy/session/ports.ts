@@ -59,7 +59,7 @@ export interface SessionPorts {
   disagreed(links: readonly NodeLink[], why: string): Promise<boolean>;
   /** Undefined when the session has its own connections. */
   readonly leases?: SharedConnections | undefined;
-  /** Runs `task` after this time. */
+  /** Runs `task` after this time. The relay does not catch up for it. */
   later?(task: () => void, afterMs: number): void;
   /** The shared prepared statements, when connections are shared. */
   readonly statements?: StatementSharing | undefined;
@@ -205,6 +205,7 @@ export interface SessionContext {
   readonly stream: {
     readonly isAtRest: boolean;
     readonly isReadingLast: boolean;
+    readonly chunkCount: number;
     readonly hasUnhandled: boolean;
     readonly isMidMessage: boolean;
     readAgain(bytes: Uint8Array): void;
@@ -240,6 +241,10 @@ export interface SessionContext {
   readonly ended: boolean;
   /** The state of the cluster or of the session's connections has changed. */
   nodesChanged(): void;
+  /** Whether the relay has answered a BEGIN, and nothing has followed. */
+  readonly hasRelayedOnlyBegin: boolean;
+  /** A transaction has had no statement for some time, so it begins on a server. */
+  beginIsDue(): void;
   /** The connection to the node was lost. */
   nodeLost(link: NodeLink, message: string): void;
   /** The node has none of the session's prepared statements. */

@@ -299,8 +299,9 @@ export class Session implements HandledSession {
 
   /** Called once a second. `isHeard`: the client has sent something since the last call. */
   adjustIdleTimers(isHeard: boolean): void {
-    // A relayed transaction is on one server, whose own timer is right.
-    if (this.ended || this.relayed?.bypassesSession === true) return;
+    const { relayed } = this;
+    // The timer of a server is right while no other one has the transaction.
+    if (this.ended || (relayed?.bypassesSession === true && !relayed.isOnBoth)) return;
     // A node that hangs may never answer the Sync, which is no work of the client.
     if (this.#idleTimers === "restarted" && !isHeard) return;
     if (this.#idleTimers === "restarted") this.#idleTimers = "running";
@@ -364,11 +365,12 @@ export class Session implements HandledSession {
 
   /** Runs a task that belongs to the session, whoever calls it. Undefined when it has failed. */
   run<T>(task: () => T): T | undefined {
-    this.#guard(() => this.relayed?.catchUp());
-    return this.#guard(task);
+    this.guard(() => this.relayed?.catchUp());
+    return this.guard(task);
   }
 
-  #guard<T>(task: () => T): T | undefined {
+  /** The same for a task that needs nothing of what was relayed. */
+  guard<T>(task: () => T): T | undefined {
     try {
       return task();
     } catch (error) {
@@ -377,7 +379,7 @@ export class Session implements HandledSession {
     }
   }
 
-  /** The same for asynchronous work, for which the client may wait. */
+  /** Like `run`, for asynchronous work, for which the client may wait. */
   follow(work: Promise<void>): void {
     work.catch((error: unknown) => this.fail(error));
   }

@@ -1,8 +1,8 @@
 /** Plays requests that may be relayed, with other events before and after their answers. */
 import fc from "fast-check";
 import { encodeBackend, errorResponse, noticeResponse } from "../../core/wire/backend.ts";
-import { int32At } from "../../core/wire/bytes.ts";
-import { FRONTEND } from "../../core/wire/codes.ts";
+import { FrameDecoder } from "../../core/wire/frame.ts";
+import { decodeFrontend, type FrontendMessage } from "../../core/wire/frontend.ts";
 import {
   KeptStatements,
   type StatementSharing,
@@ -29,9 +29,18 @@ const ready = encodeBackend({ kind: "ReadyForQuery", status: "I" });
 const readerOf = (stage: Stage) =>
   (stage.nodes.find(({ server }) => server.pending > 0) ?? stage.nodes.at(-1)) as StageNode;
 
+function hearAlone(stage: Stage, id: number): void {
+  const node = stage.nodes[id];
+  if (node !== undefined && !node.sink.paused) stage.hear(node);
+}
+
 export const events = {
   nothing() {},
   tick: (stage) => stage.session.tick(),
+  "a check of the idle timers": (stage) => stage.session.adjustIdleTimers(true),
+  "some time": (stage) => stage.passTime(),
+  "the primary's answer": (stage) => hearAlone(stage, 0),
+  "the standby's answer": (stage) => hearAlone(stage, 1),
   "another read": (stage) => stage.say(query("SELECT 5")),
   "a read in pieces": (stage) => stage.say(query("SELECT 5"), 7),
   "the unnamed statement": (stage) => stage.say(concat([bind("", "", ["1"]), execute(""), sync])),
@@ -53,10 +62,15 @@ export const events = {
   "an answer in pieces": (stage) => stage.hear(readerOf(stage), undefined, 7),
   "an error": (stage) => {
     const node = readerOf(stage);
-    if (node.server.pending === 0 || stage.session.inTransaction) return;
+    if (node.server.pending === 0 || node.server.sql.status !== "I") return;
     node.work();
+    if (node.server.sql.status !== "I") return;
     node.take();
     node.put(concat([cancelled, ready]));
+  },
+  "a cancelled message": (stage) => {
+    const { server } = readerOf(stage);
+    if (server.pending > 0) server.failAfter(0, cancelled);
   },
   "a slow client": (stage) => stage.clientFull(true),
   "a quick client": (stage) => stage.clientFull(false),
@@ -89,6 +103,11 @@ export const events = {
     primary.gone = true;
     session.nodeLost(primary.link, "closed");
   },
+  "a lost standby": ({ session, nodes: [, standby] }) => {
+    if (standby === undefined) return;
+    standby.gone = true;
+    session.nodeLost(standby.link, "closed");
+  },
   "a shutdown": (stage) => {
     const node = readerOf(stage);
     node.put(farewell);
@@ -108,23 +127,44 @@ export const anyEvent = fc.oneof(
 );
 
 /** A request, and what happens before and after its answer. */
-export type Step = readonly [request: Uint8Array, before?: Event, after?: Event];
+export type Step = readonly [request: Uint8Array, before?: Event | readonly Event[], after?: Event];
 
 /** `relayed`: as in production. `whole`: nothing is relayed. `single`: each message is handled alone. */
 export type Way = "relayed" | "whole" | "single";
 
-/** The session does not hear that a relayed request has left its unnamed statement on a shared connection. */
-function withoutParses(bytes: Uint8Array): Uint8Array {
-  const others: Uint8Array[] = [];
-  for (let at = 0, end = 0; at < bytes.length; at = end) {
-    end = at + 1 + int32At(bytes, at + 1);
-    if (bytes[at] !== FRONTEND.Parse) others.push(bytes.subarray(at, end));
-  }
-  return concat(others);
+/**
+ * What a server is asked to do, a line for each message. The relay passes the Describe of a BEGIN or COMMIT to both of two
+ * nodes. On a shared connection it sends a late BEGIN as the unnamed statement and without a Flush. And the session
+ * does not hear that a relayed request has left its unnamed statement there, so it may repeat a Parse.
+ */
+function linesOf(bytes: Uint8Array, { nodes, shares }: StageOptions): string {
+  const texts = new Map<string, string>();
+  let bound = "";
+  const lineOf = (message: FrontendMessage): string[] => {
+    const { kind } = message;
+    if (kind === "Parse") texts.set(message.statement, message.sql);
+    if (kind === "Close" && message.target === "S") texts.delete(message.name);
+    if (kind === "Bind") bound = texts.get(message.statement) ?? `no ${message.statement}`;
+    const isBoundary = /^(BEGIN|COMMIT|ROLLBACK$)/.test(bound);
+    if (kind === "Describe" && message.target === "P" && isBoundary && nodes > 1) return [];
+    if (shares !== true) return [JSON.stringify(message)];
+    if (kind === "Bind") return [`Bind ${bound} ${JSON.stringify(message.parameters)}`];
+    const isOwnClose =
+      kind === "Close" && (nodes > 1 ? /^(pgpool_\d+)?$/ : /^pgpool_\d/).test(message.name);
+    return kind === "Parse" || kind === "Flush" || isOwnClose ? [] : [JSON.stringify(message)];
+  };
+  const frames = new FrameDecoder({ bodySizeMax: bytes.length }).push(bytes);
+  return [...frames].flatMap((frame) => lineOf(decodeFrontend(frame))).join("\n");
 }
 
+/**
+ * `slowClientReads`: a slow client reads all that it has got after each step. The session passes a part of the answer of
+ * two nodes on before the relay would, so they pause the servers at different points.
+ */
+export type PlayOptions = StageOptions & { readonly slowClientReads?: boolean };
+
 /** What was said to whom, and what the session has told of itself; and how many requests were relayed. */
-export function play(options: StageOptions, steps: readonly Step[], way: Way) {
+export function play(options: PlayOptions, steps: readonly Step[], way: Way) {
   const said: Record<string, string> = {};
   const note = (whom: string, bytes: Uint8Array) => {
     said[whom] = (said[whom] ?? "") + Buffer.from(bytes).toString("latin1");
@@ -132,32 +172,45 @@ export function play(options: StageOptions, steps: readonly Step[], way: Way) {
   const stage = new Stage({
     ...options,
     statements: options.shares ? sharing() : undefined,
-    onNode: (node, bytes) => note(`node ${node}`, options.shares ? withoutParses(bytes) : bytes),
+    onNode: (node, bytes) => note(`node ${node}`, bytes),
     onClient: (bytes) => note("client", bytes),
   });
   const { session } = stage;
   if (way === "single") session.observer = { fromClient() {}, fromNode() {}, toNode() {} };
   const states: string[] = [];
   let relayed = 0;
+  const settle = () => stage.settle();
   const act = (action: () => void) => {
     if (way !== "relayed") {
       session.relayed?.catchUp(); // it may keep a request that waits for a connection
       session.relayed = undefined;
     }
     if (stage.ended === undefined) action();
-    if (stage.ended === undefined) states.push(`${session.busy} ${session.inTransaction}`);
+    stage.runTasks(); // the relay answers a late BEGIN at once, and the session as its next task
+    if (options.slowClientReads && stage.client.full) {
+      stage.clientFull(false);
+      stage.runTasks();
+      if (action === settle) settle();
+      stage.clientFull(true);
+    }
+    if (stage.ended !== undefined) return;
+    // For the session a BEGIN or COMMIT counts when the primary has answered it, and for the relay when both nodes have.
+    const isOpen = session.busy && options.nodes > 1 ? "unknown" : session.inTransaction;
+    states.push(`${session.busy} ${isOpen}`);
   };
   act(() => stage.say(concat([parse("s", "SELECT $1"), describeOf("S", "s"), sync])));
-  act(() => stage.settle());
+  act(settle);
   for (const [request, before = "nothing", after = "nothing"] of steps) {
     act(() => stage.say(request));
     if (session.relayed?.bypassesSession === true) relayed++;
-    act(() => events[before](stage));
-    act(() => stage.settle());
+    for (const event of [before].flat()) act(() => events[event](stage));
+    act(settle);
     act(() => events[after](stage));
-    act(() => stage.settle());
+    act(settle);
   }
   session.nodesChanged();
+  for (const whom of Object.keys(said).filter((each) => each !== "client"))
+    said[whom] = linesOf(Buffer.from(said[whom] ?? "", "latin1"), options);
   const { noted, dropped, ended } = stage;
   const { status, writing, wroteData, failure, isolation, snapshotNode } = stage.router.session;
   const routing = { status, writing, wroteData, failure, isolation, snapshotNode };

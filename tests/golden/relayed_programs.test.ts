@@ -113,7 +113,11 @@ test(
             ],
           );
           const toldBy = (way: "relayed" | "single") =>
-            play({ nodes, shares }, [...learned(protocol), ...later], way).told;
+            play(
+              { nodes, shares, slowClientReads: nodes > 1 },
+              [...learned(protocol), ...later],
+              way,
+            ).told;
           expect(toldBy("relayed")).toEqual(toldBy("single"));
         },
       ),

@@ -7,8 +7,8 @@ import fc from "fast-check";
 import { nodeId } from "../../core/cluster/state.ts";
 import { numRuns, seed, timeoutMs } from "./model_play.ts";
 import { bind, describeOf, execute, parse, query, sync } from "./model_scripts.ts";
-import { allEvents, anyEvent, play, type Step } from "./relay_play.ts";
-import { concat, Stage, type StageNode, type StageOptions } from "./stage.ts";
+import { allEvents, anyEvent, type PlayOptions, play, type Step } from "./relay_play.ts";
+import { concat, Stage, type StageNode } from "./stage.ts";
 
 /** A write that commits at once, and a transaction that reads before and after its write. */
 const texts = [
@@ -26,7 +26,7 @@ const protocols = {
     concat([bind("", nameOf(sql), valuesOf(sql, value)), execute(""), sync]),
 };
 type Protocol = keyof typeof protocols;
-type SetUp = StageOptions & { readonly protocol: Protocol };
+type SetUp = PlayOptions & { readonly protocol: Protocol };
 
 const prepare: Step[] = [...new Set(texts)].map((sql) => [
   concat([parse(nameOf(sql), sql), describeOf("S", nameOf(sql)), sync]),
@@ -39,10 +39,10 @@ const learned = (protocol: Protocol): Step[] => [
   ...Array.from({ length: 5 }, (_, at) => round(protocol, at + 1)).flat(),
 ];
 
-const clusters: StageOptions[] = [
+const clusters: PlayOptions[] = [
   { nodes: 1 },
   { nodes: 2, settings: { load_balance_mode: "off" } },
-  { nodes: 2 },
+  { nodes: 2, slowClientReads: true },
 ];
 const setUps: SetUp[] = clusters.flatMap((cluster) =>
   (Object.keys(protocols) as Protocol[]).flatMap((protocol) => [
@@ -51,15 +51,13 @@ const setUps: SetUp[] = clusters.flatMap((cluster) =>
   ]),
 );
 
-const onPrimary = setUps.filter(({ nodes, settings }) => nodes === 1 || settings !== undefined);
-
 function expectSame(setUp: SetUp, steps: readonly Step[], what?: string) {
   const { told } = play(setUp, steps, "single");
   expect(play(setUp, steps, "whole").told, what).toEqual(told);
   expect(play(setUp, steps, "relayed").told, what).toEqual(told);
 }
 
-test.each(onPrimary)("a transaction on the primary alone is relayed as a whole: %j", (setUp) => {
+test.each(setUps)("a transaction is relayed as a whole: %j", (setUp) => {
   const first = learned(setUp.protocol);
   const before = play(setUp, first, "relayed").relayed;
   const after = play(setUp, [...first, ...round(setUp.protocol)], "relayed").relayed;

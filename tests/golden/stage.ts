@@ -337,7 +337,10 @@ export class Stage {
 
   /** All that the session has put off for some time becomes due. */
   passTime(): void {
-    for (let task = this.#timers.shift(); task !== undefined; task = this.#timers.shift()) task();
+    for (let round = 0; this.#timers.length > 0; round++) {
+      if (round > 1000) throw new Error("the session never stops setting timers");
+      this.#timers.shift()?.();
+    }
   }
 
   /** The control plane has taken a node in or out; the session has not heard of it. */

@@ -1,7 +1,8 @@
 /** A standby on which the transaction has not begun follows the primary through its failures. */
-import { test } from "bun:test";
+import { expect, test } from "bun:test";
 import { check } from "./model_play.ts";
 import { parse, query, runs, type Script, sync } from "./model_scripts.ts";
+import { Stage, type StageNode } from "./stage.ts";
 
 const extended = (sql: string): Script => [parse("", sql), ...runs("")];
 
@@ -32,4 +33,31 @@ test.each([
     [],
     [0.5],
   );
+});
+
+test("a BEGIN that waits for the next primary is not read again and again", () => {
+  const stage = new Stage({ nodes: 2, shares: true });
+  const [primary] = stage.nodes as [StageNode];
+  primary.gone = true;
+  stage.session.nodeLost(primary.link, "closed");
+  stage.say(query("BEGIN"));
+  stage.passTime();
+  expect(stage.noted).toEqual(["waits for a node that takes writes"]);
+});
+
+test("a first read that waits for a connection to a standby goes elsewhere when that is lost", () => {
+  const stage = new Stage({ nodes: 2, shares: true });
+  const standby = stage.nodes[1] as StageNode;
+  const begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
+  for (const sql of [begin, "SELECT 1", "COMMIT", begin]) {
+    stage.say(query(sql));
+    stage.settle();
+  }
+  stage.lending?.setFull(true, stage.session);
+  stage.say(query("SELECT 2"));
+  standby.gone = true;
+  stage.session.nodeLost(standby.link, "closed");
+  stage.lending?.setFull(false, stage.session);
+  stage.settle();
+  expect(Buffer.from(stage.seen).toString("latin1")).toEndWith("2C\0\0\0\rSELECT 1\0Z\0\0\0\x05T");
 });

@@ -1,12 +1,20 @@
 /** Answers messages of the session in the place of a server. */
 
 import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { encodeBackend } from "../../../core/wire/backend.ts";
+import { commandComplete, encodeBackend } from "../../../core/wire/backend.ts";
 import type { ByteSink, DueResponse, NodeLink } from "../due_response.ts";
 import { bareStatement, bindComplete, closeComplete, parseComplete } from "../messages.ts";
 import { Portal, Prepared } from "../statements/statements.ts";
 
-const noData = encodeBackend({ kind: "NoData" });
+export const noData = encodeBackend({ kind: "NoData" });
+const begun = commandComplete("BEGIN");
+const started = commandComplete("START TRANSACTION");
+
+/** The CommandComplete of BEGIN or START TRANSACTION. */
+export function completionOfBegin({ statement }: StatementFacts): Uint8Array {
+  const control = statement.kind === "transaction" ? statement.control : undefined;
+  return control?.kind === "begin" && control.isStart ? started : begun;
+}
 
 /** The answer of a server that accepts a Parse, Bind, Describe or Close. A statement has no columns there. */
 export function acceptanceOf({ kind, subject }: DueResponse): Uint8Array {
@@ -67,11 +75,12 @@ export abstract class EmulatedServer implements ByteSink {
     this.#scheduled = true;
     this.#soon(() => {
       this.#scheduled = false;
-      this.#answerAll();
+      this.answerAll(this.#deliver);
     });
   }
 
-  #answerAll(): void {
+  /** Gives the answers that need not wait. */
+  answerAll(deliver: (bytes: Uint8Array) => void): void {
     const { link } = this;
     const { queue } = link;
     while (!this.#paused && link.held === undefined && link.sink === this) {
@@ -79,7 +88,7 @@ export abstract class EmulatedServer implements ByteSink {
       const answer = due && this.answerTo(due);
       if (answer === undefined) return;
       const before = queue.size;
-      this.#deliver(answer);
+      deliver(answer);
       if (queue.size === before && queue.peek() === due) return; // the session has ended
     }
   }

@@ -163,6 +163,16 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.#session.relayed = relay;
   }
 
+  get hasRelayedOnlyBegin(): boolean {
+    return this.#session.relayed?.hasOnlyBegun === true;
+  }
+
+  beginIsDue(): void {
+    this.#session.relayed?.catchUp();
+    // A BEGIN that waits for the next primary would start the timer again each time that it is read.
+    if (!this.stream.isBusy) this.nodesChanged();
+  }
+
   forgetRequests(): void {
     this.#session.relayed = undefined;
     this.#extended.plain.forget();
@@ -349,6 +359,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   /** All answers have come, so the waiting message is read again. */
   drained(): void {
+    this.#extended.plain.drained();
     this.cache?.drained();
     this.nodes.drained();
     this.#extended.parses.drained();

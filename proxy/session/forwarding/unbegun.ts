@@ -24,7 +24,13 @@ import { readyWith, transactionFailed } from "../messages.ts";
 import { flushMessage, runMessagesOf, syncMessage } from "../own_messages.ts";
 import { int32 } from "../server_frames.ts";
 import { endsPlainly } from "../transaction_ends.ts";
-import { acceptanceOf, EmulatedServer, type EmulationOptions, factsOf } from "./emulated_server.ts";
+import {
+  acceptanceOf,
+  completionOfBegin,
+  EmulatedServer,
+  type EmulationOptions,
+  factsOf,
+} from "./emulated_server.ts";
 
 /** In bytes. A node gets a connection before pgpool keeps more than this for it. */
 const KEPT_MAX = 8 * 1024;
@@ -81,6 +87,14 @@ export class Unbegun extends EmulatedServer {
     this.#kept.push(Buffer.from(bytes));
     this.#size += bytes.length;
     return super.send(bytes);
+  }
+
+  /** The relay has answered this request with a BEGIN. */
+  noteOpened(request: Uint8Array): void {
+    this.#kept.push(request);
+    this.#size += request.length;
+    this.#executed++;
+    this.status = this.told = IN_TRANSACTION;
   }
 
   /** The client has sent a Sync, which needs no answer from here. A server that has failed must get it. */
@@ -173,7 +187,7 @@ export class Unbegun extends EmulatedServer {
     const hasFailed = this.status === FAILED;
     if (control.kind === "begin") {
       this.status = IN_TRANSACTION;
-      return control.isStart ? started : begun;
+      return completionOfBegin(facts);
     }
     if (!endsPlainly(facts)) {
       if (hasFailed) this.status = IN_TRANSACTION; // ROLLBACK TO, or the end of it with AND CHAIN
@@ -189,8 +203,6 @@ const runUnnamed = runMessagesOf("");
 const nothing = new Uint8Array(0);
 /** Nobody reads which statement was done. */
 const done = commandComplete("SET");
-const begun = commandComplete("BEGIN");
-const started = commandComplete("START TRANSACTION");
 const committed = commandComplete("COMMIT");
 const rolledBack = commandComplete("ROLLBACK");
 

@@ -30,8 +30,10 @@ interface Session {
   readonly router: { readonly mindsWrites: boolean };
   readonly segment: { readonly isOpen: boolean };
   readonly ended: boolean;
+  /** Whether the relay has answered a BEGIN, and nothing has followed. */
+  readonly hasRelayedOnlyBegin: boolean;
   /** Calls `UnbegunNodes.nodesChanged`, unless a message of the client waits. */
-  nodesChanged(): void;
+  beginIsDue(): void;
   nodeLost(link: NodeLink, why: string): void;
   hasNothing(link: NodeLink): void;
 }
@@ -85,12 +87,16 @@ export function beginLate(
   facts: StatementFacts,
   links: readonly NodeLink[],
 ): void {
-  const { nodes, ports, replies, segment, transaction } = session;
+  const { ports, replies, segment, transaction } = session;
   if (links.length === 1 || !begins(facts) || facts.multiStatement || ports.leases === undefined)
     return;
   if (!replies.empty || segment.isOpen || transaction.isOpen) return;
-  nodes.unbegun ??= new UnbegunNodes(session);
-  nodes.unbegun.begin(links);
+  unbegunOf(session).begin(links);
+}
+
+export function unbegunOf(session: Session): UnbegunNodes {
+  session.nodes.unbegun ??= new UnbegunNodes(session);
+  return session.nodes.unbegun;
 }
 
 export class UnbegunNodes {
@@ -131,19 +137,28 @@ export class UnbegunNodes {
 
   /** The client begins a transaction on these nodes. Those without a connection need none yet. */
   begin(links: readonly NodeLink[]): void {
+    const { leases } = this.#session.ports;
+    for (const link of links)
+      if (!this.#nodes.has(link) && leases?.isWithout(link.id) === true) this.#add(link);
+    this.noteBegin();
+  }
+
+  #add(link: NodeLink): Unbegun {
     const { ports } = this.#session;
-    for (const link of links) {
-      if (this.#nodes.has(link) || ports.leases?.isWithout(link.id) !== true) continue;
-      const unbegun = new Unbegun({
-        link,
-        deliver: (bytes) => {
-          if (!this.#session.ended) ports.leases?.heardInstead(link.id, bytes);
-        },
-        soon: (task) => ports.soon(task),
-      });
-      link.sink = unbegun;
-      this.#nodes.set(link, unbegun);
-    }
+    const unbegun = new Unbegun({
+      link,
+      deliver: (bytes) => {
+        if (!this.#session.ended) ports.leases?.heardInstead(link.id, bytes);
+      },
+      soon: (task) => ports.soon(task),
+    });
+    link.sink = unbegun;
+    this.#nodes.set(link, unbegun);
+    return unbegun;
+  }
+
+  /** The client has begun a transaction, of which no server may hear for some time. */
+  noteBegin(): void {
     this.#count++;
     if (!this.#isWatching) this.#watch();
   }
@@ -153,10 +168,31 @@ export class UnbegunNodes {
     this.#isWatching = true;
     this.#session.ports.later?.(() => {
       this.#isWatching = false;
-      if (this.#nodes.size === 0) return;
-      if (this.#count === count) this.#session.nodesChanged();
+      if (this.#nodes.size === 0 && !this.#session.hasRelayedOnlyBegin) return;
+      if (this.#count === count) this.#session.beginIsDue();
       else this.#watch();
     }, BEGINS_AFTER_MS);
+  }
+
+  /** The relay has answered a BEGIN, which this node has not received. `note` is called when it gets that `request`. */
+  keepRelayed(link: NodeLink, request: Uint8Array, note: (link: NodeLink) => void): void {
+    const unbegun = this.#add(link);
+    unbegun.noteOpened(request);
+    unbegun.notes.push(note);
+  }
+
+  /** The relay has sent such a node its BEGIN, with a whole request behind it. */
+  joinedByRelay(link: NodeLink): void {
+    const unbegun = this.#take(link);
+    if (unbegun !== undefined) this.#expectKept(link, unbegun, true);
+    this.noteSync();
+  }
+
+  /** The relay has sent the end of the transaction to another node, and such a node answers it now. */
+  endedByRelay(link: NodeLink, request: Uint8Array): void {
+    const unbegun = this.#of(link);
+    unbegun?.send(request);
+    unbegun?.answerAll((bytes) => this.#session.replies.receive(link, bytes));
   }
 
   /** The transaction begins on one node without a statement, if that has a free connection. */
@@ -185,7 +221,13 @@ export class UnbegunNodes {
     if (leases === undefined) return true;
     if (this.#nodes.size === 0) return leases.hold(links);
     const needed = links.filter((link) => !this.#canAnswer(link, links, main, need));
-    if (needed.length > 0 && !leases.hold(needed)) return false;
+    if (needed.length > 0 && !leases.hold(needed)) {
+      const { transaction } = this.#session;
+      // Routing has noted the snapshot of the waiting statement, which may still go elsewhere.
+      if (this.has(main) && transaction.snapshotNode === main.id)
+        transaction.snapshotNode = undefined;
+      return false;
+    }
     this.#facts = typeof need === "object" ? need : undefined;
     const isFirst = needed.length === 1 && this.#isOnlyOpened;
     const opened = [...this.#nodes.keys()];
@@ -274,25 +316,38 @@ export class UnbegunNodes {
 
   /** Sends the server what it has missed. Returns whether the client's messages may follow at once. */
   #join(link: NodeLink, mayFollow: boolean): boolean {
-    const unbegun = this.#of(link);
-    this.#nodes.delete(link);
+    const unbegun = this.#take(link);
     if (unbegun === undefined) return true;
-    link.sink = unbegun.server;
     const isFollowed = mayFollow && unbegun.isOpened;
     this.#isSynced = false;
-    const { bytes, kinds } = unbegun.kept(isFollowed);
-    if (kinds.length === 0) return true;
-    const { replies, out } = this.#session;
+    const joining = this.#expectKept(link, unbegun, isFollowed);
+    if (joining === undefined) return true;
     for (const note of unbegun.notes) note(link);
+    const { bytes, isOpen } = joining;
+    // Without a Flush the server would keep its answers, for which a message may wait.
+    this.#session.out.send(link, isOpen ? Buffer.concat([bytes, flushMessage]) : bytes);
+    return isFollowed;
+  }
+
+  /** The node's messages go to its server again. */
+  #take(link: NodeLink): Unbegun | undefined {
+    const unbegun = this.#of(link);
+    this.#nodes.delete(link);
+    if (unbegun !== undefined) link.sink = unbegun.server;
+    return unbegun;
+  }
+
+  /** Expects the server's answers to what it has missed. Returns undefined when that is nothing. */
+  #expectKept(link: NodeLink, unbegun: Unbegun, isFollowed: boolean): Joining | undefined {
+    const { bytes, kinds } = unbegun.kept(isFollowed);
+    if (kinds.length === 0) return undefined;
     const isOpen = kinds.at(-1) !== "Query" && kinds.at(-1) !== "Sync";
     const joining = new Joining(unbegun, link.status, bytes, isOpen);
     for (const kind of kinds) {
-      joining.last = replies.expectOwn(kind, link, joining);
+      joining.last = this.#session.replies.expectOwn(kind, link, joining);
       joining.last.begins = isFollowed;
     }
-    // Without a Flush the server would keep its answers, for which a message may wait.
-    out.send(link, isOpen ? Buffer.concat([bytes, flushMessage]) : bytes);
-    return isFollowed;
+    return joining;
   }
 
   // ---------------------------------------------------------------- answers
@@ -342,10 +397,7 @@ export class UnbegunNodes {
 
   /** The transaction has ended on this node without having begun there. Returns false if it has begun. */
   end(link: NodeLink): boolean {
-    const unbegun = this.#of(link);
-    this.#nodes.delete(link);
-    if (unbegun === undefined) return false;
-    link.sink = unbegun.server;
+    if (this.#take(link) === undefined) return false;
     link.status = IDLE;
     this.#session.hasNothing(link);
     return true;

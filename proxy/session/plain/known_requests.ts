@@ -8,6 +8,7 @@ import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { isAscii } from "../../../core/wire/encodings.ts";
 import type { NodeLink } from "../due_response.ts";
 import type { Prepared } from "../statements/statements.ts";
+import { Boundary } from "./boundary.ts";
 import { requestKey } from "./request_keys.ts";
 import { Renaming, RequestPattern } from "./request_pattern.ts";
 import type { StatementRequest } from "./statement_request.ts";
@@ -31,9 +32,10 @@ export class KnownRequest extends RequestPattern {
   readonly named: Prepared | undefined;
   /** Undefined unless servers have the statement under a name of pgpool. */
   readonly renaming: Renaming | undefined;
-  /** For `named`: the period of the relay in which the statement was last checked, and its node then. */
+  /** For `named`: the period of the relay in which the statement was last checked, and the nodes that had it. */
   period = -1;
-  checkedOn: NodeLink | undefined;
+  checkedOn: readonly NodeLink[] | undefined;
+  #boundary: Boundary | undefined;
   /** The positions in the first such request; undefined for a Query. */
   readonly messages: StatementRequest | undefined;
   /** The Parse message, if the request has one. */
@@ -60,6 +62,12 @@ export class KnownRequest extends RequestPattern {
     this.named = statement;
     if (statement.shared !== undefined)
       this.renaming = new Renaming(bytes, request, statement.nameThere);
+  }
+
+  /** These bytes match, and begin or end a transaction on two nodes. Returns undefined when a server must judge them. */
+  boundaryOf(bytes: Uint8Array): Boundary | undefined {
+    if (this.#boundary?.isFor(bytes) !== true) this.#boundary = new Boundary(this, bytes);
+    return this.#boundary.isValid ? this.#boundary : undefined;
   }
 
   /** Whether the bytes are this statement for a client with this encoding. */

@@ -7,7 +7,7 @@
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { otherNodesSql, type Protocol } from "../../routing/route.ts";
 import type { RouteReason } from "../../routing/routes.ts";
-import { OUTSIDE, type Stage, stageOf } from "../../routing/stage.ts";
+import { OUTSIDE, type Presence, type Stage, stageOf } from "../../routing/stage.ts";
 import { FAILED, IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
 import { begins } from "../effects.ts";
 import type { Questions } from "../forwarding/questions.ts";
@@ -19,7 +19,7 @@ import { isBoundAsText } from "../statements/parameters.ts";
 import { renamed } from "../statements/shared_statements.ts";
 import { Portal, Prepared } from "../statements/statements.ts";
 import { endsTransaction } from "../transaction_ends.ts";
-import { KNOWN_SIZE_MAX, type KnownRequest } from "./known_requests.ts";
+import { KNOWN_SIZE_MAX, type KnownRequest, type Unit } from "./known_requests.ts";
 import { RecentParses } from "./recent_parses.ts";
 import { type PlainRequest, RepeatedRequests, type RequestSender } from "./repeated_requests.ts";
 import { type StatementRequest, statementRequestAt } from "./statement_request.ts";
@@ -92,8 +92,16 @@ export class PlainRequests implements RequestSender {
   }
 
   get #stage(): Stage {
-    const { transaction, router } = this.#session;
-    return transaction.isOpen ? stageOf(router.session) : OUTSIDE;
+    const { primaryLink, replies, router, transaction } = this.#session;
+    if (!transaction.isOpen) return OUTSIDE;
+    const reader = replies.links[router.loadBalanceNode ?? primaryLink.id];
+    const onReader = reader === primaryLink ? "none" : this.#presenceOn(reader);
+    return stageOf(router.session, primaryLink.id, this.#presenceOn(primaryLink), onReader);
+  }
+
+  #presenceOn(link: NodeLink | undefined): Presence {
+    if (link === undefined || link.status === IDLE) return "none";
+    return this.#session.nodes.unbegun?.has(link) === true ? "unbegun" : "begun";
   }
 
   /** Finds the request at [at, end) among those of all clients, if it fills `bytes`. Then its text need not be analysed. */
@@ -109,9 +117,11 @@ export class PlainRequests implements RequestSender {
     if (!this.#isPossible) return "usual";
     const stage = this.#stage;
     if (!this.#isPlain(facts, stage)) return "usual";
-    const link = this.#decide(facts, sql, "simple");
-    if (typeof link === "string") return link;
-    return this.#send(this.#requestOf(sql, facts, link, stage, undefined), bytes, at, end);
+    const links = this.#decide(facts, sql, "simple");
+    if (typeof links === "string") return links;
+    const request = this.#requestOf(sql, facts, links, stage, undefined);
+    if (!this.#isWhole(request)) return this.#learnOnly(request, bytes, at, end);
+    return this.#send(request, bytes, at, end);
   }
 
   /**
@@ -126,9 +136,11 @@ export class PlainRequests implements RequestSender {
     const { sql, facts } = statement;
     const stage = this.#stage;
     if (statement === this.#toBring || !this.#isPlain(facts, stage)) return "usual";
-    const link = this.#decide(facts, sql, "extended");
-    if (typeof link === "string") return link;
-    const plain = this.#requestOf(sql, facts, link, stage, { request, statement });
+    const links = this.#decide(facts, sql, "extended");
+    if (typeof links === "string") return links;
+    const plain = this.#requestOf(sql, facts, links, stage, { request, statement });
+    if (!this.#isWhole(plain)) return this.#learnOnly(plain, bytes, at, request.end);
+    const { link } = plain;
     this.end = request.end;
     if (request.parse === undefined && !statement.on.includes(link)) {
       const { nodes } = this.#session;
@@ -146,13 +158,29 @@ export class PlainRequests implements RequestSender {
   #requestOf(
     sql: string,
     facts: StatementFacts,
-    link: NodeLink,
+    links: readonly NodeLink[],
     stage: Stage,
     unit: PlainRequest["unit"],
   ): PlainRequest {
+    const { nodes, primaryLink, router } = this.#session;
+    const link = nodes.mainOf(links);
     const next = changesNothing(facts, stage) ? OUTSIDE : undefined;
-    const grounds = stage === OUTSIDE ? undefined : this.#session.router.plain.currentGrounds;
-    return { sql, facts, link, why: this.#why, unit, stage, next, grounds };
+    const grounds =
+      stage === OUTSIDE
+        ? undefined
+        : router.plain.groundsInTransaction(facts, link !== primaryLink);
+    return { sql, facts, links, link, why: this.#why, unit, stage, next, grounds };
+  }
+
+  /** Whether one server gets the request, and nothing else. */
+  #isWhole({ links, link }: PlainRequest): boolean {
+    return links.length === 1 && this.#session.nodes.unbegun?.has(link) !== true;
+  }
+
+  /** The messages of this request are handled one by one. The next such request can be relayed all the same. */
+  #learnOnly(request: PlainRequest, bytes: Uint8Array, at: number, end: number): Outcome {
+    if (at === 0 && end === bytes.length) this.repeated.sent(request, bytes);
+    return "usual";
   }
 
   #send(request: PlainRequest, bytes: Uint8Array, at: number, end: number): Outcome {
@@ -184,20 +212,20 @@ export class PlainRequests implements RequestSender {
   }
 
   /** A Query makes PostgreSQL forget the unnamed statement, and a Parse replaces it. */
-  replaceUnnamed({ link, why, unit }: PlainRequest): void {
+  replaceUnnamed({ links, why, unit }: PlainRequest): void {
     const { statements } = this.#names;
     if (unit === undefined) statements.delete("");
     else if (unit.request.parse !== undefined) {
-      unit.statement.parsedAnew(this.#session.nodes.only(link), why);
+      unit.statement.parsedAnew(links, why);
       statements.set("", unit.statement);
     }
   }
 
   expect(request: PlainRequest): void {
-    const { nodes, replies, nodeTransactions } = this.#session;
-    const { facts, link, stage, unit } = request;
-    if (unit === undefined) replies.expect("Query", link, nodes.only(link), facts).form = "plain";
-    else replies.expect("Sync", link, nodes.only(link), undefined).form = "unit";
+    const { replies } = this.#session;
+    const { facts, links, link, stage, unit } = request;
+    if (unit === undefined) replies.expect("Query", link, links, facts).form = "plain";
+    else replies.expect("Sync", link, links, undefined).form = "unit";
     noteUse(request);
     if (changesNothing(facts, stage)) {
       this.#sent = unit === undefined ? undefined : request;
@@ -205,12 +233,30 @@ export class PlainRequests implements RequestSender {
       return;
     }
     this.#sent = request;
+    const staysOpen = stage !== OUTSIDE && !endsTransaction(facts);
+    replies.plainStatus = begins(facts) || staysOpen ? IN_TRANSACTION : IDLE;
+    this.#noteRunning(request);
+  }
+
+  expectEachMessage(request: PlainRequest): void {
+    const { replies } = this.#session;
+    const { facts, links, link, unit } = request;
+    if (unit === undefined) replies.expect("Query", link, links, facts);
+    else {
+      this.#expectUnit(request, unit);
+      replies.expect("Sync", link, links, undefined);
+    }
+    noteUse(request);
+    this.#noteRunning(request);
+  }
+
+  #noteRunning(request: PlainRequest): void {
+    const { nodes, nodeTransactions, replies } = this.#session;
+    const { facts, links, unit } = request;
     this.#noteSent(request);
-    const ends = endsTransaction(facts);
-    replies.plainStatus = begins(facts) || (stage !== OUTSIDE && !ends) ? IN_TRANSACTION : IDLE;
     replies.isSteady = false; // the session must hear of the answer
-    if (!ends) return;
-    nodeTransactions.showReads(facts, nodes.only(link), unit ? "extended" : "simple");
+    if (!endsTransaction(facts)) return;
+    nodeTransactions.showReads(facts, links, unit ? "extended" : "simple");
     nodes.holdNext();
   }
 
@@ -231,12 +277,19 @@ export class PlainRequests implements RequestSender {
     }
     if (request.unit === undefined) this.#sent = undefined; // its text may be long
     this.#noteAnswered(request);
-    this.repeated.answered(request, this.#stage);
   }
 
-  #noteAnswered({ facts, link, why, unit }: PlainRequest): void {
+  /** All answers have come. Those to a plain request complete its route, unless more of the request waits. */
+  drained(): void {
+    const { replies, stream } = this.#session;
+    if (!this.repeated.awaitsAnswer || !stream.isAtRest || !this.#isAtRest) return;
+    const isAlone = this.repeated.answered(this.#stage);
+    if (isAlone && replies.links.every((link) => link?.hasReadAll !== false))
+      replies.isSteady = true;
+  }
+
+  #noteAnswered({ facts, links, why, unit }: PlainRequest): void {
     const session = this.#session;
-    const links = session.nodes.only(link);
     if (unit !== undefined && session.transaction.isOpen) {
       const portal = new Portal("", unit.statement, links, why, 0);
       portal.state = "confirmed";
@@ -246,8 +299,11 @@ export class PlainRequests implements RequestSender {
   }
 
   ran(request: PlainRequest): void {
+    const { session } = this.#session.router;
+    const { defaultIsolation } = session;
     noteUse(request);
     this.#noteSent(request);
+    session.defaultIsolation = defaultIsolation; // it was not too old at the BEGIN
     this.#noteAnswered(request);
   }
 
@@ -257,9 +313,8 @@ export class PlainRequests implements RequestSender {
     return this.#isPlain(facts, stage);
   }
 
-  mayBind(statement: Prepared, link: NodeLink): boolean {
-    if (this.#named(statement.name) !== statement) return false;
-    return statement.shared !== undefined || statement.on.includes(link);
+  isNamed(statement: Prepared): boolean {
+    return this.#named(statement.name) === statement;
   }
 
   /**
@@ -354,8 +409,12 @@ export class PlainRequests implements RequestSender {
     return isKnown && isDescribed ? statement : undefined;
   }
 
-  /** The one node for the statement; "usual" when there are several, or when that node lacks the transaction. */
-  #decide(facts: StatementFacts, sql: string, protocol: Protocol): NodeLink | "asks" | "usual" {
+  /** The nodes for the statement; "usual" when one of them lacks the transaction, or when further nodes have it. */
+  #decide(
+    facts: StatementFacts,
+    sql: string,
+    protocol: Protocol,
+  ): readonly NodeLink[] | "asks" | "usual" {
     const { router, nodes, nodeTransactions, primaryLink } = this.#session;
     const route = router.plain.decide(facts, sql, protocol);
     if (route.kind === "ask") {
@@ -363,26 +422,29 @@ export class PlainRequests implements RequestSender {
       this.#questions.first(route, protocol, true);
       return "asks";
     }
-    if (route.kind !== "nodes" || route.nodes.length !== 1) return "usual";
+    if (route.kind !== "nodes" || route.nodes.length > 2) return "usual";
     this.#why = route.why;
-    const links = nodeTransactions.withFormerReaders(facts, route.why, nodes.linksOf(route.nodes));
-    if (links.length > 1) return "usual";
-    const link = nodes.mainOf(links);
-    return link.status === primaryLink.status && nodes.unbegun?.has(link) !== true ? link : "usual";
+    const chosen = nodes.linksOf(route.nodes);
+    const links = nodeTransactions.withFormerReaders(facts, route.why, chosen);
+    if (links !== chosen || links.length !== route.nodes.length) return "usual";
+    if (links.length > 1 && !links.includes(primaryLink)) return "usual";
+    for (const link of links) if (link.status !== primaryLink.status) return "usual";
+    return links;
   }
 
   /** The answers to the messages of the unit are expected one by one from now on. */
   takenApart(): void {
-    if (this.#sent?.unit === undefined) return;
-    const { nodes, replies } = this.#session;
-    const { link } = this.#sent;
-    const { request, statement } = this.#sent.unit;
-    const links = nodes.only(link);
+    if (this.#sent?.unit !== undefined) this.#expectUnit(this.#sent, this.#sent.unit);
+  }
+
+  /** Expects the answers in front of that to the Sync. */
+  #expectUnit({ links, link, why }: PlainRequest, { request, statement }: Unit): void {
+    const { replies } = this.#session;
     if (request.parse !== undefined) {
       statement.state = "sent";
       replies.expect("Parse", link, links, statement);
     }
-    const portal = this.#names.bind(new Portal("", statement, links, this.#sent.why, 0));
+    const portal = this.#names.bind(new Portal("", statement, links, why, 0));
     replies.expect("Bind", link, links, portal);
     if (request.describes) replies.expect("Describe", link, links, portal);
     replies.expect("Execute", link, links, statement);
@@ -393,8 +455,8 @@ export class PlainRequests implements RequestSender {
 const changesNothing = ({ isPlainRead }: StatementFacts, stage: Stage): boolean =>
   isPlainRead && stage === OUTSIDE;
 
-/** The session has found its shared statement on the connection to this node. */
-function noteUse({ unit, link }: PlainRequest): void {
-  const statement = unit?.statement;
+/** The session has found its shared statement on the connection to this node. Of two nodes one may have no connection. */
+function noteUse({ unit, links, link }: PlainRequest): void {
+  const statement = links.length === 1 ? unit?.statement : undefined;
   if (statement?.shared !== undefined && !statement.on.includes(link)) statement.addLink(link);
 }

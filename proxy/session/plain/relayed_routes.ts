@@ -5,9 +5,10 @@
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import type { RouteReason } from "../../routing/routes.ts";
-import { OUTSIDE, type Stage } from "../../routing/stage.ts";
+import { OUTSIDE, type Role, type Stage } from "../../routing/stage.ts";
 import { type ByteSink, type NodeLink, nobody } from "../due_response.ts";
 import type { RouteGrounds } from "../routing/remembered_routes.ts";
+import { type Delivery, deliveryOf, type Nodes, type Routed, type Way } from "./delivery.ts";
 import { type KnownRequest, KnownRequests } from "./known_requests.ts";
 import { LastRequest } from "./request_pattern.ts";
 
@@ -20,20 +21,33 @@ export interface RepetitionCounter {
   add(): void;
 }
 
+/** Counts a request of which a node gets two statements, or two nodes one. */
+export class TwoCounters implements RepetitionCounter {
+  readonly #one: RepetitionCounter;
+  readonly #other: RepetitionCounter;
+
+  constructor(one: RepetitionCounter, other: RepetitionCounter) {
+    this.#one = one;
+    this.#other = other;
+  }
+
+  add(): void {
+    this.#one.add();
+    this.#other.add();
+  }
+}
+
 /** What the session has decided for a request. */
-export type Decision = {
-  readonly link: NodeLink;
-  readonly why: RouteReason;
-  /** The stage in which the request was sent, and the one after its usual answer. */
-  readonly stage: Stage;
-  readonly next: Stage;
-  readonly grounds: RouteGrounds;
-};
+export type Decision = Routed & { readonly why: RouteReason; readonly grounds: RouteGrounds };
 
 /** The requests for which the session has decided the same, and notes the same. It keeps the last one. */
-export class RelayedRoute extends LastRequest implements Decision {
+export class RelayedRoute extends LastRequest implements Decision, Delivery {
   known: KnownRequest;
+  readonly way: Way;
   readonly link: NodeLink;
+  readonly role: Role;
+  readonly other: NodeLink | undefined;
+  readonly links: readonly NodeLink[];
   readonly why: RouteReason;
   readonly stage: Stage;
   readonly next: Stage;
@@ -46,10 +60,15 @@ export class RelayedRoute extends LastRequest implements Decision {
   /** The route that has followed this one last time. Its last request is compared first. */
   successor: RelayedRoute | undefined;
 
-  constructor(known: KnownRequest, { link, why, stage, next, grounds }: Decision) {
+  constructor(known: KnownRequest, decision: Decision, { way, link, role, other }: Delivery) {
     super();
+    const { links, why, stage, next, grounds } = decision;
     this.known = known;
+    this.way = way;
     this.link = link;
+    this.role = role;
+    this.other = other;
+    this.links = links;
     this.why = why;
     this.stage = stage;
     this.next = next;
@@ -57,9 +76,11 @@ export class RelayedRoute extends LastRequest implements Decision {
     this.#facts = known.facts;
   }
 
-  isFor({ facts }: KnownRequest, { link, why, stage, next }: Decision): boolean {
-    if (link !== this.link || why !== this.why || !areNotedAlike(facts, this.#facts)) return false;
-    return stage === this.stage && next === this.next;
+  isFor({ facts }: KnownRequest, { links, why, stage, next }: Decision): boolean {
+    if (stage !== this.stage || next !== this.next || why !== this.why) return false;
+    const isSame =
+      links.length === this.links.length && links.every((link, at) => link === this.links[at]);
+    return isSame && areNotedAlike(facts, this.#facts);
   }
 }
 
@@ -73,14 +94,16 @@ const areNotedAlike = (one: StatementFacts, other: StatementFacts): boolean =>
 
 export class RelayedRoutes {
   readonly #common: KnownRequests;
+  readonly #nodes: Nodes;
   /** Is created with the first request that begins with a Bind. */
   #binds: KnownRequests | undefined;
   /** All routes have the same grounds. */
   #routes: RelayedRoute[] = [];
   #byStage: (Map<KnownRequest, RelayedRoute> | undefined)[] = [];
 
-  constructor(common: KnownRequests) {
+  constructor(common: KnownRequests, nodes: Nodes) {
     this.#common = common;
+    this.#nodes = nodes;
   }
 
   find(bytes: Uint8Array): KnownRequest | undefined {
@@ -109,7 +132,7 @@ export class RelayedRoutes {
     return this.#routes.some(({ stage, next }) => stage === OUTSIDE && next !== OUTSIDE);
   }
 
-  /** Returns undefined when there is no room. Routes with other grounds are forgotten. */
+  /** Returns undefined when there is no room, or when the request cannot be relayed. Routes with other grounds are forgotten. */
   keep(known: KnownRequest, decision: Decision): RelayedRoute | undefined {
     // The last request of another route may have the same bytes, as the client can give a name to another statement.
     for (const route of this.#routes) route.successor = undefined;
@@ -121,7 +144,9 @@ export class RelayedRoutes {
     if (ofStage.size >= COUNT_MAX) return undefined;
     let route = this.#routes.find((each) => each.isFor(known, decision));
     if (route === undefined) {
-      route = new RelayedRoute(known, decision);
+      const delivery = deliveryOf(known.facts, decision, this.#nodes);
+      if (delivery === undefined) return undefined;
+      route = new RelayedRoute(known, decision, delivery);
       this.#routes.push(route);
     }
     this.#byStage[decision.stage] = ofStage.set(known, route);

@@ -5,22 +5,33 @@
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import type { RouteReason } from "../../routing/routes.ts";
-import { OUTSIDE, type Stage } from "../../routing/stage.ts";
+import { OUTSIDE, presenceIn, type Stage } from "../../routing/stage.ts";
 import type { NodeLink } from "../due_response.ts";
+import { unbegunOf } from "../forwarding/unbegun_nodes.ts";
 import { text } from "../messages.ts";
 import type { NodeStatementLabel, SessionContext } from "../ports.ts";
 import type { RouteGrounds } from "../routing/remembered_routes.ts";
 import { keptVerdict } from "../statements/column_check.ts";
 import { isBoundAsText } from "../statements/parameters.ts";
 import type { Prepared } from "../statements/statements.ts";
+import type { Boundary } from "./boundary.ts";
 import { KNOWN_SIZE_MAX, KnownRequest, type Unit } from "./known_requests.ts";
-import { type RelayedRoute, RelayedRoutes, type RepetitionCounter } from "./relayed_routes.ts";
-import { type RelayHost, RequestRelay } from "./request_relay.ts";
+import type { RelayHost } from "./relay_host.ts";
+import {
+  type RelayedRoute,
+  RelayedRoutes,
+  type RepetitionCounter,
+  TwoCounters,
+} from "./relayed_routes.ts";
+import type { RelayedTransaction } from "./relayed_transaction.ts";
+import { RequestRelay } from "./request_relay.ts";
 
-/** A request with one plain statement that was sent to one node. */
+/** A request with one plain statement. */
 export type PlainRequest = {
   readonly sql: string;
   readonly facts: StatementFacts;
+  /** One node, or two for a BEGIN or the end of its transaction. The client gets the answer of `link`. */
+  readonly links: readonly NodeLink[];
   readonly link: NodeLink;
   readonly why: RouteReason;
   /** Undefined for a Query. */
@@ -36,16 +47,26 @@ export type PlainRequest = {
 export interface RequestSender {
   /** Whether a request with such a statement may be sent as a whole now, if routing chooses the same node. */
   mayRepeat(facts: StatementFacts, stage: Stage): boolean;
-  /** Whether the client's name still stands for this statement, and the node may have it. */
-  mayBind(statement: Prepared, link: NodeLink): boolean;
+  /** Whether the client's name still stands for this statement. */
+  isNamed(statement: Prepared): boolean;
   /** The client's unnamed statement for this Parse message. `generation` is that of the catalogs when it was sent. */
   statementOf(known: KnownRequest, parse: Uint8Array, generation: number): Prepared;
   replaceUnnamed(request: PlainRequest): void;
   /** The answer to this request is due. */
   expect(request: PlainRequest): void;
+  /** The same for a request that concerns two nodes, or follows a late BEGIN. */
+  expectEachMessage(request: PlainRequest): void;
   /** This request was sent, and has had its usual answer. */
   ran(request: PlainRequest): void;
 }
+
+/** `chunkCount` is that of the client's stream when the request was read. */
+type Unanswered = {
+  readonly request: PlainRequest;
+  readonly known: KnownRequest;
+  readonly grounds: RouteGrounds;
+  readonly chunkCount: number;
+};
 
 /** Whether the query cache or the log needs each request. */
 const seesEachRequest = ({ cache, ports }: SessionContext): boolean =>
@@ -58,17 +79,18 @@ export class RepeatedRequests implements RelayHost {
   /** A client gets a relay with its second request, as many send only one. */
   #hasSent = false;
   /** The request that was sent last, if its answer completes its route. */
-  #unanswered: { request: PlainRequest; known: KnownRequest; grounds: RouteGrounds } | undefined;
+  #unanswered: Unanswered | undefined;
 
   constructor(session: SessionContext, sender: RequestSender) {
     this.#session = session;
     this.#sender = sender;
   }
 
-  /** The session has sent this request itself. `bytes` are its messages, as the client sent them. */
+  /** The session sends this request itself. `bytes` are its messages, as the client sent them. */
   sent(request: PlainRequest, bytes: Uint8Array): void {
     const session = this.#session;
-    const { facts, link, why, stage, next } = request;
+    const { facts, links, link, why, stage, next } = request;
+    const { chunkCount, isReadingLast } = session.stream;
     const isFirst = !this.#hasSent;
     this.#hasSent = true;
     const common = this.#commonOf(request, bytes);
@@ -79,21 +101,31 @@ export class RepeatedRequests implements RelayHost {
       stage === OUTSIDE ? session.router.plain.groundsOf(facts, link.id) : request.grounds;
     const known = grounds && (common ?? this.#bindOf(request, bytes));
     if (grounds !== undefined && known !== undefined) {
-      if (next === undefined) this.#unanswered = { request, known, grounds };
-      else this.#ownRelay.routes.keep(known, { link, why, stage, next, grounds });
+      if (next !== undefined)
+        this.#ownRelay.routes.keep(known, { links, why, stage, next, grounds });
+      else if (isReadingLast) this.#unanswered = { request, known, grounds, chunkCount };
     }
     if (this.#relay !== undefined) session.relay(this.#relay);
   }
 
-  /** The request has had its usual answer, which has led to the stage `next`. */
-  answered(request: PlainRequest, next: Stage): void {
+  /** Whether the route of a request needs the stage behind its answer. */
+  get awaitsAnswer(): boolean {
+    return this.#unanswered !== undefined;
+  }
+
+  /** That request was answered, and has led to the stage `next`. Returns false when more has happened since it was read. */
+  answered(next: Stage): boolean {
+    const { router, stream } = this.#session;
     const unanswered = this.#unanswered;
     this.#unanswered = undefined;
-    if (unanswered?.request !== request) return;
-    const { link, why, stage } = request;
+    if (unanswered?.chunkCount !== stream.chunkCount) return false;
+    const { request, known, grounds } = unanswered;
+    if (grounds !== router.plain.currentGrounds) return false; // an error ends them too
+    const { links, why, stage } = request;
     const relay = this.#ownRelay;
-    relay.routes.keep(unanswered.known, { link, why, stage, next, grounds: unanswered.grounds });
+    relay.routes.keep(known, { links, why, stage, next, grounds });
     this.#session.relay(relay);
+    return true;
   }
 
   /**
@@ -102,7 +134,7 @@ export class RepeatedRequests implements RelayHost {
    */
   waits(request: PlainRequest, bytes: Uint8Array): boolean {
     const { cache, nodes, replies, router, stream } = this.#session;
-    const { facts, link, why, stage, next } = request;
+    const { facts, links, link, why, stage, next } = request;
     if (!nodes.areShared || link.connection !== "sound" || !stream.isReadingLast) return false;
     if (stage !== OUTSIDE || next !== OUTSIDE) return false;
     if (cache !== undefined || seesEachRequest(this.#session)) return false;
@@ -110,7 +142,7 @@ export class RepeatedRequests implements RelayHost {
     const known = grounds && (this.#commonOf(request, bytes) ?? this.#bindOf(request, bytes));
     if (grounds === undefined || known === undefined) return false;
     const relay = this.#ownRelay;
-    const route = relay.routes.keep(known, { link, why, stage, next, grounds });
+    const route = relay.routes.keep(known, { links, why, stage, next, grounds });
     if (route === undefined) return false;
     relay.keepWaiting(known, route, bytes);
     replies.isSteady = true;
@@ -125,10 +157,10 @@ export class RepeatedRequests implements RelayHost {
   }
 
   get #ownRelay(): RequestRelay {
-    const { cache, ports, router } = this.#session;
+    const { cache, nodes, ports, router } = this.#session;
     this.#relay ??= new RequestRelay({
       host: this,
-      routes: new RelayedRoutes(router.commonRequests),
+      routes: new RelayedRoutes(router.commonRequests, nodes),
       client: ports.client,
       hiddenCode: ports.leases?.hiddenCode,
       reportsEachRead: cache !== undefined,
@@ -180,7 +212,7 @@ export class RepeatedRequests implements RelayHost {
     const link = route?.nodes.length === 1 ? replies.links[route.main] : undefined;
     const grounds = link && router.plain.groundsOf(facts, link.id);
     if (route === undefined || link === undefined || grounds === undefined) return undefined;
-    const decision = { link, why: route.why, stage: OUTSIDE, next: OUTSIDE, grounds };
+    const decision = { links: link.alone, why: route.why, stage: OUTSIDE, next: OUTSIDE, grounds };
     return this.#relay?.routes.keep(known, decision);
   }
 
@@ -189,19 +221,20 @@ export class RepeatedRequests implements RelayHost {
     return replies.isSteady && stream.isAtRest && !seesEachRequest(this.#session);
   }
 
-  mayTake(known: KnownRequest, route: RelayedRoute): boolean {
-    const { replies, router, primaryLink } = this.#session;
-    const { link, stage, grounds } = route;
+  mayTake({ facts }: KnownRequest, { links, link, stage, next, grounds }: RelayedRoute): boolean {
+    const { replies, router } = this.#session;
     if (!this.#isAtRest) return false;
-    if (replies.links[link.id] !== link || link.connection !== "sound") return false;
-    if (!this.#sender.mayRepeat(known.facts, stage)) return false;
-    // The BEGIN has gone to the primary alone, so routing sends all plain statements there.
-    if (stage !== OUTSIDE) return link === primaryLink && grounds === router.plain.currentGrounds;
-    return router.plain.mayRouteAgain(known.facts, link.id, grounds);
+    for (const each of links)
+      if (replies.links[each.id] !== each || each.connection !== "sound") return false;
+    if (!this.#sender.mayRepeat(facts, stage)) return false;
+    // The rest was checked at the BEGIN, or is part of the stage.
+    if (stage !== OUTSIDE) return grounds === router.plain.currentGrounds;
+    if (!router.plain.mayRouteAgain(facts, link.id, grounds)) return false;
+    return next === OUTSIDE || router.plain.mayBeginAgain(facts, next, grounds);
   }
 
-  mayBind({ named }: KnownRequest, { link }: RelayedRoute): boolean {
-    return named !== undefined && this.#sender.mayBind(named, link);
+  isNamed({ named }: KnownRequest): boolean {
+    return named !== undefined && this.#sender.isNamed(named);
   }
 
   hold({ link }: RelayedRoute): boolean {
@@ -209,34 +242,79 @@ export class RepeatedRequests implements RelayHost {
     return ports.leases?.hold(nodes.only(link)) ?? true;
   }
 
-  hasShared({ named }: KnownRequest, { link }: RelayedRoute): boolean {
+  hasShared({ named }: KnownRequest, link: NodeLink): boolean {
     return named !== undefined && keptVerdict(this.#session, named, link) === "same";
   }
 
-  note({ known, link, why }: RelayedRoute, bytes: Uint8Array): RepetitionCounter | undefined {
+  beginLate({ links }: RelayedRoute, { sql }: Boundary): boolean {
+    const { leases, notes } = this.#session.ports;
+    for (const link of links) if (leases?.isWithout(link.id) !== true) return false;
+    notes.statement(sql);
+    unbegunOf(this.#session).noteBegin();
+    return true;
+  }
+
+  note(
+    route: RelayedRoute,
+    bytes: Uint8Array,
+    transaction: RelayedTransaction | undefined,
+  ): RepetitionCounter | undefined {
     const { cache, nodes, ports } = this.#session;
-    const { facts } = known;
+    const { known, link, other, why, way } = route;
     const sql = sqlOf(known, bytes);
-    link.touched = true;
-    cache?.sent(facts, nodes.only(link));
+    cache?.sent(known.facts, nodes.only(link));
+    const late = way === "behind_begin" && transaction && this.#noteLateBegin(transaction, link);
     ports.notes.statement(sql);
-    ports.notes.sent(link, labelOf(known), sql, facts, why);
-    return cache === undefined ? ports.notes.counterOf?.(link, facts, why) : undefined;
+    const counter = this.#noteSent(link, known, sql, why, false);
+    const further = late || (other && this.#noteSent(other, known, sql, why, true));
+    if (cache !== undefined || counter === undefined) return undefined;
+    return further === undefined ? counter : new TwoCounters(counter, further);
+  }
+
+  #noteLateBegin({ begin, lateBegin }: RelayedTransaction, link: NodeLink) {
+    return this.#noteSent(link, begin.known, lateBegin?.sql ?? "", begin.why, true);
+  }
+
+  #noteSent(
+    link: NodeLink,
+    known: KnownRequest,
+    sql: string,
+    why: RouteReason,
+    isFurther: boolean,
+  ) {
+    const { notes } = this.#session.ports;
+    link.touched = true;
+    notes.sent(link, labelOf(known), sql, known.facts, why);
+    return notes.counterOf?.(link, known.facts, why, isFurther);
   }
 
   noteShared({ known, link }: RelayedRoute): void {
     this.#session.ports.leases?.note(link.id, labelOf(known), known.sql, known.facts);
   }
 
-  noteLast({ known, link, request }: RelayedRoute): void {
-    this.#session.ports.notes.setLastStatement?.(link, sqlOf(known, request));
+  noteLast({ known, link, other, request }: RelayedRoute): void {
+    const { notes } = this.#session.ports;
+    notes.setLastStatement?.(link, sqlOf(known, request));
+    if (other !== undefined) notes.setLastStatement?.(other, sqlOf(known, request));
+  }
+
+  noteUnbegun({ begin, lateBegin }: RelayedTransaction, stage: Stage): void {
+    if (lateBegin === undefined) return;
+    const { known, links, why } = begin;
+    const note = (link: NodeLink) => void this.#noteSent(link, known, lateBegin.sql, why, true);
+    for (const link of links) {
+      const role = link === this.#session.primaryLink ? "primary" : "reader";
+      if (presenceIn(stage, role) === "unbegun")
+        unbegunOf(this.#session).keepRelayed(link, lateBegin.whole(role), note);
+    }
   }
 
   replaceUnnamed(known: KnownRequest, route: RelayedRoute, isOver: boolean): void {
     const request = this.#requestOf(known, route);
     this.#sender.replaceUnnamed(request);
     // A shared connection may be back in its pool, which the session was not told. Then a Bind repeats the Parse.
-    if (isOver && this.#session.nodes.areShared) request.unit?.statement.moveAway(request.link);
+    if (!isOver || !this.#session.nodes.areShared) return;
+    for (const link of request.links) request.unit?.statement.moveAway(link);
   }
 
   ran(known: KnownRequest, route: RelayedRoute): void {
@@ -248,12 +326,21 @@ export class RepeatedRequests implements RelayHost {
   }
 
   expect(route: RelayedRoute): void {
-    const { replies, unanswered } = this.#session;
-    const { link, request } = route;
-    this.#sender.expect(this.#requestOf(route.known, route));
+    const { nodes, replies, unanswered } = this.#session;
+    const { known, links, link, request: bytes, way } = route;
+    const request = this.#requestOf(known, route);
+    if (way === "behind_begin") nodes.unbegun?.joinedByRelay(link);
+    if (way === "alone") this.#sender.expect(request);
+    else this.#sender.expectEachMessage(request);
     replies.isMidRequest = false;
     unanswered.begin(true);
-    if (link !== replies.primaryLink) unanswered.add(request, 0, request.length);
+    if (request.link !== replies.primaryLink) unanswered.add(bytes, 0, bytes.length);
+    const unbegun = way === "one_of_two" ? links.find((each) => each !== link) : undefined;
+    if (unbegun) nodes.unbegun?.endedByRelay(unbegun, known.renaming?.of(bytes) ?? bytes);
+  }
+
+  receive(link: NodeLink, answer: Uint8Array): void {
+    this.#session.replies.receive(link, answer);
   }
 
   slowDown(who: "node" | "client"): void {
@@ -262,11 +349,15 @@ export class RepeatedRequests implements RelayHost {
   }
 
   /** The request as the session would have made it. */
-  #requestOf(known: KnownRequest, { link, why, stage, next, grounds }: RelayedRoute): PlainRequest {
+  #requestOf(
+    known: KnownRequest,
+    { links, why, stage, next, grounds }: RelayedRoute,
+  ): PlainRequest {
+    const link = this.#session.nodes.mainOf(links);
     const { sql, facts, named, messages, parse } = known;
     const statement = parse ? this.#sender.statementOf(known, parse, grounds.generation) : named;
     const unit = messages && statement && { request: messages, statement };
-    return { sql, facts, link, why, unit, stage, next, grounds };
+    return { sql, facts, links, link, why, unit, stage, next, grounds };
   }
 }
 

@@ -7,43 +7,16 @@
  * The time of a query is mostly spent waiting for memory, as other programs fill the processor's caches
  * between two queries. A request uses some five objects of its client here, and thirty in the general way.
  */
-import { OUTSIDE, type Stage } from "../../routing/stage.ts";
+import { isOnBoth, isOnNeither, OUTSIDE, type Stage } from "../../routing/stage.ts";
 import { type ByteSink, IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
 import { areCurrent } from "../routing/remembered_routes.ts";
+import type { Boundary } from "./boundary.ts";
+import type { Way } from "./delivery.ts";
 import { KNOWN_SIZE_MAX, type KnownRequest } from "./known_requests.ts";
-import type { RelayedRoute, RelayedRoutes, RepetitionCounter } from "./relayed_routes.ts";
-import { RelayedTransaction } from "./relayed_transaction.ts";
-import { isUsualAnswer } from "./usual_answer.ts";
-
-/** The rest of the session. */
-export interface RelayHost {
-  /** Decides on a read outside of a transaction. Returns undefined when the session must read the request itself. */
-  routeRead(known: KnownRequest, request: Uint8Array): RelayedRoute | undefined;
-  /** Whether the session would still send the requests of this route there. `known` is the next one. */
-  mayTake(known: KnownRequest, route: RelayedRoute): boolean;
-  /** Whether the name in this Bind still stands for the same statement, which the node may have. */
-  mayBind(known: KnownRequest, route: RelayedRoute): boolean;
-  /** Whether the session has a connection to the node. Otherwise it waits for one from now on. */
-  hold(route: RelayedRoute): boolean;
-  /** Whether the connection that the session has now has the shared statement, with the same columns. */
-  hasShared(known: KnownRequest, route: RelayedRoute): boolean;
-  /** The last request of the route is about to be sent. Returns what counts the next ones, unless each must be told here. */
-  note(route: RelayedRoute, request: Uint8Array): RepetitionCounter | undefined;
-  /** The last request of the route is about to be sent, and may leave something on a shared connection. It is otherwise only counted. */
-  noteShared(route: RelayedRoute): void;
-  /** The last request of the route was sent to its node last, and was only counted. */
-  noteLast(route: RelayedRoute): void;
-  /** This request was the last to replace the unnamed statement. `isOver`: its transaction has ended. */
-  replaceUnnamed(known: KnownRequest, route: RelayedRoute, isOver: boolean): void;
-  /** Such a request has succeeded in the open transaction, on the node of this route. */
-  ran(known: KnownRequest, route: RelayedRoute): void;
-  /** This request waits for a connection, and is to be read again when there is one. */
-  stall(request: Uint8Array): void;
-  /** The last request of the route was sent, and its answer is due. */
-  expect(route: RelayedRoute): void;
-  /** The node or the client accepts bytes more slowly than they come. */
-  slowDown(who: "node" | "client"): void;
-}
+import type { RelayHost } from "./relay_host.ts";
+import type { RelayedRoute, RelayedRoutes } from "./relayed_routes.ts";
+import { FirstAnswer, RelayedTransaction } from "./relayed_transaction.ts";
+import { isUsualAnswer, withoutLateBegin } from "./usual_answer.ts";
 
 type HiddenCode = { readonly mayReadsLeave: boolean };
 
@@ -63,16 +36,19 @@ export class RequestRelay {
   #stage: Stage = OUTSIDE;
   /** The route of the request that has come last. */
   #last: RelayedRoute | undefined;
-  /** Copies of two fields of the route that was taken last, so that an answer need not load the route. */
+  /** Copies of some fields of the route that was taken last, so that an answer need not load the route. */
   #link: NodeLink | undefined;
+  #way: Way = "alone";
   #next: Stage = OUTSIDE;
-  /** The last route in this period to another node. */
+  /** The route by which a request was sent last in this period, and the last one to another node. */
+  #sent: RelayedRoute | undefined;
   #elsewhere: RelayedRoute | undefined;
   /** The last request in this period that has replaced the unnamed statement, and its route. */
   #unnamed: KnownRequest | undefined;
   #unnamedRoute: RelayedRoute | undefined;
-  /** Is created with the first transaction. */
+  /** These are created when they are first needed. */
   #transaction: RelayedTransaction | undefined;
+  #firstAnswer: FirstAnswer | undefined;
   readonly #client: ByteSink;
   /** Undefined unless the connections are shared. */
   readonly #hiddenCode: HiddenCode | undefined;
@@ -110,6 +86,21 @@ export class RequestRelay {
     return this.#stage !== OUTSIDE;
   }
 
+  /** Whether no server has heard of that transaction, and no statement waits for one. */
+  get hasOnlyBegun(): boolean {
+    return this.isIdle && isOnNeither(this.#stage);
+  }
+
+  /** Whether two servers have that transaction, or will have it after the present request. */
+  get isOnBoth(): boolean {
+    return isOnBoth(this.#stage) || (this.#last !== undefined && isOnBoth(this.#last.next));
+  }
+
+  /** Whether the last request has gone to two nodes. */
+  get wasSentToBoth(): boolean {
+    return this.#way === "both";
+  }
+
   /** Returns false when the session must read these bytes. */
   fromClient(bytes: Uint8Array): boolean {
     const state = this.#state;
@@ -133,13 +124,28 @@ export class RequestRelay {
   }
 
   #relay(known: KnownRequest, route: RelayedRoute, bytes: Uint8Array): boolean {
+    const { way } = route;
+    if (way !== "alone" && way !== "behind_begin") {
+      const boundary = known.boundaryOf(bytes);
+      if (boundary === undefined) return false;
+      if (way === "nowhere") return this.#beginLate(known, route, boundary);
+    }
     const isHeld = this.#hiddenCode === undefined || this.#hold(route);
     if (isHeld && !this.#hasStatement(known, route)) return false;
-    if (this.#state === "idle" && route.link !== this.#link) this.#elsewhere = this.#last;
     this.#keep(known, route, bytes);
     if (isHeld) this.#send(route, bytes);
     else this.#state = "waiting";
     if (this.#reportsEachRead) this.catchUp();
+    return true;
+  }
+
+  #beginLate(known: KnownRequest, route: RelayedRoute, begin: Boundary): boolean {
+    if (!this.#host.beginLate(route, begin)) return false;
+    this.#last = route;
+    route.known = known;
+    this.#noteRequest(route);
+    this.#noteTransaction(IN_TRANSACTION).lateBegin = begin;
+    this.#answer(begin.answer);
     return true;
   }
 
@@ -165,11 +171,16 @@ export class RequestRelay {
     return known.named === undefined || this.#mayBind(known, route);
   }
 
-  #mayBind(known: KnownRequest, route: RelayedRoute): boolean {
-    if (known.period === this.#period && known.checkedOn === route.link) return true;
-    if (!this.#host.mayBind(known, route)) return false;
-    known.period = this.#period;
-    known.checkedOn = route.link;
+  /** Whether the name in the Bind still stands for the same statement, which the nodes may have. */
+  #mayBind(known: KnownRequest, { links }: RelayedRoute): boolean {
+    if (known.period !== this.#period) {
+      if (!this.#host.isNamed(known)) return false;
+      known.period = this.#period;
+      known.checkedOn = undefined;
+    }
+    if (known.checkedOn === links || known.renaming !== undefined) return true;
+    if (known.named?.isOnAll(links) !== true) return false;
+    known.checkedOn = links;
     return true;
   }
 
@@ -194,47 +205,90 @@ export class RequestRelay {
     return true;
   }
 
-  #hasStatement(known: KnownRequest, route: RelayedRoute): boolean {
-    return known.renaming === undefined || this.#host.hasShared(known, route);
+  #hasStatement(known: KnownRequest, { link, other }: RelayedRoute): boolean {
+    if (known.renaming === undefined) return true;
+    const host = this.#host;
+    return host.hasShared(known, link) && (other === undefined || host.hasShared(known, other));
   }
 
   #send(route: RelayedRoute, request: Uint8Array): void {
-    const { known, counter } = route;
-    if (counter === undefined) route.counter = this.#host.note(route, request);
+    const { known, counter, link, way } = route;
+    if (counter === undefined) route.counter = this.#host.note(route, request, this.#transaction);
     else {
       counter.add();
       // A trigger or a view that was found since the last request may leave something on a shared connection.
       const hidden = this.#hiddenCode;
       if (hidden && (!known.isRead || hidden.mayReadsLeave)) this.#host.noteShared(route);
     }
-    if (known.named === undefined) {
-      this.#unnamed = known;
-      this.#unnamedRoute = route;
-    }
+    if (link !== this.#link || this.#way === "both") this.#elsewhere = this.#sent;
+    this.#noteRequest(route);
+    this.#sent = route;
+    this.#link = link;
+    this.#way = way;
     this.#state = "sent";
-    this.#link = route.link;
-    this.#next = route.next;
-    if (route.node.send(known.renaming?.of(request) ?? request)) return;
+    const bytes = known.renaming?.of(request) ?? request;
+    if (way === "alone" ? route.node.send(bytes) : this.#deliver(route, request, bytes)) return;
     this.catchUp();
     this.#host.slowDown("node");
   }
 
+  #noteRequest(route: RelayedRoute): void {
+    this.#next = route.next;
+    if (route.known.named !== undefined) return;
+    this.#unnamed = route.known;
+    this.#unnamedRoute = route;
+  }
+
+  /** Sends `bytes` for the client's `request`. Returns false when a node accepts them slowly. */
+  #deliver(route: RelayedRoute, request: Uint8Array, bytes: Uint8Array): boolean {
+    const { known, node, other, role, way } = route;
+    const begin = way === "behind_begin" ? this.#transaction?.lateBegin : undefined;
+    let isQuick = begin === undefined || node.send(begin.late(role));
+    if (!node.send(bytes)) isQuick = false;
+    if (other === undefined) return isQuick;
+    return other.sink.send(known.boundaryOf(request)?.forStandby ?? bytes) && isQuick;
+  }
+
   /** Returns false when the session must read these bytes. */
   fromNode(link: NodeLink, bytes: Uint8Array): boolean {
-    if (this.#state !== "sent" || link !== this.#link) return false;
+    if (this.#state !== "sent") return false;
     const status = this.#next === OUTSIDE ? IDLE : IN_TRANSACTION;
     if (!isUsualAnswer(bytes, status)) return false;
+    if (this.#way === "both") return this.#fromOneOfBoth(link, bytes, status);
+    const answer = this.#way === "behind_begin" ? withoutLateBegin(bytes) : bytes;
+    if (link !== this.#link || answer === undefined) return false;
+    if (status === IN_TRANSACTION || this.#stage !== OUTSIDE) this.#noteTransaction(status);
+    this.#answer(answer);
+    return true;
+  }
+
+  /** The client gets the answer when both nodes have given it. */
+  #fromOneOfBoth(link: NodeLink, answer: Uint8Array, status: number): boolean {
+    if (link !== this.#link && link !== this.#sent?.other) return false;
+    this.#firstAnswer ??= new FirstAnswer();
+    if (this.#firstAnswer.from === undefined) return this.#firstAnswer.keep(link, answer);
+    if (!this.#firstAnswer.isConfirmedBy(link, answer)) return false;
+    this.#noteTransaction(status);
+    this.#answer(answer);
+    return true;
+  }
+
+  /** The last request has begun, continued or ended a transaction. */
+  #noteTransaction(status: number): RelayedTransaction {
+    const last = this.#last as RelayedRoute;
+    if (status === IDLE || this.#stage === OUTSIDE)
+      for (const link of last.links) link.status = status;
+    this.#stage = this.#next;
+    this.#transaction ??= new RelayedTransaction();
+    this.#transaction.succeeded(last);
+    return this.#transaction;
+  }
+
+  #answer(answer: Uint8Array): void {
     this.#state = "idle";
-    if (status === IN_TRANSACTION || this.#stage !== OUTSIDE) {
-      link.status = status;
-      this.#transaction ??= new RelayedTransaction();
-      this.#transaction.succeeded(this.#last as RelayedRoute);
-      this.#stage = this.#next;
-    }
-    if (this.#client.send(bytes)) return true;
+    if (this.#client.send(answer)) return;
     this.catchUp();
     this.#host.slowDown("client");
-    return true;
   }
 
   /** Brings the session to the state that it would have if it had handled the requests itself. */
@@ -243,22 +297,31 @@ export class RequestRelay {
     const last = this.#last;
     this.#period++; // a request may have been checked and not sent
     if (state === "unchecked" || last === undefined) return;
+    this.#state = "unchecked";
+    this.#tellAnswered(state === "sent" ? last.known : undefined);
+    this.#tellLast(this.#elsewhere);
+    // The route has kept the waiting request in place of the one that was sent.
+    if (state !== "waiting" || this.#sent !== last) this.#tellLast(this.#sent);
+    this.#elsewhere = this.#sent = undefined;
+    if (state === "waiting") this.#host.stall(last.request);
+    if (state !== "sent") return;
+    this.#host.expect(last);
+    const first = this.#firstAnswer;
+    if (first?.from !== undefined) this.#host.receive(first.from, first.take());
+  }
+
+  /** Tells of the open transaction and of the unnamed statement. `running` has no answer yet. */
+  #tellAnswered(running: KnownRequest | undefined): void {
     const host = this.#host;
     const transaction = this.inTransaction ? this.#transaction : undefined;
-    const unnamed = this.#unnamed;
-    this.#state = "unchecked";
+    const [stage, unnamed] = [this.#stage, this.#unnamed];
     this.#stage = OUTSIDE;
     this.#unnamed = undefined;
+    if (transaction !== undefined) host.noteUnbegun(transaction, stage);
     transaction?.tell((known, route) => host.ran(known, route));
-    if (unnamed !== undefined) {
-      const isOpen = (state === "sent" && unnamed === last.known) || transaction?.has(unnamed);
-      host.replaceUnnamed(unnamed, this.#unnamedRoute as RelayedRoute, isOpen !== true);
-    }
-    this.#tellLast(this.#elsewhere);
-    this.#elsewhere = undefined;
-    if (state === "waiting") host.stall(last.request);
-    else this.#tellLast(last);
-    if (state === "sent") host.expect(last);
+    if (unnamed === undefined) return;
+    const isOpen = unnamed === running || transaction?.has(unnamed) === true;
+    host.replaceUnnamed(unnamed, this.#unnamedRoute as RelayedRoute, !isOpen);
   }
 
   #tellLast(route: RelayedRoute | undefined): void {

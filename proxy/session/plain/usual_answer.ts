@@ -32,3 +32,10 @@ export function isUsualAnswer(bytes: Uint8Array, status = IDLE): boolean {
   }
   return at === readyAt;
 }
+
+/** Returns a usual answer without that to the Parse, Bind and Execute of a late BEGIN; undefined when it lacks that. */
+export function withoutLateBegin(answer: Uint8Array): Uint8Array | undefined {
+  const isBound = answer[0] === BACKEND.ParseComplete && answer[5] === BACKEND.BindComplete;
+  if (!isBound || answer[10] !== BACKEND.CommandComplete) return undefined;
+  return answer.subarray(11 + int32(answer, 11));
+}

@@ -132,10 +132,10 @@ export class CatalogQuestions {
     this.#catalog.decided();
   }
 
-  /** A reload of the server's configuration can change the default isolation level without a message. */
-  doubtIsolation(): void {
+  /** A reload of the server's configuration can change the default isolation level without a message. `at`: when it is needed. */
+  doubtIsolation(at?: number): void {
     if (this.#session.defaultIsolation === "unknown") return;
-    const age = this.#clock() - this.#isolationAskedAt;
+    const age = (at ?? this.#clock()) - this.#isolationAskedAt;
     if (age > ISOLATION_EXPIRE_MS) this.#session.defaultIsolation = "unknown";
   }
 }

@@ -9,6 +9,7 @@ import type { Protocol } from "../../routing/route.ts";
 import type { NodesRoute, Route } from "../../routing/routes.ts";
 import type { RoutingRules } from "../../routing/rules.ts";
 import type { RoutingSession } from "../../routing/session_routing.ts";
+import { isolationIn, type Stage } from "../../routing/stage.ts";
 import type { CatalogQuestions } from "./catalog_questions.ts";
 import {
   areCurrent,
@@ -90,10 +91,31 @@ export class PlainRoutes {
 
   /** The statement may be decided again before it is sent. So only `SessionRouter.notePlainSent` records its snapshot. */
   #decideInTransaction(facts: StatementFacts, sql: string, protocol: Protocol): Route {
-    const { snapshotNode } = this.#router.session;
+    const { catalog, session } = this.#router;
+    const { snapshotNode } = session;
+    catalog.takeExpiry();
     const route = this.#router.decide(facts, sql, protocol);
-    this.#router.session.snapshotNode = snapshotNode;
+    this.#remembered.endBy(catalog.takeExpiry());
+    session.snapshotNode = snapshotNode;
     return route;
+  }
+
+  /** What the last decision in a transaction depends on; undefined when it may not hold in the next transaction. */
+  groundsInTransaction(facts: StatementFacts, isOnStandby: boolean): RouteGrounds | undefined {
+    const isOnce = this.#router.catalog.hasFactsOfTransaction || showsPrepared(facts.readTables);
+    return isOnStandby && isOnce ? undefined : this.currentGrounds;
+  }
+
+  /**
+   * Whether this BEGIN would lead to the isolation level of the stage `next` again. The session's default must be
+   * valid as long as the grounds, since a relayed BEGIN does not check its age.
+   */
+  mayBeginAgain({ statement }: StatementFacts, next: Stage, grounds: RouteGrounds): boolean {
+    const control = statement.kind === "transaction" ? statement.control : undefined;
+    if (control?.kind !== "begin" || control.isolation !== undefined) return true;
+    const { questions, session } = this.#router;
+    questions.doubtIsolation(grounds.until);
+    return session.defaultIsolation === isolationIn(next);
   }
 
   /** The node to which `decide` would send such a statement again; undefined when it would decide or ask. */

@@ -77,9 +77,14 @@ export class RememberedRoutes {
       this.#grounds = { ...grounds, until };
       return;
     }
-    this.#grounds.until = Math.min(this.#grounds.until, until);
+    this.endBy(until);
     this.#others ??= new Map();
     if (this.#others.size < this.#countMax) this.#others.set(facts, route);
+  }
+
+  /** No route is remembered beyond this time. */
+  endBy(until: number): void {
+    if (this.#grounds !== undefined && until < this.#grounds.until) this.#grounds.until = until;
   }
 
   get grounds(): RouteGrounds | undefined {

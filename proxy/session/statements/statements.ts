@@ -140,7 +140,8 @@ export class Prepared {
     this.state = "confirmed";
     this.parsedIn = this.segment = 0;
     this.description = this.isDescriptionRight = this.columns = undefined;
-    if (this.#on.length !== 1 || this.#on[0] !== links[0]) this.setLinks(links);
+    const isSame = links.length === 1 && this.#on.length === 1 && this.#on[0] === links[0];
+    if (!isSame) this.setLinks(links);
   }
 
   /** Whether pgpool has no Parse message to repeat on another node. */

@@ -1,0 +1,70 @@
+/** Decides which servers get a relayed request. BEGIN and COMMIT concern two nodes, and one may lack the transaction. */
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import {
+  isOnBoth,
+  isOnNeither,
+  OUTSIDE,
+  presenceIn,
+  type Role,
+  type Stage,
+} from "../../routing/stage.ts";
+import type { NodeLink } from "../due_response.ts";
+import { begins } from "../effects.ts";
+
+export type Way =
+  /** One node gets the request. */
+  | "alone"
+  /** One node gets the transaction's BEGIN, and the request behind it. */
+  | "behind_begin"
+  /** Two nodes get a BEGIN, or the end of the transaction. */
+  | "both"
+  /** The transaction ends on the only one of its two nodes on which it has begun. */
+  | "one_of_two"
+  /** pgpool answers a BEGIN, as the client has no connection. */
+  | "nowhere";
+
+export type Delivery = {
+  readonly way: Way;
+  /** The node whose answer the client gets. */
+  readonly link: NodeLink;
+  readonly role: Role;
+  /** The standby that gets the request too. */
+  readonly other: NodeLink | undefined;
+};
+
+/** The nodes that routing has chosen for a statement, and the stages before and after its usual answer. */
+export type Routed = {
+  readonly links: readonly NodeLink[];
+  readonly stage: Stage;
+  readonly next: Stage;
+};
+
+export type Nodes = { readonly primaryLink: NodeLink; readonly areShared: boolean };
+
+/** Returns undefined when such a request cannot be relayed. */
+export function deliveryOf(
+  facts: StatementFacts,
+  { links, stage, next }: Routed,
+  { primaryLink, areShared }: Nodes,
+): Delivery | undefined {
+  const reader = links.find((link) => link !== primaryLink);
+  const to = (way: Way, link = primaryLink): Delivery => ({
+    way,
+    link,
+    role: link === primaryLink ? "primary" : "reader",
+    other: way === "both" ? reader : undefined,
+  });
+  if (links.length === 1) {
+    const isLate = presenceIn(stage, reader === undefined ? "primary" : "reader") === "unbegun";
+    if (!isLate) return to("alone", reader);
+    return facts.statement.kind === "transaction" ? undefined : to("behind_begin", reader);
+  }
+  if (begins(facts)) {
+    if (areShared) return isOnNeither(next) ? to("nowhere") : undefined;
+    return isOnBoth(next) ? to("both") : undefined;
+  }
+  if (next !== OUTSIDE || isOnNeither(stage) || presenceIn(stage, "reader") === "none")
+    return undefined;
+  if (isOnBoth(stage)) return to("both");
+  return to("one_of_two", presenceIn(stage, "reader") === "begun" ? reader : primaryLink);
+}
