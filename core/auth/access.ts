@@ -11,7 +11,7 @@
  */
 import { AuthenticationFailed } from "../errors.ts";
 import { equalSecrets, sha256 } from "./bytes.ts";
-import { noValidPassword } from "./client.ts";
+import { noValidPassword, otherKindOfPassword } from "./client.ts";
 import type {
   AuthDialogue,
   BackendDemand,
@@ -162,11 +162,14 @@ function isUsable(
 
 function refuseEntry(credential: Credential, demand: PasswordDemand, login: ClientLogin): never {
   if (credential.kind === "undecryptable") throw undecryptable(methodName(demand), credential);
-  const entry = `the entry of "${login.user}" in pool_passwd`;
+  const { user, storedAtServer = false } = login;
+  const entry = `the entry of "${user}" ${storedAtServer ? "from auth_query" : "in pool_passwd"}`;
   const reason =
     credential.kind === "unusable"
       ? `${entry} is no valid password`
       : `${entry} is of kind ${credential.kind}, which cannot answer a server that asks for ${demand}`;
+  if (storedAtServer && credential.kind !== "unusable" && demand !== "password")
+    throw otherKindOfPassword(demand, reason);
   throw noValidPassword(demand, reason);
 }
 

@@ -316,7 +316,7 @@ function md5HashFor(secret: BackendSecret, user: string): string {
       return md5Hash(secret.password, user);
     case "scram":
     case "client":
-      throw noValidPassword("md5");
+      throw otherKindOfPassword("md5");
   }
 }
 
@@ -328,7 +328,7 @@ function scramSecretOf(secret: BackendSecret): ScramClientSecret {
       return { ...secret, kind: "keys" };
     case "md5":
     case "client":
-      throw noValidPassword("scram-sha-256");
+      throw otherKindOfPassword("scram-sha-256");
   }
 }
 
@@ -338,12 +338,16 @@ function scramSecretOf(secret: BackendSecret): ScramClientSecret {
  * No stored password can answer this request. The texts for MD5, SCRAM and clear text are those of
  * Pgpool-II. `reason` is for the log.
  */
-export function noValidPassword(demand: PasswordDemand, reason?: string): AuthenticationFailed {
+export function noValidPassword(
+  demand: PasswordDemand,
+  reason?: string,
+  sqlstate = "XX000",
+): AuthenticationFailed {
   const truth = "there is no password to log in to the server with";
   const cause =
     reason === undefined ? undefined : new AuthenticationFailed(truth, { detail: reason });
   const refuse = (message: string, detail: string) =>
-    new AuthenticationFailed(message, { detail, severity: "ERROR", cause });
+    new AuthenticationFailed(message, { detail, severity: "ERROR", sqlstate, cause });
   switch (demand) {
     case "md5":
       return refuse("failed to authenticate with backend using md5", "valid password not found");
@@ -353,6 +357,15 @@ export function noValidPassword(demand: PasswordDemand, reason?: string): Authen
       return refuse("clear text password authentication failed", "unable to get the password");
   }
 }
+
+/**
+ * pgpool has an MD5 hash and the server asks for SCRAM, or the other way round. That happens after a change of the
+ * password, and PostgreSQL would report a wrong one.
+ */
+export const otherKindOfPassword = (
+  demand: PasswordDemand,
+  reason?: string,
+): AuthenticationFailed => noValidPassword(demand, reason, "28P01");
 
 function refusal(frame: Frame, answered: BackendDemand | undefined): BackendRefused {
   const message = decodeBackend(frame);

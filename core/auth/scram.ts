@@ -242,7 +242,7 @@ function* clientKeys(
   throw new OtherVerifier();
 }
 
-/** The keys do not belong to the server's verifier. */
+/** The keys do not belong to the server's verifier, as after a change of the password. */
 export class OtherVerifier extends AuthenticationFailed {
   constructor(options: { readonly server?: string; readonly user?: string } = {}) {
     const { server = "the backend", user = "user" } = options;
@@ -250,6 +250,7 @@ export class OtherVerifier extends AuthenticationFailed {
       detail: `the verifier that the client was checked by is not the one of ${server}`,
       hint: `Store the same on all servers: set the password by \\password "${user}" in psql through pgpool; or SELECT rolpassword FROM pg_authid on one server, then ALTER ROLE "${user}" PASSWORD '…' with that text on the others. After a change of the password bring pool_passwd up to date, if it has the verifier.`,
       severity: "ERROR",
+      sqlstate: "28P01",
     });
   }
 }

@@ -56,6 +56,19 @@ async function attempt(pgpool: Pgpool, user: string, password: string, database 
   }
 }
 
+/** A client that answers the first authentication request only after `meanwhile`. */
+async function slowClient(pgpool: Pgpool, meanwhile: () => Promise<unknown>): Promise<RawClient> {
+  const client = await RawClient.connect(pgpool.tcp);
+  const next = client.next.bind(client);
+  client.next = async () => {
+    client.next = next;
+    const request = await next();
+    await meanwhile();
+    return request;
+  };
+  return client;
+}
+
 const wrong = "28P01 authentication failed";
 
 describe.each([
@@ -281,15 +294,8 @@ test.each(["session", "transaction"])(
     const user = `slow_${pool_mode}`;
     await primary.createRole(user, "old");
     const pgpool = await start(own, { backends: [primary], config: { pool_mode } });
-    const client = await RawClient.connect(pgpool.tcp);
-    const next = client.next.bind(client);
     // The server has read the old verifier when the client is asked.
-    client.next = async () => {
-      client.next = next;
-      const request = await next();
-      await primary.sql(`ALTER ROLE ${user} PASSWORD 'new'`);
-      return request;
-    };
+    const client = await slowClient(pgpool, () => primary.sql(`ALTER ROLE ${user} PASSWORD 'new'`));
     expect((await client.login({ user, database: "test", password: "old" })).error).toBeUndefined();
     await client.terminate();
     await eventually(
@@ -329,3 +335,50 @@ test.each(["session", "transaction"])(
     expect(refusals).toBeLessThan(3);
   },
 );
+
+describe.each([
+  ["scram-sha-256", "scram-sha-256"],
+  ["md5", "scram-sha-256"],
+  ["scram-sha-256", "md5"],
+])("a password that is changed from %s to %s while the client proves it", (before, after) => {
+  const user = `${before}_${after}`.replaceAll("-", "");
+  const login = { user, database: "test", password: "old" };
+  const md5 = ["host all postgres all trust", "host all all all md5"];
+  const store = (method: string, password: string) =>
+    primary.sql(`SET password_encryption = '${method}'; ALTER ROLE ${user} PASSWORD '${password}'`);
+
+  beforeAll(async () => {
+    await primary.createRole(user, "old");
+    await primary.setHba(md5);
+  });
+  afterAll(() => primary.setHba(scram));
+
+  test.each(["session", "transaction"])(
+    "is a wrong password: pool_mode = %s",
+    async (pool_mode) => {
+      await using own = new Scope();
+      await store(before, "old");
+      const pgpool = await start(own, { backends: [primary], hba: md5, config: { pool_mode } });
+      const client = await slowClient(pgpool, () => store(after, "new"));
+      const { error } = await client.login(login);
+      client.destroy();
+      expect(error?.C).toBe("28P01");
+      expect(await attempt(pgpool, user, "new")).toBe("in");
+    },
+  );
+
+  test("is a wrong password when the greeting needs another shared connection", async () => {
+    await using own = new Scope();
+    await store(before, "old");
+    const pgpool = await start(own, { backends: [primary], config: { pool_mode: "transaction" } });
+    const holder = await RawClient.login(pgpool.tcp, login);
+    const client = await slowClient(pgpool, async () => {
+      await holder.rows("BEGIN; SELECT 1");
+      await store(after, "new");
+    });
+    const { error } = await client.login({ ...login, parameters: { DateStyle: "German" } });
+    client.destroy();
+    holder.destroy();
+    expect(error?.C).toBe("28P01");
+  });
+});
