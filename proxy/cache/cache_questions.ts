@@ -86,6 +86,16 @@ export type DatabaseAnswer = {
 export const decodedAnswer = (column: string | null | undefined): string | null | undefined =>
   fromHex(column) ?? column;
 
+/** Those of `pids` that the answer to the question for processes lacks. */
+export function endedProcesses(
+  pids: readonly number[],
+  answer: string | null | undefined,
+): readonly number[] {
+  if (answer === undefined) return [];
+  const running = answer?.split(",").map(Number) ?? [];
+  return pids.filter((pid) => !running.includes(pid));
+}
+
 /** Undefined when the answer is invalid. Then nothing is cached. */
 export function databaseAnswer(json: string | null | undefined): DatabaseAnswer | undefined {
   const value = parsed(json);

@@ -7,8 +7,10 @@
 import { afterAll, afterEach, beforeAll, expect, test } from "bun:test";
 import { connect } from "node:net";
 import {
+  cString,
   eventually,
   findProgram,
+  frame,
   freePort,
   Pgpool,
   Postgres,
@@ -277,3 +279,41 @@ test("readers and writers of two pgpools never see what was overtaken", async ()
   });
   expect(stale).toEqual([]);
 }, 300_000);
+
+test("a pgpool whose clients only write notices the end of a lost writer", async () => {
+  await server.sql("CREATE TABLE lost AS SELECT 1 AS i; CREATE TABLE written (i int)");
+  await server.sql("CREATE ROLE leaving LOGIN SUPERUSER");
+  const login = { user: "postgres", database: "test" };
+  const reader = await twins(pgpools[1]);
+  const holder = await RawClient.login(server, login);
+  await holder.during(async () => {
+    await holder.rows("BEGIN; SELECT FROM lost FOR UPDATE");
+    // Only writers that memcached has counted keep other pgpools from storing results.
+    await untilHit(await twins(pgpools[0]), pgpools[0], "TABLE lost");
+    const writer = await RawClient.login(pgpools[0].tcp, { ...login, user: "leaving" });
+    writer.send(frame("Q", cString("UPDATE lost SET i = 2")));
+    await eventually(
+      () => server.value("SELECT count(*) FROM pg_locks WHERE NOT granted"),
+      (count) => count === "1",
+    );
+    writer.destroy();
+    await eventually(
+      () => pgpools[0].show("pool_processes"),
+      (rows) => rows.every(({ username }) => username !== "leaving"),
+    );
+    await write(pgpools[0], "INSERT INTO written VALUES (1)");
+    await reader.thrice("TABLE lost");
+  });
+  await eventually(
+    () => server.value("TABLE lost"),
+    (value) => value === "2",
+  );
+  await eventually(
+    async () => {
+      await write(pgpools[0], "INSERT INTO written VALUES (1)");
+      return await countHits(pgpools[1], () => reader.thrice("TABLE lost"));
+    },
+    (hits) => hits > 0,
+    { what: "the table's results to be kept again" },
+  );
+});

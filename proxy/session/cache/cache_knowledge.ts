@@ -11,6 +11,7 @@ import {
   cacheSql,
   databaseAnswer,
   decodedAnswer,
+  endedProcesses,
   functionNature,
   mayReadDatabase,
   relationNature,
@@ -22,7 +23,7 @@ import type { ResultSpace } from "../../cache/result_store.ts";
 import type { CatalogQuestion } from "../../routing/catalog_lookups.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { NodeLink } from "../due_response.ts";
-import type { BackgroundQuestions } from "./commit_position.ts";
+import type { BackgroundQuestions } from "./commit_questions.ts";
 import type { CachedSession } from "./session_changes.ts";
 
 /** Sends a question to one node on the session's own connection. The session stops reading meanwhile. */
@@ -241,12 +242,9 @@ export class CacheKnowledge {
       case "replayed":
         this.#cache.standbys.noteReplayed(link.id, lsnOf(answer));
         return;
-      case "processes": {
-        if (answer === undefined) return;
-        const left = answer?.split(",").map(Number) ?? [];
-        this.#cache.orphansGone(question.pids.filter((pid) => !left.includes(pid)));
+      case "processes":
+        this.#cache.orphansGone(endedProcesses(question.pids, answer));
         return;
-      }
     }
   }
 }

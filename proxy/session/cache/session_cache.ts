@@ -36,7 +36,7 @@ import type { DueResponse, NodeLink } from "../due_response.ts";
 import type { Prepared } from "../statements/statements.ts";
 import { commitOf } from "../transaction_ends.ts";
 import { type Asker, CacheKnowledge } from "./cache_knowledge.ts";
-import { CommitPosition } from "./commit_position.ts";
+import { CommitQuestions } from "./commit_questions.ts";
 import { RecordedAnswer } from "./recorded_answer.ts";
 import { type CachedSession, SessionChanges } from "./session_changes.ts";
 
@@ -96,8 +96,7 @@ export class SessionCache {
   #writer = 0;
   /** Undefined while `read_consistency` is `eventual`. */
   readonly freshness: FreshReads | StrictReads | undefined;
-  /** Decides on standbys for reads by the positions of known commits. */
-  readonly #position: CommitPosition | undefined;
+  readonly #behindCommit: CommitQuestions;
 
   constructor(world: CacheWorld, session: CachedSession, ask: Asker) {
     this.#world = world;
@@ -110,8 +109,7 @@ export class SessionCache {
     for (const link of session.replies.links) if (link !== undefined) this.connected(link);
     const { readConsistency: scope } = world;
     if (scope !== "eventual") this.freshness = this.#newFreshness(scope);
-    if (scope === "session" || scope === "global")
-      this.#position = new CommitPosition(this.#cache, session, this.#changes, ask.aside);
+    this.#behindCommit = new CommitQuestions(this.#cache, session, this.#changes, ask.aside);
   }
 
   #newFreshness(scope: "session" | "global" | "strict"): FreshReads | StrictReads {
@@ -367,15 +365,18 @@ export class SessionCache {
     if (this.keepsResults && mayWrite && this.#changes.mayRunCode(facts))
       this.#session.router.catalog.forgetTemporaries();
     this.#changes.sent(facts, mayWrite);
-    this.#position?.sent(facts);
+    this.#behindCommit.sent(facts);
   }
 
   /**
    * The client's message that ends at `end` of its chunk was sent to `links`, and may commit earlier
-   * statements.
+   * statements. A question about lost writers takes the place of the position, which the next read then asks for.
    */
   askPosition(links: readonly NodeLink[], end: number): void {
-    if (this.#position?.isDue && this.#hasStandby()) this.#position.ask(links, end);
+    const questions = this.#behindCommit;
+    if (!questions.mayFollow(links) || questions.askForWriters(end)) return;
+    const isUseful = this.freshness instanceof FreshReads && this.#cache.standbys.isOutdated;
+    if (isUseful && this.#hasStandby()) questions.askPosition(end);
   }
 
   #hasStandby(): boolean {
@@ -435,7 +436,7 @@ export class SessionCache {
     const { primaryLink, transaction } = this.#session;
     if (primaryLink.inSegment) return; // the following Sync will commit the work of the segment
     const isOver = !transaction.isOpen;
-    (this.#position ?? this.#changes).drained(isOver);
+    this.#behindCommit.drained(isOver);
     if (this.#asksPrimary) this.freshness?.sawPrimary();
     this.#asksPrimary = false;
     if (!isOver) return;

@@ -1,4 +1,4 @@
-/** The position of the primary that comes along with a commit, message by message. */
+/** The questions that come along with a commit, message by message. */
 import { expect, test } from "bun:test";
 import { encodeBackend } from "../../../core/wire/backend.ts";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";
@@ -145,3 +145,20 @@ test("an error in its answer is nobody's", () => {
   expect(say(`Q ${write}`)).toBe(1);
   expect(say(read)).toBe(2);
 });
+
+test.each(commits)(
+  "%s: lost writers are looked for behind it, once a second",
+  (_, before, commit) => {
+    for (const readConsistency of ["eventual", "global"] as const) {
+      const { cache, stage, say, written } = sceneOf({ readConsistency });
+      const database = cache.versions.database("db");
+      cache.abandon(database, cache.versions.beginFlux(database, { kind: "all" }), [], 7);
+      const countAsked = () => written.filter((bytes) => bytes.includes("pg_stat_activity")).length;
+      for (const line of before) say(line);
+      expect(countAsked()).toBe(0);
+      expect(say(commit)).toBe(1);
+      say(`Q ${write}`);
+      expect([countAsked(), stage.session.busy]).toEqual([1, false]);
+    }
+  },
+);

@@ -1,11 +1,14 @@
 /**
- * Asks the server for the end of its WAL in the same write as a commit. The next read then knows at once
- * which position a standby must have reached. The client does not wait for the answer.
+ * Asks the primary a question in the same write as a commit. The client does not wait for the answer, and sees no
+ * error of it.
+ *
+ * The end of the WAL tells the next read at once which position a standby must have reached. The processes of lost
+ * writers are looked for here too, because a pgpool whose clients only write has no read that would do so.
  */
 import { lsnOf } from "../../../core/cluster/lsn.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { endOf, isChained } from "../../../core/sql/transaction_end.ts";
-import { cacheSql } from "../../cache/cache_questions.ts";
+import { cacheSql, endedProcesses } from "../../cache/cache_questions.ts";
 import type { QueryCache } from "../../cache/query_cache.ts";
 import type { NodeLink } from "../due_response.ts";
 import { begins, mayHoldSeveral } from "../effects.ts";
@@ -33,12 +36,14 @@ type Asked = {
   position: string | null | undefined;
 };
 
-export class CommitPosition {
+export class CommitQuestions {
   readonly #cache: QueryCache;
   readonly #session: CachedSession;
   readonly #changes: SessionChanges;
   readonly #questions: BackgroundQuestions;
   #asked: Asked | undefined;
+  /** The node that has not answered the question about lost writers yet. */
+  #askedForWriters: NodeLink | undefined;
   /**
    * A transaction may be open behind the messages that were sent. A question in it could take its snapshot.
    */
@@ -63,16 +68,30 @@ export class CommitPosition {
     else if (endOf(statement) === "commit") this.#mayBeOpen = false;
   }
 
-  /** Whether a commit was sent last, so that the question must follow. */
-  get isDue(): boolean {
-    if (!this.#changes.areCommitting || this.#mayBeOpen || this.#asked !== undefined) return false;
-    return this.#cache.standbys.isOutdated;
+  /** Whether a commit was sent last, to `links`, so that a question may follow. */
+  mayFollow(links: readonly NodeLink[]): boolean {
+    if (!this.#changes.areCommitting || this.#mayBeOpen) return false;
+    if (this.#asked !== undefined || this.#askedForWriters !== undefined) return false;
+    const { primaryLink } = this.#session;
+    return links.includes(primaryLink) && !primaryLink.lost;
   }
 
-  /** The client's message that ends at `end` of its chunk was sent to `links`. */
-  ask(links: readonly NodeLink[], end: number): void {
+  /** Returns false when no lost writer is to be looked for now. The client's message ends at `end` of its chunk. */
+  askForWriters(end: number): boolean {
+    const { primaryLink, router } = this.#session;
+    const pids = primaryLink.id === router.primary ? this.#cache.orphans() : undefined;
+    if (pids === undefined) return false;
+    this.#askedForWriters = primaryLink;
+    this.#questions.along(primaryLink, cacheSql([{ kind: "processes", pids }]), end, (values) => {
+      this.#askedForWriters = undefined;
+      this.#cache.orphansGone(endedProcesses(pids, values?.[0]));
+    });
+    return true;
+  }
+
+  /** The client's message ends at `end` of its chunk. */
+  askPosition(end: number): void {
     const { primaryLink } = this.#session;
-    if (!links.includes(primaryLink) || primaryLink.lost) return;
     this.#cache.standbys.askedWithCommit();
     const asked: Asked = {
       link: primaryLink,
@@ -89,6 +108,9 @@ export class CommitPosition {
   /** All answers have come. `isOver`: no transaction is open either, so the changes are committed. */
   drained(isOver: boolean): void {
     this.#mayBeOpen = !isOver;
+    if (this.#askedForWriters === this.#session.primaryLink)
+      this.#questions.left(this.#askedForWriters);
+    this.#askedForWriters = undefined;
     const asked = this.#asked;
     if (asked === undefined) this.#changes.drained(isOver);
     else {
