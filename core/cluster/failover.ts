@@ -359,7 +359,7 @@ function* restore(id: NodeId, before: ClusterState): Steps<Outcome> {
 }
 
 function* adopt(
-  { statuses, primary }: Extract<FailoverRequest, { readonly kind: "adopt" }>,
+  { statuses, primary, ongoing }: Extract<FailoverRequest, { readonly kind: "adopt" }>,
   before: ClusterState,
 ): Steps<Outcome> {
   const changed = [...statuses].filter(([id, told]) => {
@@ -374,6 +374,7 @@ function* adopt(
     statuses: new Map(changed),
     primary: { is: primary },
     quarantinedPrimary: { is: undefined },
+    ongoing: { is: ongoing },
   };
   yield { kind: "record" };
   return "done";

@@ -128,6 +128,14 @@ describe("the failover of a primary among several pgpools", () => {
     expect(desk.runs).toEqual([]);
   });
 
+  test("no snapshot lacks both the primary and the leader's failover, as log-ins would stop waiting", async () => {
+    const desk = new Desk();
+    const seen = new Set<string | undefined>();
+    desk.controller.subscribe(({ ongoing }) => seen.add(ongoing));
+    await desk.failover.request(begun, decided);
+    expect([...seen]).toEqual(["failover"]);
+  });
+
   test.each<[string, boolean, number | undefined, readonly string[]]>([
     ["uses a standby that was promoted", false, 2, []],
     ["repeats a failover by votes", false, undefined, ["0 0 0 1"]],
