@@ -39,7 +39,7 @@ export class LeadersStatus {
     this.#host = host;
   }
 
-  /** The primary whose failover another pgpool has begun, until that is over. */
+  /** The primary whose failover another pgpool has begun, until that has a successor or the search for one has ended. */
   get detached(): DetachedPrimary | undefined {
     return this.#failover?.detached;
   }
@@ -104,7 +104,8 @@ export class LeadersStatus {
       return;
     }
     const { status } = answer;
-    const [{ detached }, told] = [status, JSON.stringify(status)];
+    const detached = status.detached ?? status.unreplaced;
+    const told = JSON.stringify(status);
     const isKnown = this.#failover?.told === told;
     this.#failover = detached && { detached, told, heardAt: performance.now() };
     if (!isKnown) {
@@ -115,7 +116,7 @@ export class LeadersStatus {
     this.#answered = number;
   }
 
-  /** During its failover the leader is asked every second, since it may be lost. */
+  /** During its failover and its search for a primary the leader is asked every second, since it may be lost. */
   #watchFailover(): void {
     clearTimeout(this.#timer);
     if (this.#failover === undefined || this.#host.isStopped()) return;

@@ -15,7 +15,12 @@ import type { Log, ProcessControl } from "../core/ports.ts";
 import type { ClientService } from "../proxy/client_service.ts";
 import type { ControlPlane } from "../proxy/cluster/control_plane.ts";
 import { attachAfterQuorum } from "../watchdog/backends.ts";
-import { type FailoverFunction, type FailoverResult, NO_SECRETS } from "../watchdog/bodies.ts";
+import {
+  type DetachedPrimary,
+  type FailoverFunction,
+  type FailoverResult,
+  NO_SECRETS,
+} from "../watchdog/bodies.ts";
 import { requesterAction } from "../watchdog/consensus.ts";
 import { checkInterfaceCommands } from "../watchdog/delegate_ip.ts";
 import { EtcdService } from "../watchdog/etcd/service.ts";
@@ -86,6 +91,8 @@ export class Watchdog implements OtherPgpools {
     isStopped: () => this.#isStopped,
   });
   #told = "";
+  /** It outlasts a resumed failover, so that a further leader does not repeat an operator's order either. */
+  #detached: DetachedPrimary | undefined;
   #isMoving = false;
   #isSearched = false;
   #isStopped = false;
@@ -465,8 +472,8 @@ export class Watchdog implements OtherPgpools {
   }
 
   #showBackends(state: ClusterState): void {
-    const detached = detachmentOf(state, this.#leaders.detached);
-    this.#service.showBackends(viewOf(state, this.#isSearched, detached));
+    this.#detached = detachmentOf(state, this.#leaders.detached ?? this.#detached);
+    this.#service.showBackends(viewOf(state, this.#isSearched, this.#detached));
   }
 
   /** As the leader, tells the others that a failover begins or has ended. */

@@ -281,6 +281,8 @@ export type BackendStatus = {
   readonly nodeName: string;
   /** Set during the failover of the primary. Pgpool-II and earlier releases neither send nor read it. */
   readonly detached?: DetachedPrimary;
+  /** Set instead when that failover has ended without a primary, while the leader still searches for one. */
+  readonly unreplaced?: DetachedPrimary;
 };
 
 export type DetachedPrimary = { readonly node: number; readonly byOperator: boolean };
@@ -294,6 +296,8 @@ export const encodeBackendStatus = (status: BackendStatus): Uint8Array =>
     NodeName: status.nodeName,
     DetachedPrimaryId: status.detached?.node,
     DetachedByOperator: status.detached && Number(status.detached.byOperator),
+    UnreplacedPrimaryId: status.unreplaced?.node,
+    UnreplacedByOperator: status.unreplaced && Number(status.unreplaced.byOperator),
   });
 
 export const decodeBackendStatus = (bytes: Uint8Array): BackendStatus | undefined => {
@@ -307,16 +311,22 @@ export const decodeBackendStatus = (bytes: Uint8Array): BackendStatus | undefine
         byOperator: fields.flag("DetachedByOperator"),
       },
     }),
+    ...(fields.has("UnreplacedPrimaryId") && {
+      unreplaced: {
+        node: fields.int("UnreplacedPrimaryId"),
+        byOperator: fields.flag("UnreplacedByOperator"),
+      },
+    }),
   }));
   if (status === undefined) return undefined;
-  const { statuses, primary, detached } = status;
+  const { statuses, primary, detached, unreplaced } = status;
   const isReadable =
     statuses.length > 0 &&
     statuses.length <= NODES_MAX &&
     statuses.every((each) => each >= 0 && each <= 3) &&
     primary >= -2 &&
     primary < statuses.length &&
-    (detached === undefined || isDown(statuses[detached.node]));
+    [detached, unreplaced].every((lost) => lost === undefined || isDown(statuses[lost.node]));
   return isReadable ? status : undefined;
 };
 

@@ -14,6 +14,7 @@ import {
   type NodeStatus,
   nodeId,
   STATUS_NUMBERS,
+  unreplacedPrimary,
 } from "../core/cluster/state.ts";
 import { syncBackends } from "./backends.ts";
 import {
@@ -163,7 +164,7 @@ export function viewOf(
     status: {
       statuses: state.nodes.map(({ status }) => toldStatus(status)),
       primary: state.primary ?? (isSearched ? -1 : -2),
-      ...(detached && { detached }),
+      ...(detached && (state.ongoing === "failover" ? { detached } : { unreplaced: detached })),
     },
     quarantined: state.nodes.filter(({ status }) => status === "quarantine").map(({ id }) => id),
     quarantinedPrimary: state.quarantinedPrimary,
@@ -171,21 +172,23 @@ export function viewOf(
 }
 
 /**
- * The primary whose failover is under way. `heard` is the leader's word on it: only the pgpool that has
+ * The detached primary that has no successor yet. `heard` is the leader's word on it: only the pgpool that has
  * detached a node knows whether an operator gave the order.
  */
 export function detachmentOf(
   state: ClusterState,
   heard: DetachedPrimary | undefined,
 ): DetachedPrimary | undefined {
-  const lost = detachedPrimary(state);
+  const lost = unreplacedPrimary(state);
   if (lost === undefined) return undefined;
   return heard?.node === lost.id ? heard : { node: lost.id, byOperator: lost.isRetired === true };
 }
 
 /** A text that changes whenever the other pgpools need the new status. */
-export const summaryOf = ({ nodes, primary }: ClusterState): string =>
-  JSON.stringify([nodes.map(({ status }) => kindOf(status)), primary]);
+export function summaryOf(state: ClusterState): string {
+  const kinds = state.nodes.map(({ status }) => kindOf(status));
+  return JSON.stringify([kinds, state.primary, unreplacedPrimary(state)?.id]);
+}
 
 /** The request that takes over the status from another pgpool. */
 export function adoptionOf(
@@ -200,7 +203,9 @@ export function adoptionOf(
   const sync = syncBackends(own, told, state.mode === "streaming_replication");
   const statuses = new Map(sync.statuses.map((status, id) => [nodeId(id), status]));
   // This pgpool may have found the next primary already.
-  if (told.detached !== undefined && statuses.get(nodeId(sync.primary)) !== "waiting")
-    return { kind: "adopt", statuses, primary: undefined, isSearching: true, ongoing: "failover" };
+  if ((told.detached ?? told.unreplaced) && statuses.get(nodeId(sync.primary)) !== "waiting") {
+    const ongoing = told.detached && ({ ongoing: "failover" } as const);
+    return { kind: "adopt", statuses, primary: undefined, isSearching: true, ...ongoing };
+  }
   return { kind: "adopt", statuses, primary: sync.primary < 0 ? undefined : nodeId(sync.primary) };
 }

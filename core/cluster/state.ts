@@ -123,15 +123,13 @@ export function settledPrimaryOrMain(state: ClusterState): NodeId | undefined {
   return state.ongoing === undefined && state.lostPrimary === undefined ? node : undefined;
 }
 
-/** The former primary while its failover is under way, and no other node has taken its place. */
-export function detachedPrimary({
-  nodes,
-  ongoing,
-  lostPrimary,
-}: ClusterState): BackendNode | undefined {
-  if (ongoing !== "failover") return undefined;
-  return nodes.find(({ id, status }) => id === lostPrimary && status === "down");
-}
+/** The detached primary, until another node has taken its place or the search for one has ended. */
+export const unreplacedPrimary = ({ nodes, lostPrimary }: ClusterState): BackendNode | undefined =>
+  nodes.find(({ id, status }) => id === lostPrimary && status === "down");
+
+/** The same, but only while its failover is under way. */
+export const detachedPrimary = (state: ClusterState): BackendNode | undefined =>
+  state.ongoing === "failover" ? unreplacedPrimary(state) : undefined;
 
 /** The role of a node, for SHOW pool_nodes. */
 export function roleOf(state: ClusterState, id: NodeId): NodeRole {

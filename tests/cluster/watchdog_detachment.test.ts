@@ -20,7 +20,7 @@ async function storeConfig(scope: Scope, store: Store): Promise<Config> {
 }
 
 /** Only the leader's word tells of a new primary, and failover_command runs until `endCommand`. */
-async function stage(scope: Scope, store: Store) {
+async function stage(scope: Scope, store: Store, config: Config = {}) {
   const primary = await Postgres.create(scope);
   await primary.sql("CREATE TABLE t (n int)");
   const standby = await primary.createStandby();
@@ -38,6 +38,7 @@ async function stage(scope: Scope, store: Store) {
       health_check_max_retries: 0,
       // Otherwise a pgpool whose next check comes before the others' votes puts the node in quarantine, which changes %M.
       allow_multiple_failover_requests_from_node: true,
+      ...config,
     },
     configOf: (id) => ({ failover_command: `${failover.path} ${id} %d %P %M %m` }),
   });
@@ -143,3 +144,30 @@ tests.watchdog(
   },
   180_000,
 );
+
+for (const store of ["watchdog", "etcd"] as const) {
+  tests[store](
+    `${store}: while the leader searches for a primary clients of the others wait, and the next leader goes on`,
+    async () => {
+      await using scope = new Scope();
+      const { primary, standby, cluster, leader, others, ...staged } = await stage(scope, store, {
+        pool_mode: "transaction",
+        search_primary_node_timeout: 0,
+      });
+      await cluster.telling(async () => {
+        const idle = await Promise.all(others.map(staged.connect));
+        staged.endCommand();
+        await primary.stop("immediate");
+        await leader.pgpool.logged(/=== Failover done/, 60_000);
+        // A log-in waits until its pgpool has heard of that.
+        for (const node of others) await staged.connect(node);
+        const writes = Promise.all(idle.map((client) => client.query(insert)));
+        await leader.pgpool.kill();
+        await staged.untilCalls(2);
+        await standby.promote();
+        expect((await writes).map(({ tags }) => tags)).toEqual([["INSERT 0 1"], ["INSERT 0 1"]]);
+      });
+    },
+    180_000,
+  );
+}

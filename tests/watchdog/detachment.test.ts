@@ -1,8 +1,11 @@
 /** How the other pgpools learn of a detached primary before the leader's failover has ended. */
 import { expect, test } from "bun:test";
+import { nodeId } from "../../core/cluster/state.ts";
 import { decodeBackendStatus, encodeBackendStatus } from "../../watchdog/bodies.ts";
 import { uninformedNodes } from "../../watchdog/detachment.ts";
 import { type LeadersFailover, requestAfterSilence } from "../../watchdog/leaders_failover.ts";
+import { adoptionOf, detachmentOf, summaryOf, viewOf } from "../../watchdog/requests.ts";
+import { clusterOf } from "../proxy/routing/rules.ts";
 import { nodeIn, Played } from "./node.ts";
 
 const detached = { node: 0, byOperator: true };
@@ -15,6 +18,17 @@ test("the status names a detached primary, which must be down", () => {
     const wrong = { ...status, detached: { ...detached, node } };
     expect(decodeBackendStatus(encodeBackendStatus(wrong))).toBeUndefined();
   }
+});
+
+test("a failover that has ended without a primary lets writes wait, and is not under way any more", () => {
+  const lost = { primary: undefined, lostPrimary: nodeId(0) };
+  const searching = clusterOf([{ status: "down" }, {}], lost);
+  const shown = viewOf(searching, true, detachmentOf(searching, detached)).status;
+  const told = decodeBackendStatus(encodeBackendStatus({ ...shown, nodeName: "n" }));
+  expect([told?.detached, told?.unreplaced]).toEqual([undefined, detached]);
+  const adoption = adoptionOf(clusterOf([{}, {}]), shown);
+  expect([adoption.isSearching, adoption.ongoing]).toEqual([true, undefined]);
+  expect(summaryOf({ ...searching, lostPrimary: undefined })).not.toBe(summaryOf(searching));
 });
 
 test("the leader tells each node once, and knows who has not answered", () => {

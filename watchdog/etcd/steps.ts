@@ -404,6 +404,7 @@ function publish(step: Step, store: Store): void {
 const isAlike = (told: BackendsRecord, { backends: { status }, changes }: MemberNode): boolean =>
   told.primary === status.primary &&
   told.detached?.node === status.detached?.node &&
+  told.unreplaced?.node === status.unreplaced?.node &&
   told.statuses.length === status.statuses.length &&
   status.statuses.every(
     (own, id) =>
@@ -440,15 +441,16 @@ function tellBackends(step: Step, client: number, store: Store | undefined): voi
     node.adopted = backends.modified;
     node.changes = backends.changes;
     node.hasNews = false; // this pgpool's own status is older
-    const { statuses, nodeName } = backends;
+    const { statuses, nodeName, detached, unreplaced } = backends;
     const isOld = isFromBefore(step, store);
     const primary = isOld ? NO_PRIMARY : backends.primary;
     // The former primary may be starting too, so an old failover is not repeated, like an operator's order.
-    const detached = backends.detached && {
-      ...backends.detached,
-      ...(isOld && { byOperator: true }),
+    const age = isOld && { byOperator: true };
+    const status = {
+      ...{ statuses, primary, nodeName },
+      ...(detached && { detached: { ...detached, ...age } }),
+      ...(unreplaced && { unreplaced: { ...unreplaced, ...age } }),
     };
-    const status = { statuses, primary, nodeName, ...(detached && { detached }) };
     step.answer(client, { kind: "backend_status", status });
   }
 }
