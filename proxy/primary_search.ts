@@ -23,10 +23,13 @@ const RETRY_MS = 250;
 const ATTEMPT_MS = 5000;
 /** The time for a lost primary to show that it has returned. */
 const RETURN_MS = 1000;
+/** For this time after the primary was put in quarantine, the other pgpools are likely to agree on a failover. */
+const VOTES_MS = 5000;
 
 /** What the search uses of the engine. */
 export interface ClusterWatch {
   readonly state: ClusterState;
+  readonly clock: Clock;
   readonly steadyClock: Clock;
   /**
    * Another program promotes a standby. That takes as long as the program needs to notice that the primary
@@ -105,14 +108,20 @@ export async function findPrimary(
 /** Waits, before a log-in, for the end of a failover. Returns false when it has given up. */
 export async function awaitPrimary(cluster: ClusterWatch, signal: AbortSignal): Promise<boolean> {
   let until = cluster.steadyClock() + PRIMARY_WAIT_MS;
-  const isExpected = ({ ongoing, lostPrimary }: ClusterState) =>
-    ongoing !== undefined || (cluster.othersPromote === true && lostPrimary !== undefined);
-  while (settledPrimaryOrMain(cluster.state) === undefined && isExpected(cluster.state)) {
+  while (settledPrimaryOrMain(cluster.state) === undefined && isPrimaryExpected(cluster)) {
     if (isDraining(cluster.state)) until = cluster.steadyClock() + PRIMARY_WAIT_MS;
     if (cluster.steadyClock() >= until || signal.aborted) return false;
     await cluster.stateChanged(RETRY_MS);
   }
   return true;
+}
+
+function isPrimaryExpected(cluster: ClusterWatch): boolean {
+  const { ongoing, lostPrimary, quarantinedPrimary, nodes } = cluster.state;
+  if (ongoing !== undefined) return true;
+  if (cluster.othersPromote === true && lostPrimary !== undefined) return true;
+  const quarantined = nodes.find(({ id }) => id === quarantinedPrimary);
+  return quarantined !== undefined && cluster.clock() - quarantined.lastStatusChange < VOTES_MS;
 }
 
 /** Runs the part of a log-in that needs a primary. When a failover or drain begins meanwhile, its end is awaited too. */

@@ -25,6 +25,7 @@ class Watch {
   }
 
   steadyClock = () => this.now;
+  clock = () => this.now;
   async stateChanged(timeoutMs: number): Promise<void> {
     this.now += timeoutMs;
     this.state = this.#later.get(this.now) ?? this.state;
@@ -168,4 +169,16 @@ test("a log-in waits while a failover is carried out, for so long and no longer"
   searching.othersPromote = true;
   await awaitPrimary(searching, new AbortController().signal);
   expect(searching.now).toBe(PRIMARY_WAIT_MS);
+});
+
+test("a log-in waits in the first five seconds of the primary's quarantine, as the others may still vote", async () => {
+  const lost = { primary: undefined, lostPrimary: nodeId(0), quarantinedPrimary: nodeId(0) };
+  const quarantined = clusterOf([{ status: "quarantine", lastStatusChange: 0 }, {}], lost);
+  const agreed = new Watch({ 0: quarantined, 1000: failing, 7000: promoted });
+  await awaitPrimary(agreed, new AbortController().signal);
+  expect(agreed.now).toBe(7000);
+  const alone = new Watch({ 0: quarantined });
+  await awaitPrimary(alone, new AbortController().signal);
+  await awaitPrimary(alone, new AbortController().signal);
+  expect(alone.now).toBe(5000);
 });
