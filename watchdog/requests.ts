@@ -207,5 +207,8 @@ export function adoptionOf(
     const ongoing = told.detached && ({ ongoing: "failover" } as const);
     return { kind: "adopt", statuses, primary: undefined, isSearching: true, ...ongoing };
   }
-  return { kind: "adopt", statuses, primary: sync.primary < 0 ? undefined : nodeId(sync.primary) };
+  // The leader knows no primary while it has that in quarantine too.
+  const { quarantinedPrimary: former } = state;
+  const restored = former !== undefined && statuses.get(former) === "waiting" ? former : undefined;
+  return { kind: "adopt", statuses, primary: sync.primary < 0 ? restored : nodeId(sync.primary) };
 }

@@ -3,6 +3,7 @@ import type { RequestDetails } from "../../core/cluster/control.ts";
 import type { FailoverRequest } from "../../core/cluster/failover_request.ts";
 import { type ClusterState, type NodeStatus, nodeId } from "../../core/cluster/state.ts";
 import {
+  adoptionOf,
   type Call,
   callOf,
   isCarriedOut,
@@ -124,4 +125,11 @@ describe("how backends stand, as others hear it", () => {
     expect(viewOf(state(undefined, "up"), false).status.primary).toBe(-2);
     expect(viewOf(state(undefined, "up"), true).status.primary).toBe(-1);
   });
+});
+
+test("a primary in quarantine stays the primary when the leader knows none, unless it is detached", () => {
+  const own = { ...state(undefined, "up", "quarantine"), quarantinedPrimary: one };
+  expect(adoptionOf(own, { statuses: [2, 1], primary: -1 }).primary).toBe(one);
+  expect(adoptionOf(own, { statuses: [2, 3], primary: -1 }).primary).toBeUndefined();
+  expect(adoptionOf(own, { statuses: [2, 1], primary: 0 }).primary).toBe(nodeId(0));
 });
