@@ -44,6 +44,7 @@ export async function startLifeCheck(
     trustedServers: listOf(settings.trusted_servers, ","),
     reach: (server) => reach(config(), server),
     inRecovery: () => isInRecovery(service.node),
+    isFailingOver: () => service.node.backends.status.detached !== undefined,
     isSigned: () => config().wd_authkey !== "",
     isPlaced: (id) => {
       const { state } = service.node.remotes.find((remote) => remote.id === id) ?? {};

@@ -30,6 +30,8 @@ export type LifeOptions = {
   /** Resolves to undefined when the server can be reached, else to the reason. Never rejects. */
   readonly reach: (server: string) => Promise<string | undefined>;
   readonly inRecovery: () => boolean;
+  /** Whether the failover of the primary is under way, during which log-ins wait at all pgpools. */
+  readonly isFailingOver: () => boolean;
   /** Whether heartbeats have a hash with wd_authkey. */
   readonly isSigned: () => boolean;
   /** Whether the node is known to be the leader or a standby. Only then does it send heartbeats. */
@@ -138,7 +140,7 @@ export class LifeCheck {
   }
 
   async #byQueries(): Promise<void> {
-    const { nodes, query, lifePoints, report } = this.#options;
+    const { nodes, query, lifePoints, isFailingOver, report } = this.#options;
     const answers = await Promise.all(nodes.map(query));
     if (this.#isOver) return;
     if (!this.#isStarted) {
@@ -147,6 +149,7 @@ export class LifeCheck {
       this.#start();
     }
     this.#queried = this.#queried.map((node, at) => {
+      if (answers[at] !== true && isFailingOver()) return node;
       const [noted, change] = noteQuery(node, answers[at] === true, lifePoints);
       if (change !== undefined) report(change);
       return noted;
