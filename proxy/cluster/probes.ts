@@ -15,6 +15,7 @@ import type { ServerAnswer } from "../../core/cluster/returns.ts";
 import {
   type BackendNode,
   type ClusterState,
+  changeOf,
   hasPrimary,
   isLive,
   type NodeId,
@@ -359,7 +360,8 @@ export class StreamingCheck {
       const answers = await this.#ask(state);
       const { primary: found, invalid } = await judge(world, state, answers, this.#lineages);
       // After a change in the meantime these answers are outdated.
-      if (controller.state.ongoing === undefined && mayJudge()) {
+      const hasLostNodes = changeOf(state, controller.state).lost.length > 0;
+      if (!hasLostNodes && controller.state.ongoing === undefined && mayJudge()) {
         const present = controller.state.primary;
         const lineages = this.#lineages;
         const succession =
