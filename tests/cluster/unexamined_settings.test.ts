@@ -119,3 +119,42 @@ pgTest("a pipeline that has called a function begins no transaction on a drained
     expect(await primaryOf(team.pgpool)).toBe(1);
   }),
 );
+
+pgTest("a session ends when its primary is lost between its own answer and the standby's", () =>
+  withTeam(
+    1,
+    { pool_mode: "transaction", backend_weight0: 0, search_primary_node_timeout: 1 },
+    async ({ pgpool, nodes, scope }) => {
+      const [primary, standby] = nodes as [Postgres, Postgres];
+      const set = "SET ROLE pg_monitor";
+      const sessions = "FROM pg_stat_activity WHERE datname = 'test' AND pid <> pg_backend_pid()";
+      for (const [before, last] of [
+        [["SELECT 1"], set],
+        [["BEGIN", set], "COMMIT"],
+      ] as const) {
+        const client = await RawClient.login(pgpool.tcp, login);
+        scope.defer(() => client.destroy());
+        for (const sql of before) await client.rows(sql);
+        const pids = await standby.sql(`SELECT pid ${sessions} AND application_name <> 'harness'`);
+        const signal = (name: NodeJS.Signals) => {
+          for (const { pid } of pids) process.kill(Number(pid), name);
+        };
+        signal("SIGSTOP");
+        try {
+          send(client, last);
+          await client.until("C");
+          await eventually(() =>
+            primary.value(`SELECT 1 ${sessions} AND state = 'idle' AND query = '${last}'`),
+          );
+          await pcp(pgpool, "detach_node", "0");
+        } finally {
+          signal("SIGCONT");
+        }
+        expect(gatherResult(await client.until("Z")).errors).toMatchObject([
+          { S: "FATAL", C: "57P01" },
+        ]);
+        await pcp(pgpool, "attach_node", "0");
+      }
+    },
+  ),
+);

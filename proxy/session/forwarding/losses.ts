@@ -159,7 +159,7 @@ export class Losses {
     session.ports.dropped(link, message);
     const saidGoodbye = this.#farewells.has(link);
     const told = link.fatal && !saidGoodbye;
-    if (told || session.left === "state" || link.unexamined === "committed") {
+    if (told || session.left === "state" || session.nodeTransactions.hasUnknownSettings(link)) {
       this.end(link, message, told);
       return;
     }

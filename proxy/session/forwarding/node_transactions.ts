@@ -12,6 +12,7 @@ import type { Protocol } from "../../routing/route.ts";
 import { isForSession, noteSavepointsOnPrimary } from "../../routing/session_routing.ts";
 import {
   type DueResponse,
+  endsRequest,
   FAILED,
   FAILING,
   IDLE,
@@ -206,6 +207,29 @@ export class NodeTransactions {
   noteOver(): void {
     const link = this.#session.nodes.primaryLink;
     if (link.unexamined === "uncommitted") link.unexamined = "committed";
+  }
+
+  /**
+   * Whether this primary may have committed a setting that pgpool does not know. `noteDone` has not seen the
+   * statements that the primary has answered while another node's answer is still due.
+   */
+  hasUnknownSettings(link: NodeLink): boolean {
+    const { nodes, replies } = this.#session;
+    if (link.unexamined === "committed") return true;
+    if (!nodes.areShared) return false;
+    let hasSet = link.unexamined === "uncommitted";
+    const unanswered = link.held === undefined ? link.queue.peek() : undefined;
+    for (let i = 0, due = replies.at(0); due && due !== unanswered; due = replies.at(++i)) {
+      if (due.failed || !due.links.includes(link)) continue;
+      const facts = due.kind === "Query" || due.kind === "Execute" ? factsOf(due) : undefined;
+      if (facts !== undefined) {
+        hasSet = (hasSet || maySet(facts)) && commitOf(facts) !== "rollback";
+        // The status does not show the commit of a request in front of a BEGIN any more.
+        if (hasSet && (mayEnd(facts) || begins(facts))) return true;
+      }
+      if (hasSet && endsRequest(due) && link.status === IDLE) return true;
+    }
+    return false;
   }
 
   /** This node is being asked what the client has set, or its connection is given back. */
