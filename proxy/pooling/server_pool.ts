@@ -423,6 +423,13 @@ export class ServerPool {
     for (const server of [...this.#idle, ...this.#abandoned.keys()]) this.drop(server);
   }
 
+  /** Whether a client that has a connection waits for nothing. Mostly the first one does. */
+  get hasWorkingLessee(): boolean {
+    for (const lessee of this.#all.values())
+      if (lessee !== undefined && lessee.awaits === undefined && lessee.awaitsDrain !== true) return true;
+    return false;
+  }
+
   get lessees(): readonly Lessee[] {
     return [...this.#all.values()].filter((lessee) => lessee !== undefined);
   }
@@ -442,16 +449,15 @@ function placeOfBest(idle: readonly ServerConnection[], lessee: Lessee): number 
  * Whether there is a deadlock: all clients that hold a connection of this pool wait for a
  * connection of another pool, whose clients wait in their turn, or for a drain, which may wait for this pool.
  */
-function isStuck(pool: ServerPool, seen: Set<ServerPool> = new Set()): boolean {
-  if (seen.has(pool)) return true;
-  seen.add(pool);
+function isStuck(pool: ServerPool, seen?: Set<ServerPool>): boolean {
+  if (seen?.has(pool)) return true;
   const { leasedCount, size } = pool;
   if (leasedCount === 0 || leasedCount < size) return false; // one is idle, or being opened
-  for (const { awaits, awaitsDrain } of pool.lessees) {
-    if (awaitsDrain === true) continue;
-    if (awaits === undefined || !isStuck(awaits, seen)) return false;
-  }
-  return true;
+  if (pool.hasWorkingLessee) return false;
+  const all = (seen ?? new Set<ServerPool>()).add(pool);
+  return pool.lessees.every(
+    ({ awaits, awaitsDrain }) => awaitsDrain === true || (awaits !== undefined && isStuck(awaits, all)),
+  );
 }
 
 /** The statement fails, and the session goes on. */
