@@ -31,9 +31,14 @@ const levels = [
 const WITHOUT_SNAPSHOT = 4;
 const SNAPSHOT_ON_STANDBY = 5;
 
+type Transaction = Pick<
+  RoutingSession,
+  "status" | "writing" | "isolation" | "readOnlyTransaction" | "snapshotNode"
+>;
+
 /** The stage of the session's open transaction. */
 export function stageOf(
-  session: RoutingSession,
+  session: Transaction,
   primary: NodeId,
   onPrimary: Presence,
   onReader: Presence,
@@ -46,7 +51,18 @@ export function stageOf(
   return onReader === "unbegun" ? stage | READER_UNBEGUN : stage;
 }
 
-function levelOf(session: RoutingSession, primary: NodeId): number {
+/** The stage in which the open transaction was right behind its BEGIN, which has gone to one node or to two. */
+export function stageBehindBegin(
+  { status, isolation, readOnlyTransaction }: Transaction,
+  primary: NodeId,
+  presence: Presence,
+  nodeCount: number,
+): Stage {
+  const begun = { status, isolation, readOnlyTransaction, writing: false, snapshotNode: undefined };
+  return stageOf(begun, primary, presence, nodeCount > 1 ? presence : "none");
+}
+
+function levelOf(session: Transaction, primary: NodeId): number {
   const { isolation, readOnlyTransaction, snapshotNode } = session;
   if (isolation !== "repeatable_read" || !readOnlyTransaction || snapshotNode === primary)
     return levels.indexOf(isolation);

@@ -3,6 +3,7 @@ import fc from "fast-check";
 import { encodeBackend, errorResponse, noticeResponse } from "../../core/wire/backend.ts";
 import { FrameDecoder } from "../../core/wire/frame.ts";
 import { decodeFrontend, type FrontendMessage } from "../../core/wire/frontend.ts";
+import { executionAt } from "../../proxy/session/plain/statement_request.ts";
 import {
   KeptStatements,
   type StatementSharing,
@@ -134,7 +135,7 @@ export type Way = "relayed" | "whole" | "single";
 
 /**
  * What a server is asked to do, a line for each message. The relay passes the Describe of a BEGIN or COMMIT to both of two
- * nodes. On a shared connection it sends a late BEGIN as the unnamed statement and without a Flush. And the session
+ * nodes. On a shared connection it sends a late BEGIN as the unnamed statement and without a Flush, or with a Sync. And the session
  * does not hear that a relayed request has left its unnamed statement there, so it may repeat a Parse.
  */
 function linesOf(bytes: Uint8Array, { nodes, shares }: StageOptions): string {
@@ -148,6 +149,7 @@ function linesOf(bytes: Uint8Array, { nodes, shares }: StageOptions): string {
     const isBoundary = /^(BEGIN|COMMIT|ROLLBACK$)/.test(bound);
     if (kind === "Describe" && message.target === "P" && isBoundary && nodes > 1) return [];
     if (shares !== true) return [JSON.stringify(message)];
+    if (kind === "Sync" && bound.startsWith("BEGIN") && nodes > 1) return [];
     if (kind === "Bind") return [`Bind ${bound} ${JSON.stringify(message.parameters)}`];
     const isOwnClose =
       kind === "Close" && (nodes > 1 ? /^(pgpool_\d+)?$/ : /^pgpool_\d/).test(message.name);
@@ -157,11 +159,15 @@ function linesOf(bytes: Uint8Array, { nodes, shares }: StageOptions): string {
   return [...frames].flatMap((frame) => lineOf(decodeFrontend(frame))).join("\n");
 }
 
-/**
- * `slowClientReads`: a slow client reads all that it has got after each step. The session passes a part of the answer of
- * two nodes on before the relay would, so they pause the servers at different points.
- */
-export type PlayOptions = StageOptions & { readonly slowClientReads?: boolean };
+export type PlayOptions = StageOptions & {
+  /**
+   * A slow client reads all that it has got after each step. The session passes a part of the answer of two nodes on
+   * before the relay would, so they pause the servers at different points.
+   */
+  readonly slowClientReads?: boolean;
+  /** In these steps a first statement without a Sync is sent as a request of its own, whose ReadyForQuery is left out. */
+  readonly splitSteps?: readonly number[];
+};
 
 /** What was said to whom, and what the session has told of itself; and how many requests were relayed. */
 export function play(options: PlayOptions, steps: readonly Step[], way: Way) {
@@ -179,6 +185,18 @@ export function play(options: PlayOptions, steps: readonly Step[], way: Way) {
   if (way === "single") session.observer = { fromClient() {}, fromNode() {}, toNode() {} };
   const states: string[] = [];
   let relayed = 0;
+  /** The steps that were relayed in an open transaction, or behind a late BEGIN. */
+  const stepsInTransactions: number[] = [];
+  const saySplit = (request: Uint8Array) => {
+    const first = executionAt(request, 0)?.end;
+    if (first === undefined || request[first] === sync[0]) return stage.say(request);
+    stage.say(concat([request.subarray(0, first), sync]));
+    act(settle);
+    states.pop();
+    said["client"] = said["client"]?.slice(0, -ready.length) ?? "";
+    stage.say(request.subarray(first));
+  };
+  let wasInTransaction = false;
   const settle = () => stage.settle();
   const act = (action: () => void) => {
     if (way !== "relayed") {
@@ -186,6 +204,7 @@ export function play(options: PlayOptions, steps: readonly Step[], way: Way) {
       session.relayed = undefined;
     }
     if (stage.ended === undefined) action();
+    wasInTransaction = session.relayed?.inTransaction === true;
     stage.runTasks(); // the relay answers a late BEGIN at once, and the session as its next task
     if (options.slowClientReads && stage.client.full) {
       stage.clientFull(false);
@@ -200,9 +219,11 @@ export function play(options: PlayOptions, steps: readonly Step[], way: Way) {
   };
   act(() => stage.say(concat([parse("s", "SELECT $1"), describeOf("S", "s"), sync])));
   act(settle);
-  for (const [request, before = "nothing", after = "nothing"] of steps) {
-    act(() => stage.say(request));
+  for (const [at, [request, before = "nothing", after = "nothing"]] of steps.entries()) {
+    const isSplit = options.splitSteps?.includes(at) === true;
+    act(() => (isSplit ? saySplit(request) : stage.say(request)));
     if (session.relayed?.bypassesSession === true) relayed++;
+    if (wasInTransaction) stepsInTransactions.push(at);
     for (const event of [before].flat()) act(() => events[event](stage));
     act(settle);
     act(() => events[after](stage));
@@ -215,5 +236,9 @@ export function play(options: PlayOptions, steps: readonly Step[], way: Way) {
   const { status, writing, wroteData, failure, isolation, snapshotNode } = stage.router.session;
   const routing = { status, writing, wroteData, failure, isolation, snapshotNode };
   const counted = stage.statements.filter((line) => !/^node \d: (Parse|Bind) /.test(line));
-  return { told: { said, states, noted, dropped, ended, counted, routing }, relayed };
+  return {
+    told: { said, states, noted, dropped, ended, counted, routing },
+    relayed,
+    stepsInTransactions,
+  };
 }

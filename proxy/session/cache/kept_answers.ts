@@ -70,7 +70,7 @@ export class KeptAnswers {
     const { cache, replies, router } = session;
     if (cache === undefined || !replies.empty || session.segment.discarding) return "usual";
     const unit = statementRequestAt(bytes, at);
-    const statement = unit && this.#statementOf(unit, bytes);
+    const statement = unit?.isLimited === false ? this.#statementOf(unit, bytes) : undefined;
     if (unit === undefined || statement === undefined) return "usual";
     const { facts, sql } = statement;
     if (facts.statement.kind !== "select" || !cache.isCurrent(statement)) return "usual";

@@ -253,8 +253,9 @@ export class Answers {
 
   #note(links: readonly NodeLink[], facts: StatementFacts): void {
     const { router, cache, primaryLink, transaction } = this.#session;
-    // In a pipeline a write may have been routed before the end of the last transaction, which has cleared its snapshot.
-    if (facts.statement.kind === "write" && links[0] === primaryLink)
+    const { kind } = facts.statement;
+    // In a pipeline a statement may have been routed before its BEGIN or the last transaction's end was answered.
+    if ((kind === "write" || kind === "select") && links.length === 1 && links[0] === primaryLink)
       transaction.noteSnapshot(primaryLink.id);
     this.#extended.places.noteDone(facts, links);
     this.#extended.names.sqlDone(facts);

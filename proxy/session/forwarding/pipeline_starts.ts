@@ -18,7 +18,10 @@ export function pipelineBehind(
   if (isFollowed) replies.pipeline ??= pipelineFrom(session, facts, links);
   if (replies.pipeline === undefined) return;
   // The following statements are routed as if a BEGIN had succeeded.
-  if (begins(facts) && links.length > 1 && transaction.status === "I") router.assumeBegun(facts);
+  if (begins(facts) && links.length > 1 && transaction.status === "I") {
+    router.questions.doubtIsolation();
+    router.assumeBegun(facts);
+  }
   replies.pipeline.executes(facts);
 }
 

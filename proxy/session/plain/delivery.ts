@@ -54,17 +54,27 @@ export function deliveryOf(
     role: link === primaryLink ? "primary" : "reader",
     other: way === "both" ? reader : undefined,
   });
-  if (links.length === 1) {
-    const isLate = presenceIn(stage, reader === undefined ? "primary" : "reader") === "unbegun";
-    if (!isLate) return to("alone", reader);
-    return facts.statement.kind === "transaction" ? undefined : to("behind_begin", reader);
-  }
   if (begins(facts)) {
-    if (areShared) return isOnNeither(next) ? to("nowhere") : undefined;
-    return isOnBoth(next) ? to("both") : undefined;
+    if (isOnNeither(next)) return to("nowhere");
+    if (links.length === 1) return next === OUTSIDE ? undefined : to("alone");
+    return isOnBoth(next) && !areShared ? to("both") : undefined;
+  }
+  if (links.length === 1) {
+    const role = reader === undefined ? "primary" : "reader";
+    if (stage === OUTSIDE) return to("alone", reader);
+    if (presenceIn(next, role) === "unbegun" || presenceIn(stage, role) === "none")
+      return undefined;
+    if (presenceIn(stage, role) === "begun") return to("alone", reader);
+    return facts.statement.kind === "transaction" ? undefined : to("behind_begin", reader);
   }
   if (next !== OUTSIDE || isOnNeither(stage) || presenceIn(stage, "reader") === "none")
     return undefined;
   if (isOnBoth(stage)) return to("both");
   return to("one_of_two", presenceIn(stage, "reader") === "begun" ? reader : primaryLink);
+}
+
+/** Whether a statement on this node, and nothing else, has led the transaction's nodes from `stage` to `next`. */
+export function isOneStep(stage: Stage, next: Stage, role: Role): boolean {
+  const other = role === "primary" ? "reader" : "primary";
+  return presenceIn(next, role) === "begun" && presenceIn(next, other) === presenceIn(stage, other);
 }

@@ -20,9 +20,10 @@ import { renamed } from "../statements/shared_statements.ts";
 import { Portal, Prepared } from "../statements/statements.ts";
 import { endsTransaction } from "../transaction_ends.ts";
 import { KNOWN_SIZE_MAX, type KnownRequest, type Unit } from "./known_requests.ts";
+import type { PlainRequest, RequestSender } from "./plain_request.ts";
 import { RecentParses } from "./recent_parses.ts";
-import { type PlainRequest, RepeatedRequests, type RequestSender } from "./repeated_requests.ts";
-import { type StatementRequest, statementRequestAt } from "./statement_request.ts";
+import { RepeatedRequests } from "./repeated_requests.ts";
+import { executionAt, type StatementRequest, statementRequestAt } from "./statement_request.ts";
 
 /**
  * The result for a request: it was sent, or the relay will send it; it must wait; a question was sent first, and
@@ -120,6 +121,8 @@ export class PlainRequests implements RequestSender {
     const links = this.#decide(facts, sql, "simple");
     if (typeof links === "string") return links;
     const request = this.#requestOf(sql, facts, links, stage, undefined);
+    if (at === 0 && begins(facts) && isLastRequest(bytes, end))
+      this.repeated.opens(request, bytes, end);
     if (!this.#isWhole(request)) return this.#learnOnly(request, bytes, at, end);
     return this.#send(request, bytes, at, end);
   }
@@ -131,6 +134,7 @@ export class PlainRequests implements RequestSender {
   unit(bytes: Uint8Array, at: number): Outcome {
     if (!this.#isPossible) return "usual";
     const request = statementRequestAt(bytes, at);
+    if (request === undefined && at === 0) this.#noteOpening(bytes);
     const statement = request && this.#statementOf(request, bytes);
     if (request === undefined || statement === undefined) return "usual";
     const { sql, facts } = statement;
@@ -153,6 +157,32 @@ export class PlainRequests implements RequestSender {
       }
     }
     return this.#send(plain, bytes, at, request.end);
+  }
+
+  /** The bytes may be a BEGIN without a Sync, and one request. */
+  #noteOpening(bytes: Uint8Array): void {
+    const request = this.#session.transaction.isOpen ? undefined : executionAt(bytes, 0);
+    if (request === undefined || !isLastRequest(bytes, request.end)) return;
+    const statement = this.#statementOf(request, bytes);
+    if (statement === undefined) return;
+    const { sql, facts } = statement;
+    if (!begins(facts) || !this.#isPlain(facts, OUTSIDE)) return;
+    const links = this.#decide(facts, sql, "extended");
+    if (typeof links === "string") return;
+    const begin = this.#requestOf(sql, facts, links, OUTSIDE, { request, statement });
+    this.repeated.opens(begin, bytes, request.end);
+  }
+
+  lastRun(bytes: Uint8Array, stage: Stage): PlainRequest | undefined {
+    const request = statementRequestAt(bytes, 0);
+    const statement = request && this.#statementOf(request, bytes);
+    const portal = this.#names.portals.get("");
+    if (!request || !statement || portal?.statement !== statement) return undefined;
+    const { sql, facts } = statement;
+    if (facts.statement.kind === "transaction" || !this.#isPlain(facts, stage)) return undefined;
+    this.#session.router.plain.noteDecided();
+    this.#why = portal.why;
+    return this.#requestOf(sql, facts, portal.links, stage, { request, statement });
   }
 
   #requestOf(
@@ -250,6 +280,20 @@ export class PlainRequests implements RequestSender {
     this.#noteRunning(request);
   }
 
+  expectBehind(begin: PlainRequest, request: PlainRequest): void {
+    const { replies, router } = this.#session;
+    if (begin.unit === undefined) replies.expect("Query", begin.link, begin.links, begin.facts);
+    else this.#expectUnit(begin, begin.unit);
+    noteUse(begin);
+    noteUse(request);
+    this.#noteRelayed(begin);
+    if (begin.links.length > 1) router.assumeBegun(begin.facts);
+    this.#expectUnit(request, request.unit as Unit);
+    const { link, links } = begin.unit === undefined ? request : begin;
+    replies.expect("Sync", link, links, undefined);
+    this.#noteRunning(request);
+  }
+
   #noteRunning(request: PlainRequest): void {
     const { nodes, nodeTransactions, replies } = this.#session;
     const { facts, links, unit } = request;
@@ -299,12 +343,17 @@ export class PlainRequests implements RequestSender {
   }
 
   ran(request: PlainRequest): void {
+    noteUse(request);
+    this.#noteRelayed(request);
+    this.#noteAnswered(request);
+  }
+
+  /** Like `#noteSent`. The default isolation level was not too old when the transaction began. */
+  #noteRelayed(request: PlainRequest): void {
     const { session } = this.#session.router;
     const { defaultIsolation } = session;
-    noteUse(request);
     this.#noteSent(request);
-    session.defaultIsolation = defaultIsolation; // it was not too old at the BEGIN
-    this.#noteAnswered(request);
+    session.defaultIsolation = defaultIsolation;
   }
 
   /** In a transaction the state of the session was checked at the BEGIN. */
@@ -313,8 +362,8 @@ export class PlainRequests implements RequestSender {
     return this.#isPlain(facts, stage);
   }
 
-  isNamed(statement: Prepared): boolean {
-    return this.#named(statement.name) === statement;
+  isNamed(statement: Prepared, isDescribed: boolean): boolean {
+    return this.#named(statement.name, isDescribed) === statement;
   }
 
   /**
@@ -347,11 +396,14 @@ export class PlainRequests implements RequestSender {
   }
 
   #statementOf(
-    { parse, nameAt, valuesAt, end }: StatementRequest,
+    { parse, nameAt, valuesAt, describes, end }: StatementRequest,
     bytes: Uint8Array,
   ): Prepared | undefined {
     if (parse === undefined)
-      return this.#named(nameAt + 1 === valuesAt ? "" : text(bytes, nameAt, valuesAt - 1));
+      return this.#named(
+        nameAt + 1 === valuesAt ? "" : text(bytes, nameAt, valuesAt - 1),
+        describes,
+      );
     const recent = this.#recent.find(bytes, parse.at, parse.end);
     return (
       recent ?? this.#firstParse(bytes, parse.at, parse.end, this.knownAt(bytes, parse.at, end))
@@ -400,13 +452,13 @@ export class PlainRequests implements RequestSender {
   }
 
   /** The statement of this name, if a server has confirmed it and its Bind needs no question. */
-  #named(name: string): Prepared | undefined {
+  #named(name: string, isDescribed: boolean): Prepared | undefined {
     const statement = this.#names.statements.parsed(name);
     if (statement === undefined) return undefined;
     const isKnown = statement.state === "confirmed" && statement.origin === "parse";
     // A client that describes a named statement must get the same columns as before.
-    const isDescribed = name === "" || statement.columns !== undefined;
-    return isKnown && isDescribed ? statement : undefined;
+    const lacksColumns = isDescribed && name !== "" && statement.columns === undefined;
+    return isKnown && !lacksColumns ? statement : undefined;
   }
 
   /** The nodes for the statement; "usual" when one of them lacks the transaction, or when further nodes have it. */
@@ -450,6 +502,10 @@ export class PlainRequests implements RequestSender {
     replies.expect("Execute", link, links, statement);
   }
 }
+
+/** Whether one statement of the extended protocol fills the bytes from `at` on, and they are not too many to be relayed. */
+const isLastRequest = (bytes: Uint8Array, at: number): boolean =>
+  bytes.length <= KNOWN_SIZE_MAX && statementRequestAt(bytes, at)?.end === bytes.length;
 
 /** Whether the session need not hear that the statement has run. */
 const changesNothing = ({ isPlainRead }: StatementFacts, stage: Stage): boolean =>

@@ -19,8 +19,10 @@ export interface RelayHost {
   hold(route: RelayedRoute): boolean;
   /** Whether the connection that the session has now has the shared statement, with the same columns. */
   hasShared(known: KnownRequest, link: NodeLink): boolean;
-  /** Notes this BEGIN, which goes to no server yet. Returns false when a server must answer it. */
-  beginLate(route: RelayedRoute, begin: Boundary): boolean;
+  /** Whether the BEGIN of this route need not go to a server yet. */
+  mayBeginLate(route: RelayedRoute): boolean;
+  /** pgpool answers this BEGIN. `isFollowed`: its first statement is sent at once. */
+  noteLateBegin(begin: Boundary, isFollowed: boolean): void;
   /** The last request of the route is about to be sent. Returns what counts the next ones, unless each must be told here. */
   note(
     route: RelayedRoute,
@@ -46,6 +48,8 @@ export interface RelayHost {
   stall(request: Uint8Array): void;
   /** The last request of the route was sent, and its answer is due. */
   expect(route: RelayedRoute): void;
-  /** One of its two nodes has answered it. */
+  /** The same for a request behind the last BEGIN of the route `begin`. */
+  expectBehind(begin: RelayedRoute, route: RelayedRoute): void;
+  /** A node has sent a part of these answers. */
   receive(link: NodeLink, answer: Uint8Array): void;
 }

@@ -10,12 +10,16 @@ import { type ByteSink, type NodeLink, nobody } from "../due_response.ts";
 import type { RouteGrounds } from "../routing/remembered_routes.ts";
 import { type Delivery, deliveryOf, type Nodes, type Routed, type Way } from "./delivery.ts";
 import { type KnownRequest, KnownRequests } from "./known_requests.ts";
+import type { Opening } from "./opening.ts";
 import { LastRequest } from "./request_pattern.ts";
 
 /** The most requests with a route in one stage. */
 const COUNT_MAX = 512;
 /** The size of the table of Binds, in bytes. These requests keep their statements in memory, also when the client has closed these. */
 const BINDS_SIZE_MAX = 512 * 1024;
+
+/** A program begins its transactions in few ways. */
+const OPENINGS_MAX = 4;
 
 export interface RepetitionCounter {
   add(): void;
@@ -92,11 +96,14 @@ const areNotedAlike = (one: StatementFacts, other: StatementFacts): boolean =>
   one.counter === other.counter &&
   (one.readTables.length === 0) === (other.readTables.length === 0);
 
+const noOpenings: readonly Opening[] = [];
+
 export class RelayedRoutes {
   readonly #common: KnownRequests;
   readonly #nodes: Nodes;
   /** Is created with the first request that begins with a Bind. */
   #binds: KnownRequests | undefined;
+  #openings: readonly Opening[] = noOpenings;
   /** All routes have the same grounds. */
   #routes: RelayedRoute[] = [];
   #byStage: (Map<KnownRequest, RelayedRoute> | undefined)[] = [];
@@ -115,6 +122,21 @@ export class RelayedRoutes {
     this.#binds ??= new KnownRequests(BINDS_SIZE_MAX);
     if (!this.#binds.hasRoom(known, bytes)) this.#forgetRoutesOfBinds();
     this.#binds.add(known, bytes);
+  }
+
+  /** The known BEGIN in front of other messages in these bytes. */
+  openingIn(bytes: Uint8Array): Opening | undefined {
+    for (const opening of this.#openings) if (opening.isAt(bytes)) return opening;
+    return undefined;
+  }
+
+  /** The opening replaces the one that `openingIn` finds in these bytes, or the oldest one. */
+  addOpening(opening: Opening, bytes: Uint8Array): void {
+    const others = this.#openings.filter((each) => !each.isAt(bytes));
+    const kept = [opening, ...others.slice(0, OPENINGS_MAX - 1)];
+    for (const each of this.#openings)
+      if (!kept.includes(each)) this.#byStage[OUTSIDE]?.delete(each.known);
+    this.#openings = kept;
   }
 
   #forgetRoutesOfBinds(): void {

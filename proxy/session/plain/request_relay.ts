@@ -13,12 +13,15 @@ import { areCurrent } from "../routing/remembered_routes.ts";
 import type { Boundary } from "./boundary.ts";
 import type { Way } from "./delivery.ts";
 import { KNOWN_SIZE_MAX, type KnownRequest } from "./known_requests.ts";
+import { OpeningAnswers } from "./opening.ts";
 import type { RelayHost } from "./relay_host.ts";
 import type { RelayedRoute, RelayedRoutes } from "./relayed_routes.ts";
 import { FirstAnswer, RelayedTransaction } from "./relayed_transaction.ts";
 import { isUsualAnswer, withoutLateBegin } from "./usual_answer.ts";
 
 type HiddenCode = { readonly mayReadsLeave: boolean };
+
+type Opened = { readonly begin: RelayedRoute; readonly answers: OpeningAnswers };
 
 type State =
   /** Something else has happened in the session, which must be asked before the next request. */
@@ -49,6 +52,8 @@ export class RequestRelay {
   /** These are created when they are first needed. */
   #transaction: RelayedTransaction | undefined;
   #firstAnswer: FirstAnswer | undefined;
+  /** Undefined unless the request has a BEGIN in front of it. */
+  #opened: Opened | undefined;
   readonly #client: ByteSink;
   /** Undefined unless the connections are shared. */
   readonly #hiddenCode: HiddenCode | undefined;
@@ -109,12 +114,32 @@ export class RequestRelay {
     const expected = last?.successor;
     const isExpected = expected?.stage === this.#stage && expected.known.matches(bytes);
     const known = isExpected ? expected.known : this.routes.find(bytes);
-    if (known === undefined) return false;
+    if (known === undefined) return this.#stage === OUTSIDE && this.#open(bytes);
     let route = isExpected ? expected : this.routes.of(known, this.#stage);
     if (route === undefined || !this.#isValid(known, route)) route = this.#newRoute(known, bytes);
     if (route === undefined || !this.#relay(known, route, bytes)) return false;
     if (last !== undefined) last.successor = route;
     return true;
+  }
+
+  /** Relays a BEGIN together with the first statement of its transaction. */
+  #open(bytes: Uint8Array): boolean {
+    const { routes } = this;
+    const opening = routes.openingIn(bytes);
+    const begin = opening && routes.of(opening.known, OUTSIDE);
+    if (opening === undefined || begin === undefined) return false;
+    const request = bytes.subarray(opening.messages.length);
+    const known = routes.find(request);
+    const route = known?.messages && routes.of(known, begin.next);
+    if (known === undefined || route === undefined || route.next === OUTSIDE) return false;
+    if (!this.#isValid(opening.known, begin) || !this.#isValid(known, route)) return false;
+    const isLate = begin.way === "nowhere";
+    if (isLate && !this.#host.mayBeginLate(begin)) return false;
+    const answers = new OpeningAnswers(opening, route.link, isLate ? [] : begin.links);
+    this.#opened = { begin, answers };
+    if (this.#relay(known, route, request)) return true;
+    this.#opened = undefined;
+    return false;
   }
 
   #newRoute(known: KnownRequest, bytes: Uint8Array): RelayedRoute | undefined {
@@ -131,7 +156,12 @@ export class RequestRelay {
       if (way === "nowhere") return this.#beginLate(known, route, boundary);
     }
     const isHeld = this.#hiddenCode === undefined || this.#hold(route);
-    if (isHeld && !this.#hasStatement(known, route)) return false;
+    if (isHeld && !this.#hasStatements(known, route)) return false;
+    const opened = this.#opened;
+    if (opened?.answers.isLate === true) {
+      const { known: begin, boundary } = opened.answers.opening;
+      this.#noteLateBegin(begin, opened.begin, boundary, true);
+    }
     this.#keep(known, route, bytes);
     if (isHeld) this.#send(route, bytes);
     else this.#state = "waiting";
@@ -140,13 +170,18 @@ export class RequestRelay {
   }
 
   #beginLate(known: KnownRequest, route: RelayedRoute, begin: Boundary): boolean {
-    if (!this.#host.beginLate(route, begin)) return false;
+    if (!this.#host.mayBeginLate(route)) return false;
     this.#last = route;
-    route.known = known;
-    this.#noteRequest(route);
-    this.#noteTransaction(IN_TRANSACTION).lateBegin = begin;
+    this.#noteLateBegin(known, route, begin, false);
     this.#answer(begin.answer);
     return true;
+  }
+
+  #noteLateBegin(known: KnownRequest, route: RelayedRoute, begin: Boundary, isFollowed: boolean) {
+    this.#host.noteLateBegin(begin, isFollowed);
+    route.known = known;
+    this.#noteRequest(route);
+    this.#noteTransaction(route).lateBegin = begin;
   }
 
   #keep(known: KnownRequest, route: RelayedRoute, bytes: Uint8Array): void {
@@ -200,19 +235,48 @@ export class RequestRelay {
   sendWaiting(node: ByteSink): boolean {
     const last = this.#last;
     if (this.#state !== "waiting" || last?.node !== node) return false;
-    if (!this.#isValid(last.known, last) || !this.#hasStatement(last.known, last)) return false;
+    if (!this.#isValid(last.known, last) || !this.#hasStatements(last.known, last)) return false;
     this.#send(last, last.request);
     return true;
   }
 
-  #hasStatement(known: KnownRequest, { link, other }: RelayedRoute): boolean {
-    if (known.renaming === undefined) return true;
-    const host = this.#host;
-    return host.hasShared(known, link) && (other === undefined || host.hasShared(known, other));
+  /** Whether the shared connections have the statements that the request names. */
+  #hasStatements(known: KnownRequest, { link, other }: RelayedRoute): boolean {
+    const answers = this.#opened?.answers;
+    if (answers?.isLate === false && !this.#has(answers.opening.known, link)) return false;
+    return this.#has(known, link) && (other === undefined || this.#has(known, other));
+  }
+
+  #has(known: KnownRequest, link: NodeLink): boolean {
+    return known.renaming === undefined || this.#host.hasShared(known, link);
   }
 
   #send(route: RelayedRoute, request: Uint8Array): void {
-    const { known, counter, link, way } = route;
+    const opened = this.#opened;
+    const isBeginQuick = opened?.answers.isLate !== false || this.#sendBegin(opened, route);
+    this.#noteSent(route, request);
+    const bytes = route.known.renaming?.of(request) ?? request;
+    const isQuick =
+      route.way === "alone" ? route.node.send(bytes) : this.#deliver(route, request, bytes);
+    if (isQuick && isBeginQuick) return;
+    this.catchUp();
+    this.#host.slowDown("node");
+  }
+
+  /** Sends the BEGIN in front of the last request of `route`. Returns false when a node accepts it slowly. */
+  #sendBegin({ begin, answers }: Opened, route: RelayedRoute): boolean {
+    const { opening, other } = answers;
+    const { known, request } = opening;
+    begin.known = known;
+    begin.keep(request, known);
+    this.#noteSent(begin, request);
+    const otherRole = route.role === "primary" ? "reader" : "primary";
+    const isQuick = other?.sink.send(opening.messagesFor(otherRole, false)) !== false;
+    return route.node.send(opening.messagesFor(route.role, true)) && isQuick;
+  }
+
+  #noteSent(route: RelayedRoute, request: Uint8Array): void {
+    const { known, counter, link } = route;
     if (counter === undefined) route.counter = this.#host.note(route, request, this.#transaction);
     else {
       counter.add();
@@ -224,12 +288,8 @@ export class RequestRelay {
     this.#noteRequest(route);
     this.#sent = route;
     this.#link = link;
-    this.#way = way;
+    this.#way = route.way;
     this.#state = "sent";
-    const bytes = known.renaming?.of(request) ?? request;
-    if (way === "alone" ? route.node.send(bytes) : this.#deliver(route, request, bytes)) return;
-    this.catchUp();
-    this.#host.slowDown("node");
   }
 
   #noteRequest(route: RelayedRoute): void {
@@ -252,35 +312,48 @@ export class RequestRelay {
   /** Returns false when the session must read these bytes. */
   fromNode(link: NodeLink, bytes: Uint8Array): boolean {
     if (this.#state !== "sent") return false;
-    const status = this.#next === OUTSIDE ? IDLE : IN_TRANSACTION;
-    if (!isUsualAnswer(bytes, status)) return false;
-    if (this.#way === "both") return this.#fromOneOfBoth(link, bytes, status);
+    if (this.#opened !== undefined) return this.#behindBegin(this.#opened, link, bytes);
+    const isOpen = this.#next !== OUTSIDE;
+    if (!isUsualAnswer(bytes, isOpen ? IN_TRANSACTION : IDLE)) return false;
+    if (this.#way === "both") return this.#fromOneOfBoth(link, bytes);
     const answer = this.#way === "behind_begin" ? withoutLateBegin(bytes) : bytes;
     if (link !== this.#link || answer === undefined) return false;
-    if (status === IN_TRANSACTION || this.#stage !== OUTSIDE) this.#noteTransaction(status);
+    if (isOpen || this.#stage !== OUTSIDE) this.#noteTransaction(this.#last as RelayedRoute);
     this.#answer(answer);
     return true;
   }
 
   /** The client gets the answer when both nodes have given it. */
-  #fromOneOfBoth(link: NodeLink, answer: Uint8Array, status: number): boolean {
-    if (link !== this.#link && link !== this.#sent?.other) return false;
+  #fromOneOfBoth(link: NodeLink, answer: Uint8Array): boolean {
+    const last = this.#last as RelayedRoute;
+    if (link !== last.link && link !== last.other) return false;
     this.#firstAnswer ??= new FirstAnswer();
     if (this.#firstAnswer.from === undefined) return this.#firstAnswer.keep(link, answer);
     if (!this.#firstAnswer.isConfirmedBy(link, answer)) return false;
-    this.#noteTransaction(status);
+    this.#noteTransaction(last);
     this.#answer(answer);
     return true;
   }
 
-  /** The last request has begun, continued or ended a transaction. */
-  #noteTransaction(status: number): RelayedTransaction {
-    const last = this.#last as RelayedRoute;
-    if (status === IDLE || this.#stage === OUTSIDE)
-      for (const link of last.links) link.status = status;
-    this.#stage = this.#next;
+  #behindBegin({ begin, answers }: Opened, link: NodeLink, bytes: Uint8Array): boolean {
+    const answer = answers.receive(link, bytes);
+    if (typeof answer === "string") return answer === "incomplete";
+    this.#opened = undefined;
+    if (!answers.isLate) this.#noteTransaction(begin);
+    this.#noteTransaction(this.#last as RelayedRoute);
+    this.#client.send(answers.opening.answer); // the next call tells whether the client is slow
+    this.#answer(answer);
+    return true;
+  }
+
+  /** The last request of this route has begun, continued or ended a transaction. */
+  #noteTransaction(route: RelayedRoute): RelayedTransaction {
+    const { stage, next } = route;
+    if (stage === OUTSIDE || next === OUTSIDE)
+      for (const link of route.links) link.status = next === OUTSIDE ? IDLE : IN_TRANSACTION;
+    this.#stage = next;
     this.#transaction ??= new RelayedTransaction();
-    this.#transaction.succeeded(last);
+    this.#transaction.succeeded(route);
     return this.#transaction;
   }
 
@@ -303,11 +376,29 @@ export class RequestRelay {
     // The route has kept the waiting request in place of the one that was sent.
     if (state !== "waiting" || this.#sent !== last) this.#tellLast(this.#sent);
     this.#elsewhere = this.#sent = undefined;
-    if (state === "waiting") this.#host.stall(last.request);
-    if (state !== "sent") return;
-    this.#host.expect(last);
+    const opened = this.#opened;
+    this.#opened = undefined;
+    if (opened?.answers.isLate === false) this.#tellOpened(opened, last, state);
+    else this.#tellRequest(last, state);
+    if (opened?.answers.isLate && !this.#client.send(opened.answers.opening.answer))
+      this.#host.slowDown("client");
+  }
+
+  /** Tells of the request that waits or is under way, and of its answers so far. */
+  #tellRequest(last: RelayedRoute, state: State): void {
+    const host = this.#host;
+    if (state === "waiting") host.stall(last.request);
+    if (state === "sent") host.expect(last);
     const first = this.#firstAnswer;
-    if (first?.from !== undefined) this.#host.receive(first.from, first.take());
+    if (first?.from !== undefined) host.receive(first.from, first.take());
+  }
+
+  /** The same for a request with a BEGIN that servers answer. */
+  #tellOpened({ begin, answers }: Opened, last: RelayedRoute, state: State): void {
+    const host = this.#host;
+    if (state === "waiting") host.stall(Buffer.concat([answers.opening.messages, last.request]));
+    else host.expectBehind(begin, last);
+    answers.tell((link, answer) => host.receive(link, answer));
   }
 
   /** Tells of the open transaction and of the unnamed statement. `running` has no answer yet. */

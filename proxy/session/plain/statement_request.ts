@@ -1,7 +1,7 @@
 /**
  * Recognizes the messages with which drivers run one statement in the extended protocol: `[Parse] Bind
- * [Describe] Execute Sync`, with the unnamed portal and all of its rows. The query cache can answer them
- * like a simple query. Other messages are handled one by one.
+ * [Describe] Execute Sync`, with the unnamed portal. They are handled together like a simple query. Other
+ * messages are handled one by one.
  */
 
 import { int32 } from "../server_frames.ts";
@@ -16,6 +16,8 @@ export type StatementRequest = {
   readonly valuesAt: number;
   readonly bindEnd: number;
   readonly describes: boolean;
+  /** Whether the Execute has a row limit. pgjdbc sets one for writes, and asyncpg for a single row. */
+  readonly isLimited: boolean;
   /** The position behind the Sync. */
   readonly end: number;
 };
@@ -25,9 +27,10 @@ const BIND = 0x42;
 const DESCRIBE = 0x44;
 const EXECUTE = 0x45;
 const SYNC = 0x53;
-/** The complete messages: Describe of the unnamed portal, Execute of it without a row limit, and Sync. */
+/** Describe of the unnamed portal, Execute of it up to its row limit, and Sync. */
 const describeFrame = Uint8Array.of(DESCRIBE, 0, 0, 0, 6, 0x50, 0);
-const executeFrame = Uint8Array.of(EXECUTE, 0, 0, 0, 9, 0, 0, 0, 0, 0);
+const executeHead = Uint8Array.of(EXECUTE, 0, 0, 0, 9, 0);
+const EXECUTE_SIZE = 10;
 const syncFrame = Uint8Array.of(SYNC, 0, 0, 0, 4);
 const noFrame = new Uint8Array(0);
 
@@ -35,9 +38,13 @@ const noFrame = new Uint8Array(0);
 export const statementRequestAt = (bytes: Uint8Array, at: number): StatementRequest | undefined =>
   statementAt(bytes, at, syncFrame);
 
-/** Whether such messages begin at `at`, and have arrived up to their Execute. Anything may follow them. */
+/** The same for the messages up to the Execute, behind which `end` is. Anything may follow them. */
+export const executionAt = (bytes: Uint8Array, at: number): StatementRequest | undefined =>
+  statementAt(bytes, at, noFrame);
+
+/** Whether such messages begin at `at`, and ask for all rows. */
 export const isStatementAt = (bytes: Uint8Array, at: number): boolean =>
-  statementAt(bytes, at, noFrame) !== undefined;
+  executionAt(bytes, at)?.isLimited === false;
 
 /** `last` must follow the Execute. */
 function statementAt(
@@ -62,10 +69,11 @@ function statementAt(
   if (parse !== undefined && nameEnd !== nameAt) return undefined;
   const describes = isAt(bytes, bindEnd, describeFrame);
   const executeAt = describes ? bindEnd + describeFrame.length : bindEnd;
-  const lastAt = executeAt + executeFrame.length;
-  if (!isAt(bytes, executeAt, executeFrame) || !isAt(bytes, lastAt, last)) return undefined;
+  const lastAt = executeAt + EXECUTE_SIZE;
+  if (!isAt(bytes, executeAt, executeHead) || !isAt(bytes, lastAt, last)) return undefined;
+  const isLimited = int32(bytes, executeAt + executeHead.length) !== 0;
   const end = lastAt + last.length;
-  return { parse, bindAt, nameAt, valuesAt: nameEnd + 1, bindEnd, describes, end };
+  return { parse, bindAt, nameAt, valuesAt: nameEnd + 1, bindEnd, describes, isLimited, end };
 }
 
 function frameEnd(bytes: Uint8Array, at: number): number | undefined {

@@ -1,6 +1,6 @@
 /**
  * Recognizes the usual answer to a statement in one received chunk: rows with their description if it has
- * any, its command tag, and ReadyForQuery. It can be passed on without reading each message.
+ * any, its command tag or PortalSuspended, and ReadyForQuery. It can be passed on without reading each message.
  */
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { IDLE } from "../due_response.ts";
@@ -14,10 +14,11 @@ for (const type of [
   BACKEND.NoData,
   BACKEND.DataRow,
   BACKEND.CommandComplete,
+  BACKEND.PortalSuspended,
 ]) {
   usual[type] = 1;
 }
-const READY_SIZE = 6;
+export const READY_SIZE = 6;
 
 /** Whether the bytes are a complete answer of this kind. `status` is that of the transaction behind it. */
 export function isUsualAnswer(bytes: Uint8Array, status = IDLE): boolean {

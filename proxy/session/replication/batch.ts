@@ -113,6 +113,7 @@ export class Batch {
     const isNew = this.#pending.every(({ portal }) => (portal?.state ?? "sent") === "sent");
     if (!isNew || !sameNodes(this.replicas, group.members)) return false;
     this.#beginCount = this.#pending.length;
+    router.questions.doubtIsolation();
     router.assumeBegun(executed.facts);
     return true;
   }

@@ -95,9 +95,14 @@ export class PlainRoutes {
     const { snapshotNode } = session;
     catalog.takeExpiry();
     const route = this.#router.decide(facts, sql, protocol);
-    this.#remembered.endBy(catalog.takeExpiry());
+    this.noteDecided();
     session.snapshotNode = snapshotNode;
     return route;
+  }
+
+  /** A route in a transaction may be relayed, so the grounds end with the facts that were used for it. */
+  noteDecided(): void {
+    this.#remembered.endBy(this.#router.catalog.takeExpiry());
   }
 
   /** What the last decision in a transaction depends on; undefined when it may not hold in the next transaction. */

@@ -369,7 +369,6 @@ export class SessionRouter extends ClientTexts {
 
   /** The next statements are routed before this BEGIN has been answered. `noteDone` follows as usual. */
   assumeBegun(facts: StatementFacts): void {
-    this.questions.doubtIsolation();
     noteSuccess(this.session, facts, this.rules, this.catalog, []);
   }
 

@@ -26,6 +26,7 @@ describe("is one statement", () => {
     ["without Describe", [parse(), bind(), execute(), sync]],
     ["of what was prepared", [bind("s"), describeOf(), execute(), sync]],
     ["of the unnamed one again", [bind(), execute(), sync]],
+    ["with a row limit", [bind(), execute(5), sync]],
   ];
   test.each(rows)("%s, and only whole", (_, frames) => {
     const bytes = Buffer.concat([Buffer.from("xx"), ...frames, sync]);
@@ -37,11 +38,15 @@ describe("is one statement", () => {
   });
 });
 
+test.each([0, 1, 256, 2 ** 24])("knows whether an Execute of %d rows has a limit", (rowsMax) => {
+  const bytes = Buffer.concat([bind(), execute(rowsMax), sync]);
+  expect(statementRequestAt(bytes, 0)?.isLimited).toBe(rowsMax > 0);
+});
+
 describe("is none", () => {
   const rows: [string, Uint8Array[]][] = [
     ["a Parse with a name", [parse("s"), bind("s"), execute(), sync]],
     ["a portal with a name", [bind("", "p"), execute(0, "p"), sync]],
-    ["some rows alone", [bind(), execute(5), sync]],
     ["Describe of a statement", [parse(), describeOf("", "S"), bind(), execute(), sync]],
     ["another Bind behind", [bind(), execute(), bind(), execute(), sync]],
     ["Flush in the place of Sync", [bind(), execute(), flush]],
