@@ -98,3 +98,14 @@ test("what was stored after other clients have made thousands of settings is rem
   cache.clear("command");
   expect(say(...simple).from).toBe("server");
 });
+
+test("an Execute with a row limit is neither kept nor answered from memory", () => {
+  const { say } = clientOf(newCache());
+  say('P "s" SELECT generate_series(1, 3)', "S");
+  const limited = ['B "" "s"', "D P", 'E "" 1', "S"];
+  for (let i = 0; i < 4; i++) {
+    expect(say(...limited)).toMatchObject({ types: "2TDsZ", from: "server" });
+    expect(say(...run("s")).types).toBe("2TDDDCZ");
+  }
+  expect(say(...run("s")).from).toBe("memory");
+});
