@@ -60,6 +60,10 @@ export function allCases(idleClients: number): Case[] {
     connections({ ...plain, tls: true, auth: "scram-sha-256" }),
     ...modes.map((mode) => scripted("two reads", mode)),
     ...modes.map((mode) => scripted("transaction", mode)),
+    ...modes.slice(0, 2).map((mode) => scripted("transaction", mode, shared)),
+    scripted("pipelined BEGIN", "extended"),
+    scripted("pipelined BEGIN", "prepared"),
+    scripted("pipelined BEGIN", "extended", shared),
     ...modes.map((mode) => scripted("program", mode)),
     ...cacheCases(),
     ...modes.map((mode) => sharing(mode, 1000)),
@@ -157,6 +161,11 @@ SELECT bid FROM pgbench_accounts WHERE aid = :aid;`,
   }).join(""),
   transaction: `BEGIN;
 SELECT abalance FROM pgbench_accounts WHERE aid = :aid;
+UPDATE pgbench_accounts SET abalance = abalance + 1 WHERE aid = :aid;
+SELECT bid FROM pgbench_accounts WHERE aid = :aid;
+COMMIT;`,
+  // pgjdbc and Npgsql send the BEGIN together with the first statement.
+  "pipelined BEGIN": `\\startpipeline\nBEGIN;\n${read}\\endpipeline
 UPDATE pgbench_accounts SET abalance = abalance + 1 WHERE aid = :aid;
 SELECT bid FROM pgbench_accounts WHERE aid = :aid;
 COMMIT;`,
