@@ -400,6 +400,33 @@ test("the primary refuses another isolation level after a standby's read and a s
   expect(Buffer.from(stage.seen).toString("latin1")).toContain("C25001");
 });
 
+test.each([
+  ["Q BEGIN", false],
+  ["Q BEGIN", true],
+  ['C P ""', false],
+  ['C P ""', true],
+])(
+  "behind %s no question for the Parse of a COPY takes the snapshot; shared: %p",
+  (first, shares) => {
+    const stage = new Stage({ nodes: 2, shares });
+    const questions: string[] = [];
+    const observer = {
+      fromClient() {},
+      fromNode() {},
+      toNode: (_: number, sql: string) => void questions.push(sql),
+    };
+    const say = (...said: readonly string[]) => {
+      stage.say(concat(said.map(messageOf)));
+      stage.settle();
+      return questions.splice(0).filter((sql) => sql.startsWith("SELECT")).length;
+    };
+    stage.session.observer = observer;
+    expect(say(first, 'P "" COPY t TO STDOUT', "H")).toBe(0);
+    expect(say('B "" ""', 'E ""', "S")).toBeGreaterThan(0);
+    expect(stage.statements.at(-1)).toBe("node 1: Execute COPY t TO STDOUT (load_balanced)");
+  },
+);
+
 test("CREATE TABLE AS EXECUTE gets its statement only when it is executed, which may fail then", () => {
   let sent = "";
   const onNode = (_: number, bytes: Uint8Array) => {

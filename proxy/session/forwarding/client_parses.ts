@@ -102,7 +102,9 @@ export class ClientParses {
     // An earlier Parse that gives the server this name may have been discarded.
     if (taken && known.shared !== undefined && !session.replies.empty) return session.waitDrained();
     const bySql = failed ? undefined : places.preparedBySql(name);
-    const links = taken ? this.#linksForTaken(known) : (bySql ?? placement.route(facts, sql));
+    const links = taken
+      ? this.#linksForTaken(known)
+      : (bySql ?? placement.route(facts, sql, "Parse"));
     if (links === undefined) return false;
     const main = session.nodes.mainOf(links);
     // The client's next Bind would run an empty statement that keeps this name, as no Parse could replace that.
@@ -133,6 +135,7 @@ export class ClientParses {
         serial: names.nextSerial(),
         segment: session.segment.number,
       });
+      if (placement.isGuess) statement.segment = 0;
       session.cache?.parsed(statement);
       statement.generation = session.router.catalog.generation;
       if (!isWhole) statement.origin = "long_parse";

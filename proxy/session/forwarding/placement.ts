@@ -97,10 +97,18 @@ export class Placement {
     return known?.isOpen === "yes";
   }
 
+  /** Whether the last `route` has only guessed the node for a Parse, so that the Bind must decide. */
+  isGuess = false;
+
   /** Undefined when the catalogs must be asked first. */
-  route(facts: StatementFacts, sql: string): readonly NodeLink[] | undefined {
+  route(
+    facts: StatementFacts,
+    sql: string,
+    step: "Parse" | "Bind",
+  ): readonly NodeLink[] | undefined {
     const session = this.#session;
     const { nodes } = session;
+    this.isGuess = false;
     const holders = this.holdersFor(facts, "extended");
     if (holders !== undefined) {
       this.why = "cursor";
@@ -115,6 +123,7 @@ export class Placement {
     const route = session.router.decide(facts, sql, "extended");
     switch (route.kind) {
       case "ask":
+        if (step === "Parse" && this.#mustNotAsk(facts)) return this.#guess(facts);
         this.#questions.first(route, "extended", takesSnapshot(facts, "Parse"));
         return undefined;
       case "proxy":
@@ -127,6 +136,26 @@ export class Placement {
         return this.#carried(facts, sql, all);
       }
     }
+  }
+
+  /**
+   * PostgreSQL takes no snapshot for the Parse of a COPY. A question would take one, behind which the transaction could not get
+   * another isolation level.
+   */
+  #mustNotAsk({ statement }: StatementFacts): boolean {
+    const { segment, transaction } = this.#session;
+    const isBegun = transaction.isOpen || segment.isOpen;
+    return statement.kind === "copy" && isBegun && transaction.snapshotNode === undefined;
+  }
+
+  #guess(facts: StatementFacts): readonly NodeLink[] {
+    const { nodes, router } = this.#session;
+    this.isGuess = true;
+    this.why = "load_balanced";
+    return this.#inTransaction(
+      facts,
+      nodes.linksOf([router.loadBalanceNode ?? router.routedPrimary]),
+    );
   }
 
   /** Whether the statement follows the earlier ones of its segment. A snapshot on a standby counts more. */
@@ -178,7 +207,7 @@ export class Placement {
 
   forBind(statement: Prepared): readonly NodeLink[] | undefined {
     if (this.isPlaced(statement)) return this.#session.nodes.alive(statement.links);
-    return this.route(statement.facts, statement.sql);
+    return this.route(statement.facts, statement.sql, "Bind");
   }
 
   /** Whether this segment has already chosen the nodes for the statement, and they are still right. */
