@@ -2,6 +2,7 @@
 
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import { type Holdings, holding } from "../../core/sql/holdings.ts";
+import { nothingKept } from "../../core/sql/kept_connections.ts";
 import { discardsAll } from "../../core/sql/statement.ts";
 import { isBegin, undoesPart } from "../../core/sql/transaction_end.ts";
 import { mayEnd } from "./transaction_ends.ts";
@@ -24,6 +25,22 @@ export const isSavepoint = ({ statement }: StatementFacts): boolean =>
 export const endsWithTransaction = (facts: StatementFacts): boolean =>
   facts.isPlain ||
   (!facts.multiStatement && (isSavepoint(facts) || facts.statement.kind === "empty"));
+
+/**
+ * Whether this is one read or write that would be plain without the functions and types that it names, such as
+ * nextval(), an enum or a function of the user's.
+ */
+export function isPlainByText(facts: StatementFacts): boolean {
+  const { kind } = facts.statement;
+  if ((kind !== "select" && kind !== "write") || facts.multiStatement) return false;
+  const { takes, releases } = facts.holdings;
+  const leaves =
+    facts.leaves !== "nothing" ||
+    facts.setsHere !== "nothing" ||
+    (takes | releases) !== holding.nothing;
+  if (leaves || facts.redefines !== "nothing" || facts.kept !== nothingKept) return false;
+  return !facts.readsLastNumber && !facts.locksExclusively && facts.signalledPid === undefined;
+}
 
 /** DECLARE … CURSOR. */
 export const declares = ({ statement }: StatementFacts): boolean =>

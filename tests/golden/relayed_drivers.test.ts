@@ -9,7 +9,11 @@ import { bind, describeOf, execute, parse, query, sync } from "./model_scripts.t
 import { anyEvent, type Event, type PlayOptions, play, type Step } from "./relay_play.ts";
 import { concat } from "./stage.ts";
 
-const [read, write] = ["SELECT n FROM t", "INSERT INTO t VALUES ($1)"];
+const [read, write, nextval] = [
+  "SELECT n FROM t",
+  "INSERT INTO t VALUES ($1)",
+  "SELECT nextval('s')",
+];
 const serializable = "BEGIN ISOLATION LEVEL SERIALIZABLE";
 const transactions = [
   ["BEGIN", read, write, read, "COMMIT"],
@@ -17,7 +21,8 @@ const transactions = [
   ["BEGIN", write, "SELECT $1", "ROLLBACK"],
   ["BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", read, "SELECT $1", "COMMIT"],
   [serializable, read, write, "COMMIT"],
-  [read, write],
+  ["BEGIN", nextval, write, "COMMIT"],
+  [read, write, nextval],
 ];
 const texts = [...new Set(transactions.flat())];
 const nameOf = (sql: string) => `s${texts.indexOf(sql)}`;
@@ -116,7 +121,11 @@ test(
     fc.assert(
       fc.property(fc.constantFrom(...setUps), program, (setUp, all) => {
         const steps = all.flatMap(([sqls, each]) =>
-          chunksOf(setUp, sqls, each.map(([value]) => value)).map((chunk, at): Step => {
+          chunksOf(
+            setUp,
+            sqls,
+            each.map(([value]) => value),
+          ).map((chunk, at): Step => {
             const [, answer, before, after] = each[at] as (typeof each)[number];
             return [chunk, [answer, before], after];
           }),

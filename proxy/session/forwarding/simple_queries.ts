@@ -8,7 +8,7 @@ import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { withEqualSet } from "../../../core/sql/setting_statements.ts";
 import type { KeptAnswers } from "../cache/kept_answers.ts";
 import { FAILED, type NodeLink } from "../due_response.ts";
-import { begins, forgets, takesSnapshot } from "../effects.ts";
+import { begins, forgets, isPlainByText, takesSnapshot } from "../effects.ts";
 import { noEndOfText, queryMessage } from "../messages.ts";
 import { isQuestion } from "../own_answers.ts";
 import type { SessionContext } from "../ports.ts";
@@ -40,7 +40,7 @@ export class SimpleQueries {
     if (bytes[end - 1] !== 0) return session.violation(noEndOfText);
     const facts = this.#extended.plain.knownAt(bytes, at, end)?.facts ?? this.#factsOf(sql);
     if (said === undefined) {
-      if (facts.isPlain) {
+      if (facts.isPlain || isPlainByText(facts)) {
         const outcome = this.#extended.plain.query(sql, facts, bytes, at, end);
         if (outcome === "waits") return session.waitDrained();
         if (outcome !== "usual") return outcome === "sent";

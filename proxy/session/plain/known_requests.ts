@@ -28,6 +28,8 @@ export class KnownRequest extends RequestPattern {
   readonly facts: StatementFacts;
   /** A copy of `facts.isPlainRead`, so that a relayed request need not load the facts. */
   readonly isRead: boolean;
+  /** Whether the strings of such a Query are arguments of functions, which may execute prepared statements by them. */
+  readonly mayNameStatements: boolean;
   /** The statement that the Bind names; undefined for a Query, and for a request with a Parse. */
   readonly named: Prepared | undefined;
   /** Undefined unless servers have the statement under a name of pgpool. */
@@ -50,6 +52,7 @@ export class KnownRequest extends RequestPattern {
     super(bytes, form instanceof Uint8Array ? form : form.request);
     this.facts = facts;
     this.isRead = facts.isPlainRead;
+    this.mayNameStatements = form instanceof Uint8Array && facts.runs.length > 0;
     if (form instanceof Uint8Array) return;
     const { request, statement } = form;
     this.messages = request;

@@ -9,7 +9,7 @@ import { otherNodesSql, type Protocol } from "../../routing/route.ts";
 import type { RouteReason } from "../../routing/routes.ts";
 import { OUTSIDE, type Presence, type Stage, stageOf } from "../../routing/stage.ts";
 import { FAILED, IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
-import { begins } from "../effects.ts";
+import { begins, isPlainByText, mayUseNames } from "../effects.ts";
 import type { Questions } from "../forwarding/questions.ts";
 import { endOfText, text } from "../messages.ts";
 import type { SessionContext } from "../ports.ts";
@@ -87,7 +87,8 @@ export class PlainRequests implements RequestSender {
   #isPlain(facts: StatementFacts, stage: Stage): boolean {
     if (changesNothing(facts, stage)) return this.isPlainRead(facts);
     const { cache, ports, router } = this.#session;
-    if (!facts.isPlain || cache !== undefined || router.mindsWrites) return false;
+    if (cache !== undefined || router.mindsWrites) return false;
+    if (!facts.isPlain) return isPlainByText(facts) && router.plain.areHarmless(facts.runs);
     if (begins(facts)) return stage === OUTSIDE && ports.leases?.refusesBlocks !== true;
     return stage !== OUTSIDE || !endsTransaction(facts);
   }
@@ -194,6 +195,7 @@ export class PlainRequests implements RequestSender {
   ): PlainRequest {
     const { nodes, primaryLink, router } = this.#session;
     const link = nodes.mainOf(links);
+    router.plain.areHarmless(facts.runs); // the decision may have made new grounds
     const next = changesNothing(facts, stage) ? OUTSIDE : undefined;
     const grounds =
       stage === OUTSIDE
@@ -392,7 +394,8 @@ export class PlainRequests implements RequestSender {
 
   /** An unnamed Parse was handled as usual. The next one with the same bytes can be sent as a unit. */
   parsed(statement: Prepared): void {
-    if (statement.facts.isPlain) this.#recent.add(statement);
+    const { facts } = statement;
+    if (facts.isPlain || isPlainByText(facts)) this.#recent.add(statement);
   }
 
   #statementOf(
@@ -468,6 +471,8 @@ export class PlainRequests implements RequestSender {
     protocol: Protocol,
   ): readonly NodeLink[] | "asks" | "usual" {
     const { router, nodes, nodeTransactions, primaryLink } = this.#session;
+    // The arguments of a function may name prepared statements, which the node would need.
+    if (facts.runs.length > 0 && mayUseNames(facts, sql)) return "usual";
     const route = router.plain.decide(facts, sql, protocol);
     if (route.kind === "ask") {
       // A second decision would see that the question was just sent.

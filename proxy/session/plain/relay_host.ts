@@ -30,7 +30,7 @@ export interface RelayHost {
     transaction: RelayedTransaction | undefined,
   ): RepetitionCounter | undefined;
   /** The last request of the route is about to be sent, and may leave something on a shared connection. It is otherwise only counted. */
-  noteShared(route: RelayedRoute): void;
+  noteShared(route: RelayedRoute, request: Uint8Array): void;
   /** The node or the client accepts bytes more slowly than they come. */
   slowDown(who: "node" | "client"): void;
 

@@ -2,7 +2,6 @@
  * Where the known requests of one client go, while the grounds of its routes stay the same. A program has hundreds of
  * statements, but they take few routes. So a statement costs the client only an entry in a map.
  */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import type { RouteReason } from "../../routing/routes.ts";
 import { OUTSIDE, type Role, type Stage } from "../../routing/stage.ts";
@@ -56,7 +55,8 @@ export class RelayedRoute extends LastRequest implements Decision, Delivery {
   readonly stage: Stage;
   readonly next: Stage;
   readonly grounds: RouteGrounds;
-  readonly #facts: StatementFacts;
+  /** The request for which the route was made. */
+  readonly #first: KnownRequest;
   /** The period of the relay in which this route was last checked. The next two fields hold only in that period. */
   period = -1;
   node: ByteSink = nobody;
@@ -77,24 +77,25 @@ export class RelayedRoute extends LastRequest implements Decision, Delivery {
     this.stage = stage;
     this.next = next;
     this.grounds = grounds;
-    this.#facts = known.facts;
+    this.#first = known;
   }
 
-  isFor({ facts }: KnownRequest, { links, why, stage, next }: Decision): boolean {
+  isFor(known: KnownRequest, { links, why, stage, next }: Decision): boolean {
     if (stage !== this.stage || next !== this.next || why !== this.why) return false;
     const isSame =
       links.length === this.links.length && links.every((link, at) => link === this.links[at]);
-    return isSame && areNotedAlike(facts, this.#facts);
+    return isSame && areAlike(known, this.#first);
   }
 }
 
 /**
- * Whether the session notes the same for both statements, so that it need only hear of the first. They have one counter.
- * And only a statement with tables makes pgpool renew what it knows of the views (`HiddenCode`).
+ * Whether the session checks and notes the same for both requests, so that it need only hear of the first. They have one
+ * counter. And only a statement with tables makes pgpool renew what it knows of the views (`HiddenCode`).
  */
-const areNotedAlike = (one: StatementFacts, other: StatementFacts): boolean =>
-  one.counter === other.counter &&
-  (one.readTables.length === 0) === (other.readTables.length === 0);
+const areAlike = (one: KnownRequest, other: KnownRequest): boolean =>
+  one.facts.counter === other.facts.counter &&
+  (one.facts.readTables.length === 0) === (other.facts.readTables.length === 0) &&
+  one.mayNameStatements === other.mayNameStatements;
 
 const noOpenings: readonly Opening[] = [];
 

@@ -54,9 +54,10 @@ export class RelayedSession implements RelayHost {
     return replies.isSteady && stream.isAtRest && !seesEachRequest(this.#session);
   }
 
-  mayTake({ facts }: KnownRequest, { links, link, stage, next, grounds }: RelayedRoute): boolean {
+  mayTake(known: KnownRequest, { links, link, stage, next, grounds }: RelayedRoute): boolean {
     const { replies, router } = this.#session;
-    if (!this.#isAtRest) return false;
+    const { facts } = known;
+    if (!this.#isAtRest || (known.mayNameStatements && router.statements.hasNamed)) return false;
     for (const each of links)
       if (replies.links[each.id] !== each || each.connection !== "sound") return false;
     if (!this.#sender.mayRepeat(facts, stage)) return false;
@@ -124,8 +125,10 @@ export class RelayedSession implements RelayHost {
     return notes.counterOf?.(link, known.facts, why, isFurther);
   }
 
-  noteShared({ known, link }: RelayedRoute): void {
-    this.#session.ports.leases?.note(link.id, labelOf(known), known.sql, known.facts);
+  noteShared({ known, link }: RelayedRoute, request: Uint8Array): void {
+    const { facts } = known;
+    const sql = facts.isPlain ? known.sql : sqlOf(known, request); // the arguments of a function may name settings
+    this.#session.ports.leases?.note(link.id, labelOf(known), sql, facts);
   }
 
   noteLast({ known, link, other, request }: RelayedRoute): void {

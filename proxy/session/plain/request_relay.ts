@@ -282,7 +282,7 @@ export class RequestRelay {
       counter.add();
       // A trigger or a view that was found since the last request may leave something on a shared connection.
       const hidden = this.#hiddenCode;
-      if (hidden && (!known.isRead || hidden.mayReadsLeave)) this.#host.noteShared(route);
+      if (hidden && (!known.isRead || hidden.mayReadsLeave)) this.#host.noteShared(route, request);
     }
     if (link !== this.#link || this.#way === "both") this.#elsewhere = this.#sent;
     this.#noteRequest(route);

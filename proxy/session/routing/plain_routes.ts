@@ -1,9 +1,10 @@
 /** Routes the plain statements of one session, by remembered routes where that is possible. */
 import type { NodeId } from "../../../core/cluster/state.ts";
 import type { Clock } from "../../../core/ports.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { FunctionName, StatementFacts } from "../../../core/sql/facts.ts";
 import { showsPrepared } from "../../../core/sql/session_objects.ts";
 import type { SessionCatalog } from "../../cache/session_catalog.ts";
+import type { FunctionAnswer } from "../../routing/catalog_lookups.ts";
 import type { Freshness } from "../../routing/freshness.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { NodesRoute, Route } from "../../routing/routes.ts";
@@ -33,6 +34,9 @@ interface Router {
 }
 
 type Engine = RoutingFacts["engine"] & { readonly relcache: { readonly clock: Clock } };
+
+const leavesNothing = (answer: FunctionAnswer | undefined): boolean =>
+  answer?.leaves === "nothing" && !answer.mayLock && !answer.mayHideSettings;
 
 export class PlainRoutes {
   readonly #router: Router;
@@ -105,6 +109,16 @@ export class PlainRoutes {
     this.#remembered.endBy(this.#router.catalog.takeExpiry());
   }
 
+  /** Whether the catalogs show that these functions leave nothing in the session. The grounds end with that knowledge. */
+  areHarmless(runs: readonly FunctionName[]): boolean {
+    const { catalog } = this.#router;
+    if (runs.length === 0) return true;
+    if (catalog.hasFactsOfTransaction) return false;
+    const areHarmless = runs.every((called) => leavesNothing(catalog.function(called)));
+    this.noteDecided();
+    return areHarmless;
+  }
+
   /** What the last decision in a transaction depends on; undefined when it may not hold in the next transaction. */
   groundsInTransaction(facts: StatementFacts, isOnStandby: boolean): RouteGrounds | undefined {
     const isOnce = this.#router.catalog.hasFactsOfTransaction || showsPrepared(facts.readTables);
@@ -158,7 +172,10 @@ export class PlainRoutes {
    * see.
    */
   #isUsual({ notBalanced, why, nodes }: NodesRoute): boolean {
-    if (this.#router.freshness === undefined) return notBalanced === undefined;
+    if (this.#router.freshness === undefined) {
+      // Other sessions may know more of a function, and the log tells why each read is not balanced.
+      return notBalanced === undefined || (this.#remembersAlone && !this.#router.logsDecisions);
+    }
     return why === "load_balanced" && nodes[0] !== this.#engine.state.primary;
   }
 

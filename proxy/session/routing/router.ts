@@ -32,7 +32,7 @@ import {
 } from "../../routing/session_routing.ts";
 import type { RoutingView } from "../../routing/view.ts";
 import { noteSent, takeCommitted } from "../../routing/written_tables.ts";
-import { endsWithTransaction, mayCreateTemporary } from "../effects.ts";
+import { endsWithTransaction, isPlainByText, mayCreateTemporary } from "../effects.ts";
 import type { CommonRequests } from "../plain/known_requests.ts";
 import { StatementRegistry } from "../statements/statement_registry.ts";
 import { mayFollowFailure } from "../transaction_ends.ts";
@@ -245,8 +245,8 @@ export class SessionRouter extends ClientTexts {
     if (route.kind === "nodes" && route.notBalanced !== undefined) {
       // The function may also be called by a view, of which the text of the statement shows nothing.
       if (route.why === "writing_function") {
+        if (!this.catalog.temporariesPossible) this.plain.forget();
         this.catalog.noteTemporaries("created");
-        this.plain.forget();
       }
       if (this.#log?.enabled("DEBUG1"))
         logNotBalanced(this.#log, route, facts, this.#writes, this.#engine.shown?.(sql) ?? sql);
@@ -345,7 +345,9 @@ export class SessionRouter extends ClientTexts {
   #mayChangeRoutes(facts: StatementFacts): boolean {
     const { isPlainRead, calledFunctions } = facts;
     if (isPlainRead && calledFunctions.length === 0 && this.session.status === "I") return false;
-    return !endsWithTransaction(facts) || this.mindsWrites || this.freshness !== undefined;
+    const isShow = facts.statement.kind === "show" && !facts.multiStatement;
+    const leavesNothing = endsWithTransaction(facts) || isShow || isPlainByText(facts);
+    return !leavesNothing || this.mindsWrites || this.freshness !== undefined;
   }
 
   /** Like `noteSent`, for a plain statement on which this router may not have decided. */
@@ -390,6 +392,8 @@ export class SessionRouter extends ClientTexts {
     const { failed } = this.session;
     this.statements.sqlDone(facts, nodes, this.catalog, this.#texts?.rewritten);
     noteSuccess(this.session, facts, rules, this.catalog, nodes);
+    // The code of a function is not known yet, or may have left something.
+    if (facts.runs.length > 0 && this.session.ran.size > 0) this.plain.forget();
     if (!this.session.hasBegun) this.session.serializable.noteCommitted(facts);
     if (rules.tracksWrites) this.#noteCommitted(facts, failed);
     this.catalog.noteSuccess(facts, this.session.hasBegun && !isChained(facts.statement));
