@@ -21,7 +21,9 @@ const HAS_WRITTEN = 2;
 const WITH_READER = 4;
 const PRIMARY_UNBEGUN = 8;
 const READER_UNBEGUN = 16;
-const LEVEL_SHIFT = 5;
+/** Only the primary has a setting of the transaction. */
+const HAS_SET = 32;
+const LEVEL_SHIFT = 6;
 
 /** The last two are for a transaction that only reads: without a snapshot, and with one on a standby. */
 const levels = [
@@ -33,7 +35,7 @@ const SNAPSHOT_ON_STANDBY = 5;
 
 type Transaction = Pick<
   RoutingSession,
-  "status" | "writing" | "isolation" | "readOnlyTransaction" | "snapshotNode"
+  "status" | "writing" | "setOnPrimary" | "isolation" | "readOnlyTransaction" | "snapshotNode"
 >;
 
 /** The stage of the session's open transaction. */
@@ -46,6 +48,7 @@ export function stageOf(
   if (session.status === "I") return OUTSIDE;
   let stage = OPEN | (levelOf(session, primary) << LEVEL_SHIFT);
   if (session.writing) stage |= HAS_WRITTEN;
+  if (session.setOnPrimary === "transaction") stage |= HAS_SET;
   if (onPrimary === "unbegun") stage |= PRIMARY_UNBEGUN;
   if (onReader !== "none") stage |= WITH_READER;
   return onReader === "unbegun" ? stage | READER_UNBEGUN : stage;
@@ -58,8 +61,13 @@ export function stageBehindBegin(
   presence: Presence,
   nodeCount: number,
 ): Stage {
-  const begun = { status, isolation, readOnlyTransaction, writing: false, snapshotNode: undefined };
-  return stageOf(begun, primary, presence, nodeCount > 1 ? presence : "none");
+  const nothing = { writing: false, setOnPrimary: "nothing", snapshotNode: undefined } as const;
+  return stageOf(
+    { status, isolation, readOnlyTransaction, ...nothing },
+    primary,
+    presence,
+    nodeCount > 1 ? presence : "none",
+  );
 }
 
 function levelOf(session: Transaction, primary: NodeId): number {

@@ -3,6 +3,7 @@
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import { type Holdings, holding } from "../../core/sql/holdings.ts";
 import { nothingKept } from "../../core/sql/kept_connections.ts";
+import { isBesideMeaning } from "../../core/sql/set_values.ts";
 import { discardsAll } from "../../core/sql/statement.ts";
 import { isBegin, undoesPart } from "../../core/sql/transaction_end.ts";
 import { mayEnd } from "./transaction_ends.ts";
@@ -28,19 +29,26 @@ export const endsWithTransaction = (facts: StatementFacts): boolean =>
 
 /**
  * Whether this is one read or write that would be plain without the functions and types that it names, such as
- * nextval(), an enum or a function of the user's.
+ * nextval(), an enum or a function of the user's. It may also be one that `setsLocally`.
  */
 export function isPlainByText(facts: StatementFacts): boolean {
   const { kind } = facts.statement;
-  if ((kind !== "select" && kind !== "write") || facts.multiStatement) return false;
   const { takes, releases } = facts.holdings;
-  const leaves =
-    facts.leaves !== "nothing" ||
-    facts.setsHere !== "nothing" ||
-    (takes | releases) !== holding.nothing;
-  if (leaves || facts.redefines !== "nothing" || facts.kept !== nothingKept) return false;
+  if (facts.multiStatement || (takes | releases) !== holding.nothing) return false;
+  if (kind === "set") return setsLocally(facts);
+  if ((kind !== "select" && kind !== "write") || facts.redefines !== "nothing") return false;
+  const sets = facts.leaves !== "nothing" || facts.setsHere !== "nothing";
+  if (facts.kept !== nothingKept || (sets && !(facts.leavesOnlyLocal && setsLocally(facts))))
+    return false;
   return !facts.readsLastNumber && !facts.locksExclusively && facts.signalledPid === undefined;
 }
+
+/** Whether the statement sets a timeout or a name such as `app.tenant` for its transaction, and no other setting. */
+export const setsLocally = ({ settingChanges }: StatementFacts): boolean =>
+  settingChanges.length > 0 &&
+  settingChanges.every(
+    ({ isLocal, name, to }) => isLocal && to === "value" && isBesideMeaning(name ?? ""),
+  );
 
 /** DECLARE … CURSOR. */
 export const declares = ({ statement }: StatementFacts): boolean =>

@@ -23,6 +23,8 @@ const texts = {
   read: "SELECT inet_server_port(), count(*) FROM notes WHERE note = $1",
   insert: "INSERT INTO notes VALUES ($1)",
   call: "SELECT enter($1)",
+  set: "SELECT set_config('app.tenant', $1, true)",
+  tenant: "SELECT inet_server_port(), NULLIF(current_setting('app.tenant', true), '')",
   commit: "COMMIT",
 };
 type Name = keyof typeof texts;
@@ -41,11 +43,18 @@ async function run(client: RawClient, names: readonly Name[], value = "") {
 }
 
 describe.each(["session", "transaction"])("pool_mode = %s", (pool_mode) => {
-  async function start(own: Scope, default_pool_size: number) {
+  async function start(
+    own: Scope,
+    default_pool_size: number,
+    disable_load_balance_on_write = "transaction",
+  ) {
     await primary.sql("DROP TABLE IF EXISTS notes; CREATE TABLE notes (note text)", "test");
     await primary.sql(enterAs("SELECT name"), "test");
     const backends = [primary, standby].map(({ host, port }, weight) => ({ host, port, weight }));
-    const pgpool = await Pgpool.create(own, { backends, config: { pool_mode, default_pool_size } });
+    const pgpool = await Pgpool.create(own, {
+      backends,
+      config: { pool_mode, default_pool_size, disable_load_balance_on_write },
+    });
     await pgpool.untilServing();
     const connect = async () => {
       const client = await RawClient.login(pgpool.tcp, login);
@@ -81,6 +90,23 @@ describe.each(["session", "transaction"])("pool_mode = %s", (pool_mode) => {
       { select_cnt: "151", insert_cnt: "0", other_cnt: "300" }, // with the read of `untilServing`
     ]);
     await Promise.all(clients.map((client) => client.terminate()));
+  });
+
+  test("a read follows a local setting to the primary, and the next transaction has none", async () => {
+    await using own = new Scope();
+    const { connect } = await start(own, 1, "off");
+    const work = async (name: string) => {
+      const client = await connect();
+      for (let at = 0; at < 12; at++) {
+        const tenant = `${name} ${at}`;
+        expect(await run(client, ["begin", "tenant"])).toEqual([String(standby.port), null]);
+        await run(client, ["set"], tenant);
+        expect(await run(client, ["tenant"])).toEqual([String(primary.port), tenant]);
+        await run(client, ["commit"]);
+      }
+      await client.terminate();
+    };
+    await Promise.all([..."ab"].map(work));
   });
 
   test("a transaction without a statement begins on the primary all the same", async () => {

@@ -14,6 +14,7 @@ const [read, write, nextval] = [
   "INSERT INTO t VALUES ($1)",
   "SELECT nextval('s')",
 ];
+const setLocal = "SET LOCAL statement_timeout = '5'";
 const serializable = "BEGIN ISOLATION LEVEL SERIALIZABLE";
 const transactions = [
   ["BEGIN", read, write, read, "COMMIT"],
@@ -22,6 +23,7 @@ const transactions = [
   ["BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", read, "SELECT $1", "COMMIT"],
   [serializable, read, write, "COMMIT"],
   ["BEGIN", nextval, write, "COMMIT"],
+  ["BEGIN", setLocal, read, "COMMIT"],
   [read, write, nextval],
 ];
 const texts = [...new Set(transactions.flat())];
@@ -35,7 +37,7 @@ const drivers = {
   pgjdbc: (sql: string, value: number) => [parse("", sql), ...runByPgjdbc("", sql, value)],
   "pgjdbc, prepared": (sql: string, value: number) => runByPgjdbc(nameOf(sql), sql, value),
   Npgsql: (sql: string, value: number) =>
-    /^(SELECT|INSERT)/.test(sql) ? [parse("", sql), ...run("", sql, value)] : [query(sql)],
+    /^(SELECT|INSERT|SET)/.test(sql) ? [parse("", sql), ...run("", sql, value)] : [query(sql)],
 };
 type Driver = keyof typeof drivers;
 type SetUp = PlayOptions & { readonly driver: Driver };
@@ -88,11 +90,13 @@ function expectSame(given: SetUp, later: readonly Step[]) {
 }
 
 test.each(setUps)("each request is relayed: %j", (setUp) => {
-  // A standby needs another text, which the relay makes only of a Query.
+  // A standby needs another text, which the relay makes only of a Query. It also needs a SET LOCAL.
   const isQuery = setUp.driver === "libpq, simple" || setUp.driver === "Npgsql";
   const steps = stepsOf(
     setUp,
-    transactions.filter(([begin]) => begin !== serializable || isQuery),
+    transactions.filter(([begin, first]) =>
+      first === setLocal ? setUp.nodes === 1 : begin !== serializable || isQuery,
+    ),
   );
   const relayedOf = (...more: Step[]) =>
     play(setUp, [...learned(setUp), ...steps, ...more], "relayed").relayed;

@@ -9,7 +9,7 @@ import { otherNodesSql, type Protocol } from "../../routing/route.ts";
 import type { RouteReason } from "../../routing/routes.ts";
 import { OUTSIDE, type Presence, type Stage, stageOf } from "../../routing/stage.ts";
 import { FAILED, IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
-import { begins, isPlainByText, mayUseNames } from "../effects.ts";
+import { begins, isPlainByText, mayUseNames, setsLocally } from "../effects.ts";
 import type { Questions } from "../forwarding/questions.ts";
 import { endOfText, text } from "../messages.ts";
 import type { SessionContext } from "../ports.ts";
@@ -88,7 +88,10 @@ export class PlainRequests implements RequestSender {
     if (changesNothing(facts, stage)) return this.isPlainRead(facts);
     const { cache, ports, router } = this.#session;
     if (cache !== undefined || router.mindsWrites) return false;
-    if (!facts.isPlain) return isPlainByText(facts) && router.plain.areHarmless(facts.runs);
+    if (!facts.isPlain) {
+      if (!isPlainByText(facts) || (stage === OUTSIDE && setsLocally(facts))) return false;
+      return router.plain.areHarmless(facts.runs);
+    }
     if (begins(facts)) return stage === OUTSIDE && ports.leases?.refusesBlocks !== true;
     return stage !== OUTSIDE || !endsTransaction(facts);
   }
