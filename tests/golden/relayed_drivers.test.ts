@@ -4,10 +4,13 @@
  */
 import { expect, test } from "bun:test";
 import fc from "fast-check";
+import { commandComplete } from "../../core/wire/backend.ts";
+import { IN_TRANSACTION } from "../../proxy/session/due_response.ts";
+import { readyWith } from "../../proxy/session/messages.ts";
 import { numRuns, seed, timeoutMs } from "./model_play.ts";
 import { bind, describeOf, execute, parse, query, sync } from "./model_scripts.ts";
 import { anyEvent, type Event, type PlayOptions, play, type Step } from "./relay_play.ts";
-import { concat } from "./stage.ts";
+import { concat, Stage } from "./stage.ts";
 
 const [read, write, nextval] = [
   "SELECT n FROM t",
@@ -111,6 +114,25 @@ test.each(setUps.filter(({ driver }) => driver === "libpq, prepared"))(
     const reads = stepsOf(setUp, [["BEGIN", read]]);
     expectSame(setUp, [...reads, withValue("COMMIT"), ...stepsOf(setUp, [["ROLLBACK"]])]);
     expectSame(setUp, [withValue("BEGIN"), ...reads]);
+  },
+);
+
+// Npgsql sends no cancel request before it has read that answer.
+test.each(setUps.filter(({ driver }) => driver === "Npgsql"))(
+  "a Query with BEGIN is answered while the statement behind it runs: %j",
+  (setUp) => {
+    const stage = new Stage(setUp);
+    for (const [chunk] of learned(setUp)) {
+      stage.say(chunk);
+      stage.settle();
+    }
+    const before = stage.seen.length;
+    stage.say(chunksOf(setUp, ["BEGIN", write])[0] as Uint8Array);
+    const isLate = setUp.shares === true && setUp.nodes > 1;
+    if (!isLate) for (const node of stage.nodes) stage.hear(node, 1);
+    const begun = concat([commandComplete("BEGIN"), readyWith(IN_TRANSACTION)]);
+    expect(stage.seen.slice(before)).toEqual(begun);
+    expect(stage.session.relayed?.bypassesSession).toBe(true);
   },
 );
 

@@ -44,7 +44,7 @@ export class Opening {
   }
 }
 
-/** Reads the answers to an `Opening` and the statement behind it. The client gets them when all have come. */
+/** Reads the answers to an `Opening` and the statement behind it. */
 export class OpeningAnswers {
   readonly opening: Opening;
   /** The node that runs the statement. */
@@ -64,6 +64,12 @@ export class OpeningAnswers {
     this.#link = link;
     this.other = links[0] === link ? links[1] : links[0];
     this.isLate = links.length === 0;
+  }
+
+  /** Whether the BEGIN is a Query, whose answer a server sends at once, and no node has yet to answer it. */
+  get isBeginDue(): boolean {
+    if (this.opening.known.messages !== undefined) return false;
+    return this.isLate || (this.#hasBegun && (this.other === undefined || this.#hasOtherBegun));
   }
 
   /** Returns the answer to the statement when all answers are there. Unusual bytes change nothing. */

@@ -165,6 +165,7 @@ export class RequestRelay {
     this.#keep(known, route, bytes);
     if (isHeld) this.#send(route, bytes);
     else this.#state = "waiting";
+    if (opened !== undefined) this.#answerBeginIfDue();
     if (this.#reportsEachRead) this.catchUp();
     return true;
   }
@@ -337,6 +338,7 @@ export class RequestRelay {
 
   #behindBegin({ begin, answers }: Opened, link: NodeLink, bytes: Uint8Array): boolean {
     const answer = answers.receive(link, bytes);
+    if (answer === "incomplete") this.#answerBeginIfDue();
     if (typeof answer === "string") return answer === "incomplete";
     this.#opened = undefined;
     if (!answers.isLate) this.#noteTransaction(begin);
@@ -344,6 +346,17 @@ export class RequestRelay {
     this.#client.send(answers.opening.answer); // the next call tells whether the client is slow
     this.#answer(answer);
     return true;
+  }
+
+  /** The statement behind the BEGIN may take long. Npgsql does not cancel it before it has the answer to the BEGIN. */
+  #answerBeginIfDue(): void {
+    const opened = this.#opened;
+    if (opened?.answers.isBeginDue !== true) return;
+    this.#opened = undefined;
+    if (!opened.answers.isLate) this.#noteTransaction(opened.begin);
+    if (this.#client.send(opened.answers.opening.answer)) return;
+    this.catchUp();
+    this.#host.slowDown("client");
   }
 
   /** The last request of this route has begun, continued or ended a transaction. */
