@@ -426,7 +426,8 @@ export class ServerPool {
   /** Whether a client that has a connection waits for nothing. Mostly the first one does. */
   get hasWorkingLessee(): boolean {
     for (const lessee of this.#all.values())
-      if (lessee !== undefined && lessee.awaits === undefined && lessee.awaitsDrain !== true) return true;
+      if (lessee !== undefined && lessee.awaits === undefined && lessee.awaitsDrain !== true)
+        return true;
     return false;
   }
 
@@ -456,7 +457,8 @@ function isStuck(pool: ServerPool, seen?: Set<ServerPool>): boolean {
   if (pool.hasWorkingLessee) return false;
   const all = (seen ?? new Set<ServerPool>()).add(pool);
   return pool.lessees.every(
-    ({ awaits, awaitsDrain }) => awaitsDrain === true || (awaits !== undefined && isStuck(awaits, all)),
+    ({ awaits, awaitsDrain }) =>
+      awaitsDrain === true || (awaits !== undefined && isStuck(awaits, all)),
   );
 }
 
