@@ -17,6 +17,12 @@ export const anyWriteSql = "INSERT INTO pg_largeobject DEFAULT VALUES";
 /** BEGIN, START TRANSACTION. */
 export const begins = ({ statement }: StatementFacts): boolean => isBegin(statement);
 
+/** Whether this is a BEGIN that names no isolation level. */
+export const takesDefaultIsolation = ({ statement }: StatementFacts): boolean =>
+  statement.kind === "transaction" &&
+  statement.control.kind === "begin" &&
+  statement.control.isolation === undefined;
+
 /** SAVEPOINT and RELEASE. */
 export const isSavepoint = ({ statement }: StatementFacts): boolean =>
   statement.kind === "transaction" &&

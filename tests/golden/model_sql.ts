@@ -96,7 +96,7 @@ const grammar: readonly Row[] = [
   ["alter", /^ALTER TABLE t ALTER n TYPE \w+$/],
   ["create_as", /^CREATE TABLE copy AS EXECUTE (\w+)$/],
   ["lasting", /^(?:\w+ DATABASE|CREATE INDEX CONCURRENTLY|DO) .*$/],
-  ["begin", /^BEGIN(?: ISOLATION LEVEL (SERIALIZABLE|REPEATABLE READ READ ONLY))?$/],
+  ["begin", /^BEGIN(?: ISOLATION LEVEL (SERIALIZABLE|READ COMMITTED|REPEATABLE READ READ ONLY))?$/],
   ["commit", /^COMMIT( AND CHAIN)?$/, "ends"],
   ["rollback", /^ROLLBACK( AND CHAIN)?$/, "ends"],
   ["rollback_to", /^ROLLBACK TO (\w+)$/, "ends"],

@@ -107,3 +107,26 @@ test("shared connections hear of each relayed read as soon as a view may set som
   read(3);
   expect(lending.noted).toHaveLength(3);
 });
+
+test("the default isolation level is asked again after ten seconds, also behind a BEGIN that names one", () => {
+  let now = 0;
+  let questions = 0;
+  const onNode = (_: number, bytes: Uint8Array) => {
+    if (Buffer.from(bytes).includes("transaction_isolation")) questions++;
+  };
+  const stage = new Stage({ nodes: 2, clock: () => now, onNode });
+  const [usual, naming] = ["BEGIN", "BEGIN ISOLATION LEVEL READ COMMITTED"];
+  const read = (...begins: string[]) => {
+    for (const begin of begins)
+      for (const sql of [begin, "SELECT n FROM t", "COMMIT"]) run(stage, query(sql));
+  };
+  read(usual, naming, usual, naming, usual, naming);
+  now = 9000;
+  stage.setStatus(0, "up"); // the routes are learned anew, for the next ten seconds
+  read(naming, usual, naming, naming);
+  expect(stage.session.relayed?.isIdle).toBe(true);
+  expect(questions).toBe(1);
+  now = 18_000;
+  read(usual);
+  expect(questions).toBe(2);
+});

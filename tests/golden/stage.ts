@@ -112,6 +112,8 @@ export type StageOptions = {
   /** Default: streaming_replication. */
   readonly mode?: ClusteringMode;
   readonly random?: Random;
+  /** The time for routing, in milliseconds. Default: always 0. */
+  readonly clock?: () => number;
   /** Longer messages pass in pieces. */
   readonly wholeSizeMax?: number | undefined;
   /** See `ModelStore`. Servers that pgpool replicates to always do. */
@@ -190,13 +192,16 @@ export class Stage {
     }));
     this.state = clusterOf(weights, ours ? { mode, primary: undefined } : { mode });
     const rules = rulesOf(settings, nodes);
-    const relcache = new RelationCache({ sizeMax: 100, expireMs: 0, clock: () => 0 });
+    const { clock = () => 0 } = options;
+    const relcache = new RelationCache({ sizeMax: 100, expireMs: 0, clock });
     const stage = this;
     const engine = {
       parser,
       rules,
       relcache,
-      coarseNow: 0,
+      get coarseNow() {
+        return clock();
+      },
       writes: trackingOf(() => 0),
       commonRequests: options.commonRequests ?? new CommonRequests(),
       nodeOfPid: options.nodeOfPid ?? (() => undefined),

@@ -6,6 +6,7 @@ import { FRONTEND } from "../../../core/wire/codes.ts";
 import type { RouteReason } from "../../routing/routes.ts";
 import { OUTSIDE, type Role, type Stage } from "../../routing/stage.ts";
 import { type ByteSink, type NodeLink, nobody } from "../due_response.ts";
+import { takesDefaultIsolation } from "../effects.ts";
 import type { RouteGrounds } from "../routing/remembered_routes.ts";
 import { type Delivery, deliveryOf, type Nodes, type Routed, type Way } from "./delivery.ts";
 import { type KnownRequest, KnownRequests } from "./known_requests.ts";
@@ -95,7 +96,8 @@ export class RelayedRoute extends LastRequest implements Decision, Delivery {
 const areAlike = (one: KnownRequest, other: KnownRequest): boolean =>
   one.facts.counter === other.facts.counter &&
   (one.facts.readTables.length === 0) === (other.facts.readTables.length === 0) &&
-  one.mayNameStatements === other.mayNameStatements;
+  one.mayNameStatements === other.mayNameStatements &&
+  takesDefaultIsolation(one.facts) === takesDefaultIsolation(other.facts);
 
 const noOpenings: readonly Opening[] = [];
 

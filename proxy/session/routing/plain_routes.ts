@@ -11,6 +11,7 @@ import type { NodesRoute, Route } from "../../routing/routes.ts";
 import type { RoutingRules } from "../../routing/rules.ts";
 import type { RoutingSession } from "../../routing/session_routing.ts";
 import { isolationIn, type Stage } from "../../routing/stage.ts";
+import { takesDefaultIsolation } from "../effects.ts";
 import type { CatalogQuestions } from "./catalog_questions.ts";
 import {
   areCurrent,
@@ -129,9 +130,8 @@ export class PlainRoutes {
    * Whether this BEGIN would lead to the isolation level of the stage `next` again. The session's default must be
    * valid as long as the grounds, since a relayed BEGIN does not check its age.
    */
-  mayBeginAgain({ statement }: StatementFacts, next: Stage, grounds: RouteGrounds): boolean {
-    const control = statement.kind === "transaction" ? statement.control : undefined;
-    if (control?.kind !== "begin" || control.isolation !== undefined) return true;
+  mayBeginAgain(facts: StatementFacts, next: Stage, grounds: RouteGrounds): boolean {
+    if (!takesDefaultIsolation(facts)) return true;
     const { questions, session } = this.#router;
     questions.doubtIsolation(grounds.until);
     return session.defaultIsolation === isolationIn(next);
