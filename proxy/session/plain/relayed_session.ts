@@ -1,3 +1,4 @@
+/** Answers the questions of a `RequestRelay`, and records in the session what the relay has done. */
 import type { RouteReason } from "../../routing/routes.ts";
 import { OUTSIDE, presenceIn, type Stage } from "../../routing/stage.ts";
 import type { NodeLink } from "../due_response.ts";

@@ -1,3 +1,4 @@
+/** Learns where the plain requests of a client go, so that its `RequestRelay` can send the next ones of the same kinds. */
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { OUTSIDE, type Stage, stageBehindBegin } from "../../routing/stage.ts";
 import { syncMessage } from "../own_messages.ts";
