@@ -131,7 +131,7 @@ test.each(setUps.filter(({ driver }) => driver === "Npgsql"))(
     const isLate = setUp.shares === true && setUp.nodes > 1;
     if (!isLate) for (const node of stage.nodes) stage.hear(node, 1);
     const begun = concat([commandComplete("BEGIN"), readyWith(IN_TRANSACTION)]);
-    expect(stage.seen.slice(before)).toEqual(begun);
+    expect(stage.seen.subarray(before)).toEqual(begun);
     expect(stage.session.relayed?.bypassesSession).toBe(true);
   },
 );
