@@ -316,7 +316,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
 
   /** Follows named changes from now on. Undefined without a ready connection, within an answer, or while the server skips messages. */
   followChanges(node: NodeId): NamedChanges | undefined {
-    const [lease, link] = [this.#leases[node], this.#host.activeSession?.links[node]];
+    const [lease, link] = [this.#leases[node], this.#host.activeSession?.linkTo(node)];
     if (lease?.server === undefined || lease.isBusy || link === undefined) return undefined;
     const { server } = lease;
     return (

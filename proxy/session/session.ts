@@ -66,8 +66,13 @@ export class Session implements HandledSession {
     return this.requests.links;
   }
 
+  /** The relay does not catch up for this, so it may be in the middle of sending a request. */
+  linkTo(node: NodeId): NodeLink | undefined {
+    return this.#requests.links[node];
+  }
+
   lacks(node: NodeId): boolean {
-    return this.#requests.links[node] === undefined;
+    return this.linkTo(node) === undefined;
   }
 
   get primaryLink(): NodeLink {
