@@ -62,8 +62,9 @@ export function deliveryOf(
   if (links.length === 1) {
     const role = reader === undefined ? "primary" : "reader";
     if (stage === OUTSIDE) return to("alone", reader);
-    if (presenceIn(next, role) === "unbegun" || presenceIn(stage, role) === "none")
-      return undefined;
+    const isComplete =
+      next === OUTSIDE ? presenceIn(stage, "reader") === "none" : isOneStep(stage, next, role);
+    if (!isComplete || presenceIn(stage, role) === "none") return undefined;
     if (presenceIn(stage, role) === "begun") return to("alone", reader);
     return facts.statement.kind === "transaction" ? undefined : to("behind_begin", reader);
   }
@@ -74,7 +75,7 @@ export function deliveryOf(
 }
 
 /** Whether a statement on this node, and nothing else, has led the transaction's nodes from `stage` to `next`. */
-export function isOneStep(stage: Stage, next: Stage, role: Role): boolean {
+function isOneStep(stage: Stage, next: Stage, role: Role): boolean {
   const other = role === "primary" ? "reader" : "primary";
   return presenceIn(next, role) === "begun" && presenceIn(next, other) === presenceIn(stage, other);
 }

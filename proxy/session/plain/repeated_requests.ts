@@ -5,7 +5,6 @@ import { syncMessage } from "../own_messages.ts";
 import type { SessionContext } from "../ports.ts";
 import type { RouteGrounds } from "../routing/remembered_routes.ts";
 import type { Prepared } from "../statements/statements.ts";
-import { isOneStep } from "./delivery.ts";
 import { KNOWN_SIZE_MAX, KnownRequest } from "./known_requests.ts";
 import { Opening } from "./opening.ts";
 import type { PlainRequest, RequestSender } from "./plain_request.ts";
@@ -106,15 +105,18 @@ export class RepeatedRequests {
     const rest = bytes.subarray(size);
     const request = this.#sender.lastRun(rest, stage);
     if (request?.grounds !== grounds) return;
-    const { links, link, why } = request;
+    const { links, why } = request;
     const known = this.#commonOf(request, rest) ?? this.#bindOf(request, rest);
     const opening = this.#openingOf(begin, bytes, size);
-    if (!known || !opening || !isOneStep(stage, next, link === primaryLink ? "primary" : "reader"))
-      return;
     const { routes } = this.#ownRelay;
-    const first = { links: begin.links, why: begin.why, stage: OUTSIDE, next: stage, grounds };
-    routes.keep(opening.known, first);
-    routes.keep(known, { links, why, stage, next, grounds });
+    if (!known || !opening || !routes.keep(known, { links, why, stage, next, grounds })) return;
+    routes.keep(opening.known, {
+      links: begin.links,
+      why: begin.why,
+      stage: OUTSIDE,
+      next: stage,
+      grounds,
+    });
   }
 
   /** Finds or makes the opening of the BEGIN in the first `size` bytes. */
