@@ -21,7 +21,6 @@ import { encodeText } from "../core/wire/text.ts";
 import type { Backend } from "./backend.ts";
 import { queryRows } from "./backend_query.ts";
 import { openAs, type ProbeWorld, reasonOf } from "./cluster/connection.ts";
-import { inTimeOr } from "./in_time.ts";
 
 /** The password of a user on the server. */
 export type StoredAtServer = {
@@ -60,7 +59,7 @@ export interface ServerPasswords {
   }): Promise<HbaAnswer> | undefined;
   /**
    * Returns a function that asks whether the server still stores the password of this secret. Undefined when the
-   * secret is not from `auth_query`. The function never rejects, and resolves to true while there is no answer.
+   * secret is not from `auth_query`. The function never rejects.
    */
   checkOf(
     client: { readonly user: string; readonly database: string },
@@ -137,24 +136,18 @@ export class AuthQuery implements ServerPasswords {
     if (secret?.kind !== "scram" && secret?.kind !== "md5") return undefined;
     const question = authQuestionOf(this.#world.config(), database);
     if (question === undefined || this.#world.credentialOf(user) !== undefined) return undefined;
-    let isStored = true; // the connection may be the only way to a server that is full
+    // One answer is enough, as `KeptAccess` notices later changes.
+    let isStored: boolean | undefined;
     let retryAt = Number.NEGATIVE_INFINITY;
-    let checked: Promise<void> | undefined;
-    const check = async () => {
-      // One answer is enough, as `KeptAccess` notices later changes.
-      retryAt = Number.POSITIVE_INFINITY;
+    return async () => {
       try {
-        isStored = isSecretOf(answerOf(await this.#ask(question, user), user), secret);
+        if (this.#world.steadyClock() >= retryAt)
+          isStored ??= isSecretOf(answerOf(await this.#ask(question, user), user), secret);
       } catch (error) {
         retryAt = this.#world.steadyClock() + CHECK_RETRY_MS;
         this.#tell(error, question, `the password of "${user}"`);
       }
-    };
-    return async () => {
-      if (this.#world.steadyClock() >= retryAt)
-        checked = inTimeOr(check(), CHECK_WITHIN_MS, undefined);
-      await checked;
-      return isStored;
+      return isStored ?? true; // the connection may be the only way to a server that is full
     };
   }
 
@@ -220,8 +213,6 @@ function outageOf(error: unknown, node: NodeId | undefined): PasswordUnchecked |
   return new PasswordUnchecked(error instanceof BackendUnavailable ? node : undefined);
 }
 
-/** A log-in waits so long for the check of a kept connection. A later answer counts for the next log-ins. */
-const CHECK_WITHIN_MS = 1000;
 /** A failed check of a kept connection is repeated after this time, so that a full server is not asked at each log-in. */
 const CHECK_RETRY_MS = 10_000;
 const REMEMBERED_MAX = 10_000;

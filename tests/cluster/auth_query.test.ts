@@ -383,36 +383,23 @@ describe.each([
   });
 });
 
-describe("an auth_query that hangs", () => {
-  const auth_query = `SELECT rolname, rolpassword FROM pg_authid, pg_advisory_xact_lock_shared(1) WHERE rolname = $1`;
-  const waiting = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted";
-
-  test.each(["session", "transaction"])(
-    "pool_mode = %s: a kept connection serves meanwhile, and the late answer counts",
-    async (pool_mode) => {
-      await using own = new Scope();
-      const user = `kept_${pool_mode}`;
-      await primary.createRole(user, "old");
-      const config = { pool_mode, auth_query, num_init_children: 1 };
-      const pgpool = await start(own, { backends: [primary], config });
-      const holder = await RawClient.login(primary, { user: "postgres", database: "postgres" });
-      await holder.during(async () => {
-        const first = await slowClient(pgpool, async () => {
-          await holder.rows(`ALTER ROLE ${user} PASSWORD 'new'`);
-          await holder.rows("SELECT pg_advisory_lock(1)");
-        });
-        await first.login({ user, database: "test", password: "old" });
-        await first.terminate();
-        for (let round = 0; round < 3; round++)
-          expect(await attempt(pgpool, user, "old")).toBe("in");
-        expect(pgpool.log()).not.toContain("no answer within");
-        expect(await primary.value(waiting)).toBe("1");
-      });
-      await eventually(
-        () => attempt(pgpool, user, "new"),
-        (result) => result === "in",
-      );
-      expect(await attempt(pgpool, user, "old")).toBe(wrong);
-    },
-  );
-});
+test.each(["session", "transaction"])(
+  "pool_mode = %s: a slow auth_query does not let the old password in by a kept connection",
+  async (pool_mode) => {
+    await using own = new Scope();
+    const user = `kept_${pool_mode}`;
+    await primary.createRole(user, "old");
+    const auth_query = "SELECT rolname, rolpassword FROM pg_authid, pg_sleep(2) WHERE rolname = $1";
+    const config = { pool_mode, auth_query, num_init_children: 1 };
+    const pgpool = await start(own, { backends: [primary], config });
+    const first = await slowClient(pgpool, () => primary.sql(`ALTER ROLE ${user} PASSWORD 'new'`));
+    expect((await first.login({ user, database: "test", password: "old" })).error).toBeUndefined();
+    await first.terminate();
+    await eventually(
+      () => pgpool.show("pool_processes"),
+      (rows) => rows.every(({ username }) => username !== user),
+    );
+    expect(await attempt(pgpool, user, "old")).toBe(wrong);
+    expect(await attempt(pgpool, user, "new")).toBe("in");
+  },
+);
