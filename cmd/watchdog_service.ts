@@ -472,6 +472,9 @@ export class Watchdog implements OtherPgpools {
   }
 
   #showBackends(state: ClusterState): void {
+    // The others ask every second during the search, and must not use a node before its attachment has ended.
+    const isSearching = this.#detached !== undefined && state.lostPrimary !== undefined;
+    if (isSearching && state.ongoing === "failback") return;
     this.#detached = detachmentOf(state, this.#leaders.detached ?? this.#detached);
     this.#service.showBackends(viewOf(state, this.#isSearched, this.#detached));
   }

@@ -171,3 +171,44 @@ for (const store of ["watchdog", "etcd"] as const) {
     180_000,
   );
 }
+
+tests.watchdog(
+  "statements at the others go on waiting while the leader attaches the former primary",
+  async () => {
+    await using scope = new Scope();
+    const primary = await Postgres.create(scope);
+    await primary.sql("CREATE TABLE t (n int)");
+    const mark = `${scope.dir}/held`;
+    writeFileSync(mark, "");
+    const failback = script(scope, "failback", `while test -e ${mark}; do sleep 0.05; done`);
+    const cluster = await WatchdogCluster.create(scope, {
+      // Without a primary, statements go to the node of the lowest id.
+      backends: [await primary.createStandby(), primary],
+      config: { pool_mode: "transaction", sr_check_period: 0, failback_command: failback.path },
+    });
+    const endCommand = () => rmSync(mark, { force: true });
+    scope.defer(endCommand);
+    await cluster.telling(async () => {
+      await cluster.start();
+      const leader = await cluster.untilAgreed();
+      const others = cluster.nodes.filter((node) => node !== leader);
+      const [{ pgpool }, joining] = others as [WatchdogNode, WatchdogNode];
+      await eventually(async () => (await primaryOf(pgpool)) === 1);
+      const client = await RawClient.login(pgpool.tcp, { user: superuser, database: "test" });
+      scope.defer(() => client.destroy());
+      await pcp(leader.pgpool, "detach_node", "1");
+      await leader.pgpool.logged(/=== Failover done/, 60_000);
+      const write = client.query(insert);
+      const attached = pcp(leader.pgpool, "attach_node", "1");
+      await eventually(() => failback.calls() !== "");
+      // A pgpool that joins gets the status for which the others ask every second.
+      await joining.pgpool.stop();
+      await joining.pgpool.start();
+      expect((await joining.pgpool.show("pool_nodes"))[1]).toMatchObject({ status: "down" });
+      endCommand();
+      await attached;
+      expect(await write).toMatchObject({ errors: [], tags: ["INSERT 0 1"] });
+    });
+  },
+  180_000,
+);
