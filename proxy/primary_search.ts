@@ -121,7 +121,9 @@ function isPrimaryExpected(cluster: ClusterWatch): boolean {
   if (ongoing !== undefined) return true;
   if (cluster.othersPromote === true && lostPrimary !== undefined) return true;
   const quarantined = nodes.find(({ id }) => id === quarantinedPrimary);
-  return quarantined !== undefined && cluster.clock() - quarantined.lastStatusChange < VOTES_MS;
+  if (quarantined === undefined) return false;
+  // The machine's clock may have been set back.
+  return Math.abs(cluster.clock() - quarantined.lastStatusChange) < VOTES_MS;
 }
 
 /** Runs the part of a log-in that needs a primary. When a failover or drain begins meanwhile, its end is awaited too. */

@@ -182,3 +182,11 @@ test("a log-in waits in the first five seconds of the primary's quarantine, as t
   await awaitPrimary(alone, new AbortController().signal);
   expect(alone.now).toBe(5000);
 });
+
+test("a log-in does not wait for an old quarantine when the machine's clock was set back", async () => {
+  const lost = { primary: undefined, lostPrimary: nodeId(0), quarantinedPrimary: nodeId(0) };
+  const node = { status: "quarantine", lastStatusChange: 3_600_000 } as const;
+  const watch = new Watch({ 0: clusterOf([node, {}], lost) });
+  await awaitPrimary(watch, new AbortController().signal);
+  expect(watch.now).toBe(0);
+});
