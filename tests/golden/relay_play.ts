@@ -196,6 +196,7 @@ export function play(options: PlayOptions, steps: readonly Step[], way: Way) {
     said["client"] = said["client"]?.slice(0, -ready.length) ?? "";
     stage.say(request.subarray(first));
   };
+  let countedUntilLoss: number | undefined;
   let wasInTransaction = false;
   const settle = () => stage.settle();
   const act = (action: () => void) => {
@@ -204,6 +205,7 @@ export function play(options: PlayOptions, steps: readonly Step[], way: Way) {
       session.relayed = undefined;
     }
     if (stage.ended === undefined) action();
+    if (options.shares && stage.nodes[0]?.gone) countedUntilLoss ??= stage.statements.length;
     wasInTransaction = session.relayed?.inTransaction === true;
     stage.runTasks(); // the relay answers a late BEGIN at once, and the session as its next task
     if (options.slowClientReads && stage.client.full) {
@@ -224,6 +226,8 @@ export function play(options: PlayOptions, steps: readonly Step[], way: Way) {
     act(() => (isSplit ? saySplit(request) : stage.say(request)));
     if (session.relayed?.bypassesSession === true) relayed++;
     if (wasInTransaction) stepsInTransactions.push(at);
+    // The relay sets no timer for a late BEGIN whose statement has come with it.
+    if (stage.ended === undefined && session.busy) stage.passTime();
     for (const event of [before].flat()) act(() => events[event](stage));
     act(settle);
     act(() => events[after](stage));
@@ -235,7 +239,10 @@ export function play(options: PlayOptions, steps: readonly Step[], way: Way) {
   const { noted, dropped, ended } = stage;
   const { status, writing, wroteData, failure, isolation, snapshotNode } = stage.router.session;
   const routing = { status, writing, wroteData, failure, isolation, snapshotNode };
-  const counted = stage.statements.filter((line) => !/^node \d: (Parse|Bind) /.test(line));
+  // A Bind for a lost primary fails before its Execute is counted when it must wait for a repeated Parse.
+  const counted = stage.statements
+    .slice(0, countedUntilLoss)
+    .filter((line) => !/^node \d: (Parse|Bind) /.test(line));
   return {
     told: { said, states, noted, dropped, ended, counted, routing },
     relayed,
