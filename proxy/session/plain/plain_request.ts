@@ -3,7 +3,9 @@ import type { StatementFacts } from "../../../core/sql/facts.ts";
 import type { RouteReason } from "../../routing/routes.ts";
 import type { Stage } from "../../routing/stage.ts";
 import type { NodeLink } from "../due_response.ts";
+import type { SessionContext } from "../ports.ts";
 import type { RouteGrounds } from "../routing/remembered_routes.ts";
+import type { ClientNames } from "../statements/client_names.ts";
 import type { Prepared } from "../statements/statements.ts";
 import type { KnownRequest, Unit } from "./known_requests.ts";
 
@@ -26,21 +28,16 @@ export type PlainRequest = {
 
 /** Sends the requests that are not relayed (`PlainRequests`). */
 export interface RequestSender {
+  readonly session: SessionContext;
+  readonly names: ClientNames;
   /** Whether a request with such a statement may be sent as a whole now, if routing chooses the same node. */
   mayRepeat(facts: StatementFacts, stage: Stage): boolean;
   /** Whether the client's name still stands for this statement. `isDescribed`: a Describe follows its Bind. */
   isNamed(statement: Prepared, isDescribed: boolean): boolean;
   /** The client's unnamed statement for this Parse message. `generation` is that of the catalogs when it was sent. */
   statementOf(known: KnownRequest, parse: Uint8Array, generation: number): Prepared;
-  replaceUnnamed(request: PlainRequest): void;
-  /** The answer to this request is due. */
+  /** The answer to this request is due from one node. */
   expect(request: PlainRequest): void;
-  /** The same for a request that concerns two nodes, or follows a late BEGIN. */
-  expectEachMessage(request: PlainRequest): void;
-  /** The same for a BEGIN and the request behind it, whose Sync is the only one. */
-  expectBehind(begin: PlainRequest, request: PlainRequest): void;
   /** The request in these bytes, if its statement was the last to run and is plain. `stage` is the one in front of it. */
   lastRun(bytes: Uint8Array, stage: Stage): PlainRequest | undefined;
-  /** This request was sent, and has had its usual answer. */
-  ran(request: PlainRequest): void;
 }

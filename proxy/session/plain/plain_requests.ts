@@ -17,12 +17,19 @@ import type { ClientNames } from "../statements/client_names.ts";
 import { keptVerdict } from "../statements/column_check.ts";
 import { isBoundAsText } from "../statements/parameters.ts";
 import { renamed } from "../statements/shared_statements.ts";
-import { Portal, Prepared } from "../statements/statements.ts";
+import { Prepared } from "../statements/statements.ts";
 import { endsTransaction } from "../transaction_ends.ts";
-import { KNOWN_SIZE_MAX, type KnownRequest, type Unit } from "./known_requests.ts";
+import { KNOWN_SIZE_MAX, type KnownRequest } from "./known_requests.ts";
 import type { PlainRequest, RequestSender } from "./plain_request.ts";
 import { RecentParses } from "./recent_parses.ts";
 import { RepeatedRequests } from "./repeated_requests.ts";
+import {
+  expectMessages,
+  noteAnswered,
+  noteRunning,
+  noteUse,
+  replaceUnnamed,
+} from "./request_notes.ts";
 import { executionAt, type StatementRequest, statementRequestAt } from "./statement_request.ts";
 
 /**
@@ -32,8 +39,8 @@ import { executionAt, type StatementRequest, statementRequestAt } from "./statem
 export type Outcome = "sent" | "waits" | "asks" | "usual";
 
 export class PlainRequests implements RequestSender {
-  readonly #session: SessionContext;
-  readonly #names: ClientNames;
+  readonly session: SessionContext;
+  readonly names: ClientNames;
   readonly #questions: Questions;
   readonly #recent = new RecentParses();
   /** The last request, unless it was a Query of which the session need not hear. */
@@ -45,32 +52,32 @@ export class PlainRequests implements RequestSender {
   readonly repeated: RepeatedRequests;
 
   constructor(session: SessionContext, names: ClientNames, questions: Questions) {
-    this.#session = session;
-    this.#names = names;
+    this.session = session;
+    this.names = names;
     this.#questions = questions;
     this.repeated = new RepeatedRequests(session, this);
   }
 
   /** No observer must see each message, and the query cache need not. */
   get #isPossible(): boolean {
-    const { observer, cache } = this.#session;
+    const { observer, cache } = this.session;
     return observer === undefined && cache?.keepsResults !== true && this.#isAtRest;
   }
 
   /** Whether no answer is expected, and the session has begun nothing on which a read could depend. */
   get isQuiet(): boolean {
-    return !this.#session.transaction.isOpen && this.#isAtRest;
+    return !this.session.transaction.isOpen && this.#isAtRest;
   }
 
   /** The same, except that a transaction may be open in which nothing has failed. */
   get #isAtRest(): boolean {
-    const { replies, router, segment, copyIn, transaction } = this.#session;
+    const { replies, router, segment, copyIn, transaction } = this.session;
     const inTransaction = transaction.isOpen;
     if (!replies.empty || segment.discarding || (inTransaction && !router.isInPlainTransaction))
       return false;
-    if (router.questions.areOpen || !router.standardStrings || this.#names.statements.hasBySql)
+    if (router.questions.areOpen || !router.standardStrings || this.names.statements.hasBySql)
       return false;
-    if (copyIn.links.length > 0 || this.#names.own !== undefined) return false;
+    if (copyIn.links.length > 0 || this.names.own !== undefined) return false;
     for (const link of replies.links) {
       if (link === undefined) continue;
       if (link.inSegment || (link.status !== IDLE && !inTransaction)) return false;
@@ -80,13 +87,13 @@ export class PlainRequests implements RequestSender {
   }
 
   isPlainRead({ isPlainRead, calledFunctions }: StatementFacts): boolean {
-    return isPlainRead && (calledFunctions.length === 0 || !this.#session.router.mindsCalls);
+    return isPlainRead && (calledFunctions.length === 0 || !this.session.router.mindsCalls);
   }
 
   /** Whether the statement can be sent as a whole in this stage. */
   #isPlain(facts: StatementFacts, stage: Stage): boolean {
     if (changesNothing(facts, stage)) return this.isPlainRead(facts);
-    const { cache, ports, router } = this.#session;
+    const { cache, ports, router } = this.session;
     if (cache !== undefined || router.mindsWrites) return false;
     if (!facts.isPlain) {
       if (!isPlainByText(facts) || (stage === OUTSIDE && setsLocally(facts))) return false;
@@ -97,7 +104,7 @@ export class PlainRequests implements RequestSender {
   }
 
   get #stage(): Stage {
-    const { primaryLink, replies, router, transaction } = this.#session;
+    const { primaryLink, replies, router, transaction } = this.session;
     if (!transaction.isOpen) return OUTSIDE;
     const reader = replies.links[router.loadBalanceNode ?? primaryLink.id];
     const onReader = reader === primaryLink ? "none" : this.#presenceOn(reader);
@@ -106,12 +113,12 @@ export class PlainRequests implements RequestSender {
 
   #presenceOn(link: NodeLink | undefined): Presence {
     if (link === undefined || link.status === IDLE) return "none";
-    return this.#session.nodes.unbegun?.has(link) === true ? "unbegun" : "begun";
+    return this.session.nodes.unbegun?.has(link) === true ? "unbegun" : "begun";
   }
 
   /** Finds the request at [at, end) among those of all clients, if it fills `bytes`. Then its text need not be analysed. */
   knownAt(bytes: Uint8Array, at: number, end: number): KnownRequest | undefined {
-    const { cache, router } = this.#session;
+    const { cache, router } = this.session;
     if (at > 0 || end < bytes.length || cache?.keepsResults === true) return undefined;
     const known = router.standardStrings ? router.commonRequests.find(bytes) : undefined;
     return known?.isMeantIn(router.encoding) ? known : undefined;
@@ -151,11 +158,11 @@ export class PlainRequests implements RequestSender {
     const { link } = plain;
     this.end = request.end;
     if (request.parse === undefined && !statement.on.includes(link)) {
-      const { nodes } = this.#session;
+      const { nodes } = this.session;
       // Only the connection that the client gets shows whether it has the statement.
       if (statement.shared !== undefined && !nodes.mayFollow(nodes.only(link), link))
         return this.#wait(plain, bytes, at, request.end);
-      if (keptVerdict(this.#session, statement, link) !== "same") {
+      if (keptVerdict(this.session, statement, link) !== "same") {
         this.#toBring = statement;
         return "usual";
       }
@@ -165,7 +172,7 @@ export class PlainRequests implements RequestSender {
 
   /** The bytes may be a BEGIN without a Sync, and one request. */
   #noteOpening(bytes: Uint8Array): void {
-    const request = this.#session.transaction.isOpen ? undefined : executionAt(bytes, 0);
+    const request = this.session.transaction.isOpen ? undefined : executionAt(bytes, 0);
     if (request === undefined || !isLastRequest(bytes, request.end)) return;
     const statement = this.#statementOf(request, bytes);
     if (statement === undefined) return;
@@ -180,11 +187,11 @@ export class PlainRequests implements RequestSender {
   lastRun(bytes: Uint8Array, stage: Stage): PlainRequest | undefined {
     const request = statementRequestAt(bytes, 0);
     const statement = request && this.#statementOf(request, bytes);
-    const portal = this.#names.portals.get("");
+    const portal = this.names.portals.get("");
     if (!request || !statement || portal?.statement !== statement) return undefined;
     const { sql, facts } = statement;
     if (facts.statement.kind === "transaction" || !this.#isPlain(facts, stage)) return undefined;
-    this.#session.router.plain.noteDecided();
+    this.session.router.plain.noteDecided();
     this.#why = portal.why;
     return this.#requestOf(sql, facts, portal.links, stage, { request, statement });
   }
@@ -196,9 +203,10 @@ export class PlainRequests implements RequestSender {
     stage: Stage,
     unit: PlainRequest["unit"],
   ): PlainRequest {
-    const { nodes, primaryLink, router } = this.#session;
+    const { nodes, primaryLink, router } = this.session;
     const link = nodes.mainOf(links);
-    router.plain.areHarmless(facts.runs); // the decision may have made new grounds
+    // The decision may have made new grounds, which must end with what is known of these functions.
+    router.plain.areHarmless(facts.runs);
     const next = changesNothing(facts, stage) ? OUTSIDE : undefined;
     const grounds =
       stage === OUTSIDE
@@ -209,7 +217,7 @@ export class PlainRequests implements RequestSender {
 
   /** Whether one server gets the request, and nothing else. */
   #isWhole({ links, link }: PlainRequest): boolean {
-    return links.length === 1 && this.#session.nodes.unbegun?.has(link) !== true;
+    return links.length === 1 && this.session.nodes.unbegun?.has(link) !== true;
   }
 
   /** The messages of this request are handled one by one. The next such request can be relayed all the same. */
@@ -219,12 +227,12 @@ export class PlainRequests implements RequestSender {
   }
 
   #send(request: PlainRequest, bytes: Uint8Array, at: number, end: number): Outcome {
-    const { cache, nodes, out, ports } = this.#session;
+    const { cache, nodes, out, ports } = this.session;
     const { sql, facts, link, why, unit } = request;
     if (end < bytes.length && endsTransaction(facts)) return "usual"; // more may follow it at once (`Pipeline`)
     if (cache?.mayGo(facts) === false) return "asks";
     if (!nodes.mayFollow(nodes.only(link), link)) return this.#wait(request, bytes, at, end);
-    this.replaceUnnamed(request);
+    replaceUnnamed(this, request);
     cache?.sent(facts, nodes.only(link));
     ports.notes.statement(sql);
     if (unit?.request.parse) ports.notes.sent(link, "Parse", sql, facts, why);
@@ -246,18 +254,8 @@ export class PlainRequests implements RequestSender {
     return isAlone && this.repeated.waits(request, bytes) ? "sent" : "waits";
   }
 
-  /** A Query makes PostgreSQL forget the unnamed statement, and a Parse replaces it. */
-  replaceUnnamed({ links, why, unit }: PlainRequest): void {
-    const { statements } = this.#names;
-    if (unit === undefined) statements.delete("");
-    else if (unit.request.parse !== undefined) {
-      unit.statement.parsedAnew(links, why);
-      statements.set("", unit.statement);
-    }
-  }
-
   expect(request: PlainRequest): void {
-    const { replies } = this.#session;
+    const { replies } = this.session;
     const { facts, links, link, stage, unit } = request;
     if (unit === undefined) replies.expect("Query", link, links, facts).form = "plain";
     else replies.expect("Sync", link, links, undefined).form = "unit";
@@ -270,54 +268,12 @@ export class PlainRequests implements RequestSender {
     this.#sent = request;
     const staysOpen = stage !== OUTSIDE && !endsTransaction(facts);
     replies.plainStatus = begins(facts) || staysOpen ? IN_TRANSACTION : IDLE;
-    this.#noteRunning(request);
-  }
-
-  expectEachMessage(request: PlainRequest): void {
-    const { replies } = this.#session;
-    const { facts, links, link, unit } = request;
-    if (unit === undefined) replies.expect("Query", link, links, facts);
-    else {
-      this.#expectUnit(request, unit);
-      replies.expect("Sync", link, links, undefined);
-    }
-    noteUse(request);
-    this.#noteRunning(request);
-  }
-
-  expectBehind(begin: PlainRequest, request: PlainRequest): void {
-    const { replies, router } = this.#session;
-    if (begin.unit === undefined) replies.expect("Query", begin.link, begin.links, begin.facts);
-    else this.#expectUnit(begin, begin.unit);
-    noteUse(begin);
-    noteUse(request);
-    this.#noteRelayed(begin);
-    if (begin.links.length > 1) router.assumeBegun(begin.facts);
-    this.#expectUnit(request, request.unit as Unit);
-    const { link, links } = begin.unit === undefined ? request : begin;
-    replies.expect("Sync", link, links, undefined);
-    this.#noteRunning(request);
-  }
-
-  #noteRunning(request: PlainRequest): void {
-    const { nodes, nodeTransactions, replies } = this.#session;
-    const { facts, links, unit } = request;
-    this.#noteSent(request);
-    replies.isSteady = false; // the session must hear of the answer
-    if (!endsTransaction(facts)) return;
-    nodeTransactions.showReads(facts, links, unit ? "extended" : "simple");
-    nodes.holdNext();
-  }
-
-  #noteSent({ facts, link, unit }: PlainRequest): void {
-    this.#session.router.notePlainSent(facts, link.id);
-    link.touched = true;
-    if (unit === undefined) this.#names.portals.delete("");
+    noteRunning(this, request);
   }
 
   /** The request that was sent last has had its usual answer. */
   answered(): void {
-    const { router, cache } = this.#session;
+    const { router, cache } = this.session;
     const request = this.#sent;
     if (request === undefined || changesNothing(request.facts, request.stage)) {
       router.noteReady("I");
@@ -325,45 +281,21 @@ export class PlainRequests implements RequestSender {
       return;
     }
     if (request.unit === undefined) this.#sent = undefined; // its text may be long
-    this.#noteAnswered(request);
+    noteAnswered(this, request);
   }
 
   /** All answers have come. Those to a plain request complete its route, unless more of the request waits. */
   drained(): void {
-    const { replies, stream } = this.#session;
+    const { replies, stream } = this.session;
     if (!this.repeated.awaitsAnswer || !stream.isAtRest || !this.#isAtRest) return;
     const isAlone = this.repeated.answered(this.#stage);
     if (isAlone && replies.links.every((link) => link?.hasReadAll !== false))
       replies.isSteady = true;
   }
 
-  #noteAnswered({ facts, links, why, unit }: PlainRequest): void {
-    const session = this.#session;
-    if (unit !== undefined && session.transaction.isOpen) {
-      const portal = new Portal("", unit.statement, links, why, 0);
-      portal.state = "confirmed";
-      this.#names.portals.set("", portal);
-    }
-    session.succeededPlainly(facts, links);
-  }
-
-  ran(request: PlainRequest): void {
-    noteUse(request);
-    this.#noteRelayed(request);
-    this.#noteAnswered(request);
-  }
-
-  /** Like `#noteSent`. The default isolation level was not too old when the transaction began. */
-  #noteRelayed(request: PlainRequest): void {
-    const { session } = this.#session.router;
-    const { defaultIsolation } = session;
-    this.#noteSent(request);
-    session.defaultIsolation = defaultIsolation;
-  }
-
   /** In a transaction the state of the session was checked at the BEGIN. */
   mayRepeat(facts: StatementFacts, stage: Stage): boolean {
-    if (stage === OUTSIDE && (this.#session.transaction.isOpen || !this.#isPossible)) return false;
+    if (stage === OUTSIDE && (this.session.transaction.isOpen || !this.#isPossible)) return false;
     return this.#isPlain(facts, stage);
   }
 
@@ -423,7 +355,7 @@ export class PlainRequests implements RequestSender {
     end: number,
     known: KnownRequest | undefined,
   ): Prepared | undefined {
-    const { cache, ports, router } = this.#session;
+    const { cache, ports, router } = this.session;
     const sqlEnd = endOfText(bytes, at + 6, end);
     if (sqlEnd < 0 || end - at > KNOWN_SIZE_MAX || cache !== undefined) return undefined;
     // `ClientParses` may have to ask for the types of the parameters.
@@ -442,7 +374,7 @@ export class PlainRequests implements RequestSender {
   }
 
   #addRecent(sql: string, facts: StatementFacts, message: Uint8Array, generation: number) {
-    const serial = this.#names.nextSerial();
+    const serial = this.names.nextSerial();
     const statement = new Prepared({
       name: "",
       sql,
@@ -459,7 +391,7 @@ export class PlainRequests implements RequestSender {
 
   /** The statement of this name, if a server has confirmed it and its Bind needs no question. */
   #named(name: string, isDescribed: boolean): Prepared | undefined {
-    const statement = this.#names.statements.parsed(name);
+    const statement = this.names.statements.parsed(name);
     if (statement === undefined) return undefined;
     const isKnown = statement.state === "confirmed" && statement.origin === "parse";
     // A client that describes a named statement must get the same columns as before.
@@ -473,7 +405,7 @@ export class PlainRequests implements RequestSender {
     sql: string,
     protocol: Protocol,
   ): readonly NodeLink[] | "asks" | "usual" {
-    const { router, nodes, nodeTransactions, primaryLink } = this.#session;
+    const { router, nodes, nodeTransactions, primaryLink } = this.session;
     // The arguments of a function may name prepared statements, which the node would need.
     if (facts.runs.length > 0 && mayUseNames(facts, sql)) return "usual";
     const route = router.plain.decide(facts, sql, protocol);
@@ -494,20 +426,7 @@ export class PlainRequests implements RequestSender {
 
   /** The answers to the messages of the unit are expected one by one from now on. */
   takenApart(): void {
-    if (this.#sent?.unit !== undefined) this.#expectUnit(this.#sent, this.#sent.unit);
-  }
-
-  /** Expects the answers in front of that to the Sync. */
-  #expectUnit({ links, link, why }: PlainRequest, { request, statement }: Unit): void {
-    const { replies } = this.#session;
-    if (request.parse !== undefined) {
-      statement.state = "sent";
-      replies.expect("Parse", link, links, statement);
-    }
-    const portal = this.#names.bind(new Portal("", statement, links, why, 0));
-    replies.expect("Bind", link, links, portal);
-    if (request.describes) replies.expect("Describe", link, links, portal);
-    replies.expect("Execute", link, links, statement);
+    if (this.#sent?.unit !== undefined) expectMessages(this, this.#sent);
   }
 }
 
@@ -518,9 +437,3 @@ const isLastRequest = (bytes: Uint8Array, at: number): boolean =>
 /** Whether the session need not hear that the statement has run. */
 const changesNothing = ({ isPlainRead }: StatementFacts, stage: Stage): boolean =>
   isPlainRead && stage === OUTSIDE;
-
-/** The session has found its shared statement on the connection to this node. Of two nodes one may have no connection. */
-function noteUse({ unit, links, link }: PlainRequest): void {
-  const statement = links.length === 1 ? unit?.statement : undefined;
-  if (statement?.shared !== undefined && !statement.on.includes(link)) statement.addLink(link);
-}

@@ -18,6 +18,7 @@ import {
   TwoCounters,
 } from "./relayed_routes.ts";
 import type { RelayedTransaction } from "./relayed_transaction.ts";
+import { expectOpening, expectRelayed, noteRun, replaceUnnamed } from "./request_notes.ts";
 
 /** Whether the query cache or the log needs each request. */
 export const seesEachRequest = ({ cache, ports }: SessionContext): boolean =>
@@ -28,8 +29,8 @@ export class RelayedSession implements RelayHost {
   readonly #sender: RequestSender;
   readonly #routes: RelayedRoutes;
 
-  constructor(session: SessionContext, sender: RequestSender, routes: RelayedRoutes) {
-    this.#session = session;
+  constructor(sender: RequestSender, routes: RelayedRoutes) {
+    this.#session = sender.session;
     this.#sender = sender;
     this.#routes = routes;
   }
@@ -151,14 +152,14 @@ export class RelayedSession implements RelayHost {
 
   replaceUnnamed(known: KnownRequest, route: RelayedRoute, isOver: boolean): void {
     const request = this.#requestOf(known, route);
-    this.#sender.replaceUnnamed(request);
+    replaceUnnamed(this.#sender, request);
     // A shared connection may be back in its pool, which the session was not told. Then a Bind repeats the Parse.
     if (!isOver || !this.#session.nodes.areShared) return;
     for (const link of request.links) request.unit?.statement.moveAway(link);
   }
 
   ran(known: KnownRequest, route: RelayedRoute): void {
-    this.#sender.ran(this.#requestOf(known, route));
+    noteRun(this.#sender, this.#requestOf(known, route));
   }
 
   stall(bytes: Uint8Array): void {
@@ -171,7 +172,7 @@ export class RelayedSession implements RelayHost {
     const request = this.#requestOf(known, route);
     if (way === "behind_begin") nodes.unbegun?.joinedByRelay(link);
     if (way === "alone") this.#sender.expect(request);
-    else this.#sender.expectEachMessage(request);
+    else expectRelayed(this.#sender, request);
     replies.isMidRequest = false;
     unanswered.begin(true);
     if (request.link !== replies.primaryLink) unanswered.add(bytes, 0, bytes.length);
@@ -182,7 +183,7 @@ export class RelayedSession implements RelayHost {
   expectBehind(begin: RelayedRoute, route: RelayedRoute): void {
     const { replies, unanswered } = this.#session;
     const first = this.#requestOf(begin.known, begin);
-    this.#sender.expectBehind(first, this.#requestOf(route.known, route));
+    expectOpening(this.#sender, first, this.#requestOf(route.known, route));
     replies.isMidRequest = false;
     unanswered.begin(true);
   }

@@ -169,7 +169,7 @@ export class RepeatedRequests {
     if (this.#relay !== undefined) return this.#relay;
     const routes = new RelayedRoutes(router.commonRequests, nodes);
     this.#relay = new RequestRelay({
-      host: new RelayedSession(this.#session, this.#sender, routes),
+      host: new RelayedSession(this.#sender, routes),
       routes,
       client: ports.client,
       hiddenCode: ports.leases?.hiddenCode,

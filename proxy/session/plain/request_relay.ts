@@ -254,7 +254,8 @@ export class RequestRelay {
 
   #send(route: RelayedRoute, request: Uint8Array): void {
     const opened = this.#opened;
-    const isBeginQuick = opened?.answers.isLate !== false || this.#sendBegin(opened, route);
+    const isBeginQuick =
+      opened === undefined || opened.answers.isLate || this.#sendBegin(opened, route);
     this.#noteSent(route, request);
     const bytes = route.known.renaming?.of(request) ?? request;
     const isQuick =
