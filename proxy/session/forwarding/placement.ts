@@ -184,12 +184,18 @@ export class Placement {
    * at the end of its segment. The transaction can only be ended on the primary.
    */
   #inTransaction(facts: StatementFacts, links: readonly NodeLink[]): readonly NodeLink[] {
-    if (!this.#session.transaction.isOpen) return links;
-    const outside = links.some(({ status }) => status === IDLE);
+    const { isOpen, mayLackBegin } = this.#session.transaction;
+    const outside = isOpen ? links.some(({ status }) => status === IDLE) : this.#missesBegin(links);
     if (!outside || (links.length > 1 && !endsTransaction(facts))) return links;
-    const { mayLackBegin } = this.#session.transaction;
-    this.why = mayLackBegin ? "not_begun" : "multi_statement_transaction";
+    this.why = mayLackBegin || !isOpen ? "not_begun" : "multi_statement_transaction";
     return this.#session.nodes.write;
+  }
+
+  /** Whether this is a standby that was chosen behind a BEGIN. No status shows that BEGIN before its Sync. */
+  #missesBegin(links: readonly NodeLink[]): boolean {
+    const { primaryLink, transaction } = this.#session;
+    if (transaction.status === "I" || links.length > 1) return false;
+    return links[0] !== primaryLink && links[0]?.isAtRest === true;
   }
 
   /**
