@@ -57,3 +57,18 @@ test.each([false, true])(
     }
   },
 );
+
+test("a read that is lost before the primary has answered the BEGIN is told to fail the transaction", () => {
+  for (const earlier of [1, 6]) {
+    const { told, send, say, loseStandby } = client(false);
+    const opening = ["Q BEGIN", ...run(read), "S"];
+    for (let i = 0; i < earlier; i++) {
+      say(...opening);
+      say("Q COMMIT");
+    }
+    told.length = 0;
+    send(...opening);
+    loseStandby();
+    expect(told).toEqual(["T", "57P01", "E"]);
+  }
+});

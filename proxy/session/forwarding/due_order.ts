@@ -279,7 +279,8 @@ export class DueOrder {
       }
       if (isSeen) {
         due.instead = lost === "open" ? nothing : error;
-        lost = endsRequest(due) ? "failed" : "open";
+        due.hasLost = endsRequest(due);
+        lost = due.hasLost ? "failed" : "open";
         last = due;
       }
       due.shows = "nothing";
