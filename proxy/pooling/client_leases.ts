@@ -212,6 +212,17 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     if (lease !== undefined && lease.server === undefined) lease.readsLastNumbers = true;
   }
 
+  forgetLastNumbers(): void {
+    for (const lease of this.#leases) lease?.forgetLending();
+  }
+
+  get isAsAtLogin(): boolean {
+    if (this.settings.key !== this.#login.settings.key || this.learning !== undefined) return false;
+    return this.#leases.every(
+      (lease) => lease?.server === undefined && lease?.waitsFor === undefined,
+    );
+  }
+
   isFree(node: NodeId): boolean {
     return this.#leases[node]?.isFree === true;
   }

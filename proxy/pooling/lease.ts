@@ -82,6 +82,11 @@ export class Lease implements Conn, Lessee, ConnHandler {
     return this.readsLastNumbers || this.#tenant.needsOwnPlans ? this.#lending : undefined;
   }
 
+  /** The next connection counts as one that another client has used. */
+  forgetLending(): void {
+    this.#lending = -1;
+  }
+
   /** The youngest connection that the client may be given at once. */
   get youngest(): object {
     return this.#pool.newest ?? this;

@@ -83,6 +83,10 @@ export interface SharedConnections {
   readonly isWaiting?: boolean;
   /** Must be called before `hold` for a statement that calls currval() or lastval(). */
   willReadLastNumber(): void;
+  /** Whether the client has no connection, and the settings of its log-in. */
+  readonly isAsAtLogin?: boolean;
+  /** From now on currval() and lastval() must not find the numbers that the client has drawn. */
+  forgetLastNumbers?(): void;
   /** Whether the session has no connection to this node, and waits for none. */
   isFree(node: NodeId): boolean;
   /** Whether a transaction can begin before the session has a connection to this node. */

@@ -6,6 +6,7 @@ import { mayHoldOwn, type TextPart } from "../../../core/admin/in_text.ts";
 import type { ProxyReason } from "../../../core/routing/reasons.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { withEqualSet } from "../../../core/sql/setting_statements.ts";
+import { discardsAll } from "../../../core/sql/statement.ts";
 import type { KeptAnswers } from "../cache/kept_answers.ts";
 import { FAILED, type NodeLink } from "../due_response.ts";
 import { begins, forgets, isPlainByText, takesSnapshot } from "../effects.ts";
@@ -16,6 +17,7 @@ import { columnsChanged } from "../statements/columns.ts";
 import { type CutQuery, cutForStandby } from "./cut_query.ts";
 import type { Extended } from "./extended.ts";
 import { noteWhole, pipelineBehind } from "./pipeline_starts.ts";
+import { isReset, RepeatedReset } from "./repeated_reset.ts";
 import { restoreBehind } from "./restoring.ts";
 import { beginLate, needOf } from "./unbegun_nodes.ts";
 
@@ -25,6 +27,8 @@ export class SimpleQueries {
   readonly #kept: KeptAnswers | undefined;
   /** The waiting Query runs in parts. */
   #cut: CutQuery | undefined;
+  /** Is created with the first reset. */
+  #repeatedReset: RepeatedReset | undefined;
 
   constructor(session: SessionContext, extended: Extended, kept: KeptAnswers | undefined) {
     this.#session = session;
@@ -45,6 +49,8 @@ export class SimpleQueries {
         if (outcome === "waits") return session.waitDrained();
         if (outcome !== "usual") return outcome === "sent";
       }
+      if (session.nodes.areShared && isReset(facts, sql) && this.#hasNothingToReset(facts))
+        return this.#reset(sql, facts, bytes, at, end);
       const parts = mayHoldOwn(facts) ? this.#extended.own.partsOf(sql, facts) : undefined;
       if (parts !== undefined) {
         if (!session.replies.empty) return session.waitDrained();
@@ -54,6 +60,31 @@ export class SimpleQueries {
       if (cut !== undefined) return this.#runPart(cut, bytes);
     }
     return this.#run(sql, facts, said ?? sql, at, end, bytes);
+  }
+
+  #hasNothingToReset({ statement }: StatementFacts): boolean {
+    const { cache, ports } = this.#session;
+    const { names, plain } = this.#extended;
+    if (discardsAll(statement) && names.statements.hasNamed) return false;
+    return cache === undefined && plain.isQuiet && ports.leases?.isAsAtLogin === true;
+  }
+
+  /** A server runs the first such reset, which may change the role of a user who has `ALTER ROLE … SET role`. */
+  #reset(sql: string, facts: StatementFacts, bytes: Uint8Array, at: number, end: number): boolean {
+    const { ports, replies } = this.#session;
+    this.#repeatedReset ??= new RepeatedReset(this.#session);
+    const answer = this.#repeatedReset.answerTo(sql);
+    if (answer === undefined) {
+      const isSent = this.#run(sql, facts, sql, at, end, bytes);
+      if (isSent && !replies.empty) this.#repeatedReset.listen(sql);
+      return isSent;
+    }
+    this.#extended.names.querySent(facts, false);
+    if (!facts.multiStatement || /sequences/i.test(sql)) ports.leases?.forgetLastNumbers?.();
+    ports.notes.statement(sql);
+    replies.toClient(answer);
+    if (end === bytes.length) this.#extended.plain.noteSteady();
+    return true;
   }
 
   /** Django's call for its time zone counts as a SET. */

@@ -286,11 +286,15 @@ export class PlainRequests implements RequestSender {
 
   /** All answers have come. Those to a plain request complete its route, unless more of the request waits. */
   drained(): void {
-    const { replies, stream } = this.session;
-    if (!this.repeated.awaitsAnswer || !stream.isAtRest || !this.#isAtRest) return;
-    const isAlone = this.repeated.answered(this.#stage);
-    if (isAlone && replies.links.every((link) => link?.hasReadAll !== false))
-      replies.isSteady = true;
+    if (!this.repeated.awaitsAnswer || !this.session.stream.isAtRest || !this.#isAtRest) return;
+    if (this.repeated.answered(this.#stage)) this.noteSteady();
+  }
+
+  /** The last request has left the session as a plain one does, so the next one may be relayed. */
+  noteSteady(): void {
+    const { replies } = this.session;
+    replies.isSteady = replies.links.every((link) => link?.hasReadAll !== false);
+    this.repeated.resume();
   }
 
   /** In a transaction the state of the session was checked at the BEGIN. */

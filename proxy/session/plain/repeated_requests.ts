@@ -56,7 +56,7 @@ export class RepeatedRequests {
         this.#ownRelay.routes.keep(known, { links, why, stage, next, grounds });
       else if (isReadingLast) this.#unanswered = { request, known, grounds, chunkCount };
     }
-    if (this.#relay !== undefined) session.relay(this.#relay);
+    this.resume();
   }
 
   /** The first `size` bytes are this BEGIN, and the others are one request. The session sends them itself. */
@@ -86,8 +86,12 @@ export class RepeatedRequests {
       const { links, why, stage } = request;
       this.#ownRelay.routes.keep(known, { links, why, stage, next, grounds });
     } else return false;
-    this.#session.relay(this.#ownRelay);
     return true;
+  }
+
+  /** The relay gets the client's next request. */
+  resume(): void {
+    if (this.#relay !== undefined) this.#session.relay(this.#relay);
   }
 
   /** Whether no other request has followed. An error or a change of the session ends the grounds. */
