@@ -63,15 +63,16 @@ export class SimpleQueries {
   }
 
   #hasNothingToReset({ statement }: StatementFacts): boolean {
-    const { cache, ports } = this.#session;
+    const { cache, ports, router } = this.#session;
     const { names, plain } = this.#extended;
-    if (discardsAll(statement) && names.statements.hasNamed) return false;
+    const hasNames = names.statements.hasNamed || router.session.tracedTables.size > 0;
+    if (discardsAll(statement) && hasNames) return false;
     return cache === undefined && plain.isQuiet && ports.leases?.isAsAtLogin === true;
   }
 
   /** A server runs the first such reset, which may change the role of a user who has `ALTER ROLE … SET role`. */
   #reset(sql: string, facts: StatementFacts, bytes: Uint8Array, at: number, end: number): boolean {
-    const { ports, replies } = this.#session;
+    const { ports, replies, router } = this.#session;
     this.#repeatedReset ??= new RepeatedReset(this.#session);
     const answer = this.#repeatedReset.answerTo(sql);
     if (answer === undefined) {
@@ -80,6 +81,7 @@ export class SimpleQueries {
       return isSent;
     }
     this.#extended.names.querySent(facts, false);
+    router.noteSettingsFollow();
     if (!facts.multiStatement || /sequences/i.test(sql)) ports.leases?.forgetLastNumbers?.();
     ports.notes.statement(sql);
     replies.toClient(answer);
