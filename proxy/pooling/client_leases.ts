@@ -489,7 +489,9 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
       if (mustExamine) {
         const remains = this.#ownRemains();
         const isPrimary = this.#host.activeSession?.primaryLink.id === lease.node;
+        const wasKept = this.#keeps(lease.node);
         await remains.examine(lease.node, server, isPrimary);
+        if (!wasKept && this.#keeps(lease.node)) session.router.noteObjectsFound();
         // The session may have asked about a statement that only this connection has.
         if (lease.hasUnsent) remains.mustExamine(lease.node);
         // The client may have reset start-up parameters in a way that its text does not show.

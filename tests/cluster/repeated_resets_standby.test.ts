@@ -23,13 +23,15 @@ beforeAll(async () => {
   standby = await primary.createSynchronousStandby();
   await primary.sql(
     `CREATE TABLE t (n int); CREATE TABLE w (n int);
-    CREATE FUNCTION advise() RETURNS int LANGUAGE plpgsql AS $$BEGIN RAISE DEBUG 'set a limit'; RETURN 1; END$$`,
+    CREATE FUNCTION advise() RETURNS int LANGUAGE plpgsql AS $$BEGIN RAISE DEBUG 'set a limit'; RETURN 1; END$$;
+    CREATE FUNCTION hide() RETURNS void LANGUAGE plpgsql AS 'BEGIN CREATE TEMP TABLE t (n int); END'`,
   );
   pgpool = await start(scope);
 }, 300_000);
 afterAll(() => scope.close());
 
 const reset = "DISCARD ALL";
+const write = "INSERT INTO w VALUES (1)";
 const runsOf = (text: string) => primary.log().split(`statement: ${text}`).length - 1;
 
 async function run(client: RawClient, ...texts: readonly string[]) {
@@ -72,5 +74,17 @@ test("check_temp_table = trace forgets a table that was dropped at the commit", 
     expect(await portOfRead(client)).toBe(primary.port);
     await run(client, reset);
     expect(await portOfRead(client)).toBe(standby.port);
+  });
+});
+
+test("a temporary table of a function hides a table that was read before the reset", async () => {
+  await RawClient.session(pgpool.tcp, login, async (client) => {
+    await untilAnswered(client, async () => {
+      await run(client, write);
+      await portOfRead(client);
+      await portOfRead(client);
+    });
+    await run(client, "SELECT hide()");
+    expect(await portOfRead(client)).toBe(primary.port);
   });
 });

@@ -423,6 +423,12 @@ export class SessionRouter extends ClientTexts {
     ran.clear();
   }
 
+  /** The client keeps a shared connection from now on. Code may have made a temporary table there that hides a known one. */
+  noteObjectsFound(): void {
+    this.plain.forget();
+    this.catalog.forgetTemporaries();
+  }
+
   noteError(where: FailurePlace, inTransaction: boolean): void {
     this.plain.forget();
     this.session.noteError(where, inTransaction);
