@@ -63,10 +63,11 @@ export class SimpleQueries {
   }
 
   #hasNothingToReset({ statement }: StatementFacts): boolean {
-    const { cache, ports, router } = this.#session;
+    const { cache, ports, replies, router } = this.#session;
     const { names, plain } = this.#extended;
     const hasNames = names.statements.hasNamed || router.session.tracedTables.size > 0;
     if (discardsAll(statement) && hasNames) return false;
+    if (replies.clientFull) return false; // only the answers of a server can be paused
     return cache === undefined && plain.isQuiet && ports.leases?.isAsAtLogin === true;
   }
 
