@@ -3,7 +3,7 @@
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { bind, execute, parse, query, sync } from "../golden/model_scripts.ts";
-import { Pgpool, Postgres, RawClient, Scope, type Target } from "./harness.ts";
+import { eventually, Pgpool, Postgres, RawClient, Scope, type Target } from "./harness.ts";
 
 let scope: Scope;
 let server: Postgres;
@@ -94,5 +94,25 @@ describe.each([
     expect(await answersOf(pgpool.tcp, requests, "ann")).toEqual(
       await answersOf(server, requests, "ann"),
     );
+  });
+});
+
+test("a SHOW behind a reset has the server's present value", async () => {
+  await using own = new Scope();
+  const changing = await Postgres.create(own);
+  const config = { pool_mode: "transaction" };
+  const pooler = await Pgpool.create(own, { backends: [changing], config });
+  await pooler.untilServing();
+  await RawClient.session(pooler.tcp, { user: "postgres", database: "test" }, async (client) => {
+    const level = async (sql: string) => (await client.query(sql)).rows[0]?.[0];
+    const show = "SHOW transaction_isolation";
+    for (let i = 0; i < 3; i++) {
+      await client.query("SELECT 1");
+      expect(await level(`RESET ALL; ${show}`)).toBe("read committed");
+    }
+    await changing.sql("ALTER SYSTEM SET default_transaction_isolation = 'repeatable read'");
+    await changing.reload();
+    await eventually(async () => (await level(show)) === "repeatable read");
+    expect(await level(`RESET ALL; ${show}`)).toBe("repeatable read");
   });
 });

@@ -15,7 +15,7 @@ const unlocking = /\bselect\s+(?:pg_catalog\.)?pg_advisory_unlock_all\(\)\s*(?:;
 export function isReset(facts: StatementFacts, sql: string): boolean {
   if (!facts.multiStatement) return discardsAll(facts.statement);
   if (!facts.resetsAll || facts.settingChanges.some(({ to }) => to !== "reset")) return false;
-  return !/\(|plans/i.test(sql.replace(unlocking, ""));
+  return !/\(|plans|show/i.test(sql.replace(unlocking, ""));
 }
 
 /** The usual answer to a reset is shorter. */
