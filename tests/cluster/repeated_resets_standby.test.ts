@@ -88,3 +88,21 @@ test("a temporary table of a function hides a table that was read before the res
     expect(await portOfRead(client)).toBe(primary.port);
   });
 });
+
+test("a program that writes and then reads comes to need no server for its resets", async () => {
+  await RawClient.session(pgpool.tcp, login, async (client) => {
+    await untilAnswered(client, async () => {
+      await run(client, write);
+      await portOfRead(client);
+    });
+  });
+});
+
+test("so does a client whose reset must wait for its connection", async () => {
+  const other = { ...login, parameters: { application_name: "other" } };
+  await RawClient.session(pgpool.tcp, other, async (neighbour) => {
+    await RawClient.session(pgpool.tcp, login, async (client) => {
+      await untilAnswered(client, () => run(neighbour, write));
+    });
+  });
+});

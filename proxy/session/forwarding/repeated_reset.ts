@@ -30,12 +30,12 @@ export class RepeatedReset {
     this.#session = session;
   }
 
-  /** The answer that a server has given to this text, when the client had nothing to reset. */
+  /** The answer that a server has given to this text, if it had no error, notice or changed parameter. */
   answerTo(sql: string): Uint8Array | undefined {
     return sql === this.#sql ? this.#answer : undefined;
   }
 
-  /** The text was sent for such a client, and the next bytes for the client are its answer. */
+  /** The text was sent, and the next bytes for the client are its answer. */
   listen(sql: string): void {
     const { replies } = this.#session;
     let heard = Buffer.alloc(0);

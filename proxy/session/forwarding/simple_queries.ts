@@ -49,7 +49,7 @@ export class SimpleQueries {
         if (outcome === "waits") return session.waitDrained();
         if (outcome !== "usual") return outcome === "sent";
       }
-      if (session.nodes.areShared && isReset(facts, sql) && this.#hasNothingToReset(facts))
+      if (session.nodes.areShared && isReset(facts, sql) && this.#isQuietForReset())
         return this.#reset(sql, facts, bytes, at, end);
       const parts = mayHoldOwn(facts) ? this.#extended.own.partsOf(sql, facts) : undefined;
       if (parts !== undefined) {
@@ -62,13 +62,18 @@ export class SimpleQueries {
     return this.#run(sql, facts, said ?? sql, at, end, bytes);
   }
 
+  /** Whether a reset would be the only request under way, outside of a transaction, and no cache must see it. */
+  #isQuietForReset(): boolean {
+    const { cache, router } = this.#session;
+    router.questions.deciding(); // the answers for the last statement count as open until then
+    return cache === undefined && this.#extended.plain.isQuiet;
+  }
+
   #hasNothingToReset({ statement }: StatementFacts): boolean {
-    const { cache, ports, replies, router } = this.#session;
-    const { names, plain } = this.#extended;
-    const hasNames = names.statements.hasNamed || router.session.tracedTables.size > 0;
-    if (discardsAll(statement) && hasNames) return false;
-    if (replies.clientFull) return false; // only the answers of a server can be paused
-    return cache === undefined && plain.isQuiet && ports.leases?.isAsAtLogin === true;
+    const { ports, router } = this.#session;
+    const { statements } = this.#extended.names;
+    const hasNames = statements.hasNamed || router.session.tracedTables.size > 0;
+    return !(discardsAll(statement) && hasNames) && ports.leases?.isAsAtLogin === true;
   }
 
   /** A server runs the first such reset, which may change the role of a user who has `ALTER ROLE … SET role`. */
@@ -76,9 +81,10 @@ export class SimpleQueries {
     const { ports, replies, router } = this.#session;
     this.#repeatedReset ??= new RepeatedReset(this.#session);
     const answer = this.#repeatedReset.answerTo(sql);
-    if (answer === undefined) {
+    // Only the answers of a server can be paused for a client that reads slowly.
+    if (answer === undefined || replies.clientFull || !this.#hasNothingToReset(facts)) {
       const isSent = this.#run(sql, facts, sql, at, end, bytes);
-      if (isSent && !replies.empty) this.#repeatedReset.listen(sql);
+      if (isSent && answer === undefined && !replies.empty) this.#repeatedReset.listen(sql);
       return isSent;
     }
     this.#extended.names.querySent(facts, false);
