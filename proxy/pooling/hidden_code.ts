@@ -93,7 +93,7 @@ const writes = ({ statement: { kind }, changedTables }: StatementFacts): boolean
 
 /**
  * The facts show only the tables of a text's first statement, and none of a cursor. The relay tells of only
- * one of several reads of tables, so this must treat them alike (`areNotedAlike`).
+ * one of several reads of tables, so this must treat them alike (`areAlike` in relayed_routes.ts).
  */
 function mayUseTables(facts: StatementFacts): boolean {
   const { statement, multiStatement, onlySettings, readTables } = facts;
