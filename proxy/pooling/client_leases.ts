@@ -217,6 +217,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   }
 
   get isAsAtLogin(): boolean {
+    if (this.needsOwnPlans) return false; // plans may have the values of earlier settings
     if (this.settings.key !== this.#login.settings.key || this.learning !== undefined) return false;
     return this.#leases.every(
       (lease) => lease?.server === undefined && lease?.waitsFor === undefined,

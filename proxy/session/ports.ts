@@ -83,7 +83,7 @@ export interface SharedConnections {
   readonly isWaiting?: boolean;
   /** Must be called before `hold` for a statement that calls currval() or lastval(). */
   willReadLastNumber(): void;
-  /** Whether the client has no connection, and the settings of its log-in. */
+  /** Whether the client has no connection, the settings of its log-in, and no plans that depend on settings. */
   readonly isAsAtLogin?: boolean;
   /** From now on currval() and lastval() must not find the numbers that the client has drawn. */
   forgetLastNumbers?(): void;
