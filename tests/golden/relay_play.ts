@@ -205,7 +205,8 @@ export function play(options: PlayOptions, steps: readonly Step[], way: Way) {
       session.relayed = undefined;
     }
     if (stage.ended === undefined) action();
-    if (options.shares && stage.nodes[0]?.gone) countedUntilLoss ??= stage.statements.length;
+    if (options.shares && options.nodes > 1 && stage.nodes[0]?.gone)
+      countedUntilLoss ??= stage.statements.length;
     wasInTransaction = session.relayed?.inTransaction === true;
     stage.runTasks(); // the relay answers a late BEGIN at once, and the session as its next task
     if (options.slowClientReads && stage.client.full) {
