@@ -135,7 +135,7 @@ export class ClientParses {
         serial: names.nextSerial(),
         segment: session.segment.number,
       });
-      if (placement.isGuess) statement.segment = 0;
+      if (bySql === undefined && placement.isGuess) statement.segment = 0; // the Bind routes it again
       session.cache?.parsed(statement);
       statement.generation = session.router.catalog.generation;
       if (!isWhole) statement.origin = "long_parse";
