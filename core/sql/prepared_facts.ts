@@ -42,21 +42,25 @@ export function executedBy({ tag, node }: TaggedNode): Executed | undefined {
 
 const noNames = { deallocates: none, deallocatesAfter: none, executesFirst: none };
 
-/** The names of prepared statements that several statements use, if one of them is DEALLOCATE. */
+const changesNames = ({ tag }: RawStatement): boolean =>
+  tag === "DeallocateStmt" || tag === "PrepareStmt";
+
+/** The names of prepared statements that several statements use, if one of them is DEALLOCATE or PREPARE. */
 export function namesOf(all: readonly RawStatement[]) {
-  if (all.length === 1 || !all.some(({ tag }) => tag === "DeallocateStmt")) return noNames;
+  if (all.length === 1 || !all.some(changesNames)) return noNames;
   const deallocates: string[] = [];
   const deallocatesAfter: number[] = [];
   const executesFirst: string[] = [];
+  const changed = new Set<string>();
   for (const [index, each] of all.entries()) {
     const isExecute = each.tag === "ExecuteStmt";
     const executed = isExecute ? textField(each.node, "name") : executedBy(each)?.name;
+    if (changesNames(each)) changed.add(textField(each.node, "name"));
     if (each.tag === "DeallocateStmt") {
       deallocates.push(textField(each.node, "name"));
       deallocatesAfter.push(Math.min(index + 1, all.length - 1));
-    } else if (executed !== undefined) {
-      const isUndone = deallocates.includes(executed) || deallocates.includes("");
-      if (!isUndone) executesFirst.push(executed);
+    } else if (executed !== undefined && !changed.has(executed) && !changed.has("")) {
+      executesFirst.push(executed);
     }
   }
   return { deallocates, deallocatesAfter, executesFirst };

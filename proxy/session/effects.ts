@@ -127,10 +127,6 @@ export const looksLate = ({ executes, multiStatement }: StatementFacts): boolean
 export const mayPrepare = (facts: StatementFacts): boolean =>
   facts.statement.kind === "prepare" || facts.prepares.length > 0 || mayHoldSeveral(facts);
 
-/** Whether a statement that may use this name can do more than remove it. */
-export const mayExecute = ({ deallocates, executesFirst }: StatementFacts, name: string): boolean =>
-  deallocates.length === 0 || executesFirst.includes(name);
-
 /** Whether the Parse or Execute of the statement takes a snapshot of the data. */
 export function takesSnapshot({ statement }: StatementFacts, step: "Parse" | "Execute"): boolean {
   switch (statement.kind) {

@@ -65,6 +65,16 @@ const cases: Record<string, readonly [before: Talk, after: Talk]> = {
     [[parse("s", reading)]],
     ["PREPARE s AS SELECT 1", "EXECUTE s", [closeStatement("s")], ...usedAgain],
   ],
+  "an invalid statement keeps its name from a PREPARE among several statements": [
+    [[parse("s", reading)]],
+    [
+      "SELECT 1; PREPARE s AS SELECT 2",
+      "PREPARE s AS SELECT 3; EXECUTE s",
+      "EXECUTE s; PREPARE s AS SELECT 4",
+      [closeStatement("s")],
+      ...usedAgain,
+    ],
+  ],
   "an invalid statement keeps its name from a Parse": [
     [[parse("s", reading)]],
     [[parse("s", "SELECT 1")], [bind("s"), execute()], [closeStatement("s")], ...usedAgain],

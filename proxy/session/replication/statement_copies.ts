@@ -123,7 +123,7 @@ export class StatementCopies {
       // A node describes a statement of SQL's PREPARE only if it has that statement.
       if (label === "Bind" || (bytes[0] === FRONTEND.Describe && statement.hasNoParse))
         this.#carry(statement.facts, statement.sql, replica, missing);
-      if (label === "Execute") this.#reserveNames(statement.facts, replica, missing);
+      if (label === "Execute") this.#reserveNames(statement.facts, statement.sql, replica, missing);
       if (change !== statement) this.#bring(statement, replica, missing);
       // one of the messages is its Parse
       else if (!statement.on.includes(replica)) statement.addLink(replica);
@@ -135,7 +135,7 @@ export class StatementCopies {
   carried(facts: StatementFacts, sql: string, replica: Replica): MissingStatements {
     const missing = this.#closingLeftovers(replica);
     this.#carry(facts, sql, replica, missing);
-    this.#reserveNames(facts, replica, missing);
+    this.#reserveNames(facts, sql, replica, missing);
     return missing;
   }
 
@@ -143,11 +143,17 @@ export class StatementCopies {
    * Prepares an empty statement for each name that the text needs without its statement, which pgpool may answer itself.
    * So the server refuses a PREPARE and accepts a DEALLOCATE.
    */
-  #reserveNames(facts: StatementFacts, replica: Replica, missing: MissingStatements): void {
+  #reserveNames(
+    facts: StatementFacts,
+    sql: string,
+    replica: Replica,
+    missing: MissingStatements,
+  ): void {
     for (const name of this.#session.names.statements.ownNamesIn(facts))
       this.#reserve(name, replica, missing);
-    if (!needsOnlyName(facts) || replica.status === FAILED) return;
-    for (const name of namesUsed(facts, "")) this.#reserveIfMissing(name, replica, missing);
+    if (replica.status === FAILED) return;
+    for (const name of namesUsed(facts, sql))
+      if (needsOnlyName(facts, name)) this.#reserveIfMissing(name, replica, missing);
   }
 
   /** The statement of this name is not prepared on a node that lacks it, as its text may no longer be valid. */
@@ -166,8 +172,9 @@ export class StatementCopies {
   #carry(facts: StatementFacts, sql: string, replica: Replica, missing: MissingStatements): void {
     const { names } = this.#session;
     // The main node runs a text first, so the transaction may have failed there and not yet here.
-    if (replica.status === FAILED || needsOnlyName(facts)) return;
+    if (replica.status === FAILED) return;
     for (const name of namesUsed(facts, sql)) {
+      if (needsOnlyName(facts, name)) continue;
       const statement = names.statements.parsedNamed(name);
       if (statement !== undefined) this.#bring(statement, replica, missing);
       const known = names.statements.bySql(name);

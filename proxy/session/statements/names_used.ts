@@ -24,11 +24,15 @@ export function namesUsed(facts: StatementFacts, sql: string): Iterable<string> 
 }
 
 /**
- * Whether the statement is a DEALLOCATE, or a PREPARE whose name is taken. The statement of that name is not prepared
- * again for it, which could fail for reasons of its own.
+ * Whether a text that may use this name can only remove its statement, or fail as the name is taken. That statement is not
+ * prepared again for it, which could fail for reasons of its own.
  */
-export const needsOnlyName = ({ statement: { kind }, multiStatement }: StatementFacts): boolean =>
-  (kind === "prepare" || kind === "deallocate") && !multiStatement;
+export function needsOnlyName(facts: StatementFacts, name: string): boolean {
+  const { statement, multiStatement, deallocates, prepares, executesFirst } = facts;
+  if (!multiStatement) return statement.kind === "prepare" || statement.kind === "deallocate";
+  if (executesFirst.includes(name)) return false;
+  return deallocates.length > 0 || prepares.some((each) => each.name === name);
+}
 
 /** A word, or an escape sequence in a string, which is not part of the next word. */
 const wordPattern = /\\.|[\w$\x80-\uffff]+/gs;

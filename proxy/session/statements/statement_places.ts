@@ -7,7 +7,7 @@ import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { leftPrepared } from "../../../core/sql/prepared_facts.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { DueResponse, NodeLink } from "../due_response.ts";
-import { mayExecute, mayUseNames } from "../effects.ts";
+import { mayUseNames } from "../effects.ts";
 import { AWAITED, type Questions } from "../forwarding/questions.ts";
 import { transactionFailed } from "../messages.ts";
 import { sendClose, sendFlushOrSync, sendSync } from "../own_messages.ts";
@@ -160,7 +160,7 @@ export class StatementPlaces {
     if (missing.length === 0) return true;
     // Only then is it known whether the transaction has failed: it may have ended before an error.
     if (!replies.empty) return false;
-    const isNeeded = (name: string) => mayExecute(facts, name) && !needsOnlyName(facts);
+    const isNeeded = (name: string) => !needsOnlyName(facts, name);
     const executed = transaction.failed ? [] : missing.filter(isNeeded);
     const undone = missing.filter((name) => !isNeeded(name));
     if (executed.length + undone.length === 0) return true;
