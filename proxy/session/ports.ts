@@ -216,6 +216,10 @@ export interface SessionContext {
     pauseForNodes(): void;
   };
   readonly replies: Replies;
+  readonly answers: {
+    /** A plain statement that was sent as a whole request has had its usual answer. */
+    succeededPlainly(facts: StatementFacts, links: readonly NodeLink[]): void;
+  };
   readonly unanswered: Unanswered;
   readonly out: Outbound;
   readonly nodes: SessionNodes;
@@ -230,8 +234,6 @@ export interface SessionContext {
   readonly copyIn: CopyIn;
   /** The client's next request is given to this object first. */
   relay(relay: RequestRelay): void;
-  /** A plain statement that was sent as a whole request has had its usual answer. */
-  succeededPlainly(facts: StatementFacts, links: readonly NodeLink[]): void;
   /** Stops reading until all answers have come. Always returns false, which a handler returns in turn. */
   waitDrained(): false;
   /**

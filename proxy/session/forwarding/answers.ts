@@ -28,15 +28,18 @@ import { OwnName } from "../statements/repeated_parses.ts";
 import { inWordsOf } from "../statements/shared_statements.ts";
 import { Portal, Prepared, UNKNOWN } from "../statements/statements.ts";
 import { endsTransaction, hasUndone } from "../transaction_ends.ts";
+import type { AnswerEvents } from "./due_order.ts";
 import { factsOf } from "./emulated_server.ts";
 import type { Extended } from "./extended.ts";
+import { leavesNothing } from "./leaving_nodes.ts";
 import { NodeSettings, type SettingSession } from "./node_settings.ts";
 import { AWAITED, isAsking } from "./questions.ts";
+import { handleReport } from "./restoring.ts";
 import { Joining } from "./unbegun.ts";
 
 const noNodes: readonly NodeLink["id"][] = [];
 
-export class Answers {
+export class Answers implements AnswerEvents {
   readonly #session: SessionContext & SettingSession;
   readonly #extended: Extended;
   /** A RESET ALL has removed settings that only the primary had, and its segment has not ended yet. */
@@ -267,7 +270,41 @@ export class Answers {
     this.#session.nodeTransactions.noteDone(facts, links);
   }
 
+  // ---------------------------------------------------------------- what a node says by itself
+
+  parameterStatus(link: NodeLink, frame: Uint8Array): boolean {
+    const session = this.#session;
+    const name = link === session.primaryLink ? session.router.noteParameter(frame) : undefined;
+    if (name === "client_encoding") this.#extended.plain.encodingChanged();
+    const outcome = name === undefined ? "hidden" : handleReport(session, name, frame);
+    session.ports.parameterStatus(link, frame);
+    session.cache?.parameterChanged(link, outcome === "hidden" ? undefined : name);
+    return outcome === "passed";
+  }
+
+  notified(link: NodeLink): void {
+    // The client may look for the change of which the notification tells.
+    if (link === this.#session.primaryLink) this.#session.cache?.freshness?.sawPrimary();
+  }
+
+  unasked(link: NodeLink): boolean {
+    return link === this.#session.primaryLink && link.fatal;
+  }
+
   // ---------------------------------------------------------------- errors
+
+  hasOtherSettings(due: DueResponse, link: NodeLink): boolean {
+    return this.#session.nodeTransactions.hasOtherSettings(due, link);
+  }
+
+  leavesNothing(due: DueResponse): boolean {
+    return !this.#session.nodeTransactions.mayHaveSet && leavesNothing(due);
+  }
+
+  refusedOwn(link: NodeLink, due: DueResponse, frame: Uint8Array): "none" | "not_begun" | "shown" {
+    if (this.#session.nodes.unbegun?.refused(link, due, frame) === true) return "not_begun";
+    return this.#showsCancel(due, link, frame) ? "shown" : "none";
+  }
 
   /**
    * The node has answered `due` with an ErrorResponse. Returns whether the client gets that error
@@ -305,7 +342,7 @@ export class Answers {
    * A cancel request or statement_timeout may end a message of pgpool's own within the client's segment. The server then
    * skips the client's messages behind it, so the client must get the error. Returns whether it does.
    */
-  showsCancel(due: DueResponse, link: NodeLink, frame: Uint8Array): boolean {
+  #showsCancel(due: DueResponse, link: NodeLink, frame: Uint8Array): boolean {
     const isOwn = due.main === link && !due.failed && !endsRequest(due);
     if (!isOwn || due.subject === FAILING || due.subject instanceof Joining) return false;
     if (fieldOf(frame, "C") !== "57014" || !this.#isInClientsSegment(link)) return false;

@@ -15,18 +15,14 @@ import {
 import { Ring } from "../ring.ts";
 import type { Pipeline } from "./pipeline.ts";
 
-/** The events for the session. They are called while bytes are being read, and must not call `receive`. */
-export interface ReplyEvents {
-  /** Whether the session ends when a request leaves a transaction block open. */
-  readonly refusesBlocks: boolean;
+/** What the messages of a node mean for the session's state. */
+export interface AnswerEvents {
   /** An answer has come completely, from every node that was asked. */
   settled(due: DueResponse): void;
   /**
    * The main node of `due` has sent the ErrorResponse `frame`. Returns whether the client may receive it.
    */
   failed(due: DueResponse, link: NodeLink, frame: Uint8Array): boolean;
-  /** Of this node and the main node only one has failed, so their states differ. `hasFailed`: it was this one. */
-  diverged(link: NodeLink, hasFailed: boolean): void;
   /** Whether this node keeps other settings than the main node, which alone has refused or skipped this message. */
   hasOtherSettings(due: DueResponse, link: NodeLink): boolean;
   /** Whether a node keeps nothing of this message when its transaction has ended. */
@@ -36,22 +32,31 @@ export interface ReplyEvents {
    * only `NodeLink.filter` may read this answer and further ones. `shown`: `due` shows its error now.
    */
   refusedOwn(link: NodeLink, due: DueResponse, frame: Uint8Array): "none" | "not_begun" | "shown";
-  /** The node has sent bytes that are not a valid message. Its connection cannot be used any more. */
-  broken(link: NodeLink): void;
   /**
    * The server has sent an error without a statement: it shuts down, or a timeout has ended the connection.
    * Returns whether the client receives the error.
    */
   unasked(link: NodeLink): boolean;
+  /** A complete ParameterStatus message. Returns whether the client receives it. */
+  parameterStatus(link: NodeLink, frame: Uint8Array): boolean;
+  /** The session has received a notification. */
+  notified(link: NodeLink): void;
+}
+
+/** The events for the session. They are called while bytes are being read, and must not call `receive`. */
+export interface ReplyEvents {
+  readonly answers: AnswerEvents;
+  /** Whether the session ends when a request leaves a transaction block open. */
+  readonly refusesBlocks: boolean;
+  /** Of this node and the main node only one has failed, so their states differ. `hasFailed`: it was this one. */
+  diverged(link: NodeLink, hasFailed: boolean): void;
+  /** The node has sent bytes that are not a valid message. Its connection cannot be used any more. */
+  broken(link: NodeLink): void;
   /**
    * The server has announced the end of the connection: it shuts down, or an administrator has terminated
    * the session. Returns whether the session holds the message back until it knows which.
    */
   farewell(link: NodeLink, frame: Uint8Array): boolean;
-  /** A complete ParameterStatus message. Returns whether the client receives it. */
-  parameterStatus(link: NodeLink, frame: Uint8Array): boolean;
-  /** The session has received a notification. */
-  notified(link: NodeLink): void;
   /** Nothing is due any more. */
   drained(): void;
   /** The main node of `due` has begun to read COPY data. */
@@ -368,8 +373,8 @@ export class DueOrder {
       if (link === main || othersFailed?.includes(link) === true || link.diverged) continue;
       const ran = [failed, ...this.#dueFrom(link)];
       const goesOn = !link.skipping && link.queue.size > 0;
-      const keeps = goesOn && !ran.every((due) => this.events.leavesNothing(due));
-      if (!keeps && !ran.some((due) => this.events.hasOtherSettings(due, link))) continue;
+      const keeps = goesOn && !ran.every((due) => this.events.answers.leavesNothing(due));
+      if (!keeps && !ran.some((due) => this.events.answers.hasOtherSettings(due, link))) continue;
       link.diverged = true;
       this.events.diverged(link, false);
     }
@@ -379,7 +384,7 @@ export class DueOrder {
   protected leaveWithOtherSettings(skipped: DueResponse): void {
     for (const link of skipped.links) {
       if (link === skipped.main || link.diverged) continue;
-      if (!this.events.hasOtherSettings(skipped, link)) continue;
+      if (!this.events.answers.hasOtherSettings(skipped, link)) continue;
       link.diverged = true;
       this.events.diverged(link, false);
     }

@@ -24,7 +24,7 @@ import { Answers } from "./answers.ts";
 import { CopyIn } from "./copy_in.ts";
 import type { ReplyEvents } from "./due_order.ts";
 import { Extended } from "./extended.ts";
-import { LeavingNodes, leavesNothing } from "./leaving_nodes.ts";
+import { LeavingNodes } from "./leaving_nodes.ts";
 import { Losses } from "./losses.ts";
 import { adopt, examineBeforeLeaving, followPrimary } from "./node_changes.ts";
 import type { NodeSettings } from "./node_settings.ts";
@@ -32,7 +32,6 @@ import { NodeTransactions } from "./node_transactions.ts";
 import { SessionNodes } from "./nodes.ts";
 import { Outbound } from "./outbound.ts";
 import { Replies } from "./replies.ts";
-import { handleReport } from "./restoring.ts";
 import { Segment } from "./segment.ts";
 import { SimpleQueries } from "./simple_queries.ts";
 import { flush, sync } from "./sync.ts";
@@ -50,11 +49,11 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   readonly nodeTransactions: NodeTransactions;
   readonly segment: Segment;
   readonly copyIn = new CopyIn(this);
+  readonly answers: Answers;
   readonly #extended: Extended;
   /** Undefined when `cache` is. */
   readonly #kept: KeptAnswers | undefined;
   readonly #queries: SimpleQueries;
-  readonly #answers: Answers;
   readonly #losses: Losses;
   /** Is created when the first node has to leave. */
   #leaving: LeavingNodes | undefined;
@@ -84,7 +83,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.#extended = new Extended(this);
     this.#kept = options.cache && new KeptAnswers(this, this.#extended);
     this.#queries = new SimpleQueries(this, this.#extended, this.#kept);
-    this.#answers = new Answers(this, this.#extended);
+    this.answers = new Answers(this, this.#extended);
     this.cache = options.cache && this.#newCache(options.cache);
     this.replies.tellsReads = this.cache !== undefined;
     router.requests = this;
@@ -145,7 +144,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   }
 
   get settings(): NodeSettings | undefined {
-    return this.#answers.settings;
+    return this.answers.settings;
   }
 
   get expects(): Expected {
@@ -394,14 +393,6 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     if (!this.replies.isSteady) this.nodes.unbegun?.heard();
   }
 
-  settled(due: DueResponse): void {
-    this.#answers.settled(due);
-  }
-
-  failed(due: DueResponse, link: NodeLink, frame: Uint8Array): boolean {
-    return this.#answers.failed(due, link, frame);
-  }
-
   noteLeft(facts: StatementFacts): void {
     this.#session.noteLeft(facts);
   }
@@ -418,27 +409,10 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.#extended.plain.answered();
   }
 
-  succeededPlainly(facts: StatementFacts, links: readonly NodeLink[]): void {
-    this.#answers.succeededPlainly(facts, links);
-  }
-
   diverged(link: NodeLink, hasFailed: boolean): void {
     this.#leaving ??= new LeavingNodes(this);
     this.#leaving.diverged(link);
     if (hasFailed) this.#losses.diverged(link);
-  }
-
-  hasOtherSettings(due: DueResponse, link: NodeLink): boolean {
-    return this.nodeTransactions.hasOtherSettings(due, link);
-  }
-
-  leavesNothing(due: DueResponse): boolean {
-    return !this.nodeTransactions.mayHaveSet && leavesNothing(due);
-  }
-
-  refusedOwn(link: NodeLink, due: DueResponse, frame: Uint8Array): "none" | "not_begun" | "shown" {
-    if (this.nodes.unbegun?.refused(link, due, frame) === true) return "not_begun";
-    return this.#answers.showsCancel(due, link, frame) ? "shown" : "none";
   }
 
   retire(link: NodeLink, atLeisure: boolean): void {
@@ -458,24 +432,6 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     if (this.#transparent) return false;
     this.#losses.farewell(link, frame);
     return true;
-  }
-
-  unasked(link: NodeLink): boolean {
-    return link === this.primaryLink && link.fatal;
-  }
-
-  parameterStatus(link: NodeLink, frame: Uint8Array): boolean {
-    const name = link === this.primaryLink ? this.router.noteParameter(frame) : undefined;
-    if (name === "client_encoding") this.#extended.plain.encodingChanged();
-    const outcome = name === undefined ? "hidden" : handleReport(this, name, frame);
-    this.ports.parameterStatus(link, frame);
-    this.cache?.parameterChanged(link, outcome === "hidden" ? undefined : name);
-    return outcome === "passed";
-  }
-
-  notified(link: NodeLink): void {
-    // The client may look for the change of which the notification tells.
-    if (link === this.primaryLink) this.cache?.freshness?.sawPrimary();
   }
 
   copyBegan(due: DueResponse): void {

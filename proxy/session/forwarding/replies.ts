@@ -198,7 +198,7 @@ export class Replies extends DueOrder {
     let head = this.order.peek();
     while (head !== undefined && head !== due && head.left === 0 && head.asked === 1) {
       this.order.shift();
-      this.events.settled(head);
+      this.events.answers.settled(head);
       if (head.instead !== undefined) this.#tellLost(head);
       this.recycle(head);
       head = this.order.peek();
@@ -268,7 +268,7 @@ export class Replies extends DueOrder {
       if (diverged !== undefined) for (const link of diverged) link.diverged = true;
       if (due.outcome === "failed" && due.asked > 1) this.leaveBehind(due);
       if (due.outcome === "skipped" && due.ranElsewhere) this.leaveWithOtherSettings(due);
-      this.events.settled(due);
+      this.events.answers.settled(due);
       if (due.instead !== undefined) this.#tellLost(due);
       else if (answersReady && due.asked > 1 && due.shows === "all" && due.isRead !== "no") {
         this.#tellReady(due);
@@ -378,7 +378,7 @@ export class Replies extends DueOrder {
         this.#flush(bytes, runStart, at, last);
         runStart = at;
         const error = bytes.subarray(at, frameEnd);
-        const effect = isFatal(error) ? "none" : this.events.refusedOwn(link, due, error);
+        const effect = isFatal(error) ? "none" : this.events.answers.refusedOwn(link, due, error);
         if (effect === "shown") continue;
         if (effect === "not_begun") return void link.filter?.receive(bytes.subarray(at));
       }
@@ -462,9 +462,9 @@ export class Replies extends DueOrder {
       case 0x45: // ErrorResponse
         return this.#noteError(link, due, bytes.subarray(at, end));
       case 0x53: // ParameterStatus
-        return this.events.parameterStatus(link, bytes.subarray(at, end));
+        return this.events.answers.parameterStatus(link, bytes.subarray(at, end));
       case 0x41: // NotificationResponse
-        this.events.notified(link);
+        this.events.answers.notified(link);
         return true;
       case 0x47: // CopyInResponse
         if (due === undefined) return true;
@@ -492,13 +492,13 @@ export class Replies extends DueOrder {
       if (!link.lost) link.connection = "ending";
       if (isFarewell(frame) && this.events.farewell(link, frame)) return false;
     }
-    if (due === undefined) return this.events.unasked(link);
+    if (due === undefined) return this.events.answers.unasked(link);
     // When a standby shuts down only its answer is lost, not the session. `drop` will follow.
     if (link.fatal && link !== this.primaryLink) return false;
     let isShown = true;
     if (due.main === link) {
       due.fail();
-      isShown = this.events.failed(due, link, frame);
+      isShown = this.events.answers.failed(due, link, frame);
     } else {
       // The main node may still fail too. The comparison must wait for all answers.
       due.othersFailed ??= [];

@@ -57,7 +57,7 @@ export function noteAnswered({ session, names }: Noted, request: PlainRequest): 
     portal.state = "confirmed";
     names.portals.set("", portal);
   }
-  session.succeededPlainly(facts, links);
+  session.answers.succeededPlainly(facts, links);
 }
 
 /** The request was relayed, and has had its usual answer. */

@@ -6,18 +6,20 @@ import type { ReplyEvents } from "../../../proxy/session/forwarding/due_order.ts
 import { Replies } from "../../../proxy/session/forwarding/replies.ts";
 
 const quiet: ReplyEvents = {
+  answers: {
+    settled() {},
+    failed: () => true,
+    refusedOwn: () => "none",
+    hasOtherSettings: () => false,
+    leavesNothing: () => false,
+    unasked: () => false,
+    parameterStatus: () => false,
+    notified() {},
+  },
   refusesBlocks: false,
-  settled() {},
-  failed: () => true,
   diverged() {},
-  refusedOwn: () => "none",
-  hasOtherSettings: () => false,
-  leavesNothing: () => false,
   broken() {},
-  unasked: () => false,
   farewell: () => false,
-  parameterStatus: () => false,
-  notified() {},
   drained() {},
   copyBegan() {},
   takenApart() {},
