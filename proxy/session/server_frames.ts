@@ -84,6 +84,9 @@ export function isFarewell(frame: Uint8Array): boolean {
   return code === "57P01" || code === "57P02";
 }
 
+/** Whether idle_in_transaction_session_timeout has caused the error. */
+export const isIdleTimeout = (frame: Uint8Array): boolean => fieldOf(frame, "C") === "25P03";
+
 /** Whether the notice announces a crash or an immediate shutdown. A user's RAISE names another routine. */
 export const isLastWarning = (notice: Uint8Array): boolean =>
   isFarewell(notice) && (fieldOf(notice, "R") ?? "quickdie") === "quickdie";

@@ -1,6 +1,7 @@
 /** idle_in_transaction_session_timeout counts the time in which the client is idle, and not that of one of its servers. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { Pgpool, Postgres, Scope } from "./harness.ts";
+import { query } from "./pipelines_talk.ts";
 import { errorFields } from "./raw_peer.ts";
 
 const login = { user: "postgres", database: "test" };
@@ -59,6 +60,26 @@ test("a standby that hangs keeps the primary neither from answering nor from end
   } finally {
     process.kill(Number(pid), "SIGCONT");
   }
+}, 120_000);
+
+test.concurrent("the timer of a standby ends a transaction that has begun nowhere else", async () => {
+  const pgpool = await Pgpool.create(scope, {
+    backends: [primary, standby],
+    config: { backend_weight0: 0, pool_mode: "transaction" },
+  });
+  await pgpool.untilServing();
+  const idleAfter = async (begin: string) => {
+    const client = await pgpool.loginWhole({ ...login, parameters });
+    await client.rows("SELECT 1");
+    // A BEGIN that stays alone for a moment would go to the primary.
+    client.send(query(begin), query("SELECT 1"));
+    await client.until("Z");
+    await client.until("Z");
+    expect((await client.closed()).map(({ body }) => errorFields(body).C)).toEqual(["25P03"]);
+  };
+  const begins = ["BEGIN", "BEGIN READ ONLY", "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"];
+  await Promise.all(begins.map(idleAfter));
+  expect(pgpool.log()).not.toContain("is not used by this session any more");
 }, 120_000);
 
 test.concurrent.each<Record<string, string>>([

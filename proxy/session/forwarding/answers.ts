@@ -21,7 +21,7 @@ import { anyWriteSql, mayHoldSeveral, mayLastInPart } from "../effects.ts";
 import { placeBehind, withPlace } from "../messages.ts";
 import { BEFORE_QUERY } from "../own_messages.ts";
 import type { SessionContext } from "../ports.ts";
-import { fieldOf, isBeforePortal, isFatal } from "../server_frames.ts";
+import { fieldOf, isBeforePortal, isFatal, isIdleTimeout } from "../server_frames.ts";
 import { isChange } from "../statements/client_names.ts";
 import { DescribedParse } from "../statements/descriptions.ts";
 import { OwnName } from "../statements/repeated_parses.ts";
@@ -32,6 +32,7 @@ import type { AnswerEvents } from "./due_order.ts";
 import { factsOf } from "./emulated_server.ts";
 import type { Extended } from "./extended.ts";
 import { leavesNothing } from "./leaving_nodes.ts";
+import type { Losses } from "./losses.ts";
 import { NodeSettings, type SettingSession } from "./node_settings.ts";
 import { AWAITED, isAsking } from "./questions.ts";
 import { handleReport } from "./restoring.ts";
@@ -42,14 +43,16 @@ const noNodes: readonly NodeLink["id"][] = [];
 export class Answers implements AnswerEvents {
   readonly #session: SessionContext & SettingSession;
   readonly #extended: Extended;
+  readonly #losses: Losses;
   /** A RESET ALL has removed settings that only the primary had, and its segment has not ended yet. */
   #isResetOpen = false;
   /** Is created with the first SET on connections that are not shared. */
   settings: NodeSettings | undefined;
 
-  constructor(session: SessionContext & SettingSession, extended: Extended) {
+  constructor(session: SessionContext & SettingSession, extended: Extended, losses: Losses) {
     this.#session = session;
     this.#extended = extended;
+    this.#losses = losses;
   }
 
   // ---------------------------------------------------------------- complete answers
@@ -287,8 +290,10 @@ export class Answers implements AnswerEvents {
     if (link === this.#session.primaryLink) this.#session.cache?.freshness?.sawPrimary();
   }
 
-  unasked(link: NodeLink): boolean {
-    return link === this.#session.primaryLink && link.fatal;
+  unasked(link: NodeLink, frame: Uint8Array): boolean {
+    if (link === this.#session.primaryLink) return link.fatal;
+    if (isIdleTimeout(frame)) this.#losses.timedOut(link, frame);
+    return false;
   }
 
   // ---------------------------------------------------------------- errors

@@ -36,7 +36,7 @@ export interface AnswerEvents {
    * The server has sent an error without a statement: it shuts down, or a timeout has ended the connection.
    * Returns whether the client receives the error.
    */
-  unasked(link: NodeLink): boolean;
+  unasked(link: NodeLink, frame: Uint8Array): boolean;
   /** A complete ParameterStatus message. Returns whether the client receives it. */
   parameterStatus(link: NodeLink, frame: Uint8Array): boolean;
   /** The session has received a notification. */

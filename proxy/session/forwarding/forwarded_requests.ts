@@ -83,7 +83,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.#extended = new Extended(this);
     this.#kept = options.cache && new KeptAnswers(this, this.#extended);
     this.#queries = new SimpleQueries(this, this.#extended, this.#kept);
-    this.answers = new Answers(this, this.#extended);
+    this.answers = new Answers(this, this.#extended, this.#losses);
     this.cache = options.cache && this.#newCache(options.cache);
     this.replies.tellsReads = this.cache !== undefined;
     router.requests = this;

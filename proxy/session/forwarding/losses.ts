@@ -9,6 +9,7 @@ import { emptyMap, ownMap } from "../../../core/shared_empty.ts";
 import type { Leaves, StatementFacts } from "../../../core/sql/facts.ts";
 import { IDLE, IN_TRANSACTION, type NodeLink, nobody } from "../due_response.ts";
 import type { SessionContext, SessionEnd } from "../ports.ts";
+import { isIdleTimeout } from "../server_frames.ts";
 import type { Lost } from "./due_order.ts";
 import { DIVERGED } from "./leaving_nodes.ts";
 import { connectionLost, isAnsweredBegin, LostServer } from "./lost_server.ts";
@@ -58,6 +59,20 @@ export class Losses {
     this.#farewells.set(link, frame.slice());
   }
 
+  /**
+   * A standby ends the connection for idle_in_transaction_session_timeout. Its timer has counted the
+   * client's idle time only if no other node has the transaction. Then the session ends, as it does on the primary.
+   */
+  timedOut(link: NodeLink, frame: Uint8Array): void {
+    const { cache, nodes, ports, replies, stream } = this.#session;
+    if (cache?.keepsResults || !replies.empty || stream.hasUnhandled || ports.isHeld === true)
+      return;
+    const hasTransaction = (each: NodeLink | undefined) =>
+      each !== undefined && each.status !== IDLE && nodes.unbegun?.has(each) !== true;
+    if (replies.links.some((each) => each !== link && hasTransaction(each))) return;
+    this.farewell(link, frame);
+  }
+
   /** The session does not need the connection any more that the server is ending. It will get another one. */
   released(link: NodeLink): void {
     this.#farewells.delete(link);
@@ -74,6 +89,11 @@ export class Losses {
     }
     if (link === session.primaryLink) {
       this.#primaryLost(link, message);
+      return;
+    }
+    const farewell = this.#farewells.get(link);
+    if (farewell !== undefined && isIdleTimeout(farewell)) {
+      this.end(link, "idle-in-transaction timeout", false);
       return;
     }
     if (this.#judged.has(link)) {

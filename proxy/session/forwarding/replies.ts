@@ -492,7 +492,7 @@ export class Replies extends DueOrder {
       if (!link.lost) link.connection = "ending";
       if (isFarewell(frame) && this.events.farewell(link, frame)) return false;
     }
-    if (due === undefined) return this.events.answers.unasked(link);
+    if (due === undefined) return this.events.answers.unasked(link, frame);
     // When a standby shuts down only its answer is lost, not the session. `drop` will follow.
     if (link.fatal && link !== this.primaryLink) return false;
     let isShown = true;
