@@ -1,9 +1,11 @@
 /** The prepared statements that a text makes, executes and removes. */
+import { asDecoded } from "../wire/encodings.ts";
 import { decodeText } from "../wire/text.ts";
 import { type Changes, changesWhenRun } from "./cache_facts.ts";
 import { changedTables, noTables } from "./changed_tables.ts";
 import {
   anyField,
+  codeOf,
   type RawStatement,
   type RelationName,
   type TaggedNode,
@@ -53,17 +55,26 @@ export function namesOf(all: readonly RawStatement[]) {
   const executesFirst: string[] = [];
   const changed = new Set<string>();
   for (const [index, each] of all.entries()) {
-    const isExecute = each.tag === "ExecuteStmt";
-    const executed = isExecute ? textField(each.node, "name") : executedBy(each)?.name;
     if (changesNames(each)) changed.add(textField(each.node, "name"));
     if (each.tag === "DeallocateStmt") {
       deallocates.push(textField(each.node, "name"));
       deallocatesAfter.push(Math.min(index + 1, all.length - 1));
-    } else if (executed !== undefined && !changed.has(executed) && !changed.has("")) {
-      executesFirst.push(executed);
+    } else if (!changed.has("")) {
+      for (const name of namesExecutedBy(each)) if (!changed.has(name)) executesFirst.push(name);
     }
   }
   return { deallocates, deallocatesAfter, executesFirst };
+}
+
+/** Code may compute its EXECUTE, so each word of such a DO block may be a name. */
+function namesExecutedBy(raw: RawStatement): Iterable<string> {
+  if (raw.tag === "ExecuteStmt") return [textField(raw.node, "name")];
+  if (raw.tag === "DoStmt") {
+    const code = codeOf(raw.node).join(" ");
+    return /\bexecute\b/i.test(code) ? namesIn(code) : none;
+  }
+  const executed = executedBy(raw);
+  return executed === undefined ? none : [executed.name];
 }
 
 export function preparesOf(sql: string, all: readonly RawStatement[]): readonly PreparedFacts[] {
@@ -114,4 +125,29 @@ export function leftPrepared(
         later >= after && later <= completed && [name, ""].includes(deallocates[i] ?? ""),
     );
   return prepares.filter((each) => each.after <= completed && !isRemoved(each));
+}
+
+/** A word, or an escape sequence in a string, which is not part of the next word. */
+const wordPattern = /\\.|[\w$\x80-\uffff]+/gs;
+/** A longer word, in characters, is not a name. PostgreSQL's names have at most 63 bytes. */
+const NAME_LENGTH_MAX = 64;
+
+/** An unquoted name matches in any case. A quoted name can have any characters. */
+export function namesIn(sql: string): ReadonlySet<string> {
+  const names = new Set<string>();
+  const add = (written: string) => {
+    const name = asDecoded(written);
+    if (name !== "" && name.length <= NAME_LENGTH_MAX) names.add(name);
+  };
+  for (const [word] of sql.matchAll(wordPattern)) {
+    add(word);
+    add(word.toLowerCase());
+  }
+  // Takes every text between two quotes, as pgpool does not know which quotes begin a name.
+  for (const quote of ['"', "'"]) {
+    for (const piece of sql.replaceAll(quote + quote, "\0").split(quote)) {
+      add(piece.replaceAll("\0", quote));
+    }
+  }
+  return names;
 }

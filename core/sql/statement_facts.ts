@@ -85,7 +85,7 @@ export type StatementFacts = ReplicatedFacts & {
    * is not answered when the commit after it fails.
    */
   readonly deallocatesAfter: readonly number[];
-  /** The names that a text with DEALLOCATE or PREPARE among its statements executes before it deallocates or prepares them. */
+  /** The names that a text with DEALLOCATE or PREPARE among its statements may execute before it deallocates or prepares them. */
   readonly executesFirst: readonly string[];
   /** Whether a read may reach temporary objects through the functions or types that it names. */
   readonly reachesUnnamed: Unnamed;

@@ -44,6 +44,7 @@ const counting = parse("s", "SELECT count(*) FROM altered WHERE n = $1");
 const binary = [Buffer.from([0, 1, 0, 1, 0, 1]), int32s(4, 1), Buffer.from([0, 0])];
 const runBinary = [frame("B", cString(""), cString("s"), ...binary), execute()];
 const reading = "SELECT n FROM dropped";
+const executing = "DO $$DECLARE n int; BEGIN EXECUTE 'EXECUTE s' INTO n; ASSERT n = 7; END$$";
 const usedAgain = [[parse("s", "SELECT 2"), bind("s"), execute()], "EXECUTE s"];
 
 /** What a client says before its standby is stopped, and after that. */
@@ -74,6 +75,18 @@ const cases: Record<string, readonly [before: Talk, after: Talk]> = {
       [closeStatement("s")],
       ...usedAgain,
     ],
+  ],
+  "a DO block executes a statement whose name its text deallocates": [
+    [[parse("s", "SELECT 7")]],
+    [`${executing}; DEALLOCATE s`, ...usedAgain],
+  ],
+  "a DO block executes a statement whose name its text prepares": [
+    ["PREPARE s AS SELECT 7"],
+    [`SELECT 1; ${executing}; PREPARE s AS SELECT 1`, "EXECUTE s"],
+  ],
+  "a statement executes another one in front of a DEALLOCATE": [
+    [[parse("s", "SELECT 7")], [parse("t", "EXECUTE s")]],
+    ["EXECUTE t; DEALLOCATE t", "EXECUTE s"],
   ],
   "an invalid statement keeps its name from a Parse": [
     [[parse("s", reading)]],

@@ -4,7 +4,7 @@
  * read only once, however many statements the session has prepared.
  */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { asDecoded } from "../../../core/wire/encodings.ts";
+import { namesIn } from "../../../core/sql/prepared_facts.ts";
 import { mayHoldSeveral, mayUseNames } from "../effects.ts";
 
 const none: readonly never[] = [];
@@ -32,29 +32,4 @@ export function needsOnlyName(facts: StatementFacts, name: string): boolean {
   if (!multiStatement) return statement.kind === "prepare" || statement.kind === "deallocate";
   if (executesFirst.includes(name)) return false;
   return deallocates.length > 0 || prepares.some((each) => each.name === name);
-}
-
-/** A word, or an escape sequence in a string, which is not part of the next word. */
-const wordPattern = /\\.|[\w$\x80-\uffff]+/gs;
-/** A longer word, in characters, is not a name. PostgreSQL's names have at most 63 bytes. */
-const NAME_LENGTH_MAX = 64;
-
-/** An unquoted name matches in any case. A quoted name can have any characters. */
-function namesIn(sql: string): ReadonlySet<string> {
-  const names = new Set<string>();
-  const add = (written: string) => {
-    const name = asDecoded(written);
-    if (name !== "" && name.length <= NAME_LENGTH_MAX) names.add(name);
-  };
-  for (const [word] of sql.matchAll(wordPattern)) {
-    add(word);
-    add(word.toLowerCase());
-  }
-  // Takes every text between two quotes, as pgpool does not know which quotes begin a name.
-  for (const quote of ['"', "'"]) {
-    for (const piece of sql.replaceAll(quote + quote, "\0").split(quote)) {
-      add(piece.replaceAll("\0", quote));
-    }
-  }
-  return names;
 }

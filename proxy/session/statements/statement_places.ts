@@ -160,7 +160,10 @@ export class StatementPlaces {
     if (missing.length === 0) return true;
     // Only then is it known whether the transaction has failed: it may have ended before an error.
     if (!replies.empty) return false;
-    const isNeeded = (name: string) => !needsOnlyName(facts, name);
+    const inner = this.#statements.executedBy(facts).map((each) => each.facts.statement);
+    const isNeeded = (name: string) =>
+      !needsOnlyName(facts, name) ||
+      inner.some((statement) => statement.kind === "execute" && statement.name === name);
     const executed = transaction.failed ? [] : missing.filter(isNeeded);
     const undone = missing.filter((name) => !isNeeded(name));
     if (executed.length + undone.length === 0) return true;
