@@ -12,7 +12,7 @@ export interface TimedNodes {
   readonly primaryLink: NodeLink;
   /** Undefined unless pgpool may answer reads itself. */
   readonly cache?: object | undefined;
-  /** Whether the session would end if this node ended the transaction. It can do without a standby, which may also hang. */
+  /** Whether the session would end if this node ended the transaction. It can do without a standby, which may also hang, while another node has that too. */
   dependsOn(link: NodeLink): boolean;
   /** Sends each of these nodes a Sync while the client waits for nothing. False when the client's segment is open. */
   syncIdle(links: readonly NodeLink[]): boolean;

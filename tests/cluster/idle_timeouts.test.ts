@@ -1,6 +1,6 @@
 /** idle_in_transaction_session_timeout counts the time in which the client is idle, and not that of one of its servers. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
-import { Pgpool, Postgres, Scope } from "./harness.ts";
+import { closeStatement, Pgpool, Postgres, Scope, sync } from "./harness.ts";
 import { query } from "./pipelines_talk.ts";
 import { errorFields } from "./raw_peer.ts";
 
@@ -80,6 +80,32 @@ test.concurrent("the timer of a standby ends a transaction that has begun nowher
   const begins = ["BEGIN", "BEGIN READ ONLY", "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"];
   await Promise.all(begins.map(idleAfter));
   expect(pgpool.log()).not.toContain("is not used by this session any more");
+}, 120_000);
+
+test.concurrent("that timer also counts the requests that do not reach the standby", async () => {
+  const pgpool = await Pgpool.create(scope, {
+    backends: [primary, standby],
+    config: { backend_weight0: 0, pool_mode: "transaction" },
+  });
+  await pgpool.untilServing();
+  const busyWith = async (first: string, request: Uint8Array) => {
+    const client = await pgpool.loginWhole({ ...login, parameters });
+    await client.rows("SELECT 1");
+    client.send(query("BEGIN READ ONLY"), query(first));
+    await client.until("Z");
+    await client.until("Z");
+    // The server's clock paces the requests, for longer than the timeout.
+    for (let i = 0; i < 10; i++) {
+      await primary.sql("SELECT pg_sleep(0.5)");
+      client.send(request);
+      expect((await client.until("Z")).at(-1)?.type).toBe("Z");
+    }
+    expect((await client.closed()).map(({ body }) => errorFields(body).C)).toEqual(["25P03"]);
+  };
+  await Promise.all([
+    busyWith("SELECT 1", Buffer.concat([closeStatement("s"), sync])),
+    busyWith("SELECT 1 / 0", query("SELECT 1")),
+  ]);
 }, 120_000);
 
 test.concurrent.each<Record<string, string>>([

@@ -465,9 +465,8 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   }
 
   dependsOn(link: NodeLink): boolean {
-    return (
-      link === this.primaryLink && !this.#transparent && this.nodes.unbegun?.has(link) !== true
-    );
+    if (this.#transparent || this.nodes.unbegun?.has(link) === true) return false;
+    return link === this.primaryLink || this.#losses.endsAtTimeout(link);
   }
 
   syncIdle(links: readonly NodeLink[]): boolean {

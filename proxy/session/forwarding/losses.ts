@@ -59,18 +59,20 @@ export class Losses {
     this.#farewells.set(link, frame.slice());
   }
 
-  /**
-   * A standby ends the connection for idle_in_transaction_session_timeout. Its timer has counted the
-   * client's idle time only if no other node has the transaction. Then the session ends, as it does on the primary.
-   */
+  /** A standby ends the connection for idle_in_transaction_session_timeout. */
   timedOut(link: NodeLink, frame: Uint8Array): void {
-    const { cache, nodes, ports, replies, stream } = this.#session;
-    if (cache?.keepsResults || !replies.empty || stream.hasUnhandled || ports.isHeld === true)
-      return;
+    const { ports, replies, stream } = this.#session;
+    if (!replies.empty || stream.hasUnhandled || ports.isHeld === true) return;
+    if (this.endsAtTimeout(link)) this.farewell(link, frame);
+  }
+
+  /** Whether that timeout of this standby ends the session, as the primary's does. No other node has the transaction then. */
+  endsAtTimeout(link: NodeLink): boolean {
+    const { cache, nodes, replies } = this.#session;
+    if (cache?.keepsResults) return false;
     const hasTransaction = (each: NodeLink | undefined) =>
       each !== undefined && each.status !== IDLE && nodes.unbegun?.has(each) !== true;
-    if (replies.links.some((each) => each !== link && hasTransaction(each))) return;
-    this.farewell(link, frame);
+    return !replies.links.some((each) => each !== link && hasTransaction(each));
   }
 
   /** The session does not need the connection any more that the server is ending. It will get another one. */
