@@ -6,11 +6,13 @@ import { changedTables, noTables } from "./changed_tables.ts";
 import {
   anyField,
   codeOf,
+  constantOf,
   type RawStatement,
   type RelationName,
   type TaggedNode,
   tagged,
   textField,
+  walkTree,
 } from "./parse_tree.ts";
 import { writtenBy } from "./replicated_facts.ts";
 
@@ -59,22 +61,31 @@ export function namesOf(all: readonly RawStatement[]) {
     if (each.tag === "DeallocateStmt") {
       deallocates.push(textField(each.node, "name"));
       deallocatesAfter.push(Math.min(index + 1, all.length - 1));
-    } else if (!changed.has("")) {
+    } else if (each.tag !== "PrepareStmt" && !changed.has("")) {
       for (const name of namesExecutedBy(each)) if (!changed.has(name)) executesFirst.push(name);
     }
   }
   return { deallocates, deallocatesAfter, executesFirst };
 }
 
-/** Code may compute its EXECUTE, so each word of such a DO block may be a name. */
+/** A DO block or a function may compute an EXECUTE from strings that have this word, so each of their words may be a name. */
 function namesExecutedBy(raw: RawStatement): Iterable<string> {
   if (raw.tag === "ExecuteStmt") return [textField(raw.node, "name")];
-  if (raw.tag === "DoStmt") {
-    const code = codeOf(raw.node).join(" ");
-    return /\bexecute\b/i.test(code) ? namesIn(code) : none;
-  }
   const executed = executedBy(raw);
-  return executed === undefined ? none : [executed.name];
+  if (executed !== undefined) return [executed.name];
+  const code = (raw.tag === "DoStmt" ? codeOf(raw.node) : stringsIn(raw)).join(" ");
+  return /\bexecute\b/i.test(code) ? namesIn(code) : none;
+}
+
+function stringsIn(statement: TaggedNode): readonly string[] {
+  const strings: string[] = [];
+  walkTree(statement, (field, child) => {
+    if (field !== "A_Const") return true;
+    const constant = constantOf({ A_Const: child });
+    if (constant.kind === "string") strings.push(constant.value);
+    return false;
+  });
+  return strings;
 }
 
 export function preparesOf(sql: string, all: readonly RawStatement[]): readonly PreparedFacts[] {
