@@ -97,6 +97,11 @@ describe.each([
   });
 });
 
+test("a ROLLBACK in front of a reset has its warning, although the first one had none", async () => {
+  const requests = ["SET client_min_messages = error", ...Array(4).fill("ROLLBACK; RESET ALL")];
+  expect(await answersOf(pgpool.tcp, requests)).toEqual(await answersOf(server, requests));
+});
+
 test("a SHOW behind a reset has the server's present value", async () => {
   await using own = new Scope();
   const changing = await Postgres.create(own);

@@ -15,6 +15,8 @@ const unlocking = /\bselect\s+(?:pg_catalog\.)?pg_advisory_unlock_all\(\)\s*(?:;
 export function isReset(facts: StatementFacts, sql: string): boolean {
   if (!facts.multiStatement) return discardsAll(facts.statement);
   if (!facts.resetsAll || facts.settingChanges.some(({ to }) => to !== "reset")) return false;
+  // Whether the client gets the warning for a ROLLBACK depends on a setting that the text resets.
+  if (facts.statement.kind === "transaction") return false;
   return !/\(|plans|show/i.test(sql.replace(unlocking, ""));
 }
 
