@@ -6,13 +6,11 @@ import { changedTables, noTables } from "./changed_tables.ts";
 import {
   anyField,
   codeOf,
-  constantOf,
   type RawStatement,
   type RelationName,
   type TaggedNode,
   tagged,
   textField,
-  walkTree,
 } from "./parse_tree.ts";
 import { writtenBy } from "./replicated_facts.ts";
 
@@ -68,24 +66,13 @@ export function namesOf(all: readonly RawStatement[]) {
   return { deallocates, deallocatesAfter, executesFirst };
 }
 
-/** A DO block or a function may compute an EXECUTE from strings that have this word, so each of their words may be a name. */
+/** A DO block that has the word EXECUTE may execute a statement, so each of its words may be a name. */
 function namesExecutedBy(raw: RawStatement): Iterable<string> {
   if (raw.tag === "ExecuteStmt") return [textField(raw.node, "name")];
   const executed = executedBy(raw);
   if (executed !== undefined) return [executed.name];
-  const code = (raw.tag === "DoStmt" ? codeOf(raw.node) : stringsIn(raw)).join(" ");
+  const code = raw.tag === "DoStmt" ? codeOf(raw.node).join(" ") : "";
   return /\bexecute\b/i.test(code) ? namesIn(code) : none;
-}
-
-function stringsIn(statement: TaggedNode): readonly string[] {
-  const strings: string[] = [];
-  walkTree(statement, (field, child) => {
-    if (field !== "A_Const") return true;
-    const constant = constantOf({ A_Const: child });
-    if (constant.kind === "string") strings.push(constant.value);
-    return false;
-  });
-  return strings;
 }
 
 export function preparesOf(sql: string, all: readonly RawStatement[]): readonly PreparedFacts[] {

@@ -88,6 +88,14 @@ const cases: Record<string, readonly [before: Talk, after: Talk]> = {
     [[parse("s", "SELECT 7")], [parse("t", "EXECUTE s")]],
     ["EXECUTE t; DEALLOCATE t", "EXECUTE s"],
   ],
+  "a function executes a statement whose name its text deallocates": [
+    [[parse("s", "SELECT 7")]],
+    ["SELECT executing(); DEALLOCATE s", ...usedAgain],
+  ],
+  "a statement executes another one by its name": [
+    [[parse("s", "SELECT 7")], [parse("t", "EXECUTE s")]],
+    ["EXECUTE t"],
+  ],
   "an invalid statement keeps its name from a Parse": [
     [[parse("s", reading)]],
     [[parse("s", "SELECT 1")], [bind("s"), execute()], [closeStatement("s")], ...usedAgain],
@@ -134,7 +142,8 @@ async function expectSame(pgpool: Pgpool, nodes: readonly Postgres[], titles: Re
   expect(pooled).toEqual(direct);
 }
 
-const tables = "CREATE TABLE altered AS SELECT 1 AS n; CREATE TABLE dropped (n int)";
+const tables = `CREATE TABLE altered AS SELECT 1 AS n; CREATE TABLE dropped (n int);
+  CREATE FUNCTION executing(OUT n int) LANGUAGE plpgsql AS $$BEGIN EXECUTE 'EXECUTE s' INTO n; END$$`;
 
 test("statements outlast the loss of their standby", () =>
   withTeam(1, { backend_weight0: 0 }, async ({ nodes, pgpool }) => {

@@ -11,12 +11,12 @@ import { quoteName } from "../../../core/sql/quoting.ts";
 import { mayUseDefaults } from "../../../core/sql/replicated_facts.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { FAILED } from "../due_response.ts";
-import { anyWriteSql } from "../effects.ts";
+import { anyWriteSql, mayUseNames } from "../effects.ts";
 import { endOfText, text } from "../messages.ts";
 import { closeOf, forgetOwn, parseOf, runOwn } from "../own_messages.ts";
 import { needsRenewal } from "../routing/node_texts.ts";
 import { Closing, type NameChange } from "../statements/client_names.ts";
-import { namesUsed, needsOnlyName } from "../statements/names_used.ts";
+import { namesUsed, type Use } from "../statements/names_used.ts";
 import type { StatementText } from "./batch_rules.ts";
 import type { Replica } from "./replica.ts";
 import type { Asked, MissingStatements } from "./scripts.ts";
@@ -24,6 +24,7 @@ import { type Pending, ReplicatedStatement } from "./segment_messages.ts";
 import type { SegmentsHost } from "./segments_host.ts";
 
 const noMessage = new Uint8Array(0);
+const none: readonly never[] = [];
 
 export class StatementCopies {
   readonly #session: SegmentsHost;
@@ -152,8 +153,14 @@ export class StatementCopies {
     for (const name of this.#session.names.statements.ownNamesIn(facts))
       this.#reserve(name, replica, missing);
     if (replica.status === FAILED) return;
-    for (const name of namesUsed(facts, sql))
-      if (needsOnlyName(facts, name)) this.#reserveIfMissing(name, replica, missing);
+    for (const name of this.#namesUsed(facts, sql, "name"))
+      this.#reserveIfMissing(name, replica, missing);
+  }
+
+  #namesUsed(facts: StatementFacts, sql: string, use: Use): readonly string[] {
+    if (!mayUseNames(facts, sql)) return none;
+    const uses = namesUsed({ facts, sql }, this.#session.names.statements.executedBy(facts));
+    return [...uses.keys()].filter((name) => uses.get(name) === use);
   }
 
   /** The statement of this name is not prepared on a node that lacks it, as its text may no longer be valid. */
@@ -173,8 +180,7 @@ export class StatementCopies {
     const { names } = this.#session;
     // The main node runs a text first, so the transaction may have failed there and not yet here.
     if (replica.status === FAILED) return;
-    for (const name of namesUsed(facts, sql)) {
-      if (needsOnlyName(facts, name)) continue;
+    for (const name of this.#namesUsed(facts, sql, "statement")) {
       const statement = names.statements.parsedNamed(name);
       if (statement !== undefined) this.#bring(statement, replica, missing);
       const known = names.statements.bySql(name);

@@ -9,7 +9,28 @@ import { mayHoldSeveral, mayUseNames } from "../effects.ts";
 
 const none: readonly never[] = [];
 
-export function namesUsed(facts: StatementFacts, sql: string): Iterable<string> {
+type Text = { readonly facts: StatementFacts; readonly sql: string };
+
+/**
+ * `name`: the text can only remove the statement, or fail as the name is taken. That statement is not prepared again
+ * for it, which could fail for reasons of its own.
+ */
+export type Use = "statement" | "name";
+
+/**
+ * What a text needs of each name, in an order in which a statement comes before those that execute it. `executed`: the
+ * statements of Parse that the text runs, each by the one before it.
+ */
+export function namesUsed(text: Text, executed: readonly Text[]): ReadonlyMap<string, Use> {
+  const uses = new Map<string, Use>();
+  for (const { facts, sql } of [text, ...executed].reverse()) {
+    for (const name of namesOf(facts, sql))
+      if (uses.get(name) !== "statement") uses.set(name, useOf(facts, name));
+  }
+  return uses;
+}
+
+function namesOf(facts: StatementFacts, sql: string): Iterable<string> {
   if (!mayUseNames(facts, sql)) return none;
   if (mayHoldSeveral(facts)) return namesIn(sql);
   const { statement, executes } = facts;
@@ -23,13 +44,12 @@ export function namesUsed(facts: StatementFacts, sql: string): Iterable<string> 
   }
 }
 
-/**
- * Whether a text that may use this name can only remove its statement, or fail as the name is taken. That statement is not
- * prepared again for it, which could fail for reasons of its own.
- */
-export function needsOnlyName(facts: StatementFacts, name: string): boolean {
-  const { statement, multiStatement, deallocates, prepares, executesFirst } = facts;
-  if (!multiStatement) return statement.kind === "prepare" || statement.kind === "deallocate";
-  if (executesFirst.includes(name)) return false;
-  return deallocates.length > 0 || prepares.some((each) => each.name === name);
+function useOf(facts: StatementFacts, name: string): Use {
+  const { statement, multiStatement, deallocates, prepares, executesFirst, runs } = facts;
+  const changesFirst = statement.kind === "prepare" || statement.kind === "deallocate";
+  if (changesFirst && (!multiStatement || (statement.name ?? name) === name)) return "name";
+  // The code of a function may execute any statement.
+  if (executesFirst.includes(name) || runs.length > 0) return "statement";
+  const changes = deallocates.length > 0 || prepares.some((each) => each.name === name);
+  return changes ? "name" : "statement";
 }

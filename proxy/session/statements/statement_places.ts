@@ -13,7 +13,7 @@ import { transactionFailed } from "../messages.ts";
 import { sendClose, sendFlushOrSync, sendSync } from "../own_messages.ts";
 import type { SessionContext } from "../ports.ts";
 import type { ClientNames } from "./client_names.ts";
-import { namesUsed, needsOnlyName } from "./names_used.ts";
+import { namesUsed } from "./names_used.ts";
 import { PreparedColumns } from "./prepared_columns.ts";
 import type { RepeatedParses } from "./repeated_parses.ts";
 import type { ReservedNames } from "./reserved_names.ts";
@@ -156,14 +156,12 @@ export class StatementPlaces {
     const { replies, transaction } = this.#session;
     if (!mayUseNames(facts, sql)) return true;
     if (this.#names.mayReopen && !replies.empty) return false;
-    const missing = this.#missing(to, facts, sql);
+    const uses = namesUsed({ facts, sql }, this.#statements.executedBy(facts));
+    const missing = [...uses.keys()].filter((name) => this.#statements.isMissingOn(to, name));
     if (missing.length === 0) return true;
     // Only then is it known whether the transaction has failed: it may have ended before an error.
     if (!replies.empty) return false;
-    const inner = this.#statements.executedBy(facts).map((each) => each.facts.statement);
-    const isNeeded = (name: string) =>
-      !needsOnlyName(facts, name) ||
-      inner.some((statement) => statement.kind === "execute" && statement.name === name);
+    const isNeeded = (name: string) => uses.get(name) === "statement";
     const executed = transaction.failed ? [] : missing.filter(isNeeded);
     const undone = missing.filter((name) => !isNeeded(name));
     if (executed.length + undone.length === 0) return true;
@@ -228,20 +226,6 @@ export class StatementPlaces {
       const links = this.#linksKnowing(name, this.#reserved.linksOf(name));
       for (const link of links) this.#forgetOn(link, name);
     }
-  }
-
-  /**
-   * The statements that this one may use and the node lacks, in an order in which each comes before those
-   * that execute it.
-   */
-  #missing(link: NodeLink, facts: StatementFacts, sql: string): readonly string[] {
-    const missing = new Set<string>();
-    for (const use of [{ facts, sql }, ...this.#statements.executedBy(facts)].reverse()) {
-      for (const name of namesUsed(use.facts, use.sql)) {
-        if (this.#statements.isMissingOn(link, name)) missing.add(name);
-      }
-    }
-    return [...missing];
   }
 
   /** Asks a node that has the statement for its columns if they are needed. Returns whether it was asked. */

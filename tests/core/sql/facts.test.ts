@@ -185,7 +185,6 @@ describe("several statements", () => {
     ["EXECUTE b; DEALLOCATE a; EXPLAIN EXECUTE a; EXECUTE c", ["a"], [2], ["b", "c"]],
     ["EXECUTE a; PREPARE a AS SELECT 1; PREPARE b AS SELECT 1; EXECUTE b", [], [], ["a"]],
     ["DEALLOCATE a; DO $$execute a b$$", ["a"], [1], ["execute", "b", "execute a b"]],
-    ["SELECT run('execute a'); DEALLOCATE a", ["a"], [1], ["execute", "a", "execute a"]],
     ["DO $$a$$; DEALLOCATE a", ["a"], [1], []],
     ["EXPLAIN EXECUTE a; DEALLOCATE ALL; PREPARE b AS SELECT 1; EXECUTE b", [""], [2], ["a"]],
   ])("what several statements undo and execute: %s", (sql, deallocates, after, first) => {

@@ -4,7 +4,20 @@ import { namesUsed } from "../../../proxy/session/statements/names_used.ts";
 import { parser, Stage } from "../../golden/stage.ts";
 
 describe("namesUsed", () => {
-  const named = (sql: string) => [...namesUsed(parser.facts(sql), sql)];
+  const usesOf = (sql: string) => namesUsed({ facts: parser.facts(sql), sql }, []);
+  const named = (sql: string) => [...usesOf(sql).keys()];
+
+  test.each([
+    ["DEALLOCATE s", "name"],
+    ["SELECT 1; PREPARE s AS SELECT 1; EXECUTE s", "name"],
+    ["DEALLOCATE s; SELECT f()", "name"],
+    ["DEALLOCATE ALL; SELECT f(s)", "name"],
+    ["SELECT f(); DEALLOCATE s", "statement"],
+    ["EXECUTE s; DEALLOCATE s", "statement"],
+    ["PREPARE t AS SELECT 1; EXECUTE s", "statement"],
+  ] as const)("%s needs the %s", (sql, use) => {
+    expect(usesOf(sql).get("s")).toBe(use);
+  });
 
   test.each([
     ["EXECUTE q1", ["q1"]],
