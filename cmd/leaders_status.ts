@@ -6,6 +6,7 @@ import type { ControlPlane } from "../proxy/cluster/control_plane.ts";
 import { type BackendStatus, type DetachedPrimary, NO_SECRETS } from "../watchdog/bodies.ts";
 import type { ClusterService } from "../watchdog/host_side.ts";
 import { type LeadersFailover, requestAfterSilence } from "../watchdog/leaders_failover.ts";
+import { observedAdoptionOf } from "../watchdog/observation.ts";
 import { adoptionOf } from "../watchdog/requests.ts";
 
 /** There may be no leader yet, so it is asked again after this time. */
@@ -34,6 +35,8 @@ export class LeadersStatus {
   readonly #onAnswer: (() => void)[] = [];
   #failover: LeadersFailover | undefined;
   #timer: ReturnType<typeof setTimeout> | undefined;
+  readonly #closed = new AbortController();
+  #observing: Promise<void> | undefined;
 
   constructor(host: Host) {
     this.#host = host;
@@ -89,6 +92,30 @@ export class LeadersStatus {
     const cluster = this.#host.cluster();
     if (cluster === undefined) return;
     await cluster.carryOut(adoptionOf(cluster.state, told));
+  }
+
+  /** Goes on taking over the leader's status, until `close`, although this pgpool has left the cluster. */
+  observe(): void {
+    const cluster = this.#host.cluster();
+    if (cluster === undefined || this.#closed.signal.aborted) return;
+    let last = "";
+    let adopted = Promise.resolve();
+    const adopt = (status: BackendStatus) => {
+      const told = JSON.stringify(status);
+      if (told === last) return adopted;
+      last = told;
+      adopted = adopted.then(async () => {
+        for (const message of differences(cluster.state, status)) this.#host.log(message);
+        await cluster.carryOut(observedAdoptionOf(cluster.state, status));
+      });
+      return adopted;
+    };
+    this.#observing = this.#host.service().observe(adopt, this.#closed.signal);
+  }
+
+  async close(): Promise<void> {
+    this.#closed.abort();
+    await this.#observing;
   }
 
   async #takeOver(): Promise<void> {

@@ -49,7 +49,7 @@ export type PcpParts = {
   readonly order: <T>(carryOut: () => Promise<T>) => Promise<T>;
   readonly cluster: ControlPlane;
   readonly recovery: OnlineRecovery;
-  readonly process: ProcessControl;
+  readonly process: ProcessControl & { readonly stopping: boolean };
   /** Undefined without a watchdog. A command for the whole cluster is for this pgpool then. */
   readonly watchdog: Watchdog | undefined;
   /** For questions to the PostgreSQL servers. */
@@ -122,7 +122,8 @@ export function pcpServicesOf(parts: PcpParts): PcpServices {
     changes: () => history.changes,
     probe: (node) => probe(world, node),
     busyWith: () => {
-      const { ongoing } = cluster.state;
+      // In a smart stop the end of the leader's failover may never be heard, and must not hinder a harder stop.
+      const ongoing = own.stopping ? undefined : cluster.state.ongoing;
       return ongoing && `${ongoing} is in progress`;
     },
     attachNode: (node) => carriedOut(order(() => cluster.attachNode(node))),

@@ -9,7 +9,7 @@ import type { Log, ProcessControl, StopMode } from "../core/ports.ts";
 type Server = {
   readonly log: Log;
   /** New clients are refused with an error. */
-  readonly refuseClients: () => Promise<void>;
+  readonly refuseClients: (mode: StopMode) => Promise<void>;
   /** Resolves when the last client has left. */
   readonly untilEmpty: () => Promise<void>;
   /** Ends all sessions with the error that the server stops. */
@@ -56,7 +56,7 @@ export class ServerControl implements ProcessControl {
     log.write("LOG", `exit handler called (signal: ${signalNumbers[now]})`);
     log.write("LOG", `shutting down by signal ${signalNumbers[now]}`);
     if (before === undefined) log.write("LOG", "terminating all child processes");
-    const closed = before === undefined ? refuseClients() : Promise.resolve();
+    const closed = before === undefined ? refuseClients(now) : Promise.resolve();
     closed
       .then(async () => {
         // Meanwhile a harder stop may have been asked for, which then does the rest.

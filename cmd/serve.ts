@@ -298,11 +298,13 @@ class Server {
     let left: Promise<void> | undefined;
     const control = new ServerControl({
       log,
-      refuseClients: async () => {
+      refuseClients: async (mode) => {
+        const isServing = http.phase === "serving";
         http.phase = "stopping";
         await upgrades.abandon();
         void tellServiceManager("STOPPING=1", log);
         left ??= watchdog?.stop();
+        if (mode === "smart" && isServing) watchdog?.observe();
         recovery.stop();
         this.#members?.stop();
         cluster.stop();
@@ -422,8 +424,7 @@ class Server {
     try {
       await control.stopped;
     } finally {
-      await left;
-      await watchdog?.stop();
+      await Promise.all([left, watchdog?.close()]);
       await sockets.close();
       await clients.close();
     }

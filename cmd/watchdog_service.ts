@@ -67,6 +67,8 @@ const RETRIES = 10;
 const RETRY_MS = 1000;
 /** The time limit for a failover that another pgpool carries out. */
 const ELSEWHERE_MS = 10_000;
+/** A stop without clients has ended by then. */
+const EMPTY_MS = 100;
 const NOT_TOLD = "node recovery failed, failed to send start recovery packet";
 
 export class Watchdog implements OtherPgpools {
@@ -271,6 +273,17 @@ export class Watchdog implements OtherPgpools {
     this.#giveBack = undefined;
     if (giveBack === undefined) await this.#service.stop();
     else await this.#service.giveBack(() => giveBack(why));
+  }
+
+  /** After `stop`: the remaining clients follow the cluster's failovers, until `close`. */
+  observe(): void {
+    // Most stops end at once, and need no connections. The count may lack clients of other processes.
+    if (this.#server?.clients.clientCount !== 0) this.#leaders.observe();
+    else setTimeout(() => this.#leaders.observe(), EMPTY_MS).unref();
+  }
+
+  async close(): Promise<void> {
+    await Promise.all([this.stop(), this.#leaders.close()]);
   }
 
   // ---------------------------------------------------------------- what PCP asks

@@ -9,6 +9,7 @@ import type { IpcCommand } from "./ipc.ts";
 import { IpcServer } from "./ipc_server.ts";
 import type { Moved } from "./moving.ts";
 import type { Answer, BackendView, HostEffect, Notice } from "./node.ts";
+import type { Adopt } from "./observation.ts";
 import type { QuorumStatus } from "./states.ts";
 
 /** The functions of this pgpool that the watchdog calls. They must not throw. */
@@ -63,6 +64,8 @@ export interface ClusterService {
   showBackends(view: BackendView): void;
   /** Leaves the cluster, and gives up the delegate IP. */
   stop(): Promise<void>;
+  /** Passes the leader's status on until `signal` is aborted, also after `stop`. Resolves then, and never rejects. */
+  observe(adopt: Adopt, signal: AbortSignal): Promise<void>;
 
   /** Why another process cannot go on as this node now; undefined when it can. */
   readonly reasonToStay: string | undefined;

@@ -12,10 +12,12 @@ import {
   type PeerCertificate,
   TLSSocket,
 } from "node:tls";
+import type { NodeInfo } from "./bodies.ts";
 import type { NodeSettings, WatchdogEffect, WatchdogEvent } from "./node.ts";
 import { type Caller, type Refusal, UnverifiedPeers } from "./unverified_peers.ts";
 import {
   BODY_SIZE_MAX,
+  claimOf,
   decodePacket,
   encodePacket,
   type Packet,
@@ -34,6 +36,8 @@ export type LinksOptions = {
   readonly tls: WatchdogTls | undefined;
   /** Receives the events. It can be called at any time, also while an effect is carried out. */
   readonly happen: (event: WatchdogEvent) => void;
+  /** Takes over the connection of an observer, or closes it. */
+  readonly observedBy: (socket: Socket, info: NodeInfo, address: string) => void;
   /** Whether a failed connection proves that no watchdog listens there. Never rejects. */
   readonly provesAbsence: (error: Error) => Promise<boolean>;
   /** The addresses of a host name; empty when it cannot be resolved. Never rejects. */
@@ -62,7 +66,7 @@ const STRANGER_LIMIT_MS = 10_000;
 const STRANGER_BODY_MAX = 16 * 1024;
 const STRANGERS_MAX = 64;
 /** A node counts as lost when it does not read and more bytes than this are waiting for it. */
-const UNSENT_MAX = 1024 * 1024;
+export const UNSENT_MAX = 1024 * 1024;
 const LINGER_MS = 2000;
 
 type Link = {
@@ -206,11 +210,7 @@ export class Links {
   #dial(remote: NodeSettings): void {
     const { tls, happen } = this.#options;
     const { id: node } = remote;
-    const place = { host: remote.hostname, port: remote.wdPort };
-    const socket =
-      tls === undefined
-        ? connect(place)
-        : connectTls({ ...place, ...tls, minVersion: "TLSv1.2", servername: nameOf(remote) });
+    const socket = connectTo(remote, tls);
     const link = this.#newLink(socket, remote.hostname, node);
     this.#outbound.set(node, link);
     let isOpen = false;
@@ -327,6 +327,13 @@ export class Links {
     const { happen } = this.#options;
     const link = this.#strangers.get(number);
     if (link === undefined || first === undefined) return;
+    if (first.message.kind === "observe") {
+      this.#takeStranger(number);
+      link.isOver = true;
+      if (!link.socket.destroyed)
+        this.#options.observedBy(link.socket, first.message.info, address);
+      return;
+    }
     happen({ kind: "stranger", connection: number, address, ...first });
     for (const packet of others) {
       if (link.node !== undefined && !link.isOver) {
@@ -349,8 +356,8 @@ export class Links {
 
   /** With TLS a node must have a certificate for its host name. */
   #isWhoItSays({ socket, address }: Link, message: ReceivedMessage): boolean {
-    if (!(socket instanceof TLSSocket) || message.kind !== "add_node") return true;
-    const remote = this.#options.remotes.find(({ id }) => id === message.info.nodeId);
+    if (!(socket instanceof TLSSocket)) return true;
+    const remote = this.#options.remotes.find(({ id }) => id === claimOf(message)?.nodeId);
     if (remote === undefined) return true; // the state machine refuses it
     const certificate: PeerCertificate | undefined = socket.getPeerCertificate();
     const mismatch =
@@ -402,6 +409,25 @@ export class Links {
     link.socket.write(encodePacket({ id, message }));
     if (link.socket.writableLength > UNSENT_MAX) link.socket.destroy();
   }
+}
+
+export function connectTo(remote: NodeSettings, tls: WatchdogTls | undefined): Socket {
+  const place = { host: remote.hostname, port: remote.wdPort };
+  if (tls === undefined) return connect(place);
+  return connectTls({ ...place, ...tls, minVersion: "TLSv1.2", servername: nameOf(remote) });
+}
+
+/** For the connection of an observer, which ends with a message above the limit. */
+export function readPackets(socket: Socket, hear: (packet: Packet) => void): void {
+  const cutter = packetCutter();
+  socket.on("data", (chunk: Buffer) => {
+    try {
+      cutter.push(new Uint8Array(chunk));
+      for (let piece = cutter.next(); piece; piece = cutter.next()) hear(decodePacket(piece));
+    } catch (error) {
+      socket.destroy(error instanceof Error ? error : undefined);
+    }
+  });
 }
 
 const canSend = ({ socket }: Link): boolean =>

@@ -164,7 +164,7 @@ export function admit(turn: Turn, { connection, address, id, message }: UnknownP
     turn.act({ kind: "hang_up", connection });
     return;
   }
-  const remote = knowsKey(turn, info) ? configured(turn, info, address) : undefined;
+  const remote = memberOf(turn, info, address);
   if (remote === undefined) {
     turn.log("WARNING", `ADD NODE from "${address}" is refused`, `node id ${info.nodeId}`);
     turn.act({ kind: "refuse", connection, id });
@@ -184,6 +184,10 @@ export function callDoubted(turn: Turn, node: number, ids: readonly number[]): v
   if (remote.outbound === "closed") turn.dial(remote);
   if (remote.outbound === "open") for (const id of ids) turn.tellInfo(remote, id);
 }
+
+/** The node that describes itself so; undefined for another one, and without the right wd_authkey. */
+export const memberOf = (turn: Turn, info: NodeInfo, address: string): Remote | undefined =>
+  knowsKey(turn, info) ? configured(turn, info, address) : undefined;
 
 function knowsKey({ rules }: Turn, info: NodeInfo): boolean {
   if (rules.authKey === "") return true;

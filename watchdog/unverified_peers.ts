@@ -7,7 +7,7 @@
 
 import { randomInt } from "node:crypto";
 import type { NodeSettings } from "./node.ts";
-import type { Packet } from "./wire.ts";
+import { claimOf, type Packet } from "./wire.ts";
 
 /** The most messages of a node before it is accepted. It does not know that it has to wait. */
 const PACKETS_MAX = 32;
@@ -45,6 +45,8 @@ export class UnverifiedPeers {
   readonly #waiting = new Map<number, Waiting>();
   /** The addresses to which the outgoing connections have led. */
   readonly #places = new Map<number, string>();
+  /** The addresses from which nodes have answered the questions. As observers they listen no more, and could not. */
+  readonly #origins = new Map<number, string>();
 
   constructor(options: UnverifiedPeersOptions) {
     this.#options = options;
@@ -58,11 +60,10 @@ export class UnverifiedPeers {
       return;
     }
     const { message } = packet;
-    const remote =
-      message.kind === "add_node"
-        ? this.#options.remotes.find(({ id }) => id === message.info.nodeId)
-        : undefined;
-    if (remote === undefined || this.#isPlaceOf(remote, caller.address)) {
+    const remote = this.#options.remotes.find(({ id }) => id === claimOf(message)?.nodeId);
+    const isProven =
+      message.kind === "observe" && this.#origins.get(message.info.nodeId) === caller.address;
+    if (remote === undefined || isProven || this.#isPlaceOf(remote, caller.address)) {
       this.#options.admit(caller, [packet]);
       return;
     }
@@ -108,6 +109,11 @@ export class UnverifiedPeers {
       this.#admit(waiting);
       return;
     }
+    if (waiting.packets[0]?.message.kind === "observe") {
+      this.#waiting.delete(caller.number);
+      this.#options.sendAway(caller, refusalOf(waiting));
+      return;
+    }
     waiting.questions = new Set(Array.from({ length: QUESTIONS }, () => randomInt(ID_MAX)));
     this.#ask(waiting, waiting.questions);
   }
@@ -133,7 +139,9 @@ export class UnverifiedPeers {
     if (questions === undefined) return;
     if (packet.message.kind === "request_info") this.#options.doubt(remote.id, [packet.id]);
     if (packet.message.kind === "node_info") questions.delete(packet.id);
-    if (questions.size === 0) this.#admit(waiting);
+    if (questions.size > 0) return;
+    this.#origins.set(remote.id, caller.address);
+    this.#admit(waiting);
   }
 
   #admit({ caller, packets }: Waiting): void {

@@ -33,7 +33,13 @@ import {
   type WatchdogEvent,
   type WatchdogRules,
 } from "./node.ts";
+import type { Adopt } from "./observation.ts";
+import { observeNodes } from "./observer.ts";
+import { Observers, type Report } from "./observers.ts";
+import { memberOf } from "./peers.ts";
 import { recoveryDoubt } from "./recovery.ts";
+import { beaconOf } from "./service.ts";
+import { Turn } from "./turn.ts";
 
 export type WatchdogOptions = Omit<HostSideOptions, "authKey"> & {
   readonly rules: () => WatchdogRules;
@@ -55,6 +61,7 @@ export class WatchdogService implements ClusterService {
   readonly #options: WatchdogOptions;
   readonly #links: Links;
   readonly #host: HostSide;
+  readonly #observers: Observers;
   readonly #events: WatchdogEvent[] = [];
   #node: Watchdog;
   #network: NetworkView;
@@ -73,11 +80,16 @@ export class WatchdogService implements ClusterService {
     const rules = options.rules();
     this.#node = initialWatchdog(rules, options.now());
     this.#network = viewNetwork(options.monitored);
+    this.#observers = new Observers(() => this.#report(), options.now);
     this.#links = new Links({
       ...options.listen,
       remotes: rules.remotes,
       tls: options.tls,
       happen: (event) => this.happen(event),
+      observedBy: (socket, info, address) => {
+        if (memberOf(this.#turn(), info, address) === undefined) socket.destroy();
+        else this.#observers.add(socket, info);
+      },
       provesAbsence: options.provesAbsence,
       addressesOf: options.addressesOf,
       complain: (message, detail) => options.log.write("WARNING", message, { detail }),
@@ -149,6 +161,7 @@ export class WatchdogService implements ClusterService {
     this.#moved = moved;
     this.#host.answerAll({ kind: "in_transition" });
     this.#links.shut();
+    this.#observers.close();
     this.#host.ipc.close();
     return moved;
   }
@@ -197,7 +210,7 @@ export class WatchdogService implements ClusterService {
       quarantined: backends.quarantined,
       isFollowing: followLock.holder === "leader",
       recoveryDoubt: recoveryDoubt(this.#node),
-      uninformed: uninformedNodes(this.#node),
+      uninformed: [...uninformedNodes(this.#node), ...this.#observers.uninformed],
     };
   }
 
@@ -227,8 +240,26 @@ export class WatchdogService implements ClusterService {
     this.#host.answerAll({ kind: "bad" });
     this.#host.ipc.close();
     this.#host.joined("over");
+    this.#observers.close();
     await Promise.all([this.#links.close(), this.#host.delegateIp.settled()]);
     process.off("exit", this.#host.releaseNow);
+  }
+
+  async observe(adopt: Adopt, signal: AbortSignal): Promise<void> {
+    const { rules, tls, now } = this.#options;
+    const info = this.#turn().info();
+    await observeNodes({ remotes: rules().remotes, tls, info, adopt, now, signal });
+  }
+
+  #report(): Report {
+    const { nodeName } = this.#options.rules().self;
+    const status = this.isTrueLeader ? { ...this.#node.backends.status, nodeName } : undefined;
+    return { beacon: beaconOf(this.#turn()), status };
+  }
+
+  /** For reading only. */
+  #turn(): Turn {
+    return new Turn(this.#options.rules(), this.#node, this.#now());
   }
 
   /** Sends a request as a local program does, and resolves to the answer. */
@@ -271,6 +302,7 @@ export class WatchdogService implements ClusterService {
     const [node, effects] = stepWatchdog(rules(), this.#node, event, this.#now());
     this.#node = node;
     for (const effect of effects) this.#act(effect);
+    this.#observers.tellChange();
     this.#wakeInTime();
   }
 
@@ -318,6 +350,7 @@ export class WatchdogService implements ClusterService {
   #tick(): void {
     this.#watchNetwork();
     this.#host.countClients();
+    this.#observers.dropSilent();
     this.happen({ kind: "tick" });
   }
 

@@ -74,6 +74,8 @@ export type Service = (typeof SERVICE_BYTES)[keyof typeof SERVICE_BYTES];
 export type WatchdogMessage =
   | { readonly kind: BareKind }
   | { readonly kind: "add_node" | "node_info"; readonly info: NodeInfo }
+  /** The first message of an observer, in place of ADD NODE. Pgpool-II and earlier releases hang up. */
+  | { readonly kind: "observe"; readonly info: NodeInfo }
   | { readonly kind: "beacon"; readonly beacon: Beacon }
   | { readonly kind: "backend_status"; readonly status: BackendStatus }
   | { readonly kind: "config"; readonly config: PoolConfig }
@@ -89,6 +91,10 @@ export type ReceivedMessage =
   | { readonly kind: "unreadable"; readonly letter: string; readonly body: Uint8Array };
 
 export type Packet<M = ReceivedMessage> = { readonly id: number; readonly message: M };
+
+/** The node as which a new connection comes with this message. */
+export const claimOf = (message: ReceivedMessage): NodeInfo | undefined =>
+  message.kind === "add_node" || message.kind === "observe" ? message.info : undefined;
 
 /** A message announces a body above the limit. Its connection is closed. */
 export class OversizedMessage extends Error {}
@@ -127,6 +133,8 @@ function decodeBody(letter: string, body: Uint8Array): WatchdogMessage | undefin
       return made(decodeNodeInfo(body), (info) => ({ kind: "add_node", info }));
     case "I":
       return made(decodeNodeInfo(body), (info) => ({ kind: "node_info", info }));
+    case "o":
+      return made(decodeNodeInfo(body), (info) => ({ kind: "observe", info }));
     case "M":
       return made(decodeBeacon(body), (beacon) => ({ kind: "beacon", beacon }));
     case "D":
@@ -177,6 +185,8 @@ function encodeBody(message: WatchdogMessage): readonly [letter: string, body: U
       return ["A", encodeNodeInfo(message.info)];
     case "node_info":
       return ["I", encodeNodeInfo(message.info)];
+    case "observe":
+      return ["o", encodeNodeInfo(message.info)];
     case "beacon":
       return ["M", encodeBeacon(message.beacon)];
     case "backend_status":

@@ -182,15 +182,19 @@ export class Failover {
     };
   }
 
+  /** Afterwards only the status from the watchdog's leader is applied, which the remaining clients need. */
   stop(): void {
     this.#stop.abort(new Error("stopping"));
     this.#interrupt.abort();
-    for (const { settle } of this.#queue.splice(0)) settle(refused(STOPPING));
+    for (const item of this.#queue.splice(0)) {
+      if (item.request.kind === "adopt") this.#queue.push(item);
+      else item.settle(refused(STOPPING));
+    }
   }
 
   /** Why the request is refused at present, which is also logged; undefined when it is accepted. */
   refusalOf(request: FailoverRequest): string | undefined {
-    if (this.#stop.signal.aborted) return STOPPING;
+    if (this.#stop.signal.aborted && request.kind !== "adopt") return STOPPING;
     const { controller, rules, log, pid } = this.#ports;
     const refusal = refusalOf(request, controller.state, rules(), pid);
     if (refusal !== undefined) log.write("LOG", refusal);
@@ -234,11 +238,11 @@ export class Failover {
   // ---------------------------------------------------------------- one after the other
 
   #kick(): void {
-    if (this.#working !== undefined || this.#stop.signal.aborted) return;
+    if (this.#working !== undefined) return;
     const item = this.#nextItem();
     if (item !== undefined) {
       void this.#work(async () => item.settle(await this.#begin(item)));
-    } else if (this.#unfinished && this.#holders === 0) {
+    } else if (this.#unfinished && this.#holders === 0 && !this.#stop.signal.aborted) {
       this.#unfinished = false;
       void this.#work(() => this.#findAlone());
     }

@@ -2,6 +2,7 @@
 // No second run: a client may commit on the former primary.
 import { expect } from "bun:test";
 import { rmSync, writeFileSync } from "node:fs";
+import { Authority } from "./authority.ts";
 import { EtcdMembers } from "./etcd.ts";
 import { type Config, pcp, primaryOf, script } from "./failover_stage.ts";
 import { eventually, Postgres, RawClient, Scope, superuser, testNeeding } from "./harness.ts";
@@ -11,6 +12,7 @@ const tests = {
   watchdog: await testNeeding("postgres", "dist/pgpool"),
   etcd: await testNeeding("postgres", "dist/pgpool", "etcd"),
 };
+const tlsTest = await testNeeding("postgres", "dist/pgpool", "openssl");
 type Store = keyof typeof tests;
 
 async function storeConfig(scope: Scope, store: Store): Promise<Config> {
@@ -122,6 +124,93 @@ for (const store of ["watchdog", "etcd"] as const) {
     180_000,
   );
 }
+
+for (const [store, workers] of [
+  ["watchdog", 2],
+  ["etcd", 1],
+] as const) {
+  tests[store](
+    `${store}: clients of a pgpool in a smart stop follow a switchover, and it does not count for the quorum`,
+    async () => {
+      await using scope = new Scope();
+      const { primary, standby, cluster, others, ...staged } = await stage(scope, store, {
+        workers,
+      });
+      const { leader: stopping } = staged;
+      await cluster.telling(async () => {
+        const [open, idle] = [await staged.connect(stopping), await staged.connect(stopping)];
+        await open.rows(`BEGIN; ${insert}`);
+        stopping.pgpool.signal("SIGTERM");
+        const leader = await cluster.untilAgreed(others.map(({ id }) => id));
+        const order = pcp(leader.pgpool, "promote_node", "1", "-s");
+        await staged.untilCalls(1);
+        const isLate = leader.pgpool.log().includes("may still use the detached primary");
+        if (isLate) await untilDown([idle], 0);
+        expect((await open.query("COMMIT")).errors).toMatchObject([{ C: "57P01" }]);
+        const write = idle.rows(insert);
+        await standby.promote();
+        staged.endCommand();
+        await write;
+        expect(await order).toMatchObject({ code: 0, stderr: "" });
+        expect([await primary.value(count), await standby.value(count)]).toEqual(["0", "1"]);
+
+        // The next one stops, and then a server.
+        for (const node of others) if (node !== leader) await node.pgpool.stop("smart");
+        await staged.spare.stop("immediate");
+        await leader.pgpool.logged(/=== Quarantine done/, 60_000);
+        expect(staged.failover.calls()).toBe(`${leader.id} 0 0 0 1\n`);
+
+        // An operator's order needs no quorum.
+        await pcp(leader.pgpool, "detach_node", "2");
+        await untilDown([idle], 2);
+        for (const client of [open, idle]) client.destroy();
+        expect(await eventually(() => stopping.pgpool.end)).toBe("exit 0");
+      });
+    },
+    180_000,
+  );
+}
+
+tlsTest(
+  "a smart stop after an upgrade: clients of the old process follow the failover of a leader that is upgraded too",
+  async () => {
+    await using scope = new Scope();
+    const authority = await Authority.create(scope, "watchdogs");
+    const { cert, key } = await authority.issue("a watchdog");
+    const { primary, standby, cluster, leader, others, ...staged } = await stage(
+      scope,
+      "watchdog",
+      {
+        wd_authkey: "one for all",
+        wd_ssl: true,
+        wd_ssl_cert: cert,
+        wd_ssl_key: key,
+        wd_ssl_ca_cert: authority.cert,
+      },
+    );
+    await cluster.telling(async () => {
+      const [stopping] = others as [WatchdogNode];
+      const client = await staged.connect(stopping);
+      expect(await stopping.upgrade()).toMatchObject({ code: 0 });
+      const { pid } = stopping;
+      if (pid === undefined) throw new Error("the new process does not run");
+      process.kill(pid, "SIGTERM");
+      await leader.untilView(/SHUTDOWN/);
+      expect(await leader.upgrade()).toMatchObject({ code: 0 });
+      await primary.stop("immediate");
+      await staged.untilCalls(1);
+      await untilDown([client], 0);
+      const write = client.rows(insert);
+      await standby.promote();
+      staged.endCommand();
+      await write;
+      expect(await standby.value(count)).toBe("1");
+      client.destroy();
+      await eventually(() => stopping.pid === undefined);
+    });
+  },
+  180_000,
+);
 
 tests.watchdog(
   "the next leader repeats a failover on which the pgpools had agreed, if nobody was promoted",

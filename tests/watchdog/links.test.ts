@@ -33,6 +33,7 @@ function linksOf(pair: Pair, port: number, happen: (event: WatchdogEvent) => voi
     remotes: [{ id: 0, hostname: "localhost", wdPort: port, pgpoolPort: 9999 }],
     tls: tlsOf(pair),
     happen,
+    observedBy: (socket) => socket.destroy(),
     provesAbsence: async () => false,
     addressesOf: async () => [],
     complain: () => {},
@@ -99,6 +100,7 @@ test("a node is gone that closes its connections just before it stops listening"
         if (kind === "outbound_closed") links.perform({ kind: "dial", node: 0 });
         if (heard.length === 3) resolve();
       },
+      observedBy: (socket) => socket.destroy(),
       provesAbsence: async () => true,
       addressesOf: async () => [],
       complain: () => {},

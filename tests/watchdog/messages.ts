@@ -102,7 +102,10 @@ const is = <K extends string>(kind: K) => fc.constant(kind);
 
 export const message: fc.Arbitrary<WatchdogMessage> = fc.oneof(
   fc.record({ kind: fc.constantFrom(...bareKinds) }),
-  fc.record({ kind: fc.constantFrom("add_node" as const, "node_info" as const), info: nodeInfo }),
+  fc.record({
+    kind: fc.constantFrom("add_node" as const, "node_info" as const, "observe" as const),
+    info: nodeInfo,
+  }),
   fc.record({
     kind: is("beacon"),
     beacon: fc.record({

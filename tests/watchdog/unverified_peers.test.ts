@@ -67,6 +67,20 @@ test("who comes from elsewhere is let in when he has answered what the node was 
   expect(events).toEqual([`admit 5: ${said}`]);
 });
 
+test("an observer is let in from the node's host, or from where the node has answered before", async () => {
+  const observe: Packet = { id: 0, message: { kind: "observe", info: infoOf(0, "STANDBY") } };
+  const atHome = gate("10.0.0.2");
+  await atHome.hear(observe);
+  expect(atHome.events).toEqual(["admit 5: observe"]);
+
+  const { hear, events, questions } = gate("10.9.9.9");
+  await hear(observe);
+  expect([events, questions]).toEqual([["send 5 away"], []]);
+  await hear(hello);
+  await hear(...questions.flat().map(info), observe);
+  expect(events.at(-1)).toBe("admit 5: observe");
+});
+
 test("who cannot answer is never let in, whatever he says", async () => {
   const { newcomers, hear, events } = gate("10.9.9.9");
   await hear(hello, info(1), packet("declare_coordinator"));

@@ -3,7 +3,7 @@
  * writes a record when its pgpool has stopped using that backend.
  */
 
-import { isDown } from "../bodies.ts";
+import { type BackendStatus, isDown } from "../bodies.ts";
 import type { Member } from "./member.ts";
 import type { Step } from "./step.ts";
 import { type InformedRecord, KEYS, type Store } from "./store.ts";
@@ -17,11 +17,34 @@ export function confirmDetachment(step: Step, store: Store): void {
   step.write({ kind: "informed" }, [], [step.put(KEYS.informed(step.self), record)]);
 }
 
-/** The names of the other members that have not confirmed the detachment yet. */
+/** The names of the other members and of the observers that have not confirmed the detachment yet. */
 export function uninformedMembers({ store }: Member, self: number): readonly string[] {
   if (store === undefined) return [];
   const others = store.nodes.filter(({ id }) => id !== self && !isInformed(store, id));
-  return others.map(({ nodeName }) => nodeName);
+  const { detached, modified = 0 } = store.backends ?? {};
+  const observers = store.observers.filter(({ revision }) => !detached || revision < modified);
+  return [...others, ...observers].map(({ nodeName }) => nodeName);
+}
+
+/** What an observer remembers of the store. */
+export type Observed = Pick<Member, "adopted" | "hasLed"> & { readonly revision: number };
+
+/**
+ * The status that an observer takes over from this store, if any. As a member does, it prefers its own to that of an etcd which
+ * has lost data, and that of the next leader to what it could not write as the leader.
+ */
+export function observeStore(
+  before: Observed,
+  { revision, backends, leader }: Store,
+  self: number,
+): readonly [Observed, BackendStatus | undefined] {
+  const adopted = backends?.modified ?? 0;
+  const isSucceeded = before.hasLed && leader !== undefined && leader.node !== self;
+  const isNew = revision >= before.revision && (adopted > before.adopted || isSucceeded);
+  return [
+    { revision, adopted, hasLed: before.hasLed && !isSucceeded },
+    isNew ? backends : undefined,
+  ];
 }
 
 const isInformed = ({ backends, informed }: Store, id: number): boolean =>

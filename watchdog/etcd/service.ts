@@ -3,6 +3,7 @@
  * carry out its effects.
  */
 
+import { once } from "node:events";
 import { connect } from "node:net";
 import { setTimeout as delay } from "node:timers/promises";
 import { hasAddress } from "../delegate_ip.ts";
@@ -16,6 +17,7 @@ import {
 import type { IpcCommand } from "../ipc.ts";
 import { checkIdentity, clockShiftMs } from "../moving.ts";
 import type { Answer, BackendView } from "../node.ts";
+import type { Adopt } from "../observation.ts";
 import { EtcdClient, type EtcdSettings } from "./client.ts";
 import { uninformedMembers } from "./detachment.ts";
 import {
@@ -26,6 +28,7 @@ import {
   type MemberRules,
 } from "./member.ts";
 import { leavingMember, type MovedMember, reasonToStay } from "./moving.ts";
+import { EtcdObserver } from "./observer.ts";
 import { Presence, type PresenceOptions, type Watched } from "./presence.ts";
 import { stepMember } from "./steps.ts";
 
@@ -223,6 +226,14 @@ export class EtcdService implements ClusterService {
     if (lease !== undefined) await within(this.#client.revoke(lease.id), LEAVE_MS);
     this.#cease();
     this.#presence.close();
+  }
+
+  async observe(adopt: Adopt, signal: AbortSignal): Promise<void> {
+    const observer = new EtcdObserver(this.#client, this.#options.rules());
+    const { adopted, hasLed, store } = this.#member;
+    void observer.observe({ adopted, hasLed, revision: store?.revision ?? 0 }, adopt, signal);
+    await once(signal, "abort");
+    await within(observer.leave(), LEAVE_MS);
   }
 
   async ask(command: IpcCommand): Promise<Answer> {

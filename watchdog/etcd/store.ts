@@ -57,6 +57,7 @@ export const KEYS = {
   node: (id: number) => `nodes/${id}`,
   held: (id: number) => `held/${id}`,
   informed: (id: number) => `informed/${id}`,
+  observer: (lease: string) => `observers/${lease}`,
   votes: (question: string) => `votes/${question}`,
   order: (id: string) => `orders/${id}`,
   command: (id: string) => `commands/${id}`,
@@ -90,6 +91,8 @@ export type BackendsRecord = BackendStatus & {
 };
 /** A pgpool has left the detached primary that the record of the backends named at this revision. */
 export type InformedRecord = { readonly revision: number };
+/** A pgpool in a smart stop, which is no member, has taken over the record of the backends of this revision. */
+export type ObserverRecord = { readonly nodeName: string; readonly revision: number };
 /** A failover with enough votes, which the leader has to carry out. */
 export type OrderRecord = {
   /** As the votes were written down; undefined in an order of an earlier version. */
@@ -118,6 +121,7 @@ export type Store = {
   readonly nodes: readonly Kept<NodeRecord>[];
   readonly held: readonly Kept<HeldRecord>[];
   readonly informed: readonly Kept<InformedRecord>[];
+  readonly observers: readonly Kept<ObserverRecord>[];
   readonly votes: readonly Kept<VoteObject>[];
   readonly orders: readonly Kept<OrderRecord>[];
   readonly commands: readonly Kept<CommandRecord>[];
@@ -142,6 +146,7 @@ export function storeOf({ revision, entries }: Contents): Store {
     nodes: all("nodes/"),
     held: all("held/"),
     informed: all("informed/"),
+    observers: all("observers/"),
     votes: all("votes/"),
     orders: all("orders/"),
     commands: all("commands/"),

@@ -1,0 +1,82 @@
+/**
+ * An observer (../observation.ts) of a cluster in etcd. It takes over each new record of the backends. Its own record, under
+ * a lease of its own, says which one that was, so that the leader can wait for it.
+ */
+
+import { setTimeout as delay } from "node:timers/promises";
+import type { Adopt } from "../observation.ts";
+import type { EtcdClient } from "./client.ts";
+import { type Observed, observeStore } from "./detachment.ts";
+import type { MemberRules } from "./member.ts";
+import { type Change, KEYS, type ObserverRecord, type Store, storeOf } from "./store.ts";
+
+/** The pause between two renewals of the lease, and after a request without an answer. */
+const PAUSE_MS = 500;
+
+export class EtcdObserver {
+  readonly #client: EtcdClient;
+  readonly #rules: MemberRules;
+  #lease: string | undefined;
+  #changed = Promise.withResolvers<void>();
+
+  constructor(client: EtcdClient, rules: MemberRules) {
+    this.#client = client;
+    this.#rules = rules;
+  }
+
+  /** Goes on until `signal` is aborted. Never rejects. */
+  async observe(start: Observed, adopt: Adopt, signal: AbortSignal): Promise<void> {
+    void this.#client.watch(() => this.#changed.resolve(), signal);
+    void this.#keepLease(signal);
+    let observed = start;
+    let store: Store | undefined;
+    while (!signal.aborted) {
+      this.#changed = Promise.withResolvers();
+      store = await this.#read(this.#changesOf(store, observed));
+      if (store !== undefined && !signal.aborted) {
+        const [next, status] = observeStore(observed, store, this.#rules.self.id);
+        if (status !== undefined) await adopt(status);
+        observed = next;
+        if (this.#changesOf(store, observed).length > 0) continue;
+      }
+      await Promise.race([this.#changed.promise, delay(PAUSE_MS, undefined, { ref: false })]);
+    }
+  }
+
+  /** Removes the record. Rejects when etcd does not answer. */
+  async leave(): Promise<void> {
+    if (this.#lease !== undefined) await this.#client.revoke(this.#lease);
+  }
+
+  async #keepLease(signal: AbortSignal): Promise<void> {
+    const { leaseSeconds: seconds } = this.#rules;
+    while (!signal.aborted) {
+      const lease = this.#lease;
+      const answer = await this.#client.ask(
+        lease === undefined ? { kind: "grant", seconds } : { kind: "renew", lease },
+      );
+      if (answer.kind === "renewed" && answer.seconds === 0) this.#lease = undefined;
+      if (answer.kind === "granted") {
+        this.#lease = answer.lease;
+        this.#changed.resolve();
+      }
+      await delay(PAUSE_MS, undefined, { ref: false });
+    }
+  }
+
+  /** None without a store: after a write that has failed the records are only read. */
+  #changesOf(store: Store | undefined, { adopted: revision }: Observed): readonly Change[] {
+    const lease = this.#lease;
+    if (store === undefined || lease === undefined) return [];
+    const { nodeName } = this.#rules.self;
+    const key = KEYS.observer(lease);
+    if (store.observers.some((each) => each.key === key && each.revision === revision)) return [];
+    const value = JSON.stringify({ nodeName, revision } satisfies ObserverRecord);
+    return [{ kind: "put", key, value, lease }];
+  }
+
+  async #read(changes: readonly Change[]): Promise<Store | undefined> {
+    const answer = await this.#client.ask({ kind: "write", conditions: [], changes });
+    return answer.kind === "written" ? storeOf(answer.contents) : undefined;
+  }
+}
