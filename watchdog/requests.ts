@@ -202,10 +202,12 @@ export function adoptionOf(
   };
   const sync = syncBackends(own, told, state.mode === "streaming_replication");
   const statuses = new Map(sync.statuses.map((status, id) => [nodeId(id), status]));
+  const lost = told.detached ?? told.unreplaced;
   // This pgpool may have found the next primary already.
-  if ((told.detached ?? told.unreplaced) && statuses.get(nodeId(sync.primary)) !== "waiting") {
+  if (lost !== undefined && statuses.get(nodeId(sync.primary)) !== "waiting") {
     const ongoing = told.detached && ({ ongoing: "failover" } as const);
-    return { kind: "adopt", statuses, primary: undefined, isSearching: true, ...ongoing };
+    const search = { isSearching: true, lostPrimary: nodeId(lost.node), ...ongoing };
+    return { kind: "adopt", statuses, primary: undefined, ...search };
   }
   // The leader knows no primary while it has that in quarantine too.
   const { quarantinedPrimary: former } = state;

@@ -53,6 +53,7 @@ export type FailoverEffect =
       /** The nodes are expected to return as standbys without an order. */
       readonly awaited?: boolean;
       readonly primary?: { readonly is: NodeId | undefined };
+      readonly lostPrimary?: NodeId | undefined;
       readonly quarantinedPrimary?: { readonly is: NodeId | undefined };
       readonly ongoing?: { readonly is: Ongoing | undefined };
     }
@@ -359,7 +360,7 @@ function* restore(id: NodeId, before: ClusterState): Steps<Outcome> {
 }
 
 function* adopt(
-  { statuses, primary, ongoing }: Extract<FailoverRequest, { readonly kind: "adopt" }>,
+  { statuses, primary, lostPrimary, ongoing }: Extract<FailoverRequest, { readonly kind: "adopt" }>,
   before: ClusterState,
 ): Steps<Outcome> {
   const changed = [...statuses].filter(([id, told]) => {
@@ -368,11 +369,14 @@ function* adopt(
     return told === "down" ? node.status !== "down" : !isLive(node);
   });
   const isQuarantined = before.quarantinedPrimary !== undefined;
-  if (changed.length === 0 && primary === before.primary && !isQuarantined) return "nothing_to_do";
+  const isKnown =
+    primary === before.primary && (lostPrimary ?? before.lostPrimary) === before.lostPrimary;
+  if (changed.length === 0 && isKnown && !isQuarantined) return "nothing_to_do";
   yield {
     kind: "change",
     statuses: new Map(changed),
     primary: { is: primary },
+    lostPrimary,
     quarantinedPrimary: { is: undefined },
     ongoing: { is: ongoing },
   };

@@ -38,6 +38,8 @@ export type FailoverRequest =
       readonly primary: NodeId | undefined;
       /** The search for the next primary goes on elsewhere, so writes wait. */
       readonly isSearching?: boolean;
+      /** The primary whose successor is searched for. A pgpool that has just started has not seen it go. */
+      readonly lostPrimary?: NodeId;
       /** The leader's transition, which counts as under way here until the next request has ended. */
       readonly ongoing?: Ongoing;
     }

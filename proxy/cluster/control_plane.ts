@@ -19,6 +19,7 @@ import {
   type BackendNode,
   type ClusterState,
   changeOf,
+  detachedPrimary,
   isLive,
   type NodeId,
   primaryOrMain,
@@ -212,8 +213,10 @@ export class ControlPlane implements ClusterControl, EngineControl {
       this.#promotion.joined(joined);
       if (primary !== undefined) this.#promotion.primaryChanged();
     });
-    // The leader of a watchdog cluster may have told the primary already.
-    if (this.state.primary === undefined) await this.#failover.search();
+    // The leader of a watchdog cluster may have told the primary, or its failover, which a search would end here.
+    const isLed =
+      detachedPrimary(this.state) && this.#options.otherPgpools?.leaderSince === undefined;
+    if (this.state.primary === undefined && !isLed) await this.#failover.search();
     if (this.#stop.signal.aborted) return;
     this.#streaming.start();
     this.#promotion.start();

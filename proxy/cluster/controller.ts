@@ -143,6 +143,7 @@ export class Controller {
     byOperator,
     awaited,
     primary,
+    lostPrimary,
     quarantinedPrimary,
     ongoing,
   }: StateChange): void {
@@ -159,6 +160,7 @@ export class Controller {
       ...led,
       version: this.#state.version + 1,
       nodes,
+      ...(lostPrimary !== undefined && { lostPrimary }),
       quarantinedPrimary:
         quarantinedPrimary === undefined ? this.#state.quarantinedPrimary : quarantinedPrimary.is,
       ongoing: ongoing === undefined ? this.#state.ongoing : ongoing.is,

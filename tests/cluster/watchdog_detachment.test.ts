@@ -171,6 +171,29 @@ for (const [store, workers] of [
   );
 }
 
+tests.watchdog(
+  "log-ins at a pgpool that starts during the leader's failover wait for the next primary",
+  async () => {
+    await using scope = new Scope();
+    const { standby, cluster, leader, others, ...staged } = await stage(scope, "watchdog");
+    await cluster.telling(async () => {
+      const [joining] = others as [WatchdogNode];
+      const order = pcp(leader.pgpool, "promote_node", "1", "-s");
+      await staged.untilCalls(1);
+      await joining.pgpool.stop();
+      await joining.pgpool.start();
+      const write = staged.connect(joining).then((client) => client.query(insert));
+      const refusal = await joining.pgpool.pcp(["recovery_node", "-n", "0"]);
+      await standby.promote();
+      staged.endCommand();
+      expect(await write).toMatchObject({ errors: [], tags: ["INSERT 0 1"] });
+      expect(refusal.stderr).toContain("failover is in progress");
+      await order;
+    });
+  },
+  180_000,
+);
+
 tlsTest(
   "a smart stop after an upgrade: clients of the old process follow the failover of a leader that is upgraded too",
   async () => {

@@ -27,7 +27,8 @@ test("a failover that has ended without a primary lets writes wait, and is not u
   const told = decodeBackendStatus(encodeBackendStatus({ ...shown, nodeName: "n" }));
   expect([told?.detached, told?.unreplaced]).toEqual([undefined, detached]);
   const adoption = adoptionOf(clusterOf([{}, {}]), shown);
-  expect([adoption.isSearching, adoption.ongoing]).toEqual([true, undefined]);
+  expect(adoption).toMatchObject({ isSearching: true, lostPrimary: 0 });
+  expect(adoption.ongoing).toBeUndefined();
   expect(summaryOf({ ...searching, lostPrimary: undefined })).not.toBe(summaryOf(searching));
 });
 
