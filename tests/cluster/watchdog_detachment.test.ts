@@ -160,9 +160,14 @@ for (const [store, workers] of [
         await leader.pgpool.logged(/=== Quarantine done/, 60_000);
         expect(staged.failover.calls()).toBe(`${leader.id} 0 0 0 1\n`);
 
-        // An operator's order needs no quorum.
-        await pcp(leader.pgpool, "detach_node", "2");
-        await untilDown([idle], 2);
+        // An operator's order needs no quorum. The leader waits for an answer, and no other pgpool is left.
+        const before = leader.pgpool.log().length;
+        stopping.pgpool.signal("SIGSTOP");
+        await pcp(leader.pgpool, "detach_node", "1").finally(() =>
+          stopping.pgpool.signal("SIGCONT"),
+        );
+        expect(leader.pgpool.log().slice(before)).toContain("may still use the detached primary");
+        await untilDown([idle], 1);
         for (const client of [open, idle]) client.destroy();
         expect(await eventually(() => stopping.pgpool.end)).toBe("exit 0");
       });
