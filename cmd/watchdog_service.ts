@@ -7,7 +7,6 @@ import { randomInt } from "node:crypto";
 import { hostname, type as systemName } from "node:os";
 import type { OtherPgpools, Quiesced, RequestDetails, Verdict } from "../core/cluster/control.ts";
 import type { FailoverRequest } from "../core/cluster/failover_request.ts";
-import { RecoveryFailed } from "../core/cluster/recovery.ts";
 import { type ClusterState, type NodeId, nodeId } from "../core/cluster/state.ts";
 import type { Config } from "../core/config/schema.ts";
 import { ConfigError } from "../core/errors.ts";
@@ -45,6 +44,7 @@ import { resolveHostQuestion } from "./host_questions.ts";
 import { awaitInformed, LeadersStatus } from "./leaders_status.ts";
 import { type LifeCheckOptions, listening, startLifeCheck } from "./watchdog_life.ts";
 import { etcdOf, provesAbsence, tlsOf } from "./watchdog_links.ts";
+import { ClusterRecovery } from "./watchdog_recovery.ts";
 
 export type WatchdogOptions = LifeCheckOptions & {
   /** pgpool was started with -D. */
@@ -69,7 +69,6 @@ const RETRY_MS = 1000;
 const ELSEWHERE_MS = 10_000;
 /** A stop without clients has ended by then. */
 const EMPTY_MS = 100;
-const NOT_TOLD = "node recovery failed, failed to send start recovery packet";
 
 export class Watchdog implements OtherPgpools {
   readonly #options: WatchdogOptions;
@@ -81,8 +80,6 @@ export class Watchdog implements OtherPgpools {
   #rulesFor: { readonly config: Config; readonly rules: WatchdogRules } | undefined;
   /** Undefined before the life check has started. */
   #stopLifeCheck: (() => void) | undefined;
-  /** Set while clients wait for the online recovery of another pgpool. */
-  #recovery: { readonly quiet: Promise<Quiesced>; readonly over: AbortController } | undefined;
   /** Votes under way, by their request: many sessions may report the same failure at once. */
   readonly #asking = new Map<string, Promise<Verdict>>();
   readonly #leaders = new LeadersStatus({
@@ -90,6 +87,14 @@ export class Watchdog implements OtherPgpools {
     service: () => this.#service,
     cluster: () => this.#server?.cluster,
     isLeader: () => this.isLeader,
+    isStopped: () => this.#isStopped,
+  });
+  readonly #recovery = new ClusterRecovery({
+    leaders: this.#leaders,
+    config: () => this.#options.config(),
+    log: () => this.#log,
+    service: () => this.#service,
+    clients: () => this.#server?.clients,
     isStopped: () => this.#isStopped,
   });
   #told = "";
@@ -173,8 +178,8 @@ export class Watchdog implements OtherPgpools {
       stopPgpool: (mode) => this.#server?.process.stop(mode),
       reload: () => this.#server?.process.reload(),
       rotateLog: () => void this.#server?.process.rotateLog(),
-      enterRecovery: () => this.#enterRecovery(),
-      leaveRecovery: () => void this.#leaveRecovery(),
+      enterRecovery: () => this.#recovery.enter(),
+      leaveRecovery: () => void this.#recovery.leave(),
       // Clients that wait for num_init_children do not count.
       clientCount: () => this.#server?.clients.busyCount ?? 0,
       escalated: () => {
@@ -303,66 +308,8 @@ export class Watchdog implements OtherPgpools {
 
   // ---------------------------------------------------------------- what online recovery asks
 
-  /**
-   * Lets the clients of all pgpools wait until `release`. `empty` is true when all sessions have ended.
-   * Rejects when another pgpool could not be told, or its clients did not leave.
-   */
   async quiesce(timeoutMs: number): Promise<Quiesced> {
-    const { clients } = this.#server ?? {};
-    if (clients === undefined) throw new RecoveryFailed(NOT_TOLD);
-    const over = new AbortController();
-    const own = clients.quiesce(timeoutMs, over.signal);
-    const others = await this.#announce("START_RECOVERY");
-    if (!others) over.abort();
-    const quiet = await own;
-    const release = () => {
-      void this.#announce("END_RECOVERY");
-      void this.#letIn(quiet);
-    };
-    if (others) return { empty: quiet.empty, doubt: () => this.#recoveryDoubt(), release };
-    release();
-    throw new RecoveryFailed(NOT_TOLD);
-  }
-
-  async #recoveryDoubt(): Promise<string | undefined> {
-    if (await this.#announce("CONFIRM_RECOVERY")) return undefined;
-    const name = this.#service.view.recoveryDoubt ?? "another pgpool";
-    return `clients of "${name}" may have written what the recovered backend does not have`;
-  }
-
-  async #announce(name: "START_RECOVERY" | "CONFIRM_RECOVERY" | "END_RECOVERY"): Promise<boolean> {
-    const flags = name === "START_RECOVERY" ? randomInt(1, 2 ** 31) : 0;
-    const call = { ...NO_SECRETS, name, flags, nodes: [] };
-    return (await this.#service.ask({ kind: "recovery", call })).kind === "ok";
-  }
-
-  #enterRecovery(): void {
-    const { clients } = this.#server ?? {};
-    if (clients === undefined || this.#recovery !== undefined) return;
-    const over = new AbortController();
-    const { recovery_timeout: seconds } = this.#options.config();
-    this.#recovery = { quiet: clients.quiesce(seconds * 1000, over.signal), over };
-  }
-
-  async #leaveRecovery(): Promise<void> {
-    const recovery = this.#recovery;
-    if (recovery === undefined) return;
-    this.#recovery = undefined;
-    recovery.over.abort();
-    await this.#letIn(await recovery.quiet);
-  }
-
-  /** Lets clients in again, after the status of the servers: they must write to the recovered one too. */
-  async #letIn(quiet: Quiesced): Promise<void> {
-    const { recovery_timeout: seconds } = this.#options.config();
-    const isLearned = await this.#leaders.learn(seconds * 1000);
-    if (this.#isStopped) return; // and so is this pgpool
-    if (!isLearned) {
-      this.#log.write("WARNING", "no leader has said which backends are attached", {
-        detail: `clients waited for that for recovery_timeout (${seconds} seconds), and are let in`,
-      });
-    }
-    quiet.release();
+    return await this.#recovery.quiesce(timeoutMs);
   }
 
   // ---------------------------------------------------------------- what the control plane asks
