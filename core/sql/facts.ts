@@ -134,6 +134,7 @@ const blank: StatementFacts = {
   deallocates: none,
   deallocatesAfter: none,
   executesFirst: none,
+  changesFirst: none,
   reachesUnnamed: "nothing",
   asksSession: false,
   readsLastNumber: false,

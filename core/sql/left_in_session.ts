@@ -139,15 +139,17 @@ export function functionsRun(
   if (all.length === 1 && only?.tag !== "CallStmt" && only?.tag !== "DoStmt") {
     return below.functions.length === 0 ? below.functions : mayBeCode(below.functions);
   }
-  return all.flatMap(({ tag, node }) => {
-    if (tag === "DoStmt") {
-      const names = codeOf(node).flatMap(calledInCode);
-      return mayBeCode(names.map((name) => qualifiedName(undefined, name)));
-    }
-    // The call has no tag in this tree.
-    const call = tag === "CallStmt" ? { FuncCall: childNode(node, "funccall") } : node;
-    return mayBeCode(findInTree(call).functions);
-  });
+  return all.flatMap(functionsRunBy);
+}
+
+export function functionsRunBy({ tag, node }: TaggedNode): readonly FunctionName[] {
+  if (tag === "DoStmt") {
+    const names = codeOf(node).flatMap(calledInCode);
+    return mayBeCode(names.map((name) => qualifiedName(undefined, name)));
+  }
+  // The call has no tag in this tree.
+  const call = tag === "CallStmt" ? { FuncCall: childNode(node, "funccall") } : node;
+  return mayBeCode(findInTree(call).functions);
 }
 
 export const setsLastingByBlock = ({ tag, node }: TaggedNode): boolean =>

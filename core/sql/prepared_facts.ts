@@ -3,6 +3,7 @@ import { asDecoded } from "../wire/encodings.ts";
 import { decodeText } from "../wire/text.ts";
 import { type Changes, changesWhenRun } from "./cache_facts.ts";
 import { changedTables, noTables } from "./changed_tables.ts";
+import { functionsRunBy } from "./left_in_session.ts";
 import {
   anyField,
   codeOf,
@@ -42,7 +43,12 @@ export function executedBy({ tag, node }: TaggedNode): Executed | undefined {
   return { name: textField(inner.node, "name"), creates: tag === "CreateTableAsStmt" };
 }
 
-const noNames = { deallocates: none, deallocatesAfter: none, executesFirst: none };
+const noNames = {
+  deallocates: none,
+  deallocatesAfter: none,
+  executesFirst: none,
+  changesFirst: none,
+};
 
 const changesNames = ({ tag }: RawStatement): boolean =>
   tag === "DeallocateStmt" || tag === "PrepareStmt";
@@ -63,7 +69,17 @@ export function namesOf(all: readonly RawStatement[]) {
       for (const name of namesExecutedBy(each)) if (!changed.has(name)) executesFirst.push(name);
     }
   }
-  return { deallocates, deallocatesAfter, executesFirst };
+  return { deallocates, deallocatesAfter, executesFirst, changesFirst: changedFirst(all) };
+}
+
+function changedFirst(all: readonly RawStatement[]): readonly string[] {
+  const names: string[] = [];
+  for (const each of all) {
+    if (changesNames(each)) names.push(textField(each.node, "name"));
+    // The functions of a PREPARE count, as a later statement may execute it.
+    if (functionsRunBy(each).length > 0) break;
+  }
+  return names;
 }
 
 /** A DO block that has the word EXECUTE may execute a statement, so each of its words may be a name. */

@@ -87,6 +87,8 @@ export type StatementFacts = ReplicatedFacts & {
   readonly deallocatesAfter: readonly number[];
   /** The names that a text with DEALLOCATE or PREPARE among its statements may execute before it deallocates or prepares them. */
   readonly executesFirst: readonly string[];
+  /** The names that such a text deallocates or prepares before any function of `runs` can run; "" for DEALLOCATE ALL. */
+  readonly changesFirst: readonly string[];
   /** Whether a read may reach temporary objects through the functions or types that it names. */
   readonly reachesUnnamed: Unnamed;
   /** Whether it reads something that exists only in the session on the primary, such as cursors. */

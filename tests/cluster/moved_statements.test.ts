@@ -92,6 +92,10 @@ const cases: Record<string, readonly [before: Talk, after: Talk]> = {
     [[parse("s", "SELECT 7")]],
     ["SELECT executing(); DEALLOCATE s", ...usedAgain],
   ],
+  "an invalid statement is replaced in front of a function": [
+    [[parse("s", reading)]],
+    ["BEGIN; DEALLOCATE s; PREPARE s AS SELECT one(); EXECUTE s; COMMIT"],
+  ],
   "a statement executes another one by its name": [
     [[parse("s", "SELECT 7")], [parse("t", "EXECUTE s")]],
     ["EXECUTE t"],
@@ -143,6 +147,7 @@ async function expectSame(pgpool: Pgpool, nodes: readonly Postgres[], titles: Re
 }
 
 const tables = `CREATE TABLE altered AS SELECT 1 AS n; CREATE TABLE dropped (n int);
+  CREATE FUNCTION one() RETURNS int LANGUAGE sql AS 'SELECT 1';
   CREATE FUNCTION executing(OUT n int) LANGUAGE plpgsql AS $$BEGIN EXECUTE 'EXECUTE s' INTO n; END$$`;
 
 test("statements outlast the loss of their standby", () =>

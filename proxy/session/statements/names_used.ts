@@ -46,10 +46,12 @@ function namesOf(facts: StatementFacts, sql: string): Iterable<string> {
 
 function useOf(facts: StatementFacts, name: string): Use {
   const { statement, multiStatement, deallocates, prepares, executesFirst, runs } = facts;
-  const changesFirst = statement.kind === "prepare" || statement.kind === "deallocate";
-  if (changesFirst && (!multiStatement || (statement.name ?? name) === name)) return "name";
+  if (!multiStatement)
+    return statement.kind === "prepare" || statement.kind === "deallocate" ? "name" : "statement";
+  if (executesFirst.includes(name)) return "statement";
+  if (facts.changesFirst.some((each) => each === name || each === "")) return "name";
   // The code of a function may execute any statement.
-  if (executesFirst.includes(name) || runs.length > 0) return "statement";
+  if (runs.length > 0) return "statement";
   const changes = deallocates.length > 0 || prepares.some((each) => each.name === name);
   return changes ? "name" : "statement";
 }

@@ -12,7 +12,11 @@ describe("namesUsed", () => {
     ["SELECT 1; PREPARE s AS SELECT 1; EXECUTE s", "name"],
     ["DEALLOCATE s; SELECT f()", "name"],
     ["DEALLOCATE ALL; SELECT f(s)", "name"],
+    ["DEALLOCATE t; DEALLOCATE s; SELECT f()", "name"],
+    ["BEGIN; PREPARE s AS SELECT f(); EXECUTE s", "name"],
     ["SELECT f(); DEALLOCATE s", "statement"],
+    ["PREPARE t AS SELECT f(); EXECUTE t; DEALLOCATE s", "statement"],
+    ["SELECT 1; EXECUTE s; DEALLOCATE s; SELECT f()", "statement"],
     ["EXECUTE s; DEALLOCATE s", "statement"],
     ["PREPARE t AS SELECT 1; EXECUTE s", "statement"],
   ] as const)("%s needs the %s", (sql, use) => {
