@@ -87,8 +87,13 @@ export class WatchdogService implements ClusterService {
       tls: options.tls,
       happen: (event) => this.happen(event),
       observedBy: (socket, info, address) => {
-        if (memberOf(this.#turn(), info, address) === undefined) socket.destroy();
-        else this.#observers.add(socket, info);
+        if (memberOf(this.#turn(), info, address) !== undefined) {
+          this.#observers.add(socket, info);
+          return;
+        }
+        const detail = `node id ${info.nodeId}`;
+        options.log.write("WARNING", `OBSERVE from "${address}" is refused`, { detail });
+        socket.destroy();
       },
       provesAbsence: options.provesAbsence,
       addressesOf: options.addressesOf,

@@ -144,6 +144,9 @@ claim("bytes of strangers change nothing: no crash, no other leader", async () =
     const answer = await exchange(connect(wdPort, "127.0.0.1"), withBody("A", `${info}${key}}`));
     expect(decodePacket(answer).message).toEqual({ kind: "reject" });
   }
+  // An observer without the key learns nothing.
+  expect(await exchange(connect(wdPort, "127.0.0.1"), withBody("o", `${info}}`))).toEqual(nothing);
+  await pgpool.logged(/OBSERVE from "127.0.0.1" is refused/);
   for (const text of ["{}", "{", "[".repeat(9000), '{"State":'.repeat(1000), "\0\0\0"]) {
     const answer = await exchange(connect(wdPort, "127.0.0.1"), withBody("A", text));
     expect(decodePacket(answer).message).toEqual({ kind: "reject" });
