@@ -97,6 +97,7 @@ function afterCatalog(
   }
   if (rules.checkTemporary !== "none") {
     for (const table of facts.maybeTemporary) {
+      if (table.schema === "pg_temp") return "temporary_table";
       const temporary =
         rules.checkTemporary === "trace"
           ? isTraced(session, table.name)

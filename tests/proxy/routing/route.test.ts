@@ -122,6 +122,7 @@ describe("every route says why", () => {
     ["SELECT 1; SELECT 2", "multi_statement"],
     ["SELECT * FROM pg_class", "system_catalog"],
     ["SELECT * FROM tmp", "temporary_table"],
+    ["SELECT * FROM pg_temp.t", "temporary_table"],
     ["SELECT * FROM tunlog", "unlogged_table"],
     ["SELECT 7", "query_pattern", { primary_routing_query_pattern_list: "select 7" }],
     ["SELECT f_vol()", "writing_function"],
