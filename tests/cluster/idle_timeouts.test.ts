@@ -62,19 +62,29 @@ test("a standby that hangs keeps the primary neither from answering nor from end
   }
 }, 120_000);
 
-test.concurrent("the timer of a standby ends a transaction that has begun nowhere else", async () => {
+async function sharingPgpool(): Promise<Pgpool> {
   const pgpool = await Pgpool.create(scope, {
     backends: [primary, standby],
     config: { backend_weight0: 0, pool_mode: "transaction" },
   });
   await pgpool.untilServing();
+  return pgpool;
+}
+
+async function beginOnStandby(pgpool: Pgpool, begin: string, first: string) {
+  const client = await pgpool.loginWhole({ ...login, parameters });
+  await client.rows("SELECT 1");
+  // A BEGIN that stays alone for a moment would go to the primary.
+  client.send(query(begin), query(first));
+  await client.until("Z");
+  await client.until("Z");
+  return client;
+}
+
+test.concurrent("the timer of a standby ends a transaction that has begun nowhere else", async () => {
+  const pgpool = await sharingPgpool();
   const idleAfter = async (begin: string) => {
-    const client = await pgpool.loginWhole({ ...login, parameters });
-    await client.rows("SELECT 1");
-    // A BEGIN that stays alone for a moment would go to the primary.
-    client.send(query(begin), query("SELECT 1"));
-    await client.until("Z");
-    await client.until("Z");
+    const client = await beginOnStandby(pgpool, begin, "SELECT 1");
     expect((await client.closed()).map(({ body }) => errorFields(body).C)).toEqual(["25P03"]);
   };
   const begins = ["BEGIN", "BEGIN READ ONLY", "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"];
@@ -82,18 +92,10 @@ test.concurrent("the timer of a standby ends a transaction that has begun nowher
   expect(pgpool.log()).not.toContain("is not used by this session any more");
 }, 120_000);
 
-test.concurrent("that timer also counts the requests that do not reach the standby", async () => {
-  const pgpool = await Pgpool.create(scope, {
-    backends: [primary, standby],
-    config: { backend_weight0: 0, pool_mode: "transaction" },
-  });
-  await pgpool.untilServing();
+test.concurrent("a client is not idle while it sends requests that do not reach that standby", async () => {
+  const pgpool = await sharingPgpool();
   const busyWith = async (first: string, request: Uint8Array) => {
-    const client = await pgpool.loginWhole({ ...login, parameters });
-    await client.rows("SELECT 1");
-    client.send(query("BEGIN READ ONLY"), query(first));
-    await client.until("Z");
-    await client.until("Z");
+    const client = await beginOnStandby(pgpool, "BEGIN READ ONLY", first);
     // The server's clock paces the requests, for longer than the timeout.
     for (let i = 0; i < 10; i++) {
       await primary.sql("SELECT pg_sleep(0.5)");
