@@ -262,7 +262,7 @@ export class WatchdogService implements ClusterService {
     return { beacon: beaconOf(this.#turn()), status };
   }
 
-  /** For reading only. */
+  /** Gives the functions of the state machine the present state to read. Nothing carries out the effects of this turn. */
   #turn(): Turn {
     return new Turn(this.#options.rules(), this.#node, this.#now());
   }

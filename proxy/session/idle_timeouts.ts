@@ -12,7 +12,10 @@ export interface TimedNodes {
   readonly primaryLink: NodeLink;
   /** Undefined unless pgpool may answer reads itself. */
   readonly cache?: object | undefined;
-  /** Whether the session would end if this node ended the transaction. It can do without a standby, which may also hang, while another node has that too. */
+  /**
+   * Whether the session would end if this node ended the transaction. A standby counts only when no other node has
+   * the transaction, as the client must not wait for a standby that hangs and that it does not need.
+   */
   dependsOn(link: NodeLink): boolean;
   /** Sends each of these nodes a Sync while the client waits for nothing. False when the client's segment is open. */
   syncIdle(links: readonly NodeLink[]): boolean;

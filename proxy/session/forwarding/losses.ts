@@ -66,7 +66,7 @@ export class Losses {
     if (this.endsAtTimeout(link)) this.farewell(link, frame);
   }
 
-  /** Whether that timeout of this standby ends the session, as the primary's does. No other node has the transaction then. */
+  /** Whether idle_in_transaction_session_timeout on this standby ends the session, as no other node has the transaction. */
   endsAtTimeout(link: NodeLink): boolean {
     const { cache, nodes, replies } = this.#session;
     if (cache?.keepsResults) return false;

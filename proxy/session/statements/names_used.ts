@@ -12,8 +12,8 @@ const none: readonly never[] = [];
 type Text = { readonly facts: StatementFacts; readonly sql: string };
 
 /**
- * `name`: the text can only remove the statement, or fail as the name is taken. That statement is not prepared again
- * for it, which could fail for reasons of its own.
+ * `name`: the text can only remove the statement, or fail as the name is taken. pgpool then only reserves the name,
+ * since the statement may have become invalid.
  */
 export type Use = "statement" | "name";
 
@@ -24,13 +24,13 @@ export type Use = "statement" | "name";
 export function namesUsed(text: Text, executed: readonly Text[]): ReadonlyMap<string, Use> {
   const uses = new Map<string, Use>();
   for (const { facts, sql } of [text, ...executed].reverse()) {
-    for (const name of namesOf(facts, sql))
+    for (const name of possibleNames(facts, sql))
       if (uses.get(name) !== "statement") uses.set(name, useOf(facts, name));
   }
   return uses;
 }
 
-function namesOf(facts: StatementFacts, sql: string): Iterable<string> {
+function possibleNames(facts: StatementFacts, sql: string): Iterable<string> {
   if (!mayUseNames(facts, sql)) return none;
   if (mayHoldSeveral(facts)) return namesIn(sql);
   const { statement, executes } = facts;
