@@ -27,6 +27,7 @@ const letters = {
   hidden: "h",
   role: "r",
   locks: "l",
+  temporary: "m",
   ofUser: "u",
 } as const;
 
@@ -37,6 +38,7 @@ export function functionAnswer(code: string): FunctionAnswer {
     ...(code.includes(letters.hidden) && { mayHideSettings: true }),
     ...(code.includes(letters.role) && { maySetRole: true }),
     ...(code.includes(letters.locks) && { mayLock: true }),
+    ...(code.includes(letters.temporary) && { mayCreateTemporary: true }),
   };
 }
 
@@ -102,6 +104,9 @@ const lockingText = String.raw`['$]\s*${LOCKING_WORDS}\s`;
 const locking = literal(
   String.raw`${statementStart}${LOCKING_WORDS}\s|\mexecute\M.*${lockingText}|${lockingText}.*\mexecute\M`,
 );
+const creatingTemporary = literal(
+  String.raw`\m(?:create|replace|global|local|into)\s+temp(?:orary)?\s|\mpg_temp"?\s*\.`,
+);
 const hidingWords = literal(String.raw`\m(?:execute|reset)\M`);
 const lasting = `pg_catalog.regexp_replace(c.source, ${notLasting}, '', 'gi')`;
 
@@ -134,6 +139,7 @@ export function functionSql(called: FunctionName): string {
     `${when(`c.source ${MATCHES} ${localSetting}`, letters.local)}, ` +
     `${when(`c.source ${MATCHES} ${hidingWords}`, letters.hidden)}, ` +
     `${when(`c.source ${MATCHES} ${locking} AND c.provolatile ${EQUALS} 'v'`, letters.locks)}, ` +
+    `${when(`c.source ${MATCHES} ${creatingTemporary} AND c.provolatile ${EQUALS} 'v'`, letters.temporary)}, ` +
     `${when(`${lasting} ${MATCHES} ${roleSetting}`, letters.role)}, ` +
     `${when(`${lasting} ${MATCHES} ${anySetting}`, letters.settings)}))`
   );

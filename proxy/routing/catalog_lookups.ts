@@ -37,6 +37,8 @@ export type FunctionAnswer = {
   readonly maySetRole?: true;
   /** It may take a lock that standbys replay. */
   readonly mayLock?: true;
+  /** It may create a temporary table, which hides other tables of its name. */
+  readonly mayCreateTemporary?: true;
 };
 
 /** All functions return undefined for an unknown fact, which must be read first. */

@@ -1,5 +1,5 @@
 /**
- * The functions and DO blocks that a session has run, and that may have left a setting or a lock on the primary. The code of
+ * The functions and DO blocks that a session has run, and that may have left a setting, a lock or a temporary table on the primary. The code of
  * a function is looked up only when a read could go to a standby, or when the session moves to another connection.
  */
 import { ownMap } from "../../core/shared_empty.ts";
@@ -28,6 +28,8 @@ export type SettingsMade = {
   setOnPrimary: SetsHere;
   /** By the keys of their names. */
   ran: Map<string, Ran>;
+  /** Code that is not in `ran` any more may have created a temporary table, and `takeTemporaries` has not told that yet. */
+  mayHaveCreated: boolean;
 };
 
 /** A longer list takes no further function whose code is unknown, and all reads go to the primary. */
@@ -56,7 +58,10 @@ export function noteRan(
   const when = inTransaction ? "in_transaction" : "earlier";
   for (const called of runs) {
     const answer = catalog.function(called);
-    if (answer !== undefined && leftBy(answer, when) === "nothing") continue;
+    if (answer !== undefined && leftBy(answer, when) === "nothing") {
+      if (answer.mayCreateTemporary) session.mayHaveCreated = true;
+      continue;
+    }
     const isTooMany = session.ran.size >= RAN_MAX && !session.ran.has(called.key);
     if (answer === undefined && isTooMany) session.setOnPrimary = "session";
     else add(session, called, undefined, inTransaction);
@@ -109,18 +114,29 @@ export function dateRan({ ran }: SettingsMade, when: Exclude<When, "in_transacti
 
 /** What the code has left that is known. Functions that have left nothing are forgotten. */
 export function leftByFunctions(
-  { ran }: SettingsMade,
+  session: SettingsMade,
   catalog: Pick<CatalogLookups, "function">,
 ): Left {
+  const { ran } = session;
   if (ran.size === 0) return "nothing";
   let worst: Left = "nothing";
   for (const { called, when, answer = catalog.function(called) } of ran.values()) {
     const left = answer && leftBy(answer, when);
     if (left === "settings") return left;
     if (left === "lock") worst = left;
-    else if (left === "nothing") ran.delete(called.key);
+    if (left !== "nothing") continue;
+    ran.delete(called.key);
+    if (answer?.mayCreateTemporary) session.mayHaveCreated = true;
   }
   return worst;
+}
+
+/** Whether known code may have created a temporary table since the last call. */
+export function takeTemporaries(session: SettingsMade, catalog: CatalogLookups): boolean {
+  leftByFunctions(session, catalog);
+  if (!session.mayHaveCreated) return false;
+  session.mayHaveCreated = false;
+  return true;
 }
 
 const none: readonly never[] = [];

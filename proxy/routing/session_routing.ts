@@ -55,6 +55,7 @@ export class RoutingSession extends ClientTransaction implements SettingsMade {
   /** Settings that only the primary has. Reads must go there too. (In Pgpool-II they go to any node.) */
   setOnPrimary: SetsHere = "nothing";
   ran: SettingsMade["ran"] = emptyMap;
+  mayHaveCreated = false;
   /** The session has chosen a role, which may be among those settings. */
   hasSetRole = false;
 

@@ -37,7 +37,10 @@ interface Router {
 type Engine = RoutingFacts["engine"] & { readonly relcache: { readonly clock: Clock } };
 
 const leavesNothing = (answer: FunctionAnswer | undefined): boolean =>
-  answer?.leaves === "nothing" && !answer.mayLock && !answer.mayHideSettings;
+  answer?.leaves === "nothing" &&
+  !answer.mayLock &&
+  !answer.mayHideSettings &&
+  !answer.mayCreateTemporary;
 
 export class PlainRoutes {
   readonly #router: Router;

@@ -18,7 +18,7 @@ import type { ClientTransaction, FailurePlace } from "../../routing/client_trans
 import type { Freshness } from "../../routing/freshness.ts";
 import { looksAtData, snapshotElsewhere } from "../../routing/one_snapshot.ts";
 import { previewRoute, type RoutePreview } from "../../routing/preview.ts";
-import { endRan } from "../../routing/ran_functions.ts";
+import { endRan, takeTemporaries } from "../../routing/ran_functions.ts";
 import type { RecentlyWritten } from "../../routing/recently_written.ts";
 import { decideRoute, type Protocol } from "../../routing/route.ts";
 import type { Route } from "../../routing/routes.ts";
@@ -228,6 +228,7 @@ export class SessionRouter extends ClientTexts {
   decide(facts: StatementFacts, sql: string, protocol: Protocol): Route {
     const cluster = this.#cluster.follow();
     this.questions.deciding();
+    this.#followCode();
     const view = this.#view(cluster);
     const { choices } = this.session;
     const route =
@@ -292,6 +293,7 @@ export class SessionRouter extends ClientTexts {
    * asked as for `decide`.
    */
   preview(facts: StatementFacts, sql: string, protocol: Protocol): RoutePreview {
+    this.#followCode();
     const view = { ...this.#view(this.#cluster.follow()), isPreview: true };
     const ahead = this.#ahead(facts, protocol);
     const preview = previewRoute(facts, sql, protocol, this.session, view, ahead);
@@ -394,6 +396,7 @@ export class SessionRouter extends ClientTexts {
     noteSuccess(this.session, facts, rules, this.catalog, nodes);
     // The code of a function is not known yet, or may have left something.
     if (facts.runs.length > 0 && this.session.ran.size > 0) this.plain.forget();
+    if (this.session.mayHaveCreated) this.#followCode();
     if (!this.session.hasBegun) this.session.serializable.noteCommitted(facts);
     if (rules.tracksWrites) this.#noteCommitted(facts, failed);
     this.catalog.noteSuccess(facts, this.session.hasBegun && !isChained(facts.statement));
@@ -423,7 +426,11 @@ export class SessionRouter extends ClientTexts {
     ran.clear();
   }
 
-  /** The client keeps a shared connection from now on. Code may have made a temporary table there that hides a known one. */
+  #followCode(): void {
+    if (takeTemporaries(this.session, this.catalog)) this.noteObjectsFound();
+  }
+
+  /** Code may have made a temporary table that hides a known one. */
   noteObjectsFound(): void {
     this.plain.forget();
     this.catalog.forgetTemporaries();

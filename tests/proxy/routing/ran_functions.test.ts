@@ -16,7 +16,7 @@ const named = (name: string) => qualifiedName("public", name);
 
 /** A session that has run 150 functions whose code is unknown. */
 function full(): SettingsMade {
-  const session: SettingsMade = { setOnPrimary: "nothing", ran: new Map() };
+  const session: SettingsMade = { setOnPrimary: "nothing", ran: new Map(), mayHaveCreated: false };
   const many = Array.from({ length: 150 }, (_, i) => named(`f${i}`));
   noteRan(session, many, knowing(""), false);
   expect([session.ran.size, session.setOnPrimary]).toEqual([100, "session"]);
