@@ -144,6 +144,7 @@ export class Engine implements LoginEngine {
   /** Answers the commands of the console; undefined when there is no console. */
   readonly console: ConsoleAnswer | undefined;
   readonly snapshots = new SnapshotGate();
+  readonly replicaChunks = { value: 0 };
   readonly servers = new ServerQuestions(this);
   readonly slowStandbys = new SlowStandbys(
     // A detached node is not asked, as the control plane checks it.

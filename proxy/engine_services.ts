@@ -15,6 +15,7 @@ import type { SharedPools } from "./pooling/shared_pools.ts";
 import type { PoolingEngine } from "./pooling/user_pools.ts";
 import type { ServerQuestions } from "./server_questions.ts";
 import type { LoginWorld } from "./session/login/startup.ts";
+import type { ChunkCount } from "./session/replication/other_sessions.ts";
 import type { RoutingEngine } from "./session/routing/router.ts";
 import type { Slots } from "./slots.ts";
 import type { SlowStandbys } from "./slow_standbys.ts";
@@ -32,6 +33,7 @@ export interface EngineServices extends PoolingEngine, RoutingEngine {
   readonly pool: Pool;
   readonly slowStandbys: SlowStandbys;
   readonly snapshots: SnapshotGate;
+  readonly replicaChunks: ChunkCount;
   readonly counters: Counters;
   readonly meters: Meters;
   readonly servers: ServerQuestions;

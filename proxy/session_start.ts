@@ -113,6 +113,7 @@ function replicationPorts(
     askApart: (link, setUp, query) => askApart(link, owner, engine, setUp, query).catch(asError),
     enter: (use) => engine.snapshots.enter(use),
     leave: (turn) => engine.snapshots.leave(turn),
+    chunks: engine.replicaChunks,
   };
 }
 

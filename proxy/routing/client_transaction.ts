@@ -55,6 +55,8 @@ export class ClientTransaction {
   areReadsShown = false;
   /** Where pgpool replicates: whether a node has read without the knowledge of the others. */
   hasReadAlone = false;
+  /** In native replication: whether all nodes are known to have taken a snapshot for the whole transaction. */
+  isSnapshotShared = false;
   /**
    * Whether the node for reads may lack the transaction: it was chosen after the BEGIN, or it has run a COMMIT
    * that the primary skipped.
@@ -160,7 +162,7 @@ export class ClientTransaction {
     this.written = "nothing";
     this.hasLocked = false;
     this.snapshotNode = undefined;
-    this.areReadsShown = this.hasReadAlone = false;
+    this.areReadsShown = this.hasReadAlone = this.isSnapshotShared = false;
   }
 
   noteWritten(what: "data" | "savepoint" | "release"): void {

@@ -19,6 +19,7 @@ import type { Segment } from "./forwarding/segment.ts";
 import type { Unanswered } from "./forwarding/unanswered.ts";
 import type { RepetitionCounter } from "./plain/relayed_routes.ts";
 import type { RequestRelay } from "./plain/request_relay.ts";
+import type { ChunkCount } from "./replication/other_sessions.ts";
 import type { SessionRouter } from "./routing/router.ts";
 import type { StatementSharing } from "./statements/shared_statements.ts";
 
@@ -190,6 +191,7 @@ export interface ReplicationPorts {
   /** Waits for the session's turn to take a snapshot or to commit. */
   enter(use: GateUse): Turn;
   leave(turn: Turn): void;
+  readonly chunks: ChunkCount;
 }
 
 /** Receives all messages for the log. A session has an observer only while the log needs it. */

@@ -400,6 +400,7 @@ export class Stage {
       askApart: async () => new Error("the stage has no further connections"),
       enter: (use) => gate.enter(use),
       leave: (turn) => gate.leave(turn),
+      chunks: { value: 0 },
     };
   }
 

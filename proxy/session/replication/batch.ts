@@ -190,7 +190,7 @@ export class Batch {
     const { group } = this.#session;
     if (replicas.length > 1 || this.#copies.hasLeftovers || group.internal || group.failed)
       return false;
-    if (group.isSnapshotMode && (!group.hasSnapshot || group.hasUnchecked)) return false;
+    if (group.hasUnchecked || (group.isSnapshotMode && !group.hasSnapshot)) return false;
     return this.#ahead.length === 0 || replicas[0] === this.#aheadOn;
   }
 

@@ -5,9 +5,17 @@
 import type { NodeId } from "../../../core/cluster/state.ts";
 import { type Agreement, agreementOf } from "../../../core/routing/agreement.ts";
 import { errorResponse, noticeResponse } from "../../../core/wire/backend.ts";
+import { isPlainByText } from "../effects.ts";
 import { fieldOf } from "../server_frames.ts";
+import type { Exchange } from "./exchange.ts";
 import type { Replica } from "./replica.ts";
-import { type Asked, over, type ReplicaGroupHost, type Script } from "./scripts.ts";
+import {
+  type Asked,
+  type NodeRequest,
+  over,
+  type ReplicaGroupHost,
+  type Script,
+} from "./scripts.ts";
 
 export class Disagreements {
   readonly #host: ReplicaGroupHost;
@@ -47,6 +55,23 @@ export class Disagreements {
       errorResponse({ severity: "FATAL", ...error }),
     );
     return undefined;
+  }
+
+  /**
+   * Whether the main node's error is the result of a statement that has succeeded elsewhere. The other nodes run it later, and so
+   * see the commit of another client for which it has waited, as `INSERT … WHERE NOT EXISTS` does. Logs that case.
+   */
+  isRace(
+    { facts, sql }: NodeRequest,
+    main: Exchange,
+    { details }: Extract<Agreement, { kind: "kinds" }>,
+  ): boolean {
+    const { others, replication } = this.#host;
+    if (main.failure === undefined || !isPlainByText(facts) || !others.wereAnswered) return false;
+    if (replication.settings().replication_stop_on_mismatch) return false;
+    const detail = `Another client may have committed in between, or the data differ. The statement is undone on all nodes: "${sql}" ${details}`;
+    replication.warn("a statement has failed on the main node but not on all nodes", detail);
+    return true;
   }
 
   *kindsDiffer(sql: string, agreement: Extract<Agreement, { kind: "kinds" }>): Script<never> {

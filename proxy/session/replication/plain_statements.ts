@@ -89,7 +89,8 @@ export class PlainStatements {
     const way = this.#decide(facts, sql, status);
     if (way?.kind !== "replicas") return false;
     const { why, replicas } = way;
-    if (plainKind === "read" && replicas.length > 1) return false;
+    if (plainKind === "read" && (replicas.length > 1 || session.group.lacksSnapshots(facts)))
+      return false;
     let query: NodeQuery = { raw, sql, facts, why, replicas, rewriting: undefined, locks: none };
     if (facts.tellsTime || facts.fills.length > 0 || facts.inserts.length > 0) {
       if (session.destinations.locks(facts, sql, replicas).length > 0) return false;
@@ -105,6 +106,7 @@ export class PlainStatements {
   }
 
   #begin(query: NodeQuery, raw: Uint8Array): void {
+    this.#session.others.statementBegins();
     this.#running = query;
     this.#sent = this.#answered = this.#seconds = 0;
     this.#send(query, raw);

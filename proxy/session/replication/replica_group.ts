@@ -280,11 +280,31 @@ export class ReplicaGroup {
     if (!transaction.hasReadAlone || !(mindsReads(facts) || facts.multiStatement)) return;
     transaction.hasReadAlone = false; // a query string may begin another transaction
     if (!mindsReads(facts) || !transaction.hasBegun || this.failed || this.hasSnapshot) return;
-    for (const replica of this.members) {
-      this.open(replica);
-      const exchange = this.askInFront(replica, new Exchange("nothing"), anyQueryMessages);
-      this.#unchecked.push({ replica, exchange });
-    }
+    for (const replica of this.members) this.#query(replica);
+  }
+
+  /** Whether this statement takes the snapshot of a transaction that may write later, and so needs it on all nodes. */
+  lacksSnapshots(facts: StatementFacts): boolean {
+    const { status, isolation, readOnlyTransaction, isSnapshotShared } = this.#transaction;
+    if (isolation !== "repeatable_read" && isolation !== "serializable") return false;
+    if (status !== "T" || readOnlyTransaction || isSnapshotShared || this.failed) return false;
+    return !this.isSnapshotMode && !facts.multiStatement && looksAtData(facts);
+  }
+
+  /**
+   * Lets the nodes besides `readers` take their snapshots now. At the transaction's first write they would see what has been
+   * committed since, and store other rows.
+   */
+  shareSnapshot(facts: StatementFacts, readers: readonly Replica[]): void {
+    if (!this.lacksSnapshots(facts)) return;
+    this.#transaction.isSnapshotShared = true;
+    for (const replica of this.members) if (!readers.includes(replica)) this.#query(replica);
+  }
+
+  #query(replica: Replica): void {
+    this.open(replica);
+    const exchange = this.askInFront(replica, new Exchange("nothing"), anyQueryMessages);
+    this.#unchecked.push({ replica, exchange });
   }
 
   // ---------------------------------------------------------------- snapshot isolation

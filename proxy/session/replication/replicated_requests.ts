@@ -23,6 +23,7 @@ import { Destinations } from "./destinations.ts";
 import { GroupEnds } from "./group_ends.ts";
 import { LastCommit } from "./last_commit.ts";
 import { NodeWait } from "./node_wait.ts";
+import { OtherSessions } from "./other_sessions.ts";
 import { PlainStatements } from "./plain_statements.ts";
 import { Replica } from "./replica.ts";
 import { ReplicaGroup } from "./replica_group.ts";
@@ -48,6 +49,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   readonly own: OwnAnswers;
   readonly destinations: Destinations;
   readonly wait: NodeWait;
+  readonly others: OtherSessions;
   readonly #told: ToldClient;
   readonly #losses: ReplicaLosses;
   readonly #segments: Segments;
@@ -72,6 +74,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     this.ports = ports;
     this.replication = replication;
     this.router = router;
+    this.others = new OtherSessions(replication.chunks);
     this.group = new ReplicaGroup(this);
     this.ends = new GroupEnds(this, this.group);
     this.runs = new UnitRuns(this, this.group, this.ends);
@@ -228,7 +231,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   }
 
   takeOver(query: NodeQuery, sent: readonly Replica[], seconds: number): void {
-    this.#start(this.#queries.run(query, sent));
+    this.#runScript(this.#queries.run(query, sent));
     this.runs.abandoned.mainBegins(seconds);
   }
 
@@ -255,12 +258,17 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   }
 
   #start(script: Script, received?: Uint8Array, nextAt = 0): true {
+    this.others.statementBegins();
+    this.#runScript(script, received, nextAt);
+    return true;
+  }
+
+  #runScript(script: Script, received?: Uint8Array, nextAt = 0): void {
     this.#plain.notes.catchUp();
     this.#script = script;
     this.#received = received;
     this.#nextAt = nextAt;
     this.#run();
-    return true;
   }
 
   /** Continues the current script until it must wait. */
@@ -373,6 +381,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   fromNode(link: Replica, chunk: Uint8Array): void {
     if (link.lost) return;
     this.wait.ticks = 0;
+    this.others.noteOwnChunk();
     if (this.#plain.hears(link, chunk)) {
       if (this.#plain.isRunning || this.client.ended) return;
       this.#dropRetired();

@@ -11,6 +11,7 @@ import type { ReplicationPorts, SessionPorts } from "../ports.ts";
 import type { HandledSession } from "../request_handler.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import { Exchange } from "./exchange.ts";
+import type { OtherSessions } from "./other_sessions.ts";
 import type { Replica } from "./replica.ts";
 
 /**
@@ -117,6 +118,7 @@ export interface ReplicaGroupHost {
   readonly ports: SessionPorts;
   readonly replication: ReplicationPorts;
   readonly router: SessionRouter;
+  readonly others: OtherSessions;
   /** Whether the client has not read what it was sent, so that its socket takes no more. */
   readonly isClientFull: boolean;
   toClient(bytes: Uint8Array): void;

@@ -101,6 +101,12 @@ export class UsedNumbers {
     if (why !== undefined) this.warn(unit, why);
   }
 
+  /** Like `level`, when the statement has succeeded on some node. That one still holds the lock, but any may have got furthest. */
+  *levelAmong(unit: NodeRequest, replicas: readonly Replica[]): Script {
+    for (const first of replicas)
+      yield* this.level(unit, [first, ...replicas.filter((each) => each !== first)]);
+  }
+
   /** After `undo` a failed transaction accepts statements again. Returns the reason if not all sequences were set. */
   *#catchUp(
     { numbered, protocol }: NodeRequest,

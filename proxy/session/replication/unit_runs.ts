@@ -116,6 +116,7 @@ export class UnitRuns {
     }
     const only = targets[0];
     if (only === undefined) return yield* this.#group.nobodyLeft();
+    if (unit.lasting) this.#group.shareSnapshot(unit.facts, targets);
     if (targets.length === 1) {
       if (!isWhole || !unit.facts.isPlainRead || unit.prelude)
         return yield* this.#alone(unit, only);
@@ -146,9 +147,19 @@ export class UnitRuns {
       outcome = yield* this.#together(opening.whole, targets, false);
     else {
       this.abandoned.mainBegins();
-      const audience = isAlone ? "answer" : "rows";
+      const read =
+        isAlone && unit.lasting && group.lacksSnapshots(unit.facts) ? unit.facts : undefined;
+      const audience = isAlone && read === undefined ? "answer" : "rows";
       const ask = this.#ask.bind(this);
-      const begun = yield* beginWith({ host: this.#host, group, opening, replica, audience, ask });
+      const begun = yield* beginWith({
+        host: this.#host,
+        group,
+        opening,
+        replica,
+        audience,
+        read,
+        ask,
+      });
       if (begun.kind === "failed") outcome = failure(begun);
       else if (begun.first === undefined) outcome = yield* this.#run(unit, targets);
       else if (isAlone) outcome = yield* this.#alone(unit, replica, begun.first.exchange);
@@ -373,6 +384,7 @@ export class UnitRuns {
     const ownError = this.#group.ownError();
     if (ownError !== undefined) return yield* this.#abort(ownError, unit, all, isInBlock, main);
     const agreement = isSame(asked) ? same : this.#group.differences.agreementOf(asked);
+    const mayFail = agreement !== same && this.#mayStillFail(unit, asked);
     switch (agreement.kind) {
       case "same":
         if (main.failure !== undefined && asked.some(({ exchange }) => isGivenUp(exchange)))
@@ -385,26 +397,25 @@ export class UnitRuns {
           break;
         }
         const error = this.#group.differences.rowsDiffer(unit.sql, agreement);
-        return yield* error === undefined ? over() : this.#fail(error, main);
+        if (error === undefined) return yield* over();
+        if (mayFail && isInBlock) yield* this.#numbers.levelAmong(unit, furthestFirst(asked));
+        return yield* this.#fail(error, main);
       }
       case "kinds": {
         const undo = undoingSql(unit.facts);
         if (undo !== undefined)
           return failure(yield* this.#ends.undo(undo, unit, asked, agreement));
         if (!isInBlock && mayRunAtOnce(unit) && (yield* undoBegin(this.#group, asked))) break;
-        const aborted = asked.find(({ exchange }) => isGivenUp(exchange));
-        const mayFail =
-          endOfLocks(unit.facts) === undefined &&
-          asked.every(({ exchange }) => exchange.commits === main.commits) &&
-          (this.#group.internal || this.#group.inTransaction || !unit.executes);
-        const others = asked.every(
+        const areGivenUp = asked.every(
           ({ exchange }) => exchange.failure === undefined || isGivenUp(exchange),
         );
-        const error = aborted?.exchange.failure;
-        if (!others || !mayFail || error === undefined) {
-          return yield* this.#group.differences.kindsDiffer(unit.sql, agreement);
-        }
-        return yield* this.#abort(error, unit, all, isInBlock, main);
+        const error = asked.find(({ exchange }) => isGivenUp(exchange))?.exchange.failure;
+        if (mayFail && areGivenUp && error !== undefined)
+          return yield* this.#abort(error, unit, all, isInBlock, main);
+        const { differences } = this.#group;
+        const isRace = mayFail && differences.isRace(unit, main, agreement);
+        if (mayFail && isInBlock) yield* this.#numbers.levelAmong(unit, furthestFirst(asked));
+        if (!isRace) return yield* differences.kindsDiffer(unit.sql, agreement);
       }
     }
     if (main.failure === undefined) {
@@ -412,6 +423,14 @@ export class UnitRuns {
       return { failed: false, completed, untold, readyTold: false };
     }
     return yield* this.#fail(main.failure, main);
+  }
+
+  /** Whether the statement can be undone on all these nodes. */
+  #mayStillFail({ facts, executes }: NodeRequest, asked: readonly Asked[]): boolean {
+    const commits = asked[0]?.exchange.commits;
+    if (endOfLocks(facts) !== undefined) return false;
+    if (asked.some(({ exchange }) => exchange.commits !== commits)) return false;
+    return this.#group.internal || this.#group.inTransaction || !executes;
   }
 
   /** One node has undone the statement because of other sessions or a cancel request, so it is undone on all. */
