@@ -118,11 +118,13 @@ function isRefusedHere({ statement }: StatementFacts, session: RoutingSession): 
 }
 
 /**
- * The text for standbys in place of BEGIN or SET, without options that a standby refuses, such as READ
- * WRITE.
+ * The text for standbys in place of a BEGIN with READ WRITE or SERIALIZABLE, which a standby refuses. It keeps any other
+ * isolation level.
  */
 export function otherNodesSql({ statement }: StatementFacts): string | undefined {
   if (statement.kind !== "transaction" || statement.control.kind !== "begin") return undefined;
   const { readWrite, isolation } = statement.control;
-  return readWrite || isolation === "serializable" ? "BEGIN" : undefined;
+  if (isolation === "serializable") return "BEGIN";
+  if (!readWrite) return undefined;
+  return isolation === undefined ? "BEGIN" : `BEGIN ISOLATION LEVEL ${isolation.toUpperCase()}`;
 }

@@ -169,7 +169,8 @@ function noteChangesHere(
   session.hasSetRole ||= facts.hidesRole;
   if (facts.locksExclusively) session.noteLock();
   if (!rules.replicates) noteCode(session, facts, catalog);
-  const setsHere = session.begunOn === "primary" ? setsInIt(facts) : facts.setsHere;
+  const setsHere =
+    levelSetHere(facts) ?? (session.begunOn === "primary" ? setsInIt(facts) : facts.setsHere);
   if (setsHere !== "nothing" && !selectsOnlyJit(facts))
     noteSetHere(session, setsHere, inTransaction);
   const effect = effectOnDefaults(facts, catalog);
@@ -179,6 +180,13 @@ function noteChangesHere(
   // A RESET ALL of its own may still be rolled back with its segment.
   const isCommitted = !inTransaction && (facts.onlySettings || discardsAll(facts.statement));
   session.mayHaveDefaults = effect === "may_change" || !isCommitted;
+}
+
+/** A standby refuses READ WRITE, so it also lacks the isolation level that the same SET names. */
+function levelSetHere({ statement, multiStatement }: StatementFacts): SetsHere | undefined {
+  if (statement.kind !== "set" || multiStatement) return undefined;
+  if (statement.effect !== "read_write" || statement.isolation === undefined) return undefined;
+  return statement.name === "transaction" ? "transaction" : "session";
 }
 
 const selectsOnlyJit = ({ statement, multiStatement, settingChanges }: StatementFacts): boolean =>
