@@ -34,7 +34,7 @@ import { IDLE, type NodeLink } from "./session/due_response.ts";
 import { UNEXAMINED } from "./session/forwarding/node_changes.ts";
 import type { StartupRequest } from "./session/login/startup.ts";
 import type { SessionEnd } from "./session/ports.ts";
-import type { Session } from "./session/session.ts";
+import { cancelledWithoutPrimary, type Session } from "./session/session.ts";
 import type { StatementSharing } from "./session/statements/shared_statements.ts";
 import { type NoticedClient, SessionLog } from "./session_log.ts";
 import { attachedMeanwhile, newSession, type SessionOwner } from "./session_start.ts";
@@ -389,8 +389,8 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   /** Cancels the statement that is running, or waits for a server. */
   async cancel(log: Log): Promise<void> {
     const { session, set } = this;
-    const waits = this.leases?.isWaiting === true || this.#reconnection?.isSearching === true;
-    if (waits && session.cancelWaiting(this.leases?.isWaiting ? cancelledInQueue : undefined)) {
+    const error = this.#errorOfWait();
+    if (error !== undefined && session.cancelWaiting(error)) {
       if (session.ended) return;
       if (!session.busy) this.#reconnection?.giveUp();
       if (session.stream.waitingType === undefined) this.leases?.giveUp();
@@ -400,6 +400,18 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     const sending = Promise.all(busy.map((each) => cancelOn(each, this.#engine.backendWorld, log)));
     session.run(() => session.requests.noteCancel?.(busy.length > 0 ? sending : undefined));
     await sending;
+  }
+
+  /** The error for a cancelled statement that no server has got yet; undefined when the client waits for no server. */
+  #errorOfWait(): PgpoolError | undefined {
+    const { leases, session } = this;
+    if (leases?.isWaiting) return cancelledInQueue;
+    if (this.#reconnection?.isSearching) return cancelledWithoutPrimary;
+    if (leases?.hasOwnWork !== true) return undefined;
+    // This wait is short, so it is not worth the session that a refused BEGIN may cost.
+    return session.run(() => session.stream.waitingBegin) === "followed"
+      ? undefined
+      : cancelledInQueue;
   }
 
   /** Ends the session from outside: shutdown, an idle limit, an operator. */

@@ -66,6 +66,12 @@ type Waiter = {
 
 type Expected = { readonly client: object; readonly slot: Slot };
 
+/**
+ * A client that shares connections is told its number as its process id, and may pass that to pg_terminate_backend(). So the
+ * numbers lie above the ids of real processes, and within 31 bits.
+ */
+const FIRST_NUMBER = 1_000_000_000;
+
 export class Slots {
   readonly #all: Slot[];
   readonly #free: Slot[];
@@ -174,7 +180,7 @@ export class Slots {
 
   /** A number for a client that never needs a slot. */
   newNumber(): number {
-    return this.#nextPid++;
+    return FIRST_NUMBER + (this.#nextPid++ % FIRST_NUMBER);
   }
 
   /** The client has left without a slot, or does not need one. */

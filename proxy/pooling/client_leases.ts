@@ -253,6 +253,11 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     return this.awaits !== undefined;
   }
 
+  /** Whether pgpool is applying or asking for the client's settings, for which a statement may wait too. */
+  get hasOwnWork(): boolean {
+    return this.#leases.some((lease) => lease?.isBusy);
+  }
+
   get awaits(): ServerPool | undefined {
     return this.#awaited?.waitsFor;
   }

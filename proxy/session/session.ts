@@ -23,7 +23,7 @@ import { ReplicatedRequests } from "./replication/replicated_requests.ts";
 import type { HandledSession, RequestHandler, SessionOptions } from "./request_handler.ts";
 import type { SessionRouter } from "./routing/router.ts";
 
-const cancelled = new CanceledWhileWaiting("a DB node that takes writes");
+export const cancelledWithoutPrimary = new CanceledWhileWaiting("a DB node that takes writes");
 const failedEnd: SessionEnd = { kind: "broken", why: "internal error" };
 
 /** CopyData, CopyDone, CopyFail, Flush, Sync, Terminate. */
@@ -209,7 +209,7 @@ export class Session implements HandledSession {
    * Makes a statement fail that waits for a node and was sent to no server, with this error or that of a
    * cancel request. Returns whether one was waiting. The session ends when later requests would run without their BEGIN.
    */
-  cancelWaiting(error: PgpoolError = cancelled): boolean {
+  cancelWaiting(error: PgpoolError = cancelledWithoutPrimary): boolean {
     const type = this.run(() => this.stream.waitingType);
     if (type === undefined) return false;
     const begin = this.run(() => this.stream.waitingBegin);

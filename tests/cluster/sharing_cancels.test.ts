@@ -107,6 +107,35 @@ test("a client keeps its advisory lock though the question for it was cancelled"
   });
 });
 
+test.each([
+  ["a Query", (client: RawClient, sql: string) => client.query(sql)],
+  ["an Execute", (client: RawClient, sql: string) => client.extended(sql)],
+])("%s is cancelled while it waits for pgpool's question", async (_, send) => {
+  const { client, cancel } = await cancellable();
+  await whileAsked(
+    "pg_cursors",
+    () => client.rows("DO $$ BEGIN SET work_mem = '7MB'; END $$"),
+    async () => {
+      const waiting = send(client, "INSERT INTO t VALUES (57014)");
+      await pgpool.sql("SHOW pool_version"); // pgpool has read the statement by then
+      await cancel();
+      expect((await waiting).errors.map(({ C }) => C)).toEqual(["57014"]);
+    },
+  );
+  expect(await client.rows("SHOW work_mem")).toEqual([{ work_mem: "7MB" }]);
+  expect(await primary.value("SELECT count(*) FROM t WHERE id = 57014")).toBe("0");
+  await client.terminate();
+});
+
+test("no process of Linux can have the id that a client is told", async () => {
+  const client = await RawClient.connect(pgpool.tcp);
+  const { key } = await client.login(login);
+  expect(key?.pid).toBeGreaterThan(2 ** 22);
+  const clients = await client.rows("SHOW pool_clients");
+  expect(clients.map((row) => row["pool_pid"])).toContain(String(key?.pid));
+  await client.terminate();
+});
+
 test("the key of an idle client does not cancel the next client on its connection", async () => {
   const { client: idle, cancel } = await cancellable();
   const onPrimary = "/*NO LOAD BALANCE*/ SELECT pg_backend_pid() AS pid";
