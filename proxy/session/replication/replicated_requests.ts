@@ -80,7 +80,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     this.runs = new UnitRuns(this, this.group, this.ends);
     // Only this handler parses statements in the session.
     this.names = new ClientNames(router.statements as StatementRegistry<ReplicatedStatement>);
-    this.destinations = new Destinations(this, this.group);
+    this.destinations = new Destinations(this, this.group, this.names.portals);
     this.own = new OwnAnswers({
       ports,
       router,

@@ -1,0 +1,80 @@
+/** In native replication SQL finds the portal of a read, which only one node has. asyncpg's Cursor.forward() needs that. */
+
+import { afterAll, beforeAll, describe, expect, test } from "bun:test";
+import {
+  cString,
+  frame,
+  gatherResult,
+  Pgpool,
+  Postgres,
+  type RawClient,
+  Scope,
+  type Target,
+} from "./harness.ts";
+import { codesOf, connect, run } from "./replicated_stage.ts";
+
+let scope: Scope;
+let nodes: readonly [Postgres, Postgres];
+
+beforeAll(async () => {
+  scope = new Scope();
+  const settings = { default_transaction_isolation: "repeatable read" };
+  nodes = await Promise.all([
+    Postgres.create(scope, { settings }),
+    Postgres.create(scope, { settings }),
+  ]);
+  for (const node of nodes) await node.sql("CREATE TABLE t AS SELECT generate_series(1, 9) AS n");
+}, 300_000);
+afterAll(() => scope.close());
+
+const PORTAL = "portal";
+
+async function bindPortal(client: RawClient) {
+  client.send(
+    frame("P", cString(""), cString("SELECT n FROM t ORDER BY n"), new Uint8Array(2)),
+    frame("B", cString("p"), new Uint8Array(7)),
+    frame("S"),
+  );
+  return gatherResult(await client.until("Z"));
+}
+
+async function play(to: Target, steps: readonly string[], protocol: "query" | "extended") {
+  const client = await connect(to);
+  await run(client, "BEGIN ISOLATION LEVEL READ COMMITTED");
+  const heard = [];
+  for (const step of [...steps, "ROLLBACK"]) {
+    const result = await (step === PORTAL ? bindPortal(client) : client[protocol](step));
+    heard.push([step, codesOf(result), result.tags, result.rows, result.status]);
+  }
+  await client.terminate();
+  return heard;
+}
+
+const declare = "DECLARE p CURSOR FOR SELECT -n FROM t ORDER BY n FOR UPDATE";
+
+describe.each(["native_replication", "snapshot_isolation"])("%s", (backend_clustering_mode) => {
+  let pgpool: Pgpool;
+  beforeAll(async () => {
+    const backends = nodes.map(({ host, port }, weight) => ({ host, port, weight }));
+    pgpool = await Pgpool.create(scope, { backends, config: { backend_clustering_mode } });
+    await pgpool.untilServing();
+  }, 300_000);
+
+  test.each([
+    [[PORTAL, "MOVE 2 p", "FETCH 2 p", "CLOSE p", "FETCH p"]],
+    [["DELETE FROM t WHERE n = 1", PORTAL, "MOVE 2 p", "FETCH p"]],
+    [[PORTAL, "SAVEPOINT a", "ROLLBACK TO a", "FETCH p"]],
+    [["SAVEPOINT a", PORTAL, "ROLLBACK TO a", "FETCH p"]],
+    [[PORTAL, declare]],
+    [[PORTAL, "CLOSE p", declare, "MOVE 2 p", "DELETE FROM t WHERE CURRENT OF p"]],
+    [[PORTAL, "CLOSE ALL", declare, "FETCH p", "DELETE FROM t WHERE CURRENT OF p"]],
+    [[declare, "CLOSE p", PORTAL, "FETCH p"]],
+    [[PORTAL, "COMMIT", "BEGIN", declare, "FETCH p", "DELETE FROM t WHERE CURRENT OF p"]],
+  ])("%j", async (steps) => {
+    for (const protocol of ["query", "extended"] as const) {
+      const [{ host, port }] = nodes;
+      const direct = await play({ host, port }, steps, protocol);
+      expect(await play(pgpool.tcp, steps, protocol)).toEqual(direct);
+    }
+  });
+});
