@@ -103,7 +103,7 @@ function ofConsole(
   const { option } = subject;
   const flags: Flags =
     option === "client"
-      ? { client: { short: "P", arg: "PID", brief: "its number in pcp_proc_info" } }
+      ? { client: { short: "P", arg: "PID", brief: "its pool_pid in the results of SHOW" } }
       : { database: { short: "D", arg: "NAME", brief: "only this database" } };
   const request = (given: Given): PcpRequest => {
     const what = given[option];

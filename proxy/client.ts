@@ -409,9 +409,8 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     if (this.#reconnection?.isSearching) return cancelledWithoutPrimary;
     if (leases?.hasOwnWork !== true) return undefined;
     // This wait is short, so it is not worth the session that a refused BEGIN may cost.
-    return session.run(() => session.stream.waitingBegin) === "followed"
-      ? undefined
-      : cancelledInQueue;
+    const begin = session.run(() => session.stream.waitingBegin);
+    return begin === "followed" || this.isHeld ? undefined : cancelledBehindOwn;
   }
 
   /** Ends the session from outside: shutdown, an idle limit, an operator. */
@@ -512,4 +511,5 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
 /** How long the requests of an idle client are remembered, in milliseconds. */
 const REQUESTS_KEPT_MS = 5000;
 const cancelledInQueue = new CanceledWhileWaiting("a free server connection");
+const cancelledBehindOwn = new CanceledWhileWaiting("a query of pgpool");
 const lostByEof = "EOF encountered with backend";

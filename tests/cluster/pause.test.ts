@@ -18,6 +18,7 @@ import {
   startCluster,
   sync,
 } from "./harness.ts";
+import { cancelRequest } from "./raw_peer.ts";
 import { untilWaiting } from "./replicated_stage.ts";
 import { upkeepStage } from "./upkeep_stage.ts";
 
@@ -113,6 +114,35 @@ test(
       () => operator.rows("SHOW STATS"),
       (all) => all.some(({ total_wait_time: time }) => Number(time) > 0),
     );
+  }),
+);
+
+test(
+  "a cancel request ends no session whose BEGIN waits for pgpool's question",
+  withStage({}, async ({ primary, pgpool, connect, operator }) => {
+    const login = { user: "postgres", database: "test" };
+    const watcher = await connect(console);
+    await using own = new Scope();
+    const client = await RawClient.connect(pgpool.tcp);
+    own.defer(() => client.destroy());
+    const { key } = await client.login(login);
+    const query = (sql: string) => frame("Q", cString(sql));
+    await RawClient.session({ host: primary.host, port: primary.port }, login, async (locker) => {
+      await locker.rows("BEGIN; LOCK pg_catalog.pg_cursors");
+      await client.rows("DO $$ BEGIN SET work_mem = '7MB'; END $$");
+      client.send(query("BEGIN"));
+      await untilWaiting(primary);
+      const paused = operator.rows("PAUSE test");
+      await untilPaused(watcher);
+      client.send(query("COMMIT"));
+      const canceller = await RawClient.connect(pgpool.tcp);
+      canceller.send(cancelRequest(key?.pid ?? 0, key?.secret ?? Buffer.alloc(0)));
+      await canceller.closed();
+      await locker.rows("COMMIT");
+      for (const tag of ["BEGIN", "COMMIT"])
+        expect(gatherResult(await client.until("Z")).tags).toEqual([tag]);
+      await paused;
+    });
   }),
 );
 

@@ -9,9 +9,7 @@ import type { InsertLock } from "../../../core/sql/insert_lock.ts";
 import type { Rewriting } from "../../../core/sql/rewrite.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { AskRoute, Route } from "../../routing/routes.ts";
-import { declares } from "../effects.ts";
 import { isQuestion } from "../own_answers.ts";
-import type { Names, Portal, Prepared } from "../statements/statements.ts";
 import { PresentColumns } from "./present_columns.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
@@ -33,17 +31,13 @@ const UNREAD = "the nodes may differ after a statement that pgpool cannot analys
 const UNREAD_DETAIL =
   "It is too long, has over 500 signs or comments in a row, or has a backslash while standard_conforming_strings is off. Each node uses its own time for it, also in defaults.";
 
-type Portals = Names<Portal<Prepared, Replica>>;
-
 export class Destinations {
   readonly #host: ReplicaGroupHost;
   readonly #group: ReplicaGroup;
-  readonly #portals: Portals;
   readonly presentColumns: PresentColumns;
 
-  constructor(host: ReplicaGroupHost, group: ReplicaGroup, portals: Portals) {
+  constructor(host: ReplicaGroupHost, group: ReplicaGroup) {
     this.#host = host;
-    this.#portals = portals;
     this.#group = group;
     this.presentColumns = new PresentColumns(host, group);
   }
@@ -62,14 +56,14 @@ export class Destinations {
     });
     if (route === undefined)
       return { kind: "replicas", replicas: group.members, why: "replicated" };
-    return route.kind === "unknown" ? route : this.#of(route, facts);
+    return route.kind === "unknown" ? route : this.#of(route);
   }
 
   /** Like `decide`, but undefined when the catalogs must be asked first, or the snapshot taken. */
   decideAtOnce(facts: StatementFacts, sql: string, protocol: Protocol): Destination | undefined {
     if (this.#lacksSnapshot) return undefined;
     const route = this.#host.router.decide(facts, sql, protocol);
-    return route.kind === "ask" ? undefined : this.#of(route, facts);
+    return route.kind === "ask" ? undefined : this.#of(route);
   }
 
   /**
@@ -81,21 +75,10 @@ export class Destinations {
     return isSnapshotMode && (inTransaction || internal) && !hasSnapshot;
   }
 
-  #of(route: Exclude<Route, { kind: "ask" }>, facts: StatementFacts): Destination {
+  #of(route: Exclude<Route, { kind: "ask" }>): Destination {
     if (route.kind === "proxy") return route;
-    const holders = facts.cursor === undefined ? none : this.#holdersOf(facts.cursor, facts);
-    if (holders.length > 0) return { kind: "replicas", replicas: holders, why: "cursor" };
     const { why } = route;
     return { kind: "replicas", replicas: this.#replicasOf(route.nodes, why), why };
-  }
-
-  /** The nodes on which a Bind has made the portal that the statement names. All nodes have the cursors of DECLARE. */
-  #holdersOf(name: string, facts: StatementFacts): readonly Replica[] {
-    const portal = this.#portals.getNamed(name);
-    if (portal === undefined || portal.isOpen === "no" || facts.multiStatement) return none;
-    // These nodes refuse a DECLARE only if the portal is still open.
-    if (declares(facts) && (portal.isOpen === "maybe" || !portal.isAnswered)) return none;
-    return this.#group.alive(portal.links);
   }
 
   #replicasOf(nodes: readonly NodeId[], why: RouteReason): readonly Replica[] {

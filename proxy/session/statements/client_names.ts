@@ -163,8 +163,6 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
     if (cursor !== undefined && declares(facts)) {
       this.cursors = ownSet(this.cursors);
       this.cursors.add(cursor);
-      const earlier = this.portals.getNamed(cursor);
-      if (earlier?.isOpen === "maybe") earlier.isOpen = "no";
     }
     this.#close(portalsClosed(facts));
     if (discardsAll(statement)) {
