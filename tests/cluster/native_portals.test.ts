@@ -51,6 +51,7 @@ async function play(to: Target, steps: readonly string[], protocol: "query" | "e
 }
 
 const declare = "DECLARE p CURSOR FOR SELECT -n FROM t ORDER BY n FOR UPDATE";
+const deleteCurrent = "DELETE FROM t WHERE CURRENT OF p";
 
 describe.each(["native_replication", "snapshot_isolation"])("%s", (backend_clustering_mode) => {
   let pgpool: Pgpool;
@@ -66,10 +67,13 @@ describe.each(["native_replication", "snapshot_isolation"])("%s", (backend_clust
     [[PORTAL, "SAVEPOINT a", "ROLLBACK TO a", "FETCH p"]],
     [["SAVEPOINT a", PORTAL, "ROLLBACK TO a", "FETCH p"]],
     [[PORTAL, declare]],
-    [[PORTAL, "CLOSE p", declare, "MOVE 2 p", "DELETE FROM t WHERE CURRENT OF p"]],
-    [[PORTAL, "CLOSE ALL", declare, "FETCH p", "DELETE FROM t WHERE CURRENT OF p"]],
+    [[PORTAL, "CLOSE p", declare, "MOVE 2 p", deleteCurrent]],
+    [[PORTAL, "CLOSE ALL", declare, "FETCH p", deleteCurrent]],
+    [[declare, "SAVEPOINT a", PORTAL, "ROLLBACK TO a", "FETCH p", deleteCurrent]],
+    [[PORTAL, "DO 'BEGIN EXECUTE ''CLOSE ALL''; END'", declare, "FETCH p", deleteCurrent]],
+    [["SAVEPOINT a", PORTAL, `ROLLBACK TO a; ${declare}`, "FETCH p", deleteCurrent]],
     [[declare, "CLOSE p", PORTAL, "FETCH p"]],
-    [[PORTAL, "COMMIT", "BEGIN", declare, "FETCH p", "DELETE FROM t WHERE CURRENT OF p"]],
+    [[PORTAL, "COMMIT", "BEGIN", declare, "FETCH p", deleteCurrent]],
   ])("%j", async (steps) => {
     for (const protocol of ["query", "extended"] as const) {
       const [{ host, port }] = nodes;

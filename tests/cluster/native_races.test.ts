@@ -48,6 +48,17 @@ const firstReads: Record<string, (client: RawClient) => Promise<void>> = {
     await run(client, repeatable);
     await runTogether(client, read);
   },
+  "a Parse": async (client) => {
+    await run(client, repeatable);
+    client.send(frame("P", cString(""), cString(read), zeros(2)), frame("S"));
+    await client.until("Z");
+  },
+  "a Query that the server cannot decode": async (client) => {
+    await run(client, repeatable, "SAVEPOINT a");
+    client.send(frame("Q", Buffer.from("SELECT '\xff'\0", "latin1")));
+    expect(codesOf(gatherResult(await client.until("Z")))).toEqual(["22021"]);
+    await run(client, "ROLLBACK TO a");
+  },
   "an Execute together with its BEGIN": (client) => runTogether(client, repeatable, read),
 };
 

@@ -8,7 +8,12 @@ import type { Exchange } from "./exchange.ts";
 import { preludeOf } from "./prelude.ts";
 import type { Replica } from "./replica.ts";
 import type { Asked, NodeRequest, Question, Values } from "./scripts.ts";
-import { describedAs, type Pending, type ReplicatedStatement } from "./segment_messages.ts";
+import {
+  describedAs,
+  needsSnapshot,
+  type Pending,
+  type ReplicatedStatement,
+} from "./segment_messages.ts";
 import type { SegmentsHost } from "./segments_host.ts";
 import type { StatementCopies } from "./statement_copies.ts";
 
@@ -84,6 +89,7 @@ export class BatchRequests {
       repeatable: facts.destination === "either" && !pending.some(executesOldPortal),
       last: this.#ends.last,
       lasting: executed !== undefined || bound !== undefined,
+      looks: pending.some(needsSnapshot),
       prelude: this.#prelude(pending, locks),
       along: undefined,
       numbered: locks,

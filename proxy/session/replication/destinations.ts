@@ -10,6 +10,7 @@ import type { Rewriting } from "../../../core/sql/rewrite.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { AskRoute, Route } from "../../routing/routes.ts";
 import { isQuestion } from "../own_answers.ts";
+import { PortalHolders, type Portals } from "./portal_holders.ts";
 import { PresentColumns } from "./present_columns.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
@@ -34,10 +35,12 @@ const UNREAD_DETAIL =
 export class Destinations {
   readonly #host: ReplicaGroupHost;
   readonly #group: ReplicaGroup;
+  readonly #holders: PortalHolders;
   readonly presentColumns: PresentColumns;
 
-  constructor(host: ReplicaGroupHost, group: ReplicaGroup) {
+  constructor(host: ReplicaGroupHost, group: ReplicaGroup, portals: Portals) {
     this.#host = host;
+    this.#holders = new PortalHolders(group, portals);
     this.#group = group;
     this.presentColumns = new PresentColumns(host, group);
   }
@@ -49,6 +52,9 @@ export class Destinations {
     if (!facts.isPlain || facts.calledFunctions.length > 0) yield* group.turn.taken();
     const error = group.turn.isTaking ? undefined : group.ownError();
     if (error !== undefined) return { kind: "unknown", error };
+    const holders = facts.cursor === undefined ? none : yield* this.#holders.find(facts);
+    if (holders instanceof Uint8Array) return yield* this.#failedBy(holders);
+    if (holders.length > 0) return { kind: "replicas", replicas: holders, why: "cursor" };
     const { router } = this.#host;
     const route = yield* this.known(() => {
       const decided = router.decide(facts, sql, protocol);
@@ -59,9 +65,9 @@ export class Destinations {
     return route.kind === "unknown" ? route : this.#of(route);
   }
 
-  /** Like `decide`, but undefined when the catalogs must be asked first, or the snapshot taken. */
+  /** Like `decide`, but undefined when a node must be asked first, or the snapshot taken. */
   decideAtOnce(facts: StatementFacts, sql: string, protocol: Protocol): Destination | undefined {
-    if (this.#lacksSnapshot) return undefined;
+    if (this.#lacksSnapshot || this.#holders.possible(facts).length > 0) return undefined;
     const route = this.#host.router.decide(facts, sql, protocol);
     return route.kind === "ask" ? undefined : this.#of(route);
   }
@@ -102,7 +108,6 @@ export class Destinations {
     }
   }
 
-  /** When a question fails, the transaction fails on every node. */
   *#ask(route: AskRoute): Script<AskingFailed | undefined> {
     const questions = route.questions.slice(0, QUESTIONS_MAX);
     const group = this.#group;
@@ -123,13 +128,18 @@ export class Destinations {
       if (answer === undefined) continue;
       if (answer.error !== undefined) {
         waits.forget();
-        const error = group.ownError() ?? answer.error;
-        yield* group.failTogether();
-        return { kind: "unknown", error };
+        return yield* this.#failedBy(answer.error);
       }
       router.questions.answered(questions, answer.values, main.id);
       return undefined;
     }
+  }
+
+  /** When a question fails, the transaction fails on every node. */
+  *#failedBy(ofQuestion: Uint8Array): Script<AskingFailed> {
+    const error = this.#group.ownError() ?? ofQuestion;
+    yield* this.#group.failTogether();
+    return { kind: "unknown", error };
   }
 
   // ---------------------------------------------------------------- for several nodes

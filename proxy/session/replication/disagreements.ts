@@ -58,8 +58,9 @@ export class Disagreements {
   }
 
   /**
-   * Whether the main node's error is the result of a statement that has succeeded elsewhere. The other nodes run it later, and so
-   * see the commit of another client for which it has waited, as `INSERT … WHERE NOT EXISTS` does. Logs that case.
+   * Whether another client's commit may explain that a statement has failed on the main node and succeeded elsewhere. An
+   * `INSERT … WHERE NOT EXISTS` waits for that commit on the main node and fails. The other nodes run it later, and find the row.
+   * Logs a warning if so.
    */
   isRace(
     { facts, sql }: NodeRequest,
@@ -69,7 +70,7 @@ export class Disagreements {
     const { others, replication } = this.#host;
     if (main.failure === undefined || !isPlainByText(facts) || !others.wereAnswered) return false;
     if (replication.settings().replication_stop_on_mismatch) return false;
-    const detail = `Another client may have committed in between, or the data differ. The statement is undone on all nodes: "${sql}" ${details}`;
+    const detail = `Another client may have committed in between, or the data differ. The statement is undone on all nodes, but sequences may differ from which it or a trigger has called nextval(): "${sql}" ${details}`;
     replication.warn("a statement has failed on the main node but not on all nodes", detail);
     return true;
   }

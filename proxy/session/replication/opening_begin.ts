@@ -3,7 +3,6 @@
  * first gets all of them before one Sync, so it discards them when the BEGIN fails. The other nodes get the
  * BEGIN alone at the same time. In snapshot isolation all nodes take their snapshots right behind it.
  */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { IDLE } from "../due_response.ts";
 import { type Audience, Exchange, isNotice } from "./exchange.ts";
@@ -28,8 +27,8 @@ export type OpeningOptions = {
   /** The node that gets all messages, and what the client receives of its answer. */
   readonly replica: Replica;
   readonly audience: Audience;
-  /** The read behind the BEGIN, if the other nodes must take their snapshots with it (`ReplicaGroup.shareSnapshot`). */
-  readonly read: StatementFacts | undefined;
+  /** Whether the other nodes must take their snapshots with the read behind the BEGIN (`ReplicaGroup.lacksSnapshots`). */
+  readonly sharesSnapshot: boolean;
   ask(unit: NodeRequest, replica: Replica, audience: Audience): Exchange;
 };
 
@@ -38,12 +37,12 @@ export type OpeningOptions = {
  * the session must have its turn.
  */
 export function* beginWith(options: OpeningOptions): Script<Begun> {
-  const { host, group, replica, audience, read, ask } = options;
+  const { host, group, replica, audience, sharesSnapshot, ask } = options;
   const { begin, count, whole, snapshotAfter } = options.opening;
   const exchange = ask(whole, replica, audience);
   const rest = group.members.filter((each) => each !== replica);
   const asked = rest.map((each) => ({ replica: each, exchange: ask(begin, each, "kept") }));
-  if (read !== undefined) group.shareSnapshot(read, [replica]);
+  if (sharesSnapshot) group.shareSnapshot(rest);
   const snapshots =
     snapshotAfter > 0 ? group.askSnapshots(rest, { replica, exchange, after: snapshotAfter }) : [];
   yield "answers";

@@ -89,8 +89,7 @@ export class PlainStatements {
     const way = this.#decide(facts, sql, status);
     if (way?.kind !== "replicas") return false;
     const { why, replicas } = way;
-    if (plainKind === "read" && (replicas.length > 1 || session.group.lacksSnapshots(facts)))
-      return false;
+    if (plainKind === "read" && (replicas.length > 1 || session.group.lacksSnapshots)) return false;
     let query: NodeQuery = { raw, sql, facts, why, replicas, rewriting: undefined, locks: none };
     if (facts.tellsTime || facts.fills.length > 0 || facts.inserts.length > 0) {
       if (session.destinations.locks(facts, sql, replicas).length > 0) return false;

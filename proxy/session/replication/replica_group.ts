@@ -283,22 +283,21 @@ export class ReplicaGroup {
     for (const replica of this.members) this.#query(replica);
   }
 
-  /** Whether this statement takes the snapshot of a transaction that may write later, and so needs it on all nodes. */
-  lacksSnapshots(facts: StatementFacts): boolean {
+  /** Whether the transaction keeps one snapshot and may write later, so that all nodes must take it with its first read. */
+  get lacksSnapshots(): boolean {
     const { status, isolation, readOnlyTransaction, isSnapshotShared } = this.#transaction;
     if (isolation !== "repeatable_read" && isolation !== "serializable") return false;
     if (status !== "T" || readOnlyTransaction || isSnapshotShared || this.failed) return false;
-    return !this.isSnapshotMode && !facts.multiStatement && looksAtData(facts);
+    return !this.isSnapshotMode && this.members.length > 1;
   }
 
   /**
-   * Lets the nodes besides `readers` take their snapshots now. At the transaction's first write they would see what has been
-   * committed since, and store other rows.
+   * Lets these nodes take their snapshots now. At the transaction's first write they would see what has been committed since
+   * the read, and store other rows than the node that has read.
    */
-  shareSnapshot(facts: StatementFacts, readers: readonly Replica[]): void {
-    if (!this.lacksSnapshots(facts)) return;
+  shareSnapshot(replicas: readonly Replica[]): void {
     this.#transaction.isSnapshotShared = true;
-    for (const replica of this.members) if (!readers.includes(replica)) this.#query(replica);
+    for (const replica of replicas) this.#query(replica);
   }
 
   #query(replica: Replica): void {

@@ -29,6 +29,7 @@ import {
 import { kindOf, opens, type StatementText } from "./batch_rules.ts";
 import type { AskingFailed, Destination } from "./destinations.ts";
 import { LargeObjects } from "./large_objects.ts";
+import { looksAtData } from "./node_requests.ts";
 import { preludeOf } from "./prelude.ts";
 import type { Replica } from "./replica.ts";
 import type { Asked, Outcome, Script, Values } from "./scripts.ts";
@@ -260,6 +261,7 @@ export class ReplicatedQueries {
         sql,
         facts: part?.isInBlock ? { ...facts, inBlock: "undone" } : facts,
         last,
+        looks: looksAtData(facts),
         repeatable: facts.destination === "either",
         prelude,
         along: isSteady ? question?.answer : undefined,
@@ -304,6 +306,7 @@ export class ReplicatedQueries {
         protocol: "extended", // a Query by pgpool would remove the client's unnamed statement
         sql: "function call",
         facts,
+        looks: true,
         repeatable: false,
         prelude: numbered,
         message: () => message,

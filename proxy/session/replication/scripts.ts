@@ -35,6 +35,8 @@ export type NodeRequest = {
   readonly last: boolean;
   /** A Sync behind these messages would end what they begin: they execute something, or make a portal. */
   readonly lasting: boolean;
+  /** Whether a node takes its snapshot for these messages, unless it has one. */
+  readonly looks: boolean;
   /**
    * The preparation in the same transaction: locks, and questions to the main node whose answers change the
    * messages. Returns the error that has ended it.

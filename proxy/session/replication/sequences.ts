@@ -101,7 +101,7 @@ export class UsedNumbers {
     if (why !== undefined) this.warn(unit, why);
   }
 
-  /** Like `level`, when the statement has succeeded on some node. That one still holds the lock, but any may have got furthest. */
+  /** Like `level`, when it is not known which node has got furthest. The statement must have succeeded on a node, which still holds the lock. */
   *levelAmong(unit: NodeRequest, replicas: readonly Replica[]): Script {
     for (const first of replicas)
       yield* this.level(unit, [first, ...replicas.filter((each) => each !== first)]);

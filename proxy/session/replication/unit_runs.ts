@@ -116,8 +116,9 @@ export class UnitRuns {
     }
     const only = targets[0];
     if (only === undefined) return yield* this.#group.nobodyLeft();
-    if (unit.lasting) this.#group.shareSnapshot(unit.facts, targets);
     if (targets.length === 1) {
+      // The reading node is asked too, as the read may fail before it takes a snapshot.
+      if (unit.looks && this.#group.lacksSnapshots) this.#group.shareSnapshot(this.#group.members);
       if (!isWhole || !unit.facts.isPlainRead || unit.prelude)
         return yield* this.#alone(unit, only);
       const sent = this.#ask(unit, only, "answer");
@@ -147,9 +148,8 @@ export class UnitRuns {
       outcome = yield* this.#together(opening.whole, targets, false);
     else {
       this.abandoned.mainBegins();
-      const read =
-        isAlone && unit.lasting && group.lacksSnapshots(unit.facts) ? unit.facts : undefined;
-      const audience = isAlone && read === undefined ? "answer" : "rows";
+      const sharesSnapshot = isAlone && unit.looks && group.lacksSnapshots;
+      const audience = isAlone && !sharesSnapshot ? "answer" : "rows";
       const ask = this.#ask.bind(this);
       const begun = yield* beginWith({
         host: this.#host,
@@ -157,7 +157,7 @@ export class UnitRuns {
         opening,
         replica,
         audience,
-        read,
+        sharesSnapshot,
         ask,
       });
       if (begun.kind === "failed") outcome = failure(begun);
