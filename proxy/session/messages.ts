@@ -64,6 +64,13 @@ export const transactionFailed = errorResponse({
   message: "current transaction is aborted, commands ignored until end of transaction block",
 });
 
+/** PostgreSQL's error, for a cancelled statement that no server has received. */
+export const cancelled = errorResponse({
+  severity: "ERROR",
+  code: "57014",
+  message: "canceling statement due to user request",
+});
+
 /** Returns the ErrorResponse with a changed position (field P), if it has one. Works in every encoding. */
 export function withPlace(error: Uint8Array, placeOf: PlaceOf): Uint8Array {
   for (let at = 5; error[at] !== 0 && at < error.length; ) {

@@ -348,13 +348,13 @@ test("what failed on the main node is not waited for where it waits for somebody
 });
 
 /** Node 1 has been told to commit a row, ahead of all. `id`: the node of `link`. */
-function committing(nodes: number, id: number): { stage: Stage; link: NodeLink } {
+function committing(nodes: number, id: number, end = "COMMIT"): { stage: Stage; link: NodeLink } {
   const stage = new Stage({ nodes, mode: "native_replication", random: () => 0.5 });
   for (const sql of ["BEGIN", "INSERT INTO t VALUES (1)"]) {
     stage.say(query(sql));
     stage.settle();
   }
-  stage.say(query("COMMIT"));
+  stage.say(query(end));
   const link = stage.nodes[id]?.link;
   if (link === undefined) throw new Error(`no node ${id}`);
   return { stage, link };
@@ -378,6 +378,14 @@ test("a node whose connection ends while another commits ahead of all may lack i
   expect(stage.stores.slice(1).map(({ rows }) => rows)).toEqual([1, 1]);
   const warning = "node 0 may lack what other nodes have committed: the connection ended";
   expect(stage.noted).toContain(warning);
+});
+
+test("a node whose connection ends in a ROLLBACK lacks nothing", () => {
+  const { stage, link } = committing(2, 1, "ROLLBACK");
+  stage.session.nodeLost(link, "the connection ended");
+  stage.session.verdict(link, true);
+  stage.settle();
+  expect([stage.ended?.kind, stage.noted]).toEqual(["broken", ["node 1 is lost"]]);
 });
 
 test("a node that says farewell behind its COMMIT has committed", () => {

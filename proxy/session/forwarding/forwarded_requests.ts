@@ -15,6 +15,7 @@ import { type CacheWorld, SessionCache } from "../cache/session_cache.ts";
 import type { ClientStream, Expected } from "../client_stream.ts";
 import type { ByteSink, DueResponse, NodeLink } from "../due_response.ts";
 import { runInOwnGuard } from "../guarded.ts";
+import { cancelled } from "../messages.ts";
 import { sendSync } from "../own_messages.ts";
 import type { RequestRelay } from "../plain/request_relay.ts";
 import type { Observer, SessionContext, SessionPorts } from "../ports.ts";
@@ -349,7 +350,32 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   }
 
   refuseWaiting(type: number, error: Uint8Array): boolean {
-    if (type === 0x53 || !this.#mayLackConnection) return false;
+    return this.#mayLackConnection && this.#refuse(type, error);
+  }
+
+  /** The server may have answered pgpool's question before it gets the request. The waiting message fails all the same. */
+  noteCancel(sending: Promise<unknown> | undefined): void {
+    if (!this.#extended.questions.noteCancel()) return;
+    this.nodes.cancelsUnderWay++;
+    const delivered = () => {
+      this.nodes.cancelsUnderWay--;
+      if (this.ended || !this.replies.empty) return;
+      this.#refuseCancelled();
+      this.resume();
+    };
+    void Promise.resolve(sending).then(() => this.ports.soon(delivered));
+  }
+
+  #refuseCancelled(): void {
+    const isCancelled =
+      this.nodes.cancelsUnderWay === 0 && this.#extended.questions.takeCancelled();
+    const error = this.nodes.unbegun?.takeCancelled() ?? (isCancelled ? cancelled : undefined);
+    const { waitingType } = this.#session.stream;
+    if (error && waitingType !== undefined && this.replies.empty) this.#refuse(waitingType, error);
+  }
+
+  #refuse(type: number, error: Uint8Array): boolean {
+    if (type === 0x53) return false;
     this.dropStalled();
     if (type === 0x51 || type === 0x46) this.#queries.refuse(error);
     else this.#extended.ownRequests.refuse(error);
@@ -366,8 +392,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.#leaving?.drop();
     if (this.ended) return;
     const { waitingType } = this.#session.stream;
-    const cancelled = this.nodes.unbegun?.takeCancelled();
-    if (cancelled && waitingType !== undefined) this.refuseWaiting(waitingType, cancelled);
+    this.#refuseCancelled();
     this.#extended.places.drained();
     if (waitingType === undefined) this.segment.releaseLocks();
     followPrimary(this);

@@ -45,6 +45,8 @@ export class Questions {
   readonly #session: SessionContext;
   /** Nodes on which pgpool's own statement has failed and may still exist by its name. */
   #left: Set<NodeLink> = emptySet;
+  /** Of the question for which a message of the client waits. `cancelled`: the client has sent a cancel request meanwhile. */
+  #state: "none" | "asked" | "cancelled" = "none";
 
   constructor(session: SessionContext) {
     this.#session = session;
@@ -108,6 +110,7 @@ export class Questions {
     if (!this.#isFree(link)) return session.waitDrained();
     const { waits } = session.ports.notes;
     waits.begin();
+    this.#state = "asked";
     const rows: Uint8Array[] = [];
     const asking = askingFor(session, protocol, () => {
       waits.end();
@@ -162,7 +165,21 @@ export class Questions {
     return this.#left.size > 0 && this.#left.delete(link);
   }
 
+  /** The client has sent a cancel request. Returns whether its message waits for a question. */
+  noteCancel(): boolean {
+    if (this.#state === "asked") this.#state = "cancelled";
+    return this.#state === "cancelled";
+  }
+
+  /** All answers have come. Returns whether a cancel request came too late for the question, so that it must fail the waiting message. */
+  takeCancelled(): boolean {
+    const isCancelled = this.#state === "cancelled";
+    this.#state = "none";
+    return isCancelled;
+  }
+
   failed(link: NodeLink, asking: Asking): void {
+    this.#state = "none";
     this.left(link);
     this.#session.ports.notes.waits.forget();
     this.#session.cache?.questionFailed();

@@ -261,7 +261,8 @@ export class Batch {
     const { group } = this.#session;
     yield* this.runPending();
     if (next === undefined || !group.isSnapshotMode || this.#session.discarding) return;
-    yield* group.takeSnapshot({ facts: next.facts, protocol: "extended" });
+    // The caller cannot fail its message, so the wait begins again after a cancel request.
+    while (!(yield* group.takeSnapshot({ facts: next.facts, protocol: "extended" })));
   }
 
   /** Returns whether the client has received ReadyForQuery. */

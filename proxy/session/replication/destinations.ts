@@ -9,6 +9,7 @@ import type { InsertLock } from "../../../core/sql/insert_lock.ts";
 import type { Rewriting } from "../../../core/sql/rewrite.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { AskRoute, Route } from "../../routing/routes.ts";
+import { cancelled } from "../messages.ts";
 import { isQuestion } from "../own_answers.ts";
 import { PortalHolders, type Portals } from "./portal_holders.ts";
 import { PresentColumns } from "./present_columns.ts";
@@ -37,6 +38,8 @@ export class Destinations {
   readonly #group: ReplicaGroup;
   readonly #holders: PortalHolders;
   readonly presentColumns: PresentColumns;
+  /** The client has sent a cancel request since the last question began. That may have been answered already. */
+  isCancelled = false;
 
   constructor(host: ReplicaGroupHost, group: ReplicaGroup, portals: Portals) {
     this.#host = host;
@@ -47,7 +50,8 @@ export class Destinations {
 
   *decide(facts: StatementFacts, sql: string, protocol: Protocol): Script<Destination> {
     const group = this.#group;
-    if (this.#lacksSnapshot) yield* group.takeSnapshot({ facts, protocol });
+    if (this.#lacksSnapshot && !(yield* group.takeSnapshot({ facts, protocol })))
+      return yield* this.#failedBy(cancelled);
     // The answer tells whether the transaction is read-only, which matters for functions that may write.
     if (!facts.isPlain || facts.calledFunctions.length > 0) yield* group.turn.taken();
     const error = group.turn.isTaking ? undefined : group.ownError();
@@ -113,6 +117,7 @@ export class Destinations {
     const group = this.#group;
     const { router, ports } = this.#host;
     const { waits } = ports.notes;
+    this.isCancelled = false;
     for (;;) {
       const { main } = group;
       if (main === undefined) return yield* group.nobodyLeft();
@@ -131,7 +136,7 @@ export class Destinations {
         return yield* this.#failedBy(answer.error);
       }
       router.questions.answered(questions, answer.values, main.id);
-      return undefined;
+      return this.isCancelled ? yield* this.#failedBy(cancelled) : undefined;
     }
   }
 

@@ -50,7 +50,13 @@ export class GroupEnds {
         new Exchange(replica === group.main ? "notices" : "nothing"),
         commits ? messages.commit : messages.rollback,
       );
-    const result = yield* this.conclude(open, commits, ask, messages.rollback, last);
+    const result = yield* this.conclude(
+      open,
+      commits ? "commit" : "rollback",
+      ask,
+      messages.rollback,
+      last,
+    );
     // A cancel request may have ended the COMMIT before it was executed. The client must not find that transaction.
     const failed = group.members.filter(({ status }) => status === FAILED);
     if (failed.length > 0) yield* group.ask(failed, "ROLLBACK", protocol);
@@ -74,7 +80,7 @@ export class GroupEnds {
    */
   *conclude(
     targets: readonly Replica[],
-    commits: boolean,
+    end: "commit" | "rollback" | "two_phase",
     ask: (replica: Replica) => Exchange,
     rollback: Uint8Array,
     last?: LastCommit,
@@ -91,7 +97,7 @@ export class GroupEnds {
     };
     let refusal: Uint8Array | undefined;
     const isMainAhead = this.#host.router.transaction.serializable.isPossible && others.length > 0;
-    const ahead = commits ? (isMainAhead ? main : others.shift()) : undefined;
+    const ahead = end === "commit" ? (isMainAhead ? main : others.shift()) : undefined;
     if (ahead !== undefined) {
       ahead.commit = "ahead";
       asked.push(asking(ahead));
@@ -105,7 +111,7 @@ export class GroupEnds {
       const parted = refusal === undefined ? targets.filter((each) => each.lost) : [];
       for (const each of parted) if (group.links[each.id] === each) group.differences.parted(each);
     }
-    group.bind(targets);
+    group.bind(targets, end === "rollback" || refusal !== undefined);
     if (refusal === undefined) {
       for (const replica of group.alive(others)) asked.push(asking(replica));
       if (others.length > 0) yield "answers";
@@ -122,9 +128,9 @@ export class GroupEnds {
     } else {
       // When the transaction still exists on that node, it has not tried to commit. So the transaction has
       // failed on all nodes.
-      const end = ahead?.status === FAILED ? failingMessages : rollback;
+      const undoing = ahead?.status === FAILED ? failingMessages : rollback;
       for (const replica of group.alive(targets)) {
-        if (replica !== ahead) replica.ask(new Exchange("nothing"), end);
+        if (replica !== ahead) replica.ask(new Exchange("nothing"), undoing);
       }
       yield "answers";
     }

@@ -77,6 +77,8 @@ export class Replica extends NodeLink {
    * commits. `bound`: another node has committed the same work or will do so, and this node must commit too.
    */
   commit: "free" | "ahead" | "bound" = "free";
+  /** While `bound`: the nodes only roll back, which the end of this node's connection does too. */
+  rollsBack = false;
 
   override get isCancellable(): boolean {
     return this.busy && this.commit !== "bound";

@@ -146,9 +146,12 @@ export class ReplicaGroup {
     this.changed();
   }
 
-  /** These nodes must commit what they run, as another node has done it. */
-  bind(replicas: readonly Replica[]): void {
-    for (const replica of replicas) replica.commit = "bound";
+  /** These nodes must complete what they run, as another node has done it. */
+  bind(replicas: readonly Replica[], rollsBack = false): void {
+    for (const replica of replicas) {
+      replica.commit = "bound";
+      replica.rollsBack = rollsBack;
+    }
   }
 
   /** All nodes have committed. */
@@ -311,18 +314,20 @@ export class ReplicaGroup {
   /**
    * Asks for the snapshot before the first statement of a transaction that reads data. It does not wait for the
    * answers, so the statement can be sent in the same write. `nodes`: the transaction uses no others.
+   * Returns false when a cancel request has ended the wait for the turn.
    */
   *takeSnapshot(
     { facts, protocol }: Pick<NodeRequest, "facts" | "protocol">,
     nodes?: readonly Replica[],
-  ): Script {
+  ): Script<boolean> {
     const givesOne = facts.reason === "snapshot_setting"; // before any other statement takes one
-    if (this.hasSnapshot || givesOne || !looksAtData(facts)) return;
-    if (!this.internal && this.status !== IN_TRANSACTION) return;
-    yield* this.turn.take("snapshot");
+    if (this.hasSnapshot || givesOne || !looksAtData(facts)) return true;
+    if (!this.internal && this.status !== IN_TRANSACTION) return true;
+    if (!(yield* this.turn.takeForSnapshot())) return false;
     const isRead = nodes?.length === 1 && facts.isPlainRead;
     for (const replica of nodes ?? this.members) this.open(replica, isRead ? protocol : undefined);
     this.#unchecked.push(...this.askSnapshots(nodes ?? this.members));
+    return true;
   }
 
   /**

@@ -82,7 +82,7 @@ export class ReplicaLosses {
     session.runs.noteBroken(`the connection to node ${link.id} has ended`);
     if (link.commit === "bound") {
       // The other nodes have committed what this one may lack, so they finish the work.
-      group.differences.parted(link);
+      if (!link.rollsBack) group.differences.parted(link);
       session.client.end(end);
       return;
     }

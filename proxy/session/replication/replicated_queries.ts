@@ -15,10 +15,10 @@ import {
 } from "../../../core/sql/query_parts.ts";
 import { mayUseDefaults } from "../../../core/sql/replicated_facts.ts";
 import { literals, placeBefore, type Rewriting, withLiterals } from "../../../core/sql/rewrite.ts";
-import { errorResponse } from "../../../core/wire/backend.ts";
 import type { Protocol } from "../../routing/route.ts";
 import { anyWriteSql, mayReadCopyData } from "../effects.ts";
 import {
+  cancelled,
   noEndOfText,
   type PlaceOf,
   placeBehind,
@@ -47,11 +47,6 @@ const simpleUnit = {
   before: () => undefined,
   parameters: undefined,
 } as const;
-const cancelled = errorResponse({
-  severity: "ERROR",
-  code: "57014",
-  message: "canceling statement due to user request",
-});
 const notRun: Outcome = { failed: true, completed: 0, untold: undefined, readyTold: false };
 
 /** A simple query, and what it needs on its nodes. */

@@ -431,7 +431,8 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   }
 
   noteCancel(sending: Promise<unknown> | undefined): void {
-    this.#queries.isCancelled = true;
+    this.#queries.isCancelled = this.destinations.isCancelled = true;
+    if (this.group.turn.giveUpSnapshot()) this.#proceed();
     if (sending === undefined) return;
     this.#plain.stop();
     this.group.cancels.waitFor(sending);

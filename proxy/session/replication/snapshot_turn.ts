@@ -43,6 +43,22 @@ export class SnapshotTurn {
     if (this.#host.isClientFull) for (const link of this.#links) link?.sink.resume();
   }
 
+  /** Like `take`, for a snapshot. Returns false when `giveUpSnapshot` has ended the wait. */
+  *takeForSnapshot(): Script<boolean> {
+    this.#mayGiveUp = true;
+    yield* this.take("snapshot");
+    this.#mayGiveUp = false;
+    return this.#turn !== undefined;
+  }
+  #mayGiveUp = false;
+
+  /** The client has sent a cancel request. Returns whether that has ended a wait. */
+  giveUpSnapshot(): boolean {
+    if (!this.#mayGiveUp || !this.isAwaited) return false;
+    this.leave();
+    return true;
+  }
+
   get isAwaited(): boolean {
     return this.#turn?.state === "waiting";
   }

@@ -4,10 +4,11 @@
  */
 
 import type { Agreement } from "../../../core/routing/agreement.ts";
-import { isChained } from "../../../core/sql/transaction_end.ts";
+import { endOf, isChained } from "../../../core/sql/transaction_end.ts";
 import { IDLE, IN_TRANSACTION } from "../due_response.ts";
 import { begins } from "../effects.ts";
 import { connectionLost } from "../forwarding/lost_server.ts";
+import { cancelled } from "../messages.ts";
 import { endOfLocks, undoingSql } from "../transaction_ends.ts";
 import { AbandonedWork } from "./abandoned_work.ts";
 import { CopyToAll } from "./copy_to_all.ts";
@@ -112,7 +113,8 @@ export class UnitRuns {
     // When these messages are the whole transaction, only their nodes need a snapshot.
     const isWhole = wraps && unit.last;
     if (this.#group.isSnapshotMode && unit.lasting) {
-      yield* this.#group.takeSnapshot(unit, isWhole ? targets : undefined);
+      const isTaken = yield* this.#group.takeSnapshot(unit, isWhole ? targets : undefined);
+      if (!isTaken) return yield* this.#fail(cancelled);
     }
     const only = targets[0];
     if (only === undefined) return yield* this.#group.nobodyLeft();
@@ -453,11 +455,18 @@ export class UnitRuns {
     end: "commit" | "rollback",
   ): Script<Outcome> {
     const commits = end === "commit" && this.#group.status === IN_TRANSACTION;
+    const otherEnd = endOf(unit.facts.statement) === "two_phase" ? "two_phase" : "rollback";
     const main = targets[0];
     const ask = (replica: Replica) => this.#ask(unit, replica, replica === main ? "rows" : "kept");
     const rollback = ownMessages[unit.protocol].rollback;
     const last = this.#host.lastCommit;
-    const result = yield* this.#ends.conclude(targets, commits, ask, rollback, last);
+    const result = yield* this.#ends.conclude(
+      targets,
+      commits ? "commit" : otherEnd,
+      ask,
+      rollback,
+      last,
+    );
     if (last.isDue) {
       const completed = result.asked[0]?.exchange.completed ?? 0;
       return { failed: false, completed, untold: undefined, readyTold: false };
