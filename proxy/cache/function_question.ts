@@ -106,7 +106,7 @@ const locking = literal(
 );
 /** Behind INTO the word may also be the name of a variable or a table. */
 const creatingTemporary = literal(
-  String.raw`\m(?:create|replace|global|local|into)\s+temp(?:orary)?\s+(?!(?:from|values|select|default)\M)[\w"]|\mpg_temp"?\s*\.`,
+  String.raw`\m(?:create|replace|global|local)\s+temp(?:orary)?\M|\minto\s+temp(?:orary)?\s+(?!(?:from|values|select|default)\M)[\w"]|\mpg_temp"?\s*\.`,
 );
 const hidingWords = literal(String.raw`\m(?:execute|reset)\M`);
 const lasting = `pg_catalog.regexp_replace(c.source, ${notLasting}, '', 'gi')`;

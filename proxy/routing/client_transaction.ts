@@ -55,7 +55,7 @@ export class ClientTransaction {
   areReadsShown = false;
   /** Where pgpool replicates: whether a node has read without the knowledge of the others. */
   hasReadAlone = false;
-  /** In native replication: whether all nodes have been asked to take the snapshot of this transaction. */
+  /** In native replication: whether the nodes that need the snapshot of this transaction have been made to take it. */
   isSnapshotShared = false;
   /**
    * Whether the node for reads may lack the transaction: it was chosen after the BEGIN, or it has run a COMMIT

@@ -20,6 +20,7 @@ beforeAll(async () => {
     CREATE FUNCTION calls() RETURNS int LANGUAGE sql AS 'SELECT hide()';
     CREATE FUNCTION in_schema() RETURNS void LANGUAGE sql AS 'CREATE TABLE pg_temp.t AS SELECT 1 AS n';
     CREATE FUNCTION by_into() RETURNS void LANGUAGE sql AS 'SELECT 1 AS n INTO TEMPORARY t';
+    CREATE FUNCTION commented() RETURNS void LANGUAGE sql AS 'CREATE TEMP /* a */ TABLE t AS SELECT 1 AS n';
     CREATE FUNCTION as_view() RETURNS void LANGUAGE sql AS 'CREATE OR REPLACE TEMP VIEW t AS SELECT 1 AS n';
     CREATE FUNCTION sometimes(n int) RETURNS void LANGUAGE plpgsql AS 'BEGIN IF n > 0 THEN PERFORM hide(); END IF; END';
     CREATE PROCEDURE hides() LANGUAGE plpgsql AS '${makes}; END'`,
@@ -48,6 +49,7 @@ describe.each(["session", "transaction"])("pool_mode = %s", (pool_mode) => {
     [["SELECT in_schema()"]],
     [["SELECT by_into()"]],
     [["SELECT as_view()"]],
+    [["SELECT commented()"]],
     [["CALL hides()"]],
     [["INSERT INTO w VALUES (hide())"]],
     [["BEGIN", "SELECT hide()", "COMMIT"]],

@@ -462,3 +462,10 @@ describe.each(["native_replication", "snapshot_isolation"] as const)(
     });
   },
 );
+
+test("in native replication a REPEATABLE READ transaction that has written reads without the other node", () => {
+  const cluster = new Cluster();
+  cluster.answer(`Q BEGIN ISOLATION LEVEL REPEATABLE READ | ${run(insert(1))} | S`);
+  cluster.say(`${run(read)} | S`);
+  expect([cluster.main.idle, cluster.other.idle]).toEqual([false, true]);
+});

@@ -28,6 +28,31 @@ describe.each(["streaming_replication", "native_replication"] as const)("%s", (m
   });
 });
 
+test("a Query behind a COMMIT without a Sync is not told a failed transaction", async () => {
+  const cluster = new Cluster("streaming_replication");
+  cluster.answer(`Q BEGIN | ${run("COMMIT")} | H`);
+  cluster.say(requests.Query);
+  cluster.stage.session.requests.noteCancel?.(undefined);
+  await new Promise(setImmediate);
+  expect(cluster.answer()).toEndWith("i");
+});
+
+test("in native replication a CALL is cancelled while pgpool reads its code", () => {
+  const cluster = new Cluster();
+  cluster.say("Q CALL p()");
+  cluster.requests.noteCancel(undefined);
+  expect(cluster.answer()).toBe("Ei");
+  expect(Buffer.from(cluster.stage.seen).includes("C57014")).toBe(true);
+});
+
+test("in snapshot isolation a cancel request during the query for the snapshot fails the statement", () => {
+  const cluster = new Cluster("snapshot_isolation");
+  cluster.answer("Q BEGIN");
+  cluster.say(requests.Query);
+  cluster.requests.noteCancel(undefined);
+  expect(cluster.answer()).toBe("Ee");
+});
+
 describe.each(Object.entries({ Query: `Q ${insert(1)}`, Execute: `${run(insert(1))} | S` }))(
   "in snapshot isolation, %s that waits for its turn",
   (_, request) => {

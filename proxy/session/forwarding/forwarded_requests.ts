@@ -63,6 +63,8 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   /** Undefined while the query cache is off. */
   readonly cache: SessionCache | undefined;
   readonly #transparent: boolean;
+  /** The cancel requests for a question of pgpool that no server has received yet. They would hit the next statement. */
+  #cancelsUnderWay = 0;
 
   constructor(session: HandledSession, options: SessionOptions) {
     const { ports, router } = session;
@@ -150,6 +152,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   get expects(): Expected {
     if (this.segment.discarding) return "sync";
+    if (this.#cancelsUnderWay > 0) return "nothing";
     return this.copyIn.links.length > 0 ? "data" : "request";
   }
 
@@ -353,22 +356,24 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     return this.#mayLackConnection && this.#refuse(type, error);
   }
 
-  /** The server may have answered pgpool's question before it gets the request. The waiting message fails all the same. */
+  /** The server may answer pgpool's question before it gets the cancel request. The waiting message fails all the same. */
   noteCancel(sending: Promise<unknown> | undefined): void {
-    if (!this.#extended.questions.noteCancel()) return;
-    this.nodes.cancelsUnderWay++;
+    const { status, isOpen } = this.transaction;
+    // Behind a COMMIT without a Sync only the server knows the status for a ReadyForQuery.
+    if ((isOpen && status === "I") || !this.#extended.questions.noteCancel()) return;
+    this.#cancelsUnderWay++;
     const delivered = () => {
-      this.nodes.cancelsUnderWay--;
+      this.#cancelsUnderWay--;
       if (this.ended || !this.replies.empty) return;
       this.#refuseCancelled();
       this.resume();
+      if (!this.ended && !this.busy) this.ports.leases?.examineNow();
     };
     void Promise.resolve(sending).then(() => this.ports.soon(delivered));
   }
 
   #refuseCancelled(): void {
-    const isCancelled =
-      this.nodes.cancelsUnderWay === 0 && this.#extended.questions.takeCancelled();
+    const isCancelled = this.#cancelsUnderWay === 0 && this.#extended.questions.takeCancelled();
     const error = this.nodes.unbegun?.takeCancelled() ?? (isCancelled ? cancelled : undefined);
     const { waitingType } = this.#session.stream;
     if (error && waitingType !== undefined && this.replies.empty) this.#refuse(waitingType, error);

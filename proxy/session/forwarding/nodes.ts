@@ -34,8 +34,6 @@ export class SessionNodes {
   readonly #router: Router;
   /** The messages that must wait until all answers have come. */
   #held: "nothing" | "statements" | "all" = "nothing";
-  /** The cancel requests for a question of pgpool that are still on their way. They must hit no later statement. */
-  cancelsUnderWay = 0;
   /** Is created with the first transaction that need not begin on all nodes at once. */
   unbegun: UnbegunNodes | undefined;
 
@@ -135,7 +133,7 @@ export class SessionNodes {
   mayFollow(links: readonly NodeLink[], main: NodeLink, need?: Need): boolean {
     const { primaryLink } = this;
     if (primaryLink.lost && this.#needsPrimary(links)) return false;
-    if (this.cancelsUnderWay > 0 || this.#losses.areJudged(links)) return false;
+    if (this.#losses.areJudged(links)) return false;
     const replies = this.#replies;
     if (replies.empty) {
       if (this.unbegun !== undefined) return this.unbegun.mayGo(links, main, need);

@@ -38,8 +38,6 @@ export class Destinations {
   readonly #group: ReplicaGroup;
   readonly #holders: PortalHolders;
   readonly presentColumns: PresentColumns;
-  /** The client has sent a cancel request since the last question began. That may have been answered already. */
-  isCancelled = false;
 
   constructor(host: ReplicaGroupHost, group: ReplicaGroup, portals: Portals) {
     this.#host = host;
@@ -49,15 +47,22 @@ export class Destinations {
   }
 
   *decide(facts: StatementFacts, sql: string, protocol: Protocol): Script<Destination> {
+    const { cancels } = this.#group;
+    const before = cancels.ofClient;
+    const way = yield* this.#decide(facts, sql, protocol);
+    return cancels.ofClient > before && way.kind !== "unknown" ? yield* this.#fail(cancelled) : way;
+  }
+
+  *#decide(facts: StatementFacts, sql: string, protocol: Protocol): Script<Destination> {
     const group = this.#group;
     if (this.#lacksSnapshot && !(yield* group.takeSnapshot({ facts, protocol })))
-      return yield* this.#failedBy(cancelled);
+      return yield* this.#fail(cancelled);
     // The answer tells whether the transaction is read-only, which matters for functions that may write.
     if (!facts.isPlain || facts.calledFunctions.length > 0) yield* group.turn.taken();
     const error = group.turn.isTaking ? undefined : group.ownError();
     if (error !== undefined) return { kind: "unknown", error };
     const holders = facts.cursor === undefined ? none : yield* this.#holders.find(facts);
-    if (holders instanceof Uint8Array) return yield* this.#failedBy(holders);
+    if (holders instanceof Uint8Array) return yield* this.#fail(holders);
     if (holders.length > 0) return { kind: "replicas", replicas: holders, why: "cursor" };
     const { router } = this.#host;
     const route = yield* this.known(() => {
@@ -117,7 +122,6 @@ export class Destinations {
     const group = this.#group;
     const { router, ports } = this.#host;
     const { waits } = ports.notes;
-    this.isCancelled = false;
     for (;;) {
       const { main } = group;
       if (main === undefined) return yield* group.nobodyLeft();
@@ -133,16 +137,16 @@ export class Destinations {
       if (answer === undefined) continue;
       if (answer.error !== undefined) {
         waits.forget();
-        return yield* this.#failedBy(answer.error);
+        return yield* this.#fail(answer.error);
       }
       router.questions.answered(questions, answer.values, main.id);
-      return this.isCancelled ? yield* this.#failedBy(cancelled) : undefined;
+      return undefined;
     }
   }
 
-  /** When a question fails, the transaction fails on every node. */
-  *#failedBy(ofQuestion: Uint8Array): Script<AskingFailed> {
-    const error = this.#group.ownError() ?? ofQuestion;
+  /** The statement fails before a node has got it, so the transaction must fail on every node. */
+  *#fail(cause: Uint8Array): Script<AskingFailed> {
+    const error = this.#group.ownError() ?? cause;
     yield* this.#group.failTogether();
     return { kind: "unknown", error };
   }

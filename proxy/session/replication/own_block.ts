@@ -8,6 +8,7 @@ import { isAtomicSql } from "../../cache/function_question.ts";
 import { procAccessSql } from "../../cache/proc_access.ts";
 import { IDLE } from "../due_response.ts";
 import { begins, needsBlock, runsCode } from "../effects.ts";
+import { cancelled } from "../messages.ts";
 import { fieldOf } from "../server_frames.ts";
 import type { GroupEnds } from "./group_ends.ts";
 import { commitsOwn } from "./node_requests.ts";
@@ -91,12 +92,14 @@ export class OwnBlock {
     const { encoding, catalog } = this.#host.router;
     const { procAccess } = catalog;
     const sql = withNamesFor(encoding, isAtomicSql(procedure));
+    const cancelsBefore = group.cancels.ofClient;
     for (let { main } = group; main !== undefined; { main } = group) {
       if (procAccess.isGranted === false) return false;
       const asksAccess = group.internal && procAccess.isGranted === undefined;
       const answer = yield* group.askRow(main, asksAccess ? `SELECT ${procAccessSql}` : sql);
       if (answer === undefined || procAccess.note(answer.values?.[0])) continue;
       const { values, error } = answer;
+      if (error === undefined && group.cancels.ofClient > cancelsBefore) return cancelled;
       if (error === undefined) return values?.[0] === "t";
       procAccess.doubt();
       // A user who may not read pg_proc may still call the procedure, unless the error has made the block fail.

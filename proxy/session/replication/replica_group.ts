@@ -146,7 +146,7 @@ export class ReplicaGroup {
     this.changed();
   }
 
-  /** These nodes must complete what they run, as another node has done it. */
+  /** These nodes must complete what they run, and are not cancelled. `rollsBack`: it commits nothing. */
   bind(replicas: readonly Replica[], rollsBack = false): void {
     for (const replica of replicas) {
       replica.commit = "bound";
@@ -267,8 +267,12 @@ export class ReplicaGroup {
   }
 
   /** These nodes have parsed or run the statement. Behind a write all nodes have looked at data. */
-  noteRead({ statement, endsWithin }: StatementFacts, replicas: readonly Replica[]): void {
+  noteRead(facts: StatementFacts, replicas: readonly Replica[]): void {
+    const { statement, endsWithin, multiStatement } = facts;
     const transaction = this.#transaction;
+    const hasLooked =
+      (statement.kind === "select" || statement.kind === "write") && !multiStatement;
+    if (hasLooked && transaction.status === "T") transaction.isSnapshotShared = true;
     if (replicas.length > 1 || !transaction.hasBegun || transaction.wroteData) return;
     // The last node runs a query string alone, whose read may belong to a transaction that has ended.
     transaction.hasReadAlone ||= statement.kind === "select" && !endsWithin;

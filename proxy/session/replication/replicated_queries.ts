@@ -85,8 +85,6 @@ export class ReplicatedQueries {
   readonly #session: SegmentsHost;
   readonly #segments: Segments;
   readonly #largeObjects: LargeObjects;
-  /** The client has sent a cancel request since the present query string began. It may have found the nodes idle. */
-  isCancelled = false;
 
   constructor(session: SegmentsHost, segments: Segments) {
     this.#session = session;
@@ -184,7 +182,7 @@ export class ReplicatedQueries {
   *#runParts(whole: StatementText, parts: readonly QueryPart[], said = whole.sql): Script {
     const session = this.#session;
     const { router, group, destinations } = session;
-    this.isCancelled = false;
+    const cancelsBefore = group.cancels.ofClient;
     session.forgetNextRequest();
     yield* this.#segments.batch.hearAhead();
     session.ports.notes.statement(said);
@@ -194,7 +192,7 @@ export class ReplicatedQueries {
       const facts = router.facts(sql);
       const way = yield* destinations.decide(facts, sql, "simple");
       if (way.kind === "unknown") return yield* this.#answer(way, facts);
-      if (this.isCancelled)
+      if (group.cancels.ofClient > cancelsBefore)
         return yield* this.#answer({ kind: "unknown", error: cancelled }, facts);
       // All nodes run a whole query string, also its reads, which may have effects that pgpool cannot see.
       const nodes = { why: "multi_statement", replicas: group.members } as const;

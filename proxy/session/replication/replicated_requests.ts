@@ -431,7 +431,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   }
 
   noteCancel(sending: Promise<unknown> | undefined): void {
-    this.#queries.isCancelled = this.destinations.isCancelled = true;
+    this.group.cancels.ofClient++;
     if (this.group.turn.giveUpSnapshot()) this.#proceed();
     if (sending === undefined) return;
     this.#plain.stop();
