@@ -223,7 +223,9 @@ export class ClientLogin implements ConnHandler {
     if (first.kind !== "session") return false;
     const { request } = first;
     this.#identify(request);
-    if (this.isLate) throw new NotAccepting("the database system is shutting down");
+    // An operator may have to resume the clients for whom the shutdown waits.
+    if (this.isLate && !isForConsole(request, engine))
+      throw new NotAccepting("the database system is shutting down");
     // Without encryption this was tried when the packet came.
     const ready = this.conn.tls && readyFor(this, request, engine);
     if (ready !== undefined) {

@@ -101,7 +101,7 @@ export class Clients {
 
   // ---------------------------------------------------------------- coming and going
 
-  /** `isLate`: pgpool is stopping. The client gets an error, but its cancel request still works. */
+  /** `isLate`: pgpool is stopping. The client gets an error, but cancel requests and the console still work. */
   accept(conn: Conn, isLate: boolean): void {
     const login = new ClientLogin(this.#engine, conn, isLate);
     this.#logins.add(login);

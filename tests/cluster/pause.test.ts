@@ -264,3 +264,17 @@ for (const mode of ["session", "transaction"]) {
     }),
   );
 }
+
+test(
+  "an operator can log in and RESUME while pgpool waits for its paused clients to leave",
+  withStage({}, async ({ connect, operator }) => {
+    const client = await connect();
+    await operator.rows("PAUSE test");
+    const waiting = client.rows("SELECT 1 AS n");
+    await operator.rows("SHUTDOWN WAIT_FOR_CLIENTS");
+    const refusalOf = () => connect().then(() => undefined, String);
+    await eventually(async () => (await refusalOf())?.includes("shutting down") === true);
+    await (await connect(console)).rows("RESUME test");
+    expect(await waiting).toEqual([{ n: "1" }]);
+  }),
+);
