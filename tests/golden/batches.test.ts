@@ -463,9 +463,9 @@ describe.each(["native_replication", "snapshot_isolation"] as const)(
   },
 );
 
-test("in native replication a REPEATABLE READ transaction that has written reads without the other node", () => {
+test("in native replication a serializable transaction that has written reads without the other node", () => {
   const cluster = new Cluster();
-  cluster.answer(`Q BEGIN ISOLATION LEVEL REPEATABLE READ | ${run(insert(1))} | S`);
+  cluster.answer(`Q BEGIN ISOLATION LEVEL SERIALIZABLE | ${run(insert(1))} | S`);
   cluster.say(`${run(read)} | S`);
   expect([cluster.main.idle, cluster.other.idle]).toEqual([false, true]);
 });
