@@ -69,6 +69,8 @@ export class Backend implements ConnHandler {
   #parameterStatuses: Uint8Array | undefined;
   /** The server's NegotiateProtocolVersion, which each client of the connection gets. */
   readonly negotiated: Uint8Array | undefined;
+  /** A standby has refused a query of pgpool, as the default of this connection's transactions is SERIALIZABLE. */
+  refusesReads = false;
   onIdleLost: IdleListener | undefined;
   /** A query of pgpool's own that waits for its answer. */
   ownQuery: { abandon(): void } | undefined;

@@ -68,6 +68,7 @@ const UNTOLD_MS = 10_000;
 /** After a statement that alters roles each log-in has its own check for this time, in which that usually commits. */
 const DOUBTED_MS = 1000;
 const ANSWER_WITHIN_MS = 10_000;
+const FEATURE_NOT_SUPPORTED = "0A000";
 const REMEMBERED_MAX = 10_000;
 
 export class KeptAccess {
@@ -259,6 +260,7 @@ export async function rowOf(backend: Backend, question: string): Promise<Row | u
     return (await queryRows(backend, question, ANSWER_WITHIN_MS))[0];
   } catch (error) {
     if (!(error instanceof BackendRefused)) backend.close();
+    else if (error.code === FEATURE_NOT_SUPPORTED) backend.refusesReads = true;
     return undefined;
   }
 }

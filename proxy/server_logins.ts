@@ -4,6 +4,7 @@ import type { Log } from "../core/ports.ts";
 import { PasswordUnchecked } from "./auth_query.ts";
 import type { Channel } from "./channel.ts";
 import type { EngineServices, LoginServices } from "./engine_services.ts";
+import { rowOf } from "./kept_access.ts";
 import { openNode } from "./open_node.ts";
 import { Opening, openEverywhere } from "./opening.ts";
 import { leaveDescriptor } from "./own_lack.ts";
@@ -73,6 +74,11 @@ export async function openSet(
     const openedAs = mayKeep
       ? await keptAccess.note(backends, { node: needed, since, demand, hasSamePassword })
       : undefined;
+    // The question of `keptAccess` shows whether a standby refuses reads. Without it another query must.
+    if (!mayKeep && state.mode === "streaming_replication" && config.load_balance_mode)
+      await Promise.all(
+        backends.map((each, id) => each && id !== needed && rowOf(each, "SELECT 1")),
+      );
     return new BackendSet({
       identity: request,
       backends,

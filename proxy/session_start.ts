@@ -48,6 +48,7 @@ export function newSession(owner: SessionOwner, engine: EngineServices): Session
     applicationName: request.applicationName,
     nodes: backends.map(({ node }) => node),
     reset: set.useCount === 1 || resetQueriesOf(config, false).dropsTemporaries,
+    startsSerializable: backends.some(({ refusesReads }) => refusesReads),
     lot: owner.leases && engine.random(),
     log: owner.log,
   });

@@ -69,9 +69,11 @@ function beforeCatalog(
   if (facts.needsPrimary) return "primary_only";
   if (session.setOnPrimary !== "nothing") return "set_on_primary";
   if (leftByFunctions(session, view.catalog) === "settings") return "set_on_primary";
-  const hasCharacteristics = session.status !== "I" || session.mayHaveDefaults;
+  // A shared connection to a standby does not get a default of SERIALIZABLE from the start-up packet.
+  const hasCharacteristics =
+    session.status !== "I" || session.mayHaveDefaults || session.sharesConnections;
   if (hasCharacteristics && showsTransaction(facts.statement)) return "asks_session";
-  if (session.status === "I") return undefined;
+  if (session.status === "I") return session.startsSerializable ? "serializable" : undefined;
   if (session.writing) return "wrote_in_transaction";
   if (session.failed) return "failed_transaction";
   if (!readsOnPrimary(session, view)) return undefined;

@@ -51,6 +51,8 @@ export class RoutingSession extends ClientTransaction implements SettingsMade {
   defaultIsolation: ClientTransaction["isolation"] = "unknown";
   /** The client may have changed the defaults of transactions, which standbys need not have. */
   mayHaveDefaults = false;
+  /** The log-in has made SERIALIZABLE the default on a standby too, which then runs no read outside of a block. */
+  readonly startsSerializable: boolean;
 
   /** Settings that only the primary has. Reads must go there too. (In Pgpool-II they go to any node.) */
   setOnPrimary: SetsHere = "nothing";
@@ -78,6 +80,7 @@ export class RoutingSession extends ClientTransaction implements SettingsMade {
       readonly database: string;
       readonly applicationName?: string;
       readonly protocolMajor?: number;
+      readonly startsSerializable?: boolean;
       readonly lot?: number | undefined;
     },
     statements = noStatements,
@@ -86,6 +89,7 @@ export class RoutingSession extends ClientTransaction implements SettingsMade {
     this.statements = statements;
     this.lot = client.lot ?? 0;
     this.sharesConnections = client.lot !== undefined;
+    this.startsSerializable = client.startsSerializable === true;
     this.user = client.user;
     this.database = client.database;
     this.applicationName = client.applicationName ?? "";

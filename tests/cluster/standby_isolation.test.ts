@@ -1,4 +1,4 @@
-/** A READ COMMITTED transaction sees each commit, also when the standby's default is another level. */
+/** Reads have the isolation level that the client has asked for, whatever the standby's default is. */
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { Pgpool, Postgres, RawClient, Scope } from "./harness.ts";
@@ -56,4 +56,32 @@ describe.each([
       });
     }
   });
+});
+
+describe.each(["session", "transaction"])("pool_mode = %s", (pool_mode) => {
+  test.each(["test", "postgres"])(
+    "a session in %s that starts as serializable",
+    async (database) => {
+      await using own = new Scope();
+      const backends = [primary, standby].map(({ host, port }, weight) => ({ host, port, weight }));
+      const pgpool = await Pgpool.create(own, { backends, config: { pool_mode } });
+      await pgpool.untilServing();
+      const port = "SELECT inet_server_port() AS port";
+      const readsOnStandby = () =>
+        RawClient.session(pgpool.tcp, { ...login, database }, async (client) => {
+          expect(await client.rows(port)).toEqual([{ port: String(standby.port) }]);
+        });
+      // New sessions of a database share their routes.
+      await readsOnStandby();
+      const parameters = { default_transaction_isolation: "serializable" };
+      await RawClient.session(pgpool.tcp, { ...login, database, parameters }, async (client) => {
+        for (const text of [port, port, port, "DISCARD ALL", port, "BEGIN", port, "COMMIT"]) {
+          expect([text, (await client.query(text)).errors]).toEqual([text, []]);
+          if (text === port) expect((await client.extended(text)).errors).toEqual([]);
+        }
+        expect(await client.rows("SHOW default_transaction_isolation")).toEqual([parameters]);
+      });
+      await readsOnStandby();
+    },
+  );
 });

@@ -101,6 +101,7 @@ export class SessionRouter extends ClientTexts {
     readonly nodes: readonly NodeId[];
     /** The connections were reset, so they have no temporary tables. */
     readonly reset?: boolean;
+    readonly startsSerializable?: boolean;
     readonly lot?: number | undefined;
     readonly log?: Log;
   }) {
@@ -130,7 +131,8 @@ export class SessionRouter extends ClientTexts {
     this.catalog.temporariesPossible = options.reset !== true;
     const { loadBalanceNode, lostNodes } = this.session;
     const { firstRoutes } = options.engine;
-    const isLikeOthers = options.reset === true && lostNodes.size === 0;
+    const isLikeOthers =
+      options.reset === true && lostNodes.size === 0 && !options.startsSerializable;
     const common =
       isLikeOthers && loadBalanceNode !== undefined
         ? firstRoutes?.of(options.database, loadBalanceNode)
