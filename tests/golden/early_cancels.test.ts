@@ -32,7 +32,10 @@ test("a Query behind a COMMIT without a Sync is not told a failed transaction", 
   const cluster = new Cluster("streaming_replication");
   cluster.answer(`Q BEGIN | ${run("COMMIT")} | H`);
   cluster.say(requests.Query);
-  cluster.stage.session.requests.noteCancel?.(undefined);
+  const { promise, resolve } = Promise.withResolvers<void>();
+  cluster.stage.session.requests.noteCancel?.(promise);
+  expect(cluster.answer()).toBe("");
+  resolve();
   await new Promise(setImmediate);
   expect(cluster.answer()).toEndWith("i");
 });

@@ -358,9 +358,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   /** The server may answer pgpool's question before it gets the cancel request. The waiting message fails all the same. */
   noteCancel(sending: Promise<unknown> | undefined): void {
-    const { status, isOpen } = this.transaction;
-    // Behind a COMMIT without a Sync only the server knows the status for a ReadyForQuery.
-    if ((isOpen && status === "I") || !this.#extended.questions.noteCancel()) return;
+    if (!this.#extended.questions.noteCancel()) return;
     this.#cancelsUnderWay++;
     const delivered = () => {
       this.#cancelsUnderWay--;
@@ -374,7 +372,9 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   #refuseCancelled(): void {
     const isCancelled = this.#cancelsUnderWay === 0 && this.#extended.questions.takeCancelled();
-    const error = this.nodes.unbegun?.takeCancelled() ?? (isCancelled ? cancelled : undefined);
+    // Behind a COMMIT without a Sync only the server knows the status for a ReadyForQuery, so the message runs.
+    const mayRefuse = isCancelled && !(this.transaction.isOpen && this.transaction.status === "I");
+    const error = this.nodes.unbegun?.takeCancelled() ?? (mayRefuse ? cancelled : undefined);
     const { waitingType } = this.#session.stream;
     if (error && waitingType !== undefined && this.replies.empty) this.#refuse(waitingType, error);
   }
