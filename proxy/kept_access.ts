@@ -36,6 +36,8 @@ export type OpenedAs = {
   readonly answer: string;
   /** The settings of ALTER ROLE and ALTER DATABASE. */
   readonly settings?: string | undefined;
+  /** Whether they make SERIALIZABLE the default, and so on the standbys too. */
+  readonly isSerializable?: boolean | undefined;
   /** The OIDs of the role and the database. */
   readonly role?: string | undefined;
   readonly database?: string | undefined;
@@ -98,8 +100,8 @@ export class KeptAccess {
       isUntold ? since + UNTOLD_MS : Infinity,
       demand === "trust" ? Infinity : this.#clock() + main.validMs,
     );
-    const { question, answer, settings, role, database } = main;
-    return { since, node, question, answer, settings, role, database, expiresAt, hasSamePassword };
+    const { validMs: _, ...facts } = main;
+    return { ...facts, since, node, expiresAt, hasSamePassword };
   }
 
   /**
@@ -211,7 +213,8 @@ const firstQuestion = `SELECT r.oid, d.oid, extract(epoch FROM r.rolvaliduntil),
    ${searches}, pg_catalog.to_regrole('"pgpool: no such role"'), ${searches},
    ${changeable("r.oid", "d.oid")},
    (SELECT pg_catalog.string_agg(setconfig::pg_catalog.text, ' ' ORDER BY setdatabase = 0, setrole = 0)
-      FROM ${settingsOf("r.oid", "d.oid")})
+      FROM ${settingsOf("r.oid", "d.oid")}),
+   pg_catalog.current_setting('default_transaction_isolation')
   FROM pg_catalog.pg_roles r, pg_catalog.pg_database d
  WHERE r.rolname = session_user AND d.datname = pg_catalog.current_database()`;
 
@@ -222,6 +225,7 @@ type Told = {
   readonly answer: string;
   /** The settings in their order and without OIDs, which differ between servers that pgpool replicates. */
   readonly settings: string | undefined;
+  readonly isSerializable?: boolean;
   readonly role?: string | undefined;
   readonly database?: string | undefined;
   /** How long the role's password is still valid. */
@@ -237,8 +241,10 @@ async function askFirst(backend: Backend): Promise<Told> {
   const validMs = until === undefined ? Infinity : (Number(until) - Number(now)) * 1000;
   const counts = Number(after) - Number(before) === 1;
   const question = counts ? `SELECT ${changeable(oid(role), oid(database))}` : undefined;
-  const settings = rest.pop();
-  return { question, answer: answerIn(rest), settings, role, database, validMs };
+  const [settings, level] = rest.splice(-2);
+  const isSerializable =
+    level === "serializable" && settings?.includes("default_transaction_isolation=") === true;
+  return { question, answer: answerIn(rest), settings, isSerializable, role, database, validMs };
 }
 
 const oid = (number: string | undefined): string => `'${number}'::pg_catalog.oid`;

@@ -1,7 +1,8 @@
 /** Logs a client in to the servers: opens a new connection to each of them. */
-import { isLive, primaryOrMain, replicates } from "../core/cluster/state.ts";
+import { isLive, type NodeId, primaryOrMain, replicates } from "../core/cluster/state.ts";
 import type { Log } from "../core/ports.ts";
 import { PasswordUnchecked } from "./auth_query.ts";
+import type { Backend } from "./backend.ts";
 import type { Channel } from "./channel.ts";
 import type { EngineServices, LoginServices } from "./engine_services.ts";
 import { rowOf } from "./kept_access.ts";
@@ -74,11 +75,8 @@ export async function openSet(
     const openedAs = mayKeep
       ? await keptAccess.note(backends, { node: needed, since, demand, hasSamePassword })
       : undefined;
-    // The question of `keptAccess` shows whether a standby refuses reads. Without it another query must.
-    if (!mayKeep && state.mode === "streaming_replication" && config.load_balance_mode)
-      await Promise.all(
-        backends.map((each, id) => each && id !== needed && rowOf(each, "SELECT 1")),
-      );
+    const hasReaders = state.mode === "streaming_replication" && config.load_balance_mode;
+    if (!mayKeep && hasReaders) await findRefusals(backends, needed);
     return new BackendSet({
       identity: request,
       backends,
@@ -91,4 +89,19 @@ export async function openSet(
     opening.abandon();
     throw logIn.toldOf(error);
   }
+}
+
+/**
+ * Sets `Backend.refusesReads`, as the question of `KeptAccess` does for connections that may be kept. The primary is asked first,
+ * so that other log-ins never wait for a standby that hangs.
+ */
+async function findRefusals(
+  backends: readonly (Backend | undefined)[],
+  primary: NodeId,
+): Promise<void> {
+  const main = backends[primary];
+  const standbys = backends.filter((each): each is Backend => each !== undefined && each !== main);
+  if (main === undefined || standbys.length === 0) return;
+  const [level] = (await rowOf(main, "SHOW default_transaction_isolation")) ?? [];
+  if (level === "serializable") await Promise.all(standbys.map((each) => rowOf(each, "SELECT 1")));
 }

@@ -48,7 +48,8 @@ export function newSession(owner: SessionOwner, engine: EngineServices): Session
     applicationName: request.applicationName,
     nodes: backends.map(({ node }) => node),
     reset: set.useCount === 1 || resetQueriesOf(config, false).dropsTemporaries,
-    startsSerializable: backends.some(({ refusesReads }) => refusesReads),
+    startsSerializable:
+      owner.leases?.startsSerializable ?? backends.some(({ refusesReads }) => refusesReads),
     lot: owner.leases && engine.random(),
     log: owner.log,
   });

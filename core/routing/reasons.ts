@@ -84,7 +84,7 @@ export const REASON_TEXTS: { readonly [R in RouteReason | ProxyReason]: string }
   wrote_earlier: "The session has written before.",
   wrote_in_transaction: "The transaction has written before: only the primary is sure to see that.",
   failed_transaction: "The transaction has failed: until its end all statements are refused.",
-  serializable: "The transaction is serializable, which no standby can be.",
+  serializable: "The transaction or the session is serializable, which no standby can be.",
   system_catalog: "It reads a system catalog.",
   temporary_table: "It reads a temporary table, which only the primary has.",
   unlogged_table: "It reads an unlogged table, which only the primary has.",

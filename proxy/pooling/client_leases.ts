@@ -148,6 +148,10 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     return this.settings.values.has(ISOLATION);
   }
 
+  get startsSerializable(): boolean {
+    return this.#login.isSerializable;
+  }
+
   get refusesBlocks(): boolean {
     return this.mode === "statement";
   }

@@ -62,6 +62,8 @@ export type LoginResult = {
   readonly reported: ServerConnection["reported"];
   readonly greeting: Greeting;
   readonly demand: SetDemand;
+  /** See `OpenedAs`. */
+  readonly isSerializable: boolean;
 };
 
 const INVALID_BYTES = "22021";
@@ -460,6 +462,7 @@ export class UserPools {
     const parameters = new Map(reported.frames);
     const greeting = { processId, secretKey, parameters, negotiated, notices: [] };
     const { privileged } = remains;
-    return { settings: remains.settings, privileged, reported, greeting, demand };
+    const isSerializable = server.openedAs?.isSerializable === true;
+    return { settings: remains.settings, privileged, reported, greeting, demand, isSerializable };
   }
 }

@@ -108,6 +108,8 @@ export interface SharedConnections {
   readonly left: Leaves | undefined;
   /** Whether the client has set its default isolation level, which standbys may not have. */
   readonly setsIsolation: boolean;
+  /** Whether its role or database has the default SERIALIZABLE, with which standbys refuse reads. */
+  readonly startsSerializable?: boolean;
   /** Whether each request must end outside of a transaction block (`pool_mode = statement`). */
   readonly refusesBlocks: boolean;
   /** A request has left a transaction block open although that is refused. This ends the session. */

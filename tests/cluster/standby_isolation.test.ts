@@ -84,4 +84,28 @@ describe.each(["session", "transaction"])("pool_mode = %s", (pool_mode) => {
       await readsOnStandby();
     },
   );
+
+  test("a serializable database reads on the primary, unless a role has another default", async () => {
+    await using own = new Scope();
+    const database = `strict_${pool_mode}`;
+    for (const sql of [
+      `CREATE DATABASE ${database}`,
+      `ALTER DATABASE ${database} SET default_transaction_isolation = serializable`,
+      `CREATE USER ${database}`,
+      `ALTER ROLE ${database} SET default_transaction_isolation = 'repeatable read'`,
+    ])
+      await primary.sql(sql);
+    const backends = [primary, standby].map(({ host, port }, weight) => ({ host, port, weight }));
+    const pgpool = await Pgpool.create(own, { backends, config: { pool_mode } });
+    await pgpool.untilServing();
+    const portFor = (user: string) =>
+      RawClient.session(pgpool.tcp, { user, database }, async (client) =>
+        Number((await client.rows("SELECT inet_server_port() AS port"))[0]?.["port"]),
+      );
+    for (let round = 0; round < 2; round++)
+      expect([await portFor("postgres"), await portFor(database)]).toEqual([
+        primary.port,
+        standby.port,
+      ]);
+  });
 });

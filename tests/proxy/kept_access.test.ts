@@ -26,6 +26,7 @@ const first = (now: readonly Value[] = unchanged, until: Value = null, counted =
   ...["16384", "5", until, "1000", "4", null, counted],
   ...now,
   now[4] ?? null,
+  "read committed",
 ];
 
 const node = nodeId(0);
