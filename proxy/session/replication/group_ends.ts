@@ -111,7 +111,8 @@ export class GroupEnds {
       const parted = refusal === undefined ? targets.filter((each) => each.lost) : [];
       for (const each of parted) if (group.links[each.id] === each) group.differences.parted(each);
     }
-    group.bind(targets, end === "rollback" || refusal !== undefined);
+    const part = end === "rollback" || refusal !== undefined ? "undoing" : "bound";
+    group.bind(targets, part);
     if (refusal === undefined) {
       for (const replica of group.alive(others)) asked.push(asking(replica));
       if (others.length > 0) yield "answers";
@@ -119,6 +120,7 @@ export class GroupEnds {
         const sent = asking(main);
         if (main === group.main && last?.mayBeLeft(asked)) {
           group.release();
+          group.bind([main], part);
           last.leave(sent, asked);
           return { asked, refusal };
         }

@@ -62,7 +62,6 @@ export class LastCommit {
     const due: Due = { main, others };
     this.#due = due;
     replica.status = IDLE;
-    replica.commit = "bound";
     exchange.onAnswered = () => this.#answered(due);
     session.followCommit();
     // The node gets the COMMIT even if an exception in the next message ends the session.

@@ -75,13 +75,12 @@ export class Replica extends NodeLink {
   /**
    * The part of this node in a commit. `ahead`: it commits before all others, and when it refuses, no node
    * commits. `bound`: another node has committed the same work or will do so, and this node must commit too.
+   * `undoing`: all nodes roll back, which the end of this node's connection does too.
    */
-  commit: "free" | "ahead" | "bound" = "free";
-  /** While `bound`: the nodes only roll back, which the end of this node's connection does too. */
-  rollsBack = false;
+  commit: "free" | "ahead" | "bound" | "undoing" = "free";
 
   override get isCancellable(): boolean {
-    return this.busy && this.commit !== "bound";
+    return this.busy && (this.commit === "free" || this.commit === "ahead");
   }
 
   /** pgpool has cancelled what the server is running, which fails with this error instead. */

@@ -146,12 +146,9 @@ export class ReplicaGroup {
     this.changed();
   }
 
-  /** These nodes must complete what they run, and are not cancelled. `rollsBack`: it commits nothing. */
-  bind(replicas: readonly Replica[], rollsBack = false): void {
-    for (const replica of replicas) {
-      replica.commit = "bound";
-      replica.rollsBack = rollsBack;
-    }
+  /** These nodes must complete what they run, and are not cancelled. */
+  bind(replicas: readonly Replica[], part: "bound" | "undoing" = "bound"): void {
+    for (const replica of replicas) replica.commit = part;
   }
 
   /** All nodes have committed. */

@@ -82,12 +82,12 @@ export class ReplicaLosses {
     session.runs.noteBroken(`the connection to node ${link.id} has ended`);
     if (link.commit === "bound") {
       // The other nodes have committed what this one may lack, so they finish the work.
-      if (!link.rollsBack) group.differences.parted(link);
+      group.differences.parted(link);
       session.client.end(end);
       return;
     }
-    if (group.members.some(({ commit }) => commit !== "free")) {
-      // Another node is committing, so the others finish the work.
+    if (link.commit === "undoing" || group.members.some(({ commit }) => commit !== "free")) {
+      // The transaction is ending on another node, so the others finish the work.
       session.client.end(end);
       return;
     }
