@@ -45,7 +45,7 @@ export class Questions {
   readonly #session: SessionContext;
   /** Nodes on which pgpool's own statement has failed and may still exist by its name. */
   #left: Set<NodeLink> = emptySet;
-  /** Of the question for which a message of the client waits. `cancelled`: the client has sent a cancel request meanwhile. */
+  /** Whether a message of the client waits for a question. `cancelled`: the client has sent a cancel request meanwhile. */
   #state: "none" | "asked" | "cancelled" = "none";
 
   constructor(session: SessionContext) {

@@ -5,7 +5,7 @@ import type { ReplicaGroupHost } from "./scripts.ts";
 export class OwnCancels {
   readonly #host: ReplicaGroupHost;
   #count = 0;
-  /** How many the client has sent. One that finds the nodes idle, as between two questions of pgpool, must still fail its statement. */
+  /** The number of cancel requests that the client has sent. One that finds the nodes idle, as between two questions of pgpool, must still fail its statement. */
   ofClient = 0;
 
   constructor(host: ReplicaGroupHost) {
