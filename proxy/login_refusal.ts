@@ -2,7 +2,7 @@
 import { BackendRefused } from "../core/auth/client.ts";
 import { PgpoolError } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
-import { toErrorResponse } from "../core/wire/backend.ts";
+import { asFatal, toErrorResponse } from "../core/wire/backend.ts";
 import { ForeignPacket } from "../core/wire/frame.ts";
 import { ChannelClosed, HandshakeFailed } from "./channel.ts";
 import { fromWhom, logError } from "./client_log.ts";
@@ -38,7 +38,7 @@ export function sendAway(
 }
 
 function answerTo(error: unknown): Uint8Array {
-  if (error instanceof BackendRefused) return error.response;
+  if (error instanceof BackendRefused) return asFatal(error.response);
   return error instanceof PgpoolError ? toErrorResponse(error) : internalError;
 }
 

@@ -6,7 +6,7 @@
 import { type PgpoolError, ProtocolViolation } from "../errors.ts";
 import { ByteReader, ByteWriter } from "./bytes.ts";
 import { AUTHENTICATION, BACKEND } from "./codes.ts";
-import { CANCEL_KEY_SIZE_MAX, CANCEL_KEY_SIZE_MIN, type Frame } from "./frame.ts";
+import { CANCEL_KEY_SIZE_MAX, CANCEL_KEY_SIZE_MIN, type Frame, frameOf } from "./frame.ts";
 
 /** Idle, in a transaction block, or in a failed one. */
 export type TransactionStatus = "I" | "T" | "E";
@@ -441,6 +441,17 @@ export function noticeResponse(report: Report): Uint8Array {
 export function toErrorResponse(error: PgpoolError, severity = error.severity): Uint8Array {
   const { sqlstate: code, message, detail, hint } = error;
   return errorResponse({ severity, code, message, detail, hint });
+}
+
+/** Returns an ErrorResponse of a statement as one that ends the connection. Any other message stays as it is. */
+export function asFatal(response: Uint8Array): Uint8Array {
+  const message = decodeBackend(frameOf(response));
+  if (message.kind !== "ErrorResponse" || errorField(message, "V") !== "ERROR") return response;
+  const fields = message.fields.map(({ code, value }) => ({
+    code,
+    value: code === "S" || code === "V" ? "FATAL" : value,
+  }));
+  return encodeBackend({ kind: "ErrorResponse", fields });
 }
 
 export function authenticationOk(): Uint8Array {

@@ -458,3 +458,15 @@ test("what a DO block prepares in place of a shared statement reaches no other c
   expect(await answerTo()).toBe("2DCZ");
   for (const client of [a, b]) await client.terminate();
 });
+
+test("a wrong start-up parameter is refused with FATAL", async () => {
+  for (const parameters of [{ work_mem: "much" }, { options: "-c no_such=1" }, { port: "1" }]) {
+    const refusalOf = async (target: Target) => {
+      const client = await RawClient.connect(target);
+      const { error: { S, V, C, M } = {} } = await client.login({ ...login, parameters });
+      await client.closed();
+      return { S, V, C, M };
+    };
+    expect(await refusalOf(pgpool.tcp)).toEqual(await refusalOf(primary));
+  }
+});
