@@ -81,6 +81,7 @@ export class Backend implements ConnHandler {
   unasked: Uint8Array[] | undefined;
   #notices: readonly Uint8Array[];
   #closed = false;
+  #isEnding = false;
   /** The number of cancel requests that the server may still be processing. */
   #cancels = 0;
 
@@ -145,8 +146,14 @@ export class Backend implements ConnHandler {
   }
   #major: number | undefined;
 
+  /** Whether the connection is closed, or its server has announced that with an error that no session has received. */
   get closed(): boolean {
-    return this.#closed;
+    return this.#closed || this.#isEnding;
+  }
+
+  /** The server has sent these bytes although nobody has asked it anything. */
+  noteUnasked(bytes: Uint8Array | undefined): void {
+    if (bytes?.[0] === BACKEND.ErrorResponse) this.#isEnding = true;
   }
 
   /** A cancel request may end whatever runs here next. */
@@ -183,6 +190,7 @@ export class Backend implements ConnHandler {
       return;
     }
     if (chunk[0] === BACKEND.ParameterStatus) this.rememberParameter(chunk);
+    this.noteUnasked(chunk);
     this.#lost();
   }
 

@@ -48,6 +48,7 @@ export async function openBackend(
     const { demand, relayed } = await authenticate(world, channel, login);
     const greeting = await readGreeting(channel, address.id, relayed);
     const backend = new Backend({ node: address.id, conn, target, demand, greeting });
+    backend.noteUnasked(channel.takeRest()[0]);
     // the log-in at other nodes may take longer, and this connection can be lost meanwhile
     channel.handOver(backend);
     return backend;

@@ -89,7 +89,7 @@ class RowReader implements ConnHandler {
       this.#decoder.add(chunk.slice());
       for (let frame = this.#decoder.next(); frame !== undefined; frame = this.#decoder.next()) {
         if (frame.type === BACKEND.ReadyForQuery) {
-          if (this.#decoder.buffered > 0) this.#backend.unasked?.push(this.#decoder.rest());
+          if (this.#decoder.buffered > 0) this.#keepUnasked(this.#decoder.rest());
           this.#end(this.#failure);
           return;
         }
@@ -98,6 +98,12 @@ class RowReader implements ConnHandler {
     } catch (error) {
       this.#end(asError(error));
     }
+  }
+
+  #keepUnasked(bytes: Uint8Array): void {
+    const backend = this.#backend;
+    if (backend.unasked === undefined) backend.noteUnasked(bytes);
+    else backend.unasked.push(bytes);
   }
 
   #read(frame: Frame): void {

@@ -52,7 +52,7 @@ export class MemoryConn implements Conn {
   }
 }
 
-const letIn = Buffer.concat([
+export const letIn = Buffer.concat([
   authenticationOk(),
   backendKeyData(1, new Uint8Array(4)),
   readyForQuery("I"),
