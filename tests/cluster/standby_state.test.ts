@@ -108,6 +108,15 @@ describe.each(["off", "dml_adaptive"])("disable_load_balance_on_write = %s", (va
 describe("with the default settings", () => {
   beforeAll(() => stage.reload());
 
+  test("a weak LOCK does not hold up the replay on a standby", () =>
+    stage.session(async (client) => {
+      for (const sql of ["BEGIN", "LOCK u IN ACCESS SHARE MODE"]) await client.rows(sql);
+      const held = "SELECT count(*) FROM pg_locks WHERE relation = 'u'::regclass";
+      const counts = await Promise.all(stage.nodes.map((node) => node.value(held)));
+      expect(counts).toEqual(["1", "0", "0"]);
+      await client.rows("COMMIT");
+    }));
+
   test.each([
     "SELECT enter()",
     "DELETE FROM t WHERE enter_by_call() = 0",

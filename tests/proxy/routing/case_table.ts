@@ -55,6 +55,9 @@ const differences: { readonly [id: string]: Pick<RoutingCase, "expected"> } = {
   // After TRUNCATE a standby has the old rows, or waits for the lock of the client's own transaction.
   J011: { expected: "primary" },
   J012: { expected: "primary" },
+  // A lock on a standby can stop the replay of the commit for which the same LOCK waits on the primary.
+  A205: { expected: "primary" },
+  A206: { expected: "primary" },
 };
 
 /** Returns the case with pgpool's intended differences. */
