@@ -131,6 +131,8 @@ export class SharedPools {
   tick(): void {
     for (const { pools, pool } of this.all()) {
       if (this.#engine.isClosing) closeSpare(pool, pools.clientCount);
+      // CREATE DATABASE waits five seconds for the connections to its template to end.
+      if (pools.clientCount === 0 && pools.database === "template1") pool.renew();
       pool.tick();
       if (pool.waitedMs > 0)
         add(this.#engine.meters.of(pools.database), TRAFFIC.waitMs, pool.waitedMs);

@@ -129,6 +129,33 @@ test.each([
   await nobodyHolds(pgpool);
 });
 
+test("a connection of dblink and a running backup stay with their client", async () => {
+  await using own = new Scope();
+  const pgpool = await startPgpool(own, { default_pool_size: 3 });
+  await primary.sql("CREATE EXTENSION IF NOT EXISTS dblink");
+  const remote = `host=${primary.host} port=${primary.port} dbname=test user=postgres`;
+  const [[linker, backer], other] = [await twoClientsOf(pgpool), await pgpool.loginWhole(login)];
+  await linker.rows(`SELECT dblink_connect('c', '${remote}')`);
+  await backer.rows("SELECT pg_backup_start('a', true)");
+  await other.rows("BEGIN");
+  expect(await other.rows("SELECT dblink_get_connections() AS c")).toEqual([{ c: null }]);
+  expect(await linker.rows("SELECT * FROM dblink('c', 'SELECT 1') AS t (n int)")).toEqual([
+    { n: "1" },
+  ]);
+  expect(await backer.rows("SELECT FROM pg_backup_stop(false)")).toHaveLength(1);
+  for (const client of [linker, backer, other]) await client.terminate();
+});
+
+test("a database can be made of template1 when its last client has left", async () => {
+  await using own = new Scope();
+  const pgpool = await startPgpool(own);
+  await RawClient.session(pgpool.tcp, { ...login, database: "template1" }, (client) =>
+    client.rows("SELECT 1"),
+  );
+  await primary.sql("CREATE DATABASE of_template");
+  expect(await pgpool.sql("DROP DATABASE of_template")).toEqual([]);
+}, 60_000);
+
 test.each([1, 2])(
   "after LOAD a session keeps its connection to its end, as SHOW pool_processes tells (workers = %d)",
   async (workers) => {
