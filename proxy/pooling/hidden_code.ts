@@ -106,11 +106,11 @@ function mayUseTables(facts: StatementFacts): boolean {
   );
 }
 
-/** Whether an object of these catalogs calls a function with such code. */
+/** Whether an object of these catalogs calls a function with such code. Without the OFFSET the server may search all functions first. */
 const isCalledBy = (...catalogs: readonly string[]): string => `EXISTS (
-  SELECT FROM pg_catalog.pg_depend JOIN pg_catalog.pg_proc AS function ON function.oid = refobjid
-  WHERE ${isOf(catalogs)} AND refclassid = ${oidOf("pg_proc")}
-    AND objid >= 16384 AND ${sourceWithoutComments} ~* $pgpool$${settingPattern}$pgpool$)`;
+  SELECT FROM (SELECT prosrc FROM pg_catalog.pg_proc WHERE oid = ANY (ARRAY(SELECT DISTINCT refobjid FROM pg_catalog.pg_depend
+    WHERE ${isOf(catalogs)} AND refclassid = ${oidOf("pg_proc")} AND objid >= 16384)) OFFSET 0) AS called
+  WHERE ${sourceWithoutComments} ~* $pgpool$${settingPattern}$pgpool$)`;
 
 /**
  * An SQL expression: whether a view or a policy calls a function that changes the session. Each read is then followed by

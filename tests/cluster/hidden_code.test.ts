@@ -230,3 +230,19 @@ test("views and defaults count where their function sets something for the sessi
     expect(await inReads()).toBe("t");
   }
 }, 60_000);
+
+test("the question about views and defaults reads only the source of their functions", () =>
+  sharing(
+    `${functions}; CREATE VIEW v AS SELECT outer_one(); CREATE TABLE t (a text DEFAULT outer_one())`,
+    async (client) => {
+      // The server chooses such a plan by itself when a database has a few extensions.
+      await client.rows("SET enable_nestloop = off");
+      const plan = await client.query(
+        `EXPLAIN ANALYZE SELECT ${hiddenInReadsSql}, ${hiddenInWritesSql}`,
+      );
+      const searches = plan.rows
+        .join("\n")
+        .matchAll(/Filter: .*regexp_replace.*\s+Rows Removed by Filter: (\d+)/g);
+      expect([...searches].map(([, count]) => count)).toEqual(["1", "1"]);
+    },
+  ));
