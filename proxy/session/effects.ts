@@ -49,6 +49,13 @@ export function isPlainByText(facts: StatementFacts): boolean {
   return !facts.readsLastNumber && !facts.locksExclusively && facts.signalledPid === undefined;
 }
 
+/** Whether this is one statement of which a rollback leaves nothing, as far as its text shows. DDL is of this kind. */
+export function isUndoneByRollback(facts: StatementFacts): boolean {
+  const { statement, multiStatement, inBlock, holdings } = facts;
+  if (statement.kind !== "other") return isPlainByText(facts);
+  return !multiStatement && inBlock === "undone" && holdings.takes === holding.nothing;
+}
+
 /** Whether the statement sets a timeout or a name such as `app.tenant` for its transaction, and no other setting. */
 export const setsLocally = ({ settingChanges }: StatementFacts): boolean =>
   settingChanges.length > 0 &&

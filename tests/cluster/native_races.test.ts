@@ -142,3 +142,25 @@ for (const [status, before] of [
     }),
   );
 }
+
+for (const [sql, code] of [
+  ["CREATE TABLE IF NOT EXISTS v (n int)", "23505"],
+  ["CREATE INDEX IF NOT EXISTS i ON u (n)", "23505"],
+  ["CREATE OR REPLACE FUNCTION f() RETURNS int RETURN 1", "23505"],
+  ["GRANT SELECT ON t TO PUBLIC", "XX000"],
+] as const) {
+  raceTest(`the loser of a race gets the main node's error and goes on: ${sql}`, () =>
+    withReplicas(async ({ pgpool, nodes }) => {
+      await pgpool.sql(tables);
+      const [winner, loser] = [await connect(pgpool.tcp), await connect(pgpool.tcp)];
+      await run(winner, "BEGIN", sql);
+      const waiting = loser.extended(sql);
+      await untilWaiting(nodes[0]);
+      await run(winner, "COMMIT");
+      expect((await waiting).errors).toMatchObject([{ S: "ERROR", C: code }]);
+      await run(loser, sql, "INSERT INTO t VALUES (3)");
+      expect(await valuesOn(nodes, "SELECT sum(n) FROM t")).toEqual(["4", "4"]);
+      for (const client of [winner, loser]) await client.terminate();
+    }),
+  );
+}

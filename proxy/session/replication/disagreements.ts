@@ -5,7 +5,7 @@
 import type { NodeId } from "../../../core/cluster/state.ts";
 import { type Agreement, agreementOf } from "../../../core/routing/agreement.ts";
 import { errorResponse, noticeResponse } from "../../../core/wire/backend.ts";
-import { isPlainByText } from "../effects.ts";
+import { isUndoneByRollback } from "../effects.ts";
 import { fieldOf } from "../server_frames.ts";
 import type { Exchange } from "./exchange.ts";
 import type { Replica } from "./replica.ts";
@@ -68,7 +68,8 @@ export class Disagreements {
     { details }: Extract<Agreement, { kind: "kinds" }>,
   ): boolean {
     const { others, replication } = this.#host;
-    if (main.failure === undefined || !isPlainByText(facts) || !others.wereAnswered) return false;
+    if (main.failure === undefined || !isUndoneByRollback(facts) || !others.wereAnswered)
+      return false;
     if (replication.settings().replication_stop_on_mismatch) return false;
     const detail = `Another client may have committed in between, or the data differ. The statement is undone on all nodes. If it or a trigger has called nextval(), that sequence may differ. Statement: "${sql}" ${details}`;
     replication.warn("a statement has failed on the main node but not on all nodes", detail);
