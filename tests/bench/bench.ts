@@ -219,6 +219,7 @@ async function runCase(
   // Transfers cannot work in turns, so their rounds differ more.
   const wanted = (one.inTurns ? undefined : args["copy-rounds"]) ?? args.rounds;
   const count = one.fresh ? 1 : Number(wanted);
+  await Promise.allSettled(contenders.map((contender) => one.open?.(contender, context))); // `age` meets the same error
   for (const contender of one.fresh ? [] : contenders) {
     progress(`${one.name}: warming ${contender.name} up`);
     try {

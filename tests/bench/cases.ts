@@ -32,6 +32,8 @@ export type Case = {
   readonly inTurns: boolean;
   /** The length of the turns, if it is not the usual one. */
   readonly pace?: Pace;
+  /** Makes a contender open its connections to the servers. All contenders do that at the same time. */
+  readonly open?: (contender: Contender, context: BenchContext) => Promise<unknown>;
   /** Brings a contender and its server processes to the state that they have after long use. */
   readonly age?: (contender: Contender, context: BenchContext) => Promise<unknown>;
   readonly run: (contender: Contender, round: Round) => Promise<Sample>;
@@ -101,12 +103,21 @@ function queries(setting: Setting, mode: (typeof modes)[number], clients: number
     fresh: false,
     inTurns: true,
     direct: !setting.tls,
+    open: (contender, context) => open(contender, context, setting),
     age: (contender, context) => age(contender, context, setting),
     run: (contender, context) => runPgbench(contender, context, setting, { mode, clients }),
   };
 }
 
 const aged = new WeakSet<Contender>();
+
+/**
+ * Server processes that were started earlier than others can be some 4% slower in a virtual machine. So no contender
+ * must start all of its own before those of the next.
+ */
+async function open(contender: Contender, context: BenchContext, setting: Setting): Promise<void> {
+  if (!aged.has(contender)) await readAllPages(contender, context, setting);
+}
 
 async function age(contender: Contender, context: BenchContext, setting: Setting): Promise<void> {
   if (aged.has(contender)) return;
@@ -232,6 +243,7 @@ function connections(setting: Setting): Case {
     fresh: false,
     inTurns: true,
     direct: !setting.tls,
+    open: (contender, context) => open(contender, context, setting),
     age: (contender, context) => age(contender, context, setting),
     run: (contender, context) =>
       runPgbench(contender, context, setting, { mode: "simple", clients: 8, reconnect: true }),

@@ -51,6 +51,8 @@ export async function runPaired(options: {
       const clients = options.run.clients * (contender.workers ?? 1);
       return measure(contender, server, { ...options.run, ...what, clients, turns });
     };
+    // All start their server processes at the same time, for the reason that `open` in cases.ts gives.
+    if (inTurns) await Promise.allSettled(contenders.map((contender) => run(contender)));
     for (const contender of contenders) {
       const runOnce = () => run(contender);
       const compilers = contender.hasNoCompiler ? 0 : contender.workers;
