@@ -106,9 +106,11 @@ function preparableDestination(
 
 function otherDestination(first: TaggedNode): Decided {
   switch (first.tag) {
-    case "LockStmt":
-      // A standby would grant a weak lock that the primary withholds. Its replay then waits for this client.
-      return toPrimary("table_lock");
+    case "LockStmt": {
+      // 1 is ACCESS SHARE, 2 ROW SHARE: harmless locks that a standby grants as well.
+      const mode = anyField(first.node, "mode");
+      return typeof mode === "number" && mode <= 2 ? toBoth("table_lock") : toPrimary("table_lock");
+    }
     case "DeclareCursorStmt":
     case "FetchStmt":
     case "ClosePortalStmt":

@@ -135,18 +135,12 @@ export const lockingFunctions: ReadonlySet<string> = new Set([
   ...["pg_try_advisory_lock", "pg_try_advisory_lock_shared"],
 ]);
 
-/** These functions leave something in the server's process that no query of pgpool shows, and that DISCARD ALL does not end. */
-export const lastingFunctions: ReadonlySet<string> = new Set([
-  ...["setseed", "dblink_connect", "dblink_connect_u", "pg_backup_start", "pg_start_backup"],
-  "pg_replication_origin_session_setup",
-]);
-
 function takenByCalls(node: TreeNode): Holdings {
   const { functions, configured } = findInTree(node);
   let taken = takenBySettings(configured, false);
   for (const { name } of functions) {
     if (lockingFunctions.has(name)) taken |= holding.advisoryLocks;
-    else if (lastingFunctions.has(name)) taken |= holding.other;
+    else if (name === "setseed") taken |= holding.other;
   }
   return taken;
 }

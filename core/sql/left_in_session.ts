@@ -7,7 +7,6 @@ import { destinationOf } from "./destination.ts";
 import {
   type Holdings,
   holding,
-  lastingFunctions,
   lockingFunctions,
   onAllNodes,
   setsByUpdate,
@@ -89,7 +88,7 @@ export function addedBy(all: readonly TaggedNode[], below: TreeFindings): Adds {
   for (const raw of all) {
     if (!addingNoObjects.has(raw.tag) || setsByUpdate(raw)) return "anything";
     const { functions, selectsInto } = raw === all[0] ? below : findInTree(raw.node);
-    if (selectsInto || functions.some(({ name }) => lastingFunctions.has(name))) return "anything";
+    if (selectsInto || functions.some(({ name }) => name === "setseed")) return "anything";
     if (functions.some(({ name }) => lockingFunctions.has(name))) adds = "locks";
   }
   return adds;

@@ -20,6 +20,10 @@ const maySettleElsewhere = (session: RoutingSession): boolean =>
   session.readOnlyTransaction &&
   session.begunOn !== "primary";
 
+/** Whether another node than the primary has the transaction's snapshot, or may still take it. */
+export const mayHaveSnapshotElsewhere = (session: RoutingSession, cluster: ClusterState): boolean =>
+  maySettleElsewhere(session) && session.snapshotNode !== primaryOf(cluster);
+
 /** The node with the transaction's snapshot, if it is not the primary. */
 export function snapshotElsewhere(
   session: RoutingSession,

@@ -8,7 +8,7 @@ import type { StatementFacts } from "../../core/sql/facts.ts";
 import { isPoolShow } from "../../core/sql/statement.ts";
 import { endOf, endsFailure } from "../../core/sql/transaction_end.ts";
 import { primaryOf } from "./balance.ts";
-import { mayTakeSnapshot, routeToSnapshot } from "./one_snapshot.ts";
+import { mayHaveSnapshotElsewhere, mayTakeSnapshot, routeToSnapshot } from "./one_snapshot.ts";
 import { decideExecuting, decidePrepared } from "./prepared_routes.ts";
 import { decideRead, explainedWriter } from "./reads.ts";
 import { decideReplicated } from "./replicated.ts";
@@ -95,6 +95,9 @@ function decideByKind(
     case "primary":
       return explainedWriter(facts, session, view) ?? rules.routes.one(primary, facts.reason);
     case "both":
+      // A standby would grant a lock that the primary withholds, and then stop the replay of the holder's commit.
+      if (facts.reason === "table_lock" && !mayHaveSnapshotElsewhere(session, cluster))
+        return rules.routes.one(primary, "table_lock");
       return session.begunOn === "primary"
         ? rules.routes.one(primary, "multi_statement_transaction")
         : everywhere(session, view, facts.reason, otherNodesSql(facts));

@@ -108,14 +108,22 @@ describe.each(["off", "dml_adaptive"])("disable_load_balance_on_write = %s", (va
 describe("with the default settings", () => {
   beforeAll(() => stage.reload());
 
-  test("a weak LOCK does not hold up the replay on a standby", () =>
+  const report = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
+  test.each([
+    [["BEGIN", readT], "0"],
+    [[report, "TABLE pg_am"], "0"],
+    // Without that lock a replayed TRUNCATE would hide the rows from the snapshot.
+    [[report, readT], "1"],
+    [[report], "1"],
+  ])("after %j a weak LOCK takes %s locks on the standby", (before, onStandby) =>
     stage.session(async (client) => {
-      for (const sql of ["BEGIN", "LOCK u IN ACCESS SHARE MODE"]) await client.rows(sql);
+      for (const sql of [...before, "LOCK u IN ACCESS SHARE MODE"]) await client.rows(sql);
       const held = "SELECT count(*) FROM pg_locks WHERE relation = 'u'::regclass";
       const counts = await Promise.all(stage.nodes.map((node) => node.value(held)));
-      expect(counts).toEqual(["1", "0", "0"]);
+      expect(counts).toEqual(["1", onStandby, "0"]);
       await client.rows("COMMIT");
-    }));
+    }),
+  );
 
   test.each([
     "SELECT enter()",
