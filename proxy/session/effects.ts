@@ -53,7 +53,8 @@ export function isPlainByText(facts: StatementFacts): boolean {
 export function isUndoneByRollback(facts: StatementFacts): boolean {
   const { statement, multiStatement, inBlock, holdings } = facts;
   if (statement.kind !== "other") return isPlainByText(facts);
-  return !multiStatement && inBlock === "undone" && holdings.takes === holding.nothing;
+  if (multiStatement || runsCode(facts)) return false;
+  return inBlock === "undone" && holdings.takes === holding.nothing;
 }
 
 /** Whether the statement sets a timeout or a name such as `app.tenant` for its transaction, and no other setting. */

@@ -164,3 +164,19 @@ for (const [sql, code] of [
     }),
   );
 }
+
+raceTest("a DO block that loses a race leaves no lock on the other node", () =>
+  withReplicas(async ({ pgpool, nodes }) => {
+    await pgpool.sql(tables);
+    const [winner, loser] = [await connect(pgpool.tcp), await connect(pgpool.tcp)];
+    await run(winner, "BEGIN", insertIfMissing);
+    const waiting = loser.query(
+      `DO $$BEGIN ${insertIfMissing}; PERFORM pg_advisory_lock(7); END$$`,
+    );
+    await untilWaiting(nodes[0]);
+    await run(winner, "COMMIT");
+    expect((await waiting).errors).toMatchObject([{ S: "FATAL" }]);
+    await run(winner, "SELECT pg_advisory_lock(7)");
+    await winner.terminate();
+  }),
+);
