@@ -24,6 +24,8 @@ export class Opening {
   /** The returned promise may be ignored, since an error is also in `failures`. */
   begin(node: NodeId): Promise<Backend> {
     this.pending.add(node);
+    this.opened[node]?.close();
+    this.opened[node] = undefined;
     const attempt = this.#attempt(node);
     this.#attempts.push(attempt.catch(() => undefined));
     return attempt;
@@ -80,13 +82,16 @@ export async function openEverywhere(
       (node) => isLive(node) && opening.opened[node.id]?.closed !== false,
     );
     if (missing.length === 0) break;
+    // A server that ends each connection at once must not get new ones without a pause.
+    const isAgain = missing.some(({ id }) => opening.opened[id] !== undefined);
     for (const { id } of missing) {
       const isNew = !opening.pending.has(id) && !opening.failures.has(id);
       if (isNew) void opening.begin(id).catch(() => undefined);
     }
     const failed = missing.find(({ id }) => opening.failures.has(id));
     if (failed === undefined) {
-      await Promise.race([opening.settled(), cluster.stateChanged(LOOK_AGAIN_MS)]);
+      const paused = cluster.stateChanged(LOOK_AGAIN_MS);
+      await (isAgain ? paused : Promise.race([opening.settled(), paused]));
       continue;
     }
     const failure = opening.failures.get(failed.id);

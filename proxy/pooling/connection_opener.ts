@@ -75,8 +75,9 @@ export class ConnectionOpener {
     const isPrimary = node === primaryOrMain(engine.state);
     if (isPrimary && openedAs && (await this.#role.isReplacedOn(backend, openedAs)))
       this.#changes.roleReplaced();
-    if (backend.closed) throw new BackendUnavailable("the server has closed the new connection");
-    return new ServerConnection(backend, openedAs, engine.steadyClock());
+    if (!backend.closed) return new ServerConnection(backend, openedAs, engine.steadyClock());
+    backend.close();
+    throw new BackendUnavailable("the server has closed the new connection");
   }
 
   /** Uses the secret of an earlier log-in. When the server denies that, pool_passwd may have the new password. */

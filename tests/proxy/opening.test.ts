@@ -7,7 +7,7 @@ import type { Backend } from "../../proxy/backend.ts";
 import { Opening, openEverywhere } from "../../proxy/opening.ts";
 import { clusterOf } from "./routing/rules.ts";
 
-type Answer = "in" | "refused" | "unreachable" | "silent";
+type Answer = "in" | "ended" | "refused" | "unreachable" | "silent";
 
 /** A cluster whose clock runs only while somebody waits for a change. */
 class Play {
@@ -53,6 +53,8 @@ class Play {
     switch (this.answers[node] ?? "silent") {
       case "in":
         return { node, closed: false, close: () => this.closed.push(node) } as unknown as Backend;
+      case "ended":
+        return { node, closed: true, close: () => this.closed.push(node) } as unknown as Backend;
       case "refused":
         throw new BackendRefused("no such database", "", new Uint8Array(0));
       case "unreachable":
@@ -96,6 +98,12 @@ describe("a log-in to every node", () => {
     const joined = clusterOf([{}, {}, { status: "down" }]);
     const play = new Play(three, ["in", "in", "silent"], [[250, joined]]);
     expect(await play.logIn()).toBe("nodes 0,1");
+  });
+
+  test("closes the connections that a node ends at once", async () => {
+    const play = new Play(both, ["in", "ended"], [[2000, alone]]);
+    await play.logIn();
+    expect([...new Set(play.closed)].join()).toBe("1");
   });
 
   test("is given up with its client", async () => {
