@@ -8,6 +8,7 @@ import { redactAnswer } from "../core/redact.ts";
 import type { RouteReason } from "../core/routing/reasons.ts";
 import type { StatementFacts } from "../core/sql/facts.ts";
 import { nothingKept } from "../core/sql/kept_connections.ts";
+import { lastingAmong } from "../core/sql/own_functions.ts";
 import { decodeBackend, errorField, noticeResponse } from "../core/wire/backend.ts";
 import { asShown } from "../core/wire/encodings.ts";
 import { frameOf } from "../core/wire/frame.ts";
@@ -113,6 +114,9 @@ export class NotedStatements implements StatementNotes {
     }
     this.setLastStatement(link, sql);
     this.#logSent(id, label, sql);
+    // The reset for the next client would not end what such a function has begun.
+    if (leases === undefined && facts.runs.length > 0 && lastingAmong(facts.runs) !== undefined)
+      set.isOutdated = true;
     if (facts.kept === nothingKept) return;
     this.#engine.keptConcerned(facts.kept);
     // Shared connections are not kept with the client's set.

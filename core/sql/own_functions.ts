@@ -27,6 +27,17 @@ export const keepingFunctions: ReadonlySet<string> = new Set([
   ...["pg_export_snapshot", "nextval", "setval", "currval", "lastval"],
 ]);
 
+/** These leave something in the server's process that no query of pgpool shows, and that DISCARD ALL does not end. */
+export const lastingFunctions: readonly string[] = [
+  ...["dblink_connect", "dblink_connect_u", "pg_backup_start", "pg_start_backup"],
+  ...["pg_replication_origin_session_setup"],
+  ...["pg_create_physical_replication_slot", "pg_create_logical_replication_slot"], // the slot may be temporary
+];
+
+/** The first of the `lastingFunctions` among these. */
+export const lastingAmong = (called: readonly { readonly name: string }[]): string | undefined =>
+  called.find(({ name }) => lastingFunctions.includes(name))?.name;
+
 /** Volatile functions that can run on any server and have no effect on it. */
 export const aimlessFunctions: ReadonlySet<string> = new Set([
   ...["random", "random_normal", "clock_timestamp", "timeofday", "gen_random_uuid", "uuidv4"],

@@ -2,7 +2,7 @@
  * Finds out whether functions may leave something in the session. It follows the calls in the source of SQL and
  * PL/pgSQL functions, by names in any schema. Other languages count as leaving something, and so does volatile code in C.
  */
-import { writingFunctions } from "../../core/sql/own_functions.ts";
+import { lastingFunctions, writingFunctions } from "../../core/sql/own_functions.ts";
 import { literal } from "./session_settings.ts";
 import { settingPattern, sourceWithoutComments, statementStart } from "./source_patterns.ts";
 
@@ -66,7 +66,7 @@ export const codeOfFunction = `LATERAL (
  */
 const describedSql = (names: readonly string[]): string => `
   SELECT proname, CASE
-    WHEN function.oid < 16384 THEN CASE WHEN proname = ANY (${array(writingFunctions)}) THEN 'leaves' END
+    WHEN function.oid < 16384 THEN CASE WHEN proname = ANY (${array([...writingFunctions, ...lastingFunctions])}) THEN 'leaves' END
     WHEN code ~* ${literal(leaving)} THEN 'leaves'
     WHEN code IS NOT NULL AND prosrc ~ ${literal(String.raw`--|/\*`)} AND prosrc ~ ${literal(misread)} THEN 'leaves'
     WHEN code IS NOT NULL THEN CASE WHEN provolatile = 'v' THEN 'writes' ELSE 'reads' END

@@ -8,7 +8,7 @@ import type { NodeId } from "../../core/cluster/state.ts";
 import { PgpoolError } from "../../core/errors.ts";
 import { inHex } from "../../core/sql/any_encoding.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
-import { holding, lastingFunctions } from "../../core/sql/holdings.ts";
+import { lastingAmong } from "../../core/sql/own_functions.ts";
 import { discardsAll } from "../../core/sql/statement.ts";
 import { isTransactionMode, settingName } from "../../core/sql/tree_findings.ts";
 import { STATEMENT_STRING } from "../../core/sql/unparsed_texts.ts";
@@ -130,10 +130,9 @@ export function lastingBond(facts: StatementFacts, sql: string): string | undefi
   if (statement.kind === "other" && statement.tag === "LoadStmt") return "loaded library";
   const names = namesSet(facts, sql);
   if (names.includes("seed") || /\bsetseed\s*\(/i.test(sql)) return "setseed()";
-  const called = facts.runs.find(({ name }) => lastingFunctions.has(name));
   // The code of a DO block usually closes what it has opened.
-  if (called !== undefined && (facts.holdings.takes & holding.other) !== 0)
-    return `${called.name}()`;
+  const called = runsCode(facts) ? undefined : lastingAmong(facts.runs);
+  if (called !== undefined) return `${called}()`;
   if (names.includes(undefined)) return "set_config() of a computed name";
   // pgpool would have to convert the name from the client's encoding.
   return names.every((name) => isAscii(name ?? "")) ? undefined : "name of a setting beyond ASCII";

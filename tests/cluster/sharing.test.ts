@@ -146,6 +146,22 @@ test("a connection of dblink and a running backup stay with their client", async
   for (const client of [linker, backer, other]) await client.terminate();
 });
 
+test.each(["session", "transaction"])(
+  "the next client finds no temporary slot in mode %s",
+  async (pool_mode) => {
+    await using own = new Scope();
+    const pgpool = await startPgpool(own, { pool_mode });
+    // pgpool learns what the function does from its first call.
+    for (const slot of ["first", "second", "third"]) {
+      await pgpool.sql(`SELECT pg_create_physical_replication_slot('${slot}', true, true)`);
+      await eventually(
+        () => primary.value("SELECT count(*) FROM pg_replication_slots"),
+        (count) => count === "0",
+      );
+    }
+  },
+);
+
 test("a database can be made of template1 when its last client has left", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own);
