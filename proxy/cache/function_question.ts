@@ -15,7 +15,7 @@ import { literal } from "../../core/sql/quoting.ts";
 import { ENDING_WORDS } from "../../core/sql/transaction_block.ts";
 import { LOCAL_SET, SET_CLAUSE } from "../../core/sql/unparsed_texts.ts";
 import type { FunctionAnswer, FunctionLeaves } from "../routing/catalog_lookups.ts";
-import { EQUALS, functionFrom } from "./catalog_names.ts";
+import { catalogOid, EQUALS, functionFrom } from "./catalog_names.ts";
 
 /** The answer has a letter for each property that is true, or "-" when there is no such function. */
 const letters = {
@@ -62,6 +62,14 @@ const isCode =
   "AND p.prolang OPERATOR(pg_catalog.<>) ALL ('{12,13}'::pg_catalog.oid[])";
 /** A body in SQL-standard form has no source text. */
 const source = `CASE p.prosrc WHEN '' THEN pg_catalog.ltrim(pg_catalog.pg_get_functiondef(p.oid), 'CREATE') ELSE p.prosrc END`;
+/**
+ * An extension's IMMUTABLE function is believed. By name alone its calls would reach overloads that it never uses, as
+ * those of PostGIS reach volatile ones of postgis_topology.
+ */
+const isBelieved =
+  `c.provolatile ${EQUALS} 'i' AND EXISTS (SELECT 1 FROM pg_catalog.pg_depend AS d ` +
+  `WHERE d.classid ${EQUALS} ${catalogOid("pg_proc")} AND d.objid ${EQUALS} c.oid AND d.deptype ${EQUALS} 'e')`;
+const callingCode = `CASE WHEN c.source IS NOT NULL AND NOT (${isBelieved}) THEN pg_catalog.lower(c.source) END`;
 const calledName = literal('([a-z_][a-z0-9_$]*)"?\\s*\\(');
 /** A character of an expression, or a string. */
 const plainPart = String.raw`(?!set_config|--|/\*|\$\w*\$)[^();'"\\]|'(?:(?!set_config)[^'\\])*'`;
@@ -132,7 +140,7 @@ export function functionSql(called: FunctionName): string {
     "(WITH RECURSIVE calls (oid, proname, provolatile, asked, cursors, source) AS (" +
     `${columns("true")}${functionFrom(called)} ` +
     `UNION ${columns("false")}FROM calls AS c CROSS JOIN LATERAL ` +
-    `pg_catalog.regexp_matches(pg_catalog.lower(c.source), ${calledName}, 'g') AS called (parts) ` +
+    `pg_catalog.regexp_matches(${callingCode}, ${calledName}, 'g') AS called (parts) ` +
     `JOIN pg_catalog.pg_proc AS p ON p.proname ${EQUALS} called.parts[1]::pg_catalog.name) ` +
     `SELECT pg_catalog.concat(COALESCE((SELECT '${letters.exists}' FROM calls LIMIT 1), '-'), ` +
     `${when(`NOT ${isOwn}`, letters.ofUser)}, ` +

@@ -31,7 +31,7 @@ export const codeVersionSql = `pg_catalog.concat(${[
 export type CodeSummary = {
   /** The application's own settings that functions and views may make. */
   readonly settings: readonly string[];
-  /** The functions of triggers. Undefined when there are neither triggers nor rules. */
+  /** The functions of triggers, but for an extension's on its own tables. Undefined when there are neither triggers nor rules. */
   readonly ofTriggers: readonly string[] | undefined;
   /** Those of views, rules, policies, defaults, constraints, operators, casts and aggregates, unless an extension has made them. */
   readonly unnamed: readonly string[];
@@ -39,7 +39,7 @@ export type CodeSummary = {
   readonly isInViews: boolean;
   /** Whether the change by a view may outlast its transaction. */
   readonly lastsInViews: boolean;
-  /** The functions of views, rules, policies, defaults and constraints, including those of extensions. */
+  /** The functions of views, rules, policies, triggers, defaults and constraints, including those of extensions. */
   readonly ofRelations: readonly string[];
   /** The name of an IMMUTABLE function that reads a setting such as `app.tenant`. */
   readonly wronglyImmutable: string | undefined;
@@ -51,6 +51,10 @@ const calledBy = (
 ): string => `ARRAY(
   SELECT DISTINCT ${asciiName} FROM pg_catalog.pg_depend JOIN pg_catalog.pg_proc AS function ON function.oid = refobjid
   WHERE ${isOf(catalogs)} AND refclassid = ${oidOf("pg_proc")} AND ${condition})`;
+
+/** Whether the trigger in a row of pg_depend is on a table of an extension. */
+const isOnExtensionsTable = `EXISTS (SELECT FROM pg_catalog.pg_trigger AS trigger JOIN pg_catalog.pg_depend AS member
+  ON member.classid = ${oidOf("pg_class")} AND member.objid = tgrelid AND member.deptype = 'e' WHERE trigger.oid = pg_depend.objid)`;
 
 const callers = ["rewrite", "policy", "attrdef", "constraint", "type", "operator", "cast", "proc"];
 
@@ -70,7 +74,7 @@ const wronglyImmutable = `(SELECT ${asciiName} FROM (
 export const codeSummarySql = `SELECT ${namesInFunctionsSql}, pg_catalog.json_strip_nulls(pg_catalog.json_build_object(
   'ofTriggers', CASE WHEN EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE NOT tgisinternal)
     OR EXISTS (SELECT FROM pg_catalog.pg_rewrite WHERE oid >= 16384 AND rulename <> '_RETURN')
-    THEN ${calledBy(["pg_trigger"])} END,
+    THEN ${calledBy(["pg_trigger"], `function.oid >= 16384 AND (${isUsersFunction} OR NOT ${isOnExtensionsTable})`)} END,
   'unnamed', ${calledBy(
     callers.map((name) => `pg_${name}`),
     isUsersFunction,

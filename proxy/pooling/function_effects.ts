@@ -4,7 +4,12 @@
  */
 import { lastingFunctions, writingFunctions } from "../../core/sql/own_functions.ts";
 import { literal } from "./session_settings.ts";
-import { settingPattern, sourceWithoutComments, statementStart } from "./source_patterns.ts";
+import {
+  isUsersFunction,
+  settingPattern,
+  sourceWithoutComments,
+  statementStart,
+} from "./source_patterns.ts";
 
 /**
  * `reads`: it leaves nothing itself, but may reach code that it does not name, as that of a view or an operator. `writes`: it may
@@ -62,7 +67,7 @@ export const codeOfFunction = `LATERAL (
 
 /**
  * Returns a row for each function with one of these names: the name, the effect of its own code, and the names of the
- * functions that it calls, as JSON.
+ * functions that it calls, as JSON. An extension's IMMUTABLE function counts as calling none, as it does for routing.
  */
 const describedSql = (names: readonly string[]): string => `
   SELECT proname, CASE
@@ -75,7 +80,8 @@ const describedSql = (names: readonly string[]): string => `
     WHEN provolatile = 'v' AND proname !~ ${literal(computing)}
       AND prorettype <> 'pg_catalog.trigger'::pg_catalog.regtype THEN 'leaves' END,
     (SELECT pg_catalog.json_agg(${asciiName}) FROM (${calledNamesSql}) AS names,
-      LATERAL (SELECT proname FROM pg_catalog.pg_proc WHERE proname = name::pg_catalog.name LIMIT 1) AS called)
+      LATERAL (SELECT proname FROM pg_catalog.pg_proc WHERE proname = name::pg_catalog.name LIMIT 1) AS called
+      WHERE provolatile <> 'i' OR ${isUsersFunction})
   FROM pg_catalog.pg_proc AS function, ${codeOfFunction}
   WHERE proname = ANY (${array(names)})`;
 

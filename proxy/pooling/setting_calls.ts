@@ -1,5 +1,5 @@
 /**
- * Finds whether views, policies, rules, defaults or constraints reach a function that most probably sets something. Each
+ * Finds whether views, policies, rules, triggers, defaults or constraints reach a function that most probably sets something. Each
  * statement is then followed by a question, so an overload that is not used, or a name in a message, does not count.
  */
 import { array, asciiName, calledNamesSql, codeOfFunction } from "./function_effects.ts";
@@ -35,7 +35,7 @@ const reachesSetter = (dependents: string): string => `EXISTS (
 export type Setters = { readonly inReads: boolean; readonly inWrites: boolean };
 export const noSetters: Setters = { inReads: false, inWrites: false };
 
-export const writeCatalogs = ["pg_rewrite", "pg_attrdef", "pg_constraint", "pg_type"];
+export const writeCatalogs = ["pg_rewrite", "pg_attrdef", "pg_constraint", "pg_type", "pg_trigger"];
 const isRead = `${isOf(["pg_policy"])} OR ${isOf(["pg_rewrite"])}
   AND (SELECT ${isViewRule} FROM pg_catalog.pg_rewrite WHERE oid = objid)`;
 

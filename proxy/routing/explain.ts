@@ -272,7 +272,8 @@ function writerOf({ calledFunctions, readTables }: StatementFacts, view: Routing
     return `${name} leaves ${leftBy[known.leaves]}`;
   }
   if (rules.readOnlyFunctions !== undefined) return `read_only_function_list does not name ${name}`;
-  if (rules.writeFunctions === undefined) return `pg_proc.provolatile of ${name} = v`;
+  if (rules.writeFunctions === undefined)
+    return `pg_proc.provolatile = v for a function named ${name}, or for one that it calls`;
   return `write_function_list: ${firstMatching(params.write_function_list, name) ?? ""}`;
 }
 

@@ -162,3 +162,40 @@ test.each(
   },
   60_000,
 );
+
+test("an extension's overloads and its own trigger cost no question", async () => {
+  await using own = new Scope();
+  await server.sql("CREATE DATABASE extended");
+  const member = (object: string) => `ALTER EXTENSION plpgsql ADD ${object}`;
+  const checking = (body: string) =>
+    `CREATE OR REPLACE FUNCTION checks() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN ${body}; RETURN new; END$$`;
+  const definitions = [
+    "CREATE FUNCTION srid(int) RETURNS int IMMUTABLE RETURN 1",
+    "CREATE FUNCTION srid(point) RETURNS int LANGUAGE plpgsql AS $$BEGIN EXECUTE 'SELECT'; RETURN 1; END$$",
+    "CREATE FUNCTION transform(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT srid($1)'",
+    `CREATE TABLE plain (n int); CREATE TABLE layer (n int); ${checking("EXECUTE 'SELECT'")}`,
+    "CREATE TRIGGER checks BEFORE INSERT ON layer FOR EACH ROW EXECUTE FUNCTION checks()",
+    ...["FUNCTION transform", "FUNCTION checks", "TABLE layer"].map(member),
+  ];
+  await server.sql(definitions.join(";"), "extended");
+  const config = { pool_mode: "transaction", default_pool_size: 1 };
+  const pgpool = await Pgpool.create(own, { backends: [server], config });
+  await pgpool.untilServing();
+  const connect = () => RawClient.login(pgpool.tcp, { ...login, database: "extended" });
+  const [a, b] = [await connect(), await connect()];
+  const questions = () => server.log().split("pg_listening_channels").length;
+  const before = questions();
+  for (let i = 0; i < 50; i++)
+    for (const sql of ["SELECT transform(1)", "INSERT INTO plain VALUES (1)"]) await a.rows(sql);
+  expect(questions() - before).toBeLessThan(20);
+  const route = await a.rows("PGPOOL EXPLAIN ROUTE SELECT transform(1)");
+  expect(route).toMatchObject([{ reason: "load_balanced" }]);
+
+  await b.rows(checking("SET work_mem = '7MB'"));
+  for (let write = 0; write < 3; write++) {
+    for (const sql of ["RESET work_mem", "INSERT INTO layer VALUES (1)"]) await a.rows(sql);
+    const shown = [await b.rows("SHOW work_mem"), await a.rows("SHOW work_mem")];
+    expect(shown).toEqual([[{ work_mem: "4MB" }], [{ work_mem: "7MB" }]]);
+  }
+  await Promise.all([a.terminate(), b.terminate()]);
+}, 120_000);

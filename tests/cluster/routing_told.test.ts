@@ -59,7 +59,7 @@ describe("PGPOOL EXPLAIN ROUTE", () => {
       class: "SELECT",
       may_go_to: "either",
       reason: "writing_function",
-      rule: "pg_proc.provolatile of nextval = v",
+      rule: "pg_proc.provolatile = v for a function named nextval, or for one that it calls",
       looked_up: [
         "function nextval: volatile",
         "table users: neither catalog nor unlogged",

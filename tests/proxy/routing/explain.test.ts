@@ -173,7 +173,12 @@ describe("the rule that decided is named with its value", () => {
       "query_pattern",
       "primary_routing_query_pattern_list: SELECT x.*",
     ],
-    ["SELECT g(), f_vol()", {}, "writing_function", "pg_proc.provolatile of f_vol = v"],
+    [
+      "SELECT g(), f_vol()",
+      {},
+      "writing_function",
+      "pg_proc.provolatile = v for a function named f_vol, or for one that it calls",
+    ],
     [
       "SELECT g()",
       { settings: { write_function_list: "f,g.*" } },
