@@ -59,7 +59,8 @@ export const REASON_TEXTS: { readonly [R in RouteReason | ProxyReason]: string }
   copy_in: "COPY writes, or reads a file of the server.",
   cursor: "Cursors live on the primary.",
   notification: "LISTEN, UNLISTEN and NOTIFY work on the primary only.",
-  table_lock: "LOCK takes its locks where writes happen; the weakest also where the snapshot is.",
+  table_lock:
+    "LOCK takes its locks where writes happen; the weakest also where the snapshot may be.",
   two_phase: "Two-phase commit is the primary's business.",
   utility: "It is a command that may change something.",
   unparsable: "It cannot be parsed, so it may do anything; the primary will say what is wrong.",

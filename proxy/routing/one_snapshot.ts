@@ -21,8 +21,12 @@ const maySettleElsewhere = (session: RoutingSession): boolean =>
   session.begunOn !== "primary";
 
 /** Whether another node than the primary has the transaction's snapshot, or may still take it. */
-export const mayHaveSnapshotElsewhere = (session: RoutingSession, cluster: ClusterState): boolean =>
-  maySettleElsewhere(session) && session.snapshotNode !== primaryOf(cluster);
+export function mayHaveSnapshotElsewhere(session: RoutingSession, cluster: ClusterState): boolean {
+  const isUndecided = session.isolation === "unknown" && session.readOnlyTransaction;
+  return (
+    (isUndecided || maySettleElsewhere(session)) && session.snapshotNode !== primaryOf(cluster)
+  );
+}
 
 /** The node with the transaction's snapshot, if it is not the primary. */
 export function snapshotElsewhere(

@@ -115,6 +115,7 @@ describe("with the default settings", () => {
     // Without that lock a replayed TRUNCATE would hide the rows from the snapshot.
     [[report, readT], "1"],
     [[report], "1"],
+    [["SET default_transaction_isolation = 'repeatable read'", "BEGIN READ ONLY"], "1"],
   ])("after %j a weak LOCK takes %s locks on the standby", (before, onStandby) =>
     stage.session(async (client) => {
       for (const sql of [...before, "LOCK u IN ACCESS SHARE MODE"]) await client.rows(sql);
