@@ -39,7 +39,7 @@ export type CodeSummary = {
   readonly isInViews: boolean;
   /** Whether the change by a view may outlast its transaction. */
   readonly lastsInViews: boolean;
-  /** The functions of views, rules, policies, triggers, defaults and constraints, including those of extensions. */
+  /** The functions of views, rules, policies, defaults and constraints, including those of extensions, and of the other triggers. */
   readonly ofRelations: readonly string[];
   /** The name of an IMMUTABLE function that reads a setting such as `app.tenant`. */
   readonly wronglyImmutable: string | undefined;
@@ -52,9 +52,10 @@ const calledBy = (
   SELECT DISTINCT ${asciiName} FROM pg_catalog.pg_depend JOIN pg_catalog.pg_proc AS function ON function.oid = refobjid
   WHERE ${isOf(catalogs)} AND refclassid = ${oidOf("pg_proc")} AND ${condition})`;
 
-/** Whether the trigger in a row of pg_depend is on a table of an extension. */
-const isOnExtensionsTable = `EXISTS (SELECT FROM pg_catalog.pg_trigger AS trigger JOIN pg_catalog.pg_depend AS member
-  ON member.classid = ${oidOf("pg_class")} AND member.objid = tgrelid AND member.deptype = 'e' WHERE trigger.oid = pg_depend.objid)`;
+/** Whether a row of pg_depend is that of an extension's trigger function on a table of an extension. */
+const isExtensionsTrigger = `CASE WHEN objid IN (SELECT oid FROM pg_catalog.pg_trigger WHERE tgrelid = ANY (ARRAY(
+    SELECT objid FROM pg_catalog.pg_depend WHERE refclassid = ${oidOf("pg_extension")} AND classid = ${oidOf("pg_class")} AND deptype = 'e')))
+  THEN NOT (${isUsersFunction}) ELSE false END`;
 
 const callers = ["rewrite", "policy", "attrdef", "constraint", "type", "operator", "cast", "proc"];
 
@@ -74,14 +75,14 @@ const wronglyImmutable = `(SELECT ${asciiName} FROM (
 export const codeSummarySql = `SELECT ${namesInFunctionsSql}, pg_catalog.json_strip_nulls(pg_catalog.json_build_object(
   'ofTriggers', CASE WHEN EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE NOT tgisinternal)
     OR EXISTS (SELECT FROM pg_catalog.pg_rewrite WHERE oid >= 16384 AND rulename <> '_RETURN')
-    THEN ${calledBy(["pg_trigger"], `function.oid >= 16384 AND (${isUsersFunction} OR NOT ${isOnExtensionsTable})`)} END,
+    THEN ${calledBy(["pg_trigger"], `function.oid >= 16384 AND NOT ${isExtensionsTrigger}`)} END,
   'unnamed', ${calledBy(
     callers.map((name) => `pg_${name}`),
     isUsersFunction,
   )},
   'trees', ${changingTreesSql},
   'calls', ${callsInBodiesSql},
-  'ofRelations', ${calledBy(["pg_policy", ...writeCatalogs])},
+  'ofRelations', ${calledBy(["pg_policy", ...writeCatalogs], `function.oid >= 16384 AND (NOT ${isOf(["pg_trigger"])} OR ${isExtensionsTrigger})`)},
   'wronglyImmutable', ${wronglyImmutable}))`;
 
 type Told = Omit<CodeSummary, "settings" | "isInViews" | "lastsInViews"> & {
