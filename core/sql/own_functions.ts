@@ -32,6 +32,7 @@ export const lastingFunctions: readonly string[] = [
   ...["dblink_connect", "dblink_connect_u", "pg_backup_start", "pg_start_backup"],
   ...["pg_replication_origin_session_setup"],
   ...["pg_create_physical_replication_slot", "pg_create_logical_replication_slot"], // the slot may be temporary
+  ...["pg_copy_physical_replication_slot", "pg_copy_logical_replication_slot"],
 ];
 
 /** The first of the `lastingFunctions` among these. */

@@ -131,7 +131,8 @@ export function lastingBond(facts: StatementFacts, sql: string): string | undefi
   const names = namesSet(facts, sql);
   if (names.includes("seed") || /\bsetseed\s*\(/i.test(sql)) return "setseed()";
   // The code of a DO block usually closes what it has opened.
-  const called = runsCode(facts) ? undefined : lastingAmong(facts.runs);
+  const isBlock = !facts.multiStatement && statement.kind === "other" && statement.tag === "DoStmt";
+  const called = isBlock ? undefined : lastingAmong(facts.runs);
   if (called !== undefined) return `${called}()`;
   if (names.includes(undefined)) return "set_config() of a computed name";
   // pgpool would have to convert the name from the client's encoding.

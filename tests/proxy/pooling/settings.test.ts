@@ -122,6 +122,7 @@ test("what keeps a session where it is may end, or not", () => {
   expect(bond("SET seed = 0.5")).toBe("setseed()");
   expect(bond("SELECT public.dblink_connect('c', $1)")).toBe("dblink_connect()");
   expect(bond("SELECT 1; SELECT * FROM pg_backup_start('a')")).toBe("pg_backup_start()");
+  expect(bond("CALL p(dblink_connect('c', ''))")).toBe("dblink_connect()");
   expect(bond("DO $$BEGIN PERFORM dblink_connect('c', ''); END$$")).toBeUndefined();
   expect(bond("SET app.É = 1")).toContain("ASCII");
 });
