@@ -80,8 +80,8 @@ export class Backend implements ConnHandler {
    */
   unasked: Uint8Array[] | undefined;
   #notices: readonly Uint8Array[];
-  #closed = false;
-  #isEnding = false;
+  /** `ending`: the server has announced the end with an error that no session has received. The socket is still open. */
+  #phase: "open" | "ending" | "closed" = "open";
   /** The number of cancel requests that the server may still be processing. */
   #cancels = 0;
 
@@ -146,14 +146,14 @@ export class Backend implements ConnHandler {
   }
   #major: number | undefined;
 
-  /** Whether the connection is closed, or its server has announced that with an error that no session has received. */
+  /** Whether the connection is closed, or its server is closing it. */
   get closed(): boolean {
-    return this.#closed || this.#isEnding;
+    return this.#phase !== "open";
   }
 
   /** The server has sent these bytes although nobody has asked it anything. */
   noteUnasked(bytes: Uint8Array | undefined): void {
-    if (bytes?.[0] === BACKEND.ErrorResponse) this.#isEnding = true;
+    if (bytes?.[0] === BACKEND.ErrorResponse && this.#phase === "open") this.#phase = "ending";
   }
 
   /** A cancel request may end whatever runs here next. */
@@ -197,7 +197,7 @@ export class Backend implements ConnHandler {
   onDrain(): void {}
 
   onClose(): void {
-    this.#closed = true;
+    this.#phase = "closed";
     this.#lost();
   }
 
@@ -216,8 +216,8 @@ export class Backend implements ConnHandler {
   }
 
   close(): void {
-    if (this.#closed) return;
-    this.#closed = true;
+    if (this.#phase === "closed") return;
+    this.#phase = "closed";
     this.onIdleLost = undefined;
     this.ownQuery?.abandon();
     this.conn.handler = deaf;
@@ -233,7 +233,7 @@ export class Backend implements ConnHandler {
   }
 
   markClosed(): void {
-    this.#closed = true;
+    this.#phase = "closed";
   }
 
   #lost(): void {
