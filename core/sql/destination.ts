@@ -107,7 +107,7 @@ function preparableDestination(
 function otherDestination(first: TaggedNode): Decided {
   switch (first.tag) {
     case "LockStmt": {
-      // 1 is ACCESS SHARE, 2 ROW SHARE: harmless locks that a standby grants as well.
+      // 1 is ACCESS SHARE, 2 ROW SHARE: a standby grants these too. Routing decides whether it needs them.
       const mode = anyField(first.node, "mode");
       return typeof mode === "number" && mode <= 2 ? toBoth("table_lock") : toPrimary("table_lock");
     }

@@ -63,13 +63,13 @@ const isCode =
 /** A body in SQL-standard form has no source text. */
 const source = `CASE p.prosrc WHEN '' THEN pg_catalog.ltrim(pg_catalog.pg_get_functiondef(p.oid), 'CREATE') ELSE p.prosrc END`;
 /**
- * An extension's IMMUTABLE function is believed. By name alone its calls would reach overloads that it never uses, as
+ * The calls within an extension's IMMUTABLE function are not followed. By name alone they would reach overloads that it never uses, as
  * those of PostGIS reach volatile ones of postgis_topology.
  */
-const isBelieved =
+const isExtensionsImmutable =
   `c.provolatile ${EQUALS} 'i' AND EXISTS (SELECT 1 FROM pg_catalog.pg_depend AS d ` +
   `WHERE d.classid ${EQUALS} ${catalogOid("pg_proc")} AND d.objid ${EQUALS} c.oid AND d.deptype ${EQUALS} 'e')`;
-const callingCode = `CASE WHEN c.source IS NOT NULL AND NOT (${isBelieved}) THEN pg_catalog.lower(c.source) END`;
+const callingCode = `CASE WHEN c.source IS NOT NULL AND NOT (${isExtensionsImmutable}) THEN pg_catalog.lower(c.source) END`;
 const calledName = literal('([a-z_][a-z0-9_$]*)"?\\s*\\(');
 /** A character of an expression, or a string. */
 const plainPart = String.raw`(?!set_config|--|/\*|\$\w*\$)[^();'"\\]|'(?:(?!set_config)[^'\\])*'`;

@@ -31,7 +31,7 @@ export const codeVersionSql = `pg_catalog.concat(${[
 export type CodeSummary = {
   /** The application's own settings that functions and views may make. */
   readonly settings: readonly string[];
-  /** The functions of triggers, but for an extension's on its own tables. Undefined when there are neither triggers nor rules. */
+  /** The functions of triggers, except where function and table belong to an extension. Undefined when there are neither triggers nor rules. */
   readonly ofTriggers: readonly string[] | undefined;
   /** Those of views, rules, policies, defaults, constraints, operators, casts and aggregates, unless an extension has made them. */
   readonly unnamed: readonly string[];
@@ -39,7 +39,7 @@ export type CodeSummary = {
   readonly isInViews: boolean;
   /** Whether the change by a view may outlast its transaction. */
   readonly lastsInViews: boolean;
-  /** The functions of views, rules, policies, defaults and constraints, including those of extensions, and of the other triggers. */
+  /** The functions of views, rules, policies, defaults and constraints, including those of extensions, and the trigger functions that `ofTriggers` leaves out. */
   readonly ofRelations: readonly string[];
   /** The name of an IMMUTABLE function that reads a setting such as `app.tenant`. */
   readonly wronglyImmutable: string | undefined;
