@@ -156,10 +156,10 @@ export class Postgres {
     server.configure(options.settings ?? {});
     server.#writeHba(options.hba ?? trustAll);
     await server.start();
-    for (const database of options.databases ?? ["test"]) {
-      // The default strategy would write all pages to the WAL too.
-      await server.sql(`CREATE DATABASE "${database}" STRATEGY FILE_COPY`, "postgres");
-    }
+    // The default strategy of PostgreSQL 15 would write all pages to the WAL too.
+    const strategy = install.major < 15 ? "" : " STRATEGY FILE_COPY";
+    for (const database of options.databases ?? ["test"])
+      await server.sql(`CREATE DATABASE "${database}"${strategy}`, "postgres");
     return server;
   }
 
@@ -174,7 +174,8 @@ export class Postgres {
     if (kind !== "container") {
       const wanted = { dataDir: this.dataDir, kind: `${kind}-${major}` };
       await makeDataDir(this.#scope, wanted, async (dataDir, options) => {
-        await mustRun([...argv(dataDir), ...options], { owner: this.#scope.owner });
+        const known = major < 11 ? [] : options;
+        await mustRun([...argv(dataDir), ...known], { owner: this.#scope.owner });
       });
       return;
     }
@@ -241,17 +242,19 @@ export class Postgres {
 
   /** Appends settings to postgresql.conf, where later lines win. They apply after a start or reload. */
   configure(settings: Readonly<Record<string, string | number>>): void {
+    const { major } = this.install;
     const all = {
       port: this.port,
       listen_addresses: this.#isContained ? "*" : this.host,
       unix_socket_directories: this.socketDir,
       shared_buffers: "32MB",
       fsync: "off",
-      jit: "off",
+      ...(major < 11 ? {} : { jit: "off" }),
       dynamic_shared_memory_type: "mmap", // a killed server would leave its segments in /dev/shm
       max_connections: 300, // several pgpools keep connections for each user and database
       max_pred_locks_per_transaction: 10, // each start clears their memory for all connections
-      wal_keep_size: "64MB",
+      ...(major < 13 ? { wal_keep_segments: 64 } : { wal_keep_size: "64MB" }),
+      ...(major < 14 ? { password_encryption: "scram-sha-256" } : {}),
       max_wal_senders: 8,
       log_line_prefix: "%m [%p] %q%u@%d ",
       ...settings,
@@ -393,22 +396,26 @@ export class Postgres {
       { user: superuser, database: "postgres" },
       60_000,
     );
+    const { major } = this.install;
+    const [begin, end] =
+      major < 15
+        ? ["pg_start_backup('standby', true, false)", "pg_stop_backup(false, false)"]
+        : ["pg_backup_start('standby', true)", "pg_backup_stop(false)"];
     try {
-      await backup.rows("SELECT pg_backup_start('standby', true)");
+      await backup.rows(`SELECT ${begin}`);
       await mustRun(["cp", "-a", this.dataDir, standby.dataDir], { deadlineMs: 120_000 });
-      const [stop] = await backup.rows("SELECT labelfile FROM pg_backup_stop(false)");
+      const [stop] = await backup.rows(`SELECT labelfile FROM ${end}`);
       standby.#write("backup_label", String(Object.values(stop ?? {})[0]), "w");
     } finally {
       backup.destroy();
     }
     await mustRun(["rm", "-f", join(standby.dataDir, "postmaster.pid")]);
-    standby.#write("standby.signal", "", "w");
     const name = `server${++this.#standbyCount}`;
-    const source = `host=${this.socketDir} port=${this.port} user=${superuser}`;
-    standby.configure({
-      primary_conninfo: `${source} application_name=${name}`,
-      ...settings,
-    });
+    const source = `host=${this.socketDir} port=${this.port} user=${superuser} application_name=${name}`;
+    if (major < 12)
+      standby.#write("recovery.conf", `standby_mode = on\nprimary_conninfo = '${source}'\n`, "w");
+    else standby.#write("standby.signal", "", "w");
+    standby.configure(major < 12 ? settings : { primary_conninfo: source, ...settings });
     await standby.start();
     return standby;
   }
@@ -439,7 +446,11 @@ export class Postgres {
 
   /** Promotes this standby, and waits until that is done. */
   async promote(): Promise<void> {
-    await this.sql("SELECT pg_promote(true, 30)", "postgres");
+    if (this.install.major >= 12) await this.sql("SELECT pg_promote(true, 30)", "postgres");
+    else {
+      const argv = [this.program("pg_ctl"), "promote", "-w", "-D", this.dataDir] as const;
+      await mustRun(argv, { owner: this.#scope.owner });
+    }
   }
 
   async isInRecovery(): Promise<boolean> {
