@@ -265,13 +265,13 @@ const mayReadDatabaseSql = [
   "pg_catalog.current_setting('statement_timeout') OPERATOR(pg_catalog.!~~) '%ms'",
 ].join(" AND ");
 
-/** All settings of the session that differ from PostgreSQL's defaults. */
+/** All settings of the session that differ from PostgreSQL's defaults. Some users may not read the view pg_settings. */
 const settingsSql =
   "(SELECT pg_catalog.concat(pg_catalog.pg_client_encoding(), ' ', pg_catalog.md5(" +
   "pg_catalog.concat_ws(pg_catalog.chr(1), CURRENT_USER, SESSION_USER, " +
   "pg_catalog.string_agg(pg_catalog.concat(s.name, '=', s.setting), pg_catalog.chr(1) ORDER BY s.name))), " +
   `' ', ${mayReadDatabaseSql}) ` +
-  `FROM pg_catalog.pg_settings AS s WHERE s.context ${EQUALS} ANY ('{user,superuser}'::pg_catalog.text[]) ` +
+  `FROM pg_catalog.pg_show_all_settings() AS s WHERE s.context ${EQUALS} ANY ('{user,superuser}'::pg_catalog.text[]) ` +
   "AND s.source OPERATOR(pg_catalog.<>) 'default' " +
   `AND s.name OPERATOR(pg_catalog.<>) ALL ('{${unheeded.join()}}'::pg_catalog.text[]))`;
 

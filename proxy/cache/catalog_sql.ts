@@ -43,6 +43,9 @@ export function relationAnswer(code: string): RelationAnswer {
   };
 }
 
+/** What pgpool assumes of a relation when the user may not read the catalogs. */
+export const unreadRelation: RelationAnswer = { ...relationAnswer(VOLATILE), isUnread: true };
+
 /**
  * The SQL that answers these questions in one row. All names and operators have their schema, so that
  * users' objects cannot replace them. It works with PostgreSQL 9.6 and later, and no name causes an error.

@@ -21,7 +21,7 @@ export class DatabaseFacts {
   readonly versions: TwoGenerations<Entry<ColumnsAnswer>>;
   readonly name: string;
   generation = 0;
-  /** PUBLIC may read pg_proc (proc_access.ts). This stays when the other facts are removed. */
+  /** PUBLIC may read the catalogs of proc_access.ts. This stays when the other facts are removed. */
   allReadProc = false;
   /**
    * The names of prepared transactions that are known to have changed no definitions. They are removed with

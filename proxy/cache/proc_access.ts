@@ -1,23 +1,31 @@
 /**
- * Whether a session may read pg_proc. A query that names this catalog fails without that privilege, whichever branch it
- * takes, and so does the client's transaction. So the privilege is asked first, once for a database in which all users have it.
+ * Whether a session may read pg_proc and the catalogs of relations. A query that names a catalog fails without that privilege,
+ * whichever branch it takes, and so does the client's transaction. So the privileges are asked first, once for a database in which
+ * all users have them.
  */
 import { mayBeRole } from "../../core/sql/setting_changes.ts";
 import type { SettingChange } from "../../core/sql/tree_findings.ts";
 import type { DatabaseFacts } from "./database_facts.ts";
 
-export const procAnswers = { all: "@a", own: "@o", denied: "@d" } as const;
+/** `denied`: the user lacks only pg_proc. `none`: it lacks one of `relationCatalogs`, which questions about functions need too. */
+export const procAnswers = { all: "@a", own: "@o", denied: "@d", none: "@n" } as const;
 
-const isGranted = (role: string): string =>
-  `pg_catalog.has_table_privilege(${role}, 'pg_catalog.pg_proc', 'SELECT')`;
+const relationCatalogs = ["pg_class", "pg_namespace", "pg_depend", "pg_rewrite", "pg_inherits"];
+
+const areGranted = (role: string, catalogs: readonly string[]): string =>
+  catalogs
+    .map((catalog) => `pg_catalog.has_table_privilege(${role}, 'pg_catalog.${catalog}', 'SELECT')`)
+    .join(" AND ");
 
 export const procAccessSql =
-  `CASE WHEN ${isGranted("'public'")} THEN '${procAnswers.all}' ` +
-  `WHEN ${isGranted("CURRENT_USER")} THEN '${procAnswers.own}' ELSE '${procAnswers.denied}' END`;
+  `CASE WHEN ${areGranted("'public'", ["pg_proc", ...relationCatalogs])} THEN '${procAnswers.all}' ` +
+  `WHEN NOT (${areGranted("CURRENT_USER", relationCatalogs)}) THEN '${procAnswers.none}' ` +
+  `WHEN ${areGranted("CURRENT_USER", ["pg_proc"])} THEN '${procAnswers.own}' ELSE '${procAnswers.denied}' END`;
 
 export class ProcAccess {
   readonly #database: DatabaseFacts;
-  #own: boolean | undefined;
+  /** One of `procAnswers`, for the session's present role. */
+  #own: string | undefined;
   /** The transaction has changed the role, which its end may undo. */
   #hasChangedRole = false;
 
@@ -27,14 +35,20 @@ export class ProcAccess {
 
   /** Undefined when `procAccessSql` must be asked. */
   get isGranted(): boolean | undefined {
-    return this.#database.allReadProc || this.#own;
+    if (this.#database.allReadProc) return true;
+    return this.#own === undefined ? undefined : this.#own === procAnswers.own;
+  }
+
+  /** Whether it is known that the session cannot ask about relations. */
+  get lacksRelations(): boolean {
+    return this.#own === procAnswers.none && !this.#database.allReadProc;
   }
 
   /** Returns false when the code is no value of `procAccessSql`. */
   note(code: string | null | undefined): boolean {
     if (!code?.startsWith("@")) return false;
     this.#database.allReadProc = code === procAnswers.all;
-    if (code !== procAnswers.all) this.#own = code === procAnswers.own;
+    if (code !== procAnswers.all) this.#own = code;
     return true;
   }
 

@@ -30,6 +30,7 @@ import {
   relationAnswer,
   type SentQuestion,
   SOME_TEMPORARIES,
+  unreadRelation,
 } from "./catalog_sql.ts";
 import type { DatabaseFacts, Entry } from "./database_facts.ts";
 import { functionAnswer, isOfUser, unreadFunction } from "./function_question.ts";
@@ -116,6 +117,7 @@ export class SessionCatalog implements CatalogLookups {
   }
 
   relation(name: RelationName): RelationAnswer | undefined {
+    if (this.procAccess.lacksRelations) return unreadRelation;
     const own =
       this.#decision?.relations.get(name.key) ?? this.#transaction?.relations.get(name.key);
     if (own !== undefined || this.#redefined) return own;
@@ -183,9 +185,14 @@ export class SessionCatalog implements CatalogLookups {
   temporary(name: string): boolean | undefined {
     if (!this.temporariesPossible) return false;
     const known = this.#decision?.temporaries.get(name) ?? this.#temporaries.get(name);
-    if (known !== undefined || this.#found !== "none") return known;
+    if (known !== undefined || this.#found !== "none") return known ?? this.#unaskedTemporary;
     this.#keepTemporary(name, false);
     return false;
+  }
+
+  /** A session that cannot ask for temporary objects may have any. */
+  get #unaskedTemporary(): true | undefined {
+    return this.procAccess.lacksRelations || undefined;
   }
 
   #keepTemporary(name: string, exists: boolean): void {
@@ -239,7 +246,7 @@ export class SessionCatalog implements CatalogLookups {
   }
 
   anyTemporary(): boolean | undefined {
-    return this.temporariesPossible ? this.#anyTemporary : false;
+    return this.temporariesPossible ? (this.#anyTemporary ?? this.#unaskedTemporary) : false;
   }
   #anyTemporary: boolean | undefined;
 
@@ -280,13 +287,16 @@ export class SessionCatalog implements CatalogLookups {
     this.#askedGeneration = this.#shared.generation;
     this.#isUnanswered = true;
     // Where columns are stored depends on whether their table is temporary.
-    const isQuick = this.#found !== "some" && !questions.some(({ kind }) => kind === "columns");
-    const sent = questions.map((question) => this.#asSent(question));
+    const hasColumns = questions.some(({ kind }) => kind === "columns");
+    const isQuick = this.#found !== "some" && !hasColumns;
+    const sent = questions.map((question) => this.#asSent(question, hasColumns));
     return catalogSql(sent, mayLook, isQuick, this.#client.encoding);
   }
 
-  #asSent(question: CatalogQuestion): SentQuestion {
+  #asSent(question: CatalogQuestion, hasColumns: boolean): SentQuestion {
     const { isGranted } = this.procAccess;
+    const isOfTemporaries = question.kind === "temporary" || question.kind === "any_temporary";
+    if (isGranted === undefined && isOfTemporaries && !hasColumns) return { kind: "proc_access" };
     if (!isGranted && (question.kind === "relation" || question.kind === "function")) {
       const isAlone = isGranted === false && question.kind === "relation";
       return isAlone ? { ...question, kind: "relation_alone" } : { kind: "proc_access" };

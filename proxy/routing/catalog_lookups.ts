@@ -19,6 +19,8 @@ export type RelationAnswer = {
   readonly sequence: boolean;
   /** Whether it is a view that calls a volatile function, directly or through another view. */
   readonly callsVolatile: boolean;
+  /** The user may not read the catalogs, so the relation may be anything. */
+  readonly isUnread?: true;
 };
 
 /**

@@ -85,7 +85,9 @@ const leftBy: { readonly [L in FunctionLeaves]: string } = {
   settings: "settings in the session",
 };
 
-function saidOf({ systemCatalog, sequence, unlogged, callsVolatile }: RelationAnswer): string {
+function saidOf(relation: RelationAnswer): string {
+  const { systemCatalog, sequence, unlogged, callsVolatile, isUnread } = relation;
+  if (isUnread) return "unknown";
   if (systemCatalog) return "system catalog";
   if (sequence) return "sequence";
   if (callsVolatile)
@@ -177,6 +179,7 @@ function ruleOf(route: NodesRoute, scene: Scene): string {
     case "unknown_statement":
       return preparedBy(facts, session);
     case "system_catalog":
+    case "unread_catalogs":
     case "sequence":
     case "asks_session":
     case "primary_only":

@@ -92,7 +92,9 @@ function afterCatalog(
   const { rules, catalog } = view;
   for (const table of facts.readTables) {
     if (isInformationSchema(table)) return "system_catalog";
-    if (catalog.relation(table)?.systemCatalog === true) return "system_catalog";
+    const relation = catalog.relation(table);
+    if (relation?.systemCatalog === true) return "system_catalog";
+    if (relation?.isUnread === true) return "unread_catalogs";
   }
   for (const table of facts.readTables) {
     if (catalog.relation(table)?.sequence === true) return "sequence";
@@ -232,10 +234,13 @@ function questionsOf(
   for (const question of ofSnapshot) ask(question);
   // Each session must ask about its own state anew, and with one node the answers change no route.
   const hasChoice = view.cluster.nodes.length > 1 || view.isPreview === true;
+  let isUnread = false;
   for (const relation of facts.readTables) {
-    if (catalog.relation(relation) === undefined) ask({ kind: "relation", relation });
+    const answer = catalog.relation(relation);
+    if (answer === undefined) ask({ kind: "relation", relation });
+    isUnread ||= answer?.isUnread === true;
   }
-  if (rules.checkTemporary === "catalog" && hasChoice) {
+  if (rules.checkTemporary === "catalog" && hasChoice && !isUnread) {
     if (mayReach(facts, rules) && catalog.anyTemporary() === undefined) {
       ask({ kind: "any_temporary" });
     }

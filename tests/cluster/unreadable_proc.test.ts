@@ -1,4 +1,4 @@
-/** pgpool's questions do not fail the statements of a user who may not read pg_proc. */
+/** pgpool's questions do not fail the statements of a user who may not read pg_proc, or other catalogs. */
 // No second run: the tests count questions in the server's log.
 
 import { expect } from "bun:test";
@@ -62,6 +62,37 @@ procTest("the privilege is that of the session's present role", async () => {
       expect(standbys[0]?.log()).toContain(sql);
   });
 });
+
+const hidden = ["pg_depend", "ALL TABLES IN SCHEMA pg_catalog"];
+const configs = [{}, { memory_cache_enabled: true, read_consistency: "global" }];
+
+for (const config of configs) {
+  procTest(
+    `a user without other catalogs reads on the primary, with ${JSON.stringify(config)}`,
+    async () => {
+      const pgpool = { config: { backend_weight0: 0, ...config } };
+      await withCluster({ standbys: 1, pgpool }, async ({ pgpool, primary, standbys }) => {
+        await pgpool.sql(definitions);
+        for (const catalogs of hidden) {
+          await pgpool.sql(`REVOKE SELECT ON ${catalogs} FROM PUBLIC`);
+          await standbys[0]?.catchUpWith(primary);
+          // pgpool may learn of the REVOKE by an error.
+          await RawClient.session(pgpool.tcp, app, (client) => client.query("SELECT sign(1)"));
+          await RawClient.session(pgpool.tcp, app, async (client) => {
+            await run(client, "BEGIN", "SELECT abs(1)", "TABLE t", "COMMIT", "TABLE next");
+            await run(client, "INSERT INTO t DEFAULT VALUES", "TABLE t", "SELECT count(*) FROM t");
+            await run(client, "SET work_mem = '7MB'", "CREATE TEMP TABLE own AS SELECT 1 AS n");
+            const sql = "SELECT n, current_setting('work_mem') AS memory FROM own";
+            expect(await client.rows(sql)).toEqual([{ n: "1", memory: "7MB" }]);
+            expect(await client.rows("PGPOOL EXPLAIN ROUTE TABLE t")).toMatchObject([
+              { reason: "unread_catalogs", looked_up: "table t: unknown" },
+            ]);
+          });
+        }
+      });
+    },
+  );
+}
 
 procTest("the query cache and read_consistency fail no read of such a user", async () => {
   const config = { backend_weight0: 0, memory_cache_enabled: true, read_consistency: "global" };

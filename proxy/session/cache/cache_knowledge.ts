@@ -127,9 +127,11 @@ export class CacheKnowledge {
     const known = catalog?.verdicts[hint].get(facts);
     if (known !== undefined && pids === undefined && knows(catalog, facts)) return known;
     const missing = this.#missing(facts, hint, pids);
-    const { isGranted } = this.#session.router.catalog.procAccess;
-    if (!isGranted && missing.some(({ kind }) => kind === "database" || kind === "function"))
-      return isGranted === false ? "never" : this.askAll([{ kind: "proc_access" }], protocol);
+    const { isGranted, lacksRelations } = this.#session.router.catalog.procAccess;
+    if (isGranted === undefined && missing.length > 0)
+      return this.askAll([{ kind: "proc_access" }], protocol);
+    const readsProc = missing.some(({ kind }) => kind === "database" || kind === "function");
+    if (lacksRelations || (!isGranted && readsProc)) return "never";
     if (catalog === undefined || missing.length > 0) return this.askAll(missing, protocol);
     const verdict = this.#judge(facts, hint, catalog);
     catalog.verdicts[hint].set(facts, verdict);
