@@ -179,7 +179,8 @@ export class Backend implements ConnHandler {
   leave(onEnded: IdleListener): void {
     this.onIdleLost = onEnded;
     this.conn.handler = { ...deaf, onClose: () => this.onClose() };
-    this.conn.send(terminateMessage);
+    // Before PostgreSQL 14 the first Terminate only makes a COPY FROM STDIN fail.
+    this.conn.send(Buffer.concat([terminateMessage, terminateMessage]));
     this.conn.resume();
   }
 

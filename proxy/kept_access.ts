@@ -198,11 +198,14 @@ const settingsOf = (role: string, database: string): string =>
   `pg_catalog.pg_db_role_setting s
     WHERE setdatabase = ANY (ARRAY['0', ${database}]) AND setrole = ANY (ARRAY['0', ${role}])`;
 
-/** The columns with facts that may change. They need no aggregate and no sorting, which take long to plan. */
+/**
+ * The columns with facts that may change. They need no aggregate and no sorting, which take long to plan. Before
+ * PostgreSQL 14 the rows of a catalog cannot be the elements of an array.
+ */
 const changeable = (role: string, database: string): string =>
   `${searches}, pg_catalog.has_database_privilege(session_user, ${database}, 'CONNECT')
      AND (SELECT datallowconn FROM pg_catalog.pg_database a WHERE a.oid = ${database}), ${searches},
-   extract(epoch FROM pg_catalog.pg_conf_load_time()), ARRAY(SELECT s FROM ${settingsOf(role, database)})`;
+   extract(epoch FROM pg_catalog.pg_conf_load_time()), ARRAY(SELECT s::pg_catalog.text FROM ${settingsOf(role, database)})`;
 
 /**
  * The first query on a new connection. It looks up a role that does not exist, so that the server's index
