@@ -37,21 +37,25 @@ export function findInstaller({ PATH = "" }: NodeJS.ProcessEnv = process.env): s
 
 /**
  * Installs PostgreSQL and makes `folder` a link to it when it is complete. Two processes may do this at
- * the same time.
+ * the same time. Without `major` it is the newest version.
  *
  * @throws CommandFailure with the last output of the installer
  */
 export async function makeCondaPostgres(
   installer: string,
   folder: string,
-  signal?: AbortSignal,
+  {
+    signal,
+    major,
+  }: { readonly signal?: AbortSignal | undefined; readonly major?: number | undefined },
 ): Promise<void> {
   mkdirSync(dirname(folder), { recursive: true, mode: 0o755 });
   const made = mkdtempSync(`${folder}-`);
   try {
     chmodSync(made, 0o755);
     const channel = ["--override-channels", "-c", "conda-forge"];
-    const argv = [installer, "create", "-y", "-p", made, ...channel, "postgresql"] as const;
+    const wanted = major === undefined ? "postgresql" : `postgresql=${major}`;
+    const argv = [installer, "create", "-y", "-p", made, ...channel, wanted] as const;
     const { uid, gid, username: name } = userInfo();
     const self = { name, uid, gid, switching: false };
     const { exitCode, output } = await runAs(self, argv, { cwd: "/", signal });

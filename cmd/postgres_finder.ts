@@ -46,7 +46,7 @@ export async function findPostgres(search: PostgresSearch = {}): Promise<Postgre
   say(
     `PostgreSQL is not installed: ${basename(installer)} gets it from conda-forge, once, into ${places.condaFolder}`,
   );
-  await makeCondaPostgres(installer, places.condaFolder, signal);
+  await makeCondaPostgres(installer, places.condaFolder, { signal });
   return describe(join(places.condaFolder, "bin"));
 }
 

@@ -273,7 +273,7 @@ async function runAll(todo: readonly Stage[]): Promise<number> {
   }
   if (PGPOOL_TEST_CONDA === "none") {
     console.log(
-      "left out: tests with the newest PostgreSQL, as nothing can get it from conda-forge",
+      "left out: tests with the newest and the oldest PostgreSQL, as nothing can get them from conda-forge",
     );
   }
   console.log(sums(sum));

@@ -76,14 +76,14 @@ async function searchSystemPostgres(): Promise<PostgresInstall | undefined> {
   return bin === undefined ? undefined : { kind: "system", bin, major: await majorOf(bin) };
 }
 
-/** Installs PostgreSQL at the first use, as `pgpool setup` does when there is none. */
-async function findCondaPostgres(): Promise<PostgresInstall | undefined> {
-  const folder = condaFolder();
+/** Installs PostgreSQL at the first use, as `pgpool setup` does when there is none. Without `major` it is the newest. */
+export async function findCondaPostgres(major?: number): Promise<PostgresInstall | undefined> {
+  const folder = major === undefined ? condaFolder() : `${condaFolder()}${major}`;
   const bin = join(folder, "bin");
   const installer = findInstaller();
   if (!isExecutable(join(bin, "initdb"))) {
     if (installer === undefined) return undefined;
-    await makeCondaPostgres(installer, folder);
+    await makeCondaPostgres(installer, folder, { major });
   }
   return { kind: "conda-forge", bin, major: await majorOf(bin) };
 }
