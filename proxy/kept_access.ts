@@ -38,6 +38,8 @@ export type OpenedAs = {
   readonly settings?: string | undefined;
   /** Whether they make SERIALIZABLE the default, and so on the standbys too. */
   readonly isSerializable?: boolean | undefined;
+  /** Whether the database has an event trigger on `login`, which must run for each client. */
+  readonly hasLoginTrigger?: boolean | undefined;
   /** The OIDs of the role and the database. */
   readonly role?: string | undefined;
   readonly database?: string | undefined;
@@ -198,23 +200,29 @@ const settingsOf = (role: string, database: string): string =>
   `pg_catalog.pg_db_role_setting s
     WHERE setdatabase = ANY (ARRAY['0', ${database}]) AND setrole = ANY (ARRAY['0', ${role}])`;
 
+const loginTrigger =
+  "EXISTS (SELECT FROM pg_catalog.pg_event_trigger WHERE evtevent = 'login' AND evtenabled IN ('O', 'A'))";
+
 /**
  * The columns with facts that may change. They need no aggregate and no sorting, which take long to plan. Before
  * PostgreSQL 14 the rows of a catalog cannot be the elements of an array.
  */
-const changeable = (role: string, database: string): string =>
+const changeable = (role: string, database: string, major: number): string =>
   `${searches}, pg_catalog.has_database_privilege(session_user, ${database}, 'CONNECT')
      AND (SELECT datallowconn FROM pg_catalog.pg_database a WHERE a.oid = ${database}), ${searches},
-   extract(epoch FROM pg_catalog.pg_conf_load_time()), ARRAY(SELECT s::pg_catalog.text FROM ${settingsOf(role, database)})`;
+   extract(epoch FROM pg_catalog.pg_conf_load_time()), ARRAY(SELECT s::pg_catalog.text FROM ${settingsOf(role, database)}),
+   ${major < 17 ? "false" : loginTrigger}`;
 
 /**
  * The first query on a new connection. It looks up a role that does not exist, so that the server's index
  * searches are counted.
  */
-const firstQuestion = `SELECT r.oid, d.oid, extract(epoch FROM r.rolvaliduntil),
+const firstQuestion = (
+  major: number,
+): string => `SELECT r.oid, d.oid, extract(epoch FROM r.rolvaliduntil),
    extract(epoch FROM pg_catalog.clock_timestamp()),
    ${searches}, pg_catalog.to_regrole('"pgpool: no such role"'), ${searches},
-   ${changeable("r.oid", "d.oid")},
+   ${changeable("r.oid", "d.oid", major)},
    (SELECT pg_catalog.string_agg(setconfig::pg_catalog.text, ' ' ORDER BY setdatabase = 0, setrole = 0)
       FROM ${settingsOf("r.oid", "d.oid")}),
    pg_catalog.current_setting('default_transaction_isolation')
@@ -229,6 +237,7 @@ type Told = {
   /** The settings in their order and without OIDs, which differ between servers that pgpool replicates. */
   readonly settings: string | undefined;
   readonly isSerializable?: boolean;
+  readonly hasLoginTrigger?: boolean;
   readonly role?: string | undefined;
   readonly database?: string | undefined;
   /** How long the role's password is still valid. */
@@ -236,18 +245,20 @@ type Told = {
 };
 
 async function askFirst(backend: Backend): Promise<Told> {
-  const row = await rowOf(backend, firstQuestion);
+  const { major } = backend;
+  const row = await rowOf(backend, firstQuestion(major));
   if (row === undefined) {
     return { question: undefined, answer: "", settings: undefined, validMs: Infinity };
   }
   const [role, database, until, now, before, , after, ...rest] = row;
   const validMs = until === undefined ? Infinity : (Number(until) - Number(now)) * 1000;
   const counts = Number(after) - Number(before) === 1;
-  const question = counts ? `SELECT ${changeable(oid(role), oid(database))}` : undefined;
+  const question = counts ? `SELECT ${changeable(oid(role), oid(database), major)}` : undefined;
   const [settings, level] = rest.splice(-2);
   const isSerializable =
     level === "serializable" && settings?.includes("default_transaction_isolation=") === true;
-  return { question, answer: answerIn(rest), settings, isSerializable, role, database, validMs };
+  const facts = { settings, isSerializable, hasLoginTrigger: rest.at(-1) === "t", role, database };
+  return { question, answer: answerIn(rest), ...facts, validMs };
 }
 
 const oid = (number: string | undefined): string => `'${number}'::pg_catalog.oid`;

@@ -82,7 +82,7 @@ export async function openSet(
       backends,
       demand,
       secret,
-      openedAs,
+      openedAs: openedAs?.hasLoginTrigger === true ? undefined : openedAs,
       now: clock(),
     });
   } catch (error) {

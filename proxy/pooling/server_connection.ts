@@ -224,6 +224,13 @@ export class ServerConnection implements FunctionReader {
     this.#settled = this.reported;
   }
 
+  /** Removes all that a login trigger has left. No client must have had the connection. */
+  async discardAll(): Promise<void> {
+    await this.#query("DISCARD ALL");
+    this.settings = noSettings;
+    this.#settled = this.reported;
+  }
+
   /** Makes currval() and lastval() fail until the next nextval(). */
   async forgetNumbers(): Promise<void> {
     await this.#query("DISCARD SEQUENCES");

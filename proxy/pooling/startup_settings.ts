@@ -58,7 +58,7 @@ function split({ user, database, major, minor, parameters }: Startup): SharedSta
 const neededAtStart: ReadonlySet<string> = new Set([
   ...["log_connections", "log_disconnections", "ignore_system_indexes", "post_auth_delay"],
   ...["jit_debugging_support", "jit_profiling_support"],
-  ...["local_preload_libraries", "session_preload_libraries"],
+  ...["local_preload_libraries", "session_preload_libraries", "event_triggers"],
 ]);
 
 /** PostgreSQL accepts any bytes in this name at the start, and shows `?` for them. SQL must be valid in its encoding. */

@@ -19,6 +19,7 @@ import type { ConnectionCaps } from "./connection_caps.ts";
 import { byNode, ConnectionOpener, type OpeningEngine } from "./connection_opener.ts";
 import type { HiddenCode } from "./hidden_code.ts";
 import { isDenied, isFull, roleReplaced } from "./login_refused.ts";
+import { undoTrigger, withTriggersSettings } from "./login_trigger.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import { type Lessee, type PoolLimits, ServerPool } from "./server_pool.ts";
 import {
@@ -152,7 +153,9 @@ export class UserPools {
   async #open(node: NodeId): Promise<ServerConnection> {
     const access = this.#access;
     if (access === undefined) throw new BackendUnavailable("no client has logged in yet");
-    return await this.#opener.withSecret(node, access.secret);
+    const server = await this.#opener.withSecret(node, access.secret);
+    await undoTrigger(server);
+    return server;
   }
 
   #watch(node: NodeId, server: ServerConnection): void {
@@ -244,9 +247,13 @@ export class UserPools {
 
   // ---------------------------------------------------------------- log-in
 
+  get #mustLogInItself(): boolean {
+    return this.#mustProve || this.#greetedAs?.hasLoginTrigger === true;
+  }
+
   /** The result of `enter` when neither the client nor a server must be asked anything; otherwise undefined. */
   enterAtOnce(settings: SessionSettings, node: NodeId): LoginResult | undefined {
-    if (this.#mustProve || this.#access?.demand !== "trust") return undefined;
+    if (this.#mustLogInItself || this.#access?.demand !== "trust") return undefined;
     return this.#isKnownToBeCurrent(node) ? this.#greetings.get(settings.key)?.told : undefined;
   }
 
@@ -266,7 +273,7 @@ export class UserPools {
     signal: AbortSignal,
   ): Promise<LoginResult> {
     for (;;) {
-      const access = this.#mustProve ? undefined : this.#access;
+      const access = this.#mustLogInItself ? undefined : this.#access;
       const verdict = access && (await this.#judge(settings, node, signal));
       if (verdict === "changed") {
         if (access === this.#access) this.doubtAccess();
@@ -334,7 +341,7 @@ export class UserPools {
     const before = this.#greetedAs;
     this.#greetedAs = openedAs;
     if (openedAs?.answer !== before?.answer) this.forgetGreetings();
-    const isSame = (["settings", "role", "database"] as const).every(
+    const isSame = (["settings", "role", "database", "hasLoginTrigger"] as const).every(
       (fact) => openedAs?.[fact] === before?.[fact],
     );
     return isSame ? "same" : "changed";
@@ -356,6 +363,8 @@ export class UserPools {
       this.#access = { demand, secret: await logIn.secretGiven(demand) };
       if (this.#noteRole(server) === "changed" || this.#mustProve) this.#renew();
       this.#mustProve = false;
+      if (server.openedAs?.hasLoginTrigger === true)
+        return await this.#greet(await withTriggersSettings(settings, server, this), server);
       return await this.#greeting(settings, () => this.#greet(settings, server));
     });
   }
@@ -382,9 +391,13 @@ export class UserPools {
       const server = await opening;
       try {
         return await use(server);
+      } catch (error) {
+        // What the trigger has left may still be there.
+        server.isOutdated ||= server.openedAs?.hasLoginTrigger === true;
+        throw error;
       } finally {
         const pool = this.pool(node);
-        if (this.#access !== undefined && pool.hasRoom) pool.add(server);
+        if (this.#access !== undefined && pool.hasRoom && !server.isOutdated) pool.add(server);
         else server.backend.close();
       }
     } finally {

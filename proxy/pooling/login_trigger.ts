@@ -1,0 +1,41 @@
+/**
+ * An event trigger on `login` may refuse a client, or give it a role and settings. So where a database has one, each client
+ * logs in to the primary itself before it shares connections, and takes the trigger's settings along.
+ */
+import type { HiddenCode } from "./hidden_code.ts";
+import type { ServerConnection } from "./server_connection.ts";
+import { type SessionSettings, settingsOf } from "./session_settings.ts";
+
+type Pools = { readonly hiddenCode: HiddenCode; readonly user: string };
+
+/**
+ * Returns the settings of a start-up packet together with those that the trigger has made on this new connection to the primary.
+ * The connection has none of them afterwards.
+ */
+export async function withTriggersSettings(
+  startup: SessionSettings,
+  server: ServerConnection,
+  { hiddenCode, user }: Pools,
+): Promise<SessionSettings> {
+  const known = hiddenCode.functionsOn(server.backend.node);
+  const { generation } = known;
+  const ask = (functions: boolean) =>
+    server.examine({ own: [], suspected: known.settings, hidden: false, functions }, user);
+  // Names such as `app.tenant` are found in the code of the functions, which may have changed a moment ago.
+  await known.learnVersion((await ask(true)).functionsVersion, generation, server);
+  hiddenCode.summaries.learn(known, true);
+  const { settings } = await ask(false);
+  await server.discardAll();
+  return settingsOf(new Map([...startup.values, ...settings.values]));
+}
+
+/** Undoes what the trigger has left on a connection that was opened for no particular client. Closes it when that fails. */
+export async function undoTrigger(server: ServerConnection): Promise<void> {
+  if (server.openedAs?.hasLoginTrigger !== true) return;
+  try {
+    await server.discardAll();
+  } catch (error) {
+    server.backend.close();
+    throw error;
+  }
+}
