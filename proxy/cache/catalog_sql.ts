@@ -113,6 +113,16 @@ function expressionOf(question: SentQuestion, encoding: string): string {
 }
 
 /**
+ * Whether a row of `below` is a user's view that reads one of PostgreSQL's, such as those of the statistics. pg_depend lacks
+ * the uses of its tables, whose rows a standby has too.
+ */
+const readsSystemView =
+  `below.relkind ${EQUALS} 'v' AND below.oid OPERATOR(pg_catalog.>=) 16384::pg_catalog.oid AND EXISTS (SELECT 1 ` +
+  `FROM pg_catalog.pg_rewrite AS r JOIN pg_catalog.pg_depend AS d ON d.objid ${EQUALS} r.oid ` +
+  `WHERE r.ev_class ${EQUALS} below.oid AND d.classid ${EQUALS} ${catalogOid("pg_rewrite")} ` +
+  `AND d.refclassid ${EQUALS} ${catalogOid("pg_class")} AND d.refobjid OPERATOR(pg_catalog.<) 16384::pg_catalog.oid)`;
+
+/**
  * The properties include those of all relations and functions that a view uses, at any depth, and of
  * partitions and children of a table. A materialized view has its own rows. `fromVolatile` has rows when a view may call a volatile function.
  */
@@ -121,6 +131,7 @@ function relationSql({ schema, name }: RelationName, fromVolatile: string): stri
   return (
     `CASE WHEN ${inCatalog}) THEN '${SYSTEM}' ELSE (WITH RECURSIVE ${belowSql(name, schema)} ` +
     `SELECT pg_catalog.concat(COALESCE((SELECT '${PRESENT}' FROM below LIMIT 1), '${ABSENT}'), ` +
+    `(SELECT '${SYSTEM}' FROM below WHERE ${readsSystemView} LIMIT 1), ` +
     `(SELECT '${UNLOGGED}' FROM below WHERE below.relpersistence ${EQUALS} 'u' LIMIT 1), ` +
     `(SELECT '${SEQUENCE}' FROM below WHERE below.relkind ${EQUALS} 'S' LIMIT 1), ` +
     `(SELECT '${VOLATILE}' ${fromVolatile} LIMIT 1))) END`

@@ -8,7 +8,7 @@ import type { TableColumns } from "../../core/sql/table_columns.ts";
 import type { WrittenTable } from "../../core/sql/written_table.ts";
 
 export type RelationAnswer = {
-  /** Whether a relation of that name exists in pg_catalog, whatever schema the statement names. */
+  /** Whether a relation of that name exists in pg_catalog, whatever schema the statement names, or a view of that name reads a system view. */
   readonly systemCatalog: boolean;
   /**
    * Whether a relation of this name is unlogged, in the given schema or in any. This includes its
