@@ -406,7 +406,8 @@ class Plan {
     for (const place of places) {
       if (place?.kind === "values") this.#defaultsInRows(table, list, place.rows);
     }
-    if (missing.length === 0 || width === undefined || places.includes(undefined)) return;
+    const areColumnsKnown = named.length > 0 || width !== undefined;
+    if (missing.length === 0 || !areColumnsKnown || places.includes(undefined)) return;
     const added = missing.map(({ name }) => name);
     if (named.length > 0)
       this.#insert(text.fromOf(text.close(behind)), [`, ${listOf(table, added)}`]);

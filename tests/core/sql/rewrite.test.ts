@@ -244,6 +244,12 @@ describe("column defaults", () => {
     ],
     ["INSERT INTO t SELECT * FROM u", "INSERT INTO t SELECT * FROM u"],
     [
+      "INSERT INTO t (a, ts) SELECT * FROM u UNION SELECT v.* FROM v",
+      `INSERT INTO t (a, ts, "d") SELECT *, CAST('v0' AS date) FROM u UNION SELECT v.*, CAST('v0' AS date) FROM v`,
+    ],
+    ["INSERT INTO t (a) TABLE u", "INSERT INTO t (a) TABLE u"],
+    ["INSERT INTO t (a) SELECT 1 UNION TABLE u", "INSERT INTO t (a) SELECT 1 UNION TABLE u"],
+    [
       "WITH x AS (INSERT INTO t (a) VALUES (1) RETURNING *) SELECT * FROM x",
       `WITH x AS (INSERT INTO t (a, "ts", "d") VALUES (1, 'v0', 'v1') RETURNING *) SELECT * FROM x`,
     ],
