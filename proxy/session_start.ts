@@ -109,6 +109,7 @@ function replicationPorts(
   const { log, set } = owner;
   return {
     settings: () => owner.config,
+    majorOf: ({ id }) => set.backends[id]?.major ?? 0,
     warn: (message, detail) => log.write("WARNING", message, { detail }),
     cancel: ({ id }) => cancelOn(set.backends[id], engine.backendWorld, engine.log),
     lost: (link) => session().follow(judge(link, owner.request, session(), engine)),

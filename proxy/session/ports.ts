@@ -179,6 +179,8 @@ export type ReplicationSettings = Pick<
 /** The additional functions for native replication and snapshot isolation. */
 export interface ReplicationPorts {
   settings(): ReplicationSettings;
+  /** The major version of this node's server. */
+  majorOf(link: NodeLink): number;
   /** Writes a warning to the log. */
   warn(message: string, detail?: string): void;
   /** Cancels what this node is running. Resolves when the server has received the request. */

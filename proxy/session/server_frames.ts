@@ -87,6 +87,9 @@ export function isFarewell(frame: Uint8Array): boolean {
 /** Whether idle_in_transaction_session_timeout has caused the error. */
 export const isIdleTimeout = (frame: Uint8Array): boolean => fieldOf(frame, "C") === "25P03";
 
+/** The same for transaction_timeout. */
+export const isTransactionTimeout = (frame: Uint8Array): boolean => fieldOf(frame, "C") === "25P04";
+
 /** Whether the notice announces a crash or an immediate shutdown. A user's RAISE names another routine. */
 export const isLastWarning = (notice: Uint8Array): boolean =>
   isFarewell(notice) && (fieldOf(notice, "R") ?? "quickdie") === "quickdie";

@@ -390,6 +390,7 @@ export class Stage {
     const { config } = configOf({ ...settings, backend_clustering_mode: mode }, nodes);
     const gate = new SnapshotGate();
     return {
+      majorOf: () => 15,
       settings: () => config,
       warn: (message) => this.noted.push(message),
       cancel: async (link) => void this.noted.push(`node ${link.id} is to cancel`),

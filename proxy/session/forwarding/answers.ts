@@ -21,7 +21,7 @@ import { anyWriteSql, mayHoldSeveral, mayLastInPart } from "../effects.ts";
 import { placeBehind, withPlace } from "../messages.ts";
 import { BEFORE_QUERY } from "../own_messages.ts";
 import type { SessionContext } from "../ports.ts";
-import { fieldOf, isBeforePortal, isFatal, isIdleTimeout } from "../server_frames.ts";
+import { fieldOf, isBeforePortal, isFatal } from "../server_frames.ts";
 import { isChange } from "../statements/client_names.ts";
 import { DescribedParse } from "../statements/descriptions.ts";
 import { OwnName } from "../statements/repeated_parses.ts";
@@ -292,7 +292,7 @@ export class Answers implements AnswerEvents {
 
   unasked(link: NodeLink, frame: Uint8Array): boolean {
     if (link === this.#session.primaryLink) return link.fatal;
-    if (isIdleTimeout(frame)) this.#losses.timedOut(link, frame);
+    this.#losses.standbyEnds(link, frame);
     return false;
   }
 

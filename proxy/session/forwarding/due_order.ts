@@ -33,7 +33,7 @@ export interface AnswerEvents {
    */
   refusedOwn(link: NodeLink, due: DueResponse, frame: Uint8Array): "none" | "not_begun" | "shown";
   /**
-   * The server has sent an error without a statement: it shuts down, or a timeout has ended the connection.
+   * The server has sent an error that answers no statement: it shuts down, or a timeout has ended the connection.
    * Returns whether the client receives the error.
    */
   unasked(link: NodeLink, frame: Uint8Array): boolean;

@@ -9,10 +9,11 @@ import { emptyMap, ownMap } from "../../../core/shared_empty.ts";
 import type { Leaves, StatementFacts } from "../../../core/sql/facts.ts";
 import { IDLE, IN_TRANSACTION, type NodeLink, nobody } from "../due_response.ts";
 import type { SessionContext, SessionEnd } from "../ports.ts";
-import { isIdleTimeout } from "../server_frames.ts";
+import { isFarewell, isIdleTimeout, isTransactionTimeout } from "../server_frames.ts";
 import type { Lost } from "./due_order.ts";
 import { DIVERGED } from "./leaving_nodes.ts";
 import { connectionLost, isAnsweredBegin, LostServer } from "./lost_server.ts";
+import { headOf } from "./node_queue.ts";
 import { isEndDue } from "./node_transactions.ts";
 
 /** The session whose connections are lost. */
@@ -59,17 +60,26 @@ export class Losses {
     this.#farewells.set(link, frame.slice());
   }
 
-  /** A standby ends the connection for idle_in_transaction_session_timeout. */
-  timedOut(link: NodeLink, frame: Uint8Array): void {
-    const { ports, replies, stream } = this.#session;
-    if (!replies.empty || stream.hasUnhandled || ports.isHeld === true) return;
-    if (this.endsAtTimeout(link)) this.farewell(link, frame);
+  /** A standby ends the connection with this error. A timeout ends the session too, unless another server's timer counts. */
+  standbyEnds(link: NodeLink, frame: Uint8Array): void {
+    const { ports, replies, stream, transaction } = this.#session;
+    if (isIdleTimeout(frame)) {
+      const isIdle = replies.empty && !stream.hasUnhandled && ports.isHeld !== true;
+      if (isIdle && this.endsAtTimeout(link)) this.farewell(link, frame);
+    } else if (isTransactionTimeout(frame)) {
+      const isReading = headOf(link)?.main === link;
+      if (isReading || (transaction.isOpen && this.#isAlone(link))) this.farewell(link, frame);
+    }
   }
 
-  /** Whether idle_in_transaction_session_timeout on this standby ends the session, as no other node has the transaction. */
+  /** Whether idle_in_transaction_session_timeout on this standby ends the session. */
   endsAtTimeout(link: NodeLink): boolean {
-    const { cache, nodes, replies } = this.#session;
-    if (cache?.keepsResults) return false;
+    return !this.#session.cache?.keepsResults && this.#isAlone(link);
+  }
+
+  /** Whether no other node has the transaction. */
+  #isAlone(link: NodeLink): boolean {
+    const { nodes, replies } = this.#session;
     const hasTransaction = (each: NodeLink | undefined) =>
       each !== undefined && each.status !== IDLE && nodes.unbegun?.has(each) !== true;
     return !replies.links.some((each) => each !== link && hasTransaction(each));
@@ -94,8 +104,9 @@ export class Losses {
       return;
     }
     const farewell = this.#farewells.get(link);
-    if (farewell !== undefined && isIdleTimeout(farewell)) {
-      this.end(link, "idle-in-transaction timeout", false);
+    if (farewell !== undefined && !isFarewell(farewell)) {
+      const timer = isIdleTimeout(farewell) ? "idle-in-transaction" : "transaction";
+      this.end(link, `${timer} timeout`, false);
       return;
     }
     if (this.#judged.has(link)) {

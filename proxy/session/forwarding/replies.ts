@@ -492,9 +492,9 @@ export class Replies extends DueOrder {
       if (!link.lost) link.connection = "ending";
       if (isFarewell(frame) && this.events.farewell(link, frame)) return false;
     }
-    if (due === undefined) return this.events.answers.unasked(link, frame);
-    // When a standby shuts down only its answer is lost, not the session. `drop` will follow.
-    if (link.fatal && link !== this.primaryLink) return false;
+    // The last error of a standby is no answer. `drop` will follow.
+    if (due === undefined || (link.fatal && link !== this.primaryLink))
+      return this.events.answers.unasked(link, frame);
     let isShown = true;
     if (due.main === link) {
       due.fail();

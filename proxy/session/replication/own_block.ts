@@ -76,10 +76,17 @@ export class OwnBlock {
     const lasts = commitsOwn(facts);
     // PostgreSQL refuses the same statements in a block, and the error undoes the earlier work, as in a
     // pipeline.
-    if (!lasts && facts.statement.kind !== "transaction" && !needsBlock(facts)) return undefined;
+    const isError = facts.statement.kind === "transaction" || (needsBlock(facts) && !this.#isBlock);
+    if (!lasts && !isError) return undefined;
     if (!lasts) this.#group.abandon();
     const error = yield* this.#ends.finish(protocol);
     return lasts ? error : undefined;
+  }
+
+  /** From PostgreSQL 18 on, the statements behind the first one of a pipeline are in a transaction block. */
+  get #isBlock(): boolean {
+    const { main } = this.#group;
+    return main !== undefined && this.#host.replication.majorOf(main) >= 18;
   }
 
   /**
