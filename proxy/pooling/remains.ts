@@ -229,6 +229,10 @@ export function remainsSql({ own, suspected, hidden, functions }: Question): str
     columns.push(`'hidden', ${hiddenInWritesSql}`, `'hiddenInReads', ${hiddenInReadsSql}`);
   if (functions) columns.push(`'functionsVersion', ${codeVersionSql}`);
   if (suspected.length > 0) columns.push(`'suspected', ${changedSql(suspected, "listed")}`);
+  // Before the minor releases of November 2024, the end of the next call would bring back a role that DISCARD ALL has ended.
+  columns.push(
+    "'noRole', CASE WHEN pg_catalog.current_setting('role') = 'none' THEN pg_catalog.set_config('role', 'none', false) END",
+  );
   // ALTER ROLE may have given the connection a role. This call changes the role until the query ends, so it comes last.
   columns.push("'firstRole', pg_catalog.set_config('role', NULL, true)");
   const answer = `pg_catalog.json_build_object(${columns.join(", ")})::pg_catalog.text`;

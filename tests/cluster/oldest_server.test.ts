@@ -85,6 +85,15 @@ oldestTest("a kept connection lets no user in who may no longer log in", async (
   await expect(RawClient.login(pgpool.tcp, ann)).rejects.toThrow("28000");
 });
 
+oldestTest("pgpool's question brings back no role that DISCARD ALL has ended", async () => {
+  await using own = new Scope();
+  const pgpool = await start(own, standby, { pool_mode: "transaction", load_balance_mode: false });
+  await RawClient.session(pgpool.tcp, { ...login, user: "postgres" }, async (client) => {
+    await run(client, "SET ROLE app", "DISCARD ALL", "DO 'BEGIN END'");
+    expect(await client.rows("SELECT current_user")).toEqual([{ current_user: "postgres" }]);
+  });
+});
+
 oldestTest("a client that vanishes in COPY gives its shared connection back", async () => {
   await using own = new Scope();
   const pgpool = await start(own, standby, { pool_mode: "transaction" });
