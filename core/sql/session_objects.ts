@@ -2,7 +2,7 @@
  * Finds what a read may use besides tables that exists only in the session of one server: temporary types
  * and functions, cursors and settings.
  */
-import { changesNoTable, primaryFunctions } from "./own_functions.ts";
+import { changesNoTable, primaryFunctions, showsServerState } from "./own_functions.ts";
 import type { FunctionName, RelationName, TaggedNode } from "./parse_tree.ts";
 import type { Statement } from "./statement.ts";
 import { findInTree, type TreeFindings, tellsRole, writingTags } from "./tree_findings.ts";
@@ -88,7 +88,7 @@ export function readsLastNumber(all: readonly TaggedNode[], below: TreeFindings)
 export function needsPrimary(statement: Statement, { functions, asksRole }: TreeFindings): boolean {
   if (asksRole) return true;
   if (statement.kind === "show") return tellsRole(statement.name);
-  return functions.some(({ name }) => primaryFunctions.has(name));
+  return functions.some(({ name }) => primaryFunctions.has(name) || showsServerState(name));
 }
 
 /**

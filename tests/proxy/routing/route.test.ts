@@ -432,6 +432,8 @@ describe("what other nodes do not have", () => {
     "SELECT pg_catalog.current_setting ( 'in_hot_standby' , true)",
     `SELECT "current_setting"('in_hot_standby'::text)`,
     "SELECT pg_is_in_recovery()",
+    "SELECT pg_stat_get_tuples_inserted('t'::regclass)",
+    "SELECT * FROM pg_catalog.pg_get_replication_slots()",
     "COPY (SELECT pg_is_in_recovery()) TO STDOUT",
     "SELECT pg_current_xact_id()",
     "SELECT pg_walfile_name('0/1')",
