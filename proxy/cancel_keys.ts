@@ -1,7 +1,7 @@
 /**
  * The keys with which clients can cancel their statements, and the cancel requests to servers. A server
  * connection keeps its key while it serves several clients, so pgpool gives each client a key of its own,
- * which is invalid after the session.
+ * which is invalid after the session, unless that has left a statement running.
  */
 import { timingSafeEqual } from "node:crypto";
 import type { Log } from "../core/ports.ts";
@@ -17,6 +17,14 @@ type Issued<Holder> = {
   holder: Holder | undefined;
   next: Issued<Holder> | undefined;
 };
+
+/** What a key cancels. */
+export interface Cancellable {
+  cancel(log: Log): Promise<void>;
+}
+
+/** How long a key stays valid for a client that has left during a statement. */
+const OUTLASTS_MS = 10_000;
 
 export class CancelKeys<Holder> {
   readonly #issued = new Map<number, Issued<Holder>>();
@@ -56,6 +64,13 @@ export class CancelKeys<Holder> {
     }
   }
 
+  /** Gives the key to another holder, and revokes it some seconds later. */
+  revokeLater(key: CancelKey, holder: Holder): void {
+    const issued = this.#find(key);
+    if (issued !== undefined) issued.holder = holder;
+    setTimeout(() => this.revoke(key), OUTLASTS_MS).unref();
+  }
+
   holderOf(key: CancelKey): Holder | undefined {
     return this.#find(key)?.holder;
   }
@@ -93,3 +108,10 @@ export async function cancelOn(
     log.write("LOG", `could not send cancel request to backend ${node}`, { detail });
   }
 }
+
+/** The statements that a client has left running on these connections, which no other client will get. */
+export const leftRunning = (backends: readonly Backend[], world: BackendWorld): Cancellable => ({
+  async cancel(log) {
+    await Promise.all(backends.map((backend) => cancelOn(backend, world, log)));
+  },
+});

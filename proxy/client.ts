@@ -12,7 +12,13 @@ import type { Log } from "../core/ports.ts";
 import type { StatementFacts } from "../core/sql/facts.ts";
 import { toErrorResponse } from "../core/wire/backend.ts";
 import { asPromoted, type Backend, changedParameters } from "./backend.ts";
-import { type CancelKey, type CancelKeys, cancelOn } from "./cancel_keys.ts";
+import {
+  type CancelKey,
+  type CancelKeys,
+  type Cancellable,
+  cancelOn,
+  leftRunning,
+} from "./cancel_keys.ts";
 import { type Channel, ChannelClosed } from "./channel.ts";
 import { type ClientSource, logDisconnection, logError, logMistake } from "./client_log.ts";
 import { isDraining } from "./draining.ts";
@@ -43,7 +49,7 @@ import { type Conn, type ConnHandler, deaf } from "./transport/conn.ts";
 
 /** What the engine does for clients in a session. */
 export interface ClientServices extends EngineServices {
-  readonly cancelKeys: CancelKeys<Client>;
+  readonly cancelKeys: CancelKeys<Cancellable>;
   readonly lateResets: LateResets;
   readonly clients: { gone(client: Client): void };
   /** Answers SHOW pool_nodes and its kin, and PGPOOL commands. */
@@ -436,14 +442,26 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   /** Ends everything but the connections to the servers. */
   #sayGoodbye(end: SessionEnd): void {
     const { conn, request, startedAt } = this;
-    const { cancelKeys, config, clock } = this.#engine;
+    const { config, clock } = this.#engine;
     this.#reconnection?.end(new ChannelClosed("the session is over"));
     conn.handler = deaf;
     conn.end(end.kind === "terminate");
-    if (this.#cancelKey !== undefined) cancelKeys.revoke(this.#cancelKey);
+    if (this.#cancelKey !== undefined) this.#revoke(this.#cancelKey, end);
     this.notes.end();
     if (config.log_disconnections)
       logDisconnection(this.log, request, conn.peer, clock() - startedAt);
+  }
+
+  /** A driver that gives up may close its connection before its cancel request arrives. */
+  #revoke(key: CancelKey, end: SessionEnd): void {
+    const { leases, session, set } = this;
+    const { cancelKeys, backendWorld } = this.#engine;
+    const running = (end.kind === "terminate" ? [] : session.links).flatMap((link) => {
+      if (link?.isCancellable !== true) return [];
+      return (leases === undefined ? set.backends[link.id] : leases.backendAtWork(link.id)) ?? [];
+    });
+    if (running.length === 0) cancelKeys.revoke(key);
+    else cancelKeys.revokeLater(key, leftRunning(running, backendWorld));
   }
 
   /**

@@ -22,7 +22,7 @@ import { QueryCache } from "./cache/query_cache.ts";
 import { RecentWrites } from "./cache/recent_writes.ts";
 import { RelationCache } from "./cache/relcache.ts";
 import type { SharedResults } from "./cache/shared_results.ts";
-import { type CancelKey, CancelKeys } from "./cancel_keys.ts";
+import { type CancelKey, CancelKeys, type Cancellable } from "./cancel_keys.ts";
 import type { Client } from "./client.ts";
 import type { LoginEngine } from "./client_login.ts";
 import { Clients } from "./clients.ts";
@@ -159,7 +159,7 @@ export class Engine implements LoginEngine {
   readonly #cancelElsewhere: EngineOptions["cancelElsewhere"];
   readonly #onKeptConcerned: EngineOptions["onKeptConcerned"];
   readonly #hasClientsElsewhere: () => boolean;
-  readonly cancelKeys = new CancelKeys<Client>(randomBytes);
+  readonly cancelKeys = new CancelKeys<Cancellable>(randomBytes);
   #state: ClusterState;
   isClosing = false;
   readonly #compiledCode = new CompiledCode();

@@ -116,6 +116,12 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     return this.#leases[node]?.server;
   }
 
+  /** The connection to this node, unless it runs a query of pgpool's own, after which another client may get it. */
+  backendAtWork(node: NodeId): Backend | undefined {
+    const lease = this.#leases[node];
+    return lease?.isBusy === false ? lease.server?.backend : undefined;
+  }
+
   #isToExamine(node: NodeId): boolean {
     return this.#remains?.isToExamine(node) === true;
   }

@@ -1,6 +1,6 @@
 /** Cancel requests and timeouts where clients share connections: they end a statement, and never a session. */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
-import { eventually, Pgpool, Postgres, RawClient, Scope } from "./harness.ts";
+import { cString, eventually, frame, Pgpool, Postgres, RawClient, Scope } from "./harness.ts";
 import { cancelRequest } from "./raw_peer.ts";
 
 const login = { user: "postgres", database: "test" };
@@ -20,12 +20,12 @@ beforeAll(async () => {
 }, 300_000);
 afterAll(() => scope.close());
 
-async function cancellable() {
-  const client = await RawClient.connect(pgpool.tcp);
+async function cancellable({ tcp } = pgpool) {
+  const client = await RawClient.connect(tcp);
   const { key } = await client.login(login);
   if (key === undefined) throw new Error("there is no cancel key");
   const cancel = async () => {
-    const canceller = await RawClient.connect(pgpool.tcp);
+    const canceller = await RawClient.connect(tcp);
     canceller.send(cancelRequest(key.pid, key.secret));
     await canceller.closed();
   };
@@ -178,4 +178,36 @@ test("a statement that is cancelled within a transaction gives up its turn for a
   });
   expect((await client.query("ROLLBACK")).status).toBe("I");
   await client.terminate();
+});
+
+describe.each(["session", "transaction"])("with pool_mode = %s", (pool_mode) => {
+  test.each(["terminate", "destroy"] as const)(
+    "a cancel request ends the statement of a client that has left by %s()",
+    async (leave) => {
+      await using own = new Scope();
+      const config = { pool_mode, log_disconnections: true };
+      const alone = await Pgpool.create(own, { backends: [primary], config });
+      await alone.untilServing();
+      const { client, cancel } = await cancellable(alone);
+      const sleepers = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
+      const until = (count: string) =>
+        eventually(
+          () => primary.value(sleepers),
+          (found) => found === count,
+        );
+      client.send(frame("Q", cString("SELECT pg_sleep(600)")));
+      await until("1");
+      const goodbyesIn = (log: string) => log.split("frontend disconnection").length;
+      const before = goodbyesIn(alone.log());
+      if (leave === "terminate") client.send(frame("X"));
+      client.destroy();
+      await eventually(
+        () => alone.log(),
+        (log) => goodbyesIn(log) > before,
+      );
+      await cancel();
+      expect(alone.log()).not.toContain("invalid cancel key");
+      await until("0");
+    },
+  );
 });
