@@ -443,9 +443,11 @@ class Plan {
   /** Adds values at the end of each row, or after the last column of a SELECT. */
   #append(missing: readonly Column[], place: Place, needsCasts: boolean): void {
     const text = this.#text;
+    // The value would have the name of its type, which an ORDER BY may mean as a column.
+    const alias = place.kind === "select" ? ' AS "?column?"' : "";
     const values = missing.flatMap((column) => {
       const value = this.#defaultValue(column);
-      return needsCasts ? [", CAST(", value, ` AS ${typeInQuery(column)})`] : [", ", value];
+      return needsCasts ? [", CAST(", value, ` AS ${typeInQuery(column)})${alias}`] : [", ", value];
     });
     if (place.kind === "select") this.#insert(text.toOf(place.end - 1), values);
     else for (const { to } of place.rows) this.#insert(text.fromOf(to), values);

@@ -232,20 +232,20 @@ describe("column defaults", () => {
     ],
     [
       "INSERT INTO t(a) SELECT x FROM u",
-      `INSERT INTO t(a, "ts", "d") SELECT x, CAST('v0' AS timestamp with time zone), CAST('v1' AS date) FROM u`,
+      `INSERT INTO t(a, "ts", "d") SELECT x, CAST('v0' AS timestamp with time zone) AS "?column?", CAST('v1' AS date) AS "?column?" FROM u`,
     ],
     [
       "INSERT INTO t SELECT x IS DISTINCT FROM y AS from, extract(day FROM z) UNION SELECT 1, percentile_disc(1) WITHIN GROUP (ORDER BY x) FROM u",
-      `INSERT INTO t ("a", "ts", "d") SELECT x IS DISTINCT FROM y AS from, extract(day FROM z), CAST('v0' AS date) UNION SELECT 1, percentile_disc(1) WITHIN GROUP (ORDER BY x), CAST('v0' AS date) FROM u`,
+      `INSERT INTO t ("a", "ts", "d") SELECT x IS DISTINCT FROM y AS from, extract(day FROM z), CAST('v0' AS date) AS "?column?" UNION SELECT 1, percentile_disc(1) WITHIN GROUP (ORDER BY x), CAST('v0' AS date) AS "?column?" FROM u`,
     ],
     [
       "INSERT INTO t (a) SELECT 1 ON CONFLICT DO NOTHING",
-      `INSERT INTO t (a, "ts", "d") SELECT 1, CAST('v0' AS timestamp with time zone), CAST('v1' AS date) ON CONFLICT DO NOTHING`,
+      `INSERT INTO t (a, "ts", "d") SELECT 1, CAST('v0' AS timestamp with time zone) AS "?column?", CAST('v1' AS date) AS "?column?" ON CONFLICT DO NOTHING`,
     ],
     ["INSERT INTO t SELECT * FROM u", "INSERT INTO t SELECT * FROM u"],
     [
       "INSERT INTO t (a, ts) SELECT * FROM u UNION SELECT v.* FROM v",
-      `INSERT INTO t (a, ts, "d") SELECT *, CAST('v0' AS date) FROM u UNION SELECT v.*, CAST('v0' AS date) FROM v`,
+      `INSERT INTO t (a, ts, "d") SELECT *, CAST('v0' AS date) AS "?column?" FROM u UNION SELECT v.*, CAST('v0' AS date) AS "?column?" FROM v`,
     ],
     ["INSERT INTO t (a) TABLE u", "INSERT INTO t (a) TABLE u"],
     ["INSERT INTO t (a) SELECT 1 UNION TABLE u", "INSERT INTO t (a) SELECT 1 UNION TABLE u"],
