@@ -200,9 +200,6 @@ const settingsOf = (role: string, database: string): string =>
   `pg_catalog.pg_db_role_setting s
     WHERE setdatabase = ANY (ARRAY['0', ${database}]) AND setrole = ANY (ARRAY['0', ${role}])`;
 
-const loginTrigger =
-  "EXISTS (SELECT FROM pg_catalog.pg_event_trigger WHERE evtevent = 'login' AND evtenabled IN ('O', 'A'))";
-
 /**
  * The columns with facts that may change. They need no aggregate and no sorting, which take long to plan. Before
  * PostgreSQL 14 the rows of a catalog cannot be the elements of an array.
@@ -211,7 +208,7 @@ const changeable = (role: string, database: string, major: number): string =>
   `${searches}, pg_catalog.has_database_privilege(session_user, ${database}, 'CONNECT')
      AND (SELECT datallowconn FROM pg_catalog.pg_database a WHERE a.oid = ${database}), ${searches},
    extract(epoch FROM pg_catalog.pg_conf_load_time()), ARRAY(SELECT s::pg_catalog.text FROM ${settingsOf(role, database)}),
-   ${major < 17 ? "false" : loginTrigger}`;
+   ${major < 17 ? "false" : `(SELECT dathasloginevt FROM pg_catalog.pg_database a WHERE a.oid = ${database})`}`;
 
 /**
  * The first query on a new connection. It looks up a role that does not exist, so that the server's index

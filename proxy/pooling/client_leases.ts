@@ -116,7 +116,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     return this.#leases[node]?.server;
   }
 
-  /** The connection to this node, unless it runs a query of pgpool's own, after which another client may get it. */
+  /** The connection to this node; undefined while it runs a query of pgpool's own, as another client may get it after that. */
   backendAtWork(node: NodeId): Backend | undefined {
     const lease = this.#leases[node];
     return lease?.isBusy === false ? lease.server?.backend : undefined;

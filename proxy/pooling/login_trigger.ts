@@ -1,19 +1,15 @@
 /**
- * An event trigger on `login` may refuse a client, or give it a role and settings. So where a database has one, each client
- * logs in to the primary itself before it shares connections, and takes the trigger's settings along.
+ * An event trigger on `login` may refuse a client, or give it a role and settings. So where a database has one, pgpool opens
+ * a connection to the primary for each log-in, and the client takes the trigger's settings along to the shared connections.
  */
 import type { HiddenCode } from "./hidden_code.ts";
 import type { ServerConnection } from "./server_connection.ts";
-import { type SessionSettings, settingsOf } from "./session_settings.ts";
+import type { SessionSettings } from "./session_settings.ts";
 
 type Pools = { readonly hiddenCode: HiddenCode; readonly user: string };
 
-/**
- * Returns the settings of a start-up packet together with those that the trigger has made on this new connection to the primary.
- * The connection has none of them afterwards.
- */
-export async function withTriggersSettings(
-  startup: SessionSettings,
+/** Returns the settings that the trigger has made on this new connection to the primary, and removes them there. */
+export async function takeTriggersSettings(
   server: ServerConnection,
   { hiddenCode, user }: Pools,
 ): Promise<SessionSettings> {
@@ -26,7 +22,7 @@ export async function withTriggersSettings(
   hiddenCode.summaries.learn(known, true);
   const { settings } = await ask(false);
   await server.discardAll();
-  return settingsOf(new Map([...startup.values, ...settings.values]));
+  return settings;
 }
 
 /** Undoes what the trigger has left on a connection that was opened for no particular client. Closes it when that fails. */

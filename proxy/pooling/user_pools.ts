@@ -19,7 +19,7 @@ import type { ConnectionCaps } from "./connection_caps.ts";
 import { byNode, ConnectionOpener, type OpeningEngine } from "./connection_opener.ts";
 import type { HiddenCode } from "./hidden_code.ts";
 import { isDenied, isFull, roleReplaced } from "./login_refused.ts";
-import { undoTrigger, withTriggersSettings } from "./login_trigger.ts";
+import { takeTriggersSettings, undoTrigger } from "./login_trigger.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import { type Lessee, type PoolLimits, ServerPool } from "./server_pool.ts";
 import {
@@ -247,13 +247,9 @@ export class UserPools {
 
   // ---------------------------------------------------------------- log-in
 
-  get #mustLogInItself(): boolean {
-    return this.#mustProve || this.#greetedAs?.hasLoginTrigger === true;
-  }
-
   /** The result of `enter` when neither the client nor a server must be asked anything; otherwise undefined. */
   enterAtOnce(settings: SessionSettings, node: NodeId): LoginResult | undefined {
-    if (this.#mustLogInItself || this.#access?.demand !== "trust") return undefined;
+    if (this.#mustProve || this.#access?.demand !== "trust") return undefined;
     return this.#isKnownToBeCurrent(node) ? this.#greetings.get(settings.key)?.told : undefined;
   }
 
@@ -273,7 +269,7 @@ export class UserPools {
     signal: AbortSignal,
   ): Promise<LoginResult> {
     for (;;) {
-      const access = this.#mustLogInItself ? undefined : this.#access;
+      const access = this.#mustProve ? undefined : this.#access;
       const verdict = access && (await this.#judge(settings, node, signal));
       if (verdict === "changed") {
         if (access === this.#access) this.doubtAccess();
@@ -281,8 +277,7 @@ export class UserPools {
       }
       if (access === undefined || verdict === "busy") {
         if (this.#alone >= this.#world.limits().size) {
-          await new Promise<void>((resolve) => this.#turns.push(resolve));
-          signal.throwIfAborted();
+          await this.#nextTurn(signal);
           continue; // meanwhile there may be a shared connection
         }
         try {
@@ -294,8 +289,29 @@ export class UserPools {
       }
       await logIn.reuse(access);
       signal.throwIfAborted();
+      if (this.#greetedAs?.hasLoginTrigger === true)
+        return await this.#runTrigger(logIn, access, settings, node, signal);
       return await this.#greeting(settings, () => this.#greetInTurn(settings, node));
     }
+  }
+
+  /** Waits until a log-in has given up its own connection. */
+  async #nextTurn(signal: AbortSignal): Promise<void> {
+    await new Promise<void>((resolve) => this.#turns.push(resolve));
+    signal.throwIfAborted();
+  }
+
+  /** Opens a connection for a client that has shown its password, so that the login trigger runs for it. */
+  async #runTrigger(
+    logIn: LogIn,
+    { secret }: Access,
+    settings: SessionSettings,
+    node: NodeId,
+    signal: AbortSignal,
+  ): Promise<LoginResult> {
+    while (this.#alone >= this.#world.limits().size) await this.#nextTurn(signal);
+    const opening = this.#openOwn(logIn, true, () => this.#opener.withSecret(node, secret));
+    return await this.#withOwn(node, opening, (server) => this.#greetByTrigger(settings, server));
   }
 
   /**
@@ -354,9 +370,11 @@ export class UserPools {
     node: NodeId,
     signal: AbortSignal,
   ): Promise<LoginResult> {
-    const opening = this.#connectAs(logIn, node, signal).catch((error) => {
-      throw logIn.toldOf(error);
-    });
+    const secretFor = logIn.secretFor.bind(logIn);
+    const mayRenew = this.#mustProve || this.#greetedAs?.hasLoginTrigger === true;
+    const opening = this.#openOwn(logIn, mayRenew, () =>
+      this.#opener.open(node, secretFor, signal),
+    );
     return await this.#withOwn(node, opening, async (server) => {
       const { demand } = server.backend;
       logIn.conclude([demand]);
@@ -364,19 +382,25 @@ export class UserPools {
       if (this.#noteRole(server) === "changed" || this.#mustProve) this.#renew();
       this.#mustProve = false;
       if (server.openedAs?.hasLoginTrigger === true)
-        return await this.#greet(await withTriggersSettings(settings, server, this), server);
+        return await this.#greetByTrigger(settings, server);
       return await this.#greeting(settings, () => this.#greet(settings, server));
     });
   }
 
-  async #connectAs(logIn: LogIn, node: NodeId, signal: AbortSignal): Promise<ServerConnection> {
-    const secretFor = logIn.secretFor.bind(logIn);
+  /** `mayRenew`: the pool's connections cannot serve this log-in, and may take all the room that the server has. */
+  async #openOwn(
+    logIn: LogIn,
+    mayRenew: boolean,
+    open: () => Promise<ServerConnection>,
+  ): Promise<ServerConnection> {
     try {
-      return await this.#opener.open(node, secretFor, signal);
+      return await open().catch((error: unknown) => {
+        if (!isFull(error) || !mayRenew) throw error;
+        this.#renew();
+        return open();
+      });
     } catch (error) {
-      if (!isFull(error) || !this.#mustProve) throw error;
-      this.#renew(); // the outdated connections may take all the room that the server has
-      return await this.#opener.open(node, secretFor, signal);
+      throw logIn.toldOf(error);
     }
   }
 
@@ -454,6 +478,11 @@ export class UserPools {
   /** Whether the server has room only for the connections that the pool has already. */
   #mustAwaitShared(node: NodeId, error: unknown): boolean {
     return isFull(error) && this.pool(node).hasConnections;
+  }
+
+  async #greetByTrigger(settings: SessionSettings, server: ServerConnection): Promise<LoginResult> {
+    const made = await takeTriggersSettings(server, this);
+    return await this.#greet(settingsOf(new Map([...settings.values, ...made.values])), server);
   }
 
   async #greet(settings: SessionSettings, server: ServerConnection): Promise<LoginResult> {

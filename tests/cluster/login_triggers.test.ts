@@ -1,6 +1,15 @@
 /** An event trigger on `login` (PostgreSQL 17) runs once for each client, although pgpool keeps connections. */
 import { afterAll, beforeAll, expect } from "bun:test";
-import { findPostgres, Pgpool, Postgres, RawClient, Scope, testNeeding } from "./harness.ts";
+import {
+  eventually,
+  findPostgres,
+  Pgpool,
+  Postgres,
+  RawClient,
+  Scope,
+  startupPacket,
+  testNeeding,
+} from "./harness.ts";
 
 const triggerTest = await testNeeding("dist/pgpool", "postgres (conda-forge)");
 
@@ -39,7 +48,11 @@ async function prepare(own: Scope, pool_mode: string, database: string) {
   await primary.sql(`CREATE DATABASE ${database}`);
   await primary.sql(tables, database);
   const config = { pool_mode, backend_weight0: 0, default_pool_size: 1 };
-  const pgpool = await Pgpool.create(own, { backends: [primary, standby], config });
+  const pgpool = await Pgpool.create(own, {
+    backends: [primary, standby],
+    config,
+    passwd: ["ann:TEXTsecret"],
+  });
   await pgpool.untilServing();
   const login = { user: "app", database };
   // This client leaves connections behind that are older than the trigger.
@@ -102,3 +115,23 @@ triggerTest("a superuser who shares connections gets past a broken trigger", asy
   );
   await RawClient.session(pgpool.tcp, admin, (client) => client.rows("SELECT 1"));
 });
+
+triggerTest(
+  "neither idle connections nor clients without a password keep a log-in out",
+  async () => {
+    await using own = new Scope();
+    const { pgpool } = await prepare(own, "transaction", "crowded");
+    await primary.createRole("ann", "secret");
+    await primary.sql("ALTER ROLE ann CONNECTION LIMIT 1");
+    await primary.setHba(["host all ann all scram-sha-256", "host all all all trust"]);
+    const login = { user: "ann", database: "crowded", password: "secret" };
+    const visit = () => RawClient.session(pgpool.tcp, login, (client) => client.rows("SELECT 1"));
+    await visit();
+    const silent = await RawClient.connect(pgpool.tcp);
+    silent.send(startupPacket({ user: login.user, database: login.database }));
+    await silent.until("R");
+    // The server may count the closed connection for a moment.
+    await eventually(visit, () => true);
+    silent.destroy();
+  },
+);
