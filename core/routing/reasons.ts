@@ -21,7 +21,7 @@ export type RouteReason =
   | "failed_transaction"
   | "serializable"
   | "system_catalog"
-  | "unread_catalogs"
+  | "unreadable_catalogs"
   | "temporary_table"
   | "unlogged_table"
   | "sequence"
@@ -115,7 +115,8 @@ export const REASON_TEXTS: { readonly [R in RouteReason | ProxyReason]: string }
   not_begun: "The standby for the session's reads has not begun this transaction.",
   exclusive_lock:
     "The transaction may hold an ACCESS EXCLUSIVE lock, for which the read would wait on a standby.",
-  unread_catalogs: "The user may not read the catalogs that tell whether a standby has its tables.",
+  unreadable_catalogs:
+    "The user may not read the catalogs that tell whether a standby has its tables.",
 };
 
 /** All reasons in the order of the table. */

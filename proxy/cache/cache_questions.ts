@@ -11,6 +11,7 @@ import { writingFunctions } from "../../core/sql/own_functions.ts";
 import { isReadable } from "../../core/sql/parse_tree.ts";
 import { tablesWrittenBy } from "../../core/sql/trigger_code.ts";
 import { UTF8 } from "../../core/wire/encodings.ts";
+import { catalogAccessSql } from "./catalog_access.ts";
 import {
   catalogOid,
   EQUALS,
@@ -19,7 +20,6 @@ import {
   relationExists,
 } from "./catalog_names.ts";
 import { belowSql } from "./catalog_sql.ts";
-import { procAccessSql } from "./proc_access.ts";
 
 export type CacheQuestion =
   /** The user and the settings of the session, on the node for the read. */
@@ -29,7 +29,7 @@ export type CacheQuestion =
   | { readonly kind: "relation"; readonly relation: RelationName }
   | { readonly kind: "function"; readonly function: FunctionName }
   /** Whether the session may read pg_proc, as the questions about the database and its functions do. */
-  | { readonly kind: "proc_access" }
+  | { readonly kind: "catalog_access" }
   /** The end of the primary's WAL, or the replay position of a standby. PostgreSQL 10 and later. */
   | { readonly kind: "position" }
   | { readonly kind: "replayed" }
@@ -223,8 +223,8 @@ function expressionOf(question: CacheQuestion): string {
       return relationSql(question.relation);
     case "function":
       return functionSql(question.function);
-    case "proc_access":
-      return procAccessSql;
+    case "catalog_access":
+      return catalogAccessSql;
     case "position":
       return (
         "CASE WHEN pg_catalog.pg_is_in_recovery() THEN NULL " +

@@ -6,9 +6,9 @@ import { columnsSql } from "../../core/sql/table_columns.ts";
 import { versionSql } from "../../core/sql/table_version.ts";
 import { UTF8 } from "../../core/wire/encodings.ts";
 import type { CatalogQuestion, RelationAnswer } from "../routing/catalog_lookups.ts";
+import { catalogAccessSql } from "./catalog_access.ts";
 import { catalogOid, EQUALS, relationExists, relationFrom } from "./catalog_names.ts";
 import { functionSql } from "./function_question.ts";
-import { procAccessSql } from "./proc_access.ts";
 
 const SYSTEM = "s";
 const UNLOGGED = "u";
@@ -31,7 +31,7 @@ export const ONLY_VERSION = "!";
 export type SentQuestion =
   | CatalogQuestion
   | { readonly kind: "version" | "relation_alone"; readonly relation: RelationName }
-  | { readonly kind: "proc_access" };
+  | { readonly kind: "catalog_access" };
 
 /** The answer for a relation is a code with a letter for each property. */
 export function relationAnswer(code: string): RelationAnswer {
@@ -44,7 +44,7 @@ export function relationAnswer(code: string): RelationAnswer {
 }
 
 /** What pgpool assumes of a relation when the user may not read the catalogs. */
-export const unreadRelation: RelationAnswer = { ...relationAnswer(VOLATILE), isUnread: true };
+export const unreadRelation: RelationAnswer = { ...relationAnswer(VOLATILE), isUnreadable: true };
 
 /**
  * The SQL that answers these questions in one row. All names and operators have their schema, so that
@@ -88,8 +88,8 @@ function expressionOf(question: SentQuestion, encoding: string): string {
       return relationSql(question.relation, volatileBelow);
     case "relation_alone":
       return relationSql(question.relation, `FROM below WHERE below.relkind ${EQUALS} 'v'`);
-    case "proc_access":
-      return procAccessSql;
+    case "catalog_access":
+      return catalogAccessSql;
     case "temporary": {
       // This includes the parent of such a table, since a read of the parent includes its rows.
       const found = `EXISTS (WITH RECURSIVE ${belowSql(question.name, undefined)} SELECT 1 FROM below`;

@@ -21,8 +21,8 @@ export class DatabaseFacts {
   readonly versions: TwoGenerations<Entry<ColumnsAnswer>>;
   readonly name: string;
   generation = 0;
-  /** PUBLIC may read the catalogs of proc_access.ts. This stays when the other facts are removed. */
-  allReadProc = false;
+  /** PUBLIC may read the catalogs of catalog_access.ts. This stays when the other facts are removed. */
+  allReadCatalogs = false;
   /**
    * The names of prepared transactions that are known to have changed no definitions. They are removed with
    * the facts, since a transaction that does change some may have got such a name on another engine.

@@ -182,7 +182,7 @@ export class FreshReads implements Freshness {
     const known = facts === undefined ? "anything" : catalog?.dependencies.get(facts);
     if (known !== undefined && catalog !== undefined && !this.#cache.mustAsk(catalog)) return known;
     const mayRead = this.#session.mayReadProc();
-    if (!mayRead) return mayRead === false ? "anything" : [{ kind: "proc_access" }];
+    if (!mayRead) return mayRead === false ? "anything" : [{ kind: "catalog_access" }];
     const pids = this.#cache.orphans();
     const isOld = catalog !== undefined && this.#cache.mustRenew(catalog);
     const questions = questionsAbout(facts, catalog);

@@ -20,6 +20,7 @@ import type {
   FunctionAnswer,
   RelationAnswer,
 } from "../routing/catalog_lookups.ts";
+import { CatalogAccess } from "./catalog_access.ts";
 import {
   ABSENT,
   AS_BEFORE,
@@ -34,7 +35,6 @@ import {
 } from "./catalog_sql.ts";
 import type { DatabaseFacts, Entry } from "./database_facts.ts";
 import { functionAnswer, isOfUser, unreadFunction } from "./function_question.ts";
-import { ProcAccess } from "./proc_access.ts";
 
 /**
  * How long doubtful facts are cached: those from a standby or an old snapshot, and that a name does not exist. Changes that
@@ -100,7 +100,7 @@ export class SessionCatalog implements CatalogLookups {
   #temporariesChanged = false;
   #askedGeneration = 0;
   #isUnanswered = false;
-  readonly procAccess: ProcAccess;
+  readonly catalogAccess: CatalogAccess;
   /** The generation at the last answer. Statements behind a question wait for it, so later transactions have newer snapshots. */
   #answeredGeneration: number;
   /** A generation from before the transaction's snapshot; undefined when that may be imported. */
@@ -111,13 +111,13 @@ export class SessionCatalog implements CatalogLookups {
     this.#cache = cache;
     this.#shared = shared;
     this.#lasting = lasting;
-    this.procAccess = new ProcAccess(shared);
+    this.catalogAccess = new CatalogAccess(shared);
     this.#answeredGeneration = shared.generation;
     this.#snapshotGeneration = shared.generation;
   }
 
   relation(name: RelationName): RelationAnswer | undefined {
-    if (this.procAccess.lacksRelations) return unreadRelation;
+    if (this.catalogAccess.lacksRelations) return unreadRelation;
     const own =
       this.#decision?.relations.get(name.key) ?? this.#transaction?.relations.get(name.key);
     if (own !== undefined || this.#redefined) return own;
@@ -131,7 +131,7 @@ export class SessionCatalog implements CatalogLookups {
     if (own !== undefined) return own;
     this.#lasting.follow(this.#shared.generation);
     const known = this.#redefined ? undefined : this.#fresh(this.#lasting.functions.get(name.key));
-    return known ?? (this.procAccess.isGranted === false ? unreadFunction : undefined);
+    return known ?? (this.catalogAccess.isGranted === false ? unreadFunction : undefined);
   }
 
   /** The object with `generation` that all sessions of the database share. */
@@ -192,7 +192,7 @@ export class SessionCatalog implements CatalogLookups {
 
   /** A session that cannot ask for temporary objects may have any. */
   get #unaskedTemporary(): true | undefined {
-    return this.procAccess.lacksRelations || undefined;
+    return this.catalogAccess.lacksRelations || undefined;
   }
 
   #keepTemporary(name: string, exists: boolean): void {
@@ -294,12 +294,13 @@ export class SessionCatalog implements CatalogLookups {
   }
 
   #asSent(question: CatalogQuestion, hasColumns: boolean): SentQuestion {
-    const { isGranted } = this.procAccess;
+    const { isGranted } = this.catalogAccess;
     const isOfTemporaries = question.kind === "temporary" || question.kind === "any_temporary";
-    if (isGranted === undefined && isOfTemporaries && !hasColumns) return { kind: "proc_access" };
+    if (isGranted === undefined && isOfTemporaries && !hasColumns)
+      return { kind: "catalog_access" };
     if (!isGranted && (question.kind === "relation" || question.kind === "function")) {
       const isAlone = isGranted === false && question.kind === "relation";
-      return isAlone ? { ...question, kind: "relation_alone" } : { kind: "proc_access" };
+      return isAlone ? { ...question, kind: "relation_alone" } : { kind: "catalog_access" };
     }
     if (question.kind !== "columns") return question;
     const { relation } = question;
@@ -344,7 +345,7 @@ export class SessionCatalog implements CatalogLookups {
   }
 
   #store(question: CatalogQuestion, code: string, stores: Stores): void {
-    if (this.procAccess.note(code)) return;
+    if (this.catalogAccess.note(code)) return;
     switch (question.kind) {
       case "relation": {
         const { key } = question.relation;
@@ -352,7 +353,7 @@ export class SessionCatalog implements CatalogLookups {
         stores.decision.relations.set(key, answer);
         stores.transaction?.relations.set(key, answer);
         // Other users may find that the view calls no such function.
-        if (answer.callsVolatile && this.procAccess.isGranted === false) return;
+        if (answer.callsVolatile && this.catalogAccess.isGranted === false) return;
         const lifeMs = code === ABSENT ? DOUBTFUL_EXPIRE_MS : stores.lifeMs;
         stores.lasting?.relations.set(key, this.#entry(answer, lifeMs));
         return;
@@ -454,7 +455,7 @@ export class SessionCatalog implements CatalogLookups {
     if (!inTransaction && facts.statement.kind === "transaction") this.transactionEnded();
     if (inTransaction && mayImportSnapshot(facts)) this.#snapshotGeneration = undefined;
     this.#noteTwoPhase(facts);
-    this.procAccess.noteChanges(facts.settingChanges);
+    this.catalogAccess.noteChanges(facts.settingChanges);
     if (facts.statement.kind === "create_temp_table") this.#found = "some";
     if (this.#discardsTemporaries && discardsAll(facts.statement)) this.temporariesPossible = false;
     this.noteRedefinitions(facts, inTransaction);
@@ -494,8 +495,8 @@ export class SessionCatalog implements CatalogLookups {
 
   /** ReadyForQuery has the status "idle": a transaction has ended. */
   transactionEnded(): void {
-    if (this.#isUnanswered) this.procAccess.doubt();
-    this.procAccess.transactionEnded();
+    if (this.#isUnanswered) this.catalogAccess.doubt();
+    this.catalogAccess.transactionEnded();
     this.#isUnanswered = false;
     this.#snapshotGeneration = this.#answeredGeneration;
     this.#transaction = undefined;

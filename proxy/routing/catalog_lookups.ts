@@ -20,7 +20,7 @@ export type RelationAnswer = {
   /** Whether it is a view that calls a volatile function, directly or through another view. */
   readonly callsVolatile: boolean;
   /** The user may not read the catalogs, so the relation may be anything. */
-  readonly isUnread?: true;
+  readonly isUnreadable?: true;
 };
 
 /**

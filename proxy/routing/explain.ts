@@ -86,8 +86,8 @@ const leftBy: { readonly [L in FunctionLeaves]: string } = {
 };
 
 function saidOf(relation: RelationAnswer): string {
-  const { systemCatalog, sequence, unlogged, callsVolatile, isUnread } = relation;
-  if (isUnread) return "unknown";
+  const { systemCatalog, sequence, unlogged, callsVolatile, isUnreadable } = relation;
+  if (isUnreadable) return "unknown";
   if (systemCatalog) return "system catalog";
   if (sequence) return "sequence";
   if (callsVolatile)
@@ -179,7 +179,7 @@ function ruleOf(route: NodesRoute, scene: Scene): string {
     case "unknown_statement":
       return preparedBy(facts, session);
     case "system_catalog":
-    case "unread_catalogs":
+    case "unreadable_catalogs":
     case "sequence":
     case "asks_session":
     case "primary_only":

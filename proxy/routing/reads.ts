@@ -94,7 +94,7 @@ function afterCatalog(
     if (isInformationSchema(table)) return "system_catalog";
     const relation = catalog.relation(table);
     if (relation?.systemCatalog === true) return "system_catalog";
-    if (relation?.isUnread === true) return "unread_catalogs";
+    if (relation?.isUnreadable === true) return "unreadable_catalogs";
   }
   for (const table of facts.readTables) {
     if (catalog.relation(table)?.sequence === true) return "sequence";
@@ -234,13 +234,13 @@ function questionsOf(
   for (const question of ofSnapshot) ask(question);
   // Each session must ask about its own state anew, and with one node the answers change no route.
   const hasChoice = view.cluster.nodes.length > 1 || view.isPreview === true;
-  let isUnread = false;
+  let isUnreadable = false;
   for (const relation of facts.readTables) {
     const answer = catalog.relation(relation);
     if (answer === undefined) ask({ kind: "relation", relation });
-    isUnread ||= answer?.isUnread === true;
+    isUnreadable ||= answer?.isUnreadable === true;
   }
-  if (rules.checkTemporary === "catalog" && hasChoice && !isUnread) {
+  if (rules.checkTemporary === "catalog" && hasChoice && !isUnreadable) {
     if (mayReach(facts, rules) && catalog.anyTemporary() === undefined) {
       ask({ kind: "any_temporary" });
     }

@@ -10,7 +10,7 @@ import {
 } from "../../core/wire/backend.ts";
 import { int32At } from "../../core/wire/bytes.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
-import { procAccessSql, procAnswers } from "../../proxy/cache/proc_access.ts";
+import { accessAnswers, catalogAccessSql } from "../../proxy/cache/catalog_access.ts";
 import type { Engine } from "../../proxy/engine.ts";
 import { StatementParser } from "../../proxy/parser.ts";
 import type { Conn, ConnHandler } from "../../proxy/transport/conn.ts";
@@ -149,7 +149,7 @@ const oneInteger = encodeBackend({ kind: "ParameterDescription", parameterTypes:
 
 /** The answers to the questions of the query cache, by a part of their text. */
 const cacheAnswers = [
-  [`SELECT ${procAccessSql}\0`, rowOf(procAnswers.all)],
+  [`SELECT ${catalogAccessSql}\0`, rowOf(accessAnswers.all)],
   ["pg_client_encoding", rowOf("UTF8 settings")],
   ["json_build_object('odd'", rowOf('{"odd": false}', ' ["pgbench_accounts"]')],
 ] as const;
@@ -157,7 +157,7 @@ const READY_SIZE = readyForQuery("I").length;
 
 /** The answer to the Execute in these messages. */
 function executed(bytes: Uint8Array): Uint8Array {
-  const asked = bytes.length > procAccessSql.length ? Buffer.from(bytes) : undefined;
+  const asked = bytes.length > catalogAccessSql.length ? Buffer.from(bytes) : undefined;
   const [, answer = row] = cacheAnswers.find(([part]) => asked?.includes(part)) ?? [];
   return answer.subarray(0, -READY_SIZE);
 }

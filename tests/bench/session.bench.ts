@@ -7,7 +7,7 @@ import { bench, group, run } from "mitata";
 import { nodeId } from "../../core/cluster/state.ts";
 import { commandComplete, encodeBackend, readyForQuery } from "../../core/wire/backend.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
-import { procAnswers } from "../../proxy/cache/proc_access.ts";
+import { accessAnswers } from "../../proxy/cache/catalog_access.ts";
 import { QueryCache } from "../../proxy/cache/query_cache.ts";
 import { RelationCache } from "../../proxy/cache/relcache.ts";
 import { StatementParser } from "../../proxy/parser.ts";
@@ -51,7 +51,7 @@ function sessionOf(nodes: number, cache?: QueryCache) {
   });
   router.session.loadBalanceNode = nodeId(nodes - 1);
   // The catalogs' answers are known, as after the first statements of a session.
-  router.catalog.procAccess.note(procAnswers.all);
+  router.catalog.catalogAccess.note(accessAnswers.all);
   for (const text of [`${sql}1`, `${sql}$1`]) {
     const route = router.decide(parser.facts(text), text, "simple");
     if (route.kind === "ask")

@@ -85,7 +85,7 @@ for (const config of configs) {
             const sql = "SELECT n, current_setting('work_mem') AS memory FROM own";
             expect(await client.rows(sql)).toEqual([{ n: "1", memory: "7MB" }]);
             expect(await client.rows("PGPOOL EXPLAIN ROUTE TABLE t")).toMatchObject([
-              { reason: "unread_catalogs", looked_up: "table t: unknown" },
+              { reason: "unreadable_catalogs", looked_up: "table t: unknown" },
             ]);
           });
         }

@@ -12,7 +12,7 @@ import {
   replicates,
 } from "../../core/cluster/state.ts";
 import type { Random } from "../../core/ports.ts";
-import { procAnswers } from "../../proxy/cache/proc_access.ts";
+import { accessAnswers } from "../../proxy/cache/catalog_access.ts";
 import type { QueryCache } from "../../proxy/cache/query_cache.ts";
 import { RelationCache } from "../../proxy/cache/relcache.ts";
 import { StatementParser } from "../../proxy/parser.ts";
@@ -220,7 +220,7 @@ export class Stage {
       reset: false,
     });
     // An earlier session has found that all users may read pg_proc.
-    this.router.catalog.procAccess.note(procAnswers.all);
+    this.router.catalog.catalogAccess.note(accessAnswers.all);
     this.client = new StageSink((bytes) => {
       this.#seen.push(bytes.slice());
       options.onClient?.(bytes);

@@ -127,9 +127,9 @@ export class CacheKnowledge {
     const known = catalog?.verdicts[hint].get(facts);
     if (known !== undefined && pids === undefined && knows(catalog, facts)) return known;
     const missing = this.#missing(facts, hint, pids);
-    const { isGranted, lacksRelations } = this.#session.router.catalog.procAccess;
+    const { isGranted, lacksRelations } = this.#session.router.catalog.catalogAccess;
     if (isGranted === undefined && missing.length > 0)
-      return this.askAll([{ kind: "proc_access" }], protocol);
+      return this.askAll([{ kind: "catalog_access" }], protocol);
     const readsProc = missing.some(({ kind }) => kind === "database" || kind === "function");
     if (lacksRelations || (!isGranted && readsProc)) return "never";
     if (catalog === undefined || missing.length > 0) return this.askAll(missing, protocol);
@@ -235,8 +235,8 @@ export class CacheKnowledge {
           functionNature(answer, (sql) => this.#session.router.facts(sql)),
         );
         return;
-      case "proc_access":
-        this.#session.router.catalog.procAccess.note(answer);
+      case "catalog_access":
+        this.#session.router.catalog.catalogAccess.note(answer);
         return;
       case "position":
         this.#cache.standbys.notePosition(version, lsnOf(answer));

@@ -120,7 +120,7 @@ export class SessionCache {
         return link !== undefined && this.#tellsPosition(link);
       },
       mayAsk: () => this.#session.replies.empty,
-      mayReadProc: () => this.#session.router.catalog.procAccess.isGranted,
+      mayReadProc: () => this.#session.router.catalog.catalogAccess.isGranted,
       uncommitted: () => this.#changes.uncommitted,
       keepsSnapshot: () => this.#session.router.questions.snapshotIsOld,
     };
@@ -310,7 +310,7 @@ export class SessionCache {
   /** A statement has failed because a question for it has failed. */
   questionFailed(): void {
     this.freshness?.readFailed();
-    this.#session.router.catalog.procAccess.doubt();
+    this.#session.router.catalog.catalogAccess.doubt();
   }
 
   /** The statement without a stored result will be sent now, and its answer is recorded. */

@@ -4,8 +4,8 @@
  */
 import { withNamesFor } from "../../../core/sql/any_encoding.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { catalogAccessSql } from "../../cache/catalog_access.ts";
 import { isAtomicSql } from "../../cache/function_question.ts";
-import { procAccessSql } from "../../cache/proc_access.ts";
 import { IDLE } from "../due_response.ts";
 import { begins, needsBlock, runsCode } from "../effects.ts";
 import { cancelled } from "../messages.ts";
@@ -97,18 +97,18 @@ export class OwnBlock {
     if (procedure === undefined) return false;
     const group = this.#group;
     const { encoding, catalog } = this.#host.router;
-    const { procAccess } = catalog;
+    const { catalogAccess } = catalog;
     const sql = withNamesFor(encoding, isAtomicSql(procedure));
     const cancelsBefore = group.cancels.ofClient;
     for (let { main } = group; main !== undefined; { main } = group) {
-      if (procAccess.isGranted === false) return false;
-      const asksAccess = group.internal && procAccess.isGranted === undefined;
-      const answer = yield* group.askRow(main, asksAccess ? `SELECT ${procAccessSql}` : sql);
-      if (answer === undefined || procAccess.note(answer.values?.[0])) continue;
+      if (catalogAccess.isGranted === false) return false;
+      const asksAccess = group.internal && catalogAccess.isGranted === undefined;
+      const answer = yield* group.askRow(main, asksAccess ? `SELECT ${catalogAccessSql}` : sql);
+      if (answer === undefined || catalogAccess.note(answer.values?.[0])) continue;
       const { values, error } = answer;
       if (error === undefined && group.cancels.ofClient > cancelsBefore) return cancelled;
       if (error === undefined) return values?.[0] === "t";
-      procAccess.doubt();
+      catalogAccess.doubt();
       // A user who may not read pg_proc may still call the procedure, unless the error has made the block fail.
       return fieldOf(error, "C") === INSUFFICIENT_PRIVILEGE && !group.internal ? false : error;
     }

@@ -7,9 +7,15 @@ import { mayBeRole } from "../../core/sql/setting_changes.ts";
 import type { SettingChange } from "../../core/sql/tree_findings.ts";
 import type { DatabaseFacts } from "./database_facts.ts";
 
-/** `denied`: the user lacks only pg_proc. `none`: it lacks one of `relationCatalogs`, which questions about functions need too. */
-export const procAnswers = { all: "@a", own: "@o", denied: "@d", none: "@n" } as const;
+/** All users have the privileges; the present role has them; it lacks only pg_proc; it lacks one of `relationCatalogs`. */
+export const accessAnswers = {
+  all: "@a",
+  own: "@o",
+  withoutProc: "@d",
+  withoutRelations: "@n",
+} as const;
 
+/** Questions about functions need these too. */
 const relationCatalogs = ["pg_class", "pg_namespace", "pg_depend", "pg_rewrite", "pg_inherits"];
 
 const areGranted = (role: string, catalogs: readonly string[]): string =>
@@ -17,14 +23,14 @@ const areGranted = (role: string, catalogs: readonly string[]): string =>
     .map((catalog) => `pg_catalog.has_table_privilege(${role}, 'pg_catalog.${catalog}', 'SELECT')`)
     .join(" AND ");
 
-export const procAccessSql =
-  `CASE WHEN ${areGranted("'public'", ["pg_proc", ...relationCatalogs])} THEN '${procAnswers.all}' ` +
-  `WHEN NOT (${areGranted("CURRENT_USER", relationCatalogs)}) THEN '${procAnswers.none}' ` +
-  `WHEN ${areGranted("CURRENT_USER", ["pg_proc"])} THEN '${procAnswers.own}' ELSE '${procAnswers.denied}' END`;
+export const catalogAccessSql =
+  `CASE WHEN ${areGranted("'public'", ["pg_proc", ...relationCatalogs])} THEN '${accessAnswers.all}' ` +
+  `WHEN NOT (${areGranted("CURRENT_USER", relationCatalogs)}) THEN '${accessAnswers.withoutRelations}' ` +
+  `WHEN ${areGranted("CURRENT_USER", ["pg_proc"])} THEN '${accessAnswers.own}' ELSE '${accessAnswers.withoutProc}' END`;
 
-export class ProcAccess {
+export class CatalogAccess {
   readonly #database: DatabaseFacts;
-  /** One of `procAnswers`, for the session's present role. */
+  /** One of `accessAnswers`, for the session's present role. */
   #own: string | undefined;
   /** The transaction has changed the role, which its end may undo. */
   #hasChangedRole = false;
@@ -33,22 +39,22 @@ export class ProcAccess {
     this.#database = database;
   }
 
-  /** Undefined when `procAccessSql` must be asked. */
+  /** Undefined when `catalogAccessSql` must be asked. */
   get isGranted(): boolean | undefined {
-    if (this.#database.allReadProc) return true;
-    return this.#own === undefined ? undefined : this.#own === procAnswers.own;
+    if (this.#database.allReadCatalogs) return true;
+    return this.#own === undefined ? undefined : this.#own === accessAnswers.own;
   }
 
   /** Whether it is known that the session cannot ask about relations. */
   get lacksRelations(): boolean {
-    return this.#own === procAnswers.none && !this.#database.allReadProc;
+    return this.#own === accessAnswers.withoutRelations && !this.#database.allReadCatalogs;
   }
 
-  /** Returns false when the code is no value of `procAccessSql`. */
+  /** Returns false when the code is no value of `catalogAccessSql`. */
   note(code: string | null | undefined): boolean {
     if (!code?.startsWith("@")) return false;
-    this.#database.allReadProc = code === procAnswers.all;
-    if (code !== procAnswers.all) this.#own = code;
+    this.#database.allReadCatalogs = code === accessAnswers.all;
+    if (code !== accessAnswers.all) this.#own = code;
     return true;
   }
 
@@ -66,7 +72,7 @@ export class ProcAccess {
 
   /** A question has failed, perhaps because the privilege was revoked or the role has changed. */
   doubt(): void {
-    this.#database.allReadProc = false;
+    this.#database.allReadCatalogs = false;
     this.#own = undefined;
   }
 }
