@@ -21,6 +21,7 @@ import { frameOf } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import type { Backend, BackendAddress, BackendWorld } from "../backend.ts";
 import { openBackend } from "../backend_login.ts";
+import { queryRows } from "../backend_query.ts";
 
 export type ProbeWorld = {
   readonly config: () => Config;
@@ -54,7 +55,23 @@ export async function withBackend<T>(
   limit: Limit,
   ask: (backend: Backend) => Promise<T>,
 ): Promise<T> {
-  return await withServer(world, world.addressOf(node), asker, limit, ask);
+  return await withServer(world, world.addressOf(node), asker, limit, async (backend) => {
+    try {
+      return await ask(backend);
+    } catch (error) {
+      if (!isSerializableStandby(error)) throw error;
+      await queryRows(backend, "SET default_transaction_isolation = 'read committed'");
+      return await ask(backend);
+    }
+  });
+}
+
+/** A standby whose default is SERIALIZABLE refuses the first query with this error, before it has any effect. */
+export function isSerializableStandby(error: unknown): boolean {
+  if (!(error instanceof BackendRefused)) return false;
+  const message = decodeBackend(frameOf(error.response));
+  const routine = message.kind === "ErrorResponse" ? errorField(message, "R") : undefined;
+  return routine === "GetSerializableTransactionSnapshot";
 }
 
 /** The same for any server, also for another pgpool. */

@@ -35,6 +35,7 @@ import { takesWrites } from "../server_questions.ts";
 import {
   type Asker,
   failingOf,
+  isSerializableStandby,
   type ProbeWorld,
   pause,
   reasonOf,
@@ -307,7 +308,7 @@ export class Promotion {
          WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_replication_slots WHERE slot_name = ${literal(name)})`,
       );
     } catch (error) {
-      if (!(error instanceof BackendRefused)) throw error;
+      if (!(error instanceof BackendRefused) || isSerializableStandby(error)) throw error;
       const message = `replication slot "${name}" could not be made on node ${backend.node}`;
       this.#ports.log.write("WARNING", message, { detail: reasonOf(error) });
     }

@@ -167,6 +167,31 @@ describe("failover_method = promote", () => {
   );
 });
 
+rewindTest(
+  "standbys whose default is serializable are promoted and led to the new primary",
+  () =>
+    withTeam(2, { failover_method: "promote" }, async ({ nodes, pgpool }) => {
+      await pgpool.logged(/if node 0 is lost a standby will be promoted/);
+      await nodes[0]?.sql("ALTER ROLE ALL SET default_transaction_isolation = serializable");
+      const refuses = (node: Postgres) =>
+        node.sql("SELECT 1").then(
+          () => false,
+          () => true,
+        );
+      await eventually(
+        () => Promise.all(nodes.slice(1).map(refuses)),
+        (all) => all.every(Boolean),
+      );
+      await nodes[0]?.kill();
+      const heir = await untilReplaced(pgpool, 0);
+      await eventually(
+        () => nodes[heir]?.value("SELECT count(*) FROM pg_stat_replication"),
+        (count) => count === "1",
+      );
+    }),
+  90_000,
+);
+
 describe("a standby of a standby", () => {
   rewindTest(
     "keeps nobody from being promoted, whatever it calls its source",
