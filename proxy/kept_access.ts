@@ -14,6 +14,7 @@ import type { NodeId } from "../core/cluster/state.ts";
 import type { Clock } from "../core/ports.ts";
 import type { Backend, SetDemand } from "./backend.ts";
 import { queryRows } from "./backend_query.ts";
+import { EQUALS } from "./cache/catalog_names.ts";
 
 /** The result of the last checks for a user and a database. */
 type Unchanged = {
@@ -198,7 +199,7 @@ const searches = "pg_catalog.pg_stat_get_xact_numscans(2676)";
 /** The rows of the settings for a role in a database. Both are OIDs, or columns with them. */
 const settingsOf = (role: string, database: string): string =>
   `pg_catalog.pg_db_role_setting s
-    WHERE setdatabase = ANY (ARRAY['0', ${database}]) AND setrole = ANY (ARRAY['0', ${role}])`;
+    WHERE setdatabase ${EQUALS} ANY (ARRAY['0', ${database}]) AND setrole ${EQUALS} ANY (ARRAY['0', ${role}])`;
 
 /**
  * The columns with facts that may change. They need no aggregate and no sorting, which take long to plan. Before
@@ -206,9 +207,9 @@ const settingsOf = (role: string, database: string): string =>
  */
 const changeable = (role: string, database: string, major: number): string =>
   `${searches}, pg_catalog.has_database_privilege(session_user, ${database}, 'CONNECT')
-     AND (SELECT datallowconn FROM pg_catalog.pg_database a WHERE a.oid = ${database}), ${searches},
+     AND (SELECT datallowconn FROM pg_catalog.pg_database a WHERE a.oid ${EQUALS} ${database}), ${searches},
    extract(epoch FROM pg_catalog.pg_conf_load_time()), ARRAY(SELECT s::pg_catalog.text FROM ${settingsOf(role, database)}),
-   ${major < 17 ? "false" : `(SELECT dathasloginevt FROM pg_catalog.pg_database a WHERE a.oid = ${database})`}`;
+   ${major < 17 ? "false" : `(SELECT dathasloginevt FROM pg_catalog.pg_database a WHERE a.oid ${EQUALS} ${database})`}`;
 
 /**
  * The first query on a new connection. It looks up a role that does not exist, so that the server's index
@@ -220,11 +221,11 @@ const firstQuestion = (
    extract(epoch FROM pg_catalog.clock_timestamp()),
    ${searches}, pg_catalog.to_regrole('"pgpool: no such role"'), ${searches},
    ${changeable("r.oid", "d.oid", major)},
-   (SELECT pg_catalog.string_agg(setconfig::pg_catalog.text, ' ' ORDER BY setdatabase = 0, setrole = 0)
+   (SELECT pg_catalog.string_agg(setconfig::pg_catalog.text, ' ' ORDER BY setdatabase ${EQUALS} '0', setrole ${EQUALS} '0')
       FROM ${settingsOf("r.oid", "d.oid")}),
    pg_catalog.current_setting('default_transaction_isolation')
   FROM pg_catalog.pg_roles r, pg_catalog.pg_database d
- WHERE r.rolname = session_user AND d.datname = pg_catalog.current_database()`;
+ WHERE r.rolname ${EQUALS} session_user AND d.datname ${EQUALS} pg_catalog.current_database()`;
 
 type Row = readonly (string | undefined)[];
 

@@ -74,8 +74,8 @@ function askedOnce<T>(
   return answer;
 }
 
-const hasRunForMs = `SELECT 1000 * extract(epoch FROM
-  pg_catalog.clock_timestamp() - pg_catalog.pg_postmaster_start_time())`;
+const hasRunForSeconds = `SELECT extract(epoch FROM
+  pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) pg_catalog.pg_postmaster_start_time())`;
 
 /**
  * When the server of this connection was started, as a time of `performance.now()`. A slow answer makes it
@@ -83,8 +83,8 @@ const hasRunForMs = `SELECT 1000 * extract(epoch FROM
  */
 export async function startOf(backend: Backend): Promise<number> {
   const askedAt = performance.now();
-  const [row] = await queryRows(backend, hasRunForMs, START_WITHIN_MS);
-  return askedAt - Number(row?.[0]);
+  const [row] = await queryRows(backend, hasRunForSeconds, START_WITHIN_MS);
+  return askedAt - 1000 * Number(row?.[0]);
 }
 
 export async function takesWrites(backend: Backend, limitMs?: number): Promise<boolean> {

@@ -41,13 +41,13 @@ export const forAnySession = (text: string, { strings, schemas }: PrintedWith): 
   });
 
 /** A date in another DateStyle than ISO. */
-const styledDate = /'(?!\d{4}-)\w[^']*\d{4}[^']*'::(?:date|timestamp)/;
+const styledDate = /'(?!\d{4}-)\w[^']*\d{4}[^']*'::"?(?:date|timestamp)/;
 
 /** With the IntervalStyle sql_standard one sign is valid for the days and the time. */
 const styledInterval = /'-\d+ \d[^']*'::interval/;
 
 /** A collation, or the name of an object as a constant. */
-const namedObject = / COLLATE |'::reg/;
+const namedObject = / COLLATE |'::"?reg/;
 
 /** Whether even the result of `forAnySession` is valid only with the present settings, when it is cast to this type. */
 export function dependsOnSettings(text: string, type: string, printed: PrintedWith): boolean {

@@ -72,10 +72,10 @@ export type ColumnsAnswer = {
 
 /**
  * The server sends only the defaults that match this, as others may have letters that the client's encoding lacks. It
- * must match all that `timeOfDay` and `isSerial` accept.
+ * must match all that `timeOfDay` and `isSerial` accept. With quote_all_identifiers the name of a function has quotes.
  */
 const TIME_OR_SEQUENCE =
-  "^.*(?:(?:now|timestamp|timeofday|nextval)[(]|CURRENT_|LOCALTIME|(?:now|today|tomorrow|yesterday).::).*$";
+  '^.*(?:(?:now|timestamp|timeofday|nextval)"?[(]|CURRENT_|LOCALTIME|(?:now|today|tomorrow|yesterday).::).*$';
 
 /**
  * Whether the table is not visible, and the answer surely has a second one. Its columns are not needed then, and there may
@@ -117,7 +117,7 @@ export function tablesNamed({ schema, name }: RelationName): string {
     "FROM pg_catalog.pg_class AS c JOIN pg_catalog.pg_namespace AS n " +
     "ON n.oid OPERATOR(pg_catalog.=) c.relnamespace " +
     `WHERE c.relname OPERATOR(pg_catalog.=) ${nameLiteral(name)} AND ${place} ` +
-    "AND c.relkind OPERATOR(pg_catalog.=) ANY (ARRAY['r', 'p', 'v', 'f']::\"char\"[])"
+    "AND c.relkind OPERATOR(pg_catalog.=) ANY (ARRAY['r', 'p', 'v', 'f']::pg_catalog.\"char\"[])"
   );
 }
 
@@ -214,14 +214,14 @@ function tableOf(
 }
 
 const isSerial = (expression: unknown): boolean =>
-  typeof expression === "string" && /\bnextval\(/.test(expression);
+  typeof expression === "string" && /\bnextval"?\(/.test(expression);
 
 /**
  * The current time or date in any form, in the text of a default. A default that also uses a sequence
  * cannot be computed by one node alone.
  */
 const timeOfDay =
-  /\b(?:now|transaction_timestamp|statement_timestamp|clock_timestamp|timeofday)\(|\b(?:CURRENT_DATE|CURRENT_TIME|CURRENT_TIMESTAMP|LOCALTIME|LOCALTIMESTAMP)\b|'(?:now|today|tomorrow|yesterday)'::/;
+  /\b(?:now|transaction_timestamp|statement_timestamp|clock_timestamp|timeofday)"?\(|\b(?:CURRENT_DATE|CURRENT_TIME|CURRENT_TIMESTAMP|LOCALTIME|LOCALTIMESTAMP)\b|'(?:now|today|tomorrow|yesterday)'::/;
 
 const varies = (expression: unknown): boolean =>
   typeof expression === "string" && timeOfDay.test(expression) && !isSerial(expression);

@@ -286,9 +286,9 @@ const compiled = (alias: string): string =>
 
 /** Whether it is an aggregate with such functions. */
 const runs = (alias: string, what = ""): string =>
-  "EXISTS (SELECT 1 FROM pg_catalog.pg_aggregate AS a JOIN pg_catalog.pg_proc AS f ON " +
-  "f.oid OPERATOR(pg_catalog.=) ANY (ARRAY[a.aggtransfn, a.aggfinalfn, a.aggmtransfn, " +
-  `a.aggminvtransfn, a.aggmfinalfn]::pg_catalog.oid[]) WHERE a.aggfnoid ${EQUALS} ${alias}.oid${what})`;
+  "EXISTS (SELECT 1 FROM pg_catalog.pg_proc AS f WHERE f.oid OPERATOR(pg_catalog.=) ANY ((SELECT " +
+  "ARRAY[a.aggtransfn, a.aggfinalfn, a.aggmtransfn, a.aggminvtransfn, a.aggmfinalfn]::pg_catalog.oid[] " +
+  `FROM pg_catalog.pg_aggregate AS a WHERE a.aggfnoid::pg_catalog.oid ${EQUALS} ${alias}.oid)::pg_catalog.oid[])${what} OFFSET 0)`;
 
 const oddSql =
   "EXISTS (SELECT 1 FROM pg_catalog.pg_operator AS o JOIN pg_catalog.pg_proc AS p " +
@@ -355,6 +355,11 @@ const databaseSql =
   `'follows', (${pairSql} ${pairFrom("pg_constraint", "confrelid", "conrelid")} ` +
   `WHERE x.contype ${EQUALS} 'f' AND (${acts("confdeltype")} OR ${acts("confupdtype")})))`;
 
+/** Whether the stored tree of the view `c` calls current_setting(), whose two OIDs are the same in all versions. */
+const readsSetting =
+  "(SELECT pg_catalog.bool_or(r.ev_action::pg_catalog.text OPERATOR(pg_catalog.~) ':funcid (2077|3294) ') " +
+  `FROM pg_catalog.pg_rewrite AS r WHERE r.ev_class ${EQUALS} c.oid)`;
+
 function relationSql({ schema, name }: RelationName): string {
   const isSystem =
     `${relationExists(name)} AND n.nspname ${EQUALS} ANY ` +
@@ -367,8 +372,7 @@ function relationSql({ schema, name }: RelationName): string {
     `CASE WHEN ${isSystem} THEN 's []' ELSE (WITH RECURSIVE ${belowSql(name, schema)}, ` +
     "whole AS (SELECT b.relkind, b.relpersistence, c.relname, n.nspname, " +
     // pg_settings does not have the application's own settings, such as the user of a web application.
-    `(c.relrowsecurity OR (c.relkind ${EQUALS} 'v' AND pg_catalog.pg_get_viewdef(c.oid) ` +
-    "OPERATOR(pg_catalog.~) 'current_setting')) AS relrowsecurity, " +
+    `(c.relrowsecurity OR (c.relkind ${EQUALS} 'v' AND ${readsSetting})) AS relrowsecurity, ` +
     `(c.relkind ${EQUALS} 'v' AND ${callsFunction("pg_rewrite", "ev_class")}) AS calls ` +
     `FROM below AS b JOIN pg_catalog.pg_class AS c ON c.oid ${EQUALS} b.oid ` +
     `JOIN pg_catalog.pg_namespace AS n ON n.oid ${EQUALS} c.relnamespace) ` +
@@ -393,7 +397,7 @@ function functionSql(called: FunctionName): string {
     `ALL ('{${writingFunctions.join()}}'::pg_catalog.name[]))`;
   const body =
     `(SELECT CASE WHEN pg_catalog.count(*) ${EQUALS} 1 AND pg_catalog.bool_and(${immutableSql}) ` +
-    "THEN pg_catalog.max(pg_catalog.concat('i', CASE p.prosrc WHEN '' " +
+    "THEN pg_catalog.max(pg_catalog.concat('i', CASE WHEN p.prosrc OPERATOR(pg_catalog.=) '' " +
     `THEN pg_catalog.pg_get_functiondef(p.oid) ELSE p.prosrc END)) END ${functionFrom(called)})`;
   return (
     `COALESCE(${body}, CASE WHEN NOT ${found}) THEN 'w' ` +

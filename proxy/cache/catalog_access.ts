@@ -7,7 +7,7 @@ import { mayBeRole } from "../../core/sql/setting_changes.ts";
 import type { SettingChange } from "../../core/sql/tree_findings.ts";
 import type { DatabaseFacts } from "./database_facts.ts";
 
-/** All users have the privileges; the present role has them; it lacks only pg_proc; it lacks one of `relationCatalogs`. */
+/** All users have the privileges; the present role has them; it lacks only pg_proc or pg_get_functiondef(); it lacks one of `relationCatalogs`. */
 export const accessAnswers = {
   all: "@a",
   own: "@o",
@@ -23,10 +23,13 @@ const areGranted = (role: string, catalogs: readonly string[]): string =>
     .map((catalog) => `pg_catalog.has_table_privilege(${role}, 'pg_catalog.${catalog}', 'SELECT')`)
     .join(" AND ");
 
+const readsFunctions = (role: string): string =>
+  `${areGranted(role, ["pg_proc"])} AND pg_catalog.has_function_privilege(${role}, 'pg_catalog.pg_get_functiondef(pg_catalog.oid)', 'EXECUTE')`;
+
 export const catalogAccessSql =
-  `CASE WHEN ${areGranted("'public'", ["pg_proc", ...relationCatalogs])} THEN '${accessAnswers.all}' ` +
+  `CASE WHEN ${readsFunctions("'public'")} AND ${areGranted("'public'", relationCatalogs)} THEN '${accessAnswers.all}' ` +
   `WHEN NOT (${areGranted("CURRENT_USER", relationCatalogs)}) THEN '${accessAnswers.withoutRelations}' ` +
-  `WHEN ${areGranted("CURRENT_USER", ["pg_proc"])} THEN '${accessAnswers.own}' ELSE '${accessAnswers.withoutProc}' END`;
+  `WHEN ${readsFunctions("CURRENT_USER")} THEN '${accessAnswers.own}' ELSE '${accessAnswers.withoutProc}' END`;
 
 export class CatalogAccess {
   readonly #database: DatabaseFacts;

@@ -10,6 +10,12 @@ export const EQUALS = "OPERATOR(pg_catalog.=)";
 export const catalogOid = (name: string): string =>
   `'pg_catalog.${name}'::pg_catalog.regclass::pg_catalog.oid`;
 
+/**
+ * This limits nothing. But the planner expects a tenth of the rows behind a limit that it cannot know, so it joins them by an
+ * index, and its estimate stays below the cost from which it compiles a query.
+ */
+export const FEW_ROWS = "LIMIT (SELECT NULL::pg_catalog.int8)";
+
 /** The parenthesis stays open, so that conditions can follow. */
 export const relationExists = (name: string): string => `EXISTS (SELECT 1 ${relationFrom(name)}`;
 

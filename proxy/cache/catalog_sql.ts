@@ -7,7 +7,7 @@ import { versionSql } from "../../core/sql/table_version.ts";
 import { UTF8 } from "../../core/wire/encodings.ts";
 import type { CatalogQuestion, RelationAnswer } from "../routing/catalog_lookups.ts";
 import { catalogAccessSql } from "./catalog_access.ts";
-import { catalogOid, EQUALS, relationExists, relationFrom } from "./catalog_names.ts";
+import { catalogOid, EQUALS, FEW_ROWS, relationExists, relationFrom } from "./catalog_names.ts";
 import { functionSql } from "./function_question.ts";
 
 const SYSTEM = "s";
@@ -48,7 +48,8 @@ export const unreadRelation: RelationAnswer = { ...relationAnswer(VOLATILE), isU
 
 /**
  * The SQL that answers these questions in one row. All names and operators have their schema, so that
- * users' objects cannot replace them. It works with PostgreSQL 9.6 and later, and no name causes an error.
+ * users' objects cannot replace them. It works with PostgreSQL 9.6 and later, and no name causes an error. It has no
+ * LATERAL, whose estimated cost with `enable_nestloop = off` would make the server compile the query for seconds.
  *
  * The SELECT takes the transaction's snapshot, and SET TRANSACTION can only come before that. The client's
  * statement, for which this query is needed, takes the snapshot too. `mayLook` says whether it does.
@@ -144,12 +145,12 @@ export function belowSql(name: string, schema: string | undefined): string {
   return (
     "below (oid, relkind, relpersistence) AS (SELECT c.oid, c.relkind, c.relpersistence " +
     `${relationFrom(name)}${here} UNION SELECT c.oid, c.relkind, c.relpersistence ` +
-    "FROM below AS b CROSS JOIN LATERAL (SELECT d.refobjid FROM pg_catalog.pg_rewrite AS r " +
+    "FROM (SELECT pg_catalog.unnest(ARRAY(SELECT d.refobjid FROM pg_catalog.pg_rewrite AS r " +
     `JOIN pg_catalog.pg_depend AS d ON d.objid ${EQUALS} r.oid WHERE r.ev_class ${EQUALS} b.oid ` +
     `AND b.relkind ${EQUALS} 'v' AND d.classid ${EQUALS} ${catalogOid("pg_rewrite")} ` +
     `AND d.refclassid ${EQUALS} ${catalogOid("pg_class")} UNION ALL ` +
-    `SELECT i.inhrelid FROM pg_catalog.pg_inherits AS i WHERE i.inhparent ${EQUALS} b.oid) ` +
-    `AS next (oid) JOIN pg_catalog.pg_class AS c ON c.oid ${EQUALS} next.oid)`
+    `SELECT i.inhrelid FROM pg_catalog.pg_inherits AS i WHERE i.inhparent ${EQUALS} b.oid)) ` +
+    `FROM below AS b ${FEW_ROWS}) AS next (oid) JOIN pg_catalog.pg_class AS c ON c.oid ${EQUALS} next.oid)`
   );
 }
 
@@ -158,9 +159,9 @@ export function belowSql(name: string, schema: string | undefined): string {
  * not have PostgreSQL's own functions.
  */
 const volatileBelow =
+  "FROM (SELECT pg_catalog.regexp_matches(r.ev_action::pg_catalog.text, ':(?:funcid|aggfnoid|winfnoid) ([0-9]+)', 'g') " +
   `FROM below JOIN pg_catalog.pg_rewrite AS r ON r.ev_class ${EQUALS} below.oid ` +
-  `AND below.relkind ${EQUALS} 'v' CROSS JOIN LATERAL pg_catalog.regexp_matches(` +
-  "r.ev_action::pg_catalog.text, ':(?:funcid|aggfnoid|winfnoid) ([0-9]+)', 'g') AS call (number) " +
+  `AND below.relkind ${EQUALS} 'v' ${FEW_ROWS}) AS call (number) ` +
   `JOIN pg_catalog.pg_proc AS p ON p.oid ${EQUALS} call.number[1]::pg_catalog.oid ` +
   `WHERE p.provolatile ${EQUALS} 'v' OR (p.oid OPERATOR(pg_catalog.<) 16384::pg_catalog.oid ` +
   `AND p.proname ${EQUALS} ANY ('{${[...primaryFunctions].join()}}'::pg_catalog.name[]))`;

@@ -15,7 +15,7 @@ import { literal } from "../../core/sql/quoting.ts";
 import { ENDING_WORDS } from "../../core/sql/transaction_block.ts";
 import { LOCAL_SET, SET_CLAUSE } from "../../core/sql/unparsed_texts.ts";
 import type { FunctionAnswer, FunctionLeaves } from "../routing/catalog_lookups.ts";
-import { catalogOid, EQUALS, functionFrom } from "./catalog_names.ts";
+import { catalogOid, EQUALS, FEW_ROWS, functionFrom } from "./catalog_names.ts";
 
 /** The answer has a letter for each property that is true, or "-" when there is no such function. */
 const letters = {
@@ -60,8 +60,9 @@ const MATCHES = "OPERATOR(pg_catalog.~*)";
 const isCode =
   "p.oid OPERATOR(pg_catalog.>=) 16384::pg_catalog.oid " +
   "AND p.prolang OPERATOR(pg_catalog.<>) ALL ('{12,13}'::pg_catalog.oid[])";
-/** A body in SQL-standard form has no source text. */
-const source = `CASE p.prosrc WHEN '' THEN pg_catalog.ltrim(pg_catalog.pg_get_functiondef(p.oid), 'CREATE') ELSE p.prosrc END`;
+/** A body in SQL-standard form has no source text. The server prints it by quote_all_identifiers. */
+const definition = `pg_catalog.replace(pg_catalog.ltrim(pg_catalog.pg_get_functiondef(p.oid), 'CREATE'), '"set_config"', 'set_config')`;
+const source = `CASE WHEN p.prosrc ${EQUALS} '' THEN ${definition} ELSE p.prosrc END`;
 /**
  * The calls within an extension's IMMUTABLE function are not followed. By name alone they would reach overloads that it never uses, as
  * those of PostGIS reach volatile ones of postgis_topology.
@@ -139,8 +140,8 @@ export function functionSql(called: FunctionName): string {
   return (
     "(WITH RECURSIVE calls (oid, proname, provolatile, asked, cursors, source) AS (" +
     `${columns("true")}${functionFrom(called)} ` +
-    `UNION ${columns("false")}FROM calls AS c CROSS JOIN LATERAL ` +
-    `pg_catalog.regexp_matches(${callingCode}, ${calledName}, 'g') AS called (parts) ` +
+    `UNION ${columns("false")}FROM (SELECT pg_catalog.regexp_matches(${callingCode}, ${calledName}, 'g') ` +
+    `FROM calls AS c ${FEW_ROWS}) AS called (parts) ` +
     `JOIN pg_catalog.pg_proc AS p ON p.proname ${EQUALS} called.parts[1]::pg_catalog.name) ` +
     `SELECT pg_catalog.concat(COALESCE((SELECT '${letters.exists}' FROM calls LIMIT 1), '-'), ` +
     `${when(`NOT ${isOwn}`, letters.ofUser)}, ` +

@@ -57,14 +57,14 @@ const positionSql = `SELECT pg_catalog.pg_is_in_recovery(),
 const lineageSql = `SELECT substr(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 1, 8),
   system_identifier FROM pg_catalog.pg_control_system()`;
 const standbySql = `SELECT application_name, state, sync_state,
-  COALESCE((EXTRACT(EPOCH FROM replay_lag) * 1000000)::bigint, 0) FROM pg_catalog.pg_stat_replication`;
+  COALESCE((EXTRACT(EPOCH FROM replay_lag) OPERATOR(pg_catalog.*) 1000000)::bigint, 0) FROM pg_catalog.pg_stat_replication`;
 
 /**
  * Only for standbys, and only with detach_false_primary. In PostgreSQL 10 there is only the conninfo,
  * without quotes, so it may be ambiguous.
  */
-const receiverSql = `SELECT status, conninfo, to_json(receiver)->>'sender_host',
-  to_json(receiver)->>'sender_port' FROM pg_catalog.pg_stat_wal_receiver AS receiver`;
+const receiverSql = `SELECT status, conninfo, pg_catalog.to_json(receiver)->>'sender_host',
+  pg_catalog.to_json(receiver)->>'sender_port' FROM pg_catalog.pg_stat_wal_receiver AS receiver`;
 
 export const srChecker = (config: Config): Asker => ({
   user: config.sr_check_user,

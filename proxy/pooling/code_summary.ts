@@ -1,4 +1,5 @@
 /** The query for the code of a database that runs although no statement names it, and for the version of all its code. */
+import { catalogOid, EQUALS } from "../cache/catalog_names.ts";
 import { asciiName } from "./function_effects.ts";
 import { namesIn, namesInFunctionsSql } from "./function_settings.ts";
 import { literal } from "./session_settings.ts";
@@ -7,8 +8,8 @@ import {
   isLasting,
   isLastingRule,
   isOf,
+  isUsers,
   isUsersFunction,
-  oidOf,
   sourceWithoutComments,
 } from "./source_patterns.ts";
 import {
@@ -23,9 +24,11 @@ const versionOf = (rows: string): string =>
 
 /** An SQL expression whose value changes with each function, view and rule that is not temporary, and with each use of a function. */
 export const codeVersionSql = `pg_catalog.concat(${[
-  versionOf(`pg_proc WHERE oid >= 16384 AND ${isLasting("pronamespace")}`),
+  versionOf(`pg_proc WHERE ${isUsers("oid")} AND ${isLasting("pronamespace")}`),
   versionOf(`pg_rewrite WHERE ${isLastingRule}`),
-  versionOf(`pg_depend WHERE refclassid = ${oidOf("pg_proc")} AND refobjid >= 16384`),
+  versionOf(
+    `pg_depend WHERE refclassid ${EQUALS} ${catalogOid("pg_proc")} AND ${isUsers("refobjid")}`,
+  ),
 ].join(", ")})`;
 
 export type CodeSummary = {
@@ -50,22 +53,22 @@ const calledBy = (
   condition = "function.oid >= 16384",
 ): string => `ARRAY(
   SELECT DISTINCT ${asciiName} FROM pg_catalog.pg_depend JOIN pg_catalog.pg_proc AS function ON function.oid = refobjid
-  WHERE ${isOf(catalogs)} AND refclassid = ${oidOf("pg_proc")} AND ${condition})`;
+  WHERE ${isOf(catalogs)} AND refclassid = ${catalogOid("pg_proc")} AND ${condition})`;
 
 /** Whether a row of pg_depend is that of an extension's trigger function on a table of an extension. */
 const isExtensionsTrigger = `CASE WHEN objid IN (SELECT oid FROM pg_catalog.pg_trigger WHERE tgrelid = ANY (ARRAY(
-    SELECT objid FROM pg_catalog.pg_depend WHERE refclassid = ${oidOf("pg_extension")} AND classid = ${oidOf("pg_class")} AND deptype = 'e')))
+    SELECT objid FROM pg_catalog.pg_depend WHERE refclassid = ${catalogOid("pg_extension")} AND classid = ${catalogOid("pg_class")} AND deptype = 'e')))
   THEN NOT (${isUsersFunction}) ELSE false END`;
 
 const callers = ["rewrite", "policy", "attrdef", "constraint", "type", "operator", "cast", "proc"];
 
-const readsOwnSetting = String.raw`current_setting\s*\(\s*e?'+[^']*\.`;
+const readsOwnSetting = String.raw`current_setting"?\s*\(\s*e?'+[^']*\.`;
 
 /** pg_get_functiondef() would wait for the locks on the tables of a body. */
 const wronglyImmutable = `(SELECT ${asciiName} FROM (
     SELECT proname, CASE WHEN prosrc <> '' THEN prosrc
       WHEN NOT EXISTS (SELECT FROM pg_catalog.pg_depend
-        WHERE classid = function.tableoid AND objid = function.oid AND refclassid = ${oidOf("pg_class")})
+        WHERE classid = function.tableoid AND objid = function.oid AND refclassid = ${catalogOid("pg_class")})
       THEN pg_catalog.pg_get_functiondef(oid) END AS prosrc
     FROM pg_catalog.pg_proc AS function
     WHERE provolatile = 'i' AND ${isLasting("pronamespace")} AND ${isUsersFunction} OFFSET 0) AS sources

@@ -3,6 +3,7 @@
  * client's text does not show them. So the names are read from the source of the database's functions.
  */
 import { settingName } from "../../core/sql/tree_findings.ts";
+import { EQUALS } from "../cache/catalog_names.ts";
 import { literal } from "./session_settings.ts";
 import { isUsersFunction } from "./source_patterns.ts";
 
@@ -32,8 +33,8 @@ export function namesIn(column: string | undefined, inTrees: readonly string[]):
  */
 export const changedSql = (names: readonly string[], listed: string): string => `(
   SELECT pg_catalog.json_object_agg(name, value)
-  FROM pg_catalog.unnest(ARRAY[${names.map(literal).join(", ")}]) AS name,
-    pg_catalog.current_setting(name, true) AS value
-  WHERE CASE WHEN value IS NULL OR value = '' THEN false
-    WHEN name IN (SELECT pg_catalog.lower(name COLLATE pg_catalog."C") FROM ${listed}) THEN false
-    ELSE value <> pg_catalog.set_config(name, NULL, true) END)`;
+  FROM (SELECT name, pg_catalog.current_setting(name, true) AS value
+    FROM pg_catalog.unnest(ARRAY[${names.map(literal).join(", ")}]) AS name OFFSET 0) AS suspected
+  WHERE CASE WHEN value IS NULL OR value ${EQUALS} '' THEN false
+    WHEN name ${EQUALS} ANY (SELECT pg_catalog.lower(name COLLATE pg_catalog."C") FROM ${listed}) THEN false
+    ELSE value OPERATOR(pg_catalog.<>) pg_catalog.set_config(name, NULL, true) END)`;

@@ -3,11 +3,13 @@
  * session, such as whose rows are visible. That must not reach the next client. So the server is
  * asked from time to time whether the database has such code.
  */
+
 import type { NodeId } from "../../core/cluster/state.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
+import { catalogOid, EQUALS } from "../cache/catalog_names.ts";
 import type { CodeSummaries } from "./code_summaries.ts";
 import { KnownFunctions } from "./known_functions.ts";
-import { isOf, oidOf, settingPattern, sourceWithoutComments } from "./source_patterns.ts";
+import { isOf, isUsers, settingPattern, sourceWithoutComments } from "./source_patterns.ts";
 
 /** How long an answer is valid, as triggers may also be created directly on the server. */
 const BELIEVED_MS = 60_000;
@@ -108,9 +110,9 @@ function mayUseTables(facts: StatementFacts): boolean {
 
 /** Whether an object of these catalogs calls a function with such code. Without the OFFSET the server may search all functions first. */
 const isCalledBy = (...catalogs: readonly string[]): string => `EXISTS (
-  SELECT FROM (SELECT prosrc FROM pg_catalog.pg_proc WHERE oid = ANY (ARRAY(SELECT DISTINCT refobjid FROM pg_catalog.pg_depend
-    WHERE ${isOf(catalogs)} AND refclassid = ${oidOf("pg_proc")} AND objid >= 16384)) OFFSET 0) AS called
-  WHERE ${sourceWithoutComments} ~* $pgpool$${settingPattern}$pgpool$)`;
+  SELECT FROM (SELECT prosrc FROM pg_catalog.pg_proc WHERE oid ${EQUALS} ANY (ARRAY(SELECT DISTINCT refobjid FROM pg_catalog.pg_depend
+    WHERE ${isOf(catalogs)} AND refclassid ${EQUALS} ${catalogOid("pg_proc")} AND ${isUsers("objid")})) OFFSET 0) AS called
+  WHERE ${sourceWithoutComments} OPERATOR(pg_catalog.~*) $pgpool$${settingPattern}$pgpool$)`;
 
 /**
  * An SQL expression: whether a view or a policy calls a function that changes the session. Each read is then followed by

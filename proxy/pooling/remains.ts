@@ -14,6 +14,7 @@ import { isTransactionMode, settingName } from "../../core/sql/tree_findings.ts"
 import { STATEMENT_STRING } from "../../core/sql/unparsed_texts.ts";
 import { isAscii } from "../../core/wire/encodings.ts";
 import { decodeText } from "../../core/wire/text.ts";
+import { catalogOid, EQUALS } from "../cache/catalog_names.ts";
 import { fetches, mayHoldSeveral, runsCode } from "../session/effects.ts";
 import { codeVersionSql } from "./code_summary.ts";
 import { changedSql } from "./function_settings.ts";
@@ -200,7 +201,7 @@ function argumentsOf(call: string): string {
 }
 
 export const hasLocksSql = `EXISTS (SELECT FROM pg_catalog.pg_locks
-  WHERE locktype = 'advisory' AND pid = pg_catalog.pg_backend_pid())`;
+  WHERE locktype ${EQUALS} 'advisory' AND pid ${EQUALS} pg_catalog.pg_backend_pid())`;
 
 /** Reads the value of `inHex`. */
 export const fromHex = (column: string): string => decodeText(Buffer.from(column, "hex"));
@@ -213,16 +214,16 @@ export function remainsSql({ own, suspected, hidden, functions }: Question): str
   ]);
   const columns = [
     `'set', (SELECT pg_catalog.json_agg(ARRAY[name, pg_catalog.current_setting(name), context])
-       FROM listed WHERE source = 'session')`,
+       FROM listed WHERE source ${EQUALS} 'session')`,
     "'role', pg_catalog.current_setting('role')",
     "'user', session_user",
     `'own', pg_catalog.json_object(ARRAY[${named.join(", ")}]::pg_catalog.text[])`,
-    `'temporary', pg_catalog.pg_my_temp_schema() <> 0 AND EXISTS (SELECT FROM pg_catalog.pg_depend
-       WHERE refclassid = 2615 AND refobjid = pg_catalog.pg_my_temp_schema())`,
+    `'temporary', pg_catalog.pg_my_temp_schema() OPERATOR(pg_catalog.<>) '0' AND EXISTS (SELECT FROM pg_catalog.pg_depend
+       WHERE refclassid ${EQUALS} ${catalogOid("pg_namespace")} AND refobjid ${EQUALS} pg_catalog.pg_my_temp_schema())`,
     "'channels', EXISTS (SELECT pg_catalog.pg_listening_channels())",
     `'locks', ${hasLocksSql}`,
     "'cursors', EXISTS (SELECT FROM pg_catalog.pg_cursors WHERE is_holdable)",
-    "'statements', (SELECT count(*) FROM pg_catalog.pg_prepared_statements)",
+    "'statements', (SELECT pg_catalog.count(*) FROM pg_catalog.pg_prepared_statements)",
     "'bySql', EXISTS (SELECT FROM pg_catalog.pg_prepared_statements WHERE from_sql)",
   ];
   if (hidden)
@@ -231,7 +232,7 @@ export function remainsSql({ own, suspected, hidden, functions }: Question): str
   if (suspected.length > 0) columns.push(`'suspected', ${changedSql(suspected, "listed")}`);
   // Before the minor releases of November 2024, the end of the next call would bring back a role that DISCARD ALL has ended.
   columns.push(
-    "'noRole', CASE WHEN pg_catalog.current_setting('role') = 'none' THEN pg_catalog.set_config('role', 'none', false) END",
+    `'noRole', CASE WHEN pg_catalog.current_setting('role') ${EQUALS} 'none' THEN pg_catalog.set_config('role', 'none', false) END`,
   );
   // ALTER ROLE may have given the connection a role. This call changes the role until the query ends, so it comes last.
   columns.push("'firstRole', pg_catalog.set_config('role', NULL, true)");

@@ -42,6 +42,8 @@ const UNTIMED = "SHOW statement_timeout; SET LOCAL statement_timeout = 0; ";
  */
 const BOUNDED = `SET LOCAL statement_timeout = ${ANSWER_WITHIN_MS / 2}; SELECT CASE
   WHEN pg_catalog.current_setting('jit', true) IS NOT NULL THEN pg_catalog.set_config('jit', 'off', true) END`;
+/** With this path no operator or function of a user runs in place of PostgreSQL's. */
+const OWN_PATH = "SET LOCAL search_path = pg_catalog, pg_temp";
 
 export class ServerConnection implements FunctionReader {
   readonly backend: Backend;
@@ -180,7 +182,7 @@ export class ServerConnection implements FunctionReader {
     try {
       const rows = await queryRows(
         this.backend,
-        `${PLAINLY}; ${BOUNDED}; ${sql}`,
+        `${PLAINLY}; ${OWN_PATH}; ${BOUNDED}; ${sql}`,
         ANSWER_WITHIN_MS,
       );
       return rows.slice(1);

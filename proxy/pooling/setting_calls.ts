@@ -2,18 +2,13 @@
  * Finds whether views, policies, rules, triggers, defaults or constraints reach a function that most probably sets something. Each
  * statement is then followed by a question, so an overload that is not used, or a name in a message, does not count.
  */
+import { catalogOid } from "../cache/catalog_names.ts";
 import { array, asciiName, calledNamesSql, codeOfFunction } from "./function_effects.ts";
 import { literal } from "./session_settings.ts";
-import {
-  isOf,
-  isViewRule,
-  oidOf,
-  settingPattern,
-  sourceWithoutComments,
-} from "./source_patterns.ts";
+import { isOf, isViewRule, settingPattern, sourceWithoutComments } from "./source_patterns.ts";
 
 const usedBy = (dependents: string): string => `SELECT refobjid FROM pg_catalog.pg_depend
-  WHERE refclassid = ${oidOf("pg_proc")} AND refobjid >= 16384 AND (${dependents})`;
+  WHERE refclassid = ${catalogOid("pg_proc")} AND refobjid >= 16384 AND (${dependents})`;
 
 /** The message of a RAISE. Any other string may be code. */
 const message = String.raw`(\mraise\s+(\w+\s+)?|\m(message|detail|hint)\s*=\s*)'[^']*'`;
@@ -24,7 +19,7 @@ const callingCode = `SELECT pg_catalog.regexp_replace(${sourceWithoutComments}, 
 const reachesSetter = (dependents: string): string => `EXISTS (
   WITH RECURSIVE reached (id) AS (${usedBy(dependents)} AND refobjid IN (TABLE suspects)
     UNION SELECT next.* FROM reached, LATERAL (
-      ${usedBy(`classid = ${oidOf("pg_proc")} AND objid = reached.id`)}
+      ${usedBy(`classid = ${catalogOid("pg_proc")} AND objid = reached.id`)}
       UNION ALL SELECT called.oid FROM (${callingCode}) AS caller, LATERAL (${calledNamesSql}) AS names,
         LATERAL (SELECT oid FROM pg_catalog.pg_proc WHERE proname = name::pg_catalog.name OFFSET 0) AS called
       WHERE called.oid >= 16384) AS next)

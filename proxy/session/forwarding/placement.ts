@@ -79,7 +79,7 @@ export class Placement {
   }
 
   #askWhetherOpen(portal: Portal, link: NodeLink, protocol: Protocol): void {
-    const sql = `SELECT pg_catalog.count(*) FROM pg_catalog.pg_cursors WHERE name = ${literal(portal.name)}`;
+    const sql = `SELECT pg_catalog.count(*) FROM pg_catalog.pg_cursors WHERE name OPERATOR(pg_catalog.=) ${literal(portal.name)}`;
     this.#questions.row(link, sql, protocol, (values) => {
       portal.isOpen = values?.[0] === "0" ? "no" : "yes";
     });

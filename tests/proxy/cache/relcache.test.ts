@@ -327,7 +327,7 @@ describe("catalogSql", () => {
       .replaceAll(/OPERATOR\(pg_catalog\.[=~*<>]+\)/g, "")
       .replaceAll(/'[^']*'/g, "");
     expect(bare).not.toMatch(/[=~<>]/);
-    expect(bare).not.toMatch(/(?:FROM|JOIN) (?!pg_catalog\.|below\b|calls\b|LATERAL )/);
+    expect(bare).not.toMatch(/(?:FROM|JOIN) (?!pg_catalog\.|below\b|calls\b|\(SELECT )/);
   });
 
   test("quotes names so that they mean themselves under either setting of strings", () => {
