@@ -355,10 +355,15 @@ const databaseSql =
   `'follows', (${pairSql} ${pairFrom("pg_constraint", "confrelid", "conrelid")} ` +
   `WHERE x.contype ${EQUALS} 'f' AND (${acts("confdeltype")} OR ${acts("confupdtype")})))`;
 
-/** Whether the stored tree of the view `c` calls current_setting(), whose two OIDs are the same in all versions. */
+/**
+ * Whether the view `c` calls current_setting(), whose two OIDs are the same in all versions, or a user's function with that in its
+ * name. pg_get_viewdef() would run the operators of the client's search_path.
+ */
 const readsSetting =
-  "(SELECT pg_catalog.bool_or(r.ev_action::pg_catalog.text OPERATOR(pg_catalog.~) ':funcid (2077|3294) ') " +
-  `FROM pg_catalog.pg_rewrite AS r WHERE r.ev_class ${EQUALS} c.oid)`;
+  "(SELECT pg_catalog.bool_or(r.ev_action::pg_catalog.text OPERATOR(pg_catalog.~) ':funcid (2077|3294) ' OR " +
+  "(SELECT pg_catalog.bool_or(d.refobjid::pg_catalog.regproc::pg_catalog.text OPERATOR(pg_catalog.~) 'current_setting') " +
+  `FROM pg_catalog.pg_depend AS d WHERE d.classid ${EQUALS} ${catalogOid("pg_rewrite")} AND d.objid ${EQUALS} r.oid ` +
+  `AND d.refclassid ${EQUALS} ${catalogOid("pg_proc")})) FROM pg_catalog.pg_rewrite AS r WHERE r.ev_class ${EQUALS} c.oid)`;
 
 function relationSql({ schema, name }: RelationName): string {
   const isSystem =

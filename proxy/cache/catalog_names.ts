@@ -11,7 +11,7 @@ export const catalogOid = (name: string): string =>
   `'pg_catalog.${name}'::pg_catalog.regclass::pg_catalog.oid`;
 
 /**
- * This limits nothing. But the planner expects a tenth of the rows behind a limit that it cannot know, so it joins them by an
+ * This limits nothing. But the planner expects a tenth of the rows behind a limit that it cannot know, so it mostly joins them by an
  * index, and its estimate stays below the cost from which it compiles a query.
  */
 export const FEW_ROWS = "LIMIT (SELECT NULL::pg_catalog.int8)";

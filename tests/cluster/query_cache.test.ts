@@ -41,7 +41,7 @@ beforeAll(async () => {
     config: {
       num_init_children: 20,
       memory_cache_enabled: true,
-      cache_safe_memqcache_table_list: "v_safe,v_safe_tenant",
+      cache_safe_memqcache_table_list: "v_safe,v_safe_tenant,v_safe_wrapped",
       cache_unsafe_memqcache_table_list: "unsafe_.*",
     },
   });
