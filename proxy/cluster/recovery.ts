@@ -26,7 +26,14 @@ import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { frameOf } from "../../core/wire/frame.ts";
 import type { Backend } from "../backend.ts";
 import { queryRows } from "../backend_query.ts";
-import { type Asker, type ProbeWorld, pause, reasonOf, withBackend } from "./connection.ts";
+import {
+  type Asker,
+  isSerializableStandby,
+  type ProbeWorld,
+  pause,
+  reasonOf,
+  withBackend,
+} from "./connection.ts";
 
 export type RecoveryOptions = {
   readonly world: ProbeWorld;
@@ -279,7 +286,7 @@ export class OnlineRecovery {
       const [standby, system = "", timeline, lsn, branches = ""] = row ?? [];
       return { inRecovery: standby === "t", system, timeline, lsn: lsnOf(lsn), branches };
     } catch (error) {
-      if (!(error instanceof BackendRefused)) throw error;
+      if (!(error instanceof BackendRefused) || isSerializableStandby(error)) throw error;
       const message = `could not ask DB node id: ${backend.node} where its WAL ends`;
       this.#options.log.write("WARNING", message, { detail: reasonOf(error) });
       return undefined;
