@@ -20,6 +20,7 @@ import { byNode, ConnectionOpener, type OpeningEngine } from "./connection_opene
 import type { HiddenCode } from "./hidden_code.ts";
 import { isDenied, isFull, roleReplaced } from "./login_refused.ts";
 import { takeTriggersSettings, undoTrigger } from "./login_trigger.ts";
+import { OwnLogins } from "./own_logins.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import { type Lessee, type PoolLimits, ServerPool } from "./server_pool.ts";
 import {
@@ -87,9 +88,10 @@ export class UserPools {
   #checked: ServerConnection | undefined;
   /** The facts about the role on which the greetings are based. */
   #greetedAs: OpenedAs | undefined;
-  /** The number of clients that are logging in to a server themselves, and the clients that wait to do so. */
-  #alone = 0;
-  readonly #turns: (() => void)[] = [];
+  /** The clients that are logging in to a server themselves. They may never give their password. */
+  readonly #alone = new OwnLogins(() => this.#world.limits().size);
+  /** Those that have given it, and for which a login trigger runs. */
+  readonly #triggered = new OwnLogins(() => this.#world.limits().size);
   /** The greetings by the settings that clients give when they connect. */
   readonly #greetings = new Map<
     string,
@@ -276,8 +278,8 @@ export class UserPools {
         continue;
       }
       if (access === undefined || verdict === "busy") {
-        if (this.#alone >= this.#world.limits().size) {
-          await this.#nextTurn(signal);
+        if (this.#alone.areTooMany) {
+          await this.#alone.untilOneEnds(signal);
           continue; // meanwhile there may be a shared connection
         }
         try {
@@ -289,16 +291,14 @@ export class UserPools {
       }
       await logIn.reuse(access);
       signal.throwIfAborted();
-      if (this.#greetedAs?.hasLoginTrigger === true)
+      if (this.#hasLoginTrigger)
         return await this.#runTrigger(logIn, access, settings, node, signal);
       return await this.#greeting(settings, () => this.#greetInTurn(settings, node));
     }
   }
 
-  /** Waits until a log-in has given up its own connection. */
-  async #nextTurn(signal: AbortSignal): Promise<void> {
-    await new Promise<void>((resolve) => this.#turns.push(resolve));
-    signal.throwIfAborted();
+  get #hasLoginTrigger(): boolean {
+    return this.#greetedAs?.hasLoginTrigger === true;
   }
 
   /** Opens a connection for a client that has shown its password, so that the login trigger runs for it. */
@@ -309,9 +309,11 @@ export class UserPools {
     node: NodeId,
     signal: AbortSignal,
   ): Promise<LoginResult> {
-    while (this.#alone >= this.#world.limits().size) await this.#nextTurn(signal);
+    while (this.#triggered.areTooMany) await this.#triggered.untilOneEnds(signal);
     const opening = this.#openOwn(logIn, true, () => this.#opener.withSecret(node, secret));
-    return await this.#withOwn(node, opening, (server) => this.#greetByTrigger(settings, server));
+    return await this.#withOwn(this.#triggered, node, opening, (server) =>
+      this.#greetByTrigger(settings, server),
+    );
   }
 
   /**
@@ -324,6 +326,8 @@ export class UserPools {
     signal: AbortSignal,
   ): Promise<"same" | "changed" | "busy"> {
     if (this.#isKnownToBeCurrent(node)) return "same";
+    // The client needs a connection of its own anyway, and one that is opened here would run the trigger once more.
+    if (this.#hasLoginTrigger && this.pool(node).idleCount === 0) return "busy";
     const patience = AbortSignal.timeout(FREE_WITHIN_MS);
     let server: ServerConnection;
     try {
@@ -371,11 +375,11 @@ export class UserPools {
     signal: AbortSignal,
   ): Promise<LoginResult> {
     const secretFor = logIn.secretFor.bind(logIn);
-    const mayRenew = this.#mustProve || this.#greetedAs?.hasLoginTrigger === true;
+    const mayRenew = this.#mustProve || this.#hasLoginTrigger;
     const opening = this.#openOwn(logIn, mayRenew, () =>
       this.#opener.open(node, secretFor, signal),
     );
-    return await this.#withOwn(node, opening, async (server) => {
+    return await this.#withOwn(this.#alone, node, opening, async (server) => {
       const { demand } = server.backend;
       logIn.conclude([demand]);
       this.#access = { demand, secret: await logIn.secretGiven(demand) };
@@ -405,13 +409,13 @@ export class UserPools {
   }
 
   /** A log-in uses a connection beyond the pool's limits. The pool gets it afterwards if it has room. */
-  async #withOwn(
+  #withOwn(
+    logins: OwnLogins,
     node: NodeId,
     opening: Promise<ServerConnection>,
     use: (server: ServerConnection) => Promise<LoginResult>,
   ): Promise<LoginResult> {
-    this.#alone++;
-    try {
+    return logins.during(async () => {
       const server = await opening;
       try {
         return await use(server);
@@ -424,10 +428,7 @@ export class UserPools {
         if (this.#access !== undefined && pool.hasRoom && !server.isOutdated) pool.add(server);
         else server.backend.close();
       }
-    } finally {
-      this.#alone--;
-      for (const wake of this.#turns.splice(0)) wake();
-    }
+    });
   }
 
   /** The parameters that a server reports for these settings. They are the same for all clients. */
@@ -466,18 +467,20 @@ export class UserPools {
 
   /** No shared connection has become free, so one is opened for the greeting. */
   async #greetAlone(settings: SessionSettings, node: NodeId): Promise<LoginResult> {
-    if (this.#alone >= this.#world.limits().size) return await this.#greetInTurn(settings, node);
+    if (this.#alone.areTooMany) return await this.#greetInTurn(settings, node);
     try {
-      return await this.#withOwn(node, this.#open(node), (server) => this.#greet(settings, server));
+      return await this.#withOwn(this.#alone, node, this.#open(node), (server) =>
+        this.#greet(settings, server),
+      );
     } catch (error) {
       if (!this.#mustAwaitShared(node, error)) throw error;
       return await this.#greetInTurn(settings, node);
     }
   }
 
-  /** Whether the server has room only for the connections that the pool has already. */
+  /** Whether the server has room only for the connections that the pool has already, and one of those can serve a log-in. */
   #mustAwaitShared(node: NodeId, error: unknown): boolean {
-    return isFull(error) && this.pool(node).hasConnections;
+    return isFull(error) && this.pool(node).hasConnections && !this.#hasLoginTrigger;
   }
 
   async #greetByTrigger(settings: SessionSettings, server: ServerConnection): Promise<LoginResult> {

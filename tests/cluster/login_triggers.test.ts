@@ -100,6 +100,21 @@ for (const mode of ["session", "transaction"]) {
   });
 }
 
+triggerTest(
+  "the trigger runs once for a log-in while all shared connections are in use",
+  async () => {
+    await using own = new Scope();
+    const { pgpool, login } = await prepare(own, "transaction", "busy");
+    const count = async () => Number(await primary.value("SELECT last_value FROM logins", "busy"));
+    const holder = await pgpool.loginWhole(login);
+    await holder.rows("BEGIN; LOCK tenant IN ACCESS SHARE MODE");
+    const before = await count();
+    await (await RawClient.login(pgpool.tcp, login)).terminate();
+    expect(await count()).toBe(before + 1);
+    await holder.terminate();
+  },
+);
+
 triggerTest("a superuser who shares connections gets past a broken trigger", async () => {
   await using own = new Scope();
   const { pgpool, login } = await prepare(own, "transaction", "broken");
