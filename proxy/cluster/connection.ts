@@ -188,13 +188,15 @@ export function failingOf(error: unknown): Failing {
 }
 
 /**
- * Whether the error comes from a server that works: a wrong user, password or database, or no free
- * connection (class 53).
+ * Whether the error comes from a server that works: a wrong user, password or database, no free connection, or a login
+ * trigger. An error in a trigger's code has a context, and a serializable standby refuses to run it with 0A000.
  */
 function isWellEnough({ response }: BackendRefused): boolean {
   const message = decodeBackend(frameOf(response));
-  const code = message.kind === "ErrorResponse" ? (errorField(message, "C") ?? "") : "";
-  return code.startsWith("28") || code === "3D000" || code === "42501" || code === "53300";
+  if (message.kind !== "ErrorResponse") return false;
+  const code = errorField(message, "C") ?? "";
+  if (code.startsWith("28") || ["3D000", "42501", "53300", "0A000"].includes(code)) return true;
+  return errorField(message, "W") !== undefined && !/^(?:53|57P|58|XX)/.test(code);
 }
 
 /** The reason in one line. */

@@ -4,8 +4,12 @@ import { AuthenticationFailed, BackendUnavailable } from "../../../core/errors.t
 import { errorResponse } from "../../../core/wire/backend.ts";
 import { failingOf, reasonOf, TooSlow } from "../../../proxy/cluster/connection.ts";
 
-const refusedWith = (code: string) =>
-  new BackendRefused("refused", "why", errorResponse({ severity: "FATAL", code, message: "why" }));
+const refusedWith = (code: string, where?: string) =>
+  new BackendRefused(
+    "refused",
+    "why",
+    errorResponse({ severity: "FATAL", code, message: "why", where }),
+  );
 const unreachable = (code: string) =>
   new BackendUnavailable("failed to create a backend 0 connection", {
     cause: Object.assign(new Error("connect"), { code }),
@@ -23,6 +27,9 @@ describe("what a failed connection says of the server", () => {
     ["no line in pg_hba.conf", refusedWith("28000"), "alive"],
     ["no such database", refusedWith("3D000"), "alive"],
     ["no place left", refusedWith("53300"), "alive"],
+    ["a login trigger", refusedWith("P0001", "PL/pgSQL function f()"), "alive"],
+    ["one on a serializable standby", refusedWith("0A000"), "alive"],
+    ["a shutdown during one", refusedWith("57P01", "PL/pgSQL function f()"), "failing"],
     ["no password of ours", new AuthenticationFailed("none"), "alive"],
     ["starting, stopping or recovering", refusedWith("57P03"), "failing"],
     ["out of memory", refusedWith("53200"), "failing"],
