@@ -66,6 +66,13 @@ const standbySql = `SELECT application_name, state, sync_state,
 const receiverSql = `SELECT status, conninfo, pg_catalog.to_json(receiver)->>'sender_host',
   pg_catalog.to_json(receiver)->>'sender_port' FROM pg_catalog.pg_stat_wal_receiver AS receiver`;
 
+/** The primary has no lag for a standby that has all its WAL, but neither for one that has not begun to stream. */
+export function lagOf(row: StandbyRow | undefined): number | undefined {
+  if (row?.state === undefined) return undefined;
+  const { state, replayLagMicroseconds: lag } = row;
+  return lag === 0 && (state === "startup" || state === "catchup") ? undefined : lag;
+}
+
 export const srChecker = (config: Config): Asker => ({
   user: config.sr_check_user,
   password: config.sr_check_password,
@@ -433,7 +440,7 @@ export class StreamingCheck {
       const serverRole = inRecovery ? "standby" : "primary";
       const row = node === primary || commanded ? undefined : this.#rowOf(primaryAnswer, node);
       const behind = bytesBehind(primaryAnswer?.lsn, lsn);
-      const lag = row?.state === undefined ? undefined : row.replayLagMicroseconds;
+      const lag = lagOf(row);
       const byTime = commanded === undefined ? lag : commanded.get(node);
       const lags = node !== primary && streams(controller.state);
       const isMissing = delayByTime && commanded === undefined && primaryAnswer !== undefined;
@@ -465,6 +472,7 @@ export class StreamingCheck {
   #noteUnknown(node: NodeId, delay: number | undefined, row: StandbyRow | undefined): void {
     if (delay !== undefined && delay !== Number.POSITIVE_INFINITY) this.#unknown.delete(node);
     if (delay !== Number.POSITIVE_INFINITY || this.#unknown.has(node)) return;
+    if (row?.state !== undefined) return; // the standby does not stream yet, which its state shows
     this.#unknown.add(node);
     const { log, config } = this.#ports.world;
     const { backends, sr_check_user: user } = config();
