@@ -112,8 +112,9 @@ const FACTS_QUERY = `
   SELECT current_setting('server_version_num'),
          pg_is_in_recovery(),
          current_setting('max_connections'),
-         current_setting('superuser_reserved_connections'),
-         pg_has_role(current_user, 'pg_monitor', 'MEMBER'),
+         current_setting('superuser_reserved_connections')::int
+           + coalesce(current_setting('reserved_connections', true)::int, 0),
+         pg_has_role(current_user, 'pg_read_all_stats', 'MEMBER'),
          (SELECT system_identifier FROM pg_control_system()),
          extract(epoch FROM clock_timestamp()) * 1000,
          coalesce((SELECT setting FROM pg_settings WHERE name = 'idle_session_timeout'), '0'),

@@ -24,7 +24,7 @@ export type ServerFacts = {
   readonly version: number;
   readonly inRecovery: boolean;
   readonly maxConnections: number;
-  /** The value of superuser_reserved_connections. */
+  /** The sum of superuser_reserved_connections and reserved_connections. */
   readonly reservedConnections: number;
   /** Whether the user can read all columns of pg_stat_replication. */
   readonly readsStatistics: boolean;
@@ -68,7 +68,7 @@ function rolesAdvice(config: Config, servers: readonly ServerFacts[]): readonly 
     advice.push({
       harm: "outage",
       message: "none of the servers that answer is a primary, so nothing can be written",
-      cure: "Promote one, or let pgpool do it: failover_method = promote.",
+      cure: "Make sure that the primary is gone, and not only full or out of reach. Then promote one, or let pgpool do it: failover_method = promote.",
     });
   }
   if (primaries.length > 1) {
