@@ -14,20 +14,21 @@ import {
 } from "../../core/cluster/conninfo.ts";
 import type { LostPrimary } from "../../core/cluster/failover.ts";
 import { lsnOf } from "../../core/cluster/lsn.ts";
-import {
-  decidePromotion,
-  type Fence,
-  type OldPrimary,
-  type PrimaryMemory,
-  type StandbyReport,
-} from "../../core/cluster/promotion.ts";
+import { decidePromotion } from "../../core/cluster/promotion.ts";
+import type {
+  Fence,
+  OldPrimary,
+  PrimaryMemory,
+  StandbyReport,
+} from "../../core/cluster/promotion_facts.ts";
 import {
   type BackendNode,
   type ClusterState,
   isLive,
   type NodeId,
 } from "../../core/cluster/state.ts";
-import type { Config } from "../../core/config/schema.ts";
+import { withFormerStandbys } from "../../core/cluster/synchronous.ts";
+import { type Config, isUsed } from "../../core/config/schema.ts";
 import type { Log } from "../../core/ports.ts";
 import type { Backend } from "../backend.ts";
 import { queryRows } from "../backend_query.ts";
@@ -186,10 +187,14 @@ export class Promotion {
   }
 
   /** Logs the facts for a promotion when they change. */
-  #remember(learnt: PrimaryMemory): void {
+  #remember({ lsn, ...learnt }: PrimaryAnswer): void {
     const { node, timeline, syncNames } = learnt;
     const before = this.#memory;
-    this.#memory = learnt;
+    const standbys = this.#ports.world
+      .config()
+      .backends.filter((each) => isUsed(each) && each.id !== node);
+    const names = standbys.map(({ application_name }) => application_name);
+    this.#memory = withFormerStandbys(learnt, lsn, before, names);
     this.#complaint = "";
     const same =
       before?.node === node && before.timeline === timeline && before.syncNames === syncNames;
@@ -228,7 +233,10 @@ export class Promotion {
 
   /** Undefined when the node does not answer, or is not a standby. */
   async #reportOf(id: NodeId, live: readonly BackendNode[]): Promise<StandbyReport | undefined> {
-    const said = await this.#ask(id, reportOf).catch(() => undefined);
+    const said = await this.#ask(id, reportOf).catch((error: unknown) => {
+      if (error instanceof BackendRefused) this.#complain(id, reasonOf(error));
+      return undefined;
+    });
     if (said === undefined) return undefined;
     const { source, ...report } = said;
     if (source === undefined) return { ...report, streaming: false };
@@ -419,7 +427,9 @@ function promoter(config: Config): Asker {
   };
 }
 
-async function memoryOf(backend: Backend): Promise<PrimaryMemory | undefined> {
+type PrimaryAnswer = PrimaryMemory & { readonly lsn: bigint };
+
+async function memoryOf(backend: Backend): Promise<PrimaryAnswer | undefined> {
   const [row] = await queryRows(
     backend,
     `SELECT NOT pg_catalog.pg_is_in_recovery(),
@@ -433,7 +443,10 @@ async function memoryOf(backend: Backend): Promise<PrimaryMemory | undefined> {
     backend,
     "SELECT application_name, sync_state FROM pg_catalog.pg_stat_replication",
   );
+  // This comes last, so that it is behind all commits of a standby that has left.
+  const [flushed] = await queryRows(backend, "SELECT pg_catalog.pg_current_wal_flush_lsn()");
   return {
+    lsn: lsnOf(flushed?.[0]) ?? 0n,
     node: backend.node,
     systemIdentifier: row[1] ?? "",
     timeline: Number.parseInt(row[2] ?? "0", 16),
@@ -446,7 +459,7 @@ async function memoryOf(backend: Backend): Promise<PrimaryMemory | undefined> {
  * The timeline is the newest one that the standby has reached. The control file is updated only by the next
  * restartpoint, minutes later, and a walreceiver that has ended shows nothing. But the names of received
  * WAL files begin with the timeline. (A history file proves nothing, since a standby reads it even if it
- * cannot follow.)
+ * cannot follow.) A standby asks for WAL only when it has replayed all that it had at its start.
  */
 const reportSql = `SELECT pg_catalog.pg_is_in_recovery(),
   (SELECT system_identifier FROM pg_catalog.pg_control_system()),
@@ -458,7 +471,11 @@ const reportSql = `SELECT pg_catalog.pg_is_in_recovery(),
   GREATEST(pg_catalog.pg_last_wal_receive_lsn(), pg_catalog.pg_last_wal_replay_lsn()),
   pg_catalog.has_function_privilege('pg_catalog.pg_promote(boolean, integer)', 'execute'),
   receiver.pid IS NOT NULL AND COALESCE(receiver.status, 'streaming') = 'streaming',
-  receiver.sender_host, receiver.sender_port
+  receiver.sender_host, receiver.sender_port,
+  EXISTS (SELECT FROM pg_catalog.pg_settings WHERE setting <> ''
+    AND name IN ('recovery_target', 'recovery_target_lsn', 'recovery_target_name', 'recovery_target_time', 'recovery_target_xid')),
+  pg_catalog.pg_last_wal_receive_lsn() IS NULL
+    AND NOT EXISTS (SELECT FROM pg_catalog.pg_settings WHERE name = 'primary_conninfo' AND setting = '')
   FROM (SELECT) AS this LEFT JOIN pg_catalog.pg_stat_wal_receiver AS receiver ON true`;
 
 type Said = Omit<StandbyReport, "streaming"> & {
@@ -479,8 +496,13 @@ async function reportOf(backend: Backend): Promise<Said | undefined> {
     lsn,
     source: row[5] === "t" ? source : undefined,
     mayPromote: row[4] === "t",
+    hasTarget: row[8] === "t",
+    isEndUnknown: row[9] === "t",
   };
 }
+
+const resumeSql =
+  "SELECT pg_catalog.pg_wal_replay_resume() WHERE pg_catalog.pg_is_wal_replay_paused()";
 
 /**
  * Waits for the end of the promotion. pg_promote() itself would check only ten times a second. False after
@@ -488,6 +510,8 @@ async function reportOf(backend: Backend): Promise<Said | undefined> {
  */
 async function promoted(backend: Backend): Promise<boolean> {
   const end = performance.now() + PROMOTE_SECONDS * 1000;
+  // From PostgreSQL 13 on a promotion ends a pause of the replay by itself.
+  if (backend.major === 12) await queryRows(backend, resumeSql);
   await queryRows(backend, "SELECT pg_catalog.pg_promote(false)");
   for (;;) {
     if (await takesWrites(backend)) return true;

@@ -192,6 +192,35 @@ rewindTest(
   90_000,
 );
 
+rewindTest(
+  "a standby that has stopped at a recovery target is not promoted",
+  () =>
+    withTeam(
+      2,
+      { failover_method: "promote" },
+      async ({ nodes: [primary, limited, other], pgpool }) => {
+        if (!primary || !limited || !other) throw new Error("a server is missing");
+        limited.configure({ recovery_target_name: "here", recovery_target_action: "pause" });
+        await limited.stop();
+        await limited.start();
+        await pcp(pgpool, "attach_node", "1");
+        await pgpool.logged(/if node 0 is lost a standby will be promoted/);
+        await primary.sql("SELECT pg_create_restore_point('here')");
+        await primary.sql("CREATE TABLE later ()");
+        await other.catchUpWith(primary);
+        const end = await primary.value("SELECT pg_current_wal_flush_lsn()");
+        const received = `SELECT pg_last_wal_receive_lsn() >= '${end}'`;
+        await eventually(
+          () => limited.value(received),
+          (done) => done === "t",
+        );
+        await primary.kill();
+        expect(await untilReplaced(pgpool, 0)).toBe(2);
+      },
+    ),
+  90_000,
+);
+
 describe("a standby of a standby", () => {
   rewindTest(
     "keeps nobody from being promoted, whatever it calls its source",

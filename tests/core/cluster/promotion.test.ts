@@ -1,14 +1,14 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import { lsnText } from "../../../core/cluster/lsn.ts";
-import {
-  decidePromotion,
-  type OldPrimary,
-  type PromotionFacts,
-  parseSyncNames,
-  type StandbyReport,
-} from "../../../core/cluster/promotion.ts";
+import { decidePromotion } from "../../../core/cluster/promotion.ts";
+import type {
+  OldPrimary,
+  PromotionFacts,
+  StandbyReport,
+} from "../../../core/cluster/promotion_facts.ts";
 import { nodeId } from "../../../core/cluster/state.ts";
+import { parseSyncNames, withFormerStandbys } from "../../../core/cluster/synchronous.ts";
 
 const standby = (node: number, changes: Partial<StandbyReport> = {}): StandbyReport => ({
   node: nodeId(node),
@@ -286,6 +286,85 @@ describe("what was acknowledged", () => {
       }),
       { numRuns: 1000 },
     );
+  });
+});
+
+describe("a standby that has left before the primary", () => {
+  type States = [string, string][];
+  /** The primary has answered with these states, at the positions 1000, 2000 and so on. */
+  const after = (rule: string, ...answers: States[]) =>
+    answers.reduce<PromotionFacts["memory"]>(
+      (before, states, at) =>
+        withFormerStandbys(memoryWith(rule, states), 1000n * BigInt(at + 1), before, ["s1", "S2"]),
+      undefined,
+    );
+  const both: States = [
+    ["s1", "quorum"],
+    ["s2", "quorum"],
+  ];
+  const first: States = [["s1", "quorum"]];
+
+  test.each<[string, string, States[]]>([
+    ["a quorum", "ANY 1 (*)", [both, first, first]],
+    ["a quorum, before the first answer", "ANY 1 (*)", [first]],
+    [
+      "the sync one",
+      "s2, s1",
+      [
+        [
+          ["s1", "potential"],
+          ["s2", "sync"],
+        ],
+        [["s1", "sync"]],
+      ],
+    ],
+    [
+      "a potential one",
+      "*",
+      [
+        [
+          ["s1", "sync"],
+          ["s2", "potential"],
+        ],
+        [],
+      ],
+    ],
+  ])("as %s may hold commits until another one has come as far", (_, rule, answers) => {
+    const memory = after(rule, ...answers);
+    const left = answers.length === 1 ? 1000n : 2000n;
+    const at = (lsn: bigint) => decided({ memory, standbys: [standby(1, { lsn })] });
+    expect(at(left - 1n)).toMatch(/"s2" does not answer/);
+    expect(at(left)).toBe("promote 1");
+  });
+
+  test("is no obstacle when it answers", () => {
+    expect(decided({ memory: after("ANY 1 (*)", both, []) })).toBe("promote 1");
+  });
+
+  test("pg_basebackup acknowledges nothing", () => {
+    const copying: States = [...both, ["pg_basebackup", "async"]];
+    expect(decided({ memory: after("ANY 1 (*)", copying, copying) })).toBe("promote 1");
+    expect(decided({ memory: after("ANY 1 (*)", copying, both) })).toBe("promote 1");
+  });
+});
+
+describe("a standby whose WAL does not count", () => {
+  const memory = memoryWith("ANY 1 (s1, s2)");
+  const limited = (lsn: bigint) => standby(1, { hasTarget: true, lsn });
+  const restarted = standby(2, { isEndUnknown: true, lsn: 10n });
+
+  test("one with a recovery target is not promoted", () => {
+    expect(decided({ memory, standbys: [limited(1000n), standby(2)] })).toBe("promote 2");
+    expect(decided({ standbys: [limited(1000n)] })).toBe("node 1 has a recovery target");
+    expect(decided({ memory, standbys: [limited(1001n), standby(2)] })).toMatch(
+      /"s1" has a recovery target/,
+    );
+  });
+
+  test("one that replays after its start may have more than the others", () => {
+    expect(decided({ memory, standbys: [standby(1), restarted] })).toMatch(/"s2" has not replayed/);
+    expect(decided({ memory: memoryWith("s2"), standbys: [restarted] })).toBe("promote 2");
+    expect(decided({ standbys: [standby(1), restarted] })).toBe("promote 1");
   });
 });
 

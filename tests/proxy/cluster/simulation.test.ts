@@ -11,7 +11,8 @@ import {
   type RoleAnswer,
   succeeds,
 } from "../../../core/cluster/primary.ts";
-import { decidePromotion, type Fence } from "../../../core/cluster/promotion.ts";
+import { decidePromotion } from "../../../core/cluster/promotion.ts";
+import type { Fence } from "../../../core/cluster/promotion_facts.ts";
 import {
   type ClusterState,
   changeOf,

@@ -1,0 +1,116 @@
+/** Decides whether a standby has all commits that a lost primary has acknowledged under `synchronous_standby_names`. */
+import type { PrimaryMemory, PromotionFacts, StandbyReport } from "./promotion_facts.ts";
+import type { NodeId } from "./state.ts";
+
+const FORMER_MAX = 100;
+
+/** The names of the standbys whose `sync_state` meets the condition, in lower case. */
+const namesIn = ({ syncStates }: PrimaryMemory, meets: (state: string) => boolean): string[] =>
+  [...syncStates].flatMap(([name, state]) => (meets(state) ? [name.toLowerCase()] : []));
+
+const acknowledges = (state: string): boolean => state === "sync" || state === "quorum";
+/** pg_basebackup is `async` under any rule. */
+const mayAcknowledge = (state: string): boolean => state !== "async";
+
+/**
+ * Adds the former standbys to the facts that the primary has given at the position `lsn`. Before its first answer any of
+ * the `configured` ones may have acknowledged commits.
+ */
+export function withFormerStandbys(
+  now: PrimaryMemory,
+  lsn: bigint,
+  before: PrimaryMemory | undefined,
+  configured: readonly string[],
+): PrimaryMemory {
+  const isSame = before?.node === now.node && before.timeline === now.timeline;
+  const former = new Map(isSame ? before.former : []);
+  const left = (earlier: readonly string[], meets: typeof acknowledges) => {
+    const present = namesIn(now, meets);
+    return earlier.filter((name) => !present.includes(name));
+  };
+  // A `potential` standby may have been the `sync` one between two answers.
+  const names = isSame
+    ? [acknowledges, mayAcknowledge].flatMap((meets) => left(namesIn(before, meets), meets))
+    : left(
+        configured.map((each) => each.toLowerCase()),
+        acknowledges,
+      );
+  for (const name of names) {
+    former.delete(name); // the newest ones are kept
+    former.set(name, lsn);
+  }
+  return { ...now, former: new Map([...former].slice(-FORMER_MAX)) };
+}
+
+/**
+ * Why an acknowledged commit may be missing on `best`; undefined when that is impossible. synchronous_standby_names says
+ * how many of its standbys have each commit. One that answers has it if fewer than that number are missing, or if one that
+ * answers had the state `sync` and has caught up with those before it.
+ */
+export function uncovered(
+  facts: PromotionFacts,
+  best: StandbyReport | undefined,
+): string | undefined {
+  const { memory, standbys, others, lostName } = facts;
+  const answering = new Set(standbys.map(({ node }) => node));
+  const silent = others.filter(({ node }) => !answering.has(node));
+  if (memory === undefined) {
+    if (silent.length === 0) return undefined;
+    return `node ${silent[0]?.node} does not answer, and the primary was never asked whether it was synchronous`;
+  }
+  const rule = parseSyncNames(memory.syncNames);
+  if (rule === undefined) return undefined; // asynchronous: nothing was promised
+  if (rule === "unreadable") {
+    return `synchronous_standby_names is not understood: ${memory.syncNames}`;
+  }
+  const nameOf = (node: NodeId) => others.find((each) => each.node === node)?.applicationName ?? "";
+  const nameless = [...answering].find((node) => nameOf(node) === "");
+  if (nameless !== undefined) {
+    return `the primary was synchronous, and backend_application_name${nameless} is not set`;
+  }
+  const keyOf = ({ node }: StandbyReport) => nameOf(node).toLowerCase();
+  // A standby counts as answering only if `best` is known to have all its WAL.
+  const isComparable = (each: StandbyReport) =>
+    each === best ||
+    (!each.isEndUnknown && (!each.hasTarget || each.lsn <= (best?.lsn ?? each.lsn)));
+  const names = standbys.filter(isComparable).map(keyOf);
+  const states = new Map(
+    [...memory.syncStates].map(([name, state]) => [name.toLowerCase(), state]),
+  );
+  const isAny = rule.names.includes("*");
+  const ahead = [...(memory.former ?? [])].flatMap(([name, lsn]) =>
+    best !== undefined && lsn > best.lsn && (isAny || rule.names.includes(name)) ? [name] : [],
+  );
+  const listed = isAny ? namesIn(memory, mayAcknowledge) : rule.names;
+  // All servers have the same synchronous_standby_names, so the lost primary may be in the list too.
+  const itself = states.has(lostName.toLowerCase()) ? undefined : lostName.toLowerCase();
+  const isMissing = (name: string) => name !== itself && !names.includes(name);
+  if (names.some((name) => states.get(name) === "sync") && !ahead.some(isMissing)) return undefined;
+  const missing = [...new Set([...listed, ...ahead])].filter(isMissing);
+  if (missing.length < rule.count) return undefined;
+  const fault = faultOf(standbys.find((each) => keyOf(each) === missing[0]));
+  return `standby "${missing[0]}" ${fault}, and may hold acknowledged commits that the others lack`;
+}
+
+function faultOf(standby: StandbyReport | undefined): string {
+  if (standby === undefined) return "does not answer";
+  return standby.hasTarget ? "has a recovery target" : "has not replayed its WAL since its start";
+}
+
+type SyncRule = { readonly count: number; readonly names: readonly string[] };
+
+/** `synchronous_standby_names`; undefined when nothing is synchronous. Names in lower case. */
+export function parseSyncNames(text: string): SyncRule | "unreadable" | undefined {
+  if (text.trim() === "") return undefined;
+  const counted = /^\s*(?:(?:FIRST|ANY)\s+(\d+)|(\d+))\s*\(([\s\S]*)\)\s*$/i.exec(text);
+  const count = counted === null ? 1 : Number(counted[1] ?? counted[2]);
+  const list = counted === null ? text : (counted[3] ?? "");
+  const name = /\s*(?:"((?:[^"]|"")*)"|([^\s",()]+))\s*(?:,|$)/y;
+  const names: string[] = [];
+  while (name.lastIndex < list.length) {
+    const match = name.exec(list);
+    if (match === null) return "unreadable";
+    names.push((match[1]?.replaceAll('""', '"') ?? match[2] ?? "").toLowerCase());
+  }
+  return names.length === 0 || count === 0 ? "unreadable" : { count, names };
+}
