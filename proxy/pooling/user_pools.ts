@@ -327,7 +327,8 @@ export class UserPools {
   ): Promise<"same" | "changed" | "busy"> {
     if (this.#isKnownToBeCurrent(node)) return "same";
     // The client needs a connection of its own anyway, and one that is opened here would run the trigger once more.
-    if (this.#hasLoginTrigger && this.pool(node).idleCount === 0) return "busy";
+    const mayGoAlone = this.#hasLoginTrigger && !this.#alone.areTooMany;
+    if (mayGoAlone && this.pool(node).idleCount === 0) return "busy";
     const patience = AbortSignal.timeout(FREE_WITHIN_MS);
     let server: ServerConnection;
     try {
