@@ -188,16 +188,14 @@ export function failingOf(error: unknown): Failing {
 }
 
 /**
- * Whether the error comes from a server that works: a wrong user, password or database, no free connection, or a login
- * trigger. An error in a trigger's code has a context, and a serializable standby refuses to run it with 0A000.
+ * The codes of a server that does not work: a broken connection, a lack of resources other than a configured limit, a
+ * shutdown or start, and errors of the system, of the configuration file and of PostgreSQL itself.
  */
-function isWellEnough({ response }: BackendRefused): boolean {
-  const message = decodeBackend(frameOf(response));
-  if (message.kind !== "ErrorResponse") return false;
-  const code = errorField(message, "C") ?? "";
-  if (code.startsWith("28") || ["3D000", "42501", "53300", "0A000"].includes(code)) return true;
-  return errorField(message, "W") !== undefined && !/^(?:53|57P|58|XX)/.test(code);
-}
+const failingCodes = /^(?:08|53[0-2]|57P|58|F0|XX)/;
+
+/** Whether the error comes from a server that works, such as a wrong password or any error of a login trigger's code. */
+const isWellEnough = ({ code }: BackendRefused): boolean =>
+  code !== undefined && !failingCodes.test(code);
 
 /** The reason in one line. */
 export function reasonOf(error: unknown): string {

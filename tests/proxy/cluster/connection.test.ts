@@ -4,12 +4,8 @@ import { AuthenticationFailed, BackendUnavailable } from "../../../core/errors.t
 import { errorResponse } from "../../../core/wire/backend.ts";
 import { failingOf, reasonOf, TooSlow } from "../../../proxy/cluster/connection.ts";
 
-const refusedWith = (code: string, where?: string) =>
-  new BackendRefused(
-    "refused",
-    "why",
-    errorResponse({ severity: "FATAL", code, message: "why", where }),
-  );
+const refusedWith = (code: string) =>
+  new BackendRefused("refused", "why", errorResponse({ severity: "FATAL", code, message: "why" }));
 const unreachable = (code: string) =>
   new BackendUnavailable("failed to create a backend 0 connection", {
     cause: Object.assign(new Error("connect"), { code }),
@@ -27,9 +23,11 @@ describe("what a failed connection says of the server", () => {
     ["no line in pg_hba.conf", refusedWith("28000"), "alive"],
     ["no such database", refusedWith("3D000"), "alive"],
     ["no place left", refusedWith("53300"), "alive"],
-    ["a login trigger", refusedWith("P0001", "PL/pgSQL function f()"), "alive"],
+    ["a login trigger", refusedWith("P0001"), "alive"],
+    ["its commit", refusedWith("23503"), "alive"],
+    ["its temp_file_limit", refusedWith("53400"), "alive"],
     ["one on a serializable standby", refusedWith("0A000"), "alive"],
-    ["a shutdown during one", refusedWith("57P01", "PL/pgSQL function f()"), "failing"],
+    ["a shutdown during one", refusedWith("57P01"), "failing"],
     ["no password of ours", new AuthenticationFailed("none"), "alive"],
     ["starting, stopping or recovering", refusedWith("57P03"), "failing"],
     ["out of memory", refusedWith("53200"), "failing"],
