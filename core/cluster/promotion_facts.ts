@@ -36,7 +36,7 @@ export type StandbyReport = {
   readonly mayPromote: boolean;
   /** It has a recovery target, at which it would drop the rest of its WAL. */
   readonly hasTarget?: boolean;
-  /** It still replays what it had received before its start, so its WAL may end behind `lsn`. */
+  /** It still replays what it had received before its start, so its WAL may go beyond `lsn`. */
   readonly isEndUnknown?: boolean;
 };
 

@@ -8,14 +8,32 @@ const FORMER_MAX = 100;
 const namesIn = ({ syncStates }: PrimaryMemory, meets: (state: string) => boolean): string[] =>
   [...syncStates].flatMap(([name, state]) => (meets(state) ? [name.toLowerCase()] : []));
 
-const acknowledges = (state: string): boolean => state === "sync" || state === "quorum";
-/** pg_basebackup is `async` under any rule. */
+const isSync = (state: string): boolean => state === "sync";
+const acknowledges = (state: string): boolean => isSync(state) || state === "quorum";
+/** A connection that only copies files is `async` under any rule. */
 const mayAcknowledge = (state: string): boolean => state !== "async";
 
-/**
- * Adds the former standbys to the facts that the primary has given at the position `lsn`. Before its first answer any of
- * the `configured` ones may have acknowledged commits.
- */
+/** The standbys that may have acknowledged commits since the answer `before`, and do not now. */
+function leftSince(before: PrimaryMemory, now: PrimaryMemory): readonly string[] {
+  const left = (meets: (state: string) => boolean) =>
+    namesIn(before, meets).filter((name) => !namesIn(now, meets).includes(name));
+  const hasSameSync = namesIn(before, isSync).length > 0 && left(isSync).length === 0;
+  // Otherwise a `potential` standby may have been the `sync` one for a while.
+  return hasSameSync ? [] : [...left(acknowledges), ...left(mayAcknowledge)];
+}
+
+/** The same before the primary's first answer. `configured` are the names of all standbys. */
+function leftEarlier(now: PrimaryMemory, configured: readonly string[]): readonly string[] {
+  const rule = parseSyncNames(now.syncNames);
+  if (typeof rule !== "object" || !rule.names.includes("*") || namesIn(now, isSync).length > 0)
+    return [];
+  const present = namesIn(now, acknowledges);
+  return configured
+    .map((name) => name.toLowerCase())
+    .filter((name) => name !== "" && !present.includes(name));
+}
+
+/** Adds the former standbys to the facts that the primary has given at the position `lsn`. */
 export function withFormerStandbys(
   now: PrimaryMemory,
   lsn: bigint,
@@ -24,18 +42,7 @@ export function withFormerStandbys(
 ): PrimaryMemory {
   const isSame = before?.node === now.node && before.timeline === now.timeline;
   const former = new Map(isSame ? before.former : []);
-  const left = (earlier: readonly string[], meets: typeof acknowledges) => {
-    const present = namesIn(now, meets);
-    return earlier.filter((name) => !present.includes(name));
-  };
-  // A `potential` standby may have been the `sync` one between two answers.
-  const names = isSame
-    ? [acknowledges, mayAcknowledge].flatMap((meets) => left(namesIn(before, meets), meets))
-    : left(
-        configured.map((each) => each.toLowerCase()),
-        acknowledges,
-      );
-  for (const name of names) {
+  for (const name of isSame ? leftSince(before, now) : leftEarlier(now, configured)) {
     former.delete(name); // the newest ones are kept
     former.set(name, lsn);
   }
@@ -69,19 +76,20 @@ export function uncovered(
     return `the primary was synchronous, and backend_application_name${nameless} is not set`;
   }
   const keyOf = ({ node }: StandbyReport) => nameOf(node).toLowerCase();
-  // A standby counts as answering only if `best` is known to have all its WAL.
-  const isComparable = (each: StandbyReport) =>
-    each === best ||
-    (!each.isEndUnknown && (!each.hasTarget || each.lsn <= (best?.lsn ?? each.lsn)));
-  const names = standbys.filter(isComparable).map(keyOf);
   const states = new Map(
     [...memory.syncStates].map(([name, state]) => [name.toLowerCase(), state]),
   );
-  const isAny = rule.names.includes("*");
-  const ahead = [...(memory.former ?? [])].flatMap(([name, lsn]) =>
-    best !== undefined && lsn > best.lsn && (isAny || rule.names.includes(name)) ? [name] : [],
-  );
-  const listed = isAny ? namesIn(memory, mayAcknowledge) : rule.names;
+  const former = [...(memory.former ?? [])];
+  const ahead = former.flatMap(([name, lsn]) => (lsn > (best?.lsn ?? lsn) ? [name] : []));
+  /** Whether `best` is known to have all commits that this standby has acknowledged. */
+  const isCovered = (each: StandbyReport): boolean => {
+    const name = keyOf(each);
+    const hasLeft = memory.former?.has(name) === true && !states.has(name);
+    if (each === best || (hasLeft && !ahead.includes(name))) return true;
+    return !each.isEndUnknown && (!each.hasTarget || each.lsn <= (best?.lsn ?? each.lsn));
+  };
+  const names = standbys.filter(isCovered).map(keyOf);
+  const listed = rule.names.includes("*") ? namesIn(memory, mayAcknowledge) : rule.names;
   // All servers have the same synchronous_standby_names, so the lost primary may be in the list too.
   const itself = states.has(lostName.toLowerCase()) ? undefined : lostName.toLowerCase();
   const isMissing = (name: string) => name !== itself && !names.includes(name);
@@ -94,7 +102,9 @@ export function uncovered(
 
 function faultOf(standby: StandbyReport | undefined): string {
   if (standby === undefined) return "does not answer";
-  return standby.hasTarget ? "has a recovery target" : "has not replayed its WAL since its start";
+  return standby.hasTarget
+    ? "has a recovery target"
+    : "still replays the WAL from before its restart";
 }
 
 type SyncRule = { readonly count: number; readonly names: readonly string[] };

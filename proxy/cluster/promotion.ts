@@ -443,7 +443,7 @@ async function memoryOf(backend: Backend): Promise<PrimaryAnswer | undefined> {
     backend,
     "SELECT application_name, sync_state FROM pg_catalog.pg_stat_replication",
   );
-  // This comes last, so that it is behind all commits of a standby that has left.
+  // This comes last, so that the position includes all commits of a standby that has left.
   const [flushed] = await queryRows(backend, "SELECT pg_catalog.pg_current_wal_flush_lsn()");
   return {
     lsn: lsnOf(flushed?.[0]) ?? 0n,
@@ -454,6 +454,8 @@ async function memoryOf(backend: Backend): Promise<PrimaryAnswer | undefined> {
     syncStates: new Map(rows.map(([name, state]) => [name ?? "", state ?? ""])),
   };
 }
+
+const targetSettings = ["", "_lsn", "_name", "_time", "_xid"].map((end) => `recovery_target${end}`);
 
 /**
  * The timeline is the newest one that the standby has reached. The control file is updated only by the next
@@ -472,10 +474,9 @@ const reportSql = `SELECT pg_catalog.pg_is_in_recovery(),
   pg_catalog.has_function_privilege('pg_catalog.pg_promote(boolean, integer)', 'execute'),
   receiver.pid IS NOT NULL AND COALESCE(receiver.status, 'streaming') = 'streaming',
   receiver.sender_host, receiver.sender_port,
-  EXISTS (SELECT FROM pg_catalog.pg_settings WHERE setting <> ''
-    AND name IN ('recovery_target', 'recovery_target_lsn', 'recovery_target_name', 'recovery_target_time', 'recovery_target_xid')),
-  pg_catalog.pg_last_wal_receive_lsn() IS NULL
-    AND NOT EXISTS (SELECT FROM pg_catalog.pg_settings WHERE name = 'primary_conninfo' AND setting = '')
+  pg_catalog.concat(${targetSettings.map((name) => `pg_catalog.current_setting('${name}')`)}) <> '',
+  pg_catalog.pg_last_wal_receive_lsn() IS NULL AND CASE WHEN pg_catalog.pg_has_role('pg_read_all_settings', 'USAGE')
+    THEN pg_catalog.current_setting('primary_conninfo') <> '' ELSE true END
   FROM (SELECT) AS this LEFT JOIN pg_catalog.pg_stat_wal_receiver AS receiver ON true`;
 
 type Said = Omit<StandbyReport, "streaming"> & {

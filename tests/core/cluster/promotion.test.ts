@@ -337,11 +337,29 @@ describe("a standby that has left before the primary", () => {
     expect(at(left)).toBe("promote 1");
   });
 
+  test("counts also when the rule no longer names it", () => {
+    const before = after("s2", [["s2", "sync"]]);
+    const memory = withFormerStandbys(memoryWith("s1", [["s1", "sync"]]), 2000n, before, []);
+    expect(decided({ memory, standbys: one })).toMatch(/"s2" does not answer/);
+  });
+
+  test("is no obstacle while the sync one has stayed", () => {
+    const sync: States = [["s1", "sync"]];
+    const standbys = [standby(1, { lsn: 10n })];
+    for (const answers of [[sync], [[...sync, ["s2", "potential"]], sync]] as States[][])
+      expect(decided({ memory: after("s1, s2", ...answers), standbys })).toBe("promote 1");
+  });
+
+  test("is no obstacle while it replays after a restart, when another one has come as far", () => {
+    const standbys = [standby(1, { lsn: 2000n }), standby(2, { isEndUnknown: true })];
+    expect(decided({ memory: after("ANY 1 (s1, s2)", both, first), standbys })).toBe("promote 1");
+  });
+
   test("is no obstacle when it answers", () => {
     expect(decided({ memory: after("ANY 1 (*)", both, []) })).toBe("promote 1");
   });
 
-  test("pg_basebackup acknowledges nothing", () => {
+  test("a connection that copies files acknowledges nothing", () => {
     const copying: States = [...both, ["pg_basebackup", "async"]];
     expect(decided({ memory: after("ANY 1 (*)", copying, copying) })).toBe("promote 1");
     expect(decided({ memory: after("ANY 1 (*)", copying, both) })).toBe("promote 1");
@@ -362,7 +380,7 @@ describe("a standby whose WAL does not count", () => {
   });
 
   test("one that replays after its start may have more than the others", () => {
-    expect(decided({ memory, standbys: [standby(1), restarted] })).toMatch(/"s2" has not replayed/);
+    expect(decided({ memory, standbys: [standby(1), restarted] })).toMatch(/"s2" still replays/);
     expect(decided({ memory: memoryWith("s2"), standbys: [restarted] })).toBe("promote 2");
     expect(decided({ standbys: [standby(1), restarted] })).toBe("promote 1");
   });
