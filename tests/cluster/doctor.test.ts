@@ -4,6 +4,7 @@ import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import {
   eventually,
+  findPostgres,
   freePort,
   ourBinary,
   Postgres,
@@ -11,6 +12,7 @@ import {
   runCommand,
   Scope,
   startCluster,
+  testNeeding,
 } from "./harness.ts";
 
 const path = ourBinary()?.path ?? "dist/pgpool";
@@ -36,6 +38,26 @@ test("doctor says what to change, the worst first", async () => {
   await standbys[0]?.stop("immediate");
   expect((await doctor()).advice[0]).toMatchObject({ harm: "outage" });
 });
+
+const newestTest = await testNeeding("postgres (conda-forge)");
+
+newestTest(
+  "doctor counts reserved_connections, and knows what pg_read_all_stats may read",
+  async () => {
+    await using scope = new Scope();
+    const install = await findPostgres("conda-forge");
+    const settings = { max_connections: 20, reserved_connections: 10 };
+    const config = { num_init_children: 8, sr_check_user: "watcher" };
+    const { pgpool, primary } = await startCluster(scope, {
+      postgres: { install, settings },
+      pgpool: { config, startLater: true },
+    });
+    await primary.sql("CREATE ROLE watcher LOGIN IN ROLE pg_read_all_stats");
+    const { stdout } = await runCommand([path, "doctor", "-f", pgpool.configPath]);
+    expect(stdout).toContain("has room for 7 connections");
+    expect(stdout).not.toContain("how far standbys are behind");
+  },
+);
 
 test("import makes files of PgBouncer's that serve its clients", async () => {
   await using scope = new Scope();

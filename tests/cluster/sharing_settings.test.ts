@@ -399,7 +399,7 @@ test("a question about the catalogs that has failed leaves nothing for the next 
   await primary.sql("CREATE ROLE refused LOGIN");
   await primary.sql("CREATE DATABASE refusing");
   await primary.sql(
-    "REVOKE ALL ON FUNCTION pg_get_functiondef FROM public; CREATE TABLE t (); GRANT ALL ON t TO public",
+    "REVOKE ALL ON FUNCTION ltrim(text, text) FROM public; CREATE TABLE t (); GRANT ALL ON t TO public",
     "refusing",
   );
   const connect = () => RawClient.login(pgpool.tcp, { user: "refused", database: "refusing" });

@@ -5,7 +5,7 @@ import { letIn, open, ServerConn, says } from "./server_conn.ts";
 
 test("a server was started as long ago as it says when it is asked", async () => {
   const ranForMs = 60_000;
-  const row = encodeBackend({ kind: "DataRow", values: [Buffer.from(`${ranForMs}.5`)] });
+  const row = encodeBackend({ kind: "DataRow", values: [Buffer.from(`${ranForMs / 1000}.0005`)] });
   const answer = Buffer.concat([row, readyForQuery("I")]);
   const backend = await open(new ServerConn([says(letIn), says(answer)]));
   const before = performance.now();
