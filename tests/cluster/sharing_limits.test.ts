@@ -64,6 +64,40 @@ test("fifty thousand statements before one Sync are answered, and others are ser
   await allGivenBack();
 }, 180_000);
 
+test.each([
+  ["a transaction", "BEGIN", "INSERT INTO many VALUES ($1)", "COMMIT", "T"],
+  ["reads", "SELECT 1", "SELECT $1::int", "SELECT 1", "I"],
+  ["reads behind an error", "SELECT 1", "SELECT 1 / ($1::int - 30000)", "SELECT 1", "I"],
+])(
+  "%s with a standby may have a pipeline of any length",
+  async (_, first, each, last, status) => {
+    await primary.sql("CREATE TABLE IF NOT EXISTS many (n int)");
+    const standby = await primary.createStandby();
+    own.defer(() => standby.stop());
+    const config = { pool_mode: "transaction", backend_weight0: 0 };
+    pgpool = await Pgpool.create(own, { backends: [primary, standby], config });
+    await pgpool.untilServing();
+    const client = await RawClient.login(pgpool.tcp, login, 120_000);
+    const count = 100_000;
+    const runs = Array.from({ length: count }, (_, i) => [bind("", [i]), execute()]);
+    client.send(
+      parse("", first),
+      bind(""),
+      execute(),
+      parse("", each),
+      Buffer.concat(runs.flat()),
+      sync,
+    );
+    const answers = await client.until("Z");
+    const completed = answers.filter(({ type }) => type === "C").length;
+    expect(completed).toBe(1 + (each.includes("/") ? 30_000 : count));
+    expect(String(answers.at(-1)?.body)).toBe(status);
+    await client.rows(last);
+    await client.terminate();
+  },
+  180_000,
+);
+
 test("a statement of 100 MB passes in pieces", async () => {
   const before = peakMb();
   const client = await RawClient.login(pgpool.tcp, login, 120_000);

@@ -49,3 +49,21 @@ test.each<readonly [ClusteringMode, string]>([
   },
   60_000,
 );
+
+test.each([
+  ["reads", 'P "" SELECT 1'],
+  ["writes behind a BEGIN", 'P "" BEGIN | B "" "" | E "" | P "" INSERT INTO t VALUES (1)'],
+])("the client is not read while the answers to very many %s are due", (_, first) => {
+  const stage = new Stage({ nodes: 2, mode: "streaming_replication" });
+  const thousand = concat(Array(1000).fill(concat(messages('B "" "" | E ""'))));
+  stage.say(concat(messages(first)));
+  stage.say(thousand);
+  stage.settle();
+  for (let count = 0; count < 8; count++) stage.say(thousand);
+  expect(stage.client.paused).toBe(false);
+  stage.say(thousand);
+  expect(stage.client.paused).toBe(true);
+  stage.settle();
+  expect(stage.client.paused).toBe(false);
+  expect(typesOf(stage.seen).replaceAll(/[^2]/g, "").length).toBeGreaterThanOrEqual(10_000);
+});

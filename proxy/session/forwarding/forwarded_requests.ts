@@ -32,7 +32,7 @@ import type { NodeSettings } from "./node_settings.ts";
 import { NodeTransactions } from "./node_transactions.ts";
 import { SessionNodes } from "./nodes.ts";
 import { Outbound } from "./outbound.ts";
-import { Replies } from "./replies.ts";
+import { DUE_MAX, Replies } from "./replies.ts";
 import { Segment } from "./segment.ts";
 import { SimpleQueries } from "./simple_queries.ts";
 import { flush, sync } from "./sync.ts";
@@ -212,6 +212,16 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     if (to === from) return;
     const link = this.replies.nextToAnswer;
     if (link !== undefined && link !== this.primaryLink) this.unanswered.add(bytes, from, to);
+    if (this.replies.size > DUE_MAX) this.#awaitAnswers();
+  }
+
+  /** Pauses the client, unless a server may need its next bytes before it answers. */
+  #awaitAnswers(): void {
+    const { stream } = this.#session;
+    if (!stream.isReading || stream.isMidMessage || this.copyIn.links.length > 0) return;
+    this.waitDrained();
+    stream.pauseForNodes();
+    this.replies.onCaughtUp = () => stream.nodeDrained();
   }
 
   knowsByBeginning(type: number, bytes: Uint8Array, at: number, end: number): boolean | "wait" {

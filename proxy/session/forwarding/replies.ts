@@ -41,6 +41,12 @@ import { headOf, ignoreSyncs, noteAnswered, skipToSync } from "./node_queue.ts";
 /** When this many bytes of one node wait, its socket is paused. */
 const HELD_BYTES_MAX = 256 * 1024;
 
+/**
+ * While more answers than this are due, the client is not read. Each takes memory, and the sockets' buffers have room
+ * for hundreds of thousands of messages.
+ */
+export const DUE_MAX = 16_384;
+
 const nothing = new Uint8Array(0);
 
 export class Replies extends DueOrder {
@@ -51,6 +57,8 @@ export class Replies extends DueOrder {
   #advancing = false;
   /** Notifications and notices that came during another answer, and must wait. */
   #later: Uint8Array[] | undefined;
+  /** Is called once, when at most half of `DUE_MAX` answers are due. */
+  onCaughtUp: (() => void) | undefined;
   /** Receives each message once while it is set. */
   observer: { fromNode(node: NodeId, type: number): void } | undefined;
   /** Receives all bytes for the client while it is set. The query cache stores results in this way. */
@@ -224,6 +232,11 @@ export class Replies extends DueOrder {
       if (link.held === undefined && !this.#clientFull) link.sink.resume();
     }
     this.#advancing = false;
+    const { onCaughtUp } = this;
+    if (onCaughtUp !== undefined && this.order.size <= DUE_MAX / 2) {
+      this.onCaughtUp = undefined;
+      onCaughtUp();
+    }
     if (this.order.size === 0) this.#tellDrained();
   }
 
