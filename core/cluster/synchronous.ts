@@ -83,10 +83,11 @@ export function uncovered(
   const ahead = former.flatMap(([name, lsn]) => (lsn > (best?.lsn ?? lsn) ? [name] : []));
   /** Whether `best` is known to have all commits that this standby has acknowledged. */
   const isCovered = (each: StandbyReport): boolean => {
+    if (each === best) return true;
+    if (each.hasTarget && each.lsn > (best?.lsn ?? each.lsn)) return false;
     const name = keyOf(each);
     const hasLeft = memory.former?.has(name) === true && !states.has(name);
-    if (each === best || (hasLeft && !ahead.includes(name))) return true;
-    return !each.isEndUnknown && (!each.hasTarget || each.lsn <= (best?.lsn ?? each.lsn));
+    return !each.isEndUnknown || (hasLeft && !ahead.includes(name));
   };
   const names = standbys.filter(isCovered).map(keyOf);
   const listed = rule.names.includes("*") ? namesIn(memory, mayAcknowledge) : rule.names;

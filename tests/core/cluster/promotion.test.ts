@@ -355,6 +355,12 @@ describe("a standby that has left before the primary", () => {
     expect(decided({ memory: after("ANY 1 (s1, s2)", both, first), standbys })).toBe("promote 1");
   });
 
+  test("counts again when it has returned with more WAL than it could use", () => {
+    const standbys = [standby(1, { lsn: 2000n }), standby(2, { hasTarget: true, lsn: 2001n })];
+    const memory = after("ANY 1 (s1, s2)", both, first);
+    expect(decided({ memory, standbys })).toMatch(/"s2" has a recovery target/);
+  });
+
   test("is no obstacle when it answers", () => {
     expect(decided({ memory: after("ANY 1 (*)", both, []) })).toBe("promote 1");
   });
