@@ -119,7 +119,9 @@ describe("with the default settings", () => {
   ])("after %j a weak LOCK takes %s locks on the standby", (before, onStandby) =>
     stage.session(async (client) => {
       for (const sql of [...before, "LOCK u IN ACCESS SHARE MODE"]) await client.rows(sql);
-      const held = "SELECT count(*) FROM pg_locks WHERE relation = 'u'::regclass";
+      // A standby may still have the replayed lock of an earlier test.
+      const held =
+        "SELECT count(*) FROM pg_locks WHERE relation = 'u'::regclass AND mode = 'AccessShareLock'";
       const counts = await Promise.all(stage.nodes.map((node) => node.value(held)));
       expect(counts).toEqual(["1", onStandby, "0"]);
       await client.rows("COMMIT");
