@@ -18,7 +18,7 @@ export const primaryFunctions: ReadonlySet<string> = new Set([
   ...["schema_to_xml", "schema_to_xml_and_xmlschema"],
 ]);
 
-const behindViews: ReadonlySet<string> = new Set([
+const functionsOfSystemViews: ReadonlySet<string> = new Set([
   "pg_get_replication_slots",
   "pg_cursor",
   "pg_prepared_statement",
@@ -26,7 +26,7 @@ const behindViews: ReadonlySet<string> = new Set([
 
 /** Whether the function is a stable one behind a system view, whose rows each server or process has for itself. */
 export const showsServerState = (name: string): boolean =>
-  name.startsWith("pg_stat_get_") || behindViews.has(name);
+  name.startsWith("pg_stat_get_") || functionsOfSystemViews.has(name);
 
 /** Functions that keep something for the session: locks, settings, a snapshot, a number. */
 export const keepingFunctions: ReadonlySet<string> = new Set([

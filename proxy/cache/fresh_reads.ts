@@ -181,7 +181,7 @@ export class FreshReads implements Freshness {
     const { catalog } = this.#database;
     const known = facts === undefined ? "anything" : catalog?.dependencies.get(facts);
     if (known !== undefined && catalog !== undefined && !this.#cache.mustAsk(catalog)) return known;
-    const mayRead = this.#session.mayReadProc();
+    const mayRead = this.#session.mayReadCatalogs();
     if (!mayRead) return mayRead === false ? "anything" : [{ kind: "catalog_access" }];
     const pids = this.#cache.orphans();
     const isOld = catalog !== undefined && this.#cache.mustRenew(catalog);

@@ -17,8 +17,8 @@ export type ReadingSession = {
   readonly tellsPosition: (node: NodeId) => boolean;
   /** Whether a query can be sent now; else the read waits and is decided on again. */
   readonly mayAsk: () => boolean;
-  /** Whether the session may read pg_proc; undefined when that must be asked. */
-  readonly mayReadProc: () => boolean | undefined;
+  /** Whether the session may read pg_proc and the catalogs of relations; undefined when that must be asked. */
+  readonly mayReadCatalogs: () => boolean | undefined;
   /** The changes by the present transaction. */
   readonly uncommitted: () => Changes;
   /** Whether the transaction uses one snapshot for all statements. */

@@ -8,7 +8,7 @@ import {
   isLasting,
   isLastingRule,
   isOf,
-  isUsers,
+  isUserOid,
   isUsersFunction,
   sourceWithoutComments,
 } from "./source_patterns.ts";
@@ -24,10 +24,10 @@ const versionOf = (rows: string): string =>
 
 /** An SQL expression whose value changes with each function, view and rule that is not temporary, and with each use of a function. */
 export const codeVersionSql = `pg_catalog.concat(${[
-  versionOf(`pg_proc WHERE ${isUsers("oid")} AND ${isLasting("pronamespace")}`),
+  versionOf(`pg_proc WHERE ${isUserOid("oid")} AND ${isLasting("pronamespace")}`),
   versionOf(`pg_rewrite WHERE ${isLastingRule}`),
   versionOf(
-    `pg_depend WHERE refclassid ${EQUALS} ${catalogOid("pg_proc")} AND ${isUsers("refobjid")}`,
+    `pg_depend WHERE refclassid ${EQUALS} ${catalogOid("pg_proc")} AND ${isUserOid("refobjid")}`,
   ),
 ].join(", ")})`;
 

@@ -9,7 +9,7 @@ import type { StatementFacts } from "../../core/sql/facts.ts";
 import { catalogOid, EQUALS } from "../cache/catalog_names.ts";
 import type { CodeSummaries } from "./code_summaries.ts";
 import { KnownFunctions } from "./known_functions.ts";
-import { isOf, isUsers, settingPattern, sourceWithoutComments } from "./source_patterns.ts";
+import { isOf, isUserOid, settingPattern, sourceWithoutComments } from "./source_patterns.ts";
 
 /** How long an answer is valid, as triggers may also be created directly on the server. */
 const BELIEVED_MS = 60_000;
@@ -111,7 +111,7 @@ function mayUseTables(facts: StatementFacts): boolean {
 /** Whether an object of these catalogs calls a function with such code. Without the OFFSET the server may search all functions first. */
 const isCalledBy = (...catalogs: readonly string[]): string => `EXISTS (
   SELECT FROM (SELECT prosrc FROM pg_catalog.pg_proc WHERE oid ${EQUALS} ANY (ARRAY(SELECT DISTINCT refobjid FROM pg_catalog.pg_depend
-    WHERE ${isOf(catalogs)} AND refclassid ${EQUALS} ${catalogOid("pg_proc")} AND ${isUsers("objid")})) OFFSET 0) AS called
+    WHERE ${isOf(catalogs)} AND refclassid ${EQUALS} ${catalogOid("pg_proc")} AND ${isUserOid("objid")})) OFFSET 0) AS called
   WHERE ${sourceWithoutComments} OPERATOR(pg_catalog.~*) $pgpool$${settingPattern}$pgpool$)`;
 
 /**

@@ -226,7 +226,7 @@ export class ServerConnection implements FunctionReader {
     this.#settled = this.reported;
   }
 
-  /** Removes all that a login trigger has left. No client must have had the connection. */
+  /** Removes all that a login trigger has left. Callers use it only before the first client has the connection. */
   async discardAll(): Promise<void> {
     await this.#query("DISCARD ALL");
     this.settings = noSettings;

@@ -4,7 +4,8 @@
  */
 import { catalogOid, EQUALS } from "../cache/catalog_names.ts";
 
-export const isUsers = (oid: string): string => `${oid} OPERATOR(pg_catalog.>=) '16384'`;
+/** Whether the object was created after initdb, whose OIDs end below 16384. */
+export const isUserOid = (oid: string): string => `${oid} OPERATOR(pg_catalog.>=) '16384'`;
 
 /** Whether the row `function` of pg_proc belongs neither to PostgreSQL nor to an extension. */
 export const isUsersFunction = `function.oid >= 16384 AND NOT EXISTS (SELECT FROM pg_catalog.pg_depend
@@ -14,7 +15,7 @@ export const isLasting = (schema: string): string =>
   `NOT ${schema} ${EQUALS} ANY (SELECT oid FROM pg_catalog.pg_namespace WHERE nspname OPERATOR(pg_catalog.~) '^pg_temp_')`;
 
 /** Whether a row of pg_rewrite is a user's and is not temporary, and whether reads run it. */
-export const isLastingRule = `${isUsers("oid")} AND (SELECT ${isLasting("relnamespace")} FROM pg_catalog.pg_class WHERE oid ${EQUALS} ev_class)`;
+export const isLastingRule = `${isUserOid("oid")} AND (SELECT ${isLasting("relnamespace")} FROM pg_catalog.pg_class WHERE oid ${EQUALS} ev_class)`;
 export const isViewRule = "ev_type = '1'";
 
 /** Whether the dependent object in a row of pg_depend is in one of these catalogs. */

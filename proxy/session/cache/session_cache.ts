@@ -120,7 +120,7 @@ export class SessionCache {
         return link !== undefined && this.#tellsPosition(link);
       },
       mayAsk: () => this.#session.replies.empty,
-      mayReadProc: () => this.#session.router.catalog.catalogAccess.isGranted,
+      mayReadCatalogs: () => this.#session.router.catalog.catalogAccess.isGranted,
       uncommitted: () => this.#changes.uncommitted,
       keepsSnapshot: () => this.#session.router.questions.snapshotIsOld,
     };

@@ -104,6 +104,7 @@ export class Losses {
       return;
     }
     const farewell = this.#farewells.get(link);
+    // A kept error that announces no shutdown is a timeout (`standbyEnds`).
     if (farewell !== undefined && !isFarewell(farewell)) {
       const timer = isIdleTimeout(farewell) ? "idle-in-transaction" : "transaction";
       this.end(link, `${timer} timeout`, false);

@@ -53,7 +53,7 @@ function scene(scope: "session" | "global") {
       openSince: () => cache.standbys.since(connection),
       tellsPosition: () => true,
       mayAsk: () => true,
-      mayReadProc: () => true,
+      mayReadCatalogs: () => true,
       uncommitted: () => uncommitted,
       keepsSnapshot: () => keepsSnapshot,
     },

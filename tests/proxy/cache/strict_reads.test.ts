@@ -18,7 +18,7 @@ function scene(more = {}) {
     openSince: () => cache.standbys.since(connection),
     tellsPosition: () => true,
     mayAsk: () => true,
-    mayReadProc: () => true,
+    mayReadCatalogs: () => true,
     uncommitted: () => ({ kind: "nothing" }),
     keepsSnapshot: () => false,
     ...more,

@@ -160,7 +160,7 @@ test("strict: a read that the standby lacks goes to the primary, though the last
     openSince: () => cache.standbys.since(connection),
     tellsPosition: () => true,
     mayAsk: () => true,
-    mayReadProc: () => true,
+    mayReadCatalogs: () => true,
     uncommitted: () => ({ kind: "nothing" }),
     keepsSnapshot: () => false,
   });
