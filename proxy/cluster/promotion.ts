@@ -502,17 +502,18 @@ async function reportOf(backend: Backend): Promise<Said | undefined> {
   };
 }
 
-const resumeSql =
-  "SELECT pg_catalog.pg_wal_replay_resume() WHERE pg_catalog.pg_is_wal_replay_paused()";
-
 /**
  * Waits for the end of the promotion. pg_promote() itself would check only ten times a second. False after
  * the time limit.
  */
-async function promoted(backend: Backend): Promise<boolean> {
+export async function promoted(backend: Backend): Promise<boolean> {
   const end = performance.now() + PROMOTE_SECONDS * 1000;
   // From PostgreSQL 13 on a promotion ends a pause of the replay by itself.
-  if (backend.major === 12) await queryRows(backend, resumeSql);
+  if (backend.major === 12) {
+    // These are two statements, since the second one needs a privilege even when it calls nothing.
+    const [row] = await queryRows(backend, "SELECT pg_catalog.pg_is_wal_replay_paused()");
+    if (row?.[0] === "t") await queryRows(backend, "SELECT pg_catalog.pg_wal_replay_resume()");
+  }
   await queryRows(backend, "SELECT pg_catalog.pg_promote(false)");
   for (;;) {
     if (await takesWrites(backend)) return true;
