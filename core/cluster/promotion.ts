@@ -61,6 +61,10 @@ function decideUnfenced(facts: PromotionFacts): PromotionDecision {
   // The earlier promotion may still happen, and another one would make two primaries.
   const asked = fit.find(({ node }) => node === told?.node);
   const best = asked ?? furthestOf(fit);
+  // Somebody else has promoted it or its source, and the lost primary may have gone on long after that.
+  if (asked === undefined && best !== undefined && best.timeline > timeline) {
+    return wait(`node ${best.node} is on timeline ${best.timeline}, which node ${lost} never had`);
+  }
   const gap = uncovered(facts, best);
   if (gap !== undefined) return wait(gap);
   if (best === undefined) {

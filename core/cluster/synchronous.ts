@@ -61,9 +61,12 @@ export function uncovered(
   const { memory, standbys, others, lostName } = facts;
   const answering = new Set(standbys.map(({ node }) => node));
   const silent = others.filter(({ node }) => !answering.has(node));
+  const isBeyond = (each: StandbyReport) => each.hasTarget && each.lsn > (best?.lsn ?? each.lsn);
   if (memory === undefined) {
-    if (silent.length === 0) return undefined;
-    return `node ${silent[0]?.node} does not answer, and the primary was never asked whether it was synchronous`;
+    const unfit = standbys.find((each) => each !== best && (isBeyond(each) || each.isEndUnknown));
+    const node = (unfit ?? silent[0])?.node;
+    if (node === undefined) return undefined;
+    return `node ${node} ${faultOf(unfit)}, and the primary was never asked whether it was synchronous`;
   }
   const rule = parseSyncNames(memory.syncNames);
   if (rule === undefined) return undefined; // asynchronous: nothing was promised
@@ -84,20 +87,26 @@ export function uncovered(
   /** Whether `best` is known to have all commits that this standby has acknowledged. */
   const isCovered = (each: StandbyReport): boolean => {
     if (each === best) return true;
-    if (each.hasTarget && each.lsn > (best?.lsn ?? each.lsn)) return false;
+    if (isBeyond(each)) return false;
     const name = keyOf(each);
     const hasLeft = memory.former?.has(name) === true && !states.has(name);
     return !each.isEndUnknown || (hasLeft && !ahead.includes(name));
   };
-  const names = standbys.filter(isCovered).map(keyOf);
+  const covered = new Set(standbys.filter(isCovered).map(({ node }) => node));
   const listed = rule.names.includes("*") ? namesIn(memory, mayAcknowledge) : rule.names;
   // All servers have the same synchronous_standby_names, so the lost primary may be in the list too.
   const itself = states.has(lostName.toLowerCase()) ? undefined : lostName.toLowerCase();
-  const isMissing = (name: string) => name !== itself && !names.includes(name);
-  if (names.some((name) => states.get(name) === "sync") && !ahead.some(isMissing)) return undefined;
-  const missing = [...new Set([...listed, ...ahead])].filter(isMissing);
+  /** The name, once for each standby that has it and is not covered. */
+  const missingAs = (name: string): readonly string[] => {
+    const nodes = others.filter(({ applicationName }) => applicationName.toLowerCase() === name);
+    if (nodes.length === 0) return name === itself ? [] : [name];
+    return nodes.flatMap(({ node }) => (covered.has(node) ? [] : name));
+  };
+  const isPresent = (name: string) => missingAs(name).length === 0;
+  if (namesIn(memory, isSync).some(isPresent) && ahead.every(isPresent)) return undefined;
+  const missing = [...new Set([...listed, ...ahead])].flatMap(missingAs);
   if (missing.length < rule.count) return undefined;
-  const fault = faultOf(standbys.find((each) => keyOf(each) === missing[0]));
+  const fault = faultOf(standbys.find((each) => keyOf(each) === missing[0] && !isCovered(each)));
   return `standby "${missing[0]}" ${fault}, and may hold acknowledged commits that the others lack`;
 }
 

@@ -75,6 +75,11 @@ describe("whom to promote", () => {
       { standbys: [standby(1, { lsn: 9000n, timeline: 2 })] },
       /no standby has followed to timeline 3/,
     ],
+    [
+      "nobody while one is on a timeline that has left the primary's",
+      { standbys: [standby(1, { lsn: 9000n }), standby(2, { timeline: 4 })] },
+      "node 2 is on timeline 4, which node 0 never had",
+    ],
     ["nobody when nobody answers", { standbys: [] }, /no standby answers/],
     [
       "nobody, and nothing is fenced, while the old primary cannot even be looked for",
@@ -119,6 +124,11 @@ describe("who was told to be promoted, and fell silent", () => {
       "promote 1",
     ],
     ["is told again, though another would do", told({ kind: "standby" }), "promote 2"],
+    [
+      "is told again when it has begun its new timeline",
+      { ...told({ kind: "standby" }), standbys: [standby(1), standby(2, { timeline: 4 })] },
+      "promote 2",
+    ],
     [
       "is waited for when it does not say how far it is",
       { ...told({ kind: "standby" }), standbys: one },
@@ -259,6 +269,19 @@ describe("what was acknowledged", () => {
     else expect(decided(changes)).toMatch(expected);
   });
 
+  test.each<[string, string, number[], RegExp]>([
+    ["ANY 1 (twin)", "quorum", [1, 2], /"twin" does not answer/],
+    ["twin", "sync", [1, 2], /"twin" does not answer/],
+    ["ANY 2 (*)", "quorum", [1], /"twin" does not answer/],
+    ["ANY 2 (*)", "quorum", [1, 2], /promote 1/],
+    ["twin", "sync", [1, 2, 3], /promote 1/],
+  ])("may be on each of three with one name: %s, %s, %j answer", (rule, state, nodes, expected) => {
+    const others = [1, 2, 3].map((node) => ({ node: nodeId(node), applicationName: "twin" }));
+    const memory = memoryWith(rule, [["twin", state]]);
+    const standbys = nodes.map((node) => standby(node));
+    expect(decided({ memory, others, standbys })).toMatch(expected);
+  });
+
   test("is never lost by a promotion, whoever is silent and wherever commits went", () => {
     const nodes = [1, 2, 3, 4];
     const situation = fc.record({
@@ -383,6 +406,14 @@ describe("a standby whose WAL does not count", () => {
     expect(decided({ memory, standbys: [limited(1001n), standby(2)] })).toMatch(
       /"s1" has a recovery target/,
     );
+  });
+
+  test("they count too when the primary was never asked", () => {
+    const beside = (other: StandbyReport) =>
+      decided({ memory: undefined, standbys: [other, standby(3 - other.node)] });
+    expect(beside(limited(1000n))).toBe("promote 2");
+    expect(beside(limited(1001n))).toMatch(/node 1 has a recovery target, and/);
+    expect(beside(restarted)).toMatch(/node 2 still replays/);
   });
 
   test("one that replays after its start may have more than the others", () => {
