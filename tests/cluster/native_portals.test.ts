@@ -2,13 +2,15 @@
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import {
-  cString,
-  frame,
+  bind,
+  execute,
   gatherResult,
   Pgpool,
   Postgres,
+  parse,
   type RawClient,
   Scope,
+  sync,
   type Target,
 } from "./harness.ts";
 import { codesOf, connect, run } from "./replicated_stage.ts";
@@ -29,12 +31,11 @@ afterAll(() => scope.close());
 
 const PORTAL = "portal";
 
-async function bindPortal(client: RawClient) {
-  client.send(
-    frame("P", cString(""), cString("SELECT n FROM t ORDER BY n"), new Uint8Array(2)),
-    frame("B", cString("p"), new Uint8Array(7)),
-    frame("S"),
-  );
+const bound = (portal: string, sql: string) => [parse("", sql), bind("", [], { portal })];
+const boundRead = bound("p", "SELECT n FROM t ORDER BY n");
+
+async function sendSegment(client: RawClient, messages: readonly Uint8Array[]) {
+  client.send(...messages, sync);
   return gatherResult(await client.until("Z"));
 }
 
@@ -43,7 +44,9 @@ async function play(to: Target, steps: readonly string[], protocol: "query" | "e
   await run(client, "BEGIN ISOLATION LEVEL READ COMMITTED");
   const heard = [];
   for (const step of [...steps, "ROLLBACK"]) {
-    const result = await (step === PORTAL ? bindPortal(client) : client[protocol](step));
+    const result = await (step === PORTAL
+      ? sendSegment(client, boundRead)
+      : client[protocol](step));
     heard.push([step, codesOf(result), result.tags, result.rows, result.status]);
   }
   await client.terminate();
@@ -81,4 +84,31 @@ describe.each(["native_replication", "snapshot_isolation"])("%s", (backend_clust
       expect(await play(pgpool.tcp, steps, protocol)).toEqual(direct);
     }
   });
+
+  test.each([declare, "DECLARE p CURSOR WITH HOLD FOR SELECT 1", "MOVE 2 p", "CLOSE p"])(
+    "%s before the Sync of the portal's Bind",
+    async (sql) => {
+      const segments = [
+        [...boundRead, ...bound("", sql), execute(), execute("p")],
+        [parse("s", sql), ...boundRead, bind("s"), execute(), execute("p")],
+        [...bound("c", sql), ...boundRead, execute("c"), execute("p")],
+      ];
+      async function answersOf(to: Target) {
+        const client = await connect(to);
+        const heard = [];
+        for (const begin of ["SELECT", "BEGIN"]) {
+          for (const messages of segments) {
+            await run(client, begin);
+            const result = await sendSegment(client, messages);
+            heard.push([codesOf(result), result.tags, result.rows, result.status]);
+            for (const end of ["ROLLBACK", "DEALLOCATE ALL"]) await run(client, end);
+          }
+        }
+        await client.terminate();
+        return heard;
+      }
+      const [{ host, port }] = nodes;
+      expect(await answersOf(pgpool.tcp)).toEqual(await answersOf({ host, port }));
+    },
+  );
 });

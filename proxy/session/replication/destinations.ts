@@ -76,9 +76,14 @@ export class Destinations {
 
   /** Like `decide`, but undefined when a node must be asked first, or the snapshot taken. */
   decideAtOnce(facts: StatementFacts, sql: string, protocol: Protocol): Destination | undefined {
-    if (this.#lacksSnapshot || this.#holders.possible(facts).length > 0) return undefined;
+    if (this.#lacksSnapshot || this.mayNamePortal(facts)) return undefined;
     const route = this.#host.router.decide(facts, sql, protocol);
     return route.kind === "ask" ? undefined : this.#of(route);
+  }
+
+  /** Whether the cursor that the statement names may be the portal of a read, which only some nodes have. */
+  mayNamePortal(facts: StatementFacts): boolean {
+    return this.#holders.possible(facts).length > 0;
   }
 
   /**

@@ -121,7 +121,10 @@ export class Segments {
 
   /** The catalogs are asked behind the gathered statements. Undefined when these have failed. */
   *#decide(facts: StatementFacts, sql: string): Script<Destination | undefined> {
-    if (!this.batch.isAtStart && (yield* this.batch.isCutOff())) return undefined;
+    // A node is asked whether it has the portal of that name, whose Bind may be among them.
+    if (this.#session.destinations.mayNamePortal(facts)) yield* this.runPending();
+    if (!this.batch.isAtStart) yield* this.batch.isCutOff();
+    if (this.#session.discarding) return undefined;
     return yield* this.#session.destinations.decide(facts, sql, "extended");
   }
 
@@ -282,7 +285,9 @@ export class Segments {
       const executes = this.copies.foreign(name);
       return yield* this.batch.add({ ...unknown(raw, "Execute", "P", name), executes }, replicas);
     }
-    const { statement, links, why } = portal;
+    const { statement, why } = portal;
+    const links = statement.facts.cursor ? yield* this.#holdersFor(portal) : portal.links;
+    if (links === undefined) return;
     const pending = { bytes: raw, label: "Execute", statement, portal, why } as const;
     yield* this.batch.add({ ...pending, executes: statement }, links);
     if (session.discarding) return;
@@ -290,6 +295,19 @@ export class Segments {
     session.noteSent(statement.facts, statement.sql, false);
     // The client may send COPY data at once, and the server ignores a Sync before them.
     if (readsCopyData(statement.facts)) yield* this.runPending();
+  }
+
+  /** The nodes for a statement that names a cursor. Since its own Bind, the portal of a read may have got that name. */
+  *#holdersFor({
+    statement: { facts, sql },
+    links,
+  }: Portal<ReplicatedStatement, Replica>): Script<readonly Replica[] | undefined> {
+    const { destinations, group } = this.#session;
+    if (!sameNodes(group.alive(links), group.members) || !destinations.mayNamePortal(facts))
+      return links;
+    const way = yield* this.#decide(facts, sql);
+    if (way?.kind === "unknown") return yield* this.#refuse(way.error);
+    return way?.kind === "proxy" ? links : way?.replicas;
   }
 
   *close(raw: Uint8Array): Script {
