@@ -10,6 +10,7 @@ import {
   isNode,
   numberField,
   type TreeNode,
+  tagged,
   unwrap,
 } from "./parse_tree.ts";
 import type { TokenText } from "./tokens.ts";
@@ -22,8 +23,12 @@ export type Leaf =
   | { readonly kind: "values"; readonly rows: readonly (readonly unknown[])[] }
   | { readonly kind: "select"; readonly targets: readonly unknown[] };
 
-/** `rows` has the tokens within the parentheses of each row. `end` is the token after the last column. */
+/**
+ * `rows` has the tokens within the parentheses of each row. `end` is the token after the last column. `query` becomes
+ * the subquery of a SELECT with the further columns.
+ */
 export type Place =
+  | { readonly kind: "around"; readonly query: Span }
   | { readonly kind: "values"; readonly rows: readonly Span[] }
   | { readonly kind: "select"; readonly end: number };
 
@@ -50,6 +55,19 @@ export const isBareValues = (select: TreeNode): boolean =>
     (clause) => anyField(select, clause) === undefined,
   );
 
+/** Whether the query has DISTINCT or joins several. A further column in it may need an operator for equality, which json lacks. */
+export const mayCompareRows = (select: TreeNode): boolean =>
+  childNode(select, "larg") !== undefined ||
+  childList(select, "distinctClause").some((item) => tagged(item) === undefined);
+
+/** The tokens of the INSERT's query. `at` is the token behind the table's name and its list of columns. */
+export function queryAt(text: TokenText, at: number, insert: TreeNode): Span {
+  const from = text.is(at, "overriding") ? at + 3 : at;
+  const conflict = childNode(insert, "onConflictClause");
+  const to = conflict && text.tokenAtByte(numberField(conflict, "location"));
+  return { from, to: to ?? endAt(text, from, returning) };
+}
+
 /** The number of columns; undefined with a `*`, as only the catalogs tell it then. */
 export function widthOf(leaves: readonly Leaf[]): number | undefined {
   const widths = leaves.map((leaf) => {
@@ -71,7 +89,7 @@ export function placeOf(text: TokenText, leaf: Leaf): Place | undefined {
     const [first] = leaf.targets;
     const target = unwrap(first, "ResTarget");
     const from = target && text.tokenAtByte(numberField(target, "location"));
-    return from === undefined ? undefined : { kind: "select", end: targetListEnd(text, from) };
+    return from === undefined ? undefined : { kind: "select", end: endAt(text, from, clauseWords) };
   }
   const byte = firstLocation(leaf.rows[0]);
   let at = byte === undefined ? undefined : text.tokenAtByte(byte);
@@ -111,7 +129,10 @@ const clauseWords: ReadonlySet<string> = new Set([
   ...["limit", "offset", "fetch", "for", "into", "on", "returning"],
 ]);
 
-function targetListEnd(text: TokenText, from: number): number {
+const returning: ReadonlySet<string> = new Set(["returning"]);
+
+/** The first of these words outside of parentheses, or the end of the statement. */
+function endAt(text: TokenText, from: number, words: ReadonlySet<string>): number {
   let at = from;
   for (; at < text.tokens.length; at++) {
     if (text.is(at, "(") || text.is(at, "[")) at = text.close(at);
@@ -119,7 +140,7 @@ function targetListEnd(text: TokenText, from: number): number {
     // After these two any word is a name.
     else if (text.is(at, ".") || text.is(at, "as")) at++;
     else if (text.is(at, "distinct") || text.is(at, "within")) at++;
-    else if (clauseWords.has(text.word(at))) break;
+    else if (words.has(text.word(at))) break;
   }
   return Math.min(at, text.tokens.length);
 }

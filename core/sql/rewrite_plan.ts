@@ -10,8 +10,10 @@ import {
   isBareValues,
   type Leaf,
   leavesOf,
+  mayCompareRows,
   type Place,
   placeOf,
+  queryAt,
   type Span,
   widthOf,
 } from "./inserted_rows.ts";
@@ -353,7 +355,10 @@ class Plan {
     if (text.is(behind, "as")) behind += 2;
     const source = childNode(childNode(node, "selectStmt") ?? {}, "SelectStmt");
     const named = namesOf(childList(node, "cols"));
-    this.#fill(table, named, behind, source && leavesOf(source), source && !isBareValues(source));
+    const start = named.length > 0 ? text.close(behind) + 1 : behind;
+    const query = source && mayCompareRows(source) ? queryAt(text, start, node) : undefined;
+    const needsCasts = source && !isBareValues(source);
+    this.#fill(table, named, behind, source && leavesOf(source), needsCasts, query);
   }
 
   #mergeStatement(node: TreeNode): void {
@@ -379,7 +384,8 @@ class Plan {
 
   /**
    * `behind` is the token after the table's name, `named` the columns in the list there, `leaves` the
-   * sources of the rows (undefined for DEFAULT VALUES). `needsCasts`: the rows are those of a query.
+   * sources of the rows (undefined for DEFAULT VALUES). `needsCasts`: the rows are those of a query. `query`: its
+   * tokens, when it must get no further column itself.
    */
   #fill(
     table: TableColumns,
@@ -387,9 +393,10 @@ class Plan {
     behind: number,
     leaves: readonly Leaf[] | undefined,
     needsCasts = false,
+    query?: Span,
   ): void {
     const text = this.#text;
-    if (leaves === undefined) {
+    if (leaves?.[0] === undefined) {
       this.#defaultValues(table, behind);
       return;
     }
@@ -399,20 +406,18 @@ class Plan {
         ? named.map((name) => nameMeant(table, name))
         : table.columns.slice(0, width).map(({ name }) => name);
     if (list.length === 0) return;
-    const places = leaves.map((leaf) => placeOf(text, leaf));
+    const place: Place | undefined = query ? { kind: "around", query } : placeOf(text, leaves[0]);
     const missing = table.columns.filter(
       ({ name, varying }) => varying !== undefined && !list.includes(name),
     );
-    for (const place of places) {
-      if (place?.kind === "values") this.#defaultsInRows(table, list, place.rows);
-    }
+    if (place?.kind === "values") this.#defaultsInRows(table, list, place.rows);
     const areColumnsKnown = named.length > 0 || width !== undefined;
-    if (missing.length === 0 || !areColumnsKnown || places.includes(undefined)) return;
+    if (missing.length === 0 || !areColumnsKnown || place === undefined) return;
     const added = missing.map(({ name }) => name);
     if (named.length > 0)
       this.#insert(text.fromOf(text.close(behind)), [`, ${listOf(table, added)}`]);
     else this.#insert(text.toOf(behind - 1), [` (${listOf(table, [...list, ...added])})`]);
-    for (const place of places) if (place !== undefined) this.#append(missing, place, needsCasts);
+    this.#append(missing, place, needsCasts);
   }
 
   #defaultValues(table: TableColumns, behind: number): void {
@@ -450,7 +455,14 @@ class Plan {
       return needsCasts ? [", CAST(", value, ` AS ${typeInQuery(column)})${alias}`] : [", ", value];
     });
     if (place.kind === "select") this.#insert(text.toOf(place.end - 1), values);
-    else for (const { to } of place.rows) this.#insert(text.fromOf(to), values);
+    else if (place.kind === "values")
+      for (const { to } of place.rows) this.#insert(text.fromOf(to), values);
+    else {
+      // The list of columns may be inserted at the same position, and must come first.
+      const from = text.fromOf(place.query.from);
+      this.#replace(from, from, ["SELECT *", ...values, " FROM ("]);
+      this.#insert(text.toOf(place.query.to - 1), [") AS inserted "]);
+    }
   }
 }
 

@@ -237,6 +237,9 @@ function valueSql({ type, baseType = type, category, varying = "NULL" }: Column)
   const converted = `CAST((${varying}) AS ${baseType})`;
   // In JSON a date or time has the ISO format with any DateStyle.
   if (category === "D") return `pg_catalog.to_json(${converted}) OPERATOR(pg_catalog.#>>) '{}'`;
+  // The text of a float depends on extra_float_digits. to_char() has 17 digits, but none for Infinity and NaN.
+  if (baseType === "real" || baseType === "double precision")
+    return `(SELECT COALESCE(pg_catalog.substring(pg_catalog.to_char(v, '9.9999999999999999EEEE'), '-?[0-9].*'), CAST(v AS pg_catalog.text)) FROM ${converted} AS v)`;
   // An INSERT rounds a number for its column, but not the text of one.
   const isNumber = /^(?:smallint|integer|bigint|numeric|real|double precision)\b/.test(baseType);
   return `CAST(${isNumber ? converted : `(${varying})`} AS pg_catalog.text)`;

@@ -33,6 +33,8 @@ const conversations = {
   "another type": `${table("date", noon)} | Parse | PREPARE p AS ${insert} | ALTER TABLE t ALTER a TYPE timestamp | Bind | EXECUTE p`,
   "one default for two types": `CREATE TABLE t (i int, a text ${fixed("'a'")}, b varchar ${fixed("'a'")}) | Parse | Bind`,
   "a float for a numeric": `${table("numeric", "1 / 3::float8")} | ${insert}`,
+  "floats with few digits": `CREATE TABLE t (i int, a float8 ${fixed("1 / 3::float8")}, b real ${fixed("1e30 / 3")}, c float8 ${fixed("'-inf'::float8")}, d real ${fixed("'NaN'::real")}, e real ${fixed("NULL::real")}, f text ${fixed("1 / 3::float8")}) | SET extra_float_digits = -15 | ${insert} | Parse | Bind | RESET ALL`,
+  "a type without equality": `${table("json", "'{ }'::json")} | INSERT INTO t (i) SELECT DISTINCT * FROM generate_series(1, 2) ORDER BY 1 DESC RETURNING * | INSERT INTO t(SELECT 3)UNION(SELECT 3)ON CONFLICT DO NOTHING | WITH x AS (INSERT INTO t OVERRIDING USER VALUE VALUES (4) EXCEPT SELECT 5) SELECT | INSERT INTO t SELECT DISTINCT ON (true) '6';`,
   "fractions for integers": `CREATE TABLE t (i int, a int[] DEFAULT ARRAY[sign(extract(year FROM now())) * 1.6]) | ${insert}`,
   "ROLLBACK TO": `${plain} | Parse | BEGIN | SAVEPOINT a | ALTER TABLE t ALTER a SET ${fixed("3")} | Bind | ROLLBACK TO a | Bind | COMMIT`,
   "ROLLBACK TO with a temporary table": `${plain} | BEGIN | SAVEPOINT a | ${other.replace("x.", "pg_temp.")} | ${insert} | ROLLBACK TO a; RELEASE a | ${insert} | COMMIT`,

@@ -235,8 +235,12 @@ describe("column defaults", () => {
       `INSERT INTO t(a, "ts", "d") SELECT x, CAST('v0' AS timestamp with time zone) AS "?column?", CAST('v1' AS date) AS "?column?" FROM u`,
     ],
     [
-      "INSERT INTO t SELECT x IS DISTINCT FROM y AS from, extract(day FROM z) UNION SELECT 1, percentile_disc(1) WITHIN GROUP (ORDER BY x) FROM u",
-      `INSERT INTO t ("a", "ts", "d") SELECT x IS DISTINCT FROM y AS from, extract(day FROM z), CAST('v0' AS date) AS "?column?" UNION SELECT 1, percentile_disc(1) WITHIN GROUP (ORDER BY x), CAST('v0' AS date) AS "?column?" FROM u`,
+      "INSERT INTO t SELECT x IS DISTINCT FROM y AS from, extract(day FROM z)",
+      `INSERT INTO t ("a", "ts", "d") SELECT x IS DISTINCT FROM y AS from, extract(day FROM z), CAST('v0' AS date) AS "?column?"`,
+    ],
+    [
+      "INSERT INTO t SELECT 1, percentile_disc(1) WITHIN GROUP (ORDER BY x) FROM u",
+      `INSERT INTO t ("a", "ts", "d") SELECT 1, percentile_disc(1) WITHIN GROUP (ORDER BY x), CAST('v0' AS date) AS "?column?" FROM u`,
     ],
     [
       "INSERT INTO t (a) SELECT 1 ON CONFLICT DO NOTHING",
@@ -245,10 +249,17 @@ describe("column defaults", () => {
     ["INSERT INTO t SELECT * FROM u", "INSERT INTO t SELECT * FROM u"],
     [
       "INSERT INTO t (a, ts) SELECT * FROM u UNION SELECT v.* FROM v",
-      `INSERT INTO t (a, ts, "d") SELECT *, CAST('v0' AS date) AS "?column?" FROM u UNION SELECT v.*, CAST('v0' AS date) AS "?column?" FROM v`,
+      `INSERT INTO t (a, ts, "d") SELECT *, CAST('v0' AS date) FROM (SELECT * FROM u UNION SELECT v.* FROM v) AS inserted `,
+    ],
+    [
+      "INSERT INTO t (a, ts) SELECT DISTINCT 1 AS returning, 2 FROM u JOIN v ON conflict ON CONFLICT DO NOTHING",
+      `INSERT INTO t (a, ts, "d") SELECT *, CAST('v0' AS date) FROM (SELECT DISTINCT 1 AS returning, 2 FROM u JOIN v ON conflict) AS inserted  ON CONFLICT DO NOTHING`,
     ],
     ["INSERT INTO t (a) TABLE u", "INSERT INTO t (a) TABLE u"],
-    ["INSERT INTO t (a) SELECT 1 UNION TABLE u", "INSERT INTO t (a) SELECT 1 UNION TABLE u"],
+    [
+      "INSERT INTO t (a, ts) SELECT 1, 2 UNION TABLE u RETURNING a",
+      `INSERT INTO t (a, ts, "d") SELECT *, CAST('v0' AS date) FROM (SELECT 1, 2 UNION TABLE u) AS inserted  RETURNING a`,
+    ],
     [
       "WITH x AS (INSERT INTO t (a) VALUES (1) RETURNING *) SELECT * FROM x",
       `WITH x AS (INSERT INTO t (a, "ts", "d") VALUES (1, 'v0', 'v1') RETURNING *) SELECT * FROM x`,
