@@ -130,10 +130,11 @@ describe.each([
   ["two servers whose connections are shared", 2, true],
 ])("as directly, with %s", (_, nodes, shares) => {
   test.each([...drivers, [boundEnds.driver, boundEnds] as const])("%s", (_, talk) => {
-    // pgpool answers a mere BEGIN, and sends it with the first statement.
+    // pgpool answers a mere BEGIN, and sends it with the first statement. A shared statement stays on its server.
     const isKept = (line: string) =>
       shares && nodes > 1 && ["Q BEGIN", `${run("BEGIN")} | S`, `${bound("b")} | S`].includes(line);
-    const directly = talk.said.map((line) => `${isKept(line) ? 0 : 1}: ${line}`);
+    const isClose = (line: string) => shares && line.startsWith("C S");
+    const directly = talk.said.map((line) => `${isKept(line) || isClose(line) ? 0 : 1}: ${line}`);
     const cluster = { mode: "streaming_replication", nodes, shares } as const;
     expect(count(cluster, talk)).toEqual(directly);
     expect(count({ ...cluster, isAlwaysNew: true }, talk)).toEqual(directly);

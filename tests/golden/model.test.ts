@@ -10,6 +10,8 @@ import { chance, check, checkInTurn, numRuns, seed, timeoutMs } from "./model_pl
 import {
   bind,
   block,
+  closeOf,
+  closing,
   copyDone,
   execute,
   message,
@@ -62,6 +64,7 @@ describe("the client of a cluster sees what one PostgreSQL would have said", () 
         { weight: 3, arbitrary: pipeline },
         { weight: 3, arbitrary: mixedWithNames },
         { weight: 2, arbitrary: transactions },
+        { weight: 2, arbitrary: closing },
         { weight: 2, arbitrary: fc.constant([query("BEGIN")]) },
       );
       const shown = ["ROLLBACK", "SHOW statement_timeout", "SHOW application_name"].map(query);
@@ -206,6 +209,13 @@ describe("the client of a cluster sees what one PostgreSQL would have said", () 
         [failed, [parse("", "SELECT 1"), ...runs(""), ...described]],
         [draw],
       );
+  });
+
+  test("a second Close removes a portal whose first Close was skipped", () => {
+    const opened = [query("BEGIN"), parse("s", "SELECT 1"), bind("p", "s"), sync];
+    const closed = [parse("", "SELCT"), closeOf("P", "p"), sync, closeOf("P", "p"), sync];
+    const ended = [parse("", "ROLLBACK"), bind("p", ""), execute("p"), sync];
+    checkInTurn({ nodes: 1 }, [opened, closed, ended], [0.5]);
   });
 
   test("CLOSE ALL leaves its own portal, also for a statement that no server has parsed", () => {

@@ -302,7 +302,19 @@ export const mixed = (...more: readonly string[]) =>
       { minLength: 1, maxLength: 6 },
     )
     .map((parts) => withSyncs([...parts.flat(), sync]));
-/** The same with statements whose answer shows what is left of the transaction and of names. */
+/** Close messages, also of names that do not exist, among statements that may fail. */
+export const closing = fc
+  .array(
+    fc.oneof(
+      { weight: 3, arbitrary: pick(["s1", "s2", "q"]).map((name) => [closeOf("S", name)]) },
+      { weight: 2, arbitrary: fc.constantFrom([closeOf("P", "p1")], [sync]) },
+      { weight: 2, arbitrary: piece.map((one): Script => [one]) },
+      { weight: 3, arbitrary: pipelined(pick(reads, writes, failures, prepared.slice(0, 1))) },
+    ),
+    { minLength: 2, maxLength: 7 },
+  )
+  .map((parts) => withSyncs([...parts.flat(), sync]));
+/** As `mixed`, with statements whose answer shows what is left of the transaction and of names. */
 export const mixedWithNames = mixed(
   ...prepared,
   ...several,

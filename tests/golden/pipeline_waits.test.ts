@@ -27,9 +27,15 @@ const texts: Record<string, string> = {
   LISTEN: "LISTEN c",
 };
 
-/** A word is a statement in the extended protocol, or a Query when it ends with a semicolon. `S` is a Sync. */
+/**
+ * A word is a statement in the extended protocol, or a Query when it ends with a semicolon. `S` is a Sync. `a=read` parses
+ * a statement of that name, `-a` closes it, and `~a` closes a portal.
+ */
 function messagesOf(word: string): string[] {
   if (word === "S") return ["S"];
+  if (/^[-~]/.test(word)) return [`C ${word[0] === "-" ? "S" : "P"} "${word.slice(1)}"`];
+  const [named, parsed] = word.split("=");
+  if (parsed !== undefined) return [`P "${named}" ${texts[parsed]}`];
   const name = word.replace(";", "");
   const sql = texts[name] ?? name;
   return word.endsWith(";") ? [`Q ${sql}`] : [`P "" ${sql}`, 'B "" ""', 'D P ""', 'E ""'];
@@ -117,6 +123,26 @@ test.each([
   ["BEGIN; | write; | COMMIT; BEGIN; LISTEN; COMMIT;", "1 1 2 2 6 7"],
 ])("%s", (line, exchanges) => {
   expect(clusters.map((cluster) => exchangesOf(line, cluster)).join(" ")).toBe(exchanges);
+});
+
+test.each([
+  // Names that do not exist.
+  ["-a -b -a ~a ~b S", "1 0 1 0"],
+  ["-a S -a S ~a S", "1 0 1 0"],
+  ["-a a=read S", "1 1 1 1"],
+  ["write -a ~a S", "1 1 1 1"],
+  ["read -a S", "1 1 2 1"],
+  // Statements that a driver drops from its cache.
+  ["a=write S | -a read S", "1 1 1 1"],
+  ["a=read S | -a write S", "1 1 2 1"],
+  ["a=write S | -a BEGIN read S", "1 1 1 1"],
+  ["a=write S | BEGIN; | read; | -a read S", "1 1 1 1"],
+  ["a=write b=read c=write d=read S | -a -b -c -d S", "1 0 1 0"],
+  ["a=SET b=SET S | -a S -b S", "1 0 1 0"],
+  ["PREPARE; | -q write S", "1 1 1 1"],
+])("with Close messages: %s", (line, exchanges) => {
+  const counts = clusters.slice(0, 4).map((cluster) => exchangesOf(line, cluster));
+  expect(counts.join(" ")).toBe(exchanges);
 });
 
 test("a read behind DISCARD ALL asks for no temporary table, until the client may have made another", () => {

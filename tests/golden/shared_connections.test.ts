@@ -404,7 +404,7 @@ test.each([
   ["Q BEGIN", false],
   ["Q BEGIN", true],
   ['C P ""', false],
-  ['C P ""', true],
+  ['P "l" LISTEN c', true],
 ])(
   "behind %s no question for the Parse of a COPY takes the snapshot; shared: %p",
   (first, shares) => {

@@ -1,11 +1,13 @@
 /** The client's Close messages: each goes to all nodes that have a statement or a portal of that name. */
 
-import { noEndOfText } from "../messages.ts";
+import type { NodeLink } from "../due_response.ts";
+import { closeComplete, noEndOfText } from "../messages.ts";
 import type { SessionContext } from "../ports.ts";
 import type { ClientNames } from "../statements/client_names.ts";
 import type { ReservedNames } from "../statements/reserved_names.ts";
 import type { StatementPlaces } from "../statements/statement_places.ts";
 import type { OwnRequests } from "./own_requests.ts";
+import { pipelineBehindClose } from "./pipeline_starts.ts";
 import { observe } from "./sync.ts";
 
 /** The parts of the extended protocol that a Close needs. */
@@ -16,7 +18,10 @@ interface Parts {
   readonly ownRequests: OwnRequests;
 }
 
-/** Returns false when the message must wait. */
+/**
+ * Returns false when the message must wait. Messages under way may still make the name, or turn out not to close it.
+ * The Close then follows them only to their own nodes, so it reaches all that have the name.
+ */
 export function sendClose(
   session: SessionContext,
   extended: Parts,
@@ -26,32 +31,47 @@ export function sendClose(
 ): boolean {
   const target = extended.names.named(bytes, at, end);
   if (target === undefined) return session.violation(noEndOfText);
-  const { statement, portal, name, kind } = target;
+  const { portal, name, kind } = target;
+  const { nodes, ports, replies, segment } = session;
   if (extended.names.owns(kind, name)) return extended.ownRequests.message(bytes, at, end);
-  const isKnown = statement !== undefined || portal !== undefined || name === "";
-  // The earlier Close may have been discarded.
-  if (!isKnown && !session.replies.empty) return session.waitDrained();
-  const bySql = kind === "S" ? extended.places.preparedBySql(name) : undefined;
-  // Of a shared statement only the client's own name is closed.
-  const holders = statement && statement.named.length > 0 ? statement.named : statement?.on;
-  const known = holders ?? portal?.links ?? bySql;
-  const reserved = kind === "S" ? extended.reserved.linksOf(name) : [];
-  const all = known && reserved.length > 0 ? [...new Set([...known, ...reserved])] : known;
-  const links =
-    all === undefined || all.length === 0 ? session.nodes.write : session.nodes.alive(all);
-  const main = session.nodes.mainOf(links);
-  if (!session.nodes.mayFollow(links, main, "nothing")) return session.waitDrained();
+  const holders = holdersOf(session, extended, target);
+  if (holders.length === 0 && replies.empty && !replies.clientFull) {
+    extended.names.settled(extended.names.close(kind, name), holders, "good");
+    return extended.ownRequests.answer(closeComplete);
+  }
+  // A server that is at work knows whether an error makes it skip the Close. It accepts a name that it does not have.
+  let links = holders.length > 0 ? holders : (replies.nextToAnswer?.alone ?? nodes.write);
+  // The primary answers all Closes of a pipeline, so that the loss of a standby fails none in front of a write.
+  const followsCloses = replies.pipeline?.hasOnlyCloses === true;
+  if (followsCloses) links = linksAmong(replies.links, [...links, nodes.primaryLink]);
+  const main = nodes.mainOf(links);
+  if (!followsCloses && !nodes.mayFollow(links, main, "nothing")) return session.waitDrained();
+  if (main === nodes.primaryLink && bytes.length > end) pipelineBehindClose(session);
   // A cursor WITH HOLD may be the reason why the client keeps a shared connection.
-  const { leases } = session.ports;
-  if (kind === "P" && portal === undefined && leases?.left === "state") leases.ranUnknown(main.id);
-  session.segment.join(links);
+  if (kind === "P" && portal === undefined && ports.leases?.left === "state")
+    ports.leases.ranUnknown(main.id);
+  segment.join(links);
   observe(session, links, "C message");
-  const closing = extended.names.close(kind, name, session.segment.number);
-  session.replies.expect("Close", main, links, closing);
-  // A shared statement stays, as other clients may use it. PostgreSQL accepts a Close of a name that does
-  // not exist.
+  replies.expect("Close", main, links, extended.names.close(kind, name, segment.number));
   session.out.passAll(links.slice(), at, end);
-  // The answer shows whether the next Parse may use the name.
-  if (bySql !== undefined) session.nodes.holdNext();
   return true;
+}
+
+const linksAmong = (all: readonly (NodeLink | undefined)[], some: readonly NodeLink[]) =>
+  all.filter((link) => link !== undefined && some.includes(link)) as NodeLink[];
+
+/**
+ * The nodes that may have the name. The primary stands for those that pgpool does not know of, unless the client has no
+ * connection to it. A shared statement stays on its servers, as other clients may use it.
+ */
+function holdersOf(
+  { nodes, ports, replies }: SessionContext,
+  { places, reserved }: Parts,
+  { statement, portal, name, kind }: NonNullable<ReturnType<ClientNames["named"]>>,
+): readonly NodeLink[] {
+  const named = kind === "S" ? (statement?.named ?? places.preparedBySql(name)) : undefined;
+  const known = named ? [...named, ...reserved.linksOf(name)] : (portal?.links ?? []);
+  const holders = linksAmong(replies.links, known);
+  if (holders.length > 0 || statement?.shared !== undefined) return holders;
+  return ports.leases?.isFree(nodes.primaryLink.id) === true ? holders : nodes.write;
 }

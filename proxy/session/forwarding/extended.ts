@@ -227,7 +227,7 @@ export class Extended {
       const link = this.placement.describing(statement);
       if (link === "wait") return session.waitDrained();
       const known = statement.on.includes(link) ? undefined : this.descriptions.of(statement);
-      if (known !== undefined) return this.ownRequests.describe(known);
+      if (known !== undefined) return this.ownRequests.answer(known);
       // An EXECUTE has the columns of its statement, and none on a node that lacks it.
       const { facts, sql } = statement;
       const executes = facts.statement.kind === "execute";
@@ -251,7 +251,7 @@ export class Extended {
     if (this.#mayBeReopened(kind, name)) return session.waitDrained();
     if (kind === "S" && this.places.isNowhere(name)) {
       const known = this.names.statements.bySql(name)?.descriptionWithoutColumns;
-      if (known !== undefined) return this.ownRequests.describe(known);
+      if (known !== undefined) return this.ownRequests.answer(known);
       if (!this.places.carriedBySql(name)) return this.places.waitToPrepare();
     }
     const bySql = kind === "S" ? this.places.preparedBySql(name) : undefined;

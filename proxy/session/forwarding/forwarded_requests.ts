@@ -211,7 +211,8 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.out.flush();
     if (to === from) return;
     const link = this.replies.nextToAnswer;
-    if (link !== undefined && link !== this.primaryLink) this.unanswered.add(bytes, from, to);
+    if (link === this.primaryLink) this.unanswered.spoil();
+    else if (link !== undefined) this.unanswered.add(bytes, from, to);
     if (this.replies.size > DUE_MAX) this.#awaitAnswers();
   }
 

@@ -56,8 +56,8 @@ export class OwnRequests {
     replies.toClient(bytes);
   }
 
-  /** Answers a Describe of a statement whose description is known. */
-  describe(known: Uint8Array): boolean {
+  /** Answers a Describe or Close for which no server is needed. */
+  answer(known: Uint8Array): boolean {
     if (!this.#session.replies.empty) return this.#session.waitDrained();
     this.#tell(known);
     return true;

@@ -19,10 +19,10 @@ import { endsPlainly } from "../transaction_ends.ts";
 
 /**
  * Where the session is when all that was sent has succeeded. `block`: in a transaction block on all nodes of the
- * pipeline. `next`: behind the BEGIN of a further block. `set`, `discarded`, `ended`: outside of a block, behind a SET, a
- * DISCARD ALL, or the end of a block. `unknown`: only an answer will show that, and which names and portals are left.
+ * pipeline. `next`: behind the BEGIN of a further block. `set`, `cleared`, `ended`: outside of a block, behind a SET, a
+ * DISCARD ALL or Closes, or the end of a block. `unknown`: only an answer will show that, and which names and portals are left.
  */
-export type PipelineStage = "block" | "next" | "set" | "discarded" | "ended" | "unknown";
+export type PipelineStage = "block" | "next" | "set" | "cleared" | "ended" | "unknown";
 
 /**
  * What a pipeline admits. `work`: the reads, the writes and the end of one transaction block. `settings`: the SETs and
@@ -57,6 +57,8 @@ export class Pipeline {
   #removes: "nothing" | "portals" | "statements" = "nothing";
   /** The statement of the last `noteWhole`, until it is executed. */
   #whole: StatementFacts | undefined;
+  /** Whether only Closes and Syncs are under way, so that no further Close will be skipped. */
+  hasOnlyCloses = false;
 
   constructor(
     links: readonly NodeLink[],
@@ -88,6 +90,7 @@ export class Pipeline {
 
   /** Whether a message about this statement may be sent to `links` now. If so, it counts as sent. */
   admits(facts: StatementFacts, links: readonly NodeLink[]): boolean {
+    this.hasOnlyCloses = false;
     if (!links.every((link) => this.#links.includes(link))) return false;
     if (this.#reach !== "all" && this.#stage !== "block") return false;
     const isWhole = facts === this.#whole;
@@ -115,7 +118,7 @@ export class Pipeline {
     switch (this.#stage) {
       case "block":
         return link === this.#primary || this.#changed === "nothing";
-      case "discarded":
+      case "cleared":
         return true;
       case "set":
         return link === this.#primary;
@@ -136,7 +139,7 @@ export class Pipeline {
     switch (this.#stage) {
       case "block":
         return endsPlainly(facts) ? this.#mayEnd(facts) : areAlike && isSettingOrSavepoint;
-      case "discarded":
+      case "cleared":
         return areAlike && begins(facts) && facts.isPlain;
       case "set":
         return areAlike && isSetting(facts);

@@ -46,10 +46,23 @@ function pipelineFrom(
   return pipeline;
 }
 
+/** Must be called before the primary is sent a Close with more behind it. No Close fails that follows only other ones. */
+export function pipelineBehindClose(session: SessionContext): void {
+  const { nodes, replies, segment } = session;
+  if (!replies.empty || segment.hasWork || nodes.areShared || needsEachAnswer(session)) return;
+  const links = linksInUse(session);
+  const isInBlock = isBlockOn(session, links);
+  if (links.length === 1 || !(isInBlock || isOutsideOn(session, links))) return;
+  replies.pipeline = new Pipeline(links, nodes.primaryLink, isInBlock ? "block" : "cleared", "all");
+  replies.pipeline.hasOnlyCloses = true;
+  if (mayLast(session)) replies.pipeline.noteEarlier("lasting");
+}
+
 /** The nodes to which the session's next statements may go. */
 function linksInUse({ nodes, replies, router }: SessionContext): readonly NodeLink[] {
-  if (router.keepsReadsOn(nodes.primaryLink.id)) return nodes.write;
-  return replies.links.filter((link) => link !== undefined);
+  const all = replies.links.filter((link) => link !== undefined);
+  const reader = all.find(({ id }) => router.keepsReadsOn(id));
+  return reader ? all.filter((link) => link === reader || link === nodes.primaryLink) : all;
 }
 
 /** Undefined when no pipeline begins with this statement. */
@@ -62,8 +75,7 @@ function stageBehind(
   const { kind } = facts.statement;
   if (kind !== "transaction" && kind !== "set" && !isOpaque(facts)) return undefined;
   if (!links.includes(nodes.primaryLink)) return undefined;
-  const isOutside =
-    transaction.status === "I" && links.every((link) => link.status === IDLE && isSound(link));
+  const isOutside = isOutsideOn(session, links);
   const isInBlock = isBlockOn(session, links);
   if (isOpaque(facts)) {
     if (transaction.failed || router.snapshotNode !== undefined || !links.every(isSound))
@@ -71,7 +83,7 @@ function stageBehind(
     // The Sync would commit a SET on the other nodes, although a statement before it may still fail on the primary.
     if (segment.hasWork && segment.links.length > 1 && !isInBlock) return undefined;
     const isAlone = !facts.multiStatement && isOutside && !segment.hasWork;
-    return discardsAll(facts.statement) && isAlone ? "discarded" : "unknown";
+    return discardsAll(facts.statement) && isAlone ? "cleared" : "unknown";
   }
   if (endsPlainly(facts))
     return isInBlock || (isOutside && links.length === 1) ? "ended" : undefined;
@@ -120,6 +132,9 @@ const mayLast = ({ nodeTransactions }: SessionContext): boolean =>
 const isBlockOn = ({ router }: SessionContext, links: readonly NodeLink[]): boolean =>
   router.isInPlainTransaction &&
   links.every((link) => (link.status === IN_TRANSACTION || link.inSegment) && isSound(link));
+
+const isOutsideOn = ({ transaction }: SessionContext, links: readonly NodeLink[]): boolean =>
+  transaction.status === "I" && links.every((link) => link.status === IDLE && isSound(link));
 
 const isSound = ({ connection, diverged, skipping, status }: NodeLink): boolean =>
   connection === "sound" && !diverged && !skipping && status !== FAILED;

@@ -126,6 +126,7 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
     if (kind === "S" && name !== "" && --this.#closings === 0) this.#closedIn = undefined;
     if (outcome === "good") {
       if (kind === "S") this.statements.closed(name, serial);
+      else this.portals.closed(name);
       return;
     }
     const removed = kind === "S" ? this.#lastQuery : this.#lastExecuted;

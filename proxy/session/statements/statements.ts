@@ -380,11 +380,15 @@ export class PortalNames<S extends Prepared, L extends NodeLink> extends Trusted
 
   /** A transaction has ended, and its portals with it. Messages behind its end may have made others. */
   transactionEnded(): void {
-    for (const portal of this.values()) {
-      if (portal.isAnswered) this.delete(portal.name);
-      let later = portal;
-      while (later.previous?.isAnswered === false) later = later.previous;
-      later.previous = undefined;
-    }
+    for (const { name } of this.values()) this.closed(name);
+  }
+
+  /** Removes the portals of this name whose Bind was answered, which a discarded Close may have left. */
+  closed(name: string): void {
+    let later = this.get(name);
+    if (later === undefined) return;
+    if (later.isAnswered) this.delete(name);
+    while (later.previous?.isAnswered === false) later = later.previous;
+    later.previous = undefined;
   }
 }
