@@ -64,6 +64,8 @@ export class Backend implements ConnHandler {
   readonly #openedAt = performance.now();
   readonly secretKey: Uint8Array;
   readonly #parameters: Map<string, Uint8Array>;
+  /** The ParameterStatus of the session's user at the log-in. */
+  readonly #firstUser: Uint8Array | undefined;
   /** How often `rememberParameter` has been called. */
   parameterChanges = 0;
   #parameterStatuses: Uint8Array | undefined;
@@ -101,6 +103,7 @@ export class Backend implements ConnHandler {
     this.#parameters = options.greeting.parameters;
     this.negotiated = options.greeting.negotiated;
     this.#notices = options.greeting.notices;
+    this.#firstUser = this.#parameters.get(SESSION_USER);
   }
 
   /** The process id of the server process at the other end. */
@@ -138,6 +141,15 @@ export class Backend implements ConnHandler {
     return this.#standardStrings;
   }
   #standardStrings: boolean | undefined;
+
+  /**
+   * Whether the session has another user than at its log-in. An extension can change the user so that no reset
+   * brings the first one back, as set_session_auth() does.
+   */
+  get hasOtherUser(): boolean {
+    const [first, now] = [this.#firstUser, this.#parameters.get(SESSION_USER)];
+    return first !== now && (!first || !now || Buffer.compare(first, now) !== 0);
+  }
 
   /** The major version of the server; 0 when it has not told it. */
   get major(): number {
@@ -271,6 +283,7 @@ export function changedParameters(
   return changed;
 }
 
+const SESSION_USER = "session_authorization";
 const HOT_STANDBY = "in_hot_standby";
 const notInHotStandby = encodeBackend({ kind: "ParameterStatus", name: HOT_STANDBY, value: "off" });
 

@@ -282,7 +282,7 @@ export class Engine implements LoginEngine {
   keep(set: BackendSet): void {
     const now = this.clock();
     const isLong = now - set.takenAt >= LONG_SESSION_MS;
-    const isOutdated = set.isOutdated || isLong || set.openedAs === undefined;
+    const isOutdated = set.isOutdated || isLong || set.openedAs === undefined || set.hasOtherUser;
     if (this.isClosing || isOutdated || !this.isUsable(set) || !this.pool.release(set, now)) {
       this.discard(set);
       return;

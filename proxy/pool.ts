@@ -65,6 +65,10 @@ export class BackendSet {
     return this.#backends;
   }
 
+  get hasOtherUser(): boolean {
+    return this.#backends.some((backend) => backend?.hasOtherUser);
+  }
+
   /** Replaces a connection that was lost. */
   replace(backend: Backend): void {
     const before = this.#backends[backend.node];

@@ -60,6 +60,8 @@ const MATCHES = "OPERATOR(pg_catalog.~*)";
 const isCode =
   "p.oid OPERATOR(pg_catalog.>=) 16384::pg_catalog.oid " +
   "AND p.prolang OPERATOR(pg_catalog.<>) ALL ('{12,13}'::pg_catalog.oid[])";
+/** The functions of the extension set_user are compiled, and count as code that sets the role. */
+const isOfSetUser = `p.probin ${EQUALS} '$libdir/set_user'`;
 /** A body in SQL-standard form has no source text. The server prints it by quote_all_identifiers. */
 const definition = `pg_catalog.replace(pg_catalog.ltrim(pg_catalog.pg_get_functiondef(p.oid), 'CREATE'), '"set_config"', 'set_config')`;
 const source = `CASE WHEN p.prosrc ${EQUALS} '' THEN ${definition} ELSE p.prosrc END`;
@@ -136,7 +138,7 @@ export function functionSql(called: FunctionName): string {
     `SELECT p.oid, p.proname, p.provolatile, ${asked}, ` +
     `p.prorettype ${EQUALS} 1790::pg_catalog.oid OR 1790::pg_catalog.oid ${EQUALS} ANY ` +
     "(COALESCE(p.proallargtypes, p.proargtypes::pg_catalog.oid[])), " +
-    `CASE WHEN ${isCode} THEN ${source} END `;
+    `CASE WHEN ${isCode} THEN ${source} WHEN ${isOfSetUser} THEN 'SET ROLE r' END `;
   return (
     "(WITH RECURSIVE calls (oid, proname, provolatile, asked, cursors, source) AS (" +
     `${columns("true")}${functionFrom(called)} ` +

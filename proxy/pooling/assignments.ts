@@ -21,9 +21,14 @@ export class Assignments {
     }
   }
 
+  /** Whether the text may have given this setting a value. */
+  has(name: string): boolean {
+    return this.#texts.has(name) || this.#texts.has(undefined);
+  }
+
   /** Whether the text has chosen this value. A role must be named, so that a doubt never gives the client more rights. */
   hasChosen(name: string, value: string): boolean {
-    if (name !== ROLE) return this.#texts.has(name) || this.#texts.has(undefined);
+    if (name !== ROLE) return this.has(name);
     const sql = this.#texts.get(name) ?? "";
     // SET SESSION AUTHORIZATION ends the role.
     if (value === "none" && sql === this.#texts.get(AUTHORIZATION)) return true;

@@ -522,11 +522,12 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     } catch (error) {
       // The state of the connection is unknown, so no other client may get it.
       this.#host.log.write("LOG", `could not clean a connection to DB node ${lease.node}`, {
-        detail: error instanceof Error ? error.message : String(error),
+        detail: reasonOf(error),
       });
       server.isOutdated = true;
       isKept = this.#keeps(lease.node);
-      if (!isKept) session.released(link);
+      if (isKept) session.router.noteSettingsStay();
+      else session.released(link);
     }
     lease.ownWork = "none";
     server.backend.unasked = undefined;

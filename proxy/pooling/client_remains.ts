@@ -13,14 +13,16 @@ import { Assignments } from "./assignments.ts";
 import { changesMeaning, type Leaving, unsettles } from "./leaving.ts";
 import type { NamedChanges } from "./named_changes.ts";
 import {
+  isAboutSettings,
   lastingBond,
   mayLoosen,
   ONLY_LOCKS,
   ownSettingsIn,
   type Remains,
   SessionStateLost,
+  UNREADABLE,
 } from "./remains.ts";
-import type { ServerConnection } from "./server_connection.ts";
+import { lacksRight, type ServerConnection } from "./server_connection.ts";
 import { ISOLATION, ownNamesOf, type SessionSettings, settingsLike } from "./session_settings.ts";
 import type { UserPools } from "./user_pools.ts";
 
@@ -171,7 +173,7 @@ export class ClientRemains {
     noted.ranAlone ||= facts.destination !== "both" && !facts.onlySettings;
     const isNamed = leaving === "named" || (leaving === "nothing" && facts.adds !== "anything");
     noted.hasUnnamed ||= !isNamed || executes || (loosens && noted.bond !== ONLY_LOCKS);
-    noted.hasUnnamed ||= !this.#noteNamed(node, facts, loosens);
+    noted.hasUnnamed ||= isAboutSettings(noted.bond) || !this.#noteNamed(node, facts, loosens);
   }
 
   #noteUnsettled(node: NodeId, facts: StatementFacts): void {
@@ -238,7 +240,8 @@ export class ClientRemains {
 
   /**
    * Finds what the client has left. Until it is known, the client gets no other connection. When the
-   * server cannot tell, a client that may have set something must not go on with other settings.
+   * server cannot tell, a client that may have set something must not go on with other settings. If only its
+   * present role may not ask, it keeps the connection to the primary.
    */
   examine(node: NodeId, server: ServerConnection, isPrimary: boolean): Promise<void> {
     const { client, host } = this.#with;
@@ -260,7 +263,8 @@ export class ClientRemains {
           this.#learn(remains.settings, settings, isPrimary);
         this.#learnBond(node, remains.bond);
       } catch (error) {
-        if (isAuthoritative && mayHaveSet) host.terminate(new SessionStateLost(node));
+        if (isPrimary && lacksRight(error)) this.#learnBond(node, UNREADABLE);
+        else if (isAuthoritative && mayHaveSet) host.terminate(new SessionStateLost(node));
         throw error;
       }
     };

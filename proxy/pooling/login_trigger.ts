@@ -4,7 +4,7 @@
  */
 import type { HiddenCode } from "./hidden_code.ts";
 import type { ServerConnection } from "./server_connection.ts";
-import type { SessionSettings } from "./session_settings.ts";
+import { type SessionSettings, settingsOf } from "./session_settings.ts";
 
 type Pools = { readonly hiddenCode: HiddenCode; readonly user: string };
 
@@ -20,9 +20,10 @@ export async function takeTriggersSettings(
   // Names such as `app.tenant` are found in the code of the functions, which may have changed a moment ago.
   await known.learnVersion((await ask(true)).functionsVersion, generation, server);
   hiddenCode.summaries.learn(known, true);
-  const { settings } = await ask(false);
+  const { settings, unmovable } = await ask(false);
   await server.discardAll();
-  return settings;
+  // The log-in must fail when the client cannot have one of them.
+  return settingsOf(new Map([...settings.values, ...unmovable]));
 }
 
 /** Undoes what the trigger has left on a connection that was opened for no particular client. Closes it when that fails. */

@@ -33,6 +33,8 @@ export type Remains = {
   readonly settings: SessionSettings;
   /** Those of them that not every role may set. */
   readonly privileged: readonly string[];
+  /** Further settings, which code has made with rights that the client lacks. No other connection can be given them. */
+  readonly unmovable: ReadonlyMap<string, string>;
   /** Why the client must keep this connection, in a word; undefined when it need not. */
   readonly bond: string | undefined;
   /** Whether ALTER ROLE has given the connection a role. */
@@ -213,8 +215,9 @@ export function remainsSql({ own, suspected, hidden, functions }: Question): str
     `pg_catalog.current_setting(${literal(name)}, true)`,
   ]);
   const columns = [
-    `'set', (SELECT pg_catalog.json_agg(ARRAY[name, pg_catalog.current_setting(name), context])
+    `'set', (SELECT pg_catalog.json_agg(pg_catalog.json_build_array(name, pg_catalog.current_setting(name), context, usual))
        FROM listed WHERE source ${EQUALS} 'session')`,
+    "'superuser', pg_catalog.current_setting('is_superuser')",
     "'role', pg_catalog.current_setting('role')",
     "'user', session_user",
     `'own', pg_catalog.json_object(ARRAY[${named.join(", ")}]::pg_catalog.text[])`,
@@ -237,12 +240,16 @@ export function remainsSql({ own, suspected, hidden, functions }: Question): str
   // ALTER ROLE may have given the connection a role. This call changes the role until the query ends, so it comes last.
   columns.push("'firstRole', pg_catalog.set_config('role', NULL, true)");
   const answer = `pg_catalog.json_build_object(${columns.join(", ")})::pg_catalog.text`;
-  const listed = "SELECT name, context, source FROM pg_catalog.pg_settings";
+  const listed = `SELECT name, context, source, setting ${EQUALS} reset_val AS usual FROM pg_catalog.pg_settings`;
   return `${PLAINLY}; WITH listed AS (${listed}) SELECT ${inHex(answer)}`;
 }
 
+/** `isUsual`: a RESET would not change the value. */
+type Listed = readonly [name: string, value: string, context: string, isUsual: boolean];
+
 type Told = {
-  readonly set: readonly (readonly [name: string, value: string, context: string])[] | null;
+  readonly set: readonly Listed[] | null;
+  readonly superuser: "on" | "off";
   readonly role: string;
   readonly firstRole: string;
   readonly user: string;
@@ -264,19 +271,26 @@ export type Known = {
   readonly user: string;
   /** Whether the client has chosen this value, although a setting also has it after a RESET. */
   isChosen(name: string, value: string): boolean;
+  /** Whether the client's text, or pgpool in its place, has given this setting a value. */
+  isAssigned(name: string): boolean;
   /** The client's statement_timeout, if the query ran with another one. */
   readonly timeout?: string | undefined;
 };
 
 /** Reads the column of `remainsSql`. */
-export function remainsIn(column: string | undefined, { user, isChosen, timeout }: Known): Remains {
+export function remainsIn(column: string | undefined, known: Known): Remains {
+  const { user, isChosen, isAssigned, timeout } = known;
   const told = JSON.parse(fromHex(column ?? "")) as Told;
   const values = new Map<string, string>();
+  const unmovable = new Map<string, string>();
   const privileged: string[] = [];
-  for (const [name, value, context] of told.set ?? []) {
-    // Settings of the query's own transaction do not count.
-    if (!isTransactionMode(name)) values.set(settingName(name), value);
-    if (context !== "user") privileged.push(settingName(name));
+  for (const [spelled, value, context, isUsual] of told.set ?? []) {
+    const name = settingName(spelled);
+    if (isTransactionMode(name)) continue; // the query's own transaction has made it
+    const maySet = context === "user" || (context === "superuser" && told.superuser === "on");
+    if (maySet || isAssigned(name)) values.set(name, value);
+    else if (!isUsual) unmovable.set(name, value);
+    if (context !== "user") privileged.push(name);
   }
   for (const [name, value] of Object.entries({ ...told.suspected, ...told.own })) {
     if (value !== null && (value !== "" || isChosen(name, value))) values.set(name, value);
@@ -290,7 +304,8 @@ export function remainsIn(column: string | undefined, { user, isChosen, timeout 
   const ofSession = {
     settings: settingsOf(values),
     privileged,
-    bond: bondOf(told),
+    unmovable,
+    bond: unmovable.size > 0 ? UNMOVABLE : bondOf(told),
     hasFirstRole: told.firstRole !== "none",
     statements,
     bySql,
@@ -302,6 +317,13 @@ export function remainsIn(column: string | undefined, { user, isChosen, timeout 
     functionsVersion,
   };
 }
+
+const UNMOVABLE = "privileged setting";
+export const UNREADABLE = "settings that cannot be read";
+
+/** Whether a SET or a RESET may end this reason for keeping a connection. */
+export const isAboutSettings = (bond: string | undefined): boolean =>
+  bond === UNMOVABLE || bond === UNREADABLE;
 
 /** `bondOf` gives this reason only when there is no other. */
 export const ONLY_LOCKS = "advisory lock";

@@ -19,6 +19,7 @@ import {
   hasRole,
   noSettings,
   PLAINLY,
+  RESET_USER,
   ROLE,
   type SessionSettings,
   settingsOf,
@@ -30,7 +31,7 @@ const ANSWER_WITHIN_MS = 10_000;
 
 const QUERY_CANCELED = "57014";
 const INSUFFICIENT_PRIVILEGE = "42501";
-const isDenied = (error: unknown): boolean =>
+export const lacksRight = (error: unknown): boolean =>
   error instanceof BackendRefused && error.code === INSUFFICIENT_PRIVILEGE;
 const TIMED_ATTEMPTS = 2;
 const ATTEMPTS_MAX = 8;
@@ -82,7 +83,7 @@ export class ServerConnection implements FunctionReader {
       await this.#query(sql).catch((error: unknown) => {
         // A client may have set something with the rights of its role, which the user lacks. A library may also have
         // removed a setting of the last client, or the server may refuse to reset it by its name.
-        const mayHelp = this.settings.values.size > 0 || (isDenied(error) && hasRole(settings));
+        const mayHelp = this.settings.values.size > 0 || (lacksRight(error) && hasRole(settings));
         if (!(error instanceof BackendRefused) || !mayHelp) throw error;
         return this.#query(changeAsRoleSql(this.settings, settings));
       });
@@ -142,7 +143,7 @@ export class ServerConnection implements FunctionReader {
   async examine(question: Question, user: string, assignments?: Assignments): Promise<Remains> {
     const { hidden, functions, suspected } = question;
     const answer = await this.#query(remainsSql(question)).catch((error: unknown) => {
-      if (!isDenied(error) || !(hidden || functions || suspected.length > 0)) throw error;
+      if (!lacksRight(error) || !(hidden || functions || suspected.length > 0)) throw error;
       return undefined;
     });
     if (answer === undefined) {
@@ -155,7 +156,9 @@ export class ServerConnection implements FunctionReader {
     const { row, timeout } = answer;
     const isChosen = (name: string, value: string) =>
       assignments?.hasChosen(name, value) === true || this.settings.values.get(name) === value;
-    const remains = remainsIn(row?.[0], { user, isChosen, timeout });
+    const isAssigned = (name: string) =>
+      assignments?.has(name) === true || this.settings.values.has(name);
+    const remains = remainsIn(row?.[0], { user, isChosen, isAssigned, timeout });
     this.settings = remains.settings;
     this.#mayHaveFirstRole = remains.hasFirstRole;
     // A function may have prepared or deallocated statements, and it is unknown which.
@@ -214,16 +217,17 @@ export class ServerConnection implements FunctionReader {
   }
 
   /**
-   * Resets all settings, also the application's own ones, which no server lists. The role of the session
-   * stays.
+   * Resets all settings, also the application's own ones, which no server lists. A role stays unless the session has
+   * another user too. When the first user does not come back, no other client may get the connection.
    */
   async resetSettings(): Promise<void> {
-    await this.#query("RESET ALL");
     const { values } = this.settings;
-    this.settings = settingsOf(
-      new Map([...values].filter(([name]) => name === ROLE || name === AUTHORIZATION)),
-    );
+    const resetsUser = values.has(AUTHORIZATION);
+    await this.#query(resetsUser ? `RESET ALL; ${RESET_USER}` : "RESET ALL");
+    const role = resetsUser ? undefined : values.get(ROLE);
+    this.settings = role === undefined ? noSettings : settingsOf(new Map([[ROLE, role]]));
     this.#settled = this.reported;
+    this.isOutdated ||= this.backend.hasOtherUser;
   }
 
   /** Removes all that a login trigger has left. Callers use it only before the first client has the connection. */

@@ -77,9 +77,11 @@ export function changeSql(from: SessionSettings, to: SessionSettings): string | 
 export const changeAsRoleSql = (from: SessionSettings, to: SessionSettings): string =>
   [...leaveRole(from), "RESET ALL", ...takeRole(to), ...changeValues(noSettings, to)].join("; ");
 
+export const RESET_USER = "RESET SESSION AUTHORIZATION; RESET ROLE";
+
 const leaveRole = (from: SessionSettings): readonly string[] => [
   ...(from.values.has(ISOLATION) ? [PLAINLY] : []),
-  ...(hasRole(from) ? ["RESET SESSION AUTHORIZATION", "RESET ROLE"] : []),
+  ...(hasRole(from) ? [RESET_USER] : []),
 ];
 
 function changeValues(from: SessionSettings, to: SessionSettings): readonly string[] {

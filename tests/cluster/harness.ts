@@ -81,6 +81,7 @@ const needs = {
     userInfo().uid === 0 && findProgram("mmdebstrap") !== undefined,
   pgpool2: async () => originalPgpool() !== undefined,
   "postgresql-15-pgpool2": async () => await hasExtension("pgpool_recovery"),
+  "postgresql-15-set-user": async () => await hasExtension("set_user"),
   "network namespaces": async () => canMakeNetworks(),
   "prometheus-pgbouncer-exporter": async () =>
     findProgram("prometheus-pgbouncer-exporter") !== undefined,

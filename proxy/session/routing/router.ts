@@ -419,6 +419,12 @@ export class SessionRouter extends ClientTexts {
     this.#log?.write("DEBUG2", `track_table_mutation: marked written: ${committed.join(", ")}`);
   }
 
+  /** The client keeps a connection whose settings are unknown, so no other one can be given them. */
+  noteSettingsStay(): void {
+    this.noteObjectsFound();
+    this.session.setOnPrimary = "session";
+  }
+
   /** The client shares connections and holds none. Each one that it gets is given all of its settings. */
   noteSettingsFollow(): void {
     const { setOnPrimary, ran } = this.session;

@@ -165,6 +165,7 @@ test("the server's word on what there is", () => {
   const { settings: found, bond } = remainsIn(Buffer.from(JSON.stringify(told)).toString("hex"), {
     user: "u",
     isChosen: () => false,
+    isAssigned: () => false,
   });
   expect(Object.fromEntries(found.values)).toEqual({
     "app.user": "ä",
@@ -173,6 +174,25 @@ test("the server's word on what there is", () => {
     transaction_timeout: "5s",
   });
   expect(bond).toBe("LISTEN");
+});
+
+test.each([
+  ["superuser", "off", false, false, "stays"],
+  ["superuser", "off", false, true, "does not count"],
+  ["superuser", "off", true, false, "follows"],
+  ["superuser", "on", false, false, "follows"],
+  ["sighup", "on", false, false, "stays"],
+  ["sighup", "on", false, true, "does not count"],
+])("context %s, superuser %s, assigned %p, usual %p: it %s", (...row) => {
+  const [context, superuser, isAssigned, isUsual, outcome] = row;
+  const told = { set: [["x", "1", context, isUsual]], superuser, user: "u" };
+  const { settings: found, bond } = remainsIn(Buffer.from(JSON.stringify(told)).toString("hex"), {
+    user: "u",
+    isChosen: () => false,
+    isAssigned: () => isAssigned,
+  });
+  expect(found.values.has("x")).toBe(outcome === "follows");
+  expect(bond).toBe(outcome === "stays" ? "privileged setting" : undefined);
 });
 
 const restorationOf = (sql: string, startup: Readonly<Record<string, string>>) =>
