@@ -37,6 +37,8 @@ export type Remains = {
   readonly unmovable: ReadonlyMap<string, string>;
   /** Why the client must keep this connection, in a word; undefined when it need not. */
   readonly bond: string | undefined;
+  /** Whether the server's process has ever had a temporary object. */
+  readonly hasTemporarySchema: boolean;
   /** Whether ALTER ROLE has given the connection a role. */
   readonly hasFirstRole: boolean;
   /** How many prepared statements it has. */
@@ -202,6 +204,8 @@ function argumentsOf(call: string): string {
   return "";
 }
 
+const hasTemporarySchemaSql = "pg_catalog.pg_my_temp_schema() OPERATOR(pg_catalog.<>) '0'";
+
 export const hasLocksSql = `EXISTS (SELECT FROM pg_catalog.pg_locks
   WHERE locktype ${EQUALS} 'advisory' AND pid ${EQUALS} pg_catalog.pg_backend_pid())`;
 
@@ -221,7 +225,8 @@ export function remainsSql({ own, suspected, hidden, functions }: Question): str
     "'role', pg_catalog.current_setting('role')",
     "'user', session_user",
     `'own', pg_catalog.json_object(ARRAY[${named.join(", ")}]::pg_catalog.text[])`,
-    `'temporary', pg_catalog.pg_my_temp_schema() OPERATOR(pg_catalog.<>) '0' AND EXISTS (SELECT FROM pg_catalog.pg_depend
+    `'temporarySchema', ${hasTemporarySchemaSql}`,
+    `'temporary', ${hasTemporarySchemaSql} AND EXISTS (SELECT FROM pg_catalog.pg_depend
        WHERE refclassid ${EQUALS} ${catalogOid("pg_namespace")} AND refobjid ${EQUALS} pg_catalog.pg_my_temp_schema())`,
     "'channels', EXISTS (SELECT pg_catalog.pg_listening_channels())",
     `'locks', ${hasLocksSql}`,
@@ -254,6 +259,7 @@ type Told = {
   readonly firstRole: string;
   readonly user: string;
   readonly own: { readonly [name: string]: string | null };
+  readonly temporarySchema: boolean;
   readonly temporary: boolean;
   readonly channels: boolean;
   readonly locks: boolean;
@@ -306,6 +312,7 @@ export function remainsIn(column: string | undefined, known: Known): Remains {
     privileged,
     unmovable,
     bond: unmovable.size > 0 ? UNMOVABLE : bondOf(told),
+    hasTemporarySchema: told.temporarySchema,
     hasFirstRole: told.firstRole !== "none",
     statements,
     bySql,

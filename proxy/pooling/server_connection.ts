@@ -29,6 +29,7 @@ import { type Setters, settersIn, settersSql } from "./setting_calls.ts";
 /** How long the server may take for a question of ours. */
 const ANSWER_WITHIN_MS = 10_000;
 
+const TEMP_BUFFERS = "temp_buffers";
 const QUERY_CANCELED = "57014";
 const INSUFFICIENT_PRIVILEGE = "42501";
 export const lacksRight = (error: unknown): boolean =>
@@ -57,6 +58,8 @@ export class ServerConnection implements FunctionReader {
   /** What its client has changed since `settings` were last known; undefined when it has named no change. */
   changes: NamedChanges | undefined;
   #mayHaveFirstRole = true;
+  /** The value of temp_buffers when it first had a temporary object, "" for the default; undefined before that. */
+  #tempBuffers: string | undefined;
   /** Whether it may have prepared statements with names of clients. */
   hasNames = false;
   /** The prepared statements that all clients share. */
@@ -74,6 +77,12 @@ export class ServerConnection implements FunctionReader {
     this.openedAt = now;
     this.idleSince = now;
     this.#settled = this.reported;
+  }
+
+  /** PostgreSQL refuses another value of temp_buffers when a process has used a temporary table. */
+  mayBecome(settings: SessionSettings): boolean {
+    const fixed = this.#tempBuffers;
+    return fixed === undefined || (settings.values.get(TEMP_BUFFERS) ?? fixed) === fixed;
   }
 
   /** Applies settings. Rejects when the server refuses one of them, and then none is applied. */
@@ -161,6 +170,8 @@ export class ServerConnection implements FunctionReader {
     const remains = remainsIn(row?.[0], { user, isChosen, isAssigned, timeout });
     this.settings = remains.settings;
     this.#mayHaveFirstRole = remains.hasFirstRole;
+    if (remains.hasTemporarySchema)
+      this.#tempBuffers ??= remains.settings.values.get(TEMP_BUFFERS) ?? "";
     // A function may have prepared or deallocated statements, and it is unknown which.
     if (remains.bySql || remains.statements !== this.statements.size) this.hasNames = true;
     return remains;

@@ -170,6 +170,10 @@ export class ServerPool {
     const at = placeOfBest(idle, lessee);
     const server = idle[at];
     if (server === undefined) return undefined;
+    if (!server.mayBecome(lessee.settings)) {
+      this.drop(server);
+      return this.#lend(lessee);
+    }
     if (at === idle.length - 1) idle.pop();
     else idle.splice(at, 1);
     this.#all.set(server, lessee);
@@ -291,7 +295,7 @@ export class ServerPool {
       return;
     }
     const next = this.#waiting.first;
-    if (next === undefined || this.#idle.length > 0) {
+    if (next === undefined || this.#idle.length > 0 || !server.mayBecome(next.settings)) {
       this.#keep(server);
       if (next !== undefined) this.serve();
       return;

@@ -470,3 +470,20 @@ test("a wrong start-up parameter is refused with FATAL", async () => {
     expect(await refusalOf(pgpool.tcp)).toEqual(await refusalOf(primary));
   }
 });
+
+test("a client has its temp_buffers although another one has used a temporary table", async () => {
+  const use = ["CREATE TEMP TABLE used AS SELECT 1", "DROP TABLE used"];
+  const shown = "SELECT current_setting('temp_buffers') AS size, txid_current()";
+  const other = await RawClient.login(pgpool.tcp, login);
+  for (const sql of use) await other.rows(sql);
+  const parameters = { temp_buffers: "32MB" };
+  const client = await RawClient.login(pgpool.tcp, { ...login, parameters });
+  for (const sql of use) await client.rows(sql);
+  expect(await client.rows(shown)).toMatchObject([{ size: "32MB" }]);
+  await RawClient.session(pgpool.tcp, { ...login, parameters: { temp_buffers: "16MB" } }, (third) =>
+    third.rows(use.join("; ")),
+  );
+  expect(await client.rows(shown)).toMatchObject([{ size: "32MB" }]);
+  expect(await other.rows(shown)).toMatchObject([{ size: "8MB" }]);
+  for (const each of [client, other]) await each.terminate();
+});

@@ -75,6 +75,7 @@ async function sentDuring(step: "examine" | "resetSettings"): Promise<readonly s
       during("examine");
       return { settings: noSettings, bond: undefined, statements: 0, hidden: undefined };
     },
+    mayBecome: () => true,
     resetSettings: async () => during("resetSettings"),
     forgetNames: async () => {},
   };
