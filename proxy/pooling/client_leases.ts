@@ -4,6 +4,7 @@
  * client has left on them is known to `ClientRemains`.
  */
 
+import { BackendRefused } from "../../core/auth/client.ts";
 import { lackOf } from "../../core/cluster/lack.ts";
 import { isLive, type NodeId, primaryOrMain } from "../../core/cluster/state.ts";
 import { PgpoolError } from "../../core/errors.ts";
@@ -20,7 +21,7 @@ import { ClientRemains } from "./client_remains.ts";
 import { ClientStatements, type StatementUser } from "./client_statements.ts";
 import { Lease, LentBackend, type Tenant } from "./lease.ts";
 import { leavingOf, unsettles } from "./leaving.ts";
-import { isDenied, sessionDenied } from "./login_refused.ts";
+import { isDenied, sessionDenied, settingsDenied } from "./login_refused.ts";
 import type { NamedChanges } from "./named_changes.ts";
 import { isUnbalanced, Rebalancing } from "./rebalancing.ts";
 import { mayForgetAll, SessionStateLost } from "./remains.ts";
@@ -313,6 +314,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     const isThere = error instanceof WaitedTooLong || isDenied(error);
     if (link !== undefined && link !== session.primaryLink) session.nodeLost(link, reasonOf(error));
     else if (isLogin && isDenied(error)) this.#host.failed(sessionDenied(error));
+    else if (isThere && error instanceof BackendRefused) this.#host.failed(settingsDenied(error));
     else if (isThere || lackOf(error) !== undefined) this.#host.failed(error as PgpoolError);
     else {
       lease.close(error);

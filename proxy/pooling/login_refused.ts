@@ -23,6 +23,14 @@ export function sessionDenied(error: AuthenticationFailed): AuthenticationFailed
   });
 }
 
+/** The error for a client whose settings a connection to the primary refuses, as when its role was dropped. */
+export const settingsDenied = (error: BackendRefused): AuthenticationFailed =>
+  new AuthenticationFailed("the server no longer accepts a setting of this session", {
+    sqlstate: error.code,
+    detail: error.detail,
+    hint: "Connect again.",
+  });
+
 export const noPassword = (): AuthenticationFailed =>
   new AuthenticationFailed("failed to authenticate with backend", {
     detail: "It asks for a password, and the last log-in needed none.",

@@ -249,6 +249,8 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
     client.send(parse("", "SELECT 1"), bind(""), execute(), sync);
     const fields = String((await client.until("E")).at(-1)?.body).split("\0");
     expect(fields).toContain("SFATAL");
+    expect(fields).toContain("C22023");
+    expect(fields).toContain("Mthe server no longer accepts a setting of this session");
     expect(fields).toContain('Drole "dropped" does not exist');
     await client.closed();
   });
