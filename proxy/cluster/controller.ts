@@ -125,6 +125,10 @@ export class Controller {
     const node = this.#state.nodes[id];
     if (node === undefined || node.status === "unused") return;
     this.#log.write("LOG", `reading status file: ${id} th backend is set to ${status} status`);
+    if (status === "unused")
+      this.#log.write("WARNING", `node ${id} is configured, but the status file does not know it`, {
+        hint: `It gets no statements until pcp_attach_node -n ${id}.`,
+      });
     // The file does not say why a node was down, so it stays down until an operator attaches it.
     const isDown = status === "down";
     const isAwaited = isDown && this.#areAwaited;

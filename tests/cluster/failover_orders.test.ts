@@ -235,6 +235,12 @@ describe("pgpool_status", () => {
       "up up",
     ],
     ["is cut off", (path) => writeFileSync(path, "up\ndo"), /invalid data in/, "up unused"],
+    [
+      "is of one node",
+      (path) => writeFileSync(path, "up\n"),
+      /node 1 is configured, but the status file does not know it/,
+      "up unused",
+    ],
   ];
   pgTest(
     "that is broken keeps nobody from starting",
