@@ -26,7 +26,7 @@ export function sessionDenied(error: AuthenticationFailed): AuthenticationFailed
 /** The error for a client whose settings a connection to the primary refuses, as when its role was dropped. */
 export const settingsDenied = (error: BackendRefused): AuthenticationFailed =>
   new AuthenticationFailed("the server no longer accepts a setting of this session", {
-    sqlstate: error.code,
+    sqlstate: error.code ?? INVALID_AUTHORIZATION,
     detail: error.detail,
     hint: "Connect again.",
   });
