@@ -72,11 +72,13 @@ export async function openSet(
       // Otherwise only the server could check the next client's password.
       (demand === "trust" || secret !== undefined);
     const hasSamePassword = engine.login.serverPasswords?.checkOf(request, secret);
+    const inTime = <T>(answers: Promise<T>) =>
+      replicates(state) ? answers : slowStandbys.forAnswers(answers, backends, needed);
     const openedAs = mayKeep
-      ? await keptAccess.note(backends, { node: needed, since, demand, hasSamePassword })
+      ? await inTime(keptAccess.note(backends, { node: needed, since, demand, hasSamePassword }))
       : undefined;
     const hasReaders = state.mode === "streaming_replication" && config.load_balance_mode;
-    if (!mayKeep && hasReaders) await findRefusals(backends, needed);
+    if (!mayKeep && hasReaders) await inTime(findRefusals(backends, needed));
     return new BackendSet({
       identity: request,
       backends,

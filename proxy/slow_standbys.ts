@@ -5,6 +5,7 @@
  * the standby answers again.
  */
 import type { NodeId } from "../core/cluster/state.ts";
+import type { Backend } from "./backend.ts";
 import type { Opening } from "./opening.ts";
 
 /** How much longer a standby may take than the required node, in milliseconds. */
@@ -69,22 +70,44 @@ export class SlowStandbys {
    * given up.
    */
   async for(opening: Opening, mayGiveUp: () => boolean): Promise<void> {
-    let timer: ReturnType<typeof setInterval> | undefined;
-    let halves = 0;
-    let lookedAt = performance.now();
-    const late = new Promise<true>((resolve) => {
-      timer = setInterval(() => {
-        // After a pause of this process the received data must be read first.
-        const stoodStill = performance.now() - lookedAt > EXTRA_WAIT_MS;
-        lookedAt = performance.now();
-        halves = stoodStill || !mayGiveUp() ? 0 : halves + 1;
-        if (halves === 2) resolve(true);
-      }, EXTRA_WAIT_MS / 2);
-    });
-    const isLate = await Promise.race([opening.settled(), late]);
-    clearInterval(timer);
-    if (isLate !== true) return;
+    if (!(await isLate(opening.settled(), mayGiveUp))) return;
     for (const node of opening.pending) this.doubt(node);
     opening.abandonRest();
   }
+
+  /**
+   * The same for pgpool's first queries on the new connections. A connection that is given up is closed, which ends its
+   * query, and is removed from `backends`.
+   */
+  async forAnswers<T>(
+    answers: Promise<T>,
+    backends: (Backend | undefined)[],
+    required: NodeId,
+  ): Promise<T> {
+    if (await isLate(answers, () => backends[required]?.ownQuery === undefined)) {
+      for (const backend of backends) {
+        if (backend?.ownQuery === undefined) continue;
+        this.doubt(backend.node);
+        backends[backend.node] = undefined;
+        backend.close();
+      }
+    }
+    return await answers;
+  }
+}
+
+async function isLate(work: Promise<unknown>, mayGiveUp: () => boolean): Promise<boolean> {
+  let timer: ReturnType<typeof setInterval> | undefined;
+  let halves = 0;
+  let lookedAt = performance.now();
+  const late = new Promise<true>((resolve) => {
+    timer = setInterval(() => {
+      // After a pause of this process the received data must be read first.
+      const stoodStill = performance.now() - lookedAt > EXTRA_WAIT_MS;
+      lookedAt = performance.now();
+      halves = stoodStill || !mayGiveUp() ? 0 : halves + 1;
+      if (halves === 2) resolve(true);
+    }, EXTRA_WAIT_MS / 2);
+  });
+  return await Promise.race([work.then(() => false), late]).finally(() => clearInterval(timer));
 }

@@ -71,7 +71,10 @@ export class ConnectionOpener {
     );
     const hasSamePassword = engine.login.serverPasswords?.checkOf(this.#login, secret);
     const opened = { node, since, demand: backend.demand, hasSamePassword };
+    const giveUp = () => backend.close();
+    if (node !== primaryOrMain(engine.state)) signal.addEventListener("abort", giveUp);
     const openedAs = await engine.keptAccess.note(byNode(backend), opened);
+    signal.removeEventListener("abort", giveUp);
     const isPrimary = node === primaryOrMain(engine.state);
     if (isPrimary && openedAs && (await this.#role.isReplacedOn(backend, openedAs)))
       this.#changes.roleReplaced();

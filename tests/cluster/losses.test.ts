@@ -26,6 +26,7 @@ import {
   Scope,
   sync,
 } from "./harness.ts";
+import { MockPostgres } from "./mock_postgres.ts";
 
 const login = { user: "postgres", database: "test" };
 
@@ -404,6 +405,29 @@ describe("a standby", () => {
     }
     await pgpool.logged(/DB node 1 .* is used by log-ins again/);
   }, 300_000);
+
+  test.each(["session", "transaction"])(
+    "that hangs just behind its log-in is passed over (%s)",
+    async (pool_mode) => {
+      await using own = new Scope();
+      const hanging = await MockPostgres.create(own, {
+        onQuery: async (session, sql) => {
+          if (sql.includes("pg_is_in_recovery")) session.answer("t");
+          return "done";
+        },
+      });
+      const pgpool = await Pgpool.create(own, {
+        backends: [primary, hanging],
+        config: { pool_mode, sr_check_period: 0, backend_weight0: 0, connect_timeout: 500 },
+      });
+      const started = performance.now();
+      await RawClient.session(pgpool.tcp, login, (client) => client.rows("SELECT 1"));
+      await pgpool.logged(/DB node 1 .* keeps log-ins waiting/);
+      // That is the time limit of pgpool's first query.
+      expect(performance.now() - started).toBeLessThan(10_000);
+    },
+    60_000,
+  );
 });
 
 describe("a read that was parsed on a standby", () => {
