@@ -428,6 +428,25 @@ describe("a standby", () => {
     },
     60_000,
   );
+
+  test.each(["session", "transaction"])(
+    "ends the session with the error of a read under exit_on_error (%s)",
+    async (pool_mode) => {
+      await using own = new Scope();
+      const pgpool = await inFront(own, { pool_mode, backend_weight0: 0 });
+      await pgpool.untilServing();
+      const sql = `SELECT 1 / (current_setting('port')::int - ${standby.port})`;
+      const simple = [frame("Q", cString(sql))];
+      for (const read of [simple, [parse("", sql), bind(""), execute(), sync]]) {
+        const client = await pgpool.loginWhole(login, 60_000);
+        await client.rows("SET exit_on_error = on");
+        client.send(...read);
+        const { errors } = gatherResult(await client.closed());
+        expect(errors).toMatchObject([{ S: "FATAL", C: "22012" }]);
+      }
+    },
+    60_000,
+  );
 });
 
 describe("a read that was parsed on a standby", () => {

@@ -9,7 +9,7 @@ import { emptyMap, ownMap } from "../../../core/shared_empty.ts";
 import type { Leaves, StatementFacts } from "../../../core/sql/facts.ts";
 import { IDLE, IN_TRANSACTION, type NodeLink, nobody } from "../due_response.ts";
 import type { SessionContext, SessionEnd } from "../ports.ts";
-import { isFarewell, isIdleTimeout, isTransactionTimeout } from "../server_frames.ts";
+import { fieldOf, isFarewell, isIdleTimeout, isTransactionTimeout } from "../server_frames.ts";
 import type { Lost } from "./due_order.ts";
 import { DIVERGED } from "./leaving_nodes.ts";
 import { connectionLost, isAnsweredBegin, LostServer } from "./lost_server.ts";
@@ -28,6 +28,12 @@ export interface LosingSession extends SessionContext {
 interface SessionOwner {
   finish(end: SessionEnd): void;
 }
+
+/**
+ * The codes with which a standby ends a connection for reasons of its own: a broken connection, a conflict with recovery,
+ * a lack of resources, an operator, and errors of the system and of PostgreSQL itself.
+ */
+const serversReasons = /^(?:08|40|53[0-3]|57P|58|F0|XX)/;
 
 export class Losses {
   readonly #session: LosingSession;
@@ -60,7 +66,10 @@ export class Losses {
     this.#farewells.set(link, frame.slice());
   }
 
-  /** A standby ends the connection with this error. A timeout ends the session too, unless another server's timer counts. */
+  /**
+   * A standby ends the connection with this error. A timeout ends the session too, unless another server's timer counts. So
+   * does the error of a client's statement, which exit_on_error has made fatal.
+   */
   standbyEnds(link: NodeLink, frame: Uint8Array): void {
     const { ports, replies, stream, transaction } = this.#session;
     if (isIdleTimeout(frame)) {
@@ -69,6 +78,9 @@ export class Losses {
     } else if (isTransactionTimeout(frame)) {
       const isReading = headOf(link)?.main === link;
       if (isReading || (transaction.isOpen && this.#isAlone(link))) this.farewell(link, frame);
+    } else if (!serversReasons.test(fieldOf(frame, "C") ?? "XX")) {
+      const due = headOf(link);
+      if (due?.main === link && due.shows !== "nothing") this.farewell(link, frame);
     }
   }
 
@@ -104,10 +116,9 @@ export class Losses {
       return;
     }
     const farewell = this.#farewells.get(link);
-    // A kept error that announces no shutdown is a timeout (`standbyEnds`).
+    // A kept error that announces no shutdown ends the session (`standbyEnds`).
     if (farewell !== undefined && !isFarewell(farewell)) {
-      const timer = isIdleTimeout(farewell) ? "idle-in-transaction" : "transaction";
-      this.end(link, `${timer} timeout`, false);
+      this.end(link, `error ${fieldOf(farewell, "C")} of DB node ${link.id}`, false);
       return;
     }
     if (this.#judged.has(link)) {
