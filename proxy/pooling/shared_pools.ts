@@ -25,6 +25,8 @@ export type PoolTold = {
 };
 
 const CANCELS_WITHIN_MS = 1000;
+/** The limits for template1. CREATE DATABASE waits five seconds for other connections to its template to end. */
+const noIdle = { min: 0, idleMs: 1 };
 
 export class SharedPools {
   readonly #engine: PoolingEngine;
@@ -47,6 +49,7 @@ export class SharedPools {
   of(startup: SharedStartup, client: { user: string; database: string }): UserPools {
     let pools = this.#all.get(startup.key);
     if (pools === undefined) {
+      const isTemplate = client.database === "template1";
       pools = new UserPools({
         ...client,
         startup,
@@ -54,7 +57,7 @@ export class SharedPools {
         world: {
           engine: this.#engine,
           log: this.#log,
-          limits: () => this.#limits,
+          limits: () => (isTemplate ? { ...this.#limits, ...noIdle } : this.#limits),
           caps: this.#caps,
           isServing: (node) => this.#isServing(node, client.database),
           cancel: (backend) => this.#cancel(backend),
@@ -131,8 +134,6 @@ export class SharedPools {
   tick(): void {
     for (const { pools, pool } of this.all()) {
       if (this.#engine.isClosing) closeSpare(pool, pools.clientCount);
-      // CREATE DATABASE waits five seconds for the connections to its template to end.
-      if (pools.clientCount === 0 && pools.database === "template1") pool.renew();
       pool.tick();
       if (pool.waitedMs > 0)
         add(this.#engine.meters.of(pools.database), TRAFFIC.waitMs, pool.waitedMs);

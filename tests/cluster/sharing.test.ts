@@ -162,14 +162,20 @@ test.each(["session", "transaction"])(
   },
 );
 
-test("a database can be made of template1 when its last client has left", async () => {
+test("idle connections to template1 keep nobody from creating a database", async () => {
   await using own = new Scope();
-  const pgpool = await startPgpool(own);
-  await RawClient.session(pgpool.tcp, { ...login, database: "template1" }, (client) =>
-    client.rows("SELECT 1"),
-  );
+  const pgpool = await startPgpool(own, { default_pool_size: 2, min_pool_size: 2 });
+  const inTemplate = (use: (client: RawClient) => Promise<unknown>) =>
+    RawClient.session(pgpool.tcp, { ...login, database: "template1" }, use);
+  await inTemplate(async (client) => {
+    await client.rows("BEGIN; DO 'BEGIN END'");
+    await inTemplate((other) => other.rows("DO 'BEGIN END'"));
+    await client.rows("COMMIT");
+    await client.rows("CREATE DATABASE from_within");
+  });
   await primary.sql("CREATE DATABASE of_template");
-  expect(await pgpool.sql("DROP DATABASE of_template")).toEqual([]);
+  for (const name of ["from_within", "of_template"])
+    expect(await pgpool.sql(`DROP DATABASE ${name}`)).toEqual([]);
 }, 60_000);
 
 test.each([1, 2])(
