@@ -8,6 +8,10 @@ export class OwnLogins {
     this.#countMax = countMax;
   }
 
+  get count(): number {
+    return this.#count;
+  }
+
   get areTooMany(): boolean {
     return this.#count >= this.#countMax();
   }

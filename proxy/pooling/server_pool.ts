@@ -331,6 +331,18 @@ export class ServerPool {
     else server.backend.leave(() => this.drop(server));
   }
 
+  /** A lessee has ended its connection, and opened another one. */
+  replace(ended: ServerConnection, server: ServerConnection): void {
+    this.#all.set(server, this.#all.get(ended));
+    this.#all.delete(ended);
+    this.newest = server;
+    ended.backend.close();
+  }
+
+  has(server: ServerConnection): boolean {
+    return this.#all.has(server);
+  }
+
   /** Removes a connection that is closed or must be closed. */
   drop(server: ServerConnection): void {
     if (!this.#all.delete(server)) return;

@@ -17,6 +17,7 @@ import type { LogIn } from "../session/login/startup.ts";
 import { SharedStatements } from "../session/statements/shared_statements.ts";
 import type { ConnectionCaps } from "./connection_caps.ts";
 import { byNode, ConnectionOpener, type OpeningEngine } from "./connection_opener.ts";
+import { openInPlace } from "./full_server.ts";
 import type { HiddenCode } from "./hidden_code.ts";
 import { isDenied, isFull, roleReplaced } from "./login_refused.ts";
 import { takeTriggersSettings, undoTrigger } from "./login_trigger.ts";
@@ -285,7 +286,7 @@ export class UserPools {
         try {
           return await this.#enterAlone(logIn, settings, node, signal);
         } catch (error) {
-          if (verdict === "busy" && this.#mustAwaitShared(node, error)) continue;
+          if (isFull(error) && this.#mayShare(node)) continue;
           throw error;
         }
       }
@@ -310,7 +311,7 @@ export class UserPools {
     signal: AbortSignal,
   ): Promise<LoginResult> {
     while (this.#triggered.areTooMany) await this.#triggered.untilOneEnds(signal);
-    const opening = this.#openOwn(logIn, true, () => this.#opener.withSecret(node, secret));
+    const opening = this.#openOwn(logIn, node, signal, () => this.#opener.withSecret(node, secret));
     return await this.#withOwn(this.#triggered, node, opening, (server) =>
       this.#greetByTrigger(settings, server),
     );
@@ -376,8 +377,7 @@ export class UserPools {
     signal: AbortSignal,
   ): Promise<LoginResult> {
     const secretFor = logIn.secretFor.bind(logIn);
-    const mayRenew = this.#mustProve || this.#hasLoginTrigger;
-    const opening = this.#openOwn(logIn, mayRenew, () =>
+    const opening = this.#openOwn(logIn, node, signal, () =>
       this.#opener.open(node, secretFor, signal),
     );
     return await this.#withOwn(this.#alone, node, opening, async (server) => {
@@ -392,21 +392,21 @@ export class UserPools {
     });
   }
 
-  /** `mayRenew`: the pool's connections cannot serve this log-in, and may take all the room that the server has. */
   async #openOwn(
     logIn: LogIn,
-    mayRenew: boolean,
+    node: NodeId,
+    signal: AbortSignal,
     open: () => Promise<ServerConnection>,
   ): Promise<ServerConnection> {
-    try {
-      return await open().catch((error: unknown) => {
-        if (!isFull(error) || !mayRenew) throw error;
-        this.#renew();
-        return open();
-      });
-    } catch (error) {
+    const pool = this.pool(node);
+    const lease = (patience: AbortSignal) => {
+      const mayBeCause = pool.size > 0 || this.#alone.count + this.#triggered.count > 1;
+      if (!mayBeCause || this.#mayShare(node)) return undefined;
+      return this.lease(node, noSettings, AbortSignal.any([signal, patience]));
+    };
+    return await openInPlace(open, { pool, lease }).catch((error: unknown) => {
       throw logIn.toldOf(error);
-    }
+    });
   }
 
   /** A log-in uses a connection beyond the pool's limits. The pool gets it afterwards if it has room. */
@@ -426,7 +426,8 @@ export class UserPools {
         throw error;
       } finally {
         const pool = this.pool(node);
-        if (this.#access !== undefined && pool.hasRoom && !server.isOutdated) pool.add(server);
+        if (pool.has(server)) pool.give(server);
+        else if (this.#access !== undefined && pool.hasRoom && !server.isOutdated) pool.add(server);
         else server.backend.close();
       }
     });
@@ -474,14 +475,15 @@ export class UserPools {
         this.#greet(settings, server),
       );
     } catch (error) {
-      if (!this.#mustAwaitShared(node, error)) throw error;
+      if (!isFull(error) || !this.pool(node).hasConnections || this.#hasLoginTrigger) throw error;
       return await this.#greetInTurn(settings, node);
     }
   }
 
-  /** Whether the server has room only for the connections that the pool has already, and one of those can serve a log-in. */
-  #mustAwaitShared(node: NodeId, error: unknown): boolean {
-    return isFull(error) && this.pool(node).hasConnections && !this.#hasLoginTrigger;
+  /** Whether the pool has connections that can serve a log-in, for which the server has no room. */
+  #mayShare(node: NodeId): boolean {
+    const isProven = this.#access !== undefined && !this.#mustProve;
+    return isProven && this.pool(node).hasConnections && !this.#hasLoginTrigger;
   }
 
   async #greetByTrigger(settings: SessionSettings, server: ServerConnection): Promise<LoginResult> {

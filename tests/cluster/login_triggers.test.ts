@@ -1,7 +1,6 @@
 /** An event trigger on `login` (PostgreSQL 17) runs once for each client, although pgpool keeps connections. */
 import { afterAll, beforeAll, expect } from "bun:test";
 import {
-  eventually,
   findPostgres,
   Pgpool,
   Postgres,
@@ -145,8 +144,20 @@ triggerTest(
     const silent = await RawClient.connect(pgpool.tcp);
     silent.send(startupPacket({ user: login.user, database: login.database }));
     await silent.until("R");
-    // The server may count the closed connection for a moment.
-    await eventually(visit, () => true);
+    await visit();
     silent.destroy();
   },
 );
+
+triggerTest("log-ins take turns with transactions when the role may have no more", async () => {
+  await using own = new Scope();
+  const { pgpool } = await prepare(own, "transaction", "tight");
+  await primary.sql("CREATE ROLE bob LOGIN CONNECTION LIMIT 1");
+  const visit = () =>
+    RawClient.session(pgpool.tcp, { user: "bob", database: "tight" }, (client) =>
+      client.rows("DO 'BEGIN PERFORM pg_sleep(0.05); END'"),
+    );
+  await Promise.all(Array.from({ length: 6 }, visit));
+  await primary.sql("ALTER ROLE bob CONNECTION LIMIT 0");
+  await expect(visit()).rejects.toThrow("53300");
+});

@@ -1,7 +1,7 @@
 /** Clients that share connections, when an administrator changes who may log in, or a server refuses a log-in. */
 // No second run: a client may get in that must not.
 import { expect, test } from "bun:test";
-import { eventually, RawClient, superuser } from "./harness.ts";
+import { eventually, Pgpool, RawClient, Scope, superuser } from "./harness.ts";
 import { upkeepStage } from "./upkeep_stage.ts";
 
 const withStage = upkeepStage();
@@ -82,6 +82,41 @@ test(
     );
     await first.rows("COMMIT");
     expect(await (await second).rows(port)).toHaveLength(1);
+  }),
+);
+
+test(
+  "so does one of the first log-ins, when later ones have filled the pool",
+  withStage({}, async ({ primary, user }) => {
+    await using own = new Scope();
+    // Without pool_hba.conf the client is asked for its password when the server asks.
+    const { tcp } = await Pgpool.create(own, {
+      backends: [primary],
+      config: { pool_mode: "transaction", default_pool_size: 2 },
+      passwd: [`${user}:TEXTold`],
+    });
+    await primary.sql(`ALTER ROLE ${user} CONNECTION LIMIT 2`);
+    const login = { user, database: "test", password: "old" };
+    const slow = await RawClient.connect(tcp);
+    const [isAsked, mayAnswer] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()];
+    const next = slow.next.bind(slow);
+    slow.next = async () => {
+      const message = await next();
+      isAsked.resolve();
+      await mayAnswer.promise;
+      return message;
+    };
+    const served = slow.during(() => slow.login(login).then(() => slow.rows(port)));
+    await isAsked.promise;
+    const others = [await RawClient.login(tcp, login), await RawClient.login(tcp, login)];
+    for (const other of others) await other.rows("BEGIN; SELECT 1");
+    mayAnswer.resolve();
+    await eventually(
+      () => primary.log(),
+      (log) => log.includes(`too many connections for role "${user}"`),
+    );
+    for (const other of others) await other.during(() => other.rows("COMMIT"));
+    expect(await served).toHaveLength(1);
   }),
 );
 

@@ -1,0 +1,44 @@
+/**
+ * Opens the connection of a log-in that no shared connection can serve. The pool may have taken all the room that the
+ * server has for its user, so a log-in that is refused for that reason takes the place of a shared connection.
+ */
+import { inTimeOr } from "../in_time.ts";
+import { isFull } from "./login_refused.ts";
+import type { ServerConnection } from "./server_connection.ts";
+import type { ServerPool } from "./server_pool.ts";
+
+/** How long a log-in tries to get such a place, in milliseconds. */
+const PLACE_WITHIN_MS = 5000;
+/** How long a server may take to end a connection, in milliseconds. */
+const ENDS_WITHIN_MS = 1000;
+
+type Place = {
+  readonly pool: ServerPool;
+  /** Takes a shared connection in turn. Undefined when the log-in must not wait for one. */
+  readonly lease: (patience: AbortSignal) => Promise<ServerConnection> | undefined;
+};
+
+/** The pool has the new connection as a lent one if that has replaced another. */
+export async function openInPlace(
+  open: () => Promise<ServerConnection>,
+  { pool, lease }: Place,
+): Promise<ServerConnection> {
+  let patience: AbortSignal | undefined;
+  let replaced: ServerConnection | undefined;
+  for (;;) {
+    try {
+      const server = await open();
+      if (replaced !== undefined) pool.replace(replaced, server);
+      return server;
+    } catch (error) {
+      if (replaced !== undefined) pool.drop(replaced);
+      if (!isFull(error)) throw error;
+      patience ??= AbortSignal.timeout(PLACE_WITHIN_MS);
+      replaced = await lease(patience)?.catch(() => undefined);
+      if (replaced === undefined) throw error;
+      // The server counts a connection until its process has ended.
+      const { backend } = replaced;
+      await inTimeOr(new Promise((resolve) => backend.leave(resolve)), ENDS_WITHIN_MS, undefined);
+    }
+  }
+}
