@@ -263,8 +263,8 @@ export function hasStandardStrings(parameters: ReadonlyMap<string, Uint8Array>):
 }
 
 /** Reads the major version from the ParameterStatus of server_version. */
-export function majorIn(parameters: ReadonlyMap<string, Uint8Array> | undefined): number {
-  const frame = parameters?.get("server_version");
+function majorIn(parameters: ReadonlyMap<string, Uint8Array>): number {
+  const frame = parameters.get("server_version");
   if (frame === undefined) return 0;
   return Number.parseInt(Buffer.from(frame).toString().split("\0").at(-2) ?? "", 10);
 }

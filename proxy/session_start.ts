@@ -3,7 +3,7 @@ import { type ClusterState, isLive, primaryOrMain, replicates } from "../core/cl
 import type { Config } from "../core/config/schema.ts";
 import { BackendUnavailable, NotAccepting } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
-import { type Backend, majorIn } from "./backend.ts";
+import type { Backend } from "./backend.ts";
 import { openBackend } from "./backend_login.ts";
 import { queryRows } from "./backend_query.ts";
 import { cancelOn } from "./cancel_keys.ts";
@@ -92,7 +92,7 @@ function cacheWorldOf(owner: SessionOwner, engine: EngineServices): CacheWorld |
     readConsistency,
     connectionOf: (link) => backends[link.id]?.youngest ?? link,
     pidOf: ({ id }) => backends[id]?.processId ?? 0,
-    majorOf: ({ id }) => majorIn(backends[id]?.parameters),
+    majorOf: ({ id }) => backends[id]?.major ?? 0,
     noteHit: (sql) => {
       if (!owner.config.log_per_node_statement) return;
       const detail = `query result fetched from cache. statement: ${engine.shown(sql)}`;
