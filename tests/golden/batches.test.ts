@@ -74,6 +74,30 @@ describe("a cancel request ends one message on one node", () => {
     expect([cluster.statuses, cluster.rows]).toEqual(["II", [0, 0]]);
   });
 
+  test.each([
+    [`${run("SAVEPOINT a")} | S`, 0],
+    [`${run("SAVEPOINT a")} | S`, 1],
+    [`${run("RELEASE a")} | S`, 0],
+    [`${run("RELEASE a")} | S`, 1],
+    ["Q SHOW statement_timeout; SAVEPOINT a", 1],
+  ])("%s on node %d: no ROLLBACK TO returns to different places", (line, id) => {
+    const cluster = new Cluster();
+    cluster.answer(`Q BEGIN | Q SAVEPOINT a | Q ${insert(1)} | Q SAVEPOINT a | Q ${insert(2)}`);
+    cluster.stage.nodes[id]?.server.failAfter(0, cancelled);
+    expect(cluster.answer(line)).toEndWith("Ee");
+    expect(cluster.answer("Q ROLLBACK TO a | Q COMMIT")).toBe("EeCi");
+    expect([cluster.statuses, cluster.rows]).toEqual(["II", [0, 0]]);
+  });
+
+  test("a write behind a SAVEPOINT of its query string, on another node: the savepoint lasts", () => {
+    const cluster = new Cluster();
+    cluster.answer(`Q BEGIN | Q ${insert(1)}`);
+    cluster.other.server.failAfter(1, cancelled);
+    expect(cluster.answer(`Q SAVEPOINT a; ${insert(2)}`)).toBe("CEe");
+    expect(cluster.answer("Q ROLLBACK TO a | Q COMMIT")).toBe("CtCi");
+    expect(cluster.rows).toEqual([1, 1]);
+  });
+
   test("a node that refuses the BEGIN twice ends the session before it gets a write", () => {
     const cluster = new Cluster();
     // The error and ReadyForQuery of the first one, and two answers to Close, come before the second.

@@ -3,7 +3,7 @@ import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import type { Protocol } from "../../routing/route.ts";
-import { IDLE, IN_TRANSACTION } from "../due_response.ts";
+import { FAILED, IDLE, IN_TRANSACTION } from "../due_response.ts";
 import { mindsReads } from "../effects.ts";
 import { queryMessage } from "../messages.ts";
 import {
@@ -72,6 +72,8 @@ export class ReplicaGroup {
   mayUndoMain = false;
   /** In snapshot isolation: all nodes have taken the snapshot of this transaction. */
   hasSnapshot = false;
+  /** An error has kept some nodes from setting or releasing a savepoint. `failTogether` must follow. */
+  savepointsDiffer = false;
 
   readonly turn: SnapshotTurn;
   readonly differences: Disagreements;
@@ -220,8 +222,13 @@ export class ReplicaGroup {
   }
   readonly #isAlive = (each: Replica): boolean => !each.lost && this.links[each.id] === each;
 
-  /** The client's transaction has failed on one node, so it must fail on all. */
+  /**
+   * The client's transaction has failed on one node, so it must fail on all. When their savepoints differ, a ROLLBACK TO
+   * would keep other rows on each. So they get a failed transaction without savepoints in its place.
+   */
   *failTogether(): Script {
+    const areApart = this.savepointsDiffer;
+    this.savepointsDiffer = false;
     this.checked();
     this.abandon();
     if (this.internal) return;
@@ -232,12 +239,14 @@ export class ReplicaGroup {
       return;
     }
     // A node that has refused the BEGIN would commit the statements that the others refuse.
-    const idle = this.members.filter(({ status }) => status === IDLE);
-    const open = [...idle, ...this.members.filter(({ status }) => status === IN_TRANSACTION)];
-    if (open.length === 0) return;
-    for (const replica of idle) replica.ask(new Exchange("nothing"), ownMessages.extended.begin);
-    for (const replica of open) replica.ask(new Exchange("nothing"), failingMessages);
-    yield "answers";
+    const { rollback, begin } = ownMessages.extended;
+    const unfailed = this.members.filter(({ status }) => areApart || status !== FAILED);
+    for (const replica of unfailed) {
+      if (areApart) replica.ask(new Exchange("nothing"), rollback);
+      if (areApart || replica.status === IDLE) replica.ask(new Exchange("nothing"), begin);
+      replica.ask(new Exchange("nothing"), failingMessages);
+    }
+    if (unfailed.length > 0) yield "answers";
   }
 
   /** Ends the session, as no server is left. */

@@ -6,7 +6,7 @@
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { statementRanges } from "../../../core/sql/query_string.ts";
 import { IDLE } from "../due_response.ts";
-import { mayHoldSeveral, runsCode } from "../effects.ts";
+import { isSavepoint, mayHoldSeveral, runsCode } from "../effects.ts";
 import { queryMessage } from "../messages.ts";
 import { sqlOfQuery, type TextParameters } from "../routing/client_texts.ts";
 import { isAborted, isGivenUp } from "./node_requests.ts";
@@ -47,6 +47,19 @@ export function forOthers(
 /** Whether something of a failed answer may outlast its error, by a commit or a savepoint. */
 export const mayOutlastError = ({ facts, sql }: NodeRequest, { exchange }: Asked): boolean =>
   exchange.commits > 0 || (mayHoldSeveral(facts) && savepointWords.test(sql));
+
+/** Whether only some nodes have completed a statement that sets, releases or returns to a savepoint. */
+export function haveOtherSavepoints(
+  { facts, sql }: NodeRequest,
+  asked: readonly Asked[],
+  { standardStrings }: TextParameters,
+): boolean {
+  if (!isSavepoint(facts) && facts.savepointsWithin === "none") return false;
+  const counts = asked.flatMap(({ exchange }) => (exchange.lost ? [] : exchange.rowCounts.length));
+  return statementRanges(sql, standardStrings)
+    .slice(Math.min(...counts), Math.max(...counts))
+    .some(({ from, to }) => savepointWords.test(sql.slice(from, to)));
+}
 
 /** Whether the main node was stopped in a statement of which it may have committed some steps. */
 export function mayHaveLeftSteps(unit: NodeRequest, { replica, exchange }: Asked): boolean {

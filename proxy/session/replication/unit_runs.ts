@@ -33,7 +33,12 @@ import {
   type Undo,
 } from "./scripts.ts";
 import { UsedNumbers } from "./sequences.ts";
-import { forOthers, mayHaveLeftSteps, mayOutlastError } from "./stopped_queries.ts";
+import {
+  forOthers,
+  haveOtherSavepoints,
+  mayHaveLeftSteps,
+  mayOutlastError,
+} from "./stopped_queries.ts";
 import { timeIn, timeQuestion } from "./time_question.ts";
 
 const none: readonly never[] = [];
@@ -326,6 +331,7 @@ export class UnitRuns {
     }
     if (asked.some(({ exchange }) => exchange.copying)) yield* this.copyIn.run(asked, unit);
     for (const each of asked) forgetLateError(unit, each, texts);
+    this.#group.savepointsDiffer = haveOtherSavepoints(unit, asked, texts);
     const heard = asked.filter(({ replica }) => !this.abandoned.wasCancelledOn(replica));
     if (heard.length < asked.length) this.#numbers.warn(unit, CANCELLED);
     return yield* this.#agree(unit, heard, isInBlock);
