@@ -20,6 +20,11 @@ test.each([
   ["SELECT set_config('a.b', 'c', false)", read, false],
   ["BEGIN", "SET TRANSACTION SNAPSHOT '1'", false],
   ["BEGIN", "COMMIT", false],
+  ["SET search_path = x", insert(1), true],
+  ["SET search_path = x", read, false],
+  ["SET NAMES 'LATIN1'", insert(1), false],
+  ["RESET ALL", insert(1), false],
+  ["SET TRANSACTION READ WRITE", insert(1), false],
 ])("behind %s, %s is sent at once: %p", (first, next, follows) => {
   const { router, group } = new Cluster().requests;
   const textOf = (sql: string) => ({ sql, facts: router.facts(sql) });
@@ -382,6 +387,17 @@ describe("in snapshot isolation", () => {
     expect(cluster.answer(`P "" ${insert(1)} | H`)).toBe("");
     replication.leave(commit);
     expect(cluster.answer(`B "" "" | E "" | S`)).toBe("12Ci");
+  });
+
+  test("a write that is parsed together with a SET waits for the turn of its snapshots", () => {
+    const cluster = new Cluster("snapshot_isolation");
+    const { replication } = cluster.requests;
+    const commit = replication.enter("commit");
+    expect(cluster.answer(`${run("SET statement_timeout = '7'")} | P "" ${insert(1)} | H`)).toBe(
+      "",
+    );
+    replication.leave(commit);
+    expect(cluster.answer(`B "" "" | E "" | S`)).toBe("12C12Ci");
   });
 
   test("a transaction that reads and then writes has all its snapshots from one turn", () => {

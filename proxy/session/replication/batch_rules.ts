@@ -1,6 +1,6 @@
 /** In native replication, which statements may be sent to a node before the one in front of them is answered. */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { mayUseNames } from "../effects.ts";
+import { mayUseNames, mindsReads } from "../effects.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
 import type { Pending, ReplicatedStatement } from "./segment_messages.ts";
@@ -20,6 +20,16 @@ export const awaitsSnapshot = (statement: StatementText, group: ReplicaGroup): b
   kindOf(statement) === "read" &&
   statement.facts.calledFunctions.length > 0;
 
+/** An empty name is that of RESET ALL. */
+const parsingSettings: readonly string[] = ["", "client_encoding", "standard_conforming_strings"];
+
+/** Whether this is a SET that changes neither how pgpool parses the next statement nor the modes of the transaction. */
+function isQuietSetting(text: StatementText): boolean {
+  const { statement } = text.facts;
+  if (statement.kind !== "set" || kindOf(text) !== "set") return false;
+  return !mindsReads(text.facts) && !parsingSettings.includes(statement.name);
+}
+
 /** Whether `next` can be routed and sent before `executed`, which goes to `replicas`, is answered. */
 export function mayFollow(
   executed: StatementText,
@@ -32,6 +42,7 @@ export function mayFollow(
   if (next === executed && facts.statement.kind === "write") return facts.inBlock === "undone";
   const kind = kindOf(next);
   if (opens(facts, group)) return kind !== "other" && !awaitsSnapshot(next, group);
+  if (isQuietSetting(executed)) return kind === "set" || kind === "write";
   // No other statement follows a write. It might wait for a lock on the main node, and the other nodes would run
   // the write only after that wait. Even the triggers of an INSERT would then see other rows and sequence values.
   // Or it might fail there, which releases the locks of the write before the other nodes have taken them.

@@ -5,6 +5,7 @@
 
 import { ABORTING } from "../../../core/routing/agreement.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { discardsAll } from "../../../core/sql/statement.ts";
 import { precedesSnapshot } from "../../../core/sql/transaction_block.ts";
 import { takesSnapshot } from "../effects.ts";
 import { fieldOf } from "../server_frames.ts";
@@ -43,10 +44,13 @@ export const furthestFirst = (asked: readonly Asked[]): readonly Replica[] =>
  * Whether all nodes may run the messages at once, as they take no locks for which other sessions could
  * wait.
  */
-export function mayRunAtOnce({ facts, executes }: NodeRequest): boolean {
+export function mayRunAtOnce({ facts, executes, looks, prelude }: NodeRequest): boolean {
   const { statement, multiStatement } = facts;
-  if (!executes || multiStatement) return false;
-  if (statement.kind === "set") return true;
+  if (!executes || prelude !== undefined) return false;
+  // Drivers reset their connections by such a string, or by DISCARD ALL.
+  if (multiStatement) return facts.onlySettings && !facts.endsWithin && facts.inBlock !== "undone";
+  // The Parse of a write behind the SET locks its table.
+  if (statement.kind === "set" || discardsAll(statement)) return !looks;
   if (statement.kind !== "transaction") return false;
   const { kind } = statement.control;
   return kind === "begin" || kind === "savepoint" || kind === "release";

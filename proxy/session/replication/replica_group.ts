@@ -327,11 +327,15 @@ export class ReplicaGroup {
    * Returns false when a cancel request has ended the wait for the turn.
    */
   *takeSnapshot(
-    { facts, protocol }: Pick<NodeRequest, "facts" | "protocol">,
+    {
+      facts,
+      protocol,
+      looks,
+    }: Pick<NodeRequest, "facts" | "protocol"> & { readonly looks?: boolean },
     nodes?: readonly Replica[],
   ): Script<boolean> {
     const givesOne = facts.reason === "snapshot_setting"; // before any other statement takes one
-    if (this.hasSnapshot || givesOne || !looksAtData(facts)) return true;
+    if (this.hasSnapshot || givesOne || !(looks || looksAtData(facts))) return true;
     if (!this.internal && this.status !== IN_TRANSACTION) return true;
     if (!(yield* this.turn.takeForSnapshot())) return false;
     const isRead = nodes?.length === 1 && facts.isPlainRead;
