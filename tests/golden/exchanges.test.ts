@@ -228,7 +228,6 @@ describe.each([
     ["postgres.js, a simple query and a prepared one", 7, `Q ${write} | ${bound("w")} | S`],
     ["postgres.js, a prepared query and a simple one", 7, `${bound("w")} | S | Q ${write}`],
     ["postgres.js, a reserved connection", 7, twice(`Q BEGIN | ${bound("w")} | S | Q COMMIT`)],
-    ["postgres.js, the same with simple queries", 9, twice(`Q BEGIN | Q ${write} | Q COMMIT`)],
   ])("%s", (driver, exchanges, line) => {
     const counted = count({ mode, nodes: 2 }, { driver, first, said: [line] });
     expect(counted).toEqual([`${exchanges + waits}: ${line}`]);

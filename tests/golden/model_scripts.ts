@@ -436,7 +436,24 @@ export const transactions = fc
   )
   .map((parts) => [...parts.flat().flatMap((part) => part ?? []), sync])
   .map((script) => withSyncs(script));
+/** Statements for all nodes that go with the one behind them, in a transaction or in front of it. */
+const led = fc
+  .tuple(
+    fc.constantFrom([], ["BEGIN"], ["BEGIN", "SAVEPOINT a"], ["DISCARD ALL", "DISCARD ALL"]),
+    fc.array(
+      fc.oneof(
+        pipelined(pick(boundaries.slice(-3), ["SAVEPOINT a"], settings)),
+        pipelined(fc.oneof(plainRead, plainWrite)),
+        pick(["SAVEPOINT a", "RELEASE a", "DISCARD ALL"]).map((sql): Script => [query(sql)]),
+      ),
+      { minLength: 1, maxLength: 5 },
+    ),
+  )
+  .map(([first, parts]) =>
+    withSyncs([...first.map(query), ...parts.flat(), sync, query("COMMIT")]),
+  );
 export const mostlyBatched = fc.oneof(
+  { weight: 3, arbitrary: led },
   { weight: 5, arbitrary: batched },
   { weight: 3, arbitrary: transactions },
   single,

@@ -11,6 +11,7 @@ import { BatchRequests } from "./batch_requests.ts";
 import {
   awaitsSnapshot,
   kindOf,
+  leadsInBlock,
   mayFollow,
   mayFollowCommit,
   needsPreparation,
@@ -45,8 +46,8 @@ export class Batch {
   /** The statements of the gathered Execute messages. The next message shows whether the segment has ended. */
   #executed: ReplicatedStatement[] = [];
   /**
-   * When a BEGIN is gathered together with a later statement: the number of messages up to its Execute. Otherwise 0.
-   * The later statement is routed as if the BEGIN had succeeded.
+   * When a BEGIN, or a statement that `leadsInBlock`, is gathered together with a later statement: the number of messages
+   * up to its Execute. Otherwise 0. The later statement is routed as if the first had succeeded.
    */
   #beginCount = 0;
   /** Runs that BEGIN by itself, if it has its own ReadyForQuery: it came as a Query, or with a Sync. */
@@ -102,13 +103,16 @@ export class Batch {
     return this.#session.discarding;
   }
 
-  /** Whether `next` joins the batch behind `executed`. If that is a BEGIN, the router takes it as done. */
+  /** Whether `next` joins the batch behind `executed`. If all nodes get that at once, the router takes it as done. */
   #goesOn(executed: ReplicatedStatement, next: StatementText): boolean {
     const { group, router } = this.#session;
     if (this.#bytes >= GATHERED_BYTES_MAX) return false;
     if (!mayFollow(executed, next, this.replicas, group)) return false;
-    if (this.#beginCount > 0) return !awaitsSnapshot(next, group);
-    if (!opens(executed.facts, group)) return true;
+    if (this.#beginCount > 0) return group.inTransaction || !awaitsSnapshot(next, group);
+    // Only in front of a read does a SET have other nodes than the next statement.
+    if (executed.facts.statement.kind === "set" && kindOf(next) !== "read") return true;
+    if (!opens(executed.facts, group) && !leadsInBlock(executed, group)) return true;
+    if (this.#executed.length > 1) return false;
     // A portal of an earlier batch is bound again by further messages (`RepeatedBinds`).
     const isNew = this.#pending.every(({ portal }) => (portal?.state ?? "sent") === "sent");
     if (!isNew || !sameNodes(this.replicas, group.members)) return false;
@@ -278,7 +282,8 @@ export class Batch {
       return false;
     }
     const gathered = this.#binds.complete(this.#take());
-    const looks = count > 0 && session.group.isSnapshotMode && gathered.some(needsSnapshot);
+    const { isSnapshotMode, inTransaction } = session.group;
+    const looks = count > 0 && isSnapshotMode && !inTransaction && gathered.some(needsSnapshot);
     const pending = looks ? gathered.toSpliced(count, 0, ...snapshotInSegment) : gathered;
     const readyAfter = alone === undefined ? 0 : count;
     const requests = new BatchRequests(session, this.#copies, pending, { last, readyAfter });

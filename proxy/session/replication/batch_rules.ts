@@ -1,6 +1,7 @@
 /** In native replication, which statements may be sent to a node before the one in front of them is answered. */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { mayUseNames, mindsReads } from "../effects.ts";
+import { IN_TRANSACTION } from "../due_response.ts";
+import { isSavepoint, mayUseNames, mindsReads } from "../effects.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
 import type { Pending, ReplicatedStatement } from "./segment_messages.ts";
@@ -30,6 +31,10 @@ function isQuietSetting(text: StatementText): boolean {
   return !mindsReads(text.facts) && !parsingSettings.includes(statement.name);
 }
 
+/** Whether the other nodes may run the statement of the client's block while one node goes on to the next statement. */
+export const leadsInBlock = (text: StatementText, group: ReplicaGroup): boolean =>
+  group.status === IN_TRANSACTION && (isSavepoint(text.facts) || isQuietSetting(text));
+
 /** Whether `next` can be routed and sent before `executed`, which goes to `replicas`, is answered. */
 export function mayFollow(
   executed: StatementText,
@@ -42,7 +47,8 @@ export function mayFollow(
   if (next === executed && facts.statement.kind === "write") return facts.inBlock === "undone";
   const kind = kindOf(next);
   if (opens(facts, group)) return kind !== "other" && !awaitsSnapshot(next, group);
-  if (isQuietSetting(executed)) return kind === "set" || kind === "write";
+  if (isQuietSetting(executed) && (kind === "set" || kind === "write")) return true;
+  if (leadsInBlock(executed, group)) return kind === "read" || kind === "write";
   // No other statement follows a write. It might wait for a lock on the main node, and the other nodes would run
   // the write only after that wait. Even the triggers of an INSERT would then see other rows and sequence values.
   // Or it might fail there, which releases the locks of the write before the other nodes have taken them.

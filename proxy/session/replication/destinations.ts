@@ -11,6 +11,7 @@ import type { Protocol } from "../../routing/route.ts";
 import type { AskRoute, Route } from "../../routing/routes.ts";
 import { cancelled } from "../messages.ts";
 import { isQuestion } from "../own_answers.ts";
+import { looksAtData } from "./node_requests.ts";
 import { PortalHolders, type Portals } from "./portal_holders.ts";
 import { PresentColumns } from "./present_columns.ts";
 import type { Replica } from "./replica.ts";
@@ -76,7 +77,7 @@ export class Destinations {
 
   /** Like `decide`, but undefined when a node must be asked first, or the snapshot taken. */
   decideAtOnce(facts: StatementFacts, sql: string, protocol: Protocol): Destination | undefined {
-    if (this.#lacksSnapshot || this.mayNamePortal(facts)) return undefined;
+    if ((this.#lacksSnapshot && looksAtData(facts)) || this.mayNamePortal(facts)) return undefined;
     const route = this.#host.router.decide(facts, sql, protocol);
     return route.kind === "ask" ? undefined : this.#of(route);
   }

@@ -1,10 +1,12 @@
 /**
  * In native replication, sends a client's BEGIN together with the messages behind it. The node that runs these
  * first gets all of them before one Sync, so it discards them when the BEGIN fails. The other nodes get the
- * BEGIN alone at the same time. In snapshot isolation all nodes take their snapshots right behind it.
+ * BEGIN alone at the same time. In snapshot isolation all nodes take their snapshots right behind it. Within a
+ * block a SAVEPOINT, a RELEASE or a SET may have the place of the BEGIN.
  */
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { IDLE } from "../due_response.ts";
+import { begins, isSavepoint } from "../effects.ts";
 import { type Audience, Exchange, isNotice } from "./exchange.ts";
 import { isAborted } from "./node_requests.ts";
 import type { Replica } from "./replica.ts";
@@ -59,15 +61,18 @@ export function* beginWith(options: OpeningOptions): Script<Begun> {
     if (!exchange.isHeardBehind(answers) || exchange.completed < count)
       [first, told] = [undefined, next];
   }
+  const isBegin = begins(begin.facts);
+  if (isSavepoint(begin.facts))
+    group.savepointsDiffer = others.some((each) => each.exchange.hasExecuted !== told.hasExecuted);
   if (told.completed < count) {
     if (told.audience !== "answer" && told.failure !== undefined) host.toClient(told.failure);
     const open = group.members.filter(({ status }) => status !== IDLE);
-    yield* group.ask(open, "ROLLBACK");
+    yield* isBegin ? group.ask(open, "ROLLBACK") : group.failTogether();
     return { kind: "failed", completed: told.completed };
   }
   // A cancel request may have ended the BEGIN on some nodes only.
   const late = others.filter((each) => each.exchange.failure !== undefined);
-  const refusing = yield* beginAgain(group, late, begin.sql);
+  const refusing = isBegin ? yield* beginAgain(group, late, begin.sql) : [];
   if (refusing.length > 0) {
     // Only the BEGIN is compared. The first node's own answer may end with the error of a later message.
     const begun = new Exchange("nothing");
@@ -80,7 +85,8 @@ export function* beginWith(options: OpeningOptions): Script<Begun> {
     return yield* group.nobodyLeft();
   }
   // The turn is over, so a node that lacks its snapshot would get another one than the first node.
-  const lacking = snapshotAfter > 0 ? [...late, ...snapshots] : [];
+  // Only a BEGIN can be repeated, as any other statement has made the transaction fail.
+  const lacking = snapshotAfter > 0 || !isBegin ? [...late, ...snapshots] : [];
   const error = lacking.find(({ exchange }) => exchange.failure && !exchange.lost)?.exchange
     .failure;
   if (error === undefined) return { kind: "begun", first };

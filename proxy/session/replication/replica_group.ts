@@ -170,7 +170,8 @@ export class ReplicaGroup {
    * `readProtocol`: only a plain read in this protocol follows, which may run in any case.
    */
   open(replica: Replica, readProtocol?: Protocol): void {
-    if (!this.internal || replica.status !== IDLE || this.#isOpening(replica)) return;
+    if (!this.internal && this.#early.length === 0) return;
+    if (replica.status !== IDLE || this.#isOpening(replica)) return;
     const exchange = new Exchange("nothing");
     replica.ask(exchange, readProtocol ? ownMessages[readProtocol].begin : beginMessages);
     this.#begins.set(replica, exchange);
@@ -178,6 +179,31 @@ export class ReplicaGroup {
   }
   /** The BEGIN of pgpool's transaction on each node. */
   readonly #begins = new Map<Replica, Exchange>();
+
+  /**
+   * Sends all nodes a BEGIN, SAVEPOINT or RELEASE that pgpool answers itself (early_answers.ts). Its error is that of the
+   * next statement. A BEGIN is sent as in `open`.
+   */
+  sendEarly(sql: string, query: Uint8Array): void {
+    const isBegin = !this.inTransaction;
+    const messages = isBegin ? Buffer.concat([runAnew(sql), flushMessage]) : query;
+    for (const replica of this.members) {
+      const asked = { replica, exchange: replica.ask(new Exchange("nothing"), messages) };
+      if (isBegin) this.#begins.set(replica, asked.exchange);
+      replica.status = IN_TRANSACTION;
+      this.#early.push(asked);
+      this.#unchecked.push(asked);
+    }
+  }
+  readonly #early: Asked[] = [];
+
+  /** Ends the segment of such a BEGIN on the nodes that do not get the next statement, so that they are idle in the transaction. */
+  syncEarly(reader: Replica): void {
+    for (const { replica, exchange } of this.#early) {
+      if (replica !== reader && exchange.end.kind === "flush")
+        replica.ask(new Exchange("nothing"), syncMessage);
+    }
+  }
 
   #isOpening(replica: Replica): boolean {
     return this.#begins.get(replica)?.isAnswered === false;
@@ -207,7 +233,7 @@ export class ReplicaGroup {
   }
 
   checked(): void {
-    if (this.hasUnchecked) this.#unchecked.length = 0;
+    if (this.hasUnchecked) this.#unchecked.length = this.#early.length = 0;
   }
 
   /** Sends the client the error, or the one from which it follows, and makes the transaction fail on all nodes. */
@@ -227,12 +253,14 @@ export class ReplicaGroup {
    * would keep other rows on each. So they get a failed transaction without savepoints in its place.
    */
   *failTogether(): Script {
-    const areApart = this.savepointsDiffer;
+    if (this.#early.length > 0) yield "answers";
+    const hasEarlyError = this.#early.some(({ exchange }) => exchange.error !== undefined);
+    const areApart = this.savepointsDiffer || hasEarlyError;
     this.savepointsDiffer = false;
     this.checked();
     this.abandon();
     if (this.internal) return;
-    if (!this.inTransaction) {
+    if (!this.inTransaction && !hasEarlyError) {
       // A PREPARE TRANSACTION that fails ends the transaction, and the other nodes may not have run it.
       const open = this.members.filter(({ status }) => status !== IDLE);
       if (open.length > 0) yield* this.ask(open, "ROLLBACK");

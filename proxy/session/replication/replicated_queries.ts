@@ -28,6 +28,7 @@ import {
 } from "../messages.ts";
 import { kindOf, opens, type StatementText } from "./batch_rules.ts";
 import type { AskingFailed, Destination } from "./destinations.ts";
+import { answerEarly } from "./early_answers.ts";
 import { LargeObjects } from "./large_objects.ts";
 import { looksAtData } from "./node_requests.ts";
 import { preludeOf } from "./prelude.ts";
@@ -144,6 +145,7 @@ export class ReplicatedQueries {
     }
     const query = this.#queryFor(raw, sql, facts, way);
     this.#session.noteSent(facts, said ?? sql, !isLong);
+    if (batch.isEmpty && answerEarly(this.#session, query, raw)) return;
     const run = this.run(query);
     const [first] = way.replicas;
     const isInPipeline = this.#session.isFollowed || batch.isBehindOthers;

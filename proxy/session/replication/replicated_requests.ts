@@ -7,6 +7,7 @@
 import type { NodeId } from "../../../core/cluster/state.ts";
 import { ProtocolViolation } from "../../../core/errors.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { discardsAll } from "../../../core/sql/statement.ts";
 import { copyOfChunk } from "../../transport/garbage.ts";
 import type { Expected } from "../client_stream.ts";
 import type { ByteSink } from "../due_response.ts";
@@ -19,7 +20,9 @@ import type { SessionRouter } from "../routing/router.ts";
 import { fieldOf } from "../server_frames.ts";
 import { ClientNames } from "../statements/client_names.ts";
 import type { StatementRegistry } from "../statements/statement_registry.ts";
+import type { StatementText } from "./batch_rules.ts";
 import { Destinations } from "./destinations.ts";
+import { statementAt } from "./early_answers.ts";
 import { GroupEnds } from "./group_ends.ts";
 import { LastCommit } from "./last_commit.ts";
 import { NodeWait } from "./node_wait.ts";
@@ -221,6 +224,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     if (backend_clustering_mode !== "native_replication" || num_init_children === 1) return false;
     if (this.router.transaction.serializable.isPossible) return false; // see `GroupEnds.conclude`
     if (this.discarding || this.group.internal || this.#segments.isPending) return false;
+    if (this.group.hasUnchecked) return false;
     if (
       this.#losses.areJudged ||
       this.group.cancels.areUnderWay ||
@@ -247,6 +251,12 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
 
   get isFollowed(): boolean {
     return this.#received !== undefined && hasRequestAt(this.#received, this.#nextAt);
+  }
+
+  get nextStatement(): StatementText | undefined {
+    return this.#received && this.isFollowed
+      ? statementAt(this, this.#received, this.#nextAt)
+      : undefined;
   }
 
   forgetNextRequest(): void {
@@ -371,6 +381,10 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     return this.#told.hasNews;
   }
 
+  get hasDefaultParameters(): boolean {
+    return this.#told.hasDefaultParameters && !this.hasNews;
+  }
+
   clientDrained(): void {
     this.#told.drained();
     if (this.#pause === "reader") this.#proceed();
@@ -486,6 +500,8 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     this.noteDone(facts, failed, replicas);
     if (!failed) this.group.noteRead(facts, replicas);
     if (this.group.inTransaction) return;
+    if (!failed && !facts.multiStatement && discardsAll(facts.statement))
+      this.#told.hasDefaultParameters = true;
     this.router.noteReady("I"); // its definitions are committed
     this.names.queryEnded();
   }

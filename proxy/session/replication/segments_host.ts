@@ -2,6 +2,7 @@
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import type { OwnAnswers } from "../own_answers.ts";
 import type { ClientNames } from "../statements/client_names.ts";
+import type { StatementText } from "./batch_rules.ts";
 import type { Destinations } from "./destinations.ts";
 import type { GroupEnds } from "./group_ends.ts";
 import type { LastCommit } from "./last_commit.ts";
@@ -25,8 +26,12 @@ export interface SegmentsHost extends ReplicaGroupHost {
   readonly isClientGone: boolean;
   /** Whether the client's next messages have been received, up to a Query, a Sync or a Flush. */
   readonly isFollowed: boolean;
+  /** The statement with which these messages begin, if they are a Query, a Parse or a Bind. */
+  readonly nextStatement: StatementText | undefined;
   /** Whether changed parameters or notifications must come before the next ReadyForQuery. */
   readonly hasNews: boolean;
+  /** Whether no reported parameter has changed since a DISCARD ALL, so that another one would report none. */
+  readonly hasDefaultParameters: boolean;
   /** Keeps the client's next request from being sent with a commit (`LastCommit`), as other work may come first. */
   forgetNextRequest(): void;
   /** `isParsed`: pgpool has tried to parse the text. */

@@ -19,6 +19,11 @@ import type { NodeRequest, OwnAnswer, ReplicaGroupHost, Script } from "./scripts
 export class Savepoints {
   #names: string[] | undefined = [];
 
+  /** Whether this savepoint is known to exist. */
+  has(name: string): boolean {
+    return this.#names?.includes(name) === true;
+  }
+
   /** The statement that returns to the innermost savepoint, or to the beginning of an equal transaction. */
   get undo(): string | undefined {
     if (this.#names === undefined) return undefined;

@@ -104,6 +104,10 @@ export class UnitRuns {
     this.#numbers.savepoints.note(facts, sql, this.#group.main?.status ?? IDLE, failed);
   }
 
+  hasSavepoint(name: string): boolean {
+    return this.#numbers.savepoints.has(name);
+  }
+
   /** The session ends with a connection, so only some nodes may have run the present statement. */
   noteBroken(why: string): void {
     if (this.#sent !== undefined) this.#numbers.warn(this.#sent, why);
@@ -126,6 +130,7 @@ export class UnitRuns {
     if (targets.length === 1) {
       // The reading node is asked too, as the read may fail before it takes a snapshot.
       if (unit.looks && this.#group.lacksSnapshots) this.#group.shareSnapshot(this.#group.members);
+      this.#group.syncEarly(only);
       if (!isWhole || !unit.facts.isPlainRead || unit.prelude)
         return yield* this.#alone(unit, only);
       const sent = this.#ask(unit, only, "answer");
@@ -167,6 +172,7 @@ export class UnitRuns {
         sharesSnapshot,
         ask,
       });
+      if (begun.kind === "begun") this.noteRun(opening.begin, false);
       if (begun.kind === "failed") outcome = failure(begun);
       else if (begun.first === undefined) outcome = yield* this.#run(unit, targets);
       else if (isAlone) outcome = yield* this.#alone(unit, replica, begun.first.exchange);
@@ -345,8 +351,8 @@ export class UnitRuns {
     for (const replica of replicas) this.#group.open(replica);
     const [main, ...others] = replicas;
     const prelude = main && (yield* steps(main, others));
-    if (prelude === "done" || prelude === undefined) return prelude;
-    return yield* this.#fail(prelude);
+    const result = prelude === "done" ? (this.#group.ownError() ?? prelude) : prelude;
+    return result instanceof Uint8Array ? yield* this.#fail(result) : result;
   }
 
   #asking(unit: NodeRequest, replica: Replica, isMain: boolean): Asked {

@@ -1,0 +1,89 @@
+/**
+ * Where pgpool replicates, a BEGIN, a savepoint, a SET or DISCARD ALL goes to the nodes with the statement behind it.
+ * A cancel request may end it on any node.
+ */
+import { describe, expect, test } from "bun:test";
+import { Cluster, cancelled, insert, read, run } from "./replicating_pair.ts";
+
+const works = [`Q ${insert(1)}`, `${run(insert(1))} | S`, `Q ${read}`, `${run(read)} | S`];
+const saved = `Q BEGIN | Q SAVEPOINT a | Q ${insert(2)} | Q SAVEPOINT a | Q ${insert(3)}`;
+
+describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (mode) => {
+  /** Each row has the answers of a node to the leading statements that a cancel request can replace. */
+  test.each([
+    ["", "Q BEGIN | Q SAVEPOINT a", [0, 2, 3, 4, 6, 7]],
+    [saved, "Q SAVEPOINT a", [0]],
+    [saved, "Q RELEASE a | Q SAVEPOINT a", [0, 2]],
+    [saved, run("SAVEPOINT a"), [0, 1]],
+    [saved, run("RELEASE a"), [0, 1]],
+    [saved, run("SET statement_timeout = '7'"), [0, 1]],
+  ])("%# a cancelled %2$s fails the transaction on all nodes", (before, lead, places) => {
+    for (const work of works.filter((each) => lead.startsWith("Q") || !each.startsWith("Q"))) {
+      for (const [id, at] of places.flatMap((at) => [[0, at] as const, [1, at] as const])) {
+        const cluster = new Cluster(mode);
+        if (before !== "") cluster.answer(before);
+        const { stage } = cluster;
+        stage.nodes[id]?.server.failAfter(at, cancelled);
+        const told = cluster.answer(`${lead} | ${work}`);
+        const place = `${work}, answer ${at} of node ${id}: ${told}`;
+        expect([told.slice(-2), cluster.statuses], place).toEqual(["Ee", "EE"]);
+        expect(Buffer.from(stage.seen).toString(), place).toContain("57014");
+        cluster.answer(`Q ${insert(4)} | Q ROLLBACK TO a | Q COMMIT`);
+        const [rows, others] = cluster.rows;
+        expect([stage.ended, cluster.statuses, others], place).toEqual([undefined, "II", rows]);
+      }
+    }
+  });
+
+  test.each(works)(
+    "a cancelled BEGIN in front of a Query commits nothing of it, nor of %s",
+    (work) => {
+      for (const id of [0, 1]) {
+        const cluster = new Cluster(mode);
+        cluster.stage.nodes[id]?.server.failAfter(2, cancelled);
+        expect(cluster.answer(`Q BEGIN | Q ${insert(1)} | ${work} | Q COMMIT`)).toBe("CtEeEeCi");
+        expect([cluster.statuses, cluster.rows]).toEqual(["II", [0, 0]]);
+      }
+    },
+  );
+
+  test("the node without the read behind a BEGIN gets a Sync", () => {
+    const cluster = new Cluster(mode);
+    const { main } = cluster;
+    const { feed } = main.server;
+    let last: number | undefined;
+    main.server.feed = (bytes) => {
+      last = bytes.at(-5);
+      feed.call(main.server, bytes);
+    };
+    expect(cluster.answer(`Q BEGIN | Q ${read}`)).toBe("CtTDCt");
+    expect(String.fromCharCode(last ?? 0)).toBe("S");
+  });
+
+  test("a RELEASE of an unknown savepoint has its own error", () => {
+    const cluster = new Cluster(mode);
+    cluster.answer(saved);
+    expect(cluster.answer(`Q RELEASE b | Q ${read} | Q ROLLBACK TO a`)).toBe("EeEeCt");
+  });
+
+  test.each([...works, `Q BEGIN | ${works[1]} | Q COMMIT`])(
+    "a cancelled DISCARD ALL ends the session before %s",
+    (work) => {
+      for (const id of [0, 1]) {
+        const cluster = new Cluster(mode);
+        cluster.answer("Q DISCARD ALL");
+        cluster.stage.nodes[id]?.server.failAfter(0, cancelled);
+        const told = cluster.answer(`Q DISCARD ALL | ${work}`);
+        // Node 1 reads, and the client must get no rows that its former role has seen.
+        expect(told).toMatch(id === 1 ? /^Ci[^D]*E$/ : /^Ci.*E$/);
+        expect([cluster.stage.ended?.kind, cluster.rows]).toEqual(["broken", [0, 0]]);
+      }
+    },
+  );
+
+  test("a DISCARD ALL reports the parameters that it has changed before its ReadyForQuery", () => {
+    const cluster = new Cluster(mode);
+    cluster.answer("Q DISCARD ALL | Q SET application_name = 'app'");
+    expect(cluster.answer(`Q DISCARD ALL | Q ${read}`)).toBe("CSiTDCi");
+  });
+});
