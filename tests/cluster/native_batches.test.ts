@@ -110,6 +110,47 @@ function* pipelines(): Generator<readonly string[]> {
       }
     }
   }
+  // Statements for all nodes in front of a read or a write.
+  for (const make of [plain, numbered, timed, reads, () => "INSERT INTO plain VALUES (0)"]) {
+    for (const work of [() => [`Q ${make()}`], () => [make(), "S"]]) {
+      const end = () => [...work(), "Q ROLLBACK TO a", "Q COMMIT"];
+      yield [
+        "Q START TRANSACTION",
+        "Q SAVEPOINT a",
+        ...work(),
+        "Q RELEASE a",
+        "Q SAVEPOINT a",
+        ...end(),
+      ];
+      yield ["Q DISCARD ALL", ...work(), "Q DISCARD ALL", "Q BEGIN", ...work(), "Q COMMIT"];
+    }
+    for (const lead of [
+      "SAVEPOINT a",
+      "RELEASE a",
+      "RELEASE b",
+      "SET work_mem = '7MB'",
+      "SET work_mem = 'x'",
+    ])
+      yield [
+        "Q BEGIN",
+        "Q SAVEPOINT a",
+        "Q SELECT",
+        lead,
+        make(),
+        "S",
+        "Q ROLLBACK TO a",
+        "Q COMMIT",
+      ];
+    yield ["SET application_name = 'a'", "SET work_mem = '8MB'", make(), "S", "Q SHOW work_mem"];
+  }
+  // pgpool must know the new value to find the table of the INSERT, whose default has the time.
+  for (const set of ["SET standard_conforming_strings = on", "RESET ALL"])
+    yield [
+      "Q SET standard_conforming_strings = off",
+      set,
+      "INSERT INTO timed VALUES (length('\\'))",
+      "S",
+    ];
 }
 
 const [insert, update] = ["INSERT INTO plain VALUES (1)", "UPDATE timed SET n = 1"];
@@ -487,3 +528,20 @@ batchTest(
   },
   120_000,
 );
+
+batchTest("a COMMIT asks for no turn while the read in front of it waits for a lock", async () => {
+  const body = async ({ nodes, pgpool }: Team) => {
+    await pgpool.sql(tables);
+    const holder = await RawClient.login(pgpool.tcp, login);
+    const client = await RawClient.login(pgpool.tcp, login);
+    await say(client, ["Q BEGIN", "Q INSERT INTO timed VALUES (1)"]);
+    await say(holder, ["Q BEGIN", "Q LOCK plain"]);
+    const answers = say(client, [count, "COMMIT", "S"]);
+    await untilWaiting(nodes[0]);
+    await say(holder, [`Q ${count}`, "Q COMMIT"]);
+    expect((await answers).flatMap(({ tags }) => tags)).toEqual(["SELECT 1", "COMMIT"]);
+    for (const each of [holder, client]) await each.terminate();
+  };
+  const [, [mode, settings]] = modes;
+  await withReplicas(2, { backend_clustering_mode: mode }, body, settings);
+});

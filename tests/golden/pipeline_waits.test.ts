@@ -148,6 +148,11 @@ test.each([
   expect(counts.join(" ")).toBe(exchanges);
 });
 
+test.each(["write read write S", "write S write S read S", "BEGIN; | write; write; read;"])(
+  "%s takes one exchange with the last node in native replication",
+  (line) => expect(exchangesOf(line, { nodes: 1, mode: "native_replication" })).toBe(1),
+);
+
 test("a read behind DISCARD ALL asks for no temporary table, until the client may have made another", () => {
   const asked = (line: string) => {
     let count = 0;

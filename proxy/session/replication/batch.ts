@@ -14,6 +14,7 @@ import {
   leadsInBlock,
   mayFollow,
   mayFollowCommit,
+  needsNoOrder,
   needsPreparation,
   opens,
   type StatementText,
@@ -173,21 +174,21 @@ export class Batch {
   }
 
   /**
-   * Whether the statement must wait for the segments that were sent ahead. Only a read may follow reads, and nothing
+   * Whether the statement must wait for the segments that were sent ahead. Only one that `needsNoOrder` may, and nothing
    * that depends on a Parse among them, which may still fail.
    */
   #mustHear(next: StatementText | undefined): boolean {
     if (this.#ahead.length === 0) return false;
     if (next === undefined) return true;
     const { group } = this.#session;
-    if (!(this.#followsCommit ? mayFollowCommit(next.facts, group) : kindOf(next) === "read"))
+    if (!(this.#followsCommit ? mayFollowCommit(next.facts, group) : needsNoOrder(next, group)))
       return true;
     if (!(next instanceof ReplicatedStatement)) return false;
     return next.state !== "confirmed" && this.parseOf(next) === undefined;
   }
 
   /**
-   * Whether a request that only reads may be sent before the earlier ones are answered, and later ones before it is. It
+   * Whether a request that `needsNoOrder` may be sent before the earlier ones are answered, and later ones before it is. It
    * must go to the same node as those, and need neither a snapshot nor a transaction of pgpool.
    */
   mayReadAhead(replicas: readonly Replica[]): boolean {
@@ -211,7 +212,11 @@ export class Batch {
     return this.#pending.every((each) => {
       const statement = each.statement ?? each.portal?.statement;
       if (each.change instanceof Closing) return false;
-      return statement?.isOnAll(replicas) && kindOf(statement) === "read" && !each.question;
+      return (
+        statement?.isOnAll(replicas) &&
+        needsNoOrder(statement, this.#session.group) &&
+        !each.question
+      );
     });
   }
 

@@ -52,7 +52,13 @@ export function mayFollow(
   // No other statement follows a write. It might wait for a lock on the main node, and the other nodes would run
   // the write only after that wait. Even the triggers of an INSERT would then see other rows and sequence values.
   // Or it might fail there, which releases the locks of the write before the other nodes have taken them.
-  return kind === "read" && replicas.length === 1 && kindOf(executed) === "read";
+  return replicas.length === 1 && needsNoOrder(executed, group) && needsNoOrder(next, group);
+}
+
+/** Whether the statement is a read, or a write for which only one node is left. */
+export function needsNoOrder(text: StatementText, { members }: ReplicaGroup): boolean {
+  const kind = kindOf(text);
+  return kind === "read" || (kind === "write" && members.length === 1);
 }
 
 /**

@@ -79,8 +79,9 @@ export class PlainStatements {
     const sql = session.router.sqlIn(raw, 5, raw.length - 1);
     const facts = session.router.facts(sql);
     const { plainKind } = facts;
-    // Only a script lets the next request follow at once, which it never does behind a write.
-    if (plainKind === "other" || (plainKind !== "write" && isFollowed)) return false;
+    // Only a script lets the next request follow at once. It never follows a write for several nodes.
+    const mayLead = plainKind !== "write" || session.group.members.length === 1;
+    if (plainKind === "other" || (mayLead && isFollowed)) return false;
     // A script prepares these statements where they are missing.
     if (mayUseNames(facts, sql)) return false;
     if (plainKind !== "read" && status !== (plainKind === "begin" ? IDLE : IN_TRANSACTION))

@@ -26,7 +26,7 @@ import {
   WHOLE_SIZE_MAX,
   withPlace,
 } from "../messages.ts";
-import { kindOf, opens, type StatementText } from "./batch_rules.ts";
+import { needsNoOrder, opens, type StatementText } from "./batch_rules.ts";
 import type { AskingFailed, Destination } from "./destinations.ts";
 import { answerEarly } from "./early_answers.ts";
 import { LargeObjects } from "./large_objects.ts";
@@ -149,7 +149,11 @@ export class ReplicatedQueries {
     const run = this.run(query);
     const [first] = way.replicas;
     const isInPipeline = this.#session.isFollowed || batch.isBehindOthers;
-    if (isInPipeline && kindOf(query) === "read" && batch.mayReadAhead(way.replicas))
+    if (
+      isInPipeline &&
+      needsNoOrder(query, this.#session.group) &&
+      batch.mayReadAhead(way.replicas)
+    )
       yield* batch.readAhead(run, first);
     else yield* batch.isEmpty ? run : batch.behindOthers(run, first);
   }
