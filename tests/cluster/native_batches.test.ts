@@ -143,14 +143,6 @@ function* pipelines(): Generator<readonly string[]> {
       ];
     yield ["SET application_name = 'a'", "SET work_mem = '8MB'", make(), "S", "Q SHOW work_mem"];
   }
-  // pgpool must know the new value to find the table of the INSERT, whose default has the time.
-  for (const set of ["SET standard_conforming_strings = on", "RESET ALL"])
-    yield [
-      "Q SET standard_conforming_strings = off",
-      set,
-      "INSERT INTO timed VALUES (length('\\'))",
-      "S",
-    ];
 }
 
 const [insert, update] = ["INSERT INTO plain VALUES (1)", "UPDATE timed SET n = 1"];
@@ -545,3 +537,28 @@ batchTest("a COMMIT asks for no turn while the read in front of it waits for a l
   const [, [mode, settings]] = modes;
   await withReplicas(2, { backend_clustering_mode: mode }, body, settings);
 });
+
+batchTest("a write behind a change of client_encoding is read in the new encoding", () =>
+  withReplicas(2, {}, async ({ nodes, pgpool }) => {
+    await pgpool.sql(
+      `${tables} CREATE TABLE "ä" (n int); CREATE TABLE "Ã¤" (LIKE timed INCLUDING ALL)`,
+    );
+    const client = await RawClient.login(pgpool.tcp, login);
+    // The texts are sent in UTF-8. In SJIS the backslash is the second byte of a letter.
+    const [foreign, split] = ['INSERT INTO "ä" VALUES (1)', "INSERT INTO timed SELECT 1 AS ん\\"];
+    for (const steps of [
+      [foreign, "S"],
+      ["SET NAMES 'LATIN1'", foreign, "S"],
+      ["SET NAMES 'SJIS'", split, "S"],
+      ["SET NAMES 'SJIS'", `Q ${split}`],
+    ]) {
+      const answers = await say(client, [...steps, "Q RESET ALL"]);
+      expect(answers.flatMap(({ codes }) => codes)).toEqual([]);
+      for (const table of ['"Ã¤"', "timed"]) {
+        const [first, second] = await valuesOn(nodes, rowsOf(table));
+        expect([steps, second]).toEqual([steps, first ?? null]);
+      }
+    }
+    await client.terminate();
+  }),
+);

@@ -127,8 +127,10 @@ export class ReplicatedQueries {
     }
     const { batch } = this.#segments;
     const factsOf = () => (isLong ? router.factsOfBeginning(sql) : router.facts(sql));
+    const { encoding } = router;
     if (!batch.isEmpty) yield* batch.runPending({ facts: factsOf(), sql });
     if (this.#session.discarding) return;
+    if (router.encoding !== encoding) return yield* this.query(raw, said);
     const facts = factsOf();
     const withCommands = said === undefined && !isLong ? own.partsOf(sql, facts) : undefined;
     if (withCommands !== undefined) return yield* this.#answerParts(withCommands, sql, facts);

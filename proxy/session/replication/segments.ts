@@ -75,13 +75,13 @@ export class Segments {
     const sql = isLong
       ? router.beginningIn(raw, nameEnd + 1, sqlEnd)
       : router.sqlIn(raw, nameEnd + 1, sqlEnd);
-    // The gathered statements may change how the text is parsed, unless it may follow them.
-    const factsOf = () => (isLong ? router.factsOfBeginning(sql) : router.facts(sql));
-    const { standardStrings } = router;
-    let facts = factsOf();
+    const facts = isLong ? router.factsOfBeginning(sql) : router.facts(sql);
+    const { standardStrings, encoding } = router;
     const isNew = !isLong && !names.statements.isTaken(name);
     if (yield* this.batch.isCutOff(isNew ? { facts, sql } : undefined)) return;
-    if (router.standardStrings !== standardStrings) facts = factsOf();
+    // The gathered statements may have changed how the text is read.
+    if (router.standardStrings !== standardStrings || router.encoding !== encoding)
+      return yield* this.parse(raw);
     if (isAnsweredByPgpool(facts) || names.ownDeallocated(facts) !== undefined) {
       return yield* this.#parseOwn(name, facts, sql);
     }
