@@ -1,6 +1,6 @@
 /**
- * Turns the messages of a batch into requests for the nodes. A batch that begins with a BEGIN has three: the BEGIN
- * alone, the messages behind it, and both together (opening_begin.ts).
+ * Turns the messages of a batch into requests for the nodes. A batch that begins with a BEGIN or its like has three:
+ * that alone, the messages behind it, and both together (opening_begin.ts).
  */
 import { withPlace } from "../messages.ts";
 import { syncMessage } from "../own_messages.ts";

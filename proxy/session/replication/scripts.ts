@@ -57,7 +57,7 @@ export type NodeRequest = {
   before(replica: Replica): MissingStatements | undefined;
   /** The messages will be sent to this node. `exchange` will have the answer. */
   note(replica: Replica, exchange: Exchange): void;
-  /** The client's BEGIN in front of the messages, which no node has been sent yet. */
+  /** The client's BEGIN, savepoint or SET in front of the messages, which no node has been sent yet. */
   readonly opening?: Opening;
 };
 
