@@ -47,6 +47,15 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     },
   );
 
+  test("a second cancel request leaves no node outside of the failed transaction", () => {
+    const cluster = new Cluster(mode);
+    cluster.answer(saved);
+    // The answers to the SAVEPOINT, to pgpool's ROLLBACK and to two Close messages come before the Parse of its BEGIN.
+    for (const at of [0, 12]) cluster.other.server.failAfter(at, cancelled);
+    expect(cluster.answer(`Q SAVEPOINT a | Q ${read}`)).toEndWith("Ee");
+    expect(cluster.statuses).toBe("EE");
+  });
+
   test("the node without the read behind a BEGIN gets a Sync", () => {
     const cluster = new Cluster(mode);
     const { main } = cluster;

@@ -268,13 +268,17 @@ export class ReplicaGroup {
     }
     // A node that has refused the BEGIN would commit the statements that the others refuse.
     const { rollback, begin } = ownMessages.extended;
-    const unfailed = this.members.filter(({ status }) => areApart || status !== FAILED);
-    for (const replica of unfailed) {
-      if (areApart) replica.ask(new Exchange("nothing"), rollback);
-      if (areApart || replica.status === IDLE) replica.ask(new Exchange("nothing"), begin);
-      replica.ask(new Exchange("nothing"), failingMessages);
+    let unfailed = this.members.filter(({ status }) => areApart || status !== FAILED);
+    while (unfailed.length > 0) {
+      for (const replica of unfailed) {
+        if (areApart) replica.ask(new Exchange("nothing"), rollback);
+        if (areApart || replica.status === IDLE) replica.ask(new Exchange("nothing"), begin);
+        replica.ask(new Exchange("nothing"), failingMessages);
+      }
+      yield "answers";
+      // Another cancel request may have ended that BEGIN.
+      unfailed = this.members.filter(({ status }) => status === IDLE);
     }
-    if (unfailed.length > 0) yield "answers";
   }
 
   /** Ends the session, as no server is left. */
