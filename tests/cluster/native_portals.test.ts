@@ -96,7 +96,8 @@ describe.each(["native_replication", "snapshot_isolation"])("%s", (backend_clust
       async function answersOf(to: Target) {
         const client = await connect(to);
         const heard = [];
-        for (const begin of ["SELECT", "BEGIN"]) {
+        // Outside of a block that DECLARE has two faults, and the version decides which one is reported.
+        for (const begin of sql === declare ? ["BEGIN"] : ["SELECT", "BEGIN"]) {
           for (const messages of segments) {
             await run(client, begin);
             const result = await sendSegment(client, messages);
