@@ -20,6 +20,7 @@ import { rotationDue, rotationTime, strftime } from "../core/log_file.ts";
 import type { Clock, Log, LogSeverity } from "../core/ports.ts";
 import { syslogLines, syslogPriority } from "../core/syslog.ts";
 import { LogWriter } from "./log_writer.ts";
+import { QUEUE_MAX, READER_EXIT_MS, StandardError } from "./standard_error.ts";
 
 export type DestinationSettings = Pick<
   Config,
@@ -41,6 +42,8 @@ type DestinationOptions = {
   /** The directory of pgpool.conf, to which a relative log_directory refers. */
   readonly directory: string;
   readonly clock: Clock;
+  /** See `roomOnStandardError`. */
+  readonly stderrHasRoom?: (() => boolean) | undefined;
   /** Replaces standard error in tests. */
   readonly stderr?: (lines: string) => void;
 };
@@ -52,7 +55,7 @@ export interface LogDestination {
   announce(log: Log): void;
   /** Begins a new file now (`pcp_log_rotate`). False when there are no log files. */
   rotate(): boolean;
-  /** Resolves when syslog has all messages. */
+  /** Resolves when syslog and the reader of standard error have all messages. */
   close(): Promise<void>;
 }
 
@@ -63,6 +66,7 @@ export function openLogDestination(options: DestinationOptions): LogDestination 
 
 class Destination implements LogDestination {
   readonly #options: DestinationOptions;
+  readonly #reader: StandardError;
   readonly #stderr: (lines: string) => void;
   readonly #files: LogFiles | undefined;
   readonly #syslog: Syslog;
@@ -73,7 +77,8 @@ class Destination implements LogDestination {
 
   constructor(options: DestinationOptions) {
     this.#options = options;
-    const stderr = new LogWriter("the log on standard error", putStderr);
+    this.#reader = new StandardError(options.stderrHasRoom);
+    const stderr = new LogWriter("the log on standard error", (bytes) => this.#reader.put(bytes));
     this.#stderr = options.stderr ?? ((lines) => void stderr.write(lines, this.#log));
     this.#files = options.settings().logging_collector
       ? new LogFiles(options, this.#stderr)
@@ -83,7 +88,7 @@ class Destination implements LogDestination {
 
   write(lines: string, severity: LogSeverity = "LOG"): void {
     const destinations = this.#options.settings().log_destination;
-    if (destinations.includes("syslog")) this.#syslog.write(lines, severity);
+    if (destinations.includes("syslog")) this.#syslog.write(lines, severity, this.#log);
     if (!destinations.includes("stderr")) return;
     if (this.#files === undefined || !this.#redirected) this.#stderr(lines);
     else this.#files.write(lines);
@@ -107,33 +112,9 @@ class Destination implements LogDestination {
   async close(): Promise<void> {
     this.#files?.close();
     await this.#syslog.close();
+    await this.#reader.drain();
   }
 }
-
-/** So many bytes may wait for a slow reader of standard error; further messages are lost. */
-const QUEUE_MAX = 1024 * 1024;
-let queuedBytes = 0;
-
-/**
- * Writes synchronously, so that no message before an exit is lost. While a non-blocking pipe is full,
- * messages go through the queue of `process.stderr` instead, which keeps their order.
- */
-function putStderr(bytes: Uint8Array): number {
-  try {
-    if (queuedBytes === 0) return writeSync(2, bytes);
-  } catch (error) {
-    if (codeOf(error) !== "EAGAIN") throw error;
-  }
-  if (queuedBytes > QUEUE_MAX) throw new Error("nobody reads them");
-  queuedBytes += bytes.length;
-  process.stderr.write(bytes, () => {
-    queuedBytes -= bytes.length;
-  });
-  return bytes.length;
-}
-
-const codeOf = (error: unknown): string =>
-  error instanceof Error && "code" in error ? String(error.code) : "";
 
 type LogFile = {
   readonly fd: number;
@@ -265,7 +246,6 @@ const reasonOf = (error: unknown): string =>
   error instanceof Error ? error.message : String(error);
 
 const SYSLOG_SOCKET = "/dev/log";
-const LOGGER_EXIT_MS = 2000;
 
 /**
  * Writes to syslog through one process of the program `logger`, since neither Bun nor Node can write to
@@ -279,13 +259,16 @@ class Syslog {
   #missing = false;
   #hasWarned = false;
   #sequence = 0;
+  /** The bytes that the present `logger` has not read yet. */
+  #queuedBytes = 0;
+  readonly #writer = new LogWriter("syslog", (bytes) => this.#put(bytes));
 
   constructor(settings: () => DestinationSettings, stderr: (lines: string) => void) {
     this.#settings = settings;
     this.#stderr = stderr;
   }
 
-  write(lines: string, severity: LogSeverity): void {
+  write(lines: string, severity: LogSeverity, log: Log | undefined): void {
     const { syslog_facility, syslog_ident } = this.#settings();
     if (this.#missing) return;
     this.#logger ??= this.#start(syslog_ident);
@@ -294,13 +277,24 @@ class Syslog {
     const prefixed = syslogLines(this.#sequence, lines.trimEnd()).map(
       (line) => `<${priority}>${line}\n`,
     );
-    this.#logger.stdin?.write(prefixed.join(""));
+    this.#writer.write(prefixed.join(""), log);
+  }
+
+  #put(bytes: Uint8Array): number {
+    if (this.#queuedBytes > QUEUE_MAX) throw new Error("nobody reads them");
+    const logger = this.#logger;
+    this.#queuedBytes += bytes.length;
+    logger?.stdin?.write(bytes, () => {
+      if (this.#logger === logger) this.#queuedBytes -= bytes.length;
+    });
+    return bytes.length;
   }
 
   #start(ident: string): ChildProcess {
     const child = spawn("logger", ["--prio-prefix", `--id=${process.pid}`, "--tag", ident], {
       stdio: ["pipe", "ignore", "pipe"],
     });
+    this.#queuedBytes = 0;
     const say = (text: string) => this.#stderr(`WARNING:  syslog: ${text.trimEnd()}\n`);
     // Without the socket `logger` drops all messages and reports nothing.
     if (!existsSync(SYSLOG_SOCKET) && !this.#hasWarned) {
@@ -322,12 +316,12 @@ class Syslog {
     return child;
   }
 
-  /** Ends the input of `logger`, and waits for its end at most LOGGER_EXIT_MS. */
+  /** Ends the input of `logger`, and waits for its end at most READER_EXIT_MS. */
   async close(): Promise<void> {
     const child = this.#logger;
     if (child === undefined || child.exitCode !== null) return;
     await new Promise<void>((resolve) => {
-      const timer = setTimeout(resolve, LOGGER_EXIT_MS);
+      const timer = setTimeout(resolve, READER_EXIT_MS);
       child.once("exit", () => {
         clearTimeout(timer);
         resolve();

@@ -49,6 +49,7 @@ import type { Predecessor } from "./predecessor.ts";
 import { ServerControl } from "./process_control.ts";
 import { tellServiceManager } from "./service_manager.ts";
 import { sharedResults, warnOfUnusedCache } from "./shared_results.ts";
+import { roomOnStandardError } from "./standard_error.ts";
 import { readText, statusStore } from "./status_store.ts";
 import { openTransport } from "./transport.ts";
 import { UpgradeRequests } from "./upgrade_requests.ts";
@@ -129,6 +130,7 @@ class Server {
       settings: () => this.#config,
       directory: this.#confDir,
       clock: Date.now,
+      stderrHasRoom: await roomOnStandardError(),
     });
     const logOptions = {
       settings: () => this.#logSettings(),

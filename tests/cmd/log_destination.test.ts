@@ -237,4 +237,20 @@ describe("syslog", () => {
     );
     await eventually(() => stderr().includes("WARNING:  syslog: odd\n"));
   });
+
+  test("that is far behind loses messages, and is told how many", async () => {
+    const heard = join(directory, "heard");
+    const script = `#!/bin/sh\nuntil [ -e ${heard} ]; do sleep 0.02; done\nexec cat >> ${heard}\n`;
+    writeFileSync(join(directory, "logger"), script, { mode: 0o755 });
+    setPath(`${directory}:${path}`);
+    const { destination, log } = opened({ logging_collector: false, log_destination: ["syslog"] });
+    destination.announce(log);
+    for (let n = 0; n < 5000; n++) log.write("WARNING", "x".repeat(500));
+    writeFileSync(heard, "");
+    await eventually(() => {
+      log.write("WARNING", "later");
+      return /messages missing in syslog before this line: \d+/.test(readFileSync(heard, "utf8"));
+    });
+    await destination.close();
+  });
 });

@@ -28,6 +28,9 @@ export function receiveNow(descriptor: number, untilMs: number): Uint8Array | un
   return length > 0 ? buffer.subarray(0, length) : undefined;
 }
 
+/** Whether a write would not wait. It would not when it fails, either. */
+export const takesDataNow = (descriptor: number): boolean => isReady(descriptor, POLLOUT, 0);
+
 /**
  * Waits with poll(2). A struct pollfd has the descriptor, the requested events, and those that occurred.
  */
