@@ -65,6 +65,11 @@ function decideUnfenced(facts: PromotionFacts): PromotionDecision {
   if (asked === undefined && best !== undefined && best.timeline > timeline) {
     return wait(`node ${best.node} is on timeline ${best.timeline}, which node ${lost} never had`);
   }
+  // When the primary was never asked, more WAL on an older timeline is the sign of such a promotion.
+  const longer = standbys.find((each) => each.timeline < timeline && best && each.lsn > best.lsn);
+  if (memory === undefined && asked === undefined && longer !== undefined) {
+    return wait(`node ${longer.node} has more WAL than node ${best?.node}, on an older timeline`);
+  }
   const gap = uncovered(facts, best);
   if (gap !== undefined) return wait(gap);
   if (best === undefined) {

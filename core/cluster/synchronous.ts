@@ -100,7 +100,7 @@ export function uncovered(
   const missingAs = (name: string): readonly string[] => {
     const nodes = others.filter(({ applicationName }) => applicationName.toLowerCase() === name);
     if (nodes.length === 0) return name === itself ? [] : [name];
-    return nodes.flatMap(({ node }) => (covered.has(node) ? [] : name));
+    return nodes.filter(({ node }) => !covered.has(node)).map(() => name);
   };
   const isPresent = (name: string) => missingAs(name).length === 0;
   if (namesIn(memory, isSync).some(isPresent) && ahead.every(isPresent)) return undefined;

@@ -66,8 +66,8 @@ describe("whom to promote", () => {
     ["the lowest id among equals", {}, "promote 1"],
     ["the one that has most", { standbys: [standby(1), standby(2, { lsn: 1001n })] }, "promote 2"],
     [
-      "the newer timeline before the longer one",
-      { memory: undefined, standbys: [standby(1, { lsn: 9000n, timeline: 2 }), standby(2)] },
+      "the newer timeline before an equally long one",
+      { memory: undefined, standbys: [standby(1, { timeline: 2 }), standby(2)] },
       "promote 2",
     ],
     [
@@ -79,6 +79,11 @@ describe("whom to promote", () => {
       "nobody while one is on a timeline that has left the primary's",
       { standbys: [standby(1, { lsn: 9000n }), standby(2, { timeline: 4 })] },
       "node 2 is on timeline 4, which node 0 never had",
+    ],
+    [
+      "nobody when the primary was never asked, and an older timeline has more WAL",
+      { memory: undefined, standbys: [standby(1, { lsn: 9000n }), standby(2, { timeline: 4 })] },
+      "node 1 has more WAL than node 2, on an older timeline",
     ],
     ["nobody when nobody answers", { standbys: [] }, /no standby answers/],
     [
