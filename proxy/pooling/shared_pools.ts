@@ -25,8 +25,16 @@ export type PoolTold = {
 };
 
 const CANCELS_WITHIN_MS = 1000;
-/** The limits for template1. CREATE DATABASE waits five seconds for other connections to its template to end. */
-const noIdle = { min: 0, idleMs: 1 };
+
+/**
+ * CREATE DATABASE waits five seconds for other connections to its template to end. Clients keep one connection, as
+ * the server may not accept their password again.
+ */
+const ofTemplate = (limits: PoolLimits, clientCount: number): PoolLimits => ({
+  ...limits,
+  min: Math.min(clientCount, 1),
+  idleMs: 1,
+});
 
 export class SharedPools {
   readonly #engine: PoolingEngine;
@@ -57,7 +65,8 @@ export class SharedPools {
         world: {
           engine: this.#engine,
           log: this.#log,
-          limits: () => (isTemplate ? { ...this.#limits, ...noIdle } : this.#limits),
+          limits: () =>
+            isTemplate ? ofTemplate(this.#limits, pools?.clientCount ?? 0) : this.#limits,
           caps: this.#caps,
           isServing: (node) => this.#isServing(node, client.database),
           cancel: (backend) => this.#cancel(backend),

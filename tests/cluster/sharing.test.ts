@@ -172,6 +172,17 @@ test("idle connections to template1 keep nobody from creating a database", async
     await inTemplate((other) => other.rows("DO 'BEGIN END'"));
     await client.rows("COMMIT");
     await client.rows("CREATE DATABASE from_within");
+    // The client has kept one connection, so it needs no new log-in.
+    const pid = "SELECT pg_backend_pid() AS pid";
+    const before = await client.rows(pid);
+    await primary.sql("CREATE ROLE ticking LOGIN");
+    await RawClient.session(pgpool.tcp, { user: "ticking", database: "test" }, () =>
+      eventually(
+        () => primary.value("SELECT count(*) FROM pg_stat_activity WHERE usename = 'ticking'"),
+        (count) => count === "2",
+      ),
+    );
+    expect(await client.rows(pid)).toEqual(before);
   });
   await primary.sql("CREATE DATABASE of_template");
   for (const name of ["from_within", "of_template"])
