@@ -9,19 +9,23 @@ import type { ServerPool } from "./server_pool.ts";
 
 /** How long a log-in tries to get such a place, in milliseconds. */
 const PLACE_WITHIN_MS = 5000;
+/** The same for one that has spent that time in waiting for other log-ins. */
+const LATE_PLACE_WITHIN_MS = 200;
 /** How long a server may take to end a connection, in milliseconds. */
 const ENDS_WITHIN_MS = 1000;
 
 type Place = {
   readonly pool: ServerPool;
+  /** When the log-in has begun, as a time of `performance.now()`. */
+  readonly beganAt: number;
   /** Takes a shared connection in turn. Undefined when the log-in must not wait for one. */
   readonly lease: (patience: AbortSignal) => Promise<ServerConnection> | undefined;
 };
 
-/** The pool has the new connection as a lent one if that has replaced another. */
+/** When a shared connection was closed for it, the new one takes its place in the pool, and the caller must give it back. */
 export async function openInPlace(
   open: () => Promise<ServerConnection>,
-  { pool, lease }: Place,
+  { pool, beganAt, lease }: Place,
 ): Promise<ServerConnection> {
   let patience: AbortSignal | undefined;
   let replaced: ServerConnection | undefined;
@@ -33,7 +37,8 @@ export async function openInPlace(
     } catch (error) {
       if (replaced !== undefined) pool.drop(replaced);
       if (!isFull(error)) throw error;
-      patience ??= AbortSignal.timeout(PLACE_WITHIN_MS);
+      const leftMs = Math.ceil(beganAt + PLACE_WITHIN_MS - performance.now());
+      patience ??= AbortSignal.timeout(Math.max(leftMs, LATE_PLACE_WITHIN_MS));
       replaced = await lease(patience)?.catch(() => undefined);
       if (replaced === undefined) throw error;
       // The server counts a connection until its process has ended.

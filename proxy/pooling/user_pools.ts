@@ -74,6 +74,15 @@ const GREETINGS_MAX = 100;
 /** How long a log-in waits for a shared connection. */
 const FREE_WITHIN_MS = 1000;
 
+/** The log-in of one client. `beganAt` is a time of `performance.now()`. */
+type Attempt = {
+  readonly logIn: LogIn;
+  readonly settings: SessionSettings;
+  readonly node: NodeId;
+  readonly signal: AbortSignal;
+  readonly beganAt: number;
+};
+
 export class UserPools {
   readonly statements = new SharedStatements();
   readonly hiddenCode: HiddenCode;
@@ -271,6 +280,7 @@ export class UserPools {
     node: NodeId,
     signal: AbortSignal,
   ): Promise<LoginResult> {
+    const attempt = { logIn, settings, node, signal, beganAt: performance.now() };
     for (;;) {
       const access = this.#mustProve ? undefined : this.#access;
       const verdict = access && (await this.#judge(settings, node, signal));
@@ -284,7 +294,7 @@ export class UserPools {
           continue; // meanwhile there may be a shared connection
         }
         try {
-          return await this.#enterAlone(logIn, settings, node, signal);
+          return await this.#enterAlone(attempt);
         } catch (error) {
           if (isFull(error) && this.#mayShare(node)) continue;
           throw error;
@@ -292,8 +302,7 @@ export class UserPools {
       }
       await logIn.reuse(access);
       signal.throwIfAborted();
-      if (this.#hasLoginTrigger)
-        return await this.#runTrigger(logIn, access, settings, node, signal);
+      if (this.#hasLoginTrigger) return await this.#runTrigger(attempt, access);
       return await this.#greeting(settings, () => this.#greetInTurn(settings, node));
     }
   }
@@ -303,15 +312,10 @@ export class UserPools {
   }
 
   /** Opens a connection for a client that has shown its password, so that the login trigger runs for it. */
-  async #runTrigger(
-    logIn: LogIn,
-    { secret }: Access,
-    settings: SessionSettings,
-    node: NodeId,
-    signal: AbortSignal,
-  ): Promise<LoginResult> {
+  async #runTrigger(attempt: Attempt, { secret }: Access): Promise<LoginResult> {
+    const { settings, node, signal } = attempt;
     while (this.#triggered.areTooMany) await this.#triggered.untilOneEnds(signal);
-    const opening = this.#openOwn(logIn, node, signal, () => this.#opener.withSecret(node, secret));
+    const opening = this.#openOwn(attempt, () => this.#opener.withSecret(node, secret));
     return await this.#withOwn(this.#triggered, node, opening, (server) =>
       this.#greetByTrigger(settings, server),
     );
@@ -370,16 +374,10 @@ export class UserPools {
   }
 
   /** Opens a connection with the client's own password. Only some clients may do so at the same time. */
-  async #enterAlone(
-    logIn: LogIn,
-    settings: SessionSettings,
-    node: NodeId,
-    signal: AbortSignal,
-  ): Promise<LoginResult> {
+  async #enterAlone(attempt: Attempt): Promise<LoginResult> {
+    const { logIn, settings, node, signal } = attempt;
     const secretFor = logIn.secretFor.bind(logIn);
-    const opening = this.#openOwn(logIn, node, signal, () =>
-      this.#opener.open(node, secretFor, signal),
-    );
+    const opening = this.#openOwn(attempt, () => this.#opener.open(node, secretFor, signal));
     return await this.#withOwn(this.#alone, node, opening, async (server) => {
       const { demand } = server.backend;
       logIn.conclude([demand]);
@@ -393,18 +391,17 @@ export class UserPools {
   }
 
   async #openOwn(
-    logIn: LogIn,
-    node: NodeId,
-    signal: AbortSignal,
+    { logIn, node, signal, beganAt }: Attempt,
     open: () => Promise<ServerConnection>,
   ): Promise<ServerConnection> {
     const pool = this.pool(node);
     const lease = (patience: AbortSignal) => {
-      const mayBeCause = pool.size > 0 || this.#alone.count + this.#triggered.count > 1;
-      if (!mayBeCause || this.#mayShare(node)) return undefined;
+      // Waiting helps only when this pool or its other log-ins have connections.
+      const hasOthers = pool.size > 0 || this.#alone.count + this.#triggered.count > 1;
+      if (!hasOthers || this.#mayShare(node)) return undefined;
       return this.lease(node, noSettings, AbortSignal.any([signal, patience]));
     };
-    return await openInPlace(open, { pool, lease }).catch((error: unknown) => {
+    return await openInPlace(open, { pool, beganAt, lease }).catch((error: unknown) => {
       throw logIn.toldOf(error);
     });
   }
