@@ -24,7 +24,7 @@ import { leavingOf, unsettles } from "./leaving.ts";
 import { isDenied, sessionDenied, settingsDenied } from "./login_refused.ts";
 import type { NamedChanges } from "./named_changes.ts";
 import { isUnbalanced, Rebalancing } from "./rebalancing.ts";
-import { mayForgetAll, SessionStateLost } from "./remains.ts";
+import { mayForgetAll, SessionStateLost, UNREADABLE } from "./remains.ts";
 import type { Reported } from "./reported.ts";
 import { restorationAfter } from "./restored_settings.ts";
 import type { ServerConnection } from "./server_connection.ts";
@@ -523,9 +523,9 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
       }
     } catch (error) {
       // The state of the connection is unknown, so no other client may get it.
-      this.#host.log.write("LOG", `could not clean a connection to DB node ${lease.node}`, {
-        detail: reasonOf(error),
-      });
+      const message = `could not clean a connection to DB node ${lease.node}`;
+      const isExpected = this.bond === UNREADABLE;
+      this.#host.log.write(isExpected ? "DEBUG1" : "LOG", message, { detail: reasonOf(error) });
       server.isOutdated = true;
       isKept = this.#keeps(lease.node);
       if (isKept) session.router.noteSettingsStay();

@@ -58,7 +58,7 @@ export class ServerConnection implements FunctionReader {
   /** What its client has changed since `settings` were last known; undefined when it has named no change. */
   changes: NamedChanges | undefined;
   #mayHaveFirstRole = true;
-  /** The value of temp_buffers when it first had a temporary object, "" for the default; undefined before that. */
+  /** The value of temp_buffers with which it has had temporary objects; "" for the default or several, undefined without any. */
   #tempBuffers: string | undefined;
   /** Whether it may have prepared statements with names of clients. */
   hasNames = false;
@@ -170,8 +170,10 @@ export class ServerConnection implements FunctionReader {
     const remains = remainsIn(row?.[0], { user, isChosen, isAssigned, timeout });
     this.settings = remains.settings;
     this.#mayHaveFirstRole = remains.hasFirstRole;
-    if (remains.hasTemporarySchema)
-      this.#tempBuffers ??= remains.settings.values.get(TEMP_BUFFERS) ?? "";
+    if (remains.hasTemporarySchema) {
+      const used = remains.settings.values.get(TEMP_BUFFERS) ?? "";
+      this.#tempBuffers = (this.#tempBuffers ?? used) === used ? used : "";
+    }
     // A function may have prepared or deallocated statements, and it is unknown which.
     if (remains.bySql || remains.statements !== this.statements.size) this.hasNames = true;
     return remains;

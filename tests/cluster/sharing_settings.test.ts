@@ -484,6 +484,10 @@ test("a client has its temp_buffers although another one has used a temporary ta
     third.rows(use.join("; ")),
   );
   expect(await client.rows(shown)).toMatchObject([{ size: "32MB" }]);
+  // A view leaves the value open, which the other client's table then fixes.
+  await client.rows("CREATE TEMP VIEW used AS SELECT 1; DROP VIEW used");
+  for (const sql of use) await other.rows(sql);
+  expect(await client.rows(shown)).toMatchObject([{ size: "32MB" }]);
   expect(await other.rows(shown)).toMatchObject([{ size: "8MB" }]);
   for (const each of [client, other]) await each.terminate();
 });

@@ -118,7 +118,7 @@ export class Losses {
     const farewell = this.#farewells.get(link);
     // A kept error that announces no shutdown ends the session (`standbyEnds`).
     if (farewell !== undefined && !isFarewell(farewell)) {
-      this.end(link, `error ${fieldOf(farewell, "C")} of DB node ${link.id}`, false);
+      this.end(link, `DB node ${link.id} says: ${fieldOf(farewell, "M")}`, false);
       return;
     }
     if (this.#judged.has(link)) {
