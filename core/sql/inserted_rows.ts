@@ -138,8 +138,9 @@ function endAt(text: TokenText, from: number, words: ReadonlySet<string>): numbe
     if (text.is(at, "(") || text.is(at, "[")) at = text.close(at);
     else if (text.is(at, ")") || text.is(at, ";")) break;
     // After these two any word is a name.
-    else if (text.is(at, ".") || text.is(at, "as")) at++;
-    else if (text.is(at, "distinct") || text.is(at, "within")) at++;
+    else if ((text.is(at, ".") || text.is(at, "as")) && !text.is(at + 1, "(")) at++;
+    else if (text.is(at, "distinct") && text.is(at + 1, "from")) at++;
+    else if (text.is(at, "within") && text.is(at + 1, "group")) at++;
     else if (words.has(text.word(at))) break;
   }
   return Math.min(at, text.tokens.length);

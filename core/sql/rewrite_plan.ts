@@ -460,7 +460,8 @@ class Plan {
     else {
       // The list of columns may be inserted at the same position, and must come first.
       const from = text.fromOf(place.query.from);
-      this.#replace(from, from, ["SELECT *", ...values, " FROM ("]);
+      const space = text.toOf(place.query.from - 1) === from ? " " : "";
+      this.#replace(from, from, [`${space}SELECT *`, ...values, " FROM ("]);
       this.#insert(text.toOf(place.query.to - 1), [") AS inserted "]);
     }
   }

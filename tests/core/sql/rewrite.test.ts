@@ -256,6 +256,19 @@ describe("column defaults", () => {
       `INSERT INTO t (a, ts, "d") SELECT *, CAST('v0' AS date) FROM (SELECT DISTINCT 1 AS returning, 2 FROM u JOIN v ON conflict) AS inserted  ON CONFLICT DO NOTHING`,
     ],
     ["INSERT INTO t (a) TABLE u", "INSERT INTO t (a) TABLE u"],
+    ...[
+      "SELECT DISTINCT (a), b FROM u",
+      "WITH x AS (SELECT 1, 2) SELECT DISTINCT * FROM x",
+      "SELECT 1, 2 UNION DISTINCT (SELECT 3, 4)",
+      "SELECT DISTINCT a, b FROM within",
+    ].map((query): [string, string] => [
+      `INSERT INTO t (a, ts) ${query} RETURNING a`,
+      `INSERT INTO t (a, ts, "d") SELECT *, CAST('v0' AS date) FROM (${query}) AS inserted  RETURNING a`,
+    ]),
+    [
+      "INSERT INTO t (a, ts) OVERRIDING USER VALUE(SELECT DISTINCT 1, 2)",
+      `INSERT INTO t (a, ts, "d") OVERRIDING USER VALUE SELECT *, CAST('v0' AS date) FROM ((SELECT DISTINCT 1, 2)) AS inserted `,
+    ],
     [
       "INSERT INTO t (a, ts) SELECT 1, 2 UNION TABLE u RETURNING a",
       `INSERT INTO t (a, ts, "d") SELECT *, CAST('v0' AS date) FROM (SELECT 1, 2 UNION TABLE u) AS inserted  RETURNING a`,
