@@ -1,5 +1,5 @@
 /**
- * Where pgpool replicates, a BEGIN, a savepoint, a SET or DISCARD ALL goes to the nodes with the statement behind it.
+ * Where pgpool replicates, a BEGIN, a savepoint or a SET goes to the nodes with the statement behind it.
  * A cancel request may end it on any node.
  */
 import { describe, expect, test } from "bun:test";
@@ -75,20 +75,13 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     expect(cluster.answer(`Q RELEASE b | Q ${read} | Q ROLLBACK TO a`)).toBe("EeEeCt");
   });
 
-  test.each([...works, `Q BEGIN | ${works[1]} | Q COMMIT`])(
-    "a cancelled DISCARD ALL ends the session before %s",
-    (work) => {
-      for (const id of [0, 1]) {
-        const cluster = new Cluster(mode);
-        cluster.answer("Q DISCARD ALL");
-        cluster.stage.nodes[id]?.server.failAfter(0, cancelled);
-        const told = cluster.answer(`Q DISCARD ALL | ${work}`);
-        // Node 1 reads, and the client must get no rows that its former role has seen.
-        expect(told).toMatch(id === 1 ? /^Ci[^D]*E$/ : /^Ci.*E$/);
-        expect([cluster.stage.ended?.kind, cluster.rows]).toEqual(["broken", [0, 0]]);
-      }
-    },
-  );
+  test.each(works)("a cancelled DISCARD ALL has its own error, and %s runs behind it", (work) => {
+    const cluster = new Cluster(mode);
+    cluster.answer("Q DISCARD ALL");
+    for (const { server } of cluster.stage.nodes) server.failAfter(0, cancelled);
+    expect(cluster.answer(`Q DISCARD ALL | ${work}`)).toMatch(/^Ei[^E]*Ci$/);
+    expect(cluster.stage.ended).toBeUndefined();
+  });
 
   test("a DISCARD ALL reports the parameters that it has changed before its ReadyForQuery", () => {
     const cluster = new Cluster(mode);

@@ -110,9 +110,9 @@ test.each([
   ["BEGIN; | write; | SAVEPOINT; write S", "1 1 1 1 2 2"],
   ["BEGIN; | write; | SAVEPOINT write RELEASE S", "1 1 2 2 3 3"],
   // The first statement on a connection from Npgsql's pool.
-  ["DISCARD; read S", "1 1 1 1 1 1"],
-  ["DISCARD; write S", "1 1 1 1 4 4"],
-  ["DISCARD; BEGIN; write S", "1 1 1 1 2 2"],
+  ["DISCARD; read S", "1 1 1 1 2 2"],
+  ["DISCARD; write S", "1 1 1 1 5 5"],
+  ["DISCARD; BEGIN; write S", "1 1 1 1 3 3"],
   ["reset; write S", "1 1 1 1 5 5"],
   ["reset; read S", "1 1 2 2 2 2"],
   // Behind statements whose answer shows what is left of the transaction and of names.

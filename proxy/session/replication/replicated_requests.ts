@@ -7,7 +7,6 @@
 import type { NodeId } from "../../../core/cluster/state.ts";
 import { ProtocolViolation } from "../../../core/errors.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { discardsAll } from "../../../core/sql/statement.ts";
 import { copyOfChunk } from "../../transport/garbage.ts";
 import type { Expected } from "../client_stream.ts";
 import type { ByteSink } from "../due_response.ts";
@@ -381,10 +380,6 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     return this.#told.hasNews;
   }
 
-  get hasDefaultParameters(): boolean {
-    return this.#told.hasDefaultParameters && !this.hasNews;
-  }
-
   clientDrained(): void {
     this.#told.drained();
     if (this.#pause === "reader") this.#proceed();
@@ -500,8 +495,6 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     this.noteDone(facts, failed, replicas);
     if (!failed) this.group.noteRead(facts, replicas);
     if (this.group.inTransaction) return;
-    if (!failed && !facts.multiStatement && discardsAll(facts.statement))
-      this.#told.hasDefaultParameters = true;
     this.router.noteReady("I"); // its definitions are committed
     this.names.queryEnded();
   }

@@ -30,8 +30,6 @@ export interface SegmentsHost extends ReplicaGroupHost {
   readonly nextStatement: StatementText | undefined;
   /** Whether changed parameters or notifications must come before the next ReadyForQuery. */
   readonly hasNews: boolean;
-  /** Whether no reported parameter has changed since a DISCARD ALL, so that another one would report none. */
-  readonly hasDefaultParameters: boolean;
   /** Keeps the client's next request from being sent with a commit (`LastCommit`), as other work may come first. */
   forgetNextRequest(): void;
   /** `isParsed`: pgpool has tried to parse the text. */

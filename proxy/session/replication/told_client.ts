@@ -21,8 +21,6 @@ export class ToldClient implements ReplicaEvents {
   observer: Observer | undefined;
   /** The client has left. */
   isGone = false;
-  /** See `SegmentsHost`. */
-  hasDefaultParameters = false;
   #isFull = false;
   /** The ParameterStatus messages by name that the client has received. */
   readonly #told: Map<string, Uint8Array>;
@@ -82,7 +80,6 @@ export class ToldClient implements ReplicaEvents {
       return old === undefined || !areEqual(old, frame);
     });
     for (const [name, frame] of changed) this.#told.set(name, frame);
-    if (changed.length > 0) this.hasDefaultParameters = false;
     this.#parameters.clear();
     return changed.map(([, frame]) => frame);
   }
