@@ -217,3 +217,19 @@ test("a query string that is cut waits for the commit in front of it, whose main
   trio.lose(main, "a duration and a crash");
   expect(trio.answer()).toBe("CiCCi");
 });
+
+const naming = "SET application_name = 'app'";
+test.each([`${unnamed(naming)} | ${unnamed(read)} | S`, `Q ${naming}`])(
+  "the client is told the parameter that the next main node has reported before the loss, in %s",
+  (work) => {
+    const trio = new Trio("native_replication");
+    const main = trio.stage.nodes[0] as StageNode;
+    trio.answer(`Q BEGIN | Q ${write} | Q ${read}`);
+    const told = trio.stage.seen.length;
+    trio.stage.say(concat(messagesOf(work)));
+    trio.hearOthers(main);
+    trio.lose(main, "a duration and a crash");
+    expect(trio.answer()).toEndWith("Ct");
+    expect(Buffer.from(trio.stage.seen.slice(told)).toString()).toContain("application_name\0app");
+  },
+);

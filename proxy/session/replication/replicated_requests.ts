@@ -411,6 +411,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   nodeLost(link: Replica, message: string): void {
     this.#plain.stop();
     this.#losses.lost(link, message);
+    this.#told.followMain();
     this.#proceed();
   }
 

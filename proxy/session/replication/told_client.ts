@@ -5,7 +5,7 @@
 
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { areEqual } from "../../../core/wire/compare.ts";
-import { readyWith } from "../messages.ts";
+import { endOfText, readyWith, text } from "../messages.ts";
 import type { Observer } from "../ports.ts";
 import type { Exchange } from "./exchange.ts";
 import type { Replica, ReplicaEvents } from "./replica.ts";
@@ -26,6 +26,8 @@ export class ToldClient implements ReplicaEvents {
   readonly #told: Map<string, Uint8Array>;
   /** The parameters that have changed since the client's last ReadyForQuery. */
   readonly #parameters = new Map<string, Uint8Array>();
+  /** The last ParameterStatus of each name from each node. */
+  readonly #reported = new WeakMap<Replica, Map<string, Uint8Array>>();
   /** Notifications that came during a statement, or with a COMMIT by pgpool. */
   readonly #notifications: Uint8Array[] = [];
 
@@ -101,16 +103,32 @@ export class ToldClient implements ReplicaEvents {
   aside(replica: Replica, frame: Uint8Array, exchange: Exchange | undefined): void {
     const { ports } = this.#host;
     const type = frame[0];
-    if (type === BACKEND.ParameterStatus) ports.parameterStatus(replica, frame);
-    if (type === BACKEND.ParameterStatus && exchange) exchange.hasChangedParameter = true;
+    if (type === BACKEND.ParameterStatus) {
+      ports.parameterStatus(replica, frame);
+      if (exchange) exchange.hasChangedParameter = true;
+      const reported = this.#reported.get(replica) ?? new Map<string, Uint8Array>();
+      reported.set(text(frame, 5, endOfText(frame, 5, frame.length)), frame.slice());
+      this.#reported.set(replica, reported);
+    }
     if (replica !== this.#group.main) return;
     const passes = exchange === undefined || exchange.audience === "all";
     if (type === BACKEND.ParameterStatus) {
-      this.#parameters.set(this.#host.router.noteParameter(frame), frame.slice());
+      this.#noteParameter(frame.slice());
       if (passes) for (const each of this.beforeReady()) this.toClient(each);
     } else if (type === BACKEND.NotificationResponse) {
       this.#notifications.push(frame.slice());
       if (passes) for (const each of this.#notifications.splice(0)) this.toClient(each);
     } else this.toClient(frame);
+  }
+
+  /** A new main node may have reported parameters that the lost one had not reported yet. */
+  followMain(): void {
+    const { main } = this.#group;
+    const reported = main && this.#reported.get(main);
+    for (const frame of reported?.values() ?? none) this.#noteParameter(frame);
+  }
+
+  #noteParameter(frame: Uint8Array): void {
+    this.#parameters.set(this.#host.router.noteParameter(frame), frame);
   }
 }
