@@ -14,7 +14,8 @@ export class LogWriter {
   isTorn = false;
   /** Messages lost since the last one that could be written. */
   #lost = 0;
-  #why = "";
+  /** Why the last write has failed; undefined when it has not. */
+  #why: string | undefined;
 
   /** `name` is the name of the destination in warnings. */
   constructor(name: string, put: Put) {
@@ -38,12 +39,15 @@ export class LogWriter {
         return undefined;
       }
     }
-    if (this.#putAll(lines)) return undefined;
+    const wasFailing = this.#why !== undefined;
+    this.#why = this.#putAll(lines);
+    if (this.#why === undefined) return undefined;
     this.#lost += 1;
-    return lost === 0 ? this.#why : undefined;
+    return wasFailing ? undefined : this.#why;
   }
 
-  #putAll(lines: string): boolean {
+  /** Returns the reason when it fails. */
+  #putAll(lines: string): string | undefined {
     let rest: Uint8Array = Buffer.from(this.isTorn ? `\n${lines}` : lines);
     try {
       while (rest.length > 0) {
@@ -51,10 +55,9 @@ export class LogWriter {
         this.isTorn = rest[written - 1] !== NEWLINE;
         rest = rest.subarray(written);
       }
-      return true;
+      return undefined;
     } catch (error) {
-      this.#why = error instanceof Error ? error.message : String(error);
-      return false; // a log must not stop the service
+      return error instanceof Error ? error.message : String(error); // a log must not stop the service
     }
   }
 }

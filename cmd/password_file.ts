@@ -56,14 +56,24 @@ export function writeEntry(path: string, user: string, value: string, configFile
   const file = openSync(path, constants.O_RDWR | constants.O_CREAT, 0o600);
   try {
     if (isNew && process.geteuid?.() === 0) shareAs(configFile, file);
-    const content = updatePasswordFile(readFileSync(file), user, value);
-    for (let at = 0; at < content.length; ) {
-      at += writeSync(file, content, at, content.length - at, at);
+    const before = readFileSync(file);
+    const content = updatePasswordFile(before, user, value);
+    try {
+      overwrite(file, content);
+    } catch (error) {
+      overwrite(file, before); // on a full disk the old text still fits
+      throw error;
     }
-    ftruncateSync(file, content.length);
   } finally {
     closeSync(file);
   }
+}
+
+function overwrite(file: number, content: Uint8Array): void {
+  for (let at = 0; at < content.length; ) {
+    at += writeSync(file, content, at, content.length - at, at);
+  }
+  ftruncateSync(file, content.length);
 }
 
 function shareAs(configFile: string, file: number): void {

@@ -2,7 +2,7 @@
  * The pid file holds the pid in decimal and a NUL byte, and has mode 0600. `stop` and `reload` find the
  * server by it, and it prevents a second start.
  */
-import { readFileSync, readlinkSync, rmSync, writeFileSync } from "node:fs";
+import { closeSync, openSync, readFileSync, readlinkSync, rmSync, writeFileSync } from "node:fs";
 import { CommandFailure } from "./failure.ts";
 
 type PidFile =
@@ -104,7 +104,15 @@ export function refuseSecondStart(
 export function writePidFile(path: string): void {
   try {
     rmSync(path, { force: true }); // a stale one may have another mode
-    writeFileSync(path, `${process.pid}\0`, { mode: 0o600, flag: "wx" });
+    const file = openSync(path, "wx", 0o600);
+    try {
+      writeFileSync(file, `${process.pid}\0`);
+    } catch (error) {
+      rmSync(path, { force: true }); // an empty one would prevent the next start
+      throw error;
+    } finally {
+      closeSync(file);
+    }
   } catch (error) {
     throw new CommandFailure(`could not open pid file "${path}"`, {
       detail: error instanceof Error ? error.message : String(error),

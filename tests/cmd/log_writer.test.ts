@@ -19,11 +19,16 @@ function opened({ text = "", isTorn = false, free = 0 } = {}) {
     log_error_verbosity: "default",
     log_format: "text",
   } as const;
+  const said: (string | undefined)[] = [];
   const log = createLog(
-    { settings: () => settings, write: (lines) => writer.write(lines, log), clock: () => 0 },
+    {
+      settings: () => settings,
+      write: (lines) => void said.push(writer.write(lines, log)),
+      clock: () => 0,
+    },
     { processName: "MAIN", applicationName: "main", pid: 1 },
   );
-  return { disk, writer, log };
+  return { disk, log, said };
 }
 
 describe("a full disk", () => {
@@ -57,9 +62,9 @@ describe("a full disk", () => {
   });
 
   test("is reported to the caller once", () => {
-    const { writer, log } = opened();
-    const said = [1, 2, 3].map(() => writer.write("x\n", log));
-    expect(said).toEqual(["no space left on device", undefined, undefined]);
+    const { log, said } = opened();
+    for (const message of ["a", "b", "c"]) log.write("LOG", message);
+    expect(said.filter(Boolean)).toEqual(["no space left on device"]);
   });
 });
 
