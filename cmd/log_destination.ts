@@ -13,6 +13,7 @@ import {
   readSync,
   writeSync,
 } from "node:fs";
+import { lackOf } from "../core/cluster/lack.ts";
 import { directoryOf, resolvePath } from "../core/config/path.ts";
 import type { Config } from "../core/config/schema.ts";
 import { ConfigError } from "../core/errors.ts";
@@ -198,6 +199,7 @@ class LogFiles {
     try {
       next = this.#open(path, truncates ? "w" : "a");
     } catch (error) {
+      if (why !== "request" && lackOf(error) !== undefined) return; // the next message tries again
       this.#rotationFailed = true;
       this.log?.write("LOG", `could not open log file "${path}": ${reasonOf(error)}`);
       this.log?.write("LOG", "disabling automatic rotation (use SIGHUP to re-enable)");

@@ -9,6 +9,7 @@ import {
   type PoolKey,
 } from "../core/auth/pool_key.ts";
 import { PasswordEntries } from "../core/auth/pool_passwd.ts";
+import { lackOf } from "../core/cluster/lack.ts";
 import type { ConfigMessage } from "../core/config/conf_file.ts";
 import { ConfigError } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
@@ -20,7 +21,10 @@ function readPasswordEntries(path: string): PasswordEntries {
     return new PasswordEntries(readFileSync(path));
   } catch (error) {
     const { reason, hint } = fileProblem(path, error);
-    throw new ConfigError(`could not read pool_passwd "${path}": ${reason}`, { hint });
+    throw new ConfigError(`could not read pool_passwd "${path}": ${reason}`, {
+      hint,
+      cause: error,
+    });
   }
 }
 
@@ -138,6 +142,7 @@ export class PasswordFile {
       if (this.#log !== undefined) tell(this.#log, messages);
     } catch (error) {
       if (!(error instanceof ConfigError)) throw error;
+      if (lackOf(error) !== undefined) this.#version = undefined; // the next log-in tries again
       this.#problem = error.message;
       this.#log?.write("WARNING", error.message, { hint: error.hint });
     }
