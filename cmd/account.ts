@@ -2,7 +2,7 @@
  * Users and groups of the operating system. Bun's `os.userInfo()` is not used, as it returns $USER and
  * $HOME, which may belong to somebody else.
  */
-import { spawnSync } from "node:child_process";
+import { execFile, spawnSync } from "node:child_process";
 import { readFileSync } from "node:fs";
 
 export type Account = { readonly name: string; readonly home: string };
@@ -10,6 +10,17 @@ export type Account = { readonly name: string; readonly home: string };
 /** The account of a user id, by default of the effective one; undefined when it has no entry. */
 export function ownAccount(uid: number = process.geteuid?.() ?? -1): Account | undefined {
   return accountIn(readText("/etc/passwd"), uid) ?? accountIn(getentPasswd(uid), uid);
+}
+
+/** The same for a running server, which must not stand still while a directory service is slow. */
+export async function findAccount(uid: number, limitMs: number): Promise<Account | undefined> {
+  const local = accountIn(readText("/etc/passwd"), uid);
+  if (local !== undefined) return local;
+  return await new Promise((resolve) => {
+    execFile("getent", ["passwd", String(uid)], { timeout: limitMs }, (_, entry) =>
+      resolve(accountIn(entry, uid)),
+    );
+  });
 }
 
 /** The entry of `uid` in text of the form of /etc/passwd. */

@@ -7,7 +7,7 @@ import { askLdap } from "../proxy/ldap.ts";
 import type { PamHelpers } from "../proxy/pam/helpers.ts";
 import type { LoginChecks, PasswordLogin } from "../proxy/session/login/rule.ts";
 import type { PeerAddress, Transport } from "../proxy/transport/conn.ts";
-import { ownAccount } from "./account.ts";
+import { findAccount } from "./account.ts";
 import { resolveHostQuestion } from "./host_questions.ts";
 
 export function loginChecksOf(
@@ -20,6 +20,7 @@ export function loginChecksOf(
     readonly loginLimitMs: number;
   },
 ): LoginChecks {
+  const limitMs = settings.loginLimitMs || HELPER_LIMIT_MS;
   return {
     async systemUserOf({ peer, peerAccountId }) {
       if (peer.kind === "tcp") return await askIdent(transport, peer, settings.port);
@@ -28,14 +29,14 @@ export function loginChecksOf(
           `with transport = ${transport.name} nobody knows who is at the other end of a socket`,
         );
       }
-      const account = ownAccount(peerAccountId);
+      const account = await findAccount(peerAccountId, limitMs);
       if (account === undefined) throw new Error(`user id ${peerAccountId} has no name here`);
       return account.name;
     },
     async checkPassword({ method, options }, { peer }, login) {
       if (method === "pam") {
         const question = await pamQuestion(options, peer, login);
-        return await settings.pam.ask(question, settings.loginLimitMs || PAM_LIMIT_MS);
+        return await settings.pam.ask(question, limitMs);
       }
       const password = decodeUtf8(login.password);
       if (password === undefined) throw new Error("the password is not UTF-8");
@@ -45,7 +46,7 @@ export function loginChecksOf(
 }
 
 /** Where `authentication_timeout` sets no limit. */
-const PAM_LIMIT_MS = 60_000;
+const HELPER_LIMIT_MS = 60_000;
 
 async function pamQuestion(
   options: HbaOptions,

@@ -1,5 +1,6 @@
 /** Reads and checks the files that the `ssl_*` parameters name. */
 import { execFileSync } from "node:child_process";
+import { createPrivateKey } from "node:crypto";
 import { readdirSync, readFileSync, statSync } from "node:fs";
 import type { Validity } from "../core/certificate_end.ts";
 import type { ConfigMessage } from "../core/config/conf_file.ts";
@@ -26,13 +27,15 @@ export type TlsOnDisk = {
 };
 
 /**
- * Undefined with `ssl = off`. `pathOf` returns the path of a file that pgpool.conf names.
+ * Undefined with `ssl = off`. `pathOf` returns the path of a file that pgpool.conf names. `inForce` is what a
+ * running server has read before.
  *
  * @throws ConfigError that names the parameter, the file and the cause
  */
 export function readTlsFiles(
   config: TlsParameters,
   pathOf: (name: string) => string,
+  inForce?: TlsOnDisk,
 ): TlsOnDisk | undefined {
   if (!config.ssl) return undefined;
   const read = (name: string) => readOrExplain(pathOf(name));
@@ -40,7 +43,7 @@ export function readTlsFiles(
   try {
     const extras: TlsExtras = {
       caDirectory: certificateFiles(pathOf(config.ssl_ca_cert_dir), messages),
-      passphrase: passphraseOf(config),
+      passphrase: passphraseOf(config, () => read(config.ssl_key), inForce),
     };
     const withServers = clientTlsOf(config, read, extras);
     if (config.ssl_cert === "" && config.ssl_key === "") {
@@ -124,12 +127,40 @@ function namesIn(directory: string): readonly string[] {
   }
 }
 
-/** The output of ssl_passphrase_command, in which `%p` is the prompt and `%%` a percent sign. */
-function passphraseOf({ ssl_passphrase_command }: TlsParameters): string | undefined {
+/** How long ssl_passphrase_command may take at a reload, in milliseconds. */
+const RELOAD_COMMAND_MS = 5000;
+
+/**
+ * The output of ssl_passphrase_command, in which `%p` is the prompt and `%%` a percent sign. The process stands
+ * still while the command runs, so a reload runs it only for a key with another passphrase.
+ */
+function passphraseOf(
+  { ssl_passphrase_command }: TlsParameters,
+  readKey: () => string,
+  inForce: TlsOnDisk | undefined,
+): string | undefined {
   if (ssl_passphrase_command === "") return undefined;
+  const known = inForce?.withClients?.passphrase;
+  if (known !== undefined && opens(known, readKey)) return known;
   const prompt = "Enter PEM pass phrase:";
   const command = ssl_passphrase_command.replace(/%(.)/g, (whole, letter) =>
     letter === "p" ? prompt : letter === "%" ? "%" : whole,
   );
-  return execFileSync("/bin/sh", ["-c", command], { encoding: "utf8" }).replace(/\r?\n$/, "");
+  const limit = inForce && ({ timeout: RELOAD_COMMAND_MS, killSignal: "SIGKILL" } as const);
+  try {
+    const output = execFileSync("/bin/sh", ["-c", command], { encoding: "utf8", ...limit });
+    return output.replace(/\r?\n$/, "");
+  } catch (error) {
+    if ((error as NodeJS.ErrnoException).code !== "ETIMEDOUT") throw error;
+    throw new Error(`ssl_passphrase_command took more than ${RELOAD_COMMAND_MS / 1000} seconds`);
+  }
+}
+
+function opens(passphrase: string, readKey: () => string): boolean {
+  try {
+    createPrivateKey({ key: readKey(), passphrase });
+    return true;
+  } catch {
+    return false;
+  }
 }

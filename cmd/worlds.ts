@@ -5,7 +5,7 @@
 import { randomBytes } from "node:crypto";
 import type { HbaRules } from "../core/auth/hba_index.ts";
 import { ScramKeyCache } from "../core/auth/key_cache.ts";
-import { remarksOnEnd, type Validity } from "../core/certificate_end.ts";
+import { remarksOnEnd } from "../core/certificate_end.ts";
 import { hasAuthUser } from "../core/config/auth_query.ts";
 import type { ConfigMessage } from "../core/config/conf_file.ts";
 import type { Config } from "../core/config/schema.ts";
@@ -47,7 +47,7 @@ export class Worlds {
   readonly #pam = new PamHelpers(pamHelperProgram());
   readonly #scramKeys = new ScramKeyCache({ blindingKey: randomBytes(32) });
   readonly #lastVerifier = {};
-  #validities: readonly Validity[] = [];
+  #tls: TlsOnDisk | undefined;
   #nextLook: ReturnType<typeof setTimeout> | undefined;
 
   constructor(options: WorldsOptions) {
@@ -100,16 +100,16 @@ export class Worlds {
 
   /** @throws ConfigError when `ssl` is on and TLS is not possible */
   tlsFiles(log: Log): TlsOnDisk | undefined {
-    const tls = readTlsFiles(this.#config, (name) => this.#options.pathOf(name));
+    const tls = readTlsFiles(this.#config, (name) => this.#options.pathOf(name), this.#tls);
     writeMessages(log, tls?.messages ?? []);
-    this.#validities = tls?.validities ?? [];
+    this.#tls = tls;
     this.#warnOfExpiry(log);
     return tls;
   }
 
   /** Warns of certificates that expire soon, now and then once a day. */
   #warnOfExpiry(log: Log): void {
-    writeMessages(log, remarksOnEnd(this.#validities, Date.now()));
+    writeMessages(log, remarksOnEnd(this.#tls?.validities ?? [], Date.now()));
     clearTimeout(this.#nextLook);
     this.#nextLook = setTimeout(() => this.#warnOfExpiry(log), DAY_MS);
     this.#nextLook.unref();

@@ -2,6 +2,7 @@
 import type { Client } from "ldapts";
 import type { HbaOptions } from "../core/auth/hba_options.ts";
 import { type LdapLookup, ldapFilter, ldapName, ldapSettings } from "../core/auth/ldap.ts";
+import { inTimeOr } from "./in_time.ts";
 
 type LdapQuestion = {
   readonly options: HbaOptions;
@@ -59,9 +60,15 @@ async function reach({ url, startTls, ca }: Server): Promise<Client> {
     ...(url.startsWith("ldaps:") && { tlsOptions }),
   });
   try {
-    if (startTls) await client.startTLS(tlsOptions);
-    // This search needs no rights, and shows whether the server answers.
-    else await client.search("", { scope: "base", attributes: ["1.1"] }).catch(ignoreRefusal);
+    if (startTls) {
+      // The library has no time limit for the handshake.
+      const secured = client.startTLS(tlsOptions).then(() => true);
+      if (!(await inTimeOr(secured, ANSWER_WITHIN_MS, false)))
+        throw new Error("StartTLS timed out");
+    } else {
+      // This search needs no rights, and shows whether the server answers.
+      await client.search("", { scope: "base", attributes: ["1.1"] }).catch(ignoreRefusal);
+    }
     return client;
   } catch (error) {
     await leave(client);

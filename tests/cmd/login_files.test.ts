@@ -1,12 +1,13 @@
 /** The files that decide who gets in, as the server and the check of them read them from the disk. */
 import { afterAll, beforeAll, beforeEach, describe, expect, test } from "bun:test";
+import { createPrivateKey } from "node:crypto";
 import { chmodSync, mkdirSync, mkdtempSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { fileProblem } from "../../cmd/file_problem.ts";
 import { keepHba, readHbaFile, recallHba } from "../../cmd/hba_file.ts";
 import { PasswordFile, readPoolKey } from "../../cmd/pool_passwd.ts";
-import { readTlsFiles, type TlsParameters } from "../../cmd/tls_files.ts";
+import { readTlsFiles, type TlsOnDisk, type TlsParameters } from "../../cmd/tls_files.ts";
 import { derivePoolKey, encryptPassword } from "../../core/auth/pool_key.ts";
 import type { PgpoolError } from "../../core/errors.ts";
 import type { Log } from "../../core/ports.ts";
@@ -199,8 +200,12 @@ describe("TLS", () => {
     ssl_ecdh_curve: "prime256v1",
     ssl_passphrase_command: "",
   };
-  const read = (changes: Partial<TlsParameters>) =>
-    readTlsFiles({ ...initial, ...changes }, (name) => (name === "" ? "" : join(dir, name)));
+  const read = (changes: Partial<TlsParameters>, inForce?: TlsOnDisk) =>
+    readTlsFiles(
+      { ...initial, ...changes },
+      (name) => (name === "" ? "" : join(dir, name)),
+      inForce,
+    );
   const putPair = (keyMode = 0o600) => {
     put("cert", certificates.server.cert);
     put("key", certificates.server.key, keyMode);
@@ -222,6 +227,18 @@ describe("TLS", () => {
     expect(read({})?.messages).toMatchObject([
       { severity: "WARNING", message: expect.stringContaining("has group or world access") },
     ]);
+  });
+
+  test("runs ssl_passphrase_command at a reload only when the passphrase does not fit", () => {
+    const { server, encryptedKey, passphrase } = certificates;
+    put("cert", server.cert);
+    put("key", encryptedKey);
+    const inForce = read({ ssl_passphrase_command: `echo ${passphrase}` });
+    const reload = () => read({ ssl_passphrase_command: "echo another" }, inForce)?.withClients;
+    expect(reload()?.passphrase).toBe(passphrase);
+    const form = { type: "pkcs8", format: "pem", cipher: "aes-128-cbc" } as const;
+    put("key", String(createPrivateKey(server.key).export({ ...form, passphrase: "another" })));
+    expect(reload()?.passphrase).toBe("another");
   });
 
   test("is for the servers alone when there is neither key nor certificate", () => {
