@@ -36,6 +36,8 @@ export class Channel implements ConnHandler {
   /** Whether the peer has sent a message after its start-up packet. */
   hasAnswered = false;
   #gone = false;
+  /** Whether much of what was sent is still buffered. */
+  #isBehind = false;
   #wake: (() => void) | undefined;
   /** Called when the peer closes the connection, also while nothing is awaited. */
   onClosed: (() => void) | undefined;
@@ -135,7 +137,16 @@ export class Channel implements ConnHandler {
     this.#wake?.();
   }
 
-  onDrain(): void {}
+  /** Resolves when the peer has read enough for more to be sent. Rejects when the connection ends first. */
+  async send(bytes: Uint8Array): Promise<void> {
+    this.#isBehind = !this.conn.send(bytes);
+    while (this.#isBehind) await this.#event();
+  }
+
+  onDrain(): void {
+    this.#isBehind = false;
+    this.#wake?.();
+  }
 
   onClose(error?: Error): void {
     this.#gone = true;
@@ -152,11 +163,16 @@ export class Channel implements ConnHandler {
         if (wasFull && this.#unread <= UNREAD_BYTES_MAX) this.conn.resume();
         return chunk;
       }
-      if (this.#closed !== undefined) throw this.#closed;
-      await new Promise<void>((resolve) => {
-        this.#wake = resolve;
-      });
-      this.#wake = undefined;
+      await this.#event();
     }
+  }
+
+  /** Waits until something happens to the connection. Rejects when it has ended or was given up. */
+  async #event(): Promise<void> {
+    if (this.#closed !== undefined) throw this.#closed;
+    await new Promise<void>((resolve) => {
+      this.#wake = resolve;
+    });
+    this.#wake = undefined;
   }
 }

@@ -98,9 +98,9 @@ export async function serveConsole(
     if (type === FRONTEND.Terminate) return;
     if (type === FRONTEND.Query) {
       const text = decodeText(body.subarray(0, -1));
-      conn.send(Buffer.concat([await answerTo(text, operator, world), ready()]));
+      await commands.send(Buffer.concat([await answerTo(text, operator, world), ready()]));
     } else if (type === FRONTEND.Sync) {
-      conn.send(Buffer.concat([toErrorResponse(onlySimple()), ready()]));
+      await commands.send(Buffer.concat([toErrorResponse(onlySimple()), ready()]));
     }
   }
 }
