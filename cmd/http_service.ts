@@ -1,7 +1,7 @@
 /** The port for HTTP, with the dashboard, metrics and health of this process. */
 
 import { X509Certificate } from "node:crypto";
-import { readFile } from "node:fs/promises";
+import { readFileSync } from "node:fs";
 import { createServer } from "node:net";
 import type { Serving } from "../core/cluster/serving.ts";
 import { isLoopback } from "../core/config/checks.ts";
@@ -31,6 +31,8 @@ export class HttpService {
   readonly #parts: HttpParts;
   #tls: ServerTls | undefined;
   #servers: readonly Bun.Server<undefined>[] = [];
+  /** Those with an earlier certificate, which still answer the requests that they have. */
+  readonly #replaced = new Set<Bun.Server<undefined>>();
 
   constructor(parts: HttpParts) {
     this.#parts = parts;
@@ -47,14 +49,12 @@ export class HttpService {
     const { http_port: port, http_listen_addresses: hosts } = this.#parts.config();
     if (port === 0) return;
     if (typeof Bun === "undefined") throw new ConfigError("http_port is served by Bun only");
-    await this.#tokens();
-    const isOpen = hosts.some((host) => !isLoopback(host));
-    const world = this.#world(isOpen);
+    this.#tokens();
     const servers: Bun.Server<undefined>[] = [];
     try {
       for (const host of await addressesOf(hosts)) {
         if (beside === undefined) await requireFree(host, port);
-        servers.push(this.#listen(host, port, isOpen, world));
+        servers.push(this.#listen(host));
       }
     } catch (error) {
       for (const server of servers) void server.stop(true);
@@ -66,22 +66,24 @@ export class HttpService {
     this.#parts.log.write("LOG", `the dashboard, metrics and health are at ${where}`);
   }
 
-  #listen(
-    hostname: string,
-    port: number,
-    isOpen: boolean,
-    world: HttpWorld,
-  ): Bun.Server<undefined> {
-    const { log } = this.#parts;
+  /** Whether other machines can reach the port. */
+  get #isOpen(): boolean {
+    return this.#parts.config().http_listen_addresses.some((host) => !isLoopback(host));
+  }
+
+  #listen(hostname: string): Bun.Server<undefined> {
+    const { log, config } = this.#parts;
+    const isOpen = this.#isOpen;
+    const world = this.#world(isOpen);
     return Bun.serve({
       hostname,
-      port,
-      reusePort: true, // for the next process, after `pgpool upgrade`
+      port: config().http_port,
+      reusePort: true, // for a new certificate, and for the next process after `pgpool upgrade`
       maxRequestBodySize: BODY_SIZE_MAX,
       ...(isOpen && this.#tls !== undefined && { tls: tlsOf(this.#tls) }),
       fetch: (request, server) => {
         server.timeout(request, 0); // a recovery takes as long as it takes
-        return handle(request, world);
+        return handle(request, world).finally(() => server.timeout(request, IDLE_SECONDS));
       },
       error: (error) => {
         log.write("ERROR", "internal error", { detail: error.stack ?? error.message });
@@ -109,17 +111,17 @@ export class HttpService {
       },
       keys: async () => ({
         users: await readPasswords(pcpFile),
-        tokens: await this.#tokens(),
+        tokens: this.#tokens(),
       }),
       pause: pauseForWrongPassword,
     };
   }
 
-  async #tokens(): Promise<Uint8Array> {
+  #tokens(): Uint8Array {
     const path = this.#parts.tokenFile();
     if (path === "") return new Uint8Array();
     try {
-      return await readFile(path);
+      return readFileSync(path);
     } catch (error) {
       const { reason, hint } = fileProblem(path, error);
       throw new ConfigError(`could not read http_token_file "${path}": ${reason}`, { hint });
@@ -129,17 +131,28 @@ export class HttpService {
   /** Listens anew after a reload when the certificate has changed. */
   renew(tls: ServerTls | undefined): void {
     if (tls?.cert === this.#tls?.cert && tls?.key === this.#tls?.key) return;
-    this.close()
-      .then(() => this.open(tls))
-      .catch((error: unknown) => {
-        const { message, detail } =
-          error instanceof ConfigError ? error : { message: String(error) };
-        this.#parts.log.write("WARNING", message, { detail });
-      });
+    this.#tls = tls;
+    if (this.#isOpen && tls !== undefined) {
+      this.#servers = this.#servers.map((server) => this.#replace(server));
+    }
+  }
+
+  /** Returns the old server when no new one can listen. */
+  #replace(old: Bun.Server<undefined>): Bun.Server<undefined> {
+    try {
+      const next = this.#listen(old.hostname ?? "");
+      this.#replaced.add(old);
+      void old.stop().then(() => this.#replaced.delete(old));
+      return next;
+    } catch (error) {
+      const detail = error instanceof Error ? error.message : String(error);
+      this.#parts.log.write("WARNING", "http_port keeps its old certificate", { detail });
+      return old;
+    }
   }
 
   async close(): Promise<void> {
-    const servers = this.#servers;
+    const servers = [...this.#servers, ...this.#replaced];
     this.#servers = [];
     await Promise.all(servers.map((server) => server.stop(true)));
   }
@@ -153,6 +166,9 @@ function requireFree(host: string, port: number): Promise<void> {
     probe.listen({ host, port, exclusive: true }, () => probe.close(() => resolve()));
   });
 }
+
+/** A connection is closed when its client neither reads nor asks for so long. */
+const IDLE_SECONDS = 120;
 
 /** Requests to this port have bodies of a few words. */
 const BODY_SIZE_MAX = 64 * 1024;

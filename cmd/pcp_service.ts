@@ -1,7 +1,7 @@
 /** The sockets of PCP, and what its commands do in this server. */
 
 import { randomBytes } from "node:crypto";
-import { readFile } from "node:fs/promises";
+import { readFileSync } from "node:fs";
 import { isIP } from "node:net";
 import { ConsoleError } from "../core/admin/console_command.ts";
 import type { ConsoleFacts } from "../core/admin/console_show.ts";
@@ -91,10 +91,13 @@ const WRONG_PASSWORD_MS = 1000;
 export const pauseForWrongPassword = (): Promise<void> =>
   new Promise((resolve) => setTimeout(resolve, WRONG_PASSWORD_MS));
 
-/** Reads pcp.conf for each log-in, so that an edit takes effect at once. */
+/**
+ * Reads pcp.conf for each log-in, so that an edit takes effect at once. An asynchronous read would need a
+ * thread of the runtime, and look-ups of host names take them all while the name server is silent.
+ */
 export async function readPasswords(path: string): Promise<Uint8Array> {
   try {
-    return await readFile(path);
+    return readFileSync(path);
   } catch (error) {
     const { code } = error as { readonly code?: string };
     const reason = code === "ENOENT" ? "No such file or directory" : String(code ?? error);
@@ -170,7 +173,7 @@ export function pcpServicesOf(parts: PcpParts): PcpServices {
     killClient: async (pid) => {
       if (!(await clients.killClient(pid))) throw new ConsoleError(`client ${pid} is not there`);
     },
-    consoleFacts: () => consoleFacts(cluster.state),
+    consoleFacts: ({ withHosts }) => consoleFacts(withHosts ? cluster.state.nodes : []),
     watchdogInfo: async (id) => {
       const detail = "watchdog is not enabled";
       if (watchdog === undefined) {
@@ -181,7 +184,7 @@ export function pcpServicesOf(parts: PcpParts): PcpServices {
   };
 }
 
-async function consoleFacts({ nodes }: ClusterState): Promise<ConsoleFacts> {
+async function consoleFacts(nodes: ClusterState["nodes"]): Promise<ConsoleFacts> {
   const { heapUsed, heapTotal, rss, external } = process.memoryUsage();
   const names = [...new Set(nodes.map(({ hostname }) => hostname))].filter(isName);
   const hosts = names.map(async (name) => {

@@ -115,6 +115,19 @@ export class ServerControl implements ProcessControl {
   }
 }
 
+/**
+ * Keeps the signals for a reload and a log rotation from ending a server that starts. The returned function
+ * sends again those that came meanwhile.
+ */
+export function deferSignals(): () => void {
+  const received = new Set<NodeJS.Signals>();
+  for (const signal of ["SIGHUP", "SIGUSR1"] as const)
+    process.on(signal, () => received.add(signal));
+  return () => {
+    for (const signal of received) process.kill(process.pid, signal);
+  };
+}
+
 /** The error as detail and hint of another message. */
 export function whatIsWrong(error: Error): {
   readonly detail: string;

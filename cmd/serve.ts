@@ -46,7 +46,7 @@ import { remarksOnOpenFiles } from "./open_files.ts";
 import { openPcpSockets, type PcpParts, pcpServicesOf, servePcp } from "./pcp_service.ts";
 import { removePidFile, writePidFile } from "./pid_file.ts";
 import type { Predecessor } from "./predecessor.ts";
-import { ServerControl } from "./process_control.ts";
+import { deferSignals, ServerControl } from "./process_control.ts";
 import { tellServiceManager } from "./service_manager.ts";
 import { sharedResults, warnOfUnusedCache } from "./shared_results.ts";
 import { roomOnStandardError } from "./standard_error.ts";
@@ -87,6 +87,7 @@ class Server {
   readonly #worlds: Worlds;
   readonly #processSecret = randomBytes(32);
   readonly #workDir: string;
+  readonly #sendDeferredSignals = deferSignals();
   #loaded: Loaded;
 
   constructor(options: ServeOptions) {
@@ -200,6 +201,8 @@ class Server {
     const { sockets, pcpSockets, http, destination } = opened;
     const { predecessor } = this.#options;
     const transport = withKnownNames(opened.transport, log);
+    const tls = this.#worlds.tlsFiles(log);
+    if (predecessor === undefined) await http.open(tls?.withClients);
     this.#members = membersOf({
       config: () => this.#loaded.config,
       pathOf: (name) => this.#path(name),
@@ -211,8 +214,6 @@ class Server {
       return 0;
     }
     const config = this.#config;
-    const tls = this.#worlds.tlsFiles(log);
-    if (predecessor === undefined) await http.open(tls?.withClients);
     const hba = this.#worlds.hbaRulesAtStart(log);
     const backendWorld = this.#worlds.backend(transport, tls, log);
     const parser = await loadParser();
@@ -323,6 +324,7 @@ class Server {
       rotateLog: () => destination.rotate(),
     });
     control.handleSignals(); // the search for the primary, which comes later, may take long
+    this.#sendDeferredSignals();
     const upgrades: UpgradeRequests = new UpgradeRequests({
       log,
       pidFile: this.#path(config.pid_file_name),
@@ -410,7 +412,7 @@ class Server {
         http.phase = "serving";
         if (predecessor === undefined) void tellServiceManager("READY=1", log);
         else {
-          await http.open(tls?.withClients, "beside another process");
+          await http.open(engine.login.tls, "beside another process");
           writePidFile(this.#path(config.pid_file_name));
           watchdog?.keep();
           predecessor.takeOver();

@@ -31,7 +31,8 @@ async function show(
 ): Promise<Uint8Array> {
   if (what !== "help") {
     await services.refresh();
-    return encodeTypedTable(consoleTable(what, services.view(), await services.consoleFacts()));
+    const facts = await services.consoleFacts({ withHosts: what === "dns_hosts" });
+    return encodeTypedTable(consoleTable(what, services.view(), facts));
   }
   const usage = {
     severity: "NOTICE" as const,

@@ -54,7 +54,8 @@ export interface PcpServices {
   /** Ends the session with this number in SHOW pool_processes. */
   killClient(pid: number): Promise<void>;
   /** Facts for the console that are not in `view`. */
-  consoleFacts(): Promise<ConsoleFacts>;
+  /** `withHosts` resolves the host names of the servers, which may take long. */
+  consoleFacts(options: { readonly withHosts: boolean }): Promise<ConsoleFacts>;
   /** The JSON of one watchdog node, or of all with -1. */
   watchdogInfo(id: number): Promise<string>;
 }
