@@ -96,6 +96,8 @@ const needs = {
   slapd: async () => findProgram("slapd") !== undefined,
   etcd: async () => findProgram("etcd") !== undefined && findProgram("etcdctl") !== undefined,
   "PAM (as root)": async () => userInfo().uid === 0 && pamProblem() === undefined,
+  root: async () => userInfo().uid === 0,
+  prlimit: async () => findProgram("prlimit") !== undefined,
   ip: async () => findProgram("ip") !== undefined,
   chromium: async () => browserProgram() !== undefined,
   promtool: async () => findProgram("promtool") !== undefined,
