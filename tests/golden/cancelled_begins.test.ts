@@ -40,11 +40,11 @@ const afterwards = [
   ...['P "n" SELECT 1 | S', 'B "" "b" | E "" | S', "Q ROLLBACK"],
 ];
 
-function alone(before: readonly string[], said: string): readonly string[] {
+function alone(before: readonly string[], said: string, after = 0): readonly string[] {
   const server = new ModelPostgres({ store: new ModelStore() });
   for (const line of before) server.feed(bytesOf(line));
   server.run();
-  server.failAfter(0, cancelled);
+  server.failAfter(after, cancelled);
   for (const line of [said, ...afterwards]) server.feed(bytesOf(line));
   return traceOf(server.run());
 }
@@ -75,6 +75,9 @@ describe.each([
   `${run(write)} | S | C S "b" | S | Q ROLLBACK`,
   'B "" "w" | E "" | S',
   "Q SAVEPOINT a",
+  `Q SAVEPOINT a | ${run(write)} | S`,
+  `${run("SAVEPOINT a")} | ${run(read)} | S`,
+  `Q ${write} | Q COMMIT | Q BEGIN | Q ${write}`,
   `Q ${write}; ${write}`,
   "Q SET work_mem = '1MB'",
   `Q ${local} | Q ${write} | Q COMMIT`,
@@ -106,6 +109,23 @@ describe.each([
           expect(traceOf(messagesIn(stage.seen.subarray(from)))).toEqual([...expected]);
         }
   });
+});
+
+test.each([
+  `Q BEGIN | Q ${write} | Q COMMIT | Q BEGIN | Q ${write}`,
+  `Q BEGIN | Q SAVEPOINT a | ${run(write)} | S`,
+  `${run("BEGIN")} | ${run(write)} | ${run("COMMIT")} | S | Q BEGIN | Q ${write} | Q ${read}`,
+  `${run("BEGIN")} | ${run(write)} | ${run("COMMIT")} | ${run("BEGIN")} | ${run(write)} | S`,
+])("the BEGIN of %s goes to the primary at once, and may be cancelled like any message", (said) => {
+  for (const after of said.startsWith("Q") ? [0, 2, 4] : [0, 1, 2, 3, 5, 6, 7, 8]) {
+    const { stage, say } = newStage(true);
+    say(first);
+    const from = stage.seen.length;
+    stage.nodes[0]?.server.failAfter(after, cancelled);
+    say([said, ...afterwards]);
+    expect(stage.dropped).toEqual([]);
+    expect(traceOf(messagesIn(stage.seen.subarray(from)))).toEqual([...alone(first, said, after)]);
+  }
 });
 
 test("the connection is given up when the repeated BEGIN is cancelled too", () => {

@@ -6,6 +6,7 @@ import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import { QueryCache } from "../../proxy/cache/query_cache.ts";
 import { cacheParams } from "../proxy/cache/cache_params.ts";
+import type { Settings } from "../proxy/routing/rules.ts";
 import { chance, check, checkInTurn, numRuns, seed, timeoutMs } from "./model_play.ts";
 import {
   bind,
@@ -71,9 +72,19 @@ describe("the client of a cluster sees what one PostgreSQL would have said", () 
       fc.assert(
         fc.property(
           fc.record({ nodes: fc.constantFrom(1, 2, 2, 3), shares: fc.nat(3).map((n) => n === 0) }),
+          fc.constantFrom<Settings | "cache">(
+            {},
+            {},
+            { statement_level_load_balance: "on" },
+            { disable_load_balance_on_write: "dml_adaptive_global" },
+            "cache",
+          ),
           fc.array(turn, { minLength: 2, maxLength: 6 }),
           fc.array(chance, { minLength: 1, maxLength: 4 }),
-          (cluster, turns, draws) => checkInTurn(cluster, [...turns, shown], draws),
+          (cluster, settings, turns, draws) => {
+            const more = settings === "cache" ? { cache: freshCache() } : { settings };
+            checkInTurn({ ...cluster, ...more }, [...turns, shown], draws);
+          },
         ),
         { seed, numRuns, includeErrorInReport: true },
       );
@@ -216,6 +227,13 @@ describe("the client of a cluster sees what one PostgreSQL would have said", () 
     const closed = [parse("", "SELCT"), closeOf("P", "p"), sync, closeOf("P", "p"), sync];
     const ended = [parse("", "ROLLBACK"), bind("p", ""), execute("p"), sync];
     checkInTurn({ nodes: 1 }, [opened, closed, ended], [0.5]);
+  });
+
+  test("a standby without a connection joins behind a COMMIT that the primary has skipped", () => {
+    const run = (sql: string) => [parse("", sql), bind("", ""), execute("")];
+    const failed = [query("BEGIN"), ...run("UPDATE busy SET n = 1"), ...run("COMMIT"), sync];
+    const turns = [[...failed, query("BEGIN")], [query("COMMIT")], [query("SELECT n FROM t")]];
+    checkInTurn({ nodes: 2, shares: true }, turns, [0.5]);
   });
 
   test("CLOSE ALL leaves its own portal, also for a statement that no server has parsed", () => {

@@ -122,7 +122,7 @@ export function checkInTurn(
 
 type Cluster = Pick<
   StageOptions,
-  "nodes" | "mode" | "cache" | "readConsistency" | "wholeSizeMax" | "shares"
+  "nodes" | "mode" | "cache" | "readConsistency" | "wholeSizeMax" | "shares" | "settings"
 >;
 
 function checkPlayed(

@@ -54,6 +54,12 @@ test.each([
     check(false, scriptOf(line), { node: 1, goodbye, turns: [] });
 });
 
+test("a SET does not last on the next standby when its segment fails before a COMMIT for the primary alone", () => {
+  const commit = 'P "c" COMMIT | B "" "c" | E ""';
+  const line = `${commit} | ${run("SET statement_timeout = '7'")} | ${commit} | S`;
+  check(false, scriptOf(line), { node: 2, goodbye: false, turns: [] });
+});
+
 test("the next standby's shared connection does not lack a SET of the same pipeline", () => {
   const script = scriptOf("Q SET statement_timeout = '7' | Q SELECT n FROM t");
   check(true, script, { node: 2, goodbye: true, turns: [] });

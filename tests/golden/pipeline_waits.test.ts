@@ -2,8 +2,10 @@
  * The exchanges with servers for pipelines that mix reads, writes, settings and transaction statements. PostgreSQL alone
  * needs one for each. docs/developing/session.md and replication.md give the reasons for the others.
  */
-import { expect, test } from "bun:test";
+import { describe, expect, test } from "bun:test";
+import { QueryCache, type QueryCacheParams } from "../../proxy/cache/query_cache.ts";
 import { KeptStatements } from "../../proxy/session/statements/shared_statements.ts";
+import { cacheParams } from "../proxy/cache/cache_params.ts";
 import { messageOf } from "./conversation.ts";
 import { sharingOn } from "./lending.ts";
 import { concat, Stage, type StageOptions } from "./stage.ts";
@@ -11,6 +13,7 @@ import { concat, Stage, type StageOptions } from "./stage.ts";
 const texts: Record<string, string> = {
   read: "SELECT n FROM t",
   write: "INSERT INTO t VALUES (1)",
+  fail: "INSERT INTO missing VALUES (1)",
   SET: "SET application_name = 'app'",
   LOCAL: "SET LOCAL application_name = 'app'",
   SAVEPOINT: "SAVEPOINT a",
@@ -79,9 +82,9 @@ test.each([
   ["BEGIN write read COMMIT S", "1 1 1 1 5 5"],
   ["BEGIN read read COMMIT S", "1 1 2 2 3 3"],
   ["BEGIN read write COMMIT S", "1 1 2 2 5 5"],
-  ["BEGIN write COMMIT S BEGIN write COMMIT S", "1 1 1 3 7 8"],
-  ["BEGIN write COMMIT BEGIN write COMMIT S", "1 1 1 3 7 8"],
-  ["BEGIN; write; COMMIT; BEGIN; write; COMMIT;", "1 1 1 3 8 8"],
+  ["BEGIN write COMMIT S BEGIN write COMMIT S", "1 1 1 1 7 8"],
+  ["BEGIN write COMMIT BEGIN write COMMIT S", "1 1 1 1 7 8"],
+  ["BEGIN; write; COMMIT; BEGIN; write; COMMIT;", "1 1 1 1 8 8"],
   // The end of a transaction that is open.
   ["BEGIN; | write; | write COMMIT S", "1 1 1 1 4 4"],
   ["BEGIN; | write; | write; COMMIT;", "1 1 1 1 4 4"],
@@ -99,14 +102,14 @@ test.each([
   ["SET read S", "1 1 3 3 4 4"],
   ["BEGIN; | SET read S", "1 1 1 1 1 2"],
   ["BEGIN LOCAL read COMMIT S", "1 1 1 1 4 4"],
-  ["BEGIN S LOCAL S write S COMMIT S", "1 1 1 2 5 5"],
+  ["BEGIN S LOCAL S write S COMMIT S", "1 1 1 1 5 5"],
   ["BEGIN; LOCAL; write; COMMIT;", "1 1 1 1 5 5"],
   // Savepoints, as of pgjdbc with autosave and of Npgsql.
-  ["BEGIN SAVEPOINT write S", "1 1 1 2 3 4"],
-  ["BEGIN; SAVEPOINT; write S", "1 1 1 2 2 2"],
-  ["BEGIN; | read; | SAVEPOINT; read S", "1 1 1 2 1 1"],
+  ["BEGIN SAVEPOINT write S", "1 1 1 1 3 4"],
+  ["BEGIN; SAVEPOINT; write S", "1 1 1 1 2 2"],
+  ["BEGIN; | read; | SAVEPOINT; read S", "1 1 1 1 1 1"],
   ["BEGIN; | SAVEPOINT; | write; | RELEASE; SAVEPOINT; write S", "1 1 1 1 2 2"],
-  ["BEGIN; | SAVEPOINT read S", "1 1 1 2 1 2"],
+  ["BEGIN; | SAVEPOINT read S", "1 1 1 1 1 2"],
   ["BEGIN; | write; | SAVEPOINT; write S", "1 1 1 1 2 2"],
   ["BEGIN; | write; | SAVEPOINT write RELEASE S", "1 1 2 2 3 3"],
   // The first statement on a connection from Npgsql's pool.
@@ -152,6 +155,41 @@ test.each(["write read write S", "write S write S read S", "BEGIN; | write; writ
   "%s takes one exchange with the last node in native replication",
   (line) => expect(exchangesOf(line, { nodes: 1, mode: "native_replication" })).toBe(1),
 );
+
+const cached = (params: Partial<QueryCacheParams>): Partial<StageOptions> => ({
+  cache: new QueryCache({ params: { ...cacheParams, ...params }, clock: () => 1000 }),
+  readConsistency: params.read_consistency ?? "eventual",
+});
+
+describe.each<readonly [string, () => Partial<StageOptions>]>([
+  ["the defaults", () => ({})],
+  ["a node for each read", () => ({ settings: { statement_level_load_balance: "on" } })],
+  ["the query cache", () => cached({})],
+  ["read_consistency", () => cached({ memory_cache_enabled: false, read_consistency: "global" })],
+  ...["always", "dml_adaptive_global"].map(
+    (value) => [value, () => ({ settings: { disable_load_balance_on_write: value } })] as const,
+  ),
+])("with %s", (_, options) => {
+  test.each([
+    ["BEGIN write read COMMIT S BEGIN write COMMIT S", "1 1 1 1"],
+    ["BEGIN; LOCAL; write S write S", "1 1 1 1"],
+    ["BEGIN; | SAVEPOINT; write S", "1 1 1 1"],
+    ["BEGIN; | write; | write COMMIT write S", "1 1 1 1"],
+    ["SET; SET; write;", "1 1 1 1"],
+    ["DISCARD; BEGIN; write S", "1 1 1 1"],
+    ["-a BEGIN; write S", "1 1 1 1"],
+    // Behind a BEGIN that pgpool has answered.
+    ["BEGIN; | write S write S", "1 1 1 2"],
+    ["BEGIN; | write; COMMIT; write;", "1 1 1 2"],
+    // Behind a failed transaction.
+    ["BEGIN; | fail; | ROLLBACK; write;", "1 1 1 1"],
+    ["BEGIN; | SAVEPOINT; | fail; | UNDO write S", "1 1 1 1"],
+    ["BEGIN; | fail; | ROLLBACK; BEGIN; write;", "1 1 2 2"],
+  ])("%s", (line, exchanges) => {
+    const counts = clusters.slice(0, 4).map((each) => exchangesOf(line, { ...each, ...options() }));
+    expect(counts.join(" ")).toBe(exchanges);
+  });
+});
 
 test("a read behind DISCARD ALL asks for no temporary table, until the client may have made another", () => {
   const asked = (line: string) => {

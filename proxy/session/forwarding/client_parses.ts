@@ -22,10 +22,11 @@ import type { ReservedNames } from "../statements/reserved_names.ts";
 import type { StatementPlaces } from "../statements/statement_places.ts";
 import { Prepared } from "../statements/statements.ts";
 import { endsTransaction, mayFollowFailure } from "../transaction_ends.ts";
+import { needOf } from "./emulated_server.ts";
 import type { OwnRequests } from "./own_requests.ts";
 import { noteWhole } from "./pipeline_starts.ts";
 import type { Placement } from "./placement.ts";
-import { beginLate, needOf } from "./unbegun_nodes.ts";
+import { beginLate } from "./unbegun_nodes.ts";
 
 /** The parts of the extended protocol that a Parse needs. */
 interface Parts {
@@ -113,7 +114,7 @@ export class ClientParses {
     // Only the server can tell that the name is taken.
     const isFree = isWhole && !taken && bySql === undefined;
     const need = isFree ? needOf(facts, sql, int16(bytes, sqlEnd + 1)) : undefined;
-    beginLate(session, facts, links);
+    beginLate(session, facts, links, bytes, at);
     if (!session.replies.empty && isStatementAt(bytes, at)) noteWhole(session, facts, links);
     if (!session.nodes.mayFollow(links, main, need)) return session.waitDrained();
     places.reserveNames();

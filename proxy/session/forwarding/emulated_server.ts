@@ -31,6 +31,21 @@ export function factsOf({ kind, subject, shows }: DueResponse): StatementFacts |
   return kind === "Query" && shows === "all" ? (subject as StatementFacts) : undefined;
 }
 
+/**
+ * What a message needs of a node: the facts about its statement; "nothing" for Sync and Close; or undefined,
+ * when only a server can answer.
+ */
+export type Need = StatementFacts | "nothing" | undefined;
+
+/**
+ * What a message with this text and this many parameters needs of a node. Only a server knows whether a BEGIN or COMMIT has valid
+ * parameters, and valid characters in its comments.
+ */
+export function needOf(facts: StatementFacts, sql: string, parameterCount = 0): Need {
+  if (facts.statement.kind !== "transaction") return facts;
+  return parameterCount === 0 && !/\P{ASCII}/u.test(sql) ? facts : undefined;
+}
+
 export interface EmulationOptions {
   readonly link: NodeLink;
   /** Handles bytes as if they came from the server. */

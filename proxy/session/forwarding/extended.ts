@@ -36,13 +36,14 @@ import { Portal, Prepared, UNKNOWN } from "../statements/statements.ts";
 import { mayCommitByItself, mayFollowFailure } from "../transaction_ends.ts";
 import { sendClose } from "./client_closes.ts";
 import { ClientParses } from "./client_parses.ts";
+import { needOf } from "./emulated_server.ts";
 import { OwnRequests } from "./own_requests.ts";
 import { noteWhole, pipelineBehind } from "./pipeline_starts.ts";
 import { Placement } from "./placement.ts";
 import { Questions } from "./questions.ts";
 import { restoreBehind } from "./restoring.ts";
 import { observe } from "./sync.ts";
-import { beginLate, needOf } from "./unbegun_nodes.ts";
+import { beginLate } from "./unbegun_nodes.ts";
 
 const forgetStatement = closeOf("");
 const forgetPortal = closeOf("", "P");
@@ -149,7 +150,7 @@ export class Extended {
     const links = tells ? holders : this.placement.forBind(statement);
     if (links === undefined) return false;
     const main = session.nodes.mainOf(links);
-    beginLate(session, statement.facts, links);
+    beginLate(session, statement.facts, links, bytes, at);
     // A Bind with the wrong number of values must reach a server, which refuses it.
     const { facts, sql, parameterCount } = statement;
     const need = tells || miscount !== undefined ? undefined : needOf(facts, sql, parameterCount);

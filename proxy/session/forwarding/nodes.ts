@@ -4,8 +4,9 @@
  */
 import type { NodeId } from "../../../core/cluster/state.ts";
 import { FAILED, IDLE, type NodeLink } from "../due_response.ts";
+import type { Need } from "./emulated_server.ts";
 import type { Replies } from "./replies.ts";
-import type { Need, UnbegunNodes } from "./unbegun_nodes.ts";
+import type { UnbegunNodes } from "./unbegun_nodes.ts";
 
 interface Leases {
   hold(links: readonly NodeLink[]): boolean;

@@ -24,11 +24,10 @@ import { endsPlainly } from "../transaction_ends.ts";
  */
 export type PipelineStage = "block" | "next" | "set" | "cleared" | "ended" | "unknown";
 
-/**
- * What a pipeline admits. `work`: the reads, the writes and the end of one transaction block. `settings`: the SETs and
- * savepoints of that block too. `all`: statements outside of a block too.
- */
-export type PipelineReach = "work" | "settings" | "all";
+interface Session {
+  readonly primaryLink: NodeLink;
+  readonly cache: { readonly mustSeeReads: boolean } | undefined;
+}
 
 /** A SET that PostgreSQL accepts at any place of a transaction. */
 export const isSetting = (facts: StatementFacts): boolean =>
@@ -45,7 +44,8 @@ export class Pipeline {
   readonly #links: readonly NodeLink[];
   readonly #primary: NodeLink;
   #stage: PipelineStage;
-  readonly #reach: PipelineReach;
+  /** The query cache may know the result of a read, and looks for it only while no answer is due. */
+  readonly #looksUp: boolean;
   /** The node that was sent reads or writes. */
   #node: NodeLink | undefined;
   /**
@@ -60,16 +60,11 @@ export class Pipeline {
   /** Whether only Closes and Syncs are under way, so that no further Close will be skipped. */
   hasOnlyCloses = false;
 
-  constructor(
-    links: readonly NodeLink[],
-    primary: NodeLink,
-    stage: PipelineStage,
-    reach: PipelineReach,
-  ) {
+  constructor({ primaryLink, cache }: Session, links: readonly NodeLink[], stage: PipelineStage) {
     this.#links = links;
-    this.#primary = primary;
+    this.#primary = primaryLink;
     this.#stage = stage;
-    this.#reach = reach;
+    this.#looksUp = cache?.mustSeeReads === true;
   }
 
   /** Whether the last transaction statement that was sent ends a block. */
@@ -92,7 +87,8 @@ export class Pipeline {
   admits(facts: StatementFacts, links: readonly NodeLink[]): boolean {
     this.hasOnlyCloses = false;
     if (!links.every((link) => this.#links.includes(link))) return false;
-    if (this.#reach !== "all" && this.#stage !== "block") return false;
+    const followsWork = this.#stage === "block" && this.#node !== undefined;
+    if (this.#looksUp && facts.statement.kind === "select" && !followsWork) return false;
     const isWhole = facts === this.#whole;
     // The answer may make pgpool close a statement, and a COPY would read that message as its data.
     if (this.#removes === "statements" && mayReadCopyData(facts)) return false;
@@ -135,7 +131,7 @@ export class Pipeline {
     if (this.#links.length === 1)
       return isSettingOrSavepoint || begins(facts) || endsPlainly(facts);
     // While all nodes get the same messages, they fail at the same one.
-    const areAlike = this.#node === undefined && this.#reach !== "work";
+    const areAlike = this.#node === undefined;
     switch (this.#stage) {
       case "block":
         return endsPlainly(facts) ? this.#mayEnd(facts) : areAlike && isSettingOrSavepoint;

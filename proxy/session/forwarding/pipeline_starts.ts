@@ -1,10 +1,10 @@
 /** Begins a `Pipeline` when the session's state allows one, and tells it what is sent. */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { discardsAll } from "../../../core/sql/statement.ts";
-import { FAILED, IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
+import { IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
 import { begins, isSavepoint } from "../effects.ts";
 import type { SessionContext } from "../ports.ts";
-import { endsPlainly } from "../transaction_ends.ts";
+import { endsPlainly, mayFollowFailure } from "../transaction_ends.ts";
 import { isOpaque, isSetting, Pipeline, type PipelineStage } from "./pipeline.ts";
 
 /** Must be called before a statement is sent to be executed. `isFollowed`: more has been received behind it. */
@@ -32,16 +32,12 @@ function pipelineFrom(
 ): Pipeline | undefined {
   const stage = stageBehind(session, facts, links);
   if (stage === undefined) return undefined;
-  const { cache, nodes, replies } = session;
-  const isNarrow = needsEachAnswer(session);
-  // Shared connections begin later (`UnbegunNodes`), and the query cache may know the result of the next read.
-  if (
-    begins(facts) && stage === "block" ? nodes.areShared || cache?.mustSeeReads === true : isNarrow
-  )
-    return undefined;
+  const { nodes, replies } = session;
+  // The pipeline of a late BEGIN begins when a server gets that.
+  if (begins(facts) && nodes.unbegun?.has(nodes.primaryLink) === true) return undefined;
   if (links.length > 1 && !replies.isOnlyDueFromAll(links, nodes.primaryLink)) return undefined;
   const inUse = stage === "unknown" && links.length === 1 ? linksInUse(session) : links;
-  const pipeline = new Pipeline(inUse, nodes.primaryLink, stage, isNarrow ? "work" : "all");
+  const pipeline = new Pipeline(session, inUse, stage);
   if (mayLast(session)) pipeline.noteEarlier("lasting");
   return pipeline;
 }
@@ -49,11 +45,11 @@ function pipelineFrom(
 /** Must be called before the primary is sent a Close with more behind it. No Close fails that follows only other ones. */
 export function pipelineBehindClose(session: SessionContext): void {
   const { nodes, replies, segment } = session;
-  if (!replies.empty || segment.hasWork || nodes.areShared || needsEachAnswer(session)) return;
+  if (!replies.empty || segment.hasWork || nodes.areShared) return;
   const links = linksInUse(session);
   const isInBlock = isBlockOn(session, links);
-  if (links.length === 1 || !(isInBlock || isOutsideOn(session, links))) return;
-  replies.pipeline = new Pipeline(links, nodes.primaryLink, isInBlock ? "block" : "cleared", "all");
+  if (!isInBlock && !isOutsideOn(session, links)) return;
+  replies.pipeline = new Pipeline(session, links, isInBlock ? "block" : "cleared");
   replies.pipeline.hasOnlyCloses = true;
   if (mayLast(session)) replies.pipeline.noteEarlier("lasting");
 }
@@ -77,11 +73,11 @@ function stageBehind(
   if (!links.includes(nodes.primaryLink)) return undefined;
   const isOutside = isOutsideOn(session, links);
   const isInBlock = isBlockOn(session, links);
-  if (isOpaque(facts)) {
-    if (transaction.failed || router.snapshotNode !== undefined || !links.every(isSound))
-      return undefined;
-    // The Sync would commit a SET on the other nodes, although a statement before it may still fail on the primary.
-    if (segment.hasWork && segment.links.length > 1 && !isInBlock) return undefined;
+  // The Sync would commit a SET on the other nodes, although a statement before it may still fail on the primary.
+  if (segment.hasWork && segment.links.length > 1 && !isInBlock) return undefined;
+  if (isOpaque(facts) || transaction.failed) {
+    if (router.snapshotNode !== undefined || !links.every(isSound)) return undefined;
+    if (transaction.failed && !mayFollowFailure(facts)) return undefined;
     const isAlone = !facts.multiStatement && isOutside && !segment.hasWork;
     return discardsAll(facts.statement) && isAlone ? "cleared" : "unknown";
   }
@@ -106,35 +102,29 @@ export function noteWhole(
 ): void {
   const { nodes, replies } = session;
   if (replies.pipeline === undefined && endsPlainly(facts) && links.length > 1 && !replies.empty) {
-    const isInBlock = isBlockOn(session, links);
-    if (!isInBlock || nodes.isHeld || needsEachAnswer(session)) return;
-    if (mayLast(session)) return;
+    if (!isBlockOn(session, links) || nodes.isHeld || mayLast(session)) return;
     if (!replies.isOnlyDueFrom(nodes.primaryLink)) return;
-    replies.pipeline = new Pipeline(
-      links,
-      nodes.primaryLink,
-      "block",
-      nodes.areShared ? "settings" : "all",
-    );
+    replies.pipeline = new Pipeline(session, links, "block");
     replies.pipeline.noteEarlier("work");
   }
   replies.pipeline?.noteWhole(facts, name);
 }
 
-/** The query cache, `read_consistency` and the tracking of written tables must hear of a commit before the next statement. */
-const needsEachAnswer = ({ cache, router }: SessionContext): boolean =>
-  cache !== undefined || router.mindsWrites;
-
 const mayLast = ({ nodeTransactions }: SessionContext): boolean =>
   nodeTransactions.mayHaveSet || nodeTransactions.mayHaveSavepoint;
 
 /** Whether these nodes are in the client's transaction block. A node in an open segment counts, as its status shows the BEGIN only after the Sync. */
-const isBlockOn = ({ router }: SessionContext, links: readonly NodeLink[]): boolean =>
-  router.isInPlainTransaction &&
-  links.every((link) => (link.status === IN_TRANSACTION || link.inSegment) && isSound(link));
+const isBlockOn = ({ transaction }: SessionContext, links: readonly NodeLink[]): boolean =>
+  transaction.status === "T" &&
+  !transaction.failed &&
+  transaction.begunOn !== "primary" &&
+  links.every(
+    (link) =>
+      (link.status === IDLE ? link.inSegment : link.status === IN_TRANSACTION) && isSound(link),
+  );
 
 const isOutsideOn = ({ transaction }: SessionContext, links: readonly NodeLink[]): boolean =>
   transaction.status === "I" && links.every((link) => link.status === IDLE && isSound(link));
 
-const isSound = ({ connection, diverged, skipping, status }: NodeLink): boolean =>
-  connection === "sound" && !diverged && !skipping && status !== FAILED;
+const isSound = ({ connection, diverged, skipping }: NodeLink): boolean =>
+  connection === "sound" && !diverged && !skipping;

@@ -227,7 +227,7 @@ export class Segment {
     const { replies, nodes } = this.#session;
     const open = this.links;
     if (open.length === 0) return undefined;
-    if (!replies.empty) return "wait";
+    if (!replies.empty && replies.pipeline?.hasOnlyCloses !== true) return "wait";
     if (mindsQueries(facts) && this.#runHere(BEFORE_QUERY)) {
       this.join(nodes.write);
       return "wait"; // the server would discard the Query behind a cancel request's error

@@ -15,11 +15,12 @@ import { isQuestion } from "../own_answers.ts";
 import type { SessionContext } from "../ports.ts";
 import { columnsChanged } from "../statements/columns.ts";
 import { type CutQuery, cutForStandby } from "./cut_query.ts";
+import { needOf } from "./emulated_server.ts";
 import type { Extended } from "./extended.ts";
 import { noteWhole, pipelineBehind } from "./pipeline_starts.ts";
 import { isReset, RepeatedReset } from "./repeated_reset.ts";
 import { restoreBehind } from "./restoring.ts";
-import { beginLate, needOf } from "./unbegun_nodes.ts";
+import { beginLate } from "./unbegun_nodes.ts";
 
 export class SimpleQueries {
   readonly #session: SessionContext;
@@ -203,7 +204,7 @@ export class SimpleQueries {
     }
     if (!places.carry(facts, sql, "simple", links)) return session.waitDrained();
     const main = nodes.mainOf(links);
-    beginLate(session, facts, links);
+    beginLate(session, facts, links, bytes, at);
     if (isWhole && !replies.empty) noteWhole(session, facts, links);
     const need = isWhole ? needOf(facts, sql) : undefined;
     if (!nodes.mayFollow(links, main, need)) return session.waitDrained();

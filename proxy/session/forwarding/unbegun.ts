@@ -117,11 +117,13 @@ export class Unbegun extends EmulatedServer {
   }
 
   /**
-   * Whether this message needs no server. `isAlone`: its answer here is the client's, or the only one.
-   * `facts` belong to its statement. What is set for later transactions must not be lost with this one.
+   * Whether a message about this statement needs no server. The client sees the answer of `main`. What is set for later
+   * transactions must not be lost with this one.
    */
-  canAnswer(facts: StatementFacts, isAlone: boolean): boolean {
-    const isOpen = this.status !== IDLE;
+  canAnswer(facts: StatementFacts, main: NodeLink): boolean {
+    const isAlone = main === this.link;
+    // Beside a server this node only follows, also while the BEGIN is under way.
+    const isOpen = this.status !== IDLE || main.sink.isUnbegun !== true;
     if (facts.multiStatement || isForSession(facts)) return false;
     if (isOpen && endsPlainly(facts)) return true;
     if (this.#size > KEPT_MAX) return false;

@@ -8,15 +8,18 @@ import type { NodeId } from "../../../core/cluster/state.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import { type DueResponse, IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
-import { begins } from "../effects.ts";
+import { begins, isSavepoint } from "../effects.ts";
 import { flushMessage } from "../own_messages.ts";
+import type { SessionRouter } from "../routing/router.ts";
 import { fieldOf } from "../server_frames.ts";
 import { endsPlainly } from "../transaction_ends.ts";
 import { CancelledBegin } from "./cancelled_begin.ts";
+import type { Need } from "./emulated_server.ts";
 import type { Outbound } from "./outbound.ts";
 import { Pipeline } from "./pipeline.ts";
 import type { Replies } from "./replies.ts";
 import { Joining, Unbegun } from "./unbegun.ts";
+import { opensPipelineOfPrimary } from "./waiting_begin.ts";
 
 /** The session as far as this module needs it. */
 interface Session {
@@ -27,7 +30,7 @@ interface Session {
   readonly replies: Replies;
   readonly out: Outbound;
   readonly cache: { readonly mustSeeReads: boolean } | undefined;
-  readonly router: { readonly mindsWrites: boolean };
+  readonly router: SessionRouter;
   readonly segment: { readonly isOpen: boolean };
   readonly ended: boolean;
   /** Whether the relay has answered a BEGIN, and nothing has followed. */
@@ -59,38 +62,30 @@ const BEGINS_AFTER_MS = 10;
 const QUERY_CANCELED = "57014";
 const NOT_BEGUN = "it could not begin the transaction";
 
-/**
- * What a message needs of a node: the facts about its statement; "nothing" for Sync and Close; or undefined,
- * when only a server can answer.
- */
-export type Need = StatementFacts | "nothing" | undefined;
-
-/**
- * What a message with this text and this many parameters needs of a node. Only a server knows whether a BEGIN or COMMIT has valid
- * parameters, and valid characters in its comments.
- */
-export function needOf(facts: StatementFacts, sql: string, parameterCount = 0): Need {
-  if (facts.statement.kind !== "transaction") return facts;
-  return parameterCount === 0 && !/\P{ASCII}/u.test(sql) ? facts : undefined;
-}
-
 /** Whether pgpool sends nothing before this statement that would end the segment of a late BEGIN. */
 function mayFollowBegin(need: Need): boolean {
   if (typeof need !== "object" || need.multiStatement) return false;
   const { kind } = need.statement;
-  return kind === "select" || kind === "write" || kind === "set" || kind === "other";
+  return (
+    kind === "select" || kind === "write" || kind === "set" || kind === "other" || isSavepoint(need)
+  );
 }
 
-/** Must be called before a statement is sent, as it may begin a transaction. */
+/** Must be called before a statement is sent, as it may begin a transaction. Its message is at `at`. */
 export function beginLate(
   session: Session,
   facts: StatementFacts,
   links: readonly NodeLink[],
+  bytes: Uint8Array | undefined,
+  at: number,
 ): void {
-  const { ports, replies, segment, transaction } = session;
+  const { ports, primaryLink, replies, router, segment, transaction } = session;
   if (links.length === 1 || !begins(facts) || facts.multiStatement || ports.leases === undefined)
     return;
   if (!replies.empty || segment.isOpen || transaction.isOpen) return;
+  // Less may follow a late BEGIN. So the primary gets this one, if it is needed at once and has a free connection.
+  const isNeeded = bytes !== undefined && opensPipelineOfPrimary(bytes.subarray(at), router);
+  if (isNeeded && !ports.leases.hold(primaryLink.alone)) ports.leases.hold([]);
   unbegunOf(session).begin(links);
 }
 
@@ -220,7 +215,7 @@ export class UnbegunNodes {
     const { leases } = this.#session.ports;
     if (leases === undefined) return true;
     if (this.#nodes.size === 0) return leases.hold(links);
-    const needed = links.filter((link) => !this.#canAnswer(link, links, main, need));
+    const needed = links.filter((link) => !this.#canAnswer(link, main, need));
     if (needed.length > 0 && !leases.hold(needed)) {
       const { transaction } = this.#session;
       // Routing has noted the snapshot of the waiting statement, which may still go elsewhere.
@@ -247,10 +242,9 @@ export class UnbegunNodes {
 
   /** The first statement of the transaction follows its BEGIN to `links`. The rest may follow it too. */
   #pipeline(opened: readonly NodeLink[], facts: StatementFacts, links: readonly NodeLink[]): void {
-    const { cache, replies, router, primaryLink } = this.#session;
-    const reach = cache === undefined && !router.mindsWrites ? "settings" : "work";
-    const pipeline = new Pipeline(opened, primaryLink, "block", reach);
-    if (cache?.mustSeeReads === true || endsPlainly(facts)) return;
+    const { replies } = this.#session;
+    const pipeline = new Pipeline(this.#session, opened, "block");
+    if (endsPlainly(facts)) return;
     if (!replies.empty && pipeline.admits(facts, links)) replies.pipeline = pipeline;
   }
 
@@ -287,6 +281,8 @@ export class UnbegunNodes {
   /** Whether the message could change something outside of the transaction, as a late BEGIN may still fail. */
   mayRunOutside(links: readonly NodeLink[], need: Need): boolean {
     if (need === "nothing" || !links.some(({ queue }) => queue.peek()?.begins)) return false;
+    // `CancelledBegin` can answer only for the transaction of that BEGIN.
+    if (this.#session.replies.pipeline?.hasEnded === true) return true;
     if (need !== undefined && (need.isPlainRead || endsPlainly(need))) return false;
     return this.#isSynced || !mayFollowBegin(need);
   }
@@ -300,7 +296,7 @@ export class UnbegunNodes {
 
   /** Whether none of these nodes must begin the transaction for a message about this statement. */
   needNotBegin(links: readonly NodeLink[], main: NodeLink, facts: StatementFacts): boolean {
-    return links.every((link) => !this.has(link) || this.#canAnswer(link, links, main, facts));
+    return links.every((link) => !this.has(link) || this.#canAnswer(link, main, facts));
   }
 
   /** The statement is executed, so that another message about it may have another meaning. */
@@ -308,10 +304,10 @@ export class UnbegunNodes {
     this.#facts = undefined;
   }
 
-  #canAnswer(link: NodeLink, links: readonly NodeLink[], main: NodeLink, need: Need): boolean {
+  #canAnswer(link: NodeLink, main: NodeLink, need: Need): boolean {
     const unbegun = this.#of(link);
     if (unbegun === undefined || need === undefined) return false;
-    return need === "nothing" || unbegun.canAnswer(need, link === main || links.length === 1);
+    return need === "nothing" || unbegun.canAnswer(need, main);
   }
 
   /** Sends the server what it has missed. Returns whether the client's messages may follow at once. */

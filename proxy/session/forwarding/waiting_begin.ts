@@ -4,7 +4,7 @@
  */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
-import { begins } from "../effects.ts";
+import { begins, isSavepoint } from "../effects.ts";
 import { endOfText, text } from "../messages.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import { int32 } from "../server_frames.ts";
@@ -46,6 +46,24 @@ export function beginIn(
   return "alone";
 }
 
+/**
+ * `bytes` begin with the messages of a BEGIN. Whether a write, a SET or a savepoint follows it, and another statement
+ * follows that.
+ */
+export function opensPipelineOfPrimary(bytes: Uint8Array, router: SessionRouter): boolean {
+  const ends: number[] = [];
+  for (let at = 0; at + 5 <= bytes.length && ends.length < 3; at = endOfMessage(bytes, at)) {
+    const runs = bytes[at] === FRONTEND.Query || bytes[at] === FRONTEND.Execute;
+    if (runs) ends.push(endOfMessage(bytes, at));
+  }
+  const [behind = 0, , third] = ends;
+  if (third === undefined) return false;
+  const next = bytes[behind] === FRONTEND.Sync ? endOfMessage(bytes, behind) : behind;
+  const facts = statementIn(bytes.subarray(next), router);
+  const kind = facts?.statement.kind;
+  return facts !== undefined && (kind === "write" || kind === "set" || isSavepoint(facts));
+}
+
 /** Facts that tell whether a skipped message would have begun or ended a transaction. */
 export function skippedIn(
   message: Uint8Array,
@@ -82,25 +100,26 @@ function firstStatementIn(
 ): StatementFacts | undefined {
   const end = endOfMessage(bytes, 0);
   if (end > bytes.length) return undefined;
+  if (bytes[0] === FRONTEND.Describe) {
+    const { statement, portal } = names.named(bytes, 0, end) ?? {};
+    return (statement ?? portal?.statement)?.facts;
+  }
+  if (bytes[0] !== FRONTEND.Execute) return statementIn(bytes, router, ignored);
+  const to = endOfText(bytes, 5, end);
+  return to < 0 ? undefined : names.portals.get(text(bytes, 5, to))?.statement.facts;
+}
+
+/** The statement of a Query, Parse or Bind that has arrived whole. */
+function statementIn(bytes: Uint8Array, router: SessionRouter, ignored?: RegExp) {
+  const end = endOfMessage(bytes, 0);
   const [type] = bytes;
   // A Parse has the statement's name in front, and a Bind that of the portal.
-  const from = type === FRONTEND.Parse || type === FRONTEND.Bind ? endOfText(bytes, 5, end) + 1 : 5;
+  const hasName = type === FRONTEND.Parse || type === FRONTEND.Bind;
+  if (!hasName && type !== FRONTEND.Query) return undefined;
+  const from = hasName ? endOfText(bytes, 5, end) + 1 : 5;
   const to = endOfText(bytes, from, end);
   if (from === 0 || to < 0) return undefined;
-  switch (type) {
-    case FRONTEND.Query:
-    case FRONTEND.Parse:
-      if (ignored.test(text(bytes, from, Math.min(from + 2, to)))) return undefined;
-      return router.facts(router.sqlIn(bytes, from, to));
-    case FRONTEND.Bind:
-      return names.statements.parsed(text(bytes, from, to))?.facts;
-    case FRONTEND.Describe: {
-      const { statement, portal } = names.named(bytes, 0, end) ?? {};
-      return (statement ?? portal?.statement)?.facts;
-    }
-    case FRONTEND.Execute:
-      return names.portals.get(text(bytes, from, to))?.statement.facts;
-    default:
-      return undefined;
-  }
+  if (type === FRONTEND.Bind) return router.statements.parsed(text(bytes, from, to))?.facts;
+  if (ignored?.test(text(bytes, from, Math.min(from + 2, to)))) return undefined;
+  return router.facts(router.sqlIn(bytes, from, to));
 }
