@@ -132,8 +132,11 @@ export const looksLate = ({ executes, multiStatement }: StatementFacts): boolean
   executes !== undefined && !multiStatement;
 
 /** Whether the statement may contain SQL's PREPARE. */
-export const mayPrepare = (facts: StatementFacts): boolean =>
-  facts.statement.kind === "prepare" || facts.prepares.length > 0 || mayHoldSeveral(facts);
+export function mayPrepare(facts: StatementFacts): boolean {
+  const { statement, prepares, multiStatement, isAnalysed } = facts;
+  const isUnknown = statement.kind === "unparsable" || (multiStatement && !isAnalysed);
+  return statement.kind === "prepare" || prepares.length > 0 || isUnknown;
+}
 
 /** Whether the Parse or Execute of the statement takes a snapshot of the data. */
 export function takesSnapshot({ statement }: StatementFacts, step: "Parse" | "Execute"): boolean {

@@ -236,6 +236,12 @@ describe("the client of a cluster sees what one PostgreSQL would have said", () 
     checkInTurn({ nodes: 2, shares: true }, turns, [0.5]);
   });
 
+  test("SQL finds a statement whose repeated Parse was skipped", () => {
+    const parsed = [parse("s", "DEALLOCATE x"), sync];
+    const skipped = [parse("", "INSERT INTO missing VALUES (1)"), ...runs("s")];
+    checkInTurn({ nodes: 1, shares: true }, [parsed, [...skipped, query("DEALLOCATE s")]], [0.5]);
+  });
+
   test("CLOSE ALL leaves its own portal, also for a statement that no server has parsed", () => {
     const parsed = [query("BEGIN"), parse("s", "COMMIT"), ...runs("s")];
     const closed = [parse("", "CLOSE ALL"), bind("p", ""), execute("p")];

@@ -122,11 +122,11 @@ test.each([
   ["PREPARE; | DEALLOCATE write S", "1 1 1 1 6 6"],
   ["PREPARE; | DEALLOCATE; write;", "1 1 1 1 6 6"],
   ["writes; write; read;", "1 1 2 2 8 9"],
-  ["writes; writes; writes;", "1 1 3 3 10 12"],
+  ["writes; writes; writes;", "1 1 1 1 10 12"],
   ["BEGIN; | write; | CHAIN write S", "1 1 1 1 4 4"],
   ["BEGIN; | SAVEPOINT; | write; | UNDO; write;", "1 1 1 1 4 4"],
   ["BEGIN; | write; | DECLARE; | CLOSE write S", "1 1 1 1 4 4"],
-  ["BEGIN; | write; | COMMIT; BEGIN; LISTEN; COMMIT;", "1 1 2 2 6 7"],
+  ["BEGIN; | write; | COMMIT; BEGIN; LISTEN; COMMIT;", "1 1 1 1 6 7"],
 ])("%s", (line, exchanges) => {
   expect(clusters.map((cluster) => exchangesOf(line, cluster)).join(" ")).toBe(exchanges);
 });
@@ -146,7 +146,9 @@ test.each([
   ["a=write b=read c=write d=read S | -a -b -c -d S", "1 0 1 0"],
   ["a=SET b=SET S | -a S -b S", "1 0 1 0"],
   ["PREPARE; | -q write S", "1 1 1 1"],
-])("with Close messages: %s", (line, exchanges) => {
+  ["q=read S | DEALLOCATE read S", "1 1 1 3"],
+  ["PREPARE; | -a DEALLOCATE S", "1 1 1 1"],
+])("where the servers replicate: %s", (line, exchanges) => {
   const counts = clusters.slice(0, 4).map((cluster) => exchangesOf(line, cluster));
   expect(counts.join(" ")).toBe(exchanges);
 });
@@ -178,6 +180,9 @@ describe.each<readonly [string, () => Partial<StageOptions>]>([
     ["SET; SET; write;", "1 1 1 1"],
     ["DISCARD; BEGIN; write S", "1 1 1 1"],
     ["-a BEGIN; write S", "1 1 1 1"],
+    ["BEGIN write LISTEN COMMIT S", "1 1 1 1"],
+    ["-a S | writes; a=write S", "1 1 1 1"],
+    ["-a S | BEGIN; | fail; | ROLLBACK; a=write S", "1 1 1 1"],
     // Behind a BEGIN that pgpool has answered.
     ["BEGIN; | write S write S", "1 1 1 2"],
     ["BEGIN; | write; COMMIT; write;", "1 1 1 2"],

@@ -98,7 +98,8 @@ export class ClientParses {
     // The statement of SQL's PREPARE is not prepared again, which could fail for reasons of its own.
     const mustReserve = !failed && known === undefined && places.isNowhere(name);
     if (mustReserve && !session.replies.empty) return session.waitDrained();
-    if (failed && name !== "" && !session.replies.empty) return session.waitDrained();
+    if (failed && names.statements.isTaken(name) && !session.replies.empty)
+      return session.waitDrained();
     const taken = known !== undefined && !failed;
     // An earlier Parse that gives the server this name may have been discarded.
     if (taken && known.shared !== undefined && !session.replies.empty) return session.waitDrained();

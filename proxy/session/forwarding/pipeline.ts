@@ -37,8 +37,22 @@ export const isSetting = (facts: StatementFacts): boolean =>
 export const isOpaque = (facts: StatementFacts): boolean =>
   forgets(facts) && (facts.multiStatement || !endsPlainly(facts));
 
-const isWork = ({ statement: { kind } }: StatementFacts): boolean =>
-  kind === "select" || kind === "write";
+/** Whether routing gives the text to the primary in any state of the transaction, and no other node must follow it. */
+function isForPrimary(facts: StatementFacts): boolean {
+  const { kind } = facts.statement;
+  if (mayReadCopyData(facts)) return false;
+  if (facts.multiStatement)
+    return !facts.onlySettings && !facts.endsWithin && facts.savepointsWithin === "none";
+  const isOrdinary = kind === "write" || kind === "other" || kind === "listen";
+  return isOrdinary && facts.destination === "primary";
+}
+
+/** The answer to a DEALLOCATE shows which statements SQL finds. It may make pgpool close one, which a COPY would read as its data. */
+function mindsDeallocation(facts: StatementFacts): boolean {
+  const { kind } = facts.statement;
+  const usesNames = kind === "prepare" || kind === "execute" || facts.executes !== undefined;
+  return usesNames || mayHoldSeveral(facts) || mayReadCopyData(facts);
+}
 
 export class Pipeline {
   readonly #links: readonly NodeLink[];
@@ -46,15 +60,15 @@ export class Pipeline {
   #stage: PipelineStage;
   /** The query cache may know the result of a read, and looks for it only while no answer is due. */
   readonly #looksUp: boolean;
-  /** The node that was sent reads or writes. */
+  /** The node that was sent statements for one node. */
   #node: NodeLink | undefined;
   /**
    * What all nodes were sent in the block. A standby may refuse that where the primary does not. `lasting`: a SET for the
    * session, which a COMMIT keeps, or a savepoint, to which a failed transaction can return.
    */
   #changed: "nothing" | "local" | "lasting" = "nothing";
-  /** What the statements under way may remove. Only whole statements may follow them, with no name in a Parse or for a portal. */
-  #removes: "nothing" | "portals" | "statements" = "nothing";
+  /** Whether prepared statements may be being removed. Only whole statements without a name may follow then. */
+  #deallocates = false;
   /** The statement of the last `noteWhole`, until it is executed. */
   #whole: StatementFacts | undefined;
   /** Whether only Closes and Syncs are under way, so that no further Close will be skipped. */
@@ -74,7 +88,7 @@ export class Pipeline {
 
   /** All messages have arrived that run this statement, and they name no new statement or portal. `name` is the one that they use. */
   noteWhole(facts: StatementFacts, name: string): void {
-    this.#whole = name !== "" && this.#removes === "statements" ? undefined : facts;
+    this.#whole = name !== "" && this.#deallocates ? undefined : facts;
   }
 
   /** What was sent before the pipeline. `work`: statements that the primary has yet to answer. `lasting`: see `#changed`. */
@@ -88,13 +102,12 @@ export class Pipeline {
     this.hasOnlyCloses = false;
     if (!links.every((link) => this.#links.includes(link))) return false;
     const followsWork = this.#stage === "block" && this.#node !== undefined;
-    if (this.#looksUp && facts.statement.kind === "select" && !followsWork) return false;
-    const isWhole = facts === this.#whole;
-    // The answer may make pgpool close a statement, and a COPY would read that message as its data.
-    if (this.#removes === "statements" && mayReadCopyData(facts)) return false;
-    if (isWhole && this.#links.length === 1) return this.#admitsAlone(facts);
-    if (facts.multiStatement || (this.#removes !== "nothing" && !isWhole)) return false;
-    if (!isWork(facts)) return links.length === this.#links.length && this.#admitsForAll(facts);
+    const isRead = facts.statement.kind === "select" && !facts.multiStatement;
+    if (this.#looksUp && isRead && !followsWork) return false;
+    if (this.#deallocates && (facts !== this.#whole || mindsDeallocation(facts))) return false;
+    if (this.#links.length === 1) return true; // that node keeps the order of all statements
+    if (!isRead && !isForPrimary(facts))
+      return links.length === this.#links.length && this.#admitsForAll(facts);
     const [link] = links;
     if (links.length > 1 || link !== (this.#node ?? link) || !this.#admitsOn(link, facts))
       return false;
@@ -102,15 +115,10 @@ export class Pipeline {
     return true;
   }
 
-  /** The only node keeps the order of all statements. pgpool must know which prepared ones it has when SQL uses them. */
-  #admitsAlone(facts: StatementFacts): boolean {
-    const { kind } = facts.statement;
-    const usesNames = kind === "prepare" || kind === "execute" || facts.executes !== undefined;
-    return this.#removes !== "statements" || !(usesNames || mayHoldSeveral(facts));
-  }
-
-  /** A read or write may follow on one node, which keeps the order. */
-  #admitsOn(link: NodeLink | undefined, { statement }: StatementFacts): boolean {
+  /** A statement for one node may follow those for the same node, which keeps the order. */
+  #admitsOn(link: NodeLink | undefined, facts: StatementFacts): boolean {
+    // A query string may begin a transaction on its node alone.
+    if (facts.multiStatement && this.#stage !== "unknown") return false;
     switch (this.#stage) {
       case "block":
         return link === this.#primary || this.#changed === "nothing";
@@ -122,19 +130,19 @@ export class Pipeline {
       case "next":
       case "unknown":
         // Routing still sees the old transaction, and would send a read to the primary instead of its standby.
-        return this.#links.length === 1 || (link === this.#primary && statement.kind === "write");
+        return link === this.#primary && isForPrimary(facts);
     }
   }
 
   #admitsForAll(facts: StatementFacts): boolean {
-    const isSettingOrSavepoint = isSetting(facts) || isSavepoint(facts);
-    if (this.#links.length === 1)
-      return isSettingOrSavepoint || begins(facts) || endsPlainly(facts);
+    if (facts.multiStatement) return false;
     // While all nodes get the same messages, they fail at the same one.
     const areAlike = this.#node === undefined;
     switch (this.#stage) {
       case "block":
-        return endsPlainly(facts) ? this.#mayEnd(facts) : areAlike && isSettingOrSavepoint;
+        return endsPlainly(facts)
+          ? this.#mayEnd(facts)
+          : areAlike && (isSetting(facts) || isSavepoint(facts));
       case "cleared":
         return areAlike && begins(facts) && facts.isPlain;
       case "set":
@@ -164,8 +172,7 @@ export class Pipeline {
   /** The statement is sent to be executed. */
   executes(facts: StatementFacts): void {
     this.#whole = undefined;
-    if (mayDeallocate(facts)) this.#removes = "statements";
-    else if (this.#removes === "nothing" && isOpaque(facts)) this.#removes = "portals";
+    this.#deallocates ||= mayDeallocate(facts);
     if (this.#stage === "unknown") return;
     if (begins(facts)) this.#stage = this.#stage === "ended" ? "next" : "block";
     else if (endsPlainly(facts)) this.#stage = "ended";

@@ -36,7 +36,8 @@ function pipelineFrom(
   // The pipeline of a late BEGIN begins when a server gets that.
   if (begins(facts) && nodes.unbegun?.has(nodes.primaryLink) === true) return undefined;
   if (links.length > 1 && !replies.isOnlyDueFromAll(links, nodes.primaryLink)) return undefined;
-  const inUse = stage === "unknown" && links.length === 1 ? linksInUse(session) : links;
+  const isForPrimary = links.length === 1 && links[0] === nodes.primaryLink;
+  const inUse = stage === "unknown" && isForPrimary ? linksInUse(session) : links;
   const pipeline = new Pipeline(session, inUse, stage);
   if (mayLast(session)) pipeline.noteEarlier("lasting");
   return pipeline;
@@ -70,17 +71,19 @@ function stageBehind(
   const { nodes, router, segment, transaction } = session;
   const { kind } = facts.statement;
   if (kind !== "transaction" && kind !== "set" && !isOpaque(facts)) return undefined;
-  if (!links.includes(nodes.primaryLink)) return undefined;
   const isOutside = isOutsideOn(session, links);
   const isInBlock = isBlockOn(session, links);
   // The Sync would commit a SET on the other nodes, although a statement before it may still fail on the primary.
   if (segment.hasWork && segment.links.length > 1 && !isInBlock) return undefined;
   if (isOpaque(facts) || transaction.failed) {
-    if (router.snapshotNode !== undefined || !links.every(isSound)) return undefined;
+    if (!links.every(isSound)) return undefined;
+    // The answer may show that the snapshot is lost with its standby.
+    if (router.snapshotNode !== undefined && links.includes(nodes.primaryLink)) return undefined;
     if (transaction.failed && !mayFollowFailure(facts)) return undefined;
     const isAlone = !facts.multiStatement && isOutside && !segment.hasWork;
     return discardsAll(facts.statement) && isAlone ? "cleared" : "unknown";
   }
+  if (!links.includes(nodes.primaryLink)) return undefined;
   if (endsPlainly(facts))
     return isInBlock || (isOutside && links.length === 1) ? "ended" : undefined;
   if (links.length === 1) return undefined; // that node keeps the order of all other statements

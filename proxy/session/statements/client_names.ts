@@ -202,6 +202,11 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
     return this.#closings > 0;
   }
 
+  /** Whether a Close of this statement may still be discarded. */
+  isClosing(name: string): boolean {
+    return this.#closedIn?.has(name) === true;
+  }
+
   /** Whether an earlier segment than this one has closed the statement, and may have failed before that. */
   mayBeTaken(name: string, segment: number): boolean {
     return (this.#closedIn?.get(name) ?? segment) !== segment;

@@ -155,8 +155,8 @@ export class StatementPlaces {
   #carryTo(to: NodeLink, facts: StatementFacts, sql: string, protocol: Protocol): boolean {
     const { replies, transaction } = this.#session;
     if (!mayUseNames(facts, sql)) return true;
-    if (this.#names.mayReopen && !replies.empty) return false;
     const uses = namesUsed({ facts, sql }, this.#statements.executedBy(facts));
+    if (!replies.empty && [...uses.keys()].some((name) => this.#isUnsettled(name))) return false;
     const missing = [...uses.keys()].filter((name) => this.#statements.isMissingOn(to, name));
     if (missing.length === 0) return true;
     // Only then is it known whether the transaction has failed: it may have ended before an error.
@@ -176,6 +176,13 @@ export class StatementPlaces {
     }
     if (undone.length > 0) this.#toReserve = { link: to, names: undone, protocol };
     return true;
+  }
+
+  /** Whether an error may still skip the client's Close of this name, or pgpool's Parse of it in an earlier segment. */
+  #isUnsettled(name: string): boolean {
+    const { state, parsedIn } = this.#statements.parsed(name) ?? {};
+    const isRepeated = state === "repeated" && parsedIn !== this.#session.segment.number;
+    return isRepeated || this.#names.isClosing(name);
   }
 
   /** The names that the present message needs on a node that lacks their statements. */
