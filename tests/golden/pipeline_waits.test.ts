@@ -32,11 +32,12 @@ const texts: Record<string, string> = {
 
 /**
  * A word is a statement in the extended protocol, or a Query when it ends with a semicolon. `S` is a Sync. `a=read` parses
- * a statement of that name, `-a` closes it, and `~a` closes a portal.
+ * a statement of that name, `!a` runs it in a portal of that name, `-a` closes it, and `~a` closes a portal.
  */
 function messagesOf(word: string): string[] {
   if (word === "S") return ["S"];
   if (/^[-~]/.test(word)) return [`C ${word[0] === "-" ? "S" : "P"} "${word.slice(1)}"`];
+  if (word[0] === "!") return [`B "${word.slice(1)}" "${word.slice(1)}"`, `E "${word.slice(1)}"`];
   const [named, parsed] = word.split("=");
   if (parsed !== undefined) return [`P "${named}" ${texts[parsed]}`];
   const name = word.replace(";", "");
@@ -146,6 +147,9 @@ test.each([
   ["a=write b=read c=write d=read S | -a -b -c -d S", "1 0 1 0"],
   ["a=SET b=SET S | -a S -b S", "1 0 1 0"],
   ["PREPARE; | -q write S", "1 1 1 1"],
+  // A statement and a portal whose first use was not answered yet.
+  ["-a S | a=write !a S !a S", "1 2 1 2"],
+  ["-a S | a=read S !a S !a S", "1 2 1 2"],
   ["q=read S | DEALLOCATE read S", "1 1 1 3"],
   ["PREPARE; | -a DEALLOCATE S", "1 1 1 1"],
 ])("where the servers replicate: %s", (line, exchanges) => {

@@ -62,6 +62,19 @@ export class ClientParses {
   }
 
   /**
+   * Whether the node that is at work has either this read or write under its name, or nothing. It then reports a
+   * failed Parse to a later Bind as PostgreSQL does.
+   */
+  isToldByItsNode({ name, state, shared, previous, facts, on }: Prepared): boolean {
+    if (state !== "sent" || name === "" || shared !== undefined || previous !== undefined)
+      return false;
+    if (this.#mayTakeNames || this.#extended.names.isClosing(name)) return false;
+    const { kind } = facts.statement;
+    const isOrdinary = kind === "select" || kind === "write";
+    return isOrdinary && on.every((link) => this.#session.replies.isOnlyDueFrom(link));
+  }
+
+  /**
    * `isWhole` is false when the end of the text has not arrived yet. pgpool never sees all of such a text.
    */
   parse(bytes: Uint8Array, at: number, end: number, isWhole = true): boolean {

@@ -413,6 +413,7 @@ export class Extended {
   /** Whether an unanswered Parse of an earlier segment may leave the server without this statement. */
   #isDoubtful(statement: Prepared): boolean {
     const { placement, repeatedParses } = this;
+    if (this.parses.isToldByItsNode(statement)) return false;
     return (
       placement.isDoubtful(statement) ||
       placement.isDoubtful(repeatedParses.lastParsedOf(statement))

@@ -70,7 +70,11 @@ export class Placement {
     const known = this.#names.portals.get(portal);
     if (known === undefined || known.isOpen === "no") return undefined;
     const isHere = known.segment === segment.number;
-    if (!isHere && !replies.empty) return "wait";
+    if (!isHere && !replies.empty) {
+      // A message can then follow only to the portal's node, which knows whether that is open.
+      const isAtWork = known.links.every((link) => replies.isOnlyDueFrom(link));
+      return isAtWork && replies.pipeline === undefined ? undefined : "wait";
+    }
     if (!isHere && !transaction.isOpen) return undefined;
     const links = nodes.alive(known.links);
     if (known.isOpen === "yes") return links;
