@@ -340,8 +340,15 @@ export class Clients {
   terminateAll(): void {
     for (const login of this.#logins) login.terminate(byAdministrator());
     this.each((client) => client.terminate(byAdministrator()));
+    const giveUpLogins = () => {
+      for (const login of [...this.#logins]) this.gone(login);
+    };
+    setTimeout(giveUpLogins, LOGINS_END_MS).unref();
   }
 }
+
+/** How long a stop waits for log-ins, in milliseconds. Their waits for LDAP, PAM or the name server cannot be interrupted. */
+const LOGINS_END_MS = 1000;
 
 /** The error for clients that are ended by a stop of pgpool or an operator. */
 export const byAdministrator = (): PgpoolError =>

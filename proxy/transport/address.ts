@@ -3,6 +3,7 @@
  * addresses, time limits, and socket files.
  */
 import { lookup } from "node:dns/promises";
+import { lstatSync, unlinkSync } from "node:fs";
 import { chmod, chown, lstat, unlink } from "node:fs/promises";
 import { connect, isIP } from "node:net";
 import type { ConnectTarget, Listener, UnixListenAddress } from "./conn.ts";
@@ -217,7 +218,7 @@ export async function listenUnix(
   return {
     port: undefined,
     async close() {
-      if (isTheirs?.() !== true) await removeOwnSocket(address.path, inode);
+      if (isTheirs?.() !== true) removeOwnSocket(address.path, inode);
       await listener.close();
     },
     ...(listener.sockets && { sockets: listener.sockets, leave: () => listener.close() }),
@@ -232,10 +233,13 @@ async function admitTo({ path, mode, groupId }: UnixListenAddress): Promise<numb
   return ino;
 }
 
-/** Removes our socket file, unless another process has put its own there since. */
-async function removeOwnSocket(path: string, inode: number): Promise<void> {
+/**
+ * Removes our socket file, unless another process has put its own there since. Asynchronous calls would need a thread of
+ * the runtime, and look-ups of host names take them all while the name server is silent.
+ */
+function removeOwnSocket(path: string, inode: number): void {
   try {
-    if ((await lstat(path)).ino === inode) await unlink(path);
+    if (lstatSync(path).ino === inode) unlinkSync(path);
   } catch (error) {
     if (codeOf(error) !== "ENOENT") throw error;
   }

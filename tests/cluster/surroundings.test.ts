@@ -4,7 +4,10 @@ import { X509Certificate } from "node:crypto";
 import {
   appendFileSync,
   chmodSync,
+  closeSync,
+  constants,
   existsSync,
+  openSync,
   readFileSync,
   rmSync,
   writeFileSync,
@@ -114,7 +117,7 @@ tlsTest("HTTP gets a new certificate without its token file, and answers the rel
   expect(await pgpool.stop()).toBe("exit 0");
 });
 
-test("operators get in and see clients while host names are not resolved", async () => {
+test("operators get in, see clients and stop pgpool while host names are not resolved", async () => {
   await using own = new Scope();
   // The resolver of glibc opens this file for a name without a dot, and waits there for ever.
   const aliases = join(own.dir, "aliases");
@@ -133,6 +136,28 @@ test("operators get in and see clients while host names are not resolved", async
   const url = `http://127.0.0.1:${port}/api/node_count`;
   expect((await fetch(url, { headers: { authorization }, signal })).status).toBe(200);
   expect((await pgpool.pcp(["node-count"])).stdout).toBe("4\n");
+  expect(await pgpool.stop("fast")).toBe("exit 0");
+});
+
+test("a fast stop does not wait for a log-in that waits for the name server", async () => {
+  await using own = new Scope();
+  const aliases = join(own.dir, "aliases");
+  await mustRun(["mkfifo", "-m", "666", aliases]);
+  // Each of these servers costs the log-in five seconds.
+  const servers = Array.from({ length: 20 }, (_, n) => `silent${n}`).join(" ");
+  const pgpool = await create(own, {
+    hba: [`host all all 127.0.0.1/32 ldap ldapserver="${servers}" ldapprefix=cn=`],
+    env: { HOSTALIASES: aliases },
+  });
+  own.defer(() => pgpool.kill());
+  const login = RawClient.login(pgpool.tcp, { user: superuser, database: "test", password: "x" });
+  const refused = login.catch(() => "refused");
+  // The FIFO can be opened without waiting once the resolver reads it.
+  const flags = constants.O_WRONLY | constants.O_NONBLOCK;
+  const writer = await eventually(() => openSync(aliases, flags));
+  own.defer(() => pgpool.kill().finally(() => closeSync(writer)));
+  expect(await pgpool.stop("fast")).toBe("exit 0");
+  expect(await refused).toBe("refused");
 });
 
 test("the console takes no further commands of an operator who does not read", async () => {
