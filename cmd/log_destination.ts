@@ -68,6 +68,9 @@ export function openLogDestination(options: DestinationOptions): LogDestination 
 class Destination implements LogDestination {
   readonly #options: DestinationOptions;
   readonly #reader: StandardError;
+  readonly #stderrWriter = new LogWriter("the log on standard error", (bytes) =>
+    this.#reader.put(bytes),
+  );
   readonly #stderr: (lines: string) => void;
   readonly #files: LogFiles | undefined;
   readonly #syslog: Syslog;
@@ -79,8 +82,7 @@ class Destination implements LogDestination {
   constructor(options: DestinationOptions) {
     this.#options = options;
     this.#reader = new StandardError(options.stderrHasRoom);
-    const stderr = new LogWriter("the log on standard error", (bytes) => this.#reader.put(bytes));
-    this.#stderr = options.stderr ?? ((lines) => void stderr.write(lines, this.#log));
+    this.#stderr = options.stderr ?? ((lines) => void this.#stderrWriter.write(lines, this.#log));
     this.#files = options.settings().logging_collector
       ? new LogFiles(options, this.#stderr)
       : undefined;
@@ -89,8 +91,10 @@ class Destination implements LogDestination {
 
   write(lines: string, severity: LogSeverity = "LOG"): void {
     const destinations = this.#options.settings().log_destination;
-    if (destinations.includes("syslog")) this.#syslog.write(lines, severity, this.#log);
-    if (!destinations.includes("stderr")) return;
+    const isOfStderr = this.#stderrWriter.isWarning || this.#files?.writer.isWarning === true;
+    if (destinations.includes("syslog") && !isOfStderr)
+      this.#syslog.write(lines, severity, this.#log);
+    if (!destinations.includes("stderr") || this.#syslog.writer.isWarning) return;
     if (this.#files === undefined || !this.#redirected) this.#stderr(lines);
     else this.#files.write(lines);
   }
@@ -132,7 +136,7 @@ class LogFiles {
   #settings: DestinationSettings;
   /** A new file could not be opened, so there is no rotation until the next reload. */
   #rotationFailed = false;
-  readonly #writer = new LogWriter("the log file", (bytes) => this.#put(bytes));
+  readonly writer = new LogWriter("the log file", (bytes) => this.#put(bytes));
   /** For the warning that the file cannot be written. */
   readonly #stderr: (lines: string) => void;
   /** For messages about the log itself. */
@@ -145,7 +149,7 @@ class LogFiles {
     const path = this.#pathNow();
     try {
       this.#file = this.#open(path, "a");
-      this.#writer.isTorn = endsWithinLine(path);
+      this.writer.isTorn = endsWithinLine(path);
     } catch (error) {
       throw new ConfigError(`could not open log file "${path}": ${reasonOf(error)}`);
     }
@@ -155,7 +159,7 @@ class LogFiles {
     this.#followReload();
     const due = rotationDue(this.#file, this.#settings, this.#options.clock());
     if (due !== undefined && !this.#rotationFailed) this.#replace(due);
-    const why = this.#writer.write(lines, this.log);
+    const why = this.writer.write(lines, this.log);
     if (why === undefined) return;
     this.#stderr(`WARNING:  could not write to log file "${this.#file.path}": ${why}\n`);
   }
@@ -206,7 +210,7 @@ class LogFiles {
       return;
     }
     closeSync(this.#file.fd);
-    this.#writer.isTorn = endsWithinLine(path);
+    this.writer.isTorn = endsWithinLine(path);
     // When the name has not changed the file goes on. Its size counts from 0, or each line would rotate it.
     this.#file = path === this.#file.path ? { ...next, sizeBytes: 0 } : next;
   }
@@ -263,7 +267,7 @@ class Syslog {
   #sequence = 0;
   /** The bytes that the present `logger` has not read yet. */
   #queuedBytes = 0;
-  readonly #writer = new LogWriter("syslog", (bytes) => this.#put(bytes));
+  readonly writer = new LogWriter("syslog", (bytes) => this.#put(bytes));
 
   constructor(settings: () => DestinationSettings, stderr: (lines: string) => void) {
     this.#settings = settings;
@@ -279,7 +283,7 @@ class Syslog {
     const prefixed = syslogLines(this.#sequence, lines.trimEnd()).map(
       (line) => `<${priority}>${line}\n`,
     );
-    this.#writer.write(prefixed.join(""), log);
+    this.writer.write(prefixed.join(""), log);
   }
 
   #put(bytes: Uint8Array): number {

@@ -12,6 +12,8 @@ export class LogWriter {
   readonly #put: Put;
   /** Whether the last line has no newline yet, so that the next message must begin with one. */
   isTorn = false;
+  /** Whether it is logging its warning, which concerns no other destination. */
+  isWarning = false;
   /** Messages lost since the last one that could be written. */
   #lost = 0;
   /** Why the last write has failed; undefined when it has not. */
@@ -31,9 +33,11 @@ export class LogWriter {
     const lost = this.#lost;
     if (lost > 0 && log !== undefined) {
       this.#lost = 0;
+      this.isWarning = true;
       log.write("WARNING", `messages missing in ${this.#name} before this line: ${lost}`, {
         detail: `they could not be written: ${this.#why}`,
       });
+      this.isWarning = false;
       if (this.#lost > 0) {
         this.#lost = lost + 1;
         return undefined;

@@ -5,7 +5,7 @@
 import { fstatSync, writeSync } from "node:fs";
 
 /** So many bytes may wait for a slow reader; further messages are lost. */
-export const QUEUE_MAX = 1024 * 1024;
+export const QUEUE_MAX = 16 * 1024 * 1024;
 /** How long pgpool waits at its end for a slow reader, in milliseconds. */
 export const READER_EXIT_MS = 2000;
 /** A pipe that has room takes so many bytes without waiting (pipe(7)). */

@@ -243,14 +243,18 @@ describe("syslog", () => {
     const script = `#!/bin/sh\nuntil [ -e ${heard} ]; do sleep 0.02; done\nexec cat >> ${heard}\n`;
     writeFileSync(join(directory, "logger"), script, { mode: 0o755 });
     setPath(`${directory}:${path}`);
-    const { destination, log } = opened({ logging_collector: false, log_destination: ["syslog"] });
+    const { destination, log, stderr } = opened({
+      logging_collector: false,
+      log_destination: ["stderr", "syslog"],
+    });
     destination.announce(log);
-    for (let n = 0; n < 5000; n++) log.write("WARNING", "x".repeat(500));
+    for (let n = 0; n < 200; n++) log.write("WARNING", "x".repeat(100_000));
     writeFileSync(heard, "");
     await eventually(() => {
       log.write("WARNING", "later");
       return /messages missing in syslog before this line: \d+/.test(readFileSync(heard, "utf8"));
     });
+    expect(stderr()).not.toContain("messages missing");
     await destination.close();
   });
 });
