@@ -398,6 +398,7 @@ test("strict: what others write on the servers themselves is not missed", async 
     const { rows } = v % 2 === 0 ? await client.query(sql) : await client.extended(sql, []);
     expect(rows).toEqual([[String(v)]]);
   }
+  for (const standby of standbys) await standby.catchUpWith(primary);
   const before = await routed(pgpool, "load_balanced");
   for (let i = 0; i < 20; i++) await client.query("SELECT v FROM quiet");
   expect((await routed(pgpool, "load_balanced")) - before).toBeGreaterThan(10);
