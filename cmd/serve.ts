@@ -239,6 +239,7 @@ class Server {
       store: decisions.writtenInCharge(statusStore(`${this.#workDir}/pgpool_status`)),
       log,
       clock: Date.now,
+      steadyClock: () => performance.now(),
       pid: process.pid,
       downRequests: () => readText(`${this.#workDir}/backend_down_request`),
       drain: (nodes, timeoutMs) => allClients.drain(nodes, timeoutMs),

@@ -35,8 +35,10 @@ export type HealthFacts = {
   readonly streamsAgain: boolean;
   /** `auto_failback_interval` in milliseconds. */
   readonly autoFailbackIntervalMs: number;
-  /** Milliseconds. */
+  /** Milliseconds of a clock that does not change when the machine's clock is set. */
   readonly now: number;
+  /** Milliseconds since the epoch, for the statistics. */
+  readonly timeOfDay: number;
 };
 
 export type HealthEvent =
@@ -168,9 +170,11 @@ function beginRound(state: HealthState, facts: HealthFacts): Step {
   }
   const purpose = purposeOf(state, facts);
   const total = state.stats.total + 1;
-  const counted = { ...state.stats, total, lastCheck: now };
+  const counted = { ...state.stats, total, lastCheck: facts.timeOfDay };
   const stats =
-    purpose === "check" ? counted : { ...counted, skip: counted.skip + 1, lastSkip: now };
+    purpose === "check"
+      ? counted
+      : { ...counted, skip: counted.skip + 1, lastSkip: facts.timeOfDay };
   const phase = { name: "trying", since: now, retries: 0, purpose } as const;
   return [{ ...state, stats, phase }, [tryOnce(facts, purpose)]];
 }
@@ -197,7 +201,7 @@ function answered(state: HealthState, phase: Round<"trying">, facts: HealthFacts
   }
   if (status === "quarantine") effects.push({ kind: "attach", restore: true });
   const stats = timed(state.stats, phase, now);
-  const counted = { ...stats, success: stats.success + 1, lastSuccess: now };
+  const counted = { ...stats, success: stats.success + 1, lastSuccess: facts.timeOfDay };
   return [ended({ ...well, stats: counted }, phase, facts), effects];
 }
 
@@ -242,7 +246,7 @@ function failed(
   }
   if (phase.purpose === "failback") return [rest(ill, facts), []];
   const stats = timed(state.stats, phase, now);
-  const counted = { ...stats, fail: stats.fail + 1, lastFail: now };
+  const counted = { ...stats, fail: stats.fail + 1, lastFail: facts.timeOfDay };
   return [rest({ ...ill, stats: counted }, facts), isOn ? verdict(event, facts) : []];
 }
 

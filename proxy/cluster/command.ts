@@ -2,9 +2,12 @@
  * Runs the shell commands in pgpool.conf, such as failover_command, by `/bin/sh -c`. Their output goes to
  * the log, up to a limit.
  */
-import { spawn } from "node:child_process";
+import { type ChildProcessByStdio, spawn } from "node:child_process";
+import { once } from "node:events";
 import type { Readable } from "node:stream";
+import { lackOf } from "../../core/cluster/lack.ts";
 import type { Log } from "../../core/ports.ts";
+import { pause } from "./connection.ts";
 
 /** The most bytes of one command's output that are logged. The rest is ignored. */
 const OUTPUT_MAX = 64 * 1024;
@@ -12,16 +15,48 @@ const OUTPUT_MAX = 64 * 1024;
 const LINE_MAX = 1024;
 /** After this time in milliseconds the log says that the command is still running. */
 const LONG_MS = 30_000;
+/** How often a command is tried while pgpool lacks the resources to start it, and the pause in milliseconds. */
+const START_TRIES = 30;
+const START_PAUSE_MS = 1000;
 
 /**
  * Runs `text`. Resolves at its end, to true when its exit status was 0; another status is logged. Never
- * rejects. When `signal` is aborted the command keeps running by itself.
+ * rejects. When `signal` is aborted the command keeps running, but its pipes close when this process ends.
  */
-export function runCommand(text: string, log: Log, signal: AbortSignal): Promise<boolean> {
+export async function runCommand(
+  text: string,
+  log: Log,
+  signal: AbortSignal,
+  triesMax = START_TRIES,
+): Promise<boolean> {
   log.write("LOG", `execute command: ${text}`);
+  for (let tries = 1; !signal.aborted; tries++) {
+    try {
+      const child = spawn("/bin/sh", ["-c", text], { stdio: ["ignore", "pipe", "pipe"] });
+      // A process that was not started has no pipes, and its error follows as an event.
+      if (child.pid === undefined) await once(child, "spawn");
+      return await untilEnded(child, text, log, signal);
+    } catch (error) {
+      const lack = lackOf(error);
+      const detail = `${text}: ${lack ?? (error instanceof Error ? error.message : error)}`;
+      if (lack === undefined || tries === triesMax) {
+        log.write("WARNING", "could not execute a command", { detail });
+        break;
+      }
+      if (tries === 1) log.write("WARNING", "a command cannot be started yet", { detail });
+      await pause(START_PAUSE_MS, signal);
+    }
+  }
+  return false;
+}
+
+function untilEnded(
+  child: ChildProcessByStdio<null, Readable, Readable>,
+  text: string,
+  log: Log,
+  signal: AbortSignal,
+): Promise<boolean> {
   return new Promise((resolve) => {
-    if (signal.aborted) return resolve(false);
-    const child = spawn("/bin/sh", ["-c", text], { stdio: ["ignore", "pipe", "pipe"] });
     const slow = setTimeout(() => {
       log.write("WARNING", `a command still runs after ${LONG_MS / 1000} seconds`, {
         detail: text,
@@ -47,10 +82,6 @@ export function runCommand(text: string, log: Log, signal: AbortSignal): Promise
         log.write("WARNING", `a command ${end}`, { detail: text });
       }
       over(code === 0);
-    });
-    child.once("error", (error) => {
-      log.write("WARNING", "could not execute a command", { detail: `${text}: ${error.message}` });
-      over(false);
     });
   });
 }

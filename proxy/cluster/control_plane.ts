@@ -41,7 +41,10 @@ export type ControlPlaneOptions = {
   readonly world: ProbeWorld;
   readonly store: StatusStore;
   readonly log: Log;
+  /** The time of day, which is only shown. */
   readonly clock: Clock;
+  /** A clock in milliseconds that does not change when the machine's clock is set. */
+  readonly steadyClock: Clock;
   readonly pid: number;
   /**
    * For health_check_test: the content of the file backend_down_request in work_dir; undefined when there
@@ -78,11 +81,11 @@ export class ControlPlane implements ClusterControl, EngineControl {
 
   constructor(options: ControlPlaneOptions) {
     this.#options = options;
-    const { world, log, clock, pid, store, otherPgpools } = options;
+    const { world, log, clock: timeOfDay, steadyClock: clock, pid, store, otherPgpools } = options;
     const config = world.config();
     const { backends, backend_clustering_mode: mode } = config;
     const areAwaited = config.cluster_source !== "static";
-    this.#controller = new Controller({ mode, backends, store, areAwaited, log, clock });
+    this.#controller = new Controller({ mode, backends, store, areAwaited, log, clock: timeOfDay });
     const controller = this.#controller;
     this.#streaming = new StreamingCheck({
       world: { ...world, log: logOf(log, pid, "WORKER", "sr_check_worker") },
@@ -106,8 +109,9 @@ export class ControlPlane implements ClusterControl, EngineControl {
         const request = { kind: "attach", node, asBefore: true } as const;
         void this.#failover.request(request, { confirmed: true });
       },
+      // It is tried once, since the old primary must be asked again before a later try.
       fence: (lost, heir) =>
-        runCommand(fenceText(world.config(), lost, heir), log, this.#stop.signal),
+        runCommand(fenceText(world.config(), lost, heir), log, this.#stop.signal, 1),
     });
     this.#failover = new Failover({
       controller,
@@ -311,8 +315,8 @@ export class ControlPlane implements ClusterControl, EngineControl {
 
   /** Checks the node at once, but only once when many connections end at the same time. */
   #checkSoon(node: NodeId): void {
-    const now = this.#options.clock();
-    if (now - (this.#hurriedAt.get(node) ?? 0) < HURRY_MS) return;
+    const now = this.#options.steadyClock();
+    if (now - (this.#hurriedAt.get(node) ?? Number.NEGATIVE_INFINITY) < HURRY_MS) return;
     this.#hurriedAt.set(node, now);
     this.#health.check([node]);
   }
@@ -434,6 +438,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
     const streams = node.replicationState === "streaming" && !this.#failover.busy;
     return {
       node: id,
+      timeOfDay: this.#options.clock(),
       settings,
       status: node.status,
       allowToFailover: settings.flag.allowToFailover,

@@ -55,6 +55,13 @@ function runForOutput(line: string, timeoutMs: number, signal: AbortSignal): Pro
       stdio: ["ignore", "pipe", "pipe"],
       detached: true,
     });
+    if (child.pid === undefined) {
+      // A process that was not started may have no pipes.
+      child.once("error", ({ message }) =>
+        resolve({ kind: "failed", how: `failed (${message})`, words: "" }),
+      );
+      return;
+    }
     let output = "";
     let words = "";
     let ended = false;
@@ -81,7 +88,6 @@ function runForOutput(line: string, timeoutMs: number, signal: AbortSignal): Pro
     child.stderr.on("data", (chunk: Buffer) => {
       words = (words + chunk.toString()).slice(0, OUTPUT_MAX);
     });
-    child.once("error", (error) => fail(`failed (${error.message})`));
     child.once("close", (code, by) => {
       if (by !== null) fail(`terminated by signal ${by}`);
       else if (code !== 0) fail(`failed with exit code ${code}`);

@@ -44,6 +44,7 @@ class Bench {
       mayRestore: mayRestore ?? true,
       autoFailbackIntervalMs: 60_000,
       now: this.now,
+      timeOfDay: this.now,
     });
     this.state = state;
     return effects;

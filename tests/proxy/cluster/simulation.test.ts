@@ -283,6 +283,7 @@ class World {
         server.life === "up" &&
         !server.primary &&
         server.follows === primary,
+      timeOfDay: 0,
       autoFailbackIntervalMs: 0,
     };
   }
