@@ -5,11 +5,11 @@
 
 import { type ChildProcess, spawn, spawnSync } from "node:child_process";
 import { existsSync } from "node:fs";
-import { networkInterfaces } from "node:os";
 import { setTimeout as delay } from "node:timers/promises";
 import type { Config } from "../core/config/schema.ts";
 import { ConfigError } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
+import { viewNetworkIfPossible } from "./interfaces.ts";
 import { type Program, runProgram } from "./programs.ts";
 
 export type EscalationSettings = Pick<
@@ -80,11 +80,10 @@ export function checkInterfaceCommands(settings: EscalationSettings): void {
   }
 }
 
-/** Whether an interface of this host has the address. */
-export const hasAddress = (address: string): boolean =>
-  Object.values(networkInterfaces()).some((list) =>
-    (list ?? []).some((each) => each.address === address),
-  );
+/** Whether an interface of this host has the address. True also when there is no file descriptor to find out. */
+export function hasAddress(address: string): boolean {
+  return viewNetworkIfPossible([])?.addresses.includes(address) ?? true;
+}
 
 export class DelegateIp {
   readonly #settings: () => EscalationSettings;
@@ -301,8 +300,22 @@ export class DelegateIp {
   async #takeDown(): Promise<void> {
     const { delegate_ip: address } = this.#settings();
     if (address === "" || !(this.#isUp || hasAddress(address))) return;
-    const { code, why } = await runProgram(this.#downCommand());
-    if (code === 0 || !hasAddress(address)) {
+    const { code, why, wasStarted } = await runProgram(this.#downCommand());
+    if (!wasStarted && this.#guard !== undefined) {
+      // The guard runs the command when its pipe is closed, for which this process needs no file descriptor.
+      this.#log.write(
+        "WARNING",
+        `the delegate IP:"${address}" is left to the waiting shell to release`,
+        {
+          detail: `'if_down_cmd' could not be started: ${why}`,
+        },
+      );
+      const guard = this.#guard;
+      this.#guard = undefined;
+      const ended = new Promise<void>((resolve) => guard.once("exit", () => resolve()));
+      guard.stdin?.end();
+      await within(ended, this.#turnLimitMs);
+    } else if (code === 0 || !hasAddress(address)) {
       this.#log.write("LOG", `successfully released the delegate IP:"${address}"`, {
         detail: "'if_down_cmd' returned with success",
       });
@@ -333,6 +346,7 @@ export class DelegateIp {
       detached: true, // signals to this process group must not reach it
     });
     guard.on("error", () => {}); // without this guard pgpool works as Pgpool-II does
+    if (guard.pid === undefined) return;
     guard.stdin.on("error", () => {}); // it may have been killed
     guard.once("exit", () => {
       if (this.#guard === guard) this.#guard = undefined;

@@ -35,6 +35,15 @@ export function viewNetwork(names: readonly string[]): NetworkView {
   };
 }
 
+/** Undefined while this process has no file descriptor left to ask the kernel. */
+export function viewNetworkIfPossible(names: readonly string[]): NetworkView | undefined {
+  try {
+    return viewNetwork(names);
+  } catch {
+    return undefined;
+  }
+}
+
 /** @throws ConfigError when an interface does not exist, or when none of them is up */
 export function checkMonitored(names: readonly string[]): void {
   const monitored = monitoredNames(names);

@@ -12,6 +12,7 @@ export type Outcome = {
   readonly output: string;
   /** Why it failed: its output, or how it ended when there was none. */
   readonly why: string;
+  readonly wasStarted: boolean;
 };
 
 const TIME_LIMIT_MS = 30_000;
@@ -26,7 +27,8 @@ const LAST_WORDS_MS = 300;
 export function runProgram({ file, args }: Program, signal?: AbortSignal): Promise<Outcome> {
   return new Promise((resolve) => {
     const child = spawn(file, args, { stdio: ["ignore", "pipe", "pipe"], signal });
-    const output = collect([child.stdout, child.stderr]);
+    const wasStarted = child.pid !== undefined;
+    const output = collect(wasStarted ? [child.stdout, child.stderr] : []);
     let isLate = false;
     const late = setTimeout(() => {
       isLate = true;
@@ -35,7 +37,7 @@ export function runProgram({ file, args }: Program, signal?: AbortSignal): Promi
     const end = (code: number, how: string) => {
       clearTimeout(late);
       const text = output();
-      resolve({ code, output: text, why: text === "" ? how : text });
+      resolve({ code, output: text, why: text === "" ? how : text, wasStarted });
     };
     child.once("error", (error) => end(-1, error.message));
     child.once("exit", (status, signal) => {

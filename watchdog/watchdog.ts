@@ -13,7 +13,7 @@ import {
   type HostSideOptions,
   type MovedPlace,
 } from "./host_side.ts";
-import { type NetworkView, viewNetwork } from "./interfaces.ts";
+import { type NetworkView, viewNetwork, viewNetworkIfPossible } from "./interfaces.ts";
 import type { IpcCommand } from "./ipc.ts";
 import { Links, type LinksOptions, type WatchdogTls } from "./links.ts";
 import {
@@ -362,7 +362,8 @@ export class WatchdogService implements ClusterService {
   #watchNetwork(): void {
     const { monitored, escalation } = this.#options;
     const before = this.#network;
-    const view = viewNetwork(monitored);
+    const view = viewNetworkIfPossible(monitored);
+    if (view === undefined) return;
     this.#network = view;
     const { delegate_ip: address } = escalation();
     const isMissing =
