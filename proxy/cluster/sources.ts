@@ -26,6 +26,7 @@ export function patroniSource(config: () => Config, tls: () => PatroniTls): Sour
     for (const endpoint of endpoints.toSorted((one) => (one === preferred ? -1 : 0))) {
       try {
         const told = await askPatroni(endpoint, config(), tls(), signal);
+        if (told.members.length === 0) throw new Error("it names no server");
         preferred = endpoint;
         return told;
       } catch (error) {

@@ -92,20 +92,24 @@ export class EtcdClient {
   async #answerTo(request: StoreRequest): Promise<StoreAnswer> {
     switch (request.kind) {
       case "grant": {
-        const { ID, TTL } = await this.#call("lease/grant", { TTL: String(request.seconds) });
+        const { ID, TTL } = await this.#call("lease/grant", { TTL: String(request.seconds) }, "ID");
         return { kind: "granted", lease: String(ID), seconds: Number(TTL) };
       }
       case "renew": {
-        const { result } = await this.#call("lease/keepalive", { ID: request.lease });
+        const { result } = await this.#call("lease/keepalive", { ID: request.lease }, "result");
         return { kind: "renewed", seconds: Number((result as Json | undefined)?.TTL ?? 0) };
       }
       case "write": {
         const read = { request_range: { key: this.#key(""), range_end: base64(this.#end) } };
-        const answer = await this.#call("kv/txn", {
-          compare: request.conditions.map((condition) => this.#compare(condition)),
-          success: [...request.changes.map((change) => this.#operation(change)), read],
-          failure: [read],
-        });
+        const answer = await this.#call(
+          "kv/txn",
+          {
+            compare: request.conditions.map((condition) => this.#compare(condition)),
+            success: [...request.changes.map((change) => this.#operation(change)), read],
+            failure: [read],
+          },
+          "header",
+        );
         return {
           kind: "written",
           isDone: answer.succeeded === true,
@@ -147,16 +151,18 @@ export class EtcdClient {
     return endpoints[this.#at % endpoints.length] ?? "";
   }
 
-  /** Tries each member once, and once more after a new log-in. */
-  async #call(method: string, body: object): Promise<Json> {
+  /** Tries each member once, and once more after a new log-in. An answer without `field` is not etcd's. */
+  async #call(method: string, body: object, field?: keyof Json): Promise<Json> {
     const { endpoints } = this.#settings;
     let last: unknown;
     for (let tries = 0; tries <= endpoints.length; tries++) {
       const at = this.#at;
       try {
         const response = await this.#fetch(this.#endpoint, method, body);
-        if (response.ok) return (await response.json()) as Json;
-        throw await errorOf(response);
+        if (!response.ok) throw await errorOf(response);
+        const answer = (await response.json()) as Json;
+        if (field === undefined || answer[field] !== undefined) return answer;
+        throw new EtcdError(`it does not answer as etcd does: "${field}" is missing`);
       } catch (error) {
         last = error;
         const code = error instanceof EtcdError ? error.code : undefined;

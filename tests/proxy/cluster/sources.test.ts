@@ -103,3 +103,16 @@ test("each address of a name is a server, by the name server that is to be asked
   await expect(source(never)).rejects.toThrow();
   server.close();
 });
+
+test("an endpoint that names no server is left for the next", async () => {
+  await using empty = Bun.serve({
+    port: 0,
+    hostname: "127.0.0.1",
+    fetch: () => Response.json({ members: [] }),
+  });
+  const config = configOf({
+    cluster_source: "patroni",
+    patroni_endpoints: `http://127.0.0.1:${empty.port}, http://127.0.0.1:${patroni.port}`,
+  });
+  expect((await patroniSource(() => config, noTls)(never)).leader).toBe("a");
+});

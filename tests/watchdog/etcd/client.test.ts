@@ -137,3 +137,12 @@ test("gives up an answer that begins and does not end", async () => {
   const client = clientOf([member(() => new Response(endless)), member(granted)]);
   expect(await client.ask(grant)).toEqual(answer);
 });
+
+test("leaves a server that answers with something else", async () => {
+  const other = member(() => Response.json({ status: "ok" }));
+  expect(await clientOf([other, member(granted)]).ask(grant)).toEqual(answer);
+  const write = { kind: "write", conditions: [], changes: [] } as const;
+  for (const request of [grant, { kind: "renew", lease: "7" } as const, write]) {
+    expect((await clientOf([other]).ask(request)).kind).toBe("failed");
+  }
+});
