@@ -45,6 +45,9 @@ export type NodeReport = Pick<
   | "walPosition"
 >;
 
+/** The pause before a failed write of pgpool_status is repeated, in milliseconds. */
+const RETRY_MS = 1000;
+
 export class Controller {
   readonly #log: Log;
   readonly #clock: Clock;
@@ -52,7 +55,7 @@ export class Controller {
   readonly #areAwaited: boolean;
   readonly #subscribers: ((state: ClusterState) => void)[] = [];
   #state: ClusterState;
-  #isUnwritten = false;
+  #retry: ReturnType<typeof setTimeout> | undefined;
 
   constructor(options: {
     readonly mode: ClusteringMode;
@@ -184,9 +187,6 @@ export class Controller {
 
   /** Applies the results of a check. A new snapshot is published only after a change. */
   report(id: NodeId, report: Partial<NodeReport>): void {
-    // If the last write of pgpool_status has failed, this tries again, as the status must survive a
-    // restart.
-    if (this.#isUnwritten) this.record();
     const node = this.#state.nodes[id];
     if (node === undefined) return;
     const entries = Object.entries(report) as [keyof NodeReport, unknown][];
@@ -239,6 +239,7 @@ export class Controller {
 
   /** Writes pgpool_status. When all nodes are down the file stays as it is, since it would be useless. */
   record(): void {
+    clearTimeout(this.#retry);
     const { nodes } = this.#state;
     if (nodes.length > 0 && !nodes.some(isLive)) {
       const message = "All the DB nodes are in down status and skip writing status file.";
@@ -250,8 +251,8 @@ export class Controller {
       this.#store.write(text);
       return true;
     });
-    this.#isUnwritten = written !== true;
     if (written) this.#complaint = undefined;
+    else this.#retry = setTimeout(() => this.record(), RETRY_MS).unref();
   }
 }
 

@@ -54,6 +54,7 @@ export class Members {
   #isPaused = false;
   /** The sources that the file has. */
   #recorded = "";
+  #isUnwritten = false;
 
   constructor(ports: MemberPorts) {
     this.#ports = ports;
@@ -100,13 +101,13 @@ export class Members {
     const { signal } = this.#stop;
     if (signal.aborted) return;
     try {
-      const told = await source(signal);
+      const told = await unlessAborted(source(signal), signal);
       if (told.members.length === 0) throw new Error("it names no server");
       if (this.#complaint !== "") log.write("LOG", "the source of the cluster answers again");
       this.#complaint = "";
       if (signal.aborted) return;
       this.#take(told);
-      if (this.#recorded !== this.#ports.sources().join()) this.#record();
+      if (this.#isUnwritten || this.#recorded !== this.#ports.sources().join()) this.#record();
     } catch (error) {
       if (signal.aborted) return;
       const detail = error instanceof Error ? error.message : String(error);
@@ -208,9 +209,21 @@ export class Members {
     this.#recorded = sources.join();
     try {
       store.write(formatPlaces({ sources, places: this.#places }));
+      this.#isUnwritten = false;
     } catch (error) {
+      if (this.#isUnwritten) return;
+      this.#isUnwritten = true;
       const detail = error instanceof Error ? error.message : String(error);
       log.write("WARNING", `could not write ${store.path}`, { detail });
     }
   }
+}
+
+/** Rejects as soon as `signal` is aborted, since the look-up of a name cannot be cancelled. */
+function unlessAborted<T>(work: Promise<T>, signal: AbortSignal): Promise<T> {
+  return new Promise((resolve, reject) => {
+    const giveUp = () => reject(signal.reason);
+    signal.addEventListener("abort", giveUp, { once: true });
+    void work.then(resolve, reject).finally(() => signal.removeEventListener("abort", giveUp));
+  });
 }

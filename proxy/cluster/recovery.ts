@@ -87,7 +87,7 @@ export class OnlineRecovery {
 
   /** Ends a running recovery. Scripts are not killed, but no other step begins. */
   stop(): void {
-    this.#stop.abort(new Error("pgpool is stopping"));
+    this.#stop.abort(new RecoveryFailed("process recovery request failed", "pgpool is stopping"));
   }
 
   /**

@@ -4,6 +4,7 @@ import { loadConfig } from "../../../core/config/load.ts";
 import type { BackendConfig } from "../../../core/config/schema.ts";
 import type { Log } from "../../../core/ports.ts";
 import { Controller } from "../../../proxy/cluster/controller.ts";
+import { eventually } from "../../cluster/machine.ts";
 
 /** The backends of a pgpool.conf with these ports and weights. */
 function backendsOf(...nodes: readonly { readonly port: number; readonly weight?: number }[]) {
@@ -159,20 +160,18 @@ describe("Controller", () => {
     expect(desk.said.at(-1)).toStartWith("WARNING All the DB nodes are in down status");
   });
 
-  test("a file that cannot be written is a warning, and is written when it can be", () => {
+  test("a file that cannot be written is a warning, and is written when it can be", async () => {
     const desk = new Desk(two);
     desk.failing = true;
     desk.controller.connected(nodeId(0));
     expect(desk.statuses).toEqual(["up", "waiting"]);
     const warning = "WARNING could not write status file /log/pgpool_status";
     expect(desk.said).toEqual([warning]);
-    desk.controller.report(nodeId(0), { serverRole: "primary" });
+    desk.controller.record();
     expect(desk.said).toEqual([warning]);
     desk.failing = false;
-    desk.controller.report(nodeId(0), { serverRole: "primary" });
+    await eventually(() => desk.written.length > 0);
     expect(desk.written).toEqual(["up\nup\n"]);
-    desk.controller.report(nodeId(1), { serverRole: "standby" });
-    expect(desk.written).toHaveLength(1);
   });
 
   test("a file that cannot be read or removed is a warning, and all nodes are tried", () => {

@@ -12,12 +12,13 @@ const told = (...names: readonly string[]): Told => ({
 
 /** A source that says what the test wants, and orders that are noted. */
 class Desk {
-  says: Told | Error = new Error("nobody is there");
+  says: Told | Promise<Told> | Error = new Error("nobody is there");
   stored: string | undefined;
   readonly said: string[] = [];
   readonly heard: (NodeId | undefined)[] = [];
   readonly leaving: { readonly node: NodeId; readonly left: () => void }[] = [];
   changes = 0;
+  isFull = false;
   readonly members: Members;
 
   constructor(stored?: string, sources: readonly string[] = ["http://a:8008", "http://b:8008"]) {
@@ -37,6 +38,7 @@ class Desk {
         path: "pgpool_members",
         read: () => (this.stored === undefined ? undefined : new TextEncoder().encode(this.stored)),
         write: (text) => {
+          if (this.isFull) throw new Error("disk full");
           this.stored = text;
         },
         remove() {},
@@ -133,3 +135,22 @@ test("a file that is no file of ours is told of, and the servers get new ids", a
   expect(desk.names).toBe("a:member");
   expect(desk.said[0]).toBe("could not read pgpool_members: servers get new node ids");
 });
+
+test("a file that cannot be written is told of once, and written when it can be", async () => {
+  const desk = new Desk();
+  desk.says = told("a", "b");
+  for (const isFull of [true, true, false]) {
+    desk.isFull = isFull;
+    await desk.members.find();
+  }
+  expect(desk.said.filter((line) => line.startsWith("could not write"))).toHaveLength(1);
+  expect(new Desk(desk.stored).names).toBe("a:member b:member");
+});
+
+test("a stop does not wait for a silent name server", async () => {
+  const desk = new Desk();
+  desk.says = new Promise(() => {});
+  const found = desk.members.find();
+  desk.members.stop();
+  await found;
+}, 5000);
