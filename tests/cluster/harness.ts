@@ -98,6 +98,7 @@ const needs = {
   "PAM (as root)": async () => userInfo().uid === 0 && pamProblem() === undefined,
   root: async () => userInfo().uid === 0,
   prlimit: async () => findProgram("prlimit") !== undefined,
+  faketime: async () => findProgram("faketime") !== undefined,
   ip: async () => findProgram("ip") !== undefined,
   chromium: async () => browserProgram() !== undefined,
   promtool: async () => findProgram("promtool") !== undefined,
