@@ -71,6 +71,25 @@ test.each([
   expect(play(steps)).toBe("same");
 });
 
+test.each([
+  [`${run("ROLLBACK")} | S`],
+  [`${run("COMMIT")} | ${run(failing)} | S`],
+  [`${run("BEGIN")} | S | Q ROLLBACK`],
+  [`${run("BEGIN")} | S | Q COMMIT`],
+  [`${run("BEGIN")} | ${run(failing)} | S | Q COMMIT`],
+  ["Q BEGIN | Q ROLLBACK"],
+])("a standby that gets only settings follows the primary in: SET | %s", (line) => {
+  const settings = { prefer_lower_delay_standby: "on", delay_threshold: "1" };
+  const stage = new Stage({ nodes: 3, settings });
+  settles(stage, `${run(set)} | ${line}`.split(" | ").map(messageOf));
+  const [here, ...there] = stage.nodes.map(({ server, link }) => [
+    server.sql.settings.get("application_name"),
+    link.statusLetter,
+  ]);
+  expect<unknown>(there).toEqual([here, here]);
+  expect(stage.dropped).toEqual([]);
+});
+
 test("a ROLLBACK in a query string may undo the RESET ALL of its segment", () => {
   const steps = [`Q ${set}; SELECT 1`, `${run("RESET ALL")} | Q SELECT 1; ROLLBACK`, "Q SELECT 2"];
   const stage = new Stage({ nodes: 2 });

@@ -270,17 +270,20 @@ export class NodeTransactions {
 
   /**
    * A lag or a drain may move the session's reads within a transaction. Its savepoints and its end must still reach the
-   * former node, whose failure would otherwise outlast them.
+   * former node, whose failure would otherwise outlast them. A node that has run a SET of this segment gets a BEGIN too,
+   * as the transaction then decides whether that SET lasts.
    */
   withFormerReaders(
     facts: StatementFacts,
     why: RouteReason,
     links: readonly NodeLink[],
   ): readonly NodeLink[] {
-    if (why !== "transaction_control" || begins(facts)) return links;
+    if (why !== "transaction_control") return links;
     const { links: all } = this.#session.replies;
+    const takesPart = ({ status, inSegment }: NodeLink) =>
+      status === IDLE ? inSegment && this.mayHaveSet : !begins(facts);
     const isMissed = (link: NodeLink | undefined) =>
-      link !== undefined && link.status !== IDLE && !links.includes(link);
+      link !== undefined && takesPart(link) && !links.includes(link);
     if (!all.some(isMissed)) return links;
     return all
       .filter((link) => link !== undefined)
