@@ -444,3 +444,9 @@ test("CREATE TABLE AS EXECUTE gets its statement only when it is executed, which
   expect(sentFor('E ""', "S")).toContain("PREPARE a");
   expect(Buffer.from(stage.seen).toString("latin1")).not.toContain("ERROR");
 });
+
+test.each(["Sa\0z", "Xa\0"])("a server gets the Close %j, which it refuses", (body) => {
+  const stage = new Stage({ nodes: 1, shares: true });
+  stage.say(Buffer.from(`C\0\0\0${String.fromCharCode(4 + body.length)}${body}`));
+  expect(stage.session.busy).toBe(true);
+});

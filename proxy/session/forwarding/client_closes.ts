@@ -1,7 +1,7 @@
 /** The client's Close messages: each goes to all nodes that have a statement or a portal of that name. */
 
 import type { NodeLink } from "../due_response.ts";
-import { closeComplete, noEndOfText } from "../messages.ts";
+import { closeComplete, endOfText, noEndOfText } from "../messages.ts";
 import type { SessionContext } from "../ports.ts";
 import type { ClientNames } from "../statements/client_names.ts";
 import type { ReservedNames } from "../statements/reserved_names.ts";
@@ -35,7 +35,7 @@ export function sendClose(
   const { nodes, ports, replies, segment } = session;
   if (extended.names.owns(kind, name)) return extended.ownRequests.message(bytes, at, end);
   const holders = holdersOf(session, extended, target);
-  if (holders.length === 0 && replies.empty && !replies.clientFull) {
+  if (holders.length === 0 && replies.empty && !replies.clientFull && isValid(bytes, at, end)) {
     extended.names.settled(extended.names.close(kind, name), holders, "good");
     return extended.ownRequests.answer(closeComplete);
   }
@@ -56,6 +56,10 @@ export function sendClose(
   session.out.passAll(links.slice(), at, end);
   return true;
 }
+
+/** A server refuses a Close of something else than a statement or portal, or with bytes behind the name. */
+const isValid = (bytes: Uint8Array, at: number, end: number): boolean =>
+  (bytes[at + 5] === 0x53 || bytes[at + 5] === 0x50) && endOfText(bytes, at + 6, end) === end - 1;
 
 const linksAmong = (all: readonly (NodeLink | undefined)[], some: readonly NodeLink[]) =>
   all.filter((link) => link !== undefined && some.includes(link)) as NodeLink[];
