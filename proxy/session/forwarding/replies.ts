@@ -13,7 +13,7 @@
 import type { NodeId } from "../../../core/cluster/state.ts";
 import { withItem } from "../../../core/shared_empty.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
-import { copyOfChunk } from "../../transport/garbage.ts";
+import { copyOfChunk, countGarbage } from "../../transport/garbage.ts";
 import {
   type ByteSink,
   type DueResponse,
@@ -46,6 +46,8 @@ const HELD_BYTES_MAX = 256 * 1024;
  * for hundreds of thousands of messages.
  */
 export const DUE_MAX = 16_384;
+/** About so many bytes of objects are garbage when a message has been answered. */
+const GARBAGE_OF_ANSWER = 1024;
 
 const nothing = new Uint8Array(0);
 
@@ -235,6 +237,7 @@ export class Replies extends DueOrder {
     const { onCaughtUp } = this;
     if (onCaughtUp !== undefined && this.order.size <= DUE_MAX / 2) {
       this.onCaughtUp = undefined;
+      countGarbage((DUE_MAX / 2) * GARBAGE_OF_ANSWER);
       onCaughtUp();
     }
     if (this.order.size === 0) this.#tellDrained();
