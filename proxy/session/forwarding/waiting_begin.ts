@@ -7,8 +7,8 @@ import { FRONTEND } from "../../../core/wire/codes.ts";
 import { begins, isSavepoint } from "../effects.ts";
 import { endOfText, text } from "../messages.ts";
 import type { SessionRouter } from "../routing/router.ts";
-import { int32 } from "../server_frames.ts";
 import type { ClientNames } from "../statements/client_names.ts";
+import { endOfMessage, statementAhead } from "../statements/statement_ahead.ts";
 
 /** `followed`: the client has sent more behind the request with the BEGIN. */
 export type WaitingBegin = "none" | "alone" | "followed";
@@ -59,7 +59,7 @@ export function opensPipelineOfPrimary(bytes: Uint8Array, router: SessionRouter)
   const [behind = 0, , third] = ends;
   if (third === undefined) return false;
   const next = bytes[behind] === FRONTEND.Sync ? endOfMessage(bytes, behind) : behind;
-  const facts = statementIn(bytes.subarray(next), router);
+  const facts = statementAhead(router, bytes, next)?.facts;
   const kind = facts?.statement.kind;
   return facts !== undefined && (kind === "write" || kind === "set" || isSavepoint(facts));
 }
@@ -76,10 +76,6 @@ export function skippedIn(
   if (!bindsNamed && type !== FRONTEND.Parse && type !== FRONTEND.Query) return undefined;
   return firstStatementIn(message, router, names, neitherBeginNorEnd);
 }
-
-/** The session has not checked these lengths yet. */
-const endOfMessage = (bytes: Uint8Array, at: number): number =>
-  at + 1 + Math.max(4, int32(bytes, at + 1));
 
 function behindCloses(bytes: Uint8Array): Uint8Array {
   let at = 0;
@@ -104,22 +100,7 @@ function firstStatementIn(
     const { statement, portal } = names.named(bytes, 0, end) ?? {};
     return (statement ?? portal?.statement)?.facts;
   }
-  if (bytes[0] !== FRONTEND.Execute) return statementIn(bytes, router, ignored);
+  if (bytes[0] !== FRONTEND.Execute) return statementAhead(router, bytes, 0, ignored)?.facts;
   const to = endOfText(bytes, 5, end);
   return to < 0 ? undefined : names.portals.get(text(bytes, 5, to))?.statement.facts;
-}
-
-/** The statement of a Query, Parse or Bind that has arrived whole. */
-function statementIn(bytes: Uint8Array, router: SessionRouter, ignored?: RegExp) {
-  const end = endOfMessage(bytes, 0);
-  const [type] = bytes;
-  // A Parse has the statement's name in front, and a Bind that of the portal.
-  const hasName = type === FRONTEND.Parse || type === FRONTEND.Bind;
-  if (!hasName && type !== FRONTEND.Query) return undefined;
-  const from = hasName ? endOfText(bytes, 5, end) + 1 : 5;
-  const to = endOfText(bytes, from, end);
-  if (from === 0 || to < 0) return undefined;
-  if (type === FRONTEND.Bind) return router.statements.parsed(text(bytes, from, to))?.facts;
-  if (ignored?.test(text(bytes, from, Math.min(from + 2, to)))) return undefined;
-  return router.facts(router.sqlIn(bytes, from, to));
 }

@@ -4,9 +4,11 @@
  * that may follow each other (batch_rules.ts). A change of the client's names by a message applies to the
  * following messages at once, and is undone when the message is not executed.
  */
+
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { flushMessage } from "../own_messages.ts";
 import { Closing } from "../statements/client_names.ts";
+import type { StatementText } from "../statements/statement_ahead.ts";
 import { BatchRequests } from "./batch_requests.ts";
 import {
   awaitsSnapshot,
@@ -17,7 +19,6 @@ import {
   needsNoOrder,
   needsPreparation,
   opens,
-  type StatementText,
 } from "./batch_rules.ts";
 import { RepeatedBinds } from "./repeated_binds.ts";
 import type { Replica } from "./replica.ts";

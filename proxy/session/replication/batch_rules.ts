@@ -1,12 +1,12 @@
 /** In native replication, which statements may be sent to a node before the one in front of them is answered. */
+
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { IN_TRANSACTION } from "../due_response.ts";
 import { isSavepoint, mayUseNames, mindsReads } from "../effects.ts";
+import type { StatementText } from "../statements/statement_ahead.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
 import type { Pending, ReplicatedStatement } from "./segment_messages.ts";
-
-export type StatementText = { readonly facts: StatementFacts; readonly sql: string };
 
 /** Whether the statement is a BEGIN that opens a transaction. */
 export const opens = ({ plainKind }: StatementFacts, group: ReplicaGroup): boolean =>

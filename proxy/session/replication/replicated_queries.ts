@@ -26,7 +26,8 @@ import {
   WHOLE_SIZE_MAX,
   withPlace,
 } from "../messages.ts";
-import { needsNoOrder, opens, type StatementText } from "./batch_rules.ts";
+import type { StatementText } from "../statements/statement_ahead.ts";
+import { needsNoOrder, opens } from "./batch_rules.ts";
 import type { AskingFailed, Destination } from "./destinations.ts";
 import { answerEarly } from "./early_answers.ts";
 import { LargeObjects } from "./large_objects.ts";

@@ -18,10 +18,9 @@ import type { HandledSession, RequestHandler, SessionOptions } from "../request_
 import type { SessionRouter } from "../routing/router.ts";
 import { fieldOf } from "../server_frames.ts";
 import { ClientNames } from "../statements/client_names.ts";
+import { type StatementText, statementAhead } from "../statements/statement_ahead.ts";
 import type { StatementRegistry } from "../statements/statement_registry.ts";
-import type { StatementText } from "./batch_rules.ts";
 import { Destinations } from "./destinations.ts";
-import { statementAt } from "./early_answers.ts";
 import { GroupEnds } from "./group_ends.ts";
 import { LastCommit } from "./last_commit.ts";
 import { NodeWait } from "./node_wait.ts";
@@ -254,7 +253,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
 
   get nextStatement(): StatementText | undefined {
     return this.#received && this.isFollowed
-      ? statementAt(this, this.#received, this.#nextAt)
+      ? statementAhead(this.router, this.#received, this.#nextAt)
       : undefined;
   }
 

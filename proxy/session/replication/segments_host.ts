@@ -1,8 +1,9 @@
 /** The functions of a session in native replication that `Segments` uses. */
+
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import type { OwnAnswers } from "../own_answers.ts";
 import type { ClientNames } from "../statements/client_names.ts";
-import type { StatementText } from "./batch_rules.ts";
+import type { StatementText } from "../statements/statement_ahead.ts";
 import type { Destinations } from "./destinations.ts";
 import type { GroupEnds } from "./group_ends.ts";
 import type { LastCommit } from "./last_commit.ts";

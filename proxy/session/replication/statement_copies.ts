@@ -17,7 +17,7 @@ import { closeOf, forgetOwn, parseOf, runOwn } from "../own_messages.ts";
 import { needsRenewal } from "../routing/node_texts.ts";
 import { Closing, type NameChange } from "../statements/client_names.ts";
 import { namesUsed, type Use } from "../statements/names_used.ts";
-import type { StatementText } from "./batch_rules.ts";
+import type { StatementText } from "../statements/statement_ahead.ts";
 import type { Replica } from "./replica.ts";
 import type { Asked, MissingStatements } from "./scripts.ts";
 import { type Pending, ReplicatedStatement } from "./segment_messages.ts";

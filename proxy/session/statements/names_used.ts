@@ -3,13 +3,13 @@
  * statement of this kind, the facts have the name. In any other text each word may be a name. The text is
  * read only once, however many statements the session has prepared.
  */
+
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { namesIn } from "../../../core/sql/prepared_facts.ts";
 import { mayHoldSeveral, mayUseNames } from "../effects.ts";
+import type { StatementText } from "./statement_ahead.ts";
 
 const none: readonly never[] = [];
-
-type Text = { readonly facts: StatementFacts; readonly sql: string };
 
 /**
  * `name`: the text can only remove the statement, or fail as the name is taken. pgpool then only reserves the name,
@@ -21,7 +21,10 @@ export type Use = "statement" | "name";
  * What a text needs of each name, in an order in which a statement comes before those that execute it. `executed`: the
  * statements of Parse that the text runs, each by the one before it.
  */
-export function namesUsed(text: Text, executed: readonly Text[]): ReadonlyMap<string, Use> {
+export function namesUsed(
+  text: StatementText,
+  executed: readonly StatementText[],
+): ReadonlyMap<string, Use> {
   const uses = new Map<string, Use>();
   for (const { facts, sql } of [text, ...executed].reverse()) {
     for (const name of possibleNames(facts, sql))

@@ -1,0 +1,34 @@
+/** Finds the statement of a message that has arrived, but that the session has not handled yet. */
+import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { FRONTEND } from "../../../core/wire/codes.ts";
+import { HEADER_SIZE } from "../../../core/wire/frame.ts";
+import { endOfText, text, WHOLE_SIZE_MAX } from "../messages.ts";
+import type { SessionRouter } from "../routing/router.ts";
+import { int32 } from "../server_frames.ts";
+
+export type StatementText = { readonly facts: StatementFacts; readonly sql: string };
+
+/** The session has not checked the length yet. */
+export const endOfMessage = (bytes: Uint8Array, at: number): number =>
+  at + 1 + Math.max(4, int32(bytes, at + 1));
+
+/** The statement of the Query, Parse or Bind at `at`. A text whose first two letters match `ignored` is not analysed. */
+export function statementAhead(
+  router: SessionRouter,
+  bytes: Uint8Array,
+  at: number,
+  ignored?: RegExp,
+): StatementText | undefined {
+  const type = bytes[at];
+  const end = endOfMessage(bytes, at);
+  // A Parse has the statement's name in front, and a Bind that of the portal.
+  const hasName = type === FRONTEND.Parse || type === FRONTEND.Bind;
+  if (!hasName && type !== FRONTEND.Query) return undefined;
+  const from = hasName ? endOfText(bytes, at + HEADER_SIZE, end) + 1 : at + HEADER_SIZE;
+  const to = endOfText(bytes, from, end);
+  if (to < 0 || end - at > WHOLE_SIZE_MAX) return undefined;
+  if (type === FRONTEND.Bind) return router.statements.parsed(text(bytes, from, to));
+  if (ignored?.test(text(bytes, from, Math.min(from + 2, to)))) return undefined;
+  const sql = router.sqlIn(bytes, from, to);
+  return { sql, facts: router.facts(sql) };
+}
