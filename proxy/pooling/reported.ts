@@ -1,6 +1,6 @@
 /** The parameters that a server reports by ParameterStatus messages. */
 import { settingName } from "../../core/sql/tree_findings.ts";
-import { areEqual } from "../../core/wire/compare.ts";
+import { areEqual, hasAt } from "../../core/wire/compare.ts";
 import { hasStandardStrings } from "../backend.ts";
 import { byteText } from "../session/messages.ts";
 
@@ -32,6 +32,19 @@ export function reportedOf(parameters: ReadonlyMap<string, Uint8Array>): Reporte
     known.set(text, reported);
   }
   return reported;
+}
+
+/** Whether `reportedOf` would give the same. This is several times quicker. */
+export function isReported(
+  { bytes }: Reported,
+  parameters: ReadonlyMap<string, Uint8Array>,
+): boolean {
+  let at = 0;
+  for (const frame of parameters.values()) {
+    if (!hasAt(bytes, at, frame)) return false;
+    at += frame.length;
+  }
+  return at === bytes.length;
 }
 
 /** The reported value of a setting, with a character for each byte; undefined when the server does not report it. */

@@ -11,7 +11,7 @@ import { type FunctionEffect, readEffects } from "./function_effects.ts";
 import type { FunctionReader } from "./known_functions.ts";
 import { NamedChanges, type NamedRemains, namedRemainsIn, questionFor } from "./named_changes.ts";
 import { type Question, type Remains, remainsIn, remainsSql } from "./remains.ts";
-import { changedBetween, type Reported, reportedOf } from "./reported.ts";
+import { changedBetween, isReported, type Reported, reportedOf } from "./reported.ts";
 import {
   AUTHORIZATION,
   changeAsRoleSql,
@@ -272,10 +272,14 @@ export class ServerConnection implements FunctionReader {
     const { parameters, parameterChanges } = this.backend;
     if (this.#reported === undefined || this.#changes !== parameterChanges) {
       this.#changes = parameterChanges;
-      this.#reported = reportedOf(parameters);
+      const likely = this.#reportedWith.get(this.settings);
+      this.#reported = likely && isReported(likely, parameters) ? likely : reportedOf(parameters);
+      if (this.#reported !== likely) this.#reportedWith.set(this.settings, this.#reported);
     }
     return this.#reported;
   }
   #reported: Reported | undefined;
   #changes = 0;
+  /** What the server has last reported with these settings. The same clients get the connection in turn. */
+  readonly #reportedWith = new WeakMap<SessionSettings, Reported>();
 }

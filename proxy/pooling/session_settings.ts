@@ -2,7 +2,7 @@
  * The settings of a client's session. A shared server connection gets them by one SQL text, which contains
  * only the differences from the settings of the last client.
  */
-import { isBesideMeaning } from "../../core/sql/set_values.ts";
+import { isBesideMeaning, listOfNames } from "../../core/sql/set_values.ts";
 import { encodeText } from "../../core/wire/text.ts";
 
 /** Names in small letters, with the values that differ from those of a fresh connection. */
@@ -85,15 +85,43 @@ const leaveRole = (from: SessionSettings): readonly string[] => [
 ];
 
 function changeValues(from: SessionSettings, to: SessionSettings): readonly string[] {
+  const statements: string[] = [];
   const calls: string[] = [];
   for (const name of from.values.keys()) {
-    if (!to.values.has(name) && !isAboutRole(name)) calls.push(call(name, "NULL"));
+    if (to.values.has(name) || isAboutRole(name)) continue;
+    if (frequent.has(name)) statements.push(`RESET ${name}`);
+    else calls.push(call(name, "NULL"));
   }
   for (const [name, value] of to.values) {
-    if (from.values.get(name) !== value && !isAboutRole(name))
-      calls.push(call(name, given(name, value)));
+    if (from.values.get(name) === value || isAboutRole(name)) continue;
+    const list = frequent.has(name) ? argumentsOfSet(name, value) : undefined;
+    if (list !== undefined) statements.push(`SET ${name} TO ${list}`);
+    else calls.push(call(name, given(name, value)));
   }
-  return calls.length === 0 ? [] : [`SELECT ${calls.join(", ")}`];
+  if (calls.length > 0) statements.push(`SELECT ${calls.join(", ")}`);
+  return statements;
+}
+
+/**
+ * Clients mostly differ in these settings. They are changed by SET, which the server does not plan. Others may have so
+ * many values that each SET would push an entry out of pg_stat_statements.
+ */
+const frequent: ReadonlySet<string> = new Set([
+  "application_name",
+  "client_encoding",
+  "client_min_messages",
+  "datestyle",
+  "extra_float_digits",
+  "intervalstyle",
+  "search_path",
+  "timezone",
+]);
+
+/** Undefined when SET would spell the value in another way. */
+function argumentsOfSet(name: string, value: string): string | undefined {
+  if (name !== "search_path") return literal(value);
+  const names = value.split(", ");
+  return listOfNames(names) === value ? names.map(literal).join(", ") : undefined;
 }
 
 const takeRole = ({ values }: SessionSettings): readonly string[] =>

@@ -69,8 +69,8 @@ export function allCases(idleClients: number): Case[] {
     ...modes.map((mode) => scripted("program", mode)),
     ...cacheCases(),
     ...modes.map((mode) => sharing(mode, 1000)),
-    ...(["reset", "discard", "search_path", "set_config"] as const).map((name) =>
-      scripted(name, "simple", shared),
+    ...(["reset", "discard", "application_name", "search_path", "set_config"] as const).map(
+      (name) => scripted(name, "simple", shared),
     ),
     ...modes.map((mode) => scripted("many reads", mode, shared)),
     connections(shared),
@@ -183,6 +183,8 @@ COMMIT;`,
   // The pools of asyncpg and Npgsql send these two when a program returns a connection.
   reset: `${read}SELECT pg_advisory_unlock_all()\\; CLOSE ALL\\; UNLISTEN *\\; RESET ALL;`,
   discard: `${read}DISCARD ALL;`,
+  // Each client takes a name of its own, once. pgbench gives each one a variable `scale` that is not 0.
+  application_name: `\\if :scale != 0\nSET application_name = app:client_id;\n\\set scale 0\n\\endif\n${read}`,
   search_path: `BEGIN;\nSET search_path = tenant:client_id, public;\n${read}COMMIT;`,
   set_config: `BEGIN;\nSELECT set_config('app.tenant', :aid::text, false);\n${read}COMMIT;`,
 };

@@ -20,6 +20,7 @@ export const greeting = Buffer.concat([
 ]);
 
 const setConfig = /pg_catalog\.set_config\(E'(\w+)', (?:NULL|E'(\w*)'), false\)/g;
+const setName = /\b(?:RE)?SET (application_name)(?: TO E'(\w*)'|;|$)/g;
 
 export class SharedServer {
   readonly #model: ModelPostgres;
@@ -68,7 +69,7 @@ export class SharedServer {
       const rows = [[null], [null, encodeText(summary)]];
       return [...rows.map((values) => encodeBackend({ kind: "DataRow", values })), done];
     }
-    const calls = [...text.matchAll(setConfig)];
+    const calls = [...text.matchAll(setName), ...text.matchAll(setConfig)];
     const asksForRemains = text.includes("pg_listening_channels");
     if (calls.length === 0 && !asksForRemains && text !== "RESET ALL") return undefined;
     if (sql.status !== "I") throw new Error(`pgpool says within a transaction: ${text}`);

@@ -33,6 +33,24 @@ test("a connection is led from one client's settings to the next one's", () => {
   );
 });
 
+test("the settings in which clients mostly differ are changed without a query", () => {
+  const before = settings({ application_name: "a", timezone: "UTC" });
+  const after = settings({ "app.id": "1", application_name: "b'", search_path: "t1, public" });
+  expect(changeSql(before, after)).toBe(
+    "RESET timezone; SET application_name TO E'b'''; SET search_path TO E't1', E'public'; " +
+      "SELECT pg_catalog.set_config(E'app.id', E'1', false)",
+  );
+});
+
+test.each(["", "a,b", "A", '"a b"', '"$user", public', "user", "a,  b", "ä"])(
+  "the search_path %p keeps its spelling",
+  (path) => {
+    expect(changeSql(settings({}), settings({ search_path: path }))).toBe(
+      `SELECT pg_catalog.set_config(E'search_path', ${literal(path)}, false)`,
+    );
+  },
+);
+
 test("a standby on which nothing is serializable can be led away from it", () => {
   const before = settings({ default_transaction_isolation: "serializable" });
   expect(changeSql(before, settings({}))).toBe(
