@@ -141,6 +141,8 @@ function endAt(text: TokenText, from: number, words: ReadonlySet<string>): numbe
     else if ((text.is(at, ".") || text.is(at, "as")) && !text.is(at + 1, "(")) at++;
     else if (text.is(at, "distinct") && text.is(at + 1, "from")) at++;
     else if (text.is(at, "within") && text.is(at + 1, "group")) at++;
+    else if (text.is(at, "for") && text.is(at + 1, "("))
+      continue; // COLLATION FOR (x)
     else if (words.has(text.word(at))) break;
   }
   return Math.min(at, text.tokens.length);

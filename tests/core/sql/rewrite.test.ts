@@ -255,6 +255,10 @@ describe("column defaults", () => {
       "INSERT INTO t (a, ts) SELECT DISTINCT 1 AS returning, 2 FROM u JOIN v ON conflict ON CONFLICT DO NOTHING",
       `INSERT INTO t (a, ts, "d") SELECT *, CAST('v0' AS date) FROM (SELECT DISTINCT 1 AS returning, 2 FROM u JOIN v ON conflict) AS inserted  ON CONFLICT DO NOTHING`,
     ],
+    [
+      "INSERT INTO t (a, ts) SELECT COLLATION FOR (b), 2 FROM u",
+      `INSERT INTO t (a, ts, "d") SELECT COLLATION FOR (b), 2, CAST('v0' AS date) AS "?column?" FROM u`,
+    ],
     ["INSERT INTO t (a) TABLE u", "INSERT INTO t (a) TABLE u"],
     ...[
       "SELECT DISTINCT (a), b FROM u",
