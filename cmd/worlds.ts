@@ -13,6 +13,7 @@ import { ConfigError } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
 import type { AuthQuery } from "../proxy/auth_query.ts";
 import type { BackendWorld } from "../proxy/backend.ts";
+import { keyDerivation } from "../proxy/key_derivation.ts";
 import { PamHelpers } from "../proxy/pam/helpers.ts";
 import type { LoginWorld } from "../proxy/session/login/startup.ts";
 import type { Transport } from "../proxy/transport/conn.ts";
@@ -45,7 +46,10 @@ export class Worlds {
   serverPasswords: AuthQuery | undefined;
   readonly #options: WorldsOptions;
   readonly #pam = new PamHelpers(pamHelperProgram());
-  readonly #scramKeys = new ScramKeyCache({ blindingKey: randomBytes(32) });
+  readonly #scramKeys = new ScramKeyCache({
+    blindingKey: randomBytes(32),
+    derive: keyDerivation(),
+  });
   readonly #lastVerifier = {};
   #tls: TlsOnDisk | undefined;
   #nextLook: ReturnType<typeof setTimeout> | undefined;

@@ -26,7 +26,7 @@ export class ScramKeyCache {
    */
   readonly #entries = new Map<string, Promise<ScramKeys>>();
 
-  /** `blindingKey`: 32 random bytes drawn at start. `derive` is replaced only by tests. */
+  /** `blindingKey`: 32 random bytes drawn at start. */
   constructor(options: {
     readonly blindingKey: Uint8Array;
     readonly sizeMax?: number;
