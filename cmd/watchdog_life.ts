@@ -5,6 +5,8 @@ import { lackOf } from "../core/cluster/lack.ts";
 import type { Config } from "../core/config/schema.ts";
 import { ConfigError } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
+import { resolveHost } from "../proxy/transport/address.ts";
+import { KnownNames } from "../proxy/transport/names.ts";
 import { Heartbeats } from "../watchdog/heartbeats.ts";
 import { LifeCheck } from "../watchdog/life.ts";
 import type { LifecheckNode } from "../watchdog/lifecheck.ts";
@@ -65,6 +67,7 @@ export async function startLifeCheck(
     log: lifeLog,
   });
   const places = heartbeatPlaces(settings);
+  const names = new KnownNames(resolveHost, lifeLog);
   const heartbeats = new Heartbeats({
     places,
     targets: heartbeatTargets(settings),
@@ -72,7 +75,8 @@ export async function startLifeCheck(
     everyMs: settings.wd_heartbeat_keepalive * 1000,
     key: () => config().wd_authkey,
     hear: (beat, address) => life.hear(beat, address),
-    now: () => performance.timeOrigin + performance.now(),
+    now: () => service.heartbeatTime,
+    resolve: (host) => names.resolve(host),
     complain: (message, detail) => lifeLog.write("WARNING", message, { detail }),
   });
   const stop = () => {

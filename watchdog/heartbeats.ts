@@ -1,6 +1,7 @@
 /** Sends and receives the heartbeats of the life check. */
 
 import { createSocket, type Socket } from "node:dgram";
+import { isIPv4 } from "node:net";
 import { networkInterfaces } from "node:os";
 import { decodeHeartbeat, encodeHeartbeat, type Heartbeat, timeOf } from "./heartbeat.ts";
 import type { HeartbeatTarget } from "./settings.ts";
@@ -21,6 +22,8 @@ export type HeartbeatOptions = {
    * are ignored.
    */
   readonly now: () => number;
+  /** The addresses of a host name, or its last ones while the name server does not answer. */
+  readonly resolve: (host: string) => Promise<readonly string[]>;
   readonly complain: (message: string, detail: string) => void;
 };
 
@@ -40,7 +43,7 @@ export class Heartbeats {
     for (const host of places.hosts) await this.#receive(host, places.port);
     const senders = targets.map((target) => ({ target, socket: this.#sender(target) }));
     const beat = () => {
-      for (const { target, socket } of senders) this.#send(socket, target);
+      for (const { target, socket } of senders) void this.#send(socket, target);
     };
     beat();
     this.#timer = setInterval(beat, everyMs);
@@ -92,16 +95,19 @@ export class Heartbeats {
     return socket;
   }
 
-  #send(socket: Socket, { host, port }: HeartbeatTarget): void {
-    const { from, key, now } = this.#options;
-    const beat: Heartbeat = { ...from, ...timeOf(now()) };
+  async #send(socket: Socket, { host, port }: HeartbeatTarget): Promise<void> {
+    const { from, key, now, resolve } = this.#options;
     const failed = (error: Error | null) => {
       const to = `heartbeat to ${host}:${port}`;
       if (error === null || error === undefined) this.#complaints.delete(to);
       else this.#complainOnce(to, error.message);
     };
     try {
-      socket.send(encodeHeartbeat(beat, key()), port, host, failed);
+      // The socket for a host name is one of IPv4.
+      const address = (await resolve(host)).find(isIPv4) ?? host;
+      if (!this.#sockets.includes(socket)) return;
+      const beat: Heartbeat = { ...from, ...timeOf(now()) };
+      socket.send(encodeHeartbeat(beat, key()), port, address, failed);
     } catch (error) {
       failed(error instanceof Error ? error : new Error(String(error)));
     }

@@ -15,6 +15,8 @@ export type Moved<Node> = {
   readonly now: number;
   /** The same time in milliseconds since the epoch. */
   readonly movedAt: number;
+  /** What heartbeats add to the node's times. Missing with etcd, and from older versions. */
+  readonly origin?: number;
 };
 
 export type MovedNode = Moved<Watchdog>;
@@ -40,7 +42,7 @@ const identityOf = ({ self }: Named, prefix: string | undefined): Identity => ({
 export const leaving = <Node>(
   rules: Named,
   node: Node,
-  times: Pick<MovedNode, "now" | "movedAt">,
+  times: Pick<MovedNode, "now" | "movedAt" | "origin">,
   prefix?: string,
 ): Moved<Node> => ({
   self: identityOf(rules, prefix),

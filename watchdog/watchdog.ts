@@ -74,9 +74,12 @@ export class WatchdogService implements ClusterService {
   #moved: MovedNode | undefined;
   /** The difference between the clock of the old process and that of this one. */
   #clockShiftMs = 0;
+  /** The time of day at which the node's clock began, as its first process saw it. */
+  #origin: number;
 
   constructor(options: WatchdogOptions) {
     this.#options = options;
+    this.#origin = Date.now() - options.now();
     const rules = options.rules();
     this.#node = initialWatchdog(rules, options.now());
     this.#network = viewNetwork(options.monitored);
@@ -135,6 +138,7 @@ export class WatchdogService implements ClusterService {
     await this.#host.ipc.listen();
     this.#moved = undefined;
     this.#clockShiftMs = clockShiftMs(moved, now());
+    this.#origin = moved.origin ?? Date.now() - this.#now();
     this.#node = movedIn(rules(), moved);
     if (this.#node.escalated) this.#host.delegateIp.adopt();
     process.on("exit", this.#host.releaseNow);
@@ -161,7 +165,7 @@ export class WatchdogService implements ClusterService {
     clearTimeout(this.#waker);
     this.#wakeAt = undefined;
     process.off("exit", this.#host.releaseNow);
-    const times = { now: this.#now(), movedAt: Date.now() };
+    const times = { now: this.#now(), movedAt: Date.now(), origin: this.#origin };
     const moved = leaving(this.#options.rules(), this.#node, times);
     this.#moved = moved;
     this.#host.answerAll({ kind: "in_transition" });
@@ -193,6 +197,11 @@ export class WatchdogService implements ClusterService {
     this.#isOver = true;
     this.#host.delegateIp.leave();
     await this.#links.close();
+  }
+
+  /** The time for heartbeats. It goes on steadily through an upgrade, also after the machine's clock was set back. */
+  get heartbeatTime(): number {
+    return this.#origin + this.#now();
   }
 
   #now(): number {

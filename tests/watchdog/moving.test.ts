@@ -1,7 +1,11 @@
 /** A node that goes on in another process; clusters of such are in simulation/. */
-import { describe, expect, test } from "bun:test";
+import { describe, expect, setSystemTime, test } from "bun:test";
+import { mkdtempSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
 import { changedIdentity, leaving, movedIn, reasonToStay } from "../../watchdog/moving.ts";
 import type { Watchdog, WatchdogRules } from "../../watchdog/node.ts";
+import { type WatchdogOptions, WatchdogService } from "../../watchdog/watchdog.ts";
 import { nodeIn, rules, START } from "./node.ts";
 
 const times = { now: START, movedAt: 0 };
@@ -78,4 +82,30 @@ test("it is what it was, with nodes of the new configuration and without connect
     { id: 0, state: "LOST", lostReason: "NOT REACHABLE", outbound: "closed" },
     { id: 3, state: "DEAD" },
   ]);
+});
+
+test("heartbeats do not grow older by a move after the clock was set back", async () => {
+  const dir = mkdtempSync(join(tmpdir(), "moving-"));
+  const options = {
+    rules: () => ({ ...rules, remotes: [] }),
+    listen: { host: "127.0.0.1", port: 0 },
+    ipcPath: join(dir, "ipc"),
+    monitored: [],
+    now: () => performance.now(),
+    escalation: () => ({ delegate_ip: "" }),
+    pgpool: { notify() {} },
+    log: { write() {} },
+  } as unknown as WatchdogOptions;
+  const old = new WatchdogService(options);
+  const last = old.heartbeatTime;
+  setSystemTime(Date.now() - 86_400_000);
+  const next = new WatchdogService(options);
+  try {
+    await next.goOn(JSON.parse(JSON.stringify(old.handOver())));
+    expect(next.heartbeatTime).toBeGreaterThan(last);
+  } finally {
+    setSystemTime();
+    await next.stop();
+    rmSync(dir, { recursive: true });
+  }
 });
