@@ -10,6 +10,7 @@ import type { Config } from "../core/config/schema.ts";
 import { ConfigError } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
 import { viewNetworkIfPossible } from "./interfaces.ts";
+import { STRICT_LEASE } from "./node.ts";
 import { type Program, runProgram } from "./programs.ts";
 
 export type EscalationSettings = Pick<
@@ -23,7 +24,8 @@ export type EscalationSettings = Pick<
   | "ping_path"
   | "wd_escalation_command"
   | "wd_de_escalation_command"
->;
+> &
+  Partial<Pick<Config, "wd_leader_lease" | "wd_store" | "wd_etcd_lease">>;
 
 /** The most words of a command in 4.x. */
 const WORDS_MAX = 23;
@@ -85,6 +87,19 @@ export function hasAddress(address: string): boolean {
   return viewNetworkIfPossible([])?.addresses.includes(address) ?? true;
 }
 
+/**
+ * Half of the time after which the next leader may bring the address up, in milliseconds. Undefined without a lease, as
+ * the next leader does not wait then.
+ */
+function graceMs({
+  wd_store,
+  wd_etcd_lease = 0,
+  wd_leader_lease,
+}: EscalationSettings): number | undefined {
+  if (wd_store === "etcd") return (wd_etcd_lease * 1000) / 6;
+  return wd_leader_lease ? (STRICT_LEASE.promiseMs - STRICT_LEASE.leaseMs) / 2 : undefined;
+}
+
 export class DelegateIp {
   readonly #settings: () => EscalationSettings;
   readonly #log: Log;
@@ -132,10 +147,25 @@ export class DelegateIp {
 
   deEscalate(): void {
     this.#want("down");
+    let early: Promise<void> | undefined;
+    const hurry = () => {
+      if (this.#wanted === "up" || !this.#isUp) return;
+      this.#log.write(
+        "WARNING",
+        "the delegate IP is released before the other commands have ended",
+        {
+          detail: "the next leader may take it soon",
+        },
+      );
+      early = this.#takeDown();
+    };
+    const limitMs = graceMs(this.#settings());
+    const late = limitMs === undefined ? undefined : setTimeout(hurry, limitMs);
     this.#enqueue("escalation", "de-escalation", async () => {
       this.#log.write("LOG", "watchdog: de-escalation started");
       await this.#runShell("wd_de_escalation_command");
-      await this.#takeDown();
+      clearTimeout(late);
+      await (early ?? this.#takeDown());
     });
   }
 

@@ -87,6 +87,38 @@ test("the address is given up at once, although its check is not over", async ()
 });
 
 test.each([
+  ["wd_de_escalation_command", { wd_leader_lease: true }],
+  ["arping_cmd", { wd_store: "etcd", wd_etcd_lease: 3 }],
+] as const)("with a lease the address is given up while %s hangs", async (name, lease) => {
+  const dir = mkdtempSync(join(tmpdir(), "delegate-ip-"));
+  try {
+    const [gate, taken] = [join(dir, "gate"), join(dir, "taken")];
+    const put = (name: string, body: string) =>
+      writeFileSync(join(dir, name), `#!/bin/sh\n${body}\n`, { mode: 0o755 });
+    writeFileSync(gate, "");
+    put("ping", `touch ${dir}/up`);
+    put("down", `echo >> ${taken}`);
+    put("hang", `while [ -e ${gate} ]; do sleep 0.01; done`);
+    const settings: EscalationSettings = {
+      ...{ delegate_ip: "192.0.2.1", if_cmd_path: dir, arping_path: dir, ping_path: dir },
+      ...{ if_up_cmd: "ping", if_down_cmd: "down", arping_cmd: "ping" },
+      ...{ wd_escalation_command: "", wd_de_escalation_command: "" },
+      ...{ ...lease, [name]: join(dir, "hang") },
+    };
+    const address = new DelegateIp(() => settings, log, 60_000);
+    address.escalate();
+    await eventually(() => existsSync(join(dir, "up")));
+    address.deEscalate();
+    await eventually(() => existsSync(taken), Boolean, { deadlineMs: 10_000 });
+    rmSync(gate);
+    await address.settled();
+    expect(readFileSync(taken, "utf8")).toBe("\n");
+  } finally {
+    rmSync(dir, { recursive: true });
+  }
+});
+
+test.each([
   [
     "/usr/bin/sudo /usr/sbin/arping -U $_IP_$ -w 1",
     "/usr/bin/sudo /usr/bin/arping -U 1.2.3.4 -w 1",
