@@ -417,13 +417,22 @@ export class Failover {
   // ---------------------------------------------------------------- standbys follow
 
   #follow(runs: readonly FollowRun[]): void {
+    const { controller, log } = this.#ports;
+    const { primary } = controller.state;
     const before = this.#following ?? Promise.resolve();
     const following = before.then(async () => {
       await this.#ports.follow(true);
       for (const { node, text } of runs) {
-        this.#ports.log.write("LOG", `=== Starting follow primary command for node ${node} ===`);
+        const detail = this.#stop.signal.aborted
+          ? STOPPING
+          : whyNotFollowed(primary, controller.state);
+        if (detail !== undefined) {
+          log.write("LOG", `follow primary command for node ${node} is not run`, { detail });
+          continue;
+        }
+        log.write("LOG", `=== Starting follow primary command for node ${node} ===`);
         await this.#ports.run(text);
-        this.#ports.log.write("LOG", `=== Follow primary command for node ${node} ended ===`);
+        log.write("LOG", `=== Follow primary command for node ${node} ended ===`);
       }
       await this.#ports.follow(false);
       if (this.#following === following) this.#following = undefined;
@@ -435,6 +444,13 @@ export class Failover {
 function isUsable(state: ClusterState, id: NodeId): boolean {
   const node = state.nodes[id];
   return node !== undefined && isLive(node);
+}
+
+/** Earlier commands may take so long that the node for the next one has become the primary itself. */
+function whyNotFollowed(primary: NodeId | undefined, state: ClusterState): string | undefined {
+  const isReplaced = state.primary !== undefined && state.primary !== primary;
+  const isDown = state.nodes.some(({ id, status }) => id === primary && status === "down");
+  return isReplaced || isDown ? `node ${primary} is not the primary any more` : undefined;
 }
 
 /** For the log, in Pgpool-II's words. */

@@ -409,6 +409,21 @@ describe("the queue of transitions", () => {
     expect(desk.searches).toBe(0);
   });
 
+  test("a follow_primary_command that has waited is not run for a former primary, nor in a stop", async () => {
+    const desk = new Desk({ follow_primary_command: "%d follows %m" });
+    desk.primary = 1;
+    await desk.detach(0);
+    await desk.failover.request({ kind: "attach", node: nodeId(2) });
+    desk.primary = 2;
+    await desk.detach(1);
+    expect(desk.runs.map(({ text }) => text)).toEqual(["0 follows 1"]);
+    await desk.endRun();
+    expect(desk.runs.map(({ text }) => text)).toEqual(["0 follows 2"]);
+    desk.failover.stop();
+    await desk.endRun();
+    expect([desk.runs, desk.failover.following]).toEqual([[], false]);
+  });
+
   test("follow_primary_command runs behind, node by node, and nobody doubts the primary meanwhile", async () => {
     const desk = new Desk({ follow_primary_command: "%d" });
     desk.primary = 1;
