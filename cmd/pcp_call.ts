@@ -4,7 +4,8 @@ import { join } from "node:path";
 import { pcpPassEntry } from "../core/pcp/auth.ts";
 import { integerOf } from "../core/pcp/request.ts";
 import { encodeText } from "../core/wire/text.ts";
-import { PcpClient, PcpFailure, type PcpTarget } from "../pcp/client.ts";
+import { PcpClient, PcpFailure, type PcpTarget, timeoutFailure } from "../pcp/client.ts";
+import { TIMER_MAX_MS } from "../proxy/in_time.ts";
 import { ownAccount } from "./account.ts";
 import { fileProblem } from "./file_problem.ts";
 import type { Values } from "./options.ts";
@@ -21,6 +22,10 @@ export const callFlags = {
   port: { short: "p", arg: "PORT", brief: "the server's pcp_port (default: 9898)" },
   "no-password": { short: "w", brief: "never ask for a password" },
   password: { short: "W", brief: "ask for the password, even when a file has it" },
+  "connect-timeout": {
+    arg: "SECONDS",
+    brief: "limit for connecting and logging in (default: PGCONNECT_TIMEOUT, or none)",
+  },
 } as const;
 
 export const reportFlags = {
@@ -71,15 +76,31 @@ export async function openCall(
   const user = values.username ?? machine.account()?.name;
   if (user === undefined) throw new PcpFailure("the current user has no name: use -U");
   const question = { host: passName, port, user };
+  const limitMs = connectLimitMs(values, machine);
   const password = await passwordFor(question, values, machine, options.warn);
-  const client = await PcpClient.connect(target, { trace: options.trace });
+  const late = new AbortController();
+  const timer = limitMs > 0 ? setTimeout(() => late.abort(), limitMs) : undefined;
+  let client: PcpClient | undefined;
   try {
+    client = await PcpClient.connect(target, { trace: options.trace, signal: late.signal });
     await client.logIn(user, password);
     return client;
   } catch (error) {
-    client.abandon();
-    throw error;
+    client?.abandon();
+    throw late.signal.aborted ? timeoutFailure(target) : error;
+  } finally {
+    clearTimeout(timer);
   }
+}
+
+/** As in libpq, 0 or less is no limit. @throws PcpFailure */
+function connectLimitMs(values: CallValues, { env }: PcpMachine): number {
+  const { PGCONNECT_TIMEOUT: usual = "" } = env;
+  const text = values["connect-timeout"] ?? (usual.trim() || "0");
+  const seconds = integerOf(text);
+  if (seconds === undefined)
+    throw new PcpFailure(`invalid integer value "${text}" for the connect timeout`);
+  return Math.min(seconds * 1000, TIMER_MAX_MS);
 }
 
 /** `passName` is the name of the host in the password file. */

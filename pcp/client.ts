@@ -41,6 +41,8 @@ export type PcpTarget =
 type PcpClientOptions = {
   /** Receives a line for each frame, which the programs print with `-d`. */
   readonly trace?: ((line: string) => void) | undefined;
+  /** Closes the connection when it is aborted. */
+  readonly signal?: AbortSignal;
 };
 
 export class PcpClient {
@@ -69,6 +71,10 @@ export class PcpClient {
   static async connect(target: PcpTarget, options: PcpClientOptions = {}): Promise<PcpClient> {
     const socket = target.kind === "tcp" ? connectSocket(target) : connectSocket(target.path);
     await new Promise<void>((resolve, reject) => {
+      options.signal?.addEventListener("abort", () => {
+        reject(timeoutFailure(target));
+        socket.destroy();
+      });
       socket.once("connect", resolve);
       socket.once("error", (error) => reject(connectFailure(target, error)));
     });
@@ -171,6 +177,9 @@ const systemTexts: { readonly [code: string]: string } = {
   ETIMEDOUT: "Connection timed out",
   ENOTSOCK: "Connection refused",
 };
+
+export const timeoutFailure = (target: PcpTarget): PcpFailure =>
+  connectFailure(target, new Error("timeout expired"));
 
 function connectFailure(target: PcpTarget, error: Error): PcpFailure {
   const first = error instanceof AggregateError ? (error.errors[0] as Error) : error;

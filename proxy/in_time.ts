@@ -1,7 +1,7 @@
 /** A time limit for work that cannot be aborted. */
 
 /** A timer with a longer delay would fire at once. */
-const TIMER_MAX_MS = 2 ** 31 - 1;
+export const TIMER_MAX_MS = 2 ** 31 - 1;
 
 /** Resolves to the result of `work`, or to `late` after `limitMs`. */
 export async function inTimeOr<T>(work: Promise<T>, limitMs: number, late: T): Promise<T> {

@@ -126,6 +126,25 @@ describe("a wrong command line", () => {
   });
 });
 
+test.each([
+  ["node_info", ["--connect-timeout=1"], { PGCONNECT_TIMEOUT: "600" }, "timeout expired"],
+  ["recovery_node", ["-n", "1"], { PGCONNECT_TIMEOUT: "1" }, "timeout expired"],
+  ["node_info", ["--connect-timeout=1s"], {}, 'invalid integer value "1s"'],
+])("pcp_%s %j with %j does not wait for a silent server", async (name, args, env, said) => {
+  using silent = Bun.listen({ hostname: "127.0.0.1", port: 0, socket: { data() {} } });
+  let err = "";
+  const place = ["-w", "-h", "127.0.0.1", "-p", String(silent.port)];
+  const exitCode = await runCommand(pcpCommand(name, { ...nowhere, env }), [...place, ...args], {
+    program: name,
+    out() {},
+    err: (text) => {
+      err += text;
+    },
+  });
+  expect(err).toContain(said);
+  expect(exitCode).toBe(1);
+});
+
 test("every program tells its options and its version on stderr", async () => {
   for (const name of pcpNames) {
     const help = await say(name, "--help");
