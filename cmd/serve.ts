@@ -27,6 +27,7 @@ import { ControlPlane } from "../proxy/cluster/control_plane.ts";
 import type { Members } from "../proxy/cluster/members.ts";
 import { OnlineRecovery } from "../proxy/cluster/recovery.ts";
 import { Engine } from "../proxy/engine.ts";
+import { engineClock } from "../proxy/engine_clock.ts";
 import { openListeners } from "../proxy/listener.ts";
 import type { LoginWorld } from "../proxy/session/login/startup.ts";
 import type { SharedSocket, Transport } from "../proxy/transport/conn.ts";
@@ -269,7 +270,8 @@ class Server {
       hasClientsElsewhere: () => predecessor?.isThere === true,
       console: (text, operator) => consoleAnswer(text, operator, services),
       log,
-      clock: Date.now,
+      clock: engineClock(),
+      timeOfDay: Date.now,
       steadyClock: () => performance.now(),
       ...sharedResults(config, this.#options.clearOidmaps, log),
       random: Math.random,

@@ -14,6 +14,7 @@ import { adminAnswer, adminView } from "../proxy/admin.ts";
 import { AuthQuery } from "../proxy/auth_query.ts";
 import { actOnDatabase } from "../proxy/database_actions.ts";
 import { Engine } from "../proxy/engine.ts";
+import { engineClock } from "../proxy/engine_clock.ts";
 import { adoptDescriptor } from "../proxy/transport/bun.ts";
 import { closeWhenRunning, endWithParent } from "../proxy/transport/kernel/pair.ts";
 import { receiveDescriptor } from "../proxy/transport/kernel/passing.ts";
@@ -206,7 +207,8 @@ class Worker {
         },
       },
       log,
-      clock: Date.now,
+      clock: engineClock(setup.clockBehindMs),
+      timeOfDay: Date.now,
       steadyClock: () => performance.now(),
       random: Math.random,
       pid: setup.firstNumber,

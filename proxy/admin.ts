@@ -83,7 +83,7 @@ export function adminView(engine: Engine, client?: Client): AdminView {
     cluster: engine.state,
     loadBalanceNode: client?.session.router.loadBalanceNode,
     version: compatibleVersion,
-    startedAt: engine.startedAt,
+    startedAt: dayTime(engine, engine.startedAt),
     node: (id) => nodeViewOf(engine, id),
     processes: () => engine.slots.all.map((slot) => processOf(engine, slot)),
     sharingClients: () => {
@@ -95,7 +95,8 @@ export function adminView(engine: Engine, client?: Client): AdminView {
     },
     serverPools: () => engine.sharedPools.view(),
     cache: () => engine.queryCache?.view(),
-    waiting: () => engine.clients.waiting,
+    waiting: () =>
+      engine.clients.waiting.map((each) => ({ ...each, since: dayTime(engine, each.since) })),
     times: () => engine.meters,
     gate: engine.gate,
     refusals: () => engine.counters.refusals,
@@ -133,9 +134,9 @@ function poolOf(
   return {
     database: identity.database,
     user: identity.user,
-    openedAt: set.openedAt,
-    clientConnectedAt: set.takenAt,
-    clientDisconnectedAt: releasedAt === 0 ? undefined : releasedAt,
+    openedAt: dayTime(engine, set.openedAt),
+    clientConnectedAt: dayTime(engine, set.takenAt),
+    clientDisconnectedAt: releasedAt === 0 ? undefined : dayTime(engine, releasedAt),
     clientIdleSeconds,
     secondsToDisconnect: limit > 0 ? Math.max(0, limit - clientIdleSeconds) : undefined,
     majorVersion: identity.major,
@@ -143,7 +144,7 @@ function poolOf(
     useCount: set.useCount,
     connected: holder !== undefined,
     applicationName: holder?.request?.applicationName ?? "",
-    clientHeardAt: client?.lastHeardAt ?? holder?.startedAt ?? 0,
+    clientHeardAt: dayTime(engine, client?.lastHeardAt ?? holder?.startedAt ?? 0),
     tls: holder?.conn.tls?.version ?? "",
     loadBalanceNode: client?.session.router.loadBalanceNode,
     clientHost: hostOf(holder?.conn.peer),
@@ -160,6 +161,9 @@ function poolOf(
     },
   };
 }
+
+/** A time of the engine's clock as a time of day. 0 means never. */
+const dayTime = ({ clockStepMs }: Engine, at: number): number => (at === 0 ? 0 : at + clockStepMs);
 
 const idleSecondsOf = ({ clock }: Engine, { lastHeardAt }: Client): number =>
   Math.floor((clock() - lastHeardAt) / 1000);
@@ -179,7 +183,7 @@ function processOf(engine: Engine, slot: Slot): ProcessView {
   }
   return {
     pid: slot.pid,
-    startedAt: slot.startedAt,
+    startedAt: dayTime(engine, slot.startedAt),
     clientCount: slot.clientCount,
     status: holder?.activity ?? "Wait for connection",
     secondsToRestart: holder === undefined ? secondsToRestart(engine, slot) : undefined,
@@ -201,14 +205,14 @@ function sharingClientOf(engine: Engine, client: Client, leases: ClientLeases): 
     applicationName: request.applicationName,
     host: hostOf(conn.peer),
     port: portOf(conn.peer),
-    connectedAt: client.startedAt,
+    connectedAt: dayTime(engine, client.startedAt),
     mode: leases.mode,
     status: isBusy && leases.isWaiting ? "Wait for server connection" : client.activity,
     idleSeconds: isBusy ? 0 : idleSecondsOf(engine, client),
     get nodes() {
       return leases.nodesInUse;
     },
-    heardAt: client.lastHeardAt,
+    heardAt: dayTime(engine, client.lastHeardAt),
     tls: conn.tls?.version ?? "",
     get statements() {
       return engine.state.nodes.flatMap(({ id: node }) => {

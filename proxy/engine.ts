@@ -66,8 +66,11 @@ export type EngineOptions = {
   readonly control: EngineControl;
   readonly answer: AnswerAdmin;
   readonly log: Log;
+  /** See `engineClock`. */
   readonly clock: Clock;
-  /** A clock in milliseconds that does not change when the machine's clock is set. */
+  /** The machine's clock. The default is `clock`. */
+  readonly timeOfDay?: Clock;
+  /** A clock in fractions of milliseconds that begins with the process. */
   readonly steadyClock: Clock;
   readonly random: Random;
   readonly pid: number;
@@ -126,6 +129,9 @@ export class Engine implements LoginEngine {
   readonly control: EngineControl;
   readonly log: Log;
   readonly clock: Clock;
+  readonly timeOfDay: Clock;
+  /** What makes a time of day of a time of `clock`. It is in whole seconds, so that shown times do not waver. */
+  clockStepMs = 0;
   readonly steadyClock: Clock;
   readonly keptAccess: KeptAccess;
   readonly lateResets = new LateResets();
@@ -205,6 +211,7 @@ export class Engine implements LoginEngine {
     this.control = options.control;
     this.log = options.log;
     this.clock = clock;
+    this.timeOfDay = options.timeOfDay ?? clock;
     this.steadyClock = options.steadyClock;
     this.keptAccess = new KeptAccess(options.steadyClock);
     this.meters = new Meters(options.steadyClock);
@@ -465,6 +472,7 @@ export class Engine implements LoginEngine {
 
   #tick(): void {
     this.coarseNow = this.clock();
+    this.clockStepMs = Math.round((this.timeOfDay() - this.coarseNow) / 1000) * 1000;
     this.changes?.tick();
     this.meters.tick();
     this.#compiledCode.tick();

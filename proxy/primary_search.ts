@@ -29,7 +29,7 @@ const VOTES_MS = 5000;
 /** What the search uses of the engine. */
 export interface ClusterWatch {
   readonly state: ClusterState;
-  readonly clock: Clock;
+  readonly timeOfDay: Clock;
   readonly steadyClock: Clock;
   /**
    * Another program promotes a standby. That takes as long as the program needs to notice that the primary
@@ -123,7 +123,7 @@ function isPrimaryExpected(cluster: ClusterWatch): boolean {
   const quarantined = nodes.find(({ id }) => id === quarantinedPrimary);
   if (quarantined === undefined) return false;
   // The machine's clock may have been set back.
-  return Math.abs(cluster.clock() - quarantined.lastStatusChange) < VOTES_MS;
+  return Math.abs(cluster.timeOfDay() - quarantined.lastStatusChange) < VOTES_MS;
 }
 
 /** Runs the part of a log-in that needs a primary. When a failover or drain begins meanwhile, its end is awaited too. */

@@ -114,7 +114,7 @@ export class SharedPools {
   /** For SHOW pool_server_pools. */
   view(): readonly ServerPoolView[] {
     const now = this.#engine.steadyClock();
-    const startedAt = this.#engine.clock() - now;
+    const startedAt = this.#engine.timeOfDay() - now;
     return [...this.all()].map(({ node, pools, pool }) => ({
       node,
       database: pools.database,

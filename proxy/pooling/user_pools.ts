@@ -41,6 +41,7 @@ export interface PoolingEngine extends OpeningEngine {
   readonly isClosing: boolean;
   readonly meters: Meters;
   readonly clock: Clock;
+  readonly timeOfDay: Clock;
   terminateClientsOf(pools: UserPools, error: PgpoolError): void;
 }
 

@@ -27,6 +27,8 @@ export type WorkerSetup = {
   readonly slots: readonly SlotRecord[];
   /** Places of max_client_conn that it has of other workers; negative when they have some of its own. */
   readonly sharedPlaces: number;
+  /** How far the time of day is ahead of the main engine's clock. */
+  readonly clockBehindMs: number;
   /** The first number for clients without a slot. */
   readonly firstNumber: number;
   /** The same in all workers, so that unknown users look the same in each of them. */

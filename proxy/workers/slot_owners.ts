@@ -2,6 +2,7 @@
  * Distributes the slots among the workers. There are num_init_children in all. A worker with waiting
  * clients gets free slots of others, or the next that becomes free when its clients wait longer than theirs.
  */
+import type { Clock } from "../../core/ports.ts";
 import type { Slot, SlotRecord } from "../slots.ts";
 import type { WorkerProcess } from "./worker_process.ts";
 
@@ -20,6 +21,7 @@ export class SlotOwners {
   readonly #all: readonly SlotRecord[];
   /** The index of the worker for each slot. */
   readonly #owners: number[];
+  readonly #clock: Clock;
   #isBalancing = false;
   /** The load of a worker has changed while slots were on their way. */
   #isOutdated = false;
@@ -27,7 +29,8 @@ export class SlotOwners {
   readonly #asked = new Set<Worker>();
   #later: ReturnType<typeof setTimeout> | undefined;
 
-  constructor(all: readonly Slot[], workerCount: number) {
+  constructor(all: readonly Slot[], workerCount: number, clock: Clock) {
+    this.#clock = clock;
     this.#all = all.map(({ index, pid, startedAt }) => ({ index, pid, startedAt }));
     this.#owners = all.map(({ index }) => index % workerCount);
   }
@@ -43,7 +46,7 @@ export class SlotOwners {
     if (this.#isBalancing) return;
     const needy = neediest(workers);
     if (needy === undefined) return;
-    const waitedMs = Date.now() - (workers[needy]?.load.waitingSince ?? 0);
+    const waitedMs = this.#clock() - (workers[needy]?.load.waitingSince ?? 0);
     if (waitedMs < PATIENCE_MS) {
       clearTimeout(this.#later);
       this.#later = setTimeout(() => this.balance(workers), PATIENCE_MS - waitedMs);
@@ -82,7 +85,7 @@ export class SlotOwners {
 
   #askOthers(workers: Workers, needy: number): void {
     const since = workers[needy]?.load.waitingSince ?? Number.POSITIVE_INFINITY;
-    const now = Date.now();
+    const now = this.#clock();
     for (const [at, worker] of workers.entries()) {
       if (worker === undefined || at === needy || this.#asked.has(worker)) continue;
       if (Math.min(worker.load.waitingSince, now) > since + UNFAIR_MS)

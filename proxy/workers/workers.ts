@@ -91,7 +91,7 @@ export class Workers implements ClientService {
     this.#engine = options.engine;
     this.#log = options.log;
     this.#state = options.engine.state;
-    this.#slots = new SlotOwners(this.#engine.slots.all, options.count);
+    this.#slots = new SlotOwners(this.#engine.slots.all, options.count, this.#engine.clock);
     this.#sharedPlaces = Array.from({ length: options.count }, () => 0);
     this.#reports = new Reports(() => this.#serving);
   }
@@ -142,6 +142,7 @@ export class Workers implements ClientService {
       state,
       slots: this.#slots.of(index),
       sharedPlaces: this.#sharedPlaces[index] ?? 0,
+      clockBehindMs: engine.timeOfDay() - engine.clock(),
       firstNumber: engine.pid + config.num_init_children + index * NUMBERS_EACH,
       processSecret: this.#options.processSecret,
       poolKey: this.#options.poolKey(),

@@ -1,8 +1,8 @@
 /** Failover, recovery and the watchdog while the clock is set, descriptors are lacking, or pgpool is stopped. */
 import { expect } from "bun:test";
-import { readdirSync, writeFileSync } from "node:fs";
+import { readdirSync, renameSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { checked, pcp, script, withPgpool } from "./failover_stage.ts";
+import { type Config, checked, pcp, script, withPgpool } from "./failover_stage.ts";
 import {
   eventually,
   freePort,
@@ -10,6 +10,7 @@ import {
   Pgpool,
   Postgres,
   pcpAdmin,
+  RawClient,
   Scope,
   superuser,
   testNeeding,
@@ -23,14 +24,14 @@ const limitTest = await testNeeding("dist/pgpool", "postgres", "prlimit");
 const limitFiles = ({ pid }: Pgpool, files: number) =>
   mustRun(["prlimit", `--pid=${pid}`, `--nofile=${files}:`]);
 
-clockTest("health checks go on when the clock is set back", async () => {
-  await using scope = new Scope();
+/** Starts a pgpool whose time of day `setClock` changes, as by "-1d". */
+async function withClock(scope: Scope, config: Config) {
   const offset = join(scope.dir, "offset");
   writeFileSync(offset, "+0\n");
   const library = await mustRun(["faketime", "-m", "-f", "+0", "printenv", "LD_PRELOAD"]);
   const pgpool = await Pgpool.create(scope, {
     backends: [await Postgres.create(scope)],
-    config: checked(1),
+    config,
     env: {
       LD_PRELOAD: library.trim(),
       FAKETIME_TIMESTAMP_FILE: offset,
@@ -38,13 +39,49 @@ clockTest("health checks go on when the clock is set back", async () => {
       FAKETIME_DONT_FAKE_MONOTONIC: "1",
     },
   });
+  // The file is replaced at once, as it is read at any time.
+  const setClock = (by: string) => {
+    writeFileSync(`${offset}.new`, `${by}\n`);
+    renameSync(`${offset}.new`, offset);
+  };
+  return { pgpool, setClock };
+}
+
+clockTest("time limits of clients do not depend on the time of day", async () => {
+  await using scope = new Scope();
+  const config = { client_idle_limit: 600, connection_life_time: 600, workers: 2 };
+  const { pgpool, setClock } = await withClock(scope, config);
+  const login = { user: superuser, database: "test" };
+  const [idle, silent] = [
+    await RawClient.login(pgpool.tcp, login),
+    await RawClient.connect(pgpool.tcp),
+  ];
+  const connectedAt = async () =>
+    (await pgpool.show("pool_pools")).map(({ client_connection_time: at }) => at).find(Boolean) ??
+    "";
+  const before = await connectedAt();
+  for (const by of ["+1d", "-1d"]) {
+    const limited = await RawClient.login(pgpool.tcp, login);
+    await limited.query("PGPOOL SET client_idle_limit = 1");
+    setClock(by);
+    await limited.closed();
+  }
+  await silent.login(login);
+  for (const client of [idle, silent]) await client.rows("SELECT 1");
+  await eventually(connectedAt, (at) => at !== "" && at < before);
+  for (const client of [idle, silent]) await client.terminate();
+});
+
+clockTest("health checks go on when the clock is set back", async () => {
+  await using scope = new Scope();
+  const { pgpool, setClock } = await withClock(scope, checked(1));
   const lastCheck = async () => {
     const [{ last_successful_health_check: at = "" } = {}] =
       await pgpool.show("pool_health_check_stats");
     return at;
   };
   const before = await eventually(lastCheck, (at) => at !== "");
-  writeFileSync(offset, "-1d\n");
+  setClock("-1d");
   await eventually(lastCheck, (at) => at < before);
 });
 

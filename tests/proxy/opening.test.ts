@@ -29,7 +29,7 @@ class Play {
   }
 
   steadyClock = () => this.now;
-  clock = () => this.now;
+  timeOfDay = () => this.now;
   async stateChanged(timeoutMs: number): Promise<void> {
     this.now += timeoutMs;
     for (const [ms, state] of this.#changes) if (ms <= this.now) this.state = state;

@@ -25,7 +25,7 @@ class Watch {
   }
 
   steadyClock = () => this.now;
-  clock = () => this.now;
+  timeOfDay = () => this.now;
   async stateChanged(timeoutMs: number): Promise<void> {
     this.now += timeoutMs;
     this.state = this.#later.get(this.now) ?? this.state;

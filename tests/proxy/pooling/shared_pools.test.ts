@@ -67,7 +67,8 @@ class Stage {
       control: { connected() {}, lost() {} },
       backendWorld: { ...world, transport: { ...world.transport, connect } },
       addressOf: (id: number) => ({ id, hostname: "", port: 5432, connectTimeoutMs: 0 }),
-      clock: () => this.now + this.clockStepMs,
+      clock: () => this.now,
+      timeOfDay: () => this.now + this.clockStepMs,
       steadyClock: () => this.now,
     };
     this.shared = new SharedPools(this.#engine as unknown as PoolingEngine, undefined as never);

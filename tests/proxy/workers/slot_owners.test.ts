@@ -13,7 +13,7 @@ const idle = { clients: 0, busy: 0, given: 0, freeSlots: 0, waiting: 0, waitingS
 function stage(...loads: WorkerLoad[]) {
   const count = loads.length;
   const slots = Array.from({ length: 2 * count }, (_, index) => ({ index, pid: 0, startedAt: 0 }));
-  const owners = new SlotOwners(slots as unknown as readonly Slot[], count);
+  const owners = new SlotOwners(slots as unknown as readonly Slot[], count, () => Date.now());
   const taken: string[] = [];
   /** By worker: gives the slot that it was asked for in turn. */
   const inTurn = new Map<number, (slot: SlotRecord | undefined) => void>();
