@@ -108,8 +108,9 @@ test.each([
     const address = new DelegateIp(() => settings, log, 60_000);
     address.escalate();
     await eventually(() => existsSync(join(dir, "up")));
+    if (name !== "arping_cmd") await address.settled();
     address.deEscalate();
-    await eventually(() => existsSync(taken), Boolean, { deadlineMs: 10_000 });
+    await eventually(() => existsSync(taken), Boolean, { deadlineMs: 5000 });
     rmSync(gate);
     await address.settled();
     expect(readFileSync(taken, "utf8")).toBe("\n");
