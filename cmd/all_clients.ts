@@ -6,6 +6,7 @@ import type { DatabaseAction } from "../core/admin/console_command.ts";
 import type { Drained } from "../core/cluster/control.ts";
 import type { NodeId } from "../core/cluster/state.ts";
 import type { ClientService } from "../proxy/client_service.ts";
+import { requirePaused } from "../proxy/database_actions.ts";
 import { inTimeOr } from "../proxy/in_time.ts";
 import type { Change, Channel } from "./handover.ts";
 import type { Predecessor } from "./predecessor.ts";
@@ -31,16 +32,26 @@ export class AllClients {
 
   /** All processes have the same databases paused, so the error of this one stands for all. */
   async act(action: DatabaseAction, database: string | undefined, signal = never): Promise<void> {
-    const isPausing = action === "pause" && !this.own.gate.isPaused(database);
-    try {
-      await Promise.all([
-        this.own.act(action, database, signal),
-        this.predecessor?.order({ kind: "act", action, database }, signal),
-      ]);
-    } finally {
-      // The operator has left, and one of the processes may have completed the pause.
-      if (isPausing && signal.aborted && this.predecessor !== undefined) this.resume(database);
+    const { gate } = this.own;
+    const isPausing = action === "pause" && !gate.isPaused(database);
+    const takeBack = () => this.#takeBack(database);
+    if (isPausing) {
+      signal.throwIfAborted();
+      signal.addEventListener("abort", takeBack);
     }
+    await Promise.all([
+      this.own.act(action, database, signal),
+      this.predecessor?.order({ kind: "act", action, database }, signal),
+    ]).finally(() => signal.removeEventListener("abort", takeBack));
+    // Other processes report no errors.
+    if (isPausing || action === "wait_close") signal.throwIfAborted();
+    if (isPausing) requirePaused(gate, database);
+  }
+
+  /** Undoes a PAUSE whose operator no longer waits. The old process of an earlier version knows only `resume`. */
+  #takeBack(database: string | undefined): void {
+    const leavesSome = database === undefined && this.own.gate.pausedByName.length > 0;
+    this.act(leavesSome ? "withdraw_pause" : "resume", database).catch(() => {});
   }
 
   /** The database need not be paused. */

@@ -237,7 +237,8 @@ export class ClientLogin implements ConnHandler {
       await this.#awaitTurn(request);
       this.isOperator = true;
       const letIn = () => this.#endAttempt(undefined);
-      await serveConsole(channel, request, engine, { letIn, signal: this.#abort.signal });
+      const { signal } = this.#abort;
+      await serveConsole(channel, request, engine, { letIn, signal, pid: this.source.pid });
       return false;
     }
     await this.#passGate(request);

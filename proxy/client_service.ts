@@ -31,7 +31,7 @@ export interface ClientService {
   readonly busyCount: number;
   /** Whether new clients have to wait. */
   readonly isShut: boolean;
-  readonly gate: Pick<Gate, "isShut" | "isPaused" | "named">;
+  readonly gate: Pick<Gate, "isShut" | "isPaused" | "named" | "pausedByName">;
   /** Undefined while memory_cache_enabled is off. */
   readonly queryCache: Pick<QueryCache, "clear"> | undefined;
 

@@ -3,15 +3,17 @@
  * Operators take no client place, so that they can connect when all places are taken.
  */
 import type { Config } from "../core/config/schema.ts";
-import { PgpoolError } from "../core/errors.ts";
+import { CanceledWhileWaiting, PgpoolError } from "../core/errors.ts";
 import {
   authenticationOk,
+  backendKeyData,
   encodeBackend,
   readyForQuery,
   toErrorResponse,
 } from "../core/wire/backend.ts";
 import { FRONTEND } from "../core/wire/codes.ts";
 import { decodeText } from "../core/wire/text.ts";
+import type { CancelKeys, Cancellable } from "./cancel_keys.ts";
 import { Channel } from "./channel.ts";
 import { LogIn, type LoginWorld, type StartupRequest } from "./session/login/startup.ts";
 
@@ -19,7 +21,7 @@ export type Operator = {
   readonly user: string;
   /** The operator may use SHOW only. */
   readonly looksOnly: boolean;
-  /** Aborted when the operator has disconnected. */
+  /** Aborted when the operator has disconnected, or has cancelled the command. */
   readonly signal: AbortSignal;
 };
 
@@ -78,8 +80,12 @@ function loginWorldOf({ login }: ConsoleWorld): LoginWorld {
 export async function serveConsole(
   channel: Channel,
   request: StartupRequest,
-  world: ConsoleWorld,
-  { letIn, signal }: { readonly letIn: () => void; readonly signal: AbortSignal },
+  world: ConsoleWorld & { readonly cancelKeys: CancelKeys<Cancellable> },
+  {
+    letIn,
+    signal,
+    pid,
+  }: { readonly letIn: () => void; readonly signal: AbortSignal; readonly pid: number },
 ): Promise<void> {
   const logIn = await LogIn.begin(loginWorldOf(world), channel, request);
   await logIn.proveAlone();
@@ -89,21 +95,36 @@ export async function serveConsole(
   const statuses = Object.entries(parameters).map(([name, value]) =>
     encodeBackend({ kind: "ParameterStatus", name, value }),
   );
-  conn.send(Buffer.concat([authenticationOk(), ...statuses, ready()]));
   const { user } = request;
   const looksOnly = !world.config.admin_users.includes(user);
-  const operator: Operator = { user, looksOnly, signal };
-  for (;;) {
-    const { type, body } = await commands.frame();
-    if (type === FRONTEND.Terminate) return;
-    if (type === FRONTEND.Query) {
-      const text = decodeText(body.subarray(0, -1));
-      await commands.send(Buffer.concat([await answerTo(text, operator, world), ready()]));
-    } else if (type === FRONTEND.Sync) {
-      await commands.send(Buffer.concat([toErrorResponse(onlySimple()), ready()]));
+  let command: AbortController | undefined;
+  signal.addEventListener("abort", () => command?.abort(signal.reason));
+  const key = world.cancelKeys.issue(
+    { processId: pid, secretKey: new Uint8Array(SECRET_SIZE) },
+    { cancel: async () => command?.abort(new CanceledWhileWaiting("clients")) },
+  );
+  try {
+    const keyData = backendKeyData(pid, key.secretKey);
+    conn.send(Buffer.concat([authenticationOk(), ...statuses, keyData, ready()]));
+    for (;;) {
+      const { type, body } = await commands.frame();
+      if (type === FRONTEND.Terminate) return;
+      if (type === FRONTEND.Query) {
+        const text = decodeText(body.subarray(0, -1));
+        command = new AbortController();
+        if (signal.aborted) command.abort(signal.reason);
+        const answer = await answerTo(text, { user, looksOnly, signal: command.signal }, world);
+        await commands.send(Buffer.concat([answer, ready()]));
+      } else if (type === FRONTEND.Sync) {
+        await commands.send(Buffer.concat([toErrorResponse(onlySimple()), ready()]));
+      }
     }
+  } finally {
+    world.cancelKeys.revoke(key);
   }
 }
+/** The length of a cancel key that all versions of the protocol allow. */
+const SECRET_SIZE = 4;
 
 /** Reads commands on the connection after the log-in, with a limit on their length. */
 function commandsOf(logIn: Channel, signal: AbortSignal): Channel {
@@ -125,7 +146,9 @@ async function answerTo(
 ): Promise<Uint8Array> {
   try {
     return (await console?.(text, operator)) ?? new Uint8Array();
-  } catch (error) {
+  } catch (thrown) {
+    // The main process does not know why a worker has given the command up.
+    const error: unknown = operator.signal.aborted ? operator.signal.reason : thrown;
     if (error instanceof PgpoolError) return toErrorResponse(error);
     throw error;
   }

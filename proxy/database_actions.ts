@@ -4,11 +4,17 @@ import { ConsoleError, type DatabaseAction } from "../core/admin/console_command
 import type { Client } from "./client.ts";
 import { byAdministrator } from "./clients.ts";
 import type { Engine } from "./engine.ts";
+import type { Gate } from "./gate.ts";
 import { isUnfinished } from "./held_messages.ts";
 
 const LOOK_AGAIN_MS = 25;
 
-/** Resolves when it is done. If `signal` is aborted during a PAUSE, the database is resumed. */
+/** An operator who is told that a PAUSE has succeeded may stop the server. */
+export function requirePaused(gate: Pick<Gate, "isPaused">, database: string | undefined): void {
+  if (!gate.isPaused(database)) throw new ConsoleError("RESUME has ended the pause");
+}
+
+/** Resolves when it is done. `signal` ends the wait, and the caller must then take a PAUSE back. */
 export async function actOnDatabase(
   engine: Engine,
   action: DatabaseAction,
@@ -28,19 +34,19 @@ export async function actOnDatabase(
     }
   };
   switch (action) {
-    case "pause":
+    case "pause": {
       if (!gate.pause(database)) throw new ConsoleError("already suspended/paused");
-      try {
-        const isRunning = ({ session }: Client) => session.busy || isUnfinished(session);
-        await until(() => {
-          for (const { session, held } of clients()) session.run(() => held?.goOn(true));
-          return !gate.isPaused(database) || !clients().some(isRunning);
-        });
-      } catch (error) {
-        engine.resume(database);
-        throw error;
-      }
+      const isRunning = ({ session }: Client) => session.busy || isUnfinished(session);
+      await until(() => {
+        for (const { session, held } of clients()) session.run(() => held?.goOn(true));
+        return !gate.isPaused(database) || !clients().some(isRunning);
+      });
+      requirePaused(gate, database);
       return engine.closeIdle(database);
+    }
+    case "withdraw_pause":
+      gate.withdrawPause();
+      return engine.clients.each((client) => client.held?.goOn());
     case "resume":
       if (engine.resume(database)) return;
       throw new ConsoleError(

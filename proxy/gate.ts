@@ -20,6 +20,10 @@ export class Gate implements GateView {
     return [...this.#paused, ...this.#disabled];
   }
 
+  get pausedByName(): readonly string[] {
+    return [...this.#paused];
+  }
+
   isPaused(database: string | undefined): boolean {
     return this.#isAllPaused || (database !== undefined && this.#paused.has(database));
   }
@@ -48,6 +52,12 @@ export class Gate implements GateView {
     }
     for (const tell of this.#waiting.splice(0)) tell();
     return true;
+  }
+
+  /** Ends the pause of all databases. Those that were paused by name stay so. */
+  withdrawPause(): void {
+    this.#isAllPaused = false;
+    for (const tell of this.#waiting.splice(0)) tell();
   }
 
   disable(database: string): void {

@@ -12,7 +12,8 @@ export type ConsoleShow = (typeof consoleShows)[number];
 export const databaseActions = [
   ...(["pause", "resume", "disable", "enable", "kill", "reconnect", "wait_close"] as const),
 ] as const;
-export type DatabaseAction = (typeof databaseActions)[number];
+/** `withdraw_pause` is no command. It ends the pause of all databases, but not of those that were paused by name. */
+export type DatabaseAction = (typeof databaseActions)[number] | "withdraw_pause";
 const needsDatabase: readonly DatabaseAction[] = ["disable", "enable", "kill"];
 
 export type ConsoleCommand =

@@ -204,10 +204,8 @@ export class Workers implements ClientService {
     const { gate } = this.#engine;
     const repeat = (action: DatabaseAction, name: string | undefined) =>
       calls.ask("act", [action, name]).catch(() => {});
-    for (const name of gate.named) {
-      if (gate.isDisabled(name)) void repeat("disable", name);
-      if (gate.isPaused(name)) void repeat("pause", name);
-    }
+    for (const name of gate.named) if (gate.isDisabled(name)) void repeat("disable", name);
+    for (const name of gate.pausedByName) void repeat("pause", name);
     if (gate.isPaused(undefined)) void repeat("pause", undefined);
   }
 
@@ -437,19 +435,6 @@ export class Workers implements ClientService {
     signal: AbortSignal,
   ): Promise<void> {
     await actOnDatabase(this.#engine, action, database, signal);
-    await this.#actEverywhere(action, database, signal);
-    if (!signal.aborted || action !== "pause") return;
-    // If the operator disconnects, databases may already be paused in some workers.
-    this.#engine.resume(database);
-    await this.#actEverywhere("resume", database);
-    signal.throwIfAborted();
-  }
-
-  async #actEverywhere(
-    action: DatabaseAction,
-    database: string | undefined,
-    signal?: AbortSignal,
-  ): Promise<void> {
     const all = this.#serving.map(({ calls }) =>
       // A worker that has ended has no clients.
       calls.ask("act", [action, database], signal).catch(() => {}),

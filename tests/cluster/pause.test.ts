@@ -278,3 +278,39 @@ test(
     expect(await waiting).toEqual([{ n: "1" }]);
   }),
 );
+
+for (const workers of [1, 2]) {
+  test(
+    `workers = ${workers}: a PAUSE that does not come to its end fails, and takes back only itself`,
+    withStage({ workers }, async ({ pgpool, connect, operator }) => {
+      const [busy, idle] = [await connect(), await connect()];
+      await busy.rows("BEGIN; SELECT 1");
+      const other = await RawClient.connect(pgpool.tcp);
+      const { key } = await other.login(console);
+      const cancel = async () => {
+        const request = await RawClient.connect(pgpool.tcp);
+        request.send(cancelRequest(key?.pid ?? 0, key?.secret ?? Buffer.alloc(4)));
+        await request.closed();
+      };
+      const untilAll = (paused: string) =>
+        eventually(
+          () => operator.rows("SHOW STATE"),
+          (rows) => rows.some(({ key, value }) => key === "paused" && value === paused),
+        );
+      const endPause = async (end: () => unknown) => {
+        const answer = other.query("PAUSE");
+        await untilAll("yes");
+        await end();
+        const { errors } = await answer;
+        await untilAll("no");
+        await idle.rows("SELECT 1");
+        return errors;
+      };
+      expect(await endPause(() => operator.rows("RESUME"))).toMatchObject([{ C: "08P01" }]);
+      await operator.rows("PAUSE postgres");
+      expect(await endPause(cancel)).toMatchObject([{ C: "57014" }]);
+      await endPause(() => other.destroy());
+      await operator.rows("RESUME postgres"); // fails unless it is still paused
+    }),
+  );
+}
