@@ -47,6 +47,8 @@ export type PcpParts = {
   readonly act: ClientService["act"];
   /** Carries out an order for a node, unless `pgpool upgrade` replaces this process. */
   readonly order: <T>(carryOut: () => Promise<T>) => Promise<T>;
+  /** Throws in the old process of an upgrade. */
+  readonly requireReloadable: () => void;
   readonly cluster: ControlPlane;
   readonly recovery: OnlineRecovery;
   readonly process: ProcessControl & { readonly stopping: boolean };
@@ -147,6 +149,7 @@ export function pcpServicesOf(parts: PcpParts): PcpServices {
       void Promise.resolve(told).then(() => own.stop(mode));
     },
     reload: async (scope) => {
+      parts.requireReloadable();
       if (isForAll(scope) && (await watchdog?.command("RELOAD_CONFIG_CLUSTER")) === false) {
         const detail = "failed to propagate reload config command through watchdog";
         throw new PcpError("PCP: error while processing reload config request", { detail });

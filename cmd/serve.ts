@@ -372,6 +372,7 @@ class Server {
         upgrades.requireNewest();
         await allClients.act(action, database, signal);
       },
+      requireReloadable: () => upgrades.requireReloadable(),
       order: (carryOut) => upgrades.order(carryOut),
       cluster,
       recovery,

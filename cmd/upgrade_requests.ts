@@ -82,6 +82,11 @@ export class UpgradeRequests {
     });
   }
 
+  /** @throws ConsoleError when a reload would not reach the new process, as that has taken over */
+  requireReloadable(): void {
+    if (this.#starting === undefined) this.requireNewest();
+  }
+
   /**
    * Carries out an operator's order for a node. A new process would not learn of it, so neither begins during the other.
    *

@@ -63,7 +63,8 @@ test("the orders of the console hold for the clients of both", async () => {
   expect((await upgrade()).stderr).toContain("RESUME it first");
   await oldOperator.rows("RESUME");
   await mustUpgrade();
-  await expect(oldOperator.rows("PAUSE")).rejects.toThrow("being replaced");
+  for (const order of ["PAUSE", "RELOAD"])
+    await expect(oldOperator.rows(order)).rejects.toThrow("being replaced");
   await expect(connect("template1")).rejects.toThrow("does not allow");
 
   const operator = await connect("pgbouncer");
