@@ -7,7 +7,7 @@ import { primaryOrMain } from "../core/cluster/state.ts";
 import { directoryOf, resolvePath } from "../core/config/path.ts";
 import type { Config } from "../core/config/schema.ts";
 import { createLog, logSettingsOf } from "../core/log.ts";
-import type { Log } from "../core/ports.ts";
+import type { Log, LogSeverity } from "../core/ports.ts";
 import { redactPasswords } from "../core/redact.ts";
 import type { StatementFacts } from "../core/sql/facts.ts";
 import { adminAnswer, adminView } from "../proxy/admin.ts";
@@ -36,6 +36,7 @@ import { activityOf, countsOf, reportOf } from "../proxy/workers/report.ts";
 import { workDirectory } from "./default_paths.ts";
 import { surviveInternalErrors } from "./internal_errors.ts";
 import { loadParser } from "./load_parser.ts";
+import { QUEUE_MAX } from "./standard_error.ts";
 import { openTransport } from "./transport.ts";
 import { Worlds } from "./worlds.ts";
 
@@ -79,6 +80,23 @@ const LOAD_TOLD_MS = 5;
 /** For messages that the main process logs already. */
 const silent: Log = { enabled: () => false, write() {}, as: () => silent };
 
+/** Sends messages to the main process. Those for which that is too far behind are lost, and counted. */
+function logWriterOf(main: Main, log: () => Log) {
+  let lost = 0;
+  return (lines: string, severity: LogSeverity): void => {
+    if (main.buffered > QUEUE_MAX) {
+      lost++;
+      return;
+    }
+    if (lost > 0) {
+      const message = `messages missing in the log of this worker before this line: ${lost}`;
+      lost = 0;
+      log().write("WARNING", message, { detail: "the main process did not read them" });
+    }
+    main.tell("log", lines, severity);
+  };
+}
+
 class Worker {
   readonly duties: Omit<WorkerDuties, "begin" | "isThere">;
   readonly #main: Main;
@@ -97,10 +115,11 @@ class Worker {
 
   static async begin(files: WorkerFiles, setup: WorkerSetup, main: Main): Promise<Worker> {
     const settings = { config: setup.config };
-    const log = createLog(
+    const write = logWriterOf(main, () => log);
+    const log: Log = createLog(
       {
         settings: () => logSettingsOf(settings.config, files.debug),
-        write: (lines, severity) => main.tell("log", lines, severity),
+        write,
         clock: Date.now,
       },
       { processName: "CHILD", applicationName: "child", pid: process.pid },

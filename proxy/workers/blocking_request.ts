@@ -12,28 +12,36 @@ const LIMIT_MS = 2000;
 export class BlockingRequest {
   readonly #descriptor: number;
   readonly #pieces = new Pieces();
-  #lastId = 0;
-  /** The unsent rest of a request that was given up. It must be sent before the next one. */
+  /** Whether the last request has no answer yet. */
+  #isAwaited = false;
+  /** What is left to send of that request. */
   #unsent: Uint8Array = new Uint8Array();
 
   constructor(descriptor: number) {
     this.#descriptor = descriptor;
   }
 
-  /** Undefined when there is no answer in time. */
-  ask(question: Omit<Question, "id">): AllReports | undefined {
-    const untilMs = performance.now() + LIMIT_MS;
-    const id = ++this.#lastId;
+  /**
+   * Undefined when there is no answer in time. Until that has come after all, further requests fail at once,
+   * or each of them would stop the worker's clients again.
+   */
+  ask(question: Question): AllReports | undefined {
+    if (this.#isAwaited && this.#answerBy(0) === undefined) return undefined;
+    this.#isAwaited = true;
+    this.#unsent = packed(question);
+    return this.#answerBy(performance.now() + LIMIT_MS);
+  }
+
+  #answerBy(untilMs: number): AllReports | undefined {
     this.#unsent = sendNow(this.#descriptor, this.#unsent, untilMs);
-    if (this.#unsent.length > 0) return undefined;
-    this.#unsent = sendNow(this.#descriptor, packed({ id, ...question }), untilMs);
     if (this.#unsent.length > 0) return undefined;
     for (;;) {
       const chunk = receiveNow(this.#descriptor, untilMs);
       if (chunk === undefined) return undefined;
-      for (const answer of this.#pieces.add(chunk) as Iterable<AllReports>) {
-        if (answer.id === id) return answer; // older answers came too late
-      }
+      const [answer] = [...this.#pieces.add(chunk)] as AllReports[];
+      if (answer === undefined) continue;
+      this.#isAwaited = false;
+      return answer;
     }
   }
 }

@@ -60,6 +60,11 @@ export class Calls<Theirs extends Callables<Theirs>> {
     return this.#isOver;
   }
 
+  /** The bytes that wait until the other process reads again. */
+  get buffered(): number {
+    return this.#conn.buffered;
+  }
+
   /** Calls a function without waiting for its result. */
   tell<K extends keyof Theirs & string>(name: K, ...args: Said<Theirs[K]>): void {
     this.#say({ kind: "call", name, args });
@@ -150,16 +155,18 @@ export function packed(message: unknown): Uint8Array {
 
 /** Decodes messages from the received chunks. */
 export class Pieces {
-  #pieces: Uint8Array[] = [];
+  #pieces: Buffer[] = [];
   #size = 0;
   #wanted = LENGTH_SIZE;
 
   /** `chunk` may be used again by its owner when this returns. */
   *add(chunk: Uint8Array): Generator<unknown> {
-    this.#pieces.push(chunk.slice());
+    this.#pieces.push(Buffer.from(chunk));
     this.#size += chunk.length;
     while (this.#size >= this.#wanted) {
-      const all = Buffer.concat(this.#pieces);
+      const [only] = this.#pieces;
+      const all =
+        only !== undefined && only.length === this.#size ? only : Buffer.concat(this.#pieces);
       const end = LENGTH_SIZE + all.readUInt32BE(0);
       const isWhole = all.length >= end;
       const rest = isWhole ? all.subarray(end) : all;

@@ -109,12 +109,10 @@ export interface MainDuties extends Omit<EngineControl, "healthOf"> {
  * worker.
  */
 export type Question = {
-  readonly id: number;
   readonly report: WorkerReport;
   readonly user: string;
 };
 export type AllReports = {
-  readonly id: number;
   readonly reports: readonly WorkerReport[];
   /** By node id. */
   readonly health: readonly NodeHealth[];

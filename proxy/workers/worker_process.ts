@@ -18,7 +18,7 @@ type WorkerEvents = {
   /** The worker has ended before it received these clients. */
   readonly onReturned: (clients: readonly GivenClient[]) => void;
   /** Answers a request for which the worker is blocked. */
-  readonly answer: (question: Question) => Promise<Omit<AllReports, "id">>;
+  readonly answer: (question: Question) => Promise<AllReports>;
 };
 
 /** How often a worker is checked. */
@@ -29,6 +29,8 @@ const LOOK_MS = 5000;
  */
 const SILENT_LOOKS_MAX = 6;
 const TERMINATE_WITHIN_MS = 5000;
+/** A worker is late when it has not answered a check, or confirmed a client, for so long. */
+const LATE_MS = 1000;
 
 export class WorkerProcess {
   readonly calls: Calls<WorkerDuties>;
@@ -50,6 +52,8 @@ export class WorkerProcess {
   #hasEnded = false;
   /** The number of checks since its last answer. */
   #silentLooks = 0;
+  /** The time of the first check or client since it was last heard; undefined without one. */
+  #awaitedSince: number | undefined;
 
   private constructor(
     child: ChildProcess,
@@ -70,10 +74,7 @@ export class WorkerProcess {
       return this.#hangs ? "it had stopped answering, and was killed" : how;
     });
     const pieces = new Pieces();
-    const tell = async (question: Question) => {
-      const told: AllReports = { id: question.id, ...(await answer(question)) };
-      questions.send(packed(told));
-    };
+    const tell = async (question: Question) => questions.send(packed(await answer(question)));
     questions.handler = {
       onData: (chunk) => {
         for (const question of pieces.add(chunk)) void tell(question as Question);
@@ -131,12 +132,18 @@ export class WorkerProcess {
 
   set load(load: WorkerLoad) {
     this.#load = load;
+    this.#awaitedSince = undefined;
     this.#underWay.splice(0, this.#underWay.length - (this.#given - load.given));
   }
 
   /** The number of its clients, including those that are on their way. */
   get clientCount(): number {
     return this.load.clients + this.#given - this.load.given;
+  }
+
+  /** Whether it may hang, so that new clients should go to others. */
+  get isLate(): boolean {
+    return this.#awaitedSince !== undefined && performance.now() - this.#awaitedSince > LATE_MS;
   }
 
   /** Passes a client's socket to the worker. Throws when that is not possible now. */
@@ -148,6 +155,7 @@ export class WorkerProcess {
     closeDescriptor(socket.descriptor);
     this.#underWay.push(client);
     this.#given++;
+    this.#awaitedSince ??= performance.now();
     this.calls.tell("accept", socket.received, kind);
   }
 
@@ -176,8 +184,10 @@ export class WorkerProcess {
   async #look(): Promise<void> {
     if (this.#hangs) this.kill();
     if (this.#silentLooks++ > 0) return;
+    this.#awaitedSince ??= performance.now();
     try {
       await this.calls.ask("isThere", []);
+      this.#awaitedSince = undefined;
       this.#silentLooks = 0;
     } catch {
       // It has ended.

@@ -178,11 +178,13 @@ export class Workers implements ClientService {
   ): void {
     this.#workers[index] = undefined;
     this.#reports.forget(worker);
-    if (this.#phase !== "serving") return;
+    if (this.#phase === "closed") return;
+    const successor = this.#phase === "serving" ? " Another worker takes its place." : "";
     this.#log.write("WARNING", `worker ${index} (process ${worker.pid}) has ended: ${how}`, {
-      detail: "Its clients have lost their connections. Another worker takes its place.",
+      detail: `Its clients have lost their connections.${successor}`,
     });
-    void this.#replace(index, startedAt + RESTART_MS - performance.now());
+    if (this.#phase === "serving")
+      void this.#replace(index, startedAt + RESTART_MS - performance.now());
   }
 
   async #replace(index: number, delayMs: number): Promise<void> {
@@ -294,7 +296,9 @@ export class Workers implements ClientService {
   }
 
   #give(client: GivenClient): void {
-    const workers = [...this.#serving].sort((a, b) => a.clientCount - b.clientCount);
+    const workers = [...this.#serving].sort(
+      (a, b) => Number(a.isLate) - Number(b.isLate) || a.clientCount - b.clientCount,
+    );
     for (const worker of workers) {
       try {
         worker.give(client);
@@ -319,10 +323,9 @@ export class Workers implements ClientService {
 
   /** Passes a cancel request on. False when no process has the client. `from` has checked already. */
   async cancel(key: CancelKey, from?: number): Promise<boolean> {
-    const asked = this.#workers.map((worker, index) =>
-      index === from ? false : worker?.calls.ask("cancel", [key]).catch(() => false),
-    );
-    return (await Promise.all(asked)).includes(true) || (await this.#options.cancelElsewhere(key));
+    const others = this.#workers.filter((_, index) => index !== from);
+    const asked = others.flatMap((worker) => worker?.calls.ask("cancel", [key]) ?? []);
+    return (await isAnyTrue(asked)) || (await this.#options.cancelElsewhere(key));
   }
 
   get clientCount(): number {
@@ -443,8 +446,7 @@ export class Workers implements ClientService {
   }
 
   async killClient(pid: number): Promise<boolean> {
-    const all = this.#serving.map(({ calls }) => calls.ask("killClient", [pid]).catch(() => false));
-    return (await Promise.all(all)).includes(true);
+    return await isAnyTrue(this.#serving.map(({ calls }) => calls.ask("killClient", [pid])));
   }
 
   // ---------------------------------------------------------------- the end
@@ -477,4 +479,12 @@ export class Workers implements ClientService {
     await Promise.all(left.map(({ ended }) => ended));
     clearTimeout(late);
   }
+}
+
+/** Resolves at the first yes, so that a worker that hangs delays nobody else's client. One that has ended says no. */
+function isAnyTrue(answers: readonly Promise<boolean>[]): Promise<boolean> {
+  return new Promise((resolve) => {
+    const heard = answers.map(async (answer) => (await answer) && resolve(true));
+    void Promise.allSettled(heard).then(() => resolve(false));
+  });
 }

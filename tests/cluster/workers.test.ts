@@ -345,6 +345,68 @@ describe("workers = 2", () => {
     }),
   );
 
+  workersTest("a worker that hangs gets no more clients, and delays no request for another", () =>
+    withWorkers({ workers: 3 }, async (pgpool) => {
+      const workers = workersOf(pgpool);
+      const loads = () => workers.map((pid) => clientsAt(pid, pgpool));
+      await eventually(() => loads().every((count) => count === 0));
+      const console = await RawClient.login(pgpool.tcp, operator);
+      const client = await RawClient.connect(pgpool.tcp);
+      const { key } = await client.login(login);
+      const [{ id } = {}] = await console.rows("SHOW CLIENTS");
+      const hanging = workers[loads().indexOf(0)] ?? Number.NaN;
+      process.kill(hanging, "SIGSTOP");
+      const unlucky = await RawClient.connect(pgpool.tcp);
+      await console.rows("SHOW CLIENTS"); // the main process has passed that client on by its end
+      await pause(1000); // the limit is a time, and nothing shows that it is over
+      const newcomers = await enter(pgpool, 3);
+      // They are connected at the same time, so they go to different workers.
+      const requests = [await RawClient.connect(pgpool.tcp), await RawClient.connect(pgpool.tcp)];
+      for (const request of requests) {
+        request.send(cancelRequest(key?.pid ?? 0, key?.secret ?? Buffer.alloc(0)));
+        await request.closed();
+      }
+      await console.rows(`KILL_CLIENT ${id}`);
+      process.kill(hanging, "SIGCONT");
+      expect((await unlucky.login(login)).error).toBeUndefined();
+      await leave([console, unlucky, ...newcomers]);
+    }),
+  );
+
+  workersTest("while the main process hangs, a worker waits once and keeps a limited log", () =>
+    withWorkers({ log_statement: true }, (pgpool) =>
+      RawClient.session(pgpool.tcp, login, async (client) => {
+        pgpool.signal("SIGSTOP");
+        try {
+          await client.rows("SHOW pool_nodes");
+          const began = performance.now();
+          await client.rows("SHOW pool_nodes");
+          expect(performance.now() - began).toBeLessThan(1900);
+          for (let n = 0; n < 22; n++) await client.rows(`SELECT ${n} /* ${"x".repeat(1e6)} */`);
+        } finally {
+          pgpool.signal("SIGCONT");
+        }
+        await eventually(async () => {
+          await client.rows("SELECT 1");
+          return pgpool.log().includes("messages missing in the log of this worker");
+        });
+        expect(pgpool.log().includes("SELECT 21 /*")).toBe(false);
+        await eventually(async () => (await client.rows("SHOW pool_processes")).length === 32);
+      }),
+    ),
+  );
+
+  workersTest("the log tells of a worker that dies while pgpool waits for its clients", () =>
+    withWorkers({}, async (pgpool) => {
+      const clients = await enter(pgpool, 4);
+      pgpool.signal("SIGTERM");
+      await pgpool.logged(/shutting down by signal 15/);
+      process.kill(workersOf(pgpool)[0] ?? Number.NaN, "SIGKILL");
+      await pgpool.logged(/worker \d \(process \d+\) has ended: SIGKILL/);
+      for (const client of clients) client.destroy();
+    }),
+  );
+
   workersTest("when the main process is killed its workers end, too", () =>
     withWorkers({}, async (pgpool) => {
       const workers = workersOf(pgpool);
