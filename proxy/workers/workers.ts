@@ -462,7 +462,8 @@ export class Workers implements ClientService {
   async untilEmpty(): Promise<void> {
     if (this.#phase === "serving") this.#phase = "emptying";
     // Workers refuse the clients that reach them after this call.
-    while (this.#arriving > 0) await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
+    while (this.#arriving + this.#waiting.length > 0)
+      await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
     const all = this.#serving.map(({ calls }) => calls.ask("untilEmpty", []).catch(() => {}));
     await Promise.all([...all, this.#engine.untilEmpty()]);
   }

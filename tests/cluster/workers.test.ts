@@ -396,6 +396,22 @@ describe("workers = 2", () => {
     ),
   );
 
+  workersTest("clients that no worker could take yet are served before a stop or an upgrade", () =>
+    withWorkers({ ...shared, num_init_children: 300 }, async (pgpool) => {
+      const workers = workersOf(pgpool);
+      for (const pid of workers) process.kill(pid, "SIGSTOP");
+      // The socket to each worker holds some 280 of them.
+      const clients: RawClient[] = [];
+      while (clients.length < 600) clients.push(await RawClient.connect(pgpool.tcp));
+      await pgpool.pcp(["node_count"]); // the main process has accepted all by its end
+      pgpool.signal("SIGTERM");
+      await pgpool.logged(/shutting down by signal 15/);
+      for (const pid of workers) process.kill(pid, "SIGCONT");
+      expect((await clients.at(-1)?.login(login))?.error).toBeUndefined();
+      for (const client of clients) client.destroy();
+    }),
+  );
+
   workersTest("the log tells of a worker that dies while pgpool waits for its clients", () =>
     withWorkers({}, async (pgpool) => {
       const clients = await enter(pgpool, 4);
