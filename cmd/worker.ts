@@ -32,7 +32,7 @@ import {
 } from "../proxy/workers/duties.ts";
 import { type FilesInForce, inForce } from "../proxy/workers/files_in_force.ts";
 import { Redefinitions } from "../proxy/workers/redefinitions.ts";
-import { activityOf, countsOf, reportOf } from "../proxy/workers/report.ts";
+import { activityOf, countsOf, type Detail, reportOf } from "../proxy/workers/report.ts";
 import { workDirectory } from "./default_paths.ts";
 import { surviveInternalErrors } from "./internal_errors.ts";
 import { loadParser } from "./load_parser.ts";
@@ -200,7 +200,8 @@ class Worker {
       answer: (client, facts) => {
         const { user } = client.request;
         const own = adminView(engine, client);
-        const told = isAboutAll(facts) ? this.#ask(user) : undefined;
+        const detail = detailFor(facts);
+        const told = detail && this.#ask(user, detail);
         const view = told === undefined ? own : joinedView(own, told.reports);
         return adminAnswer(view, client, facts, () => told?.readsAllStats === true);
       },
@@ -214,7 +215,7 @@ class Worker {
         sharedPlaces,
         others: {
           nodeOfPid: (pid) => {
-            const servers = this.#ask("")?.reports.flatMap((report) => report.servers);
+            const servers = this.#ask("", "brief")?.reports.flatMap((report) => report.servers);
             return servers?.find((server) => server.pid === pid)?.node;
           },
           loginEnded: (origin, isRight) => main.tell("loginEnded", origin, isRight),
@@ -263,7 +264,7 @@ class Worker {
       },
       act: (action, database, signal) => actOnDatabase(engine, action, database, signal),
       killClient: (pid) => engine.clients.kill(pid),
-      report: () => reportOf(engine),
+      report: (detail) => reportOf(engine, detail),
       giveSlots: (count) => {
         const given = engine.clients.giveSlots(count);
         this.#loadChanged();
@@ -297,8 +298,12 @@ class Worker {
   }
 
   /** What is known of all clients. Without an answer only those of this worker are shown. */
-  #ask(user: string): AllReports | undefined {
-    this.#told = this.#blockingRequest.ask({ user, report: reportOf(this.#engine) });
+  #ask(user: string, detail: Detail): AllReports | undefined {
+    this.#told = this.#blockingRequest.ask({
+      user,
+      detail,
+      report: reportOf(this.#engine, detail),
+    });
     if (this.#told === undefined) {
       const message = "the main process does not say what the other workers do";
       this.#log.write("WARNING", message);
@@ -345,5 +350,10 @@ const aboutOne: readonly string[] = [
   "pool_cache_stats",
 ];
 
-const isAboutAll = ({ statement }: StatementFacts): boolean =>
-  statement.kind === "show" && !aboutOne.includes(statement.name);
+const aboutClients: readonly string[] = ["pool_processes", "pool_pools", "pool_clients"];
+
+/** What the statement needs of the other workers; undefined for nothing. */
+function detailFor({ statement }: StatementFacts): Detail | undefined {
+  if (statement.kind !== "show" || aboutOne.includes(statement.name)) return undefined;
+  return aboutClients.includes(statement.name) ? "full" : "brief";
+}

@@ -17,6 +17,7 @@ import type { SlotRecord } from "../slots.ts";
 import type { PeerAddress, ReleasedSocket } from "../transport/conn.ts";
 import type { FilesInForce } from "./files_in_force.ts";
 import type { Redefined } from "./redefinitions.ts";
+import type { Detail } from "./report.ts";
 
 /** The data that a worker needs before it serves clients. */
 export type WorkerSetup = {
@@ -67,7 +68,7 @@ export interface WorkerDuties {
   release(id: number): void;
   act(action: DatabaseAction, database: string | undefined, signal: AbortSignal): Promise<void>;
   killClient(pid: number): boolean;
-  report(): WorkerReport;
+  report(detail: Detail): WorkerReport;
   giveSlots(count: number): readonly SlotRecord[];
   /** Resolves when a slot is free that no client of this worker has waited for before. */
   giveSlotInTurn(): Promise<SlotRecord>;
@@ -110,6 +111,7 @@ export interface MainDuties extends Omit<EngineControl, "healthOf"> {
  */
 export type Question = {
   readonly report: WorkerReport;
+  readonly detail: Detail;
   readonly user: string;
 };
 export type AllReports = {

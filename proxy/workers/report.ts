@@ -4,12 +4,24 @@ import type { Histogram, TimesView } from "../../core/admin/view.ts";
 import { adminView } from "../admin.ts";
 import type { Engine } from "../engine.ts";
 
-export function reportOf(engine: Engine): WorkerReport {
+/** A brief report lists neither places nor clients, of which there may be thousands. */
+export type Detail = "brief" | "full";
+
+export function reportOf(engine: Engine, detail: Detail): WorkerReport {
   const view = adminView(engine);
-  const processes = view.processes();
   const counts = countsOf(engine);
-  return {
+  const brief = {
     ...counts,
+    serverPools: view.serverPools(),
+    times: timesOf(view.times()),
+    loginDelays: view.loginDelays(),
+    usage: { ...counts.usage, residentBytes: process.memoryUsage.rss() },
+    servers: [...engine.serverProcesses()],
+  };
+  if (detail === "brief") return brief;
+  const processes = view.processes();
+  return {
+    ...brief,
     // Copies contain the values of getters.
     places: engine.slots.all.map(({ index }, at) => {
       const place = processes[at];
@@ -20,12 +32,7 @@ export function reportOf(engine: Engine): WorkerReport {
       };
     }),
     sharingClients: view.sharingClients().map((client) => ({ ...client })),
-    serverPools: view.serverPools(),
     waiting: view.waiting(),
-    times: timesOf(view.times()),
-    loginDelays: view.loginDelays(),
-    usage: { ...counts.usage, residentBytes: process.memoryUsage.rss() },
-    servers: [...engine.serverProcesses()],
   };
 }
 

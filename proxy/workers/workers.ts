@@ -127,8 +127,8 @@ export class Workers implements ClientService {
       onReturned: (clients) => {
         for (const client of clients) this.#give(client);
       },
-      answer: async ({ report, user }) => ({
-        reports: await this.#reports.with(worker, report),
+      answer: async ({ report, detail, user }) => ({
+        reports: await this.#reports.with(worker, report, detail),
         health: engine.state.nodes.map(({ id }) => engine.control.healthOf(id)),
         readsAllStats: this.#options.readsAllStats(user),
       }),

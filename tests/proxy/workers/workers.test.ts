@@ -61,3 +61,18 @@ test("a worker whose report is overdue is asked again only when that has come", 
   await reports.refresh();
   expect(worker.calls.ask).toHaveBeenCalledTimes(2);
 });
+
+test("a worker that needs no list of clients gets none, and does not wait for one that does", async () => {
+  const reportWith = (...sharingClients: string[]) => ({ sharingClients }) as never;
+  const [brief, full] = [0, 1].map(() => {
+    const answer = Promise.withResolvers();
+    return { answer, calls: { ask: mock(() => answer.promise) } };
+  });
+  const reports = new Reports(() => [brief, full] as never);
+  const toBrief = reports.with(brief as never, reportWith(), "brief");
+  const toFull = reports.with(full as never, reportWith("ann"), "full");
+  expect(await toBrief).toMatchObject([{ sharingClients: [] }, { sharingClients: [] }]);
+  expect(full?.calls.ask).toHaveBeenCalledWith("report", ["brief"]);
+  brief?.answer.resolve(reportWith("bob"));
+  expect((await toFull).flatMap(({ sharingClients }) => sharingClients).join()).toBe("ann,bob");
+});
