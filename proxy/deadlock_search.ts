@@ -1,6 +1,7 @@
 /**
  * Ends deadlocks that span several nodes in native replication (core/routing/deadlocks.ts). When sessions have long
  * been waiting for different nodes, it asks those for their lock waits, and cancels a statement of each cycle.
+ * In snapshot isolation it also ends the turn of a session whose snapshot waits for the commits behind that turn.
  */
 import { type ClusterState, type NodeId, replicates } from "../core/cluster/state.ts";
 import type { Log } from "../core/ports.ts";
@@ -35,11 +36,16 @@ const ANSWER_WITHIN_MS = 5000;
 const lockWaitsSql = `SELECT pid, pg_catalog.unnest((pg_catalog.pg_blocking_pids(pid))[1:16])
   FROM pg_catalog.pg_locks WHERE NOT granted`;
 
+/** A user sees the waits of its own processes. pg_safe_snapshot_blocking_pids() may overlook them behind an earlier transaction. */
+const safeSnapshotWaitsSql = `SELECT pid FROM pg_catalog.pg_stat_activity
+  WHERE wait_event OPERATOR(pg_catalog.=) 'SafeSnapshot'`;
+
 interface SearchingEngine {
   readonly state: ClusterState;
   readonly backendWorld: BackendWorld;
   readonly log: Log;
   readonly clients: { readonly inSession: Iterable<Client> };
+  readonly snapshots: { readonly isAwaited: boolean };
   addressOf(node: NodeId): BackendAddress;
 }
 
@@ -64,8 +70,9 @@ export class DeadlockSearch {
   tick(): void {
     if (!replicates(this.#engine.state) || --this.#pause > 0) return;
     const waiting = this.#waitingClients();
-    const nodes = [...new Set(waiting.flatMap(({ wait }) => wait.nodes))].sort((a, b) => a - b);
-    if (waiting.length >= 2 && nodes.length >= 2) void this.#endDeadlocks(waiting, nodes);
+    const isAwaited = this.#engine.snapshots.isAwaited;
+    const inTurn = waiting.filter(({ wait }) => isAwaited && wait.turn.delaysCommits);
+    if (inTurn.length > 0 || mayBeDeadlocked(waiting)) void this.#endWaits(waiting, inTurn);
   }
 
   /** The latest comes first, since it has probably closed the cycle. */
@@ -80,15 +87,20 @@ export class DeadlockSearch {
     return waiting.sort((a, b) => a.ticks - b.ticks);
   }
 
-  async #endDeadlocks(waiting: readonly WaitingClient[], nodes: readonly NodeId[]): Promise<void> {
+  async #endWaits(
+    waiting: readonly WaitingClient[],
+    inTurn: readonly WaitingClient[],
+  ): Promise<void> {
     this.#pause = Number.POSITIVE_INFINITY;
+    const users = inTurn.length > 0 ? inTurn : waiting;
     // After a failure another client's user logs in, as the first one may have reached its limit of connections.
-    const { client } = waiting[this.#failures % waiting.length] as WaitingClient;
+    const { client } = users[this.#failures % users.length] as WaitingClient;
     const views = new LockViews(this.#engine, furtherLogin(client));
-    let hasCancelled = false;
+    let hasEnded = false;
     try {
-      for (const deadlock of await search(views, waiting, nodes))
-        hasCancelled = cancelVictim(deadlock) || hasCancelled;
+      hasEnded = await endDeferredTurns(views, inTurn);
+      const deadlocks = mayBeDeadlocked(waiting) ? await search(views, waiting) : [];
+      for (const deadlock of deadlocks) hasEnded = cancelVictim(deadlock) || hasEnded;
     } catch (error) {
       this.#failures++;
       const detail = asError(error).message;
@@ -96,18 +108,46 @@ export class DeadlockSearch {
         detail,
       });
     } finally {
-      this.#pause = hasCancelled ? 0 : PAUSE_TICKS;
+      this.#pause = hasEnded ? 0 : PAUSE_TICKS;
       views.close();
     }
   }
 }
 
-/** `nodes` ascend. */
+/** The nodes whose answers are due, ascending. */
+const nodesOf = (waiting: readonly WaitingClient[]): readonly NodeId[] =>
+  [...new Set(waiting.flatMap(({ wait }) => wait.nodes))].sort((a, b) => a - b);
+
+const mayBeDeadlocked = (waiting: readonly WaitingClient[]): boolean =>
+  waiting.length >= 2 && nodesOf(waiting).length >= 2;
+
+/**
+ * A SERIALIZABLE READ ONLY DEFERRABLE transaction gets its snapshot only when other transactions have ended, which cannot
+ * commit during its turn. It needs no turn, as it writes nothing that could differ between the nodes.
+ */
+async function endDeferredTurns(
+  views: LockViews,
+  inTurn: readonly WaitingClient[],
+): Promise<boolean> {
+  let hasEnded = false;
+  for (const node of nodesOf(inTurn)) {
+    const deferred = await views.safeSnapshotWaitsOn(node);
+    for (const { client, wait, ticks, pids } of inTurn) {
+      // A session that has heard from a node meanwhile may be in its next transaction.
+      if (wait.ticks < ticks || !wait.turn.delaysCommits) continue;
+      if (!deferred.some((pid) => pid === pids[node])) continue;
+      client.session.run(() => wait.turn.leave());
+      hasEnded = true;
+    }
+  }
+  return hasEnded;
+}
+
 async function search(
   views: LockViews,
   waiting: readonly WaitingClient[],
-  nodes: readonly NodeId[],
 ): Promise<readonly Deadlock<WaitingClient>[]> {
+  const nodes = nodesOf(waiting);
   // A cycle needs waits on two nodes. The lowest one is asked last, as it is usually the main node with most waits.
   const onOthers = await views.waitsOn(nodes.slice(1));
   if (onOthers.length === 0) return [];
@@ -157,6 +197,13 @@ class LockViews {
         waits.push({ node, pid: Number(pid), blocker: Number(blocker) });
     }
     return waits;
+  }
+
+  /** The process ids. */
+  async safeSnapshotWaitsOn(node: NodeId): Promise<readonly number[]> {
+    const backend = await this.#backendOf(node);
+    const rows = await queryRows(backend, safeSnapshotWaitsSql, ANSWER_WITHIN_MS);
+    return rows.map(([pid]) => Number(pid));
   }
 
   async #backendOf(node: NodeId): Promise<Backend> {

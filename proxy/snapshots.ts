@@ -25,6 +25,10 @@ export class SnapshotGate {
   /** Whether a session has left since the last `tick`. */
   #moves = false;
 
+  get isAwaited(): boolean {
+    return this.#waiting.length > 0;
+  }
+
   /** The session enters at once, or when `onTurn` is called. */
   enter(use: GateUse): Turn {
     const turn = new Turn(use);

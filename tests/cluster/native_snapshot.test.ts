@@ -12,6 +12,8 @@ import {
   superuser,
   testNeeding,
 } from "./harness.ts";
+import { bind, execute, parse, sync } from "./messages.ts";
+import { gatherResult } from "./raw_client.ts";
 import { untilWaiting, valuesOn, withReplicas } from "./replicated_stage.ts";
 
 const snapshotTest = await testNeeding("dist/pgpool", "postgres");
@@ -196,6 +198,39 @@ snapshotTest(
         expect([before, told.errors, told.status]).toEqual([before, [], "T"]);
         await client.rows("COMMIT");
       }
+    };
+    await withReplicas(2, mode("snapshot_isolation"), body, settings);
+  },
+  120_000,
+);
+
+snapshotTest(
+  "a transaction can commit for which a DEFERRABLE one waits",
+  async () => {
+    const body = async (team: Team) => {
+      const { nodes, pgpool } = team;
+      await pgpool.sql("CREATE TABLE t (v int)");
+      const writer = await connect(team);
+      const reader = await connect(team);
+      const pipelining = await connect(team);
+      await writer.rows("BEGIN ISOLATION LEVEL SERIALIZABLE");
+      await writer.rows("INSERT INTO t VALUES (1)");
+      const begin = "BEGIN ISOLATION LEVEL SERIALIZABLE READ ONLY DEFERRABLE";
+      const runs = (sql: string) => [parse("", sql), bind(""), execute()];
+      await reader.rows(begin);
+      const reading = reader.query("SELECT v FROM t");
+      pipelining.send(Buffer.concat([...runs(begin), ...runs("SELECT v FROM t"), sync]));
+      const waits = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SafeSnapshot'";
+      await eventually(
+        () => valuesOn(nodes, waits),
+        (counts) => counts.join() === "2,2",
+      );
+      expect((await writer.query("COMMIT")).tags).toEqual(["COMMIT"]);
+      expect(await reading).toMatchObject({ errors: [], status: "T" });
+      expect(gatherResult(await pipelining.until("Z"))).toMatchObject({ errors: [], status: "T" });
+      for (const client of [reader, pipelining]) await client.rows("COMMIT");
+      expect(await reader.rows("SELECT v FROM t")).toEqual([{ v: "1" }]);
+      expect(await valuesOn(nodes, "SELECT v FROM t")).toEqual(["1", "1"]);
     };
     await withReplicas(2, mode("snapshot_isolation"), body, settings);
   },

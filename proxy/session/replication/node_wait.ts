@@ -8,6 +8,7 @@ interface Group {
   readonly members: readonly Replica[];
   readonly progress: "free" | "bound" | "others_run";
   readonly mayUndoMain: boolean;
+  readonly turn: { readonly delaysCommits: boolean; leave(): void };
   readonly cancels: { send(replica: Replica, error: Uint8Array): void };
 }
 
@@ -37,6 +38,11 @@ export class NodeWait {
     const mayFail = ({ busy, isCancellable }: Replica) =>
       progress === "others_run" ? busy && mayUndoMain : isCancellable;
     return members.filter(mayFail).map(({ id }) => id);
+  }
+
+  /** In snapshot isolation, the session's turn to take its snapshots. */
+  get turn(): Group["turn"] {
+    return this.#group.turn;
   }
 
   /** Cancels what runs on one of the `cancellable` nodes, and lets it fail with this error. */

@@ -83,6 +83,11 @@ export class SnapshotTurn {
     return this.#taking !== undefined;
   }
 
+  /** Whether no other session can commit until the nodes have answered that query. */
+  get delaysCommits(): boolean {
+    return this.isTaking && this.#turn !== undefined;
+  }
+
   /** Waits until the nodes have their snapshots. */
   *taken(): Script {
     if (this.isTaking) yield "answers";
