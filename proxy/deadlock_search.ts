@@ -1,52 +1,35 @@
 /**
  * Ends deadlocks that span several nodes in native replication (core/routing/deadlocks.ts). When sessions have long
  * been waiting for different nodes, it asks those for their lock waits, and cancels a statement of each cycle.
- * In snapshot isolation it also ends the turn of a session whose snapshot waits for the commits behind that turn.
+ * In snapshot isolation it also finds sessions that wait in their turn for one that waits for the next turn.
  */
 import { type ClusterState, type NodeId, replicates } from "../core/cluster/state.ts";
 import type { Log } from "../core/ports.ts";
 import {
+  commitDeadlocksOf,
   confirmedBy,
   type Deadlock,
   deadlocksOf,
   describeWait,
-  type LockWait,
   type WaitingSession,
 } from "../core/routing/deadlocks.ts";
 import { errorResponse } from "../core/wire/backend.ts";
-import type { Backend, BackendAddress, BackendLogin, BackendWorld } from "./backend.ts";
-import { openBackend } from "./backend_login.ts";
-import { queryRows } from "./backend_query.ts";
 import type { Client } from "./client.ts";
+import { LockViews, type NodeAccess } from "./lock_views.ts";
 import { furtherLogin } from "./open_node.ts";
-import { within } from "./server_questions.ts";
-import type { NodeWait } from "./session/replication/node_wait.ts";
+import type { NodeWait, TurnPhase } from "./session/replication/node_wait.ts";
 import { asError } from "./transport/delivery.ts";
 
 /** So a client has waited for one to two seconds. PostgreSQL's default of deadlock_timeout is one. */
 const WAITED_TICKS = 2;
 /** The pause after a search in vain. Any slow statements cause searches, and each of these logs in to servers. */
 const PAUSE_TICKS = 5;
-const ANSWER_WITHIN_MS = 5000;
 
-/**
- * Every user may ask this. All blockers of a queue of 1,000 processes would be half a million rows, so only the first
- * ones are read. When those are in no deadlock, they finish, and a later search reads the next ones.
- */
-const lockWaitsSql = `SELECT pid, pg_catalog.unnest((pg_catalog.pg_blocking_pids(pid))[1:16])
-  FROM pg_catalog.pg_locks WHERE NOT granted`;
-
-/** A user sees the waits of its own processes. pg_safe_snapshot_blocking_pids() may overlook them behind an earlier transaction. */
-const safeSnapshotWaitsSql = `SELECT pid FROM pg_catalog.pg_stat_activity
-  WHERE wait_event OPERATOR(pg_catalog.=) 'SafeSnapshot'`;
-
-interface SearchingEngine {
+interface SearchingEngine extends NodeAccess {
   readonly state: ClusterState;
-  readonly backendWorld: BackendWorld;
   readonly log: Log;
   readonly clients: { readonly inSession: Iterable<Client> };
   readonly snapshots: { readonly isAwaited: boolean };
-  addressOf(node: NodeId): BackendAddress;
 }
 
 interface WaitingClient extends WaitingSession {
@@ -71,7 +54,7 @@ export class DeadlockSearch {
     if (!replicates(this.#engine.state) || --this.#pause > 0) return;
     const waiting = this.#waitingClients();
     const isAwaited = this.#engine.snapshots.isAwaited;
-    const inTurn = waiting.filter(({ wait }) => isAwaited && wait.turn.delaysCommits);
+    const inTurn = waiting.filter(({ wait }) => isAwaited && wait.turn.phase !== undefined);
     if (inTurn.length > 0 || mayBeDeadlocked(waiting)) void this.#endWaits(waiting, inTurn);
   }
 
@@ -81,7 +64,7 @@ export class DeadlockSearch {
     for (const client of this.#engine.clients.inSession) {
       const wait = client.activeSession?.requests.wait;
       if (wait === undefined || wait.ticks < WAITED_TICKS) continue;
-      const pids = client.set.backends.map((backend) => backend?.processId);
+      const pids = pidsOf(client);
       waiting.push({ client, wait, ticks: wait.ticks, pids, cancellable: wait.cancellable });
     }
     return waiting.sort((a, b) => a.ticks - b.ticks);
@@ -98,9 +81,11 @@ export class DeadlockSearch {
     const views = new LockViews(this.#engine, furtherLogin(client));
     let hasEnded = false;
     try {
-      hasEnded = await endDeferredTurns(views, inTurn);
-      const deadlocks = mayBeDeadlocked(waiting) ? await search(views, waiting) : [];
-      for (const deadlock of deadlocks) hasEnded = cancelVictim(deadlock) || hasEnded;
+      hasEnded = await endDeferredTurns(views, inTurn.filter(isIn("takes_snapshot")));
+      for (const deadlock of await this.#searchCommits(views, waiting))
+        hasEnded = cancelVictim(deadlock, BEHIND_COMMIT) || hasEnded;
+      for (const deadlock of mayBeDeadlocked(waiting) ? await search(views, waiting) : [])
+        hasEnded = cancelVictim(deadlock, AMONG_NODES) || hasEnded;
     } catch (error) {
       this.#failures++;
       const detail = asError(error).message;
@@ -112,7 +97,31 @@ export class DeadlockSearch {
       views.close();
     }
   }
+
+  /** A session that waits for its snapshot goes on waiting as long as a commit does, unless its client cancels that. */
+  async #searchCommits(
+    views: LockViews,
+    waiting: readonly WaitingClient[],
+  ): Promise<readonly Deadlock<WaitingClient>[]> {
+    const committing = waiting.filter(isIn("commits"));
+    if (committing.length === 0) return [];
+    const nodes = nodesOf(waiting);
+    const withoutSnapshot = [...this.#engine.clients.inSession]
+      .filter((client) => client.activeSession?.requests.wait?.turn.phase === "awaits_snapshot")
+      .map((client) => ({ pids: pidsOf(client), cancellable: [] }));
+    if (withoutSnapshot.length === 0) return [];
+    const sessions = { committing, withoutSnapshot, others: waiting };
+    const found = commitDeadlocksOf(await views.waitsOn(nodes), sessions);
+    return found.length === 0 ? [] : confirmedBy(await views.waitsOn(nodes), found);
+  }
 }
+
+const pidsOf = ({ set }: Client) => set.backends.map((backend) => backend?.processId);
+
+const isIn =
+  (phase: TurnPhase) =>
+  ({ wait }: WaitingClient): boolean =>
+    wait.turn.phase === phase;
 
 /** The nodes whose answers are due, ascending. */
 const nodesOf = (waiting: readonly WaitingClient[]): readonly NodeId[] =>
@@ -134,7 +143,7 @@ async function endDeferredTurns(
     const deferred = await views.safeSnapshotWaitsOn(node);
     for (const { client, wait, ticks, pids } of inTurn) {
       // A session that has heard from a node meanwhile may be in its next transaction.
-      if (wait.ticks < ticks || !wait.turn.delaysCommits) continue;
+      if (wait.ticks < ticks || wait.turn.phase !== "takes_snapshot") continue;
       if (!deferred.some((pid) => pid === pids[node])) continue;
       client.session.run(() => wait.turn.leave());
       hasEnded = true;
@@ -162,60 +171,21 @@ async function search(
   return found.length === 0 ? [] : confirmedBy(await views.waitsOn(nodes), found);
 }
 
+const AMONG_NODES = "The deadlock spans several nodes";
+const BEHIND_COMMIT = "The last process may take its snapshot only after this commit";
+
 /** Returns false when the statement has gone on meanwhile, or must not be cancelled. */
-function cancelVictim({ victim, node, cycle }: Deadlock<WaitingClient>): boolean {
+function cancelVictim({ victim, node, cycle }: Deadlock<WaitingClient>, cause: string): boolean {
   const { client, wait, ticks } = victim;
   if (client.activeSession === undefined || wait.ticks < ticks) return false;
   const mayCancel = wait.cancellable.includes(node);
   const message = "deadlock detected";
   const detail = cycle.map(describeWait).join("\n");
   const hint = mayCancel
-    ? "The deadlock spans several nodes, so pgpool cancels the statement."
-    : "The deadlock spans several nodes. pgpool cancels nothing, as the nodes could then differ.";
+    ? `${cause}, so pgpool cancels the statement.`
+    : `${cause}. pgpool cancels nothing, as the nodes could then differ.`;
   client.log.write("WARNING", message, { detail, hint });
   const error = errorResponse({ severity: "ERROR", code: "40P01", message, detail, hint });
   if (mayCancel) client.session.run(() => wait.cancel(node, error));
   return mayCancel;
-}
-
-/** Reads pg_locks on connections of its own, since those of the sessions are busy. */
-class LockViews {
-  readonly #engine: SearchingEngine;
-  readonly #login: BackendLogin;
-  readonly #backends = new Map<NodeId, Backend>();
-
-  constructor(engine: SearchingEngine, login: BackendLogin) {
-    this.#engine = engine;
-    this.#login = login;
-  }
-
-  async waitsOn(nodes: readonly NodeId[]): Promise<LockWait[]> {
-    const waits: LockWait[] = [];
-    for (const node of nodes) {
-      const rows = await queryRows(await this.#backendOf(node), lockWaitsSql, ANSWER_WITHIN_MS);
-      for (const [pid, blocker] of rows)
-        waits.push({ node, pid: Number(pid), blocker: Number(blocker) });
-    }
-    return waits;
-  }
-
-  /** The process ids. */
-  async safeSnapshotWaitsOn(node: NodeId): Promise<readonly number[]> {
-    const backend = await this.#backendOf(node);
-    const rows = await queryRows(backend, safeSnapshotWaitsSql, ANSWER_WITHIN_MS);
-    return rows.map(([pid]) => Number(pid));
-  }
-
-  async #backendOf(node: NodeId): Promise<Backend> {
-    const engine = this.#engine;
-    const open = (signal: AbortSignal) =>
-      openBackend(engine.backendWorld, engine.addressOf(node), this.#login, signal);
-    const backend = this.#backends.get(node) ?? (await within(ANSWER_WITHIN_MS, open));
-    this.#backends.set(node, backend);
-    return backend;
-  }
-
-  close(): void {
-    for (const backend of this.#backends.values()) backend.close();
-  }
 }

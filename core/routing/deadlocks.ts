@@ -44,7 +44,8 @@ export function deadlocksOf<Session extends WaitingSession>(
     const isElsewhere = ({ wait }: Edge) => wait.node !== node;
     for (const victim of sessions) {
       if (!victim.cancellable.includes(node) || !incoming.get(victim)?.some(isElsewhere)) continue;
-      const cycle = cycleFrom(victim, node, outgoing);
+      const returns = (edge: Edge) => edge.to === victim && isElsewhere(edge);
+      const cycle = pathFrom(victim, node, outgoing, returns);
       if (cycle === undefined) continue;
       found.push({ victim, node, cycle });
       // The victim's wait ends, so its cycle gets no second victim.
@@ -52,6 +53,33 @@ export function deadlocksOf<Session extends WaitingSession>(
     }
   }
   return found;
+}
+
+/**
+ * In snapshot isolation, the commits that wait for a lock of a session which waits for them in turn: it may take its
+ * snapshot only when they have ended. `others` are all further sessions that wait for a node.
+ */
+export function commitDeadlocksOf<Session extends WaitingSession>(
+  waits: readonly LockWait[],
+  {
+    committing,
+    withoutSnapshot,
+    others,
+  }: {
+    readonly committing: readonly Session[];
+    readonly withoutSnapshot: readonly WaitingSession[];
+    readonly others: readonly WaitingSession[];
+  },
+): Deadlock<Session>[] {
+  const edges = edgesOf(waits, [...others, ...committing, ...withoutSnapshot]);
+  const outgoing = Map.groupBy(edges, ({ from }) => from);
+  const ends = new Set<Owner>(withoutSnapshot);
+  return committing.flatMap((victim) => {
+    const node = outgoing.get(victim)?.[0]?.wait.node;
+    if (node === undefined) return [];
+    const cycle = pathFrom(victim, node, outgoing, ({ to }) => ends.has(to));
+    return cycle === undefined ? [] : [{ victim, node, cycle }];
+  });
 }
 
 function edgesOf(waits: readonly LockWait[], sessions: readonly WaitingSession[]): Edge[] {
@@ -67,18 +95,20 @@ function edgesOf(waits: readonly LockWait[], sessions: readonly WaitingSession[]
   }));
 }
 
-/** The shortest cycle that leaves the session on this node, and returns to it on another one. */
-function cycleFrom(
+/** The shortest row of waits that begins with one of the session on this node, and whose last one `ends` it. */
+function pathFrom(
   session: Owner,
   node: NodeId,
   outgoing: ReadonlyMap<Owner, readonly Edge[]>,
+  ends: (edge: Edge) => boolean,
 ): LockWait[] | undefined {
   // The loop also visits the entries that it adds, which makes the search breadth-first.
   const paths = new Map<Owner, LockWait[]>([[session, []]]);
   for (const [owner, path] of paths) {
-    for (const { wait, to } of outgoing.get(owner) ?? []) {
+    for (const edge of outgoing.get(owner) ?? []) {
+      const { wait, to } = edge;
       if (owner === session && wait.node !== node) continue;
-      if (to === session && wait.node !== node) return [...path, wait];
+      if (ends(edge)) return [...path, wait];
       if (!paths.has(to)) paths.set(to, [...path, wait]);
     }
   }

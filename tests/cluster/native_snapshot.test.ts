@@ -14,7 +14,7 @@ import {
 } from "./harness.ts";
 import { bind, execute, parse, sync } from "./messages.ts";
 import { gatherResult } from "./raw_client.ts";
-import { untilWaiting, valuesOn, withReplicas } from "./replicated_stage.ts";
+import { codesOf, run, untilWaiting, valuesOn, withReplicas } from "./replicated_stage.ts";
 
 const snapshotTest = await testNeeding("dist/pgpool", "postgres");
 const login = { user: superuser, database: "test" };
@@ -231,6 +231,32 @@ snapshotTest(
       for (const client of [reader, pipelining]) await client.rows("COMMIT");
       expect(await reader.rows("SELECT v FROM t")).toEqual([{ v: "1" }]);
       expect(await valuesOn(nodes, "SELECT v FROM t")).toEqual(["1", "1"]);
+    };
+    await withReplicas(2, mode("snapshot_isolation"), body, settings);
+  },
+  120_000,
+);
+
+snapshotTest(
+  "a commit fails that waits for the lock of a transaction without a snapshot",
+  async () => {
+    const body = async (team: Team) => {
+      const { nodes, pgpool } = team;
+      await pgpool.sql("CREATE TABLE parent AS SELECT 1 AS id");
+      await pgpool.sql("ALTER TABLE parent ADD PRIMARY KEY (id)");
+      await pgpool.sql("CREATE TABLE child (id int REFERENCES parent INITIALLY DEFERRED)");
+      const writer = await connect(team);
+      const locker = await connect(team);
+      await run(writer, "BEGIN", "INSERT INTO child VALUES (1)");
+      await run(locker, "BEGIN", "LOCK parent");
+      const committing = writer.query("COMMIT");
+      await untilWaiting(nodes[1]);
+      await run(locker, "INSERT INTO parent VALUES (2)", "COMMIT");
+      const result = await committing;
+      expect([codesOf(result), result.status]).toEqual([["40P01"], "I"]);
+      expect(await valuesOn(nodes, "SELECT count(*) FROM child")).toEqual(["0", "0"]);
+      await run(writer, "INSERT INTO child VALUES (2)");
+      expect(await valuesOn(nodes, "SELECT id FROM child")).toEqual(["2", "2"]);
     };
     await withReplicas(2, mode("snapshot_isolation"), body, settings);
   },

@@ -2,13 +2,15 @@
 import type { NodeId } from "../../../core/cluster/state.ts";
 import type { Replica } from "./replica.ts";
 
+export type TurnPhase = "awaits_snapshot" | "takes_snapshot" | "commits";
+
 /** The parts of `ReplicaGroup` that are used here. */
 interface Group {
   readonly links: readonly (Replica | undefined)[];
   readonly members: readonly Replica[];
   readonly progress: "free" | "bound" | "others_run";
   readonly mayUndoMain: boolean;
-  readonly turn: { readonly delaysCommits: boolean; leave(): void };
+  readonly turn: { readonly phase: TurnPhase | undefined; leave(): void };
   readonly cancels: { send(replica: Replica, error: Uint8Array): void };
 }
 
@@ -40,7 +42,7 @@ export class NodeWait {
     return members.filter(mayFail).map(({ id }) => id);
   }
 
-  /** In snapshot isolation, the session's turn to take its snapshots. */
+  /** In snapshot isolation, the session's turn to take its snapshots or to commit. */
   get turn(): Group["turn"] {
     return this.#group.turn;
   }

@@ -4,6 +4,7 @@
  */
 import type { GateUse, Turn } from "../../snapshots.ts";
 import { valuesOf } from "../messages.ts";
+import type { TurnPhase } from "./node_wait.ts";
 import type { Replica } from "./replica.ts";
 import type { Asked, ReplicaGroupHost, Script } from "./scripts.ts";
 
@@ -83,9 +84,12 @@ export class SnapshotTurn {
     return this.#taking !== undefined;
   }
 
-  /** Whether no other session can commit until the nodes have answered that query. */
-  get delaysCommits(): boolean {
-    return this.isTaking && this.#turn !== undefined;
+  /** Undefined without a turn, and while the session waits to commit. */
+  get phase(): TurnPhase | undefined {
+    const turn = this.#turn;
+    if (turn?.state === "waiting") return turn.use === "snapshot" ? "awaits_snapshot" : undefined;
+    if (turn?.use === "commit") return "commits";
+    return turn !== undefined && this.isTaking ? "takes_snapshot" : undefined;
   }
 
   /** Waits until the nodes have their snapshots. */

@@ -1,6 +1,6 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../core/cluster/state.ts";
-import { confirmedBy, deadlocksOf } from "../../../core/routing/deadlocks.ts";
+import { commitDeadlocksOf, confirmedBy, deadlocksOf } from "../../../core/routing/deadlocks.ts";
 
 /** A letter names a session, whose process has the same number on each node. Capital letters are of no session. */
 const pidOf = (name: string) => name.charCodeAt(0);
@@ -53,4 +53,18 @@ test("a statement that must be completed is not cancelled", () => {
 test("a deadlock counts only when each of its waits was seen again", () => {
   const found = ["a0b b1a", "c0d d1c"].map((text) => ({ cycle: waitsOf(text) }));
   expect(confirmedBy(waitsOf("a0b b2a d1c c0d"), found)).toEqual(found.slice(1));
+});
+
+// a commits, b waits for its snapshot, and c is another session.
+test.each([
+  ["waits for it", "a1b", 1],
+  ["waits for a session that waits for it on another node", "a1c c0b", 2],
+  ["waits for a process of no session that waits for it", "a1X X1b", 2],
+  ["waits for another session", "a1c", undefined],
+  ["does not wait", "c0b", undefined],
+  ["is in a cycle without it", "a1c c0a", undefined],
+])("a commit before another's snapshot that %s", (_, waits, length) => {
+  const session = (name: string) => [{ pids: [pidOf(name), pidOf(name)], cancellable: [] }];
+  const all = { committing: session("a"), withoutSnapshot: session("b"), others: session("c") };
+  expect(commitDeadlocksOf(waitsOf(waits), all)[0]?.cycle.length).toBe(length);
 });
