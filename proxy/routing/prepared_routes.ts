@@ -2,7 +2,7 @@
 
 import { isLive, type NodeId } from "../../core/cluster/state.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
-import { primaryOf } from "./balance.ts";
+import { isTooLate, primaryOf } from "./balance.ts";
 import { callsWriter } from "./functions.ts";
 import { questionsOfSnapshot, readsOnPrimary } from "./one_snapshot.ts";
 import type { KnownStatement } from "./prepared_statements.ts";
@@ -96,7 +96,7 @@ export function decideExecuting(
 
 /**
  * Whether the node with the prepared statement cannot run it now: there was a write before or is one in the
- * arguments, or the node is down.
+ * arguments, or the node is down or lags too far.
  */
 function mustMove(
   facts: StatementFacts,
@@ -116,12 +116,14 @@ function mustMove(
   if (nodes.some((id) => isGone(id) || session.nodesWithoutSettings.has(id))) return true;
   if (argumentsNeedPrimary(facts, view)) return true;
   if (!rules.loadBalance) return false;
+  if (nodes.some((id) => isTooLate(cluster, rules, id))) return true;
   if (session.status !== "I" && readsOnPrimary(session, view)) return true;
   if (session.setOnPrimary !== "nothing") return true;
   if (leftByFunctions(session, catalog) === "settings" || mayHoldLock(session, catalog))
     return true;
+  if (session.writing && rules.onWrite === "always") return true;
   if (session.writing && session.status === "T" && rules.onWrite !== "off") return true;
-  if (session.dmlTransaction && readTables.some((table) => wroteTable(session, table))) return true;
+  if (session.status !== "I" && readTables.some((table) => wroteTable(session, table))) return true;
   return rules.tracksWrites && writtenLately(readTables, writes) !== undefined;
 }
 

@@ -118,7 +118,7 @@ function afterCatalog(
   if (callsWriter(facts.calledFunctions, rules, catalog) !== false) return "writing_function";
   if (viewCallsWriter(facts, rules, catalog)) return "writing_function";
   if (reachesTemporaries(facts, session, view)) return "temporary_table";
-  if (session.dmlTransaction && readsWritten(facts, session, rules)) return "dml_adaptive";
+  if (session.status !== "I" && readsWritten(facts, session, rules)) return "dml_adaptive";
   if (mayHoldLock(session, catalog)) return "exclusive_lock";
   return rules.tracksWrites ? writtenLately(facts.readTables, view.writes) : undefined;
 }
@@ -202,6 +202,7 @@ function readsWritten(
   session: RoutingSession,
   rules: RoutingRules,
 ): boolean {
+  if (!rules.dmlAdaptive && session.dmlTables.size === 0) return false;
   for (const table of facts.readTables) {
     if (wroteTable(session, table)) return true;
     const name = table.name.toLowerCase();

@@ -64,11 +64,7 @@ export class RoutingSession extends ClientTransaction implements SettingsMade {
   /** check_temp_table = trace. */
   tracedTables: Map<string, "creating" | "created" | "dropping"> = emptyMap;
 
-  /**
-   * For dml_adaptive: whether there is an explicit transaction, and the tables that it has written, in
-   * lower case.
-   */
-  dmlTransaction = false;
+  /** For dml_adaptive: the tables that the transaction block has written, in lower case. */
   dmlTables: Set<string> = emptySet;
 
   /** For dml_adaptive_global: tables changed in this transaction and not committed yet. */
@@ -258,6 +254,7 @@ function noteTransaction(
       // Within a transaction BEGIN is only a warning. (Pgpool-II forgets earlier writes here.)
       if (session.begunOn !== "none") return;
       if (forgetsWrites(rules)) session.writing = false;
+      session.dmlTables = emptySet;
       session.noteBegin(control, session.defaultIsolation);
       if (session.wroteData) markWriting(session, rules);
       return;
@@ -270,6 +267,8 @@ function noteTransaction(
     case "rollback_to":
       session.noteRollbackTo();
       if (forgetsWrites(rules)) session.writing = session.wroteData;
+      // Pgpool-II forgets all writes here, but those before the savepoint are still valid.
+      if (!session.wroteData) session.dmlTables = emptySet;
       return;
     case "savepoint":
     case "release":
@@ -291,6 +290,7 @@ function endTransaction(session: RoutingSession, rules: RoutingRules, chain = fa
   if (session.setOnPrimary === "transaction") session.setOnPrimary = "nothing";
   if (session.ran.size > 0) endRan(session);
   if (forgetsWrites(rules)) session.writing = false;
+  session.dmlTables = emptySet;
   session.noteEnd(chain, session.defaultIsolation);
 }
 

@@ -124,8 +124,11 @@ describe("a standby whose replay is paused", () => {
       await writeBallast();
       await untilDelays((first) => first > 1000);
       expect(await stage.where(running)).toBe(1);
+      await running.rows(`PREPARE made AS ${readT}`);
+      expect(await stage.where(running, "EXECUTE made")).toBe(1);
       await stage.reload({ delay_threshold: 1000 });
       expect(await stage.where(running)).toBe(0);
+      expect(await stage.where(running, "EXECUTE made")).toBe(0);
       await stage.reload({ delay_threshold: "1GB" });
       expect(await stage.where(running)).toBe(1);
     });

@@ -8,13 +8,18 @@ import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { objects, play, seed } from "./counter_load.ts";
 import { makeSynchronous, withTeam } from "./failover_stage.ts";
 import {
+  bind,
   type ConfigValue,
   eventually,
+  execute,
+  gatherResult,
   Pgpool,
   Postgres,
+  parse,
   pause,
   RawClient,
   Scope,
+  sync,
 } from "./harness.ts";
 import type { History } from "./query_cache_history.ts";
 
@@ -201,6 +206,24 @@ describe("what a read depends on", () => {
       expect((await client.query("EXECUTE p")).rows).toEqual([[String(v)]]);
     }
     await client.query("DEALLOCATE p");
+  }, 60_000);
+
+  test("a Bind that comes behind a commit, while its Parse is not answered yet", async () => {
+    const sql = "SELECT v, inet_server_port() FROM t";
+    const reader = await readerOf(pgpool, 1);
+    const portOf = async () => (await reader.query(sql)).rows[0]?.[1];
+    await eventually(portOf, (port) => port === `${standbys[0]?.port}`, { what: "a standby" });
+    for (const standby of standbys) await standby.sql("SELECT pg_wal_replay_pause()");
+    try {
+      reader.send(parse("", sql));
+      await client.query("SELECT 1");
+      await client.query("UPDATE t SET v = 1000");
+      reader.send(bind(""), execute(), sync);
+      expect(gatherResult(await reader.until("Z")).rows).toEqual([["1000", `${primary.port}`]]);
+    } finally {
+      for (const standby of standbys) await standby.sql("SELECT pg_wal_replay_resume()");
+      reader.destroy();
+    }
   }, 60_000);
 
   test("a standby whose replay is paused is passed by, and serves again", async () => {

@@ -14,6 +14,7 @@ import {
 import type { Random } from "../../core/ports.ts";
 import { accessAnswers } from "../../proxy/cache/catalog_access.ts";
 import type { QueryCache } from "../../proxy/cache/query_cache.ts";
+import type { RecentWrites } from "../../proxy/cache/recent_writes.ts";
 import { RelationCache } from "../../proxy/cache/relcache.ts";
 import { StatementParser } from "../../proxy/parser.ts";
 import { QuestionWaits } from "../../proxy/question_waits.ts";
@@ -153,6 +154,7 @@ function worldOf({ cache, readConsistency, pidOf }: StageOptions): CacheWorld | 
 export class Stage {
   readonly session: Session;
   readonly router: SessionRouter;
+  readonly writes: RecentWrites;
   readonly nodes: StageNode[];
   readonly client: StageSink;
   /** What they hold together, where the standbys have what the primary has. */
@@ -194,6 +196,7 @@ export class Stage {
     const rules = rulesOf(settings, nodes);
     const { clock = () => 0 } = options;
     const relcache = new RelationCache({ sizeMax: 100, expireMs: 0, clock });
+    this.writes = trackingOf(clock);
     const stage = this;
     const engine = {
       parser,
@@ -202,7 +205,7 @@ export class Stage {
       get coarseNow() {
         return clock();
       },
-      writes: trackingOf(() => 0),
+      writes: this.writes,
       commonRequests: options.commonRequests ?? new CommonRequests(),
       nodeOfPid: options.nodeOfPid ?? (() => undefined),
       random,

@@ -133,8 +133,9 @@ export class Answers implements AnswerEvents {
 
   /** `isClients`: the client has ended it, and not a message of pgpool's own while the client's segment is open. */
   #transactionEnded(isClients: boolean, end: "commit" | "rollback"): void {
-    const { nodes, nodeTransactions, replies, segment } = this.#session;
+    const { nodes, nodeTransactions, replies, router, segment } = this.#session;
     const { portals } = this.#extended.names;
+    if (isClients) router.noteIdle();
     if (replies.empty && !segment.isOpen) portals.clear();
     else if (isClients) portals.transactionEnded();
     nodeTransactions.noteOver();

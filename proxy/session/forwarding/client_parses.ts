@@ -151,6 +151,7 @@ export class ClientParses {
         segment: session.segment.number,
       });
       if (bySql === undefined && placement.isGuess) statement.segment = 0; // the Bind routes it again
+      statement.epoch = session.segment.epoch;
       session.cache?.parsed(statement);
       statement.generation = session.router.catalog.generation;
       if (!isWhole) statement.origin = "long_parse";

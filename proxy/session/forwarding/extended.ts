@@ -162,6 +162,7 @@ export class Extended {
       statement.links = links;
       statement.why = this.placement.why;
       statement.segment = session.segment.number;
+      statement.epoch = session.segment.epoch;
     }
     for (const link of links) {
       if (statement.on.includes(link) && this.#columnCheck?.isAsking !== true) continue;

@@ -209,6 +209,8 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   flush(bytes: Uint8Array, from: number, to: number): void {
     this.out.flush();
+    // The client may learn of a commit before it sends its next bytes.
+    if (this.router.freshness !== undefined || this.router.rules.tracksWrites) this.segment.epoch++;
     if (to === from) return;
     const link = this.replies.nextToAnswer;
     if (link === this.primaryLink) this.unanswered.spoil();

@@ -221,15 +221,10 @@ export class Placement {
   }
 
   /** Whether this segment has already chosen the nodes for the statement, and they are still right. */
-  isPlaced({ segment: decidedIn, links }: Prepared): boolean {
-    const { segment } = this.#session;
-    return decidedIn === segment.number && !segment.staysOnPrimary && !this.#mayBeStale(links);
-  }
-
-  /** Whether these nodes may lack a change that the client has learnt of since the Parse was answered. */
-  #mayBeStale(links: readonly NodeLink[]): boolean {
-    const { replies, router, nodes } = this.#session;
-    return router.freshness !== undefined && replies.empty && !links.includes(nodes.primaryLink);
+  isPlaced({ segment: decidedIn, epoch, links }: Prepared): boolean {
+    const { segment, nodes } = this.#session;
+    if (decidedIn !== segment.number || segment.staysOnPrimary) return false;
+    return epoch === segment.epoch || links.includes(nodes.primaryLink);
   }
 
   /** Whether the Parse may have been discarded with an earlier segment. */

@@ -65,6 +65,8 @@ export class Segment {
   readonly #session: Session;
   /** The number of the segment. A Bind in the segment of its Parse uses the route of the Parse. */
   number = 1;
+  /** Grows when a read that was routed to a standby may need another node now, as behind a BEGIN or SET. */
+  epoch = 0;
   /** The segment has failed, so messages are ignored until Sync. */
   discarding = false;
   #here: WorkHere = "nothing";
@@ -182,6 +184,7 @@ export class Segment {
   executes(facts: StatementFacts, links: readonly NodeLink[]): void {
     this.join(links);
     if (links.length > 1) this.#ranOnSeveral = true;
+    if (concernsAll(facts)) this.epoch++;
     if (isTwoPhase(facts)) this.endsTransaction = true;
     if (links.includes(this.#session.nodes.primaryLink)) {
       const { kind } = facts.statement;

@@ -31,7 +31,12 @@ import {
   RoutingSession,
 } from "../../routing/session_routing.ts";
 import type { RoutingView } from "../../routing/view.ts";
-import { noteSent, takeCommitted } from "../../routing/written_tables.ts";
+import {
+  noteSent,
+  noteWrittenTables,
+  takeChanged,
+  takeCommitted,
+} from "../../routing/written_tables.ts";
 import { endsWithTransaction, isPlainByText, mayCreateTemporary } from "../effects.ts";
 import type { CommonRequests } from "../plain/known_requests.ts";
 import { StatementRegistry } from "../statements/statement_registry.ts";
@@ -400,7 +405,7 @@ export class SessionRouter extends ClientTexts {
     if (facts.runs.length > 0 && this.session.ran.size > 0) this.plain.forget();
     if (this.session.mayHaveCreated) this.#followCode();
     if (!this.session.hasBegun) this.session.serializable.noteCommitted(facts);
-    if (rules.tracksWrites) this.#noteCommitted(facts, failed);
+    if (rules.dmlAdaptive) this.#noteTables(facts, failed);
     this.catalog.noteSuccess(facts, this.session.hasBegun && !isChained(facts.statement));
   }
 
@@ -408,12 +413,23 @@ export class SessionRouter extends ClientTexts {
   noteDoneInPart(facts: StatementFacts): void {
     this.plain.forget();
     notePartialSuccess(this.session, facts, this.rules, this.catalog);
-    if (this.rules.tracksWrites) this.#noteCommitted(facts, false);
+    if (this.rules.dmlAdaptive) this.#noteTables(facts, false);
     this.catalog.noteRedefinitions(facts, this.session.hasBegun);
   }
 
-  #noteCommitted(facts: StatementFacts, hadFailed: boolean): void {
-    const committed = takeCommitted(this.session, facts, this.rules, hadFailed);
+  #noteTables(facts: StatementFacts, hadFailed: boolean): void {
+    const { session, rules } = this;
+    if (rules.replicates) return;
+    noteWrittenTables(session, facts, rules);
+    if (rules.tracksWrites) this.#record(takeCommitted(session, facts, rules, hadFailed));
+  }
+
+  /** A request of the client has ended outside of a transaction block, so its implicit transaction may be committed. */
+  noteIdle(): void {
+    if (this.session.changedTables.size > 0) this.#record(takeChanged(this.session));
+  }
+
+  #record(committed: readonly string[]): void {
     if (committed.length === 0) return;
     this.#engine.writes.record(this.session.database, committed);
     this.#log?.write("DEBUG2", `track_table_mutation: marked written: ${committed.join(", ")}`);

@@ -86,6 +86,8 @@ export class Prepared {
   parsedIn: number;
   /** The segment (messages up to a Sync) in which the statement was last routed, and its nodes. */
   segment: number;
+  /** `Segment.epoch` at that moment. */
+  epoch = 0;
   links: readonly NodeLink[];
   why: RouteReason;
 

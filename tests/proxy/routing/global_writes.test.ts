@@ -11,7 +11,7 @@ import { StatementParser } from "../../../proxy/parser.ts";
 import { decideRoute } from "../../../proxy/routing/route.ts";
 import { noteSuccess, RoutingSession } from "../../../proxy/routing/session_routing.ts";
 import type { RoutingView } from "../../../proxy/routing/view.ts";
-import { noteSent, takeCommitted } from "../../../proxy/routing/written_tables.ts";
+import { noteSent, takeChanged, takeCommitted } from "../../../proxy/routing/written_tables.ts";
 import { StatementRegistry } from "../../../proxy/session/statements/statement_registry.ts";
 import { catalogOf, clusterOf, rulesOf, trackingOf } from "./rules.ts";
 
@@ -57,6 +57,7 @@ function run(session: RoutingSession, steps: readonly Step[]): void {
     statementsOf(session).sqlDone(facts, [nodeId(0)], view.catalog);
     noteSuccess(session, facts, rules, view.catalog, [nodeId(0)]);
     writes.record("d", takeCommitted(session, facts, rules, failed));
+    if (status === "I") writes.record("d", takeChanged(session));
   }
 }
 
