@@ -7,7 +7,14 @@ import { callsWriter } from "./functions.ts";
 import { questionsOfSnapshot, readsOnPrimary } from "./one_snapshot.ts";
 import type { KnownStatement } from "./prepared_statements.ts";
 import { leftByFunctions, questionsOfRan } from "./ran_functions.ts";
-import { askAboutCalls, decideRead, mayHoldLock, writtenLately, wroteTable } from "./reads.ts";
+import {
+  askAboutCalls,
+  decideRead,
+  mayHoldLock,
+  routeByCatalog,
+  writtenLately,
+  wroteTable,
+} from "./reads.ts";
 import type { Route } from "./routes.ts";
 import { everywhere } from "./session_nodes.ts";
 import type { RoutingSession } from "./session_routing.ts";
@@ -50,7 +57,12 @@ export function decidePrepared(
   if (typeof shown === "object") return { kind: "ask", questions: [], freshness: shown };
   const moves =
     shown === "missing" || ((!isHere || isRead) && mustMove(facts, nodes, known, session, view));
-  if (isPrimarys || moves) {
+  // Definitions and lists may have changed since the PREPARE.
+  const { readFacts, sql = "" } = known;
+  const stays = reader !== undefined && !isPrimarys && !moves;
+  const bound = stays && readFacts ? routeByCatalog(readFacts, sql, session, view) : undefined;
+  if (bound?.kind === "ask") return bound;
+  if (isPrimarys || moves || bound !== undefined) {
     const route = rules.routes.one(primary, isHere ? "prepared_statement" : "prepared_again");
     return isHere ? route : { ...route, reprepare: { name, sql: known.sql } };
   }

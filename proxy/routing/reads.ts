@@ -33,10 +33,8 @@ export function decideRead(
     if (knowsPrepared(session, node)) return rules.routes.one(node, "prepared_statement");
   }
   if (early !== undefined) return rules.routes.one(primary, early);
-  const questions = questionsOf(facts, session, view);
-  if (questions !== undefined) return { kind: "ask", questions };
-  const reason = afterCatalog(facts, sql, session, view);
-  if (reason !== undefined) return rules.routes.one(primary, reason);
+  const bound = routeByCatalog(facts, sql, session, view);
+  if (bound !== undefined) return bound;
   // The node is chosen only when all facts from the catalogs are known, so that their queries do not
   // distort the distribution.
   let node = rules.statementLevel ? chooseAnew(session, view) : readingNode(session, view);
@@ -52,6 +50,19 @@ export function decideRead(
     return rules.routes.one(primary, "not_replayed");
   }
   return { kind: "ask", questions: [], freshness: shown };
+}
+
+/** The questions that are open, or the route to the primary; undefined when a standby can run the read. */
+export function routeByCatalog(
+  facts: StatementFacts,
+  sql: string,
+  session: RoutingSession,
+  view: RoutingView,
+): Route | undefined {
+  const questions = questionsOf(facts, session, view);
+  if (questions !== undefined) return { kind: "ask", questions };
+  const reason = afterCatalog(facts, sql, session, view);
+  return reason && view.rules.routes.one(primaryOf(view.cluster), reason);
 }
 
 /** Reasons to read on the primary that need no catalogs. */

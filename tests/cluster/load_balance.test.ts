@@ -232,6 +232,23 @@ describe("a session on two servers is as one on one", () => {
     });
   });
 
+  test("EXECUTE leaves the standby when a list or a temporary table concerns its statement", async () => {
+    await stage.reload();
+    await stage.session(async (client) => {
+      await client.rows(`PREPARE calls AS SELECT ${port}, f_stable()`);
+      await client.rows(`PREPARE reads AS SELECT ${port} FROM m`);
+      const places = async () => [
+        await stage.where(client, "EXECUTE calls"),
+        await stage.where(client, "EXECUTE reads"),
+      ];
+      expect(await places()).toEqual([1, 1]);
+      await stage.reload({ write_function_list: "f_stable" });
+      expect(await places()).toEqual([0, 1]);
+      await client.rows("CREATE TEMP TABLE m AS SELECT 1 AS i");
+      expect(await places()).toEqual([0, 0]);
+    });
+  });
+
   test("a cursor that a stable function opens can be fetched from", async () => {
     await stage.session(async (client) => {
       await client.rows("BEGIN");
