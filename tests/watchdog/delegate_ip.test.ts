@@ -89,6 +89,7 @@ test("the address is given up at once, although its check is not over", async ()
 test.each([
   ["wd_de_escalation_command", { wd_leader_lease: true }],
   ["arping_cmd", { wd_store: "etcd", wd_etcd_lease: 3 }],
+  ["if_up_cmd", { wd_store: "etcd", wd_etcd_lease: 1 }],
 ] as const)("with a lease the address is given up while %s hangs", async (name, lease) => {
   const dir = mkdtempSync(join(tmpdir(), "delegate-ip-"));
   try {
@@ -98,7 +99,7 @@ test.each([
     writeFileSync(gate, "");
     put("ping", `touch ${dir}/up`);
     put("down", `echo >> ${taken}`);
-    put("hang", `while [ -e ${gate} ]; do sleep 0.01; done`);
+    put("hang", `touch ${dir}/up; while [ -e ${gate} ]; do sleep 0.01; done`);
     const settings: EscalationSettings = {
       ...{ delegate_ip: "192.0.2.1", if_cmd_path: dir, arping_path: dir, ping_path: dir },
       ...{ if_up_cmd: "ping", if_down_cmd: "down", arping_cmd: "ping" },
@@ -108,12 +109,13 @@ test.each([
     const address = new DelegateIp(() => settings, log, 60_000);
     address.escalate();
     await eventually(() => existsSync(join(dir, "up")));
-    if (name !== "arping_cmd") await address.settled();
+    if (name === "wd_de_escalation_command") await address.settled();
     address.deEscalate();
     await eventually(() => existsSync(taken), Boolean, { deadlineMs: 5000 });
     rmSync(gate);
     await address.settled();
-    expect(readFileSync(taken, "utf8")).toBe("\n");
+    // A slow if_up_cmd brings the address up after the first if_down_cmd.
+    expect(readFileSync(taken, "utf8")).toBe(name === "if_up_cmd" ? "\n\n" : "\n");
   } finally {
     rmSync(dir, { recursive: true });
   }
