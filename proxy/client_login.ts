@@ -21,7 +21,7 @@ import type { BackendSet } from "./pool.ts";
 import type { SharedAccess, SharedMode } from "./pooling/client_leases.ts";
 import { sharedStartup } from "./pooling/startup_settings.ts";
 import type { UserPools } from "./pooling/user_pools.ts";
-import { awaitPrimary, withPrimary } from "./primary_search.ts";
+import { awaitPrimary } from "./primary_search.ts";
 import { type Ready, readyFor, sharedAccessFor } from "./prompt_login.ts";
 import { beginLogIn, openSet } from "./server_logins.ts";
 import {
@@ -242,7 +242,7 @@ export class ClientLogin implements ConnHandler {
       return false;
     }
     await this.#passGate(request);
-    await awaitPrimary(engine, this.#abort.signal);
+    await this.#awaitPrimary();
     if (mainNode(engine.state) === undefined) throw allNodesDown();
     await this.#awaitTurn(request);
     const mode = request.replication ? "session" : poolModeOf(engine.config, request);
@@ -295,11 +295,11 @@ export class ClientLogin implements ConnHandler {
   async #share(channel: Channel, request: StartupRequest, mode: SharedMode): Promise<SharedAccess> {
     const engine = this.#engine;
     const { signal } = this.#abort;
-    await engine.clients.admitShared(this, signal);
     while (engine.slots.isShut) {
-      await engine.stateChanged(SHUT_LOOK_MS);
+      await this.#wait(() => engine.stateChanged(SHUT_LOOK_MS));
       signal.throwIfAborted();
     }
+    await engine.clients.admitShared(this, signal);
     return await this.#atServers(channel, request, async (logIn) => {
       const node = primaryOrMain(engine.state);
       if (node === undefined) throw allNodesDown();
@@ -318,16 +318,17 @@ export class ClientLogin implements ConnHandler {
     enter: (logIn: LogIn) => Promise<T>,
   ): Promise<T> {
     const engine = this.#engine;
-    const { signal } = this.#abort;
     await this.#passGate(request);
     const logIn = await beginLogIn(engine, channel, request);
-    return await withPrimary(engine, signal, async () => {
-      while (engine.gate.isPaused(request.database)) {
-        await this.#passGate(request);
-        await awaitPrimary(engine, signal);
-      }
-      return await enter(logIn);
-    });
+    const mayWaitAgain = await this.#awaitPrimary();
+    while (engine.gate.isPaused(request.database)) {
+      await this.#passGate(request);
+      await this.#awaitPrimary();
+    }
+    const result = await enter(logIn);
+    // A failover or a drain may have begun meanwhile.
+    if (mayWaitAgain) await this.#awaitPrimary();
+    return result;
   }
 
   async #checkOut(logIn: LogIn, request: StartupRequest, slot: Slot): Promise<BackendSet> {
@@ -411,6 +412,10 @@ export class ClientLogin implements ConnHandler {
       throw new NotAccepting(`database does not allow connections: ${database}`);
     }
     if (gate.isPaused(database)) await this.#wait(() => gate.passage(database, this.#abort.signal));
+  }
+
+  #awaitPrimary(): Promise<boolean> {
+    return this.#wait(() => awaitPrimary(this.#engine, this.#abort.signal));
   }
 
   async #awaitSlot(): Promise<Slot> {

@@ -24,9 +24,8 @@ export class Clients {
   readonly #engine: LoginEngine;
   readonly #logins = new ChangingSet<ClientLogin>();
   readonly #inSession = new ChangingSet<Client>();
-  /** How many of both share connections and need no slot, and how many of these are in a session. */
+  /** How many of both share connections and need no slot. */
   #sharingCount = 0;
-  #sharingSessionCount = 0;
   /** By the index of the slot. */
   readonly #holders: (ClientLogin | Client | undefined)[] = [];
   readonly #growth = new ClientGrowth();
@@ -69,9 +68,9 @@ export class Clients {
     return slots.all.length - limits.reserved_connections - count;
   }
 
-  /** Clients that share connections count from their log-in, and others from the time when they have a slot. */
+  /** Clients that share connections count from the time when they have a place, and others when they have a slot. */
   get busyCount(): number {
-    return this.#engine.slots.busyCount + this.#sharingSessionCount;
+    return this.#engine.slots.busyCount + this.#sharingCount;
   }
 
   /** Clients that wait for a slot. */
@@ -175,7 +174,6 @@ export class Clients {
   letIn(login: ClientLogin, client: Client): void {
     this.#logins.delete(login);
     this.#inSession.add(client);
-    if (client.sharesConnections) this.#sharingSessionCount++;
     if (client.slot !== undefined) this.#holders[client.slot.index] = client;
   }
 
@@ -184,7 +182,6 @@ export class Clients {
       return;
     if (!(client instanceof Client)) this.#placeless.delete(client);
     if (client.sharesConnections) this.#sharingCount--;
-    if (client.sharesConnections && client instanceof Client) this.#sharingSessionCount--;
     const { slots, others, clock } = this.#engine;
     const { slot } = client;
     if (slot === undefined) slots.forget(client);

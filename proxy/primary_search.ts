@@ -126,18 +126,6 @@ function isPrimaryExpected(cluster: ClusterWatch): boolean {
   return Math.abs(cluster.timeOfDay() - quarantined.lastStatusChange) < VOTES_MS;
 }
 
-/** Runs the part of a log-in that needs a primary. When a failover or drain begins meanwhile, its end is awaited too. */
-export async function withPrimary<T>(
-  cluster: ClusterWatch,
-  signal: AbortSignal,
-  logIn: () => Promise<T>,
-): Promise<T> {
-  const mayWaitAgain = await awaitPrimary(cluster, signal);
-  const result = await logIn();
-  if (mayWaitAgain) await awaitPrimary(cluster, signal);
-  return result;
-}
-
 const settingsLost = (node: NodeId) =>
   new SettingsLost(`A new connection to DB node ${node} would not have them.`);
 
