@@ -84,10 +84,8 @@ export async function withServer<T>(
 ): Promise<T> {
   const { limitMs } = limit;
   const timer = new AbortController();
-  const late = setTimeout(
-    () => timer.abort(new TooSlow(limitMs)),
-    limitMs > 0 ? limitMs : AS_LONG_AS_IT_TAKES_MS,
-  );
+  const late =
+    limitMs > 0 ? setTimeout(() => timer.abort(new TooSlow(limitMs)), limitMs) : undefined;
   const signal = AbortSignal.any([limit.signal, timer.signal]);
   try {
     const backend = await openAs(world, address, asker, signal);
@@ -113,9 +111,6 @@ export async function withServer<T>(
     clearTimeout(late);
   }
 }
-
-/** A day. TCP gives up long before. */
-const AS_LONG_AS_IT_TAKES_MS = 86_400_000;
 
 /** The node did not answer in time. */
 export class TooSlow extends Error {

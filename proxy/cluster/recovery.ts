@@ -56,6 +56,10 @@ const TRY_LIMIT_MS = 3000;
 
 const UNDEFINED_FUNCTION = "42883";
 
+/** Scripts and the wait for clients may take long. Older servers lack some of these settings. */
+const noLimitsSql = `SELECT set_config(name, '0', false) FROM pg_settings
+  WHERE name IN ('transaction_timeout', 'idle_session_timeout')`;
+
 const COPYING = "copying the data";
 const LOOK_EVERY_MS = 500;
 /** The progress of all base backups at present; NULL when there are none. */
@@ -111,7 +115,9 @@ export class OnlineRecovery {
       this.#options.log.write("WARNING", `recovery of node ${node} failed`, {
         detail: reasonOf(error),
       });
-      throw error;
+      throw error instanceof RecoveryFailed
+        ? error
+        : new RecoveryFailed("process recovery request failed", reasonOf(error));
     } finally {
       this.#running = false;
       this.#progress = undefined;
@@ -148,7 +154,8 @@ export class OnlineRecovery {
     const config = world.config();
     const { recovery_timeout: seconds } = config;
     let hold: Hold | undefined;
-    let quiet: Quiesced | undefined;
+    // A stop ends the work on the source at once, also while that waits for clients.
+    let quieting: Promise<Quiesced> | undefined;
     let end: History | undefined;
     try {
       await this.#onSource(plan, async (source) => {
@@ -158,8 +165,8 @@ export class OnlineRecovery {
         log.write("LOG", "waiting for clients to leave, before the 2nd stage", {
           detail: `for up to recovery_timeout (${seconds} seconds); new ones wait meanwhile`,
         });
-        quiet = await quiesce(seconds * 1000);
-        if (!quiet.empty) {
+        quieting = quiesce(seconds * 1000);
+        if (!(await quieting).empty) {
           const message =
             "node recovery failed, waiting connection closed in the other pgpools timeout";
           throw new RecoveryFailed(message);
@@ -174,7 +181,7 @@ export class OnlineRecovery {
       });
       this.#tell(plan, "waiting until the server answers");
       await this.#untilServing(plan, end);
-      const doubt = await quiet?.doubt();
+      const doubt = await (await quieting)?.doubt();
       if (doubt !== undefined) {
         throw new RecoveryFailed("node recovery failed, another pgpool was lost meanwhile", doubt);
       }
@@ -182,7 +189,10 @@ export class OnlineRecovery {
       if (result?.kind === "refused") throw new RecoveryFailed(result.why, result.detail);
     } finally {
       hold?.release();
-      quiet?.release();
+      quieting?.then(
+        ({ release }) => release(),
+        () => {}, // it has held no client
+      );
     }
   }
 
@@ -229,7 +239,7 @@ export class OnlineRecovery {
       const limit = { limitMs: 0, signal: this.#stop.signal };
       await withBackend(this.#options.world, plan.source, asker, limit, async (source) => {
         reached = true;
-        await queryRows(source, "SET statement_timeout TO 0");
+        await queryRows(source, `SET statement_timeout TO 0; ${noLimitsSql}`);
         await work(source);
       });
     } catch (error) {
