@@ -49,7 +49,8 @@ const pause = (ms: number) => new Promise<void>((resolve) => setTimeout(resolve,
 
 export class Draining {
   readonly #engine: ServingEngine;
-  readonly #nodes = new Set<NodeId>();
+  /** The nodes of each drain. Several drains may have the same node. */
+  readonly #drains = new Set<readonly NodeId[]>();
   #told: ClusterState;
   #quietings = 0;
 
@@ -66,7 +67,7 @@ export class Draining {
   /** What sessions see of this state, which is the latest. */
   seen(told: ClusterState): ClusterState {
     this.#told = told;
-    return drainedView(told, this.#nodes);
+    return drainedView(told, new Set([...this.#drains].flat()));
   }
 
   /** Whether the node is not detached yet, although sessions may see it so. */
@@ -80,8 +81,8 @@ export class Draining {
   }
 
   /**
-   * No new transaction begins on these nodes until `release`. Resolves when none runs there any more, or
-   * after `timeoutMs`.
+   * No new transaction begins on these nodes until `release`. Resolves when none runs there any more, after
+   * `timeoutMs`, or when one of them has become the primary, for which all writes would wait.
    */
   async drain(nodes: readonly NodeId[], timeoutMs: number): Promise<Drained> {
     const engine = this.#engine;
@@ -91,42 +92,55 @@ export class Draining {
       // Otherwise the next server would take writes while this one still does.
       return await this.quiesce(timeoutMs);
     }
-    for (const node of nodes) this.#nodes.add(node);
+    const own = [...nodes];
+    this.#drains.add(own);
     engine.publish(this.#told);
-    const until = engine.steadyClock() + timeoutMs;
+    const standbys = nodes.filter((node) => node !== this.#told.primary);
+    const isPromoted = () => standbys.some((node) => node === this.#told.primary);
     const isFree = () =>
       [...engine.clients.inSession].every((client) => nodes.every((id) => client.leave(id)));
-    let empty = isFree();
-    // A stop ends the wait. The old process of an upgrade has been closing all along, and waits.
-    const wasClosing = engine.isClosing;
-    while (!empty && engine.isClosing === wasClosing && engine.steadyClock() < until) {
-      await pause(LOOK_AGAIN_MS);
-      empty = isFree();
-    }
+    const empty = await this.#until(isFree, timeoutMs, isPromoted);
     const release = () => {
-      for (const node of nodes) this.#nodes.delete(node);
+      this.#drains.delete(own);
       engine.publish(this.#told);
     };
     return { empty, release };
   }
 
   /**
-   * Lets new clients wait until `release`. Resolves when all others have left, after `timeoutMs`, or when
+   * Lets new clients wait until `release`. Resolves when all others have left, after `timeoutMs`, at a stop, or when
    * `signal` aborts. Clients that are idle for longer than client_idle_limit_in_recovery are ended.
    */
   async quiesce(timeoutMs: number, signal?: AbortSignal): Promise<Quiesced> {
     const engine = this.#engine;
     engine.slots.shut();
     this.#quietings++;
-    const until = engine.steadyClock() + timeoutMs;
-    const isWanted = () => signal?.aborted !== true && engine.steadyClock() < until;
-    while (engine.busyCount > 0 && isWanted()) await pause(10 * LOOK_AGAIN_MS);
+    const isAborted = () => signal?.aborted === true;
+    const empty = await this.#until(() => engine.busyCount === 0, timeoutMs, isAborted);
     this.#quietings--;
     let released = false;
     const release = () => {
       if (!released) engine.slots.open();
       released = true;
     };
-    return { empty: engine.busyCount === 0, doubt: () => Promise.resolve(undefined), release };
+    return { empty, doubt: () => Promise.resolve(undefined), release };
+  }
+
+  /** Resolves to true as soon as `isEmpty`, and to false after `timeoutMs`, at a stop, or when `isInVain`. */
+  async #until(
+    isEmpty: () => boolean,
+    timeoutMs: number,
+    isInVain: () => boolean,
+  ): Promise<boolean> {
+    const engine = this.#engine;
+    const until = engine.steadyClock() + timeoutMs;
+    // The old process of an upgrade has been closing all along, and waits.
+    const wasClosing = engine.isClosing;
+    while (!isEmpty()) {
+      if (engine.isClosing !== wasClosing || engine.steadyClock() >= until || isInVain())
+        return false;
+      await pause(LOOK_AGAIN_MS);
+    }
+    return true;
   }
 }

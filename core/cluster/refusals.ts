@@ -95,3 +95,22 @@ export function nodesOf(request: FailoverRequest): readonly NodeId[] {
   if ("nodes" in request) return request.nodes;
   return "node" in request ? [request.node] : [];
 }
+
+/**
+ * Why an order is refused after its drain, at whose beginning `former` was the primary. It would depose a primary that it
+ * was not meant for, or the one that a failover is about to find.
+ */
+export function whyOutdated(
+  request: FailoverRequest,
+  former: NodeId | undefined,
+  primary: NodeId | undefined,
+): string | undefined {
+  if (primary === former) return undefined;
+  if (request.kind === "switchover" || (request.kind === "promote" && request.node !== primary))
+    return "the primary has changed while it was drained";
+  if (request.kind !== "detach") return undefined;
+  const mayLead = (node: NodeId) => node !== former && (primary === undefined || node === primary);
+  return request.nodes.some(mayLead)
+    ? "the primary has changed while the standby was drained"
+    : undefined;
+}

@@ -15,6 +15,7 @@ import type {
 } from "../../core/cluster/control.ts";
 import type { FailoverRequest } from "../../core/cluster/failover_request.ts";
 import type { HealthFacts, NodeHealth } from "../../core/cluster/health.ts";
+import { whyOutdated } from "../../core/cluster/refusals.ts";
 import {
   type BackendNode,
   type ClusterState,
@@ -258,7 +259,9 @@ export class ControlPlane implements ClusterControl, EngineControl {
       await pause(LEAVE_MS, signal);
     if (!isUsed() || signal.aborted) return;
     const { kind } = await this.detachNode(node, { gracefully: true });
-    if (kind === "refused") await this.detachNode(node, { gracefully: false });
+    if (kind !== "refused") return;
+    if (this.state.primary === node) await this.leave(node);
+    else await this.detachNode(node, { gracefully: false });
   }
 
   /** Handles the primary and the replication lags that Patroni gives. */
@@ -414,9 +417,8 @@ export class ControlPlane implements ClusterControl, EngineControl {
     const drained = await this.#options.drain(leaving, seconds * 1000);
     try {
       if (first !== false) return first;
-      // The order would depose a primary that was not drained, or the one that a failover is about to find.
-      if (this.state.primary !== primary && deposes(request, this.state.primary))
-        return { kind: "refused", why: "the primary has changed while it was drained" };
+      const why = whyOutdated(request, primary, this.state.primary);
+      if (why !== undefined) return { kind: "refused", why };
       // A stop ends the wait too, and the request is then refused for that reason.
       if (drained.empty || this.#stop.signal.aborted)
         return await this.#failover.request(request, details);
@@ -501,6 +503,3 @@ function after(ms: number, wake: () => void): () => void {
 function logOf(log: Log, pid: number, processName: string, applicationName: string): Log {
   return log.as({ processName, applicationName, pid });
 }
-
-const deposes = (request: FailoverRequest, primary: NodeId | undefined): boolean =>
-  request.kind === "switchover" || (request.kind === "promote" && request.node !== primary);

@@ -101,3 +101,17 @@ for (const [way, overtake] of Object.entries(ways))
       writer.destroy();
     }),
   );
+
+pgTest("a standby that is promoted while it is drained takes the writes, and stays", () =>
+  withTeam(1, { ...patient, backend_weight0: 0 }, async ({ nodes, pgpool }) => {
+    const reader = await pgpool.loginWhole(login);
+    for (const sql of ["BEGIN READ ONLY", "SELECT 1"]) await reader.rows(sql);
+    const order = pcp(pgpool, "detach_node", "1", "-g");
+    await untilStatuses(pgpool, "up down");
+    await nodes[1]?.promote();
+    await untilStatuses(pgpool, "down up");
+    expect((await order).stderr).toContain("the primary has changed while the standby was drained");
+    await pgpool.sql("CREATE TABLE acked ()");
+    reader.destroy();
+  }),
+);
