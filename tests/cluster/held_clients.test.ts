@@ -40,7 +40,7 @@ test(
 
 describe.each(["streaming_replication", "raw"])("a drain of the primary in %s", (mode) => {
   const config = { ...two, backend_clustering_mode: mode };
-  test.concurrent(
+  test(
     "does not count for authentication_timeout",
     withStage({ ...config, authentication_timeout: 1, recovery_timeout: 3 }, async (stage) => {
       const writer = await stage.connect();
