@@ -68,6 +68,8 @@ export type ColumnsAnswer = {
    * is a temporary one, or the text of a default depends on settings.
    */
   readonly ownOnly: boolean;
+  /** The value of `DEFERS_CHECKS`; undefined when there is no table. */
+  readonly defersChecks?: boolean | undefined;
 };
 
 /**
@@ -103,6 +105,13 @@ export function columnsSql(table: WrittenTable, encoding: string, mayLock = true
   return encoding === UTF8 ? sql : inHexIf(allowsEscapes(encoding), sql);
 }
 
+/**
+ * Whether the database has keys that may be checked only at the commit, and no deferrable triggers of users. SET CONSTRAINTS
+ * would run those with other effects than COMMIT, as it defers no check of their own statements.
+ */
+const DEFERS_CHECKS =
+  "(SELECT pg_catalog.bool_and(k.contype OPERATOR(pg_catalog.<>) 't') FROM pg_catalog.pg_constraint AS k WHERE k.condeferrable)";
+
 const IS_TEMPORARY = "n.oid OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema()";
 
 /** FROM and WHERE for all tables that the name could mean, with pg_class as `c` and pg_namespace as `n`. */
@@ -124,7 +133,7 @@ export function tablesNamed({ schema, name }: RelationName): string {
 function tablesSql(table: WrittenTable, mayLock: boolean): string {
   const { schema, encodedNames } = table;
   const meant =
-    encodedNames && `, ARRAY[${encodedNames.map(nameLiteral).join(", ")}]::pg_catalog.name[]`;
+    encodedNames && `ARRAY[${encodedNames.map(nameLiteral).join(", ")}]::pg_catalog.name[]`;
   const attribute = (field: string) =>
     `COALESCE(pg_catalog.to_json(a) OPERATOR(pg_catalog.->>) '${field}', '')`;
   // pg_get_expr() locks the table that it is given, and needs one only for a generated column.
@@ -148,7 +157,7 @@ function tablesSql(table: WrittenTable, mayLock: boolean): string {
   return (
     "(SELECT pg_catalog.json_agg(pg_catalog.json_build_array(n.nspname, c.relname, " +
     `${IS_TEMPORARY}, pg_catalog.pg_table_is_visible(c.oid), ${wanted}, ` +
-    `pg_catalog.to_regclass('pgpool_catalog.insert_lock') IS NOT NULL${meant ?? ""}))::pg_catalog.text ` +
+    `pg_catalog.to_regclass('pgpool_catalog.insert_lock') IS NOT NULL, ${meant ?? "NULL"}, ${DEFERS_CHECKS}))::pg_catalog.text ` +
     `${tablesNamed(table)})`
   );
 }
@@ -168,7 +177,7 @@ export function readColumns(written: WrittenTable, value: string | null): Column
       ? tables.find(([, , , visible]) => visible === true)
       : tables[0];
   const table = meant === undefined ? noTable : tableOf(meant, written, decoded !== undefined);
-  return { table, ownOnly };
+  return { table, ownOnly, defersChecks: meant && meant[7] === true };
 }
 
 const rowsIn = (list: unknown): readonly (readonly unknown[])[] =>

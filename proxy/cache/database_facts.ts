@@ -23,6 +23,8 @@ export class DatabaseFacts {
   generation = 0;
   /** PUBLIC may read the catalogs of catalog_access.ts. This stays when the other facts are removed. */
   allReadCatalogs = false;
+  /** Whether a commit may check deferred keys, as the last question for any table's columns has shown. This stays too. */
+  defersChecks = false;
   /**
    * The names of prepared transactions that are known to have changed no definitions. They are removed with
    * the facts, since a transaction that does change some may have got such a name on another engine.

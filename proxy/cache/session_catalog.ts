@@ -134,8 +134,8 @@ export class SessionCatalog implements CatalogLookups {
     return known ?? (this.catalogAccess.isGranted === false ? unreadFunction : undefined);
   }
 
-  /** The object with `generation` that all sessions of the database share. */
-  get database(): { readonly generation: number } {
+  /** The object that all sessions of the database share. */
+  get database(): Readonly<Pick<DatabaseFacts, "generation" | "defersChecks">> {
     return this.#shared;
   }
 
@@ -429,6 +429,9 @@ export class SessionCatalog implements CatalogLookups {
   #read(name: RelationName, code: string, stores: Stores): ColumnsAnswer {
     const [version, columns] = splitVersion(code);
     const answer = readColumns(name, columns === "" || columns === ABSENT ? null : columns);
+    // An answer that holds only for this transaction may lack keys that other sessions have.
+    if (answer.defersChecks || (answer.defersChecks === false && stores.lasting !== undefined))
+      this.#shared.defersChecks = answer.defersChecks;
     if (version === "" || this.#temporaries.get(name.name) === true) return answer;
     const [key, entry] = [this.#columnsKey(name), this.#entry(answer, DOUBTFUL_EXPIRE_MS)];
     stores.lasting?.versions.set(`${key}\0${version}`, entry);

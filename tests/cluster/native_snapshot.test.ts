@@ -242,9 +242,9 @@ snapshotTest(
   async () => {
     const body = async (team: Team) => {
       const { nodes, pgpool } = team;
-      await pgpool.sql("CREATE TABLE parent AS SELECT 1 AS id");
-      await pgpool.sql("ALTER TABLE parent ADD PRIMARY KEY (id)");
-      await pgpool.sql("CREATE TABLE child (id int REFERENCES parent INITIALLY DEFERRED)");
+      await pgpool.sql(`CREATE TABLE parent (id int); CREATE TABLE child (id int);
+        CREATE FUNCTION look() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM FROM parent FOR SHARE; RETURN NULL; END';
+        CREATE CONSTRAINT TRIGGER late AFTER INSERT ON child INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION look()`);
       const writer = await connect(team);
       const locker = await connect(team);
       await run(writer, "BEGIN", "INSERT INTO child VALUES (1)");

@@ -8,6 +8,8 @@ import type { Replica } from "./replica.ts";
 import { failingMessages, ownMessages, type ReplicaGroup } from "./replica_group.ts";
 import type { Asked, NodeRequest, ReplicaGroupHost, Script } from "./scripts.ts";
 
+type Conclusion = { readonly asked: readonly Asked[]; readonly refusal: Uint8Array | undefined };
+
 export class GroupEnds {
   readonly #host: ReplicaGroupHost;
   readonly #group: ReplicaGroup;
@@ -84,8 +86,10 @@ export class GroupEnds {
     ask: (replica: Replica) => Exchange,
     rollback: Uint8Array,
     last?: LastCommit,
-  ): Script<{ readonly asked: readonly Asked[]; readonly refusal: Uint8Array | undefined }> {
+  ): Script<Conclusion> {
     const group = this.#group;
+    const refused = end === "commit" && (yield* this.#checkDeferred(targets, ask, rollback));
+    if (refused) return refused;
     if (group.hasSnapshot) yield* group.turn.take("commit");
     group.progress = "bound";
     const [main, ...others] = targets;
@@ -140,6 +144,39 @@ export class GroupEnds {
     if (group.main?.status === IDLE) group.hasSnapshot = false;
     group.turn.leave();
     return { asked, refusal };
+  }
+
+  /**
+   * Lets the main node check deferred keys before any node commits. The checks take locks, and could end in a deadlock
+   * there when another node has committed. Returns undefined unless they fail.
+   */
+  *#checkDeferred(
+    targets: readonly Replica[],
+    ask: (replica: Replica) => Exchange,
+    rollback: Uint8Array,
+  ): Script<Conclusion | undefined> {
+    const group = this.#group;
+    const { catalog, transaction } = this.#host.router;
+    const [main] = targets;
+    if (!catalog.database.defersChecks || main === undefined || targets.length === 1) return;
+    if (transaction.serializable.isPossible || !(transaction.wroteData || group.internal)) return;
+    group.progress = "bound";
+    const refusal = (yield* group.askRow(main, "SET CONSTRAINTS ALL IMMEDIATE"))?.error;
+    if (refusal === undefined) return;
+    // The main node answers the Parse and the Bind of the COMMIT. Its Execute counts as failed, as it only rolls back.
+    const exchange = ask(main);
+    yield "answers";
+    if (exchange.hasExecuted) exchange.completed--;
+    // A COMMIT AND CHAIN has begun another transaction there, and a cancel request may end a ROLLBACK.
+    const isOpen = ({ status }: Replica) => status !== IDLE;
+    while (group.alive(targets).some(isOpen)) {
+      for (const each of group.alive(targets).filter(isOpen))
+        each.ask(new Exchange("nothing"), rollback);
+      yield "answers";
+    }
+    group.release();
+    group.hasSnapshot = false;
+    return { asked: [{ replica: main, exchange }], refusal };
   }
 
   /** One node has refused the statement, and the others can still undo it. Returns its exchange. */

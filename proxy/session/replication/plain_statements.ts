@@ -61,6 +61,7 @@ export class PlainStatements {
     if (this.#running !== undefined || chunk[0] !== FRONTEND.Query) return false;
     const known = this.known.find(chunk, notes.period);
     if (known === undefined || !notes.allows(known.facts.plainKind)) return false;
+    if (this.#needsChecks(known.facts)) return false;
     known.keep(chunk, known.form);
     notes.sent(known.facts);
     if (known.counters === undefined) this.#session.ports.notes.statement(known.sql);
@@ -82,6 +83,7 @@ export class PlainStatements {
     // Only a script lets the next request follow at once. It never follows a write for several nodes.
     const mayLead = plainKind !== "write" || session.group.members.length === 1;
     if (plainKind === "other" || (mayLead && isFollowed)) return false;
+    if (this.#needsChecks(facts)) return false;
     // A script prepares these statements where they are missing.
     if (mayUseNames(facts, sql)) return false;
     if (plainKind !== "read" && status !== (plainKind === "begin" ? IDLE : IN_TRANSACTION))
@@ -102,6 +104,11 @@ export class PlainStatements {
     if (this.notes.areLeftOut) this.known.decided(query, this.notes.period);
     this.#begin(query, raw);
     return true;
+  }
+
+  /** Only a script lets the main node check deferred keys before a COMMIT (`GroupEnds`). */
+  #needsChecks({ plainKind }: StatementFacts): boolean {
+    return plainKind === "commit" && this.#session.router.catalog.database.defersChecks;
   }
 
   #begin(query: NodeQuery, raw: Uint8Array): void {

@@ -1,0 +1,156 @@
+/** In native replication the main node checks deferred keys before any node commits. */
+// No second run: rows may differ between servers.
+
+import { expect } from "bun:test";
+import { cString, frame, gatherResult, RawClient, superuser, testNeeding } from "./harness.ts";
+import { bind, execute, parse, sync } from "./messages.ts";
+import type { Target } from "./raw_client.ts";
+import {
+  codesOf,
+  connect,
+  run,
+  sharedReplicas,
+  untilWaiting,
+  valuesOn,
+} from "./replicated_stage.ts";
+
+const deferredTest = await testNeeding("dist/pgpool", "postgres");
+const withReplicas = sharedReplicas();
+
+const tables = `CREATE TABLE parent (id int PRIMARY KEY, v int); INSERT INTO parent VALUES (1, 0), (2, 0);
+  CREATE TABLE child (id int REFERENCES parent INITIALLY DEFERRED)`;
+const query = (sql: string) => frame("Q", cString(sql));
+const runs = (sql: string, name = "") => [parse(name, sql), bind(name), execute()];
+
+const commits: Record<string, readonly Buffer[]> = {
+  "a COMMIT in a Query": [query("COMMIT")],
+  "a COMMIT in an Execute": [...runs("COMMIT"), sync],
+  "a COMMIT behind a write in a query string": [
+    query("UPDATE parent SET v = 2 WHERE id = 2; COMMIT"),
+  ],
+};
+
+for (const [name, commit] of Object.entries(commits)) {
+  deferredTest(
+    `${name} that ends in a deadlock on the main node lasts on no node`,
+    () =>
+      withReplicas(async ({ nodes, pgpool }) => {
+        await pgpool.sql(tables);
+        const writer = await connect(pgpool.tcp);
+        // Another client's statement has got so far on the main node when the others have not run it yet.
+        const other = await connect(nodes[0] ?? pgpool.tcp);
+        await run(
+          other,
+          "SET deadlock_timeout = '1h'",
+          "BEGIN",
+          "SELECT FROM parent WHERE id = 1 FOR UPDATE",
+        );
+        await run(writer, "SET deadlock_timeout = '10ms'");
+        // The last transaction is one that pgpool knows by its bytes.
+        for (let i = 0; i < 12; i++) {
+          await run(
+            writer,
+            "BEGIN",
+            "INSERT INTO child VALUES (NULL)",
+            "UPDATE parent SET v = 1 WHERE id = 2",
+          );
+          if (i < 11) await run(writer, "COMMIT");
+        }
+        await run(writer, "INSERT INTO child VALUES (1)");
+        const updating = other.query("UPDATE parent SET v = 3 WHERE id = 2");
+        await untilWaiting(nodes[0]);
+        writer.send(...commit);
+        const result = gatherResult(await writer.until("Z"));
+        expect([codesOf(result), result.status]).toEqual([["40P01"], "I"]);
+        await updating;
+        await other.terminate();
+        expect(await valuesOn(nodes, "SELECT count(id) FROM child")).toEqual(["0", "0"]);
+        await run(writer, "INSERT INTO child VALUES (2)");
+        expect(await valuesOn(nodes, "SELECT count(id) FROM child")).toEqual(["1", "1"]);
+        await writer.terminate();
+      }),
+    60_000,
+  );
+}
+
+const bad = "INSERT INTO child VALUES (9)";
+const conversations: readonly (readonly Buffer[])[] = [
+  [query(bad)],
+  [...runs(bad), sync],
+  [query("BEGIN"), query(bad), query("COMMIT")],
+  [query("BEGIN"), query(bad), query("COMMIT AND CHAIN"), query("SELECT 1")],
+  [query(`BEGIN; ${bad}; COMMIT; SELECT 1`)],
+  [...runs("BEGIN"), ...runs(bad), ...runs("COMMIT"), ...runs("SELECT 1"), sync],
+  [
+    query("BEGIN"),
+    query(bad),
+    ...runs("END", "e"),
+    sync,
+    query("BEGIN"),
+    bind("e"),
+    execute(),
+    sync,
+  ],
+  [
+    query("BEGIN"),
+    parse("", "COMMIT"),
+    bind("", [], { portal: "p" }),
+    sync,
+    query(bad),
+    execute("p"),
+    sync,
+  ],
+  [
+    query("BEGIN"),
+    query("SET application_name = 'x'"),
+    query("SAVEPOINT a"),
+    query(bad),
+    query("END"),
+  ],
+  [
+    query("BEGIN"),
+    query(bad),
+    query("INSERT INTO parent VALUES (9)"),
+    query("DELETE FROM child"),
+    query("END"),
+  ],
+  [
+    query("BEGIN"),
+    query("INSERT INTO child VALUES (1)"),
+    query("COMMIT AND CHAIN"),
+    query(bad),
+    query("ROLLBACK"),
+  ],
+];
+
+deferredTest(
+  "a client gets PostgreSQL's answers when a deferred key is violated",
+  () =>
+    withReplicas(async ({ nodes, pgpool }) => {
+      const [main] = nodes;
+      if (main === undefined) throw new Error("no main node");
+      const login = { user: superuser, database: "test" };
+      const play = (target: Target, messages: readonly Buffer[]) =>
+        RawClient.session(target, login, async (client) => {
+          await run(
+            client,
+            "DROP TABLE IF EXISTS child, parent",
+            tables,
+            "INSERT INTO child VALUES (2)",
+          );
+          const all = [...messages, query("SELECT count(*) FROM child")];
+          client.send(...all);
+          const frames = [];
+          for (const [type] of all)
+            if (type === 0x51 || type === 0x53) frames.push(...(await client.until("Z")));
+          return frames.map(({ type, body }) => (type === "T" ? type : `${type} ${body}`));
+        });
+      for (const messages of conversations) {
+        const expected = await play(main, messages);
+        expect(await play(pgpool.tcp, messages)).toEqual(expected);
+        const [first, second] = await valuesOn(nodes, "SELECT count(*) FROM child");
+        expect(second).toBe(first);
+      }
+    }),
+  60_000,
+);
