@@ -396,10 +396,24 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
     if (session === undefined) return;
     if (isUnbalanced(session, live)) this.rebalance("client");
     this.#rebalancing?.tick();
+    if (this.awaits?.isStalled === true) session.run(() => this.#leaveStalledStandby(session));
     if (session.busy) return;
     // A transaction may have to begin on a server that had no free connection.
     if (session.inTransaction) session.nodesChanged();
     else this.heard();
+  }
+
+  /** The clients that have all connections to a standby may wait for this client's locks on the primary, which no server sees. */
+  #leaveStalledStandby(session: Session): void {
+    const { primaryLink, links, router } = session;
+    const link = links.find((each) => each !== undefined && each.id === this.#awaited?.node);
+    const mayHaveLocks = this.#keeps(primaryLink.id) || router.transaction.wroteData;
+    if (link === undefined || link === primaryLink || !mayHaveLocks) return;
+    this.#awaited?.leave();
+    session.nodeLost(
+      link,
+      "no connection to it has become free, and others may wait for this session's locks",
+    );
   }
 
   /** The cluster has other nodes or weights, or this client lacks a node. Must not be called in raw mode. */

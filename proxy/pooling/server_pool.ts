@@ -16,6 +16,8 @@ const FULL_MS = 500;
 const ABANDONED_MS = 1000;
 /** The pause between attempts to reach a server that no client needs yet, in milliseconds. */
 const PROBE_MS = 5000;
+/** A client that waits so long for a connection may be in a deadlock with those that have one. */
+const STALLED_MS = 2000;
 
 /** A lease that needs a connection. */
 export interface Lessee extends Waiter {
@@ -157,6 +159,11 @@ export class ServerPool {
   /** Since when the client that came first waits. */
   get waitingSince(): number | undefined {
     return this.#waiting.since;
+  }
+
+  get isStalled(): boolean {
+    const { since } = this.#waiting;
+    return since !== undefined && this.#world.clock() - since >= STALLED_MS;
   }
 
   /** Takes an idle connection, unless others are already waiting. */

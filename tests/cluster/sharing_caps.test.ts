@@ -85,3 +85,48 @@ test("of two sessions that wait for each other's connection one fails, and the o
   expect(ends.sort()).toEqual(["done", "no server connection can become free"]);
   await Promise.all([reader.terminate(), writer.terminate()]);
 });
+
+test("a session whose locks hold up all connections to a standby goes on without it", async () => {
+  await using own = new Scope();
+  await primary.sql("CREATE TABLE hot AS SELECT 1 AS n; GRANT ALL ON hot TO ann", "app");
+  const pgpool = await Pgpool.create(own, {
+    backends: [primary, await primary.createStandby()],
+    config: { pool_mode: "transaction", default_pool_size: 2, backend_weight0: 0 },
+  });
+  await pgpool.untilServing("postgres");
+  const place = `SELECT inet_server_port() <> ${primary.port} AS standby`;
+  const cases = [
+    [
+      ["SELECT pg_advisory_lock(1)"],
+      "SELECT pg_advisory_xact_lock(1)",
+      place,
+      "SELECT pg_advisory_unlock(1)",
+    ],
+    [["BEGIN", "UPDATE hot SET n = 2"], "UPDATE hot SET n = 3", "SET work_mem = '8MB'", "COMMIT"],
+  ] as const;
+  const play = async ([locking, waiting, next, unlocking]: (typeof cases)[number]) => {
+    const holder = await RawClient.login(pgpool.tcp, ann);
+    const waiters = await Promise.all([1, 2].map(() => RawClient.login(pgpool.tcp, ann)));
+    for (const sql of locking) await holder.rows(sql);
+    for (const waiter of waiters) {
+      await waiter.rows("BEGIN");
+      expect(await waiter.rows(place)).toEqual([{ standby: "t" }]);
+    }
+    const waited = waiters.map(async (waiter) => {
+      for (const sql of [waiting, "COMMIT"]) await waiter.rows(sql);
+    });
+    await eventually(
+      () => primary.value("SELECT count(*) FROM pg_locks WHERE NOT granted", "app"),
+      (count) => count === "1",
+    );
+    await holder.rows(next);
+    await holder.rows(unlocking);
+    await Promise.all(waited);
+    await eventually(
+      () => holder.rows(place),
+      ([row]) => row?.["standby"] === "t",
+    );
+    await Promise.all([holder, ...waiters].map((client) => client.terminate()));
+  };
+  for (const each of cases) await play(each);
+}, 60_000);
