@@ -1,6 +1,6 @@
 /**
  * The shared server connections that one client is using: a lease for each node. This module holds them for
- * the client's statements, and gives them back when the client needs none of them for the moment. What the
+ * the client's statements, and decides when the client needs one no longer (lease_release.ts). What the
  * client has left on them is known to `ClientRemains`.
  */
 
@@ -20,11 +20,12 @@ import type { Session } from "../session/session.ts";
 import { ClientRemains } from "./client_remains.ts";
 import { ClientStatements, type StatementUser } from "./client_statements.ts";
 import { Lease, LentBackend, type Tenant } from "./lease.ts";
+import { type ReleasingClient, release } from "./lease_release.ts";
 import { leavingOf, unsettles } from "./leaving.ts";
 import { isDenied, sessionDenied, settingsDenied } from "./login_refused.ts";
 import type { NamedChanges } from "./named_changes.ts";
 import { isUnbalanced, Rebalancing } from "./rebalancing.ts";
-import { mayForgetAll, SessionStateLost, UNREADABLE } from "./remains.ts";
+import { mayForgetAll } from "./remains.ts";
 import type { Reported } from "./reported.ts";
 import { restorationAfter } from "./restored_settings.ts";
 import type { ServerConnection } from "./server_connection.ts";
@@ -56,10 +57,10 @@ export type SharedAccess = {
   readonly login: LoginResult;
 };
 
-export class ClientLeases implements Tenant, StatementUser, SharedConnections {
+export class ClientLeases implements Tenant, StatementUser, SharedConnections, ReleasingClient {
   readonly mode: SharedMode;
   readonly statements: ClientStatements;
-  readonly #host: LeaseHost;
+  readonly host: LeaseHost;
   readonly pools: UserPools;
   readonly #login: LoginResult;
   settings: SessionSettings;
@@ -69,12 +70,12 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   /** By node id. */
   readonly #leases: (Lease | undefined)[] = [];
   /** Undefined until the client may have left something, which most clients never do. */
-  #remains: ClientRemains | undefined;
+  remains: ClientRemains | undefined;
   #rebalancing: Rebalancing | undefined;
 
   constructor({ mode, pools, login }: SharedAccess, host: LeaseHost) {
     this.mode = mode;
-    this.#host = host;
+    this.host = host;
     this.pools = pools;
     this.#login = login;
     this.settings = login.settings;
@@ -103,7 +104,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   /** The client has left. Must be called before its connections are closed. */
   end(): void {
     this.pools.clientCount--;
-    const { hasSaidGoodbye, links, stream } = this.#host.session;
+    const { hasSaidGoodbye, links, stream } = this.host.session;
     if (hasSaidGoodbye) return; // PostgreSQL completes a statement in front of a Terminate
     if (stream.isMidMessage) return; // the server would wait for the rest
     for (const link of links) if (link?.isCancellable) this.#leases[link.id]?.abandon();
@@ -124,7 +125,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   }
 
   #isToExamine(node: NodeId): boolean {
-    return this.#remains?.isToExamine(node) === true;
+    return this.remains?.isToExamine(node) === true;
   }
 
   awaitsExamination(node: NodeId): boolean {
@@ -134,13 +135,13 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
 
   mayMeanOtherwise(node: NodeId): boolean {
     return (
-      this.#remains?.mayMeanOtherwise(node) === true ||
+      this.remains?.mayMeanOtherwise(node) === true ||
       this.serverOf(node)?.reportsOtherMeaning === true
     );
   }
 
   isSettled(node: NodeId): boolean {
-    return this.#remains?.isSettled(node) !== false;
+    return this.remains?.isSettled(node) !== false;
   }
 
   get hiddenCode(): UserPools["hiddenCode"] {
@@ -164,7 +165,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   }
 
   refuseBlock(): void {
-    this.#host.terminate(new NoTransactions());
+    this.host.terminate(new NoTransactions());
   }
 
   restorationAfter(facts: StatementFacts): Restoration | undefined {
@@ -219,7 +220,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
 
   /** A client that has its connection already may have drawn the number there, which must not be discarded. */
   willReadLastNumber(): void {
-    const lease = this.#leases[this.#host.session.primaryLink.id];
+    const lease = this.#leases[this.host.session.primaryLink.id];
     if (lease !== undefined && lease.server === undefined) lease.readsLastNumbers = true;
   }
 
@@ -247,7 +248,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   isWithout(node: NodeId): boolean {
     const lease = this.#leases[node];
     if (this.mode !== "transaction" || lease?.isFree !== true) return false;
-    return lease.isServed || this.#host.activeSession?.primaryLink.id !== node;
+    return lease.isServed || this.host.activeSession?.primaryLink.id !== node;
   }
 
   /** The nodes that the last statement goes to, or waits for. */
@@ -274,7 +275,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   }
 
   get awaitsDrain(): boolean {
-    return this.#host.awaitsDrain === true;
+    return this.host.awaitsDrain === true;
   }
 
   get #awaited(): Lease | undefined {
@@ -287,12 +288,12 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   }
 
   obtained(lease: Lease): void {
-    const { activeSession: session } = this.#host;
+    const { activeSession: session } = this.host;
     if (session === undefined) return;
     try {
       const { server } = lease;
       if (server?.reported !== this.#told && session.primaryLink.id === lease.node)
-        this.#tellDifferences(session, server);
+        this.tellDifferences(session, server);
       if (server !== undefined && session.relayed?.sendWaiting(lease) === true) return;
       session.nodesChanged();
       this.#heard(); // the statement may go elsewhere by now
@@ -302,28 +303,28 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   }
 
   refused(lease: Lease, error: Error): void {
-    this.#host.session.run(() => this.#refused(lease, error));
+    this.host.session.run(() => this.#refused(lease, error));
   }
 
   #refused(lease: Lease, error: Error): void {
-    const { session } = this.#host;
+    const { session } = this.host;
     const isLogin = this.pools.pool(lease.node).refusal?.error === error;
     // A standby may also refuse one of the client's settings, as it does not have a new role yet.
     const link = isLogin || isDenied(error) ? session.links[lease.node] : undefined;
     // A server that is starting or stopping counts as one that is down.
     const isThere = error instanceof WaitedTooLong || isDenied(error);
     if (link !== undefined && link !== session.primaryLink) session.nodeLost(link, reasonOf(error));
-    else if (isLogin && isDenied(error)) this.#host.failed(sessionDenied(error));
-    else if (isThere && error instanceof BackendRefused) this.#host.failed(settingsDenied(error));
-    else if (isThere || lackOf(error) !== undefined) this.#host.failed(error as PgpoolError);
+    else if (isLogin && isDenied(error)) this.host.failed(sessionDenied(error));
+    else if (isThere && error instanceof BackendRefused) this.host.failed(settingsDenied(error));
+    else if (isThere || lackOf(error) !== undefined) this.host.failed(error as PgpoolError);
     else {
       lease.close(error);
-      this.#host.activeSession?.nodesChanged(); // its statement may go elsewhere, or waits for another server
+      this.host.activeSession?.nodesChanged(); // its statement may go elsewhere, or waits for another server
     }
   }
 
   /** Sends the client the parameters whose values differ from those of the last server. */
-  #tellDifferences(session: Session, server: ServerConnection | undefined): void {
+  tellDifferences(session: Session, server: ServerConnection | undefined): void {
     if (server === undefined) return;
     const { reported } = server;
     const before = this.#told;
@@ -338,14 +339,14 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   note(node: NodeId, label: NodeStatementLabel, sql: string, facts: StatementFacts): void {
     if (label === "Bind") return;
     if (label !== "Parse" && mayForgetAll(facts)) this.serverOf(node)?.statements.clear();
-    const leaving = leavingOf(this.pools, node, label, facts, this.#keeps(node));
-    const remains = leaving !== "nothing" || unsettles(facts) ? this.#ownRemains() : this.#remains;
+    const leaving = leavingOf(this.pools, node, label, facts, this.keeps(node));
+    const remains = leaving !== "nothing" || unsettles(facts) ? this.ownRemains() : this.remains;
     remains?.note(node, label, sql, facts, leaving);
   }
 
   /** Follows named changes from now on. Undefined without a ready connection, within an answer, or while the server skips messages. */
   followChanges(node: NodeId): NamedChanges | undefined {
-    const [lease, link] = [this.#leases[node], this.#host.activeSession?.linkTo(node)];
+    const [lease, link] = [this.#leases[node], this.host.activeSession?.linkTo(node)];
     if (lease?.server === undefined || lease.isBusy || link === undefined) return undefined;
     const { server } = lease;
     return (
@@ -354,26 +355,26 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   }
 
   ranUnknown(node: NodeId): void {
-    this.#ownRemains().ranUnknown(node);
+    this.ownRemains().ranUnknown(node);
   }
 
-  #ownRemains(): ClientRemains {
-    this.#remains ??= new ClientRemains({
+  ownRemains(): ClientRemains {
+    this.remains ??= new ClientRemains({
       client: this,
-      host: this.#host,
+      host: this.host,
       pools: this.pools,
       startup: this.#login.settings,
     });
-    return this.#remains;
+    return this.remains;
   }
 
-  #keeps(node: NodeId): boolean {
-    return this.#remains?.keeps(node) === true;
+  keeps(node: NodeId): boolean {
+    return this.remains?.keeps(node) === true;
   }
 
   /** The reason why the client keeps its connections, for SHOW and the log. */
   get bond(): string | undefined {
-    return this.#remains?.bond;
+    return this.remains?.bond;
   }
 
   /** Whether other clients wait for a connection that this one has. */
@@ -392,7 +393,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
 
   /** Called once a second. `live` are the nodes in use. */
   tick(live: readonly NodeId[]): void {
-    const { activeSession: session } = this.#host;
+    const { activeSession: session } = this.host;
     if (session === undefined) return;
     if (isUnbalanced(session, live)) this.rebalance("client");
     this.#rebalancing?.tick();
@@ -407,7 +408,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   #leaveStalledStandby(session: Session): void {
     const { primaryLink, links, router } = session;
     const link = links.find((each) => each !== undefined && each.id === this.#awaited?.node);
-    const mayHaveLocks = this.#keeps(primaryLink.id) || router.transaction.wroteData;
+    const mayHaveLocks = this.keeps(primaryLink.id) || router.transaction.wroteData;
     if (link === undefined || link === primaryLink || !mayHaveLocks) return;
     this.#awaited?.leave();
     session.nodeLost(
@@ -423,21 +424,21 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   }
 
   join(node: NodeId): void {
-    this.#host.joined(this.open(node));
+    this.host.joined(this.open(node));
   }
 
   // ---------------------------------------------------------------- giving back
 
   heard(from?: Lease): void {
     try {
-      const relay = from && this.#host.session.relayed;
+      const relay = from && this.host.session.relayed;
       if (from === undefined || relay?.isIdle !== true) this.#heard();
       else if (relay.inTransaction) return;
       else if (!relay.wasSentToBoth) this.#giveBackRelayed(from);
       else for (const lease of this.#leases) if (lease?.server) this.#giveBackRelayed(lease);
-      if (this.#rebalancing?.isDue === true) this.#rebalancing.run(this.#host.session);
+      if (this.#rebalancing?.isDue === true) this.#rebalancing.run(this.host.session);
     } catch (error) {
-      this.#host.session.fail(error);
+      this.host.session.fail(error);
     }
   }
 
@@ -445,19 +446,19 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
   #giveBackRelayed(lease: Lease): void {
     const { server } = lease;
     const isUnchanged = server !== undefined && !server.hasNames && !server.mayHaveOthers;
-    if (isUnchanged && this.#remains?.isNoted !== true && !lease.isBusy) lease.giveBack();
+    if (isUnchanged && this.remains?.isNoted !== true && !lease.isBusy) lease.giveBack();
     else this.#heard();
   }
 
   #heard(): void {
-    const { activeSession: session } = this.#host;
+    const { activeSession: session } = this.host;
     if (session === undefined) return;
     const awaited = session.busy ? this.#awaited : undefined;
     if (!session.busy || awaited !== undefined) this.#releaseAtRest(session, awaited);
   }
 
   examineNow(): void {
-    const { activeSession: session } = this.#host;
+    const { activeSession: session } = this.host;
     if (session !== undefined) this.#releaseAtRest(session, this.#awaited);
   }
 
@@ -468,7 +469,11 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
       if (isSetting && this.#isToExamine(lease.node)) continue;
       if (awaited !== undefined && this.#isNext(lease, awaited)) continue;
       const link = session.links[lease.node];
-      if (link === undefined || link.isAtRest) this.#release(session, lease, link);
+      if (link === undefined) lease.end();
+      else if (link.isAtRest) {
+        if (session.primaryLink === link) this.#told = lease.server.reported;
+        release(this, session, lease, link);
+      }
     }
   }
 
@@ -478,94 +483,12 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections {
    * which the same was set.
    */
   #isSettingOn(primary: NodeLink): boolean {
-    return this.#remains?.isToExamineWithOthers(primary.id) === true && !primary.isAtRest;
+    return this.remains?.isToExamineWithOthers(primary.id) === true && !primary.isAtRest;
   }
 
   /** Whether the statement that waits for another connection has this one already, and in its turn. */
   #isNext(lease: Lease, awaited: Lease): boolean {
     return lease.node < awaited.node && this.#wanted.some(({ id }) => id === lease.node);
-  }
-
-  #release(session: Session, lease: Lease, link: NodeLink | undefined): void {
-    const { node, server } = lease;
-    if (server === undefined) return;
-    if (link === undefined) {
-      lease.end();
-      return;
-    }
-    if (link.fatal) server.isOutdated = true; // the server is ending this connection
-    if (session.primaryLink === link) this.#told = server.reported;
-    if (this.#remains?.cameToRest(node) === true || (server.mayHaveOthers && !this.#keeps(node))) {
-      session.follow(this.#clean(session, lease, link, server, true));
-    } else if (!this.#keeps(node)) {
-      if (session.released(link) !== false) server.hasNames = true;
-      if (server.hasNames) session.follow(this.#clean(session, lease, link, server, false));
-      else lease.giveBack();
-    }
-  }
-
-  async #clean(
-    session: Session,
-    lease: Lease,
-    link: NodeLink,
-    server: ServerConnection,
-    mustExamine: boolean,
-  ): Promise<void> {
-    lease.ownWork = "examining";
-    const unasked: Uint8Array[] = [];
-    server.backend.unasked = unasked;
-    if (mustExamine) session.queried(link);
-    // Whether the session goes on using this connection.
-    let isKept = false;
-    try {
-      if (mustExamine) {
-        const remains = this.#ownRemains();
-        const isPrimary = this.#host.activeSession?.primaryLink.id === lease.node;
-        const wasKept = this.#keeps(lease.node);
-        await remains.examine(lease.node, server, isPrimary);
-        if (!wasKept && this.#keeps(lease.node)) session.router.noteObjectsFound();
-        // The session may have asked about a statement that only this connection has.
-        if (lease.hasUnsent) remains.mustExamine(lease.node);
-        // The client may have reset start-up parameters in a way that its text does not show.
-        if (isPrimary && this.#keeps(lease.node)) await server.become(this.settings);
-      }
-      isKept = this.#keeps(lease.node) || this.#isToExamine(lease.node);
-      if (!isKept) {
-        if (session.released(link) !== false) server.hasNames = true;
-        if (this.#remains?.takeResetAll(lease.node) === true) await server.resetSettings();
-        await server.forgetNames();
-      }
-    } catch (error) {
-      // The state of the connection is unknown, so no other client may get it.
-      const message = `could not clean a connection to DB node ${lease.node}`;
-      const isExpected = this.bond === UNREADABLE;
-      this.#host.log.write(isExpected ? "DEBUG1" : "LOG", message, { detail: reasonOf(error) });
-      server.isOutdated = true;
-      isKept = this.#keeps(lease.node);
-      if (isKept) session.router.noteSettingsStay();
-      else session.released(link);
-    }
-    lease.ownWork = "none";
-    server.backend.unasked = undefined;
-    // The server may be ending the connection, or be in the middle of a message.
-    if (!isKept && unasked.length > 0) server.isOutdated = true;
-    if (lease.closed) {
-      // The client has disconnected meanwhile, and other clients cannot use what it has left on the
-      // connection. Or the node was detached, and the client cannot have that elsewhere.
-      if (isKept) server.isOutdated = true;
-      if (this.#keeps(lease.node)) this.#host.terminate(new SessionStateLost(lease.node));
-      lease.giveBack();
-      return;
-    }
-    if (isKept) {
-      if (session.primaryLink === link) this.#tellDifferences(session, server);
-      lease.resumeServer(unasked);
-      this.#host.activeSession?.nodesChanged();
-      return;
-    }
-    lease.giveBack();
-    if (mustExamine && this.nodesInUse.length === 0) session.router.noteSettingsFollow();
-    this.#host.activeSession?.nodesChanged();
   }
 }
 
