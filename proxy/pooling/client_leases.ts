@@ -408,7 +408,10 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
   #leaveStalledStandby(session: Session): void {
     const { primaryLink, links, router } = session;
     const link = links.find((each) => each !== undefined && each.id === this.#awaited?.node);
-    const mayHaveLocks = this.keeps(primaryLink.id) || router.transaction.wroteData;
+    // Outside of a transaction block writes are not noted, and their locks last until the Sync.
+    const { hasBegun, wroteData } = router.transaction;
+    const mayHaveLocks =
+      this.keeps(primaryLink.id) || (hasBegun ? wroteData : primaryLink.inSegment);
     if (link === undefined || link === primaryLink || !mayHaveLocks) return;
     this.#awaited?.leave();
     session.nodeLost(

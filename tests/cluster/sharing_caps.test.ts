@@ -1,6 +1,8 @@
 /** max_db_connections and max_user_connections: the pools under one of them take turns, and keep to it. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { eventually, Pgpool, Postgres, RawClient, Scope } from "./harness.ts";
+import { bind, execute, flush, parse, sync } from "./messages.ts";
+import { gatherResult } from "./raw_client.ts";
 
 let scope: Scope;
 let primary: Postgres;
@@ -95,19 +97,22 @@ test("a session whose locks hold up all connections to a standby goes on without
   });
   await pgpool.untilServing("postgres");
   const place = `SELECT inet_server_port() <> ${primary.port} AS standby`;
+  const runs = (...all: string[]) => all.flatMap((sql) => [parse("", sql), bind(""), execute()]);
+  const [update, set] = ["UPDATE hot SET n = 2", "SET work_mem = '8MB'"];
   const cases = [
     [
-      ["SELECT pg_advisory_lock(1)"],
+      [...runs("SELECT pg_advisory_lock(1)"), sync],
       "SELECT pg_advisory_xact_lock(1)",
-      place,
-      "SELECT pg_advisory_unlock(1)",
+      runs(place, "SELECT pg_advisory_unlock(1)"),
     ],
-    [["BEGIN", "UPDATE hot SET n = 2"], "UPDATE hot SET n = 3", "SET work_mem = '8MB'", "COMMIT"],
+    [[...runs("BEGIN", update), sync], update, runs(set, "COMMIT")],
+    [[...runs(update), flush], update, runs(set)],
   ] as const;
-  const play = async ([locking, waiting, next, unlocking]: (typeof cases)[number]) => {
+  const play = async ([locking, waiting, next]: (typeof cases)[number]) => {
     const holder = await RawClient.login(pgpool.tcp, ann);
     const waiters = await Promise.all([1, 2].map(() => RawClient.login(pgpool.tcp, ann)));
-    for (const sql of locking) await holder.rows(sql);
+    holder.send(...locking);
+    await holder.until(locking.at(-1) === sync ? "Z" : "C");
     for (const waiter of waiters) {
       await waiter.rows("BEGIN");
       expect(await waiter.rows(place)).toEqual([{ standby: "t" }]);
@@ -119,8 +124,8 @@ test("a session whose locks hold up all connections to a standby goes on without
       () => primary.value("SELECT count(*) FROM pg_locks WHERE NOT granted", "app"),
       (count) => count === "1",
     );
-    await holder.rows(next);
-    await holder.rows(unlocking);
+    holder.send(...next, sync);
+    expect(gatherResult(await holder.until("Z")).errors).toEqual([]);
     await Promise.all(waited);
     await eventually(
       () => holder.rows(place),
