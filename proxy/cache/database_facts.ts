@@ -23,8 +23,10 @@ export class DatabaseFacts {
   generation = 0;
   /** PUBLIC may read the catalogs of catalog_access.ts. This stays when the other facts are removed. */
   allReadCatalogs = false;
-  /** Whether a commit may check deferred keys, as the last question for any table's columns has shown. This stays too. */
+  /** Whether a commit may check deferred keys, as a question for a table's columns has shown. This stays too. */
   defersChecks = false;
+  /** From this time on such a question asks for `defersChecks` again, which is slow with many constraints. */
+  keysExpireAt = Number.NEGATIVE_INFINITY;
   /**
    * The names of prepared transactions that are known to have changed no definitions. They are removed with
    * the facts, since a transaction that does change some may have got such a name on another engine.
@@ -72,6 +74,7 @@ export class DatabaseFacts {
 
   #clear(): void {
     this.#harmless = undefined;
+    this.keysExpireAt = Number.NEGATIVE_INFINITY;
     this.relations.clear();
     this.functions.clear();
     this.columns.clear();

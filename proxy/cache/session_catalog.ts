@@ -304,7 +304,9 @@ export class SessionCatalog implements CatalogLookups {
     }
     if (question.kind !== "columns") return question;
     const { relation } = question;
-    return this.#versioned(this.#columnsKey(relation)) ? { kind: "version", relation } : question;
+    if (this.#versioned(this.#columnsKey(relation))) return { kind: "version", relation };
+    const knowsKeys = !this.#redefined && this.#cache.clock() < this.#shared.keysExpireAt;
+    return knowsKeys ? { kind: "columns_alone", relation } : question;
   }
 
   #versioned(key: string): ColumnsAnswer | undefined {
@@ -430,8 +432,10 @@ export class SessionCatalog implements CatalogLookups {
     const [version, columns] = splitVersion(code);
     const answer = readColumns(name, columns === "" || columns === ABSENT ? null : columns);
     // An answer that holds only for this transaction may lack keys that other sessions have.
-    if (answer.defersChecks || (answer.defersChecks === false && stores.lasting !== undefined))
+    if (answer.defersChecks !== undefined && stores.lasting !== undefined) {
       this.#shared.defersChecks = answer.defersChecks;
+      this.#shared.keysExpireAt = this.#entry(true, DOUBTFUL_EXPIRE_MS).expiresAt;
+    } else if (answer.defersChecks) this.#shared.defersChecks = true;
     if (version === "" || this.#temporaries.get(name.name) === true) return answer;
     const [key, entry] = [this.#columnsKey(name), this.#entry(answer, DOUBTFUL_EXPIRE_MS)];
     stores.lasting?.versions.set(`${key}\0${version}`, entry);
