@@ -2,7 +2,15 @@
 // No second run: rows may differ between servers.
 
 import { expect } from "bun:test";
-import { cString, frame, gatherResult, RawClient, superuser, testNeeding } from "./harness.ts";
+import {
+  cString,
+  eventually,
+  frame,
+  gatherResult,
+  RawClient,
+  superuser,
+  testNeeding,
+} from "./harness.ts";
 import { bind, execute, parse, sync } from "./messages.ts";
 import type { Target } from "./raw_client.ts";
 import {
@@ -153,4 +161,49 @@ deferredTest(
       }
     }),
   60_000,
+);
+
+deferredTest("statement_timeout does not end the check, as it does not end a COMMIT", () =>
+  withReplicas(async ({ nodes, pgpool }) => {
+    await pgpool.sql(tables);
+    const writer = await connect(pgpool.tcp);
+    const other = await connect(nodes[0] ?? pgpool.tcp);
+    await run(other, "BEGIN", "SELECT FROM parent FOR UPDATE");
+    await run(writer, "BEGIN", "INSERT INTO child VALUES (1)", "SET statement_timeout = 300");
+    const committing = writer.query("COMMIT");
+    const isLate = `SELECT count(*) FROM pg_stat_activity
+      WHERE wait_event_type = 'Lock' AND query_start < now() - interval '400 ms'`;
+    await Promise.race([
+      committing,
+      eventually(
+        () => valuesOn(nodes, isLate),
+        ([count]) => count === "1",
+      ),
+    ]);
+    await other.terminate();
+    expect(await committing).toMatchObject({ errors: [], tags: ["COMMIT"] });
+    expect(await writer.rows("SHOW statement_timeout")).toEqual([{ statement_timeout: "300ms" }]);
+    expect(await valuesOn(nodes, "SELECT count(*) FROM child")).toEqual(["1", "1"]);
+    await writer.terminate();
+  }),
+);
+
+deferredTest("pg_constraint is read once for several tables, and by an index if need be", () =>
+  withReplicas(async ({ pgpool }) => {
+    await pgpool.sql(`${tables}; CREATE TABLE a (v int); CREATE TABLE b (v int)`);
+    const client = await connect(pgpool.tcp);
+    const scans = async () => {
+      const [row] = await client.rows(`/*NO LOAD BALANCE*/ SELECT
+        pg_stat_get_xact_numscans('pg_constraint'::regclass) AS whole,
+        pg_stat_get_xact_numscans('pg_constraint_oid_index'::regclass) AS indexed`);
+      return [Number(row?.["whole"]), Number(row?.["indexed"])] as const;
+    };
+    await run(client, "SET enable_seqscan = off", "BEGIN");
+    const [whole] = await scans();
+    await run(client, "INSERT INTO a VALUES (1)");
+    const [, indexed] = await scans();
+    await run(client, "INSERT INTO b VALUES (1)");
+    expect(await scans()).toEqual([whole, indexed]);
+    await client.terminate();
+  }),
 );

@@ -2,6 +2,7 @@
 import type { Agreement } from "../../../core/routing/agreement.ts";
 import type { Protocol } from "../../routing/route.ts";
 import { FAILED, IDLE, IN_TRANSACTION } from "../due_response.ts";
+import { runAnew } from "../own_messages.ts";
 import { Exchange } from "./exchange.ts";
 import type { LastCommit } from "./last_commit.ts";
 import type { Replica } from "./replica.ts";
@@ -9,6 +10,9 @@ import { failingMessages, ownMessages, type ReplicaGroup } from "./replica_group
 import type { Asked, NodeRequest, ReplicaGroupHost, Script } from "./scripts.ts";
 
 type Conclusion = { readonly asked: readonly Asked[]; readonly refusal: Uint8Array | undefined };
+
+/** PostgreSQL does not apply statement_timeout to the checks at a commit. */
+const noTimeout = runAnew("SET LOCAL statement_timeout = 0");
 
 export class GroupEnds {
   readonly #host: ReplicaGroupHost;
@@ -161,8 +165,10 @@ export class GroupEnds {
     if (!catalog.database.defersChecks || main === undefined || targets.length === 1) return;
     if (transaction.serializable.isPossible || !(transaction.wroteData || group.internal)) return;
     group.progress = "bound";
-    const refusal = (yield* group.askRow(main, "SET CONSTRAINTS ALL IMMEDIATE"))?.error;
-    if (refusal === undefined) return;
+    const setting = group.askInFront(main, new Exchange("nothing"), noTimeout);
+    const checkError = (yield* group.askRow(main, "SET CONSTRAINTS ALL IMMEDIATE"))?.error;
+    if (checkError === undefined) return;
+    const refusal = setting.error ?? checkError;
     // The main node answers the Parse and the Bind of the COMMIT. Its Execute counts as failed, as it only rolls back.
     const exchange = ask(main);
     yield "answers";
