@@ -81,13 +81,13 @@ export function decidePrepared(
 /** A read that no shared connection has any more goes where its PREPARE would go now. The caller minds `read_consistency`. */
 function routeAnew(
   { multiStatement }: StatementFacts,
-  { nodes, readFacts, sql = "" }: KnownStatement,
+  { nodes, readFacts, sql }: KnownStatement,
   session: RoutingSession,
   view: RoutingView,
 ): Route | undefined {
   if (nodes.length > 0 || readFacts === undefined || view.cluster.nodes.length === 1)
     return undefined;
-  if (multiStatement) return undefined;
+  if (multiStatement || sql === undefined) return undefined;
   return decideRead(readFacts, sql, session, { ...view, freshness: undefined });
 }
 

@@ -10,7 +10,7 @@ export type KnownStatement = {
   /** The text of SQL's PREPARE. A statement of Parse has none. */
   readonly sql?: string;
   readonly reads: boolean;
-  /** The facts about that text, if it is a read. */
+  /** The facts about the statement, if it is a read. */
   readonly readFacts?: StatementFacts | undefined;
   /** The tables that each execution reads, if it only reads. */
   readonly readTables: readonly RelationName[];

@@ -237,15 +237,18 @@ describe("a session on two servers is as one on one", () => {
     await stage.session(async (client) => {
       await client.rows(`PREPARE calls AS SELECT ${port}, f_stable()`);
       await client.rows(`PREPARE reads AS SELECT ${port} FROM m`);
+      client.send(parse("parsed", `SELECT ${port} FROM m`), sync);
+      await client.until("Z");
       const places = async () => [
         await stage.where(client, "EXECUTE calls"),
         await stage.where(client, "EXECUTE reads"),
+        await stage.where(client, "EXECUTE parsed"),
       ];
-      expect(await places()).toEqual([1, 1]);
+      expect(await places()).toEqual([1, 1, 1]);
       await stage.reload({ write_function_list: "f_stable" });
-      expect(await places()).toEqual([0, 1]);
+      expect(await places()).toEqual([0, 1, 1]);
       await client.rows("CREATE TEMP TABLE m AS SELECT 1 AS i");
-      expect(await places()).toEqual([0, 0]);
+      expect(await places()).toEqual([0, 0, 0]);
     });
   });
 

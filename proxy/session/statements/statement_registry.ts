@@ -311,6 +311,7 @@ function sqlIn(named: NamedStatement | undefined): SqlStatement | undefined {
 const knownAs = ({ facts, sql, added }: Prepared, nodes: readonly NodeId[]): KnownStatement => ({
   nodes,
   reads: facts.destination === "either",
+  readFacts: facts.destination === "either" ? facts : undefined,
   readTables: facts.maybeTemporary,
   calledFunctions: facts.calledFunctions,
   changedTables: facts.changedTables,
