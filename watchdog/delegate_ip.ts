@@ -277,11 +277,9 @@ export class DelegateIp {
     // This is set before the command runs, so that an exit in between takes the address down.
     this.#isUp = true;
     const raised = await runProgram(up);
-    if (this.#wanted !== "up") {
-      // With a lease if_down_cmd may have run already, before the address was up.
-      this.#isUp = true;
-      return await this.#takeDown();
-    }
+    // With a lease if_down_cmd may have run already, before the address was up.
+    this.#isUp = true;
+    if (this.#wanted !== "up") return await this.#takeDown();
     if (raised.code !== 0 && !hasAddress(address)) {
       this.#log.write("WARNING", "failed to acquire the delegate IP address", {
         detail: `'if_up_cmd' failed: ${raised.why}`,

@@ -121,6 +121,40 @@ test.each([
   }
 });
 
+test("an address that a slow if_up_cmd brings up is given up after a second, short lead", async () => {
+  const dir = mkdtempSync(join(tmpdir(), "delegate-ip-"));
+  try {
+    const put = (name: string, body: string) =>
+      writeFileSync(join(dir, name), `#!/bin/sh\ncd ${dir}; ${body}\n`, { mode: 0o755 });
+    const until = (name: string) => eventually(() => existsSync(join(dir, name)));
+    put("up", "touch begun; while [ -e gate ]; do sleep 0.01; done; echo up >> order");
+    put("down", "echo down >> order");
+    put("ping", "touch announced");
+    put("gate", "");
+    const settings: EscalationSettings = {
+      ...{ delegate_ip: "192.0.2.1", if_cmd_path: dir, arping_path: dir, ping_path: dir },
+      ...{ if_up_cmd: "up", if_down_cmd: "down", arping_cmd: "ping" },
+      ...{ wd_escalation_command: "", wd_de_escalation_command: "" },
+      ...{ wd_store: "etcd", wd_etcd_lease: 1 },
+    };
+    const said: string[] = [];
+    const write: Log["write"] = (_, message) => void said.push(message);
+    const address = new DelegateIp(() => settings, { ...log, write }, 60_000);
+    address.escalate();
+    await until("begun");
+    address.deEscalate();
+    await eventually(() => said.some((message) => message.startsWith("successfully released")));
+    address.escalate();
+    rmSync(join(dir, "gate"));
+    await until("announced");
+    address.deEscalate();
+    await address.settled();
+    expect(readFileSync(join(dir, "order"), "utf8")).toEndWith("up\ndown\n");
+  } finally {
+    rmSync(dir, { recursive: true });
+  }
+});
+
 test.each([
   [
     "/usr/bin/sudo /usr/sbin/arping -U $_IP_$ -w 1",
