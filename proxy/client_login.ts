@@ -295,10 +295,14 @@ export class ClientLogin implements ConnHandler {
   async #share(channel: Channel, request: StartupRequest, mode: SharedMode): Promise<SharedAccess> {
     const engine = this.#engine;
     const { signal } = this.#abort;
-    while (engine.slots.isShut) {
-      await this.#wait(() => engine.stateChanged(SHUT_LOOK_MS));
-      signal.throwIfAborted();
-    }
+    const untilOpen = async () => {
+      while (engine.slots.isShut) {
+        await engine.stateChanged(SHUT_LOOK_MS);
+        signal.throwIfAborted();
+      }
+    };
+    // Another drain may begin before the wait has returned.
+    while (engine.slots.isShut) await this.#wait(untilOpen);
     await engine.clients.admitShared(this, signal);
     return await this.#atServers(channel, request, async (logIn) => {
       const node = primaryOrMain(engine.state);

@@ -296,8 +296,10 @@ export class Clients {
     const before = coarseNow - VAIN_WAIT_MS;
     if (!this.areSlotsHeldForGood() || slots.waitingSince >= before) return;
     if ((await others?.areSlotsHeldForGood()) === false) return;
+    // Other log-ins wait for a drain or a RESUME.
+    const waiters = slots.waitersBefore(before);
     for (const login of this.#logins) {
-      if (login.slotAwaitedSince < before) login.terminate(noPlace(config.num_init_children));
+      if (waiters.has(login)) login.terminate(noPlace(config.num_init_children));
     }
   }
 

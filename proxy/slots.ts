@@ -167,6 +167,13 @@ export class Slots {
     return Number.POSITIVE_INFINITY;
   }
 
+  /** The clients that have waited for a slot since before this time. */
+  waitersBefore(time: number): ReadonlySet<object | undefined> {
+    return new Set(
+      [...this.#waiting].filter(({ since }) => since < time).map(({ client }) => client),
+    );
+  }
+
   /**
    * The number of a new client in the log, before it needs a slot. It is the number of the slot that it
    * will probably get.

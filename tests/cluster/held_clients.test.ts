@@ -67,6 +67,27 @@ test(
   }),
 );
 
+test(
+  "SHOW CLIENTS has the whole time for which a drain in raw mode holds a log-in",
+  withStage({ ...two, backend_clustering_mode: "raw" }, async ({ pgpool, connect, operator }) => {
+    const first = await connect();
+    const order = pcp(pgpool, "detach_node", "0", "-g");
+    let isSeen = false;
+    // One of these clients is the first that has to wait.
+    const comers = (async () => {
+      while (!isSeen) await (await connect()).terminate();
+    })();
+    // A log-in looks every 250 ms whether it may go on.
+    isSeen = await eventually(async () =>
+      (await operator.rows("SHOW CLIENTS")).some(
+        ({ state, wait_us }) => state === "waiting" && Number(wait_us) > 400_000,
+      ),
+    );
+    await first.terminate();
+    await Promise.all([order, comers]);
+  }),
+);
+
 describe("a recovery that waits for clients", () => {
   const config = {
     ...two,

@@ -165,6 +165,16 @@ test("another engine gets a slot after the clients that have waited before, and 
   expect(slots.waitingSince).toBe(Number.POSITIVE_INFINITY);
 });
 
+test("only clients that have waited long enough for a slot may be turned away", () => {
+  const slots = new Slots({ count: 1, firstPid: 10, now: 0 });
+  take(slots);
+  const early = { name: "early" };
+  void slots.acquire(never, early, 5);
+  void slots.giveInTurn();
+  void slots.acquire(never, { name: "late" }, 6);
+  expect([...slots.waitersBefore(6)]).toEqual([early]);
+});
+
 test("a slot that a silent client expects goes to one who waits at another engine", () => {
   const slots = new Slots({ count: 2, firstPid: 10, now: 0 });
   const silent = {};
