@@ -70,6 +70,8 @@ export type ColumnsAnswer = {
   readonly ownOnly: boolean;
   /** The value of `DEFERS_CHECKS`; undefined when it was not asked, or there is no table. */
   readonly defersChecks?: boolean | undefined;
+  /** Whether all roles may ask for that. */
+  readonly allReadKeys?: boolean;
 };
 
 /**
@@ -103,7 +105,7 @@ const BASE_TYPE =
 export function columnsSql(
   table: WrittenTable,
   encoding: string,
-  { mayLock = true, asksKeys = true } = {},
+  { mayLock = true, asksKeys = false } = {},
 ): string {
   const sql = tablesSql(table, mayLock, asksKeys);
   return encoding === UTF8 ? sql : inHexIf(allowsEscapes(encoding), sql);
@@ -117,6 +119,9 @@ export function columnsSql(
 const DEFERS_CHECKS =
   "(SELECT pg_catalog.bool_and(k.contype OPERATOR(pg_catalog.<>) 't') IS TRUE FROM pg_catalog.pg_constraint AS k " +
   "WHERE k.condeferrable AND k.oid OPERATOR(pg_catalog.>=) 16384::pg_catalog.oid)";
+
+const ALL_READ_KEYS =
+  "pg_catalog.has_table_privilege('public', 'pg_catalog.pg_constraint', 'SELECT')";
 
 const IS_TEMPORARY = "n.oid OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema()";
 
@@ -163,7 +168,7 @@ function tablesSql(table: WrittenTable, mayLock: boolean, asksKeys: boolean): st
   return (
     "(SELECT pg_catalog.json_agg(pg_catalog.json_build_array(n.nspname, c.relname, " +
     `${IS_TEMPORARY}, pg_catalog.pg_table_is_visible(c.oid), ${wanted}, ` +
-    `pg_catalog.to_regclass('pgpool_catalog.insert_lock') IS NOT NULL, ${meant ?? "NULL"}, ${asksKeys ? DEFERS_CHECKS : "NULL"}))::pg_catalog.text ` +
+    `pg_catalog.to_regclass('pgpool_catalog.insert_lock') IS NOT NULL, ${meant ?? "NULL"}, ${asksKeys ? DEFERS_CHECKS : "NULL"}, ${ALL_READ_KEYS}))::pg_catalog.text ` +
     `${tablesNamed(table)})`
   );
 }
@@ -184,7 +189,8 @@ export function readColumns(written: WrittenTable, value: string | null): Column
       : tables[0];
   const table = meant === undefined ? noTable : tableOf(meant, written, decoded !== undefined);
   const defers = meant?.[7];
-  return { table, ownOnly, defersChecks: typeof defers === "boolean" ? defers : undefined };
+  const defersChecks = typeof defers === "boolean" ? defers : undefined;
+  return { table, ownOnly, defersChecks, ...(meant?.[8] === true && { allReadKeys: true }) };
 }
 
 const rowsIn = (list: unknown): readonly (readonly unknown[])[] =>

@@ -28,7 +28,7 @@ export const ONLY_VERSION = "!";
 /**
  * The question for a table's version may take the place of the one for its columns, and that for a privilege the place of
  * any that reads pg_proc. Without the privilege a relation is asked without its functions. Columns are asked alone while
- * it is known whether the database has deferred keys.
+ * it is known whether the database has deferred keys, or unknown whether all roles may ask that.
  */
 export type SentQuestion =
   | CatalogQuestion

@@ -25,6 +25,8 @@ export class DatabaseFacts {
   allReadCatalogs = false;
   /** Whether a commit may check deferred keys, as a question for a table's columns has shown. This stays too. */
   defersChecks = false;
+  /** PUBLIC may read pg_constraint, so that the question for `defersChecks` fails for no role. This stays too. */
+  allReadKeys = false;
   /** From this time on such a question asks for `defersChecks` again, which is slow with many constraints. */
   keysExpireAt = Number.NEGATIVE_INFINITY;
   /**

@@ -306,7 +306,7 @@ export class SessionCatalog implements CatalogLookups {
     const { relation } = question;
     if (this.#versioned(this.#columnsKey(relation))) return { kind: "version", relation };
     const knowsKeys = !this.#redefined && this.#cache.clock() < this.#shared.keysExpireAt;
-    return knowsKeys ? { kind: "columns_alone", relation } : question;
+    return knowsKeys || !this.#shared.allReadKeys ? { kind: "columns_alone", relation } : question;
   }
 
   #versioned(key: string): ColumnsAnswer | undefined {
@@ -428,9 +428,13 @@ export class SessionCatalog implements CatalogLookups {
     return undefined;
   }
 
-  #read(name: RelationName, code: string, stores: Stores): ColumnsAnswer {
+  #read(name: RelationName, code: string, stores: Stores): ColumnsAnswer | undefined {
     const [version, columns] = splitVersion(code);
     const answer = readColumns(name, columns === "" || columns === ABSENT ? null : columns);
+    if (answer.allReadKeys && !this.#shared.allReadKeys) {
+      this.#shared.allReadKeys = true;
+      return undefined; // the columns are asked again, together with the keys
+    }
     // An answer that holds only for this transaction may lack keys that other sessions have.
     if (answer.defersChecks !== undefined && stores.lasting !== undefined) {
       this.#shared.defersChecks = answer.defersChecks;
@@ -502,7 +506,10 @@ export class SessionCatalog implements CatalogLookups {
 
   /** ReadyForQuery has the status "idle": a transaction has ended. */
   transactionEnded(): void {
-    if (this.#isUnanswered) this.catalogAccess.doubt();
+    if (this.#isUnanswered) {
+      this.catalogAccess.doubt();
+      this.#shared.allReadKeys = false;
+    }
     this.catalogAccess.transactionEnded();
     this.#isUnanswered = false;
     this.#snapshotGeneration = this.#answeredGeneration;

@@ -207,3 +207,19 @@ deferredTest("pg_constraint is read once for several tables, and by an index if 
     await client.terminate();
   }),
 );
+
+deferredTest(
+  "a role that may not read pg_constraint can insert",
+  () =>
+    withReplicas(async ({ nodes, pgpool }) => {
+      await pgpool.sql("CREATE ROLE ann LOGIN");
+      await pgpool.sql("CREATE DATABASE hardened OWNER ann");
+      for (const node of nodes)
+        await node.sql("REVOKE SELECT ON pg_constraint FROM PUBLIC", "hardened");
+      await RawClient.session(pgpool.tcp, { user: "ann", database: "hardened" }, async (client) => {
+        await run(client, tables, "INSERT INTO child VALUES (1)");
+        expect(codesOf(await client.query(bad))).toEqual(["23503"]);
+      });
+    }),
+  60_000,
+);
