@@ -9,7 +9,7 @@ export function catalogRow(sql: string, settings: ReadonlyMap<string, string>): 
   const columns = sql.match(column) ?? [];
   return columns.map((column) => {
     if (column.includes(" calls ")) return column.includes("'nextval' UNION") ? "v" : "e";
-    if (column.includes("has_table_privilege('public'")) return accessAnswers.all;
+    if (column.includes("has_function_privilege('public'")) return accessAnswers.all;
     if (column.includes("currtid2")) return ""; // no table has changed since the snapshot
     if (column.includes("json_agg")) return "[]"; // the columns of a table: it has none
     if (column.includes("current_setting")) return settings.get("transaction_isolation") ?? "";
