@@ -1,6 +1,6 @@
 /** Failover, recovery and the watchdog while the clock is set, descriptors are lacking, or pgpool is stopped. */
 import { expect } from "bun:test";
-import { readdirSync, renameSync, writeFileSync } from "node:fs";
+import { readdirSync, renameSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { type Config, checked, pcp, script, withPgpool } from "./failover_stage.ts";
 import {
@@ -38,6 +38,13 @@ async function withClock(scope: Scope, config: Config) {
       FAKETIME_NO_CACHE: "1",
       FAKETIME_DONT_FAKE_MONOTONIC: "1",
     },
+  });
+  // The library leaves these behind.
+  const shared = ["faketime_shm", "sem.faketime_sem"].map(
+    (name) => `/dev/shm/${name}_${pgpool.pid}`,
+  );
+  scope.defer(() => {
+    for (const file of shared) rmSync(file, { force: true });
   });
   // The file is replaced at once, as it is read at any time.
   const setClock = (by: string) => {

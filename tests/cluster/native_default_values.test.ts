@@ -111,6 +111,8 @@ valuesTest(
   "a batch in one snapshot asks once for a table whose name several schemas have",
   async () => {
     await withReplicas(2, {}, async ({ pgpool, nodes }) => {
+      // The first question in a database is asked twice, as it shows whether the keys may be read.
+      await pgpool.sql("CREATE TABLE first (n int); INSERT INTO first VALUES (1)");
       await pgpool.sql(`CREATE SCHEMA x; ${plain}; ${other}`);
       await RawClient.session(pgpool.tcp, { user: superuser, database: "test" }, async (client) => {
         await client.rows("SET log_statement = 'all'");

@@ -110,8 +110,9 @@ claim(
     }
     for (const id of [one, other]) await heard(id, "release");
     const calls = () => follow.calls().trimEnd().split("\n");
-    await eventually(calls, ({ length }) => length >= 4, { what: "both to be over" });
+    await eventually(calls, ({ length }) => length >= 3, { what: "both to be over" });
     const run = (backend: number) => `node=${leader} backend=${backend}`;
-    expect(calls()).toEqual([run(0), run(2), run(0), run(1)]);
+    // Node 2 is not told to follow node 1, as it has taken its place meanwhile.
+    expect(calls()).toEqual([run(0), run(0), run(1)]);
   },
 );
