@@ -1,8 +1,10 @@
-import { expect, test } from "bun:test";
+import { afterEach, expect, jest, test } from "bun:test";
 import { deriveScramKeysAsync, type ScramKeys } from "../../core/auth/scram_keys.ts";
 import { keyDerivation } from "../../proxy/key_derivation.ts";
 
 const work = { password: Uint8Array.of(1), salt: Uint8Array.of(2), iterations: 4096 };
+
+afterEach(() => void jest.useRealTimers());
 
 test("keys are computed while no thread is free", async () => {
   const derive = keyDerivation(() => new Promise(() => {}));
@@ -11,11 +13,13 @@ test("keys are computed while no thread is free", async () => {
 
 test("keys are left to threads that are only busy", async () => {
   const result = {} as ScramKeys;
-  let queue = Promise.resolve(result);
-  const derive = keyDerivation(() => {
-    queue = queue.then(() => Bun.sleep(10)).then(() => result);
-    return queue;
-  });
-  for (const keys of await Promise.all(Array.from({ length: 30 }, () => derive(work))))
-    expect(keys).toBe(result);
+  jest.useFakeTimers();
+  const queue: (() => void)[] = [];
+  const derive = keyDerivation(() => new Promise((resolve) => queue.push(() => resolve(result))));
+  // The threads finish a key every 30 ms, so the last caller waits for 900 ms.
+  for (const keys of Array.from({ length: 30 }, () => derive(work))) {
+    jest.advanceTimersByTime(30);
+    queue.shift()?.();
+    expect(await keys).toBe(result);
+  }
 });
