@@ -130,7 +130,7 @@ export class Engine implements LoginEngine {
   readonly log: Log;
   readonly clock: Clock;
   readonly timeOfDay: Clock;
-  /** What makes a time of day of a time of `clock`. It is in whole seconds, so that shown times do not waver. */
+  /** How far `timeOfDay` is ahead of `clock`. It is rounded to seconds, so that SHOW prints the same times again. */
   clockStepMs = 0;
   readonly steadyClock: Clock;
   readonly keptAccess: KeptAccess;

@@ -56,8 +56,8 @@ export function deadlocksOf<Session extends WaitingSession>(
 }
 
 /**
- * In snapshot isolation, the commits that wait for a lock of a session which waits for them in turn: it may take its
- * snapshot only when they have ended. `others` are all further sessions that wait for a node.
+ * In snapshot isolation a session takes its snapshot only when all running commits have ended. So a commit that waits
+ * for a lock of such a session is in a deadlock. The waits may pass through `others`.
  */
 export function commitDeadlocksOf<Session extends WaitingSession>(
   waits: readonly LockWait[],
@@ -95,7 +95,7 @@ function edgesOf(waits: readonly LockWait[], sessions: readonly WaitingSession[]
   }));
 }
 
-/** The shortest row of waits that begins with one of the session on this node, and whose last one `ends` it. */
+/** The shortest chain of waits from the session on this node to a wait for which `ends` is true. */
 function pathFrom(
   session: Owner,
   node: NodeId,

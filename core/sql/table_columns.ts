@@ -70,7 +70,7 @@ export type ColumnsAnswer = {
   readonly ownOnly: boolean;
   /** The value of `DEFERS_CHECKS`; undefined when it was not asked, or there is no table. */
   readonly defersChecks?: boolean | undefined;
-  /** Whether all roles may ask for that. */
+  /** Whether PUBLIC may read pg_constraint. */
   readonly allReadKeys?: boolean;
 };
 

@@ -84,7 +84,7 @@ export class SnapshotTurn {
     return this.#taking !== undefined;
   }
 
-  /** Undefined without a turn, and while the session waits to commit. */
+  /** What the session does with its turn. Undefined when it has none, or waits to commit. */
   get phase(): TurnPhase | undefined {
     const turn = this.#turn;
     if (turn?.state === "waiting") return turn.use === "snapshot" ? "awaits_snapshot" : undefined;
