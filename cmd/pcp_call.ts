@@ -96,8 +96,9 @@ export async function openCall(
 /** As in libpq, 0 or less is no limit. @throws PcpFailure */
 function connectLimitMs(values: CallValues, { env }: PcpMachine): number {
   const { PGCONNECT_TIMEOUT: usual = "" } = env;
-  const text = values["connect-timeout"] ?? (usual.trim() || "0");
-  const seconds = integerOf(text);
+  const text = values["connect-timeout"];
+  // The variable may be meant for other programs, so a wrong value of it is no error.
+  const seconds = text === undefined ? (integerOf(usual) ?? 0) : integerOf(text);
   if (seconds === undefined)
     throw new PcpFailure(`invalid integer value "${text}" for the connect timeout`);
   return Math.min(seconds * 1000, TIMER_MAX_MS);

@@ -145,6 +145,19 @@ test.each([
   expect(exitCode).toBe(1);
 });
 
+test("a PGCONNECT_TIMEOUT that is no number does not stop a program", async () => {
+  let err = "";
+  const machine = { ...nowhere, env: { PGCONNECT_TIMEOUT: "5s" } };
+  await runCommand(pcpCommand("node_count", machine), ["-w", "-h", "/nowhere"], {
+    program: "node_count",
+    out() {},
+    err: (text) => {
+      err += text;
+    },
+  });
+  expect(err).toContain("No such file or directory");
+});
+
 test("every program tells its options and its version on stderr", async () => {
   for (const name of pcpNames) {
     const help = await say(name, "--help");
