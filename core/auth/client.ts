@@ -44,8 +44,8 @@ type BackendLogin = {
 export class BackendRefused extends AuthenticationFailed {
   readonly response: Uint8Array;
 
-  constructor(message: string, detail: string, response: Uint8Array, hint?: string) {
-    super(message, { detail, hint, severity: "ERROR" });
+  constructor(message: string, detail: string, response: Uint8Array) {
+    super(message, { detail, severity: "ERROR" });
     this.response = response;
   }
 
@@ -371,13 +371,8 @@ function refusal(frame: Frame, answered: BackendDemand | undefined): BackendRefu
   const message = decodeBackend(frame);
   const text = message.kind === "ErrorResponse" ? (errorField(message, "M") ?? "") : "";
   const response = frame.raw.slice();
-  if (answered !== undefined) return new BackendRefused("authentication failed", text, response);
-  return new BackendRefused(
-    "backend authentication failed",
-    "backend response with kind 'E' when expecting 'R'",
-    response,
-    "This issue can be caused by version mismatch (current version 3)",
-  );
+  const what = answered === undefined ? "backend authentication failed" : "authentication failed";
+  return new BackendRefused(what, text, response);
 }
 
 function unexpectedKind(type: number): AuthenticationFailed {

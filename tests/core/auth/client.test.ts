@@ -97,7 +97,7 @@ describe("loginToBackend", () => {
     const before = facing([response]).error;
     expect(before).toMatchObject({
       message: "backend authentication failed",
-      detail: "backend response with kind 'E' when expecting 'R'",
+      detail: 'password authentication failed for user "bob"',
       severity: "ERROR",
       response,
     });
