@@ -11,7 +11,7 @@ import {
 import type { ConfigMessage } from "../core/config/conf_file.ts";
 import { type BackendConfig, type Config, isUsed } from "../core/config/schema.ts";
 import { queryRows } from "../proxy/backend_query.ts";
-import { reasonOf, withBackend } from "../proxy/cluster/connection.ts";
+import { failingOf, reasonOf, withBackend } from "../proxy/cluster/connection.ts";
 import { checkFiles, type ServerFiles } from "./check.ts";
 import { replicationAsker, withServers, worldOf } from "./check_servers.ts";
 import { defaultConfigDir, defaultKeyFile } from "./default_paths.ts";
@@ -83,11 +83,7 @@ async function examine(files: ServerFiles): Promise<readonly Advice[]> {
     try {
       servers[backend.id] = await ask(config, files, backend);
     } catch (error) {
-      silent.push({
-        harm: "outage",
-        message: `${nameOf(backend)} does not let pgpool in: ${reasonOf(error)}`,
-        cure: "See that it runs, and that sr_check_user may log in there.",
-      });
+      silent.push(notAsked(config, backend, error));
     }
   });
   await Promise.all(asked);
@@ -95,6 +91,24 @@ async function examine(files: ServerFiles): Promise<readonly Advice[]> {
   const limits = remarksOnOpenFiles(config).flatMap(adviceOf);
   const known = servers.filter((server) => server !== undefined);
   return inOrder([...inFiles, ...silent, ...diagnose(config, known), ...scripts, ...limits]);
+}
+
+function notAsked(config: Config, backend: BackendConfig, error: unknown): Advice {
+  if (config.sr_check_user !== "" || failingOf(error) !== "alive") {
+    return {
+      harm: "outage",
+      message: `${nameOf(backend)} does not let pgpool in: ${reasonOf(error)}`,
+      cure: "See that it runs, and that sr_check_user may log in there.",
+    };
+  }
+  const needsPrimary =
+    config.backend_clustering_mode === "streaming_replication" &&
+    config.backends.filter(isUsed).length > 1;
+  return {
+    harm: needsPrimary ? "outage" : "blindness",
+    message: `${nameOf(backend)} answers, but sr_check_user is not set`,
+    cure: "Set it to a role that may log in there.",
+  };
 }
 
 function adviceOf({ severity, message, detail, hint }: ConfigMessage): readonly Advice[] {
