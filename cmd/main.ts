@@ -264,7 +264,8 @@ export async function main(call: Call): Promise<number> {
     const { text, exitCode } = describeFailure(error, {
       style,
       program,
-      debug: args.includes("-d") || args.includes("--debug"),
+      // The -d of `import` names a directory.
+      debug: program !== "pgpool import" && (args.includes("-d") || args.includes("--debug")),
       now: new Date(),
       pid: process.pid,
     });

@@ -120,7 +120,7 @@ export const pgpoolCommand: Command<typeof pgpoolFlags> = defineCommand({
   serve      run the server in the foreground (the options of start, short and long)
   doctor     look at files and servers as an expert would, and say what to change
   upgrade    put this program in the place of the running one, without a client that notices
-  import     make pgpool.conf and pool_passwd of PgBouncer's files
+  import     make pgpool's configuration of PgBouncer's files
   md5, enc   pg_md5 and pg_enc: passwords for pcp.conf and pool_passwd
   setup      pgpool_setup: a test cluster in the current directory
   install    lay out a directory with this program under all its names
@@ -167,7 +167,16 @@ ${placesNote}`,
 
 const verbs = ["stop", "reload", "check"];
 const firstWords = ["serve", "upgrade", "md5", "enc", "setup", "install", "install-functions"];
-const commands = [...verbs, ...firstWords, "pcp", "watchdog", "version", "help"];
+const commands = [
+  ...verbs,
+  ...firstWords,
+  "pcp",
+  "watchdog",
+  "doctor",
+  "import",
+  "version",
+  "help",
+];
 
 /** The message about a wrong command; undefined when it is right. */
 function wrongWord(program: string, [verb, extra]: readonly string[]): string | undefined {
@@ -304,11 +313,14 @@ async function reload(values: PgpoolValues, call: Invocation): Promise<number> {
   const configFile = configFileOf(values);
   const unreadable = unreadableFile(configFile);
   if (unreadable !== undefined) throw unreadable;
-  const pid = serverPid(pidFileOf(configFile).pidFile, reloadText, 1);
-  if (!(await filesAreGood(values, pid, call))) {
+  const { pidFile } = pidFileOf(configFile);
+  const found = readPidFile(pidFile);
+  // The files are checked first, as half a file may have lost its pid_file_name.
+  if (!(await filesAreGood(values, found.kind === "running" ? found.pid : undefined, call))) {
     call.err("The server was not told to reload, and goes on as it is.\n");
     return 1;
   }
+  const pid = serverPid(pidFile, reloadText, 1);
   send(pid, "SIGHUP", reloadText(pid), 1);
   return 0;
 }
@@ -316,7 +328,7 @@ async function reload(values: PgpoolValues, call: Invocation): Promise<number> {
 /** Prints the mistakes in the files that a reload of this server reads. Resolves to false for an error. */
 export async function filesAreGood(
   values: Pick<PgpoolValues, "config-file" | "hba-file">,
-  pid: number,
+  pid: number | undefined,
   call: Invocation,
 ): Promise<boolean> {
   const { checkFiles } = await import("./check.ts");
@@ -331,9 +343,9 @@ export async function filesAreGood(
  */
 function reloadedFiles(
   values: Pick<PgpoolValues, "config-file" | "hba-file">,
-  pid: number,
+  pid: number | undefined,
 ): ServerFiles {
-  const running = commandLineOf(pid);
+  const running = pid === undefined ? undefined : commandLineOf(pid);
   const parsed = running && parseOptions(pgpoolCommand, running.args);
   const hbaFile =
     running !== undefined && parsed?.kind === "run"

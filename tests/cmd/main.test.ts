@@ -94,6 +94,8 @@ describe("main()", () => {
     [["frobnicate"], `pgpool: unknown command "frobnicate"\n${more}`],
     [["stop", "now"], 'pgpool: "now" after "stop" means nothing\n'],
     [["-n", "md5"], 'pgpool: the command "md5" stands before all options\n'],
+    [["-f", "/nowhere", "doctor"], 'pgpool: the command "doctor" stands before all options\n'],
+    [["improt"], 'Perhaps "pgpool import" is meant.\n'],
     [["watchdog", "inof"], 'Perhaps "pgpool watchdog info" is meant.\n'],
     [["pcp", "nodeinfo"], 'Perhaps "pgpool pcp node_info" is meant.\n'],
   ])("%p names the word, and the nearest command", async (args, said) => {
@@ -136,4 +138,9 @@ describe("main()", () => {
       exitCode: 1,
     });
   });
+});
+
+test("the -d of import asks for no stack trace", async () => {
+  const { err } = await say("pgpool", "import", "-d", "/nowhere", "/nowhere/ini");
+  expect(err).toBe('pgpool import: could not read "/nowhere/ini": No such file or directory\n');
 });

@@ -127,6 +127,13 @@ describe("reload", () => {
     expect(await line()).toBe("TERM"); // and no HUP before it
   });
 
+  test("of an empty file names that as the reason, though the pid file is unknown then", async () => {
+    writeFileSync(conf, "");
+    const { exitCode, err } = await pgpool("-f", conf, "reload");
+    expect(exitCode).toBe(1);
+    expect(err).toContain("no PostgreSQL server is named");
+  });
+
   test("fails with exit code 1, unlike stop", async () => {
     expect(await pgpool("-f", conf, "reload")).toEqual({
       exitCode: 1,
