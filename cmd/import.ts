@@ -1,21 +1,21 @@
-/** `pgpool import pgbouncer.ini`: PgBouncer's files as pgpool.conf and pool_passwd. */
+/** `pgpool import pgbouncer.ini`: PgBouncer's files as pgpool.conf, pool_hba.conf and pool_passwd. */
 import { existsSync, readFileSync, writeFileSync } from "node:fs";
 import { dirname, join, resolve } from "node:path";
-import { updatePasswordFile } from "../core/auth/pool_passwd.ts";
+import { decodeConfText } from "../core/config/conf_text.ts";
 import {
   fromPgbouncer,
   parseIni,
-  passwordEntry,
+  passwordFileOf,
   type Sections,
-  usersOf,
 } from "../core/config/from_pgbouncer.ts";
 import { ConfigError } from "../core/errors.ts";
+import { encodeText } from "../core/wire/text.ts";
 import { fileProblem } from "./file_problem.ts";
 import { defineCommand } from "./options.ts";
 
 export const importCommand = defineCommand({
   name: "pgpool import",
-  brief: "make pgpool.conf and pool_passwd of PgBouncer's files",
+  brief: "make pgpool.conf, pool_hba.conf and pool_passwd of PgBouncer's files",
   usage: ["[-d DIRECTORY] PGBOUNCER_INI"],
   flags: {
     directory: { short: "d", arg: "DIRECTORY", brief: "where to write (default: here)" },
@@ -30,41 +30,39 @@ export const importCommand = defineCommand({
       call.err(`${call.program}: one pgbouncer.ini is wanted\n`);
       return 2;
     }
-    const sections = parseIni(read(ini));
-    const { conf, remarks } = fromPgbouncer(sections);
+    const readNamed = (name: string) => read(resolve(dirname(ini), name));
+    const sections = parseIni(read(ini), readNamed);
+    const { conf, hba, remarks } = fromPgbouncer(sections);
     const directory = resolve(values.directory ?? ".");
-    const targets = {
-      conf: join(directory, "pgpool.conf"),
-      passwd: join(directory, "pool_passwd"),
-    };
-    const taken = Object.values(targets).find((path) => existsSync(path));
-    if (taken !== undefined) throw new ConfigError(`${taken} exists already`);
-    const passwd = passwordsOf(sections, ini);
-    writeFileSync(targets.conf, conf);
-    if (passwd !== undefined) writeFileSync(targets.passwd, passwd, { mode: 0o600 });
-    call.out(`${targets.conf}${passwd === undefined ? "" : ` and ${targets.passwd}`} written\n`);
+    const [confFile, hbaFile] = [join(directory, "pgpool.conf"), join(directory, "pool_hba.conf")];
+    const userlist = authFileOf(sections);
+    const files: File[] = [{ path: confFile, content: encodeText(conf) }];
+    if (hba !== undefined) files.push({ path: hbaFile, content: encodeText(hba) });
+    if (userlist !== "") {
+      const content = passwordFileOf(readNamed(userlist));
+      files.push({ path: join(directory, "pool_passwd"), content, mode: 0o600 });
+    }
+    const taken = files.find(({ path }) => existsSync(path));
+    if (taken !== undefined) throw new ConfigError(`${taken.path} exists already`);
+    for (const { path, content, mode = 0o666 } of files) {
+      writeFileSync(path, content, { mode });
+      call.out(`${path} written\n`);
+    }
     for (const remark of remarks) call.out(`  * ${remark}\n`);
-    call.out(`Look at them, and run: pgpool -f ${targets.conf} check --connect\n`);
+    call.out(`Look at them, and run: pgpool -f ${confFile} -a ${hbaFile} check --connect\n`);
     return 0;
   },
 });
 
-/** Undefined without an auth_file. */
-function passwordsOf(sections: Sections, ini: string): Uint8Array | undefined {
-  const name = sections.get("pgbouncer")?.findLast(([key]) => key === "auth_file")?.[1];
-  if (name === undefined || name === "") return undefined;
-  const users = usersOf(read(resolve(dirname(ini), name)));
-  return users
-    .filter(([, password]) => password !== "")
-    .reduce<Uint8Array>(
-      (file, [user, password]) => updatePasswordFile(file, user, passwordEntry(password)),
-      new Uint8Array(),
-    );
-}
+type File = { readonly path: string; readonly content: Uint8Array; readonly mode?: number };
+
+/** Empty when there is none. */
+const authFileOf = (sections: Sections): string =>
+  sections.get("pgbouncer")?.findLast(([key]) => key === "auth_file")?.[1] ?? "";
 
 function read(path: string): string {
   try {
-    return readFileSync(path, "utf8");
+    return decodeConfText(readFileSync(path));
   } catch (error) {
     const { reason, hint } = fileProblem(path, error);
     throw new ConfigError(`could not read "${path}": ${reason}`, { hint });

@@ -167,7 +167,7 @@ export function updatePasswordFile(file: Uint8Array, user: string, value: string
   return fromLatin1(lines.join("\n"));
 }
 
-const escapeField = (text: string): string => text.replace(/[:\\]/g, "\\$&");
+export const escapeField = (text: string): string => text.replace(/[:\\]/g, "\\$&");
 
 /** Splits a line at its unescaped colons, and removes the backslashes. */
 export function splitFields(line: string): string[] {

@@ -1,14 +1,18 @@
 /**
- * Converts PgBouncer's files to a pgpool.conf and lines of pool_passwd, and reports the settings without a
+ * Converts PgBouncer's files to pgpool.conf, pool_hba.conf and pool_passwd, and reports the settings without a
  * counterpart.
  */
 
+import { escapeField } from "../auth/pool_passwd.ts";
 import { PgpoolError } from "../errors.ts";
+import { encodeText } from "../wire/text.ts";
 import { rowOf } from "./params.ts";
 
 type Imported = {
   /** pgpool.conf */
   readonly conf: string;
+  /** pool_hba.conf; undefined when the operator has to write it. */
+  readonly hba: string | undefined;
   /** A sentence for each setting that was not converted. */
   readonly remarks: readonly string[];
 };
@@ -16,13 +20,35 @@ type Imported = {
 /** The sections of an ini file by their names in lower case. Their settings are in order. */
 export type Sections = ReadonlyMap<string, readonly (readonly [name: string, value: string])[]>;
 
+/** Returns the text of the file that an `%include` names. */
+type ReadIncluded = (name: string) => string;
+
+const INCLUDE_DEPTH_MAX = 10;
+
+/** The lines that are no comments, with those of included files in their place. */
+function linesOf(
+  text: string,
+  read: ReadIncluded,
+  includes: readonly string[] = [],
+): readonly { readonly line: string; readonly place: string }[] {
+  const file = includes.length === 0 ? "" : ` of "${includes.at(-1)}"`;
+  return text.split(/\r\n?|\n/).flatMap((raw, at) => {
+    const [line, place] = [raw.trim(), `line ${at + 1}${file}`];
+    if (line === "" || line.startsWith(";") || line.startsWith("#")) return [];
+    const name = /^%include\s+(.+)$/.exec(line)?.[1];
+    if (name === undefined) return [{ line, place }];
+    if (includes.length === INCLUDE_DEPTH_MAX) {
+      throw new PgpoolError(`${place} includes files more than ${INCLUDE_DEPTH_MAX} deep`);
+    }
+    return linesOf(read(name), read, [...includes, name]);
+  });
+}
+
 /** @throws PgpoolError that names the line */
-export function parseIni(text: string): Sections {
+export function parseIni(text: string, read: ReadIncluded): Sections {
   const sections = new Map<string, (readonly [string, string])[]>();
   let current: (readonly [string, string])[] | undefined;
-  for (const [at, raw] of text.split(/\r?\n/).entries()) {
-    const line = raw.trim();
-    if (line === "" || line.startsWith(";") || line.startsWith("#")) continue;
+  for (const { line, place } of linesOf(text, read)) {
     const heading = /^\[(.+)\]$/.exec(line)?.[1]?.toLowerCase();
     if (heading !== undefined) {
       current = sections.get(heading) ?? [];
@@ -31,7 +57,7 @@ export function parseIni(text: string): Sections {
     }
     const [, name = "", value = ""] = /^(.+?)\s*=\s*(.*)$/.exec(line) ?? [];
     if (name === "" || current === undefined) {
-      throw new PgpoolError(`line ${at + 1} is no section and no setting: ${line}`);
+      throw new PgpoolError(`${place} is no section and no setting: ${line}`);
     }
     current.push([name.replace(/^"(.*)"$/, "$1"), value]);
   }
@@ -73,42 +99,90 @@ const NEEDLESS = new Set([
   ...["tcp_defer_accept", "tcp_keepalive", "verbose", "conffile", "job_name", "service_name"],
 ]);
 
-/** Values of auth_type that ask for the client's password, as pgpool does without rules. */
-const PASSWORD_TYPES: ReadonlySet<string> = new Set(["md5", "scram-sha-256", "plain"]);
+/** What PgBouncer does without a line, where pgpool's default would not serve its clients. */
+const DEFAULTS = Object.entries({
+  listen_addr: "",
+  listen_port: "6432",
+  pidfile: "pgpool.pid",
+  pool_mode: "session",
+  max_client_conn: "100",
+  auth_type: "md5",
+  client_tls_sslmode: "disable",
+});
+
+/** With an empty value of these PgBouncer has no such socket. */
+const SOCKETS: ReadonlySet<string> = new Set(["listen_addr", "unix_socket_dir"]);
+
+/** The methods of pool_hba.conf for the values of auth_type that ask for the client's password. */
+const METHODS: ReadonlyMap<string, string> = new Map([
+  ["md5", "md5"],
+  ["scram-sha-256", "scram-sha-256"],
+  ["plain", "password"],
+]);
+
+const HEAD = "# Made of PgBouncer's configuration by pgpool import.";
+
+/** The settings of [pgbouncer] by name. */
+type General = ReadonlyMap<string, string>;
 
 export function fromPgbouncer(sections: Sections): Imported {
   const remarks: string[] = [];
   const lines = new Map<string, string>();
-  const servers = serverLines(sections.get("databases") ?? [], remarks, lines);
-  modes("user_pool_mode_list", sections.get("users") ?? [], remarks, lines);
-  for (const [user, text] of sections.get("users") ?? []) {
-    for (const name of parseConnection(text).keys()) {
+  const given = sections.get("pgbouncer") ?? [];
+  const general = new Map([
+    ...DEFAULTS,
+    ...given.filter(([name, value]) => value !== "" || SOCKETS.has(name)),
+  ]);
+  const databases = entriesOf(sections, "databases");
+  const servers = serverLines(databases, general, remarks);
+  const users = entriesOf(sections, "users");
+  for (const { name: user, to } of users) {
+    for (const name of to.keys()) {
       if (name !== "pool_mode") remarks.push(`user ${user}: ${name} has no counterpart`);
     }
   }
   if (sections.get("peers")?.length) remarks.push("[peers] has no counterpart");
-  for (const [name, value] of sections.get("pgbouncer") ?? []) {
-    setting(name, value, remarks, lines);
-  }
+  for (const [name, value] of general) setting(name, value, remarks, lines);
+  // With 0 PgBouncer never uses the reserve, and pgpool would use it at once.
+  if (Number(general.get("reserve_pool_timeout")) === 0) lines.delete("reserve_pool_size");
+  settingsOfDatabases(databases, general, lines);
+  const modes = itemsOf(users, "pool_mode");
+  if (modes.length > 0) lines.set("user_pool_mode_list", modes.join(","));
+  const hba = rulesOf(general);
+  if (hba !== undefined) lines.set("enable_pool_hba", "on");
   // The default database for auth_query is "postgres" in pgpool, and the client's database in PgBouncer.
   const asks = lines.has("auth_user") || lines.has("database_auth_user_list");
   if (asks && !lines.has("auth_dbname")) lines.set("auth_dbname", "");
   const own = [...lines].map(([name, value]) => `${name} = ${quoted(value)}`);
-  const head = "# Made of PgBouncer's configuration by pgpool import.";
-  return { conf: [head, ...servers, ...own, ""].join("\n"), remarks };
+  return { conf: [HEAD, ...servers, ...own, ""].join("\n"), hba, remarks };
+}
+
+/** PgBouncer checks passwords itself. Without these rules a server that trusts pgpool would let everybody in. */
+function rulesOf(general: General): string | undefined {
+  const method = METHODS.get(general.get("auth_type")?.toLowerCase() ?? "");
+  if (method === undefined) return undefined;
+  const tls = general.get("client_tls_sslmode")?.toLowerCase() ?? "";
+  const needsCertificate = tls.startsWith("verify-");
+  const type = needsCertificate || tls === "require" ? "hostssl" : "host";
+  const option = needsCertificate ? " clientcert=verify-ca" : "";
+  return `${HEAD}\nlocal all all ${method}\n${type} all all all ${method}${option}\n`;
 }
 
 const quoted = (value: string): string =>
   /^(\d+|on|off)$/.test(value) ? value : `'${value.replaceAll("'", "\\'")}'`;
 
 function setting(name: string, value: string, remarks: string[], lines: Map<string, string>): void {
-  if (NEEDLESS.has(name) || value === "") return;
+  if (NEEDLESS.has(name)) return;
   const [ours = name, unit = ""] = RENAMED[name] ?? [];
   if (name === "auth_type" || name === "auth_hba_file") {
-    if (name === "auth_type" && PASSWORD_TYPES.has(value)) return;
+    if (name === "auth_type" && METHODS.has(value.toLowerCase())) return;
     remarks.push(
       `${name} = ${value}: write who may come in, and how, into pool_hba.conf, and set enable_pool_hba = on`,
     );
+    return;
+  }
+  if (name === "client_tls_sslmode") {
+    if (value.toLowerCase() !== "disable") lines.set("ssl", "on");
     return;
   }
   if (name === "syslog") {
@@ -129,34 +203,47 @@ function setting(name: string, value: string, remarks: string[], lines: Map<stri
     return;
   }
   if (name === "max_client_conn") lines.set("num_init_children", value);
-  if (name === "client_tls_cert_file") lines.set("ssl", "on");
   const word = row.type === "bool" ? (isOn(value) ? "on" : "off") : value;
-  lines.set(ours, unit === "" ? word : `${Math.round(Number(value))}${unit}`);
+  lines.set(ours, `${word}${unit}`);
 }
 
 const isOn = (value: string): boolean => ["1", "yes", "on", "true"].includes(value);
 
-/** Parameters that a single database may have. */
-const AUTH_OF_DATABASES = [
+/** A line of [databases] or [users]. */
+type Entry = { readonly name: string; readonly to: ReadonlyMap<string, string> };
+
+const entriesOf = (sections: Sections, section: string): readonly Entry[] =>
+  (sections.get(section) ?? []).map(([name, text]) => ({ name, to: parseConnection(text) }));
+
+/** The items `name:value` of a list for single databases or users. */
+const itemsOf = (entries: readonly Entry[], parameter: string, otherwise?: string) =>
+  entries.flatMap(({ name, to }) => {
+    const value = to.get(parameter) ?? otherwise;
+    return value === undefined ? [] : [`${name}:${value}`];
+  });
+
+/** Parameters that a single database may have, and the separators of their lists. */
+const OF_DATABASES = [
+  ["pool_mode", ","],
   ["auth_user", ","],
   ["auth_query", ";"],
   ["auth_dbname", ","],
 ] as const;
 
 const TAKEN_OF_DATABASES: ReadonlySet<string> = new Set([
-  ...["host", "port", "dbname", "pool_mode"],
-  ...AUTH_OF_DATABASES.map(([name]) => name),
+  ...["host", "port", "dbname"],
+  ...OF_DATABASES.map(([name]) => name),
 ]);
 
 /** pgpool has the same servers for all databases, so the server of the first database is used. */
 function serverLines(
-  databases: readonly (readonly [string, string])[],
+  known: readonly Entry[],
+  general: General,
   remarks: string[],
-  lines: Map<string, string>,
 ): readonly string[] {
-  const known = databases.map(([name, text]) => ({ name, to: parseConnection(text) }));
+  const socketDirectory = general.get("unix_socket_dir") || "/tmp";
   const placeOf = (to: ReadonlyMap<string, string>) =>
-    `${to.get("host")?.split(",")[0] ?? "/tmp"}:${to.get("port") ?? "5432"}`;
+    `${to.get("host")?.split(",")[0] ?? socketDirectory}:${to.get("port") ?? "5432"}`;
   const [first] = known;
   if (first === undefined) throw new PgpoolError("there is no database in [databases]");
   const place = placeOf(first.to);
@@ -175,47 +262,41 @@ function serverLines(
       if (!TAKEN_OF_DATABASES.has(other)) said(`${other} has no counterpart`);
     }
   }
-  for (const [name, separator] of AUTH_OF_DATABASES) {
-    const own = known.flatMap(({ name: database, to }) =>
-      to.has(name) && database !== "*" ? [`${database}:${to.get(name)}`] : [],
-    );
-    if (own.length > 0) lines.set(`database_${name}_list`, own.join(separator));
-    const all = known.find((each) => each.name === "*")?.to.get(name);
-    if (all !== undefined) lines.set(name, all);
-  }
-  modes("database_pool_mode_list", databases, remarks, lines);
   const [, host = "", port = ""] = /^(.*):(\d+)$/.exec(place) ?? [];
   return [`backend_hostname0 = ${quoted(host)}`, `backend_port0 = ${port}`, "backend_weight0 = 1"];
 }
 
-function modes(
-  list: string,
-  entries: readonly (readonly [string, string])[],
-  remarks: string[],
+/** A value of `*` becomes the general one, so the named databases get that of [pgbouncer] in the list. */
+function settingsOfDatabases(
+  databases: readonly Entry[],
+  general: General,
   lines: Map<string, string>,
 ): void {
-  const found = entries.flatMap(([name, text]): readonly string[] => {
-    const mode = parseConnection(text).get("pool_mode");
-    if (mode === undefined) return [];
-    if (name !== "*") return [`${name}:${mode}`];
-    remarks.push(`pool_mode = ${mode} of * was taken for all databases`);
-    lines.set("pool_mode", mode);
-    return [];
-  });
-  if (found.length > 0) lines.set(list, found.join(","));
+  const named = databases.filter(({ name }) => name !== "*");
+  const others = databases.findLast(({ name }) => name === "*");
+  for (const [name, separator] of OF_DATABASES) {
+    const ofOthers = others?.to.get(name);
+    if (ofOthers !== undefined) lines.set(name, ofOthers);
+    const items = itemsOf(named, name, ofOthers === undefined ? undefined : general.get(name));
+    if (items.length > 0) lines.set(`database_${name}_list`, items.join(separator));
+  }
 }
 
 /** Reads userlist.txt: lines of `"user" "password"`, in which a quote is doubled. */
-export function usersOf(text: string): readonly (readonly [user: string, password: string])[] {
+function usersOf(text: string): readonly (readonly [user: string, password: string])[] {
   const found = text.matchAll(/^\s*"((?:[^"]|"")*)"\s+"((?:[^"]|"")*)"/gm);
   const plain = (quotedText = "") => quotedText.replaceAll('""', '"');
   return [...found].map(([, user, password]) => [plain(user), plain(password)] as const);
 }
 
-/** The entry for pool_passwd: a verifier as it is, anything else as a clear-text password. */
-export function passwordEntry(password: string): string {
-  const value = /^(md5[0-9a-f]{32}|SCRAM-SHA-256\$.+)$/.test(password)
-    ? password
-    : `TEXT${password}`;
-  return value.replace(/[:\\]/g, "\\$&");
+/** Makes pool_passwd of userlist.txt. Of several lines for a user the last one counts. */
+export function passwordFileOf(userlist: string): Uint8Array {
+  const lines = [...new Map(usersOf(userlist))]
+    .filter(([, password]) => password !== "")
+    .map(([user, password]) => `${escapeField(user)}:${escapeField(storedForm(password))}\n`);
+  return encodeText(lines.join(""));
 }
+
+/** A verifier stays as it is, and anything else is a clear-text password. */
+const storedForm = (password: string): string =>
+  /^(md5[0-9a-f]{32}|SCRAM-SHA-256\$.+)$/.test(password) ? password : `TEXT${password}`;

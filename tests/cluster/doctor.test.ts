@@ -88,7 +88,11 @@ test("import makes files of PgBouncer's that serve its clients", async () => {
   const conf = join(dir, "pgpool.conf");
   const own = `pcp_port = ${await freePort()}\npcp_socket_dir = '${dir}'\nwork_dir = '${dir}'\n`;
   writeFileSync(conf, readFileSync(conf, "utf8") + own);
-  scope.start({ name: "pgpool", argv: [path, "-n", "-f", conf], logPath: join(dir, "log") });
+  scope.start({
+    name: "pgpool",
+    argv: [path, "-n", "-f", conf, "-a", join(dir, "pool_hba.conf")],
+    logPath: join(dir, "log"),
+  });
   const login = { user: "ann", database: "postgres", password: "secret" };
   const client = await eventually(
     () => RawClient.login({ host: "127.0.0.1", port }, login),
@@ -97,4 +101,8 @@ test("import makes files of PgBouncer's that serve its clients", async () => {
   );
   expect(await client.rows("SELECT current_user AS me")).toEqual([{ me: "ann" }]);
   await client.terminate();
+
+  const doctor = await runCommand([path, "doctor", "-f", conf]);
+  expect(doctor.stdout).toContain("answers, but sr_check_user is not set");
+  expect(doctor.code).toBe(0);
 });

@@ -1,17 +1,15 @@
 import { expect, test } from "bun:test";
-import { parseStoredPassword } from "../../../core/auth/password.ts";
-import { PasswordEntries, updatePasswordFile } from "../../../core/auth/pool_passwd.ts";
+import { parseConfiguredPassword } from "../../../core/auth/password.ts";
+import { PasswordEntries } from "../../../core/auth/pool_passwd.ts";
 import { authQuestionOf } from "../../../core/config/auth_query.ts";
-import {
-  fromPgbouncer,
-  parseIni,
-  passwordEntry,
-  usersOf,
-} from "../../../core/config/from_pgbouncer.ts";
+import { fromPgbouncer, parseIni, passwordFileOf } from "../../../core/config/from_pgbouncer.ts";
 import { DEFAULT_AUTH_QUERY } from "../../../core/config/params_session.ts";
 import { load } from "./files.ts";
 
-const imported = (text: string) => fromPgbouncer(parseIni(text));
+const imported = (text: string, others: Record<string, string> = {}) =>
+  fromPgbouncer(parseIni(text, (name) => others[name] ?? ""));
+
+const withSettings = (text: string) => imported(`[databases]\napp =\n[pgbouncer]\n${text}`);
 
 test("what is made is read without a complaint, and means the same", () => {
   const { conf, remarks } = imported(`
@@ -137,16 +135,67 @@ test("a database elsewhere is named, as is a line that is none", () => {
   expect(() => imported("[pgbouncer]\n")).toThrow("no database");
 });
 
+test.each<[string, object]>([
+  ["", { port: 6432, listen_addresses: [], num_init_children: 100, pid_file_name: "pgpool.pid" }],
+  ["unix_socket_dir =", { unix_socket_directories: [] }],
+  ["client_tls_cert_file = a\nclient_tls_key_file = b", { ssl: false }],
+  ["client_tls_sslmode = allow", { ssl: true }],
+  ["reserve_pool_size = 5", { reserve_pool_size: 5 }],
+  ["reserve_pool_size = 5\nreserve_pool_timeout = 0", { reserve_pool_size: 0 }],
+])("the settings %p mean what they mean to PgBouncer", (text, expected) => {
+  expect(load(withSettings(text).conf).config).toMatchObject(expected);
+});
+
+test("a database without a host is at unix_socket_dir, and a time keeps its fraction", () => {
+  const { conf } = withSettings("unix_socket_dir = /run/pg\nserver_connect_timeout = 0.4");
+  expect(load(conf).config.backends[0]).toMatchObject({
+    hostname: "/run/pg",
+    connect_timeout: 400,
+  });
+});
+
+test.each([
+  ["", "local all all md5\nhost all all all md5"],
+  ["auth_type = plain", "local all all password\nhost all all all password"],
+  ["client_tls_sslmode = require", "local all all md5\nhostssl all all all md5"],
+  [
+    "auth_type = scram-sha-256\nclient_tls_sslmode = verify-full",
+    "local all all scram-sha-256\nhostssl all all all scram-sha-256 clientcert=verify-ca",
+  ],
+])("with %p clients are checked, whatever the server asks for", (text, rules) => {
+  const { conf, hba } = withSettings(text);
+  expect(load(conf).config.enable_pool_hba).toBe(true);
+  expect(hba).toEndWith(`\n${rules}\n`);
+});
+
+test("the settings of * are for the databases that are not named", () => {
+  const { conf } = imported(`
+[databases]
+app = host=db0
+* = host=db0 pool_mode=transaction auth_user=looker
+[pgbouncer]
+pool_mode = session
+auth_user = checker
+`);
+  const { config } = load(conf);
+  expect(config).toMatchObject({ pool_mode: "transaction", auth_user: "looker" });
+  expect([...config.poolModes.database]).toEqual([["app", "session"]]);
+  expect(authQuestionOf(config, "app")?.user).toBe("checker");
+});
+
+test("an included file is read in the place of its line", () => {
+  const text = "[databases]\n%include more.ini\n[pgbouncer]\n";
+  expect(imported(text, { "more.ini": "app = host=db7" }).conf).toContain("'db7'");
+  expect(() => imported(text, { "more.ini": "\nnonsense" })).toThrow('line 2 of "more.ini"');
+  expect(() => imported(text, { "more.ini": "%include more.ini" })).toThrow("more than 10 deep");
+});
+
 test("passwords are the same in pool_passwd", () => {
   const verifier = `SCRAM-SHA-256$4096:${btoa("salt")}$${btoa("a".repeat(32))}:${btoa("b".repeat(32))}`;
-  const users = usersOf(`"ann" "se:c""r\\et"\n"bob" "${verifier}"\n; "eve" "x"\n`);
-  expect(users.map(([user]) => user)).toEqual(["ann", "bob"]);
-  const file = users.reduce<Uint8Array>(
-    (so, [user, password]) => updatePasswordFile(so, user, passwordEntry(password)),
-    new Uint8Array(),
-  );
-  const entries = new PasswordEntries(file);
-  expect(entries.remarks).toEqual([]);
-  expect(entries.find("ann")).toEqual(parseStoredPassword('TEXTse:c"r\\et'));
-  expect(entries.find("bob")).toEqual(parseStoredPassword(verifier));
+  const userlist = `"ann" "old"\n"ann" "se:c""r\\et"\n"bob" "${verifier}"\n; "eve" "x"\n"zoë" "süß€"\n`;
+  const entries = new PasswordEntries(passwordFileOf(userlist));
+  expect([entries.size, entries.remarks]).toEqual([3, []]);
+  expect(entries.find("ann")).toEqual(parseConfiguredPassword('TEXTse:c"r\\et'));
+  expect(entries.find("bob")).toEqual(parseConfiguredPassword(verifier));
+  expect(entries.find("zoë")).toEqual(parseConfiguredPassword("TEXTsüß€"));
 });
