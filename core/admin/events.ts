@@ -39,6 +39,7 @@ const EVENTS_MAX = 50;
 export type ClusterChanges = {
   /** Nodes that were in use and are no longer. */
   readonly lostNodes: number;
+  /** Primaries that have followed another server. */
   readonly primaries: number;
 };
 
@@ -47,9 +48,11 @@ export class EventHistory {
   #state: ClusterState;
   #events: readonly ClusterEvent[] = [];
   #changes: ClusterChanges = { lostNodes: 0, primaries: 0 };
+  #lastPrimary: NodeId | undefined;
 
   constructor(state: ClusterState) {
     this.#state = state;
+    this.#lastPrimary = state.primary;
   }
 
   get events(): readonly ClusterEvent[] {
@@ -63,11 +66,13 @@ export class EventHistory {
   /** Compares the new state with the last one and keeps what has changed. */
   note(state: ClusterState, at: number): void {
     const events = eventsBetween(this.#state, state, at);
-    const { lost, primary } = changeOf(this.#state, state);
+    const { lost } = changeOf(this.#state, state);
+    const former = this.#lastPrimary;
+    this.#lastPrimary = state.primary ?? former;
     const { lostNodes, primaries } = this.#changes;
     this.#changes = {
       lostNodes: lostNodes + lost.length,
-      primaries: primaries + (primary?.to === undefined ? 0 : 1),
+      primaries: primaries + (former === undefined || former === this.#lastPrimary ? 0 : 1),
     };
     this.#state = state;
     if (events.length > 0) this.#events = [...this.#events, ...events].slice(-EVENTS_MAX);

@@ -34,3 +34,12 @@ test("the last fifty are kept", () => {
   expect(history.events.at(-1)?.at).toBe(119);
   expect(history.events[0]?.at).toBe(70);
 });
+
+test("neither the first primary nor one that comes back counts as a change", () => {
+  const history = new EventHistory(withPrimary(cluster, undefined));
+  const counts = [nodeId(0), undefined, nodeId(0), undefined, one, nodeId(0)].map((primary) => {
+    history.note(withPrimary(cluster, primary), AT);
+    return history.changes.primaries;
+  });
+  expect(counts).toEqual([0, 0, 0, 0, 1, 2]);
+});
