@@ -4,6 +4,7 @@
  * the others before it.
  */
 import type { DatabaseTraffic, Histogram, TimesView } from "../core/admin/view.ts";
+import { FRONTEND } from "../core/wire/codes.ts";
 import { RequestSample } from "./request_sample.ts";
 import type { NodeLink } from "./session/due_response.ts";
 import { add, namedSums, newSums, TRAFFIC } from "./sums.ts";
@@ -94,13 +95,27 @@ export class Meters implements TimesView {
   }
 }
 
+/** The size of a message without a body. */
+const BARE_SIZE = 5;
+
 /** Terminate, the client's last message, is no request. */
-const TERMINATE = "X".charCodeAt(0);
+const isTerminate = (chunk: Uint8Array): boolean =>
+  chunk.length === BARE_SIZE && chunk[0] === FRONTEND.Terminate;
+
+const endsAt = (chunk: Uint8Array, end: number, type: number): boolean =>
+  end >= BARE_SIZE && chunk[end - 1] === 4 && chunk[end - BARE_SIZE] === type;
+
+/** Whether the chunk ends with a Flush that follows neither a Sync nor a Query. */
+const lacksSync = (chunk: Uint8Array): boolean =>
+  endsAt(chunk, chunk.length, FRONTEND.Flush) &&
+  !endsAt(chunk, chunk.length - BARE_SIZE, FRONTEND.Sync) &&
+  chunk[0] !== FRONTEND.Query;
 
 /** The parts of a session that are measured. */
 type Measured = {
   readonly busy: boolean;
   readonly inTransaction: boolean;
+  readonly stream: { readonly hasPartialMessage: boolean };
   fromClient(chunk: Uint8Array): void;
   fromNode(link: NodeLink, chunk: Uint8Array): void;
 };
@@ -119,6 +134,8 @@ export class Meter {
   #transactionSince = 0;
   /** Whether the client waited for an answer after the last message. */
   #wasBusy = false;
+  /** Whether the last message was a Flush. Its implicit transaction lasts until a Sync. */
+  #awaitsSync = false;
 
   constructor(session: Measured, all: Meters, database: string) {
     this.#session = session;
@@ -138,23 +155,25 @@ export class Meter {
   fromClient(chunk: Uint8Array): void {
     const session = this.#session;
     add(this.#traffic, TRAFFIC.received, chunk.length);
-    if ((this.#wasBusy && session.busy) || chunk[0] === TERMINATE) {
+    const followsFlush = this.#awaitsSync;
+    this.#awaitsSync = lacksSync(chunk);
+    if ((this.#wasBusy && session.busy) || isTerminate(chunk)) {
       session.fromClient(chunk);
       this.#wasBusy = session.busy;
       return;
     }
     const weight = this.#all.weigh();
     this.#weight = weight;
-    if (weight > 0) this.#begin(weight);
+    if (weight > 0) this.#begin(weight, followsFlush);
     session.fromClient(chunk);
     if (weight > 0) this.#ownMs = this.#all.now() - this.#since;
     this.#wasBusy = session.busy;
-    if (!this.#wasBusy) this.#end();
+    if (!this.#wasBusy && !session.stream.hasPartialMessage) this.#end();
   }
 
-  #begin(weight: number): void {
+  #begin(weight: number, followsFlush: boolean): void {
     this.#since = this.#all.now();
-    if (this.#session.inTransaction) return;
+    if (followsFlush || this.#session.inTransaction) return;
     this.#transactionWeight = weight;
     this.#transactionSince = this.#since;
   }
@@ -174,7 +193,7 @@ export class Meter {
   #end(): void {
     const traffic = this.#traffic;
     const weight = this.#weight;
-    const isOver = !this.#session.inTransaction;
+    const isOver = !this.#awaitsSync && !this.#session.inTransaction;
     if (isOver) add(traffic, TRAFFIC.transactions, 1);
     const isTimed = isOver && this.#transactionWeight > 0;
     if (weight === 0 && !isTimed) return;

@@ -1,6 +1,7 @@
 import { expect, test } from "bun:test";
 import { Meter, Meters } from "../../proxy/meter.ts";
 import type { NodeLink } from "../../proxy/session/due_response.ts";
+import { execute, flush, parse, sync } from "../cluster/messages.ts";
 
 const link = {} as NodeLink;
 const query = new TextEncoder().encode("Q....");
@@ -12,6 +13,7 @@ function stage() {
   const session = {
     busy: false,
     inTransaction: false,
+    stream: { hasPartialMessage: false },
     fromClient: () => {
       session.busy = true;
       now += 1;
@@ -30,7 +32,7 @@ function stage() {
     };
     meter.fromNode(link, new Uint8Array(10));
   };
-  return { meters, meter, answer, traffic: () => meters.databases.get("app") };
+  return { meters, meter, session, answer, traffic: () => meters.databases.get("app") };
 }
 
 test("a request lasts until its answer, and pgpool's part is told apart", () => {
@@ -83,4 +85,34 @@ test("a goodbye is no transaction", () => {
   const { meter, traffic } = stage();
   meter.fromClient(new TextEncoder().encode("X...."));
   expect(traffic()?.transactions).toBe(0);
+});
+
+test("a transaction goes on behind a Flush, until its Sync is answered", () => {
+  const { meter, answer, traffic } = stage();
+  for (const messages of [[parse("", "SELECT 1"), flush], [execute(), flush], [sync]]) {
+    meter.fromClient(Buffer.concat(messages));
+    answer(7);
+  }
+  expect(traffic()).toMatchObject({ transactions: 1, queryMs: 30, transactionMs: 30 });
+});
+
+test("a Flush behind the Sync does not keep the transaction open", () => {
+  const { meter, answer, traffic } = stage();
+  meter.fromClient(Buffer.concat([execute(), sync, flush]));
+  answer(7);
+  expect(traffic()?.transactions).toBe(1);
+});
+
+test.each(["..", "X."])("a message whose rest %p comes later is one request", (rest) => {
+  const { meters, meter, session, answer, traffic } = stage();
+  const { fromClient } = session;
+  session.fromClient = () => {};
+  session.stream.hasPartialMessage = true;
+  meter.fromClient(query);
+  session.fromClient = fromClient;
+  session.stream.hasPartialMessage = false;
+  meter.fromClient(Buffer.from(rest));
+  answer(7);
+  expect(traffic()).toMatchObject({ transactions: 1, queryMs: 10 });
+  expect(meters.requests.counts.reduce((sum, count) => sum + count)).toBe(1);
 });
