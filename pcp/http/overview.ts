@@ -133,11 +133,15 @@ export function sessionsOf(
   { search, limit }: { readonly search: string; readonly limit: number },
 ): Sessions {
   const wanted = search.toLowerCase();
+  const matches = (text: string): boolean => text.toLowerCase().includes(wanted);
   const isWanted = (client: Client): boolean => {
     const { pid, database, user, applicationName, host, status, statements } = client;
     const texts = [String(pid), database, user, applicationName, host, status];
-    const all = [...texts, ...statements.map(({ text }) => text)];
-    return all.some((text) => text.toLowerCase().includes(wanted));
+    // Passwords are removed only from the statements that match, as that takes time.
+    return (
+      texts.some(matches) ||
+      statements.some(({ text }) => matches(text) && matches(redactPasswords(text)))
+    );
   };
   const all = clientsOf(view);
   const found = wanted === "" ? [...all] : all.filter(isWanted);

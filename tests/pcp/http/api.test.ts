@@ -1,7 +1,9 @@
 /** What the API answers is what its schema says; no socket is asked. */
 import { expect, test } from "bun:test";
 import { answerApi } from "../../../pcp/http/api.ts";
+import { sessionsOf } from "../../../pcp/http/overview.ts";
 import { overviewSchema, sessionsSchema } from "../../../pcp/http/schema.ts";
+import { busy, pool, view } from "../../core/admin/views.ts";
 import { Stage } from "../stage.ts";
 
 const at = "http://localhost/api/";
@@ -35,6 +37,13 @@ test("sessions are found by any of their texts", async () => {
   expect(await total("select")).toBe(1);
   expect(await total("ANN")).toBe(1);
   expect(await total("nobody")).toBe(0);
+});
+
+test("a session is not found by a password that its statement hides", () => {
+  const backends = [{ pid: 901, statement: "ALTER ROLE ann PASSWORD 'sesame'" }];
+  const seen = { ...view, processes: () => [{ ...busy, pools: [{ ...pool, backends }] }] };
+  const total = (search: string) => sessionsOf(seen, { search, limit: 1 }).total;
+  expect(["alter role", "'ses"].map(total)).toEqual([1, 0]);
 });
 
 test("an action is carried out with its checked input", async () => {
