@@ -32,6 +32,7 @@ import {
   callOf,
   detachmentOf,
   isCarriedOut,
+  isOverdue,
   needsConfirmation,
   requestsOf,
   summaryOf,
@@ -350,10 +351,11 @@ export class Watchdog implements OtherPgpools {
 
   async #judge(call: Call, details: RequestDetails): Promise<Verdict> {
     const former = this.#server?.cluster.state.primary;
+    const since = performance.now();
     for (let tries = 0; ; tries++) {
       const result = await this.#vote(call);
       const action = requesterAction(call.name, result);
-      if (action === "retry" && tries < RETRIES) {
+      if (action === "retry" && tries < RETRIES && !isOverdue(details, performance.now() - since)) {
         await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
         continue;
       }

@@ -59,6 +59,15 @@ export function callOf(request: FailoverRequest, details: RequestDetails): Call 
   }
 }
 
+const ORDER_RETRIED_MS = 7500;
+
+/**
+ * Whether the request is not put to the cluster again. PCP acknowledges an order that is still open after ten seconds,
+ * so one that no leader takes must be refused before.
+ */
+export const isOverdue = ({ confirmed, gracefully }: RequestDetails, elapsedMs: number): boolean =>
+  confirmed && gracefully !== true && elapsedMs >= ORDER_RETRIED_MS;
+
 /** The requests to the control plane for a decision of the cluster. */
 export function requestsOf(
   name: FailoverFunction,

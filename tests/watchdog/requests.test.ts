@@ -7,6 +7,7 @@ import {
   type Call,
   callOf,
   isCarriedOut,
+  isOverdue,
   needsConfirmation,
   requestsOf,
   viewOf,
@@ -132,4 +133,10 @@ test("a primary in quarantine stays the primary when the leader knows none, unle
   expect(adoptionOf(own, { statuses: [2, 1], primary: -1 }).primary).toBe(one);
   expect(adoptionOf(own, { statuses: [2, 3], primary: -1 }).primary).toBeUndefined();
   expect(adoptionOf(own, { statuses: [2, 1], primary: 0 }).primary).toBe(nodeId(0));
+});
+
+test("an order that no leader takes is given up before PCP would acknowledge it", () => {
+  expect([5000, 8000].map((ms) => isOverdue(order, ms))).toEqual([false, true]);
+  expect(isOverdue({ ...order, gracefully: true }, 8000)).toBe(false);
+  expect(isOverdue(vote, 8000)).toBe(false);
 });
