@@ -15,6 +15,7 @@ import type {
   PoolView,
   ProcessView,
   SharingClientView,
+  WaitingView,
 } from "../core/admin/view.ts";
 import type { NodeId } from "../core/cluster/state.ts";
 import type { StatementFacts } from "../core/sql/facts.ts";
@@ -96,7 +97,10 @@ export function adminView(engine: Engine, client?: Client): AdminView {
     serverPools: () => engine.sharedPools.view(),
     cache: () => engine.queryCache?.view(),
     waiting: () =>
-      engine.clients.waiting.map((each) => ({ ...each, since: dayTime(engine, each.since) })),
+      [...engine.clients.waiting, ...heldClients(engine)].map((each) => ({
+        ...each,
+        since: dayTime(engine, each.since),
+      })),
     times: () => engine.meters,
     gate: engine.gate,
     refusals: () => engine.counters.refusals,
@@ -106,6 +110,16 @@ export function adminView(engine: Engine, client?: Client): AdminView {
       return database !== undefined && engine.queryCache?.deleteText(database, query) === true;
     },
   };
+}
+
+/** The clients that wait only for the end of a pause. */
+function heldClients({ gate, clients }: Engine): readonly WaitingView[] {
+  if (!gate.isShut) return [];
+  return [...clients.inSession].flatMap(({ held, session, request: { database, user } }) =>
+    held?.isEmpty === false && !session.busy
+      ? [{ database, user, since: held.since, isLoggedIn: true }]
+      : [],
+  );
 }
 
 function nodeViewOf(engine: Engine, id: NodeId): NodeView {
@@ -151,12 +165,10 @@ function poolOf(
     clientPort: portOf(holder?.conn.peer),
     /** Computed when it is read, as a caller may only count thousands of sets. */
     get backends() {
-      return set.backends.map(
-        (backend) =>
-          backend && {
-            pid: backend.processId,
-            statement: client?.notes.lastOn(backend.node) ?? "",
-          },
+      return set.backends.map((backend) =>
+        backend?.closed === false
+          ? { pid: backend.processId, statement: client?.notes.lastOn(backend.node) ?? "" }
+          : undefined,
       );
     },
   };

@@ -177,6 +177,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
 
   get activity(): SlotActivity {
     if (this.session.busy) return "Execute command";
+    if (this.isHeld) return "Wait for server connection";
     return this.session.inTransaction ? "Idle in transaction" : "Idle";
   }
 
@@ -214,7 +215,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
 
   /** Returns whether the bytes must wait for the end of a pause. */
   #hold(chunk: Uint8Array): boolean {
-    this.held ??= new HeldMessages(this, this.#engine.gate);
+    this.held ??= new HeldMessages(this, this.#engine.gate, this.#engine.clock);
     return this.held.takes(chunk);
   }
 

@@ -21,13 +21,17 @@ interface PausedClient {
 }
 
 export class HeldMessages {
+  /** When the first of the held messages has come. */
+  since = 0;
   readonly #client: PausedClient;
   readonly #gate: Gate;
+  readonly #clock: () => number;
   readonly #chunks: Uint8Array[] = [];
 
-  constructor(client: PausedClient, gate: Gate) {
+  constructor(client: PausedClient, gate: Gate, clock: () => number) {
     this.#client = client;
     this.#gate = gate;
+    this.#clock = clock;
   }
 
   get isEmpty(): boolean {
@@ -38,6 +42,7 @@ export class HeldMessages {
   takes(chunk: Uint8Array): boolean {
     if (this.isEmpty && this.#mayGoOn) return false;
     const { conn, session, meter } = this.#client;
+    if (this.isEmpty) this.since = this.#clock();
     this.#chunks.push(new Uint8Array(chunk));
     const bytes = Buffer.concat(this.#chunks);
     if (endsWithTerminate(bytes) && !session.stream.hasPartialMessage) {

@@ -5,6 +5,7 @@
 
 export type SlotActivity =
   | "Wait for connection"
+  | "Wait for server connection"
   | "Connecting"
   | "Idle"
   | "Idle in transaction"

@@ -121,7 +121,7 @@ type Waiter = {
   readonly longestMs: number;
 };
 
-/** Clients that wait for a place, or for a shared server connection. */
+/** Clients that wait for a place, for a shared server connection, or for RESUME. */
 export const waitersOf = (view: AdminView, now: number): readonly Waiter[] => [
   ...view.waiting().map(({ database, user, since }) => {
     return { database, user, count: 1, longestMs: Math.max(0, now - since) };

@@ -134,13 +134,16 @@ const clients = (view: AdminView, now: number): readonly Row[] =>
   });
 
 const waiters = (view: AdminView, now: number): readonly Row[] =>
-  view.waiting().map(({ user, database, since }) => {
-    const time = formatTime(since);
-    return [
-      ...["C", user, database, "waiting", "", 0, "", view.config.port, time, time],
-      ...[...waitSince(since, now), 0, "", "", 0, "", "", 0, 0],
-    ];
-  });
+  view
+    .waiting()
+    .filter(({ isLoggedIn }) => isLoggedIn !== true)
+    .map(({ user, database, since }) => {
+      const time = formatTime(since);
+      return [
+        ...["C", user, database, "waiting", "", 0, "", view.config.port, time, time],
+        ...[...waitSince(since, now), 0, "", "", 0, "", "", 0, 0],
+      ];
+    });
 
 type Server = {
   readonly user: string;
@@ -280,7 +283,7 @@ function lists(view: AdminView): Table {
   const processes = view.processes();
   const used = processes.filter(({ status }) => status !== "Wait for connection").length;
   const places = processes.length * view.config.max_pool * view.cluster.nodes.length;
-  const usedServers = servers(view).length;
+  const placedServers = ownServers(view).length;
   return table(
     [
       ["list", TEXT],
@@ -293,8 +296,8 @@ function lists(view: AdminView): Table {
       ["free_clients", processes.length - used],
       ["used_clients", used + view.sharingClients().length],
       ["login_clients", processes.filter(({ status }) => status === "Connecting").length],
-      ["free_servers", places - usedServers],
-      ["used_servers", usedServers],
+      ["free_servers", places - placedServers],
+      ["used_servers", placedServers + sharedServers(view).length],
       ["dns_names", distinct(view.cluster.nodes.map(({ hostname }) => hostname)).length],
       ["dns_zones", 0],
       ["dns_queries", 0],

@@ -90,7 +90,7 @@ function clientMetrics(view: AdminView, now: number): readonly Metric[] {
     ]),
     gauge(
       "pgpool_clients_waiting",
-      "Clients that wait for a place, or for a shared connection",
+      "Clients that wait for a place, for a shared connection, or for RESUME",
       one(waiting.reduce((sum, { count }) => sum + count, 0)),
     ),
     gauge(

@@ -59,6 +59,8 @@ export type WaitingView = {
   readonly user: string;
   /** Milliseconds since the epoch. */
   readonly since: number;
+  /** Its statement waits for RESUME, and it is listed among the clients too. */
+  readonly isLoggedIn?: boolean;
 };
 
 export type LoginDelaysView = {
@@ -169,7 +171,10 @@ export type ProcessView = {
   readonly pid: number;
   readonly startedAt: number;
   readonly clientCount: number;
-  /** `Wait for connection`, `Execute command`, `Idle`, `Idle in transaction`, `Connecting`. */
+  /**
+   * `Wait for connection`, `Execute command`, `Idle`, `Idle in transaction`, `Connecting`, or during a pause
+   * `Wait for server connection`.
+   */
   readonly status: string;
   /** Undefined unless the place is idle, has served a client and has a life time. */
   readonly secondsToRestart: number | undefined;

@@ -85,6 +85,39 @@ for (const [mode, config] of Object.entries(modes)) {
   );
 }
 
+for (const mode of ["session", "transaction"]) {
+  test(
+    `${mode}: a client whose statement waits for RESUME is shown as waiting`,
+    withStage({ pool_mode: mode }, async ({ connect, operator, untilPool }) => {
+      const client = await connect();
+      await operator.rows("PAUSE test");
+      const answer = client.rows("SELECT 1");
+      await untilPool("cl_waiting", 1);
+      await untilPool("cl_active", 0);
+      expect(await operator.rows("SHOW CLIENTS")).toMatchObject([{ state: "waiting" }]);
+      await operator.rows("RESUME test");
+      await answer;
+      await untilPool("cl_waiting", 0);
+    }),
+  );
+}
+
+test(
+  "a connection that a session has lost is not shown",
+  withStage({ pool_mode: "session" }, async ({ primary, user, connect, operator, untilPool }) => {
+    await connect();
+    await untilPool("sv_active", 1);
+    await operator.rows("PAUSE test");
+    await primary.stop();
+    try {
+      await untilPool("sv_active", 0);
+      expect(await operator.rows("SHOW CLIENTS")).toMatchObject([{ user, link: "" }]);
+    } finally {
+      await primary.start();
+    }
+  }),
+);
+
 test(
   "a client that leaves during a pause frees its place, and its statement does not run",
   withStage({}, async ({ primary, user, connect, operator, untilPool }) => {
@@ -94,6 +127,7 @@ test(
     client.send(frame("Q", cString(`INSERT INTO ${user} VALUES (1)`)));
     client.destroy();
     await untilPool("cl_active", 0);
+    await untilPool("cl_waiting", 0);
     await operator.rows("RESUME test");
     expect(await primary.value(`SELECT count(*) FROM ${user}`)).toBe("0");
   }),
