@@ -63,9 +63,13 @@ export class OwnAnswers {
   /** The answer to a Query, up to ReadyForQuery. `why` is the reason of the route, if there is one. */
   reply(why: ProxyReason | undefined, sql: string, facts: StatementFacts): Uint8Array | AskRoute {
     const { ports, names } = this.#session;
-    if (why === "failed_transaction") return transactionFailed;
+    if (why === "failed_transaction") {
+      ports.notes.statement(sql);
+      return transactionFailed;
+    }
     const deallocated = names.ownDeallocated(facts);
     if (deallocated !== undefined) {
+      ports.notes.statement(sql);
       names.statements.delete(deallocated);
       return commandComplete("DEALLOCATE");
     }
