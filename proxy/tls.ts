@@ -40,7 +40,7 @@ export function serverTlsOf(
   readFile: ReadFile,
   extras: TlsExtras = {},
 ): ServerTls {
-  const cert = textOf(config, "ssl_cert", readFile);
+  const cert = certificatesOf(config, "ssl_cert", readFile).join("");
   const key = textOf(config, "ssl_key", readFile);
   const leaf = checkPair(config, cert, key, extras.passphrase);
   const tls: ServerTls = {
@@ -107,24 +107,14 @@ function authoritiesOf(
   readFile: ReadFile,
   extras: TlsExtras,
 ): string | undefined {
-  const texts: string[] = [];
-  if (config.ssl_ca_cert !== "") texts.push(textOf(config, "ssl_ca_cert", readFile));
+  const all = config.ssl_ca_cert === "" ? [] : [...certificatesOf(config, "ssl_ca_cert", readFile)];
   if (config.ssl_ca_cert_dir !== "") {
-    const found = extras.caDirectory?.filter((text) => certificatesIn(text).length > 0) ?? [];
-    if (found.length === 0) {
-      throw new Error(`ssl_ca_cert_dir "${config.ssl_ca_cert_dir}": no certificate was read`);
-    }
-    texts.push(...found);
+    const found = extras.caDirectory?.flatMap(certificatesIn) ?? [];
+    if (found.length === 0) throw fault(config, "ssl_ca_cert_dir", "no certificate was read");
+    for (const pem of found) certificateOf(config, "ssl_ca_cert_dir", pem);
+    all.push(...found);
   }
-  if (texts.length === 0) return undefined;
-  const all = texts.join("\n");
-  const certificates = certificatesIn(all);
-  if (certificates.length === 0) {
-    throw new Error(`ssl_ca_cert "${config.ssl_ca_cert}": there is no certificate in it`);
-  }
-  const parameter = config.ssl_ca_cert === "" ? "ssl_ca_cert_dir" : "ssl_ca_cert";
-  for (const pem of certificates) certificateOf(config, parameter, pem);
-  return all;
+  return all.join("") || undefined;
 }
 
 type Parameter = keyof TlsConfig;
@@ -139,15 +129,29 @@ function textOf(config: TlsConfig, parameter: Parameter, readFile: ReadFile): st
   }
 }
 
+/** Only these checked certificates go to the TLS library, which would find a bad file with the first client. */
+function certificatesOf(
+  config: TlsConfig,
+  parameter: Parameter,
+  readFile: ReadFile,
+): readonly string[] {
+  const text = textOf(config, parameter, readFile);
+  const all = certificatesIn(text);
+  if (all.length < (text.match(BEGIN)?.length ?? 0)) {
+    throw fault(config, parameter, "a certificate in it is cut off");
+  }
+  if (all.length === 0) throw fault(config, parameter, "there is no certificate in it");
+  for (const pem of all) certificateOf(config, parameter, pem);
+  return all;
+}
+
 function checkPair(
   config: TlsConfig,
   cert: string,
   key: string,
   passphrase: string | undefined,
 ): X509Certificate {
-  const [leaf, ...chain] = certificatesIn(cert);
-  if (leaf === undefined) throw fault(config, "ssl_cert", "there is no certificate in it");
-  for (const pem of chain) certificateOf(config, "ssl_cert", pem);
+  const [leaf = ""] = certificatesIn(cert);
   const privateKey = privateKeyOf(config, key, passphrase);
   const certificate = certificateOf(config, "ssl_cert", leaf);
   if (!certificate.checkPrivateKey(privateKey)) {
@@ -189,8 +193,13 @@ function checkRest(config: TlsConfig, tls: ServerTls): void {
   }
 }
 
+/** A certificate begins a line, or follows a byte order mark or the end of another. */
+const BEGIN = /(?<=^|\ufeff|-----)-----BEGIN CERTIFICATE-----/gm;
+const CERTIFICATE = new RegExp(`${BEGIN.source}[^-]*-----END CERTIFICATE-----`, BEGIN.flags);
+
+/** Each ends with a line end. */
 function certificatesIn(text: string): readonly string[] {
-  return text.match(/-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----/g) ?? [];
+  return text.match(CERTIFICATE)?.map((pem) => `${pem}\n`) ?? [];
 }
 
 function certificateOf(config: TlsConfig, parameter: Parameter, pem: string): X509Certificate {

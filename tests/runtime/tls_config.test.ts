@@ -20,6 +20,8 @@ beforeAll(() => {
     crl: certificates.crl,
     encrypted: certificates.encryptedKey,
     "other.key": certificates.client.key,
+    cut: certificates.server.cert + certificates.ca.slice(0, 200),
+    untidy: `\ufeff${certificates.server.cert.trimEnd()}${certificates.ca}#${certificates.otherCa}`,
     garbage: "-----BEGIN NOTHING-----\n",
     broken: "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n",
   };
@@ -58,6 +60,12 @@ describe("serverTlsOf", () => {
     expect(tls.crl).toBe(certificates.crl);
   });
 
+  test("a byte order mark and a missing line end do not reach the TLS library", () => {
+    const tls = serverTlsOf({ ...initial, ssl_cert: "untidy", ssl_ca_cert: "untidy" }, read);
+    const tidy = certificates.server.cert + certificates.ca;
+    expect([tls.cert, tls.ca]).toEqual([tidy, tidy]);
+  });
+
   test("an encrypted key needs its passphrase", () => {
     const config = { ...initial, ssl_key: "encrypted" };
     expect(() => serverTlsOf(config, read)).toThrow('ssl_key "encrypted": it is encrypted');
@@ -79,6 +87,8 @@ describe("serverTlsOf", () => {
       'ssl_cert "garbage": there is no certificate',
     ],
     ["a certificate that is broken", { ssl_cert: "broken" }, 'ssl_cert "broken": '],
+    ["a chain that is cut off", { ssl_cert: "cut" }, 'ssl_cert "cut": a certificate in it is cut'],
+    ["authorities that are cut off", { ssl_ca_cert: "cut" }, 'ssl_ca_cert "cut": a certificate'],
     [
       "the key of another",
       { ssl_key: "other.key" },
@@ -104,9 +114,7 @@ describe("clientTlsOf", () => {
   test("authorities come from the file and from the directory", () => {
     const config = { ...initial, ssl_ca_cert: "ca", ssl_ca_cert_dir: "ca.d" };
     const extras: TlsExtras = { caDirectory: [certificates.otherCa, "README"] };
-    expect(clientTlsOf(config, read, extras).ca).toBe(
-      `${certificates.ca}\n${certificates.otherCa}`,
-    );
+    expect(clientTlsOf(config, read, extras).ca).toBe(certificates.ca + certificates.otherCa);
   });
 
   test("authorities that cannot be read are an error, not trust in everyone", () => {
