@@ -3,6 +3,7 @@
  * writes nothing and connects to no server.
  */
 import { existsSync, readFileSync } from "node:fs";
+import { remarksOnEnd } from "../core/certificate_end.ts";
 import { hasAuthUser } from "../core/config/auth_query.ts";
 import { serverRule } from "../core/config/checks.ts";
 import type { ConfigMessage } from "../core/config/conf_file.ts";
@@ -66,7 +67,10 @@ function checksOf(config: Config, files: ServerFiles): readonly Check[] {
   const pathOf = (name: string) => (name === "" ? "" : resolvePath(directoryOf(configFile), name));
   const checks: Check[] = [
     () => missingDirectories(config, configFile),
-    () => readTlsFiles(config, pathOf)?.messages ?? [],
+    () => {
+      const tls = readTlsFiles(config, pathOf);
+      return tls ? [...tls.messages, ...remarksOnEnd(tls.validities, Date.now())] : [];
+    },
     () => {
       addressesOf(config); // looks for unix_socket_group
       return [];

@@ -151,8 +151,13 @@ function passphraseOf(
     const output = execFileSync("/bin/sh", ["-c", command], { encoding: "utf8", ...limit });
     return output.replace(/\r?\n$/, "");
   } catch (error) {
-    if ((error as NodeJS.ErrnoException).code !== "ETIMEDOUT") throw error;
-    throw new Error(`ssl_passphrase_command took more than ${RELOAD_COMMAND_MS / 1000} seconds`);
+    // The message of the error quotes the command, which may contain the passphrase.
+    const { code, status, signal } = error as { code?: string; status?: number; signal?: string };
+    throw new Error(
+      code === "ETIMEDOUT"
+        ? `ssl_passphrase_command took more than ${RELOAD_COMMAND_MS / 1000} seconds`
+        : `ssl_passphrase_command has failed: ${code ?? signal ?? `exit code ${status}`}`,
+    );
   }
 }
 

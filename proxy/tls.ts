@@ -96,7 +96,8 @@ export function validitiesOf(
     certificatesIn(text).map((pem) => {
       const { subject, validFrom, validTo } = certificateOf(config, parameter, pem);
       const [from, to] = [Date.parse(validFrom), Date.parse(validTo)];
-      return { parameter, file: config[parameter], subject, from, to };
+      // A certificate may have its names only in an extension. Then `subject` is undefined, despite its type.
+      return { parameter, file: config[parameter], subject: subject || "no subject", from, to };
     }),
   );
 }
@@ -162,7 +163,8 @@ function checkPair(
 }
 
 function privateKeyOf(config: TlsConfig, key: string, passphrase: string | undefined): KeyObject {
-  if (/ENCRYPTED/.test(key) && passphrase === undefined) {
+  const isEncrypted = /ENCRYPTED/.test(key);
+  if (isEncrypted && passphrase === undefined) {
     throw fault(config, "ssl_key", "it is encrypted, and ssl_passphrase_command gives nothing");
   }
   try {
@@ -170,7 +172,8 @@ function privateKeyOf(config: TlsConfig, key: string, passphrase: string | undef
       passphrase === undefined ? { key, format: "pem" } : { key, format: "pem", passphrase },
     );
   } catch (error) {
-    throw fault(config, "ssl_key", error);
+    const reason = isEncrypted ? "the output of ssl_passphrase_command does not open it" : error;
+    throw fault(config, "ssl_key", reason);
   }
 }
 

@@ -1,9 +1,11 @@
 /** The files that decide who gets in, as the server and the check of them read them from the disk. */
 import { afterAll, beforeAll, beforeEach, describe, expect, test } from "bun:test";
+import { execFileSync } from "node:child_process";
 import { createPrivateKey } from "node:crypto";
 import { chmodSync, mkdirSync, mkdtempSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
+import { checkFiles } from "../../cmd/check.ts";
 import { fileProblem } from "../../cmd/file_problem.ts";
 import { keepHba, readHbaFile, recallHba } from "../../cmd/hba_file.ts";
 import { PasswordFile, readPoolKey } from "../../cmd/pool_passwd.ts";
@@ -239,6 +241,32 @@ describe("TLS", () => {
     const form = { type: "pkcs8", format: "pem", cipher: "aes-128-cbc" } as const;
     put("key", String(createPrivateKey(server.key).export({ ...form, passphrase: "another" })));
     expect(reload()?.passphrase).toBe("another");
+  });
+
+  test("tells of a passphrase that is wrong, and of a failed command without quoting it", () => {
+    put("cert", certificates.server.cert);
+    put("key", certificates.encryptedKey);
+    const detailOf = (ssl_passphrase_command: string) =>
+      refusalOf(() => read({ ssl_passphrase_command })).detail;
+    expect(detailOf("echo secret; exit 7")).toBe("ssl_passphrase_command has failed: exit code 7");
+    expect(detailOf("echo secret")).toBe(
+      'ssl_key "key": the output of ssl_passphrase_command does not open it',
+    );
+  });
+
+  test("warns of the end of a certificate without a subject, also in a check", () => {
+    const request = ["req", "-new", "-key", put("key", certificates.server.key), "-subj", "/"];
+    const signing = ["x509", "-req", "-signkey", "key", "-days", "-1", "-out", "cert"];
+    const options = { cwd: dir, stdio: "pipe" } as const;
+    execFileSync("openssl", signing, { ...options, input: execFileSync("openssl", request) });
+    const configFile = put("pgpool.conf", "ssl = on\nssl_cert = 'cert'\nssl_key = 'key'");
+    const others = { hbaFile: undefined, pcpFile: undefined, keyFile: undefined };
+    expect(checkFiles({ configFile, ...others }).findings).toContainEqual(
+      expect.objectContaining({
+        message: 'a certificate in ssl_cert "cert" has ended',
+        detail: expect.stringMatching(/^no subject: valid until/),
+      }),
+    );
   });
 
   test("is for the servers alone when there is neither key nor certificate", () => {
