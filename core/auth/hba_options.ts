@@ -1,4 +1,5 @@
 /** The methods of pool_hba.conf, and the `name=value` options that each of them takes, as rows. */
+import { readLdapUrl } from "./ldap_url.ts";
 
 export const hbaMethods = [
   "trust",
@@ -75,6 +76,9 @@ export function hbaOptionProblem(
   if (name === "ldapurl" && !/^ldaps?:\/\//i.test(value)) {
     return { message: `unsupported LDAP URL scheme: ${value.split(":", 1)[0]}`, fatal: true };
   }
+  if (name === "ldapurl" && readLdapUrl(value) === undefined) {
+    return { message: `could not parse LDAP URL "${value}"`, fatal: true };
+  }
   return undefined;
 }
 
@@ -98,30 +102,23 @@ export function certificateProblem(
   return name === "CN" || name === "DN" ? undefined : `invalid value for clientname: "${name}"`;
 }
 
-const searchOptions = [
-  "ldapbasedn",
-  "ldapbinddn",
-  "ldapbindpasswd",
-  "ldapsearchattribute",
-  "ldapsearchfilter",
-];
+const searchOptions = ["ldapbinddn", "ldapbindpasswd", "ldapsearchattribute"];
 
 /** Why the options of an `ldap` rule do not fit together; undefined when they do. */
 export function ldapProblem(given: HbaOptions): string | undefined {
-  const url = given.get("ldapurl");
-  const searches = searchOptions.some((name) => given.has(name)) || url !== undefined;
+  const url = readLdapUrl(given.get("ldapurl") ?? "");
+  const hasBase = given.has("ldapbasedn") || Boolean(url?.base);
+  const hasFilter = given.has("ldapsearchfilter") || Boolean(url?.filter);
+  const searches = hasBase || hasFilter || searchOptions.some((name) => given.has(name));
   if (given.has("ldapprefix") || given.has("ldapsuffix")) {
     if (!searches) return undefined;
     return "cannot use ldapbasedn, ldapbinddn, ldapbindpasswd, ldapsearchattribute, ldapsearchfilter, or ldapurl together with ldapprefix";
   }
-  if (!given.has("ldapbasedn") && !urlHasBase(url)) {
+  if (!hasBase) {
     return 'authentication method "ldap" requires argument "ldapbasedn", "ldapprefix", or "ldapsuffix" to be set';
   }
-  if (given.has("ldapsearchattribute") && given.has("ldapsearchfilter")) {
+  if (given.has("ldapsearchattribute") && hasFilter) {
     return "cannot use ldapsearchattribute together with ldapsearchfilter";
   }
   return undefined;
 }
-
-const urlHasBase = (url: string | undefined): boolean =>
-  url !== undefined && /^ldaps?:\/\/[^/]*\/[^?]+/i.test(url);

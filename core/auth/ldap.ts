@@ -3,6 +3,7 @@
  * find the name of a user there.
  */
 import type { HbaOptions } from "./hba_options.ts";
+import { decoded, readLdapUrl } from "./ldap_url.ts";
 
 type LdapSettings = {
   /** The servers, which are tried in this order until one answers. */
@@ -52,45 +53,6 @@ export function ldapSettings(options: HbaOptions): LdapSettings {
   };
 }
 
-type LdapUrl = {
-  readonly scheme: string;
-  readonly host: string;
-  readonly port: string;
-  readonly base: string;
-  readonly attribute: string;
-  readonly scope: "base" | "one" | "sub";
-  readonly filter: string;
-};
-
-/** `ldap[s]://host[:port]/basedn[?[attribute][?[scope][?[filter]]]]` (RFC 4516) */
-function readLdapUrl(text: string): LdapUrl | undefined {
-  const match =
-    /^(ldaps?):\/\/(\[[^\]]*\]|[^/:?]*)(?::(\d+))?(?:\/([^?]*))?(?:\?([^?]*))?(?:\?([^?]*))?(?:\?(.*))?$/i.exec(
-      text,
-    );
-  if (match === null) return undefined;
-  const [, scheme = "", host = "", port = "", base = "", attributes = "", scope, filter = ""] =
-    match;
-  return {
-    scheme: scheme.toLowerCase(),
-    host,
-    port,
-    base: decoded(base),
-    attribute: decoded(attributes).split(",")[0] ?? "",
-    // The default is "sub", as in PostgreSQL. The standard says "base".
-    scope: scope === "one" || scope === "base" ? scope : "sub",
-    filter: decoded(filter),
-  };
-}
-
-function decoded(text: string): string {
-  try {
-    return decodeURIComponent(text);
-  } catch {
-    return text; // a percent sign without digits stays as it is
-  }
-}
-
 /** The name to log in with. Special characters of LDAP names in the user's name are escaped. */
 export function ldapName({ prefix, suffix }: { prefix: string; suffix: string }, user: string) {
   const isDistinguished = prefix.endsWith("=");
@@ -105,6 +67,13 @@ export function ldapFilter(
 ): string | undefined {
   if (/[*()\\/\0]/.test(user)) return undefined;
   if (filter === "") return `(${attribute}=${user})`;
-  const whole = filter.replaceAll("$username", () => user);
+  const whole = withLetters(filter).replaceAll("$username", () => user);
   return whole.startsWith("(") ? whole : `(${whole})`;
+}
+
+/** Turns escaped UTF-8, as `\c3\bc`, into letters. The LDAP library would take each byte for a letter. */
+function withLetters(filter: string): string {
+  return filter.replace(/(?:\\[89a-f][0-9a-f])+/gi, (bytes) =>
+    decoded(bytes.replaceAll("\\", "%")).replaceAll("%", "\\"),
+  );
 }

@@ -341,6 +341,21 @@ describe("parseHba refuses the whole file for", () => {
       "cannot use ldapsearchattribute together with ldapsearchfilter",
     ],
     [
+      "two ways to search, one in a URL",
+      "local all all ldap ldapurl=ldap://h/dc=x???(uid=$username) ldapsearchattribute=cn",
+      "cannot use ldapsearchattribute together with ldapsearchfilter",
+    ],
+    [
+      "a URL whose port is none",
+      "local all all ldap ldapurl=ldap://h:x/dc=x",
+      'could not parse LDAP URL "ldap://h:x/dc=x"',
+    ],
+    [
+      "a URL whose scope is none",
+      "local all all ldap ldapurl=ldap://h/dc=x?uid?on",
+      'could not parse LDAP URL "ldap://h/dc=x?uid?on"',
+    ],
+    [
       "a token that is too long",
       `local ${long} all trust`,
       `authentication file token too long, skipping: "${long.slice(1)}"`,

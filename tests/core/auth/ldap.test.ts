@@ -1,4 +1,5 @@
 import { expect, test } from "bun:test";
+import { ldapProblem } from "../../../core/auth/hba_options.ts";
 import { ldapFilter, ldapName, ldapSettings } from "../../../core/auth/ldap.ts";
 
 const of = (options: Record<string, string>) => ldapSettings(new Map(Object.entries(options)));
@@ -42,6 +43,31 @@ test("a URL says the same as the options do, and single options count before it"
     lookup: { base: "dc=a b", attribute: "cn", scope: "one", filter: "(a=$username)" },
   });
   expect(of({ ldapurl: "ldap://h:1389/dc=a", ldapport: "2" }).urls).toEqual(["ldap://h:2"]);
+});
+
+test.each([
+  ["BASE", "base"],
+  ["One", "one"],
+  ["onelevel", "one"],
+  ["subtree", "sub"],
+])("the scope %s of a URL is %s", (word, scope) => {
+  expect(of({ ldapurl: `ldap://h/dc=a?uid?${word}` }).lookup).toMatchObject({ scope });
+});
+
+test("a URL that only names the server goes with a prefix, and one with a base does not", () => {
+  const problemOf = (ldapurl: string) =>
+    ldapProblem(new Map(Object.entries({ ldapurl, ldapprefix: "cn=" })));
+  expect(problemOf("ldaps://h:1636")).toBeUndefined();
+  expect(problemOf("ldaps://h/dc=a")).toStartWith("cannot use");
+  expect(of({ ldapurl: "ldaps://h:1636", ldapprefix: "cn=" })).toMatchObject({
+    urls: ["ldaps://h:1636"],
+    lookup: { kind: "bind", prefix: "cn=" },
+  });
+});
+
+test("escaped bytes of a filter are UTF-8", () => {
+  const filter = "(&(sn=M\\c3\\BCller\\28)(x=\\ff)(uid=$username))";
+  expect(ldapFilter({ attribute: "", filter }, "ann")).toBe("(&(sn=Müller\\28)(x=\\ff)(uid=ann))");
 });
 
 test("nobody's name can change the search", () => {

@@ -1,0 +1,57 @@
+/** Reads the option `ldapurl` of pool_hba.conf. */
+
+type LdapUrl = {
+  readonly scheme: string;
+  readonly host: string;
+  readonly port: string;
+  readonly base: string;
+  readonly attribute: string;
+  readonly scope: "base" | "one" | "sub";
+  readonly filter: string;
+};
+
+/**
+ * The words that OpenLDAP takes for a scope. Without one the standard says "base". PostgreSQL searches the
+ * subtree when another option follows the URL, and pgpool always does.
+ */
+const scopes = new Map<string, LdapUrl["scope"]>([
+  ["base", "base"],
+  ["one", "one"],
+  ["onelevel", "one"],
+  ["sub", "sub"],
+  ["subtree", "sub"],
+  ["subord", "sub"],
+  ["subordinate", "sub"],
+  ["children", "sub"],
+  ["", "sub"],
+]);
+
+/** `ldap[s]://host[:port]/basedn[?[attribute][?[scope][?[filter]]]]` (RFC 4516); undefined for another text. */
+export function readLdapUrl(text: string): LdapUrl | undefined {
+  const match =
+    /^(ldaps?):\/\/(\[[^\]]*\]|[^/:?]*)(?::(\d+))?(?:\/([^?]*))?(?:\?([^?]*))?(?:\?([^?]*))?(?:\?(.*))?$/i.exec(
+      text,
+    );
+  if (match === null) return undefined;
+  const [, scheme = "", host = "", port = "", base = "", attributes = "", word = "", filter = ""] =
+    match;
+  const scope = scopes.get(word.toLowerCase());
+  if (scope === undefined) return undefined;
+  return {
+    scheme: scheme.toLowerCase(),
+    host,
+    port,
+    base: decoded(base),
+    attribute: decoded(attributes).split(",")[0] ?? "",
+    scope,
+    filter: decoded(filter),
+  };
+}
+
+export function decoded(text: string): string {
+  try {
+    return decodeURIComponent(text);
+  } catch {
+    return text; // a percent sign without digits stays as it is
+  }
+}
