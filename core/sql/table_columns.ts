@@ -68,10 +68,6 @@ export type ColumnsAnswer = {
    * is a temporary one, or the text of a default depends on settings.
    */
   readonly ownOnly: boolean;
-  /** The value of `DEFERS_CHECKS`; undefined when it was not asked, or there is no table. */
-  readonly defersChecks?: boolean | undefined;
-  /** Whether PUBLIC may read pg_constraint. */
-  readonly allReadKeys?: boolean;
 };
 
 /**
@@ -100,28 +96,12 @@ const BASE_TYPE =
 /**
  * An SQL expression of type text, for a SELECT that may have other columns. All names have their schema. It
  * works with the catalogs of PostgreSQL 9.6 and later, the earlier of which lack some columns. With `mayLock` it may
- * wait for a lock on the table. With `asksKeys` it reads all constraints of the database, for `defersChecks`.
+ * wait for a lock on the table.
  */
-export function columnsSql(
-  table: WrittenTable,
-  encoding: string,
-  { mayLock = true, asksKeys = false } = {},
-): string {
-  const sql = tablesSql(table, mayLock, asksKeys);
+export function columnsSql(table: WrittenTable, encoding: string, mayLock = true): string {
+  const sql = tablesSql(table, mayLock);
   return encoding === UTF8 ? sql : inHexIf(allowsEscapes(encoding), sql);
 }
-
-/**
- * Whether the database has keys that may be checked only at the commit, and no deferrable triggers of users. SET CONSTRAINTS
- * would run those with other effects than COMMIT, as it defers no check of their own statements. The condition on the OID allows an index scan,
- * without which `enable_seqscan = off` would make the server compile the query for seconds.
- */
-const DEFERS_CHECKS =
-  "(SELECT pg_catalog.bool_and(k.contype OPERATOR(pg_catalog.<>) 't') IS TRUE FROM pg_catalog.pg_constraint AS k " +
-  "WHERE k.condeferrable AND k.oid OPERATOR(pg_catalog.>=) 16384::pg_catalog.oid)";
-
-const ALL_READ_KEYS =
-  "pg_catalog.has_table_privilege('public', 'pg_catalog.pg_constraint', 'SELECT')";
 
 const IS_TEMPORARY = "n.oid OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema()";
 
@@ -141,10 +121,10 @@ export function tablesNamed({ schema, name }: RelationName): string {
   );
 }
 
-function tablesSql(table: WrittenTable, mayLock: boolean, asksKeys: boolean): string {
+function tablesSql(table: WrittenTable, mayLock: boolean): string {
   const { schema, encodedNames } = table;
   const meant =
-    encodedNames && `ARRAY[${encodedNames.map(nameLiteral).join(", ")}]::pg_catalog.name[]`;
+    encodedNames && `, ARRAY[${encodedNames.map(nameLiteral).join(", ")}]::pg_catalog.name[]`;
   const attribute = (field: string) =>
     `COALESCE(pg_catalog.to_json(a) OPERATOR(pg_catalog.->>) '${field}', '')`;
   // pg_get_expr() locks the table that it is given, and needs one only for a generated column.
@@ -168,7 +148,7 @@ function tablesSql(table: WrittenTable, mayLock: boolean, asksKeys: boolean): st
   return (
     "(SELECT pg_catalog.json_agg(pg_catalog.json_build_array(n.nspname, c.relname, " +
     `${IS_TEMPORARY}, pg_catalog.pg_table_is_visible(c.oid), ${wanted}, ` +
-    `pg_catalog.to_regclass('pgpool_catalog.insert_lock') IS NOT NULL, ${meant ?? "NULL"}, ${asksKeys ? DEFERS_CHECKS : "NULL"}, ${ALL_READ_KEYS}))::pg_catalog.text ` +
+    `pg_catalog.to_regclass('pgpool_catalog.insert_lock') IS NOT NULL${meant ?? ""}))::pg_catalog.text ` +
     `${tablesNamed(table)})`
   );
 }
@@ -188,9 +168,7 @@ export function readColumns(written: WrittenTable, value: string | null): Column
       ? tables.find(([, , , visible]) => visible === true)
       : tables[0];
   const table = meant === undefined ? noTable : tableOf(meant, written, decoded !== undefined);
-  const defers = meant?.[7];
-  const defersChecks = typeof defers === "boolean" ? defers : undefined;
-  return { table, ownOnly, defersChecks, ...(meant?.[8] === true && { allReadKeys: true }) };
+  return { table, ownOnly };
 }
 
 const rowsIn = (list: unknown): readonly (readonly unknown[])[] =>

@@ -4,7 +4,6 @@ import type { RelationName } from "../../core/sql/parse_tree.ts";
 import { nameLiteral } from "../../core/sql/quoting.ts";
 import { columnsSql } from "../../core/sql/table_columns.ts";
 import { versionSql } from "../../core/sql/table_version.ts";
-import type { WrittenTable } from "../../core/sql/written_table.ts";
 import { UTF8 } from "../../core/wire/encodings.ts";
 import type { CatalogQuestion, RelationAnswer } from "../routing/catalog_lookups.ts";
 import { catalogAccessSql } from "./catalog_access.ts";
@@ -27,12 +26,10 @@ export const ONLY_VERSION = "!";
 
 /**
  * The question for a table's version may take the place of the one for its columns, and that for a privilege the place of
- * any that reads pg_proc. Without the privilege a relation is asked without its functions. Columns are asked alone while
- * it is known whether the database has deferred keys, or unknown whether all roles may ask that.
+ * any that reads pg_proc. Without the privilege a relation is asked without its functions.
  */
 export type SentQuestion =
   | CatalogQuestion
-  | { readonly kind: "columns_alone"; readonly relation: WrittenTable }
   | { readonly kind: "version" | "relation_alone"; readonly relation: RelationName }
   | { readonly kind: "catalog_access" };
 
@@ -105,11 +102,7 @@ function expressionOf(question: SentQuestion, encoding: string): string {
     case "function":
       return functionSql(question.function);
     case "columns":
-    case "columns_alone": {
-      const { kind, relation } = question;
-      const columns = columnsSql(relation, encoding, { asksKeys: kind === "columns" });
-      return `pg_catalog.concat(${versionSql(relation)}, ${columns})`;
-    }
+      return `pg_catalog.concat(${versionSql(question.relation)}, ${columnsSql(question.relation, encoding)})`;
     case "version":
       return `pg_catalog.concat('${ONLY_VERSION}', ${versionSql(question.relation)})`;
     case "isolation":

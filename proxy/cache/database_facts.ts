@@ -23,12 +23,8 @@ export class DatabaseFacts {
   generation = 0;
   /** PUBLIC may read the catalogs of catalog_access.ts. This stays when the other facts are removed. */
   allReadCatalogs = false;
-  /** Whether a commit may check deferred keys, as a question for a table's columns has shown. This stays too. */
-  defersChecks = false;
-  /** PUBLIC may read pg_constraint, so that the question for `defersChecks` fails for no role. This stays too. */
-  allReadKeys = false;
-  /** From this time on such a question asks for `defersChecks` again, which is slow with many constraints. */
-  keysExpireAt = Number.NEGATIVE_INFINITY;
+  /** Whether the main node checks deferred keys in front of a commit (deferred_keys.ts). */
+  hasDeferredKeys: Entry<boolean> | undefined;
   /**
    * The names of prepared transactions that are known to have changed no definitions. They are removed with
    * the facts, since a transaction that does change some may have got such a name on another engine.
@@ -76,7 +72,7 @@ export class DatabaseFacts {
 
   #clear(): void {
     this.#harmless = undefined;
-    this.keysExpireAt = Number.NEGATIVE_INFINITY;
+    this.hasDeferredKeys = undefined;
     this.relations.clear();
     this.functions.clear();
     this.columns.clear();

@@ -134,8 +134,20 @@ export class SessionCatalog implements CatalogLookups {
     return known ?? (this.catalogAccess.isGranted === false ? unreadFunction : undefined);
   }
 
-  /** The object that all sessions of the database share. */
-  get database(): Readonly<Pick<DatabaseFacts, "generation" | "defersChecks">> {
+  /** Undefined when the main node must be asked. */
+  get hasDeferredKeys(): boolean | undefined {
+    return this.#redefined ? undefined : this.#fresh(this.#shared.hasDeferredKeys);
+  }
+
+  /** The main node has told this. `generation` is that from before the question. */
+  noteDeferredKeys(hasKeys: boolean, generation: number, oldSnapshot: boolean): void {
+    this.#answeredGeneration = generation;
+    if (!this.mayHaveChanged(generation) && !(oldSnapshot && this.othersMayHaveRedefined))
+      this.#shared.hasDeferredKeys = this.#entry(hasKeys, 0);
+  }
+
+  /** The object with `generation` that all sessions of the database share. */
+  get database(): { readonly generation: number } {
     return this.#shared;
   }
 
@@ -304,9 +316,7 @@ export class SessionCatalog implements CatalogLookups {
     }
     if (question.kind !== "columns") return question;
     const { relation } = question;
-    if (this.#versioned(this.#columnsKey(relation))) return { kind: "version", relation };
-    const knowsKeys = !this.#redefined && this.#cache.clock() < this.#shared.keysExpireAt;
-    return knowsKeys || !this.#shared.allReadKeys ? { kind: "columns_alone", relation } : question;
+    return this.#versioned(this.#columnsKey(relation)) ? { kind: "version", relation } : question;
   }
 
   #versioned(key: string): ColumnsAnswer | undefined {
@@ -428,18 +438,9 @@ export class SessionCatalog implements CatalogLookups {
     return undefined;
   }
 
-  #read(name: RelationName, code: string, stores: Stores): ColumnsAnswer | undefined {
+  #read(name: RelationName, code: string, stores: Stores): ColumnsAnswer {
     const [version, columns] = splitVersion(code);
     const answer = readColumns(name, columns === "" || columns === ABSENT ? null : columns);
-    if (answer.allReadKeys && !this.#shared.allReadKeys) {
-      this.#shared.allReadKeys = true;
-      return undefined; // the columns are asked again, together with the keys
-    }
-    // An answer that holds only for this transaction may lack keys that other sessions have.
-    if (answer.defersChecks !== undefined && stores.lasting !== undefined) {
-      this.#shared.defersChecks = answer.defersChecks;
-      this.#shared.keysExpireAt = this.#entry(true, DOUBTFUL_EXPIRE_MS).expiresAt;
-    } else if (answer.defersChecks) this.#shared.defersChecks = true;
     if (version === "" || this.#temporaries.get(name.name) === true) return answer;
     const [key, entry] = [this.#columnsKey(name), this.#entry(answer, DOUBTFUL_EXPIRE_MS)];
     stores.lasting?.versions.set(`${key}\0${version}`, entry);
@@ -506,10 +507,7 @@ export class SessionCatalog implements CatalogLookups {
 
   /** ReadyForQuery has the status "idle": a transaction has ended. */
   transactionEnded(): void {
-    if (this.#isUnanswered) {
-      this.catalogAccess.doubt();
-      this.#shared.allReadKeys = false;
-    }
+    if (this.#isUnanswered) this.catalogAccess.doubt();
     this.catalogAccess.transactionEnded();
     this.#isUnanswered = false;
     this.#snapshotGeneration = this.#answeredGeneration;

@@ -81,6 +81,49 @@ for (const [name, commit] of Object.entries(commits)) {
   );
 }
 
+deferredTest("keys are checked first also when no INSERT has followed their definition", () =>
+  withReplicas(async ({ nodes, pgpool }) => {
+    await pgpool.sql("CREATE DATABASE updated");
+    const login = { user: superuser, database: "updated" };
+    const writer = await RawClient.login(pgpool.tcp, login);
+    const other = await RawClient.login(nodes[0] ?? pgpool.tcp, login);
+    await run(
+      writer,
+      "CREATE TABLE parent AS SELECT id, 0 AS v FROM generate_series(1, 2) AS id",
+      "CREATE TABLE child AS SELECT 2 AS id",
+      "ALTER TABLE parent ADD PRIMARY KEY (id)",
+      "ALTER TABLE child ADD FOREIGN KEY (id) REFERENCES parent INITIALLY DEFERRED",
+      "SET deadlock_timeout = '10ms'",
+    );
+    await run(other, "SET deadlock_timeout = '1h'", "BEGIN");
+    await run(other, "SELECT FROM parent WHERE id = 1 FOR UPDATE");
+    await run(writer, "BEGIN", "UPDATE parent SET v = 1 WHERE id = 2", "UPDATE child SET id = 1");
+    const updating = other.query("UPDATE parent SET v = 3 WHERE id = 2");
+    await untilWaiting(nodes[0]);
+    expect(codesOf(await writer.query("COMMIT"))).toEqual(["40P01"]);
+    await updating;
+    await Promise.all([other.terminate(), writer.terminate()]);
+    for (const node of nodes) expect(await node.value("SELECT id FROM child", "updated")).toBe("2");
+  }),
+);
+
+deferredTest("a new deferred trigger runs at the COMMIT, where its own checks are deferred", () =>
+  withReplicas(async ({ nodes, pgpool }) => {
+    const client = await connect(pgpool.tcp);
+    await run(client, tables, "INSERT INTO child VALUES (1)");
+    await run(
+      client,
+      `CREATE FUNCTION adds() RETURNS trigger LANGUAGE plpgsql AS
+        'BEGIN INSERT INTO child VALUES (NEW.v); INSERT INTO parent VALUES (NEW.v); RETURN NULL; END'`,
+      `CREATE CONSTRAINT TRIGGER late AFTER UPDATE ON parent INITIALLY DEFERRED
+        FOR EACH ROW EXECUTE FUNCTION adds(); UPDATE parent SET v = 7 WHERE id = 1`,
+    );
+    await run(client, "BEGIN", "UPDATE parent SET v = 8 WHERE id = 1", "COMMIT");
+    expect(await valuesOn(nodes, "SELECT sum(id) FROM child")).toEqual(["16", "16"]);
+    await client.terminate();
+  }),
+);
+
 const bad = "INSERT INTO child VALUES (9)";
 const conversations: readonly (readonly Buffer[])[] = [
   [query(bad)],
@@ -188,23 +231,21 @@ deferredTest("statement_timeout does not end the check, as it does not end a COM
   }),
 );
 
-deferredTest("pg_constraint is read once for several tables, and by an index if need be", () =>
-  withReplicas(async ({ pgpool }) => {
-    await pgpool.sql(`${tables}; CREATE TABLE a (v int); CREATE TABLE b (v int)`);
+deferredTest("pg_constraint is read once for many transactions", () =>
+  withReplicas(async ({ nodes, pgpool }) => {
+    await pgpool.sql("CREATE TABLE a (v int)");
     const client = await connect(pgpool.tcp);
-    const scans = async () => {
-      const [row] = await client.rows(`/*NO LOAD BALANCE*/ SELECT
-        pg_stat_get_xact_numscans('pg_constraint'::regclass) AS whole,
-        pg_stat_get_xact_numscans('pg_constraint_oid_index'::regclass) AS indexed`);
-      return [Number(row?.["whole"]), Number(row?.["indexed"])] as const;
-    };
-    await run(client, "SET enable_seqscan = off", "BEGIN");
-    const [whole] = await scans();
-    await run(client, "INSERT INTO a VALUES (1)");
-    const [, indexed] = await scans();
-    await run(client, "INSERT INTO b VALUES (1)");
-    expect(await scans()).toEqual([whole, indexed]);
+    await run(client, "SET log_statement = 'all'");
+    const logged = nodes[0]?.log().length;
+    for (let i = 0; i < 3; i++) await run(client, "BEGIN", "UPDATE a SET v = 1", "COMMIT");
+    await run(client, "DELETE FROM a");
     await client.terminate();
+    expect(
+      nodes[0]
+        ?.log()
+        .slice(logged)
+        .match(/condeferrable/g),
+    ).toHaveLength(1);
   }),
 );
 

@@ -30,8 +30,6 @@ const cases = {
 for (const [title, [definitions = "", ...statements]] of Object.entries(cases))
   questionsTest(`${title}: columns are read again only when they have changed`, () =>
     withReplicas(async ({ pgpool, nodes }) => {
-      // The first question in a database is asked twice, as it shows whether the keys may be read.
-      await pgpool.sql("CREATE TABLE first (n int); INSERT INTO first VALUES (1)");
       await pgpool.sql(definitions);
       const logged = nodes[0]?.log().length;
       const client = await connect(pgpool.tcp);

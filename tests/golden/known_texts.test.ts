@@ -13,6 +13,7 @@ function textsForOther(texts: readonly string[]): string[] {
   const due: [node: number, bytes: Uint8Array][] = [];
   const onNode = (node: number, bytes: Uint8Array) => void due.push([node, bytes]);
   const stage = new Stage({ nodes: 2, mode: "native_replication", onNode });
+  stage.router.catalog.noteDeferredKeys(false, 0, false);
   const got: string[] = [];
   for (const sql of texts) {
     stage.say(queryMessage(sql));

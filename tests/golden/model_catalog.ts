@@ -6,6 +6,8 @@ const column =
 
 /** One row, with a column for each question in the text. */
 export function catalogRow(sql: string, settings: ReadonlyMap<string, string>): readonly string[] {
+  if (sql.startsWith("SELECT pg_catalog.has_table_privilege('public'")) return ["t"];
+  if (sql.startsWith("SELECT pg_catalog.bool_and(k.contype")) return ["f"]; // no key is deferrable
   const columns = sql.match(column) ?? [];
   return columns.map((column) => {
     if (column.includes(" calls ")) return column.includes("'nextval' UNION") ? "v" : "e";

@@ -350,6 +350,7 @@ test("what failed on the main node is not waited for where it waits for somebody
 /** Node 1 has been told to commit a row, ahead of all. `id`: the node of `link`. */
 function committing(nodes: number, id: number, end = "COMMIT"): { stage: Stage; link: NodeLink } {
   const stage = new Stage({ nodes, mode: "native_replication", random: () => 0.5 });
+  stage.router.catalog.noteDeferredKeys(false, 0, false);
   for (const sql of ["BEGIN", "INSERT INTO t VALUES (1)"]) {
     stage.say(query(sql));
     stage.settle();

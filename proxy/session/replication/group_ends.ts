@@ -2,7 +2,7 @@
 import type { Agreement } from "../../../core/routing/agreement.ts";
 import type { Protocol } from "../../routing/route.ts";
 import { FAILED, IDLE, IN_TRANSACTION } from "../due_response.ts";
-import { runAnew } from "../own_messages.ts";
+import { checkDeferredKeys } from "./deferred_keys.ts";
 import { Exchange } from "./exchange.ts";
 import type { LastCommit } from "./last_commit.ts";
 import type { Replica } from "./replica.ts";
@@ -10,9 +10,6 @@ import { failingMessages, ownMessages, type ReplicaGroup } from "./replica_group
 import type { Asked, NodeRequest, ReplicaGroupHost, Script } from "./scripts.ts";
 
 type Conclusion = { readonly asked: readonly Asked[]; readonly refusal: Uint8Array | undefined };
-
-/** PostgreSQL does not apply statement_timeout to the checks at a commit. */
-const noTimeout = runAnew("SET LOCAL statement_timeout = 0");
 
 export class GroupEnds {
   readonly #host: ReplicaGroupHost;
@@ -162,13 +159,11 @@ export class GroupEnds {
     const group = this.#group;
     const { catalog, transaction } = this.#host.router;
     const [main] = targets;
-    if (!catalog.database.defersChecks || main === undefined || targets.length === 1) return;
+    if (catalog.hasDeferredKeys === false || main === undefined || targets.length === 1) return;
     if (transaction.serializable.isPossible || !(transaction.wroteData || group.internal)) return;
     group.progress = "bound";
-    const setting = group.askInFront(main, new Exchange("nothing"), noTimeout);
-    const checkError = (yield* group.askRow(main, "SET CONSTRAINTS ALL IMMEDIATE"))?.error;
-    if (checkError === undefined) return;
-    const refusal = setting.error ?? checkError;
+    const refusal = yield* checkDeferredKeys(this.#host, group, main);
+    if (refusal === undefined) return;
     // The main node answers the Parse and the Bind of the COMMIT. Its Execute counts as failed, as it only rolls back.
     const exchange = ask(main);
     yield "answers";

@@ -31,6 +31,11 @@ export class PlainNotes {
     return this.#begin !== undefined;
   }
 
+  /** Whether that transaction has written. */
+  get hasWrite(): boolean {
+    return this.#write !== undefined;
+  }
+
   /** Whether a statement of this kind leaves the transaction unrecorded, or may begin such a one. */
   allows(plainKind: StatementFacts["plainKind"]): boolean {
     if (plainKind === "read") return this.#write !== undefined;

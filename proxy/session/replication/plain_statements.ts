@@ -108,7 +108,9 @@ export class PlainStatements {
 
   /** Only a script lets the main node check deferred keys before a COMMIT (`GroupEnds`). */
   #needsChecks({ plainKind }: StatementFacts): boolean {
-    return plainKind === "commit" && this.#session.router.catalog.database.defersChecks;
+    const { router, group } = this.#session;
+    if (plainKind !== "commit" || router.catalog.hasDeferredKeys === false) return false;
+    return group.members.length > 1 && (this.notes.hasWrite || router.transaction.wroteData);
   }
 
   #begin(query: NodeQuery, raw: Uint8Array): void {

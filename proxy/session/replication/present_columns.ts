@@ -91,10 +91,7 @@ export class PresentColumns {
   *#askApart(main: Replica, table: WrittenTable, setUp: string): Script<string | Error> {
     const { router, replication } = this.#host;
     // The session itself may hold a lock on the table, or make another client wait for one.
-    const answer = withNamesFor(
-      router.encoding,
-      columnsSql(table, router.encoding, { mayLock: false }),
-    );
+    const answer = withNamesFor(router.encoding, columnsSql(table, router.encoding, false));
     const sql = `SELECT pg_catalog.encode(pg_catalog.convert_to((${answer}), pg_catalog.pg_client_encoding()), 'hex')`;
     let outcome: string | Error = "";
     this.isAwaited = true;

@@ -1,0 +1,46 @@
+/** Lets the main node check deferred keys in front of a commit, and finds out whether the database has any. */
+import { runAnew } from "../own_messages.ts";
+import { Exchange } from "./exchange.ts";
+import type { Replica } from "./replica.ts";
+import type { ReplicaGroup, Row } from "./replica_group.ts";
+import type { ReplicaGroupHost, Script } from "./scripts.ts";
+
+/** PostgreSQL does not apply statement_timeout to the checks at a commit. */
+const noTimeout = runAnew("SET LOCAL statement_timeout = '0'");
+
+/** This is a query of its own, as `HAS_KEYS` would make the transaction fail without the privilege. */
+const ALL_READ_KEYS =
+  "SELECT pg_catalog.has_table_privilege('public', 'pg_catalog.pg_constraint', 'SELECT')";
+
+/**
+ * Whether the database has keys that may be checked only at the commit, and no deferrable triggers of users. SET CONSTRAINTS
+ * would run those with other effects than COMMIT, as it defers no check of their own statements. The condition on the OID allows an index scan,
+ * without which `enable_seqscan = off` would make the server compile the query for seconds.
+ */
+const HAS_KEYS =
+  "SELECT pg_catalog.bool_and(k.contype OPERATOR(pg_catalog.<>) 't') FROM pg_catalog.pg_constraint AS k " +
+  "WHERE k.condeferrable AND k.oid OPERATOR(pg_catalog.>=) 16384::pg_catalog.oid";
+
+const isTrue = (row: Row | undefined): boolean => row?.values?.[0] === "t";
+
+/** Returns the error with which the transaction has failed on the main node, if it has. */
+export function* checkDeferredKeys(
+  { router }: ReplicaGroupHost,
+  group: ReplicaGroup,
+  main: Replica,
+): Script<Uint8Array | undefined> {
+  const { catalog, questions } = router;
+  let hasKeys = catalog.hasDeferredKeys;
+  const setting = group.askInFront(main, new Exchange("nothing"), noTimeout);
+  const errorOf = (row: Row | undefined) => row?.error && (setting.error ?? row.error);
+  if (hasKeys === undefined) {
+    const { generation } = catalog;
+    let row = yield* group.askRow(main, ALL_READ_KEYS);
+    if (isTrue(row) && row?.error === undefined) row = yield* group.askRow(main, HAS_KEYS);
+    if (row === undefined || row.error !== undefined) return errorOf(row);
+    hasKeys = isTrue(row);
+    catalog.noteDeferredKeys(hasKeys, generation, questions.snapshotIsOld);
+  }
+  if (!hasKeys) return undefined;
+  return errorOf(yield* group.askRow(main, "SET CONSTRAINTS ALL IMMEDIATE"));
+}
