@@ -33,8 +33,15 @@ type PcpAnswer = {
   readonly afterwards?: () => void;
 };
 
-/** @throws PgpoolError, which is sent to the client */
-export async function perform(command: PcpCommand, services: PcpServices): Promise<PcpAnswer> {
+/**
+ * `signal` is aborted when the client has disconnected, which cancels only commands of the console.
+ * @throws PgpoolError, which is sent to the client
+ */
+export async function perform(
+  command: PcpCommand,
+  services: PcpServices,
+  signal = new AbortController().signal,
+): Promise<PcpAnswer> {
   await services.refresh();
   switch (command.kind) {
     case "node_count":
@@ -60,7 +67,7 @@ export async function perform(command: PcpCommand, services: PcpServices): Promi
     case "stop":
       return stop(command, services);
     default:
-      await act(command, services);
+      await act(command, services, signal);
       return { frames: [encodeTexts(replyLetter(command))] };
   }
 }
@@ -81,7 +88,7 @@ type Action = Extract<
   }
 >;
 
-async function act(action: Action, services: PcpServices): Promise<void> {
+async function act(action: Action, services: PcpServices, signal: AbortSignal): Promise<void> {
   switch (action.kind) {
     case "attach_node":
       return await services.attachNode(attachable(services.view(), numberIn(action.argument)));
@@ -96,7 +103,7 @@ async function act(action: Action, services: PcpServices): Promise<void> {
       refuseWhileBusy(services);
       return await services.recoverNode(nodeId(numberIn(action.argument)));
     case "console":
-      return await console(action.argument, services);
+      return await console(action.argument, services, signal);
     case "reload":
       return await services.reload(action.scope);
     case "rotate_log":
@@ -109,11 +116,11 @@ async function act(action: Action, services: PcpServices): Promise<void> {
   }
 }
 
-/** The reply comes when the command is done. It cannot be cancelled. */
-async function console(text: string, services: PcpServices): Promise<void> {
+/** The reply comes when the command is done. */
+async function console(text: string, services: PcpServices, signal: AbortSignal): Promise<void> {
   const command = consoleCommandOf(text);
   if (command.kind === "show") throw new PcpError("SHOW is for the console itself");
-  await carryOut(command, services, new AbortController().signal);
+  await carryOut(command, services, signal);
 }
 
 const stopModes: { readonly [letter: string]: StopMode } = {

@@ -1,6 +1,6 @@
 /**
  * A PCP connection: the log-in, and then the requests. Each is answered before the next is read, so a
- * client cannot make it buffer more than one request and one chunk.
+ * client cannot make it buffer more than one request and two chunks.
  */
 
 import { ConfigError, PgpoolError } from "../core/errors.ts";
@@ -43,6 +43,7 @@ export class PcpSession implements PcpConnHandler {
   readonly #log: Log;
   readonly #onClose: (session: PcpSession) => void;
   readonly #cutter = requestCutter();
+  readonly #disconnection = new AbortController();
   #salt: Uint8Array | undefined;
   #user: string | undefined;
   #clientMinMessages: MessageLevel = "notice";
@@ -88,7 +89,8 @@ export class PcpSession implements PcpConnHandler {
   onData(chunk: Uint8Array): void {
     if (this.#closed) return;
     this.#cutter.push(chunk.slice());
-    if (!this.#working) void this.#work();
+    if (this.#working) this.#conn.pause();
+    else void this.#work();
   }
 
   onDrain(): void {
@@ -99,6 +101,7 @@ export class PcpSession implements PcpConnHandler {
   onClose(): void {
     this.#closed = true;
     this.#cancelTimer();
+    this.#disconnection.abort(new PcpError("the PCP client has disconnected"));
     this.onDrain();
     this.#onClose(this);
   }
@@ -152,7 +155,11 @@ export class PcpSession implements PcpConnHandler {
   }
 
   async #perform(command: PcpCommand): Promise<void> {
-    const { frames, afterwards } = await perform(command, this.#world.services);
+    const { signal } = this.#disconnection;
+    // Only a socket that is read shows that the client has left, which takes a PAUSE back.
+    const mayBeCancelled = command.kind === "console" && this.#cutter.buffered === 0;
+    if (mayBeCancelled) this.#conn.resume();
+    const { frames, afterwards } = await perform(command, this.#world.services, signal);
     await this.#send(frames);
     afterwards?.();
   }

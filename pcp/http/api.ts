@@ -104,7 +104,7 @@ async function act(name: string, request: Request, services: PcpServices): Promi
   if (!Object.hasOwn(actions, name)) return unknown(name);
   const action = actions[name as keyof typeof actions] as Action;
   const command = action.request(action.input.parse(await bodyOf(request))) as PcpCommand;
-  const { afterwards } = await perform(command, services);
+  const { afterwards } = await perform(command, services, request.signal);
   if (afterwards !== undefined) setTimeout(afterwards, ANSWERED_WITHIN_MS);
   return json({ command: name, successful: true });
 }

@@ -344,6 +344,8 @@ for (const workers of [1, 2]) {
       await operator.rows("PAUSE postgres");
       expect(await endPause(cancel)).toMatchObject([{ C: "57014" }]);
       await endPause(() => other.destroy());
+      await pgpool.pcp(["pause"], (child) => void untilAll("yes").then(() => child.kill("SIGINT")));
+      await untilAll("no");
       await operator.rows("RESUME postgres"); // fails unless it is still paused
     }),
   );

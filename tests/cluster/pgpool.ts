@@ -2,6 +2,7 @@
  * Starts a pgpool as a user would: this project's binary, the real Pgpool-II or PgBouncer, with a
  * configuration from an object.
  */
+import type { ChildProcess } from "node:child_process";
 import { existsSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import {
@@ -361,7 +362,7 @@ export class Pgpool {
    * Runs a PCP command such as `pcp(["detach-node", "-n", "1"])` as the first of `pcpUsers`, whose password
    * is `secret`. Uses this project's program for Pgpool-II too.
    */
-  pcp(words: readonly string[]): Promise<CommandResult> {
+  pcp(words: readonly string[], onStart?: (child: ChildProcess) => void): Promise<CommandResult> {
     const [entry = ""] = this.#options.pcpUsers ?? [];
     const passFile = join(this.dir, "pcppass");
     writeFileSync(passFile, "*:*:*:secret\n", { mode: 0o600 });
@@ -369,7 +370,7 @@ export class Pgpool {
     const where = ["-h", this.host, "-p", String(this.pcpPort), "-U", user];
     const env = { PCPPASSFILE: passFile };
     const { path } = ourBinary() ?? this.program;
-    return runCommand([path, "pcp", ...words, ...where], { env });
+    return runCommand([path, "pcp", ...words, ...where], { env, ...(onStart && { onStart }) });
   }
 
   /**

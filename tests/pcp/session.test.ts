@@ -156,6 +156,19 @@ describe("requests", () => {
     expect(peer.paused).toBe(false);
   });
 
+  test("of the console are cancelled when the peer disconnects", async () => {
+    const signals: AbortSignal[] = [];
+    const onDatabase = (_action: string, _database: unknown, signal: AbortSignal) =>
+      new Promise<void>(() => signals.push(signal));
+    const stage = new Stage({ services: { onDatabase } });
+    const [leaving, sending] = [await stage.logIn(), await stage.logIn()];
+    for (const peer of [leaving, sending]) await peer.say({ kind: "console", argument: "PAUSE" });
+    await sending.say(count);
+    expect([leaving.paused, sending.paused]).toEqual([false, true]);
+    leaving.destroy();
+    expect(signals.map(({ aborted }) => aborted)).toEqual([true, false]);
+  });
+
   test("are not answered faster than the peer reads", async () => {
     const stage = new Stage();
     const peer = await stage.logIn();

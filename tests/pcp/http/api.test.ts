@@ -67,3 +67,11 @@ test("an action is carried out with its checked input", async () => {
     ["database", "pause", 'my "own" db'],
   ]);
 });
+
+test("a pause is cancelled with its request", async () => {
+  const stage = new Stage();
+  const headers = { "content-type": "application/json" };
+  const init = { method: "POST", headers, body: "{}", signal: AbortSignal.abort() };
+  await answerApi("pause", new Request(`${at}pause`, init), stage.services);
+  expect(stage.deeds[0]?.[3]).toHaveProperty("aborted", true);
+});
