@@ -263,6 +263,8 @@ class Syslog {
   #logger: ChildProcess | undefined;
   /** There is no program `logger`, so it is not started for every message. */
   #missing = false;
+  /** Why the last start of `logger` has failed. It is reported once. */
+  #failure: string | undefined;
   #hasWarned = false;
   #sequence = 0;
   /** The bytes that the present `logger` has not read yet. */
@@ -289,17 +291,21 @@ class Syslog {
   #put(bytes: Uint8Array): number {
     if (this.#queuedBytes > QUEUE_MAX) throw new Error("nobody reads them");
     const logger = this.#logger;
+    if (logger === undefined) throw new Error(this.#failure ?? '"logger" could not be started');
     this.#queuedBytes += bytes.length;
-    logger?.stdin?.write(bytes, () => {
+    logger.stdin?.write(bytes, () => {
       if (this.#logger === logger) this.#queuedBytes -= bytes.length;
     });
     return bytes.length;
   }
 
-  #start(ident: string): ChildProcess {
+  #start(ident: string): ChildProcess | undefined {
     const child = spawn("logger", ["--prio-prefix", `--id=${process.pid}`, "--tag", ident], {
       stdio: ["pipe", "ignore", "pipe"],
     });
+    child.on("error", (error) => this.#noteFailure(error));
+    if (child.pid === undefined) return undefined;
+    this.#failure = undefined;
     this.#queuedBytes = 0;
     const say = (text: string) => this.#stderr(`WARNING:  syslog: ${text.trimEnd()}\n`);
     // Without the socket `logger` drops all messages and reports nothing.
@@ -311,15 +317,18 @@ class Syslog {
     const forget = () => {
       if (this.#logger === child) this.#logger = undefined; // the next message starts another
     };
-    child.on("error", (error) => {
-      forget();
-      this.#missing = true;
-      this.#stderr(`WARNING:  could not start "logger" for syslog: ${error.message}\n`);
-    });
     child.on("exit", forget);
     child.stdin?.on("error", forget);
     child.unref();
     return child;
+  }
+
+  /** When the machine lacks file descriptors, memory or processes, the next message tries again. */
+  #noteFailure(error: NodeJS.ErrnoException): void {
+    this.#missing = lackOf(error) === undefined && error.code !== "EAGAIN";
+    if (this.#failure === undefined)
+      this.#stderr(`WARNING:  could not start "logger" for syslog: ${error.message}\n`);
+    this.#failure = error.message;
   }
 
   /** Ends the input of `logger`, and waits for its end at most READER_EXIT_MS. */

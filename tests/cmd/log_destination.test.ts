@@ -5,6 +5,7 @@ import { join } from "node:path";
 import { type DestinationSettings, openLogDestination } from "../../cmd/log_destination.ts";
 import { createLog } from "../../core/log.ts";
 import { eventually } from "../cluster/machine.ts";
+import { runWithFewDescriptors } from "../without_descriptors.ts";
 
 const HOUR = 3_600_000;
 const usual: DestinationSettings = {
@@ -236,6 +237,30 @@ describe("syslog", () => {
       { what: wanted },
     );
     await eventually(() => stderr().includes("WARNING:  syslog: odd\n"));
+  });
+
+  test("goes on when there are file descriptors for logger again", async () => {
+    const heard = join(directory, "heard");
+    writeFileSync(join(directory, "logger"), `#!/bin/sh\nexec cat > ${heard}\n`, { mode: 0o755 });
+    setPath(`${directory}:${path}`);
+    const settings = { ...usual, logging_collector: false, log_destination: ["syslog"] };
+    const said = await runWithFewDescriptors(`
+      import { openLogDestination } from "${import.meta.dir}/../../cmd/log_destination.ts";
+      const settings = () => (${JSON.stringify(settings)});
+      const destination = openLogDestination({ settings, directory: "${directory}", clock: Date.now, stderr: console.log });
+      const log = { write: (severity, message) => destination.write(message + "\\n", severity) };
+      destination.announce(log);
+      const giveBack = takeDescriptors();
+      for (const message of ["a", "b"]) {
+        log.write("LOG", message);
+        await new Promise(setImmediate);
+      }
+      giveBack();
+      log.write("LOG", "c");
+      await destination.close();
+    `);
+    expect(said.match(/could not start "logger"/g)).toHaveLength(1);
+    await eventually(() => /before this line: 2\n.* c\n$/.test(readFileSync(heard, "utf8")));
   });
 
   test("that is far behind loses messages, and is told how many", async () => {
