@@ -212,6 +212,8 @@ export class DelegateIp {
     this.#isUp = false;
     const { file, args } = this.#downCommand();
     const ended = spawnSync(file, args, { encoding: "utf8", timeout: TURN_LIMIT_MS });
+    // When the command cannot be started, as without file descriptors, the guard runs it after the exit.
+    if (!ended.pid && this.#guard !== undefined) return;
     if (ended.status !== 0 && hasAddress(this.#settings().delegate_ip)) {
       const why = ended.error?.message ?? `${ended.stdout}${ended.stderr}`.trim();
       this.#log.write(

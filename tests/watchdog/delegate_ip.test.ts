@@ -10,6 +10,7 @@ import {
   interfaceCommand,
 } from "../../watchdog/delegate_ip.ts";
 import { eventually } from "../cluster/machine.ts";
+import { runWithFewDescriptors } from "../without_descriptors.ts";
 
 const log: Log = { enabled: () => false, write: () => {}, as: () => log };
 
@@ -150,6 +151,26 @@ test("an address that a slow if_up_cmd brings up is given up after a second, sho
     address.deEscalate();
     await address.settled();
     expect(readFileSync(join(dir, "order"), "utf8")).toEndWith("up\ndown\n");
+  } finally {
+    rmSync(dir, { recursive: true });
+  }
+});
+
+test("a process that ends without free file descriptors loses the address", async () => {
+  const dir = mkdtempSync(join(tmpdir(), "delegate-ip-"));
+  try {
+    const taken = join(dir, "taken");
+    const settings = { delegate_ip: "192.0.2.1", if_down_cmd: `/bin/touch ${taken}` };
+    await runWithFewDescriptors(`
+      import { DelegateIp } from "${import.meta.dir}/../../watchdog/delegate_ip.ts";
+      const address = new DelegateIp(() => (${JSON.stringify(settings)}), { write() {} });
+      address.adopt();
+      await new Promise(setImmediate);
+      process.on("exit", () => address.releaseNow());
+      takeDescriptors();
+      process.exit(1);
+    `);
+    await eventually(() => existsSync(taken), Boolean, { deadlineMs: 5000 });
   } finally {
     rmSync(dir, { recursive: true });
   }
