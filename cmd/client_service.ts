@@ -35,7 +35,7 @@ export type ServiceParts = {
 export async function clientServiceOf(parts: ServiceParts): Promise<ClientService> {
   const { engine, cluster, transport, console, destination, log } = parts;
   const { config } = engine;
-  const hasDescriptors = transport.adopt !== undefined;
+  const hasDescriptors = transport.raw !== undefined;
   const { count, why } = workerCountOf(config, { cores: availableParallelism(), hasDescriptors });
   if (why !== undefined) {
     const wanted = config.workers === 0 ? "auto" : config.workers;
@@ -43,7 +43,7 @@ export async function clientServiceOf(parts: ServiceParts): Promise<ClientServic
       count === 1 ? "one process serves all clients" : `${count} workers serve clients`;
     log.write("WARNING", `workers = ${wanted} is not possible: ${served}`, { detail: why });
   }
-  if (count === 1) return serviceOf(engine);
+  if (count === 1) return serviceOf(engine, transport.raw);
   const { Workers } = await import("../proxy/workers/workers.ts"); // needs Linux and Bun
   return new Workers({
     count,

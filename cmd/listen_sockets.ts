@@ -1,49 +1,78 @@
 /** The sockets at which the server listens, and the clients that connect before it can serve them. */
 import type { Config } from "../core/config/schema.ts";
 import { ConfigError } from "../core/errors.ts";
-import { listenAddresses } from "../proxy/listener.ts";
-import type { Conn, ListenAddress, Listener, SharedSocket } from "../proxy/transport/conn.ts";
+import type { Log } from "../core/ports.ts";
+import { listenAddresses, openListeners } from "../proxy/listener.ts";
+import type {
+  AcceptedSocket,
+  Conn,
+  ListenAddress,
+  Listener,
+  SharedSocket,
+  Transport,
+} from "../proxy/transport/conn.ts";
 import { groupId } from "./account.ts";
 
+/** What can be done with a client that is not served yet. */
+type Holding<Client> = {
+  readonly [action in "pause" | "resume" | "destroy"]: (client: Client) => void;
+};
+
+export const holdingConns: Holding<Conn> = {
+  pause: (conn) => conn.pause(),
+  resume: (conn) => conn.resume(),
+  destroy: (conn) => conn.destroy(),
+};
+
 /** New clients, who wait here until the server can serve them. */
-class NewClients {
-  #waiting: Conn[] = [];
-  #accept: ((conn: Conn) => void) | undefined;
+class NewClients<Client> {
+  readonly #holding: Holding<Client>;
+  #waiting: Client[] = [];
+  #accept: ((client: Client) => void) | undefined;
   #closed = false;
 
-  readonly add = (conn: Conn): void => {
-    if (this.#accept !== undefined) this.#accept(conn);
-    else if (this.#closed) conn.destroy();
+  constructor(holding: Holding<Client>) {
+    this.#holding = holding;
+  }
+
+  readonly add = (client: Client): void => {
+    if (this.#accept !== undefined) this.#accept(client);
+    else if (this.#closed) this.#holding.destroy(client);
     else {
-      conn.pause();
-      this.#waiting.push(conn);
+      this.#holding.pause(client);
+      this.#waiting.push(client);
     }
   };
 
   /** `accept` gets those who wait, and from now on every new client. */
-  serve(accept: (conn: Conn) => void): void {
+  serve(accept: (client: Client) => void): void {
     this.#accept = accept;
-    for (const conn of this.#waiting.splice(0)) {
-      accept(conn);
-      conn.resume();
+    for (const client of this.#waiting.splice(0)) {
+      accept(client);
+      this.#holding.resume(client);
     }
   }
 
   /** Disconnects those who wait. After `serve` new clients still go to `accept`, which refuses them. */
   close(): void {
     this.#closed = true;
-    for (const conn of this.#waiting.splice(0)) conn.destroy();
+    for (const client of this.#waiting.splice(0)) this.#holding.destroy(client);
   }
 }
 
+type Listen<Client> = (add: (client: Client) => void) => Promise<readonly Listener[]>;
+
 /** The listening sockets for SQL or for PCP. */
-export class ListenSockets {
-  readonly clients = new NewClients();
-  readonly #listen: (add: NewClients["add"]) => Promise<readonly Listener[]>;
+export class ListenSockets<Client = Conn> {
+  readonly clients: NewClients<Client>;
+  readonly #listen: Listen<Client>;
+  readonly #holding: Holding<Client>;
   #listeners: readonly Listener[] = [];
 
-  constructor(listen: (add: NewClients["add"]) => Promise<readonly Listener[]>) {
+  constructor(listen: Listen<Client>, holding: Holding<Client>) {
+    this.clients = new NewClients(holding);
     this.#listen = listen;
+    this.#holding = holding;
   }
 
   async open(): Promise<void> {
@@ -52,7 +81,7 @@ export class ListenSockets {
 
   /** Opens the sockets and closes them again. A client that connects in that moment is disconnected. */
   async checkAddresses(): Promise<void> {
-    await closeAll(await this.#listen((conn) => conn.destroy()));
+    await closeAll(await this.#listen(this.#holding.destroy));
   }
 
   async close(): Promise<void> {
@@ -78,6 +107,19 @@ export class ListenSockets {
 
 async function closeAll(listeners: readonly Listener[]): Promise<void> {
   await Promise.all(listeners.map((listener) => listener.close()));
+}
+
+export type SqlSockets = ListenSockets<Conn> | ListenSockets<AcceptedSocket>;
+
+/** @throws ConfigError when the group in unix_socket_group does not exist */
+export function sqlSocketsOf(transport: Transport, config: Config, log: Log): SqlSockets {
+  const addresses = addressesOf(config);
+  const { raw } = transport;
+  if (raw === undefined)
+    return new ListenSockets((add) => openListeners(transport, addresses, add, log), holdingConns);
+  // Nothing is read from a socket before it is opened.
+  const holding = { pause() {}, resume() {}, destroy: raw.close };
+  return new ListenSockets((add) => openListeners(raw, addresses, add, log), holding);
 }
 
 /** The addresses for SQL. @throws ConfigError when the group in unix_socket_group does not exist */

@@ -23,7 +23,7 @@ import type { OnlineRecovery } from "../proxy/cluster/recovery.ts";
 import { openListeners } from "../proxy/listener.ts";
 import { resolveHost } from "../proxy/transport/address.ts";
 import type { Transport } from "../proxy/transport/conn.ts";
-import { ListenSockets } from "./listen_sockets.ts";
+import { holdingConns, ListenSockets } from "./listen_sockets.ts";
 import { whatIsWrong } from "./process_control.ts";
 import type { Watchdog } from "./watchdog_service.ts";
 
@@ -34,7 +34,10 @@ export async function openPcpSockets(
   log: Log,
 ): Promise<ListenSockets> {
   const addresses = pcpAddresses(config);
-  const sockets = new ListenSockets((add) => openListeners(transport, addresses, add, log));
+  const sockets = new ListenSockets(
+    (add) => openListeners(transport, addresses, add, log),
+    holdingConns,
+  );
   if (addresses.length > 0) await sockets.open();
   return sockets;
 }

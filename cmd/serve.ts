@@ -28,7 +28,6 @@ import type { Members } from "../proxy/cluster/members.ts";
 import { OnlineRecovery } from "../proxy/cluster/recovery.ts";
 import { Engine } from "../proxy/engine.ts";
 import { engineClock } from "../proxy/engine_clock.ts";
-import { openListeners } from "../proxy/listener.ts";
 import type { LoginWorld } from "../proxy/session/login/startup.ts";
 import type { SharedSocket, Transport } from "../proxy/transport/conn.ts";
 import { withKnownNames } from "../proxy/transport/names.ts";
@@ -38,7 +37,7 @@ import { workDirectory } from "./default_paths.ts";
 import { FailoverDecisions } from "./failover_decisions.ts";
 import { HttpService } from "./http_service.ts";
 import { surviveInternalErrors } from "./internal_errors.ts";
-import { addressesOf, ListenSockets } from "./listen_sockets.ts";
+import { type ListenSockets, type SqlSockets, sqlSocketsOf } from "./listen_sockets.ts";
 import { configSource } from "./load_config.ts";
 import { loadParser } from "./load_parser.ts";
 import { type LogDestination, openLogDestination } from "./log_destination.ts";
@@ -170,8 +169,7 @@ class Server {
     this.#worlds.openPasswords(log);
     const transport = await openTransport(config, log, this.#options.predecessor?.sockets);
     // This comes first, so that a start beside a running server fails before it changes any file.
-    const addresses = addressesOf(config);
-    const sockets = new ListenSockets((add) => openListeners(transport, addresses, add, log));
+    const sockets = sqlSocketsOf(transport, config, log);
     // With a watchdog clients are refused until this pgpool has joined the cluster, so that they try another
     // one. In an upgrade the old process still serves them.
     const joinsFirst = config.use_watchdog && this.#options.predecessor === undefined;
@@ -412,7 +410,7 @@ class Server {
       }
       if (!control.stopping) await clients.start();
       if (!control.stopping) {
-        sockets.clients.serve((conn) => clients.accept(conn));
+        sockets.clients.serve((client) => clients.accept(client));
         http.phase = "serving";
         if (predecessor === undefined) void tellServiceManager("READY=1", log);
         else {
@@ -506,14 +504,16 @@ class Server {
 /** What is opened before the other parts are made. */
 type Opened = {
   readonly transport: Transport;
-  readonly sockets: ListenSockets;
+  readonly sockets: SqlSockets;
   readonly pcpSockets: ListenSockets;
   readonly http: HttpService;
   readonly destination: LogDestination;
 };
 
 /** Undefined when one of them cannot be shared. */
-function sharedSockets(all: readonly ListenSockets[]): readonly SharedSocket[] | undefined {
+function sharedSockets(
+  all: readonly Pick<ListenSockets, "shared">[],
+): readonly SharedSocket[] | undefined {
   const found = all.map(({ shared }) => shared);
   return found.includes(undefined) ? undefined : found.flatMap((sockets) => sockets ?? []);
 }

@@ -16,8 +16,8 @@ import { actOnDatabase } from "../proxy/database_actions.ts";
 import { Engine } from "../proxy/engine.ts";
 import { engineClock } from "../proxy/engine_clock.ts";
 import { adoptDescriptor } from "../proxy/transport/bun.ts";
+import type { Conn, RawSockets } from "../proxy/transport/conn.ts";
 import { closeWhenRunning, endWithParent } from "../proxy/transport/kernel/pair.ts";
-import { receiveDescriptor } from "../proxy/transport/kernel/passing.ts";
 import { withKnownNames } from "../proxy/transport/names.ts";
 import { BlockingRequest } from "../proxy/workers/blocking_request.ts";
 import { Calls } from "../proxy/workers/calls.ts";
@@ -31,6 +31,7 @@ import {
   type WorkerSetup,
 } from "../proxy/workers/duties.ts";
 import { type FilesInForce, inForce } from "../proxy/workers/files_in_force.ts";
+import { PassedClients } from "../proxy/workers/passed_clients.ts";
 import { Redefinitions } from "../proxy/workers/redefinitions.ts";
 import { activityOf, countsOf, type Detail, reportOf } from "../proxy/workers/report.ts";
 import { workDirectory } from "./default_paths.ts";
@@ -126,11 +127,14 @@ class Worker {
     );
     surviveInternalErrors(log);
     const transport = withKnownNames(await openTransport(setup.config, silent), log);
-    if (transport.adopt === undefined) {
+    const { raw } = transport;
+    if (raw === undefined) {
       throw new Error("the kernel's sockets, which clients are handed over by, cannot be opened");
     }
     const parser = await loadParser();
-    return new Worker({ files, setup, main, settings, log, transport, parser });
+    const worker = new Worker({ files, setup, main, settings, log, transport, parser });
+    worker.#acceptClients(raw);
+    return worker;
   }
 
   private constructor({
@@ -236,16 +240,6 @@ class Worker {
     });
     this.#engine = engine;
     this.duties = {
-      accept: (received, kind) => {
-        const descriptor = receiveDescriptor(descriptors.clients);
-        this.#given++;
-        if (descriptor === undefined) {
-          log.write("WARNING", "a client was turned away: no file descriptor is left");
-        } else {
-          transport.adopt?.({ descriptor, received }, kind, (conn) => engine.accept(conn));
-        }
-        this.#loadChanged();
-      },
       cancel: async (key) =>
         engine.cancelKeys.holderOf(key) !== undefined && (await engine.cancel(key)),
       publish: (next) => engine.publish(next),
@@ -295,6 +289,19 @@ class Worker {
 
   close(): void {
     this.#worlds.close();
+  }
+
+  #acceptClients(raw: RawSockets): void {
+    const main = this.#main;
+    const serve = (conn: Conn) => this.#engine.accept(conn);
+    const clients = new PassedClients(descriptors.clients, (socket) => {
+      this.#given++;
+      if (socket !== undefined) raw.adopt(socket, serve);
+      else this.#log.write("WARNING", "a client was turned away: no file descriptor is left");
+      this.#loadChanged();
+    });
+    main.betweenMessages = () => clients.acceptUpTo(main.handled);
+    raw.watch(descriptors.clients, main.betweenMessages);
   }
 
   /** What is known of all clients. Without an answer only those of this worker are shown. */

@@ -17,12 +17,17 @@ import { actOnDatabase } from "./database_actions.ts";
 import type { Engine } from "./engine.ts";
 import type { Gate } from "./gate.ts";
 import type { LoginWorld } from "./session/login/startup.ts";
-import type { Conn } from "./transport/conn.ts";
+import type { AcceptedSocket, Conn, RawSockets } from "./transport/conn.ts";
+
+/** A client comes as a socket where the transport has `RawSockets`, since a worker may have to serve it. */
+export type NewClient = Conn | AcceptedSocket;
+
+export const isSocket = (client: NewClient): client is AcceptedSocket => "descriptor" in client;
 
 export interface ClientService {
   /** Resolves when clients can be accepted. */
   start(): Promise<void>;
-  accept(conn: Conn): void;
+  accept(client: NewClient): void;
   /** Resolves when the servers have the request, or to false when no client has the key. */
   cancel(key: CancelKey): Promise<boolean>;
   /** Clients of any kind: in a session, logging in, waiting for a place. */
@@ -70,9 +75,12 @@ export interface ClientService {
   close(): Promise<void>;
 }
 
-export const serviceOf = (engine: Engine): ClientService => ({
+export const serviceOf = (engine: Engine, raw?: RawSockets): ClientService => ({
   start: async () => {},
-  accept: (conn) => engine.accept(conn),
+  accept(client) {
+    if (isSocket(client)) raw?.open(client, (conn) => engine.accept(conn));
+    else engine.accept(client);
+  },
   cancel: (key) => engine.cancel(key),
   get clientCount() {
     return engine.clientCount;

@@ -3,7 +3,7 @@ import type { Config } from "../core/config/schema.ts";
 import { ConfigError } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
 import { distinct } from "./overlap.ts";
-import type { Conn, ListenAddress, Listener, Transport } from "./transport/conn.ts";
+import type { ListenAddress, Listener } from "./transport/conn.ts";
 
 /** The largest backlog, as in Pgpool-II. */
 const BACKLOG_MAX = 10_000;
@@ -48,10 +48,12 @@ export function listenAddresses(
  * Opens all addresses. One that fails is only a warning if another one succeeds. It is a ConfigError when
  * none succeeds or a Unix socket cannot be made.
  */
-export async function openListeners(
-  transport: Transport,
+export async function openListeners<Client>(
+  transport: {
+    listen(address: ListenAddress, onClient: (client: Client) => void): Promise<Listener>;
+  },
   addresses: readonly ListenAddress[],
-  onConn: (conn: Conn) => void,
+  onClient: (client: Client) => void,
   log: Log,
 ): Promise<readonly Listener[]> {
   const listeners: Listener[] = [];
@@ -64,7 +66,7 @@ export async function openListeners(
     const name = address.kind === "tcp" ? `${address.host}:${address.port}` : address.path;
     log.write("LOG", `Setting up socket for ${name}`);
     try {
-      listeners.push(await transport.listen(address, onConn));
+      listeners.push(await transport.listen(address, onClient));
     } catch (error) {
       const reason = reasonOf(error);
       failures.push(`${name}: ${reason}`);

@@ -74,9 +74,6 @@ export type TlsInfo = {
   readonly alpn?: string | undefined;
 };
 
-/** `received` are bytes that were already read and not reported. */
-export type ReleasedSocket = { readonly descriptor: number; readonly received: Uint8Array };
-
 export interface Conn {
   readonly peer: PeerAddress;
   /** Undefined until TLS is established. */
@@ -104,11 +101,6 @@ export interface Conn {
   end(peerLeaves?: boolean): void;
   /** Closes at once. */
   destroy(): void;
-  /**
-   * Releases the socket without closing it, for another process. `onClose` is not called. Undefined when
-   * the peer has disconnected. It must be a connection without any data yet. Not all transports have this.
-   */
-  release?(): Promise<ReleasedSocket | undefined>;
   /**
    * Server side of TLS. `received` are bytes already read that belong to the handshake (direct TLS
    * without SSLRequest). Rejects when the handshake fails; the connection is then closed.
@@ -169,12 +161,28 @@ export interface Listener {
   leave?(): Promise<void>;
 }
 
+/** The socket of a client. Nothing was read from it yet, so any process can serve it. */
+export type AcceptedSocket = { readonly descriptor: number; readonly kind: PeerAddress["kind"] };
+
+/** What a transport can do when it knows the descriptors of its sockets. */
+export interface RawSockets {
+  /** As `Transport.listen`. Each socket belongs to `onSocket`. */
+  listen(address: ListenAddress, onSocket: (socket: AcceptedSocket) => void): Promise<Listener>;
+  /** Begins to read. `onConn` is not called when the client has disconnected already. */
+  open(socket: AcceptedSocket, onConn: (conn: Conn) => void): void;
+  /** The same for a socket that another process has accepted. */
+  adopt(socket: AcceptedSocket, onConn: (conn: Conn) => void): void;
+  close(socket: AcceptedSocket): void;
+  /** Calls `onReadable` in each turn in which the descriptor has data, for the life of the process. */
+  watch(descriptor: number, onReadable: () => void): void;
+}
+
 export interface Transport {
   readonly name: "kernel" | "bun" | "node";
+  /** Only the kernel's transport has them. */
+  readonly raw?: RawSockets;
   /** Rejects with the system's error (`code` EADDRINUSE, EACCES, …). TCP_NODELAY is set. */
   listen(address: ListenAddress, onConn: (conn: Conn) => void): Promise<Listener>;
-  /** Takes over a socket that another process has released. Not all transports have this. */
-  adopt?(socket: ReleasedSocket, kind: PeerAddress["kind"], onConn: (conn: Conn) => void): void;
   /** Rejects on refusal, on timeout (an Error whose `code` is ETIMEDOUT) and on abort. */
   connect(
     target: ConnectTarget,

@@ -58,11 +58,6 @@ export class Delivery {
     return this.#held !== undefined && this.#held.length > 0;
   }
 
-  /** Removes and returns the chunks that the handler has not received. */
-  takeHeld(): readonly Uint8Array[] {
-    return this.#held?.splice(0) ?? [];
-  }
-
   /** `chunk` is copied if it is needed after this call. */
   data(chunk: Uint8Array): void {
     if (this.#held !== undefined) {

@@ -35,6 +35,12 @@ export class Calls<Theirs extends Callables<Theirs>> {
   readonly #answering = new Map<number, AbortController>();
   #lastId = 0;
   #isOver = false;
+  /** The number of messages that were sent. */
+  sent = 0;
+  /** The number of messages of the other process that were handled. */
+  handled = 0;
+  /** Is called before each message of the other process, and after the last one that has arrived. */
+  betweenMessages: () => void = () => {};
 
   /** `onEnd` is called when the other process has ended. */
   constructor(conn: Conn, own: object, onEnd: () => void) {
@@ -43,7 +49,12 @@ export class Calls<Theirs extends Callables<Theirs>> {
     const messages = new Pieces();
     conn.handler = {
       onData: (chunk) => {
-        for (const message of messages.add(chunk)) this.#hear(message as Message);
+        for (const message of messages.add(chunk)) {
+          this.betweenMessages();
+          this.handled++;
+          this.#hear(message as Message);
+        }
+        this.betweenMessages();
       },
       onDrain() {},
       onClose: () => {
@@ -90,7 +101,9 @@ export class Calls<Theirs extends Callables<Theirs>> {
   }
 
   #say(message: Message): void {
-    if (!this.#isOver) this.#conn.send(packed(message));
+    if (this.#isOver) return;
+    this.#conn.send(packed(message));
+    this.sent++;
   }
 
   #hear(message: Message): void {

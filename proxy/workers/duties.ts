@@ -14,7 +14,6 @@ import type { CancelKey } from "../cancel_keys.ts";
 import type { Operator } from "../console.ts";
 import type { EngineControl } from "../engine_control.ts";
 import type { SlotRecord } from "../slots.ts";
-import type { PeerAddress, ReleasedSocket } from "../transport/conn.ts";
 import type { FilesInForce } from "./files_in_force.ts";
 import type { Redefined } from "./redefinitions.ts";
 import type { Detail } from "./report.ts";
@@ -57,8 +56,6 @@ export interface WorkerDuties {
   begin(setup: WorkerSetup): Promise<WorkerLoad>;
   /** Returns at once. A worker that hangs does not. */
   isThere(): void;
-  /** Accepts a client, whose socket is sent separately. */
-  accept(received: ReleasedSocket["received"], kind: PeerAddress["kind"]): void;
   /** False when the client is not here. */
   cancel(key: CancelKey): Promise<boolean>;
   publish(state: ClusterState): void;

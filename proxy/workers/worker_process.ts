@@ -1,22 +1,19 @@
 /** One worker in the main process, which starts it, calls its functions and sends it clients. */
 import { type ChildProcess, spawn } from "node:child_process";
 import { adoptDescriptor } from "../transport/bun.ts";
-import type { Conn, PeerAddress, ReleasedSocket } from "../transport/conn.ts";
+import type { AcceptedSocket, Conn } from "../transport/conn.ts";
 import { closeDescriptor, socketPair } from "../transport/kernel/pair.ts";
-import { receiveDescriptor, sendDescriptor } from "../transport/kernel/passing.ts";
 import { Calls, Pieces, packed } from "./calls.ts";
 import type { AllReports, MainDuties, Question, WorkerDuties, WorkerLoad } from "./duties.ts";
+import { passClient, receiveClient } from "./passed_clients.ts";
 
 /** The program to run, which calls cmd/worker.ts. */
 export type WorkerProgram = { readonly file: string; readonly args: readonly string[] };
 
-/** A client's socket, which a worker is to serve. */
-export type GivenClient = { readonly socket: ReleasedSocket; readonly kind: PeerAddress["kind"] };
-
 type WorkerEvents = {
   readonly duties: MainDuties;
   /** The worker has ended before it received these clients. */
-  readonly onReturned: (clients: readonly GivenClient[]) => void;
+  readonly onReturned: (clients: readonly AcceptedSocket[]) => void;
   /** Answers a request for which the worker is blocked. */
   readonly answer: (question: Question) => Promise<AllReports>;
 };
@@ -40,8 +37,6 @@ export class WorkerProcess {
     ...{ clients: 0, busy: 0, given: 0 },
     ...{ freeSlots: 0, waiting: 0, waitingSince: Number.POSITIVE_INFINITY },
   };
-  /** The clients that it has not confirmed yet. */
-  readonly #underWay: GivenClient[] = [];
   readonly #child: ChildProcess;
   /** The socket on which clients are sent. */
   readonly #clients: number;
@@ -133,7 +128,6 @@ export class WorkerProcess {
   set load(load: WorkerLoad) {
     this.#load = load;
     this.#awaitedSince = undefined;
-    this.#underWay.splice(0, this.#underWay.length - (this.#given - load.given));
   }
 
   /** The number of its clients, including those that are on their way. */
@@ -147,34 +141,26 @@ export class WorkerProcess {
   }
 
   /** Passes a client's socket to the worker. Throws when that is not possible now. */
-  give(client: GivenClient): void {
+  give(client: AcceptedSocket): void {
     // the descriptor #clients may belong to another socket now
     if (this.#hasEnded || this.calls.hasGone) throw new Error("it has ended");
-    const { socket, kind } = client;
-    sendDescriptor(this.#clients, socket.descriptor);
-    closeDescriptor(socket.descriptor);
-    this.#underWay.push(client);
+    passClient(this.#clients, client, this.calls.sent);
+    closeDescriptor(client.descriptor);
     this.#given++;
     this.#awaitedSince ??= performance.now();
-    this.calls.tell("accept", socket.received, kind);
   }
 
   /**
    * After its end: the clients that it has not received. With the others it may have begun to talk, so they
    * lose their connections.
    */
-  #takeBack(): readonly GivenClient[] {
-    const descriptors: number[] = [];
-    for (;;) {
-      const descriptor = receiveDescriptor(this.#clientsThere);
-      if (descriptor === undefined) break;
-      descriptors.push(descriptor);
-    }
-    closeDescriptor(this.#clientsThere);
-    const clients = this.#underWay.splice(this.#underWay.length - descriptors.length);
-    return clients.map(({ kind, socket: { received } }, at) => {
-      return { kind, socket: { descriptor: descriptors[at] as number, received } };
-    });
+  #takeBack(): readonly AcceptedSocket[] {
+    const clients: AcceptedSocket[] = [];
+    const way = this.#clientsThere;
+    for (let next = receiveClient(way); next !== undefined; next = receiveClient(way))
+      if (next.socket !== undefined) clients.push(next.socket);
+    closeDescriptor(way);
+    return clients;
   }
 
   /**

@@ -17,18 +17,18 @@ import type { KeptConnectionFacts } from "../../core/sql/kept_connections.ts";
 import { adminView } from "../admin.ts";
 import type { BackendWorld } from "../backend.ts";
 import type { CancelKey } from "../cancel_keys.ts";
-import type { ClientService } from "../client_service.ts";
+import { type ClientService, isSocket, type NewClient } from "../client_service.ts";
 import { actOnDatabase } from "../database_actions.ts";
 import type { Engine } from "../engine.ts";
 import type { LoginWorld } from "../session/login/startup.ts";
-import type { Conn } from "../transport/conn.ts";
+import type { AcceptedSocket } from "../transport/conn.ts";
 import { closeDescriptor } from "../transport/kernel/pair.ts";
 import type { MainDuties, WorkerLoad, WorkerSetup } from "./duties.ts";
 import { filesInForce } from "./files_in_force.ts";
 import { Holds } from "./holds.ts";
 import { Reports } from "./reports.ts";
 import { SlotOwners } from "./slot_owners.ts";
-import { type GivenClient, WorkerProcess, type WorkerProgram } from "./worker_process.ts";
+import { WorkerProcess, type WorkerProgram } from "./worker_process.ts";
 
 export type WorkersOptions = {
   readonly count: number;
@@ -79,9 +79,7 @@ export class Workers implements ClientService {
   /** Quiet periods in which not all workers have confirmed yet that their clients have left. */
   readonly #unquiet = new Set<object>();
   /** Clients that no worker could take yet. */
-  #waiting: GivenClient[] = [];
-  /** The number of accepted clients whose sockets are not ready to be passed on yet. */
-  #arriving = 0;
+  #waiting: AcceptedSocket[] = [];
   #retry: ReturnType<typeof setTimeout> | undefined;
   #phase: "serving" | "emptying" | "closed" = "serving";
   readonly queryCache = undefined;
@@ -286,16 +284,12 @@ export class Workers implements ClientService {
 
   // ---------------------------------------------------------------- clients
 
-  accept(conn: Conn): void {
-    const { kind } = conn.peer;
-    this.#arriving++;
-    void conn.release?.().then((socket) => {
-      this.#arriving--;
-      if (socket !== undefined) this.#give({ socket, kind });
-    });
+  accept(client: NewClient): void {
+    if (!isSocket(client)) throw new Error("workers need the descriptors of their clients");
+    this.#give(client);
   }
 
-  #give(client: GivenClient): void {
+  #give(client: AcceptedSocket): void {
     const workers = [...this.#serving].sort(
       (a, b) => Number(a.isLate) - Number(b.isLate) || a.clientCount - b.clientCount,
     );
@@ -308,7 +302,7 @@ export class Workers implements ClientService {
       }
     }
     if (this.#phase !== "serving" && workers.length === 0) {
-      closeDescriptor(client.socket.descriptor);
+      closeDescriptor(client.descriptor);
       return;
     }
     this.#waiting.push(client);
@@ -462,8 +456,7 @@ export class Workers implements ClientService {
   async untilEmpty(): Promise<void> {
     if (this.#phase === "serving") this.#phase = "emptying";
     // Workers refuse the clients that reach them after this call.
-    while (this.#arriving + this.#waiting.length > 0)
-      await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
+    while (this.#waiting.length > 0) await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
     const all = this.#serving.map(({ calls }) => calls.ask("untilEmpty", []).catch(() => {}));
     await Promise.all([...all, this.#engine.untilEmpty()]);
   }
@@ -471,7 +464,7 @@ export class Workers implements ClientService {
   async close(): Promise<void> {
     this.#phase = "closed";
     clearTimeout(this.#retry);
-    for (const { socket } of this.#waiting.splice(0)) closeDescriptor(socket.descriptor);
+    for (const { descriptor } of this.#waiting.splice(0)) closeDescriptor(descriptor);
     const left = this.#serving;
     for (const { calls } of left) calls.end();
     const late = setTimeout(() => {

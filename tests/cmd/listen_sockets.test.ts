@@ -1,6 +1,6 @@
 /** The clients that connect before the server can serve them. */
 import { expect, test } from "bun:test";
-import { ListenSockets } from "../../cmd/listen_sockets.ts";
+import { holdingConns, ListenSockets } from "../../cmd/listen_sockets.ts";
 import type { Conn, Listener } from "../../proxy/transport/conn.ts";
 
 /** Sockets at which a client connects each time they are opened. */
@@ -12,7 +12,7 @@ function withEagerClient() {
     const record = (what: string) => () => void events.push(`${name} ${what}`);
     add({ pause: record("waits"), resume: record("goes on"), destroy: record("ends") } as Conn);
     return [{ close: async () => void events.push("closed") } as Listener];
-  });
+  }, holdingConns);
   return { sockets, events };
 }
 

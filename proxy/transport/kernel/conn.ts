@@ -3,15 +3,7 @@
  * library, and this object passes calls on.
  */
 import { adoptDescriptor } from "../bun.ts";
-import type {
-  ClientTls,
-  Conn,
-  ConnHandler,
-  PeerAddress,
-  ReleasedSocket,
-  ServerTls,
-  TlsInfo,
-} from "../conn.ts";
+import type { ClientTls, Conn, ConnHandler, PeerAddress, ServerTls, TlsInfo } from "../conn.ts";
 import { Delivery, type DeliveryOwner, lingerMs } from "../delivery.ts";
 import { plainBytesBeforeTls, tlsFailure } from "../handshake.ts";
 import { F_GETFL, F_SETFL, O_NONBLOCK, SO_PEERCRED, SOL_SOCKET } from "./layout.ts";
@@ -134,16 +126,6 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
   destroy(): void {
     if (this.#secured !== undefined) this.#secured.destroy();
     else this.#abort(undefined);
-  }
-
-  async release(): Promise<ReleasedSocket | undefined> {
-    if (this.#phase !== "open") return undefined;
-    this.#phase = "closed";
-    const held = this.delivery.takeHeld();
-    const detached = await this.#socket.detach();
-    if (detached === undefined) return undefined;
-    const { descriptor, received } = detached;
-    return { descriptor, received: new Uint8Array(Buffer.concat([...held, received])) };
   }
 
   // ---------------------------------------------------------------- what the socket says

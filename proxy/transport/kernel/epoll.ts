@@ -96,6 +96,10 @@ export class EpollPoller implements Poller {
     };
   }
 
+  watch(descriptor: number, onReadable: () => void): void {
+    this.#shared.watch(descriptor, EPOLLIN, { ready: onReadable });
+  }
+
   connect(descriptor: number, address: Uint8Array, signal: AbortSignal): Promise<void> {
     const shared = this.#shared;
     const { libc } = shared;

@@ -67,6 +67,8 @@ export interface Poller {
   open(descriptor: number, owner: SocketOwner): StreamSocket;
   /** Accepts clients. `onAccepted` gets their descriptors. */
   accept(descriptor: number, onAccepted: (descriptor: number) => void): Acceptor;
+  /** As `RawSockets.watch`. */
+  watch(descriptor: number, onReadable: () => void): void;
   /**
    * Connects the socket. Rejects with the system's error. When `signal` is aborted the descriptor is
    * closed.

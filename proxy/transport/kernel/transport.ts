@@ -2,10 +2,12 @@
 import { networkInterfaces } from "node:os";
 import { bindAll, connectAny, listenUnix } from "../address.ts";
 import type {
+  AcceptedSocket,
   Conn,
   InheritedSockets,
   Listener,
   PeerAddress,
+  RawSockets,
   SharedSocket,
   Transport,
 } from "../conn.ts";
@@ -83,41 +85,51 @@ export async function openKernelTransport({
 }
 
 function transportOn(poller: Poller, inherited?: InheritedSockets): Transport {
-  /** Opens a listening socket, or takes the inherited one for this address. */
-  const open = (address: SocketAddress, backlog: number, onConn: (conn: Conn) => void) => {
-    const name = address.kind === "tcp" ? `${address.host}:${address.port}` : address.path;
-    const descriptor = inherited?.take(name);
-    return inherited === undefined || descriptor === undefined
-      ? listenOn(poller, address, name, backlog, onConn)
-      : goOnListening(poller, { descriptor, name, address, backlog }, inherited.mayAccept, onConn);
-  };
+  const raw = rawSocketsOn(poller, inherited);
   return {
     name: "kernel",
-
-    async listen(address, onConn) {
-      if (address.kind === "tcp") {
-        const { backlog } = address;
-        return await bindAll(address, async (host, port) =>
-          open({ kind: "tcp", host, port }, backlog, onConn),
-        );
-      }
-      const { path, backlog = UNIX_BACKLOG } = address;
-      const bind = async () => open({ kind: "unix", path }, backlog, onConn);
-      const isInherited = inherited?.has(path) === true;
-      return await listenUnix(address, bind, isInherited ? () => inherited.areTheirs : undefined);
-    },
-
-    adopt({ descriptor, received }, kind, onConn) {
-      libc().fcntl(descriptor, F_SETFL, libc().fcntl(descriptor, F_GETFL, 0) | poller.socketFlags);
-      accept(poller, descriptor, { kind }, (conn) => {
-        onConn(conn);
-        if (received.length > 0) conn.delivery.data(received);
-      });
-    },
-
+    raw,
+    listen: (address, onConn) => raw.listen(address, (socket) => raw.open(socket, onConn)),
     async connect(target, options) {
       return await connectAny(target, options, (address, signal) => dial(poller, address, signal));
     },
+  };
+}
+
+type OnAccepted = (descriptor: number) => void;
+
+function rawSocketsOn(poller: Poller, inherited?: InheritedSockets): RawSockets {
+  /** Opens a listening socket, or takes the inherited one for this address. */
+  const listenAt = (address: SocketAddress, backlog: number, onAccepted: OnAccepted) => {
+    const name = address.kind === "tcp" ? `${address.host}:${address.port}` : address.path;
+    const descriptor = inherited?.take(name);
+    if (inherited === undefined || descriptor === undefined)
+      return listenOn(poller, address, name, backlog, onAccepted);
+    return goOnListening(poller, { descriptor, name }, backlog, inherited.mayAccept, onAccepted);
+  };
+  return {
+    async listen(address, onSocket) {
+      const { kind } = address;
+      const onAccepted = (descriptor: number) => onSocket({ descriptor, kind });
+      if (address.kind === "tcp") {
+        const { backlog } = address;
+        return await bindAll(address, async (host, port) =>
+          listenAt({ kind: "tcp", host, port }, backlog, onAccepted),
+        );
+      }
+      const { path, backlog = UNIX_BACKLOG } = address;
+      const bind = async () => listenAt({ kind: "unix", path }, backlog, onAccepted);
+      const isInherited = inherited?.has(path) === true;
+      return await listenUnix(address, bind, isInherited ? () => inherited.areTheirs : undefined);
+    },
+    open: (socket, onConn) => open(poller, socket, onConn),
+    adopt(socket, onConn) {
+      // The other process may use io_uring while this one cannot.
+      if (poller.socketFlags !== 0) libc().fcntl(socket.descriptor, F_SETFL, poller.socketFlags);
+      open(poller, socket, onConn);
+    },
+    close: ({ descriptor }) => void libc().close(descriptor),
+    watch: (descriptor, onReadable) => poller.watch(descriptor, onReadable),
   };
 }
 
@@ -130,7 +142,7 @@ function listenOn(
   address: SocketAddress,
   name: string,
   backlog: number,
-  onConn: (conn: Conn) => void,
+  onAccepted: OnAccepted,
 ): Listener {
   const descriptor = socketFor(address, poller.socketFlags);
   // Accepted sockets inherit these two options.
@@ -144,8 +156,7 @@ function listenOn(
     libc().close(descriptor);
     throw error;
   }
-  const acceptor = poller.accept(descriptor, (client) => accept(poller, client, address, onConn));
-  return listenerOf({ descriptor, name }, acceptor);
+  return listenerOf({ descriptor, name }, poller.accept(descriptor, onAccepted));
 }
 
 function listenerOf(socket: SharedSocket, acceptor: Acceptor): Listener {
@@ -157,11 +168,12 @@ function listenerOf(socket: SharedSocket, acceptor: Acceptor): Listener {
 /** Uses a socket of another process, which accepts clients there until this one does. */
 function goOnListening(
   poller: Poller,
-  socket: SharedSocket & { readonly address: SocketAddress; readonly backlog: number },
+  socket: SharedSocket,
+  backlog: number,
   mayAccept: Promise<void>,
-  onConn: (conn: Conn) => void,
+  onAccepted: OnAccepted,
 ): Listener {
-  const { descriptor, address, backlog } = socket;
+  const { descriptor } = socket;
   // Commands that this process runs must not inherit the socket.
   libc().fcntl(descriptor, F_SETFD, FD_CLOEXEC);
   const flags = libc().fcntl(descriptor, F_GETFL, 0) & ~O_NONBLOCK;
@@ -171,7 +183,7 @@ function goOnListening(
   let isClosed = false;
   void mayAccept.then(() => {
     if (isClosed) return;
-    acceptor = poller.accept(descriptor, (client) => accept(poller, client, address, onConn));
+    acceptor = poller.accept(descriptor, onAccepted);
   });
   return listenerOf(socket, {
     async close() {
@@ -182,11 +194,10 @@ function goOnListening(
   });
 }
 
-function accept(
+function open(
   poller: Poller,
-  descriptor: number,
-  { kind }: Pick<SocketAddress, "kind">,
-  onConn: (conn: KernelConn) => void,
+  { descriptor, kind }: AcceptedSocket,
+  onConn: (conn: Conn) => void,
 ): void {
   const peer = kind === "unix" ? { kind } : nameOf(libc().getpeername, descriptor);
   if (peer === undefined) {

@@ -85,6 +85,19 @@ export class UringPoller implements Poller {
     return new UringAcceptor(this.#shared, descriptor, onAccepted);
   }
 
+  watch(descriptor: number, onReadable: () => void): void {
+    const shared = this.#shared;
+    const poll = () =>
+      shared.request(IORING_OP_POLL_ADD, descriptor, 0, 0, EPOLLIN, subject, outcomeOf.readable);
+    const subject = shared.add({
+      outcome() {
+        poll();
+        onReadable();
+      },
+    });
+    poll();
+  }
+
   connect(descriptor: number, address: Uint8Array, signal: AbortSignal): Promise<void> {
     const shared = this.#shared;
     return new Promise((resolve, reject) => {

@@ -36,6 +36,7 @@ export const outcomeOf = {
   accept: 3,
   connect: 4,
   runtime: 5,
+  readable: 6,
 } as const;
 
 /** An object with requests in the kernel. */

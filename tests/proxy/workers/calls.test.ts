@@ -4,6 +4,7 @@ import { closeDescriptor, socketPair } from "../../../proxy/transport/kernel/pai
 import { receiveDescriptor, sendDescriptor } from "../../../proxy/transport/kernel/passing.ts";
 import { receiveNow, sendNow } from "../../../proxy/transport/kernel/waiting.ts";
 import { Calls, Pieces, packed } from "../../../proxy/workers/calls.ts";
+import { PassedClients, passClient } from "../../../proxy/workers/passed_clients.ts";
 
 interface Work {
   double(value: number): Promise<number>;
@@ -59,14 +60,42 @@ describe.skipIf(process.platform !== "linux")("functions of another process", ()
     const [way, end] = socketPair();
     const [near, far] = socketPair();
     expect(receiveDescriptor(end)).toBeUndefined();
-    sendDescriptor(way, far);
+    sendDescriptor(way, far, 2 ** 40);
     closeDescriptor(far);
-    const received = receiveDescriptor(end) ?? -1;
+    const { descriptor: received = -1, label } = receiveDescriptor(end) ?? {};
+    expect(label).toBe(2 ** 40);
     const soon = performance.now() + 1000;
     expect(sendNow(near, Buffer.from("hello"), soon)).toHaveLength(0);
     expect(Buffer.from(receiveNow(received, soon) ?? "").toString()).toBe("hello");
     expect(receiveNow(received, performance.now())).toBeUndefined();
     for (const each of [way, end, near, received]) closeDescriptor(each);
+  });
+
+  test("clients and calls are taken in the order in which they were sent", async () => {
+    const [way, end] = socketPair();
+    const events: unknown[] = [];
+    const { asking, answering } = await ends({
+      double: async (value) => events.push(value),
+    });
+    const clients = new PassedClients(end, (socket) => {
+      events.push(socket?.kind);
+      closeDescriptor(socket?.descriptor ?? -1);
+    });
+    answering.betweenMessages = () => clients.acceptUpTo(answering.handled);
+    const pass = (kind: "tcp" | "unix") => passClient(way, { descriptor: way, kind }, asking.sent);
+
+    pass("tcp");
+    asking.tell("double", 1);
+    pass("unix");
+    answering.betweenMessages(); // the socket of the clients is read first
+    expect(events).toEqual(["tcp"]);
+    pass("tcp");
+    const answered = asking.ask("double", [2]);
+    pass("unix");
+    await answered;
+    expect(events).toEqual(["tcp", 1, "unix", "tcp", 2, "unix"]);
+    asking.end();
+    for (const each of [way, end]) closeDescriptor(each);
   });
 });
 

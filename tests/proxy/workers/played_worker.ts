@@ -7,8 +7,8 @@ import { descriptors, type MainDuties } from "../../../proxy/workers/duties.ts";
 const left = Promise.withResolvers<void>();
 const duties = {
   isThere() {},
-  /** Dies with its first client. */
-  accept() {
+  /** Receives a client, and dies. */
+  terminateAll() {
     receiveDescriptor(descriptors.clients);
     process.kill(process.pid, "SIGKILL");
   },

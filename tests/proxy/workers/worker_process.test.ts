@@ -1,13 +1,14 @@
 import { describe, expect, test } from "bun:test";
 import { fstatSync } from "node:fs";
+import type { AcceptedSocket } from "../../../proxy/transport/conn.ts";
 import { closeDescriptor, socketPair } from "../../../proxy/transport/kernel/pair.ts";
 import type { MainDuties } from "../../../proxy/workers/duties.ts";
-import { type GivenClient, WorkerProcess } from "../../../proxy/workers/worker_process.ts";
+import { WorkerProcess } from "../../../proxy/workers/worker_process.ts";
 
 const start = (
   file: string,
   lookMs?: number,
-  onReturned: (clients: readonly GivenClient[]) => void = () => {},
+  onReturned: (clients: readonly AcceptedSocket[]) => void = () => {},
   argument = "60",
 ) =>
   WorkerProcess.start(
@@ -29,37 +30,38 @@ onLinux("a worker that has stopped answering is killed", async () => {
 onLinux("a program that cannot be run has ended, and takes no client", async () => {
   const worker = await start("/nowhere/pgpool");
   expect(await worker.ended).toContain("ENOENT");
-  const socket = { descriptor: -1, received: new Uint8Array() };
-  expect(() => worker.give({ socket, kind: "tcp" })).toThrow("it has ended");
+  expect(() => worker.give({ descriptor: -1, kind: "tcp" })).toThrow("it has ended");
 });
 
 describe("when a worker dies", () => {
   /** Gives it a client. Returns what it gives back, and whether that is the client's socket. */
   async function givenBack(file: string, argument: string, kill: (worker: WorkerProcess) => void) {
-    const returned = Promise.withResolvers<readonly GivenClient[]>();
+    const returned = Promise.withResolvers<readonly AcceptedSocket[]>();
     const worker = await start(file, undefined, returned.resolve, argument);
     const [descriptor, other] = socketPair();
     const { ino } = fstatSync(descriptor);
-    const client = { socket: { descriptor, received: Buffer.from("hello") }, kind: "tcp" } as const;
+    const client = { descriptor, kind: "unix" } as const;
     worker.give(client);
     kill(worker);
     const clients = await returned.promise;
     expect(() => worker.give(client)).toThrow("it has ended");
     closeDescriptor(other);
-    return clients.map(({ kind, socket }) => {
-      const isSame = fstatSync(socket.descriptor).ino === ino;
-      closeDescriptor(socket.descriptor);
-      return { kind, isSame, received: Buffer.from(socket.received).toString() };
+    return clients.map(({ kind, descriptor }) => {
+      const isSame = fstatSync(descriptor).ino === ino;
+      closeDescriptor(descriptor);
+      return { kind, isSame };
     });
   }
 
   onLinux("a client that it has not received is there for another one", async () => {
     const clients = await givenBack("sleep", "60", (worker) => worker.kill());
-    expect(clients).toEqual([{ kind: "tcp", isSame: true, received: "hello" }]);
+    expect(clients).toEqual([{ kind: "unix", isSame: true }]);
   });
 
   onLinux("a client that it has received is not, as they may have talked", async () => {
     const program = `${import.meta.dir}/played_worker.ts`;
-    expect(await givenBack(process.execPath, program, () => {})).toEqual([]);
+    expect(
+      await givenBack(process.execPath, program, (worker) => worker.calls.tell("terminateAll")),
+    ).toEqual([]);
   });
 });
