@@ -49,7 +49,7 @@ export function serverTlsOf(
     endPoint: serverEndPoint(leaf.raw),
     passphrase: extras.passphrase,
     ca: authoritiesOf(config, readFile, extras),
-    crl: config.ssl_crl_file === "" ? undefined : textOf(config, "ssl_crl_file", readFile),
+    crl: config.ssl_crl_file === "" ? undefined : revocationListsOf(config, readFile),
     ciphers: config.ssl_ciphers || undefined,
     honorCipherOrder: config.ssl_prefer_server_ciphers,
     ecdhCurve: config.ssl_ecdh_curve || undefined,
@@ -116,6 +116,12 @@ function authoritiesOf(
     all.push(...found);
   }
   return all.join("") || undefined;
+}
+
+/** The TLS library reads only the first list of a text, and each authority has its own. */
+function revocationListsOf(config: TlsConfig, readFile: ReadFile): string[] {
+  const text = textOf(config, "ssl_crl_file", readFile);
+  return text.match(/-----BEGIN X509 CRL-----[^-]*(?:-----END X509 CRL-----)?/g) ?? [text];
 }
 
 type Parameter = keyof TlsConfig;

@@ -36,7 +36,7 @@ export type ServerTls = {
   readonly cert: string;
   readonly passphrase?: string | undefined;
   readonly ca?: string | undefined;
-  readonly crl?: string | undefined;
+  readonly crl?: string[] | undefined;
   readonly ciphers?: string | undefined;
   readonly honorCipherOrder?: boolean | undefined;
   readonly ecdhCurve?: string | undefined;

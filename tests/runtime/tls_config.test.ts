@@ -17,7 +17,7 @@ beforeAll(() => {
     key: certificates.server.key,
     cert: certificates.server.cert,
     ca: certificates.ca,
-    crl: certificates.crl,
+    crl: certificates.crl.repeat(2),
     encrypted: certificates.encryptedKey,
     "other.key": certificates.client.key,
     cut: certificates.server.cert + certificates.ca.slice(0, 200),
@@ -57,7 +57,7 @@ describe("serverTlsOf", () => {
   test("authorities and revocations are passed on", () => {
     const tls = serverTlsOf({ ...initial, ssl_ca_cert: "ca", ssl_crl_file: "crl" }, read);
     expect(tls.ca).toBe(certificates.ca);
-    expect(tls.crl).toBe(certificates.crl);
+    expect(tls.crl).toEqual([certificates.crl.trimEnd(), certificates.crl.trimEnd()]);
   });
 
   test("a byte order mark and a missing line end do not reach the TLS library", () => {

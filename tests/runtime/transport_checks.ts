@@ -956,7 +956,7 @@ const securedChecks: readonly Check[] = [
       const rows: readonly (readonly [ServerTls, ClientTls, boolean])[] = [
         [serverTls(certificates, { ca }), certificates.stranger, false],
         [serverTls(certificates, { ca }), certificates.revoked, true],
-        [serverTls(certificates, { ca, crl }), certificates.revoked, false],
+        [serverTls(certificates, { ca, crl: [crl] }), certificates.revoked, false],
       ];
       for (const [index, [server, client, accepted]] of rows.entries()) {
         await withPair(transport, async (two) => {
@@ -993,7 +993,7 @@ const securedChecks: readonly Check[] = [
     run: ({ transport, certificates }) =>
       withPair(transport, async (two) => {
         const { ca, crl, client } = certificates;
-        const results = await secure(two, serverTls(certificates, { ca, crl }), client);
+        const results = await secure(two, serverTls(certificates, { ca, crl: [crl] }), client);
         assert.deepEqual(results.map(reasonOf), ["fulfilled", "fulfilled"]);
         assert.equal(two.server.tls?.peerCommonName, "alice");
       }),
