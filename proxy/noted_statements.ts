@@ -164,7 +164,7 @@ export class NotedStatements implements StatementNotes {
   refused({ id, queue }: NodeLink, frame: Uint8Array, isQuery: boolean): void {
     const { log } = this.#client;
     const { severity, message } = errorIn(frame);
-    this.#engine.counters.failure(id, severity);
+    if (severity === "error") this.#engine.counters.failure(id, severity);
     const sent = this.#last[id] ?? "";
     const node = `DB node id: ${id}`;
     const said = `message: "${redactAnswer(message, sent)}"`;
@@ -176,6 +176,10 @@ export class NotedStatements implements StatementNotes {
     const whose = `${node} backend pid: ${this.#pidOf(id)} statement: "${this.#engine.shown(sent)}"`;
     const text = "pool_send_and_wait: Error or notice message from backend: :";
     log.write("LOG", `${text} ${whose} ${said}`);
+  }
+
+  serverEnds({ id }: NodeLink, frame: Uint8Array): void {
+    this.#engine.counters.failure(id, errorIn(frame).severity);
   }
 
   /** After the session pgpool has sent these statements to a node. */

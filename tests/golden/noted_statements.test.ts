@@ -1,7 +1,8 @@
 /** What the log and the counters hear of a session. */
 import { expect, test } from "bun:test";
+import { errorResponse } from "../../core/wire/backend.ts";
 import { messageOf } from "./conversation.ts";
-import { Stage } from "./stage.ts";
+import { Stage, type StageNode } from "./stage.ts";
 
 test("a Query that pgpool refuses in a failed transaction is noted", () => {
   const stage = new Stage({ nodes: 2 });
@@ -11,3 +12,13 @@ test("a Query that pgpool refuses in a failed transaction is noted", () => {
   }
   expect(stage.statements.filter((noted) => noted.includes("SELECT 2"))).toEqual(["SELECT 2"]);
 });
+
+const terminating = errorResponse({ severity: "FATAL", code: "57P01", message: "terminating" });
+for (const mode of ["streaming_replication", "native_replication"] as const) {
+  test.each([false, true])(`${mode}: a FATAL is noted once; during a statement: %p`, (isBusy) => {
+    const stage = new Stage({ nodes: 2, mode });
+    if (isBusy) stage.say(messageOf("Q BEGIN"));
+    stage.session.fromNode((stage.nodes[0] as StageNode).link, terminating);
+    expect(stage.statements.filter((noted) => noted === "node 0 has ended")).toHaveLength(1);
+  });
+}

@@ -442,6 +442,7 @@ export class Stage {
         sent: ({ id }, label, sql, _, why) =>
           void this.statements.push(`node ${id}: ${label} ${sql} (${why})`),
         refused: ({ id }) => void this.statements.push(`node ${id} has refused it`),
+        serverEnds: ({ id }) => void this.statements.push(`node ${id} has ended`),
       },
       soon: (task) => this.#tasks.push(task),
       later: (task) => void this.#timers.push(task),

@@ -299,6 +299,10 @@ export class Answers implements AnswerEvents {
 
   // ---------------------------------------------------------------- errors
 
+  noteFatal(link: NodeLink, frame: Uint8Array): void {
+    this.#session.ports.notes.serverEnds?.(link, frame);
+  }
+
   hasOtherSettings(due: DueResponse, link: NodeLink): boolean {
     return this.#session.nodeTransactions.hasOtherSettings(due, link);
   }

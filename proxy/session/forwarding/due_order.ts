@@ -37,6 +37,8 @@ export interface AnswerEvents {
    * Returns whether the client receives the error.
    */
   unasked(link: NodeLink, frame: Uint8Array): boolean;
+  /** The node has sent a FATAL or PANIC error. */
+  noteFatal(link: NodeLink, frame: Uint8Array): void;
   /** A complete ParameterStatus message. Returns whether the client receives it. */
   parameterStatus(link: NodeLink, frame: Uint8Array): boolean;
   /** The session has received a notification. */

@@ -505,6 +505,7 @@ export class Replies extends DueOrder {
 
   #noteError(link: NodeLink, due: DueResponse | undefined, frame: Uint8Array): boolean {
     if (isFatal(frame)) {
+      this.events.answers.noteFatal(link, frame);
       if (!link.lost) link.connection = "ending";
       if (isFarewell(frame) && this.events.farewell(link, frame)) return false;
     }

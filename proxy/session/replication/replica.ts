@@ -27,6 +27,7 @@ export interface ReplicaEvents {
   /** The transaction status for the client's ReadyForQuery. */
   clientStatus(replica: Replica): number;
   noteError(replica: Replica, frame: Uint8Array): void;
+  noteFatal(replica: Replica, frame: Uint8Array): void;
   noteFrame(replica: Replica, type: number): void;
   /**
    * A ParameterStatus, a notification, or a notice without a statement. `exchange` is what the server is
@@ -216,7 +217,7 @@ export class Replica extends NodeLink {
       if (type === BACKEND.NoticeResponse) events.aside(this, this.#raw(from, to), exchange);
       if (type === BACKEND.ErrorResponse) {
         const raw = this.#raw(from, to);
-        if (isFatal(raw)) this.#endsWith(raw, false);
+        if (isFatal(raw)) this.#endsWith(raw, false, events);
       }
       return false;
     }
@@ -292,7 +293,7 @@ export class Replica extends NodeLink {
     exchange.state = "sent";
     // A FATAL is no error of the statement, as the session may go on with other nodes.
     if (isFatal(raw)) {
-      this.#endsWith(raw, exchange.hasExecuted);
+      this.#endsWith(raw, exchange.hasExecuted, events);
       return false;
     }
     const own = this.insteadOfCancel && isCancel(raw) ? this.insteadOfCancel : undefined;
@@ -309,7 +310,8 @@ export class Replica extends NodeLink {
     return false;
   }
 
-  #endsWith(words: Uint8Array, hasCompleted: boolean): void {
+  #endsWith(words: Uint8Array, hasCompleted: boolean, events: ReplicaEvents): void {
+    events.noteFatal(this, words);
     this.hasCompleted = hasCompleted;
     this.lastWords = words;
   }

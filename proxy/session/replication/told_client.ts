@@ -96,6 +96,10 @@ export class ToldClient implements ReplicaEvents {
     this.#host.ports.notes.refused(replica, frame, false);
   }
 
+  noteFatal(replica: Replica, frame: Uint8Array): void {
+    this.#host.ports.notes.serverEnds?.(replica, frame);
+  }
+
   noteFrame(replica: Replica, type: number): void {
     this.observer?.fromNode(replica.id, type);
   }

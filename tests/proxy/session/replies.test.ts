@@ -13,6 +13,7 @@ const quiet: ReplyEvents = {
     hasOtherSettings: () => false,
     leavesNothing: () => false,
     unasked: () => false,
+    noteFatal() {},
     parameterStatus: () => false,
     notified() {},
   },
