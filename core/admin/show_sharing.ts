@@ -32,7 +32,7 @@ const poolColumns: readonly Column<ServerPoolView>[] = [
   ["in_use", (pool) => pool.inUse],
   ["idle", (pool) => pool.idle],
   ["waiting", (pool) => pool.waiting],
-  ["longest_wait", (pool) => pool.longestWaitSeconds],
+  ["longest_wait", (pool) => Math.floor(pool.longestWaitSeconds)],
   ["query_wait_timeouts", (pool) => pool.timeouts],
 ];
 

@@ -123,7 +123,7 @@ export class SharedPools {
       inUse: pool.leasedCount,
       idle: pool.idleCount,
       waiting: pool.waitingCount,
-      longestWaitSeconds: Math.floor((now - (pool.waitingSince ?? now)) / 1000),
+      longestWaitSeconds: Math.floor(now - (pool.waitingSince ?? now)) / 1000,
       timeouts: pool.timeouts,
       connections: [...pool.connections()].map(({ backend, openedAt }, at) => {
         return {

@@ -353,5 +353,6 @@ test("a step of the machine's clock ends no wait and no connection", async () =>
   expect(clients.map(({ error }) => error)).toEqual([undefined, undefined]);
   expect(stage.opened).toBe(1);
   const [view] = stage.shared.view();
-  expect(view).toMatchObject({ longestWaitSeconds: 0, connections: [{ openedAt: 3_600_000 }] });
+  expect(view).toMatchObject({ connections: [{ openedAt: 3_600_000 }] });
+  expect(view?.longestWaitSeconds).toBeCloseTo(0.5, 1);
 });
