@@ -1,6 +1,6 @@
 /** A standby on which the transaction has not begun follows the primary through its failures. */
 import { expect, test } from "bun:test";
-import { check } from "./model_play.ts";
+import { check, checkInTurn } from "./model_play.ts";
 import { parse, query, runs, type Script, sync } from "./model_scripts.ts";
 import { Stage, type StageNode } from "./stage.ts";
 
@@ -33,6 +33,22 @@ test.each([
     [],
     [0.5],
   );
+});
+
+test("the standby stays when a BEGIN follows a COMMIT that the primary has skipped", () => {
+  const failing = [parse("s1", "UPDATE busy SET n = 1"), ...runs("s1").slice(0, 2)];
+  const turns = [
+    [
+      query("BEGIN"),
+      ...failing,
+      ...extended("COMMIT"),
+      ...["BEGIN", "PREPARE q AS SELECT 7"].map(query),
+      sync,
+    ],
+    [query("ROLLBACK TO a; RELEASE a")],
+    ["ROLLBACK", "SELECT n FROM t"].map(query),
+  ];
+  checkInTurn({ nodes: 3, shares: true }, turns, [0]);
 });
 
 test("a BEGIN that waits for the next primary is not read again and again", () => {

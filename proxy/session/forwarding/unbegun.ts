@@ -70,6 +70,8 @@ export class Unbegun extends EmulatedServer {
   #executed = 0;
   /** Whether the main node skips the rest of this request, which this node reads. */
   #mainSkips = false;
+  /** Whether this node is idle behind a COMMIT or ROLLBACK that the main node has skipped. */
+  #hasEndedAlone = false;
   /** The status of the transaction as the client knows it, without the Sync that would tell it. */
   status = IDLE;
   /** The last status that the server will tell when it receives what is kept; undefined if it tells none. */
@@ -153,7 +155,12 @@ export class Unbegun extends EmulatedServer {
     // A server would not know that the main node skips messages behind a statement that has failed there alone.
     if (due.outcome === "skipped") this.#mainSkips = true;
     const follows = main !== this.link && !this.#mainSkips;
-    const answer = this.#answer(due, follows && due.failed);
+    const wasOpen = this.status !== IDLE;
+    // A server outside of the transaction accepts the BEGIN that the main node's failed one refuses.
+    const isOutside = this.#hasEndedAlone && !main.lost;
+    const answer = this.#answer(due, follows && due.failed && !isOutside);
+    if (wasOpen || this.status !== IDLE)
+      this.#hasEndedAlone = this.#mainSkips && this.status === IDLE;
     if (!endsRequest(due)) return answer;
     // After an error of the main node alone, pgpool makes the transaction fail here by a message that is kept.
     // A lost main node may have failed the BEGIN itself, so its status counts at once.
