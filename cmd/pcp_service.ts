@@ -6,7 +6,7 @@ import { isIP } from "node:net";
 import { ConsoleError } from "../core/admin/console_command.ts";
 import type { ConsoleFacts } from "../core/admin/console_show.ts";
 import { EventHistory } from "../core/admin/events.ts";
-import type { OrderResult } from "../core/cluster/control.ts";
+import { ORDER_WAIT_MS, type OrderResult } from "../core/cluster/control.ts";
 import type { ClusterState, NodeId } from "../core/cluster/state.ts";
 import type { Config } from "../core/config/schema.ts";
 import { SALT_SIZE } from "../core/pcp/auth.ts";
@@ -211,13 +211,6 @@ async function consoleFacts(nodes: ClusterState["nodes"]): Promise<ConsoleFacts>
 const isName = (host: string): boolean => isIP(host) === 0 && !host.startsWith("/") && host !== "";
 
 const isForAll = (scope: PcpScope): boolean => scope === "cluster";
-
-/**
- * Pgpool-II answers when a request is queued. This server answers when it is done, but after this time at
- * the latest, since a failover may wait minutes for a primary. With `gracefully` there is no such limit:
- * the operator will stop the PostgreSQL server next, and must know that no client uses it.
- */
-const ORDER_WAIT_MS = 10_000;
 
 export async function carriedOut(
   ordered: Promise<OrderResult>,

@@ -3,7 +3,7 @@
  * status.
  */
 
-import type { RequestDetails } from "../core/cluster/control.ts";
+import { ORDER_WAIT_MS, type RequestDetails } from "../core/cluster/control.ts";
 import type { FailoverRequest } from "../core/cluster/failover_request.ts";
 import {
   type BackendNode,
@@ -62,11 +62,13 @@ export function callOf(request: FailoverRequest, details: RequestDetails): Call 
 const ORDER_RETRIED_MS = 7500;
 
 /**
- * Whether the request is not put to the cluster again. PCP acknowledges an order that is still open after ten seconds,
- * so one that no leader takes must be refused before.
+ * Whether the request is not put to the cluster again. An order that no leader takes must be refused before it is
+ * acknowledged. Afterwards the operator relies on it, so it is tried as long as any request.
  */
-export const isOverdue = ({ confirmed, gracefully }: RequestDetails, elapsedMs: number): boolean =>
-  confirmed && gracefully !== true && elapsedMs >= ORDER_RETRIED_MS;
+export function isOverdue({ isAwaited, gracefully }: RequestDetails, elapsedMs: number): boolean {
+  if (isAwaited !== true || gracefully === true) return false;
+  return elapsedMs >= ORDER_RETRIED_MS && elapsedMs < ORDER_WAIT_MS;
+}
 
 /** The requests to the control plane for a decision of the cluster. */
 export function requestsOf(

@@ -82,7 +82,16 @@ export type RequestDetails = {
   readonly again: boolean;
   /** The node is drained until the answer comes, and the operator takes that for the end of the transition. */
   readonly gracefully?: boolean;
+  /** An operator waits for the answer. */
+  readonly isAwaited?: boolean;
 };
+
+/**
+ * Pgpool-II answers an order when it is queued. This server answers when it is done, but after this time at
+ * the latest, since a failover may wait minutes for a primary. With `gracefully` there is no such limit:
+ * the operator will stop the PostgreSQL server next, and must know that no client uses it.
+ */
+export const ORDER_WAIT_MS = 10_000;
 
 /** The other pgpools of a watchdog cluster, which vote on failovers. */
 export interface OtherPgpools {

@@ -402,7 +402,8 @@ export class ControlPlane implements ClusterControl, EngineControl {
   }
 
   async #order(request: FailoverRequest, gracefully: boolean): Promise<OrderResult> {
-    const details = { confirmed: true, switchover: request.kind === "detach", gracefully };
+    const switchover = request.kind === "detach";
+    const details = { confirmed: true, isAwaited: true, switchover, gracefully };
     if (!gracefully) return await this.#failover.request(request, details);
     const refusal = this.#failover.refusalOf(request);
     if (refusal !== undefined) return { kind: "refused", why: refusal };

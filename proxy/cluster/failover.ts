@@ -203,10 +203,13 @@ export class Failover {
 
   async #agreed(
     request: FailoverRequest,
-    { confirmed = false, switchover = false, again = false, gracefully = false }: RequestOptions,
+    options: RequestOptions,
   ): Promise<FailoverRequest | { readonly done: OrderResult }> {
     if (!IS_COMMON[request.kind]) return request;
-    const verdict = await this.#ports.judge(request, { confirmed, switchover, again, gracefully });
+    const { confirmed = false, switchover = false, again = false } = options;
+    const { gracefully = false, isAwaited = false } = options;
+    const details = { confirmed, switchover, again, gracefully, isAwaited };
+    const verdict = await this.#ports.judge(request, details);
     switch (verdict) {
       case "proceed":
         return request;

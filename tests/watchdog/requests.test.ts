@@ -135,8 +135,19 @@ test("a primary in quarantine stays the primary when the leader knows none, unle
   expect(adoptionOf(own, { statuses: [2, 1], primary: 0 }).primary).toBe(nodeId(0));
 });
 
-test("an order that no leader takes is given up before PCP would acknowledge it", () => {
-  expect([5000, 8000].map((ms) => isOverdue(order, ms))).toEqual([false, true]);
-  expect(isOverdue({ ...order, gracefully: true }, 8000)).toBe(false);
-  expect(isOverdue(vote, 8000)).toBe(false);
+describe("an order that no leader takes", () => {
+  const awaited = { ...order, isAwaited: true };
+
+  test("is given up before PCP would acknowledge it", () => {
+    expect([5000, 8000].map((ms) => isOverdue(awaited, ms))).toEqual([false, true]);
+    expect(isOverdue({ ...awaited, gracefully: true }, 8000)).toBe(false);
+  });
+
+  test("is tried again when it was acknowledged while a lost leader had it", () => {
+    expect(isOverdue(awaited, 30_000)).toBe(false);
+  });
+
+  test("has no such limit when it is pgpool's own", () => {
+    expect([order, vote].map((details) => isOverdue(details, 8000))).toEqual([false, false]);
+  });
 });
