@@ -36,8 +36,10 @@ export const importCommand = defineCommand({
     const directory = resolve(values.directory ?? ".");
     const [confFile, hbaFile] = [join(directory, "pgpool.conf"), join(directory, "pool_hba.conf")];
     const userlist = authFileOf(sections);
-    const files: File[] = [{ path: confFile, content: encodeText(conf) }];
-    if (hba !== undefined) files.push({ path: hbaFile, content: encodeText(hba) });
+    const files: File[] = [
+      { path: confFile, content: encodeText(conf) },
+      { path: hbaFile, content: encodeText(hba) },
+    ];
     if (userlist !== "") {
       const content = passwordFileOf(readNamed(userlist));
       files.push({ path: join(directory, "pool_passwd"), content, mode: 0o600 });

@@ -11,8 +11,8 @@ import { rowOf } from "./params.ts";
 type Imported = {
   /** pgpool.conf */
   readonly conf: string;
-  /** pool_hba.conf; undefined when the operator has to write it. */
-  readonly hba: string | undefined;
+  /** pool_hba.conf */
+  readonly hba: string;
   /** A sentence for each setting that was not converted. */
   readonly remarks: readonly string[];
 };
@@ -122,6 +122,11 @@ const METHODS: ReadonlyMap<string, string> = new Map([
 
 const HEAD = "# Made of PgBouncer's configuration by pgpool import.";
 
+const RULES_TO_WRITE = `# Put your rules in front of these.
+local all all reject
+host all all all reject
+`;
+
 /** The settings of [pgbouncer] by name. */
 type General = ReadonlyMap<string, string>;
 
@@ -149,7 +154,7 @@ export function fromPgbouncer(sections: Sections): Imported {
   const modes = itemsOf(users, "pool_mode");
   if (modes.length > 0) lines.set("user_pool_mode_list", modes.join(","));
   const hba = rulesOf(general);
-  if (hba !== undefined) lines.set("enable_pool_hba", "on");
+  lines.set("enable_pool_hba", "on");
   // The default database for auth_query is "postgres" in pgpool, and the client's database in PgBouncer.
   const asks = lines.has("auth_user") || lines.has("database_auth_user_list");
   if (asks && !lines.has("auth_dbname")) lines.set("auth_dbname", "");
@@ -158,9 +163,9 @@ export function fromPgbouncer(sections: Sections): Imported {
 }
 
 /** PgBouncer checks passwords itself. Without these rules a server that trusts pgpool would let everybody in. */
-function rulesOf(general: General): string | undefined {
+function rulesOf(general: General): string {
   const method = METHODS.get(general.get("auth_type")?.toLowerCase() ?? "");
-  if (method === undefined) return undefined;
+  if (method === undefined) return `${HEAD}\n${RULES_TO_WRITE}`;
   const tls = general.get("client_tls_sslmode")?.toLowerCase() ?? "";
   const needsCertificate = tls.startsWith("verify-");
   const type = needsCertificate || tls === "require" ? "hostssl" : "host";
@@ -174,10 +179,14 @@ const quoted = (value: string): string =>
 function setting(name: string, value: string, remarks: string[], lines: Map<string, string>): void {
   if (NEEDLESS.has(name)) return;
   const [ours = name, unit = ""] = RENAMED[name] ?? [];
-  if (name === "auth_type" || name === "auth_hba_file") {
-    if (name === "auth_type" && METHODS.has(value.toLowerCase())) return;
+  if (name === "auth_hba_file") {
+    remarks.push(`${name} = ${value}: its rules were not copied to pool_hba.conf`);
+    return;
+  }
+  if (name === "auth_type") {
+    if (METHODS.has(value.toLowerCase())) return;
     remarks.push(
-      `${name} = ${value}: write who may come in, and how, into pool_hba.conf, and set enable_pool_hba = on`,
+      `${name} = ${value}: write who may come in, and how, into pool_hba.conf, which refuses everybody until then`,
     );
     return;
   }

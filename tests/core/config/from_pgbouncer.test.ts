@@ -157,6 +157,8 @@ test("a database without a host is at unix_socket_dir, and a time keeps its frac
 test.each([
   ["", "local all all md5\nhost all all all md5"],
   ["auth_type = plain", "local all all password\nhost all all all password"],
+  ["auth_type = hba", "local all all reject\nhost all all all reject"],
+  ["auth_type = cert", "local all all reject\nhost all all all reject"],
   ["client_tls_sslmode = require", "local all all md5\nhostssl all all all md5"],
   [
     "auth_type = scram-sha-256\nclient_tls_sslmode = verify-full",
