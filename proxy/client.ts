@@ -284,6 +284,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
 
   parameterStatus(link: NodeLink, frame: Uint8Array): void {
     this.#hasChangedParameters = true;
+    if (link === this.session.primaryLink) this.source.noteParameter(frame);
     this.set.backends[link.id]?.rememberParameter(frame);
   }
 

@@ -2,12 +2,16 @@
 import { PgpoolError } from "../core/errors.ts";
 import { sessionId } from "../core/log_prefix.ts";
 import type { Log, LogOwner, LogSettings, LogSource } from "../core/ports.ts";
+import { decodeText } from "../core/wire/text.ts";
 import type { PeerAddress } from "./transport/conn.ts";
+
+/** The application name of a client that has none. */
+const NO_NAME = "child";
 
 /** A client as the source of messages. They follow its own settings after PGPOOL SET. */
 export class ClientSource implements LogSource, LogOwner {
   readonly processName = "CHILD";
-  applicationName = "child";
+  applicationName = NO_NAME;
   pid: number;
   user: string | undefined;
   database: string | undefined;
@@ -23,6 +27,12 @@ export class ClientSource implements LogSource, LogOwner {
 
   get session(): string {
     return sessionId(this.#startedAt, this.#number);
+  }
+
+  /** Reads a ParameterStatus of the session's primary, which may report a new application name. */
+  noteParameter(frame: Uint8Array): void {
+    const [name, value] = decodeText(frame.subarray(5)).split("\0");
+    if (name === "application_name") this.applicationName = value || NO_NAME;
   }
 }
 

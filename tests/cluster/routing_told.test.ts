@@ -282,6 +282,17 @@ describe("the log", () => {
     await usual.terminate();
   });
 
+  test("has the application name that a session has set", async () => {
+    const client = await clientAs("first");
+    await client.query("PGPOOL SET log_statement TO on");
+    const texts = ["SET application_name = second", "RESET application_name", "SELECT 1"];
+    for (const sql of texts) await client.query(sql);
+    const [set, reset, select] = texts.map((sql) => `LOG:  statement: ${sql}`);
+    expect<unknown>(await linesOf("first", /SELECT 1/)).toEqual([set, select]);
+    expect<unknown>(await linesOf("second", /RESET/)).toEqual([reset]);
+    await client.terminate();
+  });
+
   test("names no statement for an error when others were sent behind it", async () => {
     const client = await clientAs("hasty");
     client.send(frame("Q", cString("SELECT 1/0")), frame("Q", cString("SELECT 'innocent'")));
