@@ -4,7 +4,7 @@
  */
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { eventually, Pgpool, type PgpoolOptions, Postgres, RawClient, Scope } from "./harness.ts";
-import { bind, execute, parse, sync } from "./messages.ts";
+import { bind, describePortal, execute, parse, sync } from "./messages.ts";
 
 let scope: Scope;
 let primary: Postgres;
@@ -129,9 +129,14 @@ test("a server is said to have got only what it has received", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own, { log_per_node_statement: true });
   const client = await newClient(pgpool);
-  for (const sql of ["BEGIN", insert, "COMMIT"]) await client.rows(sql);
+  for (const sql of ["BEGIN", insert]) {
+    client.send(parse("", sql), bind(""), describePortal(), execute(), sync);
+    await client.until("Z");
+  }
+  for (const sql of ["ROLLBACK", "BEGIN", insert, "COMMIT"]) await client.rows(sql);
   await client.terminate();
   await pgpool.logged(/DB node id: 0 backend pid: [1-9]\d* statement: COMMIT/);
+  expect(pgpool.log()).not.toContain("backend pid: 0");
   const lines =
     pgpool.log().match(/DB node id: \d backend pid: .* statement: (BEGIN|COMMIT)/g) ?? [];
   expect(lines.map((line) => line.replace(/pid: [1-9]\d*/, "pid: n"))).toEqual([

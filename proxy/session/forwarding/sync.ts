@@ -2,13 +2,14 @@
 import type { NodeLink } from "../due_response.ts";
 import type { SessionContext } from "../ports.ts";
 
-/** Tells the log that pgpool has sent this to the nodes. */
+/** Tells the log that pgpool has sent this to the nodes, apart from those in whose place it answers. */
 export function observe(
-  { observer }: SessionContext,
+  { observer, nodes }: SessionContext,
   links: readonly NodeLink[],
   statement: string,
 ): void {
-  if (observer !== undefined) for (const link of links) observer.toNode(link.id, statement);
+  if (observer === undefined) return;
+  for (const link of nodes.begun(links)) observer.toNode(link.id, statement);
 }
 
 /** Whether a Sync that ends nothing would have to wait for the next primary or for a shared connection. */
