@@ -17,7 +17,7 @@ import { lackOf } from "../core/cluster/lack.ts";
 import { directoryOf, resolvePath } from "../core/config/path.ts";
 import type { Config } from "../core/config/schema.ts";
 import { ConfigError } from "../core/errors.ts";
-import { rotationDue, rotationTime, strftime } from "../core/log_file.ts";
+import { lastRotationTime, rotationDue, rotationTime, strftime } from "../core/log_file.ts";
 import type { Clock, Log, LogSeverity } from "../core/ports.ts";
 import { syslogLines, syslogPriority } from "../core/syslog.ts";
 import { LogWriter } from "./log_writer.ts";
@@ -146,7 +146,7 @@ class LogFiles {
     this.#options = options;
     this.#stderr = stderr;
     this.#settings = options.settings();
-    const path = this.#pathNow();
+    const path = this.#pathAt(options.clock());
     try {
       this.#file = this.#open(path, "a");
       this.writer.isTorn = endsWithinLine(path);
@@ -196,7 +196,10 @@ class LogFiles {
 
   /** With log_truncate_on_rotation an old file of the new name is emptied, but only when the reason is age. */
   #replace(why: "age" | "size" | "request"): void {
-    const path = this.#pathNow();
+    const now = this.#options.clock();
+    const path = this.#pathAt(
+      why === "age" ? lastRotationTime(this.#file, this.#settings, now) : now,
+    );
     const truncates =
       why === "age" && this.#settings.log_truncate_on_rotation && path !== this.#file.path;
     let next: LogFile;
@@ -215,10 +218,10 @@ class LogFiles {
     this.#file = path === this.#file.path ? { ...next, sizeBytes: 0 } : next;
   }
 
-  #pathNow(): string {
+  #pathAt(time: number): string {
     const { log_directory, log_filename } = this.#settings;
     const directory = resolvePath(this.#options.directory, log_directory);
-    return resolvePath(directory, strftime(log_filename, this.#options.clock()));
+    return resolvePath(directory, strftime(log_filename, time));
   }
 
   #open(path: string, flags: "a" | "w"): LogFile {
@@ -261,6 +264,8 @@ class Syslog {
   readonly #settings: () => DestinationSettings;
   readonly #stderr: (lines: string) => void;
   #logger: ChildProcess | undefined;
+  /** The syslog_ident of the last message. A `logger` keeps the one with which it was started. */
+  #ident: string | undefined;
   /** There is no program `logger`, so it is not started for every message. */
   #missing = false;
   /** Why the last start of `logger` has failed. It is reported once. */
@@ -279,6 +284,11 @@ class Syslog {
   write(lines: string, severity: LogSeverity, log: Log | undefined): void {
     const { syslog_facility, syslog_ident } = this.#settings();
     if (this.#missing) return;
+    if (syslog_ident !== this.#ident) {
+      this.#logger?.stdin?.end();
+      this.#logger = undefined;
+      this.#ident = syslog_ident;
+    }
     this.#logger ??= this.#start(syslog_ident);
     this.#sequence += 1;
     const priority = syslogPriority(syslog_facility, severity);

@@ -35,6 +35,12 @@ export function rotationDue(
   return sizeMax > 0 && file.sizeBytes >= sizeMax ? "size" : undefined;
 }
 
+/** The time in the name of a file that begins by age: the last time when a rotation was due. */
+export function lastRotationTime(file: OpenFile, rules: RotationRules, now: number): number {
+  if (file.rotateAt === undefined || rules.log_rotation_age === 0) return now;
+  return now - ((now - file.rotateAt) % (rules.log_rotation_age * 60_000));
+}
+
 const DAYS = ["Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday"];
 const MONTHS = [
   "January",
@@ -56,7 +62,10 @@ const padded = (value: number, width = 2): string => String(value).padStart(widt
 /** strftime(3) in the C locale and local time. Unknown conversions stay as they are. */
 export function strftime(pattern: string, ms: number): string {
   const t = new Date(ms);
-  return pattern.replace(/%([a-zA-Z%])/g, (all, letter: string) => conversion(letter, t) ?? all);
+  return pattern.replace(/%(-?)([a-zA-Z%])/g, (all, unpadded: string, letter: string) => {
+    const text = conversion(letter, t) ?? all;
+    return unpadded ? text.replace(/^[0 ]+(?=\d+$)/, "") : text;
+  });
 }
 
 function conversion(letter: string, t: Date): string | undefined {
@@ -81,12 +90,20 @@ function conversion(letter: string, t: Date): string | undefined {
       return padded(t.getHours());
     case "I":
       return padded(t.getHours() % 12 || 12);
+    case "k":
+      return String(t.getHours()).padStart(2);
+    case "l":
+      return String(t.getHours() % 12 || 12).padStart(2);
     case "M":
       return padded(t.getMinutes());
     case "S":
       return padded(t.getSeconds());
     case "p":
       return t.getHours() < 12 ? "AM" : "PM";
+    case "P":
+      return t.getHours() < 12 ? "am" : "pm";
+    case "z":
+      return offsetText(-t.getTimezoneOffset());
     case "a":
       return day.slice(0, 3);
     case "A":
@@ -102,6 +119,16 @@ function conversion(letter: string, t: Date): string | undefined {
       return String(t.getDay() || 7);
     case "w":
       return String(t.getDay());
+    case "U":
+      return padded(weekOfYear(t, t.getDay()));
+    case "W":
+      return padded(weekOfYear(t, daysSinceMonday(t)));
+    case "V":
+      return padded(Math.ceil(dayOfYear(thursdayOf(t)) / 7));
+    case "G":
+      return conversion("Y", thursdayOf(t));
+    case "g":
+      return conversion("y", thursdayOf(t));
     case "s":
       return String(Math.trunc(t.getTime() / 1000));
     case "%":
@@ -121,4 +148,19 @@ const COMPOSED: { readonly [letter: string]: string } = {
 function dayOfYear(t: Date): number {
   const midnight = Date.UTC(t.getFullYear(), t.getMonth(), t.getDate());
   return (midnight - Date.UTC(t.getFullYear(), 0, 0)) / 86_400_000;
+}
+
+const daysSinceMonday = (t: Date): number => (t.getDay() + 6) % 7;
+
+/** The days before the year's first whole week are week 0. */
+const weekOfYear = (t: Date, daysIntoWeek: number): number =>
+  Math.ceil((dayOfYear(t) - daysIntoWeek) / 7);
+
+/** By ISO 8601 a week belongs to the year of its Thursday. */
+const thursdayOf = (t: Date): Date =>
+  new Date(t.getFullYear(), t.getMonth(), t.getDate() - daysSinceMonday(t) + 3);
+
+function offsetText(minutes: number): string {
+  const size = Math.abs(minutes);
+  return `${minutes < 0 ? "-" : "+"}${padded(Math.trunc(size / 60))}${padded(size % 60)}`;
 }

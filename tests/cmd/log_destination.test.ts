@@ -122,6 +122,17 @@ describe("log files", () => {
     expect(files()).toEqual({ "p-17.log": "LOG:  a\nLOG:  b\n", "p-18.log": "LOG:  c\n" });
   });
 
+  test("are named by the time when they were due, however late their first message is", async () => {
+    const { destination, log, passHours } = opened({ log_filename: "p-%H%M.log" });
+    destination.announce(log);
+    for (const hours of [0.75, 3.5]) {
+      passHours(hours);
+      log.write("LOG", "a");
+    }
+    await destination.close();
+    expect(Object.keys(files())).toEqual(["p-1730.log", "p-1800.log", "p-2100.log"]);
+  });
+
   test("change by size", async () => {
     const { destination, log, passHours } = opened({ log_rotation_age: 0, log_rotation_size: 1 });
     destination.announce(log);
@@ -237,6 +248,21 @@ describe("syslog", () => {
       { what: wanted },
     );
     await eventually(() => stderr().includes("WARNING:  syslog: odd\n"));
+  });
+
+  test("gets the syslog_ident of a reload", async () => {
+    const script = `#!/bin/sh\nexec cat > ${directory}/heard-$4\n`;
+    writeFileSync(join(directory, "logger"), script, { mode: 0o755 });
+    setPath(`${directory}:${path}`);
+    const { destination, log, reload } = opened({ log_destination: ["syslog"] });
+    log.write("LOG", "a");
+    reload({ syslog_ident: "other" });
+    log.write("LOG", "b");
+    await destination.close();
+    const heard = (ident: string) => readFileSync(join(directory, `heard-${ident}`), "utf8");
+    await eventually(() => heard("pgpool").includes("LOG:  a"));
+    expect(heard("pgpool")).not.toContain("LOG:  b");
+    await eventually(() => heard("other").includes("LOG:  b"));
   });
 
   test("goes on when there are file descriptors for logger again", async () => {

@@ -12,9 +12,25 @@ describe("strftime", () => {
     ["%F %T %R %D", "2026-11-02 17:05:09 17:05 11/02/26"],
     ["%a %A %b %B %e %j", "Mon Monday Nov November  2 306"],
     ["%I%p %u %w %C%y", "05PM 1 1 2026"],
-    ["100%% %Q %", "100% %Q %"],
+    ["%U %W %V %G %g", "44 44 45 2026 26"],
+    ["%k|%l|%P|%-d|%-e|%-M|%-F", "17| 5|pm|2|2|5|2026-11-02"],
+    ["100%% %Q %-Q %", "100% %Q %-Q %"],
     ["plain", "plain"],
   ])("%s is %s", (pattern, expected) => expect(strftime(pattern, at(17, 5, 9))).toBe(expected));
+
+  test.each([
+    [new Date(2027, 0, 1), "00 00 53 2026"],
+    [new Date(2027, 0, 3), "01 00 53 2026"],
+    [new Date(2027, 0, 4), "01 01 01 2027"],
+    [new Date(2024, 11, 30), "52 53 01 2025"],
+  ])("counts the weeks around a new year: %p", (day, weeks) =>
+    expect(strftime("%U %W %V %G", day.getTime())).toBe(weeks),
+  );
+
+  test("tells the offset from UTC", () => {
+    const t = new Date(at(17));
+    expect(strftime("GMT%z", t.getTime())).toBe(t.toTimeString().slice(9, 17));
+  });
 
   test("counts the hours of a clock face from 12", () => {
     expect([0, 1, 12, 13].map((hour) => strftime("%I%p", at(hour)))).toEqual([
