@@ -45,8 +45,8 @@ interface ClientList {
   findPlace(login: ClientLogin): Promise<boolean>;
   /** A number that is different for each client, for the session id of the log (`%c`). */
   nextNumber(): number;
-  /** Rejects when too many clients share connections, or with the signal's reason. */
-  admitShared(login: ClientLogin, signal: AbortSignal): Promise<void>;
+  /** Gets one place of max_client_conn from another engine. Rejects when no engine has one. */
+  findSharedPlace(): Promise<void>;
   readonly hasSharedPlace: boolean;
   takeSharedPlace(login: ClientLogin): void;
   slotTaken(slot: Slot, login: ClientLogin): void;
@@ -295,15 +295,19 @@ export class ClientLogin implements ConnHandler {
   async #share(channel: Channel, request: StartupRequest, mode: SharedMode): Promise<SharedAccess> {
     const engine = this.#engine;
     const { signal } = this.#abort;
+    const { slots, clients } = engine;
     const untilOpen = async () => {
-      while (engine.slots.isShut) {
+      while (slots.isShut) {
         await engine.stateChanged(SHUT_LOOK_MS);
         signal.throwIfAborted();
       }
     };
-    // Another drain may begin before the wait has returned.
-    while (engine.slots.isShut) await this.#wait(untilOpen);
-    await engine.clients.admitShared(this, signal);
+    // A drain may begin during each wait. After a reload the engine may lack several places.
+    while (slots.isShut || !clients.hasSharedPlace) {
+      await (slots.isShut ? this.#wait(untilOpen) : clients.findSharedPlace());
+      signal.throwIfAborted();
+    }
+    clients.takeSharedPlace(this);
     return await this.#atServers(channel, request, async (logIn) => {
       const node = primaryOrMain(engine.state);
       if (node === undefined) throw allNodesDown();

@@ -136,15 +136,10 @@ export class Clients {
     }
   }
 
-  async admitShared(login: ClientLogin, signal: AbortSignal): Promise<void> {
+  async findSharedPlace(): Promise<void> {
     const { others, config } = this.#engine;
-    // After a reload this engine may lack several places, which it has given to others before.
-    while (!this.hasSharedPlace) {
-      if (await others?.findSharedPlace()) this.#sharedPlacesTaken++;
-      else if (!this.hasSharedPlace) throw tooManyShared(config.max_client_conn);
-      signal.throwIfAborted();
-    }
-    this.takeSharedPlace(login);
+    if (await others?.findSharedPlace()) this.#sharedPlacesTaken++;
+    else if (!this.hasSharedPlace) throw tooManyShared(config.max_client_conn);
   }
 
   get hasSharedPlace(): boolean {

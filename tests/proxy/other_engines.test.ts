@@ -128,3 +128,21 @@ test.each([
   expect(said()).not.toContain("too many clients");
   await end();
 });
+
+test("a client that gets a place of max_client_conn from the others waits for a drain that has begun meanwhile", async () => {
+  const answer = Promise.withResolvers<boolean>();
+  const settings = { pool_mode: "transaction", max_client_conn: "1" };
+  const { engine, conn, said, asked, end } = full(answer.promise, settings);
+  engine.clients.giveSharedPlace();
+  engine.accept(conn);
+  conn.handler.onData(startup);
+  await until(() => asked() === 1);
+  const { empty, release } = await engine.draining.quiesce(0);
+  answer.resolve(true);
+  await until(() => engine.busyCount + engine.clients.waiting.length > 0);
+  expect([empty, engine.busyCount, said()]).toEqual([true, 0, ""]);
+  release();
+  engine.publish(engine.state); // wakes the client
+  await until(() => said().endsWith("Z\0\0\0\x05I"));
+  await end();
+});
