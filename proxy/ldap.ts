@@ -1,6 +1,6 @@
 /** Asks an LDAP server whether a user knows a password, for rules `ldap` of pool_hba.conf. */
 import type { Client } from "ldapts";
-import type { HbaOptions } from "../core/auth/hba_options.ts";
+import { type HbaOptions, ldapUrlProblem } from "../core/auth/hba_options.ts";
 import { type LdapLookup, ldapFilter, ldapName, ldapSettings } from "../core/auth/ldap.ts";
 import { inTimeOr } from "./in_time.ts";
 
@@ -19,6 +19,8 @@ const ANSWER_WITHIN_MS = 10_000;
 export async function askLdap({ options, user, password, ca }: LdapQuestion): Promise<void> {
   // A bind without a password always succeeds (RFC 4513).
   if (password === "") throw new Error("the client gave an empty password");
+  const problem = ldapUrlProblem(options);
+  if (problem !== undefined) throw new Error(problem);
   const { urls, startTls, lookup } = ldapSettings(options);
   const unreachable: string[] = [];
   for (const url of urls) {

@@ -13,6 +13,7 @@ import {
   hbaOptionProblem,
   isHbaOption,
   ldapProblem,
+  ldapUrlProblem,
   readHbaOption,
 } from "./hba_options.ts";
 import {
@@ -264,7 +265,13 @@ class RecordReader {
       if (problem !== undefined) this.#remark(problem.message);
       options.set(option.name, option.value);
     }
-    const missing = method === "ldap" ? ldapProblem(options) : undefined;
+    if (method !== "ldap") return options;
+    const unusable = ldapUrlProblem(options);
+    if (unusable !== undefined) {
+      this.#remark(unusable, "The clients of this line are refused.");
+      return options;
+    }
+    const missing = ldapProblem(options);
     return missing === undefined ? options : this.#refuse(missing);
   }
 

@@ -76,9 +76,6 @@ export function hbaOptionProblem(
   if (name === "ldapurl" && !/^ldaps?:\/\//i.test(value)) {
     return { message: `unsupported LDAP URL scheme: ${value.split(":", 1)[0]}`, fatal: true };
   }
-  if (name === "ldapurl" && readLdapUrl(value) === undefined) {
-    return { message: `could not parse LDAP URL "${value}"`, fatal: true };
-  }
   return undefined;
 }
 
@@ -104,6 +101,17 @@ export function certificateProblem(
 
 const searchOptions = ["ldapbinddn", "ldapbindpasswd", "ldapsearchattribute"];
 
+/** Why the `ldapurl` of a rule cannot be used. The file stays valid, and the rule refuses its clients. */
+export function ldapUrlProblem(given: HbaOptions): string | undefined {
+  const text = given.get("ldapurl");
+  if (text === undefined) return undefined;
+  const url = readLdapUrl(text);
+  if (url === undefined) return `could not parse LDAP URL "${text}"`;
+  return url.filter !== "" && given.has("ldapsearchattribute") ? twoSearches : undefined;
+}
+
+const twoSearches = "cannot use ldapsearchattribute together with ldapsearchfilter";
+
 /** Why the options of an `ldap` rule do not fit together; undefined when they do. */
 export function ldapProblem(given: HbaOptions): string | undefined {
   const url = readLdapUrl(given.get("ldapurl") ?? "");
@@ -117,8 +125,5 @@ export function ldapProblem(given: HbaOptions): string | undefined {
   if (!hasBase) {
     return 'authentication method "ldap" requires argument "ldapbasedn", "ldapprefix", or "ldapsuffix" to be set';
   }
-  if (given.has("ldapsearchattribute") && hasFilter) {
-    return "cannot use ldapsearchattribute together with ldapsearchfilter";
-  }
-  return undefined;
+  return given.has("ldapsearchattribute") && hasFilter ? twoSearches : undefined;
 }

@@ -30,3 +30,9 @@ test("a server that agrees to StartTLS and then hangs counts as one that does no
     server.close();
   }
 }, 10_000);
+
+test("no server is asked when the URL cannot be read", async () => {
+  const options = new Map([["ldapurl", "ldap://h:x/dc=x"]] as const);
+  const asked = askLdap({ options, user: "ann", password: "secret", ca: undefined });
+  expect(await asked.catch(String)).toBe('Error: could not parse LDAP URL "ldap://h:x/dc=x"');
+});

@@ -341,21 +341,6 @@ describe("parseHba refuses the whole file for", () => {
       "cannot use ldapsearchattribute together with ldapsearchfilter",
     ],
     [
-      "two ways to search, one in a URL",
-      "local all all ldap ldapurl=ldap://h/dc=x???(uid=$username) ldapsearchattribute=cn",
-      "cannot use ldapsearchattribute together with ldapsearchfilter",
-    ],
-    [
-      "a URL whose port is none",
-      "local all all ldap ldapurl=ldap://h:x/dc=x",
-      'could not parse LDAP URL "ldap://h:x/dc=x"',
-    ],
-    [
-      "a URL whose scope is none",
-      "local all all ldap ldapurl=ldap://h/dc=x?uid?on",
-      'could not parse LDAP URL "ldap://h/dc=x?uid?on"',
-    ],
-    [
       "a token that is too long",
       `local ${long} all trust`,
       `authentication file token too long, skipping: "${long.slice(1)}"`,
@@ -432,6 +417,21 @@ describe("parseHba only remarks", () => {
       "a star for an address",
       "host all all * trust",
       'address "*" is taken for a host name and matches nobody',
+    ],
+    [
+      "two ways to search, one in a URL",
+      "local all all ldap ldapurl=ldap://h/dc=x???(uid=$username) ldapsearchattribute=cn",
+      "cannot use ldapsearchattribute together with ldapsearchfilter",
+    ],
+    [
+      "a URL whose port is none",
+      "local all all ldap ldapurl=ldap://h:x/dc=x",
+      'could not parse LDAP URL "ldap://h:x/dc=x"',
+    ],
+    [
+      "a URL whose scope is none",
+      "local all all ldap ldapurl=ldap://h/dc=x?uid?on",
+      'could not parse LDAP URL "ldap://h/dc=x?uid?on"',
     ],
     ["groups", "local samerole +admins trust", 'nobody knows who belongs to "samerole"'],
   ];
