@@ -8,6 +8,7 @@ import type { Config } from "../core/config/schema.ts";
 import { ConfigError } from "../core/errors.ts";
 import {
   clientTlsOf,
+  hasCutOffCertificate,
   serverTlsOf,
   type TlsConfig,
   type TlsExtras,
@@ -46,6 +47,10 @@ export function readTlsFiles(
       passphrase: passphraseOf(config, () => read(config.ssl_key), inForce),
     };
     const withServers = clientTlsOf(config, read, extras);
+    if (config.ssl_ca_cert !== "" && hasCutOffCertificate(read(config.ssl_ca_cert))) {
+      const message = `a certificate in ssl_ca_cert "${config.ssl_ca_cert}" is cut off, and is passed over`;
+      messages.push({ severity: "WARNING", message });
+    }
     if (config.ssl_cert === "" && config.ssl_key === "") {
       const validities = validitiesOf(config, withServers);
       messages.push(onlyServers);

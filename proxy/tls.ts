@@ -143,10 +143,11 @@ function certificatesOf(
   readFile: ReadFile,
 ): readonly string[] {
   const text = textOf(config, parameter, readFile);
-  const all = certificatesIn(text);
-  if (all.length < (text.match(BEGIN)?.length ?? 0)) {
+  // Each authority works without the others, but a chain needs all its certificates.
+  if (parameter === "ssl_cert" && hasCutOffCertificate(text)) {
     throw fault(config, parameter, "a certificate in it is cut off");
   }
+  const all = certificatesIn(text);
   if (all.length === 0) throw fault(config, parameter, "there is no certificate in it");
   for (const pem of all) certificateOf(config, parameter, pem);
   return all;
@@ -203,8 +204,12 @@ function checkRest(config: TlsConfig, tls: ServerTls): void {
 }
 
 /** A certificate begins a line, or follows a byte order mark or the end of another. */
-const BEGIN = /(?<=^|\ufeff|-----)-----BEGIN CERTIFICATE-----/gm;
-const CERTIFICATE = new RegExp(`${BEGIN.source}[^-]*-----END CERTIFICATE-----`, BEGIN.flags);
+const BEGIN = /(?<=^|\ufeff|-----)-----BEGIN (?:X509 )?CERTIFICATE-----/gm;
+const END = /-----END (?:X509 )?CERTIFICATE-----/;
+const CERTIFICATE = new RegExp(`${BEGIN.source}[^-]*${END.source}`, BEGIN.flags);
+
+export const hasCutOffCertificate = (text: string): boolean =>
+  certificatesIn(text).length < (text.match(BEGIN)?.length ?? 0);
 
 /** Each ends with a line end. */
 function certificatesIn(text: string): readonly string[] {

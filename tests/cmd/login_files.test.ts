@@ -254,6 +254,16 @@ describe("TLS", () => {
     );
   });
 
+  test("uses the whole authorities of a file that is cut off, and warns", () => {
+    put("ca", certificates.ca + certificates.otherCa.slice(0, 200));
+    const tls = read({ ssl_cert: "", ssl_key: "", ssl_ca_cert: "ca" });
+    expect(tls?.withServers.ca).toBe(certificates.ca);
+    expect(tls?.messages).toContainEqual({
+      severity: "WARNING",
+      message: 'a certificate in ssl_ca_cert "ca" is cut off, and is passed over',
+    });
+  });
+
   test("warns of the end of a certificate without a subject, also in a check", () => {
     const request = ["req", "-new", "-key", put("key", certificates.server.key), "-subj", "/"];
     const signing = ["x509", "-req", "-signkey", "key", "-days", "-1", "-out", "cert"];

@@ -22,6 +22,7 @@ beforeAll(() => {
     "other.key": certificates.client.key,
     cut: certificates.server.cert + certificates.ca.slice(0, 200),
     untidy: `\ufeff${certificates.server.cert.trimEnd()}${certificates.ca}#${certificates.otherCa}`,
+    labelled: certificates.ca + certificates.otherCa.replaceAll(" CERT", " X509 CERT"),
     garbage: "-----BEGIN NOTHING-----\n",
     broken: "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n",
   };
@@ -66,6 +67,10 @@ describe("serverTlsOf", () => {
     expect([tls.cert, tls.ca]).toEqual([tidy, tidy]);
   });
 
+  test("a certificate may have the label X509 CERTIFICATE", () => {
+    expect(serverTlsOf({ ...initial, ssl_ca_cert: "labelled" }, read).ca).toBe(read("labelled"));
+  });
+
   test("an encrypted key needs its passphrase", () => {
     const config = { ...initial, ssl_key: "encrypted" };
     expect(() => serverTlsOf(config, read)).toThrow('ssl_key "encrypted": it is encrypted');
@@ -88,7 +93,6 @@ describe("serverTlsOf", () => {
     ],
     ["a certificate that is broken", { ssl_cert: "broken" }, 'ssl_cert "broken": '],
     ["a chain that is cut off", { ssl_cert: "cut" }, 'ssl_cert "cut": a certificate in it is cut'],
-    ["authorities that are cut off", { ssl_ca_cert: "cut" }, 'ssl_ca_cert "cut": a certificate'],
     [
       "the key of another",
       { ssl_key: "other.key" },
