@@ -14,6 +14,9 @@ const unknowable: ReadonlySet<string> = new Set([
   ...["from", "join", "table", "language"],
 ]);
 
+/** A statement of PL/pgSQL begins behind these. */
+const beforeStatement: ReadonlySet<string> = new Set([";", "begin", "then", "else", "loop"]);
+
 /** Words before a bracket that call nothing. */
 const notCalled: ReadonlySet<string> = new Set([
   ...["if", "elsif", "elseif", "while", "when", "then", "else", "case", "return", "and", "or"],
@@ -22,7 +25,7 @@ const notCalled: ReadonlySet<string> = new Set([
   ...["select", "perform", "numeric", "decimal", "varchar", "char", "varying"],
 ]);
 
-/** The bare names of these tables; undefined where they cannot be told. */
+/** The bare names of these tables; undefined where they cannot be told, or where the code may change a setting. */
 export function tablesWrittenBy(code: string): readonly string[] | undefined {
   // With standard_conforming_strings off the string does not end there.
   if (code.includes("\\'")) return undefined;
@@ -39,6 +42,7 @@ export function tablesWrittenBy(code: string): readonly string[] | undefined {
   for (let i = 0; i < tokens.length; i++) {
     const text = at(i);
     if (text === ";") isRaise = false;
+    if (changesSetting(text, at(i - 1))) return undefined;
     const isPart = at(i - 1) === ".";
     const target = isPart ? undefined : targetBehind(i, at);
     if (target !== undefined) {
@@ -59,6 +63,9 @@ export function tablesWrittenBy(code: string): readonly string[] | undefined {
   }
   return [...written];
 }
+
+const changesSetting = (word: string, before: string): boolean =>
+  word === "set_config" || ((word === "set" || word === "reset") && beforeStatement.has(before));
 
 /** Where the name of the table stands that a statement writes whose first word is at `i`. */
 function targetBehind(i: number, at: (index: number) => string): number | undefined {

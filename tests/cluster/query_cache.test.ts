@@ -385,6 +385,28 @@ describe("what runs code of a user's", () => {
     await client.thrice(sql);
   });
 
+  test.each([
+    [
+      "a trigger",
+      "CREATE TABLE w_sets (i int); CREATE FUNCTION w_sets() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN SET search_path = other; RETURN NULL; END'; " +
+        "CREATE TRIGGER w_sets BEFORE INSERT ON w_sets FOR EACH ROW EXECUTE FUNCTION w_sets()",
+      "INSERT INTO w_sets VALUES (1)",
+    ],
+    [
+      "a view",
+      "CREATE VIEW v_sets AS SELECT set_config('search_path', 'other', false)",
+      "TABLE v_sets",
+    ],
+  ])("%s that sets something", async (_, made, setting) => {
+    await writer.rows(made);
+    const [reader, client] = [await twins(), await twins()];
+    const sql = "SELECT b FROM t WHERE i = 5";
+    await client.thrice(sql);
+    await client.both(setting);
+    await client.thrice(sql);
+    await reader.thrice(sql);
+  });
+
   test("a cursor, whenever it is fetched from", async () => {
     await writer.rows(
       "CREATE TABLE by_fetch (i int); CREATE FUNCTION f_fetch() RETURNS int LANGUAGE sql AS 'INSERT INTO by_fetch VALUES (1) RETURNING i'",

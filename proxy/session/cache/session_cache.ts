@@ -361,9 +361,11 @@ export class SessionCache {
     if (this.#unsettledHere && (commitOf(facts) !== "none" || undoesPart(facts.statement))) {
       this.#known.spaces.length = 0;
     }
-    // A function or trigger may create a temporary table under a name that the session has already read.
-    if (this.keepsResults && mayWrite && this.#changes.mayRunCode(facts))
+    // A function or trigger may change a setting, or create a temporary table under a name that the session has already read.
+    if (this.keepsResults && mayWrite && this.#changes.mayRunCode(facts)) {
+      this.#unsettle(facts.multiStatement);
       this.#session.router.catalog.forgetTemporaries();
+    }
     this.#changes.sent(facts, mayWrite);
     this.#behindCommit.sent(facts);
   }
