@@ -48,6 +48,8 @@ export type CacheFacts = {
   readonly reads: readonly RelationName[];
   /** The functions that it calls, except those known to use only their arguments. */
   readonly functions: readonly FunctionName[];
+  /** The names behind a dot in such a SELECT, which may be functions that take a row. */
+  readonly fieldNames: readonly string[];
   /** What the statement changes, without the functions that a SELECT calls. */
   readonly changes: Changes;
   /** Whether the statement may change a setting, the role or the meaning of names in this session. */
@@ -71,6 +73,7 @@ export const blankCacheFacts: CacheFacts = {
   mayForce: false,
   reads: none,
   functions: none,
+  fieldNames: none,
   changes: noChanges,
   unsettles: false,
   declared: noChanges,
@@ -97,6 +100,7 @@ export function cacheFactsOf(statements: readonly TaggedNode[], below: TreeFindi
     mayForce,
     reads: mayForce ? below.tables : none,
     functions,
+    fieldNames: mayForce ? below.fieldNames : none,
     changes: isOneSelect ? changesBySelect(first, below) : changesOfAll(statements, below),
     unsettles: !isOneSelect && statements.some(unsettles),
     declared: statements.reduce<Changes>(

@@ -56,6 +56,8 @@ export type TreeFindings = {
   /** Every table reference, in no particular order and without repetition. */
   readonly tables: readonly RelationName[];
   readonly functions: readonly FunctionName[];
+  /** The names behind a dot, as in `t.a`. Such a name may also be a function that takes the row. */
+  readonly fieldNames: readonly string[];
   /** The targets of INSERT, UPDATE, DELETE and MERGE in the tree, such as in a WITH. */
   readonly targets: readonly RelationName[];
   /** FOR UPDATE, NO KEY UPDATE, SHARE or KEY SHARE at any depth. */
@@ -102,6 +104,10 @@ export class NameList {
 }
 
 const noNames: readonly RelationName[] = [];
+const noFields: readonly string[] = [];
+
+const withName = (names: Set<string> | undefined, name: string): Set<string> =>
+  (names ?? new Set<string>()).add(name);
 
 /** Statements that change the rows of the table they name. */
 export const writingTags: ReadonlySet<string> = new Set([
@@ -127,6 +133,7 @@ const bareRelationFields: ReadonlySet<string> = new Set(["relation"]);
 export function findInTree(root: TreeNode): TreeFindings {
   const tables = new NameList();
   const functions = new NameList();
+  let fieldNames: Set<string> | undefined;
   let targets = noNames;
   let locksRows = false;
   let selectsInto = false;
@@ -163,8 +170,15 @@ export function findInTree(root: TreeNode): TreeFindings {
       } else if (field === "typeName") {
         plainTypesOnly &&= isPlainType(typeNameOf(child));
         unsteady ||= readsClock(value, child);
-      } else if (field === "ColumnRef") unsteady ||= isSystemColumn(child);
-      else if (field === "ParamRef") lastParameter = Math.max(lastParameter, parameterOf(child));
+      } else if (field === "ColumnRef" && isNode(child)) {
+        const parts = nameParts(childList(child, "fields"));
+        const name = parts.at(-1) ?? "";
+        unsteady ||= systemColumns.has(name);
+        if (parts.length > 1) fieldNames = withName(fieldNames, name);
+      } else if (field === "A_Indirection" && isNode(child)) {
+        for (const name of nameParts(childList(child, "indirection")))
+          fieldNames = withName(fieldNames, name);
+      } else if (field === "ParamRef") lastParameter = Math.max(lastParameter, parameterOf(child));
       else if (unsteadyTags.has(field)) unsteady = true;
       else if (bareRelationFields.has(field)) addRelation(tables, child);
       else if (writingTags.has(field)) targets = withTarget(targets, child);
@@ -174,6 +188,7 @@ export function findInTree(root: TreeNode): TreeFindings {
   return {
     tables: tables.names,
     functions: functions.names,
+    fieldNames: fieldNames === undefined ? noFields : [...fieldNames],
     targets,
     locksRows,
     selectsInto,
@@ -198,10 +213,6 @@ const unsteadyTags: ReadonlySet<string> = new Set([
 
 /** VACUUM, CLUSTER and row locks change these columns without a change of the row. */
 const systemColumns: ReadonlySet<string> = new Set(["ctid", "xmin", "xmax", "cmin", "cmax"]);
-function isSystemColumn(reference: object): boolean {
-  if (!isNode(reference)) return false;
-  return systemColumns.has(nameParts(childList(reference, "fields")).at(-1) ?? "");
-}
 
 const clockTypes: ReadonlySet<string> = new Set(["date", "time", "timestamp"]);
 const zonedTypes: ReadonlySet<string> = new Set(["timetz", "timestamptz"]);

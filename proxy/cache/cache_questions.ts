@@ -78,6 +78,8 @@ export type DatabaseAnswer = {
   readonly kin: readonly (readonly [string, string])[];
   /** Pairs of tables where a change of the first also changes the second: by a foreign key, or a trigger. */
   readonly follows: readonly (readonly [string, string])[];
+  /** Users' functions that take a row, and so can be called like a column: `t.f`. */
+  readonly rowFunctions: readonly string[];
 };
 
 // ---------------------------------------------------------------- answers
@@ -100,13 +102,16 @@ export function endedProcesses(
 export function databaseAnswer(json: string | null | undefined): DatabaseAnswer | undefined {
   const value = parsed(json);
   if (typeof value !== "object" || value === null) return undefined;
-  const { odd, wild, kin, follows, triggers } = value as { readonly [field: string]: unknown };
+  const { odd, wild, kin, follows, triggers, rowFunctions } = value as {
+    readonly [field: string]: unknown;
+  };
   if (typeof odd !== "boolean") return undefined;
   const answer = {
     odd,
     wild: [...namesOf(wild)],
     kin: pairsOf(kin),
     follows: [...pairsOf(follows)],
+    rowFunctions: namesOf(rowFunctions),
   };
   for (const [code, tables] of codesOf(triggers)) {
     // An operator or a cast in the code may be a user's.
@@ -340,6 +345,12 @@ const wildSql =
   "AND r.ev_type OPERATOR(pg_catalog.<>) '1') " +
   `OR ${callsFunction("pg_attrdef", "adrelid")} OR ${callsFunction("pg_constraint", "conrelid")}`;
 
+/** The numbers are the OIDs of record, "any", anyelement, anynonarray, anycompatible and anycompatiblenonarray. */
+const rowFunctionsSql =
+  "SELECT pg_catalog.json_agg(DISTINCT p.proname::pg_catalog.text) FROM pg_catalog.pg_proc AS p " +
+  `WHERE ${ofUser("p")} AND (p.proargtypes[0] ${EQUALS} ANY ('{2249,2276,2283,2776,5077,5079}'::pg_catalog.oid[]) ` +
+  `OR p.proargtypes[0] ${EQUALS} ANY (SELECT c.reltype FROM pg_catalog.pg_class AS c))`;
+
 const pairSql =
   "SELECT pg_catalog.json_agg(pg_catalog.json_build_array(a.relname::pg_catalog.text, b.relname::pg_catalog.text))";
 const pairFrom = (catalog: string, from: string, to: string): string =>
@@ -350,7 +361,7 @@ const acts = (column: string): string =>
 
 const databaseSql =
   `pg_catalog.json_build_object('odd', ${oddSql}, 'wild', (${wildSql}), ` +
-  `'triggers', (${triggersSql}), ` +
+  `'triggers', (${triggersSql}), 'rowFunctions', (${rowFunctionsSql}), ` +
   `'kin', (${pairSql} ${pairFrom("pg_inherits", "inhparent", "inhrelid")}), ` +
   `'follows', (${pairSql} ${pairFrom("pg_constraint", "confrelid", "conrelid")} ` +
   `WHERE x.contype ${EQUALS} 'f' AND (${acts("confdeltype")} OR ${acts("confupdtype")})))`;

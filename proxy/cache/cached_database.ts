@@ -1,6 +1,6 @@
 /** The facts about one database for the query cache: its catalogs, and the versions of its tables. */
 
-import type { CacheHint } from "../../core/sql/cache_facts.ts";
+import type { CacheFacts, CacheHint } from "../../core/sql/cache_facts.ts";
 import type { StatementFacts } from "../../core/sql/facts.ts";
 import type { DatabaseAnswer, FunctionNature, RelationNature } from "./cache_questions.ts";
 import { Dependency, type ResultSpace } from "./result_store.ts";
@@ -29,6 +29,7 @@ export class DatabaseCatalog {
   /** It tells whether a later answer says the same. */
   readonly #answer: string;
   readonly #wild: ReadonlySet<string>;
+  readonly #rowFunctions: ReadonlySet<string>;
   readonly #edges: ReadonlyMap<string, readonly string[]>;
   readonly relations: TwoGenerations<RelationNature>;
   readonly functions: TwoGenerations<FunctionNature>;
@@ -39,6 +40,7 @@ export class DatabaseCatalog {
   constructor(answer: DatabaseAnswer, sizeMax: number) {
     this.#answer = sortedText(answer);
     this.isOdd = answer.odd;
+    this.#rowFunctions = new Set(answer.rowFunctions);
     this.#wild = new Set(answer.wild);
     this.#edges = edgesOf(answer);
     this.relations = new TwoGenerations({ countMax: sizeMax });
@@ -47,6 +49,11 @@ export class DatabaseCatalog {
 
   says(answer: DatabaseAnswer): boolean {
     return this.#answer === sortedText(answer);
+  }
+
+  /** Whether a name such as `t.f` in the statement may be a call of a user's function. */
+  mayCallByField({ fieldNames }: CacheFacts): boolean {
+    return fieldNames.some((name) => this.#rowFunctions.has(name));
   }
 
   /** The results for statements of which all facts are known. */
@@ -78,8 +85,14 @@ export class DatabaseCatalog {
 }
 
 /** A server may return the same facts in another order. */
-const sortedText = ({ odd, wild, kin, follows }: DatabaseAnswer): string =>
-  JSON.stringify([odd, wild.toSorted(), kin.toSorted(), follows.toSorted()]);
+const sortedText = ({ odd, wild, kin, follows, rowFunctions }: DatabaseAnswer): string =>
+  JSON.stringify([
+    odd,
+    wild.toSorted(),
+    kin.toSorted(),
+    follows.toSorted(),
+    rowFunctions.toSorted(),
+  ]);
 
 function edgesOf({ kin, follows }: DatabaseAnswer): ReadonlyMap<string, readonly string[]> {
   const edges = new Map<string, string[]>();

@@ -231,7 +231,7 @@ const QUESTIONS_MAX = 500;
  */
 function namesRead(facts: StatementFacts, catalog: DatabaseCatalog): readonly string[] | undefined {
   const { cache } = facts;
-  if (!cache.mayForce || catalog.isOdd) return undefined;
+  if (!cache.mayForce || catalog.isOdd || catalog.mayCallByField(cache)) return undefined;
   const names = new Set<string>();
   for (const relation of cache.reads) {
     const nature = catalog.relations.get(relation.key);

@@ -22,6 +22,7 @@ export const objects: readonly string[] = [
   "CREATE FUNCTION f_stable_sets() RETURNS text LANGUAGE sql STABLE AS $$SELECT set_config('search_path', 'other', false)$$",
   "CREATE FUNCTION f_plus(int) RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT $1 + 1'",
   "CREATE FUNCTION f_twice(a int) RETURNS int LANGUAGE sql IMMUTABLE RETURN a * 2",
+  "CREATE FUNCTION f_row(t) RETURNS bigint LANGUAGE sql STABLE AS 'SELECT count(*) FROM u'",
   "CREATE SCHEMA hidden; CREATE TABLE hidden.t AS SELECT 3 AS i, 'hidden' AS b; GRANT SELECT ON hidden.t TO alice",
   "CREATE DOMAIN small AS int CHECK (VALUE < 100)",
 ];
@@ -60,6 +61,8 @@ export const notKept: readonly (readonly [why: string, sql: string])[] = [
   ["a volatile function", "SELECT f_volatile(1) FROM t WHERE i = 1"],
   ["a stable function", "SELECT f_stable(1)"],
   ["an immutable function that reads a table", "SELECT f_liar()"],
+  ["a function that is called like a column", "SELECT t.f_row FROM t WHERE i = 1"],
+  ["the same behind parentheses", "SELECT (t).f_row FROM t WHERE i = 1"],
   ["a SECURITY DEFINER function", "SELECT f_definer()"],
   ["rows that are locked", "SELECT i FROM t WHERE i = 1 FOR SHARE"],
   ["where a row stands", "SELECT ctid, xmax FROM t WHERE i = 1"],

@@ -179,7 +179,7 @@ export class CacheKnowledge {
       for (const name of nature.names) names.add(name);
     }
     if (!isForced) {
-      if (catalog.isOdd) return "never";
+      if (catalog.isOdd || catalog.mayCallByField(cache)) return "never";
       for (const { key } of cache.functions) {
         if (catalog.functions.get(key) !== "plain") return "never";
       }
@@ -220,7 +220,13 @@ export class CacheKnowledge {
         return;
       }
       case "database": {
-        const known = databaseAnswer(answer) ?? { odd: true, wild: [], kin: [], follows: [] };
+        const known = databaseAnswer(answer) ?? {
+          odd: true,
+          wild: [],
+          kin: [],
+          follows: [],
+          rowFunctions: [],
+        };
         this.#cache.learn(database, known, generation);
         return;
       }

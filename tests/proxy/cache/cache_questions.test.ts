@@ -15,6 +15,7 @@ test("what triggers write is read off their code", () => {
     wild: ["w", "v", "y"],
     kin: [],
     follows,
+    rowFunctions: [],
   } as never);
 });
 

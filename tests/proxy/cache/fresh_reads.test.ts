@@ -32,7 +32,10 @@ function scene(scope: "session" | "global") {
     clock: () => now,
   });
   const database = cache.versions.database("db");
-  const catalog = new DatabaseCatalog({ odd: false, wild: [], kin: [], follows: [] }, 100);
+  const catalog = new DatabaseCatalog(
+    { odd: false, wild: [], kin: [], follows: [], rowFunctions: ["f"] },
+    100,
+  );
   database.catalog = catalog;
   const relations: Record<string, RelationNature> = {
     a: nature(["a"]),
@@ -167,6 +170,8 @@ describe("global", () => {
     expect(of("SELECT * FROM w")).toBe("shown");
     write("a");
     expect(of("SELECT * FROM w")).not.toBe("shown");
+    expect(of("SELECT b.f FROM b")).not.toBe("shown");
+    expect(of("SELECT b.i FROM b")).toBe("shown");
     expect(of("SELECT 1")).toBe("shown");
   });
 
@@ -262,7 +267,7 @@ describe.each(["session", "global"] as const)(
 test("what was defined on the servers themselves is asked for after a minute, by one read", () => {
   const { of, replay, later, cache } = scene("global");
   const database = cache.versions.database("db");
-  const answer = { odd: false, wild: [], kin: [], follows: [] };
+  const answer = { odd: false, wild: [], kin: [], follows: [], rowFunctions: [] };
   const learn = (more = {}) => cache.learn(database, { ...answer, ...more }, database.generation);
   const question = { kind: "database" } as const;
   const pass = (seconds: number) => {

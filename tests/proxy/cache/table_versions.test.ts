@@ -5,7 +5,7 @@ import { DatabaseCatalog } from "../../../proxy/cache/cached_database.ts";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";
 import { cacheParams } from "./cache_params.ts";
 
-const nothing: DatabaseAnswer = { odd: false, wild: [], kin: [], follows: [] };
+const nothing: DatabaseAnswer = { odd: false, wild: [], kin: [], follows: [], rowFunctions: [] };
 
 function stage(answer: Partial<DatabaseAnswer> = {}) {
   const cache = new QueryCache({ params: cacheParams, clock: () => 0 });

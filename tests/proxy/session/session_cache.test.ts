@@ -185,7 +185,7 @@ test("the query cache finds definitions that have changed unseen, when a minute 
   // The server knows of no such partition.
   cache.learn(
     database,
-    { odd: false, wild: [], kin: [["t", "u"]], follows: [] },
+    { odd: false, wild: [], kin: [["t", "u"]], follows: [], rowFunctions: [] },
     database.generation,
   );
   expect([0, 1000, 61_000, 62_000].map(read)).toEqual([1, 1, 2, 2]);
