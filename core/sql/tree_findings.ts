@@ -214,7 +214,10 @@ const unsteadyTags: ReadonlySet<string> = new Set([
 /** VACUUM, CLUSTER and row locks change these columns without a change of the row. */
 const systemColumns: ReadonlySet<string> = new Set(["ctid", "xmin", "xmax", "cmin", "cmax"]);
 
-const clockTypes: ReadonlySet<string> = new Set(["date", "time", "timestamp"]);
+const clockTypes: ReadonlySet<string> = new Set([
+  ...["date", "time", "timestamp"],
+  ...["daterange", "tsrange", "tstzrange"],
+]);
 const zonedTypes: ReadonlySet<string> = new Set(["timetz", "timestamptz"]);
 
 /**

@@ -400,10 +400,11 @@ function relationSql({ schema, name }: RelationName): string {
   );
 }
 
-/** An immutable SQL function (language 14) with the caller's privileges and settings. */
+/** An immutable SQL function (language 14) with the caller's privileges and settings, whose defaults are constants. */
 const immutableSql =
   `${ofUser("p")} AND p.provolatile ${EQUALS} 'i' AND p.prolang ${EQUALS} 14::pg_catalog.oid ` +
-  "AND NOT p.prosecdef AND p.proconfig IS NULL";
+  "AND NOT p.prosecdef AND p.proconfig IS NULL " +
+  "AND (p.proargdefaults::pg_catalog.text OPERATOR(pg_catalog.~) '[{](?!CONST )') IS NOT TRUE";
 
 function functionSql(called: FunctionName): string {
   if (called.schema === "pg_temp") return "'w'"; // a temporary function, about which nothing is known

@@ -22,6 +22,8 @@ export const objects: readonly string[] = [
   "CREATE FUNCTION f_stable_sets() RETURNS text LANGUAGE sql STABLE AS $$SELECT set_config('search_path', 'other', false)$$",
   "CREATE FUNCTION f_plus(int) RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT $1 + 1'",
   "CREATE FUNCTION f_twice(a int) RETURNS int LANGUAGE sql IMMUTABLE RETURN a * 2",
+  "CREATE FUNCTION f_step(a int, b int DEFAULT 1) RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT a + b'",
+  "CREATE FUNCTION f_tenant(a text DEFAULT current_setting('a.b', true)) RETURNS text LANGUAGE sql IMMUTABLE AS 'SELECT a'",
   "CREATE FUNCTION f_row(t) RETURNS bigint LANGUAGE sql STABLE AS 'SELECT count(*) FROM u'",
   "CREATE SCHEMA hidden; CREATE TABLE hidden.t AS SELECT 3 AS i, 'hidden' AS b; GRANT SELECT ON hidden.t TO alice",
   "CREATE DOMAIN small AS int CHECK (VALUE < 100)",
@@ -42,7 +44,7 @@ export const kept: readonly string[] = [
   "SELECT date '2026-01-01', lower('X'), 'a' || 1, at, extract(year FROM d) FROM t WHERE i = 2",
   "SELECT d FROM t WHERE d > '2025-12-31' ORDER BY i LIMIT 1",
   "/*FORCE QUERY CACHE*/ SELECT count(*) FROM v",
-  "SELECT f_plus(i), f_twice(i) FROM t WHERE i = 1",
+  "SELECT f_plus(i), f_twice(i), f_step(i) FROM t WHERE i = 1",
 ];
 
 /** Statements that PostgreSQL must answer each time. */
@@ -63,6 +65,7 @@ export const notKept: readonly (readonly [why: string, sql: string])[] = [
   ["an immutable function that reads a table", "SELECT f_liar()"],
   ["a function that is called like a column", "SELECT t.f_row FROM t WHERE i = 1"],
   ["the same behind parentheses", "SELECT (t).f_row FROM t WHERE i = 1"],
+  ["an immutable function with a default that is computed", "SELECT f_tenant()"],
   ["a SECURITY DEFINER function", "SELECT f_definer()"],
   ["rows that are locked", "SELECT i FROM t WHERE i = 1 FOR SHARE"],
   ["where a row stands", "SELECT ctid, xmax FROM t WHERE i = 1"],

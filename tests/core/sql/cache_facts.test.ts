@@ -43,6 +43,7 @@ describe("may not be kept", () => {
     ["SELECT a::timestamptz FROM t", true],
     ["SELECT '2026-01-01'::timestamptz", true],
     ["SELECT a::date FROM t", true],
+    ["SELECT a::tsrange FROM t", true],
     ["SELECT ('to' || 'day')::date", true],
     ["SELECT CAST(a AS time) FROM t", true],
     ["SELECT a::my_domain FROM t", true],
