@@ -97,7 +97,7 @@ export class SessionChanges {
     const { shared } = this.#cache;
     if (shared === undefined) return true;
     if (this.#isCounting) return false;
-    const own: Changes = facts === undefined ? { kind: "all" } : this.#changesOf(facts);
+    const own: Changes = facts === undefined ? { kind: "all" } : this.#changesWithViews(facts);
     const changes = mergedChanges(this.uncommitted, own);
     if (changes.kind === "nothing" || covers(this.#counted.changes, changes)) return true;
     const end = facts === undefined ? "may" : commitOf(facts);
@@ -135,7 +135,7 @@ export class SessionChanges {
     if (declared.kind !== "nothing") {
       this.#cursorChanges = mergedChanges(this.#cursorChanges, declared);
     }
-    const own = mayWrite && this.#writesByView(facts) ? unknownWrite : this.#changesOf(facts);
+    const own = mayWrite ? this.#changesWithViews(facts) : this.#changesOf(facts);
     const changes = mergedChanges(this.uncommitted, own);
     const end = commitOf(facts);
     if (end !== "none") this.#mayEnd = true;
@@ -178,6 +178,11 @@ export class SessionChanges {
     return this.#cache.heedsWrites || concernsDefinitions(changes) ? changes : noChanges;
   }
 
+  /** The same with the changes by the functions of views. */
+  #changesWithViews(facts: StatementFacts): Changes {
+    return this.#writesByView(facts) ? unknownWrite : this.#changesOf(facts);
+  }
+
   #allChangesOf(facts: StatementFacts): Changes {
     const { cache, statement } = facts;
     let { changes } = cache;
@@ -214,10 +219,11 @@ export class SessionChanges {
     const work = this.#work;
     if (work.kind === "committing") {
       this.#cache.versions.endFlux(this.#database, work.flux);
-      this.#countOut();
     } else if (work.kind === "held" && isOver) {
       this.#cache.versions.forget(this.#database, work.changes, "write");
     }
+    // The session may also be registered for a statement that an error has skipped.
+    if (work.kind === "committing" || isOver) this.#countOut();
     this.#work = isOver || work.kind === "clean" ? clean : { kind: "held", changes: work.changes };
     this.#mayEnd = false;
   }
@@ -241,9 +247,11 @@ export class SessionChanges {
 const concernsDefinitions = (changes: Changes): boolean =>
   changes.kind === "all" || (changes.kind === "database" && changes.definitions);
 
+/** Whether the first changes include the second. */
 function covers(wide: Changes, narrow: Changes): boolean {
-  if (wide === narrow) return true;
-  if (wide.kind !== "tables" || narrow.kind !== "tables")
-    return wide.kind === narrow.kind && wide.kind === "all";
+  if (wide === narrow || wide.kind === "all") return true;
+  if (narrow.kind === "all") return false;
+  if (wide.kind === "database") return wide.definitions || !concernsDefinitions(narrow);
+  if (wide.kind !== "tables" || narrow.kind !== "tables") return false;
   return narrow.names.every((name) => wide.names.includes(name));
 }

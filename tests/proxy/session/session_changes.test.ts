@@ -1,7 +1,8 @@
 import { describe, expect, test } from "bun:test";
 import type { RelationName } from "../../../core/sql/facts.ts";
-import { DatabaseCatalog } from "../../../proxy/cache/cached_database.ts";
+import { DatabaseCatalog, type Versioned } from "../../../proxy/cache/cached_database.ts";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";
+import type { SharedResults } from "../../../proxy/cache/shared_results.ts";
 import { StatementParser } from "../../../proxy/parser.ts";
 import {
   type CachedSession,
@@ -10,6 +11,10 @@ import {
 import { cacheParams } from "../cache/cache_params.ts";
 
 const parser = await StatementParser.load();
+
+const catalog = {
+  relation: ({ name }: RelationName) => ({ callsVolatile: name === "calling" }),
+};
 
 /** "I", "T" and "E": all is answered, and that is the server's status. Others are sent. */
 type Step = "I" | "T" | "E" | "a function by its number" | "the server is lost" | (string & {});
@@ -25,9 +30,6 @@ function play(steps: readonly Step[]): string {
   const mark = versions.begin(versions.reads(database, ["t"]));
   if (mark !== undefined) cache.keep(space, "t", new Uint8Array(6), mark);
   const transaction = { told: "I" };
-  const catalog = {
-    relation: ({ name }: RelationName) => ({ callsVolatile: name === "calling" }),
-  };
   const session = { transaction, router: { catalog } } as unknown as CachedSession;
   const changes = new SessionChanges(cache, database, session);
   for (const step of steps) {
@@ -78,5 +80,58 @@ describe("what reads a table that a session writes to is", () => {
     ["kept, changed", ["BEGIN", "T", write, "the server is lost"]],
   ])("%s after %j", (wanted, steps) => {
     expect(play(steps)).toBe(wanted);
+  });
+});
+
+describe("with memcached", () => {
+  function scene() {
+    const writers = { count: 0 };
+    const shared = {
+      isReady: true,
+      countIn: async (_: unknown, targets: () => readonly Versioned[]) => {
+        writers.count += targets().length;
+        return targets();
+      },
+      countOut: async (targets: readonly Versioned[]) => {
+        writers.count -= targets.length;
+      },
+    } as unknown as SharedResults;
+    const cache = new QueryCache({ params: cacheParams, clock: () => 0, shared: () => shared });
+    let resume = () => {};
+    const session = { transaction: { told: "I" }, router: { catalog }, resume: () => resume() };
+    const database = cache.versions.database("db");
+    const changes = new SessionChanges(cache, database, session as unknown as CachedSession);
+    /** Whether the statement may be sent, at the latest after one answer of memcached. */
+    const mayGo = async (sql: string) => {
+      if (changes.mayGo(parser.facts(sql))) return true;
+      await new Promise<void>((resolve) => {
+        resume = resolve;
+      });
+      return changes.mayGo(parser.facts(sql));
+    };
+    return { changes, writers, mayGo };
+  }
+
+  test.each(["SELECT f()", "DROP TABLE u", "DROP ROLE r"])(
+    "a write goes on after %s, which an error has skipped",
+    async (skipped) => {
+      const { mayGo } = scene();
+      await mayGo(skipped);
+      expect(await mayGo(write)).toBe(true);
+      expect(await mayGo("SELECT g()")).toBe(true);
+    },
+  );
+
+  test("a skipped statement does not count as a writer after its transaction", async () => {
+    const { changes, writers, mayGo } = scene();
+    await mayGo(write);
+    changes.drained(true);
+    expect(writers.count).toBe(0);
+  });
+
+  test("a read of a view whose function may write counts as a writer", async () => {
+    const { writers, mayGo } = scene();
+    await mayGo("SELECT a FROM calling");
+    expect(writers.count).toBe(1);
   });
 });
