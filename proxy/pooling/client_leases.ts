@@ -21,7 +21,7 @@ import { ClientRemains } from "./client_remains.ts";
 import { ClientStatements, type StatementUser } from "./client_statements.ts";
 import { Lease, LentBackend, type Tenant } from "./lease.ts";
 import { type ReleasingClient, release } from "./lease_release.ts";
-import { leavingOf, unsettles } from "./leaving.ts";
+import { leavingOf, mayDrawNumber, unsettles } from "./leaving.ts";
 import { isDenied, sessionDenied, settingsDenied } from "./login_refused.ts";
 import type { NamedChanges } from "./named_changes.ts";
 import { isUnbalanced, Rebalancing } from "./rebalancing.ts";
@@ -218,10 +218,8 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
     return isReady;
   }
 
-  /** A client that has its connection already may have drawn the number there, which must not be discarded. */
   willReadLastNumber(): void {
-    const lease = this.#leases[this.host.session.primaryLink.id];
-    if (lease !== undefined && lease.server === undefined) lease.readsLastNumbers = true;
+    this.#leases[this.host.session.primaryLink.id]?.willReadLastNumber();
   }
 
   forgetLastNumbers(): void {
@@ -338,6 +336,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
   /** A statement is about to be sent to a node. */
   note(node: NodeId, label: NodeStatementLabel, sql: string, facts: StatementFacts): void {
     if (label === "Bind") return;
+    if (label !== "Parse" && mayDrawNumber(facts)) this.#leases[node]?.noteDrawing();
     if (label !== "Parse" && mayForgetAll(facts)) this.serverOf(node)?.statements.clear();
     const leaving = leavingOf(this.pools, node, label, facts, this.keeps(node));
     const remains = leaving !== "nothing" || unsettles(facts) ? this.ownRemains() : this.remains;

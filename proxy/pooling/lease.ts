@@ -58,7 +58,9 @@ export class Lease implements Conn, Lessee, ConnHandler {
   /** When the connection was opened that the client has lost, as a time of `performance.now()`. */
   lostOpenedAt = 0;
   /** Whether the client calls currval() or lastval() in a later transaction than that which has drawn the number. */
-  readsLastNumbers = false;
+  #readsLastNumbers = false;
+  /** Whether the client may have drawn a number on its last connection since another client has had that. */
+  #mayHaveDrawn = false;
   /** The `lending` of the connection that the client has had last. */
   #lending = 0;
   readonly peer = nobody;
@@ -79,12 +81,24 @@ export class Lease implements Conn, Lessee, ConnHandler {
   }
 
   get preferredLending(): number | undefined {
-    return this.readsLastNumbers || this.#tenant.needsOwnPlans ? this.#lending : undefined;
+    return this.#readsLastNumbers || this.#tenant.needsOwnPlans ? this.#lending : undefined;
   }
 
   /** The next connection counts as one that another client has used. */
   forgetLending(): void {
     this.#lending = -1;
+  }
+
+  /** A statement that may draw a number goes to the connection. */
+  noteDrawing(): void {
+    if (this.server !== undefined) this.#mayHaveDrawn = true;
+  }
+
+  /** A client that has its connection already may have drawn the number there, which must not be discarded. */
+  willReadLastNumber(): void {
+    if (this.server !== undefined || this.#readsLastNumbers) return;
+    this.#readsLastNumbers = true;
+    if (!this.#mayHaveDrawn) this.forgetLending();
   }
 
   /** The youngest connection that the client may be given at once. */
@@ -143,8 +157,9 @@ export class Lease implements Conn, Lessee, ConnHandler {
   #prepare(server: ServerConnection): void {
     this.server = server;
     const { settings, learning, needsOwnPlans } = this.#tenant;
-    const mustDiscard =
-      (this.readsLastNumbers || needsOwnPlans) && server.lending !== this.#lending;
+    const isShared = server.lending !== this.#lending;
+    const mustDiscard = (this.#readsLastNumbers || needsOwnPlans) && isShared;
+    if (isShared) this.#mayHaveDrawn = false;
     this.#lending = server.lending = ++lendings;
     if (learning === undefined && server.settings.key === settings.key && !mustDiscard)
       this.#begin(server);
@@ -175,7 +190,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
 
   /** Applies the client's settings when they are known. */
   async #adapt(server: ServerConnection, mustDiscard: boolean): Promise<void> {
-    if (mustDiscard && this.readsLastNumbers) await server.forgetNumbers();
+    if (mustDiscard && this.#readsLastNumbers) await server.forgetNumbers();
     if (mustDiscard && this.#tenant.needsOwnPlans) await server.forgetPlans();
     while (this.#tenant.learning !== undefined) await this.#tenant.learning;
     await server.become(this.#tenant.settings);

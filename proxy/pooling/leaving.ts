@@ -51,3 +51,13 @@ export function unsettles({ cache, multiStatement, setsHere, statement }: Statem
 /** Whether the statement names a setting with which the texts that other clients have parsed may mean something else. */
 export const changesMeaning = ({ settingChanges }: StatementFacts): boolean =>
   settingChanges.some(({ name = "" }) => !isBesideMeaning(name) && !isTransactionMode(name));
+
+/** Whether the statement may get a number from a sequence. The other functions in a read of the catalogs are taken not to. */
+export function mayDrawNumber(facts: StatementFacts): boolean {
+  const { calledFunctions, changedTables, multiStatement, readTables, runs, statement } = facts;
+  if (multiStatement) return true;
+  if (statement.kind !== "select") return !["deallocate", "set", "show"].includes(statement.kind);
+  const readsCatalog = readTables.some(({ schema }) => schema === "pg_catalog");
+  if (changedTables.length > 0 || (runs.length > 0 && !readsCatalog)) return true;
+  return calledFunctions.some(({ name }) => name === "nextval" || name === "setval");
+}

@@ -79,6 +79,26 @@ test("a transaction and a statement that draw the number themselves get it", asy
   await Promise.all([client.terminate(), other.terminate()]);
 }, 120_000);
 
+test("a first call finds no other client's number behind what PDO and DBD::Pg send after an INSERT", async () => {
+  const connect = await poolOf(1);
+  const other = await connect();
+  for (const between of [
+    "DEALLOCATE pdo",
+    "SELECT pg_get_serial_sequence(relname::text, 'id') FROM pg_catalog.pg_class WHERE relname = 't'",
+  ]) {
+    for (const isShared of [true, false]) {
+      const driver = await connect();
+      await exchange(driver, parse("pdo", insert));
+      const drawn = outcome(await exchange(driver, bind("pdo"), execute()));
+      if (isShared) await other.rows(insert);
+      await driver.rows(between);
+      expect(outcome(await driver.query("SELECT lastval()"))).toBe(isShared ? NOT_DEFINED : drawn);
+      await driver.terminate();
+    }
+  }
+  await other.terminate();
+}, 120_000);
+
 test("a client returns to its last connection, though another one became idle later", async () => {
   const connect = await poolOf(2);
   const [client, other] = [await connect(), await connect()];
