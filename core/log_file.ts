@@ -38,7 +38,11 @@ export function rotationDue(
 /** The time in the name of a file that begins by age: the last time when a rotation was due. */
 export function lastRotationTime(file: OpenFile, rules: RotationRules, now: number): number {
   if (file.rotateAt === undefined || rules.log_rotation_age === 0) return now;
-  return now - ((now - file.rotateAt) % (rules.log_rotation_age * 60_000));
+  const local = now + localOffsetMs(now);
+  const due = local - (local % (rules.log_rotation_age * 60_000));
+  // Summer time may have begun or ended since then.
+  const offsetThen = localOffsetMs(due - localOffsetMs(now));
+  return Math.max(file.rotateAt, due - offsetThen);
 }
 
 const DAYS = ["Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday"];

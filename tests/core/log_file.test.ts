@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
-import { rotationDue, rotationTime, strftime } from "../../core/log_file.ts";
+import { lastRotationTime, rotationDue, rotationTime, strftime } from "../../core/log_file.ts";
 import { syslogLines, syslogPriority } from "../../core/syslog.ts";
 
 const at = (hour: number, minute = 0, second = 0) =>
@@ -43,6 +43,7 @@ describe("strftime", () => {
 });
 
 describe("rotation by age", () => {
+  const ZONE = "TZ";
   const rules = (log_rotation_age: number) => ({ log_rotation_age, log_rotation_size: 0 });
 
   test.each([
@@ -53,6 +54,23 @@ describe("rotation by age", () => {
   ])("every %d minutes falls on whole multiples of local time", (age, now, next) =>
     expect(rotationTime(now, rules(age))).toBe(next),
   );
+
+  test.each([
+    ["2026-10-23T12:00", "2026-10-26T08:00", "2026-10-26 00:00"],
+    ["2026-10-24T12:00", "2026-10-25T10:00", "2026-10-25 00:00"],
+    ["2026-10-25T00:10", "2026-10-25T23:10", "2026-10-25 23:00"],
+    ["2026-03-28T12:00", "2026-03-29T10:00", "2026-03-29 00:00"],
+    ["2026-03-28T12:00", "2026-03-30T00:30", "2026-03-30 00:00"],
+  ])("names the right day around a change of summer time: %s to %s", (opened, now, name) => {
+    const { timeZone } = Intl.DateTimeFormat().resolvedOptions();
+    process.env[ZONE] = "Europe/Berlin";
+    try {
+      const file = { rotateAt: rotationTime(Date.parse(opened), rules(1440)), sizeBytes: 0 };
+      expect(strftime("%F %R", lastRotationTime(file, rules(1440), Date.parse(now)))).toBe(name);
+    } finally {
+      process.env[ZONE] = timeZone;
+    }
+  });
 
   test("is never when 0", () => expect(rotationTime(at(17), rules(0))).toBeUndefined());
 
