@@ -345,11 +345,14 @@ const wildSql =
   "AND r.ev_type OPERATOR(pg_catalog.<>) '1') " +
   `OR ${callsFunction("pg_attrdef", "adrelid")} OR ${callsFunction("pg_constraint", "conrelid")}`;
 
-/** The numbers are the OIDs of record, "any", anyelement, anynonarray, anycompatible and anycompatiblenonarray. */
+/**
+ * The numbers are the OIDs of record, "any", anyelement, anynonarray, anycompatible and anycompatiblenonarray. With an OR in the
+ * place of the UNION the server would compare each function with each relation when these do not fit in work_mem.
+ */
 const rowFunctionsSql =
   "SELECT pg_catalog.json_agg(DISTINCT p.proname::pg_catalog.text) FROM pg_catalog.pg_proc AS p " +
-  `WHERE ${ofUser("p")} AND (p.proargtypes[0] ${EQUALS} ANY ('{2249,2276,2283,2776,5077,5079}'::pg_catalog.oid[]) ` +
-  `OR p.proargtypes[0] ${EQUALS} ANY (SELECT c.reltype FROM pg_catalog.pg_class AS c))`;
+  `WHERE ${ofUser("p")} AND p.proargtypes[0] ${EQUALS} ANY (SELECT c.reltype FROM pg_catalog.pg_class AS c ` +
+  "UNION ALL SELECT pg_catalog.unnest('{2249,2276,2283,2776,5077,5079}'::pg_catalog.oid[]))";
 
 const pairSql =
   "SELECT pg_catalog.json_agg(pg_catalog.json_build_array(a.relname::pg_catalog.text, b.relname::pg_catalog.text))";

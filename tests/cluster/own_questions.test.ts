@@ -57,6 +57,14 @@ test.each(["enable_nestloop", "enable_hashjoin", "enable_mergejoin"])(
   },
 );
 
+test("functions of a row are found without a pass over all relations for each function", async () => {
+  const plan = await primary.sql(`EXPLAIN ${cacheSql([{ kind: "database" }])}`);
+  // The server hashes a subquery under an OR only while that fits in work_mem.
+  const conditions = plan.flatMap(Object.values).filter((line) => line.includes("proargtypes"));
+  expect(conditions).not.toBeEmpty();
+  expect(conditions.join()).not.toContain("SubPlan");
+});
+
 /** For each usual pair of types, and for some functions, there is one of a user that fails. */
 const traps = `
   DO $$DECLARE a text; b text; sign text; types text[] := '{oid,int4,regclass,name,text,"\\"char\\"",numeric}'; BEGIN
