@@ -94,7 +94,10 @@ export class Lease implements Conn, Lessee, ConnHandler {
     if (this.server !== undefined) this.#mayHaveDrawn = true;
   }
 
-  /** A client that has its connection already may have drawn the number there, which must not be discarded. */
+  /**
+   * The client calls currval() or lastval(). If it has its connection already, it may have drawn the number there, which must
+   * not be discarded. If it has drawn none on its last connection, the numbers there are another client's.
+   */
   willReadLastNumber(): void {
     if (this.server !== undefined || this.#readsLastNumbers) return;
     this.#readsLastNumbers = true;

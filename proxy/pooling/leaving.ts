@@ -52,11 +52,16 @@ export function unsettles({ cache, multiStatement, setsHere, statement }: Statem
 export const changesMeaning = ({ settingChanges }: StatementFacts): boolean =>
   settingChanges.some(({ name = "" }) => !isBesideMeaning(name) && !isTransactionMode(name));
 
-/** Whether the statement may get a number from a sequence. The other functions in a read of the catalogs are taken not to. */
+const drawingNothing: ReadonlySet<string> = new Set(["deallocate", "set", "show"]);
+
+/**
+ * Whether the statement may get a number from a sequence. In a read of the catalogs, which DBD::Pg sends in front of
+ * its currval(), only nextval() and setval() count.
+ */
 export function mayDrawNumber(facts: StatementFacts): boolean {
   const { calledFunctions, changedTables, multiStatement, readTables, runs, statement } = facts;
   if (multiStatement) return true;
-  if (statement.kind !== "select") return !["deallocate", "set", "show"].includes(statement.kind);
+  if (statement.kind !== "select") return !drawingNothing.has(statement.kind);
   const readsCatalog = readTables.some(({ schema }) => schema === "pg_catalog");
   if (changedTables.length > 0 || (runs.length > 0 && !readsCatalog)) return true;
   return calledFunctions.some(({ name }) => name === "nextval" || name === "setval");
