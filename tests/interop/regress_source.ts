@@ -182,7 +182,8 @@ type Development = { readonly include: string; readonly archives: string };
 async function headers(draft: string, wanted: Wanted): Promise<Development> {
   const major = wanted.name.slice("postgresql-".length);
   const include = `usr/include/postgresql/${major}/server`;
-  if (existsSync(join("/", include))) return { include: `/${include}`, archives: wanted.lib };
+  // The package of an extension may have made the directory.
+  if (existsSync(join("/", include, "postgres.h"))) return { include: `/${include}`, archives: wanted.lib };
   const download = join(draft, "download");
   const result = await runCommand(["apt-get", "download", `postgresql-server-dev-${major}`], {
     cwd: download,
