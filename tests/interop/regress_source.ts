@@ -183,7 +183,8 @@ async function headers(draft: string, wanted: Wanted): Promise<Development> {
   const major = wanted.name.slice("postgresql-".length);
   const include = `usr/include/postgresql/${major}/server`;
   // The package of an extension may have made the directory.
-  if (existsSync(join("/", include, "postgres.h"))) return { include: `/${include}`, archives: wanted.lib };
+  if (existsSync(join("/", include, "postgres.h")))
+    return { include: `/${include}`, archives: wanted.lib };
   const download = join(draft, "download");
   const result = await runCommand(["apt-get", "download", `postgresql-server-dev-${major}`], {
     cwd: download,
