@@ -3,7 +3,7 @@
  * find the name of a user there.
  */
 import type { HbaOptions } from "./hba_options.ts";
-import { decoded, readLdapUrl } from "./ldap_url.ts";
+import { percentDecoded, readLdapUrl } from "./ldap_url.ts";
 
 type LdapSettings = {
   /** The servers, which are tried in this order until one answers. */
@@ -74,6 +74,6 @@ export function ldapFilter(
 /** Turns escaped UTF-8, as `\c3\bc`, into letters. The LDAP library would take each byte for a letter. */
 function withLetters(filter: string): string {
   return filter.replace(/(?:\\[89a-f][0-9a-f])+/gi, (bytes) =>
-    decoded(bytes.replaceAll("\\", "%")).replaceAll("%", "\\"),
+    percentDecoded(bytes.replaceAll("\\", "%")).replaceAll("%", "\\"),
   );
 }

@@ -41,14 +41,14 @@ export function readLdapUrl(text: string): LdapUrl | undefined {
     scheme: scheme.toLowerCase(),
     host,
     port,
-    base: decoded(base),
-    attribute: decoded(attributes).split(",")[0] ?? "",
+    base: percentDecoded(base),
+    attribute: percentDecoded(attributes).split(",")[0] ?? "",
     scope,
-    filter: decoded(filter),
+    filter: percentDecoded(filter),
   };
 }
 
-export function decoded(text: string): string {
+export function percentDecoded(text: string): string {
   try {
     return decodeURIComponent(text);
   } catch {

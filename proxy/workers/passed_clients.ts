@@ -1,7 +1,7 @@
 /**
- * Passes clients from the main process to a worker. They have a socket of their own, which the worker's event
- * loop watches, as a call would cost more than a log-in. Each says how many messages of `Calls` came before it, so
- * that the worker sees clients and calls in one order: a client that connects after a PAUSE finds the pause.
+ * Passes clients' sockets from the main process to a worker. They go over a pair of sockets that the worker's event
+ * loop watches, which costs much less than a call. Each client comes with the number of messages that `Calls` had sent before.
+ * So the worker takes clients and calls in their order, and a client that connects after a PAUSE finds the pause.
  */
 import type { AcceptedSocket } from "../transport/conn.ts";
 import { receiveDescriptor, sendDescriptor } from "../transport/kernel/passing.ts";
@@ -41,7 +41,7 @@ export class PassedClients {
     this.#accept = accept;
   }
 
-  /** Accepts the clients that were passed before the message that follows the `handled` ones. */
+  /** Accepts the clients whose earlier messages are all handled. `handled` is the number of handled messages. */
   acceptUpTo(handled: number): void {
     const early = this.#early;
     for (let next = receiveClient(this.#way); next !== undefined; next = receiveClient(this.#way))
