@@ -19,9 +19,10 @@ import type { NodeStatementLabel, Restoration, SharedConnections } from "../sess
 import type { Session } from "../session/session.ts";
 import { ClientRemains } from "./client_remains.ts";
 import { ClientStatements, type StatementUser } from "./client_statements.ts";
-import { Lease, LentBackend, type Tenant } from "./lease.ts";
+import { Lease, type Tenant } from "./lease.ts";
 import { type ReleasingClient, release } from "./lease_release.ts";
 import { leavingOf, mayDrawNumber, unsettles } from "./leaving.ts";
+import { LentBackend } from "./lent_backend.ts";
 import { isDenied, sessionDenied, settingsDenied } from "./login_refused.ts";
 import type { NamedChanges } from "./named_changes.ts";
 import { isUnbalanced, Rebalancing } from "./rebalancing.ts";
@@ -173,7 +174,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
   }
 
   reportOf(node: NodeId, name: string): Uint8Array | undefined {
-    return this.serverOf(node)?.backend.parameters.get(name);
+    return this.serverOf(node)?.reported.frames.get(name);
   }
 
   heardInstead(node: NodeId, bytes: Uint8Array): void {

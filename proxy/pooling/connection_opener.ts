@@ -10,6 +10,7 @@ import { type NodeOpener, openNode } from "../open_node.ts";
 import { within } from "../server_questions.ts";
 import type { LoginWorld } from "../session/login/startup.ts";
 import type { SlowStandbys } from "../slow_standbys.ts";
+import { KnownSettings } from "./known_settings.ts";
 import { isDenied, noPassword } from "./login_refused.ts";
 import { RoleIdentity } from "./role_identity.ts";
 import { ServerConnection } from "./server_connection.ts";
@@ -43,6 +44,8 @@ export class ConnectionOpener {
   readonly #login: PoolLogin;
   readonly #changes: AccessChanges;
   readonly #role = new RoleIdentity();
+  /** By node id. */
+  readonly #known: KnownSettings[] = [];
 
   constructor(world: OpenerWorld, login: PoolLogin, changes: AccessChanges) {
     this.#world = world;
@@ -78,7 +81,9 @@ export class ConnectionOpener {
     const isPrimary = node === primaryOrMain(engine.state);
     if (isPrimary && openedAs && (await this.#role.isReplacedOn(backend, openedAs)))
       this.#changes.roleReplaced();
-    if (!backend.closed) return new ServerConnection(backend, openedAs, engine.steadyClock());
+    this.#known[node] ??= new KnownSettings();
+    if (!backend.closed)
+      return new ServerConnection(backend, openedAs, engine.steadyClock(), this.#known[node]);
     backend.close();
     throw new BackendUnavailable("the server has closed the new connection");
   }

@@ -5,9 +5,8 @@
  */
 import { BackendRefused } from "../../core/auth/client.ts";
 import type { NodeId } from "../../core/cluster/state.ts";
-import { Backend, type BackendWorld, type Greeting } from "../backend.ts";
 import { type Conn, type ConnHandler, deaf } from "../transport/conn.ts";
-import type { Reported } from "./reported.ts";
+import type { LeadingStatements } from "./leading_statements.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import type { Lessee, ServerPool } from "./server_pool.ts";
 import type { SessionSettings } from "./session_settings.ts";
@@ -32,7 +31,6 @@ export interface Tenant {
 }
 
 const nobody = { kind: "unix" } as const;
-const nowhere = { kind: "unix", path: "" } as const;
 const FLUSH = 0x48;
 /** How often any client has got a connection. */
 let lendings = 0;
@@ -51,6 +49,8 @@ export class Lease implements Conn, Lessee, ConnHandler {
    * client has left and probably gives the connection back then.
    */
   ownWork: "none" | "adapting" | "examining" = "none";
+  /** The statements that go with the client's first request on this connection, until that is answered. */
+  #leading: LeadingStatements | undefined;
   /** Data of the client from before it had a connection. */
   #unsent: Uint8Array[] | undefined;
   #paused = false;
@@ -166,12 +166,28 @@ export class Lease implements Conn, Lessee, ConnHandler {
     this.#lending = server.lending = ++lendings;
     if (learning === undefined && server.settings.key === settings.key && !mustDiscard)
       this.#begin(server);
-    else this.#beginAdapted(server, mustDiscard);
+    else this.#beginChanged(server, mustDiscard ? this.#discards : []);
   }
 
-  #beginAdapted(server: ServerConnection, mustDiscard: boolean): void {
+  /** The statements that remove what the client must not find of other clients. */
+  get #discards(): readonly string[] {
+    return [
+      ...(this.#readsLastNumbers ? ["DISCARD SEQUENCES"] : []),
+      ...(this.#tenant.needsOwnPlans ? ["DISCARD PLANS"] : []),
+    ];
+  }
+
+  #beginChanged(server: ServerConnection, discards: readonly string[]): void {
+    const { settings, learning } = this.#tenant;
+    this.#leading = learning === undefined ? server.becomeAhead(settings, discards) : undefined;
+    if (this.#leading === undefined) this.#beginAdapted(server, discards);
+    else this.#begin(server);
+  }
+
+  /** The client waits until the server has run `first` and has its settings. */
+  #beginAdapted(server: ServerConnection, first: readonly string[], onBegun?: () => void): void {
     this.ownWork = "adapting";
-    this.#adapt(server, mustDiscard).then(
+    this.#adapt(server, first).then(
       () => {
         this.ownWork = "none";
         if (this.closed) {
@@ -179,6 +195,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
           return;
         }
         this.#begin(server);
+        onBegun?.();
         this.#tenant.obtained(this);
       },
       (error: Error) => {
@@ -192,9 +209,8 @@ export class Lease implements Conn, Lessee, ConnHandler {
   }
 
   /** Applies the client's settings when they are known. */
-  async #adapt(server: ServerConnection, mustDiscard: boolean): Promise<void> {
-    if (mustDiscard && this.#readsLastNumbers) await server.forgetNumbers();
-    if (mustDiscard && this.#tenant.needsOwnPlans) await server.forgetPlans();
+  async #adapt(server: ServerConnection, first: readonly string[]): Promise<void> {
+    if (first.length > 0) await server.run(first);
     while (this.#tenant.learning !== undefined) await this.#tenant.learning;
     await server.become(this.#tenant.settings);
   }
@@ -207,7 +223,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
     else backend.conn.resume();
     const unsent = this.#unsent;
     this.#unsent = undefined;
-    if (unsent !== undefined) for (const bytes of unsent) backend.conn.send(bytes);
+    if (unsent !== undefined) for (const bytes of unsent) this.send(bytes);
     if (unasked !== undefined) for (const bytes of unasked) this.handler.onData(bytes);
     if (backend.closed) this.#lost(undefined);
   }
@@ -239,15 +255,56 @@ export class Lease implements Conn, Lessee, ConnHandler {
 
   /** Returns the connection to the pool. What the session has sent meanwhile goes to the next one. */
   giveBack(): void {
-    const { server } = this;
-    this.server = undefined;
+    const server = this.#takeServer();
     if (server !== undefined) this.#pool.give(server);
     if (this.hasUnsent && !this.closed) this.hold();
+  }
+
+  /** Whether no request was answered on a connection that gets the client's settings with the first one. */
+  get isUnused(): boolean {
+    return this.#leading !== undefined;
+  }
+
+  /** Returns the connection, which the client does not have any more. */
+  #takeServer(): ServerConnection | undefined {
+    const { server } = this;
+    this.server = undefined;
+    if (this.#leading === undefined) return server;
+    server?.endAhead(this.#leading);
+    this.#leading = undefined;
+    this.forgetLending(); // nothing was discarded
+    return server;
   }
 
   // ---------------------------------------------------------------- what the server says
 
   onData(chunk: Uint8Array): void {
+    if (this.#leading === undefined) this.#pass(chunk);
+    else this.#readBehind(this.#leading, this.server as ServerConnection, chunk);
+  }
+
+  #readBehind(leading: LeadingStatements, server: ServerConnection, chunk: Uint8Array): void {
+    const answers = leading.read(chunk);
+    if (leading.isOver) {
+      this.#leading = undefined;
+      server.endAhead(leading);
+      if (leading.state !== "done") {
+        this.#repeat(leading, server);
+        return;
+      }
+    }
+    if (leading.takeDrain()) this.onDrain();
+    if (answers.length > 0) this.#pass(answers);
+  }
+
+  /** The server has skipped the client's messages. They are sent again when it has accepted the settings alone. */
+  #repeat({ skipped, state }: LeadingStatements, server: ServerConnection): void {
+    this.#unsent = skipped;
+    const rollback = state === "failed in a block" ? ["ROLLBACK"] : [];
+    this.#beginAdapted(server, [...rollback, ...this.#discards], () => this.onDrain());
+  }
+
+  #pass(chunk: Uint8Array): void {
     this.server?.changes?.answers.read(chunk);
     this.handler.onData(chunk);
     this.#tenant.heard(this);
@@ -262,9 +319,8 @@ export class Lease implements Conn, Lessee, ConnHandler {
   }
 
   #lost(error: Error | undefined): void {
-    const { server } = this;
+    const server = this.#takeServer();
     if (server === undefined) return;
-    this.server = undefined;
     this.lostOpenedAt = server.backend.openedAt;
     server.backend.markClosed();
     this.#pool.drop(server);
@@ -282,6 +338,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
   // ---------------------------------------------------------------- as the session sees it
 
   send(bytes: Uint8Array): boolean {
+    if (this.#leading !== undefined) return this.#leading.send(bytes);
     if (this.server !== undefined && !this.isBusy) return this.server.backend.conn.send(bytes);
     const isNothing = bytes[0] === FLUSH && !this.hasUnsent;
     if (this.closed || isNothing) return true;
@@ -309,7 +366,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
   abandon(): void {
     const { server } = this;
     if (server === undefined || this.isBusy) return;
-    this.server = undefined;
+    this.server = this.#leading = undefined;
     this.#pool.abandon(server);
   }
 
@@ -323,7 +380,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
     this.leave();
     const { server } = this;
     if (server === undefined || this.isBusy) return; // pgpool returns it when its own query is done
-    this.server = undefined;
+    this.server = this.#leading = undefined;
     this.#pool.drop(server);
   }
 
@@ -337,73 +394,5 @@ export class Lease implements Conn, Lessee, ConnHandler {
 
   startClientTls(): Promise<void> {
     return Promise.reject(new Error("a lease is not encrypted by itself"));
-  }
-}
-
-interface ToldOfSettings {
-  /** The ParameterStatus messages that the client has received last. */
-  readonly told: Reported;
-}
-
-/**
- * The connection as the client's session and the pool see it. It stands for whichever server connection is
- * lent to the client.
- */
-export class LentBackend extends Backend {
-  readonly lease: Lease;
-  readonly #client: ToldOfSettings;
-
-  constructor(lease: Lease, greeting: Greeting, demand: Backend["demand"], client: ToldOfSettings) {
-    super({ node: lease.node, conn: lease, target: nowhere, demand, greeting });
-    this.lease = lease;
-    this.#client = client;
-  }
-
-  /** 0 while nothing is lent. */
-  override get processId(): number {
-    return this.lease.server?.backend.processId ?? 0;
-  }
-
-  /** Only for a lost connection. */
-  override get openedAt(): number {
-    return this.lease.lostOpenedAt;
-  }
-
-  get #reported(): Reported {
-    return this.lease.server?.reported ?? this.#client.told;
-  }
-
-  override get parameters(): ReadonlyMap<string, Uint8Array> {
-    return this.#reported.frames;
-  }
-
-  override get parameterStatuses(): Uint8Array {
-    return this.#reported.bytes;
-  }
-
-  override get standardStrings(): boolean {
-    return this.#reported.standardStrings;
-  }
-
-  override get youngest(): object {
-    return this.lease.youngest;
-  }
-
-  override rememberParameter(frame: Uint8Array): void {
-    this.lease.server?.backend.rememberParameter(frame);
-  }
-
-  override get closed(): boolean {
-    return this.lease.closed;
-  }
-
-  override async cancel(world: BackendWorld, timeoutMs: number): Promise<void> {
-    await this.lease.server?.backend.cancel(world, timeoutMs);
-  }
-
-  override markClosed(): void {}
-
-  override close(): void {
-    this.lease.end();
   }
 }

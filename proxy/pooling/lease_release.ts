@@ -45,7 +45,13 @@ export function release(
   const { node, server } = lease;
   if (server === undefined) return;
   if (link.fatal) server.isOutdated = true; // the server is ending this connection
-  if (client.remains?.cameToRest(node) === true || (server.mayHaveOthers && !client.keeps(node))) {
+  if (lease.isUnused) {
+    session.released(link);
+    lease.giveBack();
+  } else if (
+    client.remains?.cameToRest(node) === true ||
+    (server.mayHaveOthers && !client.keeps(node))
+  ) {
     session.follow(clean({ client, session, lease, link, server }, true));
   } else if (!client.keeps(node)) {
     if (session.released(link) !== false) server.hasNames = true;

@@ -9,6 +9,9 @@ import type { Assignments } from "./assignments.ts";
 import { type CodeSummary, codeSummaryIn, codeSummarySql } from "./code_summary.ts";
 import { type FunctionEffect, readEffects } from "./function_effects.ts";
 import type { FunctionReader } from "./known_functions.ts";
+import { KnownSettings } from "./known_settings.ts";
+import { LateReports } from "./late_reports.ts";
+import { LeadingStatements } from "./leading_statements.ts";
 import { NamedChanges, type NamedRemains, namedRemainsIn, questionFor } from "./named_changes.ts";
 import { type Question, type Remains, remainsIn, remainsSql } from "./remains.ts";
 import { changedBetween, isReported, type Reported, reportedOf } from "./reported.ts";
@@ -16,6 +19,7 @@ import {
   AUTHORIZATION,
   changeAsRoleSql,
   changeSql,
+  changeStatements,
   hasRole,
   noSettings,
   PLAINLY,
@@ -28,6 +32,9 @@ import { type Setters, settersIn, settersSql } from "./setting_calls.ts";
 
 /** How long the server may take for a question of ours. */
 const ANSWER_WITHIN_MS = 10_000;
+
+/** Older servers report a parameter as soon as it changes, which `LateReports` would delay. */
+const LATE_REPORTS_SINCE = 14;
 
 const TEMP_BUFFERS = "temp_buffers";
 const QUERY_CANCELED = "57014";
@@ -70,13 +77,29 @@ export class ServerConnection implements FunctionReader {
   isOutdated = false;
   /** Removes it from its pool. The function is kept, as the connection is idle after nearly every query. */
   onIdleLost: (() => void) | undefined;
+  readonly #known: KnownSettings;
+  /** The settings that it really has, while it counts as having those of `becomeAhead`. */
+  #former: SessionSettings | undefined;
 
-  constructor(backend: Backend, openedAs: OpenedAs | undefined, now: number) {
+  constructor(
+    backend: Backend,
+    openedAs: OpenedAs | undefined,
+    now: number,
+    known = new KnownSettings(),
+  ) {
     this.backend = backend;
     this.openedAs = openedAs;
     this.openedAt = now;
     this.idleSince = now;
+    this.#known = known;
     this.#settled = this.reported;
+    known.reported.set(noSettings, this.#settled);
+  }
+
+  /** The server reports what belongs to `settings`. */
+  #settle(): void {
+    this.#settled = this.reported;
+    this.#known.reported.set(this.settings, this.#settled);
   }
 
   /** PostgreSQL refuses another value of temp_buffers when a process has used a temporary table. */
@@ -90,6 +113,7 @@ export class ServerConnection implements FunctionReader {
     const sql = changeSql(this.settings, settings);
     if (sql !== undefined) {
       await this.#query(sql).catch((error: unknown) => {
+        if (error instanceof BackendRefused) this.#known.refused.add(settings);
         // A client may have set something with the rights of its role, which the user lacks. A library may also have
         // removed a setting of the last client, or the server may refuse to reset it by its name.
         const mayHelp = this.settings.values.size > 0 || (lacksRight(error) && hasRole(settings));
@@ -98,7 +122,44 @@ export class ServerConnection implements FunctionReader {
       });
       this.settings = settings;
     }
+    this.#settle();
+  }
+
+  /**
+   * Like `become`, but the statements go with the client's request, and so do `discards`. The connection counts as having
+   * the settings from now on. Returns undefined when pgpool cannot tell that the server will accept them, and what it will report.
+   */
+  becomeAhead(
+    settings: SessionSettings,
+    discards: readonly string[],
+  ): LeadingStatements | undefined {
+    const { backend, settings: former } = this;
+    const { reported, refused } = this.#known;
+    const expected = reported.get(settings);
+    // A connection that differs from the others with its present settings has other defaults.
+    const isLikeOthers = reported.get(former) === this.reported;
+    if (expected === undefined || !isLikeOthers || refused.has(settings)) return undefined;
+    if (backend.major < LATE_REPORTS_SINCE) return undefined;
+    this.#former = former;
+    this.settings = settings;
+    this.#settled = expected;
+    const statements = [...changeStatements(former, settings), ...discards];
+    return new LeadingStatements(statements, backend.conn, new LateReports(backend, expected));
+  }
+
+  /** The statements of `becomeAhead` are over, or will not be sent. */
+  endAhead({ state }: LeadingStatements): void {
+    const former = this.#former ?? this.settings;
+    this.#former = undefined;
+    if (state === "done") {
+      // The client has changed a parameter, or the server has other defaults by now.
+      if (this.mayHaveOthers) this.#known.reported.delete(this.settings);
+      return;
+    }
+    this.settings = former;
     this.#settled = this.reported;
+    // The server may have committed them before an error, so no other client may rely on its settings.
+    if (state !== "unsent") this.isOutdated = true;
   }
 
   /**
@@ -134,7 +195,7 @@ export class ServerConnection implements FunctionReader {
     const after = row && namedRemainsIn(conclusion, row);
     if (after === undefined) return undefined;
     this.settings = after.settings;
-    this.#settled = this.reported;
+    this.#settle();
     return after;
   }
 
@@ -239,7 +300,7 @@ export class ServerConnection implements FunctionReader {
     await this.#query(resetsUser ? `RESET ALL; ${RESET_USER}` : "RESET ALL");
     const role = resetsUser ? undefined : values.get(ROLE);
     this.settings = role === undefined ? noSettings : settingsOf(new Map([[ROLE, role]]));
-    this.#settled = this.reported;
+    this.#settle();
     this.isOutdated ||= this.backend.hasOtherUser;
   }
 
@@ -247,17 +308,12 @@ export class ServerConnection implements FunctionReader {
   async discardAll(): Promise<void> {
     await this.#query("DISCARD ALL");
     this.settings = noSettings;
-    this.#settled = this.reported;
+    this.#settle();
   }
 
-  /** Makes currval() and lastval() fail until the next nextval(). */
-  async forgetNumbers(): Promise<void> {
-    await this.#query("DISCARD SEQUENCES");
-  }
-
-  /** Makes the server plan all prepared statements anew, also those in functions. */
-  async forgetPlans(): Promise<void> {
-    await this.#query("DISCARD PLANS");
+  /** Runs statements that change no settings. */
+  async run(statements: readonly string[]): Promise<void> {
+    await this.#query(statements.join("; "));
   }
 
   /** Deallocates all prepared statements. */
@@ -269,17 +325,15 @@ export class ServerConnection implements FunctionReader {
   }
 
   get reported(): Reported {
+    if (this.#former !== undefined) return this.#settled;
     const { parameters, parameterChanges } = this.backend;
     if (this.#reported === undefined || this.#changes !== parameterChanges) {
       this.#changes = parameterChanges;
-      const likely = this.#reportedWith.get(this.settings);
+      const likely = this.#known.reported.get(this.settings);
       this.#reported = likely && isReported(likely, parameters) ? likely : reportedOf(parameters);
-      if (this.#reported !== likely) this.#reportedWith.set(this.settings, this.#reported);
     }
     return this.#reported;
   }
   #reported: Reported | undefined;
   #changes = 0;
-  /** What the server has last reported with these settings. The same clients get the connection in turn. */
-  readonly #reportedWith = new WeakMap<SessionSettings, Reported>();
 }

@@ -70,18 +70,23 @@ export const hasRole = ({ values }: SessionSettings): boolean =>
 /** SQL that changes a connection from one group of settings to another; undefined when they are equal. */
 export function changeSql(from: SessionSettings, to: SessionSettings): string | undefined {
   if (from.key === to.key) return undefined;
-  return [...leaveRole(from), ...changeValues(from, to), ...takeRole(to)].join("; ");
+  return changeStatements(from, to).join("; ");
 }
 
-/** The same with the rights of the new role. RESET ALL needs no rights. */
+/** The statements of `changeSql`, which must run in one transaction. */
+export const changeStatements = (from: SessionSettings, to: SessionSettings): readonly string[] =>
+  from.key === to.key ? [] : [...leaveRole(from), ...changeValues(from, to), ...takeRole(to)];
+
+/** `changeSql` with the rights of the new role. RESET ALL needs no rights. */
 export const changeAsRoleSql = (from: SessionSettings, to: SessionSettings): string =>
   [...leaveRole(from), "RESET ALL", ...takeRole(to), ...changeValues(noSettings, to)].join("; ");
 
-export const RESET_USER = "RESET SESSION AUTHORIZATION; RESET ROLE";
+const userResets = ["RESET SESSION AUTHORIZATION", "RESET ROLE"];
+export const RESET_USER = userResets.join("; ");
 
 const leaveRole = (from: SessionSettings): readonly string[] => [
   ...(from.values.has(ISOLATION) ? [PLAINLY] : []),
-  ...(hasRole(from) ? [RESET_USER] : []),
+  ...(hasRole(from) ? userResets : []),
 ];
 
 function changeValues(from: SessionSettings, to: SessionSettings): readonly string[] {

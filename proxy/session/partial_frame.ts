@@ -41,3 +41,10 @@ export function joined(pieces: readonly Uint8Array[], size: number): Uint8Array 
   }
   return whole;
 }
+
+/** The same for pieces whose size is not known. */
+export function concatenated(pieces: readonly Uint8Array[]): Uint8Array {
+  let size = 0;
+  for (const { length } of pieces) size += length;
+  return joined(pieces, size);
+}

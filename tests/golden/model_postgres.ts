@@ -84,6 +84,11 @@ export class ModelPostgres {
     return this.#waiting.length;
   }
 
+  /** Whether it ignores all messages until a Sync. */
+  get isSkipping(): boolean {
+    return this.#ignoring;
+  }
+
   feed(bytes: Uint8Array): void {
     if (this.terminated) throw new Error("bytes after Terminate");
     this.#waiting.push(...this.#decoder.push(bytes.slice()));

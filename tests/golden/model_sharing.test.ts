@@ -2,7 +2,7 @@
  * Whatever several clients say over fewer connections, and however bytes are cut and interleaved, each sees what it
  * would see alone on one PostgreSQL session. The whole engine runs, with its pools; a seed decides who moves next.
  */
-import { afterEach, beforeEach, jest, test } from "bun:test";
+import { afterEach, beforeEach, expect, jest, test } from "bun:test";
 import fc from "fast-check";
 import { createLog } from "../../core/log.ts";
 import { FrameDecoder, frameOf } from "../../core/wire/frame.ts";
@@ -32,7 +32,12 @@ const setting = fc
   )
   .map((sql): Script => [query(sql)]);
 const turn = fc.oneof({ weight: 4, arbitrary: block }, reading, setting);
-const talk = fc.record({ turns: fc.array(turn, { maxLength: 10 }), waits: fc.boolean() });
+/** Clients with different names change the settings of each connection that they get. */
+const naming = fc
+  .subarray(["SET application_name = 'mine'", "SET application_name = 'yours'"], { maxLength: 1 })
+  .map((texts) => texts.map((sql): Script => [query(sql)]));
+const turns = fc.tuple(naming, fc.array(turn, { maxLength: 10 })).map((both) => both.flat());
+const talk = fc.record({ turns, waits: fc.boolean() });
 
 test.each([
   [1, 1],
@@ -52,6 +57,19 @@ test.each([
     ),
   timeoutMs,
 );
+
+test("a connection that goes to a client with other settings takes no further exchange", async () => {
+  const requestsFor = async (reads: number) => {
+    const talks = ["mine", "yours"].map((name) => {
+      const texts = [`SET application_name = '${name}'`, ...Array(reads).fill("SELECT 1")];
+      return { turns: texts.map((sql) => [query(sql)]), waits: true };
+    });
+    const play = new Play(1, 1, 7, false);
+    await play.check(talks);
+    return play.requestsToServers;
+  };
+  expect((await requestsFor(30)) - (await requestsFor(10))).toBe(2 * 20);
+});
 
 /** A connection of pgpool, with the bytes that are on their way to pgpool. */
 class Wire extends MemoryConn {
@@ -91,9 +109,12 @@ class Play {
   readonly #servers: { readonly wire: Wire; readonly server: SharedServer }[] = [];
   readonly #happened: string[] = [];
   readonly #report = new Report();
+  readonly #mayRefuse: boolean;
   #luck: number;
 
-  constructor(nodes: number, size: number, luck: number) {
+  /** `mayRefuse`: now and then a server refuses a setting that goes with a request. */
+  constructor(nodes: number, size: number, luck: number, mayRefuse = true) {
+    this.#mayRefuse = mayRefuse;
     this.#luck = luck;
     const { config } = configOf({ pool_mode: "transaction", default_pool_size: `${size}` }, nodes);
     const write = (lines: string) => void this.#happened.push(lines.trim());
@@ -123,6 +144,11 @@ class Play {
       void this.#engine.untilEmpty();
       jest.clearAllTimers();
     }
+  }
+
+  /** How many messages the servers have got since the log-ins that they answer at once. */
+  get requestsToServers(): number {
+    return this.#happened.filter((line) => /^ +to server .*\t(Query|Sync|Flush)/.test(line)).length;
   }
 
   async #enter(): Promise<void> {
@@ -163,7 +189,7 @@ class Play {
   }
 
   #connect(node: number): Wire {
-    const server = new SharedServer(node > 0);
+    const server = new SharedServer(node > 0, () => this.#mayRefuse && this.#draw(6) === 0);
     const note = this.#tracer(`  to server ${node}.${this.#servers.length}`, traceFrontend);
     let isGreeted = false;
     const wire: Wire = new Wire((bytes) => {

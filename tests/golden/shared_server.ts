@@ -7,6 +7,7 @@ import { authenticationOk, backendKeyData, encodeBackend } from "../../core/wire
 import { type Frame, FrameDecoder } from "../../core/wire/frame.ts";
 import { decodeFrontend } from "../../core/wire/frontend.ts";
 import { encodeText } from "../../core/wire/text.ts";
+import { parseOf } from "../../proxy/session/own_messages.ts";
 import { noCode } from "../proxy/pooling/no_code.ts";
 import { ModelPostgres } from "./model_postgres.ts";
 import { query } from "./model_scripts.ts";
@@ -15,6 +16,7 @@ import { ModelStore } from "./model_sql.ts";
 export const greeting = Buffer.concat([
   authenticationOk(),
   encodeBackend({ kind: "ParameterStatus", name: "application_name", value: "" }),
+  encodeBackend({ kind: "ParameterStatus", name: "server_version", value: "15.0" }),
   backendKeyData(1, new Uint8Array(4)),
   encodeBackend({ kind: "ReadyForQuery", status: "I" }),
 ]);
@@ -28,8 +30,11 @@ export class SharedServer {
   readonly #decoder = new FrameDecoder({ bodySizeMax: 0x3fff_ffff });
   readonly #waiting: { readonly frame: Frame; readonly store: ModelStore }[] = [];
   #store = new ModelStore();
+  readonly #refuses: () => boolean;
 
-  constructor(standby: boolean) {
+  /** `refuses` decides whether a setting fails that pgpool sends in front of a request. */
+  constructor(standby: boolean, refuses = () => false) {
+    this.#refuses = refuses;
     const store = new Proxy(this.#store, {
       get: (_, name) => Reflect.get(this.#store, name),
       set: (_, name, value) => Reflect.set(this.#store, name, value),
@@ -53,11 +58,22 @@ export class SharedServer {
     if (next === undefined) return [];
     this.#store = next.store;
     const message = decodeFrontend(next.frame);
-    const own = message.kind === "Query" ? this.#answerOfOwn(message.sql) : undefined;
+    const setting = message.kind === "Parse" ? this.#inModelsWords(message.sql) : undefined;
+    if (setting !== undefined) {
+      this.#model.feed(parseOf("", this.#refuses() ? "SELECT FROM missing" : setting));
+      return this.#model.run();
+    }
+    const isQuery = message.kind === "Query" && !this.#model.isSkipping;
+    const own = isQuery ? this.#answerOfOwn(message.sql) : undefined;
     // An empty query has the other effects of any query: it drops the unnamed statement, and reports settings.
     this.#model.feed(own === undefined ? next.frame.raw : query(""));
     const said = this.#model.run();
     return own === undefined ? said : [...own, ...said.slice(1)];
+  }
+
+  #inModelsWords(text: string): string | undefined {
+    const [[, name, value] = []] = [...text.matchAll(setName), ...text.matchAll(setConfig)];
+    return name && `SET ${name} = '${value ?? this.#defaults.get(name)}'`;
   }
 
   #answerOfOwn(text: string): readonly Uint8Array[] | undefined {

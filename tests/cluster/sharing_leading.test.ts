@@ -1,0 +1,123 @@
+/** A shared connection gets a client's settings in one write with its request, which runs only with these settings. */
+// No second run: a statement may have run with another client's role.
+
+import { expect, test } from "bun:test";
+import { cString, eventually, frame, gatherResult, RawClient, type Target } from "./harness.ts";
+import { bind, execute, parse, sync } from "./messages.ts";
+import { login, oneConnection } from "./one_connection.ts";
+
+const servers = oneConnection();
+const query = (sql: string) => frame("Q", cString(sql));
+const run = (sql: string) => Buffer.concat([parse("", sql), bind(""), execute()]);
+
+/** Two clients whose settings the connection has had. The other one has used it last. */
+async function twoClients(target: Target, parameters: Record<string, string>) {
+  const client = await RawClient.login(target, { ...login, parameters });
+  const others = { application_name: "other", TimeZone: "Europe/Rome" };
+  const other = await RawClient.login(target, { ...login, parameters: others });
+  for (const each of [client, other, client, other]) await each.rows("SELECT 1");
+  const leave = async () => void (await Promise.all([client.terminate(), other.terminate()]));
+  return { client, other, [Symbol.asyncDispose]: leave };
+}
+
+const shown = "SELECT current_setting('TimeZone'), current_setting('application_name'), 'é'";
+const requests: Record<string, readonly Buffer[]> = {
+  "a read": [query(shown)],
+  "an error": [run("SELECT 1/0"), sync],
+  "a rollback": ["BEGIN", "ROLLBACK"].map(query),
+  "another isolation level": [query("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; SELECT 1")],
+  "a statement that cannot run in a block": [run("VACUUM pg_am"), sync],
+  "the time of the transaction": [query("SELECT now() = statement_timestamp()")],
+  "the other client's value": [query("SET TimeZone = 'Europe/Rome'")],
+  "that value for a transaction": [
+    query("BEGIN; SET LOCAL application_name = other"),
+    query("END"),
+  ],
+  "new values": [query("SET application_name = third; SET DateStyle = SQL")],
+  "a missing unnamed statement": [bind(""), execute(), sync],
+  "a pipeline": [run(shown), sync, run("SELECT 1/0"), sync, run(shown), sync],
+  "a long text": [query(`SELECT length('${"x".repeat(5_000_000)}')`)],
+  "a long result": [query("SELECT repeat('x', 1000) FROM generate_series(1, 1000)")],
+};
+
+test.each(Object.keys(requests))("the client is told what PostgreSQL tells: %s", async (name) => {
+  const answersFrom = async (target: Target) => {
+    const parameters = { application_name: "mine", TimeZone: "CET", client_encoding: "LATIN1" };
+    await using clients = await twoClients(target, parameters);
+    const messages = [...(requests[name] ?? []), query(shown)];
+    clients.client.send(...messages);
+    const answers = [];
+    for (const message of messages)
+      if (/[QS]/.test(message.toString("latin1", 0, 1)))
+        answers.push(...(await clients.client.until("Z")));
+    for (const each of [clients.other, clients.client]) {
+      each.send(query(shown));
+      answers.push(...(await each.until("Z")));
+    }
+    return answers.map(({ type, body }) => (type === "E" ? type : type + body.toString("latin1")));
+  };
+  expect(await answersFrom(servers.pgpool.tcp)).toEqual(await answersFrom(servers.primary));
+});
+
+const inserts: Record<string, (table: string) => readonly Buffer[]> = {
+  simple: (table) => [1, 2].map((id) => query(`INSERT INTO ${table} VALUES (${id})`)),
+  extended: (table) => [1, 2].flatMap((id) => [run(`INSERT INTO ${table} VALUES (${id})`), sync]),
+};
+
+async function createWriter(name: string) {
+  await servers.primary.sql(`CREATE ROLE ${name};
+    CREATE TABLE ${name} (id int, writer text DEFAULT current_user); GRANT ALL ON ${name} TO public`);
+  return await twoClients(servers.pgpool.tcp, { options: `-c role=${name}` });
+}
+
+test.each(Object.keys(inserts))("nothing runs behind a role that is refused: %s", async (kind) => {
+  const name = `dropped_${kind}`;
+  await using clients = await createWriter(name);
+  await servers.primary.sql(`DROP ROLE ${name}`);
+  clients.client.send(...(inserts[kind]?.(name) ?? []));
+  const told = (await clients.client.closed()).map(({ type, body }) => `${type}${body}`);
+  expect(told).toEqual([expect.stringContaining("no longer accepts a setting of this session")]);
+  expect(await clients.other.rows(`SELECT count(*), current_user FROM ${name}`)).toEqual([
+    { count: "0", current_user: "postgres" },
+  ]);
+});
+
+test.each(Object.keys(inserts))("all runs once when a setting is cancelled: %s", async (kind) => {
+  const name = `cancelled_${kind}`;
+  await using clients = await createWriter(name);
+  await RawClient.session(servers.primary, login, async (locker) => {
+    // The server must read an altered role anew, and waits for the lock.
+    await locker.rows(`ALTER ROLE ${name} CONNECTION LIMIT 5`);
+    await locker.rows("BEGIN; LOCK pg_authid");
+    clients.client.send(...(inserts[kind]?.(name) ?? []));
+    const cancel = `SELECT pg_cancel_backend(pid) FROM pg_stat_clear_snapshot(), pg_stat_activity
+      WHERE wait_event_type = 'Lock' AND query LIKE 'SELECT pg_catalog.set_config(E''role''%'`;
+    await eventually(
+      () => locker.rows(cancel),
+      (rows) => rows.length > 0,
+    );
+    await locker.rows("COMMIT");
+  });
+  for (const _ of [1, 2]) expect(gatherResult(await clients.client.until("Z")).errors).toEqual([]);
+  expect(await clients.other.rows(`SELECT *, current_user FROM ${name}`)).toEqual(
+    ["1", "2"].map((id) => ({ id, writer: name, current_user: "postgres" })),
+  );
+});
+
+test("a new default of the server is reported once to each client", async () => {
+  await using clients = await twoClients(servers.pgpool.tcp, { application_name: "mine" });
+  await servers.primary.sql("ALTER SYSTEM SET IntervalStyle = iso_8601");
+  await servers.primary.sql("SELECT pg_reload_conf()");
+  await eventually(
+    () => servers.primary.value("SHOW IntervalStyle"),
+    (style) => style === "iso_8601",
+  );
+  const reports = [];
+  for (let round = 0; round < 4; round++) {
+    for (const each of [clients.client, clients.other]) {
+      each.send(query("SELECT 1"));
+      reports.push(...(await each.until("Z")).filter(({ type }) => type === "S"));
+    }
+  }
+  expect(reports.map(({ body }) => `${body}`)).toEqual(Array(2).fill("IntervalStyle\0iso_8601\0"));
+});
