@@ -1,11 +1,10 @@
 /** TLS by Bun: the options for its sockets, the check of a server's certificate, and what a connection tells. */
-import { constants } from "node:crypto";
 import { checkServerIdentity, type PeerCertificate } from "node:tls";
 import type { Socket, TLSOptions } from "bun";
 import { serverEndPoint, subjectCommonName } from "./certificate.ts";
 import type { ClientTls, ServerTls, TlsInfo } from "./conn.ts";
 import { subjectDistinguishedName } from "./distinguished_name.ts";
-import { postgresqlAlpn, tlsFailure } from "./handshake.ts";
+import { postgresqlAlpn, secureOptionsOf, tlsFailure } from "./handshake.ts";
 
 type TlsSocket = Pick<
   Socket<unknown>,
@@ -103,9 +102,7 @@ export function serverOptions(options: ServerTls): ServerOptions {
     ...(options.ecdhCurve === undefined || options.ecdhCurve === DEFAULT_CURVE
       ? {}
       : { ecdhCurve: options.ecdhCurve }),
-    ...(options.honorCipherOrder === true
-      ? { secureOptions: constants.SSL_OP_CIPHER_SERVER_PREFERENCE }
-      : {}),
+    secureOptions: secureOptionsOf(options),
   };
 }
 

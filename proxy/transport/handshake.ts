@@ -1,7 +1,17 @@
 /** Rules for TLS that all transports follow. */
+import { constants } from "node:crypto";
+import type { ServerTls } from "./conn.ts";
 
 /** The ALPN name PostgreSQL registered (protocol chapter, "SSL Session Encryption"). */
 export const postgresqlAlpn = "postgresql";
+
+/**
+ * The options of the TLS library for a server. As in PostgreSQL no session can be resumed. A client would see no
+ * certificate then, which it needs for channel binding, and its own one would not be verified again.
+ */
+export const secureOptionsOf = ({ honorCipherOrder }: ServerTls): number =>
+  constants.SSL_OP_NO_TICKET |
+  (honorCipherOrder === true ? constants.SSL_OP_CIPHER_SERVER_PREFERENCE : 0);
 
 /**
  * The error for a failed handshake, which is the same for all runtimes. The original error is its cause.

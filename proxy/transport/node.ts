@@ -5,7 +5,6 @@
  * when the first byte is buffered. TLS for a server uses `tls.createServer`, because `new TLSSocket` hangs
  * under Deno.
  */
-import { constants } from "node:crypto";
 import { connect, createServer, type Server, type Socket } from "node:net";
 import {
   checkServerIdentity,
@@ -29,7 +28,13 @@ import type {
 } from "./conn.ts";
 import { asError, Delivery, lingerMs } from "./delivery.ts";
 import { subjectDistinguishedName } from "./distinguished_name.ts";
-import { alpnMissing, plainBytesBeforeTls, postgresqlAlpn, tlsFailure } from "./handshake.ts";
+import {
+  alpnMissing,
+  plainBytesBeforeTls,
+  postgresqlAlpn,
+  secureOptionsOf,
+  tlsFailure,
+} from "./handshake.ts";
 import { type DialAddress, truthful } from "./refusal.ts";
 
 export const nodeTransport: Transport = {
@@ -388,9 +393,7 @@ function serverOptions(options: ServerTls): TlsOptions {
     crl: options.crl,
     ciphers: options.ciphers,
     ecdhCurve: options.ecdhCurve,
-    ...(options.honorCipherOrder === true
-      ? { secureOptions: constants.SSL_OP_CIPHER_SERVER_PREFERENCE }
-      : {}),
+    secureOptions: secureOptionsOf(options),
   };
 }
 

@@ -172,6 +172,32 @@ describe("a client", () => {
     });
   });
 
+  test("cannot resume a TLS session, in which it would see no certificate", async () => {
+    for (const transport of ["kernel", "node"]) {
+      await withPgpool({ config: { ...tlsConfig(), transport } }, async (pgpool) => {
+        for (const maxVersion of ["TLSv1.2", "TLSv1.3"] as const) {
+          let session: Buffer | undefined;
+          for (const _ of ["first", "second"]) {
+            const socket = await dial(pgpool, {
+              ALPNProtocols: ["postgresql"],
+              maxVersion,
+              session,
+            });
+            const client = new RawClient(socket, 10_000);
+            await client.login({ user: "postgres", database: "test" });
+            expect([transport, maxVersion, socket.isSessionReused()]).toEqual([
+              transport,
+              maxVersion,
+              false,
+            ]);
+            session = socket.getSession();
+            await client.terminate();
+          }
+        }
+      });
+    }
+  });
+
   test.each([[[]], [["http/1.1"]]])(
     "that begins with TLS at once and offers %p is not served",
     async (ALPNProtocols) => {
