@@ -224,6 +224,12 @@ function sharingClientOf(engine: Engine, client: Client, leases: ClientLeases): 
     get nodes() {
       return leases.nodesInUse;
     },
+    get servers() {
+      return leases.nodesInUse.map((node) => ({
+        node,
+        pid: leases.serverOf(node)?.backend.processId ?? 0,
+      }));
+    },
     heardAt: dayTime(engine, client.lastHeardAt),
     tls: conn.tls?.version ?? "",
     get statements() {

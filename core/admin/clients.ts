@@ -21,8 +21,8 @@ export type Client = {
   readonly status: string;
   /** The last statement that was sent to each server. */
   readonly statements: readonly { readonly node: number; readonly text: string }[];
-  /** Its connection now; undefined while it has none. */
-  readonly server?: { readonly node: number; readonly pid: number } | undefined;
+  /** The server processes to which it has a connection now. */
+  readonly servers: readonly { readonly node: number; readonly pid: number }[];
 };
 
 export const WAITS_FOR_SERVER = "Wait for server connection";
@@ -36,8 +36,6 @@ function placed({ pid, status, pools }: ProcessView): readonly Client[] {
   const pool = pools.find((each) => each?.connected === true);
   if (pool === undefined) return [];
   const { backends } = pool;
-  const node = backends.findIndex((backend) => backend !== undefined);
-  const server = backends[node];
   return [
     {
       pid,
@@ -55,7 +53,7 @@ function placed({ pid, status, pools }: ProcessView): readonly Client[] {
           ? []
           : [{ node: at, text: backend.statement }],
       ),
-      server: server && { node, pid: server.pid },
+      servers: backends.flatMap((backend, node) => (backend ? [{ node, pid: backend.pid }] : [])),
     },
   ];
 }

@@ -121,7 +121,8 @@ function waitSince(since: number, now: number): readonly number[] {
 
 const clients = (view: AdminView, now: number): readonly Row[] =>
   clientsOf(view).map((client) => {
-    const { user, database, host, server, pid } = client;
+    const { user, database, host, pid } = client;
+    const [server] = client.servers;
     const address = host === "[local]" ? "unix" : host;
     const state = client.status === WAITS_FOR_SERVER ? "waiting" : "active";
     return [
@@ -152,7 +153,7 @@ type Server = {
   readonly pid: number;
   readonly openedAt: number;
   readonly isIdle: boolean;
-  /** The client that has this connection for itself. */
+  /** The client that has this connection now. */
   readonly client?: number;
   readonly applicationName?: string;
 };
@@ -183,12 +184,18 @@ const ownServers = (view: AdminView): readonly Server[] =>
     ),
   );
 
-const sharedServers = (view: AdminView): readonly Server[] =>
-  view
-    .serverPools()
-    .flatMap(({ user, database, node, connections }) =>
-      connections.map((connection) => ({ user, database, node, ...connection })),
-    );
+function sharedServers(view: AdminView): readonly Server[] {
+  const holders = new Map<string, Pick<Server, "client" | "applicationName">>();
+  for (const { pid: client, applicationName, servers: held } of view.sharingClients())
+    for (const { node, pid } of held)
+      holders.set(serverMark(node, pid), { client, applicationName });
+  return view.serverPools().flatMap(({ user, database, node, connections }) =>
+    connections.map((connection) => {
+      const holder = holders.get(serverMark(node, connection.pid));
+      return { user, database, node, ...connection, ...holder };
+    }),
+  );
+}
 
 // ---------------------------------------------------------------- pools
 

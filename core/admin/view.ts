@@ -231,6 +231,8 @@ export type SharingClientView = {
   readonly idleSeconds: number;
   /** The nodes to which it has a connection now. */
   readonly nodes: readonly NodeId[];
+  /** The server processes of these connections. */
+  readonly servers: readonly { readonly node: NodeId; readonly pid: number }[];
   readonly heardAt: number;
   /** "" without encryption. */
   readonly tls: string;

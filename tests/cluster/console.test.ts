@@ -112,7 +112,12 @@ describe("SHOW", () => {
       hba: ["host all all 127.0.0.1/32 trust"],
     });
     await sharing.untilServing();
-    const client = await RawClient.login(sharing.tcp, { user: "ann", database: "test" });
+    const parameters = { application_name: "report" };
+    const client = await RawClient.login(sharing.tcp, {
+      user: "ann",
+      database: "test",
+      parameters,
+    });
     await client.rows("BEGIN");
     const operator = await console(sharing.tcp);
     const clients = await operator.rows("SHOW CLIENTS");
@@ -124,7 +129,10 @@ describe("SHOW", () => {
       pool_mode: "transaction",
     });
     const servers = await operator.rows("SHOW SERVERS");
-    expect(servers.filter(({ user }) => user === "ann")).toMatchObject([{ state: "active" }]);
+    const { link, ptr } = clients.find(({ user }) => user === "ann") ?? {};
+    expect(servers.filter(({ user }) => user === "ann")).toMatchObject([
+      { state: "active", ptr: link, link: ptr, application_name: "report" },
+    ]);
     // What it has begun may end; what comes then waits.
     const paused = operator.rows("PAUSE");
     await client.rows("COMMIT");

@@ -134,7 +134,7 @@ test("SHOW pool_processes tells who holds a shared connection, and why", () => {
   const idle: SharingClientView = {
     ...{ pid: 600, database: "app", user: "bob", applicationName: "", host: "", port: "", tls: "" },
     ...{ connectedAt: waiting.startedAt, heardAt: AT, idleSeconds: 0, mode: "transaction" },
-    ...{ status: "Idle", nodes: [], statements: [], bond: undefined },
+    ...{ status: "Idle", nodes: [], servers: [], statements: [], bond: undefined },
   };
   const sharingClients = () => [
     idle,
