@@ -13,7 +13,7 @@ import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
 import { type Backend, changedParameters } from "../backend.ts";
 import { reasonOf } from "../cluster/connection.ts";
 import { BackendSet } from "../pool.ts";
-import type { NodeLink } from "../session/due_response.ts";
+import { IDLE, type NodeLink } from "../session/due_response.ts";
 import type { StartupRequest } from "../session/login/startup.ts";
 import type { NodeStatementLabel, Restoration, SharedConnections } from "../session/ports.ts";
 import type { Session } from "../session/session.ts";
@@ -219,8 +219,16 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
     return isReady;
   }
 
-  willReadLastNumber(): void {
-    this.#leases[this.host.session.primaryLink.id]?.willReadLastNumber();
+  willReadLastNumber(): "wait" | undefined {
+    const { id, inSegment, status, queue } = this.host.session.primaryLink;
+    const lease = this.#leases[id];
+    // The numbers are discarded when a client gets a connection, so it gives this one back first.
+    if (lease?.hasOthersNumbers === true && status === IDLE && !inSegment && !this.keeps(id)) {
+      if (queue.size > 0) return "wait";
+      this.examineNow();
+    }
+    lease?.willReadLastNumber();
+    return undefined;
   }
 
   forgetLastNumbers(): void {

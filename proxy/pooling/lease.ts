@@ -104,6 +104,11 @@ export class Lease implements Conn, Lessee, ConnHandler {
     if (!this.#mayHaveDrawn) this.forgetLending();
   }
 
+  /** Whether the client has a connection on which currval() and lastval() can only find another client's numbers. */
+  get hasOthersNumbers(): boolean {
+    return this.server !== undefined && !this.#readsLastNumbers && !this.#mayHaveDrawn;
+  }
+
   /** The youngest connection that the client may be given at once. */
   get youngest(): object {
     return this.#pool.newest ?? this;

@@ -82,8 +82,8 @@ export interface SharedConnections {
   hold(links: readonly NodeLink[]): boolean;
   /** Whether a statement waits for a connection. */
   readonly isWaiting?: boolean;
-  /** Must be called before `hold` for a statement that calls currval() or lastval(). */
-  willReadLastNumber(): void;
+  /** Must be called before `hold` for a statement that calls currval() or lastval(). "wait": all answers must come first. */
+  willReadLastNumber(): "wait" | undefined;
   /** Whether the client has no connection, the settings of its log-in, and no plans that depend on settings. */
   readonly isAsAtLogin?: boolean;
   /** From now on currval() and lastval() must not find the numbers that the client has drawn. */

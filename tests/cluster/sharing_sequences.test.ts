@@ -2,7 +2,7 @@
 // No second run: a client may have got the number of another one.
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
-import { Pgpool, Postgres, RawClient, Scope } from "./harness.ts";
+import { cString, frame, Pgpool, Postgres, RawClient, Scope } from "./harness.ts";
 import { bind, execute, parse, sync } from "./messages.ts";
 import { gatherResult, type QueryResult } from "./raw_client.ts";
 
@@ -93,6 +93,28 @@ test("a first call finds no other client's number behind what PDO and DBD::Pg se
       if (isShared) await other.rows(insert);
       await driver.rows(between);
       expect(outcome(await driver.query("SELECT lastval()"))).toBe(isShared ? NOT_DEFINED : drawn);
+      await driver.terminate();
+    }
+  }
+  await other.terminate();
+}, 120_000);
+
+test("a first call finds no other client's number on a connection that is still answering", async () => {
+  const connect = await poolOf(1);
+  const other = await connect();
+  const read = frame("Q", cString("SELECT relname FROM pg_catalog.pg_class WHERE relname = 't'"));
+  const calls = [
+    [frame("Q", cString("SELECT lastval()"))],
+    [parse("", "SELECT lastval()"), bind(""), execute(), sync],
+  ];
+  for (const call of calls) {
+    for (const isShared of [true, false]) {
+      const driver = await connect();
+      const drawn = outcome(await driver.query(insert));
+      if (isShared) await other.rows(insert);
+      driver.send(read, ...call);
+      await driver.until("Z");
+      expect(outcome(gatherResult(await driver.until("Z")))).toBe(isShared ? NOT_DEFINED : drawn);
       await driver.terminate();
     }
   }

@@ -78,7 +78,7 @@ export class Lending {
       refuseBlock() {},
       reportOf: () => undefined,
       restorationAfter: () => undefined,
-      willReadLastNumber: () => {},
+      willReadLastNumber: () => undefined,
     };
   }
 

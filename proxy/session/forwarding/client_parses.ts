@@ -93,7 +93,8 @@ export class ClientParses {
     if (isOwn) return this.#extended.ownRequests.parse(name, facts, sql);
     if (name !== "" && names.owns("S", name))
       return this.#extended.ownRequests.refuse(alreadyPrepared(name));
-    if (facts.readsLastNumber) session.ports.leases?.willReadLastNumber();
+    if (facts.readsLastNumber && session.ports.leases?.willReadLastNumber() === "wait")
+      return session.waitDrained();
     const known = names.statements.parsedNamed(name);
     // The earlier Parse of this name may have been discarded after an error.
     if (known !== undefined && placement.isDoubtful(known)) return session.waitDrained();

@@ -132,7 +132,8 @@ export class Extended {
     const statement = this.names.statements.parsed(name) ?? this.#madeBySql(name);
     if (statement === undefined) return this.#unknown("Bind", "S", name, at, end);
     if (this.#isDoubtful(statement)) return session.waitDrained();
-    if (statement.facts.readsLastNumber) session.ports.leases?.willReadLastNumber();
+    if (statement.facts.readsLastNumber && session.ports.leases?.willReadLastNumber() === "wait")
+      return session.waitDrained();
     const miscount = miscountError(bytes, nameEnd + 1, end, statement);
     // PostgreSQL counts the values before it looks for the portal. Any node with the statement tells of them.
     const isMiscounted = portal !== "" && miscount !== undefined;

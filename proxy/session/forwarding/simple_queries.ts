@@ -147,7 +147,8 @@ export class SimpleQueries {
     const session = this.#session;
     const { cache, nodes, ports, replies, router, segment, transaction } = session;
     const { names, places, placement, questions } = this.#extended;
-    if (facts.readsLastNumber) ports.leases?.willReadLastNumber();
+    if (facts.readsLastNumber && ports.leases?.willReadLastNumber() === "wait")
+      return session.waitDrained();
     const joined = segment.beforeQuery(facts);
     if (joined === "wait") return session.waitDrained();
     const isQuiet = cache?.keepsResults === true && this.#kept?.isQuietFor(facts) === true;
