@@ -141,6 +141,16 @@ function* pipelines(): Generator<readonly string[]> {
         "Q ROLLBACK TO a",
         "Q COMMIT",
       ];
+    for (const begin of [["BEGIN"], ["Q BEGIN"], ["BEGIN", "S"]]) {
+      for (const leading of [
+        ["SAVEPOINT a"],
+        ["SET LOCAL work_mem = '9MB'", "SAVEPOINT a", "RELEASE a", "SAVEPOINT a"],
+        ["SAVEPOINT a", "SET work_mem = 'x'"],
+        ["SET TRANSACTION ISOLATION LEVEL REPEATABLE READ", "SAVEPOINT a"],
+        ["SET TRANSACTION READ ONLY"],
+      ])
+        yield [...begin, ...leading, make(), "S", "Q ROLLBACK TO a", make(), "S", "Q COMMIT"];
+    }
     yield ["SET application_name = 'a'", "SET work_mem = '8MB'", make(), "S", "Q SHOW work_mem"];
   }
 }

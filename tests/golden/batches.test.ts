@@ -4,7 +4,11 @@
  */
 import { describe, expect, test } from "bun:test";
 import { errorResponse, noticeResponse } from "../../core/wire/backend.ts";
-import { mayFollow } from "../../proxy/session/replication/batch_rules.ts";
+import {
+  areLeading,
+  mayFollow,
+  mayFollowLeading,
+} from "../../proxy/session/replication/batch_rules.ts";
 import { Cluster, cancelled, insert, left, read, run } from "./replicating_pair.ts";
 import type { StageNode } from "./stage.ts";
 
@@ -28,7 +32,9 @@ test.each([
 ])("behind %s, %s is sent at once: %p", (first, next, follows) => {
   const { router, group } = new Cluster().requests;
   const textOf = (sql: string) => ({ sql, facts: router.facts(sql) });
-  expect(mayFollow(textOf(first), textOf(next), group.members.slice(1), group)).toBe(follows);
+  const [a, b] = [textOf(first), textOf(next)];
+  const isLed = areLeading([a], group) && mayFollowLeading(a, b, group);
+  expect(isLed || mayFollow(a, b, group.members.slice(1), group)).toBe(follows);
 });
 
 describe("a cancel request ends one message on one node", () => {

@@ -47,6 +47,44 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     },
   );
 
+  const [begin, savepoint, set] = ["BEGIN", "SAVEPOINT a", "SET statement_timeout = '7'"].map(
+    (sql) => run(sql),
+  );
+  describe.each([run(insert(1)), run(read), run("SAVEPOINT b")])("in front of %s", (work) => {
+    test.each([
+      ["", `${begin} | ${savepoint} | ${set}`],
+      ["", `Q BEGIN | ${set} | ${savepoint}`],
+      [saved, `${run("RELEASE a")} | ${savepoint} | ${set}`],
+    ])("%# a cancel request among several statements leaves the nodes the same", (before, lead) => {
+      for (const id of [0, 1]) {
+        for (const how of ["failAfter", "failBehind"] as const) {
+          for (const at of how === "failAfter" ? [0, 3, 4, 6, 7] : [2, 5, 8]) {
+            const cluster = new Cluster(mode);
+            const { stage, main, other } = cluster;
+            if (before !== "") cluster.answer(before);
+            stage.nodes[id]?.server[how](at, cancelled);
+            const told = cluster.answer(`${lead} | ${work} | S`);
+            const place = `${how} ${at} on node ${id}: ${told}`;
+            expect(`${told} ${cluster.statuses}`, place).toMatch(/^(Ei II|[^E]*Ee EE)$/);
+            expect(other.server.sql.depth, place).toBe(main.server.sql.depth);
+            cluster.answer("Q ROLLBACK TO a | Q COMMIT");
+            expect(other.server.sql.settings, place).toEqual(main.server.sql.settings);
+            const [rows, others] = cluster.rows;
+            expect([stage.ended, cluster.statuses, others], place).toEqual([undefined, "II", rows]);
+          }
+        }
+      }
+    });
+  });
+
+  test("a savepoint outlasts the error of the statement behind it, and no snapshot is taken", () => {
+    const cluster = new Cluster(mode);
+    const line = `${begin} | ${savepoint} | ${run("RELEASE b")} | ${run(insert(1))} | S`;
+    expect(cluster.answer(`${line} | Q ROLLBACK TO a`)).toBe("12C12C12EeCt");
+    const { group, runs } = cluster.requests;
+    expect([group.hasSnapshot, runs.hasSavepoint("a")]).toEqual([false, true]);
+  });
+
   test("a second cancel request leaves no node outside of the failed transaction", () => {
     const cluster = new Cluster(mode);
     cluster.answer(saved);
@@ -88,4 +126,16 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     cluster.answer("Q DISCARD ALL | Q SET application_name = 'app'");
     expect(cluster.answer(`Q DISCARD ALL | Q ${read}`)).toBe("CSiTDCi");
   });
+});
+
+test.each([
+  [`${run("SAVEPOINT b")} | ${run(insert(1))} | S`, 4],
+  [`Q ${insert(1)}`, 2],
+])("no ROLLBACK TO succeeds when only one node has taken its snapshot for %s", (work, at) => {
+  for (const id of [0, 1]) {
+    const cluster = new Cluster("snapshot_isolation");
+    cluster.answer("Q BEGIN | Q SAVEPOINT a");
+    cluster.stage.nodes[id]?.server.failAfter(at, cancelled);
+    expect(cluster.answer(`${work} | Q ROLLBACK TO a`)).toEndWith("EeEe");
+  }
 });

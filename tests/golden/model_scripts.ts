@@ -452,7 +452,23 @@ const led = fc
   .map(([first, parts]) =>
     withSyncs([...first.map(query), ...parts.flat(), sync, query("COMMIT")]),
   );
+/** Several such statements in one segment. */
+const ledBySeveral = fc
+  .tuple(
+    pipelined(fc.constant("BEGIN")),
+    fc.array(pick(["SAVEPOINT a"], ["SAVEPOINT a", "RELEASE a"], settings), {
+      minLength: 1,
+      maxLength: 3,
+    }),
+    pipelined(fc.oneof(plainRead, plainWrite)),
+    fc.constantFrom([], [query("ROLLBACK TO a")]),
+  )
+  .map(([begin, leading, work, undo]) => {
+    const messages = leading.flatMap((sql) => [parse("", sql), bind("", ""), execute("")]);
+    return withSyncs([...begin, ...messages, ...work, sync, ...undo, query("COMMIT")]);
+  });
 export const mostlyBatched = fc.oneof(
+  { weight: 3, arbitrary: ledBySeveral },
   { weight: 3, arbitrary: led },
   { weight: 5, arbitrary: batched },
   { weight: 3, arbitrary: transactions },

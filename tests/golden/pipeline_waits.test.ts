@@ -16,6 +16,7 @@ const texts: Record<string, string> = {
   fail: "INSERT INTO missing VALUES (1)",
   SET: "SET application_name = 'app'",
   LOCAL: "SET LOCAL application_name = 'app'",
+  LEVEL: "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ",
   SAVEPOINT: "SAVEPOINT a",
   RELEASE: "RELEASE a",
   DISCARD: "DISCARD ALL",
@@ -101,16 +102,22 @@ test.each([
   ["SET S read S", "1 1 2 2 2 2"],
   ["SET write S", "1 1 2 2 4 4"],
   ["SET read S", "1 1 3 3 4 4"],
-  ["BEGIN; | SET read S", "1 1 1 1 1 2"],
-  ["BEGIN LOCAL read COMMIT S", "1 1 1 1 4 4"],
+  ["BEGIN; | SET read S", "1 1 1 1 1 1"],
+  ["BEGIN; | LOCAL write S", "1 1 1 1 2 2"],
+  ["BEGIN; LOCAL LOCAL read S", "1 1 1 1 1 1"],
+  ["BEGIN S LOCAL read S", "1 1 1 1 2 2"],
+  ["BEGIN LOCAL read COMMIT S", "1 1 1 1 3 3"],
   ["BEGIN S LOCAL S write S COMMIT S", "1 1 1 1 5 5"],
   ["BEGIN; LOCAL; write; COMMIT;", "1 1 1 1 5 5"],
   // Savepoints, as of pgjdbc with autosave and of Npgsql.
-  ["BEGIN SAVEPOINT write S", "1 1 1 1 3 4"],
+  ["BEGIN SAVEPOINT write S", "1 1 1 1 2 2"],
+  ["BEGIN SAVEPOINT read S", "1 1 1 1 1 1"],
+  ["BEGIN; SAVEPOINT write S", "1 1 1 1 2 2"],
+  ["BEGIN; | SAVEPOINT; | write; | RELEASE SAVEPOINT write S", "1 1 1 1 2 2"],
   ["BEGIN; SAVEPOINT; write S", "1 1 1 1 2 2"],
   ["BEGIN; | read; | SAVEPOINT; read S", "1 1 1 1 1 1"],
   ["BEGIN; | SAVEPOINT; | write; | RELEASE; SAVEPOINT; write S", "1 1 1 1 2 2"],
-  ["BEGIN; | SAVEPOINT read S", "1 1 1 1 1 2"],
+  ["BEGIN; | SAVEPOINT read S", "1 1 1 1 1 1"],
   ["BEGIN; | write; | SAVEPOINT; write S", "1 1 1 1 2 2"],
   ["BEGIN; | write; | SAVEPOINT write RELEASE S", "1 1 2 2 3 3"],
   // The first statement on a connection from Npgsql's pool.
@@ -161,6 +168,15 @@ test.each(["write read write S", "write S write S read S", "BEGIN; | write; writ
   "%s takes one exchange with the last node in native replication",
   (line) => expect(exchangesOf(line, { nodes: 1, mode: "native_replication" })).toBe(1),
 );
+
+test.each([
+  ["BEGIN LEVEL read S", "1 1"],
+  ["BEGIN LEVEL LOCAL read S", "1 1"],
+  ["BEGIN; | LEVEL read S", "2 2"],
+])("where pgpool replicates: %s", (line, exchanges) => {
+  const counts = clusters.slice(4).map((cluster) => exchangesOf(line, cluster));
+  expect(counts.join(" ")).toBe(exchanges);
+});
 
 const cached = (params: Partial<QueryCacheParams>): Partial<StageOptions> => ({
   cache: new QueryCache({ params: { ...cacheParams, ...params }, clock: () => 1000 }),

@@ -6,16 +6,18 @@
  */
 
 import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { isSavepoint, mindsReads } from "../effects.ts";
 import { flushMessage } from "../own_messages.ts";
 import { Closing } from "../statements/client_names.ts";
 import type { StatementText } from "../statements/statement_ahead.ts";
 import { BatchRequests } from "./batch_requests.ts";
 import {
+  areLeading,
   awaitsSnapshot,
   kindOf,
-  leadsInBlock,
   mayFollow,
   mayFollowCommit,
+  mayFollowLeading,
   needsNoOrder,
   needsPreparation,
   opens,
@@ -48,8 +50,8 @@ export class Batch {
   /** The statements of the gathered Execute messages. The next message shows whether the segment has ended. */
   #executed: ReplicatedStatement[] = [];
   /**
-   * When a BEGIN, or a statement that `leadsInBlock`, is gathered together with a later statement: the number of messages
-   * up to its Execute. Otherwise 0. The later statement is routed as if the first had succeeded.
+   * When statements that `areLeading` are gathered together with a later one: the number of messages up to their last
+   * Execute. Otherwise 0. The later statement is routed as if they had succeeded.
    */
   #beginCount = 0;
   /** Runs that BEGIN by itself, if it has its own ReadyForQuery: it came as a Query, or with a Sync. */
@@ -79,6 +81,12 @@ export class Batch {
     return this.#pending.length === 0 && (this.#ahead.length === 0 || this.#followsCommit);
   }
 
+  /** Whether the nodes take the snapshots that they lack behind the leading statements of this batch. */
+  get takesSnapshots(): boolean {
+    const { isSnapshotMode, hasSnapshot } = this.#session.group;
+    return this.#beginCount > 0 && isSnapshotMode && !hasSnapshot;
+  }
+
   /** Whether earlier segments were sent and are not answered yet. */
   get isBehindOthers(): boolean {
     return this.#ahead.length > 0;
@@ -105,22 +113,38 @@ export class Batch {
     return this.#session.discarding;
   }
 
-  /** Whether `next` joins the batch behind `executed`. If all nodes get that at once, the router takes it as done. */
+  /** Whether `next` joins the batch behind `executed`. */
   #goesOn(executed: ReplicatedStatement, next: StatementText): boolean {
-    const { group, router } = this.#session;
+    const { group } = this.#session;
     if (this.#bytes >= GATHERED_BYTES_MAX) return false;
-    if (!mayFollow(executed, next, this.replicas, group)) return false;
-    if (this.#beginCount > 0) return group.inTransaction || !awaitsSnapshot(next, group);
-    // Only in front of a read does a SET have other nodes than the next statement.
-    if (executed.facts.statement.kind === "set" && kindOf(next) !== "read") return true;
-    if (!opens(executed.facts, group) && !leadsInBlock(executed, group)) return true;
-    if (this.#executed.length > 1) return false;
+    // Such a statement may need a query in front of it (`ReplicaGroup.showReads`).
+    if (this.#beginCount > 0 && group.inTransaction && mindsReads(next.facts)) return false;
+    const follows = mayFollow(executed, next, this.replicas, group);
+    // A SET that has the nodes of the next statement need not lead, unless the snapshots are taken between them.
+    const lacksSnapshot = group.isSnapshotMode && !group.hasSnapshot && this.#beginCount === 0;
+    if (follows && !(lacksSnapshot && kindOf(next) === "write"))
+      return this.#beginCount === 0 || !awaitsSnapshot(next, group);
+    const mayLead = areLeading(this.#executed, group) && mayFollowLeading(executed, next, group);
+    return (mayLead && this.#lead(next)) || follows;
+  }
+
+  /** Lets all nodes get the gathered statements at once, if possible. The router takes them as done. */
+  #lead(next: StatementText): boolean {
+    const { group, router } = this.#session;
+    const count = this.#pending.findLastIndex(({ executes }) => executes) + 1;
+    if (isSavepoint(next.facts) || (count > this.#beginCount && this.#executed.length > 1)) {
+      // The Parse of a query takes locks. The segment behind a BEGIN with its own ReadyForQuery may have to run without it.
+      if (this.#alone !== undefined || this.#pending.some(needsSnapshot)) return false;
+    }
+    if (count === this.#beginCount) return true;
     // A portal of an earlier batch is bound again by further messages (`RepeatedBinds`).
     const isNew = this.#pending.every(({ portal }) => (portal?.state ?? "sent") === "sent");
     if (!isNew || !sameNodes(this.replicas, group.members)) return false;
-    this.#beginCount = this.#pending.length;
     router.questions.doubtIsolation();
-    router.assumeBegun(executed.facts);
+    for (const { executes } of this.#pending.slice(this.#beginCount)) {
+      if (executes) router.assumeBegun(executes.facts);
+    }
+    this.#beginCount = count;
     return true;
   }
 
@@ -146,6 +170,7 @@ export class Batch {
     const { statement } = pending;
     return (
       statement?.facts.inBlock === "refused" &&
+      !(this.#beginCount > 0 && isSavepoint(statement.facts)) &&
       this.#pending.some((each) => (each.statement ?? each.portal?.statement) !== statement)
     );
   }
@@ -278,8 +303,10 @@ export class Batch {
   /** Returns whether the client has received ReadyForQuery. */
   *run(last: boolean): Script<boolean> {
     const session = this.#session;
-    const { replicas } = this;
-    const count = this.#pending.length > this.#beginCount ? this.#beginCount : 0;
+    const { replicas, takesSnapshots } = this;
+    // When nothing has joined the leading statements, the last of them follows the others.
+    const end = Math.min(this.#beginCount, this.#pending.length - 1);
+    const count = this.#pending.findLastIndex(({ executes }, i) => executes && i < end) + 1;
     const alone = this.#alone;
     this.#alone = undefined;
     if (alone !== undefined && count === 0) {
@@ -288,8 +315,7 @@ export class Batch {
       return false;
     }
     const gathered = this.#binds.complete(this.#take());
-    const { isSnapshotMode, inTransaction } = session.group;
-    const looks = count > 0 && isSnapshotMode && !inTransaction && gathered.some(needsSnapshot);
+    const looks = count > 0 && takesSnapshots && gathered.some(needsSnapshot);
     const pending = looks ? gathered.toSpliced(count, 0, ...snapshotInSegment) : gathered;
     const readyAfter = alone === undefined ? 0 : count;
     const requests = new BatchRequests(session, this.#copies, pending, { last, readyAfter });

@@ -84,6 +84,9 @@ export class BatchRequests {
     return {
       sql: subject?.sql ?? "",
       facts,
+      statements: pending.flatMap(({ executes }, i) =>
+        executes ? { facts: executes.facts, sql: executes.sql, at: from + i } : [],
+      ),
       protocol: "extended",
       executes: executed !== undefined,
       repeatable: facts.destination === "either" && !pending.some(executesOldPortal),
@@ -106,7 +109,7 @@ export class BatchRequests {
     // This node may have got the BEGIN in an earlier exchange. It is counted here too, so that the answers of all
     // nodes can be compared.
     exchange.completed = from;
-    if (from > 0) exchange.rowCounts.push(0);
+    for (const { executes } of all.slice(0, from)) if (executes) exchange.rowCounts.push(0);
     if (pending.some(({ placeOf }) => placeOf !== undefined)) {
       exchange.instead = (error) => {
         const placeOf = all[exchange.completed]?.placeOf;

@@ -18,6 +18,7 @@ export const opens = ({ plainKind }: StatementFacts, group: ReplicaGroup): boole
  */
 export const awaitsSnapshot = (statement: StatementText, group: ReplicaGroup): boolean =>
   group.isSnapshotMode &&
+  !group.hasSnapshot &&
   kindOf(statement) === "read" &&
   statement.facts.calledFunctions.length > 0;
 
@@ -32,8 +33,32 @@ function isQuietSetting(text: StatementText): boolean {
 }
 
 /** Whether the other nodes may run the statement of the client's block while one node goes on to the next statement. */
-export const leadsInBlock = (text: StatementText, group: ReplicaGroup): boolean =>
-  group.status === IN_TRANSACTION && (isSavepoint(text.facts) || isQuietSetting(text));
+export const leadsInBlock = (text: StatementText): boolean =>
+  (isSavepoint(text.facts) && !text.facts.multiStatement) || isQuietSetting(text);
+
+/** Whether all these statements lead. The first one may be a BEGIN, and a SET TRANSACTION may follow that. */
+export function areLeading(executed: readonly StatementText[], group: ReplicaGroup): boolean {
+  const [first] = executed;
+  if (first === undefined || !opens(first.facts, group))
+    return group.status === IN_TRANSACTION && executed.every(leadsInBlock);
+  return executed.every((each, i) => i === 0 || leadsInBlock(each) || (i === 1 && setsModes(each)));
+}
+
+function setsModes(text: StatementText): boolean {
+  const { statement } = text.facts;
+  return statement.kind === "set" && statement.name === "transaction" && kindOf(text) === "set";
+}
+
+/** Whether `next` can be routed and sent before statements that `areLeading`, up to `last`, are answered. */
+export function mayFollowLeading(
+  last: StatementText,
+  next: StatementText,
+  group: ReplicaGroup,
+): boolean {
+  const kind = kindOf(next);
+  if (kind === "read" || kind === "write") return !awaitsSnapshot(next, group);
+  return leadsInBlock(next) || (kind === "set" && opens(last.facts, group));
+}
 
 /** Whether `next` can be routed and sent before `executed`, which goes to `replicas`, is answered. */
 export function mayFollow(
@@ -46,9 +71,7 @@ export function mayFollow(
   // Drivers execute one write many times to write many rows.
   if (next === executed && facts.statement.kind === "write") return facts.inBlock === "undone";
   const kind = kindOf(next);
-  if (opens(facts, group)) return kind !== "other" && !awaitsSnapshot(next, group);
   if (isQuietSetting(executed) && (kind === "set" || kind === "write")) return true;
-  if (leadsInBlock(executed, group)) return kind === "read" || kind === "write";
   // No other statement follows a write. It might wait for a lock on the main node, and the other nodes would run
   // the write only after that wait. Even the triggers of an INSERT would then see other rows and sequence values.
   // Or it might fail there, which releases the locks of the write before the other nodes have taken them.

@@ -75,9 +75,15 @@ export class Destinations {
     return route.kind === "unknown" ? route : this.#of(route);
   }
 
-  /** Like `decide`, but undefined when a node must be asked first, or the snapshot taken. */
-  decideAtOnce(facts: StatementFacts, sql: string, protocol: Protocol): Destination | undefined {
-    if ((this.#lacksSnapshot && looksAtData(facts)) || this.mayNamePortal(facts)) return undefined;
+  /** Like `decide`, but undefined when a node must be asked first, or the snapshot taken. See `Batch.takesSnapshots`. */
+  decideAtOnce(
+    facts: StatementFacts,
+    sql: string,
+    protocol: Protocol,
+    takesSnapshots = false,
+  ): Destination | undefined {
+    if (this.#lacksSnapshot && !takesSnapshots && looksAtData(facts)) return undefined;
+    if (this.mayNamePortal(facts)) return undefined;
     const route = this.#host.router.decide(facts, sql, protocol);
     return route.kind === "ask" ? undefined : this.#of(route);
   }

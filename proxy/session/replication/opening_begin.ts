@@ -1,17 +1,18 @@
 /**
  * In native replication, sends a client's BEGIN together with the messages behind it. The node that runs these
  * first gets all of them before one Sync, so it discards them when the BEGIN fails. The other nodes get the
- * BEGIN alone at the same time. In snapshot isolation all nodes take their snapshots right behind it. Within a
- * block a SAVEPOINT, a RELEASE or a SET may have the place of the BEGIN.
+ * BEGIN alone at the same time. In snapshot isolation all nodes take their snapshots right behind it. SAVEPOINT,
+ * RELEASE and SET may follow the BEGIN in the same way, or have its place within a block.
  */
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { IDLE } from "../due_response.ts";
-import { begins, isSavepoint } from "../effects.ts";
+import { begins } from "../effects.ts";
 import { type Audience, Exchange, isNotice } from "./exchange.ts";
 import { isAborted } from "./node_requests.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
 import type { Asked, NodeRequest, Opening, ReplicaGroupHost, Script } from "./scripts.ts";
+import { haveOtherSavepoints } from "./stopped_queries.ts";
 
 export type Begun =
   /** No node is in a transaction, or it has failed on all. The client has the error. */
@@ -33,6 +34,14 @@ export type OpeningOptions = {
   readonly sharesSnapshot: boolean;
   ask(unit: NodeRequest, replica: Replica, audience: Audience): Exchange;
 };
+
+/** Waits for the turn if the nodes take snapshots. Returns false when a cancel request has ended that in an open block. */
+export function* takeTurn(group: ReplicaGroup, { snapshotAfter }: Opening): Script<boolean> {
+  if (snapshotAfter === 0) return true;
+  if (group.inTransaction) return yield* group.turn.takeForSnapshot();
+  yield* group.turn.take("snapshot");
+  return true;
+}
 
 /**
  * Sends the messages, and returns when either all nodes are in the transaction or none is. If they take snapshots,
@@ -61,18 +70,19 @@ export function* beginWith(options: OpeningOptions): Script<Begun> {
     if (!exchange.isHeardBehind(answers) || exchange.completed < count)
       [first, told] = [undefined, next];
   }
-  const isBegin = begins(begin.facts);
-  if (isSavepoint(begin.facts))
-    group.savepointsDiffer = others.some((each) => each.exchange.hasExecuted !== told.hasExecuted);
-  if (told.completed < count) {
+  const [head = begin, second] = begin.statements ?? [];
+  const isBegin = begins(head.facts);
+  const isOnlyBegin = isBegin && second === undefined;
+  if (isBegin && !told.hasExecuted) {
     if (told.audience !== "answer" && told.failure !== undefined) host.toClient(told.failure);
     const open = group.members.filter(({ status }) => status !== IDLE);
-    yield* isBegin ? group.ask(open, "ROLLBACK") : group.failTogether();
+    yield* group.ask(open, "ROLLBACK");
     return { kind: "failed", completed: told.completed };
   }
   // A cancel request may have ended the BEGIN on some nodes only.
   const late = others.filter((each) => each.exchange.failure !== undefined);
-  const refusing = isBegin ? yield* beginAgain(group, late, begin.sql) : [];
+  const unbegun = late.filter((each) => isOnlyBegin || each.replica.status === IDLE);
+  const refusing = isBegin ? yield* beginAgain(group, unbegun, head.sql) : [];
   if (refusing.length > 0) {
     // Only the BEGIN is compared. The first node's own answer may end with the error of a later message.
     const begun = new Exchange("nothing");
@@ -81,16 +91,26 @@ export function* beginWith(options: OpeningOptions): Script<Begun> {
       (each) => refusing.find((one) => one.replica === each) ?? { replica: each, exchange: begun },
     );
     const agreement = group.differences.agreementOf(answers);
-    if (agreement.kind === "kinds") yield* group.differences.kindsDiffer(begin.sql, agreement);
+    if (agreement.kind === "kinds") yield* group.differences.kindsDiffer(head.sql, agreement);
     return yield* group.nobodyLeft();
   }
   // The turn is over, so a node that lacks its snapshot would get another one than the first node.
   // Only a BEGIN can be repeated, as any other statement has made the transaction fail.
-  const lacking = snapshotAfter > 0 || !isBegin ? [...late, ...snapshots] : [];
-  const error = lacking.find(({ exchange }) => exchange.failure && !exchange.lost)?.exchange
-    .failure;
+  const lacking = snapshotAfter > 0 || !isOnlyBegin ? [...late, ...snapshots] : [];
+  const isStopped = told.completed < (isOnlyBegin ? count : Math.max(count, snapshotAfter));
+  const ownError = told.lost && !isStopped ? undefined : told.failure;
+  const error =
+    (isStopped ? ownError : undefined) ??
+    lacking.find(({ exchange }) => exchange.failure && !exchange.lost)?.exchange.failure;
   if (error === undefined) return { kind: "begun", first };
-  const ownError = told.lost ? undefined : told.failure;
+  const all = [{ replica, exchange: told }, ...others];
+  group.savepointsDiffer = haveOtherSavepoints(begin, all, host.router);
+  if (sharesSnapshot) host.router.transaction.isSnapshotShared = false;
+  if (snapshotAfter > 0 && !isOnlyBegin) {
+    // A ROLLBACK TO must not lead back into a transaction of which only some nodes have a snapshot.
+    group.hasSnapshot = all.some(({ exchange }) => exchange.completed >= count);
+    group.savepointsDiffer ||= group.hasSnapshot;
+  }
   if (ownError === undefined || told.audience !== "answer") host.toClient(ownError ?? error);
   yield* group.failTogether();
   return { kind: "failed", completed: told.completed };

@@ -255,7 +255,9 @@ export class ReplicaGroup {
   *failTogether(): Script {
     if (this.#early.length > 0) yield "answers";
     const hasEarlyError = this.#early.some(({ exchange }) => exchange.error !== undefined);
-    const areApart = this.savepointsDiffer || hasEarlyError;
+    // Behind a ROLLBACK TO, a node whose query for the snapshot has failed would take another one than the rest.
+    const lacksSnapshot = this.hasSnapshot && this.ownError() !== undefined;
+    const areApart = this.savepointsDiffer || hasEarlyError || lacksSnapshot;
     this.savepointsDiffer = false;
     this.checked();
     this.abandon();

@@ -27,7 +27,7 @@ import {
   withPlace,
 } from "../messages.ts";
 import type { StatementText } from "../statements/statement_ahead.ts";
-import { needsNoOrder, opens } from "./batch_rules.ts";
+import { leadsInBlock, needsNoOrder, opens } from "./batch_rules.ts";
 import type { AskingFailed, Destination } from "./destinations.ts";
 import { answerEarly } from "./early_answers.ts";
 import { LargeObjects } from "./large_objects.ts";
@@ -107,6 +107,8 @@ export class ReplicatedQueries {
       if (opens(facts, group)) {
         names.querySent(facts, false);
         this.#session.noteSent(facts, sql);
+        const next = this.#segments.batch.isEmpty ? this.#session.nextStatement : undefined;
+        if (next && leadsInBlock(next) && answerEarly(this.#session, { facts, sql }, raw)) return;
         const way = { why: "replicated", replicas: group.members } as const;
         const alone = this.run({ raw, sql, facts, ...way, rewriting: undefined, locks: none });
         return yield* this.#segments.batch.addBegin({ facts, sql }, alone);

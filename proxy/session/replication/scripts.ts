@@ -57,9 +57,14 @@ export type NodeRequest = {
   before(replica: Replica): MissingStatements | undefined;
   /** The messages will be sent to this node. `exchange` will have the answer. */
   note(replica: Replica, exchange: Exchange): void;
-  /** The client's BEGIN, savepoint or SET in front of the messages, which no node has been sent yet. */
+  /** The statements that the messages of a batch execute. */
+  readonly statements?: readonly Executed[];
+  /** The client's BEGIN, savepoints and SETs in front of the messages, which no node has been sent yet. */
   readonly opening?: Opening;
 };
+
+/** `at` is the index of the Execute message in its batch. */
+type Executed = Pick<NodeRequest, "facts" | "sql"> & { readonly at: number };
 
 export type Opening = {
   readonly begin: NodeRequest;

@@ -101,7 +101,8 @@ export class Segments {
       return yield* this.runPending();
     }
     const way =
-      destinations.decideAtOnce(facts, sql, "extended") ?? (yield* this.#decide(facts, sql));
+      destinations.decideAtOnce(facts, sql, "extended", this.batch.takesSnapshots) ??
+      (yield* this.#decide(facts, sql));
     if (way === undefined) return;
     if (way.kind === "unknown") return yield* this.#refuse(way.error);
     const links = way.kind === "proxy" ? this.#main() : way.replicas;
@@ -226,7 +227,8 @@ export class Segments {
     if (parsed !== undefined) return { replicas: this.batch.replicas, why: parsed.why };
     const { facts, sql } = statement;
     const way =
-      destinations.decideAtOnce(facts, sql, "extended") ?? (yield* this.#decide(facts, sql));
+      destinations.decideAtOnce(facts, sql, "extended", this.batch.takesSnapshots) ??
+      (yield* this.#decide(facts, sql));
     if (way === undefined) return undefined;
     if (way.kind === "unknown") return yield* this.#refuse(way.error);
     if (way.kind === "proxy") return { replicas: this.#main(), why: "read" };

@@ -50,12 +50,19 @@ export const mayOutlastError = ({ facts, sql }: NodeRequest, { exchange }: Asked
 
 /** Whether only some nodes have completed a statement that sets, releases or returns to a savepoint. */
 export function haveOtherSavepoints(
-  { facts, sql }: NodeRequest,
+  { facts, sql, statements }: NodeRequest,
   asked: readonly Asked[],
   { standardStrings }: TextParameters,
 ): boolean {
-  if (!isSavepoint(facts) && facts.savepointsWithin === "none") return false;
-  const counts = asked.flatMap(({ exchange }) => (exchange.lost ? [] : exchange.rowCounts.length));
+  const isAmong = statements?.some((each) => isSavepoint(each.facts));
+  if (!isAmong && !isSavepoint(facts) && facts.savepointsWithin === "none") return false;
+  const counts = asked.flatMap(({ exchange }) =>
+    exchange.lost && !exchange.error ? [] : exchange.rowCounts.length,
+  );
+  if (statements !== undefined && isAmong)
+    return statements
+      .slice(Math.min(...counts), Math.max(...counts))
+      .some((each) => isSavepoint(each.facts));
   return statementRanges(sql, standardStrings)
     .slice(Math.min(...counts), Math.max(...counts))
     .some(({ from, to }) => savepointWords.test(sql.slice(from, to)));

@@ -17,7 +17,7 @@ import type { GroupEnds } from "./group_ends.ts";
 import type { LastCommit } from "./last_commit.ts";
 import { forgetLateError, undoLateErrors } from "./late_errors.ts";
 import { furthestFirst, isGivenUp, isSame, mayRunAtOnce } from "./node_requests.ts";
-import { beginWith, undoBegin } from "./opening_begin.ts";
+import { beginWith, takeTurn, undoBegin } from "./opening_begin.ts";
 import { OwnBlock } from "./own_block.ts";
 import type { Replica } from "./replica.ts";
 import { askOwn, type OwnQuestion, ownMessages, type ReplicaGroup } from "./replica_group.ts";
@@ -104,6 +104,10 @@ export class UnitRuns {
     this.#numbers.savepoints.note(facts, sql, this.#group.main?.status ?? IDLE, failed);
   }
 
+  #noteLeading({ begin }: Opening, completed: number): void {
+    for (const each of begin.statements ?? none) if (each.at < completed) this.noteRun(each, false);
+  }
+
   hasSavepoint(name: string): boolean {
     return this.#numbers.savepoints.has(name);
   }
@@ -152,27 +156,21 @@ export class UnitRuns {
     const group = this.#group;
     const [replica] = targets;
     if (replica === undefined) return yield* group.nobodyLeft();
-    if (opening.snapshotAfter > 0) yield* group.turn.take("snapshot");
+    if (!(yield* takeTurn(group, opening))) return yield* this.#fail(cancelled);
     const isAlone = targets.length === 1;
     if (!isAlone && unit.executes) group.progress = "bound";
     let outcome: Outcome;
-    if (!isAlone && mayRunAtOnce(unit) && opening.snapshotAfter === 0)
+    if (!isAlone && mayRunAtOnce(unit) && opening.snapshotAfter === 0) {
       outcome = yield* this.#together(opening.whole, targets, false);
-    else {
+      this.#noteLeading(opening, outcome.completed);
+    } else {
       this.abandoned.mainBegins();
       const sharesSnapshot = isAlone && unit.looks && group.lacksSnapshots;
-      const audience = isAlone && !sharesSnapshot ? "answer" : "rows";
+      const audience: Audience = isAlone && !sharesSnapshot ? "answer" : "rows";
       const ask = this.#ask.bind(this);
-      const begun = yield* beginWith({
-        host: this.#host,
-        group,
-        opening,
-        replica,
-        audience,
-        sharesSnapshot,
-        ask,
-      });
-      if (begun.kind === "begun") this.noteRun(opening.begin, false);
+      const options = { host: this.#host, group, opening, replica, audience, sharesSnapshot, ask };
+      const begun = yield* beginWith(options);
+      this.#noteLeading(opening, begun.kind === "begun" ? opening.count : begun.completed);
       if (begun.kind === "failed") outcome = failure(begun);
       else if (begun.first === undefined) outcome = yield* this.#run(unit, targets);
       else if (isAlone) outcome = yield* this.#alone(unit, replica, begun.first.exchange);
