@@ -32,6 +32,14 @@ export function queryRows(
   });
 }
 
+/** Makes the server skip all messages up to the next Sync, as it does after any error in the extended protocol. */
+export function skipUntilSync(backend: Backend, timeoutMs: number): Promise<unknown> {
+  const failing = encodeFrontend({ kind: "Describe", target: "P", name: "pgpool_cancelled" });
+  return new Promise((resolve, reject) => {
+    new RowReader(backend, resolve, reject, BACKEND.ErrorResponse).ask(failing, timeoutMs);
+  });
+}
+
 function withValues(sql: string, values: readonly string[]): Uint8Array {
   const messages: readonly FrontendMessage[] = [
     { kind: "Parse", statement: "", sql, parameterTypes: [] },
@@ -54,6 +62,8 @@ class RowReader implements ConnHandler {
   readonly #backend: Backend;
   readonly #resolve: (rows: readonly Row[]) => void;
   readonly #reject: (error: Error) => void;
+  /** The type of the message with which the answer ends. */
+  readonly #lastType: number;
   readonly #decoder = new FrameDecoder({ bodySizeMax: backendBodySizeMax });
   readonly #rows: Row[] = [];
   #failure: BackendRefused | undefined;
@@ -63,7 +73,9 @@ class RowReader implements ConnHandler {
     backend: Backend,
     resolve: (rows: readonly Row[]) => void,
     reject: (error: Error) => void,
+    lastType: number = BACKEND.ReadyForQuery,
   ) {
+    this.#lastType = lastType;
     this.#backend = backend;
     this.#resolve = resolve;
     this.#reject = reject;
@@ -88,7 +100,7 @@ class RowReader implements ConnHandler {
     try {
       this.#decoder.add(chunk.slice());
       for (let frame = this.#decoder.next(); frame !== undefined; frame = this.#decoder.next()) {
-        if (frame.type === BACKEND.ReadyForQuery) {
+        if (frame.type === this.#lastType) {
           if (this.#decoder.buffered > 0) this.#keepUnasked(this.#decoder.rest());
           this.#end(this.#failure);
           return;

@@ -111,6 +111,10 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
     for (const link of links) if (link?.isCancellable) this.#leases[link.id]?.abandon();
   }
 
+  get hasSaidGoodbye(): boolean {
+    return this.host.session.hasSaidGoodbye;
+  }
+
   get told(): Reported {
     return this.#told;
   }
@@ -292,6 +296,10 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
 
   holdsOther(lease: Lease): boolean {
     return this.#leases.some((each) => each !== lease && each?.server !== undefined);
+  }
+
+  lacksReports({ node }: Lease, { text }: Reported): boolean {
+    return text !== this.#told.text && this.host.activeSession?.primaryLink.id === node;
   }
 
   obtained(lease: Lease): void {

@@ -49,7 +49,7 @@ export class LeadingStatements {
   readonly #held: Uint8Array[] = [];
   #room = KEPT_SIZE_MAX;
   #isSynced = false;
-  /** Whether `send` may have returned false, although the connection has room now. */
+  /** Whether the held bytes were sent, and the connection has room for more. */
   #owesDrain = false;
   /** The beginning of a message that must be read whole. */
   #partial: Uint8Array = nothing;
@@ -69,6 +69,11 @@ export class LeadingStatements {
   /** After a failure: all bytes of the client, of which the server has run nothing. */
   get skipped(): Uint8Array[] {
     return [...this.#unconfirmed, ...this.#held];
+  }
+
+  /** Whether bytes of the client wait for the server's confirmation. */
+  get holdsBytes(): boolean {
+    return this.#state === "sent" && this.#held.length > 0;
   }
 
   /** Returns true once when the bytes that had to wait are sent, and the session may send more. */
@@ -183,6 +188,17 @@ export class LeadingStatements {
         return false;
     }
   }
+}
+
+/**
+ * The client's bytes for a server that skips until a Sync, so that it leaves out their first request and no more.
+ * Undefined when only a part of a first Query has come, during which PostgreSQL ignores a cancel request.
+ */
+export function withFirstRequestEnded(pieces: readonly Uint8Array[]): Uint8Array[] | undefined {
+  const bytes = concatenated(pieces);
+  if (bytes[0] !== FRONTEND.Query && bytes[0] !== FRONTEND.FunctionCall) return [bytes];
+  const end = endOf(bytes, 0);
+  return end > bytes.length ? undefined : [concatenated([syncMessage, bytes.subarray(end)])];
 }
 
 /** Where the message at this position ends; infinite when its length has not come yet. */

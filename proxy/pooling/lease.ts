@@ -5,8 +5,10 @@
  */
 import { BackendRefused } from "../../core/auth/client.ts";
 import type { NodeId } from "../../core/cluster/state.ts";
+import { cancelled } from "../session/messages.ts";
 import { type Conn, type ConnHandler, deaf } from "../transport/conn.ts";
-import type { LeadingStatements } from "./leading_statements.ts";
+import { type LeadingStatements, withFirstRequestEnded } from "./leading_statements.ts";
+import type { Reported } from "./reported.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import type { Lessee, ServerPool } from "./server_pool.ts";
 import type { SessionSettings } from "./session_settings.ts";
@@ -18,10 +20,14 @@ export interface Tenant {
   readonly learning: Promise<void> | undefined;
   readonly awaits: ServerPool | undefined;
   readonly awaitsDrain?: boolean;
+  /** Whether the client has sent a Terminate. */
+  readonly hasSaidGoodbye: boolean;
   /** Whether the client must not run the plans that a connection has made for another one. */
   readonly needsOwnPlans: boolean;
   /** Whether other leases of the client have a connection. */
   holdsOther(lease: Lease): boolean;
+  /** Whether the client must be told of these parameters before it uses the connection, which `obtained` does. */
+  lacksReports(lease: Lease, reported: Reported): boolean;
   /** The client's statement need not wait for this connection any more. */
   obtained(lease: Lease): void;
   /** The client's statement cannot have the connection that it waits for. */
@@ -51,6 +57,10 @@ export class Lease implements Conn, Lessee, ConnHandler {
   ownWork: "none" | "adapting" | "examining" = "none";
   /** The statements that go with the client's first request on this connection, until that is answered. */
   #leading: LeadingStatements | undefined;
+  /** Whether the client has sent a cancel request since these statements were made. */
+  #isCancelled = false;
+  /** What the client's last connection has reported when the client got it. */
+  #reported: Reported | undefined;
   /** Data of the client from before it had a connection. */
   #unsent: Uint8Array[] | undefined;
   #paused = false;
@@ -104,7 +114,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
     if (!this.#mayHaveDrawn) this.forgetLending();
   }
 
-  /** Whether the client has a connection on which currval() and lastval() can only find another client's numbers. */
+  /** Whether the client has a connection that may have other clients' numbers, and its texts show no number of its own. */
   get hasOthersNumbers(): boolean {
     return this.server !== undefined && !this.#readsLastNumbers && !this.#mayHaveDrawn;
   }
@@ -169,9 +179,17 @@ export class Lease implements Conn, Lessee, ConnHandler {
     const mustDiscard = (this.#readsLastNumbers || needsOwnPlans) && isShared;
     if (isShared) this.#mayHaveDrawn = false;
     this.#lending = server.lending = ++lendings;
-    if (learning === undefined && server.settings.key === settings.key && !mustDiscard)
-      this.#begin(server);
-    else this.#beginChanged(server, mustDiscard ? this.#discards : []);
+    if (learning !== undefined || server.settings.key !== settings.key || mustDiscard)
+      this.#beginChanged(server, mustDiscard ? this.#discards : []);
+    else if (this.#hasNewReports(server)) this.#beginAfter(server, this.#adapt(server, []));
+    else this.#begin(server);
+  }
+
+  /** A server reports a new default only once, to whichever client has the connection then. */
+  #hasNewReports({ reported }: ServerConnection): boolean {
+    if (reported === this.#reported) return false;
+    this.#reported = reported;
+    return this.#tenant.lacksReports(this, reported);
   }
 
   /** The statements that remove what the client must not find of other clients. */
@@ -184,23 +202,29 @@ export class Lease implements Conn, Lessee, ConnHandler {
 
   #beginChanged(server: ServerConnection, discards: readonly string[]): void {
     const { settings, learning } = this.#tenant;
-    this.#leading = learning === undefined ? server.becomeAhead(settings, discards) : undefined;
-    if (this.#leading === undefined) this.#beginAdapted(server, discards);
-    else this.#begin(server);
+    const leading = learning === undefined ? server.becomeAhead(settings, discards) : undefined;
+    if (leading === undefined || this.#hasNewReports(server)) {
+      if (leading !== undefined) server.endAhead(leading);
+      this.#beginAfter(server, this.#adapt(server, discards));
+      return;
+    }
+    this.#leading = leading;
+    this.#isCancelled = false;
+    this.#begin(server);
   }
 
-  /** The client waits until the server has run `first` and has its settings. */
-  #beginAdapted(server: ServerConnection, first: readonly string[], onBegun?: () => void): void {
+  /** The client waits until pgpool's `work` on the connection is done. */
+  #beginAfter<T>(server: ServerConnection, work: Promise<T>, onBegun?: (result: T) => void): void {
     this.ownWork = "adapting";
-    this.#adapt(server, first).then(
-      () => {
+    work.then(
+      (result) => {
         this.ownWork = "none";
         if (this.closed) {
           this.giveBack();
           return;
         }
         this.#begin(server);
-        onBegun?.();
+        onBegun?.(result);
         this.#tenant.obtained(this);
       },
       (error: Error) => {
@@ -213,7 +237,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
     );
   }
 
-  /** Applies the client's settings when they are known. */
+  /** Runs `first`, and applies the client's settings when they are known. */
   async #adapt(server: ServerConnection, first: readonly string[]): Promise<void> {
     if (first.length > 0) await server.run(first);
     while (this.#tenant.learning !== undefined) await this.#tenant.learning;
@@ -266,7 +290,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
   }
 
   /** Whether no request was answered on a connection that gets the client's settings with the first one. */
-  get isUnused(): boolean {
+  get awaitsFirstAnswer(): boolean {
     return this.#leading !== undefined;
   }
 
@@ -277,7 +301,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
     if (this.#leading === undefined) return server;
     server?.endAhead(this.#leading);
     this.#leading = undefined;
-    this.forgetLending(); // nothing was discarded
+    this.forgetLending(); // the discards may not have run
     return server;
   }
 
@@ -290,6 +314,10 @@ export class Lease implements Conn, Lessee, ConnHandler {
 
   #readBehind(leading: LeadingStatements, server: ServerConnection, chunk: Uint8Array): void {
     const answers = leading.read(chunk);
+    if (this.closed) {
+      this.end();
+      return;
+    }
     if (leading.isOver) {
       this.#leading = undefined;
       server.endAhead(leading);
@@ -306,7 +334,25 @@ export class Lease implements Conn, Lessee, ConnHandler {
   #repeat({ skipped, state }: LeadingStatements, server: ServerConnection): void {
     this.#unsent = skipped;
     const rollback = state === "failed in a block" ? ["ROLLBACK"] : [];
-    this.#beginAdapted(server, [...rollback, ...this.#discards], () => this.onDrain());
+    const adapted = this.#adapt(server, [...rollback, ...this.#discards]);
+    const work = adapted.then(() => this.#skipIfCancelled(server));
+    this.#beginAfter(server, work, (isSkipped) => {
+      if (isSkipped) this.#pass(cancelled);
+      this.onDrain();
+    });
+  }
+
+  /** A cancel request of the client has hit pgpool's statements, and must end its request. Returns whether the server will skip that. */
+  async #skipIfCancelled(server: ServerConnection): Promise<boolean> {
+    const rest = this.#isCancelled ? withFirstRequestEnded(this.#unsent ?? []) : undefined;
+    if (rest === undefined) return false;
+    this.#unsent = rest;
+    await server.skipUntilSync();
+    return true;
+  }
+
+  noteCancel(): void {
+    this.#isCancelled = true;
   }
 
   #pass(chunk: Uint8Array): void {
@@ -385,6 +431,10 @@ export class Lease implements Conn, Lessee, ConnHandler {
     this.leave();
     const { server } = this;
     if (server === undefined || this.isBusy) return; // pgpool returns it when its own query is done
+    if (this.#leading?.holdsBytes === true && this.#tenant.hasSaidGoodbye) {
+      this.resume(); // all in front of a Terminate must run, so the connection stays until that is sent
+      return;
+    }
     this.server = this.#leading = undefined;
     this.#pool.drop(server);
   }

@@ -45,7 +45,7 @@ export function release(
   const { node, server } = lease;
   if (server === undefined) return;
   if (link.fatal) server.isOutdated = true; // the server is ending this connection
-  if (lease.isUnused) {
+  if (lease.awaitsFirstAnswer) {
     session.released(link);
     lease.giveBack();
   } else if (

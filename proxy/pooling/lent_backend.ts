@@ -62,6 +62,7 @@ export class LentBackend extends Backend {
   }
 
   override async cancel(world: BackendWorld, timeoutMs: number): Promise<void> {
+    this.lease.noteCancel();
     await this.lease.server?.backend.cancel(world, timeoutMs);
   }
 

@@ -2,7 +2,7 @@
 import { BackendRefused } from "../../core/auth/client.ts";
 import { isBesideMeaning } from "../../core/sql/set_values.ts";
 import type { Backend } from "../backend.ts";
-import { queryRows } from "../backend_query.ts";
+import { queryRows, skipUntilSync } from "../backend_query.ts";
 import type { OpenedAs } from "../kept_access.ts";
 import { KeptStatements } from "../session/statements/shared_statements.ts";
 import type { Assignments } from "./assignments.ts";
@@ -314,6 +314,10 @@ export class ServerConnection implements FunctionReader {
   /** Runs statements that change no settings. */
   async run(statements: readonly string[]): Promise<void> {
     await this.#query(statements.join("; "));
+  }
+
+  async skipUntilSync(): Promise<void> {
+    await skipUntilSync(this.backend, ANSWER_WITHIN_MS);
   }
 
   /** Deallocates all prepared statements. */

@@ -1,10 +1,11 @@
 /** A shared connection gets a client's settings in one write with its request, which runs only with these settings. */
 // No second run: a statement may have run with another client's role.
 
-import { expect, test } from "bun:test";
+import { describe, expect, test } from "bun:test";
 import { cString, eventually, frame, gatherResult, RawClient, type Target } from "./harness.ts";
 import { bind, execute, parse, sync } from "./messages.ts";
 import { login, oneConnection } from "./one_connection.ts";
+import { cancelRequest } from "./raw_peer.ts";
 
 const servers = oneConnection();
 const query = (sql: string) => frame("Q", cString(sql));
@@ -12,12 +13,18 @@ const run = (sql: string) => Buffer.concat([parse("", sql), bind(""), execute()]
 
 /** Two clients whose settings the connection has had. The other one has used it last. */
 async function twoClients(target: Target, parameters: Record<string, string>) {
-  const client = await RawClient.login(target, { ...login, parameters });
+  const client = await RawClient.connect(target);
+  const { key } = await client.login({ ...login, parameters });
+  const cancel = async () => {
+    const canceller = await RawClient.connect(target);
+    if (key !== undefined) canceller.send(cancelRequest(key.pid, key.secret));
+    await canceller.closed();
+  };
   const others = { application_name: "other", TimeZone: "Europe/Rome" };
   const other = await RawClient.login(target, { ...login, parameters: others });
   for (const each of [client, other, client, other]) await each.rows("SELECT 1");
   const leave = async () => void (await Promise.all([client.terminate(), other.terminate()]));
-  return { client, other, [Symbol.asyncDispose]: leave };
+  return { client, other, cancel, [Symbol.asyncDispose]: leave };
 }
 
 const shown = "SELECT current_setting('TimeZone'), current_setting('application_name'), 'é'";
@@ -62,6 +69,13 @@ test.each(Object.keys(requests))("the client is told what PostgreSQL tells: %s",
 const inserts: Record<string, (table: string) => readonly Buffer[]> = {
   simple: (table) => [1, 2].map((id) => query(`INSERT INTO ${table} VALUES (${id})`)),
   extended: (table) => [1, 2].flatMap((id) => [run(`INSERT INTO ${table} VALUES (${id})`), sync]),
+  named: (table) =>
+    [1, 2].flatMap((id) => [
+      parse(`s${id}`, `INSERT INTO ${table} VALUES (${id})`),
+      bind(`s${id}`),
+      execute(),
+      sync,
+    ]),
 };
 
 async function createWriter(name: string) {
@@ -82,30 +96,57 @@ test.each(Object.keys(inserts))("nothing runs behind a role that is refused: %s"
   ]);
 });
 
-test.each(Object.keys(inserts))("all runs once when a setting is cancelled: %s", async (kind) => {
-  const name = `cancelled_${kind}`;
-  await using clients = await createWriter(name);
-  await RawClient.session(servers.primary, login, async (locker) => {
-    // The server must read an altered role anew, and waits for the lock.
+/** The server must read an altered role anew, and waits for a lock until `during` has ended. */
+function whileRoleWaits(name: string, send: () => void, during: (pid: number) => unknown) {
+  return RawClient.session(servers.primary, login, async (locker) => {
     await locker.rows(`ALTER ROLE ${name} CONNECTION LIMIT 5`);
     await locker.rows("BEGIN; LOCK pg_authid");
-    clients.client.send(...(inserts[kind]?.(name) ?? []));
-    const cancel = `SELECT pg_cancel_backend(pid) FROM pg_stat_clear_snapshot(), pg_stat_activity
+    send();
+    const waiting = `SELECT pid FROM pg_stat_clear_snapshot(), pg_stat_activity
       WHERE wait_event_type = 'Lock' AND query LIKE 'SELECT pg_catalog.set_config(E''role''%'`;
-    await eventually(
-      () => locker.rows(cancel),
-      (rows) => rows.length > 0,
-    );
+    await during(Number(await eventually(async () => (await locker.query(waiting)).rows[0]?.[0])));
     await locker.rows("COMMIT");
   });
-  for (const _ of [1, 2]) expect(gatherResult(await clients.client.until("Z")).errors).toEqual([]);
-  expect(await clients.other.rows(`SELECT *, current_user FROM ${name}`)).toEqual(
-    ["1", "2"].map((id) => ({ id, writer: name, current_user: "postgres" })),
+}
+
+describe.each(Object.keys(inserts))("when a setting is cancelled: %s", (kind) => {
+  test.each([
+    ["all runs once", "operator", undefined, ["1", "2"]],
+    ["the first request fails if its client has asked for that", "client", "57014", ["2"]],
+  ])("%s", async (_, by, code, ids) => {
+    const name = `${by}_${kind}`;
+    await using clients = await createWriter(name);
+    await whileRoleWaits(
+      name,
+      () => clients.client.send(...(inserts[kind]?.(name) ?? [])),
+      (pid) => (by === "client" ? clients.cancel() : process.kill(pid, "SIGINT")),
+    );
+    for (const expected of [code, undefined])
+      expect(gatherResult(await clients.client.until("Z")).errors[0]?.C).toBe(expected);
+    expect(await clients.other.rows(`SELECT *, current_user FROM ${name}`)).toEqual(
+      ids.map((id) => ({ id, writer: name, current_user: "postgres" })),
+    );
+  });
+});
+
+test("a whole pipeline in front of a Terminate runs, though its client has left", async () => {
+  await using clients = await createWriter("leaver");
+  const texts = ["BEGIN", "INSERT INTO leaver VALUES (1)", "COMMIT"];
+  await whileRoleWaits(
+    "leaver",
+    () => clients.client.send(...texts.flatMap((sql) => [run(sql), sync]), frame("X")),
+    async () => {
+      clients.client.destroy();
+      await eventually(async () => (await clients.other.rows("SHOW pool_clients")).length === 1);
+    },
   );
+  expect(await eventually(() => servers.primary.value("SELECT writer FROM leaver"))).toBe("leaver");
+  expect(await clients.other.rows("SELECT current_user")).toEqual([{ current_user: "postgres" }]);
 });
 
 test("a new default of the server is reported once to each client", async () => {
   await using clients = await twoClients(servers.pgpool.tcp, { application_name: "mine" });
+  await using alike = await twoClients(servers.pgpool.tcp, { application_name: "mine" });
   await servers.primary.sql("ALTER SYSTEM SET IntervalStyle = iso_8601");
   await servers.primary.sql("SELECT pg_reload_conf()");
   await eventually(
@@ -114,10 +155,17 @@ test("a new default of the server is reported once to each client", async () => 
   );
   const reports = [];
   for (let round = 0; round < 4; round++) {
-    for (const each of [clients.client, clients.other]) {
+    for (const each of [
+      clients.client,
+      clients.other,
+      clients.client,
+      clients.other,
+      alike.other,
+      alike.client,
+    ]) {
       each.send(query("SELECT 1"));
       reports.push(...(await each.until("Z")).filter(({ type }) => type === "S"));
     }
   }
-  expect(reports.map(({ body }) => `${body}`)).toEqual(Array(2).fill("IntervalStyle\0iso_8601\0"));
+  expect(reports.map(({ body }) => `${body}`)).toEqual(Array(4).fill("IntervalStyle\0iso_8601\0"));
 });
