@@ -572,3 +572,19 @@ batchTest("a write behind a change of client_encoding is read in the new encodin
     await client.terminate();
   }),
 );
+
+for (const [mode, settings] of modes) {
+  const body = async ({ pgpool, nodes }: Team) => {
+    const client = await RawClient.login(pgpool.tcp, login);
+    const begin = "Q BEGIN ISOLATION LEVEL REPEATABLE READ";
+    await say(client, [begin, "SET application_name = 'led'", "SELECT 1", "S"]);
+    const state = "SELECT state FROM pg_stat_activity WHERE application_name = 'led'";
+    expect(await valuesOn(nodes, state)).toEqual(nodes.map(() => "idle in transaction"));
+    await client.terminate();
+  };
+  batchTest(
+    `all nodes are idle behind a BEGIN in a Query, a SET and a read: ${mode}`,
+    () => withReplicas(2, { backend_clustering_mode: mode }, body, settings),
+    120_000,
+  );
+}

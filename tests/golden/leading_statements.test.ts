@@ -139,3 +139,54 @@ test.each([
     expect(cluster.answer(`${work} | Q ROLLBACK TO a`)).toEndWith("EeEe");
   }
 });
+
+test.each(["native_replication", "snapshot_isolation"] as const)(
+  "in %s a statement that is parsed among the leading ones runs on all nodes behind the Parse of a read",
+  (mode) => {
+    const cluster = new Cluster(mode);
+    const lead = `${run("BEGIN")} | P s SET work_mem = '7' | ${run("SET work_mem = '8'")}`;
+    expect(cluster.answer(`${lead} | P r ${read} | B "" s | E "" | S`)).toEndWith("2Ct");
+    cluster.answer("Q COMMIT");
+    expect(cluster.other.server.sql.settings).toEqual(cluster.main.server.sql.settings);
+  },
+);
+
+describe("the first read above READ COMMITTED in native replication, behind leading statements", () => {
+  const begin = "Q BEGIN ISOLATION LEVEL SERIALIZABLE | Q SAVEPOINT a";
+  const line = `${run("SET work_mem = '7'")} | ${run("SET work_mem = '8'")} | ${run(read)} | S`;
+  const cancelledOn = (...ids: readonly number[]): Cluster => {
+    const cluster = new Cluster();
+    cluster.answer(begin);
+    for (const id of ids) cluster.stage.nodes[id]?.server.failAfter(1, cancelled);
+    expect(cluster.answer(line)).toEndWith("Ee");
+    return cluster;
+  };
+
+  test.each([0, 1])("no ROLLBACK TO succeeds when only node %d lacks its snapshot", (id) => {
+    expect(cancelledOn(id).answer("Q ROLLBACK TO a")).toBe("Ee");
+  });
+
+  test("when they fail on all nodes, the next read shares its snapshot", () => {
+    const cluster = cancelledOn(0, 1);
+    expect(cluster.answer("Q ROLLBACK TO a")).toBe("Ct");
+    expect(cluster.requests.group.lacksSnapshots).toBe(true);
+  });
+});
+
+test("no snapshot is taken when the SET between a savepoint and a write fails", () => {
+  const cluster = new Cluster("snapshot_isolation");
+  const steps = ["BEGIN", "SAVEPOINT a", "SET LOCAL missing TO DEFAULT", "DELETE FROM t"];
+  const line = steps.map((sql) => run(sql)).join(" | ");
+  expect(cluster.answer(`${line} | S | Q ROLLBACK TO a`)).toMatch(/^12C12C[12]*EeCt$/);
+  expect(cluster.requests.group.hasSnapshot).toBe(false);
+});
+
+test("all nodes get a query in front of a new isolation level behind a read and leading statements", () => {
+  const cluster = new Cluster();
+  cluster.answer(`Q BEGIN ISOLATION LEVEL READ COMMITTED | Q ${read}`);
+  const level = "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE";
+  const steps = ["SAVEPOINT a", "RELEASE a", "SET work_mem = '7'", level];
+  const told = cluster.answer(`${steps.map((sql) => run(sql)).join(" | ")} | S`);
+  expect([told, cluster.statuses, cluster.stage.ended]).toEqual(["12C12C12C12Ee", "EE", undefined]);
+  expect(cluster.requests.router.transaction.hasReadAlone).toBe(false);
+});

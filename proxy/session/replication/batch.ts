@@ -97,6 +97,12 @@ export class Batch {
     return this.#pending.find((each) => each.label === "Parse" && each.statement === statement);
   }
 
+  /** The nodes that will get this gathered message. */
+  replicasOf(pending: Pending): readonly Replica[] {
+    const isLeading = this.#pending.indexOf(pending) < this.#beginCount;
+    return isLeading ? this.#session.group.members : this.replicas;
+  }
+
   concerns(statement: ReplicatedStatement): boolean {
     return this.#pending.some((each) => each.statement === statement);
   }
@@ -121,7 +127,7 @@ export class Batch {
     if (this.#beginCount > 0 && group.inTransaction && mindsReads(next.facts)) return false;
     const follows = mayFollow(executed, next, this.replicas, group);
     // A SET that has the nodes of the next statement need not lead, unless the snapshots are taken between them.
-    const lacksSnapshot = group.isSnapshotMode && !group.hasSnapshot && this.#beginCount === 0;
+    const lacksSnapshot = group.isSnapshotMode && !group.hasSnapshot;
     if (follows && !(lacksSnapshot && kindOf(next) === "write"))
       return this.#beginCount === 0 || !awaitsSnapshot(next, group);
     const mayLead = areLeading(this.#executed, group) && mayFollowLeading(executed, next, group);

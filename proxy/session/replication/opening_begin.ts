@@ -56,6 +56,8 @@ export function* beginWith(options: OpeningOptions): Script<Begun> {
   if (sharesSnapshot) group.shareSnapshot(rest);
   const snapshots =
     snapshotAfter > 0 ? group.askSnapshots(rest, { replica, exchange, after: snapshotAfter }) : [];
+  // Behind a BEGIN that pgpool has answered, these queries end with a Flush.
+  if (sharesSnapshot || snapshotAfter > 0) group.syncEarly(replica);
   yield "answers";
   const others = asked.filter((each) => !each.exchange.lost);
   const hasRefused = exchange.error !== undefined && !replica.fatal && exchange.completed < count;
@@ -106,10 +108,11 @@ export function* beginWith(options: OpeningOptions): Script<Begun> {
   const all = [{ replica, exchange: told }, ...others];
   group.savepointsDiffer = haveOtherSavepoints(begin, all, host.router);
   if (sharesSnapshot) host.router.transaction.isSnapshotShared = false;
-  if (snapshotAfter > 0 && !isOnlyBegin) {
+  if ((sharesSnapshot || snapshotAfter > 0) && !isOnlyBegin) {
     // A ROLLBACK TO must not lead back into a transaction of which only some nodes have a snapshot.
-    group.hasSnapshot = all.some(({ exchange }) => exchange.completed >= count);
-    group.savepointsDiffer ||= group.hasSnapshot;
+    const isTaken = all.some(({ exchange }) => exchange.completed >= count);
+    if (snapshotAfter > 0) group.hasSnapshot = isTaken;
+    group.savepointsDiffer ||= isTaken;
   }
   if (ownError === undefined || told.audience !== "answer") host.toClient(ownError ?? error);
   yield* group.failTogether();

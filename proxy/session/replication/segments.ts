@@ -224,7 +224,7 @@ export class Segments {
   *#placeOf(statement: ReplicatedStatement): Script<Place | undefined> {
     const { destinations } = this.#session;
     const parsed = this.batch.parseOf(statement);
-    if (parsed !== undefined) return { replicas: this.batch.replicas, why: parsed.why };
+    if (parsed !== undefined) return { replicas: this.batch.replicasOf(parsed), why: parsed.why };
     const { facts, sql } = statement;
     const way =
       destinations.decideAtOnce(facts, sql, "extended", this.batch.takesSnapshots) ??
