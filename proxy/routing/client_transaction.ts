@@ -47,8 +47,10 @@ export class ClientTransaction {
   isolationByDefault = true;
   /** Whether a SET of this transaction has named its level. */
   isLevelSet = false;
-  /** Whether BEGIN or SET has made the transaction read-only. */
+  /** Whether the transaction is read-only until its end. */
   readOnlyTransaction = false;
+  /** Whether it has had a savepoint. A READ ONLY behind that ends with its ROLLBACK TO or RELEASE. */
+  #hasSavepoint = false;
   /** Where the first statement went that looks at data. */
   snapshotNode: NodeId | undefined;
   /** Whether the nodes besides `snapshotNode` know that the transaction has read, or need not know it. */
@@ -160,12 +162,13 @@ export class ClientTransaction {
   #forgetWork(): void {
     this.failure = "none";
     this.written = "nothing";
-    this.hasLocked = false;
+    this.hasLocked = this.#hasSavepoint = false;
     this.snapshotNode = undefined;
     this.areReadsShown = this.hasReadAlone = this.isSnapshotShared = false;
   }
 
   noteWritten(what: "data" | "savepoint" | "release"): void {
+    this.#hasSavepoint ||= what !== "data";
     if (what === "savepoint" && this.wroteData) this.written = "saved";
     else if (!this.wroteData) this.written = what === "data" ? "data" : "savepoint";
   }
@@ -175,6 +178,7 @@ export class ClientTransaction {
   }
 
   noteRollbackTo(): void {
+    this.#hasSavepoint = true;
     this.failure = "none";
     if (this.written === "saved") return;
     this.written = "nothing";
@@ -184,8 +188,12 @@ export class ClientTransaction {
   /** SET has changed the characteristics, or a server has told them. Undefined ones stay. */
   noteModes(level: string | undefined, readOnly: boolean | undefined): void {
     if (level !== undefined) this.isolation = levelOf(level);
-    // After a savepoint READ ONLY may be undone.
-    if (readOnly !== undefined) this.readOnlyTransaction = readOnly && this.written === "nothing";
+    if (readOnly !== undefined) this.noteReadOnly(readOnly && this.written === "nothing");
+  }
+
+  /** The transaction is read-only at present, or is not. */
+  noteReadOnly(isReadOnly: boolean): void {
+    this.readOnlyTransaction = isReadOnly && (this.readOnlyTransaction || !this.#hasSavepoint);
   }
 
   /** A statement that looks at data goes to this node, which takes the snapshot if no other node has. */

@@ -73,6 +73,37 @@ snapshotTest(
 );
 
 snapshotTest(
+  "a function writes on all nodes when READ ONLY has ended with its savepoint",
+  async () => {
+    const body = async (team: Team) => {
+      const client = await connect(team);
+      await run(
+        client,
+        "CREATE TABLE t (v int)",
+        "CREATE FUNCTION put(v int) RETURNS int LANGUAGE sql AS 'INSERT INTO t VALUES (v) RETURNING v'",
+      );
+      const [set, read] = ["SET TRANSACTION READ ONLY", "SELECT count(*) FROM t"];
+      const ways = [
+        ["SAVEPOINT a", set, read, "ROLLBACK TO a"],
+        ["SAVEPOINT a", set, read, "RELEASE a"],
+        [`SAVEPOINT a; ${set}; ${read}; RELEASE a`],
+        [read, "SAVEPOINT a", "ROLLBACK TO a", set, "ROLLBACK TO a"],
+      ];
+      for (const [v, way] of ways.entries())
+        await run(client, "BEGIN", ...way, `SELECT put(${v})`, "COMMIT");
+      const texts = ["BEGIN", "SAVEPOINT a", set, read, "RELEASE a", "SELECT put(4)", "COMMIT"];
+      client.send(...texts.flatMap((sql) => [parse("", sql), bind(""), execute()]), sync);
+      await client.until("Z");
+      const values = await valuesOn(team.nodes, "SELECT array_agg(v ORDER BY v) FROM t");
+      expect(values).toEqual(["{0,1,2,3,4}", "{0,1,2,3,4}"]);
+      await client.terminate();
+    };
+    await withReplicas(2, mode("snapshot_isolation"), body, settings);
+  },
+  120_000,
+);
+
+snapshotTest(
   "the first to update wins, on every node; reads of a read-only transaction are balanced",
   async () => {
     const body = async (team: Team) => {

@@ -130,6 +130,6 @@ export class SnapshotTurn {
 
   /** Tells the router whether the transaction with the last snapshot is read-only. */
   tellRouter(): void {
-    this.#host.router.session.readOnlyTransaction = this.#isReadOnly;
+    this.#host.router.session.noteReadOnly(this.#isReadOnly);
   }
 }
