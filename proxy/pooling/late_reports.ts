@@ -14,8 +14,10 @@ export class LateReports {
   /** What the server would report without the client's request. */
   readonly #expected: Reported;
   readonly #received: Uint8Array[] = [];
+  readonly #onUnexpected: () => void;
 
-  constructor(backend: Reporting, expected: Reported) {
+  constructor(backend: Reporting, expected: Reported, onUnexpected: () => void) {
+    this.#onUnexpected = onUnexpected;
     this.#backend = backend;
     this.#expected = expected;
   }
@@ -26,14 +28,20 @@ export class LateReports {
     this.#received.push(frame.slice());
   }
 
-  /** The messages for the client, in the server's order. The ReadyForQuery must have come. */
-  unexpected(): readonly Uint8Array[] {
+  /**
+   * The messages for the client, in the server's order. The ReadyForQuery must have come. The connection has the expected
+   * parameters until the session has read these messages, as that compares each with the value before.
+   */
+  takeUnexpected(): readonly Uint8Array[] {
     const { parameters } = this.#backend;
     if (isReported(this.#expected, parameters)) return [];
     const placeOf = (frame: Uint8Array) =>
       this.#received.findIndex((each) => areEqual(each, frame));
-    return changedParameters(this.#expected.frames, parameters).toSorted(
-      (a, b) => placeOf(a) - placeOf(b),
-    );
+    const { frames } = this.#expected;
+    const unexpected = changedParameters(frames, parameters);
+    for (const frame of changedParameters(parameters, frames))
+      this.#backend.rememberParameter(frame);
+    this.#onUnexpected();
+    return unexpected.toSorted((a, b) => placeOf(a) - placeOf(b));
   }
 }

@@ -182,7 +182,7 @@ export class LeadingStatements {
           return false;
         }
         this.#state = "done";
-        passed.push(...this.#reports.unexpected());
+        passed.push(...this.#reports.takeUnexpected());
         return true;
       default:
         return false;

@@ -144,18 +144,16 @@ export class ServerConnection implements FunctionReader {
     this.settings = settings;
     this.#settled = expected;
     const statements = [...changeStatements(former, settings), ...discards];
-    return new LeadingStatements(statements, backend.conn, new LateReports(backend, expected));
+    // An unexpected report may mean that the server has other defaults by now.
+    const reports = new LateReports(backend, expected, () => reported.delete(settings));
+    return new LeadingStatements(statements, backend.conn, reports);
   }
 
   /** The statements of `becomeAhead` are over, or will not be sent. */
   endAhead({ state }: LeadingStatements): void {
     const former = this.#former ?? this.settings;
     this.#former = undefined;
-    if (state === "done") {
-      // The client has changed a parameter, or the server has other defaults by now.
-      if (this.mayHaveOthers) this.#known.reported.delete(this.settings);
-      return;
-    }
+    if (state === "done") return;
     this.settings = former;
     this.#settled = this.reported;
     // The server may have committed them before an error, so no other client may rely on its settings.

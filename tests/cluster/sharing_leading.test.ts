@@ -40,6 +40,8 @@ const requests: Record<string, readonly Buffer[]> = {
     query("BEGIN; SET LOCAL application_name = other"),
     query("END"),
   ],
+  "a reset": [query("DISCARD ALL")],
+  "a reset of one parameter": [run("RESET TimeZone"), sync],
   "new values": [query("SET application_name = third; SET DateStyle = SQL")],
   "a missing unnamed statement": [bind(""), execute(), sync],
   "a pipeline": [run(shown), sync, run("SELECT 1/0"), sync, run(shown), sync],

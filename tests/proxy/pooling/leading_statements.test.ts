@@ -29,7 +29,7 @@ function stage() {
     for (const { type } of decoder.push(bytes)) types.push(type);
     return true;
   };
-  const reports = new LateReports({ parameters, rememberParameter }, expected);
+  const reports = new LateReports({ parameters, rememberParameter }, expected, () => {});
   const leading = new LeadingStatements(["SET timezone TO 'CET'"], { send }, reports);
   /** Each chunk is overwritten after its call, as a transport does. */
   const answer = (messages: readonly Uint8Array[], size = 10_000) => {
