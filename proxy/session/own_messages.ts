@@ -55,8 +55,13 @@ export function sendDescribe(
 }
 
 /** Closes a prepared statement on the node. */
-export function sendClose({ replies, out }: Sender, link: NodeLink, name: string): void {
-  replies.expectOwn("Close", link);
+export function sendClose(
+  { replies, out }: Sender,
+  link: NodeLink,
+  name: string,
+  subject?: unknown,
+): void {
+  replies.expectOwn("Close", link, subject);
   out.send(link, closeOf(name));
 }
 
@@ -95,5 +100,5 @@ export const runAnew = (sql: string): Uint8Array => Buffer.concat([forgetOwn, ru
 /** The same with a ReadyForQuery at the end. */
 export const runOwnSync = (sql: string): Uint8Array => Buffer.concat([runAnew(sql), syncMessage]);
 
-/** Marks pgpool's messages in an open segment for which the client's Query waits. */
+/** Marks pgpool's messages in an open segment for which the client's Query waits, or the last of them. */
 export const BEFORE_QUERY = "before a query";

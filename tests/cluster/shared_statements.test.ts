@@ -271,3 +271,25 @@ test("PREPARE is refused the name of a statement that pgpool answers itself", as
   await first.rows("DEALLOCATE own; PREPARE own AS SELECT 1 AS one");
   expect(await first.rows("EXECUTE own")).toEqual([{ one: "1" }]);
 });
+
+test.each([
+  ["Parse", [parse("q", "SELECT * FROM gone"), sync]],
+  ["Parse with a Describe", [parse("q", "SELECT * FROM gone"), describeStatement("q"), sync]],
+  ["PREPARE", [frame("Q", cString("PREPARE q AS SELECT * FROM gone"))]],
+])("a Query without a Sync before it ends when it executes an invalid %s", async (_, preparing) => {
+  const [client, other] = clients as [RawClient, RawClient];
+  await other.rows("CREATE TABLE gone AS SELECT 1");
+  client.send(...preparing);
+  await answered(client);
+  const executeBehind = (sql: string) => {
+    client.send(parse("", sql), bind(""), execute(), frame("Q", cString("EXECUTE q")));
+    return answered(client);
+  };
+  expect(await executeBehind("SET work_mem = '7MB'")).toEqual({ rows: ["1"], error: undefined });
+  await other.rows("DROP TABLE gone");
+  for (const sql of ["SET work_mem = '9MB'", "BEGIN"]) {
+    expect((await executeBehind(sql)).error).toBe('relation "gone" does not exist');
+    expect((await client.query("COMMIT")).tags).toEqual([sql === "BEGIN" ? "ROLLBACK" : "COMMIT"]);
+  }
+  expect(await client.rows("SHOW work_mem")).toEqual([{ work_mem: "7MB" }]);
+});

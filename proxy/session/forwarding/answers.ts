@@ -376,8 +376,11 @@ export class Answers implements AnswerEvents {
     if (isAsking(subject)) this.#extended.questions.failed(link, subject);
     if (subject instanceof Portal && subject.statement.shared !== undefined)
       ports.statements?.doubt(link, subject.statement.shared);
+    let isForQuery =
+      subject === BEFORE_QUERY || (isAsking(subject) && subject.protocol === "simple");
     for (let i = 0; i < link.queue.size; i++) {
       const later = link.queue.at(i);
+      isForQuery ||= later?.subject === BEFORE_QUERY;
       if (later?.kind !== "Sync" || later.isRead === "no") continue;
       if (later.subject === AWAITED) {
         later.shows = "all";
@@ -388,7 +391,7 @@ export class Answers implements AnswerEvents {
       return;
     }
     if (!link.inSegment) return;
-    if (subject === BEFORE_QUERY || (isAsking(subject) && subject.protocol === "simple")) {
+    if (isForQuery) {
       segment.failQuery(link);
       this.#session.dropStalled();
       return;

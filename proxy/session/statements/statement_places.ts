@@ -10,7 +10,7 @@ import type { DueResponse, NodeLink } from "../due_response.ts";
 import { mayUseNames } from "../effects.ts";
 import { AWAITED, type Questions } from "../forwarding/questions.ts";
 import { transactionFailed } from "../messages.ts";
-import { sendClose, sendFlushOrSync, sendSync } from "../own_messages.ts";
+import { BEFORE_QUERY, OWN_NAME, sendClose, sendFlushOrSync, sendSync } from "../own_messages.ts";
 import type { SessionContext } from "../ports.ts";
 import type { ClientNames } from "./client_names.ts";
 import { namesUsed } from "./names_used.ts";
@@ -171,8 +171,10 @@ export class StatementPlaces {
       const inSegment = protocol === "extended" || to.inSegment;
       const compared = executed.filter((name) => this.#prepareHere(to, name));
       if (!inSegment) sendSync(this.#session, to, AWAITED);
+      // Behind an error in the segment the server would skip the Query, and send no ReadyForQuery.
+      else if (protocol === "simple") sendClose(this.#session, to, OWN_NAME, BEFORE_QUERY);
       to.inSegment = inSegment;
-      if (!inSegment || compared.length > 0) return false;
+      if (protocol === "simple" || compared.length > 0) return false;
     }
     if (undone.length > 0) this.#toReserve = { link: to, names: undone, protocol };
     return true;
