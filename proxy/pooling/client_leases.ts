@@ -10,6 +10,7 @@ import { isLive, type NodeId, primaryOrMain } from "../../core/cluster/state.ts"
 import { PgpoolError } from "../../core/errors.ts";
 import type { Log } from "../../core/ports.ts";
 import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
+import { isBegin } from "../../core/sql/transaction_end.ts";
 import { type Backend, changedParameters } from "../backend.ts";
 import { reasonOf } from "../cluster/connection.ts";
 import { BackendSet } from "../pool.ts";
@@ -353,6 +354,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
   /** A statement is about to be sent to a node. */
   note(node: NodeId, label: NodeStatementLabel, sql: string, facts: StatementFacts): void {
     if (label === "Bind") return;
+    if (isBegin(facts.statement) || facts.multiStatement) this.#leases[node]?.noteBegin();
     if (label !== "Parse" && mayDrawNumber(facts)) this.#leases[node]?.noteDrawing();
     if (label !== "Parse" && mayForgetAll(facts)) this.serverOf(node)?.statements.clear();
     const leaving = leavingOf(this.pools, node, label, facts, this.keeps(node));

@@ -57,8 +57,8 @@ export class Lease implements Conn, Lessee, ConnHandler {
   ownWork: "none" | "adapting" | "examining" = "none";
   /** The statements that go with the client's first request on this connection, until that is answered. */
   #leading: LeadingStatements | undefined;
-  /** Whether the client has sent a cancel request since these statements were made. */
-  #isCancelled = false;
+  /** Whether the client has sent a cancel request since these statements were made. `void`: one that hits them has no effect. */
+  #cancel: "none" | "sent" | "void" = "none";
   /** What the client's last connection has reported when the client got it. */
   #reported: Reported | undefined;
   /** Data of the client from before it had a connection. */
@@ -209,7 +209,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
       return;
     }
     this.#leading = leading;
-    this.#isCancelled = false;
+    this.#cancel = "none";
     this.#begin(server);
   }
 
@@ -344,15 +344,21 @@ export class Lease implements Conn, Lessee, ConnHandler {
 
   /** A cancel request of the client has hit pgpool's statements, and must end its request. Returns whether the server will skip that. */
   async #skipIfCancelled(server: ServerConnection): Promise<boolean> {
-    const rest = this.#isCancelled ? withFirstRequestEnded(this.#unsent ?? []) : undefined;
+    const rest = this.#cancel === "sent" ? withFirstRequestEnded(this.#unsent ?? []) : undefined;
     if (rest === undefined) return false;
     this.#unsent = rest;
     await server.skipUntilSync();
     return true;
   }
 
+  /** A request for several nodes must not fail on one alone. */
   noteCancel(): void {
-    this.#isCancelled = true;
+    if (this.#cancel === "none" && !this.holdsOther) this.#cancel = "sent";
+  }
+
+  /** A text that may have a BEGIN goes to the connection. If it failed, the requests behind it would be committed one by one. */
+  noteBegin(): void {
+    this.#cancel = "void";
   }
 
   #pass(chunk: Uint8Array): void {

@@ -131,6 +131,14 @@ describe.each(Object.keys(inserts))("when a setting is cancelled: %s", (kind) =>
   });
 });
 
+test("a cancel request that hits the settings does not part a BEGIN from the writes behind it", async () => {
+  await using clients = await createWriter("undoer");
+  const texts = ["BEGIN", "INSERT INTO undoer VALUES (1)", "ROLLBACK"];
+  await whileRoleWaits("undoer", () => clients.client.send(...texts.map(query)), clients.cancel);
+  for (const _ of texts) await clients.client.until("Z");
+  expect(await clients.other.rows("SELECT * FROM undoer")).toEqual([]);
+});
+
 test("a whole pipeline in front of a Terminate runs, though its client has left", async () => {
   await using clients = await createWriter("leaver");
   const texts = ["BEGIN", "INSERT INTO leaver VALUES (1)", "COMMIT"];
