@@ -28,8 +28,8 @@ test("too little throughput and too much time are marked, and rows without figur
     resultOf("prepared c=32", { ours: { rate: 110, cpuUs: 9 }, PgBouncer }),
   ]);
   expect(table.split("\n").slice(4)).toEqual([
-    "| throughput, 32 clients | PgBouncer | **1.09** / – / 1.10 | ≥ 1.10 | 1.12 / – / – |",
-    "| processor time, 32 clients | PgBouncer | 0.70 / – / **0.90** | ≤ 0.80 | – / – / – |",
+    "| throughput, 32 clients | PgBouncer | **1.09** / – / 1.10 | ≥ 1.10 | 1.12 / – / – |  |",
+    "| processor time, 32 clients | PgBouncer | 0.70 / – / **0.90** | ≤ 0.80 |  |  |",
   ]);
   expect(renderAims([])).toBe("");
 });
@@ -40,4 +40,17 @@ test("with a standby pgpool and the relay are each divided by their own figure w
   expect(renderAims([resultOf("simple c=32", { ...one, ...two })])).toContain(
     "| one server | 0.96 / – / – | ≥ 0.95 | 0.90 / – / – |",
   );
+});
+
+test("the last column has what pgpool would reach if only the kernel took its time", () => {
+  const ours = { rate: 95, cpuUs: 30, userUs: 10, machineUs: 200 };
+  const PgBouncer = { rate: 80, cpuUs: 40, userUs: 20, machineUs: 200 };
+  expect(
+    renderAims([resultOf("simple c=32", { ours, PgBouncer })])
+      .split("\n")
+      .slice(4),
+  ).toEqual([
+    "| throughput, 32 clients | PgBouncer | 1.19 / – / – | ≥ 1.10 |  | 1.25 / – / – |",
+    "| processor time, 32 clients | PgBouncer | 0.75 / – / – | ≤ 0.80 |  | 0.50 / – / – |",
+  ]);
 });

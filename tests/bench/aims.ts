@@ -1,6 +1,6 @@
 /** The figures that pgpool is to reach, and a table that sets the measured ones beside them. All is pure. */
 import type { ContenderName } from "./contenders.ts";
-import { type CaseResult, type Metric, markdown, ratios } from "./table.ts";
+import { type CaseResult, type Metric, markdown, ratios, withKernelOnly } from "./table.ts";
 
 export type Aim = {
   readonly figure: string;
@@ -98,14 +98,26 @@ export function renderAims(results: readonly CaseResult[]): string {
       aim.relay === undefined
         ? []
         : mediansOf(results, { ...aim, peer: aim.relayPeer ?? aim.peer }, aim.relay);
+    const ideal = mediansOf(results.map(withoutOwnCode), aim, aim.subject);
     const bound = `${aim.metric === "rate" ? "≥" : "≤"} ${shown(aim.aim)}`;
     const peer = aim.peer === "ours" ? "one server" : aim.peer;
-    return [[aim.figure, peer, marked.join(" / "), bound, best.map(shown).join(" / ")]];
+    return [[aim.figure, peer, marked.join(" / "), bound, listed(best), listed(ideal)]];
   });
   if (rows.length === 0) return "";
-  const table = markdown(["figure", "divided by", "pgpool", "aim", "relay"], rows);
+  const table = markdown(["figure", "divided by", "pgpool", "aim", "relay", "kernel only"], rows);
   return `### The aims: medians of paired rounds, simple / extended / prepared\n\n${table}`;
 }
+
+/** The same rounds, as if pgpool took only the kernel's time. */
+function withoutOwnCode(result: CaseResult): CaseResult {
+  const rounds = new Map(result.rounds);
+  for (const [name, samples] of rounds)
+    if (name.startsWith("ours")) rounds.set(name, samples.map(withKernelOnly));
+  return { ...result, rounds };
+}
+
+const listed = (medians: readonly (number | undefined)[]): string =>
+  medians.every((median) => median === undefined) ? "" : medians.map(shown).join(" / ");
 
 const shown = (median: number | undefined): string => median?.toFixed(2) ?? "–";
 

@@ -1,6 +1,16 @@
-/** Reads the processor time of other processes to the nanosecond. /proc tells it only in steps of 10 ms. */
+/** Reads the processor time of other processes, and of the whole machine. */
 import { dlopen, FFIType, ptr } from "bun:ffi";
+import { readFileSync } from "node:fs";
 import { processTree } from "../cluster/machine.ts";
+
+export const ticksPerSecond = 100; // USER_HZ, which is 100 on every Linux
+
+/** The seconds in which the cores have worked so far, in steps of 10 ms. */
+export function machineSeconds(): number {
+  const [line = ""] = readFileSync("/proc/stat", "latin1").split("\n", 1);
+  const [, user = 0, nice = 0, system = 0, , , irq = 0, softirq = 0] = line.split(/ +/).map(Number);
+  return (user + nice + system + irq + softirq) / ticksPerSecond;
+}
 
 const open = () =>
   dlopen("libc.so.6", {
@@ -9,7 +19,10 @@ const open = () =>
   }).symbols;
 let libc: ReturnType<typeof open> | undefined;
 
-/** Returns a function that tells the processor seconds so far of these processes and the children that they have now. */
+/**
+ * Returns a function that tells the processor seconds so far of these processes and the children that they have now.
+ * It is exact to the nanosecond, where /proc has steps of 10 ms.
+ */
 export function cpuClockOf(...pids: readonly number[]): () => number {
   const clocks = pids.flatMap(processTree).map(clockOf);
   return () => clocks.reduce((sum, clock) => sum + clock(), 0);

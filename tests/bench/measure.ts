@@ -15,11 +15,9 @@ import {
 } from "node:fs";
 import { join } from "node:path";
 import { mustRun, processTree } from "../cluster/machine.ts";
-import { cpuClockOf } from "./cpu_clock.ts";
+import { cpuClockOf, ticksPerSecond } from "./cpu_clock.ts";
 import { percentile, type Sample } from "./table.ts";
 import { type MeasuredTurn, type Turn, Turns } from "./turns.ts";
-
-const ticksPerSecond = 100; // USER_HZ, which is 100 on every Linux
 
 /**
  * The processor seconds of the tree below `pid` so far, with those of ended children as long as their
@@ -31,6 +29,14 @@ export function cpuSeconds(pid: number): number {
 
 /** The processor seconds of the children of this process that have ended. */
 export const endedChildrenSeconds = (): number => statSeconds(process.pid, 16, 17);
+
+/** Returns a function that tells which share of their processor time since now these processes have spent outside of the kernel. */
+function watchUserShare(roots: readonly number[]): () => number {
+  const pids = roots.flatMap(processTree);
+  const sum = (last: number) => pids.reduce((sum, pid) => sum + statSeconds(pid, 14, last), 0);
+  const [userBefore, allBefore] = [sum(14), sum(15)];
+  return () => (sum(14) - userBefore) / (sum(15) - allBefore);
+}
 
 /** The sum of these fields of proc(5)'s stat. Those from 14 to 17 are utime, stime, cutime and cstime. */
 function statSeconds(pid: number, first: number, last: number): number {
@@ -111,7 +117,9 @@ export async function pgbench(program: string, options: PgbenchOptions): Promise
   const dir = mkdtempSync(join(options.dir, "pgbench-"));
   const script = join(dir, "script.sql");
   if (options.script !== undefined) writeFileSync(script, options.script);
+  const proxy = [options.proxy ?? []].flat();
   let ran: readonly MeasuredTurn[] = [];
+  let userShare = Number.NaN;
   const output = await mustRun(
     [
       program,
@@ -128,9 +136,11 @@ export async function pgbench(program: string, options: PgbenchOptions): Promise
       onStart: async (child) => {
         if (child.pid === undefined) return;
         if (!options.reconnect) await untilItHasFiles(child.pid, clients + threads);
-        const cpuClock =
-          options.proxy === undefined ? undefined : cpuClockOf(...[options.proxy].flat());
-        ran = await turns.take(child.pid, seconds * 1000, cpuClock);
+        const cpuClock = proxy.length === 0 ? undefined : cpuClockOf(...proxy);
+        const taken = turns.take(child.pid, seconds * 1000, cpuClock);
+        const userShareSince = watchUserShare(proxy);
+        ran = await taken;
+        userShare = userShareSince();
         child.kill("SIGALRM"); // by which pgbench tells itself that its time is over
         child.kill("SIGCONT");
       },
@@ -141,6 +151,7 @@ export async function pgbench(program: string, options: PgbenchOptions): Promise
   if (!(transactions > 0)) throw new Error(`pgbench did nothing:\n${output}`);
   const ranMs = ran.reduce((sum, { from, to }) => sum + to - from, 0);
   const cpuS = ran.reduce((sum, turn) => sum + turn.cpuSeconds, 0);
+  const machineS = ran.reduce((sum, turn) => sum + turn.machineSeconds, 0);
   // What was stopped in the middle says nothing about latency.
   const whole = logged.filter((one) =>
     ran.some(({ from, to }) => one.from >= from && one.to <= to),
@@ -149,6 +160,8 @@ export async function pgbench(program: string, options: PgbenchOptions): Promise
   return {
     rate: (1000 * transactions) / ranMs,
     cpuUs: (1e6 * cpuS) / transactions,
+    userUs: (1e6 * userShare * cpuS) / transactions,
+    machineUs: (1e6 * machineS) / transactions,
     p50Ms: percentile(latenciesMs, 0.5),
     p99Ms: percentile(latenciesMs, 0.99),
   };

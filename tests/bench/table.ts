@@ -26,6 +26,10 @@ export type Sample = {
   readonly p99Ms?: number | undefined;
   /** Microseconds of the proxy's processor time per transaction, connection or megabyte. */
   readonly cpuUs?: number | undefined;
+  /** What of it is spent outside of the kernel. */
+  readonly userUs?: number | undefined;
+  /** The processor time of the clients, the proxy and PostgreSQL together, with the kernel's. */
+  readonly machineUs?: number | undefined;
   /** Resident megabytes of the whole process tree at the moment that the case is about. */
   readonly memoryMb?: number | undefined;
   /** What of it is no page of a file: without the executable. */
@@ -64,6 +68,23 @@ export function ratios(
   return spread(pairs);
 }
 
+/**
+ * The figures that the proxy would have if its code outside of the kernel took no time (Amdahl's law). The clients
+ * wait for each answer, so their rate and their latency follow the processor time of a whole transaction.
+ */
+export function withKernelOnly(sample: Sample): Sample {
+  const {
+    rate = NaN,
+    p50Ms = NaN,
+    p99Ms = NaN,
+    cpuUs = NaN,
+    userUs = NaN,
+    machineUs = NaN,
+  } = sample;
+  const rest = 1 - userUs / machineUs;
+  return { rate: rate / rest, p50Ms: p50Ms * rest, p99Ms: p99Ms * rest, cpuUs: cpuUs - userUs };
+}
+
 export function absolute(
   result: CaseResult,
   metric: Metric,
@@ -85,6 +106,8 @@ const titles: Readonly<Record<Metric, string>> = {
   p50Ms: "p50",
   p99Ms: "p99",
   cpuUs: "CPU",
+  userUs: "CPU outside of the kernel",
+  machineUs: "CPU of the machine",
   memoryMb: "memory",
   ownMemoryMb: "memory without files",
   ownMemoryBeforeMb: "memory without clients",
@@ -115,6 +138,10 @@ export function renderReport(
     ...sections,
     "### Proxy CPU, µs per transaction (connection, MB): median (min–max)",
     perContender(results, contenders, "cpuUs"),
+    "### What of it is spent outside of the kernel, µs: median (min–max)",
+    perContender(results, contenders, "userUs"),
+    "### The CPU of clients, proxy and PostgreSQL together, µs: median (min–max)",
+    perContender(results, contenders, "machineUs"),
     "### Resident memory, MB: median (min–max)",
     perContender(results, contenders, "memoryMb"),
     "### Without the pages of files, as the executable, MB: median (min–max)",

@@ -2,6 +2,7 @@
  * Lets programs work in turns of a fraction of a second, while the others are stopped. What else happens on
  * the machine then slows all of them alike, so that their figures can be compared.
  */
+import { machineSeconds } from "./cpu_clock.ts";
 
 export type Pace = {
   readonly turnMs: number;
@@ -14,8 +15,8 @@ const usualPace: Pace = { turnMs: 100, pauseMs: 3 };
 /** From when to when the program ran, in milliseconds since 1970. */
 export type Turn = { readonly from: number; readonly to: number };
 
-/** A turn with the processor seconds that the program's proxy has used in it, and in the pause behind it. */
-export type MeasuredTurn = Turn & { readonly cpuSeconds: number };
+/** A turn with the processor seconds that were used in it and in the pause behind it: by the program's proxy, and by all programs. */
+export type MeasuredTurn = Turn & { readonly cpuSeconds: number; readonly machineSeconds: number };
 
 type Member = {
   readonly pid: number;
@@ -60,7 +61,7 @@ export class Turns {
 
 async function turn(member: Member, { turnMs, pauseMs }: Pace, isAlone: boolean): Promise<void> {
   const { pid, cpuClock, turns, leftMs } = member;
-  const cpuBefore = cpuClock();
+  const [cpuBefore, machineBefore] = [cpuClock(), machineSeconds()];
   const from = now();
   if (!signal(pid, "SIGCONT")) member.leftMs = 0;
   else {
@@ -71,7 +72,8 @@ async function turn(member: Member, { turnMs, pauseMs }: Pace, isAlone: boolean)
   const isLast = member.leftMs <= 0;
   if (!isAlone || isLast) signal(pid, "SIGSTOP");
   await Bun.sleep(pauseMs);
-  turns.push({ from, to, cpuSeconds: cpuClock() - cpuBefore });
+  const cpuSeconds = cpuClock() - cpuBefore;
+  turns.push({ from, to, cpuSeconds, machineSeconds: machineSeconds() - machineBefore });
   if (isLast) member.done(turns);
 }
 
