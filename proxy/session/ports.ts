@@ -222,6 +222,7 @@ export interface SessionContext {
     readonly isMidMessage: boolean;
     readAgain(bytes: Uint8Array): void;
     pauseForNodes(): void;
+    nodeDrained(): void;
   };
   readonly replies: Replies;
   readonly answers: {
@@ -250,9 +251,9 @@ export interface SessionContext {
   resume(): void;
   /** The message for which the session has stopped reading was answered, and must not be read again. */
   dropStalled(): void;
-  /** The present requests must not be repeated on another node. */
-  keepHere(): void;
   readonly ended: boolean;
+  /** What the session has left on its servers. */
+  readonly left: Leaves;
   /** The state of the cluster or of the session's connections has changed. */
   nodesChanged(): void;
   /** Whether the relay has answered a BEGIN, and nothing has followed. */
@@ -261,8 +262,6 @@ export interface SessionContext {
   beginIsDue(): void;
   /** The connection to the node was lost. */
   nodeLost(link: NodeLink, message: string): void;
-  /** The node has none of the session's prepared statements. */
-  hasNothing(link: NodeLink): void;
   /** The client has broken the protocol. It gets an error, and the session ends. */
   violation(message: string): true;
   /** A statement of the client has succeeded, and may have left something on its servers. */

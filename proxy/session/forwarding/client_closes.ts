@@ -22,7 +22,7 @@ interface Parts {
  * Returns false when the message must wait. Messages under way may still make the name, or turn out not to close it.
  * The Close then follows them only to their own nodes, so it reaches all that have the name.
  */
-export function sendClose(
+export function handleClose(
   session: SessionContext,
   extended: Parts,
   bytes: Uint8Array,
@@ -53,7 +53,7 @@ export function sendClose(
   segment.join(links);
   observe(session, links, "C message");
   replies.expect("Close", main, links, extended.names.close(kind, name, segment.number));
-  session.out.passAll(links.slice(), at, end);
+  session.out.passAll(links, at, end);
   return true;
 }
 

@@ -77,7 +77,7 @@ export class ClientParses {
   /**
    * `isWhole` is false when the end of the text has not arrived yet. pgpool never sees all of such a text.
    */
-  parse(bytes: Uint8Array, at: number, end: number, isWhole = true): boolean {
+  parse(bytes: Uint8Array, at: number, end: number, isWhole: boolean): boolean {
     const session = this.#session;
     const { descriptions, names, places, placement, plain, repeatedParses, reserved } =
       this.#extended;

@@ -34,7 +34,6 @@ import { renamed } from "../statements/shared_statements.ts";
 import { StatementPlaces } from "../statements/statement_places.ts";
 import { Portal, Prepared, UNKNOWN } from "../statements/statements.ts";
 import { mayCommitByItself, mayFollowFailure } from "../transaction_ends.ts";
-import { sendClose } from "./client_closes.ts";
 import { ClientParses } from "./client_parses.ts";
 import { needOf } from "./emulated_server.ts";
 import { OwnRequests } from "./own_requests.ts";
@@ -234,7 +233,7 @@ export class Extended {
       // An EXECUTE has the columns of its statement, and none on a node that lacks it.
       const { facts, sql } = statement;
       const executes = facts.statement.kind === "execute";
-      if (executes && !this.places.carry(facts, sql, "extended", nodes.only(link)))
+      if (executes && !this.places.carry(facts, sql, "extended", link.alone))
         return session.waitDrained();
       return (
         this.#refuseToDescribe(statement, true) ??
@@ -361,10 +360,6 @@ export class Extended {
     return true;
   }
 
-  close(bytes: Uint8Array, at: number, end: number): boolean {
-    return sendClose(this.#session, this, bytes, at, end);
-  }
-
   querySent(facts: StatementFacts): void {
     this.parses.ran(facts);
     this.names.querySent(facts, this.#session.transaction.told === "E");
@@ -455,7 +450,7 @@ export class Extended {
     bytes: Uint8Array | undefined = undefined,
   ): boolean {
     const session = this.#session;
-    const links = session.nodes.only(link);
+    const links = link.alone;
     const statement = subject instanceof Portal ? subject.statement : subject;
     const among = kind === "Describe" ? this.#describedAmong(subject, link) : links;
     if (!session.nodes.mayFollow(among, link, statement?.facts)) return session.waitDrained();
@@ -479,10 +474,10 @@ export class Extended {
 
   /** A Describe goes to one node. It may follow the Parse or Bind that several nodes are still answering. */
   #describedAmong(subject: Prepared | Portal | undefined, link: NodeLink): readonly NodeLink[] {
-    const { nodes, replies } = this.#session;
+    const { replies } = this.#session;
     const isThere = subject instanceof Portal || subject?.on.includes(link) === true;
     const isAmong = isThere && !replies.isOnlyDueFrom(link) && subject.links.includes(link);
-    return isAmong ? subject.links : nodes.only(link);
+    return isAmong ? subject.links : link.alone;
   }
 
   /** The unnamed statement is rarely used again after a Sync. */

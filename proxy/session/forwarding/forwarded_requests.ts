@@ -22,6 +22,7 @@ import type { Observer, SessionContext, SessionPorts } from "../ports.ts";
 import type { HandledSession, RequestHandler, SessionOptions } from "../request_handler.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import { Answers } from "./answers.ts";
+import { handleClose } from "./client_closes.ts";
 import { CopyIn } from "./copy_in.ts";
 import type { ReplyEvents } from "./due_order.ts";
 import { Extended } from "./extended.ts";
@@ -291,7 +292,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   }
 
   close(bytes: Uint8Array, at: number, end: number): boolean {
-    return this.#extended.close(bytes, at, end);
+    return handleClose(this, this.#extended, bytes, at, end);
   }
 
   sync(_: Uint8Array, at: number, end: number): boolean {
@@ -350,10 +351,6 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   dropStalled(): void {
     this.#queries.forgetParts();
     this.#session.stream.dropStalled();
-  }
-
-  keepHere(): void {
-    this.unanswered.spoil();
   }
 
   get #mayLackConnection(): boolean {
@@ -514,7 +511,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   syncIdle(links: readonly NodeLink[]): boolean {
     if (this.segment.isOpen || this.expects !== "request") return false;
-    this.keepHere();
+    this.unanswered.spoil();
     for (const link of links) sendSync(this, link);
     return true;
   }
@@ -525,10 +522,6 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     return this.#extended.released(link);
   }
 
-  hasNothing(link: NodeLink): void {
-    this.router.statements.moveAway(link);
-  }
-
   queried(link: NodeLink): void {
     this.#extended.queried(link);
   }
@@ -537,10 +530,6 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   clientDrained(): void {
     this.replies.clientDrained();
-  }
-
-  nodeDrained(): void {
-    this.#session.stream.nodeDrained();
   }
 
   aside(frame: Uint8Array): void {

@@ -1,16 +1,9 @@
 /** Closes connections that the session no longer needs, as soon as no answer is due on them. */
 import { isLive } from "../../../core/cluster/state.ts";
-import type { Leaves } from "../../../core/sql/facts.ts";
 import { type DueResponse, IDLE, type NodeLink } from "../due_response.ts";
 import type { SessionContext } from "../ports.ts";
 import { Prepared } from "../statements/statements.ts";
 import { factsOf } from "./emulated_server.ts";
-
-interface Session extends SessionContext {
-  readonly left: Leaves;
-  nodeLost(link: NodeLink, why: string): void;
-  nodeDrained(): void;
-}
 
 export const DIVERGED = "its answer differs from the main node's";
 
@@ -24,10 +17,10 @@ export function leavesNothing(due: DueResponse): boolean {
 type Leaving = { readonly link: NodeLink; readonly why: string; readonly atLeisure?: boolean };
 
 export class LeavingNodes {
-  readonly #session: Session;
+  readonly #session: SessionContext;
   readonly #leaving: Leaving[] = [];
 
-  constructor(session: Session) {
+  constructor(session: SessionContext) {
     this.#session = session;
   }
 
@@ -80,6 +73,6 @@ export class LeavingNodes {
       session.router.lost(link.id);
       session.ports.dropped(link, why);
     }
-    session.nodeDrained(); // one of these nodes may have been the one that accepted no more bytes
+    session.stream.nodeDrained(); // one of these nodes may have been the one that accepted no more bytes
   }
 }

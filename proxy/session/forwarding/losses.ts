@@ -6,7 +6,7 @@
  * unless more was lost than the transaction.
  */
 import { emptyMap, ownMap } from "../../../core/shared_empty.ts";
-import type { Leaves, StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { IDLE, IN_TRANSACTION, type NodeLink, nobody } from "../due_response.ts";
 import type { SessionContext, SessionEnd } from "../ports.ts";
 import { fieldOf, isFarewell, isIdleTimeout, isTransactionTimeout } from "../server_frames.ts";
@@ -15,15 +15,6 @@ import { DIVERGED } from "./leaving_nodes.ts";
 import { connectionLost, isAnsweredBegin, LostServer } from "./lost_server.ts";
 import { headOf } from "./node_queue.ts";
 import { isEndDue } from "./node_transactions.ts";
-
-/** The session whose connections are lost. */
-export interface LosingSession extends SessionContext {
-  readonly ended: boolean;
-  /** What the session has left on the primary alone. */
-  readonly left: Leaves;
-  nodeDrained(): void;
-  nodesChanged(): void;
-}
 
 interface SessionOwner {
   finish(end: SessionEnd): void;
@@ -36,7 +27,7 @@ interface SessionOwner {
 const serversReasons = /^(?:08|40|53[0-3]|57P|58|F0|XX)/;
 
 export class Losses {
-  readonly #session: LosingSession;
+  readonly #session: SessionContext;
   readonly #owner: SessionOwner;
   /** The last errors of servers that have closed their connections. */
   #farewells: Map<NodeLink, Uint8Array> = emptyMap;
@@ -47,7 +38,7 @@ export class Losses {
   #judged: Map<NodeLink, string> = emptyMap;
   #lostServer: LostServer | undefined;
 
-  constructor(session: LosingSession, owner: SessionOwner) {
+  constructor(session: SessionContext, owner: SessionOwner) {
     this.#session = session;
     this.#owner = owner;
   }
@@ -127,7 +118,7 @@ export class Losses {
     }
     session.router.lost(link.id);
     session.ports.dropped(link, message);
-    session.nodeDrained(); // the lost node may be the one that was too slow
+    session.stream.nodeDrained(); // the lost node may be the one that was too slow
     if (this.#farewells.has(link)) {
       session.replies.replace(link, nobody);
       link.diverged = true; // its last status must not make the client's next transaction fail
@@ -219,7 +210,7 @@ export class Losses {
     });
     session.replies.replace(link, lostServer);
     this.#lostServer = lostServer;
-    session.nodeDrained(); // the lost node may be the one that was too slow
+    session.stream.nodeDrained(); // the lost node may be the one that was too slow
     if (saidGoodbye) session.ports.saidGoodbye(link);
     else lostServer.begin();
   }

@@ -1,15 +1,11 @@
 /** Moves a session to another primary or to a new connection. Both happen between transactions only. */
 import type { NodeId } from "../../../core/cluster/state.ts";
-import type { Leaves } from "../../../core/sql/facts.ts";
 import type { ByteSink, NodeLink } from "../due_response.ts";
 import type { SessionContext } from "../ports.ts";
 import type { NodeSettings } from "./node_settings.ts";
 
 interface MovingSession extends SessionContext {
-  readonly ended: boolean;
-  readonly left: Leaves;
   readonly settings: NodeSettings | undefined;
-  nodeLost(link: NodeLink, why: string): void;
 }
 
 /** Changes to the new primary, if there is one. Without a connection to it the session's next statement waits for one. */

@@ -54,7 +54,7 @@ export class SessionNodes {
   linksOf(nodes: readonly NodeId[]): readonly NodeLink[] {
     const { links } = this.#replies;
     const only = nodes[0];
-    if (nodes.length === 1 && only !== undefined) return this.only(links[only] ?? this.primaryLink);
+    if (nodes.length === 1 && only !== undefined) return (links[only] ?? this.primaryLink).alone;
     const found = nodes.map((id) => links[id]).filter((link) => link !== undefined);
     if (found.length === 0) return this.write;
     return found.length === nodes.length ? found : this.#withNodeForWrites(nodes, found);
@@ -72,13 +72,9 @@ export class SessionNodes {
     return [...found, primaryLink].sort((a, b) => a.id - b.id);
   }
 
-  only(link: NodeLink): readonly NodeLink[] {
-    return link.alone;
-  }
-
   /** The list that has only the node for writes. */
   get write(): readonly NodeLink[] {
-    return this.only(this.primaryLink);
+    return this.primaryLink.alone;
   }
 
   /**

@@ -188,7 +188,7 @@ export class Questions {
 
   #isFree(link: NodeLink): boolean {
     const session = this.#session;
-    return session.replies.empty && session.nodes.mayFollow(session.nodes.only(link), link);
+    return session.replies.empty && session.nodes.mayFollow(link.alone, link);
   }
 
   /** Expects the answers to `runOwn`. Returns the one to its Execute. */

@@ -56,7 +56,7 @@ export class Replies extends DueOrder {
   readonly #transaction: ClientTransaction;
   /** The client reads too slowly, so the sockets of nodes are paused. */
   #clientFull = false;
-  #advancing = false;
+  #isProceeding = false;
   /** Notifications and notices that came during another answer, and must wait. */
   #later: Uint8Array[] | undefined;
   /** Is called once, when at most half of `DUE_MAX` answers are due. */
@@ -152,7 +152,7 @@ export class Replies extends DueOrder {
     if (this.order.size === 1) this.takeApart();
     const due = this.order.size;
     this.#walk(link, chunk);
-    this.#advance();
+    this.proceed();
     // A pipeline may never end, so a notification waits only for the answer that is under way.
     if (this.#later?.length && this.order.size < due && !this.midMessage) this.#tellLater();
   }
@@ -188,14 +188,6 @@ export class Replies extends DueOrder {
     this.receive(link, bytes);
   }
 
-  /**
-   * Continues with the following answers. Must be called after `drop`, when the client has received the
-   * error.
-   */
-  proceed(): void {
-    this.#advance();
-  }
-
   #hold(link: NodeLink, chunk: Uint8Array): void {
     if (link.held === undefined) link.held = [];
     link.held.push(copyOfChunk(chunk));
@@ -216,10 +208,13 @@ export class Replies extends DueOrder {
     return head === due;
   }
 
-  /** Removes completed answers from the order. Then the next node can pass on its answer. */
-  #advance(): void {
-    if (this.#advancing) return;
-    this.#advancing = true;
+  /**
+   * Removes completed answers from the order, so that the next node can pass on its answer. Must be called after
+   * `drop`, when the client has received the error.
+   */
+  proceed(): void {
+    if (this.#isProceeding) return;
+    this.#isProceeding = true;
     for (;;) {
       this.#settle();
       const link = this.#nextHeard();
@@ -233,7 +228,7 @@ export class Replies extends DueOrder {
       }
       if (link.held === undefined && !this.#clientFull) link.sink.resume();
     }
-    this.#advancing = false;
+    this.#isProceeding = false;
     const { onCaughtUp } = this;
     if (onCaughtUp !== undefined && this.order.size <= DUE_MAX / 2) {
       this.onCaughtUp = undefined;

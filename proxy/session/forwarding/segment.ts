@@ -130,7 +130,7 @@ export class Segment {
       if (open !== undefined) return links.filter((each) => each?.inSegment) as NodeLink[];
       open = link;
     }
-    return open === undefined ? noLinks : this.#session.nodes.only(open);
+    return open === undefined ? noLinks : open.alone;
   }
 
   /** The nodes for a Sync. Where the client's transaction has not begun, nobody need wait for it. */
@@ -139,7 +139,7 @@ export class Segment {
     const { links } = this;
     const [begun, ...others] = nodes.begun(links);
     if (begun === undefined || others.length > 0 || !replies.isOnlyDueFrom(begun)) return links;
-    return nodes.only(begun);
+    return begun.alone;
   }
 
   /**

@@ -167,7 +167,7 @@ export class SimpleQueries {
     let { why } = route;
     let links = session.nodeTransactions.withFormerReaders(facts, why, nodes.linksOf(route.nodes));
     if (joined !== undefined && !links.includes(joined)) {
-      links = nodes.only(joined);
+      links = joined.alone;
       why = "segment";
     }
     // Without a snapshot on a standby, the reads of a query string see its writes.
@@ -222,8 +222,8 @@ export class SimpleQueries {
     session.nodeTransactions.noteSent(facts);
     this.#extended.querySent(facts);
     router.noteSent(facts);
-    // the number means another process on another server
-    if (facts.signalledPid !== undefined) session.keepHere();
+    // The query must not be repeated on another server, where the number means another process.
+    if (facts.signalledPid !== undefined) session.unanswered.spoil();
     cache?.sent(facts, nodes.begun(targets));
     if ((this.#cut?.sent ?? 0) === 0) ports.notes.statement(said);
     if (isWhole && facts.reason === "unparsable") ports.notes.unparsable(sql);

@@ -38,7 +38,6 @@ interface Session {
   /** Calls `UnbegunNodes.nodesChanged`, unless a message of the client waits. */
   beginIsDue(): void;
   nodeLost(link: NodeLink, why: string): void;
-  hasNothing(link: NodeLink): void;
 }
 
 interface Leases {
@@ -395,7 +394,7 @@ export class UnbegunNodes {
   end(link: NodeLink): boolean {
     if (this.#take(link) === undefined) return false;
     link.status = IDLE;
-    this.#session.hasNothing(link);
+    this.#session.router.statements.moveAway(link);
     return true;
   }
 

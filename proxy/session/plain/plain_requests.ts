@@ -160,7 +160,7 @@ export class PlainRequests implements RequestSender {
     if (request.parse === undefined && !statement.on.includes(link)) {
       const { nodes } = this.session;
       // Only the connection that the client gets shows whether it has the statement.
-      if (statement.shared !== undefined && !nodes.mayFollow(nodes.only(link), link))
+      if (statement.shared !== undefined && !nodes.mayFollow(link.alone, link))
         return this.#wait(plain, bytes, at, request.end);
       if (keptVerdict(this.session, statement, link) !== "same") {
         this.#toBring = statement;
@@ -231,9 +231,9 @@ export class PlainRequests implements RequestSender {
     const { sql, facts, link, why, unit } = request;
     if (end < bytes.length && endsTransaction(facts)) return "usual"; // more may follow it at once (`Pipeline`)
     if (cache?.mayGo(facts) === false) return "asks";
-    if (!nodes.mayFollow(nodes.only(link), link)) return this.#wait(request, bytes, at, end);
+    if (!nodes.mayFollow(link.alone, link)) return this.#wait(request, bytes, at, end);
     replaceUnnamed(this, request);
-    cache?.sent(facts, nodes.only(link));
+    cache?.sent(facts, link.alone);
     ports.notes.statement(sql);
     if (unit?.request.parse) ports.notes.sent(link, "Parse", sql, facts, why);
     if (unit !== undefined) ports.notes.sent(link, "Bind", sql, facts, why);
@@ -243,7 +243,7 @@ export class PlainRequests implements RequestSender {
     else {
       const { nameAt } = unit.request;
       const { nameThere } = unit.statement;
-      out.put(nodes.only(link), renamed(bytes.subarray(at, end), nameAt - at, nameThere), end);
+      out.put(link.alone, renamed(bytes.subarray(at, end), nameAt - at, nameThere), end);
     }
     if (at === 0 && end === bytes.length) this.repeated.sent(request, bytes);
     return "sent";

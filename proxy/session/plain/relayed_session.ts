@@ -74,8 +74,7 @@ export class RelayedSession implements RelayHost {
   }
 
   hold({ link }: RelayedRoute): boolean {
-    const { nodes, ports } = this.#session;
-    return ports.leases?.hold(nodes.only(link)) ?? true;
+    return this.#session.ports.leases?.hold(link.alone) ?? true;
   }
 
   hasShared({ named }: KnownRequest, link: NodeLink): boolean {
@@ -98,10 +97,10 @@ export class RelayedSession implements RelayHost {
     bytes: Uint8Array,
     transaction: RelayedTransaction | undefined,
   ): RepetitionCounter | undefined {
-    const { cache, nodes, ports } = this.#session;
+    const { cache, ports } = this.#session;
     const { known, link, other, why, way } = route;
     const sql = sqlOf(known, bytes);
-    cache?.sent(known.facts, nodes.only(link));
+    cache?.sent(known.facts, link.alone);
     const late = way === "behind_begin" && transaction && this.#countBegin(transaction, link);
     ports.notes.statement(sql);
     const counter = this.#noteSent(link, known, sql, why, false);

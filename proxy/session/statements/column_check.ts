@@ -85,7 +85,7 @@ export class ColumnCheck {
       return "same";
     }
     const session = this.#session;
-    if (!session.replies.empty || !session.nodes.mayFollow(session.nodes.only(link), link)) {
+    if (!session.replies.empty || !session.nodes.mayFollow(link.alone, link)) {
       session.waitDrained();
       return "wait";
     }

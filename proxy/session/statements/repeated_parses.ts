@@ -91,8 +91,8 @@ export class RepeatedParses {
     message: Uint8Array,
     subject: Prepared | OwnName,
   ): void {
-    const { replies, nodes, observer, out } = this.#session;
-    replies.expect("Parse", link, nodes.only(link), subject).shows = "errors";
+    const { replies, observer, out } = this.#session;
+    replies.expect("Parse", link, link.alone, subject).shows = "errors";
     observer?.toNode(link.id, `Parse: ${sql}`);
     out.send(link, message);
   }

@@ -27,7 +27,7 @@ export class ReservedNames {
    * search_path cannot make it invalid.
    */
   reserve(link: NodeLink, name: string): void {
-    if (!this.#close(link, name)) this.#reserved = [...this.#reserved, { name, link }];
+    if (!this.free(link, name)) this.#reserved = [...this.#reserved, { name, link }];
     const { replies, out } = this.#session;
     replies.expectOwn("Parse", link);
     out.send(link, parseOf(name, ""));
@@ -45,13 +45,11 @@ export class ReservedNames {
     out.send(link, Buffer.concat([close, parseOf(OWN_NAME, ""), bindOf(portal, OWN_NAME), close]));
   }
 
-  /** Must be called before a statement of this name is prepared on the node. */
-  free(link: NodeLink, name: string): void {
-    this.#close(link, name);
-  }
-
-  /** The entry stays until the connection is given back, as the server may discard the Close. */
-  #close(link: NodeLink, name: string): boolean {
+  /**
+   * Must be called before a statement of this name is prepared on the node. Returns whether the name was reserved. The
+   * entry stays until the connection is given back, as the server may discard the Close.
+   */
+  free(link: NodeLink, name: string): boolean {
     const isReserved = this.linksOf(name).includes(link);
     if (isReserved) sendClose(this.#session, link, name);
     return isReserved;

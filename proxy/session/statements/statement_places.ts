@@ -165,7 +165,7 @@ export class StatementPlaces {
     const executed = transaction.failed ? [] : missing.filter(isNeeded);
     const undone = missing.filter((name) => !isNeeded(name));
     if (executed.length + undone.length === 0) return true;
-    if (!this.#session.nodes.mayFollow(this.#session.nodes.only(to), to)) return false;
+    if (!this.#session.nodes.mayFollow(to.alone, to)) return false;
     if (executed.some((name) => this.#askHolder(name, to, protocol))) return false;
     if (executed.length > 0) {
       const inSegment = protocol === "extended" || to.inSegment;
