@@ -3,7 +3,7 @@
 import type { NodeLink } from "../due_response.ts";
 import { closeComplete, endOfText, noEndOfText } from "../messages.ts";
 import type { SessionContext } from "../ports.ts";
-import type { ClientNames } from "../statements/client_names.ts";
+import type { ClientNames, Named } from "../statements/client_names.ts";
 import type { ReservedNames } from "../statements/reserved_names.ts";
 import type { StatementPlaces } from "../statements/statement_places.ts";
 import type { OwnRequests } from "./own_requests.ts";
@@ -71,7 +71,7 @@ const linksAmong = (all: readonly (NodeLink | undefined)[], some: readonly NodeL
 function holdersOf(
   { nodes, ports, replies }: SessionContext,
   { places, reserved }: Parts,
-  { statement, portal, name, kind }: NonNullable<ReturnType<ClientNames["named"]>>,
+  { statement, portal, name, kind }: Named,
 ): readonly NodeLink[] {
   const named = kind === "S" ? (statement?.named ?? places.preparedBySql(name)) : undefined;
   const known = named ? [...named, ...reserved.linksOf(name)] : (portal?.links ?? []);

@@ -61,11 +61,21 @@ export class ClientParses {
     this.#mayTakeNames = false;
   }
 
+  /** Whether an unanswered Parse of an earlier segment may leave the server without this statement. */
+  isDoubtful(statement: Prepared): boolean {
+    const { placement, repeatedParses } = this.#extended;
+    if (this.#isToldByItsNode(statement)) return false;
+    return (
+      placement.isDoubtful(statement) ||
+      placement.isDoubtful(repeatedParses.lastParsedOf(statement))
+    );
+  }
+
   /**
    * Whether the node that is at work has either this read or write under its name, or nothing. It then reports a
    * failed Parse to a later Bind as PostgreSQL does.
    */
-  isToldByItsNode({ name, state, shared, previous, facts, on }: Prepared): boolean {
+  #isToldByItsNode({ name, state, shared, previous, facts, on }: Prepared): boolean {
     if (state !== "sent" || name === "" || shared !== undefined || previous !== undefined)
       return false;
     if (this.#mayTakeNames || this.#extended.names.isClosing(name)) return false;

@@ -124,6 +124,14 @@ export class DueOrder {
     return this.order.at(index);
   }
 
+  /** The answers to pgpool's own messages whose errors the client sees, from this position on. */
+  *shownErrorsFrom(index: number): Generator<DueResponse> {
+    for (let i = index; i < this.order.size; i++) {
+      const due = this.order.at(i);
+      if (due?.shows === "errors") yield due;
+    }
+  }
+
   /**
    * Whether all expected answers come from `link` alone. That node then keeps the order with a further
    * message, too.

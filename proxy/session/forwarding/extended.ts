@@ -1,22 +1,14 @@
 /**
- * The extended query protocol: decides for each Bind, Describe, Execute and Close to which node it goes
+ * The extended query protocol: joins its parts, and decides for each Bind and Execute to which nodes it goes
  * (PostgreSQL's manual, "Extended Query"). When routing sends a Bind to a node that lacks the statement, the
  * Parse is repeated there first. The client sees of its answer only an error.
  */
 
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
-import { type DueResponse, IDLE, type NodeLink } from "../due_response.ts";
-import {
-  anyWriteSql,
-  begins,
-  forgets,
-  looksLate,
-  mayReturnRows,
-  mindsReads,
-  readsCopyData,
-} from "../effects.ts";
-import { endOfText, noEndOfText, text, transactionFailed } from "../messages.ts";
+import { IDLE, type NodeLink } from "../due_response.ts";
+import { anyWriteSql, begins, forgets, looksLate, mindsReads, readsCopyData } from "../effects.ts";
+import { endOfText, noEndOfText, text } from "../messages.ts";
 import { OwnAnswers } from "../own_answers.ts";
 import { closeOf, syncMessage } from "../own_messages.ts";
 import { alreadyOpen } from "../own_statements.ts";
@@ -25,14 +17,13 @@ import { isStatementAt } from "../plain/statement_request.ts";
 import type { SessionContext } from "../ports.ts";
 import { ClientNames } from "../statements/client_names.ts";
 import { ColumnCheck } from "../statements/column_check.ts";
-import { columnsChanged } from "../statements/columns.ts";
 import { Descriptions } from "../statements/descriptions.ts";
-import { miscountError, parametersOf } from "../statements/parameters.ts";
+import { miscountError } from "../statements/parameters.ts";
 import { RepeatedParses } from "../statements/repeated_parses.ts";
 import { ReservedNames } from "../statements/reserved_names.ts";
 import { renamed } from "../statements/shared_statements.ts";
 import { StatementPlaces } from "../statements/statement_places.ts";
-import { Portal, Prepared, UNKNOWN } from "../statements/statements.ts";
+import { Portal, Prepared } from "../statements/statements.ts";
 import { mayCommitByItself, mayFollowFailure } from "../transaction_ends.ts";
 import { ClientParses } from "./client_parses.ts";
 import { needOf } from "./emulated_server.ts";
@@ -41,14 +32,10 @@ import { noteWhole, pipelineBehind } from "./pipeline_starts.ts";
 import { Placement } from "./placement.ts";
 import { Questions } from "./questions.ts";
 import { restoreBehind } from "./restoring.ts";
-import { observe } from "./sync.ts";
 import { beginLate } from "./unbegun_nodes.ts";
+import { sendUnknown } from "./unknown_names.ts";
 
 const forgetStatement = closeOf("");
-const forgetPortal = closeOf("", "P");
-
-type Naming = "Bind" | "Describe" | "Execute";
-type Target = NonNullable<ReturnType<ClientNames["named"]>>;
 
 export class Extended {
   readonly questions: Questions;
@@ -96,7 +83,7 @@ export class Extended {
   }
   #ownRequests: OwnRequests | undefined;
 
-  get #columns(): ColumnCheck {
+  get columns(): ColumnCheck {
     this.#columnCheck ??= new ColumnCheck(this.#session, this.repeatedParses);
     return this.#columnCheck;
   }
@@ -125,12 +112,12 @@ export class Extended {
     const name = text(bytes, portalEnd + 1, nameEnd);
     if (this.names.owns("S", name)) return this.ownRequests.message(bytes, at, end);
     this.names.own?.forgetPortal(portal);
-    if (this.places.hasChanged(name)) return this.#refuseChanged(name);
+    if (this.places.hasChanged(name)) return this.places.refuseChanged(name);
     if (!this.places.carriedBySql(name)) return this.places.waitToPrepare();
-    if (this.#mayBeReopened("S", name)) return session.waitDrained();
+    if (!session.replies.empty && this.names.mayBeReopened(name)) return session.waitDrained();
     const statement = this.names.statements.parsed(name) ?? this.#madeBySql(name);
-    if (statement === undefined) return this.#unknown("Bind", "S", name, at, end);
-    if (this.#isDoubtful(statement)) return session.waitDrained();
+    if (statement === undefined) return sendUnknown(session, "Bind", "S", name, at, end);
+    if (this.parses.isDoubtful(statement)) return session.waitDrained();
     if (statement.facts.readsLastNumber && session.ports.leases?.willReadLastNumber() === "wait")
       return session.waitDrained();
     const miscount = miscountError(bytes, nameEnd + 1, end, statement);
@@ -167,9 +154,10 @@ export class Extended {
     for (const link of links) {
       if (statement.on.includes(link) && this.#columnCheck?.isAsking !== true) continue;
       const earlier = session.replies.size;
-      const refused = this.#bring(statement, link, false);
+      const refused = this.columns.bring(statement, link, false);
       // It also counts them before it finds that the statement is not valid any more.
-      if (miscount) for (const due of this.#ownSince(earlier)) due.insteadOfError = miscount;
+      if (miscount)
+        for (const due of session.replies.shownErrorsFrom(earlier)) due.insteadOfError = miscount;
       if (refused !== undefined) return refused;
     }
     if (!tells) this.places.reserveNames();
@@ -193,109 +181,6 @@ export class Extended {
     return true;
   }
 
-  describe(bytes: Uint8Array, at: number, end: number): boolean {
-    const target = this.names.named(bytes, at, end);
-    if (target === undefined) return this.#session.violation(noEndOfText);
-    const earlier = this.#session.replies.size;
-    const isDone = this.#describe(target, bytes, at, end);
-    if (target.kind === "P") return isDone;
-    // PostgreSQL tells the parameters before it finds that the statement is not valid any more.
-    for (const due of this.#ownSince(earlier)) due.beforeError = this.#parametersOf(target.name);
-    return isDone;
-  }
-
-  /** The answers to pgpool's own messages whose errors the client sees, behind the first `count` that are due. */
-  *#ownSince(count: number): Generator<DueResponse> {
-    const { replies } = this.#session;
-    for (let i = count; i < replies.size; i++) {
-      const due = replies.at(i);
-      if (due?.shows === "errors") yield due;
-    }
-  }
-
-  #parametersOf(name: string): Uint8Array | undefined {
-    const { statements } = this.names;
-    const statement = statements.parsed(name);
-    return statement ? parametersOf(statement) : statements.bySql(name)?.parameters;
-  }
-
-  #describe(target: Target, bytes: Uint8Array, at: number, end: number): boolean {
-    const session = this.#session;
-    const { statement, portal, name, kind } = target;
-    const { nodes } = session;
-    if (this.names.owns(kind, name)) return this.ownRequests.message(bytes, at, end);
-    if (statement !== undefined) {
-      if (this.#isDoubtful(statement)) return session.waitDrained();
-      const link = this.placement.describing(statement);
-      if (link === "wait") return session.waitDrained();
-      const known = statement.on.includes(link) ? undefined : this.descriptions.of(statement);
-      if (known !== undefined) return this.ownRequests.answer(known);
-      // An EXECUTE has the columns of its statement, and none on a node that lacks it.
-      const { facts, sql } = statement;
-      const executes = facts.statement.kind === "execute";
-      if (executes && !this.places.carry(facts, sql, "extended", link.alone))
-        return session.waitDrained();
-      return (
-        this.#refuseToDescribe(statement, true) ??
-        this.#toOne("Describe", link, at, end, statement, undefined, bytes)
-      );
-    }
-    if (portal !== undefined && portal.isOpen !== "no") {
-      // The Bind of an earlier segment may fail, and the node may still have an older portal of this name.
-      const isDoubtful = !portal.isAnswered && portal.segment !== session.segment.number;
-      if (isDoubtful && !session.replies.empty) return session.waitDrained();
-      const link = nodes.mainOf(nodes.alive(portal.links));
-      return (
-        this.#refuseToDescribe(portal.statement, false) ??
-        this.#toOne("Describe", link, at, end, portal)
-      );
-    }
-    if (this.#mayBeReopened(kind, name)) return session.waitDrained();
-    if (kind === "S" && this.places.isNowhere(name)) {
-      const known = this.names.statements.bySql(name)?.descriptionWithoutColumns;
-      if (known !== undefined) return this.ownRequests.answer(known);
-      if (!this.places.carriedBySql(name)) return this.places.waitToPrepare();
-    }
-    const bySql = kind === "S" ? this.places.preparedBySql(name) : undefined;
-    if (bySql !== undefined) {
-      if (this.places.hasChanged(name)) return this.#refuseChanged(name, name);
-      const link = nodes.mainOf(bySql);
-      // The node may lack the failed transaction, in which PostgreSQL describes no statement that returns rows.
-      // Only these are prepared elsewhere than on the primary.
-      if (session.transaction.refusesStatements && link.status === IDLE)
-        return this.ownRequests.refuse(transactionFailed);
-      return this.#toOne("Describe", link, at, end);
-    }
-    return this.#unknown("Describe", kind, name, at, end);
-  }
-
-  /**
-   * PostgreSQL refuses to describe an EXECUTE whose statement returns other columns now. It has told the parameters
-   * of the EXECUTE by then. Undefined when it would describe the statement.
-   */
-  #refuseToDescribe({ facts, name }: Prepared, tellsParameters: boolean): boolean | undefined {
-    if (facts.statement.kind !== "execute") return undefined;
-    const changed = this.places.changedFor(facts);
-    if (changed === undefined) return undefined;
-    return this.#refuseChanged(changed, tellsParameters ? name : undefined);
-  }
-
-  /** Refuses a message that uses the statement of this name, which returns other columns where SQL finds it. */
-  #refuseChanged(name: string, described?: string): boolean {
-    if (!this.#session.replies.empty) return this.#session.waitDrained();
-    this.places.takeBack(name);
-    return this.#refuseColumns(described);
-  }
-
-  /** `described`: the statement of a Describe, whose parameters come before the error. */
-  #refuseColumns(described: string | undefined): boolean {
-    const { replies, segment, transaction } = this.#session;
-    if (transaction.refusesStatements) return segment.refuse(transactionFailed);
-    const parameters = described === undefined ? undefined : this.#parametersOf(described);
-    if (parameters !== undefined) replies.toClient(parameters);
-    return segment.refuse(columnsChanged);
-  }
-
   execute(bytes: Uint8Array, at: number, end: number): boolean {
     const session = this.#session;
     const nameEnd = endOfText(bytes, at + 5, end - 4); // the row limit follows the name
@@ -304,13 +189,13 @@ export class Extended {
     if (this.names.owns("P", name)) return this.ownRequests.message(bytes, at, end);
     const portal = this.names.portals.get(name);
     if (portal === undefined || portal.isOpen === "no")
-      return this.#unknown("Execute", "P", name, at, end);
+      return sendUnknown(session, "Execute", "P", name, at, end);
     const isDoubtful = portal.segment !== session.segment.number || portal.isOpen !== "yes";
     if (isDoubtful && readsCopyData(portal.statement.facts)) {
       // It must be certain whether the client sends data next. The portal may have been closed with its
       // transaction.
       if (!session.replies.empty) return session.waitDrained();
-      if (!session.transaction.isOpen) return this.#unknown("Execute", "P", name, at, end);
+      if (!session.transaction.isOpen) return sendUnknown(session, "Execute", "P", name, at, end);
     }
     const { statement } = portal;
     const { facts, sql } = statement;
@@ -318,7 +203,7 @@ export class Extended {
     if (looksLate(facts) && !this.places.carry(facts, sql, "extended", bound))
       return session.waitDrained();
     const changed = this.places.changedFor(facts);
-    if (changed !== undefined) return this.#refuseChanged(changed);
+    if (changed !== undefined) return this.places.refuseChanged(changed);
     if (session.cache?.mayGo(facts) === false) return false;
     const main = session.nodes.mainOf(bound);
     if (!session.nodes.mayFollow(bound, main, facts)) return session.waitDrained();
@@ -385,44 +270,6 @@ export class Extended {
     this.names.statements.parsed("")?.moveAway(link);
   }
 
-  /**
-   * The client uses a name that does not exist or that SQL has defined, so the primary answers. The unnamed
-   * statement or portal is known not to exist, so the primary's own one is closed first if the client has
-   * replaced it on another node.
-   */
-  #unknown(kind: Naming, target: "S" | "P", name: string, at: number, end: number): boolean {
-    const link = this.#session.primaryLink;
-    if (name !== "") {
-      if (kind === "Execute" && this.#session.cache?.mayGo(undefined) === false) return false;
-      if (!this.#toOne(kind, link, at, end)) return false;
-      if (kind === "Execute") {
-        this.#session.segment.executesUnknown();
-        this.#session.ports.leases?.ranUnknown(link.id);
-        this.#session.cache?.sentUnknown();
-      }
-      return true;
-    }
-    if (!this.#session.replies.empty) return this.#session.waitDrained();
-    const before = target === "S" ? forgetStatement : forgetPortal;
-    return this.#toOne(kind, link, at, end, undefined, before);
-  }
-
-  /** Whether an unanswered Parse of an earlier segment may leave the server without this statement. */
-  #isDoubtful(statement: Prepared): boolean {
-    const { placement, repeatedParses } = this;
-    if (this.parses.isToldByItsNode(statement)) return false;
-    return (
-      placement.isDoubtful(statement) ||
-      placement.isDoubtful(repeatedParses.lastParsedOf(statement))
-    );
-  }
-
-  /** Whether the client has closed a statement of this name, and the Close may be discarded behind an error. */
-  #mayBeReopened(kind: "S" | "P", name: string): boolean {
-    if (kind === "P" || name === "" || !this.names.mayReopen) return false;
-    return !this.#session.replies.empty && this.names.statements.parsed(name) === undefined;
-  }
-
   /** A statement of this name that only the primary may know, and that may write. */
   #madeBySql(name: string): Prepared | undefined {
     if (name === "") return undefined;
@@ -438,66 +285,6 @@ export class Extended {
     statement.origin = "sql";
     statement.state = "confirmed";
     return statement;
-  }
-
-  #toOne(
-    kind: Naming,
-    link: NodeLink,
-    at: number,
-    end: number,
-    subject: Prepared | Portal | undefined = undefined,
-    before: Uint8Array | undefined = undefined,
-    bytes: Uint8Array | undefined = undefined,
-  ): boolean {
-    const session = this.#session;
-    const links = link.alone;
-    const statement = subject instanceof Portal ? subject.statement : subject;
-    const among = kind === "Describe" ? this.#describedAmong(subject, link) : links;
-    if (!session.nodes.mayFollow(among, link, statement?.facts)) return session.waitDrained();
-    // The node with the statement may be gone.
-    const refused = subject instanceof Prepared ? this.#bring(subject, link, true) : undefined;
-    if (refused !== undefined) return refused;
-    session.segment.join(links);
-    if (before !== undefined) {
-      session.replies.expectOwn("Close", link);
-      session.out.send(link, before);
-    }
-    if (kind === "Describe") observe(this.#session, links, "D message");
-    const isUnknown = kind === "Execute" && subject === undefined;
-    const due = session.replies.expect(kind, link, links, isUnknown ? UNKNOWN : subject);
-    if (kind === "Describe") this.#noteDescribed(due, subject, link);
-    if (bytes !== undefined && subject instanceof Prepared && subject.shared !== undefined)
-      session.out.put(links, renamed(bytes.subarray(at, end), 6, subject.shared.name), end);
-    else session.out.pass(link, at, end);
-    return true;
-  }
-
-  /** A Describe goes to one node. It may follow the Parse or Bind that several nodes are still answering. */
-  #describedAmong(subject: Prepared | Portal | undefined, link: NodeLink): readonly NodeLink[] {
-    const { replies } = this.#session;
-    const isThere = subject instanceof Portal || subject?.on.includes(link) === true;
-    const isAmong = isThere && !replies.isOnlyDueFrom(link) && subject.links.includes(link);
-    return isAmong ? subject.links : link.alone;
-  }
-
-  /** The unnamed statement is rarely used again after a Sync. */
-  #noteDescribed(due: DueResponse, subject: Prepared | Portal | undefined, link: NodeLink): void {
-    if (subject === undefined) return;
-    const isPortal = subject instanceof Portal;
-    const statement = isPortal ? subject.statement : subject;
-    due.cannotFail = !mayReturnRows(statement.facts, statement.sql);
-    const known = isPortal ? statement.columns : statement.description;
-    if (statement.name === "" || known !== undefined) return;
-    due.collect = this.#columns.remembering(statement, link, isPortal);
-  }
-
-  /** Undefined when the node has the statement or was sent its Parse. */
-  #bring(statement: Prepared, link: NodeLink, isDescribed: boolean): boolean | undefined {
-    const verdict = this.#columns.bring(statement, link, isDescribed);
-    if (verdict === "same") return undefined;
-    if (verdict === "wait") return false;
-    this.#columns.forget(statement, link);
-    return this.#refuseColumns(isDescribed ? statement.name : undefined);
   }
 }
 

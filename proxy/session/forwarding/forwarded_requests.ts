@@ -23,6 +23,7 @@ import type { HandledSession, RequestHandler, SessionOptions } from "../request_
 import type { SessionRouter } from "../routing/router.ts";
 import { Answers } from "./answers.ts";
 import { handleClose } from "./client_closes.ts";
+import { handleDescribe } from "./client_describes.ts";
 import { CopyIn } from "./copy_in.ts";
 import type { ReplyEvents } from "./due_order.ts";
 import { Extended } from "./extended.ts";
@@ -284,7 +285,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   }
 
   describe(bytes: Uint8Array, at: number, end: number): boolean {
-    return this.#extended.describe(bytes, at, end);
+    return handleDescribe(this, this.#extended, bytes, at, end);
   }
 
   execute(bytes: Uint8Array, at: number, end: number): boolean {

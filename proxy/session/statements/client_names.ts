@@ -35,6 +35,14 @@ export type NameChange<S extends Prepared = Prepared, L extends NodeLink = NodeL
   | Portal<S, L>
   | Closing<S, L>;
 
+/** The name in a Describe or Close message, and the statement or portal that has it. */
+export type Named<S extends Prepared = Prepared, L extends NodeLink = NodeLink> = {
+  readonly kind: NameTarget;
+  readonly name: string;
+  readonly statement: S | undefined;
+  readonly portal: Portal<S, L> | undefined;
+};
+
 export const isChange = (subject: unknown): subject is NameChange =>
   subject instanceof Prepared || subject instanceof Portal || subject instanceof Closing;
 
@@ -65,8 +73,8 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
     return ++this.#serial;
   }
 
-  /** The name in a Describe or Close message; undefined when the name has no end. */
-  named(bytes: Uint8Array, at: number, end: number) {
+  /** Reads a Describe or Close message. Undefined when its name has no end. */
+  named(bytes: Uint8Array, at: number, end: number): Named<S, L> | undefined {
     const nameEnd = endOfText(bytes, at + 6, end);
     if (nameEnd < 0) return undefined;
     const name = text(bytes, at + 6, nameEnd);
@@ -200,6 +208,11 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
   /** Whether a name that was closed may be taken again: the server discards a Close behind an error. */
   get mayReopen(): boolean {
     return this.#closings > 0;
+  }
+
+  /** Whether no statement has this name, but one may get it back when its Close is discarded. */
+  mayBeReopened(name: string): boolean {
+    return name !== "" && this.mayReopen && this.statements.parsed(name) === undefined;
   }
 
   /** Whether a Close of this statement may still be discarded. */

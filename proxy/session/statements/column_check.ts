@@ -8,6 +8,7 @@
 import { areEqual } from "../../../core/wire/compare.ts";
 import { type DueResponse, IDLE, type NodeLink } from "../due_response.ts";
 import { askingFor } from "../forwarding/questions.ts";
+import { transactionFailed } from "../messages.ts";
 import {
   flushMessage,
   sendClose,
@@ -16,12 +17,20 @@ import {
   sendSync,
 } from "../own_messages.ts";
 import type { SessionContext } from "../ports.ts";
-import { areSame, type Columns, columnsFor, descriptionFor, mayChange } from "./columns.ts";
+import {
+  areSame,
+  type Columns,
+  columnsChanged,
+  columnsFor,
+  descriptionFor,
+  mayChange,
+} from "./columns.ts";
+import { parametersByName } from "./parameters.ts";
 import type { RepeatedParses } from "./repeated_parses.ts";
 import type { Prepared } from "./statements.ts";
 
 /** `same`: the statement may be used on the node. `wait`: the session waits, and must ask again. */
-export type Verdict = "same" | "wait" | "changed";
+type Verdict = "same" | "wait" | "changed";
 
 /**
  * The result without a question when a client has left the statement on this shared connection. Undefined when
@@ -36,6 +45,18 @@ export function keptVerdict(
   if (found === undefined) return undefined;
   if (columns !== undefined && found.columns === undefined && mayChange(facts)) return undefined;
   return areSame(columns, found.columns, router.replaysWal) ? "same" : "changed";
+}
+
+/** Refuses the client's message as PostgreSQL does. `described`: the statement of a Describe, whose parameters come before the error. */
+export function refuseColumns(
+  { replies, router, segment, transaction }: SessionContext,
+  described: string | undefined,
+): true {
+  if (transaction.refusesStatements) return segment.refuse(transactionFailed);
+  const parameters =
+    described === undefined ? undefined : parametersByName(router.statements, described);
+  if (parameters !== undefined) replies.toClient(parameters);
+  return segment.refuse(columnsChanged);
 }
 
 export class ColumnCheck {
@@ -55,11 +76,24 @@ export class ColumnCheck {
   }
 
   /**
-   * Prepares the statement on the node of `link` if that does not have it. For a Describe this is done in a
-   * transaction of its own if possible: PostgreSQL accepts another isolation level behind a Describe, but not
-   * behind a Parse.
+   * Prepares the statement on the node of `link` if that does not have it. Undefined when the client's message may go
+   * there. Otherwise the result for that message: true when it was refused, and false when it must wait.
    */
-  bring(statement: Prepared, link: NodeLink, isDescribed: boolean): Verdict {
+  bring(statement: Prepared, link: NodeLink, isDescribed: boolean): boolean | undefined {
+    const verdict = this.#compareOn(statement, link, isDescribed);
+    if (verdict === "same") return undefined;
+    if (verdict === "wait") return false;
+    statement.forget(link);
+    // Other clients may use a shared statement.
+    if (statement.shared === undefined) sendClose(this.#session, link, statement.name);
+    return refuseColumns(this.#session, isDescribed ? statement.name : undefined);
+  }
+
+  /**
+   * For a Describe the statement is prepared in a transaction of its own if possible: PostgreSQL accepts another
+   * isolation level behind a Describe, but not behind a Parse.
+   */
+  #compareOn(statement: Prepared, link: NodeLink, isDescribed: boolean): Verdict {
     const found = this.#found;
     const isHere = statement.on.includes(link);
     if (isHere && found?.statement === statement && found.link === link) {
@@ -104,7 +138,7 @@ export class ColumnCheck {
    * Returns a function that reads the node's answer to a Describe of the statement or of its portal, and remembers it.
    * That for a portal has no parameters.
    */
-  remembering(statement: Prepared, link: NodeLink, isPortal = false): DueResponse["collect"] {
+  remembering(statement: Prepared, link: NodeLink, isPortal: boolean): DueResponse["collect"] {
     const remember = (columns: Columns) => {
       statement.columns ??= columns;
       this.#keep(statement, link, columns);
@@ -128,7 +162,7 @@ export class ColumnCheck {
   #askOld(statement: Prepared, link: NodeLink): void {
     const session = this.#session;
     const asking = askingFor(session, "extended");
-    const collect = this.remembering(statement, link);
+    const collect = this.remembering(statement, link, false);
     sendDescribe(session, link, statement.nameThere, collect, asking).shows = "errors";
     sendFlushOrSync(session, link, asking);
   }
@@ -155,12 +189,5 @@ export class ColumnCheck {
       this.#keep(statement, link, columns);
     });
     sendDescribe(this.#session, link, statement.nameThere, collect).shows = "errors";
-  }
-
-  /** Removes the statement from a node on which it returns other columns. */
-  forget(statement: Prepared, link: NodeLink): void {
-    statement.forget(link);
-    // Other clients may use a shared statement.
-    if (statement.shared === undefined) sendClose(this.#session, link, statement.name);
   }
 }

@@ -6,6 +6,7 @@ import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { int32 } from "../server_frames.ts";
 import { FIRST_OWN_OID, parametersIn } from "./columns.ts";
 import type { SqlStatement } from "./settled_statements.ts";
+import type { StatementRegistry } from "./statement_registry.ts";
 import type { Prepared } from "./statements.ts";
 
 /** PostgreSQL infers the type of a parameter that is declared as 0 or as `unknown`. */
@@ -17,6 +18,15 @@ export function parametersOf(statement: Prepared): Uint8Array | undefined {
   if (answer !== undefined) return parametersIn(answer);
   const parameterTypes = declaredTypes(statement);
   return parameterTypes && encodeBackend({ kind: "ParameterDescription", parameterTypes });
+}
+
+/** The same for the statement of this name, which SQL's PREPARE may have made. */
+export function parametersByName(
+  statements: StatementRegistry,
+  name: string,
+): Uint8Array | undefined {
+  const statement = statements.parsed(name);
+  return statement ? parametersOf(statement) : statements.bySql(name)?.parameters;
 }
 
 /** Whether a server infers the type of a parameter. */

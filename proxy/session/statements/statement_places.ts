@@ -13,6 +13,7 @@ import { transactionFailed } from "../messages.ts";
 import { BEFORE_QUERY, OWN_NAME, sendClose, sendFlushOrSync, sendSync } from "../own_messages.ts";
 import type { SessionContext } from "../ports.ts";
 import type { ClientNames } from "./client_names.ts";
+import { refuseColumns } from "./column_check.ts";
 import { namesUsed } from "./names_used.ts";
 import { PreparedColumns } from "./prepared_columns.ts";
 import type { RepeatedParses } from "./repeated_parses.ts";
@@ -90,6 +91,16 @@ export class StatementPlaces {
     const { transaction, replies, segment } = this.#session;
     if (!transaction.failed || !replies.empty) return this.#session.waitDrained();
     return segment.refuse(transactionFailed);
+  }
+
+  /**
+   * Refuses a message of the extended protocol that uses the statement of this name, which returns other columns where
+   * SQL finds it. `described`: the statement of a Describe.
+   */
+  refuseChanged(name: string, described?: string): boolean {
+    if (!this.#session.replies.empty) return this.#session.waitDrained();
+    this.takeBack(name);
+    return refuseColumns(this.#session, described);
   }
 
   takeBack(name: string): void {
