@@ -36,7 +36,7 @@ import {
   withoutBegunAnswer,
 } from "../server_frames.ts";
 import { DueOrder, type ReplyEvents } from "./due_order.ts";
-import { headOf, ignoreSyncs, noteAnswered, skipToSync } from "./node_queue.ts";
+import { followAnswer, headOf, ignoreSyncs, noteAnswered, skipToSync } from "./node_queue.ts";
 
 /** When this many bytes of one node wait, its socket is paused. */
 const HELD_BYTES_MAX = 256 * 1024;
@@ -440,36 +440,8 @@ export class Replies extends DueOrder {
     end: number,
   ): boolean {
     switch (type) {
-      case 0x44: // DataRow
-        due?.collect?.(bytes.subarray(at, end));
-        return true;
       case 0x5a: // ReadyForQuery
         return this.#noteReady(link, due, bytes, at);
-      case 0x43: // CommandComplete
-        if (due?.main === link) due.completed++;
-        else if (due !== undefined) due.ranElsewhere = true;
-        if (due?.kind === "Execute") noteAnswered(link, due);
-        return true;
-      case 0x49: // EmptyQueryResponse
-      case 0x73: // PortalSuspended
-        if (due?.kind === "Execute") noteAnswered(link, due);
-        return true;
-      case 0x31: // ParseComplete
-        if (due?.kind === "Parse") noteAnswered(link, due);
-        return true;
-      case 0x32: // BindComplete
-        if (due?.kind === "Bind") noteAnswered(link, due);
-        return true;
-      case 0x33: // CloseComplete
-        if (due?.kind === "Close") noteAnswered(link, due);
-        return true;
-      case 0x74: // ParameterDescription
-      case 0x54: // RowDescription
-      case 0x6e: // NoData
-        if (due?.kind !== "Describe") return true;
-        if (!link.lost) due.collect?.(bytes.subarray(at, end)); // `LostServer` knows no columns
-        if (type !== 0x74) noteAnswered(link, due);
-        return true;
       case 0x45: // ErrorResponse
         return this.#noteError(link, due, bytes.subarray(at, end));
       case 0x53: // ParameterStatus
@@ -483,6 +455,7 @@ export class Replies extends DueOrder {
         ignoreSyncs(link);
         return true;
       default:
+        if (due !== undefined) followAnswer(link, due, type, bytes, at, end);
         return true;
     }
   }
