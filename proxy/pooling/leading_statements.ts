@@ -71,9 +71,9 @@ export class LeadingStatements {
     return [...this.#unconfirmed, ...this.#held];
   }
 
-  /** Whether bytes of the client wait for the server's confirmation. */
-  get holdsBytes(): boolean {
-    return this.#state === "sent" && this.#held.length > 0;
+  /** Whether bytes of the client may still have to be sent, or sent again. */
+  get isUnconfirmed(): boolean {
+    return this.#state === "sent" || this.#state === "skipping";
   }
 
   /** Returns true once when the bytes that had to wait are sent, and the session may send more. */

@@ -220,7 +220,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
       (result) => {
         this.ownWork = "none";
         if (this.closed) {
-          this.giveBack();
+          this.#finishAlone(server);
           return;
         }
         this.#begin(server);
@@ -230,11 +230,19 @@ export class Lease implements Conn, Lessee, ConnHandler {
       (error: Error) => {
         this.ownWork = "none";
         this.server = undefined;
-        if (error instanceof BackendRefused) this.#pool.give(server);
+        if (error instanceof BackendRefused && !server.isOutdated) this.#pool.give(server);
         else this.#pool.drop(server);
         if (!this.closed) this.#tenant.refused(this, error);
       },
     );
+  }
+
+  /** The session has ended during pgpool's work. What it has sent in front of a Terminate must still run. */
+  #finishAlone(server: ServerConnection): void {
+    if (this.hasUnsent && this.#tenant.hasSaidGoodbye) {
+      this.#begin(server);
+      this.end();
+    } else this.giveBack();
   }
 
   /** Runs `first`, and applies the client's settings when they are known. */
@@ -314,10 +322,6 @@ export class Lease implements Conn, Lessee, ConnHandler {
 
   #readBehind(leading: LeadingStatements, server: ServerConnection, chunk: Uint8Array): void {
     const answers = leading.read(chunk);
-    if (this.closed) {
-      this.end();
-      return;
-    }
     if (leading.isOver) {
       this.#leading = undefined;
       server.endAhead(leading);
@@ -325,6 +329,10 @@ export class Lease implements Conn, Lessee, ConnHandler {
         this.#repeat(leading, server);
         return;
       }
+    }
+    if (this.closed) {
+      this.end();
+      return;
     }
     if (leading.takeDrain()) this.onDrain();
     if (answers.length > 0) this.#pass(answers);
@@ -437,8 +445,10 @@ export class Lease implements Conn, Lessee, ConnHandler {
     this.leave();
     const { server } = this;
     if (server === undefined || this.isBusy) return; // pgpool returns it when its own query is done
-    if (this.#leading?.holdsBytes === true && this.#tenant.hasSaidGoodbye) {
-      this.resume(); // all in front of a Terminate must run, so the connection stays until that is sent
+    if (this.#leading?.isUnconfirmed === true && this.#tenant.hasSaidGoodbye) {
+      // All in front of a Terminate must run, so the connection stays open until the server has the settings.
+      this.#pool.dismiss(server);
+      this.resume();
       return;
     }
     this.server = this.#leading = undefined;

@@ -352,11 +352,16 @@ export class ServerPool {
 
   /** Removes a connection that is closed or must be closed. */
   drop(server: ServerConnection): void {
-    if (!this.#all.delete(server)) return;
     if (this.#abandoned.delete(server) && !server.backend.closed) this.#world.cancel(server);
     const at = this.#idle.indexOf(server);
     if (at >= 0) this.#idle.splice(at, 1);
     server.backend.close();
+    this.dismiss(server);
+  }
+
+  /** A lent connection no longer counts for the pool. It stays open until its lessee drops it. */
+  dismiss(server: ServerConnection): void {
+    if (!this.#all.delete(server)) return;
     this.#isRefused = false;
     this.#world.caps?.admit();
     if (this.wantsMore) this.#openIfAllowed();

@@ -99,14 +99,21 @@ test.each(Object.keys(inserts))("nothing runs behind a role that is refused: %s"
 });
 
 /** The server must read an altered role anew, and waits for a lock until `during` has ended. */
-function whileRoleWaits(name: string, send: () => void, during: (pid: number) => unknown) {
+function whileRoleWaits(
+  name: string,
+  send: () => void,
+  during: (pid: number, waitsFor: (pattern: string) => Promise<number>) => unknown,
+) {
   return RawClient.session(servers.primary, login, async (locker) => {
     await locker.rows(`ALTER ROLE ${name} CONNECTION LIMIT 5`);
     await locker.rows("BEGIN; LOCK pg_authid");
     send();
-    const waiting = `SELECT pid FROM pg_stat_clear_snapshot(), pg_stat_activity
-      WHERE wait_event_type = 'Lock' AND query LIKE 'SELECT pg_catalog.set_config(E''role''%'`;
-    await during(Number(await eventually(async () => (await locker.query(waiting)).rows[0]?.[0])));
+    const waitsFor = async (pattern: string) => {
+      const waiting = `SELECT pid FROM pg_stat_clear_snapshot(), pg_stat_activity
+        WHERE wait_event_type = 'Lock' AND query LIKE '${pattern}'`;
+      return Number(await eventually(async () => (await locker.query(waiting)).rows[0]?.[0]));
+    };
+    await during(await waitsFor("SELECT pg_catalog.set_config(E''role''%"), waitsFor);
     await locker.rows("COMMIT");
   });
 }
@@ -139,19 +146,55 @@ test("a cancel request that hits the settings does not part a BEGIN from the wri
   expect(await clients.other.rows("SELECT * FROM undoer")).toEqual([]);
 });
 
-test("a whole pipeline in front of a Terminate runs, though its client has left", async () => {
-  await using clients = await createWriter("leaver");
-  const texts = ["BEGIN", "INSERT INTO leaver VALUES (1)", "COMMIT"];
-  await whileRoleWaits(
-    "leaver",
-    () => clients.client.send(...texts.flatMap((sql) => [run(sql), sync]), frame("X")),
-    async () => {
-      clients.client.destroy();
-      await eventually(async () => (await clients.other.rows("SHOW pool_clients")).length === 1);
-    },
-  );
-  expect(await eventually(() => servers.primary.value("SELECT writer FROM leaver"))).toBe("leaver");
-  expect(await clients.other.rows("SELECT current_user")).toEqual([{ current_user: "postgres" }]);
+const appliedAlone = "%; SELECT pg_catalog.set_config(E''role''%";
+const pipelines: Record<string, (insert: string) => readonly Buffer[]> = {
+  query: (insert) => [query(insert)],
+  syncs: (insert) => ["BEGIN", insert, "COMMIT"].flatMap((sql) => [run(sql), sync]),
+};
+
+describe.each(Object.keys(pipelines))("all in front of a Terminate runs once: %s", (kind) => {
+  test.each([
+    ["the settings succeed after its client has left", "succeed"],
+    ["they fail after that", "fail"],
+    ["its client leaves while they are applied again", "repeat"],
+  ])("%s", async (_, fate) => {
+    const name = `leaver_${kind}_${fate}`;
+    await using clients = await createWriter(name);
+    const messages = pipelines[kind]?.(`INSERT INTO ${name} VALUES (1)`) ?? [];
+    await whileRoleWaits(
+      name,
+      () => clients.client.send(...messages, frame("X")),
+      async (pid, waitsFor) => {
+        if (fate === "repeat") {
+          process.kill(pid, "SIGINT");
+          await waitsFor(appliedAlone);
+        }
+        clients.client.destroy();
+        await eventually(async () => (await clients.other.rows("SHOW pool_clients")).length === 1);
+        if (fate !== "fail") return;
+        process.kill(pid, "SIGINT");
+        await waitsFor(appliedAlone);
+      },
+    );
+    await eventually(() => servers.primary.value(`SELECT max(writer) FROM ${name}`));
+    expect(await clients.other.rows(`SELECT writer, current_user FROM ${name}`)).toEqual([
+      { writer: name, current_user: "postgres" },
+    ]);
+  });
+});
+
+test("a statement in front of a Terminate leaves its place in the pool to others", async () => {
+  await using clients = await createWriter("waiter");
+  await RawClient.session(servers.primary, login, async (locker) => {
+    await locker.rows("BEGIN; LOCK waiter");
+    clients.client.send(query("INSERT INTO waiter VALUES (1)"), frame("X"));
+    await eventually(() =>
+      servers.primary.value("SELECT max(pid) FROM pg_locks WHERE NOT granted"),
+    );
+    clients.client.destroy();
+    expect(await clients.other.rows("SELECT current_user")).toEqual([{ current_user: "postgres" }]);
+  });
+  expect(await eventually(() => servers.primary.value("SELECT max(id) FROM waiter"))).toBe("1");
 });
 
 test("a new default of the server is reported once to each client", async () => {
