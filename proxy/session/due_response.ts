@@ -38,7 +38,7 @@ export type ResponseKind =
   | "Close"
   | "Sync";
 
-const noLinks: readonly NodeLink[] = [];
+export const noLinks: readonly NodeLink[] = [];
 
 /** The `subject` of pgpool's messages that make a transaction fail. */
 export const FAILING = "failing";
@@ -141,6 +141,29 @@ export class DueResponse {
   skip(): void {
     this.shows = "nothing";
     this.outcome = "skipped";
+  }
+
+  /** Clears the entry for its next use. `DueOrder` sets the other fields. */
+  reset(): void {
+    this.main = undefined;
+    this.subject = undefined;
+    this.links = noLinks;
+    this.collect = undefined;
+    this.instead = undefined;
+    this.beforeError = undefined;
+    this.insteadOfError = undefined;
+    this.hasLost = false;
+    this.shows = "all";
+    this.outcome = "good";
+    this.interrupted = false;
+    this.completed = 0;
+    this.othersFailed = undefined;
+    this.isRead = "yes";
+    this.begins = false;
+    this.joinsWork = false;
+    this.cannotFail = false;
+    this.ranElsewhere = false;
+    this.part = undefined;
   }
 }
 

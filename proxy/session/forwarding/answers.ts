@@ -29,7 +29,7 @@ import { inWordsOf } from "../statements/shared_statements.ts";
 import { Portal, Prepared, UNKNOWN } from "../statements/statements.ts";
 import { endsTransaction, hasUndone } from "../transaction_ends.ts";
 import type { AnswerEvents } from "./due_order.ts";
-import { factsOf } from "./emulated_server.ts";
+import { factsOf } from "./due_statements.ts";
 import type { Extended } from "./extended.ts";
 import { leavesNothing } from "./leaving_nodes.ts";
 import type { Losses } from "./losses.ts";

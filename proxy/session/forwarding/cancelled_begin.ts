@@ -20,7 +20,8 @@ import { closeOf, OWN_NAME, parseOf, runAnew, syncMessage } from "../own_message
 import { Closing } from "../statements/client_names.ts";
 import { Prepared } from "../statements/statements.ts";
 import { endsPlainly } from "../transaction_ends.ts";
-import { acceptanceOf, factsOf } from "./emulated_server.ts";
+import { factsOf } from "./due_statements.ts";
+import { acceptanceOf } from "./emulated_server.ts";
 import { type Joining, messagesIn } from "./unbegun.ts";
 
 const failing = parseOf(OWN_NAME, "pgpool: the BEGIN of this transaction was cancelled");

@@ -4,7 +4,7 @@
  * otherwise. Other messages must wait until it is certain.
  */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
-import type { DueResponse, NodeLink } from "../due_response.ts";
+import { type DueResponse, type NodeLink, noLinks } from "../due_response.ts";
 import { mayHoldSeveral, mayReadCopyData } from "../effects.ts";
 import { queryMessage } from "../messages.ts";
 import type { SessionNodes } from "./nodes.ts";
@@ -12,7 +12,6 @@ import type { Outbound } from "./outbound.ts";
 import type { Replies } from "./replies.ts";
 import type { Segment } from "./segment.ts";
 
-const noLinks: readonly NodeLink[] = [];
 const emptyQuery = queryMessage("");
 
 interface Session {
@@ -38,6 +37,11 @@ export class CopyIn {
 
   constructor(session: Session) {
     this.#session = session;
+  }
+
+  /** Whether a COPY is reading, or a statement under way may begin one. */
+  get mayRead(): boolean {
+    return this.links.length > 0;
   }
 
   /** Whether the server reads data and the client has not ended them. */
@@ -69,7 +73,7 @@ export class CopyIn {
 
   /** Passes on data of the client. PostgreSQL ignores them outside of COPY. */
   pass(at: number, end: number): void {
-    if (this.links.length > 0) this.#session.out.passAll(this.links, at, end);
+    if (this.mayRead) this.#session.out.passAll(this.links, at, end);
   }
 
   /** Passes on CopyDone, CopyFail or a message that COPY refuses. */

@@ -10,6 +10,7 @@ import {
   DueResponse,
   endsRequest,
   NodeLink,
+  noLinks,
   type ResponseKind,
 } from "../due_response.ts";
 import { Ring } from "../ring.ts";
@@ -73,7 +74,6 @@ export interface ReplyEvents {
 export type Lost = "none" | "failed" | "open";
 
 const nothing = new Uint8Array(0);
-const noLinks: readonly NodeLink[] = [];
 
 /**
  * At most this many expected answers are checked to see whether a message may follow. With more of them it
@@ -338,25 +338,7 @@ export class DueOrder {
   // ---------------------------------------------------------------- entries
 
   protected recycle(due: DueResponse): void {
-    due.main = undefined;
-    due.subject = undefined;
-    due.links = noLinks;
-    due.collect = undefined;
-    due.instead = undefined;
-    due.beforeError = undefined;
-    due.insteadOfError = undefined;
-    due.hasLost = false;
-    due.shows = "all";
-    due.outcome = "good";
-    due.interrupted = false;
-    due.completed = 0;
-    due.othersFailed = undefined;
-    due.isRead = "yes";
-    due.begins = false;
-    due.joinsWork = false;
-    due.cannotFail = false;
-    due.ranElsewhere = false;
-    due.part = undefined;
+    due.reset();
     this.keepSpare(due);
   }
 

@@ -4,7 +4,7 @@ import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { commandComplete, encodeBackend } from "../../../core/wire/backend.ts";
 import type { ByteSink, DueResponse, NodeLink } from "../due_response.ts";
 import { bareStatement, bindComplete, closeComplete, parseComplete } from "../messages.ts";
-import { Portal, Prepared } from "../statements/statements.ts";
+import { Prepared } from "../statements/statements.ts";
 
 export const noData = encodeBackend({ kind: "NoData" });
 const begun = commandComplete("BEGIN");
@@ -21,14 +21,6 @@ export function acceptanceOf({ kind, subject }: DueResponse): Uint8Array {
   if (kind === "Describe") return subject instanceof Prepared ? bareStatement : noData;
   if (kind === "Close") return closeComplete;
   return kind === "Parse" ? parseComplete : bindComplete;
-}
-
-/** The facts about the statement that the message concerns. */
-export function factsOf({ kind, subject, shows }: DueResponse): StatementFacts | undefined {
-  if (subject instanceof Prepared) return subject.facts;
-  if (subject instanceof Portal) return subject.statement.facts;
-  // The subject of a query of pgpool's own is something else.
-  return kind === "Query" && shows === "all" ? (subject as StatementFacts) : undefined;
 }
 
 /**

@@ -155,7 +155,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   get expects(): Expected {
     if (this.segment.discarding) return "sync";
     if (this.#cancelsUnderWay > 0) return "nothing";
-    return this.copyIn.links.length > 0 ? "data" : "request";
+    return this.copyIn.mayRead ? "data" : "request";
   }
 
   // ---------------------------------------------------------------- the client's bytes
@@ -223,7 +223,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   /** Pauses the client, unless a server may need its next bytes before it answers. */
   #awaitAnswers(): void {
     const { stream } = this.#session;
-    if (!stream.isReading || stream.isMidMessage || this.copyIn.links.length > 0) return;
+    if (!stream.isReading || stream.isMidMessage || this.copyIn.mayRead) return;
     this.waitDrained();
     stream.pauseForNodes();
     this.replies.onCaughtUp = () => stream.nodeDrained();
@@ -231,9 +231,9 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   knowsByBeginning(type: number, bytes: Uint8Array, at: number, end: number): boolean | "wait" {
     if (type === 0x64) return true; // CopyData
-    const { links, reading, probing } = this.copyIn;
+    const { mayRead, reading, probing } = this.copyIn;
     if (reading || probing) return false; // COPY reads the message and fails
-    if (links.length === 0) return this.#extended.knowsByBeginning(type, bytes, at, end);
+    if (!mayRead) return this.#extended.knowsByBeginning(type, bytes, at, end);
     // The running statement may be a COPY, and its answer will show that.
     this.waitDrained();
     return "wait";
@@ -317,7 +317,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   terminate(): boolean {
     const { copyIn, replies } = this;
-    if (copyIn.links.length > 0) {
+    if (copyIn.mayRead) {
       const mayBeOver = copyIn.mayBeOver && !replies.empty;
       return mayBeOver ? this.waitDrained() : this.#session.leftInCopy();
     }

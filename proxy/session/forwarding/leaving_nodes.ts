@@ -3,7 +3,7 @@ import { isLive } from "../../../core/cluster/state.ts";
 import { type DueResponse, IDLE, type NodeLink } from "../due_response.ts";
 import type { SessionContext } from "../ports.ts";
 import { Prepared } from "../statements/statements.ts";
-import { factsOf } from "./emulated_server.ts";
+import { factsOf } from "./due_statements.ts";
 
 export const DIVERGED = "its answer differs from the main node's";
 

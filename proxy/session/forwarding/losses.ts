@@ -11,10 +11,10 @@ import { IDLE, IN_TRANSACTION, type NodeLink, nobody } from "../due_response.ts"
 import type { SessionContext, SessionEnd } from "../ports.ts";
 import { fieldOf, isFarewell, isIdleTimeout, isTransactionTimeout } from "../server_frames.ts";
 import type { Lost } from "./due_order.ts";
+import { isEndDue } from "./due_statements.ts";
 import { DIVERGED } from "./leaving_nodes.ts";
 import { connectionLost, isAnsweredBegin, LostServer } from "./lost_server.ts";
 import { headOf } from "./node_queue.ts";
-import { isEndDue } from "./node_transactions.ts";
 
 interface SessionOwner {
   finish(end: SessionEnd): void;

@@ -10,7 +10,8 @@ import { type DueResponse, endsRequest, IDLE, type NodeLink } from "../due_respo
 import { begins, isSavepoint } from "../effects.ts";
 import { transactionFailed } from "../messages.ts";
 import { commitOf, endAlone, mayEnd } from "../transaction_ends.ts";
-import { acceptanceOf, EmulatedServer, type EmulationOptions, factsOf } from "./emulated_server.ts";
+import { factsOf } from "./due_statements.ts";
+import { acceptanceOf, EmulatedServer, type EmulationOptions } from "./emulated_server.ts";
 import { isAsking } from "./questions.ts";
 
 const rolledBack = commandComplete("ROLLBACK");

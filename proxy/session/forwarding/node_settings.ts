@@ -11,7 +11,7 @@ import { isForSession } from "../../routing/session_routing.ts";
 import type { DueResponse, NodeLink } from "../due_response.ts";
 import { holdingsAfter } from "../effects.ts";
 import type { SessionRouter } from "../routing/router.ts";
-import { factsOf } from "./emulated_server.ts";
+import { factsOf } from "./due_statements.ts";
 import { SettingLog } from "./setting_log.ts";
 
 export interface SettingSession {

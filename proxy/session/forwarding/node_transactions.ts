@@ -30,8 +30,8 @@ import {
   sendSync,
 } from "../own_messages.ts";
 import type { SessionRouter } from "../routing/router.ts";
-import { commitOf, endsPlainly, endsTransaction, isTwoPhase, mayEnd } from "../transaction_ends.ts";
-import { factsOf } from "./emulated_server.ts";
+import { commitOf, endsTransaction, isTwoPhase, mayEnd } from "../transaction_ends.ts";
+import { factsRunBy, isEndDue } from "./due_statements.ts";
 import type { SessionNodes } from "./nodes.ts";
 import type { Outbound } from "./outbound.ts";
 import type { Replies } from "./replies.ts";
@@ -118,8 +118,8 @@ export class NodeTransactions {
 
   /** The main node has refused or skipped this message, and `link` has run it. Returns whether their settings differ for good. */
   hasOtherSettings(due: DueResponse, link: NodeLink): boolean {
-    const facts = factsOf(due);
-    if (facts === undefined || (due.kind !== "Query" && due.kind !== "Execute")) return false;
+    const facts = factsRunBy(due);
+    if (facts === undefined) return false;
     if (discardsAll(facts.statement)) return true;
     if (endOf(facts.statement) === "commit") return this.mayHaveSet;
     return due.kind === "Query" && link.status === IDLE && isForSession(facts);
@@ -221,7 +221,7 @@ export class NodeTransactions {
     const unanswered = link.held === undefined ? link.queue.peek() : undefined;
     for (let i = 0, due = replies.at(0); due && due !== unanswered; due = replies.at(++i)) {
       if (due.failed || !due.links.includes(link)) continue;
-      const facts = due.kind === "Query" || due.kind === "Execute" ? factsOf(due) : undefined;
+      const facts = factsRunBy(due);
       if (facts !== undefined) {
         hasSet = (hasSet || maySet(facts)) && commitOf(facts) !== "rollback";
         // The status does not show the commit of a request in front of a BEGIN any more.
@@ -378,14 +378,4 @@ export class NodeTransactions {
       this.#session.queried(link);
     }
   }
-}
-
-/** Whether the node was sent a later COMMIT or ROLLBACK. Then a further message would reach it behind its transaction. */
-export function isEndDue(replies: Replies, link: NodeLink): boolean {
-  for (let i = 0; i < replies.size; i++) {
-    const due = replies.at(i);
-    const facts = due?.kind === "Query" || due?.kind === "Execute" ? factsOf(due) : undefined;
-    if (facts !== undefined && endsPlainly(facts) && due?.links.includes(link)) return true;
-  }
-  return false;
 }

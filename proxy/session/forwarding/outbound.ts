@@ -3,9 +3,7 @@
  * same node are sent in one write, without a copy.
  */
 import { withItem } from "../../../core/shared_empty.ts";
-import type { NodeLink } from "../due_response.ts";
-
-const noLinks: readonly NodeLink[] = [];
+import { type NodeLink, noLinks } from "../due_response.ts";
 
 interface Client {
   readonly stream: {
@@ -60,10 +58,7 @@ export class Outbound {
   put(links: readonly NodeLink[], bytes: Uint8Array, to: number): void {
     const only = links[0];
     if (links.length > 1 || only === undefined) {
-      this.flush();
-      for (const link of links) this.#write(link, bytes);
-      this.#several = links;
-      this.#severalTo = to;
+      this.#writeAll(links, bytes, to);
       return;
     }
     if (this.#link !== only) this.flush();
@@ -76,12 +71,13 @@ export class Outbound {
 
   passAll(links: readonly NodeLink[], from: number, to: number): void {
     const only = links[0];
-    if (links.length === 1 && only !== undefined) {
-      this.pass(only, from, to);
-      return;
-    }
+    if (links.length === 1 && only !== undefined) this.pass(only, from, to);
+    else this.#writeAll(links, this.#chunk.subarray(from, to), to);
+  }
+
+  /** `bytes` stand for the chunk's bytes up to `to`. */
+  #writeAll(links: readonly NodeLink[], bytes: Uint8Array, to: number): void {
     this.flush();
-    const bytes = this.#chunk.subarray(from, to);
     for (const link of links) this.#write(link, bytes);
     this.#several = links;
     this.#severalTo = to;

@@ -5,7 +5,7 @@
  */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
-import { IDLE, type NodeLink } from "../due_response.ts";
+import { IDLE, type NodeLink, noLinks } from "../due_response.ts";
 import { concernsAll, mayLockTables, mindsQueries, takesSnapshot } from "../effects.ts";
 import {
   BEFORE_QUERY,
@@ -58,8 +58,6 @@ interface Session {
   readonly transaction: ClientTransaction;
   readonly nodeTransactions: NodeTransactions;
 }
-
-const noLinks: readonly NodeLink[] = [];
 
 export class Segment {
   readonly #session: Session;

@@ -236,7 +236,7 @@ export class SimpleQueries {
     this.#send(targets, main, route.otherNodesSql, at, end);
     restoreBehind(session, names.statements.settingRunBy(facts), targets, "query");
     session.copyIn.expect(due, facts, targets);
-    if (isWhole && session.copyIn.links.length === 0) cache?.askPosition(targets, end);
+    if (isWhole && !session.copyIn.mayRead) cache?.askPosition(targets, end);
     if (forgets(facts)) nodes.holdNext();
     session.nodeTransactions.requestSent();
     return true;

@@ -29,7 +29,7 @@ export function sync(session: SessionContext, at: number, end: number): boolean 
     return true;
   }
   segment.discarding = false;
-  const duringCopy = session.copyIn.links.length > 0;
+  const duringCopy = session.copyIn.mayRead;
   if (duringCopy && session.copyIn.reading) {
     observe(session, session.copyIn.links, "Sync");
     session.out.passAll(session.copyIn.links, at, end);

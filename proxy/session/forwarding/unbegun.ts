@@ -24,12 +24,12 @@ import { readyWith, transactionFailed } from "../messages.ts";
 import { flushMessage, runMessagesOf, syncMessage } from "../own_messages.ts";
 import { int32 } from "../server_frames.ts";
 import { endsPlainly } from "../transaction_ends.ts";
+import { factsOf } from "./due_statements.ts";
 import {
   acceptanceOf,
   completionOfBegin,
   EmulatedServer,
   type EmulationOptions,
-  factsOf,
 } from "./emulated_server.ts";
 
 /** In bytes. A node gets a connection before pgpool keeps more than this for it. */

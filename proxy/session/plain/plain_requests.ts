@@ -77,7 +77,7 @@ export class PlainRequests implements RequestSender {
       return false;
     if (router.questions.areOpen || !router.standardStrings || this.names.statements.hasBySql)
       return false;
-    if (copyIn.links.length > 0 || this.names.own !== undefined) return false;
+    if (copyIn.mayRead || this.names.own !== undefined) return false;
     for (const link of replies.links) {
       if (link === undefined) continue;
       if (link.inSegment || (link.status !== IDLE && !inTransaction)) return false;

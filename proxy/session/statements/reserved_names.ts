@@ -2,10 +2,9 @@
  * The names of the client's statements that pgpool has reserved on a node. The node lacks the statement itself,
  * but must refuse the name to another one, or accept a DEALLOCATE of it.
  */
-import type { NodeLink } from "../due_response.ts";
+import { type NodeLink, noLinks } from "../due_response.ts";
 import { bindOf, closeOf, OWN_NAME, parseOf, type Sender, sendClose } from "../own_messages.ts";
 
-const noLinks: readonly NodeLink[] = [];
 const nothing: readonly never[] = [];
 
 export class ReservedNames {

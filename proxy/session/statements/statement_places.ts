@@ -6,7 +6,7 @@ import type { NodeId } from "../../../core/cluster/state.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { leftPrepared } from "../../../core/sql/prepared_facts.ts";
 import type { Protocol } from "../../routing/route.ts";
-import type { DueResponse, NodeLink } from "../due_response.ts";
+import { type DueResponse, type NodeLink, noLinks } from "../due_response.ts";
 import { mayUseNames } from "../effects.ts";
 import { AWAITED, type Questions } from "../forwarding/questions.ts";
 import { transactionFailed } from "../messages.ts";
@@ -20,8 +20,6 @@ import type { RepeatedParses } from "./repeated_parses.ts";
 import type { ReservedNames } from "./reserved_names.ts";
 import type { StatementRegistry } from "./statement_registry.ts";
 import type { Prepared } from "./statements.ts";
-
-const noLinks: readonly NodeLink[] = [];
 
 export class StatementPlaces {
   readonly #session: SessionContext;
