@@ -220,6 +220,7 @@ export interface SessionContext {
     readonly chunkCount: number;
     readonly hasUnhandled: boolean;
     readonly isMidMessage: boolean;
+    readonly waitingType: number | undefined;
     readAgain(bytes: Uint8Array): void;
     pauseForNodes(): void;
     nodeDrained(): void;

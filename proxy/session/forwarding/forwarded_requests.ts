@@ -15,7 +15,6 @@ import { type CacheWorld, SessionCache } from "../cache/session_cache.ts";
 import type { ClientStream, Expected } from "../client_stream.ts";
 import type { ByteSink, DueResponse, NodeLink } from "../due_response.ts";
 import { runInOwnGuard } from "../guarded.ts";
-import { cancelled } from "../messages.ts";
 import { sendSync } from "../own_messages.ts";
 import type { RequestRelay } from "../plain/request_relay.ts";
 import type { Observer, SessionContext, SessionPorts } from "../ports.ts";
@@ -40,6 +39,7 @@ import { SimpleQueries } from "./simple_queries.ts";
 import { flush, sync } from "./sync.ts";
 import { Unanswered } from "./unanswered.ts";
 import { beginIn, skippedIn, type WaitingBegin } from "./waiting_begin.ts";
+import { WaitingMessage } from "./waiting_message.ts";
 
 export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionContext {
   readonly #session: HandledSession;
@@ -57,6 +57,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   /** Undefined when `cache` is. */
   readonly #kept: KeptAnswers | undefined;
   readonly #queries: SimpleQueries;
+  readonly #waiting: WaitingMessage;
   readonly #losses: Losses;
   /** Is created when the first node has to leave. */
   #leaving: LeavingNodes | undefined;
@@ -65,8 +66,6 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   /** Undefined while the query cache is off. */
   readonly cache: SessionCache | undefined;
   readonly #transparent: boolean;
-  /** The cancel requests for a question of pgpool that no server has received yet. They would hit the next statement. */
-  #cancelsUnderWay = 0;
 
   constructor(session: HandledSession, options: SessionOptions) {
     const { ports, router } = session;
@@ -88,6 +87,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.#extended = new Extended(this);
     this.#kept = options.cache && new KeptAnswers(this, this.#extended);
     this.#queries = new SimpleQueries(this, this.#extended, this.#kept);
+    this.#waiting = new WaitingMessage(this, this.#extended, this.#queries);
     this.answers = new Answers(this, this.#extended, this.#losses);
     this.cache = options.cache && this.#newCache(options.cache);
     this.replies.tellsReads = this.cache !== undefined;
@@ -154,7 +154,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   get expects(): Expected {
     if (this.segment.discarding) return "sync";
-    if (this.#cancelsUnderWay > 0) return "nothing";
+    if (this.#waiting.isBeingCancelled) return "nothing";
     return this.copyIn.mayRead ? "data" : "request";
   }
 
@@ -364,38 +364,11 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   }
 
   refuseWaiting(type: number, error: Uint8Array): boolean {
-    return this.#mayLackConnection && this.#refuse(type, error);
+    return this.#mayLackConnection && this.#waiting.refuse(type, error);
   }
 
-  /** The server may answer pgpool's question before it gets the cancel request. The waiting message fails all the same. */
   noteCancel(sending: Promise<unknown> | undefined): void {
-    if (!this.#extended.questions.noteCancel()) return;
-    this.#cancelsUnderWay++;
-    const delivered = () => {
-      this.#cancelsUnderWay--;
-      if (this.ended || !this.replies.empty) return;
-      this.#refuseCancelled();
-      this.resume();
-      if (!this.ended && !this.busy) this.ports.leases?.examineNow();
-    };
-    void Promise.resolve(sending).then(() => this.ports.soon(delivered));
-  }
-
-  #refuseCancelled(): void {
-    const isCancelled = this.#cancelsUnderWay === 0 && this.#extended.questions.takeCancelled();
-    // Behind a COMMIT without a Sync only the server knows the status for a ReadyForQuery, so the message runs.
-    const mayRefuse = isCancelled && !(this.transaction.isOpen && this.transaction.status === "I");
-    const error = this.nodes.unbegun?.takeCancelled() ?? (mayRefuse ? cancelled : undefined);
-    const { waitingType } = this.#session.stream;
-    if (error && waitingType !== undefined && this.replies.empty) this.#refuse(waitingType, error);
-  }
-
-  #refuse(type: number, error: Uint8Array): boolean {
-    if (type === 0x53) return false;
-    this.dropStalled();
-    if (type === 0x51 || type === 0x46) this.#queries.refuse(error);
-    else this.#extended.ownRequests.refuse(error);
-    return true;
+    this.#waiting.noteCancel(sending);
   }
 
   /** All answers have come, so the waiting message is read again. */
@@ -408,7 +381,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.#leaving?.drop();
     if (this.ended) return;
     const { waitingType } = this.#session.stream;
-    this.#refuseCancelled();
+    this.#waiting.refuseIfCancelled();
     this.#extended.places.drained();
     if (waitingType === undefined) this.segment.releaseLocks();
     followPrimary(this);
