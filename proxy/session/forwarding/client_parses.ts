@@ -124,20 +124,21 @@ export class ClientParses {
     if (mustReserve && !session.replies.empty) return session.waitDrained();
     if (failed && names.statements.isTaken(name) && !session.replies.empty)
       return session.waitDrained();
-    const taken = known !== undefined && !failed;
+    const isTaken = known !== undefined && !failed;
     // An earlier Parse that gives the server this name may have been discarded.
-    if (taken && known.shared !== undefined && !session.replies.empty) return session.waitDrained();
+    if (isTaken && known.shared !== undefined && !session.replies.empty)
+      return session.waitDrained();
     const bySql = failed ? undefined : places.preparedBySql(name);
-    const links = taken
+    const links = isTaken
       ? this.#linksForTaken(known)
       : (bySql ?? placement.route(facts, sql, "Parse"));
     if (links === undefined) return false;
     const main = session.nodes.mainOf(links);
     // The client's next Bind would run an empty statement that keeps this name, as no Parse could replace that.
-    if (taken && known.hasNoParse && !known.isOn(main))
+    if (isTaken && known.hasNoParse && !known.isOn(main))
       return this.#extended.ownRequests.refuse(alreadyPrepared(name));
     // Only the server can tell that the name is taken.
-    const isFree = isWhole && !taken && bySql === undefined;
+    const isFree = isWhole && !isTaken && bySql === undefined;
     const need = isFree ? needOf(facts, sql, int16(bytes, sqlEnd + 1)) : undefined;
     beginLate(session, facts, links, bytes, at);
     if (!session.replies.empty && isStatementAt(bytes, at)) noteWhole(session, facts, links);
@@ -146,55 +147,58 @@ export class ClientParses {
     if (mustReserve) reserved.reserve(main, name);
     session.segment.parses(facts, links);
     if (isWhole && facts.reason === "unparsable") session.ports.notes.unparsable(sql);
-    const why = taken ? "prepared_statement" : placement.why;
+    const why = isTaken ? "prepared_statement" : placement.why;
     session.nodes.note(links, (link) => session.ports.notes.sent(link, "Parse", sql, facts, why));
-    if (known === undefined) {
-      const otherMessage = otherParse(name, facts);
-      const statement = new Prepared({
-        name,
-        sql,
-        facts,
-        message: bytes.slice(at, end),
-        otherMessage,
-        links,
-        why,
-        serial: names.nextSerial(),
-        segment: session.segment.number,
-      });
-      if (bySql === undefined && placement.isGuess) statement.segment = 0; // the Bind routes it again
-      statement.epoch = session.segment.epoch;
-      session.cache?.parsed(statement);
-      statement.generation = session.router.catalog.generation;
-      if (!isWhole) statement.origin = "long_parse";
-      // SQL may have defined this name, or the statement may use it when it is executed.
-      const isTaken = bySql !== undefined || this.#mayTakeNames || mayUseNames(facts, sql);
-      // The same FETCH of another client has the columns of another cursor.
-      if (name !== "" && !isTaken && isWhole && otherMessage === undefined && !fetches(facts))
-        statement.shared = session.ports.statements?.of(statement.message);
-      const isKept = isWhole && otherMessage === undefined;
-      if (name === "" && isKept) plain.parsed(statement);
-      if (!this.#mayTakeNames && !names.mayReopen) descriptions.noteParsed(statement);
-      names.parse(statement);
-      const isAlone = session.replies.empty;
-      if (statement.shared !== undefined)
-        for (const link of links) repeatedParses.makeRoom(link, statement.shared, statement);
-      session.replies.expect("Parse", main, links, statement);
-      if (isKept && this.#isDescribed(statement, bytes, at, end)) {
-        session.out.put(links, descriptions.messagesFor(statement, links, isAlone), end);
-        return true;
-      }
-      if (otherMessage !== undefined && links.length > 1) {
-        for (const link of links) {
-          if (link === session.primaryLink) session.out.pass(link, at, end);
-          else session.out.send(link, otherMessage);
-        }
-        return true;
-      }
-    } else {
+    if (known !== undefined) {
       // PostgreSQL will report that the name exists. The old statement stays, but may be too invalid to be prepared again.
       const only = links[0];
-      if (taken && only !== undefined && !known.named.includes(only)) reserved.reserve(only, name);
+      if (isTaken && only !== undefined && !known.named.includes(only))
+        reserved.reserve(only, name);
       session.replies.expect("Parse", main, links, undefined);
+      session.out.passAll(links, at, end);
+      return true;
+    }
+    const otherMessage = otherParse(name, facts);
+    const statement = new Prepared({
+      name,
+      sql,
+      facts,
+      message: bytes.slice(at, end),
+      otherMessage,
+      links,
+      why,
+      serial: names.nextSerial(),
+      segment: session.segment.number,
+    });
+    if (bySql === undefined && placement.isGuess) statement.segment = 0; // the Bind routes it again
+    statement.epoch = session.segment.epoch;
+    session.cache?.parsed(statement);
+    statement.generation = session.router.catalog.generation;
+    if (!isWhole) statement.origin = "long_parse";
+    // SQL may have defined this name, or the statement may use it when it is executed.
+    const keepsName = bySql !== undefined || this.#mayTakeNames || mayUseNames(facts, sql);
+    // pgpool has all of the Parse, and a standby needs no other text.
+    const isSameForAll = isWhole && otherMessage === undefined;
+    // The same FETCH of another client has the columns of another cursor.
+    if (name !== "" && !keepsName && isSameForAll && !fetches(facts))
+      statement.shared = session.ports.statements?.of(statement.message);
+    if (name === "" && isSameForAll) plain.parsed(statement);
+    if (!this.#mayTakeNames && !names.mayReopen) descriptions.noteParsed(statement);
+    names.parse(statement);
+    const isAlone = session.replies.empty;
+    if (statement.shared !== undefined)
+      for (const link of links) repeatedParses.makeRoom(link, statement.shared, statement);
+    session.replies.expect("Parse", main, links, statement);
+    if (isSameForAll && this.#isDescribed(statement, bytes, at, end)) {
+      session.out.put(links, descriptions.messagesFor(statement, links, isAlone), end);
+      return true;
+    }
+    if (otherMessage !== undefined && links.length > 1) {
+      for (const link of links) {
+        if (link === session.primaryLink) session.out.pass(link, at, end);
+        else session.out.send(link, otherMessage);
+      }
+      return true;
     }
     session.out.passAll(links, at, end);
     return true;
