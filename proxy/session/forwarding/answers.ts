@@ -140,7 +140,7 @@ export class Answers implements AnswerEvents {
     else if (isClients) portals.transactionEnded();
     nodeTransactions.noteOver();
     nodeTransactions.endElsewhere(end);
-    nodes.unbegun?.over();
+    nodes.unbegun?.transactionEnded();
   }
 
   #queryDone(due: DueResponse): void {
@@ -194,7 +194,8 @@ export class Answers implements AnswerEvents {
     else if (subject instanceof Prepared) {
       const { facts } = subject;
       subject.definitions = subject.sentUnder;
-      if (facts.statement.kind === "transaction") this.#session.nodeTransactions.revived(links);
+      if (facts.statement.kind === "transaction")
+        this.#session.nodeTransactions.noteFailureEnded(links);
       if (facts.statement.kind === "deallocate") this.#extended.places.noteForgotten(facts, due);
       this.#isResetOpen ||= this.#resetsSettingsOfPrimary(facts);
       this.#noteDone(due, facts);

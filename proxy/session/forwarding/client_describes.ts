@@ -51,7 +51,10 @@ function describe(
     if (known !== undefined) return extended.ownRequests.answer(known);
     // An EXECUTE has the columns of its statement, and none on a node that lacks it.
     const { facts, sql } = statement;
-    if (facts.statement.kind === "execute" && !places.carry(facts, sql, "extended", link.alone))
+    if (
+      facts.statement.kind === "execute" &&
+      !places.prepareUsed(facts, sql, "extended", link.alone)
+    )
       return session.waitDrained();
     return send(session, extended, statement, link, bytes, at, end);
   }
@@ -77,7 +80,7 @@ function describeBySql(
   if (places.isNowhere(name)) {
     const known = names.statements.bySql(name)?.descriptionWithoutColumns;
     if (known !== undefined) return extended.ownRequests.answer(known);
-    if (!places.carriedBySql(name)) return places.waitToPrepare();
+    if (!places.prepareForBind(name)) return places.waitToPrepare();
   }
   const links = places.preparedBySql(name);
   if (links === undefined) return sendUnknown(session, "Describe", "S", name, at, end);
@@ -113,7 +116,7 @@ function send(
   if (!nodes.mayFollow(followsAll ? subject.links : link.alone, link, facts))
     return session.waitDrained();
   // The node with the statement may be gone.
-  const refused = isPortal ? undefined : extended.columns.bring(statement, link, true);
+  const refused = isPortal ? undefined : extended.columns.prepareOrRefuse(statement, link, true);
   if (refused !== undefined) return refused;
   segment.join(link.alone);
   observe(session, link.alone, "D message");

@@ -113,7 +113,7 @@ export class Extended {
     if (this.names.owns("S", name)) return this.ownRequests.message(bytes, at, end);
     this.names.own?.forgetPortal(portal);
     if (this.places.hasChanged(name)) return this.places.refuseChanged(name);
-    if (!this.places.carriedBySql(name)) return this.places.waitToPrepare();
+    if (!this.places.prepareForBind(name)) return this.places.waitToPrepare();
     if (!session.replies.empty && this.names.mayBeReopened(name)) return session.waitDrained();
     const statement = this.names.statements.parsed(name) ?? this.#madeBySql(name);
     if (statement === undefined) return sendUnknown(session, "Bind", "S", name, at, end);
@@ -124,7 +124,11 @@ export class Extended {
     // PostgreSQL counts the values before it looks for the portal. Any node with the statement tells of them.
     const isMiscounted = portal !== "" && miscount !== undefined;
     // What ends the failed transaction runs on all nodes, but the portal may be open on one.
-    if (!isMiscounted && this.placement.isLeftOpen(portal) && mayFollowFailure(statement.facts)) {
+    if (
+      !isMiscounted &&
+      this.placement.isOpenInFailure(portal) &&
+      mayFollowFailure(statement.facts)
+    ) {
       return this.ownRequests.refuse(alreadyOpen(portal));
     }
     const holders = isMiscounted ? undefined : this.placement.holdersOf(portal, "extended");
@@ -154,7 +158,7 @@ export class Extended {
     for (const link of links) {
       if (statement.on.includes(link) && this.#columnCheck?.isAsking !== true) continue;
       const earlier = session.replies.size;
-      const refused = this.columns.bring(statement, link, false);
+      const refused = this.columns.prepareOrRefuse(statement, link, false);
       // It also counts them before it finds that the statement is not valid any more.
       if (miscount)
         for (const due of session.replies.shownErrorsFrom(earlier)) due.insteadOfError = miscount;
@@ -200,7 +204,7 @@ export class Extended {
     const { statement } = portal;
     const { facts, sql } = statement;
     const bound = session.nodes.alive(portal.links);
-    if (looksLate(facts) && !this.places.carry(facts, sql, "extended", bound))
+    if (looksLate(facts) && !this.places.prepareUsed(facts, sql, "extended", bound))
       return session.waitDrained();
     const changed = this.places.changedFor(facts);
     if (changed !== undefined) return this.places.refuseChanged(changed);

@@ -173,7 +173,7 @@ export class NodeTransactions {
    * Only a statement that ends the failed transaction can succeed in it. The next ReadyForQuery shows the
    * new status.
    */
-  revived(links: readonly NodeLink[]): void {
+  noteFailureEnded(links: readonly NodeLink[]): void {
     for (const link of links) {
       if (link.status === FAILED && !link.skipping) link.status = IN_TRANSACTION;
     }

@@ -95,7 +95,7 @@ export class Placement {
   }
 
   /** Whether a failed transaction has a portal of this name. */
-  isLeftOpen(portal: string): boolean {
+  isOpenInFailure(portal: string): boolean {
     if (portal === "" || !this.#session.transaction.refusesStatements) return false;
     const known = this.#names.portals.get(portal);
     return known?.isOpen === "yes";
@@ -122,7 +122,7 @@ export class Placement {
     }
     if (this.#staysOnPrimary(facts)) {
       this.why = "segment";
-      return this.#carried(facts, sql, nodes.write);
+      return this.#withUsedPrepared(facts, sql, nodes.write);
     }
     const route = session.router.decide(facts, sql, "extended");
     switch (route.kind) {
@@ -137,7 +137,7 @@ export class Placement {
         this.why = route.why;
         const links = this.#inTransaction(facts, nodes.linksOf(route.nodes));
         const all = session.nodeTransactions.withFormerReaders(facts, route.why, links);
-        return this.#carried(facts, sql, all);
+        return this.#withUsedPrepared(facts, sql, all);
       }
     }
   }
@@ -172,12 +172,12 @@ export class Placement {
    * Prepares on the chosen nodes what the statement executes. Undefined when answers must be waited for
    * first.
    */
-  #carried(
+  #withUsedPrepared(
     facts: StatementFacts,
     sql: string,
     links: readonly NodeLink[],
   ): readonly NodeLink[] | undefined {
-    if (looksLate(facts) || this.#places.carry(facts, sql, "extended", links)) return links;
+    if (looksLate(facts) || this.#places.prepareUsed(facts, sql, "extended", links)) return links;
     this.#session.waitDrained();
     return undefined;
   }

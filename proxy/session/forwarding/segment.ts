@@ -32,7 +32,7 @@ const lookMessages = Buffer.concat([forgetOwn, parseOf(OWN_NAME, "SELECT 1"), cl
  * Statements that the node for writes gets when other nodes have run a part of the segment, so that it
  * refuses what PostgreSQL would refuse behind them.
  */
-const likes = {
+const equivalents = {
   looked: { kinds: ["Close", "Close", "Parse", "Close"], messages: lookMessages },
   ran: { kinds: runAnewKinds, messages: runAnew("SHOW transaction_isolation") },
   read: { kinds: runAnewKinds, messages: runAnew("SELECT 1") },
@@ -42,7 +42,7 @@ const likes = {
  * What other nodes than the one for writes have done since that was last told. `looked`: a Parse has read the
  * catalogs or data. `ran`: they have executed statements that read no data. `read`: statements that did.
  */
-type WorkElsewhere = "nothing" | keyof typeof likes;
+type WorkElsewhere = "nothing" | keyof typeof equivalents;
 
 /**
  * What the node for writes has executed. `set`: only what all nodes do, such as SET. `ran`: more, so the rest of
@@ -82,10 +82,10 @@ export class Segment {
    */
   #holds: "nothing" | "locks" | "portals" = "nothing";
   /**
-   * Whether no statement of the segment can have taken a snapshot or opened a portal. A Sync then changes nothing
+   * Whether a statement of the segment may have taken a snapshot or opened a portal. Otherwise a Sync changes nothing
    * on a server outside of a transaction block.
    */
-  isBlind = true;
+  mayHaveSnapshot = false;
   /** Nodes on which the segment must still be ended after a simple query has ended it for the client. */
   #leftOpen: readonly NodeLink[] = noLinks;
 
@@ -161,7 +161,7 @@ export class Segment {
   /** A Parse of a statement with these facts is sent to `links`. */
   parses(facts: StatementFacts, links: readonly NodeLink[]): void {
     this.join(links);
-    if (this.isBlind && takesSnapshot(facts, "Execute")) this.isBlind = false;
+    this.mayHaveSnapshot ||= takesSnapshot(facts, "Execute");
     this.#looks(facts, links);
     if (this.#holds === "nothing" && facts.readTables.length > 0) this.#holds = "locks";
   }
@@ -170,7 +170,7 @@ export class Segment {
     this.join(links);
     this.#looks(facts, links);
     this.#holds = "portals";
-    this.isBlind = false;
+    this.mayHaveSnapshot = true;
   }
 
   #looks(facts: StatementFacts, links: readonly NodeLink[]): void {
@@ -211,7 +211,7 @@ export class Segment {
     const work = this.#elsewhere;
     if (transaction.isOpen || work === "nothing") return false;
     this.#elsewhere = "nothing";
-    const { kinds, messages } = likes[work];
+    const { kinds, messages } = equivalents[work];
     for (const kind of kinds) replies.expectOwn(kind, nodes.primaryLink, subject);
     out.send(nodes.primaryLink, messages);
     return true;
@@ -298,7 +298,7 @@ export class Segment {
     this.endsTransaction = false;
     this.#ranOnSeveral = false;
     this.#holds = "nothing";
-    this.isBlind = true;
+    this.mayHaveSnapshot = false;
   }
 
   /**

@@ -203,7 +203,7 @@ export class SimpleQueries {
       this.refuse(columnsChanged);
       return true;
     }
-    if (!places.carry(facts, sql, "simple", links)) return session.waitDrained();
+    if (!places.prepareUsed(facts, sql, "simple", links)) return session.waitDrained();
     const main = nodes.mainOf(links);
     beginLate(session, facts, links, bytes, at);
     if (isWhole && !replies.empty) noteWhole(session, facts, links);

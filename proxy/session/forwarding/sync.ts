@@ -37,12 +37,12 @@ export function sync(session: SessionContext, at: number, end: number): boolean 
   }
   const links = duringCopy ? session.copyIn.links : open.length === 0 ? session.nodes.write : open;
   const main = session.nodes.mainOf(links);
-  const endsRequest = open.length > 0 && !duringCopy;
-  const mayGo = endsRequest
+  const endsSegment = open.length > 0 && !duringCopy;
+  const mayGo = endsSegment
     ? session.nodes.maySync(links, main) || (links.length > 1 && segment.dependsOnPrimaryAlone)
     : session.nodes.mayFollow(links, main, "nothing");
   if (!mayGo) return session.waitDrained();
-  if (endsRequest) session.nodes.unbegun?.sync(links);
+  if (endsSegment) session.nodes.unbegun?.sync(links);
   session.nodes.unbegun?.noteSync();
   observe(session, links, "Sync");
   const due = session.replies.expect("Sync", main, links, undefined);

@@ -399,7 +399,7 @@ export class UnbegunNodes {
   }
 
   /** The client's transaction is over. */
-  over(): void {
+  transactionEnded(): void {
     for (const link of this.#nodes.keys()) {
       if (link.queue.size === 0 && !link.inSegment) this.end(link);
     }

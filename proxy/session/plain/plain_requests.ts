@@ -150,7 +150,7 @@ export class PlainRequests implements RequestSender {
     if (request === undefined || statement === undefined) return "usual";
     const { sql, facts } = statement;
     const stage = this.#stage;
-    if (statement === this.#toBring || !this.#isPlain(facts, stage)) return "usual";
+    if (statement === this.#toPrepare || !this.#isPlain(facts, stage)) return "usual";
     const links = this.#decide(facts, sql, "extended");
     if (typeof links === "string") return links;
     const plain = this.#requestOf(sql, facts, links, stage, { request, statement });
@@ -163,7 +163,7 @@ export class PlainRequests implements RequestSender {
       if (statement.shared !== undefined && !nodes.mayFollow(link.alone, link))
         return this.#wait(plain, bytes, at, request.end);
       if (keptVerdict(this.session, statement, link) !== "same") {
-        this.#toBring = statement;
+        this.#toPrepare = statement;
         return "usual";
       }
     }
@@ -312,7 +312,7 @@ export class PlainRequests implements RequestSender {
    * however often it must wait. With `strict` each decision asks again, and two decisions for one Bind
    * would never end.
    */
-  #toBring: Prepared | undefined;
+  #toPrepare: Prepared | undefined;
 
   /** Frees what is known of earlier requests. No answer may be due. */
   forget(): void {
@@ -328,7 +328,7 @@ export class PlainRequests implements RequestSender {
 
   /** A Bind was handled as usual. */
   bound(): void {
-    this.#toBring = undefined;
+    this.#toPrepare = undefined;
   }
 
   /** An unnamed Parse was handled as usual. The next one with the same bytes can be sent as a unit. */

@@ -79,7 +79,7 @@ export class ColumnCheck {
    * Prepares the statement on the node of `link` if that does not have it. Undefined when the client's message may go
    * there. Otherwise the result for that message: true when it was refused, and false when it must wait.
    */
-  bring(statement: Prepared, link: NodeLink, isDescribed: boolean): boolean | undefined {
+  prepareOrRefuse(statement: Prepared, link: NodeLink, isDescribed: boolean): boolean | undefined {
     const verdict = this.#compareOn(statement, link, isDescribed);
     if (verdict === "same") return undefined;
     if (verdict === "wait") return false;
@@ -131,7 +131,7 @@ export class ColumnCheck {
   /** Whether a Sync by pgpool changes nothing for the client there. */
   #mayEnd({ status, inSegment }: NodeLink): boolean {
     const { nodes, segment } = this.#session;
-    return nodes.areShared && status === IDLE && (!inSegment || segment.isBlind);
+    return nodes.areShared && status === IDLE && !(inSegment && segment.mayHaveSnapshot);
   }
 
   /**

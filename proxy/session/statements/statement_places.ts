@@ -117,7 +117,7 @@ export class StatementPlaces {
    * Prepares the statement of SQL's PREPARE on the primary, where it is bound. Returns false when that is
    * not possible yet.
    */
-  carriedBySql(name: string): boolean {
+  prepareForBind(name: string): boolean {
     const { transaction, replies, primaryLink } = this.#session;
     if (this.#statements.parsed(name) !== undefined) return true;
     const known = this.#statements.bySql(name);
@@ -146,7 +146,7 @@ export class StatementPlaces {
    * Prepares on these nodes the statements that this one executes. Returns false when answers must be
    * waited for first.
    */
-  carry(
+  prepareUsed(
     facts: StatementFacts,
     sql: string,
     protocol: Protocol,
@@ -157,11 +157,12 @@ export class StatementPlaces {
     // A standby may lack the statement that it executes when it has the transaction's snapshot.
     const executes = facts.statement.kind === "execute" || facts.executes !== undefined;
     return links.every(
-      (link) => (link !== primaryLink && !executes) || this.#carryTo(link, facts, sql, protocol),
+      (link) =>
+        (link !== primaryLink && !executes) || this.#prepareUsedOn(link, facts, sql, protocol),
     );
   }
 
-  #carryTo(to: NodeLink, facts: StatementFacts, sql: string, protocol: Protocol): boolean {
+  #prepareUsedOn(to: NodeLink, facts: StatementFacts, sql: string, protocol: Protocol): boolean {
     const { replies, transaction } = this.#session;
     if (!mayUseNames(facts, sql)) return true;
     const uses = namesUsed({ facts, sql }, this.#statements.executedBy(facts));
