@@ -249,7 +249,9 @@ export class Lease implements Conn, Lessee, ConnHandler {
   async #adapt(server: ServerConnection, first: readonly string[]): Promise<void> {
     if (first.length > 0) await server.run(first);
     while (this.#tenant.learning !== undefined) await this.#tenant.learning;
-    await server.become(this.#tenant.settings);
+    const { settings } = this.#tenant;
+    if (server.settings.key !== settings.key) await server.leaveShortTimeout();
+    await server.become(settings);
   }
 
   #begin(server: ServerConnection, unasked?: readonly Uint8Array[]): void {

@@ -21,6 +21,7 @@ import {
   changeSql,
   changeStatements,
   hasRole,
+  hasShortTimeout,
   noSettings,
   PLAINLY,
   RESET_USER,
@@ -125,6 +126,11 @@ export class ServerConnection implements FunctionReader {
     this.#settle();
   }
 
+  /** Removes the last client's settings if their timeout may end what pgpool runs for another client. */
+  async leaveShortTimeout(): Promise<void> {
+    if (hasShortTimeout(this.settings)) await this.become(noSettings);
+  }
+
   /**
    * Like `become`, but the statements go with the client's request, and so do `discards`. The connection counts as having
    * the settings from now on. Returns undefined when pgpool cannot tell that the server will accept them, and what it will report.
@@ -140,6 +146,7 @@ export class ServerConnection implements FunctionReader {
     const isLikeOthers = reported.get(former) === this.reported;
     if (expected === undefined || !isLikeOthers || refused.has(settings)) return undefined;
     if (backend.major < LATE_REPORTS_SINCE) return undefined;
+    if (hasShortTimeout(former) || hasShortTimeout(settings)) return undefined;
     this.#former = former;
     this.settings = settings;
     this.#settled = expected;

@@ -67,6 +67,22 @@ export const isAboutRole = (name: string): boolean => name === ROLE || name === 
 export const hasRole = ({ values }: SessionSettings): boolean =>
   values.has(ROLE) || values.has(AUTHORIZATION);
 
+/** On a busy server a timeout below this number of milliseconds may end the simplest statement. */
+const SHORT_TIMEOUT_MS = 50;
+
+/** Whether a timeout of these settings may end pgpool's own statements. */
+export const hasShortTimeout = ({ values }: SessionSettings): boolean =>
+  isShort(values.get("statement_timeout")) || isShort(values.get("transaction_timeout"));
+
+/** The value is spelled as the client has set it. Units above a second count as seconds. */
+function isShort(timeout: string | undefined): boolean {
+  if (timeout === undefined) return false;
+  const unit = /[a-z]*(?=\s*$)/.exec(timeout)?.[0] ?? "";
+  const unitMs = unit === "us" ? 0.001 : unit === "ms" || unit === "" ? 1 : 1000;
+  const ms = Number(timeout.replace(unit, "")) * unitMs;
+  return !(ms === 0 || ms >= SHORT_TIMEOUT_MS);
+}
+
 /** SQL that changes a connection from one group of settings to another; undefined when they are equal. */
 export function changeSql(from: SessionSettings, to: SessionSettings): string | undefined {
   if (from.key === to.key) return undefined;

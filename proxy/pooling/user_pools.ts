@@ -225,6 +225,7 @@ export class UserPools {
   ): Promise<T> {
     const server = await this.lease(node, noSettings, signal);
     try {
+      await server.leaveShortTimeout();
       return await question(server.backend);
     } catch (error) {
       server.isOutdated = true;
@@ -348,6 +349,7 @@ export class UserPools {
     const { openedAs, backend } = server;
     try {
       if (server.settings.values.has(AUTHORIZATION)) await server.become(noSettings);
+      await server.leaveShortTimeout();
       const backends = byNode(backend);
       const { keptAccess } = this.#world.engine;
       if (!(await keptAccess.isCurrent({ identity: this, backends, openedAs }))) return "changed";

@@ -197,6 +197,32 @@ test("a statement in front of a Terminate leaves its place in the pool to others
   expect(await eventually(() => servers.primary.value("SELECT max(id) FROM waiter"))).toBe("1");
 });
 
+describe("another client's statement_timeout of 1 ms costs no session and no connection", () => {
+  const pidOf = (client: RawClient) => client.rows("SELECT pg_backend_pid()");
+
+  test("when the server takes longer than that to read the settings", async () => {
+    await using clients = await twoClients(servers.pgpool.tcp, {});
+    await clients.client.rows("SELECT set_config('app.long', repeat('x', 2000000), false) = ''");
+    const pid = await pidOf(clients.client);
+    await clients.other.rows("SET statement_timeout = 1");
+    expect(await pidOf(clients.client)).toEqual(pid);
+  });
+
+  test("when a log-in asks whether its role has changed", async () => {
+    await using clients = await twoClients(servers.pgpool.tcp, {});
+    const pid = await pidOf(clients.client);
+    await clients.other.rows("SET statement_timeout = 1");
+    await RawClient.session(servers.primary, login, async (locker) => {
+      await locker.rows("BEGIN; LOCK pg_db_role_setting");
+      const entering = RawClient.session(servers.pgpool.tcp, login, pidOf);
+      const waiting = `SELECT 1 FROM pg_locks WHERE clock_timestamp() - waitstart > '50 ms'`;
+      await eventually(async () => (await locker.rows(waiting))[0]);
+      await locker.rows("COMMIT");
+      expect(await entering).toEqual(pid);
+    });
+  });
+});
+
 test("a new default of the server is reported once to each client", async () => {
   await using clients = await twoClients(servers.pgpool.tcp, { application_name: "mine" });
   await using alike = await twoClients(servers.pgpool.tcp, { application_name: "mine" });

@@ -216,6 +216,7 @@ async function learned(
           const settings = node === changedOn ? changed : noSettings;
           return { settings, bond: undefined, statements: 0, hidden: undefined };
         },
+        leaveShortTimeout: async () => {},
         become: async (settings: unknown) => applied.push(settings),
         resetSettings: async () => {},
         beginChanges: () => undefined,

@@ -10,7 +10,12 @@ import {
 } from "../../../proxy/pooling/remains.ts";
 import { reportedOf } from "../../../proxy/pooling/reported.ts";
 import { restorationAfter } from "../../../proxy/pooling/restored_settings.ts";
-import { changeSql, literal, settingsOf } from "../../../proxy/pooling/session_settings.ts";
+import {
+  changeSql,
+  hasShortTimeout,
+  literal,
+  settingsOf,
+} from "../../../proxy/pooling/session_settings.ts";
 import { sharedStartup } from "../../../proxy/pooling/startup_settings.ts";
 import { parser } from "../../golden/stage.ts";
 
@@ -20,6 +25,15 @@ const settings = (values: Readonly<Record<string, string>>) =>
 test("equal settings are one, in whatever order", () => {
   expect(settings({ a: "1", b: "2" })).toBe(settings({ b: "2", a: "1" }));
   expect(changeSql(settings({ a: "1" }), settings({ a: "1" }))).toBeUndefined();
+});
+
+test("a timeout is short however it is spelled", () => {
+  const isShort = (statement_timeout: string) => hasShortTimeout(settings({ statement_timeout }));
+  const short = ["1", "49ms", " 1 ms ", "0.001s", "900us", "0x1", "1e0"];
+  const others = ["0", "0ms", "50", "200ms", "0.5s", "30 s", "1min", "90000us"];
+  expect([...short, ...others].filter(isShort)).toEqual(short);
+  expect(hasShortTimeout(settings({ transaction_timeout: "1ms" }))).toBe(true);
+  expect(hasShortTimeout(settings({ lock_timeout: "1ms" }))).toBe(false);
 });
 
 test("a connection is led from one client's settings to the next one's", () => {
