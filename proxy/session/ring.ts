@@ -25,6 +25,11 @@ export class Ring<T> {
     return others[(this.#head + index - 1) & (others.length - 1)];
   }
 
+  /** An iterator is allocated, so code that runs for each request uses `at`. */
+  *[Symbol.iterator](): Generator<T> {
+    for (let i = 0; i < this.#size; i++) yield this.at(i) as T;
+  }
+
   push(item: T): void {
     const behind = this.#size++;
     if (behind === 0) this.#first = item;

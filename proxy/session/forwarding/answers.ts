@@ -363,10 +363,9 @@ export class Answers implements AnswerEvents {
 
   /** Whether the next Sync of this node is the client's, and no error has ended that segment for the client. */
   #isInClientsSegment({ queue, inSegment }: NodeLink): boolean {
-    for (let i = 0; i < queue.size; i++) {
-      const due = queue.at(i);
-      if (due?.outcome === "skipped") return false;
-      if (due?.kind === "Sync") return due.shows === "all";
+    for (const due of queue) {
+      if (due.outcome === "skipped") return false;
+      if (due.kind === "Sync") return due.shows === "all";
     }
     return inSegment && !this.#session.segment.discarding;
   }
@@ -379,10 +378,9 @@ export class Answers implements AnswerEvents {
       ports.statements?.doubt(link, subject.statement.shared);
     let isForQuery =
       subject === BEFORE_QUERY || (isAsking(subject) && subject.protocol === "simple");
-    for (let i = 0; i < link.queue.size; i++) {
-      const later = link.queue.at(i);
-      isForQuery ||= later?.subject === BEFORE_QUERY;
-      if (later?.kind !== "Sync" || later.isRead === "no") continue;
+    for (const later of link.queue) {
+      isForQuery ||= later.subject === BEFORE_QUERY;
+      if (later.kind !== "Sync" || later.isRead === "no") continue;
       if (later.subject === AWAITED) {
         later.shows = "all";
         this.#session.dropStalled();

@@ -60,8 +60,7 @@ export class CancelledBegin {
 
   /** Returns the messages for the server; undefined when none can bring it to the state of the session. */
   repair({ queue }: NodeLink): Uint8Array | undefined {
-    for (let i = 0; i < queue.size; i++) {
-      const due = queue.at(i) as DueResponse;
+    for (const due of queue) {
       if (this.#status === IDLE && due.kind !== "Sync") return undefined;
       this.#unanswered.push(FRONTEND[due.kind]);
       this.#answer(due);

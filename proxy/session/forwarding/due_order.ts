@@ -149,12 +149,7 @@ export class DueOrder {
 
   /** The number of the client's requests that this node has not answered completely. */
   requestsOf({ queue }: NodeLink): number {
-    let count = 0;
-    for (let i = 0; i < queue.size; i++) {
-      const due = queue.at(i);
-      if (endsRequest(due) && due?.shows === "all") count++;
-    }
-    return count;
+    return [...queue].filter((due) => endsRequest(due) && due.shows === "all").length;
   }
 
   /**
@@ -232,9 +227,8 @@ export class DueOrder {
   /** The last message of the client's request to which this one belongs, if it was sent. */
   #endOf(part: DueResponse | undefined): DueResponse | undefined {
     let isBehind = false;
-    for (let i = 0; i < this.order.size; i++) {
-      const due = this.order.at(i);
-      if (isBehind && endsRequest(due) && due?.shows === "all") return due;
+    for (const due of this.order) {
+      if (isBehind && endsRequest(due) && due.shows === "all") return due;
       isBehind ||= due === part;
     }
     return undefined;
@@ -269,11 +263,7 @@ export class DueOrder {
 
   /** Like `drop`, for a node whose answers will come and must not be used. */
   distrust(link: NodeLink, error: Uint8Array): Lost {
-    const own: DueResponse[] = [];
-    for (let i = 0; i < this.order.size; i++) {
-      const due = this.order.at(i);
-      if (due?.main === link) own.push(due);
-    }
+    const own = [...this.order].filter(({ main }) => main === link);
     return this.#failWith(error, own);
   }
 
@@ -329,10 +319,7 @@ export class DueOrder {
     this.takeApart();
     link.sink = emulated;
     link.connection = "lost";
-    for (let i = 0; i < link.queue.size; i++) {
-      const due = link.queue.at(i);
-      if (due !== undefined) due.interrupted = true;
-    }
+    for (const due of link.queue) due.interrupted = true;
   }
 
   // ---------------------------------------------------------------- entries
@@ -363,7 +350,7 @@ export class DueOrder {
     const { links, main, othersFailed } = failed;
     for (const link of links) {
       if (link === main || othersFailed?.includes(link) === true || link.diverged) continue;
-      const ran = [failed, ...this.#dueFrom(link)];
+      const ran = [failed, ...this.order].filter((due) => due.links.includes(link));
       const goesOn = !link.skipping && link.queue.size > 0;
       const keeps = goesOn && !ran.every((due) => this.events.answers.leavesNothing(due));
       if (!keeps && !ran.some((due) => this.events.answers.hasOtherSettings(due, link))) continue;
@@ -379,14 +366,6 @@ export class DueOrder {
       if (!this.events.answers.hasOtherSettings(skipped, link)) continue;
       link.diverged = true;
       this.events.diverged(link, false);
-    }
-  }
-
-  /** The expected answers to messages of the client that this node was sent. */
-  *#dueFrom(link: NodeLink): Generator<DueResponse> {
-    for (let i = 0; i < this.order.size; i++) {
-      const due = this.order.at(i);
-      if (due?.links.includes(link)) yield due;
     }
   }
 

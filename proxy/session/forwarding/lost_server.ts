@@ -177,9 +177,7 @@ export class LostServer extends EmulatedServer {
 
   /** The message that is being answered, and those that were sent behind it in its request. */
   *#restOfRequest(): Generator<DueResponse> {
-    const { queue } = this.link;
-    for (let i = 0; i < queue.size; i++) {
-      const due = queue.at(i) as DueResponse;
+    for (const due of this.link.queue) {
       yield due;
       if (endsRequest(due)) return;
     }
