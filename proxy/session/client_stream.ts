@@ -9,7 +9,7 @@ import type { WaitingBegin } from "./forwarding/waiting_begin.ts";
 import { BEGINNING_SIZE, WHOLE_SIZE_MAX } from "./messages.ts";
 import { PartialFrame } from "./partial_frame.ts";
 import type { Observer } from "./ports.ts";
-import { clientLengthMax, int32 } from "./server_frames.ts";
+import { clientLengthMax, endOfFrame, int32 } from "./server_frames.ts";
 
 /**
  * What the client's next message may be. `request`: any message. `data`: a COPY … FROM STDIN may be reading,
@@ -372,7 +372,7 @@ export class ClientStream {
     const backlog = this.#backlog ?? [];
     const rest = backlog[0];
     if (rest === undefined) return;
-    const size = 1 + int32(rest, 1);
+    const size = endOfFrame(rest, 0);
     backlog[0] = rest.subarray(size);
     if (size <= rest.length) return;
     this.#bodyLeft = size - rest.length;
@@ -402,6 +402,6 @@ export class ClientStream {
 
 function messagesIn(bytes: Uint8Array): number {
   let count = 0;
-  for (let at = 0; at < bytes.length; at += 1 + int32(bytes, at + 1)) count++;
+  for (let at = 0; at < bytes.length; at = endOfFrame(bytes, at)) count++;
   return count;
 }

@@ -1,6 +1,11 @@
 /** Functions for both query protocols: reading texts from messages, and making pgpool's own messages. */
 import { Buffer } from "node:buffer";
-import { decodeBackend, encodeBackend, errorResponse } from "../../core/wire/backend.ts";
+import {
+  commandComplete,
+  decodeBackend,
+  encodeBackend,
+  errorResponse,
+} from "../../core/wire/backend.ts";
 import { characterCount } from "../../core/wire/encodings.ts";
 import { frameOf } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
@@ -56,6 +61,8 @@ export const readyWith = (status: number): Uint8Array => Uint8Array.of(0x5a, 0, 
 export const parseComplete = encodeBackend({ kind: "ParseComplete" });
 export const bindComplete = encodeBackend({ kind: "BindComplete" });
 export const closeComplete = encodeBackend({ kind: "CloseComplete" });
+export const noData = encodeBackend({ kind: "NoData" });
+export const rolledBack = commandComplete("ROLLBACK");
 
 /** Has PostgreSQL's text and code, so that a client cannot tell who has answered. */
 export const transactionFailed = errorResponse({

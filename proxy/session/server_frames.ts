@@ -48,6 +48,9 @@ export function endOfSeries(bytes: Uint8Array, from: number, type: number): numb
   return at;
 }
 
+/** The position behind the message that begins at `at`, by its length. */
+export const endOfFrame = (bytes: Uint8Array, at: number): number => at + 1 + int32(bytes, at + 1);
+
 export function int32(bytes: Uint8Array, at: number): number {
   return (
     ((bytes[at] as number) << 24) |
@@ -116,7 +119,7 @@ export function withoutBegunAnswer(bytes: Uint8Array, isBegun: boolean): Uint8Ar
   if (!mayEndInError(bytes)) return bytes;
   let answerAt = isBegun ? -1 : 0;
   for (let at = 0; at + 5 <= bytes.length; ) {
-    const end = at + 1 + int32(bytes, at + 1);
+    const end = endOfFrame(bytes, at);
     if (end <= at || end > bytes.length) return bytes;
     const type = bytes[at];
     if (type === BACKEND.ErrorResponse && isFarewell(bytes.subarray(at, end))) {

@@ -7,7 +7,7 @@ import { BACKEND } from "../../../core/wire/codes.ts";
 import { hasAt } from "../../../core/wire/compare.ts";
 import { IDLE } from "../due_response.ts";
 import { joined } from "../partial_frame.ts";
-import { int32 } from "../server_frames.ts";
+import { endOfFrame } from "../server_frames.ts";
 
 const READY_SIZE = 6;
 const SELECT_TAG = Buffer.from("SELECT ");
@@ -35,7 +35,7 @@ function endOfAnswer(bytes: Uint8Array): number | undefined {
   let isComplete = false;
   while (at + 5 <= bytes.length) {
     const type = bytes[at] as number;
-    const end = at + 1 + int32(bytes, at + 1);
+    const end = endOfFrame(bytes, at);
     if (end <= at || end > bytes.length) return undefined;
     switch (type) {
       case BACKEND.DataRow:

@@ -12,7 +12,7 @@ import { byteText, endOfText, text } from "../messages.ts";
 import type { Outcome } from "../plain/plain_requests.ts";
 import { type StatementRequest, statementRequestAt } from "../plain/statement_request.ts";
 import type { SessionContext } from "../ports.ts";
-import { int32 } from "../server_frames.ts";
+import { endOfFrame } from "../server_frames.ts";
 import { Prepared } from "../statements/statements.ts";
 import { RepeatedHits } from "./repeated_hits.ts";
 import type { SessionCache } from "./session_cache.ts";
@@ -148,8 +148,8 @@ export class KeptAnswers {
   #observe(bytes: Uint8Array, from: number, to: number): void {
     const { observer } = this.#session;
     if (observer === undefined) return;
-    for (let at = from + 1 + int32(bytes, from + 1); at < to; ) {
-      const end = at + 1 + int32(bytes, at + 1);
+    for (let at = endOfFrame(bytes, from); at < to; ) {
+      const end = endOfFrame(bytes, at);
       observer.fromClient(bytes, at, end);
       at = end;
     }

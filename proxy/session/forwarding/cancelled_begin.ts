@@ -4,7 +4,6 @@
  * are dropped, and it is sent what leaves it as if the request had hit the client's first statement. When it has
  * confirmed that, the session gets the answers that it would have sent then.
  */
-import { commandComplete } from "../../../core/wire/backend.ts";
 import { BACKEND, FRONTEND } from "../../../core/wire/codes.ts";
 import { backendBodySizeMax, FrameDecoder } from "../../../core/wire/frame.ts";
 import {
@@ -15,7 +14,7 @@ import {
   IDLE,
   type NodeLink,
 } from "../due_response.ts";
-import { queryMessage, readyWith, text, transactionFailed } from "../messages.ts";
+import { queryMessage, readyWith, rolledBack, text, transactionFailed } from "../messages.ts";
 import { closeOf, OWN_NAME, parseOf, runAnew, syncMessage } from "../own_messages.ts";
 import { Closing } from "../statements/client_names.ts";
 import { Prepared } from "../statements/statements.ts";
@@ -28,7 +27,6 @@ const failing = parseOf(OWN_NAME, "pgpool: the BEGIN of this transaction was can
 /** The request may also have hit a savepoint or a setting behind the BEGIN. */
 const undo = Buffer.concat([syncMessage, queryMessage("ROLLBACK")]);
 const rollback = runAnew("ROLLBACK");
-const rolledBack = commandComplete("ROLLBACK");
 /** The last messages of the answers to Parse, Bind, Close, Describe and Execute. */
 const completions = Buffer.from("123TnCIs");
 

@@ -1,12 +1,11 @@
 /** Answers messages of the session in the place of a server. */
 
 import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { commandComplete, encodeBackend } from "../../../core/wire/backend.ts";
+import { commandComplete } from "../../../core/wire/backend.ts";
 import type { ByteSink, DueResponse, NodeLink } from "../due_response.ts";
-import { bareStatement, bindComplete, closeComplete, parseComplete } from "../messages.ts";
+import { bareStatement, bindComplete, closeComplete, noData, parseComplete } from "../messages.ts";
 import { Prepared } from "../statements/statements.ts";
 
-export const noData = encodeBackend({ kind: "NoData" });
 const begun = commandComplete("BEGIN");
 const started = commandComplete("START TRANSACTION");
 

@@ -5,16 +5,14 @@
  */
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { undoesPart } from "../../../core/sql/transaction_end.ts";
-import { commandComplete, errorResponse, readyForQuery } from "../../../core/wire/backend.ts";
+import { errorResponse, readyForQuery } from "../../../core/wire/backend.ts";
 import { type DueResponse, endsRequest, IDLE, type NodeLink } from "../due_response.ts";
 import { begins, isSavepoint } from "../effects.ts";
-import { transactionFailed } from "../messages.ts";
+import { rolledBack, transactionFailed } from "../messages.ts";
 import { commitOf, endAlone, mayEnd } from "../transaction_ends.ts";
 import { factsOf } from "./due_statements.ts";
 import { acceptanceOf, EmulatedServer, type EmulationOptions } from "./emulated_server.ts";
 import { isAsking } from "./questions.ts";
-
-const rolledBack = commandComplete("ROLLBACK");
 
 /** The error for a client whose connection to a server was lost. */
 export function connectionLost(

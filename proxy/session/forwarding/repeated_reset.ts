@@ -7,7 +7,7 @@ import { discardsAll } from "../../../core/sql/statement.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { isUsualAnswer, READY_SIZE } from "../plain/usual_answer.ts";
 import type { SessionContext } from "../ports.ts";
-import { int32 } from "../server_frames.ts";
+import { endOfFrame } from "../server_frames.ts";
 
 const unlocking = /\bselect\s+(?:pg_catalog\.)?pg_advisory_unlock_all\(\)\s*(?:;|$)/gi;
 
@@ -55,7 +55,7 @@ export class RepeatedReset {
 
 /** The messages up to the first ReadyForQuery; undefined when that has not come. */
 function firstAnswerIn(bytes: Uint8Array): Uint8Array | undefined {
-  for (let at = 0; at + READY_SIZE <= bytes.length; at += 1 + int32(bytes, at + 1))
+  for (let at = 0; at + READY_SIZE <= bytes.length; at = endOfFrame(bytes, at))
     if (bytes[at] === BACKEND.ReadyForQuery) return bytes.subarray(0, at + READY_SIZE);
   return undefined;
 }

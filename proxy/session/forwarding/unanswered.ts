@@ -3,7 +3,7 @@
  * shuts down, they are sent to another node. The bytes must be copied, as the memory of received chunks is
  * used again.
  */
-import { int32 } from "../server_frames.ts";
+import { endOfFrame } from "../server_frames.ts";
 
 /** Longer requests are not kept, and fail when the standby shuts down. */
 const SIZE_MAX = 16_384;
@@ -56,7 +56,7 @@ export class Unanswered {
     const begins = [0];
     for (let at = 0; at < this.#size; ) {
       const type = this.#bytes[at] as number;
-      at += 1 + int32(this.#bytes, at + 1);
+      at = endOfFrame(this.#bytes, at);
       if (endsRequest(type)) begins.push(at);
     }
     const isEnded = begins.at(-1) === this.#size;

@@ -20,9 +20,9 @@ import {
   type ResponseKind,
 } from "../due_response.ts";
 import { begins } from "../effects.ts";
-import { readyWith, transactionFailed } from "../messages.ts";
+import { readyWith, rolledBack, transactionFailed } from "../messages.ts";
 import { flushMessage, runMessagesOf, syncMessage } from "../own_messages.ts";
-import { int32 } from "../server_frames.ts";
+import { endOfFrame } from "../server_frames.ts";
 import { endsPlainly } from "../transaction_ends.ts";
 import { factsOf } from "./due_statements.ts";
 import {
@@ -213,12 +213,11 @@ const nothing = new Uint8Array(0);
 /** Nobody reads which statement was done. */
 const done = commandComplete("SET");
 const committed = commandComplete("COMMIT");
-const rolledBack = commandComplete("ROLLBACK");
 
 export function messagesIn(bytes: Uint8Array): Uint8Array[] {
   const messages: Uint8Array[] = [];
   for (let at = 0, end = 0; at < bytes.length; at = end) {
-    end = at + 1 + int32(bytes, at + 1);
+    end = endOfFrame(bytes, at);
     messages.push(bytes.subarray(at, end));
   }
   return messages;

@@ -7,10 +7,10 @@ import { areEqual } from "../../../core/wire/compare.ts";
 import { otherNodesSql } from "../../routing/route.ts";
 import type { Role } from "../../routing/stage.ts";
 import { IN_TRANSACTION } from "../due_response.ts";
-import { completionOfBegin, needOf, noData } from "../forwarding/emulated_server.ts";
-import { bindComplete, parseComplete, queryMessage, readyWith, text } from "../messages.ts";
+import { completionOfBegin, needOf } from "../forwarding/emulated_server.ts";
+import { bindComplete, noData, parseComplete, queryMessage, readyWith, text } from "../messages.ts";
 import { parseOf, runMessagesOf, syncMessage } from "../own_messages.ts";
-import { int32 } from "../server_frames.ts";
+import { endOfFrame } from "../server_frames.ts";
 import { int16 } from "../statements/parameters.ts";
 import type { StatementRequest } from "./statement_request.ts";
 
@@ -79,7 +79,7 @@ function hasNoValues(request: Uint8Array, { bindAt, valuesAt }: StatementRequest
   const formats = int16(request, valuesAt);
   const countAt = valuesAt + 2 + 2 * formats;
   const end = countAt + 4 + 2 * int16(request, countAt + 2);
-  const bindEnd = bindAt + 1 + int32(request, bindAt + 1);
+  const bindEnd = endOfFrame(request, bindAt);
   return formats <= 1 && int16(request, countAt) === 0 && end === bindEnd;
 }
 

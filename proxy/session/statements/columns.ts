@@ -3,7 +3,7 @@ import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { decodeBackend, encodeBackend, type RowField } from "../../../core/wire/backend.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { frameOf } from "../../../core/wire/frame.ts";
-import { int32 } from "../server_frames.ts";
+import { endOfFrame } from "../server_frames.ts";
 
 /** Has PostgreSQL's text, and the name of its function, which some drivers check. */
 export const columnsChanged = encodeBackend({
@@ -71,15 +71,15 @@ export function descriptionFor(told: (description: Uint8Array, columns: Columns)
 
 /** The ParameterDescription with which the answer to a Describe of a statement begins. */
 export const parametersIn = (description: Uint8Array): Uint8Array =>
-  description.subarray(0, 1 + int32(description, 1));
+  description.subarray(0, endOfFrame(description, 0));
 
 /** The columns in the answer to a Describe of a statement. */
 export const columnsIn = (description: Uint8Array): Columns =>
-  columnsOf(description.subarray(1 + int32(description, 1)));
+  columnsOf(description.subarray(endOfFrame(description, 0)));
 
 /** Whether the answer to a Describe of a statement has columns. */
 export const hasColumns = (description: Uint8Array): boolean =>
-  description[1 + int32(description, 1)] !== BACKEND.NoData;
+  description[endOfFrame(description, 0)] !== BACKEND.NoData;
 
 /** Reads a RowDescription or NoData message. */
 export function columnsOf(frame: Uint8Array): Columns {

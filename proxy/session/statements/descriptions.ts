@@ -5,10 +5,10 @@
  */
 
 import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { encodeBackend } from "../../../core/wire/backend.ts";
 import { areEqual } from "../../../core/wire/compare.ts";
 import type { NodeLink } from "../due_response.ts";
 import { fetches, mayReturnRows } from "../effects.ts";
+import { noData } from "../messages.ts";
 import { describeOf } from "../own_messages.ts";
 import type { SessionContext } from "../ports.ts";
 import {
@@ -22,8 +22,6 @@ import {
 } from "./columns.ts";
 import { infersTypes, parametersOf, typedParse } from "./parameters.ts";
 import type { Prepared } from "./statements.ts";
-
-const noData = encodeBackend({ kind: "NoData" });
 
 /** Marks the answer to pgpool's Describe behind a client's Parse. */
 export class DescribedParse {

@@ -3,7 +3,7 @@ import { TokenText } from "../../../core/sql/tokens.ts";
 import { encodeBackend, errorResponse } from "../../../core/wire/backend.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
-import { int32 } from "../server_frames.ts";
+import { endOfFrame, int32 } from "../server_frames.ts";
 import { FIRST_OWN_OID, parametersIn } from "./columns.ts";
 import type { SqlStatement } from "./settled_statements.ts";
 import type { StatementRegistry } from "./statement_registry.ts";
@@ -83,7 +83,7 @@ export function typedParseOfSql(
  * infers. This is how drivers run a statement once, so pgpool does not ask for the types.
  */
 export function isBoundAsText(bytes: Uint8Array, at: number, end: number): boolean {
-  const isBound = bytes[end] === FRONTEND.Bind && end + 1 + int32(bytes, end + 1) <= bytes.length;
+  const isBound = bytes[end] === FRONTEND.Bind && endOfFrame(bytes, end) <= bytes.length;
   if (!isBound) return false;
   const formatsAt = bytes.indexOf(0, end + 5) + 2;
   if (formatsAt < end || bytes[formatsAt - 1] !== 0) return false;
