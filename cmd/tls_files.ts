@@ -9,6 +9,7 @@ import { ConfigError } from "../core/errors.ts";
 import {
   clientTlsOf,
   hasCutOffCertificate,
+  misplacedIn,
   serverTlsOf,
   type TlsConfig,
   type TlsExtras,
@@ -47,9 +48,11 @@ export function readTlsFiles(
       passphrase: passphraseOf(config, () => read(config.ssl_key), inForce),
     };
     const withServers = clientTlsOf(config, read, extras);
-    if (config.ssl_ca_cert !== "" && hasCutOffCertificate(read(config.ssl_ca_cert))) {
-      const message = `a certificate in ssl_ca_cert "${config.ssl_ca_cert}" is cut off, and is passed over`;
-      messages.push({ severity: "WARNING", message });
+    if (config.ssl_ca_cert !== "") {
+      const [text, file] = [read(config.ssl_ca_cert), `ssl_ca_cert "${config.ssl_ca_cert}"`];
+      const message = `a certificate in ${file} is cut off, and is passed over`;
+      if (hasCutOffCertificate(text)) messages.push({ severity: "WARNING", message });
+      messages.push(...remarksOnMisplaced(text, file));
     }
     if (config.ssl_cert === "" && config.ssl_key === "") {
       const validities = validitiesOf(config, withServers);
@@ -78,6 +81,13 @@ const onlyServers: ConfigMessage = {
   message: "clients are served without TLS, as ssl_cert and ssl_key are not set",
   hint: "ssl = on without them encrypts only the connections to PostgreSQL.",
 };
+
+const remarksOnMisplaced = (text: string, file: string): readonly ConfigMessage[] =>
+  misplacedIn(text).map(({ line }) => ({
+    severity: "WARNING",
+    message: `the certificate in line ${line} of ${file} is passed over, as -----BEGIN does not begin the line`,
+    hint: "No client and no server is verified by this authority until you remove what stands in front of it, such as a blank.",
+  }));
 
 function readOrExplain(path: string): string {
   try {
@@ -113,7 +123,10 @@ function certificateFiles(
   for (const name of namesIn(directory)) {
     const path = `${directory}/${name}`;
     try {
-      if (statSync(path).isFile()) texts.push(readFileSync(path, "utf8"));
+      if (!statSync(path).isFile()) continue;
+      const text = readFileSync(path, "utf8");
+      texts.push(text);
+      messages.push(...remarksOnMisplaced(text, `"${path}" in ssl_ca_cert_dir`));
     } catch (error) {
       const { reason, hint } = fileProblem(path, error);
       const message = `"${path}" in ssl_ca_cert_dir is passed over: ${reason}`;

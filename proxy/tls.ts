@@ -40,7 +40,7 @@ export function serverTlsOf(
   readFile: ReadFile,
   extras: TlsExtras = {},
 ): ServerTls {
-  const cert = certificatesOf(config, "ssl_cert", readFile).join("");
+  const cert = chainOf(config, readFile);
   const key = textOf(config, "ssl_key", readFile);
   const leaf = checkPair(config, cert, key, extras.passphrase);
   const tls: ServerTls = {
@@ -108,15 +108,23 @@ function authoritiesOf(
   readFile: ReadFile,
   extras: TlsExtras,
 ): string | undefined {
-  const all = config.ssl_ca_cert === "" ? [] : [...certificatesOf(config, "ssl_ca_cert", readFile)];
-  if (config.ssl_ca_cert_dir !== "") {
-    const found = extras.caDirectory?.flatMap(certificatesIn) ?? [];
-    if (found.length === 0) throw fault(config, "ssl_ca_cert_dir", "no certificate was read");
-    for (const pem of found) certificateOf(config, "ssl_ca_cert_dir", pem);
-    all.push(...found);
-  }
+  const all: string[] = [];
+  const add = (parameter: Parameter, texts: readonly string[], whenEmpty: string) => {
+    const found = texts.flatMap(certificatesIn);
+    const misplaced = found.length > 0 ? [] : texts.flatMap(misplacedIn).map(({ pem }) => pem);
+    if (found.length + misplaced.length === 0) throw fault(config, parameter, whenEmpty);
+    for (const pem of [...found, ...misplaced]) certificateOf(config, parameter, pem);
+    // The TLS library trusts no certificate behind a blank. Without any text it would trust the system's authorities.
+    all.push(...found, ...misplaced.map((pem) => ` ${pem}\n`));
+  };
+  if (config.ssl_ca_cert !== "")
+    add("ssl_ca_cert", [textOf(config, "ssl_ca_cert", readFile)], NO_CERTIFICATE);
+  if (config.ssl_ca_cert_dir !== "")
+    add("ssl_ca_cert_dir", extras.caDirectory ?? [], "no certificate was read");
   return all.join("") || undefined;
 }
+
+const NO_CERTIFICATE = "there is no certificate in it";
 
 /** The TLS library reads only the first list of a text, and each authority has its own. */
 function revocationListsOf(config: TlsConfig, readFile: ReadFile): string[] {
@@ -137,20 +145,14 @@ function textOf(config: TlsConfig, parameter: Parameter, readFile: ReadFile): st
 }
 
 /** Only these checked certificates go to the TLS library, which would find a bad file with the first client. */
-function certificatesOf(
-  config: TlsConfig,
-  parameter: Parameter,
-  readFile: ReadFile,
-): readonly string[] {
-  const text = textOf(config, parameter, readFile);
+function chainOf(config: TlsConfig, readFile: ReadFile): string {
+  const text = textOf(config, "ssl_cert", readFile);
   // Each authority works without the others, but a chain needs all its certificates.
-  if (parameter === "ssl_cert" && hasCutOffCertificate(text)) {
-    throw fault(config, parameter, "a certificate in it is cut off");
-  }
+  if (hasCutOffCertificate(text)) throw fault(config, "ssl_cert", "a certificate in it is cut off");
   const all = certificatesIn(text);
-  if (all.length === 0) throw fault(config, parameter, "there is no certificate in it");
-  for (const pem of all) certificateOf(config, parameter, pem);
-  return all;
+  if (all.length === 0) throw fault(config, "ssl_cert", NO_CERTIFICATE);
+  for (const pem of all) certificateOf(config, "ssl_cert", pem);
+  return all.join("");
 }
 
 function checkPair(
@@ -207,6 +209,14 @@ function checkRest(config: TlsConfig, tls: ServerTls): void {
 const BEGIN = /(?<=^|\ufeff|-----)-----BEGIN (?:X509 )?CERTIFICATE-----/gm;
 const END = /-----END (?:X509 )?CERTIFICATE-----/;
 const CERTIFICATE = new RegExp(`${BEGIN.source}[^-]*${END.source}`, BEGIN.flags);
+const MISPLACED = /(?<!^|\ufeff|-----)-----BEGIN CERTIFICATE-----[^-]*^-----END CERTIFICATE-----/gm;
+
+/** The certificates that are whole, but have something in front of them in their first line. Lines count from 1. */
+export const misplacedIn = (text: string): readonly { pem: string; line: number }[] =>
+  [...text.matchAll(MISPLACED)].map(({ 0: pem, index }) => ({
+    pem,
+    line: text.slice(0, index).split("\n").length,
+  }));
 
 export const hasCutOffCertificate = (text: string): boolean =>
   certificatesIn(text).length < (text.match(BEGIN)?.length ?? 0);

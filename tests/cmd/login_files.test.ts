@@ -264,6 +264,35 @@ describe("TLS", () => {
     });
   });
 
+  test("passes over an authority that does not begin its line, also the only one, and warns", () => {
+    putPair();
+    mkdirSync(join(dir, "authorities"));
+    const inDirectory = put("authorities/ca", `\t${certificates.ca}`);
+    put("ca", `# ours\n ${certificates.ca}`);
+    const { ca, otherCa } = certificates;
+    const warning = (line: number, where: string) => ({
+      severity: "WARNING",
+      message: `the certificate in line ${line} of ${where} is passed over, as -----BEGIN does not begin the line`,
+      hint: expect.any(String),
+    });
+    const inFile = warning(2, 'ssl_ca_cert "ca"');
+    for (const [changes, message] of [
+      [{ ssl_ca_cert: "ca" }, inFile],
+      [{ ssl_ca_cert_dir: "authorities" }, warning(1, `"${inDirectory}" in ssl_ca_cert_dir`)],
+    ] as const) {
+      const tls = read(changes);
+      expect([tls?.withServers.ca, tls?.withClients?.ca]).toEqual([` ${ca}`, ` ${ca}`]);
+      expect<unknown>(tls?.messages).toEqual([message]);
+    }
+    put("ca", `# ours\n ${ca}${otherCa}`);
+    expect(read({ ssl_ca_cert: "ca" })).toMatchObject({
+      withServers: { ca: otherCa },
+      messages: [inFile],
+    });
+    put("ca", ca.replace(/^/gm, "#"));
+    expect(refusalOf(() => read({ ssl_ca_cert: "ca" })).detail).toEndWith("no certificate in it");
+  });
+
   test("warns of the end of a certificate without a subject, also in a check", () => {
     const request = ["req", "-new", "-key", put("key", certificates.server.key), "-subj", "/"];
     const signing = ["x509", "-req", "-signkey", "key", "-days", "-1", "-out", "cert"];

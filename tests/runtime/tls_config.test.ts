@@ -1,5 +1,6 @@
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
-import { mkdtempSync, rmSync } from "node:fs";
+import { execFileSync } from "node:child_process";
+import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { clientTlsOf, serverTlsOf, type TlsConfig, type TlsExtras } from "../../proxy/tls.ts";
@@ -23,6 +24,7 @@ beforeAll(() => {
     cut: certificates.server.cert + certificates.ca.slice(0, 200),
     untidy: `\ufeff${certificates.server.cert.trimEnd()}${certificates.ca}#${certificates.otherCa}`,
     labelled: certificates.ca + certificates.otherCa.replaceAll(" CERT", " X509 CERT"),
+    indented: ` ${certificates.ca}`,
     garbage: "-----BEGIN NOTHING-----\n",
     broken: "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n",
   };
@@ -119,6 +121,26 @@ describe("clientTlsOf", () => {
     const config = { ...initial, ssl_ca_cert: "ca", ssl_ca_cert_dir: "ca.d" };
     const extras: TlsExtras = { caDirectory: [certificates.otherCa, "README"] };
     expect(clientTlsOf(config, read, extras).ca).toBe(certificates.ca + certificates.otherCa);
+  });
+
+  test("the system's authorities do not replace one that is passed over", () => {
+    const system = join(directory, "system.crt");
+    writeFileSync(system, certificates.ca);
+    const { ca } = clientTlsOf({ ...initial, ssl_ca_cert: "indented" }, read);
+    const script = `const tls = require("node:tls");
+      const { server, client, ca } = JSON.parse(process.argv[1]);
+      const terms = { ca, rejectUnauthorized: false, checkServerIdentity() {} };
+      const tell = (socket) => console.log(socket.authorized) ?? socket.end();
+      const listener = tls.createServer({ ...server, ...terms, requestCert: true }, tell).listen(0, "127.0.0.1", () => {
+        const socket = tls.connect(listener.address().port, "127.0.0.1", { ...client, ...terms }, () => tell(socket));
+        socket.resume().on("close", () => listener.close());
+      });`;
+    const verdicts = (ca: string | undefined) =>
+      execFileSync(process.execPath, ["-e", script, JSON.stringify({ ...certificates, ca })], {
+        env: { NODE_EXTRA_CA_CERTS: system, SSL_CERT_FILE: system },
+        timeout: 30_000,
+      }).toString();
+    expect([verdicts(undefined), verdicts(ca)]).toEqual(["true\ntrue\n", "false\nfalse\n"]);
   });
 
   test("authorities that cannot be read are an error, not trust in everyone", () => {

@@ -917,6 +917,8 @@ const securedChecks: readonly Check[] = [
         [{ ca, verifyName: "bad.example", serverName: "good.example" }, false],
         [{ ca: certificates.otherCa, verifyName: "good.example" }, false],
         [{ ca: certificates.otherCa, serverName: "elsewhere.example" }, false],
+        [{ ca: ` ${ca}` }, false],
+        [{ ca: ` ${certificates.otherCa}${ca}` }, true],
       ];
       for (const [options, accepted] of rows) {
         await withPair(transport, async (two) => {
@@ -955,6 +957,8 @@ const securedChecks: readonly Check[] = [
       const { ca, crl } = certificates;
       const rows: readonly (readonly [ServerTls, ClientTls, boolean])[] = [
         [serverTls(certificates, { ca }), certificates.stranger, false],
+        [serverTls(certificates, { ca: ` ${ca}` }), certificates.client, false],
+        [serverTls(certificates, { ca: ` ${ca}` }), {}, true],
         [serverTls(certificates, { ca }), certificates.revoked, true],
         [serverTls(certificates, { ca, crl: [crl] }), certificates.revoked, false],
       ];
