@@ -240,9 +240,26 @@ function valueSql({ type, baseType = type, category, varying = "NULL" }: Column)
   // The text of a float depends on extra_float_digits. to_char() has 17 digits, but none for Infinity and NaN.
   if (baseType === "real" || baseType === "double precision")
     return `(SELECT COALESCE(pg_catalog.substring(pg_catalog.to_char(v, '9.9999999999999999EEEE'), '-?[0-9].*'), CAST(v AS pg_catalog.text)) FROM ${converted} AS v)`;
+  // Arrays, rows, geometric types and ranges may contain both. A cast would shorten strings for which an INSERT fails.
+  if (/[ACGR]/.test(category) && !/^(?:character|bit)\b/.test(baseType))
+    return exactText(converted);
   // An INSERT rounds a number for its column, but not the text of one.
   const isNumber = /^(?:smallint|integer|bigint|numeric|real|double precision)\b/.test(baseType);
   return `CAST(${isNumber ? converted : `(${varying})`} AS pg_catalog.text)`;
+}
+
+/**
+ * Computes the value with the session's settings, and prints it with those that lose nothing: floats with all digits, and
+ * times in the ISO format. The elements of an array are evaluated in order, so the last two restore the settings.
+ */
+function exactText(value: string): string {
+  const set = (style: string, digits: string) =>
+    `pg_catalog.set_config('DateStyle', ${style}, true), pg_catalog.set_config('extra_float_digits', ${digits}, true)`;
+  return (
+    `(SELECT (ARRAY[${set("'ISO'", "'3'")}, CAST(v AS pg_catalog.text), ${set("style", "digits")}])[3] ` +
+    `FROM (SELECT ${value}, pg_catalog.current_setting('DateStyle'), pg_catalog.current_setting('extra_float_digits') ` +
+    "OFFSET 0) AS given (v, style, digits))"
+  );
 }
 
 /** The type for a default in a query. A cast would shorten a string that is too long for its column, where an INSERT fails. */

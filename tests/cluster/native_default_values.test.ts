@@ -28,12 +28,51 @@ const identity = "CREATE FUNCTION x.f(int) RETURNS int LANGUAGE sql AS 'SELECT $
 const withoutPublic = (definitions: string) =>
   `${definitions} | INSERT INTO public.t VALUES (1) | SET search_path = x | INSERT INTO public.t SELECT 1 | RESET search_path`;
 
+/** A table with these types and defaults, which is written under these settings and read without them. */
+function writtenWith(settings: string, ...columns: readonly (readonly [string, string])[]): string {
+  const list = columns.map(([type, value], at) => `c${at} ${type} ${fixed(value)}`);
+  const shown = "SELECT current_setting('DateStyle'), current_setting('extra_float_digits')";
+  return `CREATE TABLE t (i int, ${list}) | BEGIN | ${settings} | ${insert} | ${shown} | COMMIT | Parse | Bind | ${shown} | RESET ALL`;
+}
+const third = "1 / 3::float8";
+const moment = "to_timestamp(1580731200)";
+
 /** "Parse" prepares `insert`, and "Bind" runs that. */
 const conversations = {
   "another type": `${table("date", noon)} | Parse | PREPARE p AS ${insert} | ALTER TABLE t ALTER a TYPE timestamp | Bind | EXECUTE p`,
   "one default for two types": `CREATE TABLE t (i int, a text ${fixed("'a'")}, b varchar ${fixed("'a'")}) | Parse | Bind`,
   "a float for a numeric": `${table("numeric", "1 / 3::float8")} | ${insert}`,
   "floats with few digits": `CREATE TABLE t (i int, a float8 ${fixed("1 / 3::float8")}, b real ${fixed("1e30 / 3")}, c float8 ${fixed("'-inf'::float8")}, d real ${fixed("'NaN'::real")}, e real ${fixed("NULL::real")}, f text ${fixed("1 / 3::float8")}) | SET extra_float_digits = -15 | ${insert} | Parse | Bind | RESET ALL`,
+  "floats within other types": `CREATE TYPE pair AS (f float8, s text) | CREATE DOMAIN d AS real[] | ${writtenWith(
+    "SET extra_float_digits = -15",
+    ["float8[]", `ARRAY[${third}, NULL]`],
+    ["d", `ARRAY[${third}]`],
+    ["pair", `ROW(${third}, ${third})::pair`],
+    ["point", `point(${third}, 1)`],
+    ["point[]", "NULL::point[]"],
+    ["text[]", `ARRAY[${third}]`],
+  )}`,
+  "times within other types": `CREATE TYPE pair AS (t timestamptz, s text) | ${writtenWith(
+    // IST is read as the time of Israel, and the day is read as the month.
+    "SET TimeZone = 'Asia/Kolkata'; SET DateStyle = German, MDY",
+    ["timestamptz", moment],
+    ["tstzrange", `tstzrange(${moment}, NULL)`],
+    ["date[]", `ARRAY[${moment}]`],
+    ["pair", `ROW(${moment}, ${moment})::pair`],
+    ["varchar(40)[]", `ARRAY[${moment}]`],
+  )}`,
+  "other styles of output": writtenWith(
+    "SET IntervalStyle = sql_standard; SET bytea_output = escape",
+    ["interval", "make_interval(days => -1, hours => 2)"],
+    ["interval[]", "ARRAY[make_interval(days => -1, hours => -2)]"],
+    ["bytea", "decode('005cff', 'hex')"],
+    ["money", "-1234.5::numeric"],
+  ),
+  "strings that are too long for an array": `${table("varchar(2)[]", "ARRAY['abc']")} | ${insert}`,
+  "an array of a domain": `CREATE DOMAIN d AS int | CREATE TABLE t (i int, a d[] DEFAULT ARRAY[sign(extract(year FROM now())) * 1.6]) | ${insert}`,
+  "a row type of public": withoutPublic(
+    "CREATE TYPE pair AS (a numeric, b int) | CREATE TABLE t (i int, a pair DEFAULT ROW(sign(extract(year FROM now())), 1.6))",
+  ),
   "a type without equality": `${table("json", "'{ }'::json")} | INSERT INTO t (i) SELECT DISTINCT * FROM generate_series(1, 2) ORDER BY 1 DESC RETURNING * | INSERT INTO t(SELECT 3)UNION(SELECT 3)ON CONFLICT DO NOTHING | WITH x AS (INSERT INTO t OVERRIDING USER VALUE VALUES (4) EXCEPT SELECT 5) SELECT | INSERT INTO t SELECT DISTINCT ON (true) '6';`,
   "fractions for integers": `CREATE TABLE t (i int, a int[] DEFAULT ARRAY[sign(extract(year FROM now())) * 1.6]) | ${insert}`,
   "ROLLBACK TO": `${plain} | Parse | BEGIN | SAVEPOINT a | ALTER TABLE t ALTER a SET ${fixed("3")} | Bind | ROLLBACK TO a | Bind | COMMIT`,
