@@ -248,9 +248,11 @@ export class SqlSession {
     return this.#savepoints.length;
   }
 
-  /** Settings that a client hears of when they change. */
+  /** Settings that a client hears of when they change. An error undoes them at once, back to the last savepoint. */
   *reported(): Generator<readonly [name: string, value: string]> {
-    for (const name of reported) yield [name, this.settings.get(name) ?? ""];
+    const before = this.#savepoints.at(-1)?.settings ?? this.#settingsBefore;
+    const settings = this.#block === "failed" ? before : this.settings;
+    for (const name of reported) yield [name, settings.get(name) ?? ""];
   }
 
   /** A message or a statement begins to work in a transaction. */

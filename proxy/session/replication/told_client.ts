@@ -114,8 +114,10 @@ export class ToldClient implements ReplicaEvents {
       reported.set(text(frame, 5, endOfText(frame, 5, frame.length)), frame.slice());
       this.#reported.set(replica, reported);
     }
-    if (replica !== this.#group.main) return;
     const passes = exchange === undefined || exchange.audience === "all";
+    // An error undoes the transaction's settings. The client gets this node's ReadyForQuery before the main node has failed.
+    const isReverted = type === BACKEND.ParameterStatus && passes && exchange?.error !== undefined;
+    if (replica !== this.#group.main && !isReverted) return;
     if (type === BACKEND.ParameterStatus) {
       this.#noteParameter(frame.slice());
       if (passes) for (const each of this.beforeReady()) this.toClient(each);
