@@ -18,7 +18,7 @@ import type { HandledSession, RequestHandler, SessionOptions } from "../request_
 import type { SessionRouter } from "../routing/router.ts";
 import { fieldOf } from "../server_frames.ts";
 import { ClientNames } from "../statements/client_names.ts";
-import { type StatementText, statementAhead } from "../statements/statement_ahead.ts";
+import type { StatementText } from "../statements/statement_ahead.ts";
 import type { StatementRegistry } from "../statements/statement_registry.ts";
 import { Destinations } from "./destinations.ts";
 import { GroupEnds } from "./group_ends.ts";
@@ -30,7 +30,8 @@ import { Replica } from "./replica.ts";
 import { ReplicaGroup } from "./replica_group.ts";
 import { ReplicaLosses } from "./replica_losses.ts";
 import { type NodeQuery, ReplicatedQueries } from "./replicated_queries.ts";
-import { type Pause, type Script, syncAll } from "./scripts.ts";
+import { ScriptRunner } from "./script_runner.ts";
+import { type Script, syncAll } from "./scripts.ts";
 import { hasRequestAt, hasSegmentAt, type ReplicatedStatement } from "./segment_messages.ts";
 import { Segments } from "./segments.ts";
 import type { SegmentsHost } from "./segments_host.ts";
@@ -53,19 +54,13 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   readonly others: OtherSessions;
   readonly #told: ToldClient;
   readonly #losses: ReplicaLosses;
+  readonly #scripts: ScriptRunner;
   readonly #segments: Segments;
   readonly #queries: ReplicatedQueries;
   readonly #plain: PlainStatements;
   readonly keepsMessages = true;
   /** The segment has failed, so messages are ignored until Sync. */
   discarding = false;
-
-  #script: Script | undefined;
-  #pause: Pause | undefined;
-  #running = false;
-  /** The received bytes while a script runs, and where the request begins that could follow a commit in it. */
-  #received: Uint8Array | undefined;
-  #nextAt = 0;
   /** What is wrong with a message of the client. The session ends when the messages before it are answered. */
   #violation: string | undefined;
 
@@ -90,6 +85,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     });
     this.#told = new ToldClient(this, this.group, options.parameters);
     this.#losses = new ReplicaLosses(this);
+    this.#scripts = new ScriptRunner(this, this.#losses);
     this.#segments = new Segments(this);
     this.#queries = new ReplicatedQueries(this, this.#segments);
     this.#plain = new PlainStatements(this);
@@ -117,7 +113,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   get busy(): boolean {
     const { internal, turn } = this.group;
     if (internal || turn.isTaking || this.lastCommit.isDue) return true;
-    return this.#script !== undefined || this.#plain.isRunning;
+    return this.#scripts.hasScript || this.#plain.isRunning;
   }
 
   get observer(): Observer | undefined {
@@ -131,7 +127,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
 
   get expects(): Expected {
     if (this.#violation !== undefined) return "nothing";
-    if (this.#script !== undefined) return this.#pause === "client" ? "data" : "nothing";
+    if (this.#scripts.hasScript) return this.#scripts.pause === "client" ? "data" : "nothing";
     if (this.#plain.isRunning) return "nothing";
     return this.discarding ? "sync" : "request";
   }
@@ -184,11 +180,11 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
 
   /** PostgreSQL ignores a Flush or a Sync while COPY reads. */
   flushMessage(): boolean {
-    return this.#script !== undefined || this.#start(this.#segments.runPending());
+    return this.#scripts.hasScript || this.#start(this.#segments.runPending());
   }
 
   sync(bytes: Uint8Array, _: number, end: number): boolean {
-    if (this.#script !== undefined) return true;
+    if (this.#scripts.hasScript) return true;
     return this.#start(this.#segments.sync(hasSegmentAt(bytes, end)), bytes, end);
   }
 
@@ -208,7 +204,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   }
 
   terminate(): boolean {
-    if (this.#script !== undefined) return this.client.leftInCopy();
+    if (this.#scripts.hasScript) return this.client.leftInCopy();
     // The connections serve the next client, so nothing may be due on them.
     if (this.group.turn.isTaking) return !this.#start(this.group.turn.taken());
     this.client.finish({ kind: "terminate" });
@@ -248,17 +244,15 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   // ---------------------------------------------------------------- scripts
 
   get isFollowed(): boolean {
-    return this.#received !== undefined && hasRequestAt(this.#received, this.#nextAt);
+    return this.#scripts.isFollowed;
   }
 
   get nextStatement(): StatementText | undefined {
-    return this.#received && this.isFollowed
-      ? statementAhead(this.router, this.#received, this.#nextAt)
-      : undefined;
+    return this.#scripts.nextStatement;
   }
 
   forgetNextRequest(): void {
-    this.#received = undefined;
+    this.#scripts.forgetNextRequest();
   }
 
   followCommit(): void {
@@ -273,71 +267,24 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
 
   #runScript(script: Script, received?: Uint8Array, nextAt = 0): void {
     this.#plain.notes.catchUp();
-    this.#script = script;
-    this.#received = received;
-    this.#nextAt = nextAt;
+    this.#scripts.set(script, received, nextAt);
     this.#run();
   }
 
   /** Continues the current script until it must wait. */
   #run(): void {
-    if (this.#running) return;
-    this.#running = true;
-    while (this.#script !== undefined && !this.#mustWait()) {
-      const script = this.#script;
-      const pause = this.#step(script);
-      if (this.client.ended) break;
-      if (this.#script !== script) continue; // `leave` has replaced it
-      this.#pause = pause;
-      if (pause === undefined) this.#script = this.#received = undefined;
-      if (this.#pause === "client") break;
-    }
-    this.#running = false;
+    if (this.#scripts.isStepping) return;
+    this.#scripts.run();
     this.#dropRetired();
-  }
-
-  /** Returns what the script waits for; undefined when it has ended. */
-  #step(script: Script): Pause | undefined {
-    try {
-      return script.next().value ?? undefined;
-    } catch (error) {
-      if (!(error instanceof ProtocolViolation)) throw error;
-      this.violation(error.message);
-      return undefined;
-    }
   }
 
   #dropRetired(): void {
     if (!this.busy && !this.group.inTransaction) this.#losses.dropRetired();
   }
 
-  #mustWait(): boolean {
-    // The nodes would differ after a write that pgpool could not parse.
-    const { parserReloading } = this.router.texts;
-    if (parserReloading !== undefined && this.#pause !== "client") {
-      void parserReloading.then(() => this.wake());
-      return true;
-    }
-    // The other nodes must commit nothing that a node would lack which stays in the cluster.
-    if (this.#losses.areJudged && this.#pause !== "client") return true;
-    switch (this.#pause) {
-      case undefined:
-      case "client":
-        return false;
-      case "answers":
-        return this.group.cancels.areUnderWay || this.group.members.some(({ rests }) => !rests);
-      case "reader":
-        return this.isClientFull;
-      case "turn":
-        return this.group.turn.isAwaited;
-      case "columns":
-        return this.destinations.presentColumns.isAwaited;
-    }
-  }
-
   /** Continues the current script, and then reads the client's next messages. */
   #proceed(): void {
-    if (this.#running || this.client.ended) return;
+    if (this.#scripts.isStepping || this.client.ended) return;
     this.group.turn.heard();
     this.#run();
     const violation = this.#violation;
@@ -381,7 +328,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
 
   clientDrained(): void {
     this.#told.drained();
-    if (this.#pause === "reader") this.#proceed();
+    if (this.#scripts.pause === "reader") this.#proceed();
   }
 
   // ---------------------------------------------------------------- the nodes
@@ -507,13 +454,14 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
 
   /** Whether earlier messages than the present one still wait for the nodes. */
   get #isAnswering(): boolean {
-    if (this.#script !== undefined && !this.#running) return this.#pause !== "client";
+    if (this.#scripts.hasScript && !this.#scripts.isStepping)
+      return this.#scripts.pause !== "client";
     return this.group.members.some(({ rests }) => !rests);
   }
 
   /** All nodes run what some have run, although the client has left. */
   leave(error: Uint8Array | undefined): boolean {
-    if (this.#told.isGone) return this.#running; // a script that runs now cannot continue
+    if (this.#told.isGone) return this.#scripts.isStepping; // a script that runs now cannot continue
     this.#plain.stop();
     if (error !== undefined && fieldOf(error, "C") === "08P01" && this.#isAnswering) {
       this.#violation ??= fieldOf(error, "M");
@@ -524,11 +472,10 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     for (const replica of progress === "others_run" ? [] : members) {
       if (replica.isCancellable) void this.replication.cancel(replica);
     }
-    if (progress === "free" || this.#running || this.#pause === "client") {
+    if (progress === "free" || this.#scripts.isStepping || this.#scripts.pause === "client") {
       if (!this.lastCommit.isDue) return true;
       // The script is given up, but the main node must finish its commit.
-      this.#script = this.lastCommit.hear();
-      this.#pause = "answers";
+      this.#scripts.replace(this.lastCommit.hear());
     }
     this.#told.isGone = true;
     this.group.abandon();

@@ -1,0 +1,124 @@
+/** Runs one script of a session at a time, and continues it as soon as it need not wait. */
+import { ProtocolViolation } from "../../../core/errors.ts";
+import { type StatementText, statementAhead } from "../statements/statement_ahead.ts";
+import type { Destinations } from "./destinations.ts";
+import type { ReplicaGroup } from "./replica_group.ts";
+import type { ReplicaLosses } from "./replica_losses.ts";
+import type { Pause, ReplicaGroupHost, Script } from "./scripts.ts";
+import { hasRequestAt } from "./segment_messages.ts";
+
+interface Session extends ReplicaGroupHost {
+  readonly group: ReplicaGroup;
+  readonly destinations: Destinations;
+}
+
+export class ScriptRunner {
+  readonly #session: Session;
+  readonly #losses: ReplicaLosses;
+  #script: Script | undefined;
+  #pause: Pause | undefined;
+  #isStepping = false;
+  /** The received bytes while a script runs, and where the request begins that could follow a commit in it. */
+  #received: Uint8Array | undefined;
+  #nextAt = 0;
+
+  constructor(session: Session, losses: ReplicaLosses) {
+    this.#session = session;
+    this.#losses = losses;
+  }
+
+  /** Whether a script has begun and has not ended. */
+  get hasScript(): boolean {
+    return this.#script !== undefined;
+  }
+
+  /** What the script waits for. */
+  get pause(): Pause | undefined {
+    return this.#pause;
+  }
+
+  /** Whether the present call comes from within the script. */
+  get isStepping(): boolean {
+    return this.#isStepping;
+  }
+
+  /** Whether the client's next request has been received. */
+  get isFollowed(): boolean {
+    return this.#received !== undefined && hasRequestAt(this.#received, this.#nextAt);
+  }
+
+  get nextStatement(): StatementText | undefined {
+    return this.#received && this.isFollowed
+      ? statementAhead(this.#session.router, this.#received, this.#nextAt)
+      : undefined;
+  }
+
+  forgetNextRequest(): void {
+    this.#received = undefined;
+  }
+
+  /** The script begins at the next `run`. */
+  set(script: Script, received: Uint8Array | undefined, nextAt: number): void {
+    this.#script = script;
+    this.#received = received;
+    this.#nextAt = nextAt;
+  }
+
+  /** Gives up the present script. This one begins when the nodes have answered. */
+  replace(script: Script): void {
+    this.#script = script;
+    this.#pause = "answers";
+  }
+
+  /** Continues the script until it must wait. It must not be called from within the script. */
+  run(): void {
+    this.#isStepping = true;
+    while (this.#script !== undefined && !this.#mustWait()) {
+      const script = this.#script;
+      const pause = this.#step(script);
+      if (this.#session.client.ended) break;
+      if (this.#script !== script) continue; // see `replace`
+      this.#pause = pause;
+      if (pause === undefined) this.#script = this.#received = undefined;
+      if (pause === "client") break;
+    }
+    this.#isStepping = false;
+  }
+
+  /** Returns what the script waits for; undefined when it has ended. */
+  #step(script: Script): Pause | undefined {
+    try {
+      return script.next().value ?? undefined;
+    } catch (error) {
+      if (!(error instanceof ProtocolViolation)) throw error;
+      this.#session.client.violation(error.message);
+      return undefined;
+    }
+  }
+
+  #mustWait(): boolean {
+    const session = this.#session;
+    const { group } = session;
+    // The nodes would differ after a write that pgpool could not parse.
+    const { parserReloading } = session.router.texts;
+    if (parserReloading !== undefined && this.#pause !== "client") {
+      void parserReloading.then(() => session.wake());
+      return true;
+    }
+    // The other nodes must commit nothing that a node would lack which stays in the cluster.
+    if (this.#losses.areJudged && this.#pause !== "client") return true;
+    switch (this.#pause) {
+      case undefined:
+      case "client":
+        return false;
+      case "answers":
+        return group.cancels.areUnderWay || group.members.some(({ rests }) => !rests);
+      case "reader":
+        return session.isClientFull;
+      case "turn":
+        return group.turn.isAwaited;
+      case "columns":
+        return session.destinations.presentColumns.isAwaited;
+    }
+  }
+}
