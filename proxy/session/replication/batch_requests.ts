@@ -66,10 +66,9 @@ export class BatchRequests {
 
   /** The nodes that have executed the message at this index, or will do so in the `LastCommit`. */
   doneBy(index: number): readonly Replica[] {
-    return this.#asked.flatMap(({ replica, exchange, from }) => {
-      const isDue = !exchange.isAnswered && !exchange.lost;
-      return from <= index && (isDue || index < exchange.completed) ? [replica] : [];
-    });
+    return this.#asked.flatMap(({ replica, exchange, from }) =>
+      from <= index && (exchange.isDue || index < exchange.completed) ? [replica] : [],
+    );
   }
 
   #part(from: number, to: number): NodeRequest {

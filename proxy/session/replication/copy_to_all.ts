@@ -14,6 +14,9 @@ const copyFail = encodeFrontend({ kind: "CopyFail", reason: FAILED_ELSEWHERE });
 const MISPLACED = "pgpool: a message that is no data";
 const none: readonly never[] = [];
 
+/** Whether the node has refused the COPY, or has failed in it. */
+const readsNoData = ({ exchange }: Asked): boolean => !exchange.lost && !exchange.copying;
+
 export class CopyToAll {
   readonly #host: ReplicaGroupHost;
   /** The nodes that have begun to read data, until the client or an error ends them. */
@@ -33,11 +36,11 @@ export class CopyToAll {
       if (main === undefined) break;
       this.#began = began;
       if (protocol === "extended") this.#unsynced = began;
-      const refusing = asked.find(({ exchange }) => !exchange.lost && !exchange.copying);
+      const refusing = asked.find(readsNoData);
       if (refusing === undefined) this.#tellCopy(main.exchange);
       else this.#failLike(refusing.exchange);
       while (this.#began.length > 0) {
-        const failed = began.find(({ exchange }) => exchange.state === "sent");
+        const failed = began.find(readsNoData);
         if (failed !== undefined) this.#failLike(failed.exchange);
         else yield "client";
       }

@@ -78,12 +78,10 @@ export class Exchange {
   /** The messages for the client without the result. */
   readonly kept: Uint8Array[] = [];
   /**
-   * `copying`: the server is reading data for COPY. `lost`: the connection was lost before the answer was
-   * complete.
+   * `copying`: the server is reading data for COPY. `answered`: the answer is complete (see `ExchangeEnd`). `lost`: the
+   * connection was lost before that.
    */
-  state: "sent" | "copying" | "lost" = "sent";
-  /** Whether its ReadyForQuery has come. */
-  isAnswered = false;
+  state: "sent" | "copying" | "answered" | "lost" = "sent";
   /** Is called at its ReadyForQuery, before the answers behind that are read. */
   onAnswered: (() => void) | undefined;
   /** Returns another error for the client in place of the server's, if needed. */
@@ -117,6 +115,15 @@ export class Exchange {
 
   get lost(): boolean {
     return this.state === "lost";
+  }
+
+  get isAnswered(): boolean {
+    return this.state === "answered";
+  }
+
+  /** Whether more of the answer will come. */
+  get isDue(): boolean {
+    return !this.isAnswered && !this.lost;
   }
 
   get copying(): boolean {

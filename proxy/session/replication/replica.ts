@@ -344,7 +344,7 @@ export class Replica extends NodeLink {
     const { end } = exchange;
     if (end.kind !== "flush" || exchange.completed !== end.answers) return false;
     this.status = IN_TRANSACTION;
-    exchange.isAnswered = true;
+    exchange.state = "answered";
     this.#asked.shift();
     return true;
   }
@@ -354,7 +354,7 @@ export class Replica extends NodeLink {
     for (let each = this.#asked.shift(); each !== undefined; each = this.#asked.shift()) {
       each.kind = BACKEND.ErrorResponse;
       each.error = error;
-      each.isAnswered = true;
+      each.state = "answered";
       if (each.end.kind === "sync") return;
     }
   }
@@ -362,8 +362,7 @@ export class Replica extends NodeLink {
   #ready(exchange: Exchange, from: number, events: ReplicaEvents): boolean {
     const chunk = this.#chunk;
     this.status = chunk[from + HEADER_SIZE] as number;
-    exchange.state = "sent";
-    exchange.isAnswered = true;
+    exchange.state = "answered";
     this.#asked.shift();
     if (exchange.end.kind === "flush") this.#discard(exchange.error);
     if (this.#asked.size === 0) this.insteadOfCancel = undefined;

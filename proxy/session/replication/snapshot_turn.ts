@@ -12,7 +12,7 @@ import type { Asked, ReplicaGroupHost, Script } from "./scripts.ts";
 export type Taking = Asked & { readonly after?: number };
 
 const isDue = ({ exchange, after = Number.POSITIVE_INFINITY }: Taking): boolean =>
-  !exchange.isAnswered && !exchange.lost && exchange.completed < after;
+  exchange.isDue && exchange.completed < after;
 
 export class SnapshotTurn {
   readonly #host: ReplicaGroupHost;
