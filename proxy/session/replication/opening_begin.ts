@@ -77,8 +77,7 @@ export function* beginWith(options: OpeningOptions): Script<Begun> {
   const isOnlyBegin = isBegin && second === undefined;
   if (isBegin && !told.hasExecuted) {
     if (told.audience !== "answer" && told.failure !== undefined) host.toClient(told.failure);
-    const open = group.members.filter(({ status }) => status !== IDLE);
-    yield* group.ask(open, "ROLLBACK");
+    yield* group.ask(group.begun, "ROLLBACK");
     return { kind: "failed", completed: told.completed };
   }
   // A cancel request may have ended the BEGIN on some nodes only.
@@ -142,7 +141,6 @@ export function* undoBegin(group: ReplicaGroup, asked: readonly Asked[]): Script
   if (main === undefined || !isAborted(main.exchange) || group.inTransaction) return false;
   const idle = asked.filter(({ replica }) => replica.status === IDLE);
   if (idle.some(({ exchange }) => exchange.failure === undefined)) return false;
-  const open = group.members.filter(({ status }) => status !== IDLE);
-  yield* group.ask(open, "ROLLBACK");
+  yield* group.ask(group.begun, "ROLLBACK");
   return true;
 }

@@ -264,8 +264,8 @@ export class ReplicaGroup {
     if (this.internal) return;
     if (!this.inTransaction && !hasEarlyError) {
       // A PREPARE TRANSACTION that fails ends the transaction, and the other nodes may not have run it.
-      const open = this.members.filter(({ status }) => status !== IDLE);
-      if (open.length > 0) yield* this.ask(open, "ROLLBACK");
+      const { begun } = this;
+      if (begun.length > 0) yield* this.ask(begun, "ROLLBACK");
       return;
     }
     // A node that has refused the BEGIN would commit the statements that the others refuse.
@@ -299,6 +299,11 @@ export class ReplicaGroup {
     this.#begins.clear();
     router.session.noteOwn(own, router.session.defaultIsolation);
     router.noteReady("I");
+  }
+
+  /** The nodes that are in a transaction, which may have failed. */
+  get begun(): readonly Replica[] {
+    return this.members.filter(({ status }) => status !== IDLE);
   }
 
   /** The nodes on which the transaction has begun, or will begin with what was sent. */

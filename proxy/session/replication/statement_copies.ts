@@ -173,7 +173,7 @@ export class StatementCopies {
 
   #reserve(name: string, replica: Replica, missing: MissingStatements): void {
     missing.messages.push(closeOf(name), parseOf(name, ""));
-    this.#leave(name, [...(this.#leftovers.get(name) ?? []), replica]);
+    this.#leaveAlso(name, [replica]);
   }
 
   #carry(facts: StatementFacts, sql: string, replica: Replica, missing: MissingStatements): void {
@@ -213,8 +213,7 @@ export class StatementCopies {
       if (!isPrepared) missing.messages.push(closeOf(name));
       // Behind a BEGIN of pgpool that has failed, the server discards the Close too.
       missing.undo.push(({ end, completed }) => {
-        if (end.kind === "flush" && completed === 0)
-          this.#leave(name, [...(this.#leftovers.get(name) ?? []), replica]);
+        if (end.kind === "flush" && completed === 0) this.#leaveAlso(name, [replica]);
       });
       this.#leave(
         name,
@@ -227,6 +226,10 @@ export class StatementCopies {
   #leave(name: string, on: readonly Replica[]): void {
     if (on.length > 0) this.#leftovers.set(name, on);
     else this.#leftovers.delete(name);
+  }
+
+  #leaveAlso(name: string, on: readonly Replica[]): void {
+    this.#leave(name, [...(this.#leftovers.get(name) ?? []), ...on]);
   }
 
   /** These nodes have executed the message. Others did not receive it, as a later message has failed. */
@@ -251,7 +254,7 @@ export class StatementCopies {
   refused(statement: ReplicatedStatement, by: readonly Replica[]): void {
     const { name } = statement;
     statement.setLinks([]);
-    if (name !== "") this.#leave(name, [...(this.#leftovers.get(name) ?? []), ...by]);
+    if (name !== "") this.#leaveAlso(name, by);
   }
 
   /**

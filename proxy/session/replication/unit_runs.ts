@@ -291,7 +291,7 @@ export class UnitRuns {
     if (isHarmless || (isAlone && isReady)) {
       for (const replica of this.#group.alive(targets)) {
         const audience = asked.length === 0 ? "rows" : isHarmless ? "kept" : "nothing";
-        asked.push({ replica, exchange: this.#ask(unit, replica, audience) });
+        asked.push(this.#asking(unit, replica, audience));
       }
       yield "answers";
       if (isHarmless) this.#tellKept(asked[0]?.exchange, asked);
@@ -326,7 +326,7 @@ export class UnitRuns {
       const hasNoEnd = !unit.facts.endsWithin && exchange.commits === 0;
       this.#group.mayUndoMain = hasNoEnd && (!lasts || begins(unit.facts));
       for (const replica of this.#group.alive(targets)) {
-        if (replica !== first.replica) asked.push(this.#asking(rest ?? unit, replica, false));
+        if (replica !== first.replica) asked.push(this.#asking(rest ?? unit, replica, "nothing"));
       }
       const isVain = exchange.failure !== undefined && hasNoEnd;
       this.abandoned.isDoneBy(isVain ? asked.slice(1).map(({ replica }) => replica) : none);
@@ -353,8 +353,8 @@ export class UnitRuns {
     return result instanceof Uint8Array ? yield* this.#fail(result) : result;
   }
 
-  #asking(unit: NodeRequest, replica: Replica, isMain: boolean): Asked {
-    return { replica, exchange: this.#ask(unit, replica, isMain ? "rows" : "nothing") };
+  #asking(unit: NodeRequest, replica: Replica, audience: Audience): Asked {
+    return { replica, exchange: this.#ask(unit, replica, audience) };
   }
 
   /**
@@ -371,7 +371,7 @@ export class UnitRuns {
         if (prelude !== "done") return prelude;
       }
       const told = this.#askAlong(unit, replica);
-      const asked = this.#asking(unit, replica, true);
+      const asked = this.#asking(unit, replica, "rows");
       yield "answers";
       const { exchange } = asked;
       if (told?.exchange.error !== undefined) {
