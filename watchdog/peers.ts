@@ -53,7 +53,7 @@ function stopWaitingFor({ node }: Turn, id: number): void {
   );
 }
 
-/** A lost node has sent a message again. */
+/** A lost node has sent a message again, or the life check has found it. Without a connection the next tick would lose it again. */
 export function findRemote(turn: Turn, remote: Remote): void {
   remote.lostReason = undefined;
   remote.lostAt = undefined;
@@ -63,6 +63,7 @@ export function findRemote(turn: Turn, remote: Remote): void {
   remote.missedBeacons = 0;
   remote.membership = "MEMBER";
   turn.log("LOG", `remote node "${turn.nameOf(remote)}" became reachable again`);
+  turn.dialUnconnected(remote);
   turn.service("appears_found", remote);
   if (turn.node.state === "LEADER") {
     turn.send(remote, { kind: "request_info" });

@@ -286,7 +286,17 @@ describe("a leader", () => {
     expect(played.packet(2, bare("join_coordinator"))).toEqual([]);
     expect(played.info(2, "STANDBY")).toEqual([]);
     expect(played.node.remotes[1]?.state).toBe("LOST");
-    expect(played.on({ kind: "lifecheck", node: 2, alive: true })).toEqual([]);
+    expect(played.on({ kind: "lifecheck", node: 2, alive: true })).toEqual(["dial 2"]);
+    expect(played.node.remotes[1]?.state).toBe("LOADING");
+  });
+
+  test("does not lose a node at the next tick that its life check has found again", () => {
+    const played = leading();
+    played.on({ kind: "lifecheck", node: 2, alive: false });
+    played.on({ kind: "tick" });
+    played.on({ kind: "outbound_failed", node: 2, refused: false });
+    played.on({ kind: "lifecheck", node: 2, alive: true });
+    played.on({ kind: "tick" });
     expect(played.node.remotes[1]?.state).toBe("LOADING");
   });
 
