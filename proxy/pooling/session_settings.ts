@@ -74,10 +74,10 @@ const SHORT_TIMEOUT_MS = 50;
 export const hasShortTimeout = ({ values }: SessionSettings): boolean =>
   isShort(values.get("statement_timeout")) || isShort(values.get("transaction_timeout"));
 
-/** The value is spelled as the client has set it. Units above a second count as seconds. */
+/** The value is spelled as the client has set it, so it may be long. Units above a second count as seconds. */
 function isShort(timeout: string | undefined): boolean {
   if (timeout === undefined) return false;
-  const unit = /[a-z]*(?=\s*$)/.exec(timeout)?.[0] ?? "";
+  const unit = /(?:us|ms|s|min|h|d)$/.exec(timeout.trimEnd())?.[0] ?? "";
   const unitMs = unit === "us" ? 0.001 : unit === "ms" || unit === "" ? 1 : 1000;
   const ms = Number(timeout.replace(unit, "")) * unitMs;
   return !(ms === 0 || ms >= SHORT_TIMEOUT_MS);

@@ -36,6 +36,13 @@ test("a timeout is short however it is spelled", () => {
   expect(hasShortTimeout(settings({ lock_timeout: "1ms" }))).toBe(false);
 });
 
+test("a timeout behind many blanks is read at once", () => {
+  const padded = settings({ statement_timeout: `${" ".repeat(100_000)}5s` });
+  const began = performance.now();
+  expect(hasShortTimeout(padded)).toBe(false);
+  expect(performance.now() - began).toBeLessThan(2000);
+});
+
 test("a connection is led from one client's settings to the next one's", () => {
   const sql = changeSql(settings({ a: "1", b: "2" }), settings({ b: "3", role: "r" }));
   expect(sql).toBe(
