@@ -23,6 +23,8 @@ export type Column = {
   readonly type: string;
   /** The same for the type on which a domain is based. */
   readonly baseType?: string | undefined;
+  /** For a column with a default: see `BUILT_IN_TYPE`. */
+  readonly builtInType?: string | undefined;
   readonly typeOid?: number | undefined;
   /** The type's letter in pg_type.typcategory: `D` for dates and times, `S` for strings. */
   readonly category: string;
@@ -94,6 +96,20 @@ const BASE_TYPE =
   "SELECT pg_catalog.format_type(oid, -1) FROM bases WHERE below OPERATOR(pg_catalog.=) 0)";
 
 /**
+ * The built-in type below `t`, without modifiers: `integer[]` for an array of a domain over `integer`. It is null when there is
+ * none, as for a user's row type or an array of arrays. Built-in types have OIDs below 10000.
+ */
+const BUILT_IN_TYPE =
+  "(WITH RECURSIVE bases (oid, suffix) AS (SELECT t.oid, ''::pg_catalog.text UNION ALL " +
+  "SELECT CASE WHEN b.typtype OPERATOR(pg_catalog.=) 'd' THEN b.typbasetype ELSE b.typelem END, " +
+  "CASE WHEN b.typtype OPERATOR(pg_catalog.=) 'd' THEN suffix ELSE '[]' END " +
+  "FROM bases JOIN pg_catalog.pg_type AS b ON b.oid OPERATOR(pg_catalog.=) bases.oid " +
+  "WHERE b.oid OPERATOR(pg_catalog.>=) 10000 AND (b.typtype OPERATOR(pg_catalog.=) 'd' OR b.typlen OPERATOR(pg_catalog.<) 0)) " +
+  "SELECT pg_catalog.concat(pg_catalog.format_type(b.oid, -1), suffix) " +
+  "FROM bases JOIN pg_catalog.pg_type AS b ON b.oid OPERATOR(pg_catalog.=) bases.oid " +
+  "WHERE b.oid OPERATOR(pg_catalog.<) 10000 AND (suffix OPERATOR(pg_catalog.=) '' OR b.typcategory OPERATOR(pg_catalog.<>) 'A'))";
+
+/**
  * An SQL expression of type text, for a SELECT that may have other columns. All names have their schema. It
  * works with the catalogs of PostgreSQL 9.6 and later, the earlier of which lack some columns. With `mayLock` it may
  * wait for a lock on the table.
@@ -136,7 +152,8 @@ function tablesSql(table: WrittenTable, mayLock: boolean): string {
     "pg_catalog.json_build_array(a.attname, pg_catalog.format_type(a.atttypid, a.atttypmod), " +
     `${text}, ${attribute("attgenerated")}, ${attribute("attidentity")}, t.typcategory, ` +
     `CASE WHEN t.typtype OPERATOR(pg_catalog.=) 'd' THEN ${BASE_TYPE} END, ` +
-    `t.oid, CASE WHEN ${text} IS NOT NULL THEN ${printedWithSql} END)`;
+    `t.oid, CASE WHEN ${text} IS NOT NULL THEN ${printedWithSql} END, ` +
+    `CASE WHEN ${text} IS NOT NULL THEN ${BUILT_IN_TYPE} END)`;
   const columns =
     `(SELECT pg_catalog.json_agg(${column} ORDER BY a.attnum) FROM pg_catalog.pg_attribute AS a ` +
     "JOIN pg_catalog.pg_type AS t ON t.oid OPERATOR(pg_catalog.=) a.atttypid " +
@@ -190,10 +207,11 @@ function tableOf(
   const rows = rowsIn(columns);
   return {
     columns: rows.map(
-      ([column, type, expression, generated, , category, baseType, oid, printed]) => ({
+      ([column, type, expression, generated, , category, baseType, oid, printed, builtIn]) => ({
         name: String(column),
         type: sqlOf(type),
         baseType: typeof baseType === "string" ? sqlOf(baseType) : undefined,
+        builtInType: typeof builtIn === "string" ? builtIn : undefined,
         typeOid: Number(oid),
         category: String(category),
         varying:
@@ -233,16 +251,18 @@ const varies = (expression: unknown): boolean =>
 export const defaultSql = (column: Column): string =>
   valueSql(column) + (column.typeOid === undefined ? "" : ` /* ${column.typeOid} */`);
 
-function valueSql({ type, baseType = type, category, varying = "NULL" }: Column): string {
+function valueSql(column: Column): string {
+  const { type, baseType = type, builtInType, category, varying = "NULL" } = column;
   const converted = `CAST((${varying}) AS ${baseType})`;
   // In JSON a date or time has the ISO format with any DateStyle.
   if (category === "D") return `pg_catalog.to_json(${converted}) OPERATOR(pg_catalog.#>>) '{}'`;
   // The text of a float depends on extra_float_digits. to_char() has 17 digits, but none for Infinity and NaN.
   if (baseType === "real" || baseType === "double precision")
     return `(SELECT COALESCE(pg_catalog.substring(pg_catalog.to_char(v, '9.9999999999999999EEEE'), '-?[0-9].*'), CAST(v AS pg_catalog.text)) FROM ${converted} AS v)`;
-  // Arrays, rows, geometric types and ranges may contain both. A cast would shorten strings for which an INSERT fails.
-  if (/[ACGR]/.test(category) && !/^(?:character|bit)\b/.test(baseType))
-    return exactText(converted);
+  // Arrays, rows, geometric types and ranges may contain times and floats. A cast to the column's own type would need
+  // rights on its schema, and would shorten strings for which an INSERT fails.
+  if (/[ACGR]/.test(category))
+    return exactText(builtInType ? `CAST((${varying}) AS ${builtInType})` : `(${varying})`);
   // An INSERT rounds a number for its column, but not the text of one.
   const isNumber = /^(?:smallint|integer|bigint|numeric|real|double precision)\b/.test(baseType);
   return `CAST(${isNumber ? converted : `(${varying})`} AS pg_catalog.text)`;

@@ -35,6 +35,7 @@ function writtenWith(settings: string, ...columns: readonly (readonly [string, s
   return `CREATE TABLE t (i int, ${list}) | BEGIN | ${settings} | ${insert} | ${shown} | COMMIT | Parse | Bind | ${shown} | RESET ALL`;
 }
 const third = "1 / 3::float8";
+const one = "sign(extract(year FROM now()))";
 const moment = "to_timestamp(1580731200)";
 
 /** "Parse" prepares `insert`, and "Bind" runs that. */
@@ -69,6 +70,15 @@ const conversations = {
     ["money", "-1234.5::numeric"],
   ),
   "strings that are too long for an array": `${table("varchar(2)[]", "ARRAY['abc']")} | ${insert}`,
+  "strings that are too long for an array of a domain": `CREATE DOMAIN d AS varchar(2) | CREATE TABLE t (i int, a d[] DEFAULT ARRAY['ab' || ${one}]) | ${insert}`,
+  "types in a schema that the user may not use": `CREATE TYPE x.pair AS (a numeric, b int) | CREATE DOMAIN x.d AS numeric | CREATE TABLE t (i int, a x.pair DEFAULT ROW(${one}, 1), b x.d[] DEFAULT ARRAY[${one}]) | CREATE ROLE guest | GRANT ALL ON SCHEMA public TO guest | GRANT ALL ON t TO guest | SET ROLE guest | ${insert} | RESET ROLE | DROP OWNED BY guest | DROP ROLE guest`,
+  "arrays of other domains": `CREATE DOMAIN s AS text | CREATE DOMAIN l AS int[] | CREATE DOMAIN c AS char(3) | ${writtenWith(
+    "SET DateStyle = German",
+    ["s[]", `ARRAY[${moment}]`],
+    ["l[]", "ARRAY['{1,2}'::l]"],
+    ["c[]", "ARRAY['abc']"],
+    ["bit(3)[]", "ARRAY[B'101']"],
+  )}`,
   "an array of a domain": `CREATE DOMAIN d AS int | CREATE TABLE t (i int, a d[] DEFAULT ARRAY[sign(extract(year FROM now())) * 1.6]) | ${insert}`,
   "a row type of public": withoutPublic(
     "CREATE TYPE pair AS (a numeric, b int) | CREATE TABLE t (i int, a pair DEFAULT ROW(sign(extract(year FROM now())), 1.6))",
