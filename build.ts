@@ -66,6 +66,8 @@ const result = await Bun.build({
   format: "esm",
   bytecode: true,
   minify: true,
+  // each command loads only its own modules, so that the PCP programs start sooner
+  splitting: true,
   target: "bun",
   plugins: [embeddedParser, embeddedScripts, embeddedDashboard],
   compile: {
