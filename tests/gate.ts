@@ -88,14 +88,15 @@ const lateCompilation: Environment = {
 const timings = "--timings=tests/durations.json";
 const longestFirst = [timings, ...(DURATIONS === "write" ? ["--update-timings"] : [])];
 /** Files share their modules, which are then loaded and compiled only once in each process. */
+const sharingModules = ["--no-isolate", ...longestFirst];
 const computing: Pace = {
   seconds: 60,
   files: 2,
-  options: ["--no-isolate", "--preload=./tests/seed.ts", ...longestFirst],
+  options: ["--preload=./tests/seed.ts", ...sharingModules],
   env: fewerThreads,
 };
 /** Tests that start servers mostly wait for them. */
-const serving: Pace = { seconds: 300, files: 3, options: longestFirst, env: lateCompilation };
+const serving: Pace = { seconds: 300, files: 3, options: sharingModules, env: lateCompilation };
 /** For files that run one by one beside others. */
 const beside: Pace = { seconds: 300, files: 1, isHeldBack: true };
 
