@@ -42,3 +42,12 @@ test("processor time counts only in a program's own turns", async () => {
   for (const program of programs) program.kill("SIGKILL");
   expect(new Set(taken.flat().map(({ cpuSeconds }) => cpuSeconds))).toEqual(new Set([1]));
 });
+
+test("all programs get the same number of turns, and none is shorter than its share", async () => {
+  const programs = [0, 1, 2].map(() => spawn("sleep", ["60"], { stdio: "ignore" }));
+  const turns = new Turns(3, { turnMs: 5, pauseMs: 0 });
+  const taken = await Promise.all(programs.map(({ pid = 0 }) => turns.take(pid, 100)));
+  for (const program of programs) program.kill("SIGKILL");
+  expect(taken.map(({ length }) => length)).toEqual([20, 20, 20]);
+  expect(Math.min(...taken.flat().map(({ from, to }) => to - from))).toBeGreaterThan(3);
+});

@@ -21,7 +21,7 @@ export type MeasuredTurn = Turn & { readonly cpuSeconds: number; readonly machin
 type Member = {
   readonly pid: number;
   readonly cpuClock: () => number;
-  leftMs: number;
+  readonly ms: number;
   readonly turns: MeasuredTurn[];
   readonly done: (turns: readonly MeasuredTurn[]) => void;
 };
@@ -44,37 +44,33 @@ export class Turns {
     const kill = () => signal(pid, "SIGKILL");
     process.once("exit", kill);
     return new Promise<readonly MeasuredTurn[]>((done) => {
-      this.#members.push({ pid, cpuClock, leftMs: ms, turns: [], done });
+      this.#members.push({ pid, cpuClock, ms, turns: [], done });
       if (this.#members.length === this.#count) void this.#run();
     }).finally(() => process.off("exit", kill));
   }
 
+  /** All programs get the same number of turns, as what is answered in a pause adds to a program's rate. */
   async #run(): Promise<void> {
-    let working = this.#members;
+    const { turnMs, pauseMs } = this.#pace;
+    const longestMs = Math.max(...this.#members.map(({ ms }) => ms));
+    const count = this.#count === 1 ? 1 : Math.ceil(longestMs / turnMs);
     // Nobody has two turns in a row, as the second would find the processor's caches full of its own data.
-    while (working.length > 0) {
-      for (const member of working) await turn(member, this.#pace, working.length === 1);
-      working = working.filter(({ leftMs }) => leftMs > 0);
-    }
+    for (let done = 0; done < count; done++)
+      for (const member of this.#members) await turn(member, member.ms / count, pauseMs);
+    for (const { done, turns } of this.#members) done(turns);
   }
 }
 
-async function turn(member: Member, { turnMs, pauseMs }: Pace, isAlone: boolean): Promise<void> {
-  const { pid, cpuClock, turns, leftMs } = member;
+async function turn({ pid, cpuClock, turns }: Member, ms: number, pauseMs: number): Promise<void> {
   const [cpuBefore, machineBefore] = [cpuClock(), machineSeconds()];
   const from = now();
-  if (!signal(pid, "SIGCONT")) member.leftMs = 0;
-  else {
-    await Bun.sleep(isAlone ? leftMs : Math.min(turnMs, leftMs));
-    member.leftMs -= now() - from;
-  }
+  if (!signal(pid, "SIGCONT")) return;
+  await Bun.sleep(Math.ceil(ms));
+  signal(pid, "SIGSTOP");
   const to = now();
-  const isLast = member.leftMs <= 0;
-  if (!isAlone || isLast) signal(pid, "SIGSTOP");
   await Bun.sleep(pauseMs);
   const cpuSeconds = cpuClock() - cpuBefore;
   turns.push({ from, to, cpuSeconds, machineSeconds: machineSeconds() - machineBefore });
-  if (isLast) member.done(turns);
 }
 
 const now = (): number => performance.timeOrigin + performance.now();
