@@ -16,8 +16,9 @@ import {
 import { join } from "node:path";
 import { mustRun, processTree } from "../cluster/machine.ts";
 import { cpuClockOf, ticksPerSecond } from "./cpu_clock.ts";
-import { percentile, type Sample } from "./table.ts";
-import { type MeasuredTurn, type Turn, Turns } from "./turns.ts";
+import { sampleOf, transactionsIn } from "./pgbench_log.ts";
+import type { Sample } from "./table.ts";
+import { type MeasuredTurn, Turns } from "./turns.ts";
 
 /**
  * The processor seconds of the tree below `pid` so far, with those of ended children as long as their
@@ -126,7 +127,7 @@ export async function pgbench(program: string, options: PgbenchOptions): Promise
       ...(options.script === undefined ? ["-S"] : ["-f", script]),
       ...["-n", "-M", options.mode, "-c", String(clients)],
       ...["-j", String(threads), "-T", FOREVER],
-      ...["--log", `--log-prefix=${join(dir, "log")}`, "--sampling-rate=0.2"],
+      ...["--log", `--log-prefix=${join(dir, "log")}`],
       ...(options.reconnect ? ["-C"] : []),
     ],
     {
@@ -137,34 +138,17 @@ export async function pgbench(program: string, options: PgbenchOptions): Promise
         if (child.pid === undefined) return;
         if (!options.reconnect) await untilItHasFiles(child.pid, clients + threads);
         const cpuClock = proxy.length === 0 ? undefined : cpuClockOf(...proxy);
-        const taken = turns.take(child.pid, seconds * 1000, cpuClock);
         const userShareSince = watchUserShare(proxy);
-        ran = await taken;
+        ran = await turns.take(child.pid, seconds * 1000, cpuClock);
         userShare = userShareSince();
         child.kill("SIGALRM"); // by which pgbench tells itself that its time is over
         child.kill("SIGCONT");
       },
     },
   );
-  const logged = takeLog(dir);
-  const transactions = Number(/transactions actually processed: (\d+)/.exec(output)?.[1]);
-  if (!(transactions > 0)) throw new Error(`pgbench did nothing:\n${output}`);
-  const ranMs = ran.reduce((sum, { from, to }) => sum + to - from, 0);
-  const cpuS = ran.reduce((sum, turn) => sum + turn.cpuSeconds, 0);
-  const machineS = ran.reduce((sum, turn) => sum + turn.machineSeconds, 0);
-  // What was stopped in the middle says nothing about latency.
-  const whole = logged.filter((one) =>
-    ran.some(({ from, to }) => one.from >= from && one.to <= to),
-  );
-  const latenciesMs = whole.map(({ from, to }) => to - from);
-  return {
-    rate: (1000 * transactions) / ranMs,
-    cpuUs: (1e6 * cpuS) / transactions,
-    userUs: (1e6 * userShare * cpuS) / transactions,
-    machineUs: (1e6 * machineS) / transactions,
-    p50Ms: percentile(latenciesMs, 0.5),
-    p99Ms: percentile(latenciesMs, 0.99),
-  };
+  const sample = sampleOf(transactionsIn(takeLog(dir)), ran);
+  if (sample === undefined) throw new Error(`pgbench did nothing:\n${output}`);
+  return { ...sample, userUs: userShare * sample.cpuUs };
 }
 
 /** Waits until the process has opened so many files and sockets, or has ended, as it does at its deadline. */
@@ -175,19 +159,12 @@ async function untilItHasFiles(pid: number, count: number): Promise<void> {
   } catch {}
 }
 
-/**
- * When the logged transactions ran. Each line of pgbench's log has the latency in microseconds as its third
- * field, and at the end the seconds and microseconds when the transaction was over.
- */
-function takeLog(dir: string): Turn[] {
+/** Returns the logs of all of pgbench's threads, and removes their directory. */
+function takeLog(dir: string): string {
   const logs = readdirSync(dir).filter((name) => name.startsWith("log"));
-  const lines = logs.flatMap((name) => readFileSync(join(dir, name), "utf8").trim().split("\n"));
+  const text = logs.map((name) => readFileSync(join(dir, name), "utf8")).join("");
   rmSync(dir, { recursive: true });
-  return lines.filter(Boolean).map((line) => {
-    const [, , latencyUs = 0, , seconds = 0, microseconds = 0] = line.split(" ").map(Number);
-    const to = seconds * 1000 + microseconds / 1000;
-    return { from: to - latencyUs / 1000, to };
-  });
+  return text;
 }
 
 /** Runs psql with files as input and output, so that no byte passes through this process. */
