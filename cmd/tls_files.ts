@@ -8,6 +8,7 @@ import type { Config } from "../core/config/schema.ts";
 import { ConfigError } from "../core/errors.ts";
 import {
   clientTlsOf,
+  hasCertificate,
   hasCutOffCertificate,
   misplacedIn,
   serverTlsOf,
@@ -48,12 +49,8 @@ export function readTlsFiles(
       passphrase: passphraseOf(config, () => read(config.ssl_key), inForce),
     };
     const withServers = clientTlsOf(config, read, extras);
-    if (config.ssl_ca_cert !== "") {
-      const [text, file] = [read(config.ssl_ca_cert), `ssl_ca_cert "${config.ssl_ca_cert}"`];
-      const message = `a certificate in ${file} is cut off, and is passed over`;
-      if (hasCutOffCertificate(text)) messages.push({ severity: "WARNING", message });
-      messages.push(...remarksOnMisplaced(text, file));
-    }
+    if (config.ssl_ca_cert !== "")
+      messages.push(...remarksOnAuthorities(read(config.ssl_ca_cert), config.ssl_ca_cert));
     if (config.ssl_cert === "" && config.ssl_key === "") {
       const validities = validitiesOf(config, withServers);
       messages.push(onlyServers);
@@ -81,6 +78,19 @@ const onlyServers: ConfigMessage = {
   message: "clients are served without TLS, as ssl_cert and ssl_key are not set",
   hint: "ssl = on without them encrypts only the connections to PostgreSQL.",
 };
+
+/** Warns of what is passed over in the text of ssl_ca_cert. */
+function remarksOnAuthorities(text: string, name: string): readonly ConfigMessage[] {
+  const file = `ssl_ca_cert "${name}"`;
+  if (!hasCertificate(text)) {
+    const message = `${file} has no whole certificate, so only the authorities in ssl_ca_cert_dir count`;
+    return [{ severity: "WARNING", message }];
+  }
+  const misplaced = remarksOnMisplaced(text, file);
+  if (!hasCutOffCertificate(text)) return misplaced;
+  const message = `a certificate in ${file} is cut off, and is passed over`;
+  return [{ severity: "WARNING", message }, ...misplaced];
+}
 
 const remarksOnMisplaced = (text: string, file: string): readonly ConfigMessage[] =>
   misplacedIn(text).map(({ line }) => ({

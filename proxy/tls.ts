@@ -109,18 +109,22 @@ function authoritiesOf(
   extras: TlsExtras,
 ): string | undefined {
   const all: string[] = [];
-  const add = (parameter: Parameter, texts: readonly string[], whenEmpty: string) => {
+  const add = (parameter: Parameter, texts: readonly string[]) => {
     const found = texts.flatMap(certificatesIn);
     const misplaced = found.length > 0 ? [] : texts.flatMap(misplacedIn).map(({ pem }) => pem);
-    if (found.length + misplaced.length === 0) throw fault(config, parameter, whenEmpty);
     for (const pem of [...found, ...misplaced]) certificateOf(config, parameter, pem);
     // The TLS library trusts no certificate behind a blank. Without any text it would trust the system's authorities.
     all.push(...found, ...misplaced.map((pem) => ` ${pem}\n`));
   };
-  if (config.ssl_ca_cert !== "")
-    add("ssl_ca_cert", [textOf(config, "ssl_ca_cert", readFile)], NO_CERTIFICATE);
-  if (config.ssl_ca_cert_dir !== "")
-    add("ssl_ca_cert_dir", extras.caDirectory ?? [], "no certificate was read");
+  if (config.ssl_ca_cert !== "") add("ssl_ca_cert", [textOf(config, "ssl_ca_cert", readFile)]);
+  if (config.ssl_ca_cert_dir !== "") {
+    const texts = extras.caDirectory ?? [];
+    if (!texts.some(hasCertificate))
+      throw fault(config, "ssl_ca_cert_dir", "no certificate was read");
+    add("ssl_ca_cert_dir", texts);
+  }
+  if (config.ssl_ca_cert !== "" && all.length === 0)
+    throw fault(config, "ssl_ca_cert", NO_CERTIFICATE);
   return all.join("") || undefined;
 }
 
@@ -150,9 +154,15 @@ function chainOf(config: TlsConfig, readFile: ReadFile): string {
   // Each authority works without the others, but a chain needs all its certificates.
   if (hasCutOffCertificate(text)) throw fault(config, "ssl_cert", "a certificate in it is cut off");
   const all = certificatesIn(text);
-  if (all.length === 0) throw fault(config, "ssl_cert", NO_CERTIFICATE);
+  if (all.length === 0) throw fault(config, "ssl_cert", whyNoCertificate(text));
   for (const pem of all) certificateOf(config, "ssl_cert", pem);
   return all.join("");
+}
+
+function whyNoCertificate(text: string): string {
+  const at = /^[ \t]+-----BEGIN (?:X509 )?CERTIFICATE-----/m.exec(text)?.index;
+  if (at === undefined) return NO_CERTIFICATE;
+  return `line ${lineAt(text, at)} has a blank in front of -----BEGIN`;
 }
 
 function checkPair(
@@ -213,10 +223,13 @@ const MISPLACED = /(?<!^|\ufeff|-----)-----BEGIN CERTIFICATE-----[^-]*^-----END 
 
 /** The certificates that are whole, but have something in front of them in their first line. Lines count from 1. */
 export const misplacedIn = (text: string): readonly { pem: string; line: number }[] =>
-  [...text.matchAll(MISPLACED)].map(({ 0: pem, index }) => ({
-    pem,
-    line: text.slice(0, index).split("\n").length,
-  }));
+  [...text.matchAll(MISPLACED)].map(({ 0: pem, index }) => ({ pem, line: lineAt(text, index) }));
+
+const lineAt = (text: string, index: number): number => text.slice(0, index).split("\n").length;
+
+/** Whether the text has a whole certificate, even a misplaced one. */
+export const hasCertificate = (text: string): boolean =>
+  certificatesIn(text).length + misplacedIn(text).length > 0;
 
 export const hasCutOffCertificate = (text: string): boolean =>
   certificatesIn(text).length < (text.match(BEGIN)?.length ?? 0);

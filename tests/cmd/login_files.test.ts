@@ -264,6 +264,20 @@ describe("TLS", () => {
     });
   });
 
+  test("uses the directory of authorities when the file has none, and warns", () => {
+    putPair();
+    mkdirSync(join(dir, "authorities"));
+    put("authorities/ca", certificates.ca);
+    put("ca", "# none yet\n");
+    const message =
+      'ssl_ca_cert "ca" has no whole certificate, so only the authorities in ssl_ca_cert_dir count';
+    expect(read({ ssl_ca_cert: "ca", ssl_ca_cert_dir: "authorities" })).toMatchObject({
+      withServers: { ca: certificates.ca },
+      withClients: { ca: certificates.ca },
+      messages: [{ severity: "WARNING", message }],
+    });
+  });
+
   test("passes over an authority that does not begin its line, also the only one, and warns", () => {
     putPair();
     mkdirSync(join(dir, "authorities"));

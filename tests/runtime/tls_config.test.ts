@@ -93,6 +93,11 @@ describe("serverTlsOf", () => {
       { ssl_cert: "garbage" },
       'ssl_cert "garbage": there is no certificate',
     ],
+    [
+      "a certificate behind a blank",
+      { ssl_cert: "indented" },
+      'ssl_cert "indented": line 1 has a blank in front of -----BEGIN',
+    ],
     ["a certificate that is broken", { ssl_cert: "broken" }, 'ssl_cert "broken": '],
     ["a chain that is cut off", { ssl_cert: "cut" }, 'ssl_cert "cut": a certificate in it is cut'],
     [
