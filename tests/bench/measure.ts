@@ -146,8 +146,9 @@ export async function pgbench(program: string, options: PgbenchOptions): Promise
       },
     },
   );
-  const sample = sampleOf(transactionsIn(takeLog(dir)), ran);
-  if (sample === undefined) throw new Error(`pgbench did nothing:\n${output}`);
+  const transactions = transactionsIn(takeLog(dir));
+  if (transactions.length === 0) throw new Error(`pgbench did nothing:\n${output}`);
+  const sample = sampleOf(transactions, ran);
   return { ...sample, userUs: userShare * sample.cpuUs };
 }
 

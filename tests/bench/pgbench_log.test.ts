@@ -29,7 +29,6 @@ test("what pgbench does before its first turn and after its last one does not co
   });
 });
 
-test("a program that has done nothing in its turns has no figures", () => {
-  expect(sampleOf(outside, turns)).toBeUndefined();
-  expect(sampleOf(outside, [])).toBeUndefined();
+test("a program that has done nothing in its turns has no latency", () => {
+  expect(sampleOf(outside, turns)).toMatchObject({ rate: 0, p50Ms: undefined, p99Ms: undefined });
 });

@@ -20,16 +20,14 @@ export function transactionsIn(log: string): Transaction[] {
 
 /**
  * pgbench also works before it is stopped for its first turn, and while it ends. No time is measured then, so these
- * transactions do not count. Undefined when none is left.
+ * transactions do not count.
  */
 export function sampleOf(
   transactions: readonly Transaction[],
   turns: readonly MeasuredTurn[],
-): (Sample & { readonly cpuUs: number }) | undefined {
-  const [first, last] = [turns[0], turns.at(-1)];
-  if (first === undefined || last === undefined) return undefined;
-  const counted = transactions.filter(({ to }) => to >= first.from && to <= last.to);
-  if (counted.length === 0) return undefined;
+): Sample & { readonly cpuUs: number } {
+  const [began, ended] = [turns[0]?.from ?? 0, turns.at(-1)?.to ?? 0];
+  const counted = transactions.filter(({ to }) => to >= began && to <= ended);
   const sum = (of: (turn: MeasuredTurn) => number) => turns.reduce((all, one) => all + of(one), 0);
   // What was stopped in the middle says nothing about latency.
   const latenciesMs = counted
