@@ -203,7 +203,7 @@ function scripted(name: keyof typeof scripts, mode: (typeof modes)[number], sett
 function sharing(mode: (typeof modes)[number], clients: number): Case {
   const setting: Setting = { ...plain, clients: clients + 10, shared: 20 };
   // When pgbench is stopped, nearly all its clients still wait for an answer.
-  const pace = { turnMs: 1000, pauseMs: 120 };
+  const pace = { turnMs: 1000, pauseMs: 200 };
   const name = `shared ${mode} c=${clients}`;
   return { ...queries(setting, mode, clients), name, pace, direct: false };
 }

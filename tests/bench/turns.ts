@@ -10,7 +10,7 @@ export type Pace = {
   readonly pauseMs: number;
 };
 
-const usualPace: Pace = { turnMs: 100, pauseMs: 3 };
+const usualPace: Pace = { turnMs: 100, pauseMs: 10 };
 
 /** From when to when the program ran, in milliseconds since 1970. */
 export type Turn = { readonly from: number; readonly to: number };
