@@ -1,6 +1,7 @@
 /**
  * The programs in a bench: PostgreSQL itself, pgpool on each kind of socket, a relay that reads nothing (and
- * beside query caches gives all requests the same answer), PgBouncer in session mode, and Pgpool-II.
+ * beside query caches gives all requests the same answer), PgBouncer in session mode, and Pgpool-II. A second
+ * PgBouncer shows by how much two equal programs differ.
  */
 import { join } from "node:path";
 import {
@@ -30,6 +31,7 @@ export const contenderNames = [
   "relay by epoll",
   "relay with a standby",
   "PgBouncer",
+  "PgBouncer again",
   "Pgpool-II",
 ] as const;
 export type ContenderName = (typeof contenderNames)[number];
@@ -71,6 +73,7 @@ export function installed(): ContenderName[] {
     "relay by epoll": process.platform === "linux",
     "relay with a standby": process.platform === "linux",
     PgBouncer: pgbouncerProgram() !== undefined,
+    "PgBouncer again": pgbouncerProgram() !== undefined,
     "Pgpool-II": originalPgpool() !== undefined,
   };
   return contenderNames.filter((name) => present[name]);
@@ -101,7 +104,8 @@ export async function startContender(
       return startRelay(scope, [backend], name, setting);
     case "relay with a standby":
       return startRelay(scope, both(backend, standby), name, setting);
-    case "PgBouncer": {
+    case "PgBouncer":
+    case "PgBouncer again": {
       const { port, pid } = await startBouncer(scope, backend, setting);
       return { name, port, pid };
     }
