@@ -10,6 +10,7 @@ import {
   clientTlsOf,
   hasCertificate,
   hasCutOffCertificate,
+  indentationIn,
   misplacedIn,
   serverTlsOf,
   type TlsConfig,
@@ -41,7 +42,13 @@ export function readTlsFiles(
   inForce?: TlsOnDisk,
 ): TlsOnDisk | undefined {
   if (!config.ssl) return undefined;
-  const read = (name: string) => readOrExplain(pathOf(name));
+  // Each file is read once, so that all checks see the same text even while it is being replaced.
+  const texts = new Map<string, string>();
+  const read = (name: string) => {
+    const text = texts.get(name) ?? readOrExplain(pathOf(name));
+    texts.set(name, text);
+    return text;
+  };
   const messages: ConfigMessage[] = [];
   try {
     const extras: TlsExtras = {
@@ -52,7 +59,7 @@ export function readTlsFiles(
     if (config.ssl_ca_cert !== "")
       messages.push(...remarksOnAuthorities(read(config.ssl_ca_cert), config.ssl_ca_cert));
     if (config.ssl_cert === "" && config.ssl_key === "") {
-      const validities = validitiesOf(config, withServers);
+      const validities = validitiesOf(config, read, extras);
       messages.push(onlyServers);
       return { withClients: undefined, withServers, validities, messages };
     }
@@ -60,8 +67,12 @@ export function readTlsFiles(
     return {
       withClients,
       withServers,
-      validities: validitiesOf(config, withClients),
-      messages: [...messages, ...remarksOnKey(pathOf(config.ssl_key))],
+      validities: validitiesOf(config, read, extras),
+      messages: [
+        ...messages,
+        ...remarksOnChain(read(config.ssl_cert), config.ssl_cert),
+        ...remarksOnKey(pathOf(config.ssl_key)),
+      ],
     };
   } catch (error) {
     const cause = error instanceof Error ? error.cause : undefined;
@@ -79,12 +90,20 @@ const onlyServers: ConfigMessage = {
   hint: "ssl = on without them encrypts only the connections to PostgreSQL.",
 };
 
+/** Warns of a certificate in the text of ssl_cert that clients do not get. */
+function remarksOnChain(text: string, name: string): readonly ConfigMessage[] {
+  const indentation = indentationIn(text);
+  if (indentation === undefined) return [];
+  const message = `a certificate in ssl_cert "${name}" is passed over: ${indentation}`;
+  return [{ severity: "WARNING", message }];
+}
+
 /** Warns of what is passed over in the text of ssl_ca_cert. */
 function remarksOnAuthorities(text: string, name: string): readonly ConfigMessage[] {
   const file = `ssl_ca_cert "${name}"`;
   if (!hasCertificate(text)) {
     const message = `${file} has no whole certificate, so only the authorities in ssl_ca_cert_dir count`;
-    return [{ severity: "WARNING", message }];
+    return [{ severity: "WARNING", message, detail: indentationIn(text) }];
   }
   const misplaced = remarksOnMisplaced(text, file);
   if (!hasCutOffCertificate(text)) return misplaced;

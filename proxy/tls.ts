@@ -40,9 +40,10 @@ export function serverTlsOf(
   readFile: ReadFile,
   extras: TlsExtras = {},
 ): ServerTls {
-  const cert = chainOf(config, readFile);
+  const certText = textOf(config, "ssl_cert", readFile);
+  const cert = chainOf(config, certText);
   const key = textOf(config, "ssl_key", readFile);
-  const leaf = checkPair(config, cert, key, extras.passphrase);
+  const leaf = checkPair(config, certText, key, extras.passphrase);
   const tls: ServerTls = {
     key,
     cert,
@@ -85,15 +86,18 @@ export function clientTlsOf(
 /** How long our own certificates and those of the authorities are valid. */
 export function validitiesOf(
   config: TlsConfig,
-  texts: { readonly cert?: string | undefined; readonly ca?: string | undefined },
+  readFile: ReadFile,
+  extras: TlsExtras,
 ): readonly Validity[] {
-  const caParameter = config.ssl_ca_cert === "" ? "ssl_ca_cert_dir" : "ssl_ca_cert";
+  const textsOf = (parameter: Parameter) =>
+    config[parameter] === "" ? [] : [textOf(config, parameter, readFile)];
   const all = [
-    ["ssl_cert", texts.cert],
-    [caParameter, texts.ca],
+    ["ssl_cert", textsOf("ssl_cert")],
+    ["ssl_ca_cert", textsOf("ssl_ca_cert")],
+    ["ssl_ca_cert_dir", extras.caDirectory ?? []],
   ] as const;
-  return all.flatMap(([parameter, text = ""]) =>
-    certificatesIn(text).map((pem) => {
+  return all.flatMap(([parameter, texts]) =>
+    texts.flatMap(certificatesIn).map((pem) => {
       const { subject, validFrom, validTo } = certificateOf(config, parameter, pem);
       const [from, to] = [Date.parse(validFrom), Date.parse(validTo)];
       // A certificate may have its names only in an extension. Then `subject` is undefined, despite its type.
@@ -116,15 +120,16 @@ function authoritiesOf(
     // The TLS library trusts no certificate behind a blank. Without any text it would trust the system's authorities.
     all.push(...found, ...misplaced.map((pem) => ` ${pem}\n`));
   };
-  if (config.ssl_ca_cert !== "") add("ssl_ca_cert", [textOf(config, "ssl_ca_cert", readFile)]);
+  const file = config.ssl_ca_cert === "" ? undefined : textOf(config, "ssl_ca_cert", readFile);
+  if (file !== undefined) add("ssl_ca_cert", [file]);
   if (config.ssl_ca_cert_dir !== "") {
     const texts = extras.caDirectory ?? [];
     if (!texts.some(hasCertificate))
       throw fault(config, "ssl_ca_cert_dir", "no certificate was read");
     add("ssl_ca_cert_dir", texts);
   }
-  if (config.ssl_ca_cert !== "" && all.length === 0)
-    throw fault(config, "ssl_ca_cert", NO_CERTIFICATE);
+  if (file !== undefined && all.length === 0)
+    throw fault(config, "ssl_ca_cert", indentationIn(file) ?? NO_CERTIFICATE);
   return all.join("") || undefined;
 }
 
@@ -149,20 +154,13 @@ function textOf(config: TlsConfig, parameter: Parameter, readFile: ReadFile): st
 }
 
 /** Only these checked certificates go to the TLS library, which would find a bad file with the first client. */
-function chainOf(config: TlsConfig, readFile: ReadFile): string {
-  const text = textOf(config, "ssl_cert", readFile);
+function chainOf(config: TlsConfig, text: string): string {
   // Each authority works without the others, but a chain needs all its certificates.
   if (hasCutOffCertificate(text)) throw fault(config, "ssl_cert", "a certificate in it is cut off");
   const all = certificatesIn(text);
-  if (all.length === 0) throw fault(config, "ssl_cert", whyNoCertificate(text));
+  if (all.length === 0) throw fault(config, "ssl_cert", indentationIn(text) ?? NO_CERTIFICATE);
   for (const pem of all) certificateOf(config, "ssl_cert", pem);
   return all.join("");
-}
-
-function whyNoCertificate(text: string): string {
-  const at = /^[ \t]+-----BEGIN (?:X509 )?CERTIFICATE-----/m.exec(text)?.index;
-  if (at === undefined) return NO_CERTIFICATE;
-  return `line ${lineAt(text, at)} has a blank in front of -----BEGIN`;
 }
 
 function checkPair(
@@ -175,6 +173,8 @@ function checkPair(
   const privateKey = privateKeyOf(config, key, passphrase);
   const certificate = certificateOf(config, "ssl_cert", leaf);
   if (!certificate.checkPrivateKey(privateKey)) {
+    const indentation = indentationIn(cert);
+    if (indentation !== undefined) throw fault(config, "ssl_cert", indentation);
     const reason = `it does not belong to the certificate in ssl_cert "${config.ssl_cert}"`;
     throw fault(config, "ssl_key", reason);
   }
@@ -224,6 +224,14 @@ const MISPLACED = /(?<!^|\ufeff|-----)-----BEGIN CERTIFICATE-----[^-]*^-----END 
 /** The certificates that are whole, but have something in front of them in their first line. Lines count from 1. */
 export const misplacedIn = (text: string): readonly { pem: string; line: number }[] =>
   [...text.matchAll(MISPLACED)].map(({ 0: pem, index }) => ({ pem, line: lineAt(text, index) }));
+
+/** Names the first certificate with a blank in front of it, which the TLS library does not read. */
+export function indentationIn(text: string): string | undefined {
+  const at = /^[ \t]+-----BEGIN (?:X509 )?CERTIFICATE-----/m.exec(text)?.index;
+  return at === undefined
+    ? undefined
+    : `line ${lineAt(text, at)} has a blank in front of -----BEGIN`;
+}
 
 const lineAt = (text: string, index: number): number => text.slice(0, index).split("\n").length;
 

@@ -274,8 +274,24 @@ describe("TLS", () => {
     expect(read({ ssl_ca_cert: "ca", ssl_ca_cert_dir: "authorities" })).toMatchObject({
       withServers: { ca: certificates.ca },
       withClients: { ca: certificates.ca },
+      validities: [{ parameter: "ssl_cert" }, { parameter: "ssl_ca_cert_dir" }],
       messages: [{ severity: "WARNING", message }],
     });
+  });
+
+  test("names the line of an indented certificate", () => {
+    putPair();
+    const { server, ca } = certificates;
+    const blankIn = (line: number) => `line ${line} has a blank in front of -----BEGIN`;
+    put("cert", ` ${server.cert}${ca}`);
+    expect(refusalOf(() => read({})).detail).toBe(`ssl_cert "cert": ${blankIn(1)}`);
+    put("cert", `${server.cert} ${ca}`);
+    const line = server.cert.split("\n").length;
+    const message = `a certificate in ssl_cert "cert" is passed over: ${blankIn(line)}`;
+    expect(read({})?.messages).toEqual([{ severity: "WARNING", message }]);
+    put("ca", `# ours\n${ca.replace(/^/gm, "  ")}`);
+    const { detail } = refusalOf(() => read({ ssl_ca_cert: "ca" }));
+    expect(detail).toBe(`ssl_ca_cert "ca": ${blankIn(2)}`);
   });
 
   test("passes over an authority that does not begin its line, also the only one, and warns", () => {
