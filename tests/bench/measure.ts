@@ -147,8 +147,10 @@ export async function pgbench(program: string, options: PgbenchOptions): Promise
     },
   );
   const transactions = transactionsIn(takeLog(dir));
-  if (transactions.length === 0) throw new Error(`pgbench did nothing:\n${output}`);
   const sample = sampleOf(transactions, ran);
+  // Only the transactions of a warm-up, which runs alone, may take longer than all turns.
+  if (transactions.length === 0 || (options.turns !== undefined && sample.rate === 0))
+    throw new Error(`pgbench did nothing:\n${output}`);
   return { ...sample, userUs: userShare * sample.cpuUs };
 }
 

@@ -19,8 +19,8 @@ export function transactionsIn(log: string): Transaction[] {
 }
 
 /**
- * pgbench also works before it is stopped for its first turn, and while it ends. No time is measured then, so these
- * transactions do not count.
+ * Returns the rate, the latencies, and the processor time of a transaction in these turns. pgbench also works before it is
+ * stopped for its first turn, and while it ends. No time is measured then, so those transactions do not count.
  */
 export function sampleOf(
   transactions: readonly Transaction[],

@@ -6,7 +6,7 @@ import { machineSeconds } from "./cpu_clock.ts";
 
 export type Pace = {
   readonly turnMs: number;
-  /** What a program has asked for when it is stopped is answered in this time, and in nobody's turn. */
+  /** The requests of a program that was just stopped are answered in this time, so that they slow no other program. */
   readonly pauseMs: number;
 };
 
@@ -37,8 +37,9 @@ export class Turns {
     this.#pace = pace;
   }
 
-  /** Stops the process until its first turn. Resolves when it has run for so long; it is stopped then. */
+  /** Stops the process until its first turn. Resolves when all programs have run for so long; they are stopped then. */
   take(pid: number, ms: number, cpuClock = () => Number.NaN): Promise<readonly MeasuredTurn[]> {
+    if (!(pid > 0)) throw new Error("the program has not started"); // the signals would go to the whole process group
     signal(pid, "SIGSTOP");
     // A stopped process does not notice that its servers end, so it would stay for ever.
     const kill = () => signal(pid, "SIGKILL");
@@ -53,27 +54,29 @@ export class Turns {
   async #run(): Promise<void> {
     const { turnMs, pauseMs } = this.#pace;
     const longestMs = Math.max(...this.#members.map(({ ms }) => ms));
-    const count = this.#count === 1 ? 1 : Math.ceil(longestMs / turnMs);
+    const turnsEach = this.#count === 1 ? 1 : Math.ceil(longestMs / turnMs);
+    const origin = Date.now() - performance.now(); // pgbench's log follows the machine's clock, which may have been set
+    const now = () => origin + performance.now();
     // Nobody has two turns in a row, as the second would find the processor's caches full of its own data.
-    for (let done = 0; done < count; done++)
-      for (const member of this.#members) await turn(member, member.ms / count, pauseMs);
+    for (let cycle = 0; cycle < turnsEach; cycle++)
+      for (const member of this.#members)
+        await turn(member, { turnMs: member.ms / turnsEach, pauseMs }, now);
     for (const { done, turns } of this.#members) done(turns);
   }
 }
 
-async function turn({ pid, cpuClock, turns }: Member, ms: number, pauseMs: number): Promise<void> {
+async function turn(member: Member, { turnMs, pauseMs }: Pace, now: () => number): Promise<void> {
+  const { pid, cpuClock, turns } = member;
   const [cpuBefore, machineBefore] = [cpuClock(), machineSeconds()];
   const from = now();
   if (!signal(pid, "SIGCONT")) return;
-  await Bun.sleep(Math.ceil(ms));
+  await Bun.sleep(Math.ceil(turnMs));
   signal(pid, "SIGSTOP");
   const to = now();
   await Bun.sleep(pauseMs);
   const cpuSeconds = cpuClock() - cpuBefore;
   turns.push({ from, to, cpuSeconds, machineSeconds: machineSeconds() - machineBefore });
 }
-
-const now = (): number => performance.timeOrigin + performance.now();
 
 /** False when the process has ended. */
 function signal(pid: number, name: "SIGSTOP" | "SIGCONT" | "SIGKILL"): boolean {

@@ -17,6 +17,7 @@ export async function runUntilCompiled(
   for (let done = 0; done < COMPILED_AFTER * workers; ) {
     const { rate } = await run();
     if (rate === undefined) return;
+    if (!(rate > 0)) throw new Error("pgbench did nothing in its turn");
     done += rate * seconds;
   }
 }
