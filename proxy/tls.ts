@@ -174,9 +174,8 @@ function checkPair(
   const certificate = certificateOf(config, "ssl_cert", leaf);
   if (!certificate.checkPrivateKey(privateKey)) {
     const indentation = indentationIn(cert);
-    if (indentation !== undefined) throw fault(config, "ssl_cert", indentation);
     const reason = `it does not belong to the certificate in ssl_cert "${config.ssl_cert}"`;
-    throw fault(config, "ssl_key", reason);
+    throw fault(config, "ssl_key", indentation ? `${reason}, whose ${indentation}` : reason);
   }
   return certificate;
 }

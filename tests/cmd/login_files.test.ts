@@ -284,7 +284,9 @@ describe("TLS", () => {
     const { server, ca } = certificates;
     const blankIn = (line: number) => `line ${line} has a blank in front of -----BEGIN`;
     put("cert", ` ${server.cert}${ca}`);
-    expect(refusalOf(() => read({})).detail).toBe(`ssl_cert "cert": ${blankIn(1)}`);
+    expect(refusalOf(() => read({})).detail).toBe(
+      `ssl_key "key": it does not belong to the certificate in ssl_cert "cert", whose ${blankIn(1)}`,
+    );
     put("cert", `${server.cert} ${ca}`);
     const line = server.cert.split("\n").length;
     const message = `a certificate in ssl_cert "cert" is passed over: ${blankIn(line)}`;
