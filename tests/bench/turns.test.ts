@@ -12,7 +12,7 @@ test("a program that fails keeps no other from working", async () => {
   const others = [take(early), take(late)];
   late?.kill("SIGKILL");
   const ran = await take(sound);
-  expect(ran.reduce((sum, { from, to }) => sum + to - from, 0)).toBeGreaterThan(195);
+  expect(ran.reduce((sum, { from, to }) => sum + to - from, 0)).toBeGreaterThan(199);
   await Promise.all(others);
   sound?.kill("SIGKILL");
 });
@@ -43,11 +43,11 @@ test("processor time counts only in a program's own turns", async () => {
   expect(new Set(taken.flat().map(({ cpuSeconds }) => cpuSeconds))).toEqual(new Set([1]));
 });
 
-test("all programs get the same number of turns, and none is empty", async () => {
+test("all programs get the same number of turns, and none is shorter than its share", async () => {
   const programs = [0, 1, 2].map(() => spawn("sleep", ["60"], { stdio: "ignore" }));
   const turns = new Turns(3, { turnMs: 5, pauseMs: 0 });
   const taken = await Promise.all(programs.map(({ pid = 0 }) => turns.take(pid, 100)));
   for (const program of programs) program.kill("SIGKILL");
   expect(taken.map(({ length }) => length)).toEqual([20, 20, 20]);
-  expect(Math.min(...taken.flat().map(({ from, to }) => to - from))).toBeGreaterThan(1);
+  expect(Math.min(...taken.flat().map(({ from, to }) => to - from))).toBeGreaterThan(4.99);
 });

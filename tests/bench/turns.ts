@@ -70,7 +70,8 @@ async function turn(member: Member, { turnMs, pauseMs }: Pace, now: () => number
   const [cpuBefore, machineBefore] = [cpuClock(), machineSeconds()];
   const from = now();
   if (!signal(pid, "SIGCONT")) return;
-  await Bun.sleep(Math.ceil(turnMs));
+  // A timer may end a little early, and one of less than a millisecond does not wait at all.
+  while (now() < from + turnMs) await Bun.sleep(Math.ceil(from + turnMs - now()));
   signal(pid, "SIGSTOP");
   const to = now();
   await Bun.sleep(pauseMs);
