@@ -12,11 +12,14 @@ export type Pace = {
 
 const usualPace: Pace = { turnMs: 100, pauseMs: 10 };
 
-/** From when to when the program ran, in milliseconds since 1970. */
-export type Turn = { readonly from: number; readonly to: number };
-
-/** A turn with the processor seconds that were used in it and in the pause behind it: by the program's proxy, and by all programs. */
-export type MeasuredTurn = Turn & { readonly cpuSeconds: number; readonly machineSeconds: number };
+export type MeasuredTurn = {
+  /** From when to when the program ran, in milliseconds since 1970. */
+  readonly from: number;
+  readonly to: number;
+  /** The processor seconds of the turn and of the pause behind it: of the program's proxy, and of all programs. */
+  readonly cpuSeconds: number;
+  readonly machineSeconds: number;
+};
 
 type Member = {
   readonly pid: number;
