@@ -132,7 +132,8 @@ describe("PGPOOL SHOW ALL", () => {
       ...[
         "admin_users",
         ...["auth_dbname", "auth_password", "auth_query", "auth_query_lifetime", "auth_user"],
-        ...["backend_sslnegotiation", "cluster_source"],
+        ...["backend_sslcert", "backend_sslcrl", "backend_sslkey", "backend_sslmode"],
+        ...["backend_sslnegotiation", "backend_sslrootcert", "backend_sslsni", "cluster_source"],
         ...["database_auth_dbname_list", "database_auth_query_list", "database_auth_user_list"],
         "database_pool_mode_list",
         ...["default_pool_size", "dns_name", "dns_port", "dns_server"],
