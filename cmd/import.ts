@@ -1,5 +1,5 @@
 /** `pgpool import pgbouncer.ini`: PgBouncer's files as pgpool.conf, pool_hba.conf and pool_passwd. */
-import { existsSync, readFileSync, writeFileSync } from "node:fs";
+import { existsSync, mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import { dirname, join, resolve } from "node:path";
 import { decodeConfText } from "../core/config/conf_text.ts";
 import {
@@ -21,7 +21,7 @@ export const importCommand = defineCommand({
     directory: { short: "d", arg: "DIRECTORY", brief: "where to write (default: here)" },
     help: { short: "?", brief: "print this help" },
   },
-  notes: "Files that exist are not touched. What has no counterpart is told.\n",
+  notes: "Existing files are not overwritten. Unsupported settings are listed.\n",
   help: { to: "stdout", exitCode: 0 },
   misuse: { show: "hint", to: "stderr", exitCode: 2 },
   async run(values, operands, call) {
@@ -46,9 +46,9 @@ export const importCommand = defineCommand({
     }
     const taken = files.find(({ path }) => existsSync(path));
     if (taken !== undefined) throw new ConfigError(`${taken.path} exists already`);
-    for (const { path, content, mode = 0o666 } of files) {
-      writeFileSync(path, content, { mode });
-      call.out(`${path} written\n`);
+    for (const file of files) {
+      write(file);
+      call.out(`${file.path} written\n`);
     }
     for (const remark of remarks) call.out(`  * ${remark}\n`);
     call.out(`Look at them, and run: pgpool -f ${confFile} -a ${hbaFile} check --connect\n`);
@@ -61,6 +61,17 @@ type File = { readonly path: string; readonly content: Uint8Array; readonly mode
 /** Empty when there is none. */
 const authFileOf = (sections: Sections): string =>
   sections.get("pgbouncer")?.findLast(([key]) => key === "auth_file")?.[1] ?? "";
+
+function write({ path, content, mode = 0o666 }: File): void {
+  try {
+    mkdirSync(dirname(path), { recursive: true });
+    writeFileSync(path, content, { mode });
+  } catch (error) {
+    throw new ConfigError(`could not write "${path}": ${fileProblem(path, error).reason}`, {
+      hint: "Specify a writable directory with -d.",
+    });
+  }
+}
 
 function read(path: string): string {
   try {

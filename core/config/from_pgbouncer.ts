@@ -89,14 +89,21 @@ const RENAMED: { readonly [name: string]: readonly [name: string, unit?: string]
   client_tls_cert_file: ["ssl_cert"],
   client_tls_ca_file: ["ssl_ca_cert"],
   server_reset_query: ["reset_query_list"],
+  server_tls_sslmode: ["backend_sslmode"],
+  server_tls_ca_file: ["backend_sslrootcert"],
+  server_tls_cert_file: ["backend_sslcert"],
+  server_tls_key_file: ["backend_sslkey"],
+  tcp_keepidle: ["tcp_keepalives_idle"],
+  tcp_keepintvl: ["tcp_keepalives_interval"],
+  tcp_keepcnt: ["tcp_keepalives_count"],
 };
 
 /** Parameters that pgpool does not need. */
 const NEEDLESS = new Set([
   ...["ignore_startup_parameters", "track_extra_parameters", "max_prepared_statements"],
-  ...["server_reset_query_always", "server_check_query", "server_check_delay", "disable_pqexec"],
+  ...["server_reset_query_always", "disable_pqexec"],
   ...["pkt_buf", "sbuf_loopcnt", "stats_period", "log_stats", "log_pooler_errors", "auth_file"],
-  ...["tcp_defer_accept", "tcp_keepalive", "verbose", "conffile", "job_name", "service_name"],
+  ...["tcp_defer_accept", "verbose", "conffile", "job_name", "service_name"],
 ]);
 
 /** What PgBouncer does without a line, where pgpool's default would not serve its clients. */
@@ -108,10 +115,11 @@ const DEFAULTS = Object.entries({
   max_client_conn: "100",
   auth_type: "md5",
   client_tls_sslmode: "disable",
+  server_tls_sslmode: "prefer",
 });
 
-/** With an empty value of these PgBouncer has no such socket. */
-const SOCKETS: ReadonlySet<string> = new Set(["listen_addr", "unix_socket_dir"]);
+/** An empty value turns these off instead of selecting the default. */
+const OFF_IF_EMPTY = new Set(["listen_addr", "unix_socket_dir", "server_check_query"]);
 
 /** The methods of pool_hba.conf for the values of auth_type that ask for the client's password. */
 const METHODS: ReadonlyMap<string, string> = new Map([
@@ -136,7 +144,7 @@ export function fromPgbouncer(sections: Sections): Imported {
   const given = sections.get("pgbouncer") ?? [];
   const general = new Map([
     ...DEFAULTS,
-    ...given.filter(([name, value]) => value !== "" || SOCKETS.has(name)),
+    ...given.filter(([name, value]) => value !== "" || OFF_IF_EMPTY.has(name)),
   ]);
   const databases = entriesOf(sections, "databases");
   const servers = serverLines(databases, general, remarks);
@@ -150,6 +158,8 @@ export function fromPgbouncer(sections: Sections): Imported {
   for (const [name, value] of general) setting(name, value, remarks, lines);
   // With 0 PgBouncer never uses the reserve, and pgpool would use it at once.
   if (Number(general.get("reserve_pool_timeout")) === 0) lines.delete("reserve_pool_size");
+  adjustServerTls(lines, remarks);
+  adjustServerCheck(lines, remarks);
   settingsOfDatabases(databases, general, lines);
   const modes = itemsOf(users, "pool_mode");
   if (modes.length > 0) lines.set("user_pool_mode_list", modes.join(","));
@@ -160,6 +170,29 @@ export function fromPgbouncer(sections: Sections): Imported {
   if (asks && !lines.has("auth_dbname")) lines.set("auth_dbname", "");
   const own = [...lines].map(([name, value]) => `${name} = ${quoted(value)}`);
   return { conf: [HEAD, ...servers, ...own, ""].join("\n"), hba, remarks };
+}
+
+/** PgBouncer ignores the CA file below verify-ca, whereas libpq and pgpool use it in every mode. */
+function adjustServerTls(lines: Map<string, string>, remarks: string[]): void {
+  const mode = lines.get("backend_sslmode")?.toLowerCase() ?? "";
+  if (!mode.startsWith("verify-") && lines.delete("backend_sslrootcert")) {
+    remarks.push(`server_tls_ca_file was omitted: server_tls_sslmode = ${mode} does not use it`);
+  }
+  if (mode === "verify-ca" && !lines.has("backend_sslrootcert")) {
+    lines.set("backend_sslmode", "verify-full");
+    remarks.push("server_tls_sslmode = verify-ca became verify-full, which system CAs require");
+  }
+}
+
+/** In PgBouncer an empty query disables the check and a delay of 0 always runs it. */
+function adjustServerCheck(lines: Map<string, string>, remarks: string[]): void {
+  const [query, delay] = [lines.get("server_check_query"), lines.get("server_check_delay")];
+  if (query === "<empty>") lines.delete("server_check_query");
+  if (query === "") lines.set("server_check_delay", "0");
+  else if (Number(delay) < 1) {
+    lines.set("server_check_delay", "1");
+    remarks.push(`server_check_delay = ${delay} became 1 second, the minimum`);
+  }
 }
 
 /** PgBouncer checks passwords itself. Without these rules a server that trusts pgpool would let everybody in. */
@@ -192,6 +225,10 @@ function setting(name: string, value: string, remarks: string[], lines: Map<stri
   }
   if (name === "client_tls_sslmode") {
     if (value.toLowerCase() !== "disable") lines.set("ssl", "on");
+    return;
+  }
+  if (name === "tcp_keepalive") {
+    if (!isOn(value)) remarks.push(`${name} = ${value} is not supported: keepalive is always on`);
     return;
   }
   if (name === "syslog") {
