@@ -3,9 +3,9 @@ import { existsSync, readFileSync, statSync } from "node:fs";
 import { join } from "node:path";
 import { pcpPassEntry } from "../core/pcp/auth.ts";
 import { integerOf } from "../core/pcp/request.ts";
+import { clampDelay } from "../core/timer.ts";
 import { encodeText } from "../core/wire/text.ts";
 import { PcpClient, PcpFailure, type PcpTarget, timeoutFailure } from "../pcp/client.ts";
-import { TIMER_MAX_MS } from "../proxy/in_time.ts";
 import { ownAccount } from "./account.ts";
 import { fileProblem } from "./file_problem.ts";
 import type { Values } from "./options.ts";
@@ -101,7 +101,7 @@ function connectLimitMs(values: CallValues, { env }: PcpMachine): number {
   const seconds = text === undefined ? (integerOf(usual) ?? 0) : integerOf(text);
   if (seconds === undefined)
     throw new PcpFailure(`invalid integer value "${text}" for the connect timeout`);
-  return Math.min(seconds * 1000, TIMER_MAX_MS);
+  return clampDelay(seconds * 1000);
 }
 
 /** `passName` is the name of the host in the password file. */

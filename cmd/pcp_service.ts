@@ -13,6 +13,7 @@ import { SALT_SIZE } from "../core/pcp/auth.ts";
 import { PcpError } from "../core/pcp/frame.ts";
 import type { PcpScope } from "../core/pcp/request.ts";
 import type { Log, ProcessControl } from "../core/ports.ts";
+import { clampDelay } from "../core/timer.ts";
 import { PcpServer, pcpAddresses } from "../pcp/server.ts";
 import type { NodeProbe, PcpServices } from "../pcp/services.ts";
 import type { ClientService } from "../proxy/client_service.ts";
@@ -80,7 +81,7 @@ export function servePcp(
       pause: pauseForWrongPassword,
       salt: () => randomBytes(SALT_SIZE),
       after: (delayMs, callback) => {
-        const timer = setTimeout(callback, delayMs);
+        const timer = setTimeout(callback, clampDelay(delayMs));
         return () => clearTimeout(timer);
       },
       loginLimitMs: () => parts.config().authentication_timeout * 1000,

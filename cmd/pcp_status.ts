@@ -10,6 +10,7 @@ import {
 } from "../core/pcp/overview.ts";
 import { decodeProcessRecord } from "../core/pcp/records.ts";
 import { formatTime } from "../core/time.ts";
+import { clampDelay } from "../core/timer.ts";
 import { type PcpClient, PcpFailure } from "../pcp/client.ts";
 import { type Command, defineCommand, type Invocation, refuse, type Values } from "./options.ts";
 import { tellFailure } from "./pcp.ts";
@@ -51,7 +52,7 @@ const thisScreen: Screen = {
   terminal: process.stdout.isTTY === true,
   colours: process.stdout.isTTY === true && !NO_COLOR,
   now: Date.now,
-  pause: (ms) => new Promise((resolve) => setTimeout(() => resolve(true), ms)),
+  pause: (ms) => new Promise((resolve) => setTimeout(() => resolve(true), clampDelay(ms))),
 };
 
 function makeStatusCommand(screen: Screen): Command<typeof statusFlags> {

@@ -11,6 +11,7 @@ import { type ClusterState, type NodeId, nodeId } from "../core/cluster/state.ts
 import type { Config } from "../core/config/schema.ts";
 import { ConfigError } from "../core/errors.ts";
 import type { Log, ProcessControl } from "../core/ports.ts";
+import { clampDelay } from "../core/timer.ts";
 import type { ClientService } from "../proxy/client_service.ts";
 import type { ControlPlane } from "../proxy/cluster/control_plane.ts";
 import { attachAfterQuorum } from "../watchdog/backends.ts";
@@ -457,7 +458,7 @@ export class Watchdog implements OtherPgpools {
     const { recovery_timeout: seconds } = this.#options.config();
     const limitMs = mustConfirm ? seconds * 1000 : 0;
     const { promise: late, resolve } = Promise.withResolvers<"late">();
-    const timer = setTimeout(() => resolve("late"), Math.max(ELSEWHERE_MS, limitMs));
+    const timer = setTimeout(() => resolve("late"), clampDelay(Math.max(ELSEWHERE_MS, limitMs)));
     while (!isDone() && (await Promise.race([this.#leaders.next(), late])) !== "late");
     clearTimeout(timer);
     if (isDone() || !mustConfirm) return "done_elsewhere";

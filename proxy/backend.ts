@@ -3,6 +3,7 @@ import type { BackendDemand, BackendSecret } from "../core/auth/dialogue.ts";
 import type { ScramKeyCache } from "../core/auth/key_cache.ts";
 import type { NodeId } from "../core/cluster/state.ts";
 import type { Log } from "../core/ports.ts";
+import { clampDelay } from "../core/timer.ts";
 import { encodeBackend } from "../core/wire/backend.ts";
 import { BACKEND } from "../core/wire/codes.ts";
 import { encodeFrontend } from "../core/wire/frontend.ts";
@@ -307,7 +308,7 @@ async function sendCancel(world: BackendWorld, backend: Backend, timeoutMs: numb
     const timer = setTimeout(() => {
       reject(new Error(`the server has not closed the connection within ${timeoutMs} ms`));
       conn.destroy();
-    }, timeoutMs);
+    }, clampDelay(timeoutMs));
     conn.handler = {
       onData() {},
       onDrain() {},

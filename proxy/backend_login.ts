@@ -6,6 +6,7 @@ import { lackOf } from "../core/cluster/lack.ts";
 import type { NodeId } from "../core/cluster/state.ts";
 import { BackendUnavailable, PgpoolError } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
+import { clampDelay } from "../core/timer.ts";
 import { decodeBackend, errorField } from "../core/wire/backend.ts";
 import { BACKEND } from "../core/wire/codes.ts";
 import { backendBodySizeMax, type Frame } from "../core/wire/frame.ts";
@@ -219,7 +220,7 @@ export async function takesConnections(
   let timer: ReturnType<typeof setTimeout> | undefined;
   try {
     const conn = await connect(world, address, target, undefined, limitMs);
-    timer = setTimeout(() => conn.destroy(), timeoutMs);
+    timer = setTimeout(() => conn.destroy(), clampDelay(timeoutMs));
     try {
       const channel = new Channel(conn, { bodySizeMax: backendBodySizeMax });
       conn.send(startup);

@@ -1,5 +1,6 @@
 /** Runs statements of pgpool itself on a server connection without a session. */
 import type { BackendRefused } from "../core/auth/client.ts";
+import { clampDelay } from "../core/timer.ts";
 import { decodeBackend } from "../core/wire/backend.ts";
 import { BACKEND } from "../core/wire/codes.ts";
 import { backendBodySizeMax, type Frame, FrameDecoder } from "../core/wire/frame.ts";
@@ -89,7 +90,7 @@ class RowReader implements ConnHandler {
       return;
     }
     const giveUp = () => this.#end(new Error(`no answer within ${timeoutMs} ms`));
-    if (timeoutMs !== undefined) this.#timer = setTimeout(giveUp, timeoutMs);
+    if (timeoutMs !== undefined) this.#timer = setTimeout(giveUp, clampDelay(timeoutMs));
     for (const bytes of unasked?.splice(0) ?? []) this.#decoder.add(bytes);
     conn.handler = this.#backend.ownQuery = this;
     conn.resume(); // a client that read slowly may have left it paused

@@ -10,6 +10,7 @@ import { rebase } from "../core/config/session.ts";
 import { CanceledWhileWaiting, type PgpoolError } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
 import type { StatementFacts } from "../core/sql/facts.ts";
+import { clampDelay } from "../core/timer.ts";
 import { toErrorResponse } from "../core/wire/backend.ts";
 import { asPromoted, type Backend, changedParameters } from "./backend.ts";
 import {
@@ -245,7 +246,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   }
 
   later(task: () => void, afterMs: number): void {
-    setTimeout(() => this.session.guard(task), afterMs);
+    setTimeout(() => this.session.guard(task), clampDelay(afterMs));
   }
 
   // ---------------------------------------------------------------- its servers

@@ -16,6 +16,7 @@ import type { PgpoolError } from "../core/errors.ts";
 import type { Clock, Log, Random } from "../core/ports.ts";
 import type { StatementFacts } from "../core/sql/facts.ts";
 import type { KeptConnectionFacts } from "../core/sql/kept_connections.ts";
+import { clampDelay } from "../core/timer.ts";
 import type { Backend, BackendAddress, BackendWorld } from "./backend.ts";
 import type { Versioned } from "./cache/cached_database.ts";
 import { QueryCache } from "./cache/query_cache.ts";
@@ -440,7 +441,7 @@ export class Engine implements LoginEngine {
   /** Resolves at the next change of the cluster, at the latest after `timeoutMs`. */
   async stateChanged(timeoutMs: number): Promise<void> {
     const { promise, resolve } = Promise.withResolvers<void>();
-    const timer = setTimeout(resolve, timeoutMs);
+    const timer = setTimeout(resolve, clampDelay(timeoutMs));
     this.#stateWaiters.add(resolve);
     await promise;
     clearTimeout(timer);

@@ -13,6 +13,7 @@ import {
 } from "../core/auth/failed_logins.ts";
 import type { Config } from "../core/config/schema.ts";
 import type { Clock, Log } from "../core/ports.ts";
+import { clampDelay } from "../core/timer.ts";
 import type { OtherEngines } from "./other_engines.ts";
 import type { PeerAddress } from "./transport/conn.ts";
 
@@ -89,7 +90,7 @@ export class LoginDelays {
     const { promise, resolve } = Promise.withResolvers<"over" | "let in" | "aborted">();
     const goOn = () => resolve("let in");
     const giveUp = () => resolve("aborted");
-    const timer = setTimeout(() => resolve("over"), waitMs);
+    const timer = setTimeout(() => resolve("over"), clampDelay(waitMs));
     signal.addEventListener("abort", giveUp);
     if (signal.aborted) giveUp();
     others.add(goOn);

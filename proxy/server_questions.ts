@@ -6,6 +6,7 @@
  * connections again before pgpool asks, only its start tells which it was.
  */
 import type { NodeId } from "../core/cluster/state.ts";
+import { clampDelay } from "../core/timer.ts";
 import { encodeFrontend } from "../core/wire/frontend.ts";
 import type { Backend, BackendAddress, BackendWorld } from "./backend.ts";
 import { takesConnections } from "./backend_login.ts";
@@ -99,7 +100,7 @@ export async function within<T>(
   outer?: AbortSignal,
 ): Promise<T> {
   const late = new AbortController();
-  const timer = setTimeout(() => late.abort(new Error(`no answer in ${limitMs} ms`)), limitMs);
+  const timer = setTimeout(() => late.abort(new Error(`no answer in ${limitMs} ms`)), clampDelay(limitMs));
   try {
     return await work(outer === undefined ? late.signal : AbortSignal.any([outer, late.signal]));
   } finally {

@@ -9,6 +9,7 @@ import { setTimeout as delay } from "node:timers/promises";
 import type { Config } from "../core/config/schema.ts";
 import { ConfigError } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
+import { clampDelay } from "../core/timer.ts";
 import { viewNetworkIfPossible } from "./interfaces.ts";
 import { STRICT_LEASE } from "./node.ts";
 import { type Program, runProgram } from "./programs.ts";
@@ -160,7 +161,7 @@ export class DelegateIp {
       early = this.#takeDown();
     };
     const limitMs = graceMs(this.#settings());
-    const late = limitMs === undefined ? undefined : setTimeout(hurry, limitMs);
+    const late = limitMs === undefined ? undefined : setTimeout(hurry, clampDelay(limitMs));
     this.#enqueue("escalation", "de-escalation", async () => {
       this.#log.write("LOG", "watchdog: de-escalation started");
       await this.#runShell("wd_de_escalation_command");
@@ -398,7 +399,7 @@ export class DelegateIp {
 
 async function within(work: Promise<void>, limitMs: number): Promise<boolean> {
   const { promise: waited, resolve } = Promise.withResolvers<boolean>();
-  const timer = setTimeout(() => resolve(false), limitMs);
+  const timer = setTimeout(() => resolve(false), clampDelay(limitMs));
   const isDone = await Promise.race([work.then(() => true), waited]);
   clearTimeout(timer);
   return isDone;

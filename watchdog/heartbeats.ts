@@ -3,6 +3,7 @@
 import { createSocket, type Socket } from "node:dgram";
 import { isIPv4 } from "node:net";
 import { networkInterfaces } from "node:os";
+import { clampDelay } from "../core/timer.ts";
 import { decodeHeartbeat, encodeHeartbeat, type Heartbeat, timeOf } from "./heartbeat.ts";
 import type { HeartbeatTarget } from "./settings.ts";
 
@@ -46,7 +47,7 @@ export class Heartbeats {
       for (const { target, socket } of senders) void this.#send(socket, target);
     };
     beat();
-    this.#timer = setInterval(beat, everyMs);
+    this.#timer = setInterval(beat, clampDelay(everyMs));
   }
 
   stop(): void {

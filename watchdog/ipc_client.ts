@@ -4,6 +4,7 @@
  */
 
 import { connect } from "node:net";
+import { clampDelay } from "../core/timer.ts";
 import { type IpcFrame, ipcCutter, ipcFrameOf } from "./ipc.ts";
 
 /** The time limit for a reply in milliseconds, as in Pgpool-II's programs. */
@@ -31,7 +32,7 @@ export function askOverIpc(
     let heard = false;
     const timer = setTimeout(() => {
       finish({ kind: "unreachable", reason: `no answer within ${timeoutMs / 1000} s` });
-    }, timeoutMs);
+    }, clampDelay(timeoutMs));
     const finish = (answer: IpcAnswer) => {
       clearTimeout(timer);
       socket.destroy();

@@ -4,6 +4,7 @@
  */
 
 import type { Log } from "../core/ports.ts";
+import { clampDelay } from "../core/timer.ts";
 import type { Heartbeat } from "./heartbeat.ts";
 import {
   allHeard,
@@ -89,7 +90,7 @@ export class LifeCheck {
 
   #later(): void {
     if (this.#isOver) return;
-    this.#timer = setTimeout(() => void this.#round(), this.#options.intervalMs);
+    this.#timer = setTimeout(() => void this.#round(), clampDelay(this.#options.intervalMs));
   }
 
   async #round(): Promise<void> {

@@ -4,6 +4,7 @@
  */
 
 import { setTimeout as delay } from "node:timers/promises";
+import { clampDelay } from "../core/timer.ts";
 import { uninformedNodes } from "./detachment.ts";
 import { stepWatchdog } from "./election.ts";
 import {
@@ -331,7 +332,7 @@ export class WatchdogService implements ClusterService {
     this.#wakeAt = at;
     clearTimeout(this.#waker);
     if (!Number.isFinite(at)) return;
-    const delayMs = Math.max(0, Math.ceil(at - this.#now()));
+    const delayMs = clampDelay(Math.ceil(at - this.#now()));
     this.#waker = setTimeout(() => {
       this.#wakeAt = undefined;
       this.happen({ kind: "tick" });

@@ -16,6 +16,7 @@ import type { NodeId } from "../../core/cluster/state.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { AuthenticationFailed } from "../../core/errors.ts";
 import type { Log } from "../../core/ports.ts";
+import { clampDelay } from "../../core/timer.ts";
 import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { frameOf } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
@@ -85,7 +86,7 @@ export async function withServer<T>(
   const { limitMs } = limit;
   const timer = new AbortController();
   const late =
-    limitMs > 0 ? setTimeout(() => timer.abort(new TooSlow(limitMs)), limitMs) : undefined;
+    limitMs > 0 ? setTimeout(() => timer.abort(new TooSlow(limitMs)), clampDelay(limitMs)) : undefined;
   const signal = AbortSignal.any([limit.signal, timer.signal]);
   try {
     const backend = await openAs(world, address, asker, signal);
@@ -205,8 +206,9 @@ export function reasonOf(error: unknown): string {
 
 /** Resolves after that time, or when `signal` is aborted. */
 export function pause(ms: number, signal: AbortSignal): Promise<void> {
+  if (signal.aborted) return Promise.resolve();
   return new Promise((resolve) => {
-    const timer = setTimeout(done, ms);
+    const timer = setTimeout(done, clampDelay(ms));
     function done() {
       clearTimeout(timer);
       signal.removeEventListener("abort", done);

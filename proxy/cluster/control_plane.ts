@@ -27,6 +27,7 @@ import {
   replicates,
 } from "../../core/cluster/state.ts";
 import type { Clock, Log } from "../../core/ports.ts";
+import { clampDelay } from "../../core/timer.ts";
 import type { EngineControl, LossSign } from "../engine_control.ts";
 import { runCommand } from "./command.ts";
 import { failingOf, type ProbeWorld, pause, reasonOf, TooSlow, withBackend } from "./connection.ts";
@@ -497,7 +498,7 @@ const streamsAgain = (before: BackendNode | undefined, now: BackendNode): boolea
   before?.replicationState !== "streaming";
 
 function after(ms: number, wake: () => void): () => void {
-  const timer = setTimeout(wake, ms);
+  const timer = setTimeout(wake, clampDelay(ms));
   return () => clearTimeout(timer);
 }
 

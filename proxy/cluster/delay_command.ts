@@ -12,6 +12,7 @@ import {
 import type { NodeId } from "../../core/cluster/state.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { Log } from "../../core/ports.ts";
+import { clampDelay } from "../../core/timer.ts";
 
 /** The most bytes of the output, which is enough for all nodes. */
 const OUTPUT_MAX = 4095;
@@ -80,7 +81,7 @@ function runForOutput(line: string, timeoutMs: number, signal: AbortSignal): Pro
       killGroup(child.pid);
     };
     const giveUp = () => kill("was given up");
-    const timer = setTimeout(() => kill(`timed out after ${timeoutMs / 1000} seconds`), timeoutMs);
+    const timer = setTimeout(() => kill(`timed out after ${timeoutMs / 1000} seconds`), clampDelay(timeoutMs));
     signal.addEventListener("abort", giveUp, { once: true });
     child.stdout.on("data", (chunk: Buffer) => {
       output = (output + chunk.toString("latin1")).slice(0, OUTPUT_MAX);

@@ -120,7 +120,7 @@ class NodeCheck {
     this.#cancel?.();
     const at = wakeAt(this.state);
     if (at === undefined) return;
-    const delayMs = Math.min(Math.max(0, at - now), LONGEST_TIMER_MS);
+    const delayMs = Math.max(0, at - now);
     this.#cancel = this.#ports.after(delayMs, () => this.#step({ kind: "tick" }));
   }
 
@@ -157,6 +157,3 @@ class NodeCheck {
     this.#complaint = complaint;
   }
 }
-
-/** The longest time for a timer, which has 31 bits. After it a longer pause continues. */
-const LONGEST_TIMER_MS = 2_000_000_000;

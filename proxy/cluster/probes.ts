@@ -22,6 +22,7 @@ import {
 } from "../../core/cluster/state.ts";
 import { type Succession, successionOf } from "../../core/cluster/succession.ts";
 import type { Config } from "../../core/config/schema.ts";
+import { clampDelay } from "../../core/timer.ts";
 import type { Backend } from "../backend.ts";
 import { queryRows } from "../backend_query.ts";
 import { type Asker, failingOf, type ProbeWorld, reasonOf, withBackend } from "./connection.ts";
@@ -316,7 +317,7 @@ export class StreamingCheck {
     if (this.#stop.signal.aborted) return;
     this.#pauseMs = this.#pauseNow();
     const isOn = this.#isOn;
-    this.#timer = setTimeout(() => void this.#round(isOn), this.#pauseMs);
+    this.#timer = setTimeout(() => void this.#round(isOn), clampDelay(this.#pauseMs));
   }
 
   /** Whether the check runs. With `cluster_source` it always does, since others may change the primary. */

@@ -5,6 +5,7 @@
 import { type ChildProcess, spawn } from "node:child_process";
 import { setTimeout as delay } from "node:timers/promises";
 import type { PamAnswer, PamQuestion } from "../../core/auth/pam.ts";
+import { clampDelay } from "../../core/timer.ts";
 import { ANSWER_DESCRIPTOR } from "./helper.ts";
 
 /** The program to run, which calls helper.ts. */
@@ -53,7 +54,7 @@ export class PamHelpers {
       const timer = setTimeout(() => {
         this.#waiting.delete(give);
         reject(new Error(`PAM is busy with ${HELPERS_MAX} other clients`));
-      }, limitMs);
+      }, clampDelay(limitMs));
       this.#waiting.add(give);
     });
   }
@@ -135,7 +136,7 @@ class Helper {
   /** Calls `wake` after this time without a question. */
   rest(ms: number, wake: () => void): void {
     clearTimeout(this.#timer);
-    this.#timer = setTimeout(wake, ms);
+    this.#timer = setTimeout(wake, clampDelay(ms));
     this.#timer.unref();
   }
 

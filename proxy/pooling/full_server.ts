@@ -2,6 +2,7 @@
  * Opens the connection of a log-in that no shared connection can serve. The pool may have taken all the room that the
  * server has for its user, so a log-in that is refused for that reason takes the place of a shared connection.
  */
+import { clampDelay } from "../../core/timer.ts";
 import { inTimeOr } from "../in_time.ts";
 import { isFull } from "./login_refused.ts";
 import type { ServerConnection } from "./server_connection.ts";
@@ -38,7 +39,7 @@ export async function openInPlace(
       if (replaced !== undefined) pool.drop(replaced);
       if (!isFull(error)) throw error;
       const leftMs = Math.ceil(beganAt + PLACE_WITHIN_MS - performance.now());
-      patience ??= AbortSignal.timeout(Math.max(leftMs, LATE_PLACE_WITHIN_MS));
+      patience ??= AbortSignal.timeout(clampDelay(Math.max(leftMs, LATE_PLACE_WITHIN_MS)));
       replaced = await lease(patience)?.catch(() => undefined);
       if (replaced === undefined) throw error;
       // The server counts a connection until its process has ended.

@@ -6,6 +6,7 @@ import { lookup } from "node:dns/promises";
 import { lstatSync, unlinkSync } from "node:fs";
 import { chmod, chown, lstat, unlink } from "node:fs/promises";
 import { connect, isIP } from "node:net";
+import { clampDelay } from "../../core/timer.ts";
 import type { ConnectTarget, Listener, UnixListenAddress } from "./conn.ts";
 import { codeOf, type DialAddress, isForeignFamily, systemError } from "./refusal.ts";
 
@@ -100,7 +101,7 @@ function limited<T>(
     const timer =
       limitMs === undefined
         ? undefined
-        : setTimeout(() => giveUp(timedOut()), Math.max(1, limitMs));
+        : setTimeout(() => giveUp(timedOut()), clampDelay(Math.max(1, limitMs)));
     const forget = () => {
       clearTimeout(timer);
       outer?.removeEventListener("abort", onAbort);

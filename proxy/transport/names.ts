@@ -5,6 +5,7 @@
  */
 import { isIP } from "node:net";
 import type { Log } from "../../core/ports.ts";
+import { clampDelay } from "../../core/timer.ts";
 import { resolveHost } from "./address.ts";
 import type { Transport } from "./conn.ts";
 
@@ -91,7 +92,7 @@ export class KnownNames {
 /** The result of `asked`; undefined when it fails or takes longer than `ms`. */
 function within<T>(ms: number, asked: Promise<T>): Promise<T | undefined> {
   return new Promise((resolve) => {
-    const timer = setTimeout(() => resolve(undefined), ms);
+    const timer = setTimeout(() => resolve(undefined), clampDelay(ms));
     const end = (value?: T) => {
       clearTimeout(timer);
       resolve(value);

@@ -6,6 +6,7 @@
 import { once } from "node:events";
 import { connect } from "node:net";
 import { setTimeout as delay } from "node:timers/promises";
+import { clampDelay } from "../../core/timer.ts";
 import { hasAddress } from "../delegate_ip.ts";
 import {
   type ClusterService,
@@ -322,7 +323,7 @@ async function untilListening(host: string, port: number, limitMs: number): Prom
 /** Waits for the work, at most this long, and ignores errors. */
 async function within(work: Promise<void>, limitMs: number): Promise<void> {
   const { promise: late, resolve } = Promise.withResolvers<void>();
-  const timer = setTimeout(resolve, limitMs);
+  const timer = setTimeout(resolve, clampDelay(limitMs));
   await Promise.race([work.catch(() => {}), late]);
   clearTimeout(timer);
 }

@@ -2,7 +2,7 @@ import { describe, expect, test } from "bun:test";
 import { BackendRefused } from "../../../core/auth/client.ts";
 import { AuthenticationFailed, BackendUnavailable } from "../../../core/errors.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
-import { failingOf, reasonOf, TooSlow } from "../../../proxy/cluster/connection.ts";
+import { failingOf, pause, reasonOf, TooSlow } from "../../../proxy/cluster/connection.ts";
 
 const refusedWith = (code: string) =>
   new BackendRefused("refused", "why", errorResponse({ severity: "FATAL", code, message: "why" }));
@@ -40,5 +40,20 @@ describe("what a failed connection says of the server", () => {
     expect(reasonOf(new TooSlow(100))).toBe("no answer within 100 ms");
     expect(reasonOf(refusedWith("28P01"))).toBe("why");
     expect(reasonOf(undefined)).toBe("undefined");
+  });
+});
+
+describe("pause", () => {
+  const race = (paused: Promise<void>) =>
+    Promise.race([paused.then(() => "resolved"), Bun.sleep(20).then(() => "pending")]);
+
+  test("resolves at once if the signal is already aborted", async () => {
+    expect(await race(pause(60_000, AbortSignal.abort()))).toBe("resolved");
+  });
+
+  test("does not overflow the timer", async () => {
+    const stop = new AbortController();
+    expect(await race(pause(2 ** 31, stop.signal))).toBe("pending");
+    stop.abort();
   });
 });
