@@ -5,12 +5,16 @@
  */
 
 import { lsnText } from "./lsn.ts";
-import type { PrimaryMemory, PromotionFacts, StandbyReport } from "./promotion_facts.ts";
+import type { Lineage } from "./primary.ts";
+import type { DetachedStandby, OtherPrimary, PrimaryMemory, PromotionFacts, StandbyReport } from "./promotion_facts.ts";
 import type { NodeId } from "./state.ts";
 import { uncovered } from "./synchronous.ts";
 
 type PromotionDecision =
-  | { readonly kind: "promote"; readonly node: NodeId; readonly why: string }
+  /** `isContested`: another pgpool may prefer a standby that must stay detached here. */
+  | { readonly kind: "promote"; readonly node: NodeId; readonly why: string; readonly isContested: boolean }
+  /** Attach this node, then decide again. */
+  | { readonly kind: "attach"; readonly node: NodeId; readonly why: string }
   /** Promote this node after fence_command has shut down the old primary. */
   | { readonly kind: "fence"; readonly node: NodeId }
   /** The lost primary answers again, and stays the primary. */
@@ -47,7 +51,14 @@ function decideUnfenced(facts: PromotionFacts): PromotionDecision {
   if (standbys.length === 0) return wait("no standby answers");
   const unlike = strangers(standbys, memory);
   if (unlike !== undefined) return wait(unlike);
-  const still = standbys.find(({ streaming }) => streaming);
+  const timeline = memory?.timeline ?? Math.max(...standbys.map((each) => each.timeline));
+  // Other clusters, and servers left behind by an earlier failover, do not affect this one.
+  const isCurrent = (server: Lineage) =>
+    server.systemIdentifier === standbys[0]?.systemIdentifier && server.timeline >= timeline;
+  const primary = facts.primaries.find(isCurrent);
+  if (primary !== undefined) return decideOnPrimary(primary, standbys, timeline);
+  const detached = facts.detached.filter(isCurrent);
+  const still = [...standbys, ...detached.filter((each) => each.timeline === timeline)].find(({ streaming }) => streaming);
   // When the primary's machine hangs or is gone, the walreceiver notices that only after
   // wal_receiver_timeout.
   if (still !== undefined && fence === "none") {
@@ -56,11 +67,10 @@ function decideUnfenced(facts: PromotionFacts): PromotionDecision {
       : `node ${still.node} still receives from the old primary`;
     return wait(why, "soon");
   }
-  const timeline = memory?.timeline ?? Math.max(...standbys.map((each) => each.timeline));
   const fit = standbys.filter((each) => each.timeline >= timeline && each.hasTarget !== true);
   // The earlier promotion may still happen, and another one would make two primaries.
   const asked = fit.find(({ node }) => node === told?.node);
-  const best = asked ?? furthestOf(fit);
+  const best = asked ?? bestOf(fit);
   // Somebody else has promoted it or its source, and the lost primary may have gone on long after that.
   if (asked === undefined && best !== undefined && best.timeline > timeline) {
     return wait(`node ${best.node} is on timeline ${best.timeline}, which node ${lost} never had`);
@@ -83,8 +93,35 @@ function decideUnfenced(facts: PromotionFacts): PromotionDecision {
   if (!best.mayPromote) {
     return wait(`node ${best.node} has received most, but the user may not run pg_promote() there`);
   }
-  const why = `most WAL received: ${lsnText(best.lsn)} on timeline ${best.timeline}`;
-  return { kind: "promote", node: best.node, why };
+  return decideOnCandidate(best, asked === undefined ? detached : [], lost);
+}
+
+/** A primary exists already. It may have been promoted long ago, so it is used only if the standbys follow it. */
+function decideOnPrimary(
+  { node, timeline, mayAttach }: OtherPrimary,
+  standbys: readonly StandbyReport[],
+  lostTimeline: number,
+): PromotionDecision {
+  const why = `node ${node} is already a primary, on timeline ${timeline}`;
+  const isFollowed = timeline > lostTimeline && standbys.every((each) => each.timeline === timeline);
+  if (mayAttach && isFollowed) return { kind: "attach", node, why };
+  return wait(`${why}: attach it to use it, or stop it to allow a promotion`);
+}
+
+/** Compares the best attached standby with the detached ones, so that all pgpools choose the same node. */
+function decideOnCandidate(
+  best: StandbyReport,
+  detached: readonly DetachedStandby[],
+  lost: NodeId,
+): PromotionDecision {
+  const preferred = detached.filter((each) => each.hasTarget !== true && isPreferred(each, best));
+  const { node, lsn, timeline } = bestOf(preferred.filter((each) => each.mayAttach)) ?? best;
+  if (timeline > best.timeline) {
+    return wait(`node ${node} is on timeline ${timeline}, which node ${lost} never had`);
+  }
+  const why = `most WAL received: ${lsnText(lsn)} on timeline ${timeline}`;
+  if (node !== best.node) return { kind: "attach", node, why };
+  return { kind: "promote", node, why, isContested: preferred.length > 0 };
 }
 
 const wait = (why: string, soon?: "soon"): PromotionDecision => ({
@@ -93,12 +130,13 @@ const wait = (why: string, soon?: "soon"): PromotionDecision => ({
   soon: soon === "soon",
 });
 
-/** Among equal standbys this is the first one, which has the lowest id. */
-const furthestOf = (standbys: readonly StandbyReport[]): StandbyReport | undefined =>
-  standbys.find((one) => !standbys.some((other) => isAhead(other, one)));
+const bestOf = (standbys: readonly StandbyReport[]): StandbyReport | undefined =>
+  standbys.find((one) => !standbys.some((other) => isPreferred(other, one)));
 
-const isAhead = (one: StandbyReport, other: StandbyReport): boolean =>
-  one.timeline > other.timeline || (one.timeline === other.timeline && one.lsn > other.lsn);
+function isPreferred(one: StandbyReport, other: StandbyReport): boolean {
+  if (one.timeline !== other.timeline) return one.timeline > other.timeline;
+  return one.lsn === other.lsn ? one.node < other.node : one.lsn > other.lsn;
+}
 
 /** Refuses standbys that are copies of another cluster. */
 function strangers(

@@ -40,6 +40,18 @@ export type StandbyReport = {
   readonly isEndUnknown?: boolean;
 };
 
+/** A reachable standby that is detached here. Another pgpool may have it attached. */
+export type DetachedStandby = StandbyReport & {
+  /** False if an operator detached it, or if a watchdog cluster decides its status. */
+  readonly mayAttach: boolean;
+};
+
+/** A server that is not in recovery, other than the lost primary. */
+export type OtherPrimary = Pick<
+  DetachedStandby,
+  "node" | "systemIdentifier" | "timeline" | "mayAttach"
+>;
+
 /** Facts about the primary, which it gave before it was lost. */
 export type PrimaryMemory = {
   readonly node: NodeId;
@@ -64,7 +76,10 @@ export type PromotionFacts = {
   readonly told?: { readonly node: NodeId; readonly found: OldPrimary } | undefined;
   readonly fence: Fence;
   readonly memory: PrimaryMemory | undefined;
+  /** The attached standbys that responded. */
   readonly standbys: readonly StandbyReport[];
+  readonly detached: readonly DetachedStandby[];
+  readonly primaries: readonly OtherPrimary[];
   /** All nodes except the lost one, with the application_name of their walreceivers. */
   readonly others: readonly { readonly node: NodeId; readonly applicationName: string }[];
 };

@@ -107,8 +107,9 @@ export class ControlPlane implements ClusterControl, EngineControl {
       world,
       state: () => controller.state,
       log,
-      giveBack: (node) => {
-        const request = { kind: "attach", node, asBefore: true } as const;
+      hasWatchdog: otherPgpools !== undefined,
+      attach: (node, asBefore) => {
+        const request = { kind: "attach", node, asBefore } as const;
         void this.#failover.request(request, { confirmed: true });
       },
       // It is tried once, since the old primary must be asked again before a later try.

@@ -48,8 +48,10 @@ export type PromotionPorts = {
   readonly world: ProbeWorld;
   readonly state: () => ClusterState;
   readonly log: Log;
-  /** Attaches the lost primary, which answers again. */
-  readonly giveBack: (node: NodeId) => void;
+  /** With a watchdog all pgpools share the node statuses, and only the leader promotes. */
+  readonly hasWatchdog: boolean;
+  /** Queues an attach request. `asBefore`: the node is the lost primary. */
+  readonly attach: (node: NodeId, asBefore: boolean) => void;
   /** Runs fence_command for the lost primary and its successor; true when it has succeeded. */
   readonly fence: (lost: NodeId, heir: NodeId) => Promise<boolean>;
 };
@@ -67,6 +69,8 @@ const SOON_MS = 20;
 const SOON_TRIES = 100;
 /** How often the new primary is asked whether it is one, in milliseconds. */
 const PROMOTED_MS = 5;
+/** How long a contested promotion is deferred, so that another pgpool's promotion becomes visible. */
+const CONTESTED_MS = 3000;
 
 export class Promotion {
   readonly #ports: PromotionPorts;
@@ -101,6 +105,7 @@ export class Promotion {
    * Tries once to promote a standby. Undefined when that is not safe or has failed; the reason is logged.
    */
   async elect(lost: LostPrimary): Promise<NodeId | undefined> {
+    let mayDefer = !this.#ports.hasWatchdog;
     for (let tries = 1; ; tries++) {
       const decision = decidePromotion(await this.#facts(lost));
       if (this.#stop.signal.aborted) return undefined;
@@ -108,7 +113,11 @@ export class Promotion {
         case "return":
           this.#ports.log.write("LOG", `the primary answers again: node ${lost.node}`);
           this.#fenced = undefined;
-          this.#ports.giveBack(lost.node);
+          this.#ports.attach(lost.node, true);
+          return undefined;
+        case "attach":
+          this.#ports.log.write("LOG", `attaching node ${decision.node} for failover`, { detail: decision.why });
+          this.#ports.attach(decision.node, false);
           return undefined;
         case "fence":
           if (!(await this.#ports.fence(lost.node, decision.node))) {
@@ -118,6 +127,11 @@ export class Promotion {
           this.#fenced = lost.node;
           continue; // the standbys are asked again, since they may have received more WAL meanwhile
         case "promote":
+          if (decision.isContested && mayDefer) {
+            mayDefer = false;
+            await pause(CONTESTED_MS, this.#stop.signal);
+            continue;
+          }
           this.#said = "";
           return await this.#promote(decision.node, decision.why);
         case "wait":
@@ -210,11 +224,14 @@ export class Promotion {
     const state = this.#ports.state();
     const { backends, fence_command: fencing } = this.#ports.world.config();
     const fence: Fence = this.#fenced === lost.node ? "done" : fencing === "" ? "none" : "possible";
-    const live = state.nodes.filter((node) => isLive(node) && node.id !== lost.node);
-    const [oldPrimary, told, ...answers] = await Promise.all([
+    const nodes = state.nodes.filter(({ id, port }) => port !== 0 && id !== lost.node);
+    const live = nodes.filter(isLive);
+    // Detached nodes come first: they often time out, which would make the other results stale.
+    const detached = await this.#reportsOf(nodes.filter((node) => !isLive(node)), nodes);
+    const [oldPrimary, told, attached] = await Promise.all([
       this.#look(lost.node),
       this.#lookAtTold(lost.node),
-      ...live.map(({ id }) => this.#reportOf(id, live)),
+      this.#reportsOf(live, live),
     ]);
     return {
       lost: lost.node,
@@ -224,15 +241,26 @@ export class Promotion {
       told,
       fence,
       memory: this.#memory?.node === lost.node ? this.#memory : undefined,
-      standbys: answers.filter((answer): answer is StandbyReport => answer !== undefined),
+      standbys: attached.filter(({ inRecovery }) => inRecovery),
+      detached: detached.filter(({ inRecovery }) => inRecovery),
+      primaries: [...attached, ...detached].filter(({ inRecovery }) => !inRecovery),
       others: backends
         .filter(({ id, port }) => port !== 0 && id !== lost.node)
         .map(({ id, application_name: applicationName }) => ({ node: id, applicationName })),
     };
   }
 
-  /** Undefined when the node does not answer, or is not a standby. */
-  async #reportOf(id: NodeId, live: readonly BackendNode[]): Promise<StandbyReport | undefined> {
+  /** Omits nodes that do not respond. A WAL source other than `upstreams` may be the old primary. */
+  async #reportsOf(nodes: readonly BackendNode[], upstreams: readonly BackendNode[]) {
+    const reports = nodes.map(async ({ id, status, isRetired }) => {
+      const report = await this.#reportOf(id, upstreams);
+      const mayAttach = status === "down" && isRetired !== true && !this.#ports.hasWatchdog;
+      return report === undefined ? [] : [{ ...report, mayAttach }];
+    });
+    return (await Promise.all(reports)).flat();
+  }
+
+  async #reportOf(id: NodeId, upstreams: readonly BackendNode[]): Promise<ServerReport | undefined> {
     const said = await this.#ask(id, reportOf).catch((error: unknown) => {
       if (error instanceof BackendRefused) this.#complain(id, reasonOf(error));
       return undefined;
@@ -242,7 +270,7 @@ export class Promotion {
     if (source === undefined) return { ...report, streaming: false };
     // If the source is hidden, it may be the old primary.
     if (source === "hidden") return { ...report, streaming: true, isSourceHidden: true };
-    return { ...report, streaming: (await backendAt(source, id, live)) === undefined };
+    return { ...report, streaming: (await backendAt(source, id, upstreams)) === undefined };
   }
 
   /** Examines the address of the old primary. */
@@ -479,21 +507,25 @@ const reportSql = `SELECT pg_catalog.pg_is_in_recovery(),
     THEN pg_catalog.current_setting('primary_conninfo') <> '' ELSE true END
   FROM (SELECT) AS this LEFT JOIN pg_catalog.pg_stat_wal_receiver AS receiver ON true`;
 
-type Said = Omit<StandbyReport, "streaming"> & {
+type ServerReport = StandbyReport & { readonly inRecovery: boolean };
+
+type Said = Omit<ServerReport, "streaming"> & {
   /** Where it streams from; undefined when it does not stream, `hidden` when the user may not see it. */
   readonly source: Address | "hidden" | undefined;
 };
 
 async function reportOf(backend: Backend): Promise<Said | undefined> {
   const [row] = await queryRows(backend, reportSql);
-  const lsn = lsnOf(row?.[3]);
-  if (row?.[0] !== "t" || lsn === undefined) return undefined;
+  const inRecovery = row?.[0] === "t";
+  const lsn = inRecovery ? lsnOf(row[3]) : 0n;
+  if (row === undefined || lsn === undefined) return undefined;
   const [host, port] = [row[6], Number(row[7])];
   const source = host === undefined || !(port > 0) ? "hidden" : { host, port };
   return {
     node: backend.node,
     systemIdentifier: row[1] ?? "",
     timeline: Number(row[2] ?? 0),
+    inRecovery,
     lsn,
     source: row[5] === "t" ? source : undefined,
     mayPromote: row[4] === "t",

@@ -16,6 +16,7 @@ import {
   rejoin,
   script,
   statuses,
+  type Team,
   untilStatuses,
   withTeam,
 } from "./failover_stage.ts";
@@ -25,6 +26,7 @@ import {
   type Pgpool,
   type Postgres,
   Scope,
+  superuser,
   testNeeding,
 } from "./harness.ts";
 
@@ -296,5 +298,52 @@ describe("fence_command", () => {
       });
     },
     60_000,
+  );
+});
+
+describe("a standby that is detached but running", () => {
+  const config = { failover_method: "promote", health_check_test: true };
+
+  /** Leaves node 1 down after a failed health check, with at least as much WAL as node 2. */
+  async function detachStandby({ nodes, pgpool }: Team): Promise<void> {
+    await pgpool.logged(/if node 0 is lost a standby will be promoted/);
+    const request = join(pgpool.dir, "backend_down_request");
+    writeFileSync(request, "1\tdown\n");
+    await untilStatuses(pgpool, "up down up");
+    writeFileSync(request, "");
+    await follow(nodes[2], undefined);
+  }
+
+  async function follow(standby: Postgres | undefined, source: Postgres | undefined) {
+    const conninfo = source ? `host=127.0.0.1 port=${source.port} user=${superuser}` : "";
+    await standby?.sql(`ALTER SYSTEM SET primary_conninfo = '${conninfo}'`);
+    await standby?.reload();
+    await eventually(
+      () => standby?.value("SELECT coalesce(max(sender_port), 0) FROM pg_stat_wal_receiver"),
+      (port) => Number(port) === (source?.port ?? 0),
+    );
+  }
+
+  rewindTest("is promoted if it is the best candidate", () =>
+    withTeam(2, config, async (team) => {
+      const { nodes, pgpool } = team;
+      await detachStandby(team);
+      await nodes[0]?.kill();
+      expect(await untilReplaced(pgpool, 0)).toBe(1);
+      await pgpool.sql("CREATE TABLE written (a int)");
+    }),
+  );
+
+  rewindTest("prevents a second promotion, and is attached once the standbys follow it", () =>
+    withTeam(2, config, async (team) => {
+      const { nodes, pgpool } = team;
+      await detachStandby(team);
+      await nodes[1]?.promote();
+      await nodes[0]?.kill();
+      await pgpool.logged(/node 1 is already a primary/);
+      expect(await nodes[2]?.value("SELECT pg_is_in_recovery()")).toBe("t");
+      await follow(nodes[2], nodes[1]);
+      expect(await untilReplaced(pgpool, 0)).toBe(1);
+    }),
   );
 });

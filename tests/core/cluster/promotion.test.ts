@@ -3,6 +3,7 @@ import fc from "fast-check";
 import { lsnText } from "../../../core/cluster/lsn.ts";
 import { decidePromotion } from "../../../core/cluster/promotion.ts";
 import type {
+  DetachedStandby,
   OldPrimary,
   PromotionFacts,
   StandbyReport,
@@ -36,6 +37,8 @@ const facts: PromotionFacts = {
   fence: "none",
   memory: memoryWith(""),
   standbys: [standby(1), standby(2)],
+  detached: [],
+  primaries: [],
   others: [
     { node: nodeId(1), applicationName: "s1" },
     { node: nodeId(2), applicationName: "s2" },
@@ -47,7 +50,9 @@ function decided(changes: Partial<PromotionFacts>): string {
   const decision = decidePromotion({ ...facts, ...changes });
   switch (decision.kind) {
     case "promote":
-      return `promote ${decision.node}`;
+      return `${decision.isContested ? "defer, then" : "promote"} ${decision.node}`;
+    case "attach":
+      return `attach ${decision.node}`;
     case "fence":
       return `fence, then ${decision.node}`;
     case "return":
@@ -447,5 +452,41 @@ describe("synchronous_standby_names", () => {
 
   test("positions are written as PostgreSQL writes them", () => {
     expect(lsnText(0x1_0410_d420n)).toBe("1/410D420");
+  });
+});
+
+describe("detached servers", () => {
+  const server = (changes: Partial<DetachedStandby>) => [{ ...standby(1), mayAttach: true, ...changes }];
+
+  test.each<[string, Partial<DetachedStandby>, string]>([
+    ["wins the tie", {}, "attach 1"],
+    ["loses the tie", { node: nodeId(3) }, "promote 2"],
+    ["has more WAL", { node: nodeId(3), lsn: 1001n }, "attach 3"],
+    ["has less WAL", { lsn: 999n }, "promote 2"],
+    ["was detached by an operator", { mayAttach: false }, "defer, then 2"],
+    ["has a recovery target", { hasTarget: true }, "promote 2"],
+    ["belongs to another cluster", { systemIdentifier: "8" }, "promote 2"],
+    ["is on an older timeline", { timeline: 2, streaming: true }, "promote 2"],
+    ["is on a newer timeline", { timeline: 4 }, "node 1 is on timeline 4"],
+    ["still streams", { streaming: true }, "soon: node 1 still receives"],
+  ])("a standby that %s", (_, changes, expected) => {
+    expect(decided({ standbys: two, detached: server(changes) })).toStartWith(expected);
+  });
+
+  test("a standby of unknown staleness is not promoted when no other is left", () => {
+    expect(decided({ standbys: [], detached: server({}) })).toBe("no standby answers");
+  });
+
+  const blocked = "node 1 is already a primary";
+  test.each<[string, Partial<DetachedStandby>, number, string]>([
+    ["the standbys follow", { timeline: 4 }, 4, "attach 1"],
+    ["the standbys do not follow", { timeline: 4 }, 3, blocked],
+    ["an operator detached", { timeline: 4, mayAttach: false }, 4, blocked],
+    ["is on the same timeline", {}, 3, blocked],
+    ["was replaced earlier", { timeline: 2 }, 3, "promote 2"],
+    ["belongs to another cluster", { systemIdentifier: "8" }, 3, "promote 2"],
+  ])("a primary that %s", (_, changes, timeline, expected) => {
+    const standbys = [standby(2, { timeline })];
+    expect(decided({ standbys, primaries: server(changes) })).toStartWith(expected);
   });
 });

@@ -360,6 +360,8 @@ class World {
           streaming: false,
           mayPromote: true,
         })),
+      detached: [],
+      primaries: [],
       others: others.map(({ id }) => ({ node: nodeId(id), applicationName: `s${id}` })),
     });
     if (decision.kind === "return") {
