@@ -28,11 +28,8 @@ export function refusalOf(
       if (!isConfigured(request.node, state)) return `node id ${request.node} is not valid`;
       if (rules.cluster_source !== "static") return promoterRefusal(rules);
       if (state.primary === undefined) return "there is no primary node to take over from";
-      if (rules.failover_method === "promote" && rules.failover_command === "") {
-        return "a switchover needs failover_command: the present primary cannot be stopped over SQL";
-      }
       return (
-        statusRefusal(request.node, state) ?? detachRefusal(state.primary, state, backends, pid)
+        statusRefusal(request.node, state) ?? detachRefusal(state.primary, state, backends, pid) ?? switchoverRefusal(request.node, state, rules)
       );
     case "adopt":
     case "succeed":
@@ -40,6 +37,14 @@ export function refusalOf(
     case "resume":
       return undefined;
   }
+}
+
+/** failover_method = promote is not enough, because the current primary cannot be stopped over SQL. */
+function switchoverRefusal(id: NodeId, state: ClusterState, rules: FailoverRules): string | undefined {
+  const node = state.nodes[id];
+  const isPromoted = node?.serverRole === "primary" && node.isSuperseded !== true;
+  if (rules.failover_command !== "" || isPromoted) return undefined;
+  return `a switchover needs failover_command to promote node ${id}: set it, or stop the primary and promote the standby manually`;
 }
 
 /**

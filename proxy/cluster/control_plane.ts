@@ -66,6 +66,7 @@ const STATS_READERS_MS = 5000;
 const LEAVE_MS = 500;
 /** The pause after a check for which pgpool lacked a resource, in milliseconds. */
 const LACK_MS = 1000;
+const SWITCHOVER_PROBE_MS = 3000;
 
 export class ControlPlane implements ClusterControl, EngineControl {
   readonly #options: ControlPlaneOptions;
@@ -395,8 +396,22 @@ export class ControlPlane implements ClusterControl, EngineControl {
   }
 
   async promoteNode(node: NodeId, options: PromoteOptions): Promise<OrderResult> {
-    const kind = options.switchover ? "switchover" : "promote";
-    return await this.#order({ kind, node }, options.gracefully);
+    if (!options.switchover) return await this.#order({ kind: "promote", node }, options.gracefully);
+    const request = { kind: "switchover", node } as const;
+    const { primary } = this.state;
+    const why =
+      this.#failover.refusalOf(request) ??
+      (await this.#probeSwitchoverTarget(node)) ??
+      whyOutdated(request, primary, this.state.primary);
+    if (why !== undefined) return { kind: "refused", why };
+    return await this.#order(request, options.gracefully);
+  }
+
+  /** Returns the reason for a refusal. The node's status may be stale, as health checks are optional. */
+  async #probeSwitchoverTarget(node: NodeId): Promise<string | undefined> {
+    const result = await this.#attempt(node, SWITCHOVER_PROBE_MS, this.#stop.signal);
+    if (result.kind === "answered") return undefined;
+    return `cannot switch over to node ${node}, which is unreachable: ${result.why}`;
   }
 
   async hold(): Promise<Hold> {

@@ -87,7 +87,7 @@ describe.each([
 
 for (const [way, overtake] of Object.entries(ways))
   pgTest(`a switchover that drains the primary is refused after ${way}`, () =>
-    withTeam(1, { ...patient, health_check_test: true }, async (team) => {
+    withTeam(1, { ...patient, health_check_test: true, failover_command: "true" }, async (team) => {
       const writer = await RawClient.login(team.pgpool.tcp, login);
       await writer.rows("BEGIN; SELECT 1");
       const order = pcp(team.pgpool, "promote_node", "1", "-g", "-s");

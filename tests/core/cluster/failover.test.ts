@@ -553,13 +553,13 @@ describe("at the door", () => {
     ["a switchover", { kind: "switchover", node: nodeId(1) }, "Uuu", undefined],
   ];
   test.each(rows)("%s", (_, request, text, refusal) => {
-    const why = refusalOf(request, cluster(text), rulesOf(flags), 9);
+    const why = refusalOf(request, cluster(text), rulesOf({ ...flags, failover_command: "f" }), 9);
     if (refusal === undefined) expect(why).toBeUndefined();
     else expect(why).toMatch(refusal);
   });
 
-  test("a switchover by promotion is refused: nobody stops the present primary", () => {
-    const rules = rulesOf({ failover_method: "promote" });
+  test.each(["command", "promote"])("a switchover needs a command with method %s", (method) => {
+    const rules = rulesOf({ failover_method: method });
     const request = { kind: "switchover", node: nodeId(1) } as const;
     expect(refusalOf(request, cluster("Uuu"), rules, 9)).toMatch(/needs failover_command/);
   });
