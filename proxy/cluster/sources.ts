@@ -47,14 +47,22 @@ async function askPatroni(
   if (user !== "") {
     headers.set("authorization", `Basic ${Buffer.from(`${user}:${password}`).toString("base64")}`);
   }
-  const response = await fetch(new URL("/cluster", endpoint), {
+  const response = await fetch(clusterUrl(endpoint), {
     headers,
+    proxy: false, // http_proxy must not receive cluster traffic or credentials
     redirect: "error",
     signal: AbortSignal.any([signal, AbortSignal.timeout(ENDPOINT_MS)]),
     tls: { ...tls },
   });
   if (!response.ok) throw new Error(`it answers ${response.status} ${response.statusText}`);
   return readPatroni(await response.text());
+}
+
+/** Keeps a reverse proxy's path prefix, but not a route of Patroni itself, as in a member's `api_url`. */
+function clusterUrl(endpoint: string): URL {
+  const url = new URL(endpoint);
+  url.pathname = url.pathname.replace(/\/(patroni|cluster)$|\/*$/, "/cluster");
+  return url;
 }
 
 /** Each address of the DNS name is a server, whose name is the address. */

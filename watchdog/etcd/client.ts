@@ -34,9 +34,11 @@ type Json = {
     | "TTL"
     | "code"
     | "error"
+    | "grpc_code"
     | "header"
     | "key"
     | "kvs"
+    | "message"
     | "mod_revision"
     | "response_range"
     | "responses"
@@ -136,7 +138,11 @@ export class EtcdClient {
         const range = { key: this.#key(""), range_end: base64(this.#end) };
         const response = await this.#fetch(endpoint, "watch", { create_request: range }, signal);
         if (response.body === null || !response.ok) throw await errorOf(response);
-        for await (const _ of response.body) changed();
+        for await (const chunk of response.body) {
+          changed();
+          // etcd leaves the stream open after it cancels a watch, for example for an expired token.
+          if (/"canceled":\s*true/.test(Buffer.from(chunk).toString())) break;
+        }
       } catch {
         // Missed changes are found when the member reads all keys again.
       }
@@ -162,7 +168,7 @@ export class EtcdClient {
         if (!response.ok) throw await errorOf(response);
         const answer = (await response.json()) as Json;
         if (field === undefined || answer[field] !== undefined) return answer;
-        throw new EtcdError(`it does not answer as etcd does: "${field}" is missing`);
+        throw errorIn(answer) ?? new EtcdError(`it does not answer as etcd does: "${field}" is missing`);
       } catch (error) {
         last = error;
         const code = error instanceof EtcdError ? error.code : undefined;
@@ -210,6 +216,7 @@ export class EtcdClient {
       method: "POST",
       body: JSON.stringify(body),
       headers: this.#token === undefined ? {} : { Authorization: this.#token },
+      proxy: false, // http_proxy must not receive cluster traffic or credentials
       redirect: "error",
       signal,
       ...(tls === undefined ? {} : { tls }),
@@ -264,12 +271,20 @@ function reasonOf(error: unknown): string {
 }
 
 async function errorOf(response: Response): Promise<EtcdError> {
-  const said = await response.text();
+  const body = await response.text();
+  const [reason = ""] = body.split("\n");
+  const other = new EtcdError(`etcd answers with the HTTP status ${response.status}: ${reason}`);
   try {
-    const { error, code } = JSON.parse(said) as Json;
-    return new EtcdError(String(error), typeof code === "number" ? code : undefined);
+    return errorIn(JSON.parse(body) as Json) ?? other;
   } catch {
-    const [reason = ""] = said.split("\n");
-    return new EtcdError(`etcd answers with the HTTP status ${response.status}: ${reason}`);
+    return other;
   }
+}
+
+/** etcd 3.6 omits the `error` string. Streams nest the status under `error`, with `grpc_code` before 3.6. */
+function errorIn(body: Json): EtcdError | undefined {
+  if (typeof body.error === "object" && body.error !== null) return errorIn(body.error);
+  const [message, code] = [body.message ?? body.error, body.code ?? body.grpc_code];
+  if (typeof message !== "string") return undefined;
+  return new EtcdError(message, typeof code === "number" ? code : undefined);
 }

@@ -116,3 +116,23 @@ test("an endpoint that names no server is left for the next", async () => {
   });
   expect((await patroniSource(() => config, noTls)(never)).leader).toBe("a");
 });
+
+test.each([
+  ["/", "/cluster"],
+  ["/db1", "/db1/cluster"],
+  ["/db1/", "/db1/cluster"],
+  ["/cluster", "/cluster"],
+  ["/patroni", "/cluster"],
+  ["/patroni/", "/patroni/cluster"],
+])("an endpoint with the path %s is queried at %s", async (path, expected) => {
+  await using server = Bun.serve({
+    port: 0,
+    hostname: "127.0.0.1",
+    routes: { [expected]: Response.json(cluster) },
+  });
+  const config = configOf({
+    cluster_source: "patroni",
+    patroni_endpoints: `http://127.0.0.1:${server.port}${path}`,
+  });
+  expect((await patroniSource(() => config, noTls)(never)).leader).toBe("a");
+});

@@ -146,3 +146,32 @@ test("leaves a server that answers with something else", async () => {
     expect((await clientOf([other]).ask(request)).kind).toBe("failed");
   }
 });
+
+const message = "etcdserver: invalid auth token";
+test.each([
+  ["etcd 3.6", { code: 3, message: "etcdserver: revision of auth store is old" }, 400],
+  ["an etcd 3.4 stream", { error: { grpc_code: 16, http_code: 401, message } }, 401],
+  ["an etcd 3.6 stream", { error: { code: 16, message } }, 401],
+  ["a stream that has sent its headers", { error: { code: 16, message } }, 200],
+])("logs in again after a token error from %s", async (_, error, status) => {
+  let logins = 0;
+  const url = member(({ path, token }) => {
+    if (path === "/v3/auth/authenticate") return Response.json({ token: `token${++logins}` });
+    if (token === "token1") return Response.json(error, { status });
+    return Response.json({ result: { TTL: "6" } });
+  });
+  const client = clientOf([url], { user: "pgpool", password: "secret" });
+  expect(await client.ask({ kind: "renew", lease: "7" })).toEqual({ kind: "renewed", seconds: 6 });
+});
+
+test("recreates a watch that etcd has canceled", async () => {
+  const stop = new AbortController();
+  let watches = 0;
+  const url = member(() => {
+    if (++watches === 2) stop.abort();
+    const canceled = JSON.stringify({ result: { created: true, canceled: true } });
+    return new Response(new ReadableStream({ start: (it) => it.enqueue(canceled) }));
+  });
+  await clientOf([url]).watch(() => {}, AbortSignal.any([stop.signal, AbortSignal.timeout(4000)]));
+  expect(watches).toBe(2);
+});
