@@ -405,6 +405,7 @@ class Server {
           },
           leave: (node) => cluster.leave(node),
           heard: (leader, lags) => cluster.heard(leader, lags),
+          exclude: (node, isExcluded) => cluster.excludeFromLoadBalancing(node, isExcluded),
         });
         watchdog?.searched();
       }

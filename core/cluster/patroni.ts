@@ -7,6 +7,10 @@ const answer = z.object({
     z.object({
       name: z.string(),
       role: z.string(),
+      state: z.string().nullish(),
+      timeline: z.number().nullish(),
+      /** Tags are free-form YAML values, which Patroni tests for truthiness. */
+      tags: z.object({ noloadbalance: z.unknown().optional() }).nullish(),
       /** Patroni leaves out host and port while the server has never run. */
       host: z.string().min(1).optional(),
       port: z.coerce.number().int().min(1).max(65535).optional(),
@@ -17,6 +21,20 @@ const answer = z.object({
   pause: z.boolean().optional(),
 });
 
+type PatroniMember = z.infer<typeof answer>["members"][number];
+
+const RUNNING_STATES = ["running", "streaming", "in archive recovery"];
+
+/** Why a replica must not serve reads, if there is a reason. */
+function exclusionOf({ tags, state, timeline }: PatroniMember, leader: PatroniMember | undefined): string | undefined {
+  if (tags?.noloadbalance) return "Patroni reports the noloadbalance tag";
+  if (state && !RUNNING_STATES.includes(state)) return `Patroni reports the state "${state}"`;
+  if (timeline && leader?.timeline && timeline !== leader.timeline) {
+    return `Patroni reports timeline ${timeline}, but the leader is on timeline ${leader.timeline}`;
+  }
+  return undefined;
+}
+
 /** The state of the cluster as Patroni or the DNS gives it. */
 export type Told = {
   readonly members: readonly Member[];
@@ -26,6 +44,8 @@ export type Told = {
   readonly leader?: string | undefined;
   /** The replication lag in bytes, by the member's name. */
   readonly lags?: ReadonlyMap<string, number>;
+  /** The reason for each member that is excluded from load balancing, by name. */
+  readonly exclusions?: ReadonlyMap<string, string>;
   /** Patroni is in maintenance mode: it promotes nobody. */
   readonly isPaused?: boolean;
 };
@@ -39,11 +59,17 @@ export function readPatroni(text: string): Told {
   const lags = data.members.flatMap(({ name, lag }) =>
     typeof lag === "number" ? [[name, lag] as const] : [],
   );
+  const leader = data.members.find(({ role }) => role === "leader" || role === "master");
+  const exclusions = data.members.flatMap((member) => {
+    const reason = member === leader ? undefined : exclusionOf(member, leader);
+    return reason === undefined ? [] : [[member.name, reason] as const];
+  });
   return {
     members: data.members.flatMap(({ name, host, port }) =>
       host === undefined || port === undefined ? [] : [{ name, host, port }],
     ),
-    leader: data.members.find(({ role }) => role === "leader" || role === "master")?.name,
+    leader: leader?.name,
+    exclusions: new Map(exclusions),
     lags: new Map(lags),
     isPaused: data.pause === true,
   };

@@ -49,6 +49,8 @@ export type BackendNode = {
   readonly delayByTime: boolean;
   /** The server is still a primary, on an older timeline than the one in use, so it gets no further changes. */
   readonly isSuperseded?: boolean;
+  /** Patroni reports that this standby must not serve reads. */
+  readonly noLoadBalance?: boolean;
   readonly replicationState: string;
   readonly replicationSyncState: string;
   /** The end of its written or replayed WAL at the last check. */

@@ -274,6 +274,10 @@ export class ControlPlane implements ClusterControl, EngineControl {
     for (const [node, delay] of lags) this.#controller.report(node, { delay, delayByTime: false });
   }
 
+  excludeFromLoadBalancing(node: NodeId, noLoadBalance: boolean): void {
+    this.#controller.report(node, { noLoadBalance });
+  }
+
   healthOf(node: NodeId): NodeHealth {
     return { stats: this.#health.statsOf(node), answers: this.#health.answers(node) };
   }

@@ -38,6 +38,7 @@ export type NodeReport = Pick<
   BackendNode,
   | "serverRole"
   | "isSuperseded"
+  | "noLoadBalance"
   | "delay"
   | "delayByTime"
   | "replicationState"

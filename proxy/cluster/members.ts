@@ -39,6 +39,8 @@ export type MemberOrders = {
   readonly leave: (node: NodeId) => Promise<void>;
   /** The primary, and the replication lags in bytes. */
   readonly heard: (leader: NodeId | undefined, lags: ReadonlyMap<NodeId, number>) => void;
+  /** Excludes a node from load balancing, or includes it again. */
+  readonly exclude: (node: NodeId, isExcluded: boolean) => void;
 };
 
 /** How often the source is asked, in milliseconds. */
@@ -48,6 +50,8 @@ export class Members {
   readonly #ports: MemberPorts;
   readonly #stop = new AbortController();
   readonly #leaving = new Set<number>();
+  /** Why a node is excluded from load balancing. */
+  readonly #exclusions = new Map<NodeId, string>();
   #places: Places;
   #orders: MemberOrders | undefined;
   #complaint = "";
@@ -81,6 +85,7 @@ export class Members {
   /** Asks again and again until `stop`. */
   follow(orders: MemberOrders): void {
     this.#orders = orders;
+    for (const node of this.#exclusions.keys()) orders.exclude(node, true);
     void this.#goOn();
   }
 
@@ -119,7 +124,7 @@ export class Members {
     }
   }
 
-  #take({ members, leader, lags, isPaused = false }: Told): void {
+  #take({ members, leader, lags, exclusions, isPaused = false }: Told): void {
     const { clock, log } = this.#ports;
     // While Patroni is paused for maintenance, missing servers are still used.
     const all = isPaused ? withPresent(this.#places, members) : members;
@@ -132,9 +137,20 @@ export class Members {
       );
     }
     const idOf = (name: string) => this.#places.findIndex((place) => place?.name === name);
+    for (const { name } of members) this.#setExclusion(nodeId(idOf(name)), exclusions?.get(name));
     const chief = leader === undefined ? -1 : idOf(leader);
     const behind = [...(lags ?? [])].map(([name, lag]) => [nodeId(idOf(name)), lag] as const);
     this.#orders?.heard(chief < 0 ? undefined : nodeId(chief), new Map(behind));
+  }
+
+  #setExclusion(node: NodeId, reason: string | undefined): void {
+    // Also when unchanged, because a new address resets the node's state.
+    this.#orders?.exclude(node, reason !== undefined);
+    if (reason === this.#exclusions.get(node)) return;
+    if (reason === undefined) this.#exclusions.delete(node);
+    else this.#exclusions.set(node, reason);
+    const change = reason === undefined ? "included in" : "excluded from";
+    this.#ports.log.write("LOG", `node ${node} is ${change} load balancing`, { detail: reason });
   }
 
   #use(told: Places): void {

@@ -37,7 +37,7 @@ export const isUsable = (reader: Reader, node: BackendNode): boolean =>
   isLive(node) && !reader.lostNodes.has(node.id);
 
 const mayRead = (reader: Reader, node: BackendNode): boolean =>
-  isUsable(reader, node) && !reader.nodesWithoutSettings.has(node.id);
+  isUsable(reader, node) && !node.noLoadBalance && !reader.nodesWithoutSettings.has(node.id);
 
 /**
  * Chooses the load-balance node of a session. It needs one random number, or two when the first has not
@@ -73,10 +73,12 @@ export function chooseLoadBalanceNode(
   return winner;
 }
 
+const weightOf = (node: BackendNode | undefined) => (node?.noLoadBalance ? 0 : node?.weight);
+
 /** Whether a node was attached, or a weight has changed. */
 export function needsRebalancing(before: ClusterState, after: ClusterState): boolean {
   if (after.mode === "raw") return false;
-  const isReweighted = before.nodes.some(({ id, weight }) => after.nodes[id]?.weight !== weight);
+  const isReweighted = before.nodes.some((node) => weightOf(after.nodes[node.id]) !== weightOf(node));
   return isReweighted || changeOf(before, after).joined.length > 0;
 }
 
@@ -156,6 +158,7 @@ export function isTooLate(cluster: ClusterState, rules: RoutingRules, id: NodeId
   const node = cluster.nodes[id];
   if (node === undefined || cluster.mode !== "streaming_replication") return false;
   if (id === cluster.primary) return false;
+  if (node.noLoadBalance) return true; // stops the reads of sessions that have already chosen it
   const limit = node.delayByTime ? rules.delayMaxMicroseconds : rules.delayMaxBytes;
   return (limit > 0 && node.delay > limit) || node.isSuperseded === true;
 }

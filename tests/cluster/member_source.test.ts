@@ -3,7 +3,7 @@ import { expect } from "bun:test";
 import { existsSync } from "node:fs";
 import { join } from "node:path";
 import { primaryOf, statuses } from "./failover_stage.ts";
-import { eventually, freePort, Pgpool, Postgres, Scope, testNeeding } from "./harness.ts";
+import { eventually, freePort, Pgpool, Postgres, Scope, superuser, testNeeding } from "./harness.ts";
 
 const ownTest = await testNeeding("dist/pgpool");
 const pgTest = await testNeeding("postgres", "dist/pgpool");
@@ -12,8 +12,8 @@ const pgTest = await testNeeding("postgres", "dist/pgpool");
 function playedPatroni(
   scope: Scope,
   ports: readonly number[],
-): { readonly endpoint: string; leader: number } {
-  const state = { endpoint: "", leader: 0 };
+): { readonly endpoint: string; leader: number; noloadbalance: boolean } {
+  const state = { endpoint: "", leader: 0, noloadbalance: false };
   const server = Bun.serve({
     port: 0,
     hostname: "127.0.0.1",
@@ -21,6 +21,7 @@ function playedPatroni(
       const members = ports.map((port, id) => ({
         ...{ name: `s${id}`, host: "127.0.0.1", port },
         role: id === state.leader ? "leader" : "replica",
+        tags: { noloadbalance: state.noloadbalance },
       }));
       return Response.json({ members });
     },
@@ -98,3 +99,28 @@ pgTest(
   },
   60_000,
 );
+
+pgTest("noloadbalance applies from startup, and to open sessions", async () => {
+  await using scope = new Scope();
+  const primary = await Postgres.create(scope);
+  const standby = await primary.createStandby();
+  const patroni = playedPatroni(scope, [primary.port, standby.port]);
+  patroni.noloadbalance = true;
+  const pgpool = await Pgpool.create(scope, {
+    backends: [],
+    config: { cluster_source: "patroni", patroni_endpoints: patroni.endpoint, backend_weight0: 0 },
+  });
+  await pgpool.untilServing();
+  const read = "SELECT current_setting('port') AS port";
+  expect(await pgpool.sql(read)).toEqual([{ port: `${primary.port}` }]);
+  patroni.noloadbalance = false;
+  await pgpool.logged(/node 1 is included in load balancing/);
+  const client = await pgpool.loginWhole({ user: superuser, database: "test" });
+  scope.defer(() => client.destroy());
+  expect(await client.rows(read)).toEqual([{ port: `${standby.port}` }]);
+  patroni.noloadbalance = true;
+  await eventually(
+    () => client.rows(read),
+    ([{ port } = {}]) => Number(port) === primary.port,
+  );
+});

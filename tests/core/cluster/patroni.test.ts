@@ -26,6 +26,7 @@ test("members, the leader, delays and the maintenance mode are read", () => {
       { name: "c", host: "::1", port: 5432 },
     ],
     leader: "b",
+    exclusions: new Map([["new", 'Patroni reports the state "creating replica"']]),
     lags: new Map([["a", 12]]),
     isPaused: true,
   });
@@ -41,4 +42,20 @@ test.each([
   ],
 ])("%s is refused with its reason", (_, text, reason) => {
   expect(() => readPatroni(text)).toThrow(reason);
+});
+
+test.each([
+  [{ state: "streaming", timeline: 3, tags: { nofailover: true } }, false],
+  [{ state: "in archive recovery", tags: { noloadbalance: false } }, false],
+  [{ state: "", timeline: null }, false],
+  [{ tags: { noloadbalance: true } }, true],
+  [{ state: "restarting" }, true],
+  [{ state: "running", timeline: 2 }, true],
+])("a replica with %j is excluded from load balancing: %p", (fields, isExcluded) => {
+  const members = [
+    { name: "a", role: "leader", timeline: 3, tags: { noloadbalance: true } },
+    { name: "b", role: "replica", ...fields },
+  ];
+  const { exclusions } = readPatroni(JSON.stringify({ members }));
+  expect([...(exclusions?.keys() ?? [])]).toEqual(isExcluded ? ["b"] : []);
 });

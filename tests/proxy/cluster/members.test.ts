@@ -53,6 +53,7 @@ class Desk {
     this.members.follow({
       changed: () => void this.changes++,
       leave: (node) => new Promise((left) => void this.leaving.push({ node, left })),
+      exclude: () => {},
       heard: (leader) => void this.heard.push(leader),
     });
   }
