@@ -154,7 +154,7 @@ function deedsFor({ node_id, role, status }: OverviewNode): readonly Question[] 
   const detach: Question = {
     title: `Detach node ${node_id}?`,
     text: isPrimary
-      ? "It is the primary: another server takes its place."
+      ? "It is the primary: writes fail until a standby is promoted."
       : "It gets no statements until it is attached again.",
     verb: "Detach",
     action: "detach_node",
