@@ -100,7 +100,10 @@ export async function within<T>(
   outer?: AbortSignal,
 ): Promise<T> {
   const late = new AbortController();
-  const timer = setTimeout(() => late.abort(new Error(`no answer in ${limitMs} ms`)), clampDelay(limitMs));
+  const timer = setTimeout(
+    () => late.abort(new Error(`no answer in ${limitMs} ms`)),
+    clampDelay(limitMs),
+  );
   try {
     return await work(outer === undefined ? late.signal : AbortSignal.any([outer, late.signal]));
   } finally {

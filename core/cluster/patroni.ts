@@ -26,7 +26,10 @@ type PatroniMember = z.infer<typeof answer>["members"][number];
 const RUNNING_STATES = ["running", "streaming", "in archive recovery"];
 
 /** Why a replica must not serve reads, if there is a reason. */
-function exclusionOf({ tags, state, timeline }: PatroniMember, leader: PatroniMember | undefined): string | undefined {
+function exclusionOf(
+  { tags, state, timeline }: PatroniMember,
+  leader: PatroniMember | undefined,
+): string | undefined {
   if (tags?.noloadbalance) return "Patroni reports the noloadbalance tag";
   if (state && !RUNNING_STATES.includes(state)) return `Patroni reports the state "${state}"`;
   if (timeline && leader?.timeline && timeline !== leader.timeline) {

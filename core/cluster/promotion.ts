@@ -6,13 +6,24 @@
 
 import { lsnText } from "./lsn.ts";
 import type { Lineage } from "./primary.ts";
-import type { DetachedStandby, OtherPrimary, PrimaryMemory, PromotionFacts, StandbyReport } from "./promotion_facts.ts";
+import type {
+  DetachedStandby,
+  OtherPrimary,
+  PrimaryMemory,
+  PromotionFacts,
+  StandbyReport,
+} from "./promotion_facts.ts";
 import type { NodeId } from "./state.ts";
 import { uncovered } from "./synchronous.ts";
 
 type PromotionDecision =
   /** `isContested`: another pgpool may prefer a standby that must stay detached here. */
-  | { readonly kind: "promote"; readonly node: NodeId; readonly why: string; readonly isContested: boolean }
+  | {
+      readonly kind: "promote";
+      readonly node: NodeId;
+      readonly why: string;
+      readonly isContested: boolean;
+    }
   /** Attach this node, then decide again. */
   | { readonly kind: "attach"; readonly node: NodeId; readonly why: string }
   /** Promote this node after fence_command has shut down the old primary. */
@@ -58,7 +69,9 @@ function decideUnfenced(facts: PromotionFacts): PromotionDecision {
   const primary = facts.primaries.find(isCurrent);
   if (primary !== undefined) return decideOnPrimary(primary, standbys, timeline);
   const detached = facts.detached.filter(isCurrent);
-  const still = [...standbys, ...detached.filter((each) => each.timeline === timeline)].find(({ streaming }) => streaming);
+  const still = [...standbys, ...detached.filter((each) => each.timeline === timeline)].find(
+    ({ streaming }) => streaming,
+  );
   // When the primary's machine hangs or is gone, the walreceiver notices that only after
   // wal_receiver_timeout.
   if (still !== undefined && fence === "none") {
@@ -103,7 +116,8 @@ function decideOnPrimary(
   lostTimeline: number,
 ): PromotionDecision {
   const why = `node ${node} is already a primary, on timeline ${timeline}`;
-  const isFollowed = timeline > lostTimeline && standbys.every((each) => each.timeline === timeline);
+  const isFollowed =
+    timeline > lostTimeline && standbys.every((each) => each.timeline === timeline);
   if (mayAttach && isFollowed) return { kind: "attach", node, why };
   return wait(`${why}: attach it to use it, or stop it to allow a promotion`);
 }

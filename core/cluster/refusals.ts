@@ -29,7 +29,9 @@ export function refusalOf(
       if (rules.cluster_source !== "static") return promoterRefusal(rules);
       if (state.primary === undefined) return "there is no primary node to take over from";
       return (
-        statusRefusal(request.node, state) ?? detachRefusal(state.primary, state, backends, pid) ?? switchoverRefusal(request.node, state, rules)
+        statusRefusal(request.node, state) ??
+        detachRefusal(state.primary, state, backends, pid) ??
+        switchoverRefusal(request.node, state, rules)
       );
     case "adopt":
     case "succeed":
@@ -40,7 +42,11 @@ export function refusalOf(
 }
 
 /** failover_method = promote is not enough, because the current primary cannot be stopped over SQL. */
-function switchoverRefusal(id: NodeId, state: ClusterState, rules: FailoverRules): string | undefined {
+function switchoverRefusal(
+  id: NodeId,
+  state: ClusterState,
+  rules: FailoverRules,
+): string | undefined {
   const node = state.nodes[id];
   const isPromoted = node?.serverRole === "primary" && node.isSuperseded !== true;
   if (rules.failover_command !== "" || isPromoted) return undefined;

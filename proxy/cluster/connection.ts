@@ -86,7 +86,9 @@ export async function withServer<T>(
   const { limitMs } = limit;
   const timer = new AbortController();
   const late =
-    limitMs > 0 ? setTimeout(() => timer.abort(new TooSlow(limitMs)), clampDelay(limitMs)) : undefined;
+    limitMs > 0
+      ? setTimeout(() => timer.abort(new TooSlow(limitMs)), clampDelay(limitMs))
+      : undefined;
   const signal = AbortSignal.any([limit.signal, timer.signal]);
   try {
     const backend = await openAs(world, address, asker, signal);

@@ -400,7 +400,8 @@ export class ControlPlane implements ClusterControl, EngineControl {
   }
 
   async promoteNode(node: NodeId, options: PromoteOptions): Promise<OrderResult> {
-    if (!options.switchover) return await this.#order({ kind: "promote", node }, options.gracefully);
+    if (!options.switchover)
+      return await this.#order({ kind: "promote", node }, options.gracefully);
     const request = { kind: "switchover", node } as const;
     const { primary } = this.state;
     const why =

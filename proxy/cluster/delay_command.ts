@@ -81,7 +81,10 @@ function runForOutput(line: string, timeoutMs: number, signal: AbortSignal): Pro
       killGroup(child.pid);
     };
     const giveUp = () => kill("was given up");
-    const timer = setTimeout(() => kill(`timed out after ${timeoutMs / 1000} seconds`), clampDelay(timeoutMs));
+    const timer = setTimeout(
+      () => kill(`timed out after ${timeoutMs / 1000} seconds`),
+      clampDelay(timeoutMs),
+    );
     signal.addEventListener("abort", giveUp, { once: true });
     child.stdout.on("data", (chunk: Buffer) => {
       output = (output + chunk.toString("latin1")).slice(0, OUTPUT_MAX);

@@ -116,7 +116,9 @@ export class Promotion {
           this.#ports.attach(lost.node, true);
           return undefined;
         case "attach":
-          this.#ports.log.write("LOG", `attaching node ${decision.node} for failover`, { detail: decision.why });
+          this.#ports.log.write("LOG", `attaching node ${decision.node} for failover`, {
+            detail: decision.why,
+          });
           this.#ports.attach(decision.node, false);
           return undefined;
         case "fence":
@@ -227,7 +229,10 @@ export class Promotion {
     const nodes = state.nodes.filter(({ id, port }) => port !== 0 && id !== lost.node);
     const live = nodes.filter(isLive);
     // Detached nodes come first: they often time out, which would make the other results stale.
-    const detached = await this.#reportsOf(nodes.filter((node) => !isLive(node)), nodes);
+    const detached = await this.#reportsOf(
+      nodes.filter((node) => !isLive(node)),
+      nodes,
+    );
     const [oldPrimary, told, attached] = await Promise.all([
       this.#look(lost.node),
       this.#lookAtTold(lost.node),
@@ -260,7 +265,10 @@ export class Promotion {
     return (await Promise.all(reports)).flat();
   }
 
-  async #reportOf(id: NodeId, upstreams: readonly BackendNode[]): Promise<ServerReport | undefined> {
+  async #reportOf(
+    id: NodeId,
+    upstreams: readonly BackendNode[],
+  ): Promise<ServerReport | undefined> {
     const said = await this.#ask(id, reportOf).catch((error: unknown) => {
       if (error instanceof BackendRefused) this.#complain(id, reasonOf(error));
       return undefined;

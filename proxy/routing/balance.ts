@@ -78,7 +78,9 @@ const weightOf = (node: BackendNode | undefined) => (node?.noLoadBalance ? 0 : n
 /** Whether a node was attached, or a weight has changed. */
 export function needsRebalancing(before: ClusterState, after: ClusterState): boolean {
   if (after.mode === "raw") return false;
-  const isReweighted = before.nodes.some((node) => weightOf(after.nodes[node.id]) !== weightOf(node));
+  const isReweighted = before.nodes.some(
+    (node) => weightOf(after.nodes[node.id]) !== weightOf(node),
+  );
   return isReweighted || changeOf(before, after).joined.length > 0;
 }
 

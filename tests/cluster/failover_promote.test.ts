@@ -349,23 +349,31 @@ describe("a standby that is detached but running", () => {
 });
 
 rewindTest("a switchover that cannot promote leaves the primary attached", () =>
-  withTeam(1, { health_check_period: 0, failover_on_backend_error: false }, async ({ nodes, pgpool }) => {
-    const switchover = async () => (await pcp(pgpool, "promote_node", "1", "-s")).stderr;
-    expect(await switchover()).toContain("needs failover_command");
-    await nodes[1]?.kill();
-    pgpool.reload({ failover_command: "true" });
-    await eventually(switchover, (error) => error.includes("node 1, which is unreachable"));
-    expect(pgpool.log()).not.toContain("Starting degeneration");
-  }),
+  withTeam(
+    1,
+    { health_check_period: 0, failover_on_backend_error: false },
+    async ({ nodes, pgpool }) => {
+      const switchover = async () => (await pcp(pgpool, "promote_node", "1", "-s")).stderr;
+      expect(await switchover()).toContain("needs failover_command");
+      await nodes[1]?.kill();
+      pgpool.reload({ failover_command: "true" });
+      await eventually(switchover, (error) => error.includes("node 1, which is unreachable"));
+      expect(pgpool.log()).not.toContain("Starting degeneration");
+    },
+  ),
 );
 
 rewindTest("timeouts beyond the range of a timer do not fail health checks", () =>
-  withTeam(0, { health_check_timeout: 2_147_484, authentication_timeout: 2_147_484 }, async ({ pgpool }) => {
-    const [stats] = await eventually(
-      () => pgpool.show("pool_health_check_stats"),
-      ([{ success_count } = {}]) => Number(success_count) > 0,
-    );
-    expect(stats).toMatchObject({ fail_count: "0" });
-    expect(await pcp(pgpool, "node_info", "0")).toMatchObject({ code: 0 });
-  }),
+  withTeam(
+    0,
+    { health_check_timeout: 2_147_484, authentication_timeout: 2_147_484 },
+    async ({ pgpool }) => {
+      const [stats] = await eventually(
+        () => pgpool.show("pool_health_check_stats"),
+        ([{ success_count } = {}]) => Number(success_count) > 0,
+      );
+      expect(stats).toMatchObject({ fail_count: "0" });
+      expect(await pcp(pgpool, "node_info", "0")).toMatchObject({ code: 0 });
+    },
+  ),
 );

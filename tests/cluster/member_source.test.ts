@@ -3,7 +3,15 @@ import { expect } from "bun:test";
 import { existsSync } from "node:fs";
 import { join } from "node:path";
 import { primaryOf, statuses } from "./failover_stage.ts";
-import { eventually, freePort, Pgpool, Postgres, Scope, superuser, testNeeding } from "./harness.ts";
+import {
+  eventually,
+  freePort,
+  Pgpool,
+  Postgres,
+  Scope,
+  superuser,
+  testNeeding,
+} from "./harness.ts";
 
 const ownTest = await testNeeding("dist/pgpool");
 const pgTest = await testNeeding("postgres", "dist/pgpool");

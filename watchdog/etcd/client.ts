@@ -168,7 +168,9 @@ export class EtcdClient {
         if (!response.ok) throw await errorOf(response);
         const answer = (await response.json()) as Json;
         if (field === undefined || answer[field] !== undefined) return answer;
-        throw errorIn(answer) ?? new EtcdError(`it does not answer as etcd does: "${field}" is missing`);
+        throw (
+          errorIn(answer) ?? new EtcdError(`it does not answer as etcd does: "${field}" is missing`)
+        );
       } catch (error) {
         last = error;
         const code = error instanceof EtcdError ? error.code : undefined;

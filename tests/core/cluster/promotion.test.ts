@@ -456,7 +456,9 @@ describe("synchronous_standby_names", () => {
 });
 
 describe("detached servers", () => {
-  const server = (changes: Partial<DetachedStandby>) => [{ ...standby(1), mayAttach: true, ...changes }];
+  const server = (changes: Partial<DetachedStandby>) => [
+    { ...standby(1), mayAttach: true, ...changes },
+  ];
 
   test.each<[string, Partial<DetachedStandby>, string]>([
     ["wins the tie", {}, "attach 1"],
