@@ -3,6 +3,7 @@
  * destination.
  */
 
+import { escapeLogMessage } from "./log_escape.ts";
 import { renderPrefix } from "./log_prefix.ts";
 import type {
   Clock,
@@ -133,7 +134,7 @@ class TextLog implements Log {
     const line = (word: string, text: string) => {
       this.#linesWritten += 1;
       const prefix = renderPrefix(settings.log_line_prefix, this.#source, now, this.#linesWritten);
-      return `${prefix}${word}:  ${asDecoded(text).replaceAll("\n", "\n\t")}\n`;
+      return `${prefix}${word}:  ${escapeLogMessage(asDecoded(text))}\n`;
     };
     let lines = line(severity.startsWith("DEBUG") ? "DEBUG" : severity, message);
     if (settings.log_error_verbosity === "terse") return lines;

@@ -1,5 +1,6 @@
 /** `log_line_prefix`: text with `%` escapes, each with an optional width. */
 
+import { escapeLogField } from "./log_escape.ts";
 import type { LogSource } from "./ports.ts";
 import { formatTime, formatTimeMs } from "./time.ts";
 
@@ -22,7 +23,7 @@ export function renderPrefix(format: string, source: LogSource, now: number, lin
       out += part;
       continue;
     }
-    const text = escapeText(part.letter, source, now, line);
+    const text = escapeLogField(escapeText(part.letter, source, now, line));
     out += part.width < 0 ? text.padEnd(-part.width) : text.padStart(part.width);
   }
   return out;

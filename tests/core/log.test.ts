@@ -215,3 +215,19 @@ test("JSON has no lone surrogates for bytes that are not UTF-8, as strict parser
   const out = written({ log_format: "json" }, child, [["LOG", "caf\udce9", { detail: "\udc80" }]]);
   expect(JSON.parse(out)).toMatchObject({ message: "caf\ufffd", detail: "\ufffd" });
 });
+
+describe("control characters", () => {
+  test("are escaped in the application name, user and database", () => {
+    const source = { applicationName: "a\nLOG:  b", user: "\x1b[31mü", database: "\t\r\u2028" };
+    expect(line("%a|%u|%d", source)).toBe("a\\x0aLOG:  b|\\x1b[31mü|\\x09\\x0d\\xe2\\x80\\xa8");
+  });
+
+  test("are escaped in messages, except for tabs and line breaks", () => {
+    const out = written({ log_line_prefix: "" }, child, [
+      ["LOG", "a\rLOG:  b\x1b[2K\x85\0", { detail: "SELECT\t1\r\nFROM t" }],
+    ]);
+    expect(out).toBe(
+      "LOG:  a\\x0dLOG:  b\\x1b[2K\\xc2\\x85\\x00\nDETAIL:  SELECT\t1\r\n\tFROM t\n",
+    );
+  });
+});
