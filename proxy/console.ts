@@ -42,6 +42,8 @@ const names: readonly string[] = ["pgbouncer", "pgpool"];
  */
 export function isForConsole(request: StartupRequest, { config, console }: ConsoleWorld): boolean {
   if (console === undefined || !names.includes(request.database)) return false;
+  // A `replication` rule in pool_hba.conf must not grant access to the console.
+  if (request.physicalReplication) return false;
   return [...config.admin_users, ...config.stats_users].includes(request.user);
 }
 

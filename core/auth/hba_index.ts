@@ -21,6 +21,7 @@ export class HbaRules {
   readonly #rules: readonly FiledRule[];
   /** The lines of pool_ident.conf. */
   readonly identMaps: readonly IdentLine[];
+  readonly usesReplicationKeyword: boolean;
   /** Ascending positions of rules, by the user, database or address range that they require. */
   readonly #places = new Map<string, number[]>();
   readonly #masks = new Map<string, Uint8Array>();
@@ -32,6 +33,7 @@ export class HbaRules {
       databases: databaseTest(rule.databases),
       users: userTest(rule.users),
     }));
+    this.usesReplicationKeyword = this.#rules.some(({ databases }) => databases.replication);
     for (const [place, filed] of this.#rules.entries()) {
       for (const key of this.#keysOf(filed)) {
         const places = this.#places.get(key);
@@ -80,6 +82,7 @@ const isShortList = (test: NameTest): boolean =>
   !test.all &&
   !test.sameUser &&
   !test.sameRole &&
+  !test.replication &&
   test.groups.length === 0 &&
   test.patterns.length === 0 &&
   test.names.size <= filedNamesMax;

@@ -18,6 +18,8 @@ export type HbaClient = {
   readonly tls: boolean;
   readonly user: string;
   readonly database: string;
+  /** The server ignores `database` for such a connection. */
+  readonly physicalReplication: boolean;
   readonly interfaces: readonly LocalInterface[];
 };
 
@@ -44,11 +46,14 @@ export function* matchHba(rules: HbaRules, client: HbaClient): Asking<HbaDecisio
   const { user, database, peer } = client;
   const address = peer.kind === "tcp" ? parseIp(peer.address) : undefined;
   const names = new HostNames(client);
+  // Pgpool-II has no such keyword, so a file without it still matches these clients by database.
+  const needsKeyword = client.physicalReplication && rules.usesReplicationKeyword;
   let roles: HbaAnswer | undefined;
   for (const { rule, databases, users } of rules.candidates({ user, database, address })) {
     if (!typeMatches(rule, client)) continue;
     const isFor = (belongsTo: Membership) =>
-      isNamed(databases, database, user, belongsTo) && isNamed(users, user, user, belongsTo);
+      (needsKeyword ? databases.replication : isNamed(databases, database, user, belongsTo)) &&
+      isNamed(users, user, user, belongsTo);
     if (!isFor(anyRole)) continue;
     if (rule.address !== undefined) {
       if (address === undefined) continue;
@@ -75,8 +80,11 @@ const noRole: Membership = () => false;
 export function hbaRefusal(client: HbaClient, decision: HbaDecision): AuthenticationFailed {
   const host = client.peer.kind === "unix" ? "[local]" : client.peer.address;
   const { user, database, tls } = client;
+  const connection = client.physicalReplication
+    ? `replication connection from host "${host}", user "${user}"`
+    : `host "${host}", user "${user}", database "${database}"`;
   return new AuthenticationFailed("client authentication failed", {
-    detail: `no pool_hba.conf entry for host "${host}", user "${user}", database "${database}", SSL ${tls ? "on" : "off"}`,
+    detail: `no pool_hba.conf entry for ${connection}, SSL ${tls ? "on" : "off"}`,
     hint: "see pgpool log for details",
     sqlstate: "28000",
     cause: new AuthenticationFailed(causeOf(decision)),

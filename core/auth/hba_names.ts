@@ -10,6 +10,8 @@ export type NameTest = {
   readonly all: boolean;
   readonly sameUser: boolean;
   readonly sameRole: boolean;
+  /** The keyword `replication`, which matches physical replication connections only. */
+  readonly replication: boolean;
   readonly names: ReadonlySet<string>;
   /** The names of `+group`, without the plus. */
   readonly groups: readonly string[];
@@ -22,7 +24,7 @@ function nameTest(tokens: readonly HbaToken[], of: "database" | "user"): NameTes
   const names = new Set<string>();
   const groups: string[] = [];
   const patterns: RegExp[] = [];
-  let [all, sameUser, sameRole] = [false, false, false];
+  let [all, sameUser, sameRole, replication] = [false, false, false, false];
   for (const { text, quoted } of tokens) {
     const word = quoted ? undefined : text;
     const pattern = text.startsWith("/") ? searchPattern(text.slice(1)) : undefined;
@@ -30,10 +32,11 @@ function nameTest(tokens: readonly HbaToken[], of: "database" | "user"): NameTes
     else if (of === "user" && word?.startsWith("+")) groups.push(text.slice(1));
     else if (of === "database" && word === "sameuser") sameUser = true;
     else if (of === "database" && isSameRole(word)) sameRole = true;
+    else if (of === "database" && word === "replication") replication = true;
     else if (pattern !== undefined) patterns.push(pattern);
     else names.add(text);
   }
-  return { all, sameUser, sameRole, names, groups, patterns };
+  return { all, sameUser, sameRole, replication, names, groups, patterns };
 }
 
 /** `samegroup` is an old name of `samerole`. */

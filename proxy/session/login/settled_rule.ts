@@ -17,11 +17,15 @@ type RuleWorld = {
 /** The facts by which a client's rule is chosen. */
 export function hbaClientOf(
   { interfaces }: RuleWorld,
-  { user, database }: { readonly user: string; readonly database: string },
+  {
+    user,
+    database,
+    physicalReplication,
+  }: Pick<HbaClient, "user" | "database" | "physicalReplication">,
   { peer, tls }: Pick<Conn, "peer" | "tls">,
 ): HbaClient {
   const from = peer.kind === "unix" ? peer : ({ kind: "tcp", address: peer.host } as const);
-  return { peer: from, tls: tls !== undefined, user, database, interfaces };
+  return { peer: from, tls: tls !== undefined, user, database, physicalReplication, interfaces };
 }
 
 const remembered = new WeakMap<RuleWorld, Map<string, HbaRule | undefined>>();
@@ -36,9 +40,9 @@ export function settledRule(world: RuleWorld, client: HbaClient): HbaRule | unde
     rules = new Map();
     remembered.set(world, rules);
   }
-  const { peer, tls, user, database } = client;
+  const { peer, tls, user, database, physicalReplication } = client;
   const from = peer.kind === "unix" ? "" : peer.address;
-  const name = `${from}\0${tls}\0${user}\0${database}`;
+  const name = `${from}\0${tls}\0${physicalReplication}\0${user}\0${database}`;
   const known = rules.get(name);
   if (known !== undefined || rules.has(name)) return known;
   const { done, value } = matchHba(hba, client).next();

@@ -89,6 +89,8 @@ export type StartupRequest = {
   readonly key: string;
   /** A replication connection, which is neither pooled nor parsed. */
   readonly replication: boolean;
+  /** False for logical replication (`replication=database`), which can also run SQL. */
+  readonly physicalReplication: boolean;
 };
 
 export type FirstRequest =
@@ -205,6 +207,8 @@ function newRequest({ parameters, major, minor }: StartupMessage): StartupReques
     packet: bytes,
     key: Buffer.from(bytes).toString("latin1"),
     replication: !["", "0", "off", "false", "no"].includes(replication.toLowerCase()),
+    // Exactly the values that PostgreSQL reads as true, since pool_hba.conf depends on it.
+    physicalReplication: /^(t|tr|tru|true|y|ye|yes|on|1)$/i.test(replication),
   };
 }
 

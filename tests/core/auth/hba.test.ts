@@ -46,6 +46,7 @@ const tcp: HbaClient = {
   tls: false,
   user: "bob",
   database: "sales",
+  physicalReplication: false,
   interfaces: [
     { address: "127.0.0.1", netmask: "255.0.0.0" },
     { address: "10.1.9.9", netmask: "255.255.0.0" },
@@ -444,6 +445,7 @@ describe("parseHba only remarks", () => {
 
 describe("matchHba", () => {
   const tls: HbaClient = { ...tcp, tls: true };
+  const physical: HbaClient = { ...unix, physicalReplication: true };
   const named = (database: string, user: string): HbaClient => ({ ...unix, database, user });
   const cases: [string, string, HbaClient, boolean][] = [
     ["local meets a Unix socket", "local all all trust", unix, true],
@@ -464,7 +466,21 @@ describe("matchHba", () => {
     ["a quoted keyword is a name", 'local "all" all trust', named("all", "bob"), true],
     ["and only that", 'local "all" all trust', unix, false],
     ["a quoted user keyword", 'local all "all" trust', unix, false],
-    ["replication is a name", "local replication all trust", named("replication", "bob"), true],
+    ["replication is a keyword", "local replication all trust", named("replication", "bob"), false],
+    [
+      "quoted replication is a name",
+      'local "replication" all trust',
+      named("replication", "bob"),
+      true,
+    ],
+    ["physical replication, any database", "local crm,replication all trust", physical, true],
+    [
+      "physical replication needs the keyword",
+      "local all,sales all trust\nlocal replication alice trust",
+      physical,
+      false,
+    ],
+    ["physical replication in a file without the keyword", "local all all trust", physical, true],
     ["samerole of a member", "local samerole all trust", named("crm", "bob"), true],
     ["samerole of the own name", "local samegroup all trust", named("bob", "bob"), true],
     ["samerole of another", "local samerole all trust", named("crm", "alice"), false],
