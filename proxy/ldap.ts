@@ -1,14 +1,22 @@
 /** Asks an LDAP server whether a user knows a password, for rules `ldap` of pool_hba.conf. */
+import dns from "node:dns/promises";
+import { readFile } from "node:fs/promises";
 import type { Client } from "ldapts";
 import { type HbaOptions, ldapUrlProblem } from "../core/auth/hba_options.ts";
-import { type LdapLookup, ldapFilter, ldapName, ldapSettings } from "../core/auth/ldap.ts";
+import {
+  type LdapLookup,
+  type LdapSettings,
+  ldapFilter,
+  ldapName,
+  ldapSettings,
+} from "../core/auth/ldap.ts";
 import { inTimeOr } from "./in_time.ts";
 
 type LdapQuestion = {
   readonly options: HbaOptions;
   readonly user: string;
   readonly password: string;
-  /** The certificates of the authorities for LDAP servers, as PEM; undefined for those of the system. */
+  /** CA certificates as PEM, used unless LDAPTLS_CACERT is set; undefined for the system's. */
   readonly ca: string | undefined;
 };
 
@@ -21,9 +29,10 @@ export async function askLdap({ options, user, password, ca }: LdapQuestion): Pr
   if (password === "") throw new Error("the client gave an empty password");
   const problem = ldapUrlProblem(options);
   if (problem !== undefined) throw new Error(problem);
-  const { urls, startTls, lookup } = ldapSettings(options);
+  const settings = ldapSettings(options);
+  const { startTls, lookup } = settings;
   const unreachable: string[] = [];
-  for (const url of urls) {
+  for (const url of await serverUrls(settings)) {
     const at = (error: unknown) => new Error(`${url}: ${reasonOf(error)}`, { cause: error });
     const server: Server = { url, startTls, ca };
     let client: Client;
@@ -47,10 +56,34 @@ export async function askLdap({ options, user, password, ca }: LdapQuestion): Pr
   throw new Error(`no LDAP server answers: ${unreachable.join("; ")}`);
 }
 
+/** Looks up SRV records as PostgreSQL does. Without any, the default server (localhost) remains. */
+async function serverUrls({ urls, discovery }: LdapSettings): Promise<readonly string[]> {
+  if (discovery === undefined) return urls;
+  const lookup = dns.resolveSrv(discovery.name).catch(() => []);
+  const records = await inTimeOr(lookup, CONNECT_WITHIN_MS, []);
+  if (records.length === 0) return urls;
+  return records
+    .toSorted((a, b) => a.priority - b.priority || b.weight - a.weight)
+    .map(({ name, port }) => `${discovery.scheme}://${name}:${port}`);
+}
+
+/** OpenLDAP's variable. Unlike ssl_ca_cert, this CA is trusted for LDAP servers only. */
+async function caFromEnvironment(): Promise<string | undefined> {
+  const { LDAPTLS_CACERT: path } = process.env;
+  if (!path) return undefined;
+  const pem = await readFile(path, "utf8").catch((cause: unknown) => {
+    throw new Error(`could not read LDAPTLS_CACERT: ${reasonOf(cause)}`, { cause });
+  });
+  if (pem.includes("CERTIFICATE-----")) return pem;
+  throw new Error(`LDAPTLS_CACERT file "${path}" contains no PEM certificate`);
+}
+
 type Server = { readonly url: string; readonly startTls: boolean; readonly ca: string | undefined };
 
 /** Connects, and starts TLS if required. */
-async function reach({ url, startTls, ca }: Server): Promise<Client> {
+async function reach({ url, startTls, ca: defaultCa }: Server): Promise<Client> {
+  const isLdaps = url.startsWith("ldaps:");
+  const ca = isLdaps || startTls ? ((await caFromEnvironment()) ?? defaultCa) : undefined;
   // The library is loaded when it is first needed.
   const { Client } = await import("ldapts");
   const host = new URL(url).hostname.replace(/^\[|\]$/g, "");
@@ -59,7 +92,7 @@ async function reach({ url, startTls, ca }: Server): Promise<Client> {
     url,
     connectTimeout: CONNECT_WITHIN_MS,
     timeout: ANSWER_WITHIN_MS,
-    ...(url.startsWith("ldaps:") && { tlsOptions }),
+    ...(isLdaps && { tlsOptions }),
   });
   try {
     if (startTls) {

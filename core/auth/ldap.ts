@@ -5,9 +5,11 @@
 import type { HbaOptions } from "./hba_options.ts";
 import { percentDecoded, readLdapUrl } from "./ldap_url.ts";
 
-type LdapSettings = {
+export type LdapSettings = {
   /** The servers, which are tried in this order until one answers. */
   readonly urls: readonly string[];
+  /** Set when the rule names no server. Servers found in DNS then replace `urls`. */
+  readonly discovery?: { readonly name: string; readonly scheme: string };
   readonly startTls: boolean;
   readonly lookup: LdapLookup;
 };
@@ -36,8 +38,11 @@ export function ldapSettings(options: HbaOptions): LdapSettings {
   const servers = value("ldapserver", url?.host || "localhost").split(/\s+/);
   const urls = servers.filter((each) => each !== "").map((host) => `${scheme}://${host}:${port}`);
   const isSearch = options.has("ldapbasedn") || (url?.base ?? "") !== "";
+  const hasServer = value("ldapserver", url?.host) !== "";
+  const domain = hasServer ? "" : domainOf(value("ldapbasedn", url?.base));
   return {
     urls,
+    ...(domain !== "" && { discovery: { name: `_ldap._tcp.${domain}`, scheme } }),
     startTls: value("ldaptls") === "1",
     lookup: isSearch
       ? {
@@ -51,6 +56,12 @@ export function ldapSettings(options: HbaOptions): LdapSettings {
         }
       : { kind: "bind", prefix: value("ldapprefix"), suffix: value("ldapsuffix") },
   };
+}
+
+/** The DNS domain formed by the trailing `dc` components of a DN (RFC 2247); empty if it has none. */
+function domainOf(dn: string): string {
+  const labels = dn.split(/(?<!\\),/).map((rdn) => /^\s*dc\s*=\s*([\w-]+)\s*$/i.exec(rdn)?.[1]);
+  return labels.slice(labels.lastIndexOf(undefined) + 1).join(".");
 }
 
 /** The name to log in with. Special characters of LDAP names in the user's name are escaped. */

@@ -2,7 +2,9 @@
  * Rules of pool_hba.conf by which somebody else vouches for a client: LDAP servers, the system at the
  * other end of a Unix socket, an authority that has signed a certificate.
  */
-import { afterAll, beforeAll, expect } from "bun:test";
+import { afterAll, beforeAll, expect, spyOn } from "bun:test";
+import dns from "node:dns/promises";
+import { askLdap } from "../../proxy/ldap.ts";
 import { Authority } from "./authority.ts";
 import {
   freePort,
@@ -110,6 +112,70 @@ ldapTest("ldap: the password is used towards servers where the rule says so", as
   expect(await attempt(pgpool.tcp, "alice", "secret")).toBeUndefined();
   expect(await attempt(pgpool.tcp, "bob", "other")).toMatchObject({ C: "28P01" });
   await primary.setHba(["host all all all trust"]);
+});
+
+ldapTest("ldap: LDAPTLS_CACERT takes precedence over ssl_ca_cert", async () => {
+  await using own = new Scope();
+  const authority = await Authority.create(own, "ldap");
+  const other = await Authority.create(own, "clients");
+  const { tlsPort } = await startSlapd(own, await authority.issue("localhost"), {
+    alice: "secret",
+  });
+  const rule = `ldapurl=ldaps://localhost:${tlsPort} ldapprefix="uid=" ldapsuffix=",${ldapBase}"`;
+  const pgpool = await start(own, {
+    hba: [admin, `host all all all ldap ${rule}`],
+    config: { ssl: true, ssl_ca_cert: other.cert },
+    env: { LDAPTLS_CACERT: authority.cert },
+  });
+  expect(await attempt(pgpool.tcp, "alice", "secret")).toBeUndefined();
+  await Bun.write(authority.cert, "");
+  expect(await attempt(pgpool.tcp, "alice", "secret")).toMatchObject({ C: "28P01" });
+  await pgpool.logged(/LDAPTLS_CACERT file ".*" contains no PEM certificate/);
+});
+
+ldapTest("ldap: a rule without a server uses SRV records, else localhost", async () => {
+  await using own = new Scope();
+  const tls = await (await Authority.create(own, "ldap")).issue("localhost");
+  const { port } = await startSlapd(own, tls, { alice: "secret" });
+  const options = new Map([
+    ["ldapbasedn", ldapBase],
+    ["ldapbinddn", ldapReader.name],
+    ["ldapbindpasswd", ldapReader.password],
+    ["ldapport", String(await freePort())],
+  ]);
+  const login = () => askLdap({ options, user: "alice", password: "secret", ca: undefined });
+  using resolveSrv = spyOn(dns, "resolveSrv");
+  resolveSrv.mockResolvedValue([{ name: "127.0.0.1", port, priority: 0, weight: 0 }]);
+  expect(await login()).toBeUndefined();
+  expect(resolveSrv).toHaveBeenCalledWith("_ldap._tcp.example.net");
+
+  resolveSrv.mockImplementation(() => Promise.reject(new Error("ENOTFOUND")));
+  options.set("ldapport", String(port));
+  expect(await login()).toBeUndefined();
+});
+
+psqlTest("the replication keyword matches physical replication only", async () => {
+  await using own = new Scope();
+  const pgpool = await start(own, { hba: ["host replication all all reject", admin] });
+  const errorOf = async (replication: string) => {
+    const argv = ["psql", "-Xc", "SHOW port", `dbname=test replication=${replication}`] as const;
+    return (await runCommand(argv, { env: pgpool.env })).stderr;
+  };
+  for (const value of ["off", "f", "database"]) expect(await errorOf(value)).toBe("");
+  for (const value of ["true", "Y", "1"]) {
+    expect(await errorOf(value)).toContain("no pool_hba.conf entry for replication connection");
+  }
+});
+
+psqlTest("a replication rule does not grant access to the console", async () => {
+  await using own = new Scope();
+  const pgpool = await start(own, {
+    hba: [admin, "host replication alice all trust"],
+    config: { admin_users: "alice" },
+  });
+  const argv = ["psql", "-Xwc", "SHOW POOLS", "dbname=pgpool user=alice replication=true"] as const;
+  const { stderr } = await runCommand(argv, { env: pgpool.env });
+  expect(stderr).toContain("no pg_hba.conf entry for replication connection");
 });
 
 hbaTest("peer: who is at the other end of a Unix socket, by name or by a map", async () => {

@@ -79,3 +79,13 @@ test("nobody's name can change the search", () => {
     expect(ldapFilter({ attribute: "uid", filter: "" }, user)).toBeUndefined();
   }
 });
+
+test.each([
+  [{ ldapbasedn: "dc=a,ou=people, DC=example,dc=net" }, "_ldap._tcp.example.net"],
+  [{ ldapurl: "ldap:///dc=example,dc=net" }, "_ldap._tcp.example.net"],
+  [{ ldapbasedn: "o=example" }, undefined],
+  [{ ldapbasedn: "dc=example", ldapserver: "h" }, undefined],
+  [{ ldapurl: "ldap://h/dc=example" }, undefined],
+])("the SRV name for %j is %p", (options, name) => {
+  expect<unknown>(of(options).discovery?.name).toBe(name);
+});
