@@ -195,6 +195,7 @@ async function prepare(
     socketDirs: await writableDirs(site, choice.socketDirs),
     pgpoolBin,
     postgresBin: postgres.bin,
+    postgresMajor: postgres.major,
   };
 }
 
@@ -225,13 +226,14 @@ async function writableDirs(
 }
 
 /** The binary that the installation will use: `$PGPOOL_INSTALL_DIR/bin/pgpool`, this one, or the built one. */
-function pgpoolBinary(env: NodeJS.ProcessEnv): string {
+function pgpoolBinary(env: NodeJS.ProcessEnv): string | undefined {
   const { PGPOOL_INSTALL_DIR } = env;
   const installed = PGPOOL_INSTALL_DIR === undefined ? "" : join(PGPOOL_INSTALL_DIR, "bin/pgpool");
   if (installed !== "" && canRun(installed)) return installed;
   if (isCompiled) return ownFile();
   const built = join(dirname(process.argv[1] ?? "."), "../dist/pgpool");
   if (canRun(built)) return built;
+  if ("Bun" in globalThis) return undefined; // the npm package has only sources, which Bun can compile
   throw new CommandFailure("the binary is not built", { hint: "npm run build", exitCode: 1 });
 }
 

@@ -123,24 +123,34 @@ export async function choosePostgres(
 
 /**
  * A directory with a `pgpool` that the owner can run, and with the links to it: that of `binary`, else a
- * new one in the installation. The name must be `pgpool`, since scripts look for it.
+ * new one in the installation. The name must be `pgpool`, since scripts look for it. Without a `binary`,
+ * one is compiled.
  */
-export async function choosePgpool(site: Site, binary: string): Promise<string> {
-  const named = binary.endsWith("/pgpool");
-  const reachable = (await attempt(site, ["test", "-x", binary])).exitCode === 0;
-  if (named && reachable && existsSync(join(dirname(binary), "pcp_node_info"))) {
-    return dirname(binary);
+export async function choosePgpool(site: Site, binary: string | undefined): Promise<string> {
+  if (binary?.endsWith("/pgpool") && existsSync(join(dirname(binary), "pcp_node_info"))) {
+    if ((await attempt(site, ["test", "-x", binary])).exitCode === 0) return dirname(binary);
   }
   const bin = join(site.dir, "bin");
   makeDir(site, bin);
-  const copy = join(bin, "pgpool");
-  try {
-    linkSync(binary, copy); // quicker than a copy of a hundred megabytes
-  } catch {
-    copyFileSync(binary, copy); // another file system
-  }
+  if (binary === undefined) await compile(site, join(bin, "pgpool"));
+  else linkOrCopy(binary, join(bin, "pgpool"));
   for (const name of classicNames) symlinkSync("pgpool", join(bin, name));
   return bin;
+}
+
+/** Runs as the invoking user, since the owner may be unable to read the sources. */
+async function compile(site: Site, outfile: string): Promise<void> {
+  const script = join(dirname(process.argv[1] ?? "."), "../build.ts");
+  const owner = { ...site.owner, switching: false };
+  await must({ ...site, owner }, [process.execPath, script, `--outfile=${outfile}`]);
+}
+
+function linkOrCopy(from: string, to: string): void {
+  try {
+    linkSync(from, to); // quicker than a copy of a hundred megabytes
+  } catch {
+    copyFileSync(from, to); // another file system
+  }
 }
 
 /** Makes a cluster by initdb. Its settings are in a file that postgresql.conf includes. */

@@ -32,6 +32,7 @@ export type SetupPlan = {
   readonly pgpoolBin: string;
   /** The directory of `pg_ctl`. */
   readonly postgresBin: string;
+  readonly postgresMajor: number;
   readonly useSlots: boolean;
   readonly useRewind: boolean;
   readonly debug: boolean;
@@ -163,6 +164,8 @@ export function postgresSettings(plan: SetupPlan, node: number): string {
     "hot_standby = on",
     "max_wal_senders = 20",
     "max_replication_slots = 20",
+    // Without a slot, a checkpoint would remove WAL that a stopped standby still needs.
+    plan.postgresMajor >= 13 ? "wal_keep_size = 1GB" : "wal_keep_segments = 64",
     "max_prepared_transactions = 10",
     "archive_mode = on",
     // PostgreSQL runs this in the data directory, so that a copy of a node archives under its own name.

@@ -117,6 +117,29 @@ setupTest(
 );
 
 systemTest(
+  "a standby without a slot catches up after shutdownall and startall",
+  async () => {
+    await using scope = new Scope();
+    const dir = workDir(scope);
+    const port = await freePorts(4);
+    scope.defer(() => runCommand(["sh", join(dir, "shutdownall")]).then(() => undefined));
+    const install = await findPostgres("system");
+    expect(await setup(dir, ["-p", String(port), "--no-stop"], install)).toMatchObject({ code: 0 });
+    const pgCtl = join(install?.bin ?? "", "pg_ctl");
+    await mustRun([pgCtl, "-D", join(dir, "data1"), "stop"], { owner: scope.owner });
+    await rows(scope, port + 2, "CREATE TABLE t AS SELECT 1 AS n");
+    await rows(scope, port + 2, "SELECT pg_switch_wal()");
+    // A checkpoint removes a segment only after it has been archived.
+    const unarchived = "SELECT name FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'";
+    await eventually(async () => (await rows(scope, port + 2, unarchived)).length === 0);
+    await mustRun([join(dir, "shutdownall")]);
+    await mustRun([join(dir, "startall")]);
+    await eventually(async () => (await rows(scope, port + 3, "SELECT n FROM t")).length === 1);
+  },
+  120_000,
+);
+
+systemTest(
   "-c installs the sample scripts, by which a standby can be made anew",
   async () => {
     await using scope = new Scope();

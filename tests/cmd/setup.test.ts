@@ -21,6 +21,7 @@ const plan: files.SetupPlan = {
   socketDirs: ["/tmp", "/var/run/postgresql"],
   pgpoolBin: "/opt/pgpool/bin",
   postgresBin: "/opt/pg/bin",
+  postgresMajor: 15,
   useSlots: false,
   useRewind: false,
   debug: false,
