@@ -4,11 +4,12 @@
  * there is one, else the sources by the Bun that npm has installed.
  */
 import { spawn } from "node:child_process";
-import { existsSync } from "node:fs";
+import { existsSync, statSync } from "node:fs";
 import { createRequire } from "node:module";
 import { basename, join } from "node:path";
+import { fileURLToPath } from "node:url";
 
-const root = join(import.meta.dirname, "..");
+const root = fileURLToPath(new URL("..", import.meta.url));
 const classicWords = {
   pg_md5: ["md5"],
   pg_enc: ["enc"],
@@ -23,18 +24,21 @@ function wordsOf(name) {
   return classicWords[name] ?? [];
 }
 
-/** Bun's own package may link it by a script, which npm does not always run: it is found without. */
+const PLACEHOLDER_SIZE_MAX = 1_000_000;
+
+/**
+ * Bun's install script moves the executable from its platform package to bun/bin/bun.exe. If npm
+ * skipped the script, that file is only a placeholder.
+ */
 function findBun() {
   const { resolve } = createRequire(import.meta.url);
-  const names = ["", "-baseline", "-musl", "-musl-baseline"].map(
-    (kind) =>
-      `@oven/bun-${process.platform}-${process.arch === "arm64" ? "aarch64" : "x64"}${kind}`,
-  );
-  for (const name of names) {
+  const platform = `@oven/bun-${process.platform}-${process.arch === "arm64" ? "aarch64" : "x64"}`;
+  for (const name of ["bun/bin/bun.exe", `${platform}/bin/bun`, `${platform}-musl/bin/bun`]) {
     try {
-      return resolve(`${name}/bin/bun`);
+      const path = resolve(name);
+      if (statSync(path).size > PLACEHOLDER_SIZE_MAX) return path;
     } catch {
-      // this machine has another kind
+      // not installed
     }
   }
   return "bun";
@@ -52,6 +56,7 @@ for (const signal of ["SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP", "SIGUSR1"]) {
 }
 child.on("error", (error) => {
   console.error(`pgpool: could not start ${program}: ${error.message}`);
+  console.error("HINT:  Reinstall pgpool without --omit=optional, or put bun on the PATH.");
   process.exitCode = 1;
 });
 child.on("exit", (code, signal) => {

@@ -25,6 +25,8 @@ const { version, description } = JSON.parse(readFileSync(join(root, "package.jso
   readonly description: string;
 };
 const architecture = process.arch === "x64" ? "amd64" : process.arch;
+/** Not "pgpool": Debian's pgpool2 conflicts with that name, so apt would remove Pgpool-II. */
+const debianName = "pgpool-ts";
 
 /** Makes the user who runs the service. The service is not started, as it has no configuration yet. */
 const afterInstallation = `#!/bin/sh
@@ -50,7 +52,8 @@ try {
   const name = `pgpool-${version}-linux-${architecture}`;
   execFileSync("tar", [
     ...["-czf", join(dist, `${name}.tar.gz`), "-C", join(stage, "opt")],
-    ...["--owner=0", "--group=0", `--transform=s/^pgpool/${name}/`, "pgpool"],
+    // The S flag leaves the targets of symbolic links unchanged.
+    ...["--owner=0", "--group=0", `--transform=s/^pgpool/${name}/S`, "pgpool"],
   ]);
 
   write("lib/systemd/system/pgpool.service", sample("pgpool.service"));
@@ -65,23 +68,25 @@ try {
     symlinkSync("pgpool", join(stage, "usr/share/bash-completion/completions", classic));
     symlinkSync("pgpool.fish", join(stage, `usr/share/fish/vendor_completions.d/${classic}.fish`));
   }
-  write("usr/share/doc/pgpool/copyright", readFileSync(join(root, "LICENSE")));
+  write(`usr/share/doc/${debianName}/copyright`, readFileSync(join(root, "LICENSE")));
   write("usr/bin/pgpool", '#!/bin/sh\nexec /opt/pgpool/bin/pgpool "$@"\n', 0o755);
   write("DEBIAN/conffiles", "/etc/logrotate.d/pgpool\n");
   write("DEBIAN/postinst", afterInstallation, 0o755);
   write(
     "DEBIAN/control",
-    `Package: pgpool
+    `Package: ${debianName}
 Version: ${version}
 Architecture: ${architecture}
 Maintainer: pgpool maintainers <maintainers@pgpool.invalid>
 Section: database
 Priority: optional
 Depends: libc6, adduser
+Conflicts: pgpool
+Replaces: pgpool
 Description: ${description}
 `,
   );
-  const deb = join(dist, `pgpool_${version}_${architecture}.deb`);
+  const deb = join(dist, `${debianName}_${version}_${architecture}.deb`);
   execFileSync("dpkg-deb", ["--root-owner-group", "-Zgzip", "--build", stage, deb]);
   console.log(`${join(dist, `${name}.tar.gz`)}\n${deb}`);
 } finally {

@@ -1,6 +1,6 @@
 /** What is given to others, installed as its users do it, and started: npm's package and Debian's. */
 import { expect } from "bun:test";
-import { mkdirSync, readdirSync } from "node:fs";
+import { mkdirSync, readdirSync, symlinkSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import {
   type CommandResult,
@@ -26,16 +26,28 @@ async function installByNpm(dir: string, ...what: readonly string[]): Promise<st
   return join(dir, "bin");
 }
 
+/** An environment with Node but no Bun. `npm test` puts Bun on the PATH, which would hide a bug. */
+async function withoutBun(scope: Scope): Promise<{ readonly PATH: string }> {
+  const dir = scope.makeDir("path");
+  symlinkSync(
+    (await mustRun(["node", "-p", "process.execPath"], { env })).trim(),
+    join(dir, "node"),
+  );
+  return { PATH: dir };
+}
+
 /** Starts the server and asks it something; then the classic names. */
-async function expectWhole(scope: Scope, bin: string): Promise<void> {
+async function expectWhole(bin: string): Promise<void> {
+  await using scope = new Scope();
+  const bare = await withoutBun(scope);
   const program = { kind: "ours", path: join(bin, "pgpool") } as const;
   const server = await Postgres.create(scope);
-  const pgpool = await Pgpool.create(scope, { program, backends: [server] });
+  const pgpool = await Pgpool.create(scope, { program, backends: [server], env: bare });
   await pgpool.untilServing();
   expect(await pgpool.sql("SELECT 42 AS answer")).toEqual([{ answer: "42" }]);
   expect(await pgpool.stop()).toBe("exit 0");
   const run = (name: string, word: string): Promise<CommandResult> =>
-    runCommand([join(bin, name), word]);
+    runCommand([join(bin, name), word], { env: bare });
   expect((await run("pgpool", "--version")).stderr).toContain("pgpool 0.");
   expect((await run("pg_md5", "secret")).stdout.trim()).toBe("5ebe2294ecd0e0f08eab7690d2a6ee69");
   const info = await run("pcp_node_info", "--version");
@@ -49,7 +61,13 @@ npmTest(
     const dir = scope.makeDir("npm");
     await mustRun(["npm", "pack", repositoryRoot, "--silent", "--pack-destination", dir], { env });
     const tarball = readdirSync(dir).find((name) => name.endsWith(".tgz")) ?? "";
-    await expectWhole(scope, await installByNpm(dir, join(dir, tarball)));
+    const bin = await installByNpm(dir, join(dir, tarball));
+    await expectWhole(bin);
+
+    // pgpool_setup needs a binary, which the package does not contain.
+    const cwd = scope.makeDir("setup");
+    await mustRun([join(bin, "pgpool_setup"), "--no-clusters"], { cwd, deadlineMs: 120_000 });
+    expect(await mustRun([join(cwd, "bin/pgpool"), "version"])).toContain("pgpool 0.");
   },
   300_000,
 );
@@ -71,10 +89,21 @@ npmTest(
     const author = ["-c", "user.name=test", "-c", "user.email=test@localhost"];
     await git(...author, "commit", "--quiet", "--message", "All files");
     const address = `git+file://${checkout}`;
-    await expectWhole(scope, await installByNpm(scope.makeDir("npm"), "--install-links", address));
+    // Without its install script, Bun's executable is in a different place.
+    const flags = ["--install-links", "--ignore-scripts"];
+    await expectWhole(await installByNpm(scope.makeDir("npm"), ...flags, address));
   },
   300_000,
 );
+
+/** Debian's Pgpool-II in the dpkg database. Our package must install beside it. */
+const installedPgpool2 = `Package: pgpool2
+Status: install ok installed
+Version: 4.3.5-1
+Architecture: all
+Conflicts: pgpool
+Replaces: pgpool
+`;
 
 debianTest(
   "the Debian package and the release tarball hold a whole installation",
@@ -87,14 +116,19 @@ debianTest(
     });
     const [tarball = "", deb = ""] = made.trim().split("\n");
     const machine = scope.makeDir("machine");
-    await mustRun(["dpkg-deb", "--extract", deb, machine]);
-    await expectWhole(scope, join(machine, "opt/pgpool/bin"));
+    const database = join(machine, "var/lib/dpkg");
+    mkdirSync(database, { recursive: true });
+    writeFileSync(join(database, "status"), installedPgpool2);
+    const options = [`--root=${machine}`, "--log=/dev/null", "--force-not-root,bad-path,unsafe-io"];
+    await mustRun(["dpkg", ...options, "--unpack", deb], { deadlineMs: 60_000 });
+    const status = await mustRun(["dpkg-query", `--admindir=${database}`, "--status", "pgpool2"]);
+    expect(status).toContain("install ok installed");
+    await expectWhole(join(machine, "opt/pgpool/bin"));
     const completion = join(machine, "usr/share/bash-completion/completions/pgpool");
     await mustRun(["bash", "-n", completion]);
     const folder = scope.makeDir("release");
     await mustRun(["tar", "-xzf", tarball, "-C", folder, "--strip-components=1"]);
-    const version = await runCommand([join(folder, "bin/pgpool"), "--version"]);
-    expect(version).toMatchObject({ code: 0 });
+    await expectWhole(join(folder, "bin"));
   },
   120_000,
 );
