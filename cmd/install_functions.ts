@@ -2,11 +2,12 @@
  * `pgpool install-functions` makes the functions that online recovery calls in databases of the primary,
  * without the C library of the extension pgpool_recovery.
  */
-import { userInfo } from "node:os";
 import { recoveryExtensionSql, recoveryFunctionsSql } from "../core/cluster/recovery_functions.ts";
+import { ownAccount } from "./account.ts";
 import { CommandFailure } from "./failure.ts";
 import { type Command, defineCommand } from "./options.ts";
 import { SqlClient, type SqlLogin, type SqlTarget } from "./sql_client.ts";
+import { tlsFromEnvironment } from "./sql_tls.ts";
 
 const flags = {
   host: { short: "h", arg: "HOST", brief: "host of the primary, or directory of its Unix socket" },
@@ -25,7 +26,8 @@ export const installFunctionsCommand: Command<typeof flags> = defineCommand({
 public of each DATABASE (postgres and template1 when none is named: the databases that pgpool and
 Pgpool-II before 4.7 call them in). Run it again after an update; a database that has the extension
 pgpool_recovery is left as it is. Once is enough: standbys have what the primary has.
-Environment: PGHOST, PGPORT, PGUSER, PGPASSWORD. A server that demands TLS: use --print and psql.
+Environment, as in libpq: PGHOST, PGPORT, PGUSER, PGPASSWORD, PGSSLMODE, PGSSLROOTCERT, PGSSLCRL,
+PGSSLCERT, PGSSLKEY.
 `,
   help: { to: "stdout", exitCode: 0 },
   misuse: { show: "hint", to: "stderr", exitCode: 1 },
@@ -37,7 +39,13 @@ Environment: PGHOST, PGPORT, PGUSER, PGPASSWORD. A server that demands TLS: use 
     const { PGHOST, PGPORT, PGUSER, PGPASSWORD } = process.env;
     const port = portOf(values.port ?? PGPORT ?? "5432");
     const target = targetOf(values.host ?? PGHOST ?? "localhost", port);
-    const user = values.username ?? PGUSER ?? userInfo().username;
+    const user = values.username || PGUSER || ownAccount()?.name;
+    if (user === undefined) {
+      throw new CommandFailure("could not look up the name of the operating system user", {
+        hint: "Specify a user with -U or PGUSER.",
+        exitCode: 1,
+      });
+    }
     for (const database of databases.length > 0 ? databases : ["postgres", "template1"]) {
       const done = await installFunctions(target, { user, database, password: PGPASSWORD });
       call.out(`${database}: ${texts[done]}\n`);
@@ -73,4 +81,6 @@ function portOf(text: string): number {
 }
 
 const targetOf = (host: string, port: number): SqlTarget =>
-  host.startsWith("/") ? { path: `${host}/.s.PGSQL.${port}` } : { host, port };
+  host.startsWith("/")
+    ? { path: `${host}/.s.PGSQL.${port}` }
+    : { host, port, tls: tlsFromEnvironment(process.env) };

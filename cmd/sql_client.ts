@@ -1,20 +1,17 @@
 /**
- * A small SQL client for our own commands, which must not need psql: one connection without TLS, the
- * simple protocol, values as text.
+ * Adapts the `postgres` package for our commands: one session that never reconnects, with values as text.
  */
+import { once } from "node:events";
 import { connect, type Socket } from "node:net";
-import { BackendRefused, loginToBackend } from "../core/auth/client.ts";
-import { runDialogue } from "../core/auth/dialogue.ts";
-import { deriveScramKeysAsync } from "../core/auth/scram_keys.ts";
+import postgres from "postgres";
+import { saslprep } from "../core/auth/saslprep.ts";
 import { BackendUnavailable, PgpoolError } from "../core/errors.ts";
-import { decodeBackend } from "../core/wire/backend.ts";
-import { backendBodySizeMax, type Frame, FrameDecoder } from "../core/wire/frame.ts";
-import { encodeFrontend } from "../core/wire/frontend.ts";
 import { decodeText, encodeText } from "../core/wire/text.ts";
+import { negotiateTls, type SqlTls, TlsUnsupported } from "./sql_tls.ts";
 
 /** Where a server listens. */
 export type SqlTarget =
-  | { readonly host: string; readonly port: number }
+  | { readonly host: string; readonly port: number; readonly tls?: SqlTls }
   /** The path of the Unix socket itself. */
   | { readonly path: string };
 
@@ -44,49 +41,85 @@ export class SqlError extends PgpoolError {
 const loginTimeoutMs = 10_000;
 
 export class SqlClient {
-  readonly #socket: Socket;
-  readonly #decoder = new FrameDecoder({ bodySizeMax: backendBodySizeMax });
-  readonly #inbox: Frame[] = [];
-  #wake: (() => void) | undefined;
-  #ended: Error | undefined;
+  readonly #sql: postgres.Sql;
+  #socket: Socket | undefined;
+  /** Aborted with the error that ended the session. */
+  readonly #ended = new AbortController();
 
-  private constructor(socket: Socket) {
-    this.#socket = socket;
-    socket.on("data", (chunk: Uint8Array) => this.#receive(chunk));
-    socket.on("error", (error) => this.#end(error));
-    socket.on("close", () => this.#end(new Error("the server closed the connection")));
+  private constructor({ user, database, applicationName = "pgpool", password }: SqlLogin) {
+    // The package rejects libpq's value "any", and no option overrides it.
+    Reflect.deleteProperty(process.env, "PGTARGETSESSIONATTRS");
+    const options = {
+      user,
+      database,
+      connection: { application_name: applicationName },
+      max: 1,
+      max_lifetime: null,
+      connect_timeout: 0,
+      fetch_types: false,
+      ssl: false,
+      onnotice: () => {},
+      // The package reconnects silently, which would lose session state and hide failures.
+      socket: () => {
+        this.#ended.signal.throwIfAborted();
+        return this.#socket;
+      },
+      password: () => {
+        if (password !== undefined) return password;
+        this.#end(new SqlError("the server asks for a password", "28000"));
+        return new Promise<string>(() => {}); // the package does not handle a rejection
+      },
+    };
+    this.#sql = postgres(options);
   }
 
-  /** Connects and logs in. Rejects after 10 seconds without an answer. */
+  /** Connects and logs in. As in libpq, `allow` and `prefer` retry with or without TLS. */
   static async connect(target: SqlTarget, login: SqlLogin): Promise<SqlClient> {
-    const client = new SqlClient(
-      "path" in target ? connect(target.path) : connect(target.port, target.host),
-    );
-    const { user, database, applicationName = "pgpool", password } = login;
-    const parameters = new Map(
-      Object.entries({ user, database, application_name: applicationName }),
-    );
+    const mode = ("tls" in target && target.tls?.mode) || "disable";
+    const usesTls = mode !== "disable" && mode !== "allow";
+    try {
+      return await SqlClient.#attempt(target, login, usesTls);
+    } catch (first) {
+      if (first instanceof BackendUnavailable || (mode !== "allow" && mode !== "prefer"))
+        throw first;
+      return await SqlClient.#attempt(target, login, !usesTls).catch((second: unknown) => {
+        throw moreRelevant(first, second);
+      });
+    }
+  }
+
+  static async #attempt(target: SqlTarget, login: SqlLogin, usesTls: boolean): Promise<SqlClient> {
+    const client = new SqlClient(login);
     const timer = setTimeout(
       () => client.#end(new Error("the server did not answer")),
       loginTimeoutMs,
     );
     try {
-      client.#send({ kind: "StartupMessage", major: 3, minor: 0, parameters });
-      await client.#authenticate(user, password);
-      await client.#untilReady();
+      await client.#unlessEnded(client.#open(target, usesTls));
+      await client.query(""); // the package logs in on the first query
       return client;
     } catch (error) {
-      client.close();
-      throw error;
+      client.#end(error);
+      // The package omits SASLprep, which applies to SCRAM but not to other methods.
+      const password = login.password && decodeText(saslprep(encodeText(login.password)));
+      const isWrongPassword = error instanceof SqlError && error.sqlstate === "28P01";
+      if (!isWrongPassword || password === login.password) throw error;
+      return await SqlClient.#attempt(target, { ...login, password }, usesTls);
     } finally {
       clearTimeout(timer);
     }
   }
 
-  /** Runs one or more statements and returns the rows of the last one that has any. */
+  /** Runs one statement, or several that return no rows. */
   async query(sql: string): Promise<SqlResult> {
-    this.#send({ kind: "Query", sql });
-    return await this.#untilReady();
+    this.#ended.signal.throwIfAborted();
+    const result = await this.#unlessEnded(this.#sql.unsafe(sql).raw());
+    // After a query has failed between rows, the package leaves holes in the next result.
+    const rows = result.filter(Boolean);
+    return {
+      columns: result.columns?.map(({ name }) => name) ?? [],
+      rows: rows.map((row) => row.map((value) => (value === null ? null : decodeText(value)))),
+    };
   }
 
   /** First column of the first row. */
@@ -95,96 +128,57 @@ export class SqlClient {
   }
 
   close(): void {
-    if (this.#ended === undefined) this.#send({ kind: "Terminate" });
-    this.#socket.end();
-    this.#socket.destroySoon();
+    void this.#sql.end({ timeout: 0 }).then(() => this.#socket?.destroySoon());
   }
 
-  async #authenticate(user: string, password: string | undefined): Promise<void> {
-    const scramNonce = Buffer.from(crypto.getRandomValues(new Uint8Array(18))).toString("base64");
-    try {
-      await runDialogue(loginToBackend({ user, scramNonce }), {
-        send: (bytes) => void this.#socket.write(bytes),
-        receive: () => this.#next(),
-        derive: deriveScramKeysAsync,
-        secretFor: () => {
-          if (password !== undefined) return { kind: "clear", password: encodeText(password) };
-          throw new SqlError("the server asks for a password", "28000");
-        },
-      });
-    } catch (error) {
-      if (!(error instanceof BackendRefused)) throw error;
-      throw sqlErrorOf(error.response);
+  async #open(target: SqlTarget, usesTls: boolean): Promise<void> {
+    const socket = "path" in target ? connect(target.path) : connect(target.port, target.host);
+    this.#adopt(socket);
+    await once(socket, "connect");
+    if (usesTls && "host" in target && target.tls !== undefined) {
+      this.#adopt(await negotiateTls(socket, target.host, target.tls));
     }
   }
 
-  #send(message: Parameters<typeof encodeFrontend>[0]): void {
-    this.#socket.write(encodeFrontend(message));
+  #adopt(socket: Socket): void {
+    this.#socket = socket;
+    socket.on("error", (error) => this.#end(error));
+    socket.on("close", () => this.#end(new Error("the server closed the connection")));
   }
 
-  #receive(chunk: Uint8Array): void {
-    try {
-      for (const frame of this.#decoder.push(chunk)) this.#inbox.push(frame);
-    } catch (error) {
-      this.#end(error instanceof Error ? error : new Error(String(error)));
-    }
-    this.#wake?.();
+  #end(error: unknown): void {
+    this.#ended.abort(convertError(error));
+    this.#socket?.destroy();
   }
 
-  #end(error: Error): void {
-    this.#ended ??= error;
-    this.#socket.destroy();
-    this.#wake?.();
-  }
-
-  async #next(): Promise<Frame> {
-    for (;;) {
-      const frame = this.#inbox.shift();
-      if (frame !== undefined) return frame;
-      if (this.#ended !== undefined) {
-        throw new BackendUnavailable(this.#ended.message, { cause: this.#ended });
-      }
-      await new Promise<void>((resolve) => {
-        this.#wake = resolve;
-      });
-    }
-  }
-
-  /** Reads the answer to its end. A FATAL error ends it too: no ReadyForQuery follows that one. */
-  async #untilReady(): Promise<SqlResult> {
-    let columns: readonly string[] = [];
-    let rows: (readonly (string | null)[])[] = [];
-    let failure: SqlError | undefined;
-    for (;;) {
-      const frame = await this.#next().catch((error: unknown) => {
-        throw failure ?? error;
-      });
-      const message = decodeBackend(frame);
-      if (message.kind === "RowDescription") {
-        columns = message.fields.map((field) => field.name);
-        rows = [];
-      } else if (message.kind === "DataRow") {
-        rows.push(message.values.map((value) => (value === null ? null : decodeText(value))));
-      } else if (message.kind === "ErrorResponse") {
-        failure ??= sqlErrorOf(frame.raw);
-      } else if (message.kind === "ReadyForQuery") {
-        if (failure !== undefined) throw failure;
-        return { columns, rows };
-      }
-    }
+  #unlessEnded<T>(work: Promise<T>): Promise<T> {
+    const { signal } = this.#ended;
+    const { promise, resolve, reject } = Promise.withResolvers<T>();
+    // Deferred, so that a more specific error of `work` is reported first.
+    const onEnd = () => setImmediate(reject, signal.reason);
+    signal.addEventListener("abort", onEnd);
+    work.then(resolve, (error: unknown) => reject(convertError(error)));
+    return promise.finally(() => signal.removeEventListener("abort", onEnd));
   }
 }
 
-/** `response` is a whole ErrorResponse. */
-function sqlErrorOf(response: Uint8Array): SqlError {
-  const frames = new FrameDecoder({ bodySizeMax: backendBodySizeMax }).push(response);
-  for (const message of [...frames].map(decodeBackend)) {
-    if (message.kind !== "ErrorResponse") continue;
-    const field = (code: string): string | undefined =>
-      message.fields.find((entry) => entry.code === code)?.value;
-    return new SqlError(field("M") ?? "", field("C") ?? "", field("D"));
-  }
-  return new SqlError("the server refused", "08P01");
+/** Chooses between the errors of the attempts with and without TLS. */
+function moreRelevant(first: unknown, second: unknown): unknown {
+  if (first instanceof TlsUnsupported) return second;
+  if (second instanceof TlsUnsupported) return first;
+  // 28000 usually means only that pg_hba.conf has no entry for the fallback.
+  return second instanceof SqlError && second.sqlstate === "28000" ? first : second;
+}
+
+function convertError(error: unknown): unknown {
+  if (error instanceof PgpoolError || !(error instanceof Error)) return error;
+  if (error instanceof postgres.PostgresError)
+    return new SqlError(error.message, error.code, error.detail);
+  // The package's message names its default address, not that of our socket.
+  const isClosed = "code" in error && error.code === "CONNECTION_CLOSED";
+  return new BackendUnavailable(isClosed ? "the server closed the connection" : error.message, {
+    cause: error,
+  });
 }
 
 /** One connection, one query. */

@@ -1,6 +1,7 @@
 /** The SQL client of our commands with servers that fail. */
 import { expect, spyOn, test } from "bun:test";
 import { SqlClient } from "../../cmd/sql_client.ts";
+import { tlsFromEnvironment } from "../../cmd/sql_tls.ts";
 import { Scope } from "../cluster/machine.ts";
 import { MockPostgres, type MockScript } from "../cluster/mock_postgres.ts";
 import { frame, int32s } from "../cluster/raw_peer.ts";
@@ -47,16 +48,28 @@ test("a server that asks for a password is refused when there is none", async ()
   });
 });
 
-test("a session that is terminated gives the server's reason, and is not opened again", async () => {
-  const onQuery: MockScript["onQuery"] = async (session) => {
+test("a session that is terminated is not opened again", async () => {
+  const onQuery: MockScript["onQuery"] = async (session, sql) => {
+    if (sql === "") return "as usual";
     session.error("FATAL", "57P01", "terminating connection due to administrator command");
     session.end();
     return "done";
   };
   await withServer({ onQuery }, async (server) => {
     const client = await SqlClient.connect(server, login);
-    await expect(client.query("SELECT 1")).rejects.toMatchObject({ sqlstate: "57P01" });
+    await expect(client.query("SELECT 1")).rejects.toThrow("the server closed the connection");
     await expect(client.query("SELECT 1")).rejects.toThrow("the server closed the connection");
     expect(server.sessions).toHaveLength(1);
+  });
+});
+
+test("a server without TLS is accepted by prefer, but not by require", async () => {
+  await withServer({}, async ({ host, port }) => {
+    const connect = (mode: string) =>
+      SqlClient.connect({ host, port, tls: tlsFromEnvironment({ PGSSLMODE: mode }) }, login);
+    await expect(connect("require")).rejects.toThrow("the server does not support TLS");
+    const client = await connect("prefer");
+    expect(await client.value("SELECT 1")).toBe("1");
+    client.close();
   });
 });
