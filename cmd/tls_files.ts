@@ -1,12 +1,16 @@
-/** Reads and checks the files that the `ssl_*` parameters name. */
+/** Reads and checks the files that the `ssl_*` and `backend_ssl*` parameters name. */
 import { execFileSync } from "node:child_process";
 import { createPrivateKey } from "node:crypto";
 import { readdirSync, readFileSync, statSync } from "node:fs";
+import { getCACertificates } from "node:tls";
 import type { Validity } from "../core/certificate_end.ts";
 import type { ConfigMessage } from "../core/config/conf_file.ts";
 import type { Config } from "../core/config/schema.ts";
 import { ConfigError } from "../core/errors.ts";
+import type { BackendTls } from "../proxy/backend_tls.ts";
 import {
+  backendTlsOf,
+  backendValiditiesOf,
   clientTlsOf,
   hasCertificate,
   hasCutOffCertificate,
@@ -25,13 +29,15 @@ export type TlsParameters = TlsConfig & Pick<Config, "ssl" | "ssl_passphrase_com
 export type TlsOnDisk = {
   /** Undefined when neither `ssl_cert` nor `ssl_key` is set: then only connections to servers use TLS. */
   readonly withClients: ServerTls | undefined;
-  readonly withServers: ClientTls;
+  readonly withServers: BackendTls | undefined;
+  /** For LDAP servers and other pgpools, to which `backend_ssl*` does not apply. */
+  readonly withPeers: ClientTls | undefined;
   readonly validities: readonly Validity[];
   readonly messages: readonly ConfigMessage[];
 };
 
 /**
- * Undefined with `ssl = off`. `pathOf` returns the path of a file that pgpool.conf names. `inForce` is what a
+ * Undefined without any TLS. `pathOf` returns the path of a file that pgpool.conf names. `inForce` is what a
  * running server has read before.
  *
  * @throws ConfigError that names the parameter, the file and the cause
@@ -41,7 +47,47 @@ export function readTlsFiles(
   pathOf: (name: string) => string,
   inForce?: TlsOnDisk,
 ): TlsOnDisk | undefined {
-  if (!config.ssl) return undefined;
+  const frontend = config.ssl ? readSslFiles(config, pathOf, inForce) : undefined;
+  const backend = readBackendFiles(config, pathOf);
+  if (frontend === undefined && backend === undefined) return undefined;
+  return {
+    withClients: frontend?.withClients,
+    withServers: config.backend_sslmode ? backend?.withServers : frontend?.withPeers,
+    withPeers: frontend?.withPeers,
+    validities: [frontend, backend].flatMap((side) => side?.validities ?? []),
+    messages: [frontend, backend].flatMap((side) => side?.messages ?? []),
+  };
+}
+
+function readBackendFiles(
+  config: TlsParameters,
+  pathOf: (name: string) => string,
+): Omit<TlsOnDisk, "withClients" | "withPeers"> | undefined {
+  try {
+    const withServers = backendTlsOf(config, (name) => readOrExplain(pathOf(name)), systemCas);
+    if (withServers === undefined) return undefined;
+    const messages = config.backend_sslkey ? remarksOnKey(pathOf(config.backend_sslkey)) : [];
+    return { withServers, validities: backendValiditiesOf(config, withServers), messages };
+  } catch (error) {
+    if (error instanceof ConfigError) throw error;
+    throw setupError("could not initialise TLS to servers", error);
+  }
+}
+
+/** SSL_CERT_FILE overrides the store, as in OpenSSL. Minimal containers have none and get the runtime's CAs. */
+function systemCas(): string {
+  const { SSL_CERT_FILE: file } = process.env;
+  if (!file) return getCACertificates("system").join("\n") || getCACertificates().join("\n");
+  const text = readOrExplain(file);
+  if (!hasCertificate(text)) throw new Error(`SSL_CERT_FILE "${file}" contains no certificate`);
+  return text;
+}
+
+function readSslFiles(
+  config: TlsParameters,
+  pathOf: (name: string) => string,
+  inForce: TlsOnDisk | undefined,
+): Omit<TlsOnDisk, "withServers"> {
   // Each file is read once, so that all checks see the same text even while it is being replaced.
   const texts = new Map<string, string>();
   const read = (name: string) => {
@@ -55,18 +101,18 @@ export function readTlsFiles(
       caDirectory: certificateFiles(pathOf(config.ssl_ca_cert_dir), messages),
       passphrase: passphraseOf(config, () => read(config.ssl_key), inForce),
     };
-    const withServers = clientTlsOf(config, read, extras);
+    const withPeers = clientTlsOf(config, read, extras);
     if (config.ssl_ca_cert !== "")
       messages.push(...remarksOnAuthorities(read(config.ssl_ca_cert), config.ssl_ca_cert));
     if (config.ssl_cert === "" && config.ssl_key === "") {
       const validities = validitiesOf(config, read, extras);
       messages.push(onlyServers);
-      return { withClients: undefined, withServers, validities, messages };
+      return { withClients: undefined, withPeers, validities, messages };
     }
     const withClients = serverTlsOf(config, read, extras);
     return {
       withClients,
-      withServers,
+      withPeers,
       validities: validitiesOf(config, read, extras),
       messages: [
         ...messages,
@@ -75,13 +121,17 @@ export function readTlsFiles(
       ],
     };
   } catch (error) {
-    const cause = error instanceof Error ? error.cause : undefined;
-    throw new ConfigError("could not initialise TLS, which ssl = on asks for", {
-      detail: error instanceof Error ? error.message : String(error),
-      hint: cause instanceof ConfigError ? cause.hint : undefined,
-      cause: error,
-    });
+    throw setupError("could not initialise TLS, which ssl = on asks for", error);
   }
+}
+
+function setupError(message: string, error: unknown): ConfigError {
+  const cause = error instanceof Error ? error.cause : undefined;
+  return new ConfigError(message, {
+    detail: error instanceof Error ? error.message : String(error),
+    hint: cause instanceof ConfigError ? cause.hint : undefined,
+    cause: error,
+  });
 }
 
 const onlyServers: ConfigMessage = {

@@ -180,8 +180,8 @@ class Worker {
     });
     const worldsOf = (files: FilesInForce) => {
       const { login, backendWorld } = inForce(files);
-      const withServers = backendWorld.tls;
-      const tls = withServers && { withClients: login.tls, withServers };
+      const { tls: withServers, peerTls: withPeers } = backendWorld;
+      const tls = { withClients: login.tls, withServers, withPeers };
       return {
         login: worlds.login(transport, tls, login.hba),
         backendWorld: worlds.backend(transport, tls, log),

@@ -27,7 +27,7 @@ import { readTlsFiles, type TlsOnDisk } from "./tls_files.ts";
 const DAY_MS = 86_400_000;
 const defaultSocketDir = "/tmp";
 
-type Tls = Pick<TlsOnDisk, "withClients" | "withServers">;
+type Tls = Pick<TlsOnDisk, "withClients" | "withServers" | "withPeers">;
 
 export type WorldsOptions = {
   readonly config: () => Config;
@@ -92,7 +92,7 @@ export class Worlds {
       serverPasswords: this.serverPasswords,
       loginChecks: loginChecksOf(transport, {
         port: config.port,
-        ca: tls?.withServers.ca,
+        ca: tls?.withPeers?.ca,
         pam: this.#pam,
         loginLimitMs: config.authentication_timeout * 1000,
       }),
@@ -102,7 +102,7 @@ export class Worlds {
     };
   }
 
-  /** @throws ConfigError when `ssl` is on and TLS is not possible */
+  /** @throws ConfigError for invalid TLS settings or files */
   tlsFiles(log: Log): TlsOnDisk | undefined {
     const tls = readTlsFiles(this.#config, (name) => this.#options.pathOf(name), this.#tls);
     writeMessages(log, tls?.messages ?? []);
@@ -154,6 +154,7 @@ export class Worlds {
     return {
       transport,
       tls: tls?.withServers,
+      peerTls: tls?.withPeers,
       scramKeys: this.#scramKeys,
       defaultSocketDir,
       log,

@@ -22,16 +22,16 @@ export function remarksOnEnd(all: readonly Validity[], now: number): readonly Co
     const days = Math.floor((to - now) / DAY_MS);
     const when =
       to <= now
-        ? "has ended"
+        ? "has expired"
         : days === 0
-          ? "ends today"
-          : `ends in ${days} day${days === 1 ? "" : "s"}`;
+          ? "expires today"
+          : `expires in ${days} day${days === 1 ? "" : "s"}`;
     return [
       {
         severity: "WARNING",
         message: `a certificate in ${parameter} "${file}" ${when}`,
         detail: `${subject.replaceAll("\n", ", ")}: valid until ${new Date(to).toISOString()}.`,
-        hint: "Put a new one in its place, and reload.",
+        hint: "Replace the certificate and reload.",
       },
     ];
   });

@@ -20,6 +20,7 @@ import { quotesOnly } from "../core/redact.ts";
 import { encodeText } from "../core/wire/text.ts";
 import type { Backend } from "./backend.ts";
 import { queryRows } from "./backend_query.ts";
+import { BackendTlsFailed } from "./backend_tls.ts";
 import { openAs, type ProbeWorld, reasonOf } from "./cluster/connection.ts";
 
 /** The password of a user on the server. */
@@ -28,7 +29,7 @@ export type StoredAtServer = {
   /** For the log: why there is none. */
   readonly problem?: string | undefined;
   /** The error for the client when the query has failed and may succeed later. */
-  readonly outage?: PasswordUnchecked | undefined;
+  readonly outage?: PasswordUnchecked | BackendTlsFailed | undefined;
 };
 
 /** The server with the passwords is down, starting or full, or does not answer in time. */
@@ -206,7 +207,8 @@ function isSecretOf({ credential }: StoredAtServer, secret: BackendSecret): bool
   return equalSecrets(credential.verifier.serverKey, secret.serverKey);
 }
 
-function outageOf(error: unknown, node: NodeId | undefined): PasswordUnchecked | undefined {
+function outageOf(error: unknown, node: NodeId | undefined): StoredAtServer["outage"] {
+  if (error instanceof BackendTlsFailed) return error;
   const isLasting =
     error instanceof BackendRefused ? !error.isTemporary : error instanceof AuthenticationFailed;
   if (isLasting) return undefined;

@@ -6,7 +6,10 @@ import type { Log } from "../core/ports.ts";
 import { clampDelay } from "../core/timer.ts";
 import { encodeBackend } from "../core/wire/backend.ts";
 import { BACKEND } from "../core/wire/codes.ts";
+import { backendBodySizeMax } from "../core/wire/frame.ts";
 import { encodeFrontend } from "../core/wire/frontend.ts";
+import { type BackendTls, negotiateTls } from "./backend_tls.ts";
+import { Channel } from "./channel.ts";
 import {
   type ClientTls,
   type Conn,
@@ -21,8 +24,10 @@ export const terminateMessage = encodeFrontend({ kind: "Terminate" });
 /** The facts for all connections to servers. */
 export type BackendWorld = {
   readonly transport: Transport;
-  /** Undefined when `ssl` is off. Then there is no SSLRequest. */
-  readonly tls: ClientTls | undefined;
+  /** Undefined when TLS to servers is disabled. */
+  readonly tls: BackendTls | undefined;
+  /** For LDAP servers and other pgpools. */
+  readonly peerTls?: ClientTls | undefined;
   readonly scramKeys: ScramKeyCache;
   /** The socket directory of a server without a host name. */
   readonly defaultSocketDir: string;
@@ -302,22 +307,30 @@ export type Greeting = {
 
 /** Sends a cancel request on a new connection. The server closes it when it has processed the request. */
 async function sendCancel(world: BackendWorld, backend: Backend, timeoutMs: number): Promise<void> {
-  const conn = await world.transport.connect(backend.target, { timeoutMs });
-  const { processId, secretKey } = backend;
-  await new Promise<void>((resolve, reject) => {
-    const timer = setTimeout(() => {
-      reject(new Error(`the server has not closed the connection within ${timeoutMs} ms`));
-      conn.destroy();
-    }, clampDelay(timeoutMs));
+  const { node, target, processId, secretKey } = backend;
+  // As in libpq 17, the key of an encrypted session is sent encrypted.
+  const tls = backend.conn.tls && world.tls;
+  const conn = await world.transport.connect(target, { timeoutMs });
+  const closed = Promise.withResolvers<void>();
+  const timer = setTimeout(() => {
+    closed.reject(new Error(`the server has not closed the connection within ${timeoutMs} ms`));
+  }, clampDelay(timeoutMs));
+  try {
+    if (tls !== undefined && target.kind === "tcp") {
+      const channel = new Channel(conn, { bodySizeMax: backendBodySizeMax });
+      const server = { id: node, hostname: target.host, port: target.port };
+      await Promise.race([negotiateTls(channel, tls, server), closed.promise]);
+    }
     conn.handler = {
-      onData() {},
-      onDrain() {},
-      onClose(error) {
-        clearTimeout(timer);
-        if (error === undefined) resolve();
-        else reject(error);
-      },
+      ...deaf,
+      onClose: (error) => (error ? closed.reject(error) : closed.resolve()),
     };
     conn.send(encodeFrontend({ kind: "CancelRequest", processId, secretKey }));
-  });
+    await closed.promise;
+  } catch (error) {
+    conn.destroy();
+    throw error;
+  } finally {
+    clearTimeout(timer);
+  }
 }

@@ -4,13 +4,11 @@ import { runDialogue } from "../core/auth/dialogue.ts";
 import { OtherVerifier } from "../core/auth/scram.ts";
 import { lackOf } from "../core/cluster/lack.ts";
 import type { NodeId } from "../core/cluster/state.ts";
-import { BackendUnavailable, PgpoolError } from "../core/errors.ts";
-import type { Log } from "../core/ports.ts";
+import { AuthenticationFailed, BackendUnavailable, PgpoolError } from "../core/errors.ts";
 import { clampDelay } from "../core/timer.ts";
 import { decodeBackend, errorField } from "../core/wire/backend.ts";
 import { BACKEND } from "../core/wire/codes.ts";
 import { backendBodySizeMax, type Frame } from "../core/wire/frame.ts";
-import { encodeFrontend } from "../core/wire/frontend.ts";
 import {
   Backend,
   type BackendAddress,
@@ -18,17 +16,22 @@ import {
   type BackendWorld,
   type Greeting,
 } from "./backend.ts";
-import { Channel, HandshakeFailed } from "./channel.ts";
-import type { ClientTls, Conn, ConnectTarget } from "./transport/conn.ts";
-import { postgresqlAlpn } from "./transport/handshake.ts";
+import {
+  type BackendTls,
+  BackendTlsFailed,
+  handshakeRejection,
+  isTlsOptional,
+  negotiateTls,
+} from "./backend_tls.ts";
+import { Channel, ChannelClosed, HandshakeFailed } from "./channel.ts";
+import type { Conn, ConnectTarget } from "./transport/conn.ts";
 
-const sslRequest = encodeFrontend({ kind: "SSLRequest" });
 /** The most notices that a server may send during a log-in. */
 const noticeCountMax = 64;
 
 /**
- * Connects, uses TLS if the server agrees, logs in, and reads up to ReadyForQuery. Rejects with
- * `BackendRefused` when the server refuses the log-in, and with `BackendUnavailable` when it cannot be
+ * Connects, negotiates TLS, logs in, and reads up to ReadyForQuery. Rejects with `BackendRefused` when the
+ * server refuses the login, `BackendTlsFailed` on a TLS mismatch, and `BackendUnavailable` when it cannot be
  * reached.
  */
 export async function openBackend(
@@ -37,6 +40,41 @@ export async function openBackend(
   login: BackendLogin,
   signal?: AbortSignal,
 ): Promise<Backend> {
+  const { tls } = world;
+  const first: Attempt = { tls: tls?.mode === "allow" ? undefined : tls };
+  try {
+    return await attemptLogin(world, address, login, first, signal);
+  } catch (error) {
+    if (!first.mayFallBack || (tls?.mode !== "allow" && tls?.mode !== "prefer")) throw error;
+    const second: Attempt = { tls: tls.mode === "allow" ? tls : undefined };
+    return await attemptLogin(world, address, login, second, signal).catch((fallbackError) => {
+      // If both are rejected, the TLS attempt's error says more than "no encryption".
+      const isFirstBetter =
+        first.tls && second.mayFallBack && error instanceof AuthenticationFailed;
+      throw isFirstBetter ? error : fallbackError;
+    });
+  }
+}
+
+type Attempt = {
+  readonly tls: BackendTls | undefined;
+  /** Set on failure: the server may accept the opposite choice of TLS. */
+  mayFallBack?: boolean;
+};
+
+async function attemptLogin(
+  world: BackendWorld,
+  address: BackendAddress,
+  login: BackendLogin,
+  attempt: Attempt,
+  signal: AbortSignal | undefined,
+): Promise<Backend> {
+  const { tls } = attempt;
+  let isAuthenticating = false;
+  const secretFor: BackendLogin["secretFor"] = (demand) => {
+    isAuthenticating = true;
+    return login.secretFor(demand);
+  };
   const target = targetOf(address, world.defaultSocketDir);
   const conn = await connect(world, address, target, signal);
   const channel = new Channel(conn, { bodySizeMax: backendBodySizeMax });
@@ -44,9 +82,9 @@ export async function openBackend(
   signal?.addEventListener("abort", giveUp, { once: true });
   if (signal?.aborted) giveUp();
   try {
-    if (world.tls !== undefined) await encrypt(channel, world.tls, address.id, world.log);
+    if (tls !== undefined) await negotiateTls(channel, tls, address, world.log);
     channel.conn.send(login.startup);
-    const { demand, relayed } = await authenticate(world, channel, login);
+    const { demand, relayed } = await authenticate(world, channel, { ...login, secretFor });
     const greeting = await readGreeting(channel, address.id, relayed);
     const backend = new Backend({ node: address.id, conn, target, demand, greeting });
     backend.noteUnasked(channel.takeRest()[0]);
@@ -54,6 +92,8 @@ export async function openBackend(
     channel.handOver(backend);
     return backend;
   } catch (error) {
+    // A client's password exchange cannot be replayed on a second connection.
+    attempt.mayFallBack = !isAuthenticating && dependsOnTls(error, conn, tls);
     conn.destroy();
     if (error instanceof OtherVerifier) {
       const { hostname, port } = address;
@@ -61,10 +101,18 @@ export async function openBackend(
       throw new OtherVerifier({ server, user: login.user });
     }
     if (error instanceof PgpoolError) throw error;
-    throw unavailable(address, error);
+    throw (tls && handshakeRejection(error, channel, tls, address)) ?? unavailable(address, error);
   } finally {
     signal?.removeEventListener("abort", giveUp);
   }
+}
+
+/** A failed handshake or a pg_hba.conf rejection. A bad server certificate never downgrades to plaintext. */
+function dependsOnTls(error: unknown, conn: Conn, requested: BackendTls | undefined): boolean {
+  const isEncrypted = conn.tls !== undefined;
+  if (error instanceof ChannelClosed) return isEncrypted || error instanceof HandshakeFailed;
+  const wasDeclined = requested !== undefined && !isEncrypted;
+  return error instanceof BackendRefused && error.code === INVALID_AUTHORIZATION && !wasDeclined;
 }
 
 function targetOf(address: BackendAddress, defaultSocketDir: string): ConnectTarget {
@@ -94,45 +142,6 @@ function unavailable(address: BackendAddress, cause: unknown): BackendUnavailabl
     detail: `host "${address.hostname}" port ${address.port}: ${reason}`,
     cause,
   });
-}
-
-/**
- * Reads the one byte with the server's answer. More bytes would be unencrypted, and could come from
- * anybody.
- */
-async function encrypt(channel: Channel, tls: ClientTls, node: NodeId, log?: Log): Promise<void> {
-  if (tls.isDirect === true) {
-    // There is no TLS on Unix sockets.
-    if (channel.conn.peer.kind === "tcp") await encryptAtOnce(channel, tls);
-    return;
-  }
-  channel.conn.send(sslRequest);
-  const answer = await channel.byte();
-  log?.write("DEBUG1", `client->server SSL response: ${String.fromCharCode(answer)}`);
-  if (answer === 0x4e) return; // 'N'
-  if (answer !== 0x53) {
-    throw new BackendUnavailable("server sent an error response during SSL exchange", {
-      detail: `backend ${node} answered with byte ${answer}`,
-    });
-  }
-  if (channel.hasUnread) {
-    throw new BackendUnavailable("received unencrypted data after SSL response", {
-      detail: `from backend ${node}`,
-    });
-  }
-  await channel.secure(channel.conn.startClientTls(tls));
-}
-
-async function encryptAtOnce(channel: Channel, tls: ClientTls): Promise<void> {
-  const direct = "with backend_sslnegotiation = direct, for which a server needs PostgreSQL 17";
-  try {
-    await channel.secure(channel.conn.startClientTls(tls));
-  } catch (error) {
-    if (!(error instanceof HandshakeFailed)) throw error;
-    throw new HandshakeFailed(`${error.message}, ${direct}`);
-  }
-  if (channel.conn.tls?.alpn === postgresqlAlpn) return;
-  throw new HandshakeFailed(`the peer does not say that it is PostgreSQL, ${direct}`);
 }
 
 function authenticate(world: BackendWorld, channel: Channel, login: BackendLogin) {
@@ -221,8 +230,10 @@ export async function takesConnections(
   try {
     const conn = await connect(world, address, target, undefined, limitMs);
     timer = setTimeout(() => conn.destroy(), clampDelay(timeoutMs));
+    const channel = new Channel(conn, { bodySizeMax: backendBodySizeMax });
+    const { tls } = world;
     try {
-      const channel = new Channel(conn, { bodySizeMax: backendBodySizeMax });
+      if (tls !== undefined && !isTlsOptional(tls)) await negotiateTls(channel, tls, address);
       conn.send(startup);
       let message = decodeBackend(await channel.frame());
       // These messages may come before the result of the log-in.
@@ -231,14 +242,18 @@ export async function takesConnections(
       }
       const code = message.kind === "ErrorResponse" ? errorField(message, "C") : undefined;
       return code !== CANNOT_CONNECT_NOW;
+    } catch (error) {
+      throw (tls && handshakeRejection(error, channel, tls, address)) ?? error;
     } finally {
       conn.destroy();
     }
   } catch (error) {
+    if (error instanceof BackendTlsFailed) return true;
     return lackOf(error) !== undefined; // a lack of resources on this machine says nothing about the server
   } finally {
     clearTimeout(timer);
   }
 }
 
+const INVALID_AUTHORIZATION = "28000";
 const CANNOT_CONNECT_NOW = "57P03";

@@ -116,7 +116,9 @@ export class Channel implements ConnHandler {
     } catch (error) {
       if (this.#closed !== undefined && !(this.#closed instanceof ChannelClosed))
         throw this.#closed;
-      throw new HandshakeFailed(error instanceof Error ? error.message : String(error));
+      throw new HandshakeFailed(error instanceof Error ? error.message : String(error), {
+        cause: error,
+      });
     } finally {
       this.#securing = false;
     }

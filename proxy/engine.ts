@@ -5,6 +5,7 @@
  */
 
 import { setImmediate } from "node:timers/promises";
+import { isDeepStrictEqual } from "node:util";
 import type { AdminAnswer } from "../core/admin/answer.ts";
 import type { ClusterState, NodeId } from "../core/cluster/state.ts";
 import { isLive, primaryOrMain, replicates } from "../core/cluster/state.ts";
@@ -467,7 +468,10 @@ export class Engine implements LoginEngine {
     this.writes.configure(config);
     this.changes?.configure({ ...config, read_consistency: this.readConsistency });
     this.login = login;
+    const isTlsChanged = !isDeepStrictEqual(this.backendWorld.tls, backendWorld.tls);
     this.backendWorld = backendWorld;
+    // Pooled connections may not satisfy the new TLS settings.
+    if (isTlsChanged && config.backend_sslmode !== "") this.vacate(undefined);
     this.clients.each((client) => client.reconfigured(previous));
   }
 

@@ -1,12 +1,14 @@
 /**
- * Converts the `ssl_*` parameters to the TLS options of a transport, and checks them when the configuration
+ * Converts the TLS parameters to the TLS options of a transport, and checks them when the configuration
  * is read, so that a bad key is not found by the first client. The caller reads the files.
  */
 import { createPrivateKey, type KeyObject, X509Certificate } from "node:crypto";
 import { createSecureContext } from "node:tls";
 import type { Validity } from "../core/certificate_end.ts";
 import type { Config } from "../core/config/schema.ts";
+import { ConfigError } from "../core/errors.ts";
 import { errorResponse } from "../core/wire/backend.ts";
+import { type BackendTls, isTlsOptional } from "./backend_tls.ts";
 import { serverEndPoint } from "./transport/certificate.ts";
 import type { ClientTls, ServerTls } from "./transport/conn.ts";
 
@@ -22,7 +24,7 @@ export type TlsConfig = Pick<
   | "ssl_prefer_server_ciphers"
   | "ssl_ecdh_curve"
 > &
-  Partial<Pick<Config, "backend_sslnegotiation">>;
+  Partial<Pick<Config, Extract<keyof Config, `backend_ssl${string}`>>>;
 
 export type TlsExtras = {
   /** What ssl_passphrase_command printed, without its line end. */
@@ -41,7 +43,7 @@ export function serverTlsOf(
   extras: TlsExtras = {},
 ): ServerTls {
   const certText = textOf(config, "ssl_cert", readFile);
-  const cert = chainOf(config, certText);
+  const cert = chainOf(config, "ssl_cert", certText);
   const key = textOf(config, "ssl_key", readFile);
   const leaf = checkPair(config, certText, key, extras.passphrase);
   const tls: ServerTls = {
@@ -50,7 +52,10 @@ export function serverTlsOf(
     endPoint: serverEndPoint(leaf.raw),
     passphrase: extras.passphrase,
     ca: authoritiesOf(config, readFile, extras),
-    crl: config.ssl_crl_file === "" ? undefined : revocationListsOf(config, readFile),
+    crl:
+      config.ssl_crl_file === ""
+        ? undefined
+        : revocationListsOf(textOf(config, "ssl_crl_file", readFile)),
     ciphers: config.ssl_ciphers || undefined,
     honorCipherOrder: config.ssl_prefer_server_ciphers,
     ecdhCurve: config.ssl_ecdh_curve || undefined,
@@ -70,7 +75,7 @@ export const farewell = ({ message }: Error): Uint8Array =>
   });
 
 /**
- * TLS options for connections to servers. As in Pgpool-II the certificate is verified if there are
+ * Outgoing TLS by `ssl_*` alone. As in Pgpool-II the certificate is verified if there are
  * authorities, without the host name, and pgpool has no certificate of its own. Throws like `serverTlsOf`,
  * since without the authorities all servers would be trusted.
  */
@@ -83,6 +88,97 @@ export function clientTlsOf(
   return { ca: authoritiesOf(config, readFile, extras), isDirect };
 }
 
+/**
+ * TLS to servers by `backend_ssl*`; undefined if backend_sslmode is empty or `disable`. Throws like
+ * `serverTlsOf`.
+ */
+export function backendTlsOf(
+  config: TlsConfig,
+  readFile: ReadFile,
+  systemCas: () => string,
+): BackendTls | undefined {
+  const mode = config.backend_sslmode;
+  if (mode === "disable") return undefined;
+  if (!mode) {
+    const unused = BACKEND_FILES.find((parameter) => config[parameter]);
+    if (unused === undefined) return undefined;
+    throw new ConfigError(`${unused} is set, but backend_sslmode is not`, {
+      hint: "Set backend_sslmode, for example to verify-full.",
+    });
+  }
+  const isDirect = config.backend_sslnegotiation === "direct";
+  if (isDirect && isTlsOptional({ mode })) {
+    throw new ConfigError(
+      `backend_sslnegotiation = direct conflicts with backend_sslmode = ${mode}`,
+      {
+        hint: "Set backend_sslmode to require, verify-ca or verify-full.",
+      },
+    );
+  }
+  const ca = backendCasOf(config, readFile, systemCas);
+  const crl = config.backend_sslcrl ? backendCrlsOf(config, readFile, ca) : undefined;
+  const pair =
+    config.backend_sslcert || config.backend_sslkey ? backendPairOf(config, readFile) : {};
+  return { mode, isDirect, sendsSni: config.backend_sslsni !== false, ca, crl, ...pair };
+}
+
+const BACKEND_FILES = [
+  "backend_sslrootcert",
+  "backend_sslcrl",
+  "backend_sslcert",
+  "backend_sslkey",
+] as const;
+
+function backendCasOf(
+  config: TlsConfig,
+  readFile: ReadFile,
+  systemCas: () => string,
+): string | undefined {
+  const { backend_sslmode: mode, backend_sslrootcert: file } = config;
+  if (file && file !== "system")
+    return chainOf(config, "backend_sslrootcert", textOf(config, "backend_sslrootcert", readFile));
+  if (mode === "verify-full") return systemCas();
+  if (!file && mode !== "verify-ca") return undefined;
+  // Anybody can get a certificate from a public CA, so only the host name proves anything.
+  throw new ConfigError(`backend_sslmode = ${mode} cannot use the system's CAs`, {
+    hint: "Set backend_sslrootcert to a CA file, or backend_sslmode to verify-full.",
+  });
+}
+
+function backendCrlsOf(config: TlsConfig, readFile: ReadFile, ca: string | undefined): string[] {
+  if (ca === undefined) throw fault(config, "backend_sslcrl", "it requires backend_sslrootcert");
+  if ("Deno" in globalThis) throw fault(config, "backend_sslcrl", "Deno does not support CRLs");
+  const crl = revocationListsOf(textOf(config, "backend_sslcrl", readFile));
+  try {
+    createSecureContext({ ca, crl });
+  } catch (error) {
+    throw fault(config, "backend_sslcrl", error);
+  }
+  return crl;
+}
+
+function backendPairOf(config: TlsConfig, readFile: ReadFile): Pick<ClientTls, "cert" | "key"> {
+  const cert = chainOf(config, "backend_sslcert", textOf(config, "backend_sslcert", readFile));
+  const key = textOf(config, "backend_sslkey", readFile);
+  try {
+    if (/ENCRYPTED/.test(key)) throw new Error("it is encrypted; decrypt it with openssl pkey");
+    if (!new X509Certificate(cert).checkPrivateKey(createPrivateKey(key)))
+      throw new Error(`it does not match backend_sslcert "${config.backend_sslcert}"`);
+  } catch (error) {
+    throw fault(config, "backend_sslkey", error);
+  }
+  return { cert, key };
+}
+
+/** System CAs are left out, since the operator does not renew them. */
+export function backendValiditiesOf(config: TlsConfig, tls: BackendTls): readonly Validity[] {
+  const isFile = config.backend_sslrootcert && config.backend_sslrootcert !== "system";
+  return validitiesIn(config, [
+    ["backend_sslcert", [tls.cert ?? ""]],
+    ["backend_sslrootcert", isFile ? [tls.ca ?? ""] : []],
+  ]);
+}
+
 /** How long our own certificates and those of the authorities are valid. */
 export function validitiesOf(
   config: TlsConfig,
@@ -91,17 +187,29 @@ export function validitiesOf(
 ): readonly Validity[] {
   const textsOf = (parameter: Parameter) =>
     config[parameter] === "" ? [] : [textOf(config, parameter, readFile)];
-  const all = [
+  return validitiesIn(config, [
     ["ssl_cert", textsOf("ssl_cert")],
     ["ssl_ca_cert", textsOf("ssl_ca_cert")],
     ["ssl_ca_cert_dir", extras.caDirectory ?? []],
-  ] as const;
+  ]);
+}
+
+function validitiesIn(
+  config: TlsConfig,
+  all: readonly (readonly [Parameter, readonly string[]])[],
+): readonly Validity[] {
   return all.flatMap(([parameter, texts]) =>
     texts.flatMap(certificatesIn).map((pem) => {
       const { subject, validFrom, validTo } = certificateOf(config, parameter, pem);
       const [from, to] = [Date.parse(validFrom), Date.parse(validTo)];
       // A certificate may have its names only in an extension. Then `subject` is undefined, despite its type.
-      return { parameter, file: config[parameter], subject: subject || "no subject", from, to };
+      return {
+        parameter,
+        file: String(config[parameter]),
+        subject: subject || "no subject",
+        from,
+        to,
+      };
     }),
   );
 }
@@ -136,15 +244,14 @@ function authoritiesOf(
 const NO_CERTIFICATE = "there is no certificate in it";
 
 /** The TLS library reads only the first list of a text, and each authority has its own. */
-function revocationListsOf(config: TlsConfig, readFile: ReadFile): string[] {
-  const text = textOf(config, "ssl_crl_file", readFile);
+function revocationListsOf(text: string): string[] {
   return text.match(/-----BEGIN X509 CRL-----[^-]*(?:-----END X509 CRL-----)?/g) ?? [text];
 }
 
 type Parameter = keyof TlsConfig;
 
 function textOf(config: TlsConfig, parameter: Parameter, readFile: ReadFile): string {
-  const name = String(config[parameter]);
+  const name = String(config[parameter] ?? "");
   if (name === "") throw new Error(`${parameter} is not set`);
   try {
     return readFile(name);
@@ -154,12 +261,12 @@ function textOf(config: TlsConfig, parameter: Parameter, readFile: ReadFile): st
 }
 
 /** Only these checked certificates go to the TLS library, which would find a bad file with the first client. */
-function chainOf(config: TlsConfig, text: string): string {
+function chainOf(config: TlsConfig, parameter: Parameter, text: string): string {
   // Each authority works without the others, but a chain needs all its certificates.
-  if (hasCutOffCertificate(text)) throw fault(config, "ssl_cert", "a certificate in it is cut off");
+  if (hasCutOffCertificate(text)) throw fault(config, parameter, "a certificate in it is cut off");
   const all = certificatesIn(text);
-  if (all.length === 0) throw fault(config, "ssl_cert", indentationIn(text) ?? NO_CERTIFICATE);
-  for (const pem of all) certificateOf(config, "ssl_cert", pem);
+  if (all.length === 0) throw fault(config, parameter, indentationIn(text) ?? NO_CERTIFICATE);
+  for (const pem of all) certificateOf(config, parameter, pem);
   return all.join("");
 }
 

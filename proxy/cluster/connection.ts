@@ -23,6 +23,7 @@ import { encodeFrontend } from "../../core/wire/frontend.ts";
 import type { Backend, BackendAddress, BackendWorld } from "../backend.ts";
 import { openBackend } from "../backend_login.ts";
 import { queryRows } from "../backend_query.ts";
+import { BackendTlsFailed } from "../backend_tls.ts";
 
 export type ProbeWorld = {
   readonly config: () => Config;
@@ -177,7 +178,7 @@ export type Failing =
 
 export function failingOf(error: unknown): Failing {
   if (error instanceof BackendRefused) return isWellEnough(error) ? "alive" : "failing";
-  // The password is missing in pgpool, or the authentication method is not supported.
+  // The password is missing in pgpool, the authentication method is not supported, or TLS is misconfigured.
   if (error instanceof AuthenticationFailed) return "alive";
   if (lackOf(error) !== undefined) return "unseen";
   const cause = error instanceof Error ? error.cause : undefined;
@@ -197,6 +198,7 @@ const isWellEnough = ({ code }: BackendRefused): boolean =>
 
 /** The reason in one line. */
 export function reasonOf(error: unknown): string {
+  if (error instanceof BackendTlsFailed) return `${error.detail}. ${error.hint}`;
   const lack = lackOf(error);
   if (lack !== undefined) return lack;
   const { message, detail } = (error ?? {}) as {

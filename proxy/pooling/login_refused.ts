@@ -1,6 +1,7 @@
 /** The errors of a server that works, but does not let pgpool open a shared connection. */
 import { BackendRefused } from "../../core/auth/client.ts";
 import { AuthenticationFailed } from "../../core/errors.ts";
+import { BackendTlsFailed } from "../backend_tls.ts";
 
 const TOO_MANY_CONNECTIONS = "53300";
 const INVALID_AUTHORIZATION = "28000";
@@ -15,6 +16,7 @@ export const isDenied = (error: unknown): error is AuthenticationFailed =>
 
 /** The error for a client whose session cannot go on, since its primary denies each new connection. */
 export function sessionDenied(error: AuthenticationFailed): AuthenticationFailed {
+  if (error instanceof BackendTlsFailed) return error;
   const isServers = error instanceof BackendRefused;
   return new AuthenticationFailed("the server no longer accepts the log-in of this session", {
     sqlstate: (isServers ? error.code : undefined) ?? INVALID_PASSWORD,

@@ -4,7 +4,7 @@ import type { Socket, TLSOptions } from "bun";
 import { serverEndPoint, subjectCommonName } from "./certificate.ts";
 import type { ClientTls, ServerTls, TlsInfo } from "./conn.ts";
 import { subjectDistinguishedName } from "./distinguished_name.ts";
-import { postgresqlAlpn, secureOptionsOf, tlsFailure } from "./handshake.ts";
+import { CertificateRejected, postgresqlAlpn, secureOptionsOf, tlsFailure } from "./handshake.ts";
 
 type TlsSocket = Pick<
   Socket<unknown>,
@@ -37,12 +37,12 @@ export function judgeServer(
   // `completed` says nothing about trust: only the absence of a complaint does. The chain is judged
   // before the name, so a complaint about the name vouches for the chain.
   const trusted = complaint === null || code === "ERR_TLS_CERT_ALTNAME_INVALID";
-  if (!trusted) return tlsFailure(complaint);
+  if (!trusted) return new CertificateRejected(complaint);
   if (options.verifyName === undefined) return undefined;
   const certificate = peerCertificate(socket);
   if (certificate === undefined) return tlsFailure(null);
   const mismatch = checkServerIdentity(options.verifyName, certificate);
-  return mismatch === undefined ? undefined : tlsFailure(mismatch);
+  return mismatch === undefined ? undefined : new CertificateRejected(mismatch);
 }
 
 /** `E` when there is none, because an error without a code is not about the certificate. */
@@ -107,13 +107,13 @@ export function serverOptions(options: ServerTls): ServerOptions {
 }
 
 export function clientOptions(options: ClientTls): TLSOptions {
-  const serverName = options.serverName ?? options.verifyName;
   return {
     rejectUnauthorized: false,
     ...(options.ca === undefined ? {} : { ca: options.ca }),
+    ...(options.crl === undefined ? {} : { crl: options.crl }),
     ...(options.cert === undefined ? {} : { cert: options.cert }),
     ...(options.key === undefined ? {} : { key: options.key }),
-    ...(serverName === undefined ? {} : { serverName }),
+    serverName: options.serverName ?? "", // if omitted, Bun sends the IP address
     ...(options.isDirect === true ? { ALPNProtocols: ALPN_NAMES } : {}),
   };
 }

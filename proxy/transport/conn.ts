@@ -49,8 +49,9 @@ export type ServerTls = {
 export type ClientTls = {
   /** TLS begins without an SSLRequest (`sslnegotiation=direct` of PostgreSQL 17). */
   readonly isDirect?: boolean | undefined;
-  /** When set the peer's chain is verified against it; the host name is not checked (as Pgpool). */
+  /** When set the peer's chain is verified against it. */
   readonly ca?: string | undefined;
+  readonly crl?: string[] | undefined;
   readonly cert?: string | undefined;
   readonly key?: string | undefined;
   /** When set the certificate must also be for this name (verify-full). */

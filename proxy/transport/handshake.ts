@@ -21,6 +21,19 @@ export function tlsFailure(cause: Error | null): Error {
   return new Error(`TLS handshake failed: ${reason}`, { cause: cause ?? undefined });
 }
 
+/** The server's certificate failed verification. */
+export class CertificateRejected extends Error {
+  override name = "CertificateRejected";
+  /** Such as CERT_HAS_EXPIRED. */
+  readonly code: string;
+
+  constructor(cause: Error) {
+    super(tlsFailure(cause).message, { cause });
+    // node:tls reports only the code, as the message.
+    this.code = "code" in cause ? String(cause.code) : cause.message;
+  }
+}
+
 /**
  * As in PostgreSQL ALPN is required without an SSLRequest, since only it shows that the client uses this
  * protocol.

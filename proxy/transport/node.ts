@@ -30,6 +30,7 @@ import { asError, Delivery, lingerMs } from "./delivery.ts";
 import { subjectDistinguishedName } from "./distinguished_name.ts";
 import {
   alpnMissing,
+  CertificateRejected,
   plainBytesBeforeTls,
   postgresqlAlpn,
   secureOptionsOf,
@@ -342,12 +343,12 @@ function ignore(): void {}
 
 function judgeServer(options: ClientTls, socket: TLSSocket): Error | undefined {
   if (options.ca === undefined && options.verifyName === undefined) return undefined;
-  if (!socket.authorized) return tlsFailure(asError(socket.authorizationError));
+  if (!socket.authorized) return new CertificateRejected(asError(socket.authorizationError));
   if (options.verifyName === undefined) return undefined;
   const certificate = peerCertificate(socket);
   if (certificate === undefined) return tlsFailure(null);
   const mismatch = checkServerIdentity(options.verifyName, certificate);
-  return mismatch === undefined ? undefined : tlsFailure(mismatch);
+  return mismatch === undefined ? undefined : new CertificateRejected(mismatch);
 }
 
 /** Node gives an empty object when there is none. */
@@ -402,9 +403,10 @@ function clientOptions(options: ClientTls) {
     rejectUnauthorized: false,
     checkServerIdentity: () => undefined,
     ca: options.ca,
+    crl: options.crl,
     cert: options.cert,
     key: options.key,
-    servername: options.serverName ?? options.verifyName,
+    servername: options.serverName,
     ...(options.isDirect === true && { ALPNProtocols: [postgresqlAlpn] }),
   };
 }

@@ -3,21 +3,23 @@
  * have been changed without a reload.
  */
 import { HbaRules } from "../../core/auth/hba_index.ts";
+import type { BackendWorld } from "../backend.ts";
 import type { LoginWorld } from "../session/login/startup.ts";
 import { farewell } from "../tls.ts";
-import type { ClientTls, ServerTls } from "../transport/conn.ts";
+import type { ServerTls } from "../transport/conn.ts";
 
 /** Plain values, which can be sent to another process. */
 export type FilesInForce = {
   /** Without `farewell`, which is a function. */
   readonly withClients: ServerTls | undefined;
-  readonly withServers: ClientTls | undefined;
+  readonly withServers: BackendWorld["tls"];
+  readonly withPeers: BackendWorld["peerTls"];
   readonly hba: Pick<HbaRules, "rules" | "identMaps"> | "broken" | undefined;
 };
 
 type InForce = {
   readonly login: Pick<LoginWorld, "tls" | "hba">;
-  readonly backendWorld: { readonly tls: ClientTls | undefined };
+  readonly backendWorld: Pick<BackendWorld, "tls" | "peerTls">;
 };
 
 export function filesInForce({ login, backendWorld }: InForce): FilesInForce {
@@ -25,15 +27,16 @@ export function filesInForce({ login, backendWorld }: InForce): FilesInForce {
   return {
     withClients: login.tls && { ...login.tls, farewell: undefined },
     withServers: backendWorld.tls,
+    withPeers: backendWorld.peerTls,
     hba: hba instanceof HbaRules ? { rules: hba.rules, identMaps: hba.identMaps } : hba,
   };
 }
 
 /** Converts them back in a worker. */
-export function inForce({ withClients, withServers, hba }: FilesInForce): InForce {
+export function inForce({ withClients, withServers, withPeers, hba }: FilesInForce): InForce {
   const rules = typeof hba === "object" ? new HbaRules(hba.rules, hba.identMaps) : hba;
   return {
     login: { tls: withClients && { ...withClients, farewell }, hba: rules },
-    backendWorld: { tls: withServers },
+    backendWorld: { tls: withServers, peerTls: withPeers },
   };
 }

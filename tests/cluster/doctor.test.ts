@@ -81,6 +81,8 @@ test("import makes files of PgBouncer's that serve its clients", async () => {
   writeFileSync(join(dir, "users.txt"), '"ann" "secret"\n');
   const made = await runCommand([path, "import", "-d", dir, ini]);
   expect(made).toMatchObject({ code: 0, stderr: "" });
+  const nested = await runCommand([path, "import", "-d", join(dir, "new", "etc"), ini]);
+  expect(nested).toMatchObject({ code: 0, stderr: "" });
   const again = await runCommand([path, "import", "-d", dir, ini]);
   expect(again.code).not.toBe(0);
   expect(again.stderr).toContain("exists already");

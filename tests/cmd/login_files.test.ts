@@ -213,6 +213,32 @@ describe("TLS", () => {
     put("key", certificates.server.key, keyMode);
   };
 
+  test.each<[Partial<TlsParameters>, string]>([
+    [{ backend_sslmode: "", backend_sslrootcert: "cert" }, "but backend_sslmode is not"],
+    [{ backend_sslmode: "verify-ca" }, "cannot use the system's CAs"],
+    [{ backend_sslrootcert: "system" }, "cannot use the system's CAs"],
+    [{ backend_sslmode: "prefer", backend_sslnegotiation: "direct" }, "conflicts with"],
+    [{ backend_sslrootcert: "missing" }, 'backend_sslrootcert "missing": could not read'],
+    [{ backend_sslrootcert: "key" }, "there is no certificate in it"],
+    [{ backend_sslcrl: "cert" }, "requires backend_sslrootcert"],
+    [{ backend_sslrootcert: "cert", backend_sslcrl: "key" }, 'backend_sslcrl "key"'],
+    [{ backend_sslcert: "cert" }, "backend_sslkey is not set"],
+    [{ backend_sslcert: "cert", backend_sslkey: "other" }, "does not match backend_sslcert"],
+  ])("to servers with %j is refused", (changes, expected) => {
+    putPair();
+    put("other", certificates.client.key);
+    const { message, detail } = refusalOf(() => read({ backend_sslmode: "require", ...changes }));
+    expect(detail ?? message).toContain(expected);
+  });
+
+  test("to servers is independent of ssl_*", () => {
+    putPair();
+    put("ca", certificates.ca);
+    const tls = read({ ssl_ca_cert: "ca", backend_sslmode: "require" });
+    expect([tls?.withServers?.ca, tls?.withPeers?.ca]).toEqual([undefined, certificates.ca]);
+    expect(read({ backend_sslmode: "disable" })).toMatchObject({ withServers: undefined });
+  });
+
   test("that is not possible is refused with parameter, file and cause", () => {
     put("cert", certificates.server.cert);
     const missing = `ssl_key "key": could not read "${join(dir, "key")}": No such file or directory`;
@@ -257,7 +283,7 @@ describe("TLS", () => {
   test("uses the whole authorities of a file that is cut off, and warns", () => {
     put("ca", certificates.ca + certificates.otherCa.slice(0, 200));
     const tls = read({ ssl_cert: "", ssl_key: "", ssl_ca_cert: "ca" });
-    expect(tls?.withServers.ca).toBe(certificates.ca);
+    expect(tls?.withServers?.ca).toBe(certificates.ca);
     expect(tls?.messages).toContainEqual({
       severity: "WARNING",
       message: 'a certificate in ssl_ca_cert "ca" is cut off, and is passed over',
@@ -313,7 +339,7 @@ describe("TLS", () => {
       [{ ssl_ca_cert_dir: "authorities" }, warning(1, `"${inDirectory}" in ssl_ca_cert_dir`)],
     ] as const) {
       const tls = read(changes);
-      expect([tls?.withServers.ca, tls?.withClients?.ca]).toEqual([` ${ca}`, ` ${ca}`]);
+      expect([tls?.withServers?.ca, tls?.withClients?.ca]).toEqual([` ${ca}`, ` ${ca}`]);
       expect<unknown>(tls?.messages).toEqual([message]);
     }
     put("ca", `# ours\n ${ca}${otherCa}`);
@@ -334,7 +360,7 @@ describe("TLS", () => {
     const others = { hbaFile: undefined, pcpFile: undefined, keyFile: undefined };
     expect(checkFiles({ configFile, ...others }).findings).toContainEqual(
       expect.objectContaining({
-        message: 'a certificate in ssl_cert "cert" has ended',
+        message: 'a certificate in ssl_cert "cert" has expired',
         detail: expect.stringMatching(/^no subject: valid until/),
       }),
     );
@@ -353,7 +379,7 @@ describe("TLS", () => {
     writeFileSync(join(dir, "ca", "root.crt"), certificates.ca);
     symlinkSync("nowhere", join(dir, "ca", "12345678.0"));
     const tls = read({ ssl_ca_cert_dir: "ca" });
-    expect(tls?.withServers.ca).toBe(certificates.ca);
+    expect(tls?.withServers?.ca).toBe(certificates.ca);
     expect(tls?.messages).toMatchObject([
       { message: expect.stringContaining('12345678.0" in ssl_ca_cert_dir is passed over') },
     ]);

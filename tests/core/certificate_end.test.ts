@@ -10,11 +10,11 @@ const told = (lifeDays: number, leftDays: number) => {
 
 test.each([
   [365, 15, undefined],
-  [365, 13.5, "ends in 13 days"],
-  [365, 0.5, "ends today"],
-  [365, -1, "has ended"],
+  [365, 13.5, "expires in 13 days"],
+  [365, 0.5, "expires today"],
+  [365, -1, "has expired"],
   [6, 3, undefined],
-  [6, 1.5, "ends in 1 day"],
+  [6, 1.5, "expires in 1 day"],
 ])("of %p days %p are left: %p", (life, left, words) => {
   const expected = words === undefined ? [] : [`a certificate in ssl_cert "server.crt" ${words}`];
   expect(told(life, left)).toEqual(expected);

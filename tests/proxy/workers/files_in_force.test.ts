@@ -19,12 +19,15 @@ test("a worker has the rules and certificates of the main process", () => {
     tls: { ...tls, farewell: () => new Uint8Array() },
     hba: new HbaRules(file.rules, ident.lines),
   };
-  const files = filesInForce({ login, backendWorld: { tls: { ca: "theirs" } } });
+  const files = filesInForce({
+    login,
+    backendWorld: { tls: { ca: "theirs" }, peerTls: { ca: "ldap" } },
+  });
   const there = inForce(deserialize(serialize(files)));
 
   expect(there.login.tls).toMatchObject(tls);
   expect(there.login.tls?.farewell?.(new Error("no")).length).toBeGreaterThan(0);
-  expect(there.backendWorld.tls).toEqual({ ca: "theirs" });
+  expect(there.backendWorld).toEqual({ tls: { ca: "theirs" }, peerTls: { ca: "ldap" } });
   const { hba } = there.login;
   if (!(hba instanceof HbaRules)) throw new Error("there are no rules");
   const client = { user: "ann", database: "app", address: new Uint8Array([10, 1, 2, 3]) };
