@@ -17,7 +17,7 @@ import { workDirectory } from "./default_paths.ts";
 import { fileProblem } from "./file_problem.ts";
 import { readHbaFile } from "./hba_file.ts";
 import { addressesOf } from "./listen_sockets.ts";
-import { configSource, unreadableFile } from "./load_config.ts";
+import { type ConfigInput, configSource, unreadableFile } from "./load_config.ts";
 import { PasswordFile } from "./pool_passwd.ts";
 import { readTlsFiles } from "./tls_files.ts";
 import { Watchdog } from "./watchdog_service.ts";
@@ -25,6 +25,7 @@ import { Watchdog } from "./watchdog_service.ts";
 /** The files of one server; those that are undefined are not looked at. */
 export type ServerFiles = {
   readonly configFile: string;
+  readonly input?: ConfigInput;
   readonly hbaFile: string | undefined;
   readonly pcpFile: string | undefined;
   readonly keyFile: string | undefined;
@@ -39,11 +40,13 @@ type Checked = {
 
 export function checkFiles(files: ServerFiles): Checked {
   const { configFile } = files;
-  const unreadable = unreadableFile(configFile);
+  const unreadable = unreadableFile(configFile, files.input);
   if (unreadable !== undefined) {
     return { findings: [toMessage("ERROR", unreadable)], loaded: undefined };
   }
-  const { config, settings, mistakes, messages } = examineConfig(configSource(configFile));
+  const { config, settings, mistakes, messages } = examineConfig(
+    configSource(configFile, files.input),
+  );
   const errors: ConfigError[] = [...mistakes];
   const idle = serverRule(config, configFile);
   // With a mistake in the file, the line that names a server may be the one that was not understood.
@@ -87,7 +90,9 @@ function checksOf(config: Config, files: ServerFiles): readonly Check[] {
     const machine = { tlsEnabled: config.ssl, knowsRoles: hasAuthUser(config) };
     checks.push(() => readHbaFile(hbaFile, machine).messages);
   }
-  if (pcpFile !== undefined) checks.push(() => remarksOnPcpUsers(pcpFile));
+  const usesPcpFile =
+    config.pcp_listen_addresses.length + config.pcp_socket_dir.length > 0 || config.http_port !== 0;
+  if (pcpFile !== undefined && usesPcpFile) checks.push(() => remarksOnPcpUsers(pcpFile));
   if (config.use_watchdog && config.pgpoolNodeId !== undefined) {
     checks.push(() => remarksOnWatchdog(config, pathOf));
   }
@@ -128,7 +133,10 @@ export function passwordsOf(config: Config, files: ServerFiles, log: Log): Passw
   const { configFile, keyFile } = files;
   const path = resolvePath(directoryOf(configFile), config.pool_passwd);
   const isThere = config.pool_passwd !== "" && existsSync(path);
-  const passwords = new PasswordFile(() => (isThere ? path : ""));
+  const passwords = new PasswordFile(
+    () => (isThere ? path : ""),
+    files.input?.urlSetup?.poolPasswd,
+  );
   passwords.open(log, keyFile);
   return passwords;
 }

@@ -27,6 +27,8 @@ export type ServiceParts = {
   readonly onRedefined: (database: string | undefined) => void;
   readonly processSecret: Uint8Array;
   readonly poolKey: () => PoolKey | undefined;
+  /** pool_passwd entries from a connection URL. */
+  readonly builtInPasswords?: string | undefined;
   readonly files: WorkerFiles;
   readonly destination: LogDestination;
   readonly log: Log;
@@ -51,6 +53,7 @@ export async function clientServiceOf(parts: ServiceParts): Promise<ClientServic
     engine,
     processSecret: parts.processSecret,
     poolKey: parts.poolKey,
+    builtInPasswords: parts.builtInPasswords,
     duties: {
       connected: (node) => cluster.connected(node),
       suspect: (node, reason) => cluster.suspect(node, reason),

@@ -46,10 +46,10 @@ export function isDaemon(env: NodeJS.ProcessEnv = process.env): boolean {
 /**
  * Tells the waiting process that the server has started, and closes the stderr that both share: from now
  * on messages go to the destinations of the log only. The current directory becomes `/`, so that its
- * disk can be unmounted.
+ * disk can be unmounted, unless relative paths depend on it.
  */
-export function reportStarted(): void {
-  process.chdir("/");
+export function reportStarted(needsDirectory: boolean): void {
+  if (!needsDirectory) process.chdir("/");
   delete process.env[startedFdVariable]; // the server's commands must not inherit it
   // Output that is still queued for the pipe fails now, which must not end the server.
   process.stderr.on("error", () => {});

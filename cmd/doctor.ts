@@ -1,6 +1,6 @@
 /** `pgpool doctor` reads the files and asks the servers of an installation, and says what to change. */
 import { accessSync, constants, statSync } from "node:fs";
-import { dirname, join, resolve } from "node:path";
+import { dirname, join } from "node:path";
 import {
   type Advice,
   diagnose,
@@ -14,16 +14,18 @@ import { queryRows } from "../proxy/backend_query.ts";
 import { failingOf, reasonOf, withBackend } from "../proxy/cluster/connection.ts";
 import { checkFiles, type ServerFiles } from "./check.ts";
 import { replicationAsker, withServers, worldOf } from "./check_servers.ts";
-import { defaultConfigDir, defaultKeyFile } from "./default_paths.ts";
+import { defaultKeyFile } from "./default_paths.ts";
+import { configuredHbaFile, locateConfig, setFlag } from "./load_config.ts";
 import { remarksOnOpenFiles } from "./open_files.ts";
 import { defineCommand } from "./options.ts";
 
 export const doctorCommand = defineCommand({
   name: "pgpool doctor",
   brief: "look at a set-up as an expert would, and say what to change, the worst first",
-  usage: ["[-f FILE] [--json]"],
+  usage: ["[-f FILE] [-c NAME=VALUE]... [--json]"],
   flags: {
     "config-file": { short: "f", arg: "FILE", brief: "pgpool.conf; the others are beside it" },
+    set: setFlag,
     json: { brief: "print one JSON document" },
     help: { short: "?", brief: "print this help" },
   },
@@ -33,11 +35,12 @@ harmed, or will be at the next failure.
   help: { to: "stdout", exitCode: 0 },
   misuse: { show: "hint", to: "stderr", exitCode: 2 },
   async run(values, _operands, call) {
-    const configFile = resolve(values["config-file"] ?? `${defaultConfigDir()}/pgpool.conf`);
+    const { configFile, input } = locateConfig(values);
     const beside = (name: string) => join(dirname(configFile), name);
     const advice = await examine({
       configFile,
-      hbaFile: beside("pool_hba.conf"),
+      input,
+      hbaFile: configuredHbaFile({ configFile, input }) ?? beside("pool_hba.conf"),
       pcpFile: beside("pcp.conf"),
       keyFile: defaultKeyFile(),
     });

@@ -57,6 +57,14 @@ export function readHbaFile(
   return { rules: read.rules, messages: read.messages.map(remark), texts };
 }
 
+/** Parses generated rules, which include no files. */
+export function builtInHbaRules(text: string): HbaRules {
+  const readFile = () => ({ reason: "No such file or directory" });
+  const read = rulesIn(text, { path: "(built-in)", readFile, tlsEnabled: false });
+  if (read.rules === undefined) throw refusalOf(read.messages);
+  return read.rules;
+}
+
 type Read = { readonly rules: HbaRules | undefined; readonly messages: readonly HbaMessage[] };
 
 function rulesIn(text: string, source: HbaSource & HbaMachine): Read {

@@ -100,6 +100,10 @@ const programs: readonly Program[] = [
     words: ["import"],
     ...runs(async () => (await import("./import.ts")).importCommand),
   },
+  {
+    words: ["init"],
+    ...runs(async () => (await import("./init.ts")).initCommand),
+  },
   ...pcpPrograms,
   ...consoleNames.map((name) => ({
     words: ["pcp", name],
@@ -264,8 +268,10 @@ export async function main(call: Call): Promise<number> {
     const { text, exitCode } = describeFailure(error, {
       style,
       program,
-      // The -d of `import` names a directory.
-      debug: program !== "pgpool import" && (args.includes("-d") || args.includes("--debug")),
+      // The -d of `import` and `init` names a directory.
+      debug:
+        !["pgpool import", "pgpool init"].includes(program) &&
+        (args.includes("-d") || args.includes("--debug")),
       now: new Date(),
       pid: process.pid,
     });

@@ -11,6 +11,8 @@ type Flag = {
   readonly short?: string;
   /** The argument's name in help; absent when the option takes none. */
   readonly arg?: string;
+  /** The option may be repeated, and its arguments are collected. */
+  readonly multiple?: true;
   readonly brief: string;
   /** A whole word that means this option too, such as `-pg`, which getopt would read as `-p g`. */
   readonly word?: string;
@@ -21,7 +23,11 @@ export type Flags = Readonly<Record<string, Flag>>;
 
 /** The given options: the argument, or true for one that takes none. The last one given wins. */
 export type Values<F extends Flags> = {
-  readonly [K in keyof F]?: F[K] extends { arg: string } ? string : true;
+  readonly [K in keyof F]?: F[K] extends { multiple: true }
+    ? readonly string[]
+    : F[K] extends { arg: string }
+      ? string
+      : true;
 };
 
 type Reply = { readonly to: "stdout" | "stderr"; readonly exitCode: number };
@@ -126,6 +132,7 @@ export function parseOptions<F extends Flags>(
   const bsd = command.wording === "bsd";
   const read = readTokens(flags, args);
   const values: Record<string, string | true> = {};
+  const lists: Record<string, string[]> = {};
   const operands: string[] = [];
   for (const token of read) {
     if (token.kind === "positional") operands.push(token.value);
@@ -134,9 +141,11 @@ export function parseOptions<F extends Flags>(
     if (wrong !== undefined) return { kind: "misuse", message: wrong };
     if (token.name === "help") return { kind: "help" };
     if (token.name === "version") return { kind: "version" };
-    values[token.name] = token.value ?? true;
+    if (flags[token.name]?.multiple) {
+      lists[token.name] = [...(lists[token.name] ?? []), token.value ?? ""];
+    } else values[token.name] = token.value ?? true;
   }
-  return { kind: "run", values: values as Values<F>, operands };
+  return { kind: "run", values: { ...values, ...lists } as Values<F>, operands };
 }
 
 type Token =

@@ -5,12 +5,24 @@
 import { resolve } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import type { ConfigMessage } from "../core/config/conf_file.ts";
+import { looksLikeUrl } from "../core/config/connection_url.ts";
+import { parseOverrides } from "../core/config/overrides.ts";
+import { ConfigError } from "../core/errors.ts";
 import { versionLine } from "../core/version.ts";
 import type { ServerFiles } from "./check.ts";
 import { isDaemon, reportStarted, startDaemon } from "./daemon.ts";
 import { defaultConfigDir, defaultKeyFile } from "./default_paths.ts";
 import { CommandFailure, logLine } from "./failure.ts";
-import { pidFileOf, startingPidFile, unreadableFile } from "./load_config.ts";
+import {
+  type ConfigLocation,
+  configuredHbaFile,
+  locateConfig,
+  pidFileOf,
+  pidFilePath,
+  setFlag,
+  startingConfig,
+  unreadableFile,
+} from "./load_config.ts";
 import {
   type Command,
   defineCommand,
@@ -28,6 +40,7 @@ import {
   removePidFile,
 } from "./pid_file.ts";
 import { isSuccessor, Predecessor } from "./predecessor.ts";
+import { maskProcessTitle } from "./process_title.ts";
 
 const configDir = defaultConfigDir();
 const defaultHbaFile = `${configDir}/pool_hba.conf`;
@@ -36,7 +49,7 @@ export const serverFlags = {
   "hba-file": {
     short: "a",
     arg: "FILE",
-    brief: `pool_hba.conf (default: ${configDir}/pool_hba.conf)`,
+    brief: `pool_hba.conf (default: hba_file, else ${configDir}/pool_hba.conf)`,
     group: "Files",
   },
   "config-file": {
@@ -57,6 +70,7 @@ export const serverFlags = {
     brief: "key of AES entries in pool_passwd (default: $PGPOOLKEYFILE, else ~/.pgpoolkey)",
     group: "Files",
   },
+  set: { ...setFlag, group: "Start" },
   "clear-oidmaps": {
     short: "C",
     brief: "clear the query cache's oid maps in memcached (those in memory are always new)",
@@ -106,18 +120,19 @@ export const pgpoolCommand: Command<typeof pgpoolFlags> = defineCommand({
   name: "pgpool",
   brief: "connection pooling, load balancing and failover for PostgreSQL",
   usage: [
-    "[-f FILE] [-F FILE] [-a FILE] [-k FILE] [-n] [-D] [-C] [-d] [-x]",
+    "[-f FILE] [-F FILE] [-a FILE] [-k FILE] [-n] [-D] [-C] [-d] [-x] [-c NAME=VALUE]...",
     "[-f FILE] [-F FILE] [-a FILE] [-m MODE] stop",
     "[-f FILE] [-F FILE] [-a FILE] reload",
     "[-f FILE] [-F FILE] [-a FILE] [-k FILE] [--connect] check",
-    "serve|md5|enc|setup|install|install-functions|upgrade|pcp|watchdog|doctor|import|version [OPTION]...",
+    "serve|md5|enc|setup|install|install-functions|upgrade|pcp|watchdog|doctor|import|init|version [OPTION]...",
     "help [COMMAND]",
   ],
   flags: pgpoolFlags,
   version: versionLine,
   notes: `Commands:
   check      tell every mistake in the files, as a start or a reload would find it
-  serve      run the server in the foreground (the options of start, short and long)
+  serve      run the server in the foreground, from connection URLs or from files
+  init       write a configuration for connection URLs
   doctor     look at files and servers as an expert would, and say what to change
   upgrade    put this program in the place of the running one, without a client that notices
   import     make pgpool's configuration of PgBouncer's files
@@ -135,6 +150,7 @@ ${placesNote}`,
   misuse: { show: "usage", to: "stderr", exitCode: 1 },
   wording: "bsd",
   async run(values, operands, call) {
+    maskProcessTitle();
     const mode = values.mode ?? "smart";
     const signal = stopSignal(mode);
     if (signal === undefined) return refuse(pgpoolCommand, call, `unknown mode "${mode}"`);
@@ -144,21 +160,22 @@ ${placesNote}`,
       call.err(wrong);
       return 1;
     }
-    const configFile = configFileOf(values);
+    const location = locateConfig(values);
+    const { configFile, input } = location;
     switch (verb) {
       case "check":
         return await check(values, call);
       case "stop": {
-        const { pidFile, messages } = pidFileOf(configFile);
+        const { pidFile, messages } = pidFileOf(configFile, input);
         tellWarnings(messages, call);
         return await stop(pidFile, signal, call);
       }
       case "reload":
         return await reload(values, call);
       default: {
-        const pidFile = startingPidFile(configFile);
+        const pidFile = pidFilePath(configFile, startingConfig(configFile, input));
         return values["dont-detach"] || isDaemon() || isSuccessor()
-          ? await start(values, pidFile, call)
+          ? await start(values, location, pidFile, call)
           : await detach(values, pidFile, call);
       }
     }
@@ -174,6 +191,7 @@ const commands = [
   "watchdog",
   "doctor",
   "import",
+  "init",
   "version",
   "help",
 ];
@@ -181,6 +199,9 @@ const commands = [
 /** The message about a wrong command; undefined when it is right. */
 function wrongWord(program: string, [verb, extra]: readonly string[]): string | undefined {
   if (verb === undefined) return undefined;
+  if ([verb, extra ?? ""].some(looksLikeUrl)) {
+    return `${program}: only "${program} serve" and "${program} init" accept a connection URL\n`;
+  }
   if (verbs.includes(verb)) {
     return extra === undefined
       ? undefined
@@ -195,18 +216,42 @@ function wrongWord(program: string, [verb, extra]: readonly string[]): string | 
 export const serveCommand: Command<typeof serverFlags & typeof commonFlags> = defineCommand({
   name: "serve",
   brief: "run the server in the foreground",
-  usage: ["[OPTION]..."],
+  usage: ["[OPTION]...", "[OPTION]... postgres://USER:PASSWORD@HOST:PORT/DATABASE [URL]..."],
   flags: { ...serverFlags, ...commonFlags },
   version: versionLine,
-  notes: placesNote,
+  notes: `With a URL, no file is needed: pgpool listens on localhost:9999 in transaction mode and admits that
+user. Further URLs add standbys. PGPASSWORD, ~/.pgpass and PGSSLMODE work as in libpq.
+
+${placesNote}`,
   help: { to: "stdout", exitCode: 0 },
   misuse: { show: "hint", to: "stderr", exitCode: 1 },
   async run(values, operands, call) {
-    const [extra] = operands;
-    if (extra !== undefined) return refuse(serveCommand, call, `unexpected word "${extra}"`);
-    return await start(values, startingPidFile(configFileOf(values)), call);
+    maskProcessTitle();
+    if (operands.length > 0) return await serveUrls(values, operands, call);
+    const location = locateConfig(values);
+    const config = startingConfig(location.configFile, location.input);
+    return await start(values, location, pidFilePath(location.configFile, config), call);
   },
 });
+
+async function serveUrls(
+  values: ServerValues,
+  urls: readonly string[],
+  call: Invocation,
+): Promise<number> {
+  if (!urls.every(looksLikeUrl)) {
+    // The argument is not quoted, because it may contain a password.
+    return refuse(serveCommand, call, "expected a URL such as postgres://user@host/database");
+  }
+  if (values["config-file"] !== undefined) {
+    return refuse(serveCommand, call, "a URL cannot be combined with -f; set parameters with -c");
+  }
+  const { readUrlSetup, testLogins } = await import("./url_setup.ts");
+  const location = locateConfig(values, readUrlSetup(urls, call));
+  const config = startingConfig(location.configFile, location.input);
+  await testLogins(config, filesOf(values, location), call);
+  return await start(values, location, pidFilePath(location.configFile, config), call);
+}
 
 /** Prints warnings and errors, for commands that have no log. */
 function tellWarnings(messages: readonly ConfigMessage[], call: Invocation): void {
@@ -218,18 +263,23 @@ function tellWarnings(messages: readonly ConfigMessage[], call: Invocation): voi
   }
 }
 
-function configFileOf(values: Pick<ServerValues, "config-file">): string {
-  return resolve(values["config-file"] ?? `${configDir}/pgpool.conf`);
+function filesOf(values: ServerValues, location: ConfigLocation) {
+  const hbaFile = values["hba-file"] ?? configuredHbaFile(location);
+  return {
+    ...location,
+    hbaFile: resolve(hbaFile ?? defaultHbaFile),
+    builtInHba: hbaFile === undefined ? location.input.urlSetup?.hba : undefined,
+    pcpFile: resolve(values["pcp-file"] ?? `${configDir}/pcp.conf`),
+    keyFile: resolve(values["key-file"] ?? defaultKeyFile()),
+  };
 }
 
-const filesOf = (values: ServerValues) => ({
-  configFile: configFileOf(values),
-  hbaFile: resolve(values["hba-file"] ?? defaultHbaFile),
-  pcpFile: resolve(values["pcp-file"] ?? `${configDir}/pcp.conf`),
-  keyFile: resolve(values["key-file"] ?? defaultKeyFile()),
-});
-
-async function start(values: ServerValues, pidFile: string, call: Invocation): Promise<number> {
+async function start(
+  values: ServerValues,
+  location: ConfigLocation,
+  pidFile: string,
+  call: Invocation,
+): Promise<number> {
   const predecessor = await Predecessor.connect();
   const refusal = predecessor === undefined ? refuseSecondStart(pidFile, call.err) : undefined;
   if (refusal !== undefined) {
@@ -239,18 +289,23 @@ async function start(values: ServerValues, pidFile: string, call: Invocation): P
   const isFirst = predecessor === undefined; // an upgrade keeps the status and the cache
   const { serve } = await import("./serve.ts");
   return await serve({
-    ...filesOf(values),
+    ...filesOf(values, location),
     discardStatus: isFirst && values["discard-status"] === true,
     clearOidmaps: isFirst && values["clear-oidmaps"] === true,
     debug: values.debug === true,
     foreground: !isDaemon(),
-    ...(isDaemon() ? { onStarted: reportStarted } : {}),
+    ...(isDaemon() ? { onStarted: () => reportStarted(location.input.builtIn !== undefined) } : {}),
     predecessor,
   });
 }
 
 /** Starts the server in the background, and prints the errors of the start. */
 async function detach(values: ServerValues, pidFile: string, call: Invocation): Promise<number> {
+  if (pidFile === "") {
+    throw new ConfigError("running in the background requires a pid file", {
+      hint: 'Set pid_file_name, or use "pgpool serve" to run in the foreground.',
+    });
+  }
   const found = readPidFile(pidFile);
   if (found.kind === "running") {
     const refusal = refuseSecondStart(pidFile, call.err);
@@ -264,9 +319,11 @@ async function detach(values: ServerValues, pidFile: string, call: Invocation): 
 export function daemonArgs(values: ServerValues): readonly string[] {
   return Object.entries(values)
     .filter(([name]) => Object.hasOwn(serverFlags, name)) // `-m` is for `stop` only
-    .map(([name, value]) =>
-      typeof value === "string" ? `--${name}=${resolve(value)}` : `--${name}`,
-    );
+    .flatMap(([name, value]) => {
+      if (value === true) return `--${name}`;
+      if (typeof value === "string") return `--${name}=${resolve(value)}`;
+      return value.map((item) => `--${name}=${item}`);
+    });
 }
 
 type StopSignal = "SIGTERM" | "SIGINT" | "SIGQUIT";
@@ -310,10 +367,10 @@ function repeat(pid: number, signal: StopSignal): void {
 /** Makes the server read its files again, unless they have mistakes. */
 async function reload(values: PgpoolValues, call: Invocation): Promise<number> {
   const reloadText = (of: number) => `could not reload configuration file pid: ${of}`;
-  const configFile = configFileOf(values);
-  const unreadable = unreadableFile(configFile);
+  const { configFile, input } = locateConfig(values);
+  const unreadable = unreadableFile(configFile, input);
   if (unreadable !== undefined) throw unreadable;
-  const { pidFile } = pidFileOf(configFile);
+  const { pidFile } = pidFileOf(configFile, input);
   const found = readPidFile(pidFile);
   // The files are checked first, as half a file may have lost its pid_file_name.
   if (!(await filesAreGood(values, found.kind === "running" ? found.pid : undefined, call))) {
@@ -327,42 +384,45 @@ async function reload(values: PgpoolValues, call: Invocation): Promise<number> {
 
 /** Prints the mistakes in the files that a reload of this server reads. Resolves to false for an error. */
 export async function filesAreGood(
-  values: Pick<PgpoolValues, "config-file" | "hba-file">,
+  values: Pick<PgpoolValues, "config-file" | "hba-file" | "set">,
   pid: number | undefined,
   call: Invocation,
 ): Promise<boolean> {
   const { checkFiles } = await import("./check.ts");
-  const { findings } = checkFiles(reloadedFiles(values, pid));
+  const files = reloadedFiles(values, pid);
+  if (files === undefined) return true;
+  const { findings } = checkFiles(files);
   tellWarnings(findings, call);
   return !findings.some(isError);
 }
 
 /**
- * The files that a reload reads; pcp.conf and pool_passwd are read at log-ins. The path of pool_hba.conf is
- * that of the running server's command line, as `pgpool reload` may be called without it.
+ * The files that a reload reads; pcp.conf and pool_passwd are read at logins. The overrides and the path of
+ * pool_hba.conf are the running server's, as `pgpool reload` may be called without them. Undefined for a
+ * server that was started from URLs.
  */
 function reloadedFiles(
-  values: Pick<PgpoolValues, "config-file" | "hba-file">,
+  values: Pick<PgpoolValues, "config-file" | "hba-file" | "set">,
   pid: number | undefined,
-): ServerFiles {
+): ServerFiles | undefined {
+  const own = { ...locateConfig(values), pcpFile: undefined, keyFile: undefined };
   const running = pid === undefined ? undefined : commandLineOf(pid);
   const parsed = running && parseOptions(pgpoolCommand, running.args);
-  const hbaFile =
-    running !== undefined && parsed?.kind === "run"
-      ? resolve(running.directory, parsed.values["hba-file"] ?? defaultHbaFile)
-      : values["hba-file"];
-  return {
-    configFile: configFileOf(values),
-    hbaFile: hbaFile && resolve(hbaFile),
-    pcpFile: undefined,
-    keyFile: undefined,
-  };
+  if (running === undefined || parsed?.kind !== "run") {
+    const hbaFile = values["hba-file"] ?? configuredHbaFile(own);
+    return { ...own, hbaFile: hbaFile && resolve(hbaFile) };
+  }
+  if (parsed.operands.some(looksLikeUrl)) return undefined;
+  const overrides = parseOverrides(running.env, parsed.values.set ?? []);
+  const files = { ...own, input: { ...own.input, overrides } };
+  const hbaFile = parsed.values["hba-file"] ?? configuredHbaFile(files) ?? defaultHbaFile;
+  return { ...files, hbaFile: resolve(running.directory, hbaFile) };
 }
 
 /** Prints all findings. The exit code is 1 when a start or a reload would fail. */
 async function check(values: PgpoolValues, call: Invocation): Promise<number> {
   const { checkFiles } = await import("./check.ts");
-  const files = filesOf(values);
+  const files = filesOf(values, locateConfig(values));
   const { findings: inFiles, loaded } = checkFiles(files);
   const findings = [...inFiles];
   if (values.connect && loaded !== undefined && !findings.some(isError)) {
@@ -372,7 +432,8 @@ async function check(values: PgpoolValues, call: Invocation): Promise<number> {
   for (const finding of findings) call.out(findingText(finding));
   const errors = findings.filter(isError).length;
   const warnings = findings.filter(({ severity }) => severity === "WARNING").length;
-  call.out(`${files.configFile}: ${count(errors, "error")}, ${count(warnings, "warning")}\n`);
+  const subject = files.input.builtIn === undefined ? files.configFile : "configuration";
+  call.out(`${subject}: ${count(errors, "error")}, ${count(warnings, "warning")}\n`);
   return errors === 0 ? 0 : 1;
 }
 

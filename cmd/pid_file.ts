@@ -1,8 +1,10 @@
 /**
  * The pid file holds the pid in decimal and a NUL byte, and has mode 0600. `stop` and `reload` find the
- * server by it, and it prevents a second start.
+ * server by it, and it prevents a second start. An empty path means that there is none.
  */
 import { closeSync, openSync, readFileSync, readlinkSync, rmSync, writeFileSync } from "node:fs";
+import { looksLikeUrl } from "../core/config/connection_url.ts";
+import type { Environment } from "../core/config/overrides.ts";
 import { CommandFailure } from "./failure.ts";
 
 type PidFile =
@@ -54,15 +56,23 @@ function mayBePgpool(pid: number): boolean {
   return words === undefined || words === "" || words.includes("pgpool");
 }
 
-/** The options of a running pgpool, and the directory to which relative paths in them refer. */
-export function commandLineOf(
-  pid: number,
-): { readonly args: readonly string[]; readonly directory: string } | undefined {
+type CommandLine = {
+  readonly args: readonly string[];
+  readonly env: Environment;
+  /** The base of relative paths in `args`. */
+  readonly directory: string;
+};
+
+/** The options, URLs and environment of a running pgpool. */
+export function commandLineOf(pid: number): CommandLine | undefined {
+  const list = (name: string) =>
+    readFileSync(`/proc/${pid}/${name}`, "utf8").split("\0").slice(0, -1);
   try {
-    const words = readFileSync(`/proc/${pid}/cmdline`, "utf8").split("\0").slice(0, -1);
-    const first = words.findIndex((word) => word.startsWith("-"));
+    const words = list("cmdline");
+    const first = words.findIndex((word) => word.startsWith("-") || looksLikeUrl(word));
+    const env = Object.fromEntries(list("environ").map((entry) => entry.split(/=(.*)/s)));
     const directory = readlinkSync(`/proc/${pid}/cwd`);
-    return { args: first < 0 ? [] : words.slice(first), directory };
+    return { args: first < 0 ? [] : words.slice(first), env, directory };
   } catch {
     return undefined; // there is no /proc, or the process has ended
   }
@@ -102,6 +112,7 @@ export function refuseSecondStart(
 
 /** Writes the pid of this process. @throws CommandFailure with exit code 3 */
 export function writePidFile(path: string): void {
+  if (path === "") return;
   try {
     rmSync(path, { force: true }); // a stale one may have another mode
     const file = openSync(path, "wx", 0o600);

@@ -68,6 +68,7 @@ export function readPoolKey(path: string): KeyOnDisk {
 
 export class PasswordFile {
   readonly #pathOf: () => string;
+  readonly #builtIn: PasswordEntries;
   #log: Log | undefined;
   #key: KeyOnDisk = { key: undefined, missing: "there is no pool key file", messages: [] };
   #keyFile: string | undefined;
@@ -77,7 +78,9 @@ export class PasswordFile {
   /** Of the file that was read last; undefined before that. */
   #version: string | undefined;
 
-  constructor(pathOf: () => string) {
+  /** `builtIn` has further entries, for users that the file lacks. */
+  constructor(pathOf: () => string, builtIn = "") {
+    this.#builtIn = new PasswordEntries(Buffer.from(builtIn));
     this.#pathOf = pathOf;
   }
 
@@ -109,7 +112,7 @@ export class PasswordFile {
 
   credentialOf(user: string): Credential | undefined {
     this.#refresh();
-    const stored = this.#entries.find(user);
+    const stored = this.#entries.find(user) ?? this.#builtIn.find(user);
     const credential = stored && openStoredPassword(stored, this.key);
     return credential?.kind === "undecryptable"
       ? { kind: "undecryptable", why: this.#whyUndecryptable() }

@@ -7,6 +7,7 @@ import { lackOf } from "../core/cluster/lack.ts";
 import type { Places } from "../core/cluster/members.ts";
 import { type ClusterState, isLive, nodeId, primaryOrMain } from "../core/cluster/state.ts";
 import { withPlaces } from "../core/config/build.ts";
+import { clientUrl } from "../core/config/from_urls.ts";
 import { type Loaded, loadConfig } from "../core/config/load.ts";
 import { directoryOf, resolvePath } from "../core/config/path.ts";
 import { reloadConfig } from "../core/config/reload.ts";
@@ -38,7 +39,7 @@ import { FailoverDecisions } from "./failover_decisions.ts";
 import { HttpService } from "./http_service.ts";
 import { surviveInternalErrors } from "./internal_errors.ts";
 import { type ListenSockets, type SqlSockets, sqlSocketsOf } from "./listen_sockets.ts";
-import { configSource } from "./load_config.ts";
+import { type ConfigInput, configSource } from "./load_config.ts";
 import { loadParser } from "./load_parser.ts";
 import { type LogDestination, openLogDestination } from "./log_destination.ts";
 import { findServers, membersOf } from "./member_source.ts";
@@ -50,7 +51,7 @@ import { deferSignals, ServerControl } from "./process_control.ts";
 import { tellServiceManager } from "./service_manager.ts";
 import { sharedResults, warnOfUnusedCache } from "./shared_results.ts";
 import { roomOnStandardError } from "./standard_error.ts";
-import { readText, statusStore } from "./status_store.ts";
+import { noStatusStore, readText, statusStore } from "./status_store.ts";
 import { openTransport } from "./transport.ts";
 import { UpgradeRequests } from "./upgrade_requests.ts";
 import { Watchdog } from "./watchdog_service.ts";
@@ -58,7 +59,10 @@ import { Worlds, writeMessages } from "./worlds.ts";
 
 type ServeOptions = {
   readonly configFile: string;
+  readonly input: ConfigInput;
   readonly hbaFile: string;
+  /** Replaces the contents of `hbaFile`. */
+  readonly builtInHba: string | undefined;
   readonly pcpFile: string;
   /** The key of AES entries in pool_passwd; the file may be missing. */
   readonly keyFile: string | undefined;
@@ -93,12 +97,14 @@ class Server {
   constructor(options: ServeOptions) {
     this.#options = options;
     this.#confDir = directoryOf(options.configFile);
-    this.#loaded = loadConfig(configSource(options.configFile));
+    this.#loaded = loadConfig(configSource(options.configFile, options.input));
     this.#workDir = workDirectory(this.#confDir, this.#config.work_dir);
     this.#worlds = new Worlds({
       config: () => this.#config,
       pathOf: (name) => this.#path(name),
       hbaFile: options.hbaFile,
+      builtInHba: options.builtInHba,
+      builtInPasswords: options.input.urlSetup?.poolPasswd,
       keyFile: options.keyFile,
       workDir: this.#workDir,
       processSecret: this.#processSecret,
@@ -235,7 +241,7 @@ class Server {
     const cluster = new ControlPlane({
       world,
       otherPgpools: decisions,
-      store: decisions.writtenInCharge(statusStore(`${this.#workDir}/pgpool_status`)),
+      store: decisions.writtenInCharge(this.#statusStore()),
       log,
       clock: Date.now,
       steadyClock: () => performance.now(),
@@ -285,6 +291,7 @@ class Server {
       ...otherProcesses,
       poolKey: () => this.#worlds.passwords.key,
       processSecret: this.#processSecret,
+      builtInPasswords: this.#options.input.urlSetup?.poolPasswd,
       files: { configFile, hbaFile, keyFile, debug },
       destination,
       log,
@@ -422,6 +429,7 @@ class Server {
           predecessor.shareStatus(cluster, decisions);
         }
         log.write("LOG", `pgpool-II successfully started. version ${compatibleVersion}`);
+        this.#announceUrl(log);
         if (watchdog === undefined) this.#options.onStarted?.();
       }
     } catch (error) {
@@ -438,6 +446,20 @@ class Server {
     pcp.close();
     log.write("LOG", "Pgpool-II system is shutdown");
     return isGivenUp ? FATAL_EXIT : 0;
+  }
+
+  /** Without a configuration file, node status is saved only if work_dir is set. */
+  #statusStore() {
+    const isSaved =
+      this.#options.input.builtIn === undefined || this.#loaded.settings.has("work_dir");
+    return isSaved ? statusStore(`${this.#workDir}/pgpool_status`) : noStatusStore;
+  }
+
+  #announceUrl(log: Log): void {
+    const { urlSetup } = this.#options.input;
+    if (urlSetup === undefined) return;
+    for (const warning of urlSetup.warnings) log.write("WARNING", warning);
+    process.stdout.write(`pgpool is ready at ${clientUrl(urlSetup, this.#config)}\n`);
   }
 
   #watchdog(world: ProbeWorld, log: Log): Watchdog {
@@ -476,7 +498,7 @@ class Server {
   #reread(log: Log, state?: ClusterState): void {
     log.write("LOG", "reload config files.");
     const isDown = (id: number) => !state?.nodes.some((node) => node.id === id && isLive(node));
-    const source = configSource(this.#options.configFile);
+    const source = configSource(this.#options.configFile, this.#options.input);
     const reloaded = reloadConfig(this.#loaded, source, isDown);
     writeMessages(log, reloaded.messages);
     if (reloaded.refusal !== undefined) throw reloaded.refusal;

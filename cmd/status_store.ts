@@ -22,6 +22,13 @@ export function statusStore(path: string): StatusStore {
   };
 }
 
+export const noStatusStore: StatusStore = {
+  path: "(none)",
+  read: () => new Uint8Array(),
+  write() {},
+  remove() {},
+};
+
 /** Undefined where there is no such file. */
 export function readText(path: string): string | undefined {
   try {

@@ -4,11 +4,9 @@
  * predecessor.ts.
  */
 import { chownSync, lstatSync, readFileSync, rmSync, writeFileSync } from "node:fs";
-import { resolve } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
-import { defaultConfigDir } from "./default_paths.ts";
 import { CommandFailure } from "./failure.ts";
-import { pidFileOf, unreadableFile } from "./load_config.ts";
+import { locateConfig, pidFileOf, setFlag, unreadableFile } from "./load_config.ts";
 import { type Command, defineCommand, refuse } from "./options.ts";
 import { filesAreGood, serverFlags } from "./pgpool.ts";
 import { isAlive, readPidFile } from "./pid_file.ts";
@@ -22,6 +20,7 @@ import {
 
 const flags = {
   "config-file": serverFlags["config-file"],
+  set: { ...setFlag, brief: "set pid_file_name, if the server was started with it" },
   help: { short: "h", brief: "print this help", group: "Common" },
 } as const;
 
@@ -38,17 +37,17 @@ one serves its clients to their end, and goes. If the new one cannot start, the 
   async run(values, operands, call) {
     const [extra] = operands;
     if (extra !== undefined) return refuse(upgradeCommand, call, `unexpected word "${extra}"`);
-    const configFile = resolve(values["config-file"] ?? `${defaultConfigDir()}/pgpool.conf`);
-    const unreadable = unreadableFile(configFile);
+    const { configFile, input } = locateConfig(values);
+    const unreadable = unreadableFile(configFile, input);
     if (unreadable !== undefined) throw unreadable;
-    const { pidFile } = pidFileOf(configFile);
+    const { pidFile } = pidFileOf(configFile, input);
     const found = readPidFile(pidFile);
     if (found.kind !== "running") {
       const detail = `no process that lives is named in ${pidFile}`;
       throw new CommandFailure("pgpool is not running", { detail, exitCode: 1 });
     }
     const { pid } = found;
-    if (!(await filesAreGood({ "config-file": configFile }, pid, call))) {
+    if (!(await filesAreGood(values, pid, call))) {
       call.err("The running pgpool was not replaced, and goes on as it is.\n");
       return 1;
     }

@@ -160,6 +160,7 @@ class Worker {
     this.#log = log;
     const worlds = new Worlds({
       ...files,
+      builtInPasswords: setup.builtInPasswords,
       config: () => settings.config,
       pathOf: (name) => (name === "" ? "" : resolvePath(confDir, name)),
       workDir: workDirectory(confDir, setup.config.work_dir),

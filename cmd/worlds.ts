@@ -17,7 +17,7 @@ import { keyDerivation } from "../proxy/key_derivation.ts";
 import { PamHelpers } from "../proxy/pam/helpers.ts";
 import type { LoginWorld } from "../proxy/session/login/startup.ts";
 import type { Transport } from "../proxy/transport/conn.ts";
-import { keepHba, readHbaFile, recallHba } from "./hba_file.ts";
+import { builtInHbaRules, keepHba, readHbaFile, recallHba } from "./hba_file.ts";
 import { localInterfaces, resolveHostQuestion } from "./host_questions.ts";
 import { loginChecksOf } from "./login_checks.ts";
 import { PasswordFile } from "./pool_passwd.ts";
@@ -34,6 +34,10 @@ export type WorldsOptions = {
   /** The path of a file that pgpool.conf names. */
   readonly pathOf: (name: string) => string;
   readonly hbaFile: string;
+  /** Replaces the contents of `hbaFile`. */
+  readonly builtInHba?: string | undefined;
+  /** pool_passwd entries from a connection URL. */
+  readonly builtInPasswords?: string | undefined;
   /** The key of AES entries in pool_passwd; the file may be missing. */
   readonly keyFile: string | undefined;
   readonly workDir: string;
@@ -56,7 +60,10 @@ export class Worlds {
 
   constructor(options: WorldsOptions) {
     this.#options = options;
-    this.passwords = new PasswordFile(() => options.pathOf(options.config().pool_passwd));
+    this.passwords = new PasswordFile(
+      () => options.pathOf(options.config().pool_passwd),
+      options.builtInPasswords,
+    );
   }
 
   get #config(): Config {
@@ -123,6 +130,7 @@ export class Worlds {
   hbaRules(log: Log): HbaRules | undefined {
     const { enable_pool_hba, ssl } = this.#config;
     if (!enable_pool_hba) return undefined;
+    if (this.#options.builtInHba !== undefined) return builtInHbaRules(this.#options.builtInHba);
     const file = readHbaFile(this.#options.hbaFile, {
       tlsEnabled: ssl,
       knowsRoles: hasAuthUser(this.#config),

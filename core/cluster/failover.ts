@@ -5,6 +5,7 @@
  * carries out the effects, and a simulation does so with a virtual clock.
  */
 
+import { isFailoverExternal } from "../config/external_failover.ts";
 import type { Config } from "../config/schema.ts";
 import type { LogSeverity } from "../ports.ts";
 import { type Roles, textOf } from "./command_text.ts";
@@ -161,8 +162,7 @@ function* degenerate({ nodes, state: before, rules, why, heir, byOperator }: Los
     kind: "change",
     statuses: new Map(lost.map(({ id }) => [id, "down"])),
     byOperator: byOperator === true,
-    // With another cluster_source, such as Patroni, that program repairs the servers.
-    awaited: byOperator !== true && rules.cluster_source !== "static",
+    awaited: byOperator !== true && isFailoverExternal(rules),
     ongoing: { is: "failover" },
     ...(primaryLost ? { primary: { is: undefined }, quarantinedPrimary: { is: undefined } } : {}),
   };

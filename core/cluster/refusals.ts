@@ -1,4 +1,5 @@
 /** Refuses requests for transitions that cannot be carried out or are already in the queue. */
+import { isFailoverExternal } from "../config/external_failover.ts";
 import type { FailoverRules } from "./failover.ts";
 import type { FailoverRequest } from "./failover_request.ts";
 import { type ClusterState, isDetachable, type NodeId, STATUS_NUMBERS } from "./state.ts";
@@ -26,7 +27,7 @@ export function refusalOf(
       return promoterRefusal(rules);
     case "switchover":
       if (!isConfigured(request.node, state)) return `node id ${request.node} is not valid`;
-      if (rules.cluster_source !== "static") return promoterRefusal(rules);
+      if (isFailoverExternal(rules)) return promoterRefusal(rules);
       if (state.primary === undefined) return "there is no primary node to take over from";
       return (
         statusRefusal(request.node, state) ??
@@ -56,10 +57,11 @@ function switchoverRefusal(
 /**
  * Refuses to promote a node where Patroni or others do that: the other nodes would be detached for nothing.
  */
-const promoterRefusal = ({ cluster_source: source }: FailoverRules): string | undefined =>
-  source === "static"
-    ? undefined
-    : `cluster_source = ${source} leaves promotions to others: order it there, and pgpool follows`;
+function promoterRefusal(rules: FailoverRules): string | undefined {
+  if (!isFailoverExternal(rules)) return undefined;
+  const name = rules.cluster_source === "static" ? "failover_method" : "cluster_source";
+  return `${name} = ${rules[name]} leaves promotions to others: order it there, and pgpool follows`;
+}
 
 /** The number in Pgpool-II's error message, whatever is configured. */
 const NODE_COUNT_MAX = 128;

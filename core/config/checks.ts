@@ -45,6 +45,7 @@ export function brokenRules(config: Config): readonly BrokenRule[] {
     sharingRule,
     sourceRule,
     promoterRule,
+    externalFailoverRule,
   ];
   return rules.flatMap((rule) => rule(config) ?? []);
 }
@@ -210,6 +211,19 @@ function sourceRule(config: Config): BrokenRule | undefined {
   const wrong = source === "patroni" && places.find((each) => !/^https?:\/\/[^/]/i.test(each));
   if (typeof wrong !== "string") return undefined;
   return broken(parameter, `"${wrong}" in ${parameter} is no address such as https://db1:8008`);
+}
+
+function externalFailoverRule(config: Config): BrokenRule | undefined {
+  if (config.failover_method !== "external") return undefined;
+  const prefix = "invalid configuration, failover_method = external";
+  if (config.backend_clustering_mode !== "streaming_replication") {
+    return broken(
+      "failover_method",
+      `${prefix} requires backend_clustering_mode = streaming_replication`,
+    );
+  }
+  if (config.failover_command === "") return undefined;
+  return broken("failover_command", `${prefix} cannot be combined with failover_command`);
 }
 
 /** Only one program may promote, or there would be two primaries. */

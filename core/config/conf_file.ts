@@ -8,12 +8,12 @@ import { ConfigError, type ErrorOptions } from "../errors.ts";
 import type { LogFields, LogSeverity } from "../ports.ts";
 import { directoryOf, resolvePath } from "./path.ts";
 
-/** The file and the number of a line, counted from 1. */
+/** A file and a line number from 1. With line 0, `file` describes another origin, such as an option. */
 export type Place = { readonly file: string; readonly line: number };
 
 /** The context line of a log message. */
 export const contextOf = ({ file, line }: Place): string =>
-  `line ${line} of configuration file "${file}"`;
+  line === 0 ? file : `line ${line} of configuration file "${file}"`;
 
 /** One `name = value` and its place. */
 export type Setting = Place & {
@@ -72,6 +72,16 @@ export function parseConfFile(file: string, readFile: ReadFile): ParsedFile {
   return { settings, mistakes, isRead: text !== undefined };
 }
 
+/** The line that sets a parameter. @throws ConfigError for a value that the syntax cannot express */
+export function formatSetting(name: string, value: string): string {
+  const literal = /^(\d+|on|off)$/.test(value) ? value : `'${value.replaceAll("'", "''")}'`;
+  const line = `${name} = ${literal}`;
+  if (parseConfFile("", () => line).settings[0]?.value === value) return line;
+  throw new ConfigError(`the value of "${name}" cannot be written to a configuration file`, {
+    hint: "Remove line breaks, and backslashes before quotes.",
+  });
+}
+
 type Reading = {
   readonly readFile: ReadFile;
   readonly settings: Setting[];
@@ -113,7 +123,7 @@ function includedFile(name: string, from: Place & { readonly depth: number }, re
 }
 
 /** The values of these parameters are never logged. */
-const NAME_OF_SECRET = /passw|passphrase|authkey/i;
+export const NAME_OF_SECRET = /passw|passphrase|authkey/i;
 
 /** Why a line is no setting. */
 class NoSetting extends Error {

@@ -18,6 +18,7 @@ import {
 import { translateNames } from "./legacy.ts";
 import { translateWatchdog } from "./legacy_watchdog.ts";
 import { isNotBuilt } from "./not_built.ts";
+import { resolveOverrides } from "./overrides.ts";
 import { directoryOf, resolvePath } from "./path.ts";
 import type { Config } from "./schema.ts";
 import {
@@ -34,6 +35,10 @@ export type ConfigSource = {
   /** Path of pgpool.conf; pgpool_node_id is looked for beside it. */
   readonly file: string;
   readonly readFile: ReadFile;
+  /** Replaces the contents of `file`, when pgpool runs without one. */
+  readonly builtIn?: readonly Setting[] | undefined;
+  /** These take precedence over the file. */
+  readonly overrides?: readonly Setting[];
   /** The name of this host, for files of 4.1 with an empty wd_hostname. */
   readonly osHostname: string;
   /** Replaces an empty backend_hostnameN. Default: `/tmp`, as in PostgreSQL. */
@@ -133,17 +138,21 @@ type Lines = {
   readonly isRead: boolean;
 };
 
-/** Reads the lines of the file, with old names translated. */
+/** Reads the lines of the file, with old names translated, followed by the overrides. */
 export function readLines(source: ConfigSource): Lines {
-  const parsed = parseConfFile(source.file, source.readFile);
+  const parsed =
+    source.builtIn === undefined
+      ? parseConfFile(source.file, source.readFile)
+      : { settings: source.builtIn, mistakes: [], isRead: true };
+  const overrides = resolveOverrides(source.overrides ?? [], parsed.settings);
   const names = translateNames(parsed.settings);
   const watchdog = translateWatchdog(names.settings, {
     osHostname: source.osHostname,
     nodeIdText: source.readFile(nodeIdPath(source)),
   });
   return {
-    settings: watchdog.settings,
-    mistakes: [...parsed.mistakes, ...names.mistakes],
+    settings: [...watchdog.settings, ...overrides.settings],
+    mistakes: [...parsed.mistakes, ...names.mistakes, ...overrides.mistakes],
     messages: [
       ...(parsed.isRead ? [] : [cannotOpen(source.file)]),
       ...names.messages,

@@ -138,10 +138,10 @@ export const failoverParams = {
   failover_method: {
     type: "enum",
     initial: "command",
-    values: ["command", "promote"],
+    values: ["command", "promote", "external"],
     context: "reload",
     since: "0.1",
-    brief: "Who makes a new primary: failover_command, or pgpool itself by pg_promote()",
+    brief: "Who promotes a standby: failover_command, pgpool itself, or an external system",
   },
   fence_command: {
     type: "string",

@@ -130,6 +130,13 @@ export const authenticationParams = {
     context: "reload",
     brief: "Admit clients by the rules of pool_hba.conf",
   },
+  hba_file: {
+    type: "string",
+    initial: "",
+    context: "restart",
+    since: "0.3",
+    brief: "Path of pool_hba.conf, relative to pgpool.conf; the option -a takes precedence",
+  },
   pool_passwd: {
     type: "string",
     initial: "pool_passwd",
@@ -593,7 +600,7 @@ export const filesParams = {
     type: "string",
     initial: "/var/run/pgpool/pgpool.pid",
     context: "restart",
-    brief: "File of our process id, relative to the directory of pgpool.conf",
+    brief: "File of our process id, relative to the directory of pgpool.conf; empty for none",
   },
   work_dir: {
     type: "string",

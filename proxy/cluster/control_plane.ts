@@ -26,6 +26,7 @@ import {
   primaryOrMain,
   replicates,
 } from "../../core/cluster/state.ts";
+import { isFailoverExternal } from "../../core/config/external_failover.ts";
 import type { Clock, Log } from "../../core/ports.ts";
 import { clampDelay } from "../../core/timer.ts";
 import type { EngineControl, LossSign } from "../engine_control.ts";
@@ -87,7 +88,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
     const { world, log, clock: timeOfDay, steadyClock: clock, pid, store, otherPgpools } = options;
     const config = world.config();
     const { backends, backend_clustering_mode: mode } = config;
-    const areAwaited = config.cluster_source !== "static";
+    const areAwaited = isFailoverExternal(config);
     this.#controller = new Controller({ mode, backends, store, areAwaited, log, clock: timeOfDay });
     const controller = this.#controller;
     this.#streaming = new StreamingCheck({

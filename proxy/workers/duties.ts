@@ -35,6 +35,8 @@ export type WorkerSetup = {
   readonly processSecret: Uint8Array;
   /** The key that the main process has read. Its file may have changed since. */
   readonly poolKey: PoolKey | undefined;
+  /** pool_passwd entries from a connection URL. */
+  readonly builtInPasswords?: string | undefined;
 };
 
 export type WorkerLoad = {

@@ -37,6 +37,8 @@ export type WorkersOptions = {
   readonly engine: Engine;
   readonly processSecret: Uint8Array;
   readonly poolKey: () => PoolKey | undefined;
+  /** pool_passwd entries from a connection URL. */
+  readonly builtInPasswords?: string | undefined;
   readonly duties: Pick<
     MainDuties,
     "connected" | "suspect" | "lost" | "disagreed" | "log" | "console"
@@ -144,6 +146,7 @@ export class Workers implements ClientService {
       firstNumber: engine.pid + config.num_init_children + index * NUMBERS_EACH,
       processSecret: this.#options.processSecret,
       poolKey: this.#options.poolKey(),
+      builtInPasswords: this.#options.builtInPasswords,
     };
     try {
       worker.load = await worker.calls.ask("begin", [setup]);

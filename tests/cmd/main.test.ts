@@ -77,7 +77,7 @@ describe("main()", () => {
   });
 
   test.each([
-    [["-c"], "pgpool: illegal option -- c\n"],
+    [["-z"], "pgpool: illegal option -- z\n"],
     [["--no-such"], "pgpool: illegal option -- no-such\n"],
     [["-f"], "pgpool: option requires an argument -- f\n"],
     [["-m", "quickly", "stop"], 'pgpool: unknown mode "quickly"\n'],

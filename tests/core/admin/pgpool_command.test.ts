@@ -139,6 +139,7 @@ describe("PGPOOL SHOW ALL", () => {
         ...["default_pool_size", "dns_name", "dns_port", "dns_server"],
         "failover_method",
         "fence_command",
+        "hba_file",
         "http_listen_addresses",
         "http_port",
       ],

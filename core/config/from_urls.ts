@@ -1,0 +1,266 @@
+/** Derives a configuration from connection URLs. `pgpool serve` runs it, and `pgpool init` saves it. */
+
+import { findPgpassPassword } from "../auth/pgpass.ts";
+import { escapeField } from "../auth/pool_passwd.ts";
+import { ConfigError } from "../errors.ts";
+import { nearest } from "../nearest.ts";
+import type { Setting } from "./conf_file.ts";
+import { type ConnectionUrl, invalidUrl, parseConnectionUrl } from "./connection_url.ts";
+import type { Environment } from "./overrides.ts";
+import { resolvePath } from "./path.ts";
+import type { Config } from "./schema.ts";
+
+export type UrlContext = {
+  readonly env: Environment;
+  readonly osUser: string | undefined;
+  /** The base of relative certificate paths. */
+  readonly directory: string;
+  /** Reads the named password file, or else ~/.pgpass. Empty when there is none. */
+  readonly readPgpass: (path: string | undefined) => string;
+};
+
+/** Related parameters, and the comment above them in a generated pgpool.conf. */
+export type Section = {
+  readonly comment: string;
+  readonly values: Readonly<Record<string, string | number>>;
+};
+
+export type UrlSetup = {
+  readonly sections: readonly Section[];
+  /** The contents of pool_hba.conf and pool_passwd. */
+  readonly hba: string;
+  readonly poolPasswd: string;
+  readonly user: string;
+  readonly database: string;
+  readonly clientOptions: readonly (readonly [name: string, value: string])[];
+  readonly warnings: readonly string[];
+};
+
+type Options = ReadonlyMap<string, string>;
+type Server = { readonly host: string; readonly port: number };
+
+type OptionRule = {
+  /** The environment variable that supplies the default. */
+  readonly variable?: string;
+  readonly parameter?: string;
+  readonly isPath?: true;
+  /** libpq's unit, where the parameter may have a different one. */
+  readonly unit?: string;
+};
+
+const SERVER_OPTIONS: Readonly<Record<string, OptionRule>> = {
+  user: { variable: "PGUSER" },
+  password: { variable: "PGPASSWORD" },
+  passfile: { variable: "PGPASSFILE" },
+  dbname: { variable: "PGDATABASE" },
+  channel_binding: { variable: "PGCHANNELBINDING" },
+  sslmode: { variable: "PGSSLMODE", parameter: "backend_sslmode" },
+  sslrootcert: { variable: "PGSSLROOTCERT", parameter: "backend_sslrootcert", isPath: true },
+  sslcrl: { variable: "PGSSLCRL", parameter: "backend_sslcrl", isPath: true },
+  sslcert: { variable: "PGSSLCERT", parameter: "backend_sslcert", isPath: true },
+  sslkey: { variable: "PGSSLKEY", parameter: "backend_sslkey", isPath: true },
+  sslsni: { variable: "PGSSLSNI", parameter: "backend_sslsni" },
+  sslnegotiation: { variable: "PGSSLNEGOTIATION", parameter: "backend_sslnegotiation" },
+  connect_timeout: { variable: "PGCONNECT_TIMEOUT", parameter: "connect_timeout", unit: "s" },
+  keepalives_idle: { parameter: "tcp_keepalives_idle", unit: "s" },
+  keepalives_interval: { parameter: "tcp_keepalives_interval", unit: "s" },
+  keepalives_count: { parameter: "tcp_keepalives_count" },
+  tcp_user_timeout: { parameter: "tcp_user_timeout", unit: "ms" },
+};
+
+/** Session and ORM options. They are copied to the URL for clients. */
+const CLIENT_OPTIONS = [
+  ...["application_name", "fallback_application_name", "client_encoding", "options"],
+  ...["schema", "connection_limit", "pool_timeout", "pgbouncer"],
+];
+
+/** Host selection is pgpool's job, Supabase adds a tag, and the rest is what pgpool does anyway. */
+const IGNORED_OPTION =
+  /^(target_session_attrs=.*|load_balance_hosts=.*|supa=.*|keepalives=1|gssencmode=(disable|prefer))$/;
+
+/** @throws ConfigError, which never contains a password */
+export function setupFromUrls(texts: readonly string[], context: UrlContext): UrlSetup {
+  const urls = texts.map(parseConnectionUrl);
+  const servers = urls.flatMap((url) => serversOf(url, context.env));
+  const options = mergeOptions(urls, context.env);
+  const user = options.get("user") ?? context.osUser;
+  if (user === undefined) throw invalidUrl("no user name is given");
+  const database = options.get("dbname") ?? user;
+  const pgpass = options.has("password") ? "" : context.readPgpass(options.get("passfile"));
+  const password =
+    options.get("password") ??
+    servers
+      .map((server) => findPgpassPassword(pgpass, { ...server, database, user }))
+      .find(Boolean);
+
+  const warnings: string[] = [];
+  if (password === undefined) {
+    warnings.push(`no password is given, so any local client can log in as "${user}"`);
+  }
+  if (options.get("channel_binding") === "require" && options.get("sslmode") !== "verify-full") {
+    warnings.push(
+      "channel_binding=require is not enforced; use sslmode=verify-full to authenticate the server",
+    );
+  }
+  return {
+    sections: [
+      CLIENTS,
+      { comment: "PostgreSQL servers", values: serverValues(servers) },
+      { comment: "Server connections", values: connectionValues(options, context.directory) },
+      {
+        comment: "The login for checks. Its password is in pool_passwd.",
+        values: {
+          sr_check_user: user,
+          sr_check_database: database,
+          health_check_user: user,
+          health_check_database: database,
+        },
+      },
+      ...(servers.length === 1 ? [SINGLE_SERVER] : REPLICATION),
+    ],
+    hba: password === undefined ? loopbackHba(user) : PASSWORD_HBA,
+    poolPasswd: password === undefined ? "" : `${escapeField(user)}:TEXT${escapeField(password)}\n`,
+    user,
+    database,
+    clientOptions: [...options].filter(([name]) => CLIENT_OPTIONS.includes(name)),
+    warnings,
+  };
+}
+
+function serversOf(url: ConnectionUrl, { PGHOST, PGPORT }: Environment): readonly Server[] {
+  const hosts = (url.host || PGHOST || "").split(",");
+  const ports = (url.port || PGPORT || "").split(",");
+  if (ports.length !== 1 && ports.length !== hosts.length) {
+    throw invalidUrl(`could not match ${ports.length} ports to ${hosts.length} hosts`);
+  }
+  return hosts.map((host, at) => {
+    const port = (ports[at] ?? ports[0]) || "5432";
+    if (!/^\d{1,5}$/.test(port)) throw invalidUrl("invalid port number");
+    return { host: host || "localhost", port: Number(port) };
+  });
+}
+
+/** All servers share one login and one TLS configuration, so an option in any URL applies to all. */
+function mergeOptions(urls: readonly ConnectionUrl[], env: Environment): Options {
+  const merged = new Map<string, string>();
+  for (const [name, value] of urls.flatMap(({ options }) => [...options])) {
+    if (IGNORED_OPTION.test(`${name}=${value}`)) continue;
+    requireSupported(name);
+    if ((merged.get(name) ?? value) !== value) {
+      throw new ConfigError(`the connection URLs have different values for "${name}"`, {
+        hint: "The URLs name a primary and its standbys, and may differ only in host and port.",
+      });
+    }
+    merged.set(name, value);
+  }
+  for (const [name, { variable }] of Object.entries(SERVER_OPTIONS)) {
+    const value = merged.get(name) ?? (variable && env[variable]);
+    if (!value) continue;
+    if (/[\0\r\n]/.test(value)) throw invalidUrl(`"${name}" contains a line break or a zero byte`);
+    merged.set(name, value);
+  }
+  return merged;
+}
+
+function requireSupported(name: string): void {
+  const supported = [...Object.keys(SERVER_OPTIONS), ...CLIENT_OPTIONS, "host", "port"];
+  if (supported.includes(name)) return;
+  const meant = nearest(name, supported);
+  throw new ConfigError(`unsupported option "${name}" in connection URL`, {
+    hint: meant
+      ? `Perhaps "${meant}" is meant.`
+      : "Remove it. To set a pgpool parameter, use -c name=value.",
+  });
+}
+
+const serverValues = (servers: readonly Server[]): Section["values"] =>
+  Object.fromEntries(
+    servers.flatMap(({ host, port }, id) => [
+      [`backend_hostname${id}`, host],
+      [`backend_port${id}`, port],
+      [`backend_weight${id}`, 1],
+    ]),
+  );
+
+function connectionValues(options: Options, directory: string): Section["values"] {
+  const values: Record<string, string> = { backend_sslmode: defaultSslMode(options) };
+  for (const [name, { parameter, isPath, unit = "" }] of Object.entries(SERVER_OPTIONS)) {
+    const value = options.get(name);
+    if (parameter === undefined || value === undefined) continue;
+    values[parameter] = isPath && value !== "system" ? resolvePath(directory, value) : value + unit;
+  }
+  return values;
+}
+
+function defaultSslMode(options: Options): string {
+  if (options.get("sslrootcert") === "system") return "verify-full";
+  return options.get("channel_binding") === "require" ? "require" : "prefer";
+}
+
+const CLIENTS: Section = {
+  comment: "Clients share up to default_pool_size connections per user, database and server.",
+  values: {
+    listen_addresses: "localhost",
+    port: 9999,
+    pool_mode: "transaction",
+    default_pool_size: 20,
+    enable_pool_hba: "on",
+  },
+};
+
+const SINGLE_SERVER: Section = {
+  comment: "The only server is never detached, so it is used again as soon as it has restarted.",
+  values: { backend_clustering_mode: "raw", backend_flag0: "DISALLOW_TO_FAILOVER" },
+};
+
+const REPLICATION: readonly Section[] = [
+  {
+    comment: "A standby serves a read only after replaying all commits made through pgpool.",
+    values: {
+      backend_clustering_mode: "streaming_replication",
+      read_consistency: "global",
+      delay_threshold: "16MB",
+    },
+  },
+  {
+    comment: "pgpool never promotes. It detects the primary and reattaches recovered servers.",
+    values: {
+      failover_method: "external",
+      health_check_period: "5s",
+      health_check_timeout: "5s",
+      health_check_max_retries: 2,
+    },
+  },
+];
+
+const PASSWORD_HBA = `# Users in pool_passwd log in with their password.
+local all all scram-sha-256
+host all all all scram-sha-256
+`;
+
+function loopbackHba(user: string): string {
+  const quoted = `"${user.replaceAll('"', '""')}"`;
+  return `# No password was given, so only local clients are admitted.
+local all ${quoted} trust
+host all ${quoted} 127.0.0.1/32 trust
+host all ${quoted} ::1/128 trust
+`;
+}
+
+export const settingsOf = (sections: readonly Section[], origin: string): readonly Setting[] =>
+  sections
+    .flatMap(({ values }) => Object.entries(values))
+    .map(([name, value]) => ({ name, value: String(value), file: origin, line: 0 }));
+
+/** The URL at which clients reach pgpool, without the password. */
+export function clientUrl(
+  { user, database, clientOptions }: UrlSetup,
+  config: Pick<Config, "listen_addresses" | "unix_socket_directories" | "port">,
+): string {
+  const encode = encodeURIComponent;
+  const [address = ""] = [...config.listen_addresses, ...config.unix_socket_directories];
+  const name = ["*", "0.0.0.0", "::"].includes(address) ? "localhost" : address;
+  const host = name.includes(":") ? `[${name}]` : encode(name);
+  const query = clientOptions.map(([key, value]) => `${key}=${encode(value)}`).join("&");
+  return `postgres://${encode(user)}@${host}:${config.port}/${encode(database)}${query && `?${query}`}`;
+}
