@@ -130,6 +130,17 @@ export class Backend implements ConnHandler {
     return this;
   }
 
+  /** Equal for connections to the same running server. Unique to this connection until `identify` is called. */
+  get serverId(): string | undefined {
+    this.#serverId ??= crypto.randomUUID();
+    return this.#serverId;
+  }
+  #serverId: string | undefined;
+
+  identify(serverId: string | undefined): void {
+    this.#serverId = serverId;
+  }
+
   /** ParameterStatus frames as last seen, by name, in the order first seen. */
   get parameters(): ReadonlyMap<string, Uint8Array> {
     return this.#parameters;

@@ -154,6 +154,7 @@ export class Engine implements LoginEngine {
   readonly snapshots = new SnapshotGate();
   readonly replicaChunks = { value: 0 };
   readonly servers = new ServerQuestions(this);
+  readonly loggedQueryFailures = new Set<string>();
   readonly slowStandbys = new SlowStandbys(
     // A detached node is not asked, as the control plane checks it.
     async (node) => !isLiveIn(this.#state, node) || (await this.servers.takesConnections(node)),

@@ -32,6 +32,8 @@ export interface EngineServices extends PoolingEngine, RoutingEngine {
   readonly readConsistency: Config["read_consistency"];
   readonly pool: Pool;
   readonly slowStandbys: SlowStandbys;
+  /** The nodes and SQLSTATEs for which a failed internal query has been logged. */
+  readonly loggedQueryFailures: Set<string>;
   readonly snapshots: SnapshotGate;
   readonly replicaChunks: ChunkCount;
   readonly counters: Counters;

@@ -22,6 +22,7 @@ import { QuestionWaits } from "./question_waits.ts";
 import type { NodeLink } from "./session/due_response.ts";
 import type { RepetitionCounter } from "./session/plain/relayed_routes.ts";
 import type { NodeStatementLabel, Observer, StatementNotes } from "./session/ports.ts";
+import { fieldOf } from "./session/server_frames.ts";
 import type { Session } from "./session/session.ts";
 import type { Conn } from "./transport/conn.ts";
 
@@ -176,6 +177,20 @@ export class NotedStatements implements StatementNotes {
     const whose = `${node} backend pid: ${this.#pidOf(id)} statement: "${this.#engine.shown(sent)}"`;
     const text = "pool_send_and_wait: Error or notice message from backend: :";
     log.write("LOG", `${text} ${whose} ${said}`);
+  }
+
+  internalQueryFailed({ id }: NodeLink, frame: Uint8Array): void {
+    const logged = this.#engine.loggedQueryFailures;
+    const key = `${id} ${fieldOf(frame, "C")}`;
+    this.#client.log.write(
+      logged.has(key) ? "DEBUG1" : "WARNING",
+      `internal query failed on node ${id}`,
+      {
+        detail: errorIn(frame).message,
+        hint: "Reads that depend on it use the primary or bypass the query cache. Check the role's privileges and timeouts.",
+      },
+    );
+    logged.add(key);
   }
 
   serverEnds({ id }: NodeLink, frame: Uint8Array): void {

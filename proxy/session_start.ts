@@ -91,6 +91,7 @@ function cacheWorldOf(owner: SessionOwner, engine: EngineServices): CacheWorld |
     database: owner.request.database,
     readConsistency,
     connectionOf: (link) => backends[link.id]?.youngest ?? link,
+    serverIdOf: ({ id }) => backends[id]?.serverId,
     pidOf: ({ id }) => backends[id]?.processId ?? 0,
     majorOf: ({ id }) => backends[id]?.major ?? 0,
     noteHit: (sql) => {

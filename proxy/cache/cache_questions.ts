@@ -4,6 +4,7 @@
  * operators have their schema, and no name causes an error.
  */
 
+import { primaryTimelineSql, standbyTimelineSql } from "../../core/cluster/timeline.ts";
 import { fromHex, inHexIf, withNamesFor } from "../../core/sql/any_encoding.ts";
 import { looksAtArgumentsAlone, ofArgumentsAlone } from "../../core/sql/cache_facts.ts";
 import type { FunctionName, RelationName, StatementFacts } from "../../core/sql/facts.ts";
@@ -233,10 +234,10 @@ function expressionOf(question: CacheQuestion): string {
     case "position":
       return (
         "CASE WHEN pg_catalog.pg_is_in_recovery() THEN NULL " +
-        "ELSE pg_catalog.pg_current_wal_insert_lsn()::pg_catalog.text END"
+        `ELSE pg_catalog.concat(pg_catalog.pg_current_wal_insert_lsn(), ' ', ${primaryTimelineSql}) END`
       );
     case "replayed":
-      return "pg_catalog.pg_last_wal_replay_lsn()::pg_catalog.text";
+      return `pg_catalog.concat(pg_catalog.pg_last_wal_replay_lsn(), ' ', ${standbyTimelineSql})`;
     case "processes":
       // A transaction keeps its first view of pg_stat_activity, which lacks later processes.
       return (

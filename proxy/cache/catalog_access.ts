@@ -37,6 +37,8 @@ export class CatalogAccess {
   #own: string | undefined;
   /** The transaction has changed the role, which its end may undo. */
   #hasChangedRole = false;
+  /** A catalog query has failed recently, so the session sends none. */
+  isSuspended = false;
 
   constructor(database: DatabaseFacts) {
     this.#database = database;
@@ -44,12 +46,14 @@ export class CatalogAccess {
 
   /** Undefined when `catalogAccessSql` must be asked. */
   get isGranted(): boolean | undefined {
+    if (this.isSuspended) return false;
     if (this.#database.allReadCatalogs) return true;
     return this.#own === undefined ? undefined : this.#own === accessAnswers.own;
   }
 
   /** Whether it is known that the session cannot ask about relations. */
   get lacksRelations(): boolean {
+    if (this.isSuspended) return true;
     return this.#own === accessAnswers.withoutRelations && !this.#database.allReadCatalogs;
   }
 

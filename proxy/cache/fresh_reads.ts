@@ -12,6 +12,7 @@ import type { CacheQuestion } from "./cache_questions.ts";
 import type { CachedDatabase, DatabaseCatalog, Reads } from "./cached_database.ts";
 import { EarlyCommits } from "./early_commits.ts";
 import type { QueryCache } from "./query_cache.ts";
+import type { ServerKey } from "./standby_progress.ts";
 import type { ReadingSession } from "./strict_reads.ts";
 
 /** "anything" for a read of unknown tables. */
@@ -33,7 +34,7 @@ export class FreshReads implements Freshness {
   /** The number of the last change that this session may have seen. */
   #seen = 0;
   /** The standby of the last read, and its time as a serial number of `StandbyProgress`. */
-  #reader: NodeId | undefined;
+  #reader: ServerKey | undefined;
   #readAt = 0;
 
   constructor(options: {
@@ -78,7 +79,9 @@ export class FreshReads implements Freshness {
     }
     this.#lacking = reads;
     if (!this.#session.tellsPosition(node)) return "missing";
-    switch (this.#cache.standbys.next(node, needed, this.#session.mayAsk())) {
+    switch (
+      this.#cache.standbys.next(this.#session.serverOf(node), needed, this.#session.mayAsk())
+    ) {
       case "nothing":
         return "missing";
       case "position":
@@ -111,12 +114,13 @@ export class FreshReads implements Freshness {
 
   #shows(node: NodeId, needed: number): boolean {
     if (needed === 0 && this.#scope === "session") return true;
-    return this.#cache.standbys.shows(node, needed, this.#session.openSince(node));
+    const { serverOf, openSince } = this.#session;
+    return this.#cache.standbys.shows(serverOf(node), needed, openSince(node));
   }
 
   #readsOn(node: NodeId, reads: Dependencies): void {
     this.#seen = this.#seenBefore(node);
-    this.#reader = node;
+    this.#reader = this.#session.serverOf(node);
     this.#readAt = this.#cache.standbys.serial;
     this.#early.read(reads);
   }
@@ -162,7 +166,9 @@ export class FreshReads implements Freshness {
   /** The last change that the session may have seen before it reads on this node. */
   #seenBefore(node: NodeId): number {
     // Another standby may be ahead of this one, and so may this one have been before a restart.
-    const isSame = this.#reader === node && this.#session.openSince(node) <= this.#readAt;
+    const isSame =
+      this.#reader === this.#session.serverOf(node) &&
+      this.#session.openSince(node) <= this.#readAt;
     return this.#reader === undefined || isSame ? this.#seen : this.#latest;
   }
 

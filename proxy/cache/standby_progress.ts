@@ -3,14 +3,26 @@
  * has replayed all changes on which it depends. Otherwise an old result could be cached after the change.
  *
  * All changes that the cache has seen are in the primary's WAL before the position that the primary returns
- * afterwards. A standby that has replayed up to that position has all of them.
+ * afterwards. A standby that has replayed up to that position has all of them, if it is on the
+ * same timeline. Progress is tracked per server, because the address of a node can lead to several.
  */
 
-import type { NodeId } from "../../core/cluster/state.ts";
+import { TimelineCheck, type WalPosition } from "../../core/cluster/timeline.ts";
 import type { Clock } from "../../core/ports.ts";
 
-type Position = { readonly version: number; readonly lsn: bigint; readonly at: number };
+/** `Backend.serverId`, or a serial number while a pool has no connection. */
+export type ServerKey = string | number;
 
+type Position = WalPosition & { readonly version: number; readonly at: number };
+
+type Standby = {
+  readonly timeline: TimelineCheck;
+  confirmed: { readonly version: number; readonly serial: number } | undefined;
+  askedAt: number;
+};
+
+/** Restarts and closed connections leave entries behind. Evicting a live one only costs a query. */
+const STANDBYS_MAX = 4096;
 /** The least time between two queries of the same kind, in milliseconds. */
 const ASK_AGAIN_MS = 50;
 /** The most stored positions. Older ones are further apart, for standbys that lag far behind. */
@@ -25,9 +37,8 @@ const PAGE_HEADER_MAX = 40n;
 export class StandbyProgress {
   readonly #clock: Clock;
   readonly #positions: Position[] = [];
-  readonly #confirmed: ({ readonly version: number; readonly serial: number } | undefined)[] = [];
+  readonly #standbys = new Map<ServerKey, Standby>();
   #positionAskedAt = Number.NEGATIVE_INFINITY;
-  readonly #replayAskedAt: number[] = [];
   #serial = 0;
 
   constructor(clock: Clock) {
@@ -52,11 +63,11 @@ export class StandbyProgress {
   }
 
   /**
-   * Whether the node has replayed all changes up to `version`, for a connection that has been open since
+   * Whether the server has replayed all changes up to `version`, for a connection that has been open since
    * `since`.
    */
-  shows(node: NodeId, version: number, since: number): boolean {
-    const confirmed = this.#confirmed[node];
+  shows(server: ServerKey, version: number, since: number): boolean {
+    const confirmed = this.#standbys.get(server)?.confirmed;
     return confirmed !== undefined && confirmed.version >= version && confirmed.serial > since;
   }
 
@@ -69,7 +80,7 @@ export class StandbyProgress {
    * The next query that is needed for that; "nothing" when it is too early for another one. `isAsked`: the
    * query is sent now, else it has to wait and is decided on again.
    */
-  next(node: NodeId, version: number, isAsked = true): "position" | "replayed" | "nothing" {
+  next(server: ServerKey, version: number, isAsked = true): "position" | "replayed" | "nothing" {
     const now = this.#clock();
     const latest = this.#positions.at(-1);
     if (latest === undefined || latest.version < version) {
@@ -77,10 +88,9 @@ export class StandbyProgress {
       if (isAsked) this.#positionAskedAt = now;
       return "position";
     }
-    if (now - (this.#replayAskedAt[node] ?? Number.NEGATIVE_INFINITY) < ASK_AGAIN_MS) {
-      return "nothing";
-    }
-    if (isAsked) this.#replayAskedAt[node] = now;
+    const standby = this.#standby(server);
+    if (now - standby.askedAt < ASK_AGAIN_MS) return "nothing";
+    if (isAsked) standby.askedAt = now;
     return "replayed";
   }
 
@@ -100,18 +110,23 @@ export class StandbyProgress {
    * Stores the end of the primary's WAL after all changes up to `version`; undefined when it did not
    * answer. The interval counts from the answer, so that a slow server does not get too many queries.
    */
-  notePosition(version: number, lsn: bigint | undefined): void {
+  notePosition(version: number, position: WalPosition | undefined): void {
     this.#positionAskedAt = this.#clock();
-    this.noteCommitted(version, lsn);
+    this.noteCommitted(version, position);
   }
 
   /** The same for a query with a commit, after which a read may send another one at once. */
-  noteCommitted(version: number, lsn: bigint | undefined): void {
+  noteCommitted(version: number, position: WalPosition | undefined): void {
     const at = this.#clock();
-    if (lsn === undefined) return;
+    if (position === undefined) return;
+    const { lsn, timeline } = position;
     const latest = this.#positions.at(-1);
-    if (latest !== undefined && (latest.version >= version || latest.lsn > lsn)) return;
-    this.#positions.push({ version, lsn, at });
+    if (latest !== undefined) {
+      // The primary's address can move to a promoted server without a failover in pgpool.
+      if (timeline > latest.timeline) this.forget();
+      else if (timeline < latest.timeline || latest.version >= version || latest.lsn > lsn) return;
+    }
+    this.#positions.push({ version, lsn, timeline, at });
     if (this.#positions.length > POSITIONS_MAX) this.#forgetOne(at);
   }
 
@@ -126,23 +141,39 @@ export class StandbyProgress {
   }
 
   /** Stores the replay position of a standby. After a restart it may be lower than before. */
-  noteReplayed(node: NodeId, lsn: bigint | undefined): void {
-    this.#replayAskedAt[node] = this.#clock();
-    if (lsn === undefined) return;
+  noteReplayed(server: ServerKey, position: WalPosition | undefined): void {
+    const standby = this.#standby(server);
+    standby.askedAt = this.#clock();
+    if (position === undefined) return;
+    const { lsn } = position;
     // The primary's position includes the header of a new segment, although there is no record after it
     // yet.
     const end = lsn % PAGE_SIZE_MAX === 0n ? lsn + PAGE_HEADER_MAX : lsn;
-    const reached = this.#positions.findLast((position) => position.lsn <= end);
-    if (reached === undefined) return;
-    this.#confirmed[node] = { version: reached.version, serial: ++this.#serial };
+    const reached = this.#positions.findLast((each) => each.lsn <= end);
+    if (reached === undefined || !standby.timeline.follows(position, reached)) return;
+    standby.confirmed = { version: reached.version, serial: ++this.#serial };
+  }
+
+  #standby(server: ServerKey): Standby {
+    let standby = this.#standbys.get(server);
+    if (standby === undefined) {
+      const [oldest = server] = this.#standbys.keys();
+      if (this.#standbys.size >= STANDBYS_MAX) this.#standbys.delete(oldest);
+      standby = {
+        timeline: new TimelineCheck(),
+        confirmed: undefined,
+        askedAt: Number.NEGATIVE_INFINITY,
+      };
+      this.#standbys.set(server, standby);
+    }
+    return standby;
   }
 
   /** The primary has changed, so the old positions are invalid. */
   forget(): void {
     this.#positions.length = 0;
-    this.#confirmed.length = 0;
+    this.#standbys.clear();
     this.#positionAskedAt = Number.NEGATIVE_INFINITY;
     this.#commitAskedAt = Number.NEGATIVE_INFINITY;
-    this.#replayAskedAt.length = 0;
   }
 }

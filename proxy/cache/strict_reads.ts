@@ -8,9 +8,12 @@ import type { NodeId } from "../../core/cluster/state.ts";
 import type { Changes, StatementFacts } from "../../core/sql/facts.ts";
 import type { Freshness, FreshnessQuestions } from "../routing/freshness.ts";
 import type { QueryCache } from "./query_cache.ts";
+import type { ServerKey } from "./standby_progress.ts";
 
 /** The functions of a session that are needed to decide where it can read. */
 export type ReadingSession = {
+  /** The server that would run a read sent to this node now. */
+  readonly serverOf: (node: NodeId) => ServerKey;
   /** Since when the connection to this node has been open, as a serial number of `StandbyProgress`. */
   readonly openSince: (node: NodeId) => number;
   /** Whether this node and the primary can return WAL positions. */
@@ -54,11 +57,11 @@ export class StrictReads implements Freshness {
   #look(facts: StatementFacts | undefined, node: NodeId): "shown" | "missing" | FreshnessQuestions {
     if (facts !== undefined && readsNothing(facts)) return "shown";
     const { standbys, versions } = this.#cache;
-    const { openSince, tellsPosition, uncommitted, keepsSnapshot } = this.#session;
+    const { serverOf, openSince, tellsPosition, uncommitted, keepsSnapshot } = this.#session;
     // The query would take the transaction's snapshot before the replay position is known.
     if (uncommitted().kind !== "nothing" || keepsSnapshot()) return "missing";
     this.#wanted ??= versions.mark();
-    if (standbys.shows(node, this.#wanted, openSince(node))) return "shown";
+    if (standbys.shows(serverOf(node), this.#wanted, openSince(node))) return "shown";
     this.#lacking = this.#wanted;
     if (!tellsPosition(node)) return "missing";
     if (!standbys.knows(this.#wanted)) {
@@ -87,9 +90,11 @@ export class StrictReads implements Freshness {
 
   /** Another session may have asked another standby at the same time. */
   showsInstead(node: NodeId): boolean {
-    const { openSince } = this.#session;
+    const { serverOf, openSince } = this.#session;
     const wanted = this.#lacking;
-    return wanted !== undefined && this.#cache.standbys.shows(node, wanted, openSince(node));
+    return (
+      wanted !== undefined && this.#cache.standbys.shows(serverOf(node), wanted, openSince(node))
+    );
   }
   /** The change that was missing on the last node. */
   #lacking: number | undefined;

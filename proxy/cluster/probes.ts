@@ -2,6 +2,7 @@
  * Asks the servers for their roles and positions: which one is the primary, and how far the others lag.
  * Each query uses a short connection as `sr_check_user`.
  */
+import { BackendRefused } from "../../core/auth/client.ts";
 import { parseConninfo, serversOf } from "../../core/cluster/conninfo.ts";
 import { lsnOf, lsnText } from "../../core/cluster/lsn.ts";
 import {
@@ -21,6 +22,12 @@ import {
   type NodeId,
 } from "../../core/cluster/state.ts";
 import { type Succession, successionOf } from "../../core/cluster/succession.ts";
+import {
+  primaryTimelineSql,
+  serverIdSql,
+  standbyTimelineSql,
+  TimelineCheck,
+} from "../../core/cluster/timeline.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { clampDelay } from "../../core/timer.ts";
 import type { Backend } from "../backend.ts";
@@ -37,6 +44,10 @@ export type NodeAnswer = Omit<RoleAnswer, "streamsFrom"> & {
   readonly source?: Address | undefined;
   /** The WAL position in bytes; undefined when it could not be read. */
   readonly lsn: bigint | undefined;
+  /** For a standby: the server that answered, and a lower bound of its timeline. */
+  readonly replay?: { readonly serverId: string; readonly timeline: number } | undefined;
+  /** The first error of a query that the role does not depend on. */
+  readonly error?: BackendRefused | undefined;
   /** For a primary: the rows of pg_stat_replication by application_name. */
   readonly standbys: ReadonlyMap<string, StandbyRow>;
   /** For a primary: the users who may see the statistics of all sessions. */
@@ -50,12 +61,12 @@ export type StandbyRow = {
   readonly replayLagMicroseconds: number;
 };
 
-/** One query for both roles. CASE skips the functions that would fail in the other role. */
-const positionSql = `SELECT pg_catalog.pg_is_in_recovery(),
-  CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_last_wal_replay_lsn()
-       ELSE pg_catalog.pg_current_wal_lsn() END`;
+const roleSql = "SELECT pg_catalog.pg_is_in_recovery()";
+const primaryLsnSql = "SELECT pg_catalog.pg_current_wal_lsn()";
+const replayLsnSql = "SELECT pg_catalog.pg_last_wal_replay_lsn()";
+const replaySql = `SELECT ${serverIdSql}, ${standbyTimelineSql}`;
 /** For a primary. Some cloud services do not allow this. */
-const lineageSql = `SELECT substr(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 1, 8),
+const lineageSql = `SELECT ${primaryTimelineSql},
   system_identifier FROM pg_catalog.pg_control_system()`;
 const standbySql = `SELECT application_name, state, sync_state,
   COALESCE((EXTRACT(EPOCH FROM replay_lag) OPERATOR(pg_catalog.*) 1000000)::bigint, 0) FROM pg_catalog.pg_stat_replication`;
@@ -97,14 +108,35 @@ export async function askNode(
   // A server that accepts a connection and does not answer must not delay the check or the start.
   const limitMs = Math.min(world.addressOf(node).connectTimeoutMs || limitMsMax, limitMsMax);
   return await withBackend(world, node, srChecker(config), { limitMs, signal }, async (backend) => {
-    const [row] = await queryRows(backend, positionSql);
-    const inRecovery = row?.[0] === "t";
-    const lsn = lsnOf(row?.[1]);
+    let error: BackendRefused | undefined;
+    // Managed services lack some of these functions. The role must be known regardless.
+    const optional = (sql: string) =>
+      queryRows(backend, sql).catch((cause: unknown) => {
+        if (!(cause instanceof BackendRefused)) throw cause;
+        error ??= cause;
+        return [];
+      });
+    const inRecovery = await isInRecovery(backend);
+    const [position] = await optional(inRecovery ? replayLsnSql : primaryLsnSql);
+    const lsn = lsnOf(position?.[0]);
     if (inRecovery) {
-      const source = config.detach_false_primary ? await sourceOf(backend) : undefined;
-      return { node, inRecovery, lsn, standbys: new Map(), source };
+      const [row] = await optional(replaySql);
+      const replay = row && {
+        serverId: row[0] ?? "",
+        timeline: Number.parseInt(row[1] ?? "0", 16),
+      };
+      const [receiver] = config.detach_false_primary ? await optional(receiverSql) : [];
+      return {
+        node,
+        inRecovery,
+        lsn,
+        replay,
+        standbys: new Map(),
+        source: sourceOf(receiver),
+        error,
+      };
     }
-    const rows = await queryRows(backend, standbySql);
+    const rows = await optional(standbySql);
     const standbys = new Map(
       rows.map(([name, state, syncState, lag]) => [
         name ?? "",
@@ -114,8 +146,13 @@ export async function askNode(
     // An error here does not matter for the search.
     const statsReaders = await askStatsReaders(backend).catch(() => undefined);
     const lineage = await lineageOf(backend).catch(() => undefined);
-    return { node, inRecovery, lsn, lineage, standbys, statsReaders };
+    return { node, inRecovery, lsn, lineage, standbys, statsReaders, error };
   });
+}
+
+async function isInRecovery(backend: Backend): Promise<boolean> {
+  const [row] = await queryRows(backend, roleSql);
+  return row?.[0] === "t";
 }
 
 async function lineageOf(backend: Backend): Promise<Lineage | undefined> {
@@ -125,7 +162,7 @@ async function lineageOf(backend: Backend): Promise<Lineage | undefined> {
 }
 
 /** Without the right to see all statistics, a user only sees that there is a walreceiver. */
-const signSql = `SELECT pg_catalog.pg_is_in_recovery(), EXISTS (SELECT
+const streamingSql = `SELECT EXISTS (SELECT
   FROM pg_catalog.pg_stat_wal_receiver WHERE pid IS NOT NULL AND COALESCE(status, 'streaming') = 'streaming')`;
 
 type Role = { readonly answer: ServerAnswer; readonly lineage?: Lineage | undefined };
@@ -139,8 +176,10 @@ async function askRole(
   const limit = { limitMs: SEARCH_MS_MAX, signal };
   try {
     return await withBackend(world, node, srChecker(world.config()), limit, async (backend) => {
-      const [row] = await queryRows(backend, signSql);
-      if (row?.[0] === "t") return { answer: row[1] === "t" ? "streaming" : "standby" };
+      if (await isInRecovery(backend)) {
+        const [row] = await queryRows(backend, streamingSql).catch(() => []);
+        return { answer: row?.[0] === "t" ? "streaming" : "standby" };
+      }
       return { answer: "primary", lineage: await lineageOf(backend).catch(() => undefined) };
     });
   } catch (error) {
@@ -149,8 +188,7 @@ async function askRole(
 }
 
 /** Undefined when the standby does not stream, or its source cannot be seen. */
-async function sourceOf(backend: Backend): Promise<Address | undefined> {
-  const [row] = await queryRows(backend, receiverSql);
+function sourceOf(row: readonly (string | undefined)[] | undefined): Address | undefined {
   if (row?.[0] !== "streaming") return undefined;
   const [host, port] = [row[2], Number(row[3])];
   if (host !== undefined && port > 0) return { host, port };
@@ -233,6 +271,12 @@ export class StreamingCheck {
   readonly #stop = new AbortController();
   readonly #failures = new Map<NodeId, string>();
   readonly #lineages = new Map<NodeId, Lineage>();
+  readonly #timelines = new Map<
+    NodeId,
+    { readonly serverId: string; readonly check: TimelineCheck }
+  >();
+  /** The nodes for which a failed status query has been logged. */
+  readonly #warned = new Set<NodeId>();
   #timer: ReturnType<typeof setTimeout> | undefined;
 
   constructor(ports: StreamingCheckPorts) {
@@ -295,11 +339,25 @@ export class StreamingCheck {
   async #ask(state: ClusterState, limitMsMax?: number): Promise<readonly NodeAnswer[]> {
     const failed = (node: NodeId, error: unknown) => this.#noteFailure(node, error);
     const answers = await askNodes(this.#ports.world, state, this.#stop.signal, failed, limitMsMax);
-    for (const { node, lineage } of answers) {
+    for (const { node, lineage, error } of answers) {
+      if (error !== undefined) this.#warnOnce(node, error);
       this.#failures.delete(node);
       if (lineage !== undefined) this.#lineages.set(node, lineage);
     }
     return answers;
+  }
+
+  #warnOnce(node: NodeId, error: BackendRefused): void {
+    if (this.#warned.has(node)) return;
+    this.#warned.add(node);
+    this.#ports.world.log.write(
+      "WARNING",
+      `could not read the replication status of node ${node}`,
+      {
+        detail: reasonOf(error),
+        hint: "The role is still detected. With a delay threshold, a standby whose delay is unknown gets no reads.",
+      },
+    );
   }
 
   /** Logs an error once, until the node answers or has another error. */
@@ -437,10 +495,11 @@ export class StreamingCheck {
     const config = world.config();
     const primaryAnswer = answers.find((answer) => answer.node === primary);
     const delayByTime = commanded !== undefined || config.delay_threshold_by_time > 0;
-    for (const { node, inRecovery, lsn, lineage } of answers) {
+    for (const answer of answers) {
+      const { node, inRecovery, lsn, lineage } = answer;
       const serverRole = inRecovery ? "standby" : "primary";
       const row = node === primary || commanded ? undefined : this.#rowOf(primaryAnswer, node);
-      const behind = bytesBehind(primaryAnswer?.lsn, lsn);
+      const behind = primaryAnswer && this.#bytesBehind(primaryAnswer, answer);
       const lag = lagOf(row);
       const byTime = commanded === undefined ? lag : commanded.get(node);
       const lags = node !== primary && streams(controller.state);
@@ -455,18 +514,33 @@ export class StreamingCheck {
         ...(lsn === undefined ? {} : { walPosition: lsnText(lsn) }),
         ...(delay === undefined ? {} : { delay, delayByTime }),
       });
-      if (commanded === undefined) this.#noteUnknown(node, delay, row);
+      if (delayByTime && commanded === undefined) this.#noteUnknown(node, delay, row);
       if (primary !== undefined && delay !== undefined && node !== primary) {
         this.#logDelay(node, primary, delay, delayByTime, commanded !== undefined);
       }
     }
     if (primaryAnswer?.statsReaders !== undefined)
       this.#ports.learnStatsReaders(primaryAnswer.statsReaders);
-    if (primaryAnswer !== undefined) this.#reportDetached(primaryAnswer);
+    if (primaryAnswer !== undefined) this.#reportAbsent(primaryAnswer, answers);
     // Also for a node that does not answer the unit of the delay must be right.
     for (const { id, delay } of controller.state.nodes) {
       if (delay === Number.POSITIVE_INFINITY) controller.report(id, { delayByTime });
     }
+  }
+
+  /** Infinite when the positions cannot be compared, unless no later check would correct that. */
+  #bytesBehind(primary: NodeAnswer, { node, lsn, replay }: NodeAnswer): number | undefined {
+    const unknown = this.#isOn ? Number.POSITIVE_INFINITY : undefined;
+    if (primary.lsn === undefined || lsn === undefined) return unknown;
+    if (primary.lineage !== undefined && replay !== undefined) {
+      const { serverId, timeline } = replay;
+      const known = this.#timelines.get(node);
+      const check = known?.serverId === serverId ? known.check : new TimelineCheck();
+      this.#timelines.set(node, { serverId, check });
+      const end = { lsn: primary.lsn, timeline: primary.lineage.timeline };
+      if (!check.follows({ lsn, timeline }, end)) return unknown;
+    }
+    return primary.lsn > lsn ? Number(primary.lsn - lsn) : 0;
   }
 
   /** Logs once how the delay can be made visible. */
@@ -492,14 +566,11 @@ export class StreamingCheck {
   }
   readonly #unknown = new Set<NodeId>();
 
-  /**
-   * Nodes that are down are not asked, but the primary knows whether they stream, which auto_failback
-   * needs.
-   */
-  #reportDetached(primaryAnswer: NodeAnswer): void {
+  /** The primary knows whether detached and unreachable nodes stream. auto_failback depends on this. */
+  #reportAbsent(primaryAnswer: NodeAnswer, answers: readonly NodeAnswer[]): void {
     const { controller } = this.#ports;
     for (const { id, status } of controller.state.nodes) {
-      if (status !== "down") continue;
+      if (status === "unused" || answers.some(({ node }) => node === id)) continue;
       const row = this.#rowOf(primaryAnswer, id);
       controller.report(id, {
         replicationState: row?.state ?? "",
@@ -534,9 +605,4 @@ export class StreamingCheck {
     const message = `Replication of node: ${node} is behind ${much} from the primary server (node: ${primary})`;
     log.write("LOG", byCommand ? `${message} [external command]` : message);
   }
-}
-
-function bytesBehind(primary: bigint | undefined, standby: bigint | undefined): number | undefined {
-  if (primary === undefined || standby === undefined) return undefined;
-  return primary > standby ? Number(primary - standby) : 0;
 }

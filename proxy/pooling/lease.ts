@@ -124,6 +124,11 @@ export class Lease implements Conn, Lessee, ConnHandler {
     return this.#pool.newest ?? this;
   }
 
+  /** The connection that a statement would use now. */
+  get next(): ServerConnection | undefined {
+    return this.server ?? this.#pool.peek(this);
+  }
+
   /** The pool for which the client waits, which may be that of another server. */
   get awaits(): ServerPool | undefined {
     return this.#tenant.awaits;

@@ -53,6 +53,10 @@ export class LentBackend extends Backend {
     return this.lease.youngest;
   }
 
+  override get serverId(): string | undefined {
+    return this.lease.next?.backend.serverId;
+  }
+
   override rememberParameter(frame: Uint8Array): void {
     this.lease.server?.backend.rememberParameter(frame);
   }

@@ -172,6 +172,16 @@ export class ServerPool {
     return this.#lend(lessee);
   }
 
+  /**
+   * The connection that `take` would return; undefined when in doubt. With no idle connection this is a guess, which
+   * is safe because a statement is routed again after it has waited.
+   */
+  peek(lessee: Lessee): ServerConnection | undefined {
+    if (this.#idle.length === 0) return this.newest;
+    const server = this.#idle[placeOfBest(this.#idle, lessee)];
+    return server?.mayBecome(lessee.settings) ? server : undefined;
+  }
+
   #lend(lessee: Lessee): ServerConnection | undefined {
     const idle = this.#idle;
     const at = placeOfBest(idle, lessee);

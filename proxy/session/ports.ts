@@ -162,6 +162,8 @@ export interface StatementNotes {
   setLastStatement?(link: NodeLink, sql: string): void;
   /** A node has answered the client's statement with this ErrorResponse. `simple`: it was a Query. */
   refused(link: NodeLink, frame: Uint8Array, simple: boolean): void;
+  /** An internal query has returned this ErrorResponse. */
+  internalQueryFailed?(link: NodeLink, frame: Uint8Array): void;
   /** A node ends the connection with this FATAL or PANIC error, whether or not `refused` follows. */
   serverEnds?(link: NodeLink, frame: Uint8Array): void;
 }

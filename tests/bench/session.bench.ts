@@ -94,6 +94,7 @@ function sessionOf(nodes: number, cache?: QueryCache) {
       database: "d",
       pidOf: () => 0,
       connectionOf: (link) => link,
+      serverIdOf: () => undefined,
       readConsistency: "eventual",
       majorOf: () => 15,
       noteHit() {},

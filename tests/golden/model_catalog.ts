@@ -20,7 +20,7 @@ export function catalogRow(sql: string, settings: ReadonlyMap<string, string>): 
       return '{"odd" : false, "wild" : null, "kin" : null, "follows" : null}';
     const processes = /\(a\.pid.*'\{(.*)\}'/.exec(column)?.[1];
     if (processes !== undefined) return processes; // all are still there
-    if (column.includes("wal")) return "0/10"; // nothing is behind
+    if (column.includes("wal")) return "0/10 1"; // nothing is behind
     if (column.includes("relrowsecurity")) return ' ["t"]';
     if (column.includes("prolang")) return "r";
     if (column === "'='") return "=";

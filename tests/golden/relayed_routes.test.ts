@@ -1,6 +1,5 @@
 /** A client gets the route of a request from its own decision, and the request from what other clients have sent. */
 import { expect, test } from "bun:test";
-import { nodeId } from "../../core/cluster/state.ts";
 import { encodeBackend } from "../../core/wire/backend.ts";
 import { QueryCache } from "../../proxy/cache/query_cache.ts";
 import { OUTSIDE } from "../../proxy/routing/stage.ts";
@@ -46,8 +45,8 @@ test("a read returns from another standby when its own one has caught up", () =>
   const { versions, standbys } = cache;
   const database = versions.database("db");
   versions.endFlux(database, versions.beginFlux(database, { kind: "tables", names: ["t"] }));
-  standbys.notePosition(versions.now, 0x10n);
-  standbys.noteReplayed(nodeId(2), 0x10n);
+  standbys.notePosition(versions.now, { lsn: 0x10n, timeline: 1 });
+  standbys.noteReplayed("server 2", { lsn: 0x10n, timeline: 1 });
   expect(read()).toMatch(/^node 2.*other_standby/);
 
   now += 100;

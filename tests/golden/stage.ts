@@ -144,6 +144,7 @@ function worldOf({ cache, readConsistency, pidOf }: StageOptions): CacheWorld | 
       database: "db",
       readConsistency: readConsistency ?? "eventual",
       connectionOf: (link) => link,
+      serverIdOf: ({ id }) => `server ${id}`,
       pidOf: pidOf ?? (() => 0),
       majorOf: () => 15,
       noteHit: () => {},

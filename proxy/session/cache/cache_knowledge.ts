@@ -3,7 +3,7 @@
  * the kinds of the tables and functions in a statement. For a missing fact it asks a server, and the
  * session reads the statement again when the answer has come.
  */
-import { lsnOf } from "../../../core/cluster/lsn.ts";
+import { walPositionOf } from "../../../core/cluster/timeline.ts";
 import type { CacheHint } from "../../../core/sql/cache_facts.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import {
@@ -20,9 +20,11 @@ import {
 import type { CachedDatabase, DatabaseCatalog, Verdict } from "../../cache/cached_database.ts";
 import type { QueryCache } from "../../cache/query_cache.ts";
 import type { ResultSpace } from "../../cache/result_store.ts";
+import type { ServerKey } from "../../cache/standby_progress.ts";
 import type { CatalogQuestion } from "../../routing/catalog_lookups.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { NodeLink } from "../due_response.ts";
+import { RETRY_AFTER_MS } from "../routing/catalog_questions.ts";
 import type { BackgroundQuestions } from "./commit_questions.ts";
 import type { CachedSession } from "./session_changes.ts";
 
@@ -32,6 +34,7 @@ export type AskRow = (
   sql: string,
   protocol: Protocol,
   answered: (values: readonly (string | null)[] | undefined) => void,
+  fallback: () => void,
 ) => false;
 
 export type Asker = {
@@ -57,6 +60,8 @@ export class CacheKnowledge {
   readonly #database: CachedDatabase;
   readonly #session: CachedSession;
   readonly #ask: Asker;
+  readonly #serverOf: (link: NodeLink) => ServerKey;
+  #positionFailedAt = Number.NEGATIVE_INFINITY;
   /** The place for the results of each node. */
   readonly spaces: (
     | {
@@ -67,11 +72,23 @@ export class CacheKnowledge {
     | undefined
   )[] = [];
 
-  constructor(cache: QueryCache, database: CachedDatabase, session: CachedSession, ask: Asker) {
+  constructor(
+    cache: QueryCache,
+    database: CachedDatabase,
+    session: CachedSession,
+    ask: Asker,
+    serverOf: (link: NodeLink) => ServerKey,
+  ) {
+    this.#serverOf = serverOf;
     this.#cache = cache;
     this.#database = database;
     this.#session = session;
     this.#ask = ask;
+  }
+
+  /** False for a while after a query for a WAL position has failed. Other roles may still have the privilege. */
+  get mayQueryPositions(): boolean {
+    return this.#cache.coarseNow - this.#positionFailedAt >= RETRY_AFTER_MS;
   }
 
   /** Undefined when nothing may be stored. */
@@ -81,12 +98,13 @@ export class CacheKnowledge {
     return known.space;
   }
 
-  /** Whether this session must ask about the database again. An error of that question would fail its read. */
+  /** Whether this session must ask about the database again. */
   mustRenew(link: NodeLink): boolean {
     const { catalog } = this.#database;
     return (
       catalog !== undefined &&
       this.spaces[link.id]?.mayRenew === true &&
+      !this.#session.router.catalog.catalogAccess.isSuspended &&
       this.#cache.mustRenew(catalog)
     );
   }
@@ -195,13 +213,23 @@ export class CacheKnowledge {
   ): "stall" {
     const { generation } = this.#database;
     const version = this.#cache.versions.now;
-    this.#ask.row(link, cacheSql(questions, this.#session.router.encoding), protocol, (values) => {
+    const sql = cacheSql(questions, this.#session.router.encoding);
+    const answered = (values: readonly (string | null)[] | undefined) => {
       if (values === undefined) return; // the server was lost, and the question will be repeated
       for (const [index, question] of questions.entries()) {
         this.#learn(question, values?.[index], { generation, version, link });
       }
-    });
+    };
+    this.#ask.row(link, sql, protocol, answered, () => this.#failed(questions, link));
     return "stall";
+  }
+
+  #failed([first]: readonly CacheQuestion[], link: NodeLink): void {
+    const now = this.#cache.coarseNow;
+    if (first?.kind === "position" || first?.kind === "replayed") this.#positionFailedAt = now;
+    else if (first?.kind === "settings")
+      this.spaces[link.id] = { space: undefined, until: now + RETRY_AFTER_MS, mayRenew: false };
+    else this.#session.router.questions.suspend();
   }
 
   #learn(
@@ -245,10 +273,10 @@ export class CacheKnowledge {
         this.#session.router.catalog.catalogAccess.note(answer);
         return;
       case "position":
-        this.#cache.standbys.notePosition(version, lsnOf(answer));
+        this.#cache.standbys.notePosition(version, walPositionOf(answer));
         return;
       case "replayed":
-        this.#cache.standbys.noteReplayed(link.id, lsnOf(answer));
+        this.#cache.standbys.noteReplayed(this.#serverOf(link), walPositionOf(answer));
         return;
       case "processes":
         this.#cache.orphansGone(endedProcesses(question.pids, answer));

@@ -5,7 +5,7 @@
  * The end of the WAL tells the next read at once which position a standby must have reached. The processes of lost
  * writers are looked for here too, because a pgpool whose clients only write has no read that would do so.
  */
-import { lsnOf } from "../../../core/cluster/lsn.ts";
+import { walPositionOf } from "../../../core/cluster/timeline.ts";
 import type { StatementFacts } from "../../../core/sql/facts.ts";
 import { endOf, isChained } from "../../../core/sql/transaction_end.ts";
 import { cacheSql, endedProcesses } from "../../cache/cache_questions.ts";
@@ -129,9 +129,9 @@ export class CommitQuestions {
       this.#questions.left(asked.link);
       return;
     }
-    const lsn = lsnOf(asked.position);
+    const position = walPositionOf(asked.position);
     const isWhole = isLast && asked.commits === this.#changes.commits && this.#changes.none;
-    if (isWhole) standbys.notePosition(versions.now, lsn);
-    else standbys.noteCommitted(asked.version, lsn);
+    if (isWhole) standbys.notePosition(versions.now, position);
+    else standbys.noteCommitted(asked.version, position);
   }
 }

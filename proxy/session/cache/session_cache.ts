@@ -28,6 +28,7 @@ import type { KeptRequest, KeptRequests } from "../../cache/kept_requests.ts";
 import type { QueryCache } from "../../cache/query_cache.ts";
 import type { KeptResult, ResultSpace } from "../../cache/result_store.ts";
 import type { Fetched, SharedResults } from "../../cache/shared_results.ts";
+import type { ServerKey } from "../../cache/standby_progress.ts";
 import { type ReadingSession, StrictReads } from "../../cache/strict_reads.ts";
 import type { ReadMark } from "../../cache/table_versions.ts";
 import type { FreshnessQuestions } from "../../routing/freshness.ts";
@@ -48,6 +49,8 @@ export interface CacheWorld {
   pidOf(link: NodeLink): number;
   /** Identifies the connection to this node. For shared connections it is the newest possible one. */
   connectionOf(link: NodeLink): object;
+  /** `Backend.serverId` of the connection that would get a statement now. */
+  serverIdOf(link: NodeLink): string | undefined;
   /** The major version of this node's server; 0 when it is not known. */
   majorOf(link: NodeLink): number;
   readonly readConsistency: Config["read_consistency"];
@@ -104,7 +107,9 @@ export class SessionCache {
     this.#database = world.cache.versions.database(world.database);
     this.#session = session;
     this.#ask = ask;
-    this.#known = new CacheKnowledge(world.cache, this.#database, session, ask);
+    this.#known = new CacheKnowledge(world.cache, this.#database, session, ask, (link) =>
+      this.#serverOf(link),
+    );
     this.#changes = new SessionChanges(world.cache, this.#database, session);
     for (const link of session.replies.links) if (link !== undefined) this.connected(link);
     const { readConsistency: scope } = world;
@@ -114,6 +119,7 @@ export class SessionCache {
 
   #newFreshness(scope: "session" | "global" | "strict"): FreshReads | StrictReads {
     const session: ReadingSession = {
+      serverOf: (node) => this.#serverOf(this.#session.replies.links[node]),
       openSince: (node) => this.#openSince(this.#session.replies.links[node]),
       tellsPosition: (node) => {
         const link = this.#session.replies.links[node];
@@ -143,6 +149,10 @@ export class SessionCache {
   connected(link: NodeLink): void {
     this.#openSince(link);
     this.#known.spaces[link.id] = undefined;
+  }
+
+  #serverOf(link: NodeLink | undefined): ServerKey {
+    return (link && this.#world.serverIdOf(link)) ?? this.#openSince(link);
   }
 
   /** The time at which the connection was opened, as `StandbyProgress` counts. */
@@ -275,11 +285,11 @@ export class SessionCache {
   /** Whether a node has all changes of which the cache knows. */
   #showsAll(link: NodeLink, { changedAt }: ReadMark, protocol: Protocol): "yes" | "pass" | "stall" {
     const { standbys } = this.#cache;
-    if (standbys.shows(link.id, changedAt, this.#openSince(link))) {
+    if (standbys.shows(this.#serverOf(link), changedAt, this.#openSince(link))) {
       return "yes";
     }
     if (!this.#tellsPosition(link)) return "pass";
-    const next = standbys.next(link.id, changedAt);
+    const next = standbys.next(this.#serverOf(link), changedAt);
     if (next === "nothing") return "pass";
     if (next === "replayed") return this.#known.askAll([{ kind: "replayed" }], protocol, link);
     return this.#known.askAll([{ kind: "position" }], protocol);
@@ -288,6 +298,7 @@ export class SessionCache {
   /** Whether the position in the WAL shows how far this node has replayed. */
   #tellsPosition(link: NodeLink): boolean {
     const { router, primaryLink } = this.#session;
+    if (!this.#known.mayQueryPositions) return false;
     return router.replaysWal && Math.min(...[link, primaryLink].map(this.#world.majorOf)) >= 10;
   }
 

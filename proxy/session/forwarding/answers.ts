@@ -312,8 +312,12 @@ export class Answers implements AnswerEvents {
     return !this.#session.nodeTransactions.mayHaveSet && leavesNothing(due);
   }
 
-  refusedOwn(link: NodeLink, due: DueResponse, frame: Uint8Array): "none" | "not_begun" | "shown" {
-    if (this.#session.nodes.unbegun?.refused(link, due, frame) === true) return "not_begun";
+  refusedOwn(link: NodeLink, due: DueResponse, frame: Uint8Array): "none" | "filtered" | "shown" {
+    if (due.shows === "errors")
+      return isAsking(due.subject) && this.#extended.questions.recover(link, frame)
+        ? "filtered"
+        : "none";
+    if (this.#session.nodes.unbegun?.refused(link, due, frame) === true) return "filtered";
     return this.#showsCancel(due, link, frame) ? "shown" : "none";
   }
 

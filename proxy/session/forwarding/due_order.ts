@@ -29,10 +29,10 @@ export interface AnswerEvents {
   /** Whether a node keeps nothing of this message when its transaction has ended. */
   leavesNothing(due: DueResponse): boolean;
   /**
-   * The node has refused a message whose answer the client does not see. `not_begun`: that was part of a late BEGIN, and
+   * The node has refused a message whose answer the client does not see. `filtered`: pgpool recovers from the error, and
    * only `NodeLink.filter` may read this answer and further ones. `shown`: `due` shows its error now.
    */
-  refusedOwn(link: NodeLink, due: DueResponse, frame: Uint8Array): "none" | "not_begun" | "shown";
+  refusedOwn(link: NodeLink, due: DueResponse, frame: Uint8Array): "none" | "filtered" | "shown";
   /**
    * The server has sent an error that answers no statement: it shuts down, or a timeout has ended the connection.
    * Returns whether the client receives the error.

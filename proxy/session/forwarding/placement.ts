@@ -84,9 +84,10 @@ export class Placement {
 
   #askWhetherOpen(portal: Portal, link: NodeLink, protocol: Protocol): void {
     const sql = `SELECT pg_catalog.count(*) FROM pg_catalog.pg_cursors WHERE name OPERATOR(pg_catalog.=) ${literal(portal.name)}`;
-    this.#questions.row(link, sql, protocol, (values) => {
+    const answered = (values?: readonly (string | null)[]) => {
       portal.isOpen = values?.[0] === "0" ? "no" : "yes";
-    });
+    };
+    this.#questions.row(link, sql, protocol, answered, answered);
   }
 
   /** Whether the name stands for an open portal of a Bind, and for no cursor. */

@@ -1,6 +1,6 @@
 /**
- * Sends pgpool's own statements on the session's connections, in order with the client's. The client sees
- * only an error of such a statement, which is then the answer to its own one.
+ * Sends pgpool's own statements on the session's connections, in order with the client's. If one fails, the
+ * session recovers and takes a safe route. Where that is impossible, the client's statement gets the error.
  */
 
 import type { NodeId } from "../../../core/cluster/state.ts";
@@ -12,6 +12,14 @@ import { type DueResponse, FAILED, type NodeLink } from "../due_response.ts";
 import { flushMessage, forgetOwn, runKinds, runOwn, syncMessage } from "../own_messages.ts";
 import type { SessionContext } from "../ports.ts";
 import type { SessionRouter } from "../routing/router.ts";
+import { fieldOf } from "../server_frames.ts";
+import {
+  QueryRecovery,
+  type RecoveryMethod,
+  recoveryMethod,
+  releaseSql,
+  savepointSql,
+} from "./query_recovery.ts";
 
 /** Marks the last answer that a simple query waits for. An earlier error is the answer to the query. */
 export const AWAITED = "awaited";
@@ -47,6 +55,8 @@ export class Questions {
   #left: Set<NodeLink> = emptySet;
   /** Whether a message of the client waits for a question. `cancelled`: the client has sent a cancel request meanwhile. */
   #state: "none" | "asked" | "cancelled" = "none";
+  /** How to handle an error of the pending query. */
+  #onError: { readonly method: RecoveryMethod; readonly fallback: () => void } | undefined;
 
   constructor(session: SessionContext) {
     this.#session = session;
@@ -54,8 +64,7 @@ export class Questions {
 
   /**
    * Asks the catalogs on the session's own connection, which sees uncommitted objects. The session always
-   * stops reading, and reads the waiting statement again after the answer. When the question fails (by a
-   * cancel request or statement_timeout), the statement fails with the same error.
+   * stops reading, and reads the waiting statement again after the answer.
    */
   catalog(questions: readonly CatalogQuestion[], protocol: Protocol, mayLook: boolean): false {
     const { nodes, primaryLink } = this.#session;
@@ -71,8 +80,14 @@ export class Questions {
   ): false {
     const { router } = this.#session;
     if (!this.#isFree(link)) return this.#session.waitDrained();
-    return this.row(link, router.questions.sqlOf(questions, mayLook), protocol, (values) =>
-      router.questions.answered(questions, values, link.id),
+    // The isolation level has no safe default, and reading it needs no privilege or lock.
+    const readsCatalogs = questions.some(({ kind }) => kind !== "isolation");
+    return this.row(
+      link,
+      router.questions.sqlOf(questions, mayLook),
+      protocol,
+      (values) => router.questions.answered(questions, values, link.id),
+      readsCatalogs ? () => router.questions.suspend() : undefined,
     );
   }
 
@@ -99,12 +114,16 @@ export class Questions {
     return false;
   }
 
-  /** Asks one node for one row. `answered` receives its columns. */
+  /**
+   * Asks one node for one row. `answered` receives its columns. `fallback` is called on an error, and must let the
+   * waiting statement be routed without this query.
+   */
   row(
     link: NodeLink,
     sql: string,
     protocol: Protocol,
     answered: (values: readonly (string | null)[] | undefined) => void,
+    fallback?: () => void,
   ): false {
     const session = this.#session;
     if (!this.#isFree(link)) return session.waitDrained();
@@ -116,8 +135,15 @@ export class Questions {
       waits.end();
       answered(session.router.valuesIn(rows[0]));
     });
-    this.#expect(link, sql, asking).collect = (row) => rows.push(row.slice());
-    const messages = [runOwn(sql)];
+    session.observer?.toNode(link.id, sql);
+    this.#onError = fallback && { method: recoveryMethod(session, link), fallback };
+    const statements =
+      this.#onError?.method === "savepoint" ? [savepointSql, sql, releaseSql] : [sql];
+    for (const statement of statements) {
+      if (statement === sql) this.#expect(link, asking).collect = (row) => rows.push(row.slice());
+      else this.#expect(link, askingFor(session, protocol));
+    }
+    const messages = statements.map(runOwn);
     if (link.inSegment) messages.push(flushMessage);
     else {
       const subject = protocol === "simple" ? AWAITED : asking;
@@ -128,9 +154,28 @@ export class Questions {
     return false;
   }
 
+  /** An internal query has returned this error. Returns whether `link.filter` now hides it from the session. */
+  recover(link: NodeLink, error: Uint8Array): boolean {
+    const onError = this.#onError;
+    this.#onError = undefined;
+    if (onError === undefined || this.#state !== "asked" || link.lost || link.hasFailed)
+      return false;
+    // pg_cancel_backend() is meant for the client's statement. Only the text distinguishes it from a timeout.
+    if (fieldOf(error, "M")?.endsWith("due to user request")) return false;
+    const { ports, out } = this.#session;
+    ports.notes.internalQueryFailed?.(link, error);
+    onError.fallback();
+    if (onError.method === "none") return false;
+    const recovery = new QueryRecovery(link, onError.method);
+    link.filter = recovery;
+    out.send(link, recovery.request);
+    return true;
+  }
+
   /** Runs `sql` within the segment, which a simple query would end. `done` is called on success. */
   run(link: NodeLink, sql: string, done: () => void): void {
-    this.#expect(link, sql, { kind: "ask", failed: () => {}, answered: done });
+    this.#session.observer?.toNode(link.id, sql);
+    this.#expect(link, { kind: "ask", failed: () => {}, answered: done });
     this.#session.out.send(link, runOwn(sql));
   }
 
@@ -192,9 +237,8 @@ export class Questions {
   }
 
   /** Expects the answers to `runOwn`. Returns the one to its Execute. */
-  #expect(link: NodeLink, sql: string, asking: Asking): DueResponse {
-    const { observer, replies } = this.#session;
-    observer?.toNode(link.id, sql);
+  #expect(link: NodeLink, asking: Asking): DueResponse {
+    const { replies } = this.#session;
     this.#clear(link);
     const expect = (kind: "Parse" | "Bind" | "Execute" | "Close") => {
       const due = replies.expectOwn(kind, link, asking);

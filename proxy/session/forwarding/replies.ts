@@ -385,13 +385,13 @@ export class Replies extends DueOrder {
         last = type;
         break;
       }
-      if (type === 0x45 && due?.shows === "nothing") {
+      if (type === 0x45 && due !== undefined && due.shows !== "all") {
         this.#flush(bytes, runStart, at, last);
         runStart = at;
         const error = bytes.subarray(at, frameEnd);
         const effect = isFatal(error) ? "none" : this.events.answers.refusedOwn(link, due, error);
         if (effect === "shown") continue;
-        if (effect === "not_begun") return void link.filter?.receive(bytes.subarray(at));
+        if (effect === "filtered") return void link.filter?.receive(bytes.subarray(at));
       }
       if (this.observer !== undefined) this.observer.fromNode(link.id, type);
       else if (passesInPieces(type) && mine && due !== undefined && due.collect === undefined) {

@@ -114,6 +114,10 @@ export class Segment {
     return this.#here !== "nothing" || this.#elsewhere === "ran" || this.#elsewhere === "read";
   }
 
+  get hasPortals(): boolean {
+    return this.#holds === "portals";
+  }
+
   /** Whether the rest of the segment must run on the node for writes. */
   get staysOnPrimary(): boolean {
     return this.#here === "ran";

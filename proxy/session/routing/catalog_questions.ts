@@ -15,6 +15,8 @@ import type { SessionCluster } from "./session_cluster.ts";
 
 /** The default isolation level of transactions is asked again after this time. */
 const ISOLATION_EXPIRE_MS = 10_000;
+/** A session does not repeat a failed internal query for this long, because each attempt can cost a timeout. */
+export const RETRY_AFTER_MS = 10_000;
 
 export class CatalogQuestions {
   readonly #session: RoutingSession;
@@ -28,6 +30,7 @@ export class CatalogQuestions {
   /** The last question that was sent to a server. */
   #sql = "";
   #isolationAskedAt = 0;
+  #retryAt = 0;
 
   constructor(options: {
     readonly session: RoutingSession;
@@ -103,8 +106,17 @@ export class CatalogQuestions {
     return isolationIn(questions, row)?.startsWith("read committed") !== true;
   }
 
+  /** A catalog query has failed. For a while, the session is routed like one that cannot read the catalogs. */
+  suspend(): void {
+    this.#catalog.catalogAccess.doubt();
+    this.#catalog.catalogAccess.isSuspended = true;
+    this.#retryAt = this.#clock() + RETRY_AFTER_MS;
+  }
+
   /** The next statement is decided, for which answers about the last one are not valid. */
   deciding(): void {
+    const { catalogAccess } = this.#catalog;
+    catalogAccess.isSuspended &&= this.#clock() < this.#retryAt;
     this.#catalog.deciding();
     if (!this.#decided) return;
     this.#decided = false;

@@ -53,6 +53,7 @@ function scene(scope: "session" | "global") {
     database,
     scope,
     session: {
+      serverOf: (id) => id,
       openSince: () => cache.standbys.since(connection),
       tellsPosition: () => true,
       mayAsk: () => true,
@@ -93,8 +94,8 @@ function scene(scope: "session" | "global") {
     },
     /** All standbys have replayed everything. */
     replay(nodes = [first, second]): void {
-      cache.standbys.notePosition(cache.versions.now, 100n);
-      for (const node of nodes) cache.standbys.noteReplayed(node, 100n);
+      cache.standbys.notePosition(cache.versions.now, { lsn: 100n, timeline: 1 });
+      for (const node of nodes) cache.standbys.noteReplayed(node, { lsn: 100n, timeline: 1 });
     },
     /** In the transaction that the session is in. */
     changed(changes: Changes): void {
@@ -125,9 +126,9 @@ describe("global", () => {
     const { of, write, replay, cache } = scene("global");
     write("a");
     expect(of("SELECT * FROM a")).toEqual({ questions: [{ kind: "position" }], node: undefined });
-    cache.standbys.notePosition(cache.versions.now, 100n);
+    cache.standbys.notePosition(cache.versions.now, { lsn: 100n, timeline: 1 });
     expect(of("SELECT * FROM a")).toEqual({ questions: [{ kind: "replayed" }], node: first });
-    cache.standbys.noteReplayed(first, 99n);
+    cache.standbys.noteReplayed(first, { lsn: 99n, timeline: 1 });
     expect(of("SELECT * FROM a")).toBe("missing");
     replay();
     expect(of("SELECT * FROM a")).toBe("shown");
@@ -295,7 +296,7 @@ test("what was defined on the servers themselves is asked for after a minute, by
 test("a snapshot that was taken to ask how far a standby has come may be too old", () => {
   const { of, write, replay, repeatable, fresh, cache } = scene("global");
   write("a");
-  cache.standbys.notePosition(cache.versions.now, 100n);
+  cache.standbys.notePosition(cache.versions.now, { lsn: 100n, timeline: 1 });
   repeatable();
   expect(of("SELECT * FROM a")).toEqual({ questions: [{ kind: "replayed" }], node: first });
   replay();
@@ -326,13 +327,13 @@ describe("what one standby lacks another may show", () => {
     write("a");
     fresh.sawPrimary();
     replay([second]);
-    cache.standbys.noteReplayed(first, 99n);
+    cache.standbys.noteReplayed(first, { lsn: 99n, timeline: 1 });
     expect(of("SELECT * FROM a")).toBe("missing");
     expect(fresh.showsInstead(second)).toBe(true);
     write("a");
     fresh.sawPrimary();
-    cache.standbys.notePosition(cache.versions.now, 200n);
-    cache.standbys.noteReplayed(first, 199n);
+    cache.standbys.notePosition(cache.versions.now, { lsn: 200n, timeline: 1 });
+    cache.standbys.noteReplayed(first, { lsn: 199n, timeline: 1 });
     expect(of("SELECT * FROM a")).toBe("missing");
     expect(fresh.showsInstead(second)).toBe(false);
   });
@@ -353,7 +354,7 @@ describe("what one standby lacks another may show", () => {
     replay([second]);
     repeatable();
     expect(of("SELECT * FROM a")).toEqual({ questions: [{ kind: "replayed" }], node: first });
-    cache.standbys.noteReplayed(first, 99n);
+    cache.standbys.noteReplayed(first, { lsn: 99n, timeline: 1 });
     expect([of("SELECT * FROM a"), fresh.showsInstead(second)]).toEqual(["missing", false]);
   });
 
@@ -362,7 +363,7 @@ describe("what one standby lacks another may show", () => {
     write("a");
     fresh.sawPrimary();
     replay([second]);
-    cache.standbys.noteReplayed(first, 99n);
+    cache.standbys.noteReplayed(first, { lsn: 99n, timeline: 1 });
     write("b");
     replay([second]);
     expect([of("SELECT * FROM a"), fresh.showsInstead(second)]).toEqual(["missing", true]);
@@ -386,7 +387,7 @@ describe("session", () => {
     write("a");
     expect(of("SELECT * FROM a")).toBe("shown");
     restart();
-    cache.standbys.noteReplayed(first, 100n); // as before the write
+    cache.standbys.noteReplayed(first, { lsn: 100n, timeline: 1 }); // as before the write
     expect(of("SELECT * FROM a")).not.toBe("shown");
     replay();
     expect(of("SELECT * FROM a")).toBe("shown");

@@ -13,13 +13,13 @@ function stage() {
 test("a standby shows a change when it has replayed a position asked for after it", () => {
   const { time, progress } = stage();
   expect(progress.next(standby, 5)).toBe("position");
-  progress.notePosition(5, 100n);
+  progress.notePosition(5, { lsn: 100n, timeline: 1 });
   expect(progress.next(standby, 5)).toBe("replayed");
-  progress.noteReplayed(standby, 99n);
+  progress.noteReplayed(standby, { lsn: 99n, timeline: 1 });
   expect(progress.shows(standby, 5, 0)).toBe(false);
   time.now += 100;
   expect(progress.next(standby, 5)).toBe("replayed");
-  progress.noteReplayed(standby, 100n);
+  progress.noteReplayed(standby, { lsn: 100n, timeline: 1 });
   expect(progress.shows(standby, 5, 0)).toBe(true);
   expect(progress.shows(standby, 6, 0)).toBe(false);
 });
@@ -41,9 +41,9 @@ test("a server that takes its time to answer is not asked without end", () => {
   expect(progress.next(standby, 5)).toBe("nothing");
   time.now += 100;
   expect(ask()).toBe("position");
-  progress.notePosition(5, 100n);
+  progress.notePosition(5, { lsn: 100n, timeline: 1 });
   expect(ask()).toBe("replayed");
-  progress.noteReplayed(standby, 99n);
+  progress.noteReplayed(standby, { lsn: 99n, timeline: 1 });
   expect(progress.next(standby, 5)).toBe("nothing");
 });
 
@@ -51,45 +51,46 @@ test("a question that has to wait does not count as asked", () => {
   const { progress } = stage();
   expect(progress.next(standby, 5, false)).toBe("position");
   expect(progress.next(standby, 5)).toBe("position");
-  progress.notePosition(5, 100n);
+  progress.notePosition(5, { lsn: 100n, timeline: 1 });
   expect(progress.next(standby, 5, false)).toBe("replayed");
   expect(progress.next(standby, 5)).toBe("replayed");
 });
 
 test("a standby that was started again may have replayed less than before", () => {
   const { progress } = stage();
-  progress.notePosition(5, 100n);
-  progress.notePosition(6, 200n);
-  progress.noteReplayed(standby, 200n);
+  progress.notePosition(5, { lsn: 100n, timeline: 1 });
+  progress.notePosition(6, { lsn: 200n, timeline: 1 });
+  progress.noteReplayed(standby, { lsn: 200n, timeline: 1 });
   const since = progress.since({});
-  progress.noteReplayed(standby, 150n);
+  progress.noteReplayed(standby, { lsn: 150n, timeline: 1 });
   expect([5, 6].map((version) => progress.shows(standby, version, since))).toEqual([true, false]);
 });
 
 test("a connection that was opened later learns it anew: the server may have been started again", () => {
   const { progress } = stage();
-  progress.notePosition(5, 100n);
-  progress.noteReplayed(standby, 200n);
+  progress.notePosition(5, { lsn: 100n, timeline: 1 });
+  progress.noteReplayed(standby, { lsn: 200n, timeline: 1 });
   const since = progress.serial;
   expect(progress.shows(standby, 5, since)).toBe(false);
-  progress.noteReplayed(standby, 200n);
+  progress.noteReplayed(standby, { lsn: 200n, timeline: 1 });
   expect(progress.shows(standby, 5, since)).toBe(true);
 });
 
 test("one that lags behind is found to have come as far as an earlier position", () => {
   const { progress } = stage();
   for (let version = 1; version <= 10; version++)
-    progress.notePosition(version, BigInt(version * 10));
-  progress.noteReplayed(standby, 45n);
+    progress.notePosition(version, { lsn: BigInt(version * 10), timeline: 1 });
+  progress.noteReplayed(standby, { lsn: 45n, timeline: 1 });
   expect([4, 5].map((version) => progress.shows(standby, version, 0))).toEqual([true, false]);
 });
 
 test("one that lags far behind shows what was changed before, however much is written", () => {
   const { time, progress } = stage();
-  for (; time.now < 600_000; time.now += 50) progress.notePosition(time.now, BigInt(time.now));
+  for (; time.now < 600_000; time.now += 50)
+    progress.notePosition(time.now, { lsn: BigInt(time.now), timeline: 1 });
   for (const lag of [0, 1_000, 20_000, 300_000]) {
     const replayed = time.now - 50 - lag;
-    progress.noteReplayed(standby, BigInt(replayed));
+    progress.noteReplayed(standby, { lsn: BigInt(replayed), timeline: 1 });
     const shows = [replayed - lag / 4, replayed + 1].map((at) => progress.shows(standby, at, 0));
     expect([lag, ...shows]).toEqual([lag, true, false]);
   }
@@ -97,9 +98,9 @@ test("one that lags far behind shows what was changed before, however much is wr
 
 test("at the end of a segment nothing is missing but the header of the next", () => {
   const { progress } = stage();
-  progress.notePosition(5, 0x400_0028n);
-  progress.notePosition(6, 0x400_0040n);
-  progress.noteReplayed(standby, 0x400_0000n);
+  progress.notePosition(5, { lsn: 0x400_0028n, timeline: 1 });
+  progress.notePosition(6, { lsn: 0x400_0040n, timeline: 1 });
+  progress.noteReplayed(standby, { lsn: 0x400_0000n, timeline: 1 });
   expect([5, 6].map((version) => progress.shows(standby, version, 0))).toEqual([true, false]);
 });
 
@@ -107,4 +108,27 @@ test("positions are read as PostgreSQL writes them", () => {
   expect(lsnOf("16/B374D848")).toBe(0x16_b374d848n);
   for (const text of [null, undefined, "", "1", "g/1", "1/2/3"])
     expect(lsnOf(text)).toBeUndefined();
+});
+
+test("a standby that reports an older timeline qualifies only by matching the primary repeatedly", () => {
+  const { progress } = stage();
+  const shown = [1, 2, 3].map((version) => {
+    const lsn = BigInt(version * 100);
+    progress.notePosition(version, { lsn, timeline: 2 });
+    const servers = { following: lsn, stuck: 100n, diverging: lsn + 8n };
+    for (const [server, replayed] of Object.entries(servers))
+      progress.noteReplayed(server, { lsn: replayed, timeline: 1 });
+    return Object.keys(servers).filter((server) => progress.shows(server, 1, 0));
+  });
+  expect(shown).toEqual([[], [], ["following"]]);
+});
+
+test("a new timeline of the primary invalidates earlier positions, even higher ones", () => {
+  const { progress } = stage();
+  progress.notePosition(1, { lsn: 500n, timeline: 1 });
+  progress.noteReplayed(standby, { lsn: 500n, timeline: 1 });
+  progress.notePosition(2, { lsn: 100n, timeline: 2 });
+  expect(progress.shows(standby, 1, 0)).toBe(false);
+  progress.noteReplayed(standby, { lsn: 100n, timeline: 2 });
+  expect(progress.shows(standby, 2, 0)).toBe(true);
 });

@@ -15,6 +15,7 @@ function scene(more = {}) {
   const cache = new QueryCache({ params, clock: () => 0 });
   const connection = {};
   const reads = new StrictReads(cache, {
+    serverOf: (id) => id,
     openSince: () => cache.standbys.since(connection),
     tellsPosition: () => true,
     mayAsk: () => true,
@@ -33,9 +34,9 @@ test("each read asks both servers, and goes to the standby that has everything",
   const { reads, standbys, versions } = scene();
   for (const lsn of [100n, 200n]) {
     expect(reads.of(read, node)).toEqual(position);
-    standbys.notePosition(versions.now, lsn);
+    standbys.notePosition(versions.now, { lsn, timeline: 1 });
     expect(reads.of(read, node)).toEqual(replayed);
-    standbys.noteReplayed(node, lsn);
+    standbys.noteReplayed(node, { lsn, timeline: 1 });
     expect(reads.of(read, node)).toBe("shown");
   }
 });
@@ -43,9 +44,9 @@ test("each read asks both servers, and goes to the standby that has everything",
 test("a standby that is behind is asked once for a read", () => {
   const { reads, standbys, versions } = scene();
   expect(reads.of(read, node)).toEqual(position);
-  standbys.notePosition(versions.now, 100n);
+  standbys.notePosition(versions.now, { lsn: 100n, timeline: 1 });
   expect(reads.of(read, node)).toEqual(replayed);
-  standbys.noteReplayed(node, 99n);
+  standbys.noteReplayed(node, { lsn: 99n, timeline: 1 });
   expect(reads.of(read, node)).toBe("missing");
   expect(reads.of(read, node)).toEqual(position);
 });
@@ -54,21 +55,21 @@ test("what one standby lacks another shows that others have asked meanwhile", ()
   const { reads, standbys, versions } = scene();
   const other = nodeId(2);
   expect(reads.of(read, node)).toEqual(position);
-  standbys.notePosition(versions.now, 100n);
+  standbys.notePosition(versions.now, { lsn: 100n, timeline: 1 });
   expect(reads.of(read, node)).toEqual(replayed);
-  standbys.noteReplayed(node, 99n);
+  standbys.noteReplayed(node, { lsn: 99n, timeline: 1 });
   expect([reads.of(read, node), reads.showsInstead(other)]).toEqual(["missing", false]);
-  standbys.noteReplayed(other, 100n);
+  standbys.noteReplayed(other, { lsn: 100n, timeline: 1 });
   expect(reads.showsInstead(other)).toBe(true);
 });
 
 test("a read that failed of a question leaves the next one nothing to rely on", () => {
   const { reads, standbys, versions } = scene();
   expect(reads.of(read, node)).toEqual(position);
-  standbys.notePosition(versions.now, 100n);
+  standbys.notePosition(versions.now, { lsn: 100n, timeline: 1 });
   expect(reads.of(read, node)).toEqual(replayed);
   reads.readFailed();
-  standbys.noteReplayed(node, 100n); // for somebody else
+  standbys.noteReplayed(node, { lsn: 100n, timeline: 1 }); // for somebody else
   expect(reads.of(read, node)).toEqual(position);
 });
 

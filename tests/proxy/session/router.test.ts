@@ -157,6 +157,7 @@ test("strict: a read that the standby lacks goes to the primary, though the last
   const cache = new QueryCache({ params: cacheParams, clock: () => 0 });
   const connection = {};
   router.freshness = new StrictReads(cache, {
+    serverOf: (id) => id,
     openSince: () => cache.standbys.since(connection),
     tellsPosition: () => true,
     mayAsk: () => true,
@@ -182,8 +183,8 @@ test("strict: a read that the standby lacks goes to the primary, though the last
       } else if (freshness === "ahead") return freshness;
       else if (freshness.node === undefined) {
         lsn += 100n;
-        cache.standbys.notePosition(cache.versions.now, lsn);
-      } else cache.standbys.noteReplayed(freshness.node, lsn - lag);
+        cache.standbys.notePosition(cache.versions.now, { lsn, timeline: 1 });
+      } else cache.standbys.noteReplayed(freshness.node, { lsn: lsn - lag, timeline: 1 });
     }
     return "asks without end";
   };
