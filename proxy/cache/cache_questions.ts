@@ -11,6 +11,7 @@ import type { FunctionName, RelationName, StatementFacts } from "../../core/sql/
 import { writingFunctions } from "../../core/sql/own_functions.ts";
 import { isReadable } from "../../core/sql/parse_tree.ts";
 import { tablesWrittenBy } from "../../core/sql/trigger_code.ts";
+import { selectWithoutJit } from "../../core/sql/without_jit.ts";
 import { UTF8 } from "../../core/wire/encodings.ts";
 import { catalogAccessSql } from "./catalog_access.ts";
 import {
@@ -18,6 +19,7 @@ import {
   EQUALS,
   functionExists,
   functionFrom,
+  indexLookup,
   relationExists,
 } from "./catalog_names.ts";
 import { belowSql } from "./catalog_sql.ts";
@@ -212,7 +214,11 @@ export const mayReadDatabase = (answer: string | null | undefined): boolean =>
 export function cacheSql(questions: readonly CacheQuestion[], encoding = UTF8): string {
   const columns = questions.map(expressionOf);
   const answers = encoding === UTF8 ? columns : columns.map(inAnyEncoding);
-  return withNamesFor(encoding, `SELECT ${answers.join(", ")}`);
+  const readsCatalogs = questions.some(
+    ({ kind }) => kind === "database" || kind === "relation" || kind === "function",
+  );
+  const sql = readsCatalogs ? selectWithoutJit(answers) : `SELECT ${answers.join(", ")}`;
+  return withNamesFor(encoding, sql);
 }
 
 /** The client's encoding may lack a letter of the answer, which other clients use too. So it comes as UTF-8 in hex digits. */
@@ -394,8 +400,8 @@ function relationSql({ schema, name }: RelationName): string {
     // pg_settings does not have the application's own settings, such as the user of a web application.
     `(c.relrowsecurity OR (c.relkind ${EQUALS} 'v' AND ${readsSetting})) AS relrowsecurity, ` +
     `(c.relkind ${EQUALS} 'v' AND ${callsFunction("pg_rewrite", "ev_class")}) AS calls ` +
-    `FROM below AS b JOIN pg_catalog.pg_class AS c ON c.oid ${EQUALS} b.oid ` +
-    `JOIN pg_catalog.pg_namespace AS n ON n.oid ${EQUALS} c.relnamespace) ` +
+    `FROM below AS b, ${indexLookup("pg_class", "oid", "b.oid")} AS c, ` +
+    `${indexLookup("pg_namespace", "oid", "c.relnamespace")} AS n) ` +
     "SELECT pg_catalog.concat(" +
     `${found(`nspname ${EQUALS} ANY ('{pg_catalog,information_schema}'::pg_catalog.name[])`, "s")}, ` +
     `${found(kind("S"), "q")}, ${found(kind("f"), "f")}, ${found(kind("v,m"), "v")}, ` +

@@ -10,11 +10,25 @@ export const EQUALS = "OPERATOR(pg_catalog.=)";
 export const catalogOid = (name: string): string =>
   `'pg_catalog.${name}'::pg_catalog.regclass::pg_catalog.oid`;
 
+/** Before PostgreSQL 12, `*` omits the OID. */
+const lookupColumns = {
+  pg_class: "oid, relname, relnamespace, relkind, relpersistence, relrowsecurity",
+  pg_namespace: "nspname",
+  pg_proc:
+    "oid, proname, provolatile, prolang, prosrc, probin, prorettype, proargtypes, proallargtypes",
+  pg_rewrite: "ev_action",
+};
+
 /**
- * This limits nothing. But the planner expects a tenth of the rows behind a limit that it cannot know, so it mostly joins them by an
- * index, and its estimate stays below the cost from which it compiles a query.
+ * A FROM item: one index lookup for each preceding row. The planner overestimates recursive queries, so a plain join
+ * would scan the whole catalog.
  */
-export const FEW_ROWS = "LIMIT (SELECT NULL::pg_catalog.int8)";
+export const indexLookup = (
+  catalog: keyof typeof lookupColumns,
+  column: string,
+  value: string,
+): string =>
+  `LATERAL (SELECT ${lookupColumns[catalog]} FROM pg_catalog.${catalog} WHERE ${column} ${EQUALS} ${value} OFFSET 0)`;
 
 /** The parenthesis stays open, so that conditions can follow. */
 export const relationExists = (name: string): string => `EXISTS (SELECT 1 ${relationFrom(name)}`;

@@ -4,10 +4,11 @@ import type { RelationName } from "../../core/sql/parse_tree.ts";
 import { nameLiteral } from "../../core/sql/quoting.ts";
 import { columnsSql } from "../../core/sql/table_columns.ts";
 import { versionSql } from "../../core/sql/table_version.ts";
+import { selectWithoutJit } from "../../core/sql/without_jit.ts";
 import { UTF8 } from "../../core/wire/encodings.ts";
 import type { CatalogQuestion, RelationAnswer } from "../routing/catalog_lookups.ts";
 import { catalogAccessSql } from "./catalog_access.ts";
-import { catalogOid, EQUALS, FEW_ROWS, relationExists, relationFrom } from "./catalog_names.ts";
+import { catalogOid, EQUALS, indexLookup, relationExists, relationFrom } from "./catalog_names.ts";
 import { functionSql } from "./function_question.ts";
 
 const SYSTEM = "s";
@@ -48,8 +49,7 @@ export const unreadRelation: RelationAnswer = { ...relationAnswer(VOLATILE), isU
 
 /**
  * The SQL that answers these questions in one row. All names and operators have their schema, so that
- * users' objects cannot replace them. It works with PostgreSQL 9.6 and later, and no name causes an error. It has no
- * LATERAL, whose estimated cost with `enable_nestloop = off` would make the server compile the query for seconds.
+ * users' objects cannot replace them. It works with PostgreSQL 9.6 and later, and no name causes an error.
  *
  * The SELECT takes the transaction's snapshot, and SET TRANSACTION can only come before that. The client's
  * statement, for which this query is needed, takes the snapshot too. `mayLook` says whether it does.
@@ -73,7 +73,7 @@ export function catalogSql(
       ? ifAnyTemporary(SOME_TEMPORARIES, NO_TEMPORARIES)
       : `'${AS_BEFORE}'`;
   });
-  return withNamesFor(encoding, `SELECT ${columns.join(", ")}`);
+  return withNamesFor(encoding, selectWithoutJit(columns));
 }
 
 /** All objects in a schema depend on it. */
@@ -121,7 +121,7 @@ const readsSystemView =
   `below.relkind ${EQUALS} 'v' AND below.oid OPERATOR(pg_catalog.>=) 16384::pg_catalog.oid AND EXISTS (SELECT 1 ` +
   `FROM pg_catalog.pg_rewrite AS r JOIN pg_catalog.pg_depend AS d ON d.objid ${EQUALS} r.oid ` +
   `WHERE r.ev_class ${EQUALS} below.oid AND d.classid ${EQUALS} ${catalogOid("pg_rewrite")} ` +
-  `AND d.refclassid ${EQUALS} ${catalogOid("pg_class")} AND d.refobjid OPERATOR(pg_catalog.<) 16384::pg_catalog.oid)`;
+  `AND d.refclassid ${EQUALS} ${catalogOid("pg_class")} AND d.refobjid OPERATOR(pg_catalog.<) 16384::pg_catalog.oid OFFSET 0)`;
 
 /**
  * The properties include those of all relations and functions that a view uses, at any depth, and of
@@ -150,7 +150,7 @@ export function belowSql(name: string, schema: string | undefined): string {
     `AND b.relkind ${EQUALS} 'v' AND d.classid ${EQUALS} ${catalogOid("pg_rewrite")} ` +
     `AND d.refclassid ${EQUALS} ${catalogOid("pg_class")} UNION ALL ` +
     `SELECT i.inhrelid FROM pg_catalog.pg_inherits AS i WHERE i.inhparent ${EQUALS} b.oid)) ` +
-    `FROM below AS b ${FEW_ROWS}) AS next (oid) JOIN pg_catalog.pg_class AS c ON c.oid ${EQUALS} next.oid)`
+    `FROM below AS b) AS next (oid), ${indexLookup("pg_class", "oid", "next.oid")} AS c)`
   );
 }
 
@@ -160,8 +160,8 @@ export function belowSql(name: string, schema: string | undefined): string {
  */
 const volatileBelow =
   "FROM (SELECT pg_catalog.regexp_matches(r.ev_action::pg_catalog.text, ':(?:funcid|aggfnoid|winfnoid) ([0-9]+)', 'g') " +
-  `FROM below JOIN pg_catalog.pg_rewrite AS r ON r.ev_class ${EQUALS} below.oid ` +
-  `AND below.relkind ${EQUALS} 'v' ${FEW_ROWS}) AS call (number) ` +
-  `JOIN pg_catalog.pg_proc AS p ON p.oid ${EQUALS} call.number[1]::pg_catalog.oid ` +
+  `FROM below, ${indexLookup("pg_rewrite", "ev_class", "below.oid")} AS r ` +
+  `WHERE below.relkind ${EQUALS} 'v') AS call (number), ` +
+  `${indexLookup("pg_proc", "oid", "call.number[1]::pg_catalog.oid")} AS p ` +
   `WHERE p.provolatile ${EQUALS} 'v' OR (p.oid OPERATOR(pg_catalog.<) 16384::pg_catalog.oid ` +
   `AND p.proname ${EQUALS} ANY ('{${[...primaryFunctions].join()}}'::pg_catalog.name[]))`;

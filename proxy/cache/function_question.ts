@@ -15,7 +15,7 @@ import { literal } from "../../core/sql/quoting.ts";
 import { ENDING_WORDS } from "../../core/sql/transaction_block.ts";
 import { LOCAL_SET, SET_CLAUSE } from "../../core/sql/unparsed_texts.ts";
 import type { FunctionAnswer, FunctionLeaves } from "../routing/catalog_lookups.ts";
-import { catalogOid, EQUALS, FEW_ROWS, functionFrom } from "./catalog_names.ts";
+import { catalogOid, EQUALS, functionFrom, indexLookup } from "./catalog_names.ts";
 
 /** The answer has a letter for each property that is true, or "-" when there is no such function. */
 const letters = {
@@ -142,9 +142,9 @@ export function functionSql(called: FunctionName): string {
   return (
     "(WITH RECURSIVE calls (oid, proname, provolatile, asked, cursors, source) AS (" +
     `${columns("true")}${functionFrom(called)} ` +
-    `UNION ${columns("false")}FROM (SELECT pg_catalog.regexp_matches(${callingCode}, ${calledName}, 'g') ` +
-    `FROM calls AS c ${FEW_ROWS}) AS called (parts) ` +
-    `JOIN pg_catalog.pg_proc AS p ON p.proname ${EQUALS} called.parts[1]::pg_catalog.name) ` +
+    `UNION ${columns("false")}FROM (SELECT DISTINCT pg_catalog.regexp_matches(${callingCode}, ${calledName}, 'g') ` +
+    "FROM calls AS c) AS called (parts), " +
+    `${indexLookup("pg_proc", "proname", "called.parts[1]::pg_catalog.name")} AS p) ` +
     `SELECT pg_catalog.concat(COALESCE((SELECT '${letters.exists}' FROM calls LIMIT 1), '-'), ` +
     `${when(`NOT ${isOwn}`, letters.ofUser)}, ` +
     `${when(writes, letters.volatile)}, ${when(keeps, letters.objects)}, ` +

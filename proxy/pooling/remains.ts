@@ -12,6 +12,7 @@ import { lastingAmong } from "../../core/sql/own_functions.ts";
 import { discardsAll } from "../../core/sql/statement.ts";
 import { isTransactionMode, settingName } from "../../core/sql/tree_findings.ts";
 import { STATEMENT_STRING } from "../../core/sql/unparsed_texts.ts";
+import { selectWithoutJit } from "../../core/sql/without_jit.ts";
 import { isAscii } from "../../core/wire/encodings.ts";
 import { decodeText } from "../../core/wire/text.ts";
 import { catalogOid, EQUALS } from "../cache/catalog_names.ts";
@@ -246,7 +247,9 @@ export function remainsSql({ own, suspected, hidden, functions }: Question): str
   columns.push("'firstRole', pg_catalog.set_config('role', NULL, true)");
   const answer = `pg_catalog.json_build_object(${columns.join(", ")})::pg_catalog.text`;
   const listed = `SELECT name, context, source, setting ${EQUALS} reset_val AS usual FROM pg_catalog.pg_settings`;
-  return `${PLAINLY}; WITH listed AS (${listed}) SELECT ${inHex(answer)}`;
+  const select =
+    hidden || functions ? selectWithoutJit([inHex(answer)]) : `SELECT ${inHex(answer)}`;
+  return `${PLAINLY}; WITH listed AS (${listed}) ${select}`;
 }
 
 /** `isUsual`: a RESET would not change the value. */

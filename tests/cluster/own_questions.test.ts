@@ -32,30 +32,33 @@ async function start(own: Scope, config: object, database: string, objects: stri
   return pgpool;
 }
 
-test.each(["enable_nestloop", "enable_hashjoin", "enable_mergejoin"])(
-  "with %s = off no question gets the penalty that makes the server compile it",
-  async (setting) => {
-    const relation = { schema: undefined, name: "t", key: "t" };
-    const table = { kind: "relation", relation } as const;
-    const called = { kind: "function", function: relation } as const;
-    const everything = { own: ["a.b"], suspected: ["a.c"], hidden: true, functions: true };
-    const questions = {
-      table: catalogSql([table]),
-      function: catalogSql([called]),
-      temporary: catalogSql([{ kind: "temporary", name: "t" }, { kind: "any_temporary" }]),
-      columns: catalogSql([{ kind: "columns", relation }]),
-      cache: cacheSql([table, called, { kind: "database" }, { kind: "settings" }], "UTF8"),
-      remains: remainsSql(everything).replace(/^SET [^;]*;/, ""),
-    };
-    const costly: string[] = [];
-    for (const [name, sql] of Object.entries(questions)) {
-      const plan = await primary.value(`SET ${setting} = off; EXPLAIN (FORMAT JSON) ${sql}`);
-      // The server adds 10,000,000,000 for a method that is switched off.
-      if (JSON.parse(plan ?? "")[0].Plan["Total Cost"] > 1e7) costly.push(name);
-    }
-    expect(costly).toEqual([]);
-  },
-);
+test.each([
+  "enable_nestloop",
+  "enable_hashjoin",
+  "enable_mergejoin",
+  "enable_seqscan",
+  "enable_sort",
+])("with %s = off catalog queries stay far below jit_above_cost", async (setting) => {
+  const relation = { schema: undefined, name: "t", key: "t" };
+  const table = { kind: "relation", relation } as const;
+  const called = { kind: "function", function: relation } as const;
+  const everything = { own: ["a.b"], suspected: ["a.c"], hidden: true, functions: true };
+  const questions = {
+    table: catalogSql([table]),
+    function: catalogSql([called]),
+    temporary: catalogSql([{ kind: "temporary", name: "t" }, { kind: "any_temporary" }]),
+    columns: catalogSql([{ kind: "columns", relation }]),
+    cache: cacheSql([table, called, { kind: "database" }, { kind: "settings" }], "UTF8"),
+    remains: remainsSql(everything).replace(/^SET [^;]*;/, ""),
+  };
+  const costly: string[] = [];
+  for (const [name, sql] of Object.entries(questions)) {
+    const plan = await primary.value(`SET ${setting} = off; EXPLAIN (FORMAT JSON) ${sql}`);
+    // The server adds 10,000,000,000 for a method that is switched off.
+    if (JSON.parse(plan ?? "")[0].Plan["Total Cost"] > 100) costly.push(name);
+  }
+  expect(costly).toEqual([]);
+});
 
 test("functions of a row are found without a pass over all relations for each function", async () => {
   const plan = await primary.sql(`EXPLAIN ${cacheSql([{ kind: "database" }])}`);

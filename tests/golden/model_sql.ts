@@ -127,7 +127,7 @@ const grammar: readonly Row[] = [
   ["notify", /^NOTIFY (\w+)$/],
   [
     "catalog",
-    /^(SELECT (?:CASE WHEN|COALESCE\(|\(WITH RECURSIVE calls|\(SELECT pg_catalog\.|pg_catalog\.\w+\().*)$/s,
+    /^(SELECT (?:NULL.* UNION ALL |CASE WHEN|\(SELECT pg_catalog\.|pg_catalog\.\w+\().*)$/s,
     "rows",
   ],
 ];

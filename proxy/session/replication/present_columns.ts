@@ -6,6 +6,7 @@ import { inHex, withNamesFor } from "../../../core/sql/any_encoding.ts";
 import { literal } from "../../../core/sql/quoting.ts";
 import { columnsSql } from "../../../core/sql/table_columns.ts";
 import { changedSinceSnapshotSql, isLockedHereSql } from "../../../core/sql/table_version.ts";
+import { selectWithoutJit } from "../../../core/sql/without_jit.ts";
 import type { WrittenTable } from "../../../core/sql/written_table.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import type { CatalogQuestion } from "../../routing/catalog_lookups.ts";
@@ -92,7 +93,9 @@ export class PresentColumns {
     const { router, replication } = this.#host;
     // The session itself may hold a lock on the table, or make another client wait for one.
     const answer = withNamesFor(router.encoding, columnsSql(table, router.encoding, false));
-    const sql = `SELECT pg_catalog.encode(pg_catalog.convert_to((${answer}), pg_catalog.pg_client_encoding()), 'hex')`;
+    const sql = selectWithoutJit([
+      `pg_catalog.encode(pg_catalog.convert_to((${answer}), pg_catalog.pg_client_encoding()), 'hex')`,
+    ]);
     let outcome: string | Error = "";
     this.isAwaited = true;
     void replication.askApart(main, setUp, sql).then((hex) => {

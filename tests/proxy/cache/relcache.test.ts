@@ -314,7 +314,7 @@ describe("catalogSql", () => {
     const sql = catalogSql([askTable, askFunction, askTemporary, { kind: "isolation" }]);
     const tops = sql.match(/(?:SELECT |, )(?:CASE WHEN EXISTS|\(WITH RECURSIVE calls)/g);
     expect(tops).toHaveLength(3);
-    expect(sql).toEndWith(", pg_catalog.current_setting('transaction_read_only'))");
+    expect(sql).toContain(", pg_catalog.current_setting('transaction_read_only'))");
   });
 
   test("takes no snapshot for the level alone, which the client may still be about to set", () => {

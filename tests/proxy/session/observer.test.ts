@@ -45,7 +45,7 @@ for (const size of [1, 7, 64, 10_000]) {
     expect(ready).toBeGreaterThanOrEqual(messages.filter(({ kind }) => kind === "Query").length);
     expect(toNodes).toContain("1 D message");
     expect(toNodes).toContain("0 Sync");
-    expect(toNodes.some((each) => each.startsWith("0 SELECT CASE"))).toBe(true);
+    expect(toNodes.some((each) => /^0 SELECT .*pg_catalog/.test(each))).toBe(true);
   });
 }
 
