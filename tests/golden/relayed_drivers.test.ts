@@ -117,6 +117,16 @@ test.each(setUps.filter(({ driver }) => driver === "libpq, prepared"))(
   },
 );
 
+test.each(setUps.filter(({ driver }) => driver.startsWith("pgjdbc")))(
+  "a first statement that is lost with the primary leaves a failed transaction: %j",
+  (setUp) => {
+    const [first] = chunksOf(setUp, ["BEGIN", write]);
+    const steps: Step[] = [...learned(setUp), [first as Uint8Array, "a lost primary"]];
+    for (const way of ["relayed", "whole", "single"] as const)
+      expect([way, play(setUp, steps, way).told.said["client"]?.at(-1)]).toEqual([way, "E"]);
+  },
+);
+
 // Npgsql sends no cancel request before it has read that answer.
 test.each(setUps.filter(({ driver }) => driver === "Npgsql"))(
   "a Query with BEGIN is answered while the statement behind it runs: %j",

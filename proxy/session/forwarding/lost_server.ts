@@ -41,6 +41,8 @@ export class LostServer extends EmulatedServer {
   readonly #loss: LossOptions;
   /** Whether the present request would have opened a transaction block. */
   #expectsBlock = false;
+  /** Whether a statement of that block is lost too. */
+  #lostInBlock = false;
   /** Whether the server may have ended the block, and so have committed later requests. */
   #mayHaveEnded = false;
   /** Whether a transaction was open that the client has not ended yet. Undefined until the first answer. */
@@ -68,6 +70,7 @@ export class LostServer extends EmulatedServer {
   /** This statement of the present request does not run, as an error has come before it. */
   skipped(facts: StatementFacts): void {
     this.#expectsBlock = !mayEnd(facts) && (this.#expectsBlock || begins(facts));
+    this.#lostInBlock = this.#expectsBlock && (this.#lostInBlock || !begins(facts));
   }
 
   protected answerTo(due: DueResponse): Uint8Array | undefined {
@@ -128,9 +131,10 @@ export class LostServer extends EmulatedServer {
 
   #ready(): Uint8Array {
     // Requests that were sent behind a lost BEGIN must fail, or the next server would commit them one by one.
-    if (this.#expectsBlock && (this.link.queue.size > 1 || this.#loss.hasSentMore()))
-      this.#inTransaction = true;
-    this.#halfDone = this.#expectsBlock = false;
+    const isFollowed = this.link.queue.size > 1 || this.#loss.hasSentMore();
+    // If the first statement is lost, the client must not be able to commit the rest without it.
+    if (this.#expectsBlock && (isFollowed || this.#lostInBlock)) this.#inTransaction = true;
+    this.#halfDone = this.#expectsBlock = this.#lostInBlock = false;
     return readyForQuery(this.#inTransaction ? "E" : "I");
   }
 
