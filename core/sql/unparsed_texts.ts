@@ -24,9 +24,11 @@ const lastingObject =
 /** A single write can change a setting only by this function. */
 export const callsSetConfig = (sql: string): boolean => /\bset_config\s*\(/i.test(sql);
 
+export const hasDoBlock = (sql: string): boolean => doBlock.test(sql);
+
 /** Whether any statement of the text seems to change a setting for the session. */
 export const seemsToSet = (sql: string): boolean =>
-  doBlock.test(sql) ? setsInCode(sql) : setsPlainly(sql);
+  hasDoBlock(sql) ? setsInCode(sql) : setsPlainly(sql);
 
 /** The same for the code of a DO block. */
 export const setsInCode = (code: string): boolean => setsPlainly(code) || setInCode.test(code);

@@ -40,12 +40,12 @@ export interface MessageReader {
    */
   knowsByBeginning?(type: number, bytes: Uint8Array, at: number, end: number): boolean | "wait";
   /**
-   * The rest of the message that was handled last is still to come. `end` is where the bytes end. Returns
+   * The rest of the message that was handled last is still to come. It begins at `at`. Returns
    * whether a node reads the message.
    */
-  hasRest?(end: number): boolean;
-  /** The first `size` bytes belong to that rest. */
-  passRest?(size: number, isLast: boolean): void;
+  hasRest?(bytes: Uint8Array, at: number): boolean;
+  /** These bytes, with which the chunk begins, belong to that rest. */
+  passRest?(bytes: Uint8Array, isLast: boolean): void;
   /** This message is ignored, as its segment has failed. */
   skipped?(bytes: Uint8Array, at: number, end: number): void;
   /** Whether the first message of these chunks belongs to a BEGIN that waits for a connection. */
@@ -271,7 +271,7 @@ export class ClientStream {
     if (this.#bodyLeft === 0) return 0;
     const taken = Math.min(this.#bodyLeft, bytes.length);
     this.#bodyLeft -= taken;
-    if (this.#isPassed) this.#session.requests.passRest?.(taken, this.#bodyLeft === 0);
+    if (this.#isPassed) this.#session.requests.passRest?.(bytes.subarray(0, taken), this.#bodyLeft === 0);
     return taken;
   }
 
@@ -304,7 +304,7 @@ export class ClientStream {
       this.#observe(this.#observer, bytes, at, end);
     if (known !== "wait" && session.message(type, bytes, at, end, false)) {
       this.#bodyLeft = size - here;
-      this.#isPassed = requests.hasRest?.(end) === true;
+      this.#isPassed = requests.hasRest?.(bytes, at) === true;
     } else {
       if (known !== "wait") this.#noteObserved();
       this.#stall(bytes.subarray(at));

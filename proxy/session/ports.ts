@@ -232,6 +232,8 @@ export interface SessionContext {
     /** A plain statement that was sent as a whole request has had its usual answer. */
     succeededPlainly(facts: StatementFacts, links: readonly NodeLink[]): void;
   };
+  /** Analyses the beginning of a long query string. The result is updated while the rest streams to the server. */
+  analyseStreamed(beginning: string): StatementFacts;
   readonly unanswered: Unanswered;
   readonly out: Outbound;
   readonly nodes: SessionNodes;

@@ -98,7 +98,7 @@ export class ClientParses {
     const sql = isWhole
       ? session.router.sqlIn(bytes, nameEnd + 1, sqlEnd)
       : session.router.beginningIn(bytes, nameEnd + 1, sqlEnd);
-    const facts = isWhole ? session.router.facts(sql) : session.router.factsOfBeginning(sql);
+    const facts = isWhole ? session.router.facts(sql) : session.analyseStreamed(sql);
     const isOwn = isAnsweredByPgpool(facts) || names.ownDeallocated(facts) !== undefined;
     if (isOwn) return this.#extended.ownRequests.parse(name, facts, sql);
     if (name !== "" && names.owns("S", name))

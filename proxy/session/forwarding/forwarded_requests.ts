@@ -37,6 +37,7 @@ import { DUE_MAX, Replies } from "./replies.ts";
 import { Segment } from "./segment.ts";
 import { SimpleQueries } from "./simple_queries.ts";
 import { flush, sync } from "./sync.ts";
+import { StreamedSql } from "./streamed_sql.ts";
 import { Unanswered } from "./unanswered.ts";
 import { beginIn, skippedIn, type WaitingBegin } from "./waiting_begin.ts";
 import { WaitingMessage } from "./waiting_message.ts";
@@ -66,6 +67,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   /** Undefined while the query cache is off. */
   readonly cache: SessionCache | undefined;
   readonly #transparent: boolean;
+  #streamed: StreamedSql | undefined;
 
   constructor(session: HandledSession, options: SessionOptions) {
     const { ports, router } = session;
@@ -230,6 +232,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   }
 
   knowsByBeginning(type: number, bytes: Uint8Array, at: number, end: number): boolean | "wait" {
+    this.#streamed = undefined;
     if (type === 0x64) return true; // CopyData
     const { mayRead, reading, probing } = this.copyIn;
     if (reading || probing) return false; // COPY reads the message and fails
@@ -239,13 +242,28 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     return "wait";
   }
 
-  hasRest(end: number): boolean {
-    this.unanswered.spoil();
-    return this.out.beginMessage(end);
+  analyseStreamed(beginning: string): StatementFacts {
+    this.#streamed = new StreamedSql(this.router.factsOfBeginning(beginning));
+    return this.#streamed.facts;
   }
 
-  passRest(size: number, isLast: boolean): void {
-    this.out.passRest(size, isLast);
+  hasRest(bytes: Uint8Array, at: number): boolean {
+    this.unanswered.spoil();
+    const isRead = this.out.beginMessage(bytes.length);
+    if (isRead && this.#streamed) this.#scan(this.#streamed, bytes.subarray(at), false);
+    return isRead;
+  }
+
+  passRest(bytes: Uint8Array, isLast: boolean): void {
+    if (this.#streamed) this.#scan(this.#streamed, bytes, isLast);
+    if (isLast) this.#streamed = undefined;
+    this.out.passRest(bytes.length, isLast);
+  }
+
+  #scan(streamed: StreamedSql, bytes: Uint8Array, isLast: boolean): void {
+    const sql = streamed.scan(bytes, isLast);
+    // As for a Parse, only the names of settings are recorded. The execution is recorded separately.
+    if (sql !== undefined) this.ports.leases?.note(this.primaryLink.id, "Parse", sql, streamed.facts);
   }
 
   // ---------------------------------------------------------------- the client's messages

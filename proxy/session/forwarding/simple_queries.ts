@@ -130,7 +130,7 @@ export class SimpleQueries {
   /** Handles a Query whose end has not arrived yet. */
   begun(bytes: Uint8Array, at: number, end: number): boolean {
     const beginning = this.#session.router.beginningIn(bytes, at + 5, end);
-    const facts = this.#session.router.factsOfBeginning(beginning);
+    const facts = this.#session.analyseStreamed(beginning);
     return this.#run(beginning, facts, beginning, at, end, undefined);
   }
 
