@@ -23,6 +23,7 @@ import {
   relationExists,
 } from "./catalog_names.ts";
 import { belowSql } from "./catalog_sql.ts";
+import { ddlNamesSql } from "./ddl_functions.ts";
 
 export type CacheQuestion =
   /** The user and the settings of the session, on the node for the read. */
@@ -83,6 +84,8 @@ export type DatabaseAnswer = {
   readonly follows: readonly (readonly [string, string])[];
   /** Users' functions that take a row, and so can be called like a column: `t.f`. */
   readonly rowFunctions: readonly string[];
+  /** Functions that run DDL, and tables with such a trigger. */
+  readonly ddlNames?: readonly string[];
 };
 
 // ---------------------------------------------------------------- answers
@@ -105,7 +108,7 @@ export function endedProcesses(
 export function databaseAnswer(json: string | null | undefined): DatabaseAnswer | undefined {
   const value = parsed(json);
   if (typeof value !== "object" || value === null) return undefined;
-  const { odd, wild, kin, follows, triggers, rowFunctions } = value as {
+  const { odd, wild, kin, follows, triggers, rowFunctions, ddlNames } = value as {
     readonly [field: string]: unknown;
   };
   if (typeof odd !== "boolean") return undefined;
@@ -115,6 +118,7 @@ export function databaseAnswer(json: string | null | undefined): DatabaseAnswer 
     kin: pairsOf(kin),
     follows: [...pairsOf(follows)],
     rowFunctions: namesOf(rowFunctions),
+    ...(Array.isArray(ddlNames) && { ddlNames: namesOf(ddlNames) }),
   };
   for (const [code, tables] of codesOf(triggers)) {
     // An operator or a cast in the code may be a user's.
@@ -371,7 +375,7 @@ const acts = (column: string): string =>
 
 const databaseSql =
   `pg_catalog.json_build_object('odd', ${oddSql}, 'wild', (${wildSql}), ` +
-  `'triggers', (${triggersSql}), 'rowFunctions', (${rowFunctionsSql}), ` +
+  `'triggers', (${triggersSql}), 'rowFunctions', (${rowFunctionsSql}), 'ddlNames', (${ddlNamesSql}), ` +
   `'kin', (${pairSql} ${pairFrom("pg_inherits", "inhparent", "inhrelid")}), ` +
   `'follows', (${pairSql} ${pairFrom("pg_constraint", "confrelid", "conrelid")} ` +
   `WHERE x.contype ${EQUALS} 'f' AND (${acts("confdeltype")} OR ${acts("confupdtype")})))`;

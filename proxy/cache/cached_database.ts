@@ -28,6 +28,8 @@ export class DatabaseCatalog {
   renewAt = Number.POSITIVE_INFINITY;
   /** It tells whether a later answer says the same. */
   readonly #answer: string;
+  /** Functions that run DDL, and tables with such a trigger. */
+  readonly ddlNames: ReadonlySet<string>;
   readonly #wild: ReadonlySet<string>;
   readonly #rowFunctions: ReadonlySet<string>;
   readonly #edges: ReadonlyMap<string, readonly string[]>;
@@ -41,6 +43,7 @@ export class DatabaseCatalog {
     this.#answer = sortedText(answer);
     this.isOdd = answer.odd;
     this.#rowFunctions = new Set(answer.rowFunctions);
+    this.ddlNames = new Set(answer.ddlNames);
     this.#wild = new Set(answer.wild);
     this.#edges = edgesOf(answer);
     this.relations = new TwoGenerations({ countMax: sizeMax });
@@ -85,13 +88,14 @@ export class DatabaseCatalog {
 }
 
 /** A server may return the same facts in another order. */
-const sortedText = ({ odd, wild, kin, follows, rowFunctions }: DatabaseAnswer): string =>
+const sortedText = ({ odd, wild, kin, follows, rowFunctions, ddlNames }: DatabaseAnswer): string =>
   JSON.stringify([
     odd,
     wild.toSorted(),
     kin.toSorted(),
     follows.toSorted(),
     rowFunctions.toSorted(),
+    ddlNames?.toSorted(),
   ]);
 
 function edgesOf({ kin, follows }: DatabaseAnswer): ReadonlyMap<string, readonly string[]> {
@@ -133,6 +137,10 @@ export class CachedDatabase extends Versioned {
   catalog: DatabaseCatalog | undefined;
   /** The number of changes of definitions. Answers from before the last one are ignored. */
   generation = 0;
+  /** Functions called and tables written while `catalog` was missing. A running catalog query may predate their DDL. */
+  readonly uncheckedNames = new Set<string>();
+  /** The catalog is not reloaded before this time. */
+  reloadAt = Number.NEGATIVE_INFINITY;
 
   constructor(name: string) {
     super(`d\0${name}`);

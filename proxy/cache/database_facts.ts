@@ -19,6 +19,8 @@ export class DatabaseFacts {
    * that version. An entry under the key without a version shows that some version of the table is known.
    */
   readonly versions: TwoGenerations<Entry<ColumnsAnswer>>;
+  /** Functions that ran before their source was looked up. They may be uncommitted, so this survives invalidation. */
+  readonly uncheckedCalls: TwoGenerations<true>;
   readonly name: string;
   generation = 0;
   /** PUBLIC may read the catalogs of catalog_access.ts. This stays when the other facts are removed. */
@@ -35,6 +37,7 @@ export class DatabaseFacts {
     this.name = name;
     this.relations = new TwoGenerations({ countMax: sizeMax });
     this.functions = new TwoGenerations({ countMax: sizeMax });
+    this.uncheckedCalls = new TwoGenerations({ countMax: sizeMax });
     this.columns = new TwoGenerations({ countMax: sizeMax });
     this.versions = new TwoGenerations({ countMax: 2 * sizeMax });
   }

@@ -187,6 +187,7 @@ export class FreshReads implements Freshness {
     const { catalog } = this.#database;
     const known = facts === undefined ? "anything" : catalog?.dependencies.get(facts);
     if (known !== undefined && catalog !== undefined && !this.#cache.mustAsk(catalog)) return known;
+    if (this.#cache.isReloadDelayed(this.#database)) return "anything";
     const mayRead = this.#session.mayReadCatalogs();
     if (!mayRead) return mayRead === false ? "anything" : [{ kind: "catalog_access" }];
     const pids = this.#cache.orphans();

@@ -16,6 +16,7 @@ import { ENDING_WORDS } from "../../core/sql/transaction_block.ts";
 import { LOCAL_SET, SET_CLAUSE } from "../../core/sql/unparsed_texts.ts";
 import type { FunctionAnswer, FunctionLeaves } from "../routing/catalog_lookups.ts";
 import { catalogOid, EQUALS, functionFrom, indexLookup } from "./catalog_names.ts";
+import { runsDdlSql } from "./ddl_functions.ts";
 
 /** The answer has a letter for each property that is true, or "-" when there is no such function. */
 const letters = {
@@ -28,6 +29,7 @@ const letters = {
   role: "r",
   locks: "l",
   temporary: "m",
+  ddl: "d",
   ofUser: "u",
 } as const;
 
@@ -39,6 +41,7 @@ export function functionAnswer(code: string): FunctionAnswer {
     ...(code.includes(letters.role) && { maySetRole: true }),
     ...(code.includes(letters.locks) && { mayLock: true }),
     ...(code.includes(letters.temporary) && { mayCreateTemporary: true }),
+    ...(code.includes(letters.ddl) && { mayRunDdl: true }),
   };
 }
 
@@ -152,6 +155,7 @@ export function functionSql(called: FunctionName): string {
     `${when(`c.source ${MATCHES} ${hidingWords}`, letters.hidden)}, ` +
     `${when(`c.source ${MATCHES} ${locking} AND c.provolatile ${EQUALS} 'v'`, letters.locks)}, ` +
     `${when(`c.source ${MATCHES} ${creatingTemporary} AND c.provolatile ${EQUALS} 'v'`, letters.temporary)}, ` +
+    `${when(`${runsDdlSql("c.source")} AND c.provolatile ${EQUALS} 'v'`, letters.ddl)}, ` +
     `${when(`${lasting} ${MATCHES} ${roleSetting}`, letters.role)}, ` +
     `${when(`${lasting} ${MATCHES} ${anySetting}`, letters.settings)}))`
   );

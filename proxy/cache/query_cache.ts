@@ -44,6 +44,8 @@ type Orphan = {
   readonly database: CachedDatabase;
   readonly flux: Flux;
   readonly pid: number;
+  /** For `invalidateIfDdl`. */
+  readonly names: ReadonlySet<string> | undefined;
   readonly counted: readonly Versioned[];
 };
 
@@ -53,6 +55,9 @@ const NATURES_MIN = 1000;
 const BELIEVED_MS = 60_000;
 /** So long the answer may take when they are asked anew; then another session asks. */
 const RENEWAL_MS = 5000;
+/** A trigger may run DDL on every write, so reloading the catalog after that is rate-limited. */
+const RELOAD_DELAY_MS = 1000;
+const UNCHECKED_NAMES_MAX = 10_000;
 /** How often to check whether the processes of such writers still exist. */
 const ORPHANS_ASKED_MS = 1000;
 
@@ -157,6 +162,26 @@ export class QueryCache {
     this.versions.extendFluxes(database);
     // What was written meanwhile may have changed more than was thought.
     if (isSame === false) this.versions.forget(database, wholeDatabase, "definition");
+    this.invalidateIfDdl(database, database.uncheckedNames);
+    database.uncheckedNames.clear();
+  }
+
+  /** A committed transaction has called or written objects with these names. Returns whether it may have run DDL. */
+  invalidateIfDdl(database: CachedDatabase, names: ReadonlySet<string>): boolean {
+    const { catalog, uncheckedNames } = database;
+    if (catalog === undefined) {
+      for (const name of names) uncheckedNames.add(name);
+      if (uncheckedNames.size <= UNCHECKED_NAMES_MAX) return false;
+      uncheckedNames.clear();
+    } else if (catalog.ddlNames.isDisjointFrom(names)) return false;
+    this.versions.forget(database, { kind: "database", definitions: true }, "definition");
+    database.reloadAt = this.clock() + RELOAD_DELAY_MS;
+    return true;
+  }
+
+  /** Meanwhile no result is cached, and each read depends on all tables. */
+  isReloadDelayed({ catalog, reloadAt }: CachedDatabase): boolean {
+    return catalog === undefined && this.clock() < reloadAt;
   }
 
   /**
@@ -261,10 +286,10 @@ export class QueryCache {
   // ---------------------------------------------------------------- orphans
 
   /** The connection of a writer was lost or closed, and it is unknown whether it has committed. */
-  abandon(database: CachedDatabase, flux: Flux, counted: readonly Versioned[], pid: number): void {
+  abandon(database: CachedDatabase, flux: Flux, counted: readonly Versioned[], pid: number, names?: ReadonlySet<string>): void {
     // Strict reads ask the servers for commits, so only other pgpools may have to wait for this writer.
     if (this.#isStrict && counted.length === 0) this.versions.endFlux(database, flux);
-    else this.#orphans = [...this.#orphans, { database, flux, pid, counted }];
+    else this.#orphans = [...this.#orphans, { database, flux, pid, counted, names }];
   }
 
   /**
@@ -283,8 +308,9 @@ export class QueryCache {
   orphansGone(pids: readonly number[]): void {
     const gone = this.#orphans.filter(({ pid }) => pids.includes(pid));
     this.#orphans = this.#orphans.filter(({ pid }) => !pids.includes(pid));
-    for (const { database, flux, counted } of gone) {
+    for (const { database, flux, counted, names } of gone) {
       this.versions.endFlux(database, flux);
+      if (names !== undefined) this.invalidateIfDdl(database, names);
       void this.shared?.countOut(counted);
     }
   }

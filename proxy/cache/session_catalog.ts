@@ -373,6 +373,7 @@ export class SessionCatalog implements CatalogLookups {
       case "function": {
         const { key, schema } = question.function;
         const answer = functionAnswer(code);
+        this.#checkCall(key, answer);
         stores.decision.functions.set(key, answer);
         stores.transaction?.functions.set(key, answer);
         const doubtful = code === ABSENT && schema !== "pg_catalog";
@@ -479,11 +480,12 @@ export class SessionCatalog implements CatalogLookups {
       this.#transaction = undefined;
       this.forgetTemporaries();
     }
-    if (facts.redefines === "nothing") return;
+    const runsDdl = facts.runs.length > 0 && this.#recordCalls(facts.runs);
+    if (facts.redefines === "nothing" && !runsDdl) return;
     this.#transaction?.columns.clear();
     this.forgetTemporaries();
     this.#temporariesChanged = true;
-    if (facts.redefines === "temporary") return;
+    if (facts.redefines === "temporary" && !runsDdl) return;
     if (facts.redefines === "databases") this.#cache.noteRedefined(undefined);
     // Other sessions may read the catalogs between this statement and its commit, which in a pipeline is
     // the Sync. So the facts are removed now, and once more at the end.
@@ -491,6 +493,29 @@ export class SessionCatalog implements CatalogLookups {
     this.#redefinedSincePrepare = true;
     this.#transaction = undefined;
     if (!inTransaction) this.#cache.noteRedefined(this.#shared.name);
+  }
+
+  /** Returns whether one of these functions is known to run DDL. */
+  #recordCalls(calls: readonly FunctionName[]): boolean {
+    for (const called of calls) {
+      const answer = this.function(called);
+      if (answer?.mayRunDdl) return true;
+      if (answer === undefined) this.#shared.uncheckedCalls.set(called.key, true);
+    }
+    return false;
+  }
+
+  #checkCall(key: string, { mayRunDdl }: FunctionAnswer): void {
+    const { uncheckedCalls } = this.#shared;
+    if (!mayRunDdl || !uncheckedCalls.get(key)) return;
+    uncheckedCalls.delete(key);
+    this.#redefined = true; // the call may be uncommitted
+    this.invalidate();
+  }
+
+  /** Invalidates the entries of this database in all sessions. */
+  invalidate(): void {
+    this.#cache.noteRedefined(this.#shared.name);
   }
 
   /** The definitions of a prepared transaction become visible with COMMIT PREPARED, which any session may run. */

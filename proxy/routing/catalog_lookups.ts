@@ -41,6 +41,8 @@ export type FunctionAnswer = {
   readonly mayLock?: true;
   /** It may create a temporary table, which hides other tables of its name. */
   readonly mayCreateTemporary?: true;
+  /** It may run DDL, which invalidates cached catalog entries. */
+  readonly mayRunDdl?: true;
 };
 
 /** All functions return undefined for an unknown fact, which must be read first. */

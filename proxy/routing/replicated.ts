@@ -26,6 +26,8 @@ export function decideReplicated(
   const filled = withExecuted("fills", facts, session.statements);
   const columns = columnQuestions(filled, session, view);
   if (columns.length > 0) return ask(columns, session);
+  const procedures = procedureLookups(facts, session, view);
+  if (procedures.length > 0) return ask(procedures, session);
   if (!facts.multiStatement && (statement.kind === "execute" || statement.kind === "deallocate")) {
     const { name } = statement;
     const prepared = name === undefined ? undefined : session.statements.known(name);
@@ -100,6 +102,17 @@ export function mayChangeSettings(facts: StatementFacts, statements: PreparedSta
   if (facts.multiStatement || facts.setsHere !== "nothing") return true;
   if (facts.statement.kind === "transaction") return undoesPart(facts.statement);
   return !facts.isPlain && withExecuted("fills", facts, statements).length === 0;
+}
+
+/** A procedure may change a column default, so its source must be known before the next INSERT. */
+function procedureLookups(
+  { statement, runs }: StatementFacts,
+  session: RoutingSession,
+  { catalog }: RoutingView,
+): readonly CatalogQuestion[] {
+  if (statement.kind !== "other" || statement.tag !== "CallStmt" || session.failed) return [];
+  const unknown = runs.filter((called) => catalog.function(called) === undefined);
+  return unknown.map((called) => ({ kind: "function", function: called }));
 }
 
 /** The facts about tables that are needed before an INSERT. */

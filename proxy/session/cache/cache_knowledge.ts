@@ -140,6 +140,7 @@ export class CacheKnowledge {
    * asked first.
    */
   verdict(facts: StatementFacts, hint: CacheHint, protocol: Protocol): Verdict | "stall" {
+    if (this.#cache.isReloadDelayed(this.#database)) return "never";
     const { catalog } = this.#database;
     const pids = this.#cache.orphans();
     const known = catalog?.verdicts[hint].get(facts);

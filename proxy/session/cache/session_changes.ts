@@ -57,6 +57,8 @@ export class SessionChanges {
   /** The changes that a FETCH from a cursor of this session may make. */
   #cursorChanges: Changes = noChanges;
   #counted: Counted = notCounted;
+  /** The functions that the transaction has called and the tables that it has written, which may have run DDL. */
+  #names: Set<string> | undefined;
   #isCounting = false;
   #isOver = false;
 
@@ -135,11 +137,29 @@ export class SessionChanges {
     if (declared.kind !== "nothing") {
       this.#cursorChanges = mergedChanges(this.#cursorChanges, declared);
     }
+    if (mayWrite) this.#recordNames(facts);
     const own = mayWrite ? this.#changesWithViews(facts) : this.#changesOf(facts);
     const changes = mergedChanges(this.uncommitted, own);
     const end = commitOf(facts);
     if (end !== "none") this.#mayEnd = true;
     if (changes.kind !== "nothing") this.#work = this.#workAfter(changes, end === "rollback");
+  }
+
+  #recordNames({ runs, changedTables, executed }: StatementFacts): void {
+    if (runs.length + changedTables.length + executed.length === 0) return;
+    this.#names ??= new Set();
+    for (const { name } of runs) this.#names.add(name);
+    for (const name of changedTables) this.#names.add(name);
+    for (const each of executed) {
+      const { setting, changes } = this.#session.router.statements.known(each) ?? {};
+      for (const { name } of setting?.runs ?? []) this.#names.add(name);
+      if (changes?.kind === "tables") for (const name of changes.names) this.#names.add(name);
+    }
+  }
+
+  #invalidateIfDdl(): void {
+    if (this.#names && this.#cache.invalidateIfDdl(this.#database, this.#names))
+      this.#session.router.catalog.invalidate();
   }
 
   /** A function will be called by its OID. */
@@ -222,6 +242,8 @@ export class SessionChanges {
     } else if (work.kind === "held" && isOver) {
       this.#cache.versions.forget(this.#database, work.changes, "write");
     }
+    if (work.kind === "committing" || isOver) this.#invalidateIfDdl();
+    if (isOver) this.#names = undefined;
     // The session may also be registered for a statement that an error has skipped.
     if (work.kind === "committing" || isOver) this.#countOut();
     this.#work = isOver || work.kind === "clean" ? clean : { kind: "held", changes: work.changes };
@@ -233,7 +255,7 @@ export class SessionChanges {
     const work = this.#work;
     if (work.kind !== "committing") return;
     this.#work = { kind: "held", changes: work.changes };
-    this.#cache.abandon(this.#database, work.flux, this.#counted.versions, pid);
+    this.#cache.abandon(this.#database, work.flux, this.#counted.versions, pid, this.#names);
     this.#counted = notCounted;
   }
 

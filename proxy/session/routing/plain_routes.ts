@@ -39,6 +39,7 @@ type Engine = RoutingFacts["engine"] & { readonly relcache: { readonly clock: Cl
 const leavesNothing = (answer: FunctionAnswer | undefined): boolean =>
   answer?.leaves === "nothing" &&
   !answer.mayLock &&
+  !answer.mayRunDdl &&
   !answer.mayHideSettings &&
   !answer.mayCreateTemporary;
 
