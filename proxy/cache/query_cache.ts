@@ -286,7 +286,13 @@ export class QueryCache {
   // ---------------------------------------------------------------- orphans
 
   /** The connection of a writer was lost or closed, and it is unknown whether it has committed. */
-  abandon(database: CachedDatabase, flux: Flux, counted: readonly Versioned[], pid: number, names?: ReadonlySet<string>): void {
+  abandon(
+    database: CachedDatabase,
+    flux: Flux,
+    counted: readonly Versioned[],
+    pid: number,
+    names?: ReadonlySet<string>,
+  ): void {
     // Strict reads ask the servers for commits, so only other pgpools may have to wait for this writer.
     if (this.#isStrict && counted.length === 0) this.versions.endFlux(database, flux);
     else this.#orphans = [...this.#orphans, { database, flux, pid, counted, names }];

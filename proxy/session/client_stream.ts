@@ -271,7 +271,8 @@ export class ClientStream {
     if (this.#bodyLeft === 0) return 0;
     const taken = Math.min(this.#bodyLeft, bytes.length);
     this.#bodyLeft -= taken;
-    if (this.#isPassed) this.#session.requests.passRest?.(bytes.subarray(0, taken), this.#bodyLeft === 0);
+    if (this.#isPassed)
+      this.#session.requests.passRest?.(bytes.subarray(0, taken), this.#bodyLeft === 0);
     return taken;
   }
 

@@ -14,10 +14,11 @@ const { values: args } = parseArgs({
 });
 const schemas = Number(args.schemas);
 const login = { user: superuser, database: "test" };
+const addressOf = ({ port }: { readonly port: number }) => ({ host: "127.0.0.1", port });
 
 await using scope = new Scope();
 const primary = await Postgres.create(scope);
-await RawClient.session(primary.tcp, login, async (client) => {
+await RawClient.session(addressOf(primary), login, async (client) => {
   for (let n = 0; n < schemas; n++) await client.rows(tenantSql(`s${n}`));
   await client.rows("ALTER DATABASE test SET jit = on");
   await client.rows("ANALYZE");
@@ -38,7 +39,7 @@ async function measure(config: object | undefined, prefix: string) {
   const pgpool =
     config && (await Pgpool.create(own, { backends, config: { backend_weight0: 0, ...config } }));
   await pgpool?.untilServing();
-  return await RawClient.session((pgpool ?? standby).tcp, login, async (client) => {
+  return await RawClient.session(addressOf(pgpool ?? standby), login, async (client) => {
     await client.rows("SET search_path = s0");
     const pass = async () => {
       const start = performance.now();

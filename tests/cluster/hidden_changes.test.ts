@@ -50,42 +50,63 @@ test.each([
   });
 });
 
-test.each(["", "; SELECT 1"])("routing follows a function that makes a table unlogged%s", async (rest) => {
-  await using own = new Scope();
-  await primary.sql("DROP TABLE IF EXISTS u; CREATE TABLE u AS SELECT 1");
-  await RawClient.session((await start(own, {})).tcp, login, async (client) => {
-    await run(client, "SELECT * FROM u", `SELECT exec('ALTER TABLE u SET UNLOGGED')${rest}`);
-    expect(await client.rows("SELECT * FROM u")).toHaveLength(1);
-  });
-});
+test.each(["", "; SELECT 1"])(
+  "routing follows a function that makes a table unlogged%s",
+  async (rest) => {
+    await using own = new Scope();
+    await primary.sql("DROP TABLE IF EXISTS u; CREATE TABLE u AS SELECT 1");
+    await RawClient.session((await start(own, {})).tcp, login, async (client) => {
+      await run(client, "SELECT * FROM u", `SELECT exec('ALTER TABLE u SET UNLOGGED')${rest}`);
+      expect(await client.rows("SELECT * FROM u")).toHaveLength(1);
+    });
+  },
+);
 
 test("native replication follows a default that a function or procedure adds", async () => {
   await using own = new Scope();
   const replica = await Postgres.create(own);
-  const pgpool = await start(own, { backend_clustering_mode: "native_replication" }, [primary, replica]);
-  const body = (column: string) => `LANGUAGE sql AS 'ALTER TABLE n ALTER ${column} SET DEFAULT clock_timestamp()'`;
+  const pgpool = await start(own, { backend_clustering_mode: "native_replication" }, [
+    primary,
+    replica,
+  ]);
+  const body = (column: string) =>
+    `LANGUAGE sql AS 'ALTER TABLE n ALTER ${column} SET DEFAULT clock_timestamp()'`;
   const insert = "INSERT INTO n DEFAULT VALUES";
   await RawClient.session(pgpool.tcp, login, async (client) => {
     await run(client, "CREATE TABLE n (a timestamptz, b timestamptz)");
-    await run(client, `CREATE FUNCTION f() RETURNS void ${body("a")}`, `CREATE PROCEDURE p() ${body("b")}`);
+    await run(
+      client,
+      `CREATE FUNCTION f() RETURNS void ${body("a")}`,
+      `CREATE PROCEDURE p() ${body("b")}`,
+    );
     await run(client, insert, "SELECT f()", insert, "CALL p()", insert);
   });
   expect(await replica.sql("TABLE n")).toEqual(await primary.sql("TABLE n"));
 });
 
-test.each(["session", "transaction"])("a setting in a 5 MB query string lasts in %s mode", async (pool_mode) => {
-  await using own = new Scope();
-  const pgpool = await start(own, { pool_mode });
-  const long = `SELECT length('${"x".repeat(5e6)}')`;
-  const after = (send: (client: RawClient) => Promise<unknown>) =>
-    RawClient.session(pgpool.tcp, login, async (client) => {
-      await send(client);
-      return client.rows("SELECT current_setting('app.id', true) AS id, inet_server_port() AS port");
-    });
-  for (const sql of [`${long}; SET app.id = 7`, `${long}; DO $$BEGIN SET app.id = 7; END$$; ${long}`])
-    expect(await after((client) => client.rows(sql))).toMatchObject([{ id: "7" }]);
-  const call = `${long}, set_config('app.id', $1, false)`;
-  expect(await after((client) => client.extended(call, ["8"]))).toMatchObject([{ id: "8" }]);
-  expect(await after((client) => client.rows(long))).toMatchObject([{ port: String(standby.port) }]);
-  expect(pgpool.log()).not.toContain("session keeps its connection");
-});
+test.each(["session", "transaction"])(
+  "a setting in a 5 MB query string lasts in %s mode",
+  async (pool_mode) => {
+    await using own = new Scope();
+    const pgpool = await start(own, { pool_mode });
+    const long = `SELECT length('${"x".repeat(5e6)}')`;
+    const after = (send: (client: RawClient) => Promise<unknown>) =>
+      RawClient.session(pgpool.tcp, login, async (client) => {
+        await send(client);
+        return client.rows(
+          "SELECT current_setting('app.id', true) AS id, inet_server_port() AS port",
+        );
+      });
+    for (const sql of [
+      `${long}; SET app.id = 7`,
+      `${long}; DO $$BEGIN SET app.id = 7; END$$; ${long}`,
+    ])
+      expect(await after((client) => client.rows(sql))).toMatchObject([{ id: "7" }]);
+    const call = `${long}, set_config('app.id', $1, false)`;
+    expect(await after((client) => client.extended(call, ["8"]))).toMatchObject([{ id: "8" }]);
+    expect(await after((client) => client.rows(long))).toMatchObject([
+      { port: String(standby.port) },
+    ]);
+    expect(pgpool.log()).not.toContain("session keeps its connection");
+  },
+);

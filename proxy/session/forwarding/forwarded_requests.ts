@@ -36,8 +36,8 @@ import { Outbound } from "./outbound.ts";
 import { DUE_MAX, Replies } from "./replies.ts";
 import { Segment } from "./segment.ts";
 import { SimpleQueries } from "./simple_queries.ts";
-import { flush, sync } from "./sync.ts";
 import { StreamedSql } from "./streamed_sql.ts";
+import { flush, sync } from "./sync.ts";
 import { Unanswered } from "./unanswered.ts";
 import { beginIn, skippedIn, type WaitingBegin } from "./waiting_begin.ts";
 import { WaitingMessage } from "./waiting_message.ts";
@@ -263,7 +263,8 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   #scan(streamed: StreamedSql, bytes: Uint8Array, isLast: boolean): void {
     const sql = streamed.scan(bytes, isLast);
     // As for a Parse, only the names of settings are recorded. The execution is recorded separately.
-    if (sql !== undefined) this.ports.leases?.note(this.primaryLink.id, "Parse", sql, streamed.facts);
+    if (sql !== undefined)
+      this.ports.leases?.note(this.primaryLink.id, "Parse", sql, streamed.facts);
   }
 
   // ---------------------------------------------------------------- the client's messages
