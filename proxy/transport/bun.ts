@@ -23,6 +23,7 @@ import type {
   Listener,
   PeerAddress,
   ServerTls,
+  TcpOptions,
   TlsInfo,
   Transport,
 } from "./conn.ts";
@@ -151,6 +152,10 @@ class BunConn implements Conn {
     }
     this.#queue.push(written === 0 ? bytes : bytes.subarray(written));
     return false;
+  }
+
+  setTcpOptions({ idleSeconds }: TcpOptions): void {
+    this.#socket.setKeepAlive(true, idleSeconds * 1000);
   }
 
   pause(): void {

@@ -75,6 +75,14 @@ export type TlsInfo = {
   readonly alpn?: string | undefined;
 };
 
+/** 0 keeps the system default. */
+export type TcpOptions = {
+  readonly idleSeconds: number;
+  readonly intervalSeconds: number;
+  readonly count: number;
+  readonly userTimeoutMs: number;
+};
+
 export interface Conn {
   readonly peer: PeerAddress;
   /** Undefined until TLS is established. */
@@ -93,6 +101,8 @@ export interface Conn {
   readonly buffered: number;
   /** Whether the handler's `onLeaving` is called. */
   readonly reportsLeaving?: boolean;
+  /** For a new TCP connection, before TLS. The runtimes' sockets support only `idleSeconds`. */
+  setTcpOptions?(options: TcpOptions): void;
   pause(): void;
   resume(): void;
   /**

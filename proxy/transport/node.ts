@@ -23,6 +23,7 @@ import type {
   Listener,
   PeerAddress,
   ServerTls,
+  TcpOptions,
   TlsInfo,
   Transport,
 } from "./conn.ts";
@@ -110,6 +111,10 @@ class NodeConn implements Conn {
   send(bytes: Uint8Array): boolean {
     if (this.#phase !== "open" || bytes.length === 0) return this.buffered === 0;
     return this.#socket.write(bytes);
+  }
+
+  setTcpOptions({ idleSeconds }: TcpOptions): void {
+    this.#socket.setKeepAlive(true, idleSeconds * 1000);
   }
 
   pause(): void {

@@ -3,12 +3,33 @@
  * library, and this object passes calls on.
  */
 import { adoptDescriptor } from "../bun.ts";
-import type { ClientTls, Conn, ConnHandler, PeerAddress, ServerTls, TlsInfo } from "../conn.ts";
+import type {
+  ClientTls,
+  Conn,
+  ConnHandler,
+  PeerAddress,
+  ServerTls,
+  TcpOptions,
+  TlsInfo,
+} from "../conn.ts";
 import { Delivery, type DeliveryOwner, lingerMs } from "../delivery.ts";
 import { plainBytesBeforeTls, tlsFailure } from "../handshake.ts";
-import { F_GETFL, F_SETFL, O_NONBLOCK, SO_PEERCRED, SOL_SOCKET } from "./layout.ts";
+import {
+  F_GETFL,
+  F_SETFL,
+  IPPROTO_TCP,
+  O_NONBLOCK,
+  SO_PEERCRED,
+  SOL_SOCKET,
+  TCP_KEEPCNT,
+  TCP_KEEPIDLE,
+  TCP_KEEPINTVL,
+  TCP_USER_TIMEOUT,
+} from "./layout.ts";
 import { addressOf, libc } from "./libc.ts";
 import type { Poller, SocketOwner, StreamSocket } from "./poller.ts";
+
+const optionValue = new Int32Array(1);
 
 export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
   readonly peer: PeerAddress;
@@ -63,6 +84,19 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
   send(bytes: Uint8Array): boolean {
     if (this.#phase === "open") return bytes.length === 0 || this.#socket.send(bytes);
     return this.#secured?.send(bytes) ?? this.buffered === 0;
+  }
+
+  setTcpOptions({ idleSeconds, intervalSeconds, count, userTimeoutMs }: TcpOptions): void {
+    if (this.#phase !== "open") return;
+    const set = (option: number, value: number) => {
+      if (value === 0) return;
+      optionValue[0] = value;
+      libc().setsockopt(this.#descriptor, IPPROTO_TCP, option, addressOf(optionValue), 4);
+    };
+    set(TCP_KEEPIDLE, idleSeconds);
+    set(TCP_KEEPINTVL, intervalSeconds);
+    set(TCP_KEEPCNT, count);
+    set(TCP_USER_TIMEOUT, userTimeoutMs);
   }
 
   pause(): void {
