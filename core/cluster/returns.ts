@@ -97,13 +97,33 @@ export type ReturnFacts = {
 };
 
 /** The nodes that pgpool asks whether they are back. */
-export const askedNodes = (lost: LostNodes, { nodes }: ClusterState): readonly NodeId[] =>
-  nodes
+export const askedNodes = (lost: LostNodes, state: ClusterState): readonly NodeId[] =>
+  state.nodes
     .filter(({ status }) => status !== "unused")
-    .filter((node) => lost.awaited.has(node.id) || isAwaited(node))
+    .filter(
+      (node) => lost.awaited.has(node.id) || isAwaited(node) || mayHaveSwapped(node, lost, state),
+    )
     .map(({ id }) => id);
 
 const isAwaited = (node: BackendNode): boolean => node.status === "down" && node.isAwaited === true;
+
+/**
+ * Addresses that follow roles swap servers after a promotion: the last primary's node leads to a standby,
+ * and its predecessor's node may lead to the promoted server.
+ */
+function mayHaveSwapped(node: BackendNode, lost: LostNodes, state: ClusterState): boolean {
+  if (state.primary !== undefined || lost.lastPrimary === undefined) return false;
+  const isLost = node.status === "down" && node.isRetired !== true && lost.succeeded.has(node.id);
+  return isLost && state.nodes[lost.lastPrimary]?.serverRole === "standby";
+}
+
+function hasSwapped(node: BackendNode, { lost, state, answers, lineages }: ReturnFacts): boolean {
+  if (!mayHaveSwapped(node, lost, state) || answers.get(node.id) !== "primary") return false;
+  const own = lineages.get(node.id);
+  const last = lost.lastPrimary === undefined ? undefined : lineages.get(lost.lastPrimary);
+  if (own === undefined || own.systemIdentifier !== last?.systemIdentifier) return false;
+  return own.timeline === last.timeline;
+}
 
 /** The nodes to attach now, the primary first. */
 export function decideReturns(facts: ReturnFacts): readonly NodeId[] {
@@ -113,10 +133,9 @@ export function decideReturns(facts: ReturnFacts): readonly NodeId[] {
   const wanted = state.primary === undefined ? "primary" : "streaming";
   const others = state.nodes.filter(
     (node) =>
-      isAwaited(node) &&
       answers.get(node.id) === wanted &&
       !back.includes(node.id) &&
-      !isOutdated(node.id, facts),
+      ((isAwaited(node) && !isOutdated(node.id, facts)) || hasSwapped(node, facts)),
   );
   if (wanted === "primary" && (back.length > 0 || others.length > 1)) return back;
   return [...back, ...others.map(({ id }) => id)];

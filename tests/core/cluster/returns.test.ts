@@ -199,3 +199,15 @@ test("in logical replication the subscribers return behind the publisher, althou
   expect(back(["uu 1", "dd"], [0])).toBe("");
   expect(back(["uu 1", "dd", "du 1"], [0])).toBe("0");
 });
+
+test("a former primary's address returns when it leads to the promoted server", () => {
+  const steps = ["uu 0", "du", "du 1", "du"];
+  const { lost, state: unknown } = after(steps);
+  const state = withNode(unknown, nodeId(1), { serverRole: "standby" }, 0);
+  const on = (...timelines: number[]) =>
+    new Map(timelines.map((timeline, id) => [nodeId(id), { systemIdentifier: "1", timeline }]));
+  expect(askedNodes(lost, state)).toEqual([nodeId(0)]);
+  expect(returned(steps, "p-", { state, lineages: on(2, 2) })).toBe("0");
+  expect(returned(steps, "p-", { state, lineages: on(1, 2) })).toBe("");
+  expect(returned(steps, "p-", { state: unknown, lineages: on(2, 2) })).toBe("");
+});
