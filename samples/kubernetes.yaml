@@ -43,6 +43,15 @@ spec:
             - { name: PGPOOL_PARAMS_BACKEND_WEIGHT0, value: "1" }
             - { name: PGPOOL_PARAMS_BACKEND_HOSTNAME1, value: postgres-standby }
             - { name: PGPOOL_PARAMS_BACKEND_WEIGHT1, value: "1" }
+            # The Services follow the roles and the operator handles failover, so pgpool never detaches them.
+            - { name: PGPOOL_PARAMS_BACKEND_FLAG0, value: "ALWAYS_PRIMARY|DISALLOW_TO_FAILOVER" }
+            - { name: PGPOOL_PARAMS_BACKEND_FLAG1, value: DISALLOW_TO_FAILOVER }
+            # How soon pgpool notices that a Service leads to another pod.
+            - { name: PGPOOL_PARAMS_SR_CHECK_PERIOD, value: "2" }
+            # A deleted pod may vanish without closing its connections.
+            - { name: PGPOOL_PARAMS_TCP_KEEPALIVES_IDLE, value: "10" }
+            - { name: PGPOOL_PARAMS_TCP_KEEPALIVES_INTERVAL, value: "5" }
+            - { name: PGPOOL_PARAMS_TCP_USER_TIMEOUT, value: 30s }
             # Neither pgpool knows what clients of the other one write.
             - { name: PGPOOL_PARAMS_READ_CONSISTENCY, value: strict }
             - { name: PGPOOL_PARAMS_HEALTH_CHECK_PERIOD, value: "5" }
@@ -69,8 +78,10 @@ spec:
             timeoutSeconds: 10
           lifecycle:
             preStop:
-              # First the service forgets this pod, then clients are waited for.
-              exec: { command: [sh, -c, "sleep 5; pgpool -m smart stop"] }
+              # Wait until the Service drops this pod, then for clients. Application pools may never
+              # disconnect, so close them cleanly before the grace period ends.
+              exec:
+                command: [sh, -c, "sleep 5; timeout 45 pgpool -m smart stop || pgpool -m fast stop"]
           resources:
             requests: { cpu: 250m, memory: 256Mi }
           securityContext:
