@@ -1,6 +1,7 @@
 /** A connection to a PostgreSQL server after its log-in: use by sessions, idle time, cancel requests, end. */
 import type { BackendDemand, BackendSecret } from "../core/auth/dialogue.ts";
 import type { ScramKeyCache } from "../core/auth/key_cache.ts";
+import type { EndpointServer } from "../core/cluster/endpoint.ts";
 import type { NodeId } from "../core/cluster/state.ts";
 import type { Log } from "../core/ports.ts";
 import { clampDelay } from "../core/timer.ts";
@@ -45,6 +46,7 @@ export type BackendLogin = {
   /** The whole start-up packet, length included. */
   readonly startup: Uint8Array;
   readonly user: string;
+  readonly isReplication?: boolean;
   /** Called when the server asks for authentication. */
   secretFor(demand: BackendDemand): Promise<BackendSecret>;
 };
@@ -79,6 +81,8 @@ export class Backend implements ConnHandler {
   readonly negotiated: Uint8Array | undefined;
   /** A standby has refused a query of pgpool, as the default of this connection's transactions is SERIALIZABLE. */
   refusesReads = false;
+  /** Undefined if the server could not be identified. */
+  server: EndpointServer | undefined;
   onIdleLost: IdleListener | undefined;
   /** A query of pgpool's own that waits for its answer. */
   ownQuery: { abandon(): void } | undefined;
@@ -174,6 +178,11 @@ export class Backend implements ConnHandler {
     return this.#major;
   }
   #major: number | undefined;
+
+  /** Whether the node's address no longer leads to this connection's server. */
+  get isRetired(): boolean {
+    return this.server?.retiredAt !== undefined;
+  }
 
   /** Whether the connection is closed, or its server is closing it. */
   get closed(): boolean {
@@ -321,7 +330,9 @@ async function sendCancel(world: BackendWorld, backend: Backend, timeoutMs: numb
   const { node, target, processId, secretKey } = backend;
   // As in libpq 17, the key of an encrypted session is sent encrypted.
   const tls = backend.conn.tls && world.tls;
-  const conn = await world.transport.connect(target, { timeoutMs });
+  // The host name may resolve to another server by now.
+  const { peer } = backend.conn;
+  const conn = await world.transport.connect(peer.kind === "tcp" ? peer : target, { timeoutMs });
   const closed = Promise.withResolvers<void>();
   const timer = setTimeout(() => {
     closed.reject(new Error(`the server has not closed the connection within ${timeoutMs} ms`));

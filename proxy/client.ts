@@ -326,6 +326,19 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
       session.nodesChanged();
   }
 
+  /** Gives up connections to servers that their node's address no longer leads to. */
+  closeRetired(): void {
+    const { session, leases, set } = this;
+    for (const link of session.links) {
+      if (this.#done || link === undefined || link.lost) continue;
+      const backend = leases ? leases.serverOf(link.id)?.backend : set.backends[link.id];
+      if (backend?.isRetired !== true) continue;
+      // A commit on a replaced primary would be lost, whereas a read may finish.
+      if (link === session.primaryLink) session.nodeLost(link, "the server was replaced");
+      else if (leases === undefined) session.retire(link, true);
+    }
+  }
+
   /** Stops using a node as soon as possible. Returns false while the client still has something there. */
   leave(node: NodeId): boolean {
     const link = this.session.links[node];

@@ -14,6 +14,7 @@ import { Client, type ClientServices } from "./client.ts";
 import { ClientSource, fromWhom, logConnection } from "./client_log.ts";
 import { isForConsole, serveConsole } from "./console.ts";
 import type { LoginServices } from "./engine_services.ts";
+import { checkIdle } from "./idle_check.ts";
 import { originOf } from "./login_delays.ts";
 import { sendAway, sqlstateOf } from "./login_refusal.ts";
 import { leaveDescriptor } from "./own_lack.ts";
@@ -346,7 +347,8 @@ export class ClientLogin implements ConnHandler {
       const set = pool.take(request.key, slot.index, engine.clock());
       if (set === undefined) break;
       this.set = set;
-      if (engine.isUsable(set) && (await keptAccess.isCurrent(set))) {
+      const isAlive = !set.needsCheck || (await this.#checkIdle(set));
+      if (isAlive && engine.isUsable(set) && (await keptAccess.isCurrent(set))) {
         await this.#reuse(logIn, set);
         return set;
       }
@@ -357,6 +359,18 @@ export class ClientLogin implements ConnHandler {
     const set = await openSet(logIn, request, engine, this.#log, this.#abort.signal);
     pool.add(set, slot.index);
     return set;
+  }
+
+  async #checkIdle(set: BackendSet): Promise<boolean> {
+    const { config, log, pool } = this.#engine;
+    set.needsCheck = false;
+    const checks = set.backends.map((each) => each && checkIdle(each, config, log));
+    if (!(await Promise.all(checks)).includes(false)) return true;
+    // The others were probably dropped too, and each would cost another timeout.
+    const { key } = set.identity;
+    for (const other of pool.removeIdle((each) => each.needsCheck && each.identity.key === key))
+      other.close();
+    return false;
   }
 
   /** When the client's log-in fails, the connections stay in the pool for other clients. */

@@ -33,6 +33,7 @@ import type { ConsoleAnswer } from "./console.ts";
 import { Counters } from "./counters.ts";
 import { DeadlockSearch } from "./deadlock_search.ts";
 import { Draining } from "./draining.ts";
+import { Endpoints } from "./endpoints.ts";
 import type { EngineControl } from "./engine_control.ts";
 import { Gate } from "./gate.ts";
 import { KeptAccess } from "./kept_access.ts";
@@ -153,6 +154,7 @@ export class Engine implements LoginEngine {
   readonly console: ConsoleAnswer | undefined;
   readonly snapshots = new SnapshotGate();
   readonly replicaChunks = { value: 0 };
+  readonly endpoints: Endpoints = new Endpoints(this);
   readonly servers = new ServerQuestions(this);
   readonly loggedQueryFailures = new Set<string>();
   readonly slowStandbys = new SlowStandbys(
@@ -283,7 +285,8 @@ export class Engine implements LoginEngine {
   // ---------------------------------------------------------------- backends
 
   /** Whether a client may use these connections now. */
-  isUsable({ backends, openedAs }: BackendSet): boolean {
+  isUsable({ backends, openedAs, isRetired }: BackendSet): boolean {
+    if (isRetired) return false;
     // Only that server is asked before a log-in, so the parameters of another one may be outdated.
     if (openedAs !== undefined && openedAs.node !== primaryOrMain(this.#state)) return false;
     return isComplete(backends, this.#state, (node) => this.slowStandbys.isDoubtful(node));
@@ -302,6 +305,30 @@ export class Engine implements LoginEngine {
       this.control.lost(node, "shutdown", "an idle connection was closed by the server");
     };
     for (const backend of set.backends) backend?.watch(lost);
+  }
+
+  serverReplaced(node: NodeId): void {
+    const { hostname, port } = this.addressOf(node);
+    this.log.write(
+      "LOG",
+      `a server of DB node ${node} (${hostname}:${port}) was replaced or restarted`,
+      {
+        detail: "Remaining connections to the previous server are closed.",
+      },
+    );
+    if (node === primaryOrMain(this.#state)) {
+      // The new server may lack the last commits, or have other OIDs.
+      this.changes?.clear("failover");
+      this.redefinedElsewhere(undefined);
+      this.sharedPools.forgetGreetings();
+    }
+    this.closeRetired();
+  }
+
+  closeRetired(): void {
+    for (const set of this.pool.removeIdle((each) => each.isRetired)) set.close();
+    for (const { pool } of this.sharedPools.all()) pool.closeRetired();
+    this.clients.each((client) => client.closeRetired());
   }
 
   /** A statement concerns connections that are kept for other clients. */
@@ -436,6 +463,7 @@ export class Engine implements LoginEngine {
     this.clients.each((client) => client.clusterChanged(gone, joined));
     if (needsRebalancing(before, state))
       this.clients.each(({ leases }) => leases?.rebalance("cluster"));
+    this.endpoints.clusterChanged(before);
     for (const tell of this.#stateWaiters) tell();
   }
   readonly #stateWaiters = new Set<() => void>();
@@ -487,7 +515,14 @@ export class Engine implements LoginEngine {
     this.sharedPools.tick();
     this.clients.tick(this.draining.mustAllLeave);
     this.#deadlocks.tick();
-    const { connection_life_time: lifeSeconds } = this.config;
+    this.endpoints.tick();
+    this.#ageIdleSets();
+  }
+
+  #ageIdleSets(): void {
+    const { connection_life_time: lifeSeconds, server_check_delay: checkSeconds } = this.config;
+    for (const set of this.pool.idle())
+      set.needsCheck = checkSeconds > 0 && this.coarseNow - set.releasedAt >= checkSeconds * 1000;
     if (lifeSeconds === 0) return;
     const before = this.coarseNow - lifeSeconds * 1000;
     for (const set of this.pool.removeIdle((each) => each.releasedAt <= before)) set.close();

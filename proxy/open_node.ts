@@ -2,16 +2,14 @@
 
 import type { BackendSecret } from "../core/auth/dialogue.ts";
 import { lackOf } from "../core/cluster/lack.ts";
-import { type ClusterState, type NodeId, primaryOrMain } from "../core/cluster/state.ts";
-import { serverIdSql } from "../core/cluster/timeline.ts";
+import type { NodeId } from "../core/cluster/state.ts";
 import type { Config } from "../core/config/schema.ts";
 import { BackendUnavailable, NotAccepting } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
 import type { Backend, BackendAddress, BackendLogin, BackendWorld } from "./backend.ts";
-import { openBackend } from "./backend_login.ts";
 import type { Draining } from "./draining.ts";
+import type { Endpoints } from "./endpoints.ts";
 import type { EngineControl } from "./engine_control.ts";
-import { rowOf } from "./kept_access.ts";
 import { ownLack } from "./own_lack.ts";
 import type { BackendSet } from "./pool.ts";
 import type { StartupRequest } from "./session/login/startup.ts";
@@ -38,14 +36,15 @@ export const furtherLogin = ({
 }): BackendLogin => ({
   startup: request.packet,
   user: request.user,
+  isReplication: request.replication,
   secretFor: () => secretOf(set),
 });
 
 export interface NodeOpener {
   readonly config: Config;
-  readonly state: ClusterState;
   readonly draining: Pick<Draining, "isStillLive">;
   readonly backendWorld: BackendWorld;
+  readonly endpoints: Pick<Endpoints, "open">;
   readonly control: EngineControl;
   addressOf(node: NodeId): BackendAddress;
 }
@@ -61,9 +60,8 @@ export async function openNode(
   const timer = abortWhenDetached(detached, engine, node);
   const signal = AbortSignal.any([outer, detached.signal]);
   try {
-    const backend = await openBackend(engine.backendWorld, engine.addressOf(node), login, signal);
+    const backend = await engine.endpoints.open(node, login, signal);
     engine.control.connected(node);
-    if (tracksReplay(engine, node)) await identifyServer(backend, signal);
     return backend;
   } catch (error) {
     if (error instanceof BackendUnavailable && !signal.aborted) {
@@ -73,23 +71,6 @@ export async function openNode(
   } finally {
     clearInterval(timer);
   }
-}
-
-const tracksReplay = ({ config, state }: NodeOpener, node: NodeId): boolean =>
-  (config.read_consistency !== "eventual" || config.memory_cache_enabled) &&
-  state.mode === "streaming_replication" &&
-  node !== primaryOrMain(state);
-
-/** Lets connections to the same standby share its replay position. */
-async function identifyServer(backend: Backend, signal: AbortSignal): Promise<void> {
-  const close = () => backend.close();
-  signal.addEventListener("abort", close);
-  backend.identify((await rowOf(backend, `SELECT ${serverIdSql}`))?.[0]);
-  signal.removeEventListener("abort", close);
-  if (!backend.closed) return;
-  close();
-  signal.throwIfAborted();
-  throw new BackendUnavailable("the server has closed the new connection");
 }
 
 /** A detached server has at least this time to complete a log-in. */

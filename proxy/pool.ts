@@ -39,6 +39,8 @@ export class BackendSet {
   useCount = 1;
   inUse = true;
   releasedAt = 0;
+  /** It has been idle for server_check_delay. */
+  needsCheck = false;
   takenAt: number;
   /** Index of its place: slot × max_pool + pool id. */
   place = -1;
@@ -63,6 +65,10 @@ export class BackendSet {
   /** By node id; undefined where the node was down when the set was opened. */
   get backends(): readonly (Backend | undefined)[] {
     return this.#backends;
+  }
+
+  get isRetired(): boolean {
+    return this.#backends.some((backend) => backend?.isRetired);
   }
 
   get hasOtherUser(): boolean {

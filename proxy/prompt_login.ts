@@ -37,7 +37,7 @@ export function readyFor(
   if (!mayComeIn(request, client.conn, engine)) return undefined;
   const next = pool.next(request.key);
   if (next === undefined || next.demand !== "trust") return undefined;
-  if (!engine.isUsable(next)) return undefined;
+  if (next.needsCheck || !engine.isUsable(next)) return undefined;
   const slot = slots.takeFree(client);
   const set = slot && pool.take(request.key, slot.index, engine.clock());
   if (slot === undefined || set === undefined) return undefined;

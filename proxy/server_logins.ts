@@ -1,5 +1,6 @@
 /** Logs a client in to the servers: opens a new connection to each of them. */
 import { isLive, type NodeId, primaryOrMain, replicates } from "../core/cluster/state.ts";
+import { NotAccepting } from "../core/errors.ts";
 import type { Log } from "../core/ports.ts";
 import { PasswordUnchecked } from "./auth_query.ts";
 import type { Backend } from "./backend.ts";
@@ -50,6 +51,7 @@ export async function openSet(
   const login = {
     startup: request.packet,
     user: request.user,
+    isReplication: request.replication,
     secretFor: logIn.secretFor.bind(logIn),
   };
   const opening = new Opening(signal, (node, given) => openNode(engine, log, node, login, given));
@@ -61,6 +63,11 @@ export async function openSet(
     const { demand } = await first;
     if (replicates(state)) await openEverywhere(opening, engine, signal);
     else if (opening.pending.size > 0) await slowStandbys.for(opening, () => !logIn.isAsking);
+    // A reader endpoint without servers stays attached, and a set can be pooled only if it may lack that node.
+    if (config.backends[needed]?.flag.alwaysPrimary) {
+      for (const [node, failure] of opening.failures)
+        if (failure instanceof NotAccepting) slowStandbys.doubt(node);
+    }
     const backends = opening.opened;
     logIn.conclude(backends.flatMap((each) => each?.demand ?? []));
     const secret = await logIn.secretGiven(demand);

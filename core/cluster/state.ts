@@ -7,6 +7,8 @@
  * **replicas**.
  */
 
+import type { ServerIdentity } from "./endpoint.ts";
+
 declare const nodeIdBrand: unique symbol;
 /** Index of a backend in pgpool.conf (`backend_hostname0` is node 0). */
 export type NodeId = number & { readonly [nodeIdBrand]: true };
@@ -55,6 +57,8 @@ export type BackendNode = {
   readonly replicationSyncState: string;
   /** The end of its written or replayed WAL at the last check. */
   readonly walPosition?: string;
+  /** The server that the last check reached. */
+  readonly identity?: ServerIdentity;
   /** The node is down by an operator's order, and its server may finish what it is doing for clients. */
   readonly isRetired?: boolean;
   /**

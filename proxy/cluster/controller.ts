@@ -37,6 +37,7 @@ export type StateChange = Omit<Extract<FailoverEffect, { readonly kind: "change"
 export type NodeReport = Pick<
   BackendNode,
   | "serverRole"
+  | "identity"
   | "isSuperseded"
   | "noLoadBalance"
   | "delay"

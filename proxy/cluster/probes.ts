@@ -4,6 +4,7 @@
  */
 import { BackendRefused } from "../../core/auth/client.ts";
 import { parseConninfo, serversOf } from "../../core/cluster/conninfo.ts";
+import type { ServerIdentity } from "../../core/cluster/endpoint.ts";
 import { lsnOf, lsnText } from "../../core/cluster/lsn.ts";
 import {
   judgePrimary,
@@ -32,6 +33,7 @@ import type { Config } from "../../core/config/schema.ts";
 import { clampDelay } from "../../core/timer.ts";
 import type { Backend } from "../backend.ts";
 import { queryRows } from "../backend_query.ts";
+import { identifyServer } from "../server_identity.ts";
 import { type Asker, failingOf, type ProbeWorld, reasonOf, withBackend } from "./connection.ts";
 import type { Controller } from "./controller.ts";
 import { delaysByCommand } from "./delay_command.ts";
@@ -42,6 +44,7 @@ import { askStatsReaders } from "./stats_readers.ts";
 export type NodeAnswer = Omit<RoleAnswer, "streamsFrom"> & {
   /** For a standby: the server from which it streams. Only read with detach_false_primary. */
   readonly source?: Address | undefined;
+  readonly identity?: ServerIdentity | undefined;
   /** The WAL position in bytes; undefined when it could not be read. */
   readonly lsn: bigint | undefined;
   /** For a standby: the server that answered, and a lower bound of its timeline. */
@@ -107,6 +110,7 @@ export async function askNode(
   const config = world.config();
   // A server that accepts a connection and does not answer must not delay the check or the start.
   const limitMs = Math.min(world.addressOf(node).connectTimeoutMs || limitMsMax, limitMsMax);
+  const startedAt = Date.now();
   return await withBackend(world, node, srChecker(config), { limitMs, signal }, async (backend) => {
     let error: BackendRefused | undefined;
     // Managed services lack some of these functions. The role must be known regardless.
@@ -116,7 +120,8 @@ export async function askNode(
         error ??= cause;
         return [];
       });
-    const inRecovery = await isInRecovery(backend);
+    const identity = await identifyServer(backend, startedAt);
+    const inRecovery = identity?.inRecovery ?? (await isInRecovery(backend));
     const [position] = await optional(inRecovery ? replayLsnSql : primaryLsnSql);
     const lsn = lsnOf(position?.[0]);
     if (inRecovery) {
@@ -131,6 +136,7 @@ export async function askNode(
         inRecovery,
         lsn,
         replay,
+        identity,
         standbys: new Map(),
         source: sourceOf(receiver),
         error,
@@ -146,7 +152,7 @@ export async function askNode(
     // An error here does not matter for the search.
     const statsReaders = await askStatsReaders(backend).catch(() => undefined);
     const lineage = await lineageOf(backend).catch(() => undefined);
-    return { node, inRecovery, lsn, lineage, standbys, statsReaders, error };
+    return { node, inRecovery, lsn, identity, lineage, standbys, statsReaders, error };
   });
 }
 
@@ -508,6 +514,7 @@ export class StreamingCheck {
       const delay = !lags ? 0 : ((delayByTime ? byTime : behind) ?? unknown);
       controller.report(node, {
         serverRole,
+        ...(answer.identity && { identity: answer.identity }),
         ...(primaryAnswer && { isSuperseded: succeeds(primaryAnswer.lineage, lineage) }),
         replicationState: row?.state ?? "",
         replicationSyncState: row?.syncState ?? "",

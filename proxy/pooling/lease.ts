@@ -184,10 +184,23 @@ export class Lease implements Conn, Lessee, ConnHandler {
     const mustDiscard = (this.#readsLastNumbers || needsOwnPlans) && isShared;
     if (isShared) this.#mayHaveDrawn = false;
     this.#lending = server.lending = ++lendings;
-    if (learning !== undefined || server.settings.key !== settings.key || mustDiscard)
+    if (server.needsCheck) void this.#beginChecked(server, mustDiscard ? this.#discards : []);
+    else if (learning !== undefined || server.settings.key !== settings.key || mustDiscard)
       this.#beginChanged(server, mustDiscard ? this.#discards : []);
     else if (this.#hasNewReports(server)) this.#beginAfter(server, this.#adapt(server, []));
     else this.#begin(server);
+  }
+
+  /** Nothing of the client has been sent yet, so a dead connection is replaced without an error. */
+  async #beginChecked(server: ServerConnection, discards: readonly string[]): Promise<void> {
+    this.ownWork = "adapting";
+    if (await this.#pool.check(server)) {
+      this.#beginAfter(server, this.#adapt(server, discards));
+      return;
+    }
+    this.ownWork = "none";
+    this.server = undefined;
+    if (!this.closed && this.hold()) this.#tenant.obtained(this);
   }
 
   /** A server reports a new default only once, to whichever client has the connection then. */

@@ -62,6 +62,8 @@ export class ServerConnection implements FunctionReader {
   /** Milliseconds, by the engine's steady clock. */
   readonly openedAt: number;
   idleSince: number;
+  /** It has been idle for server_check_delay. The tick sets this, so that acquiring it reads no clock. */
+  needsCheck = false;
   settings: SessionSettings = noSettings;
   /** What its client has changed since `settings` were last known; undefined when it has named no change. */
   changes: NamedChanges | undefined;

@@ -47,6 +47,7 @@ export type PoolLimits = {
   readonly waitMs: number;
   readonly idleMs: number;
   readonly lifeMs: number;
+  readonly checkMs: number;
 };
 
 /** The limits that the pool shares with others: those of its database and of its user. */
@@ -78,6 +79,8 @@ type PoolWorld = {
   /** Whether clients can do without this server. */
   isStandby(): boolean;
   open(): Promise<ServerConnection>;
+  /** Runs server_check_query. Never rejects. */
+  check(server: ServerConnection): Promise<boolean>;
   /** It is idle from now on: `drop` when the server closes it. */
   watch(server: ServerConnection): void;
   /** Sends a cancel request for what it runs. */
@@ -197,6 +200,16 @@ export class ServerPool {
     return server;
   }
 
+  /** Checks an acquired connection that `needsCheck`. If the result is false it was dropped: acquire another. */
+  async check(server: ServerConnection): Promise<boolean> {
+    server.needsCheck = false;
+    if (await this.#world.check(server)) return true;
+    // The others were probably dropped too, and each would cost another timeout.
+    for (const each of [...this.#idle.filter(({ needsCheck }) => needsCheck), server])
+      this.drop(each);
+    return false;
+  }
+
   /** Waits for a connection. `granted` or `refused` is called later, never before this function returns. */
   wait(lessee: Lessee): void {
     this.#waiting.add(lessee, this.#world.clock());
@@ -265,6 +278,7 @@ export class ServerPool {
 
   /** A new connection. The server may have closed it since the log-in. */
   add(server: ServerConnection): void {
+    if (server.backend.isRetired) server.backend.close();
     if (!server.backend.closed) {
       this.refusal = undefined;
       this.#isRefused = false;
@@ -413,7 +427,7 @@ export class ServerPool {
     this.openWanted();
     for (const [server, since] of this.#abandoned)
       if (now - since >= ABANDONED_MS) this.#world.cancel(server);
-    this.#closeIdle(limits, now);
+    this.#ageIdle(limits, now);
     const mayFill =
       this.#world.isServing() && this.#world.keepsMin() && !isDenied(this.refusal?.error);
     while (mayFill && this.size < limits.min && this.hasRoom) this.open();
@@ -446,19 +460,29 @@ export class ServerPool {
     return true;
   }
 
-  #closeIdle({ min, idleMs, lifeMs }: PoolLimits, now: number): void {
+  #ageIdle({ min, idleMs, lifeMs, checkMs }: PoolLimits, now: number): void {
     for (const server of [...this.#idle]) {
       const isOld = lifeMs > 0 && now - server.openedAt > lifeMs;
       const isUnused = idleMs > 0 && now - server.idleSince > idleMs && this.size > min;
       if (isOld || isUnused || this.#isOversized) this.drop(server);
+      else server.needsCheck = checkMs > 0 && now - server.idleSince >= checkMs;
     }
   }
 
   /** Closes idle connections now, and the others when their clients return them. */
   renew(): void {
     this.#renewals++;
-    for (const server of this.#all.keys()) server.isOutdated = true;
-    for (const server of [...this.#idle, ...this.#abandoned.keys()]) this.drop(server);
+    this.#expire(() => true);
+  }
+
+  /** The same for connections to servers that the node's address no longer leads to. */
+  closeRetired(): void {
+    this.#expire(({ backend }) => backend.isRetired);
+  }
+
+  #expire(test: (server: ServerConnection) => boolean): void {
+    for (const server of this.#all.keys()) server.isOutdated ||= test(server);
+    for (const server of [...this.#idle, ...this.#abandoned.keys()].filter(test)) this.drop(server);
   }
 
   /** Whether a client that has a connection waits for nothing. Mostly the first one does. */

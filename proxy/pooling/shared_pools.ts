@@ -212,6 +212,7 @@ function poolLimits({ config, limits }: Pick<PoolingEngine, "config" | "limits">
     reserveAfterMs: config.reserve_pool_timeout * 1000,
     waitMs: config.query_wait_timeout * 1000,
     idleMs: config.server_idle_timeout * 1000,
+    checkMs: config.server_check_delay * 1000,
     lifeMs: config.server_lifetime * 1000,
   };
 }

@@ -11,6 +11,7 @@ import { BackendUnavailable, type PgpoolError } from "../../core/errors.ts";
 import type { Clock, Log } from "../../core/ports.ts";
 import type { Backend, Greeting, SetDemand } from "../backend.ts";
 import type { Gate } from "../gate.ts";
+import { checkIdle } from "../idle_check.ts";
 import type { OpenedAs } from "../kept_access.ts";
 import type { Meters } from "../meter.ts";
 import type { LogIn } from "../session/login/startup.ts";
@@ -143,6 +144,7 @@ export class UserPools {
         keepsMin: () => this.clientCount > 0 && !world.engine.isClosing,
         isStandby: () => node !== primaryOrMain(world.engine.state),
         open: () => this.#open(node),
+        check: ({ backend }) => checkIdle(backend, world.engine.config, world.log),
         watch: (server) => this.#watch(node, server),
         cancel: ({ backend }) => world.cancel(backend),
       });
@@ -185,7 +187,22 @@ export class UserPools {
   }
 
   /** Takes a connection for a short question, in turn with the waiting clients. */
-  lease(node: NodeId, settings: SessionSettings, signal: AbortSignal): Promise<ServerConnection> {
+  async lease(
+    node: NodeId,
+    settings: SessionSettings,
+    signal: AbortSignal,
+  ): Promise<ServerConnection> {
+    for (;;) {
+      const server = await this.#acquire(node, settings, signal);
+      if (!server.needsCheck || (await this.pool(node).check(server))) return server;
+    }
+  }
+
+  #acquire(
+    node: NodeId,
+    settings: SessionSettings,
+    signal: AbortSignal,
+  ): Promise<ServerConnection> {
     const pool = this.pool(node);
     return new Promise((resolve, reject) => {
       const give = () => {

@@ -87,8 +87,10 @@ async function sentDuring(step: "examine" | "resetSettings"): Promise<readonly s
     waitMs: 0,
     idleMs: 0,
     lifeMs: 0,
+    checkMs: 0,
   };
   const pool = new ServerPool({
+    check: async () => true,
     limits: () => limits,
     clock: () => 0,
     isServing: () => true,

@@ -22,6 +22,7 @@ const limits: PoolLimits = {
   waitMs: 10_000,
   idleMs: 60_000,
   lifeMs: 0,
+  checkMs: 0,
 };
 
 class Stage {
@@ -34,6 +35,7 @@ class Stage {
 
   constructor(own: Partial<PoolLimits> = {}) {
     this.pool = new ServerPool({
+      check: async () => true,
       limits: () => ({ ...limits, ...own }),
       clock: () => this.now,
       isServing: () => this.isServing,

@@ -4,6 +4,7 @@ import { afterEach, beforeEach, describe, expect, jest, spyOn, test } from "bun:
 import { nodeId } from "../../../core/cluster/state.ts";
 import { encodeBackend, errorResponse, readyForQuery } from "../../../core/wire/backend.ts";
 import { encodeText } from "../../../core/wire/text.ts";
+import { Endpoints } from "../../../proxy/endpoints.ts";
 import { Meters } from "../../../proxy/meter.ts";
 import type { ServerConnection } from "../../../proxy/pooling/server_connection.ts";
 import { type Lessee, type ServerPool, WaitedTooLong } from "../../../proxy/pooling/server_pool.ts";
@@ -71,6 +72,7 @@ class Stage {
       timeOfDay: () => this.now + this.clockStepMs,
       steadyClock: () => this.now,
     };
+    Object.assign(this.#engine, { endpoints: new Endpoints(this.#engine as never) });
     this.shared = new SharedPools(this.#engine as unknown as PoolingEngine, undefined as never);
   }
 

@@ -1,0 +1,89 @@
+/**
+ * Tracks the servers behind one node's address. A DNS name, Kubernetes Service or virtual IP may move to
+ * another server or balance over several, and only new connections show where it leads.
+ */
+
+/** The server that one new connection reached. */
+export type ServerIdentity = {
+  /** Differs between servers, and changes when a server restarts. */
+  readonly id: string;
+  readonly inRecovery: boolean;
+  /** The IP address that was connected to. */
+  readonly address: string;
+  /** When the connection attempt began, in milliseconds since the epoch. */
+  readonly startedAt: number;
+};
+
+/** Shared by all connections to one server. */
+export type EndpointServer = { readonly retiredAt: number | undefined };
+
+type Entry = {
+  identity: ServerIdentity;
+  retiredAt: number | undefined;
+  /** The number of the last observation of this server. */
+  lastSeen: number;
+  /** It came back after being retired, so the address is probably round-robin. */
+  hasReturned: boolean;
+};
+
+/** Random balancing skips one of n servers 10n times in a row with a probability below 1 in 20,000. */
+const MISSES_PER_SERVER = 10;
+
+export class Endpoint {
+  readonly #servers = new Map<string, Entry>();
+  #observations = 0;
+  #hadPrimary = false;
+
+  /**
+   * Records a new connection. A primary behind the node that takes writes replaces the other servers at
+   * once. Otherwise a server is retired when new connections have stopped reaching it.
+   */
+  observe(
+    identity: ServerIdentity,
+    takesWrites: boolean,
+    now: number,
+  ): { readonly server: EndpointServer; readonly hasRetired: boolean } {
+    const server = this.#entryOf(identity);
+    if (server.retiredAt !== undefined) {
+      // A slow login may have connected before the address moved.
+      if (identity.startedAt <= server.retiredAt) return { server, hasRetired: false };
+      server.retiredAt = undefined;
+      server.hasReturned = true;
+    }
+    server.identity = identity;
+    server.lastSeen = ++this.#observations;
+    const isPrimary = takesWrites && !identity.inRecovery;
+    this.#hadPrimary ||= isPrimary;
+    const missesMax = MISSES_PER_SERVER * this.#servers.size;
+    let hasRetired = false;
+    for (const [id, other] of this.#servers) {
+      if (other === server) continue;
+      const isGone = this.#observations - other.lastSeen >= missesMax;
+      if (isGone) this.#servers.delete(id);
+      if (other.retiredAt === undefined && (isGone || (isPrimary && !other.hasReturned))) {
+        other.retiredAt = now;
+        hasRetired = true;
+      }
+    }
+    if (this.#servers.size === 1) server.hasReturned = false;
+    return { server, hasRetired };
+  }
+
+  #entryOf(identity: ServerIdentity): Entry {
+    let entry = this.#servers.get(identity.id);
+    if (entry === undefined) {
+      entry = { identity, retiredAt: undefined, lastSeen: 0, hasReturned: false };
+      this.#servers.set(identity.id, entry);
+    }
+    return entry;
+  }
+
+  /** Whether a server in use is missing from the DNS answer, or the writes now go to a standby. */
+  mayHaveMoved(addresses: readonly string[], takesWrites: boolean): boolean {
+    return [...this.#servers.values()].some(
+      ({ retiredAt, identity: { address, inRecovery } }) =>
+        retiredAt === undefined &&
+        (!addresses.includes(address) || (takesWrites && this.#hadPrimary && inRecovery)),
+    );
+  }
+}
