@@ -56,7 +56,7 @@ export type ControlPlaneOptions = {
   readonly downRequests: () => string | undefined;
   /** For graceful orders: waits until no transaction runs on these nodes, or until the time limit. */
   readonly drain: (nodes: readonly NodeId[], timeoutMs: number) => Promise<Drained>;
-  /** The other pgpools; undefined without a watchdog. */
+  /** The other pgpools. May be set without a watchdog too. */
   readonly otherPgpools?: OtherPgpools | undefined;
 };
 
@@ -109,7 +109,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
       world,
       state: () => controller.state,
       log,
-      hasWatchdog: otherPgpools !== undefined,
+      hasWatchdog: config.use_watchdog,
       attach: (node, asBefore) => {
         const request = { kind: "attach", node, asBefore } as const;
         void this.#failover.request(request, { confirmed: true });
