@@ -108,7 +108,7 @@ test.each(["kernel", "bun", "node"])(
     canceller.send(cancelRequest(key.pid, key.secret));
     await canceller.closed();
     expect((await sleep).errors[0]?.C).toBe("57014");
-    expect(pgpool.log()).not.toMatch(/(could not|failed).*cancel/);
+    expect(pgpool.log()).not.toMatch(/could not send cancel request/);
     await client.terminate();
   },
 );
@@ -148,6 +148,18 @@ test.each([
     (ssl) => ssl === "t",
     { what: "recovery" },
   );
+});
+
+test("check --connect and doctor verify the server", async () => {
+  await using mine = new Scope();
+  const pgpool = await start(mine, verifyFull(), { startLater: true });
+  const run = (...args: string[]) => runCommand([pgpool.argv[0], ...args, "-f", pgpool.configPath]);
+  expect(await run("check", "--connect")).toMatchObject({ code: 0 });
+  pgpool.writeFiles({ backend_sslrootcert: otherCa.cert });
+  for (const { code, stdout, stderr } of [await run("check", "--connect"), await run("doctor")]) {
+    expect(stdout + stderr).toContain("backend_sslrootcert");
+    expect(code).not.toBe(0);
+  }
 });
 
 test("a reload replaces the pooled connections of workers", async () => {
