@@ -3,7 +3,7 @@ import { spawn } from "node:child_process";
 import { setTimeout as delay } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 import type { ClusteringMode } from "../core/cluster/state.ts";
-import { queryOnce, SqlClient, type SqlLogin, type SqlResult } from "./sql_client.ts";
+import { SqlClient, type SqlLogin, type SqlResult } from "./sql_client.ts";
 import { tableText } from "./table.ts";
 
 export const nodeCount = 3;
@@ -39,7 +39,8 @@ export const ask = (
   sql: string,
   port = stage.port,
   database?: string,
-): Promise<SqlResult> => queryOnce({ host: "127.0.0.1", port }, loginOf(stage, database), sql);
+): Promise<SqlResult> =>
+  SqlClient.queryOnce({ host: "127.0.0.1", port }, loginOf(stage, database), sql);
 
 type NodeRow = { readonly id: number; readonly status: string; readonly role: string };
 

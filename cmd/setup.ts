@@ -16,7 +16,7 @@ import { type SampleName, sampleFiles } from "./samples.ts";
 import { isCompiled, ownFile } from "./self.ts";
 import * as cluster from "./setup_cluster.ts";
 import * as files from "./setup_files.ts";
-import { queryOnce, type SqlResult } from "./sql_client.ts";
+import { SqlClient, type SqlResult } from "./sql_client.ts";
 import { tableText } from "./table.ts";
 
 const flags = {
@@ -399,7 +399,7 @@ function sample(name: SampleName): string {
 }
 
 const showPoolNodes = (plan: files.SetupPlan): Promise<SqlResult> =>
-  queryOnce(
+  SqlClient.queryOnce(
     { host: "127.0.0.1", port: plan.port },
     { user: plan.user, database: "postgres", applicationName: "pgpool_setup" },
     "SHOW pool_nodes",
@@ -468,7 +468,11 @@ async function waitReady(port: number, whilePid: string | undefined): Promise<nu
         throw new CommandFailure(`pgpool did not start on port ${port}`, { exitCode: 1 });
       }
       const login = { user, database: "postgres", applicationName: "pgpool_setup" };
-      const { rows } = await queryOnce({ host: "127.0.0.1", port }, login, "SHOW pool_nodes");
+      const { rows } = await SqlClient.queryOnce(
+        { host: "127.0.0.1", port },
+        login,
+        "SHOW pool_nodes",
+      );
       return rows.length > 0;
     },
     { deadlineMs: readyLimitMs(process.env) },

@@ -90,13 +90,8 @@ export class SqlClient {
 
   static async #attempt(target: SqlTarget, login: SqlLogin, usesTls: boolean): Promise<SqlClient> {
     const client = new SqlClient(login);
-    const timer = setTimeout(
-      () => client.#end(new Error("the server did not answer")),
-      loginTimeoutMs,
-    );
     try {
-      await client.#unlessEnded(client.#open(target, usesTls));
-      await client.query(""); // the package logs in on the first query
+      await client.#login(target, usesTls, "");
       return client;
     } catch (error) {
       client.#end(error);
@@ -105,9 +100,17 @@ export class SqlClient {
       const isWrongPassword = error instanceof SqlError && error.sqlstate === "28P01";
       if (!isWrongPassword || password === login.password) throw error;
       return await SqlClient.#attempt(target, { ...login, password }, usesTls);
-    } finally {
-      clearTimeout(timer);
     }
+  }
+
+  /** One query without TLS. Unlike `connect`, it adds no empty query to pgpool's log and counters. */
+  static async queryOnce(
+    target: SqlTarget & { readonly tls?: never },
+    login: SqlLogin,
+    sql: string,
+  ): Promise<SqlResult> {
+    const client = new SqlClient(login);
+    return await client.#login(target, false, sql).finally(() => client.#disconnect());
   }
 
   /** Runs one statement, or several that return no rows. */
@@ -128,7 +131,26 @@ export class SqlClient {
   }
 
   close(): void {
-    void this.#sql.end({ timeout: 0 }).then(() => this.#socket?.destroySoon());
+    void this.#disconnect();
+  }
+
+  async #disconnect(): Promise<void> {
+    await this.#sql.end({ timeout: 0 });
+    this.#socket?.destroySoon();
+  }
+
+  /** The package logs in only when it has a query to send. */
+  async #login(target: SqlTarget, usesTls: boolean, sql: string): Promise<SqlResult> {
+    const timer = setTimeout(() => {
+      const isLoggedIn = "server_version" in this.#sql.parameters;
+      if (!isLoggedIn) this.#end(new Error("the server did not answer"));
+    }, loginTimeoutMs);
+    try {
+      await this.#unlessEnded(this.#open(target, usesTls));
+      return await this.query(sql);
+    } finally {
+      clearTimeout(timer);
+    }
   }
 
   async #open(target: SqlTarget, usesTls: boolean): Promise<void> {
@@ -179,18 +201,4 @@ function convertError(error: unknown): unknown {
   return new BackendUnavailable(isClosed ? "the server closed the connection" : error.message, {
     cause: error,
   });
-}
-
-/** One connection, one query. */
-export async function queryOnce(
-  target: SqlTarget,
-  login: SqlLogin,
-  sql: string,
-): Promise<SqlResult> {
-  const client = await SqlClient.connect(target, login);
-  try {
-    return await client.query(sql);
-  } finally {
-    client.close();
-  }
 }

@@ -73,3 +73,10 @@ test("a server without TLS is accepted by prefer, but not by require", async () 
     client.close();
   });
 });
+
+test("queryOnce sends only its query", async () => {
+  await withServer({}, async (server) => {
+    expect((await SqlClient.queryOnce(server, login, "SELECT 1")).rows).toEqual([["1"]]);
+    expect(server.sessions.map(({ queries }) => queries)).toEqual([["SELECT 1"]]);
+  });
+});
