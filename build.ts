@@ -72,6 +72,9 @@ const result = await Bun.build({
   plugins: [embeddedParser, embeddedScripts, embeddedDashboard],
   compile: {
     outfile: unfinished,
+    // the current directory may hold an application's .env and bunfig.toml
+    autoloadDotenv: false,
+    autoloadBunfig: false,
     ...(values.target === undefined ? {} : { target: values.target }),
     ...(values.runtime === undefined ? {} : { executablePath: values.runtime }),
   },

@@ -44,11 +44,13 @@ function findBun() {
   return "bun";
 }
 
+// The current directory may hold an application's .env and bunfig.toml.
+const ignoreProjectFiles = ["--no-env-file", "--config=/dev/null"];
 const args = [...wordsOf(basename(process.argv[1] ?? "")), ...process.argv.slice(2)];
 const built = join(root, "dist/pgpool");
 const [program, ...words] = existsSync(built)
   ? [built, ...args]
-  : [findBun(), join(root, "cmd/main.ts"), ...args];
+  : [findBun(), ...ignoreProjectFiles, join(root, "cmd/main.ts"), ...args];
 
 const child = spawn(program, words, { stdio: "inherit" });
 for (const signal of ["SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP", "SIGUSR1"]) {

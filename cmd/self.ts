@@ -22,8 +22,8 @@ export function selfCommand(): Self {
   if (isCompiled) return { file: ownFile(), args: [] };
   const main = process.argv[1];
   const script = main === undefined ? [] : [main];
-  const isDeno = "Deno" in globalThis;
-  return { file: process.execPath, args: isDeno ? ["run", "-A", ...script] : script };
+  const options = "Deno" in globalThis ? ["run", "-A"] : ["--no-env-file", "--config=/dev/null"];
+  return { file: process.execPath, args: [...options, ...script] };
 }
 
 /**

@@ -52,6 +52,18 @@ async function expectWhole(bin: string): Promise<void> {
   expect((await run("pg_md5", "secret")).stdout.trim()).toBe("5ebe2294ecd0e0f08eab7690d2a6ee69");
   const info = await run("pcp_node_info", "--version");
   expect(info.stdout + info.stderr).toContain("pcp_node_info");
+
+  // An application's files in the current directory have no effect.
+  const cwd = scope.makeDir("application");
+  writeFileSync(join(cwd, ".env"), "PGPOOL_PARAMS_PORT=from_application\n");
+  writeFileSync(join(cwd, "bunfig.toml"), 'preload = ["./from_application.ts"]\n');
+  writeFileSync(join(cwd, "pgpool.conf"), "port = from_file\n");
+  const checked = await runCommand([program.path, "check", "-f", "pgpool.conf"], {
+    cwd,
+    env: bare,
+  });
+  expect(checked.stdout + checked.stderr).toContain("from_file");
+  expect(checked.stdout + checked.stderr).not.toContain("from_application");
 }
 
 npmTest(
