@@ -10,6 +10,7 @@ import type { AdminAnswer } from "../core/admin/answer.ts";
 import type { ClusterState, NodeId } from "../core/cluster/state.ts";
 import { isLive, primaryOrMain, replicates } from "../core/cluster/state.ts";
 import { deposedNodes } from "../core/cluster/succession.ts";
+import { isFailoverExternal } from "../core/config/external_failover.ts";
 import { consistencyOf } from "../core/config/read_consistency.ts";
 import type { Config } from "../core/config/schema.ts";
 import { type Limits, limitsOf, type Part } from "../core/config/workers.ts";
@@ -250,7 +251,7 @@ export class Engine implements LoginEngine {
   }
 
   get othersPromote(): boolean {
-    return this.config.cluster_source !== "static";
+    return isFailoverExternal(this.config);
   }
 
   get clientCount(): number {
