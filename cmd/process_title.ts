@@ -1,6 +1,5 @@
 /** Hides passwords in the command line that ps shows. */
 import { closeSync, openSync, readFileSync, writeSync } from "node:fs";
-import { NAME_OF_SECRET } from "../core/config/conf_file.ts";
 import { looksLikeUrl, maskUrlPassword } from "../core/config/connection_url.ts";
 
 /** The index of arg_start among the fields after the command name; see proc_pid_stat(5). */
@@ -27,8 +26,7 @@ export function maskProcessTitle(): void {
 
 function maskArgument(argument: string): string {
   if (looksLikeUrl(argument)) return maskUrlPassword(argument);
-  const [name = ""] = /^(?:--set=)?[\w-]+=/.exec(argument) ?? [];
-  // pool_passwd is a path, which `pgpool reload` reads back from the title.
-  const isSecret = NAME_OF_SECRET.test(name) && !name.endsWith("pool_passwd=");
-  return isSecret ? name.padEnd(argument.length, "*") : argument;
+  // Paths and commands stay, because `pgpool reload` reads them back from the title.
+  const [name] = /^(?:--set=)?[\w-]+(?:password\d*|authkey)=/i.exec(argument) ?? [];
+  return name?.padEnd(argument.length, "*") ?? argument;
 }

@@ -80,7 +80,11 @@ function isOutage(error: unknown): boolean {
 }
 
 function explain(error: unknown): { readonly reason: string; readonly hint: string } {
-  const reason = reasonOf(error);
+  // The caller's message already names the address.
+  const reason =
+    failingOf(error) === "refused"
+      ? "connection refused"
+      : reasonOf(error).replace(/^host ".*?" port \d+: /, "");
   if (error instanceof BackendRefused && !isOutage(error)) {
     return { reason, hint: "Check the user name, password, database and sslmode in the URL." };
   }

@@ -123,7 +123,7 @@ function includedFile(name: string, from: Place & { readonly depth: number }, re
 }
 
 /** The values of these parameters are never logged. */
-export const NAME_OF_SECRET = /passw|passphrase|authkey/i;
+const NAME_OF_SECRET = /passw|passphrase|authkey/i;
 
 /** Why a line is no setting. */
 class NoSetting extends Error {

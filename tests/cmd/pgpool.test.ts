@@ -1,5 +1,5 @@
 /** The commands of `pgpool`, with another process in the place of the server. */
-import { afterEach, beforeEach, describe, expect, test } from "bun:test";
+import { afterEach, beforeEach, describe, expect, onTestFinished, test } from "bun:test";
 import { existsSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
@@ -37,7 +37,9 @@ async function pgpool(...args: readonly string[]) {
 async function standIn() {
   const script = `for s in TERM INT QUIT; do trap "echo $s; exit" $s; done
     trap "echo HUP" HUP; echo ready; while :; do read line || :; done`;
-  const child = Bun.spawn(["sh", "-c", script, "pgpool"], { stdin: "pipe", stdout: "pipe" });
+  // With -u, the shell's -c is not mistaken for an option of pgpool.
+  const child = Bun.spawn(["sh", "-uc", script, "pgpool"], { stdin: "pipe", stdout: "pipe" });
+  onTestFinished(() => child.kill("SIGKILL"));
   const reader = child.stdout.getReader();
   const line = async () => new TextDecoder().decode((await reader.read()).value).trim();
   expect(await line()).toBe("ready");
