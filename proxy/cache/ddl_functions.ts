@@ -7,7 +7,8 @@ const objectTypes =
   "table|view|trigger|rule|function|procedure|routine|aggregate|operator|cast|domain|schema|extension|" +
   "unlogged|foreign|materialized|recursive|constraint";
 const ddl = String.raw`\m(?:create(?:\s+or\s+replace)?|alter)\s+(?:(?:${objectTypes})\M|[%'])`;
-const executesVariable = String.raw`\mexecute\s+[\w$.]+\s*;`;
+/** RETURN QUERY EXECUTE and OPEN FOR EXECUTE do not match, as they need a query. */
+const executesVariable = String.raw`(?:;|\n|\m(?:begin|then|else|loop))\s*execute\s+[\w$.]+\s*;`;
 const buildsDml = String.raw`['$]\s*(?:select|insert|update|delete|with)\M`;
 
 /** An SQL condition: the source contains DDL, or executes a statement that comes from elsewhere. */

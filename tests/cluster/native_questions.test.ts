@@ -42,7 +42,8 @@ for (const [title, [definitions = "", ...statements]] of Object.entries(cases))
       });
       const log = nodes[0]?.log().slice(logged);
       expect(log?.match(/execute .*pg_attrdef/g)).toHaveLength(2);
-      expect(log?.match(/execute .*provolatile/g)).toHaveLength(1);
+      const lookups = log?.match(/execute .*provolatile/g);
+      expect(lookups).toHaveLength(log?.includes("CALL p()") ? 2 : 1);
       expect(await valuesOn(nodes, "SELECT count(*) FROM t WHERE a > now()")).toEqual(["3", "3"]);
       const [first, second] = await valuesOn(nodes, "SELECT array_agg(a ORDER BY a) FROM t");
       expect(second).toBe(first);

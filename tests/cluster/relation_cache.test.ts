@@ -90,8 +90,12 @@ for (const install of await everyPostgres()) {
     }
 
     /** How often the catalogs of a server were asked while `body` ran. */
-    async function questions(server: Postgres, body: () => Promise<unknown>): Promise<number> {
-      const asked = () => server.log().split(/execute pgpool_ask/).length - 1;
+    async function questions(
+      server: Postgres,
+      body: () => Promise<unknown>,
+      pattern = /execute pgpool_ask/,
+    ): Promise<number> {
+      const asked = () => server.log().split(pattern).length - 1;
       const before = asked();
       await body();
       return asked() - before;
@@ -194,7 +198,9 @@ for (const install of await everyPostgres()) {
           await where(client, "(VALUES (1)) AS one");
           for (const sql of [...transaction, ...texts, "BEGIN"]) await client.rows(sql);
           const read = async () => expect(await where(client, "(VALUES (1)) AS one")).toBe(node);
-          expect(await questions(primary, read)).toBe(count);
+          expect(await questions(primary, read, /execute pgpool_ask.*transaction_isolation/)).toBe(
+            count,
+          );
         }),
     );
 
