@@ -1,6 +1,5 @@
 /**
- * Reads the configuration again while the server runs. A mistake in the files is a warning, and the old
- * value stays.
+ * Reads the configuration again while the server runs. A reload takes effect as a whole or not at all.
  */
 
 import { type NodeId, nodeId } from "../cluster/state.ts";
@@ -42,8 +41,8 @@ type Reloaded = Loaded & {
 };
 
 /**
- * Reads the configuration again. Never throws for the content of the file: after a syntax error nothing
- * changes, and a wrong value leaves the old one. Parameters that need a restart are ignored. A parameter
+ * Reads the configuration again. Never throws for the content of the file: after a syntax error, an
+ * invalid value or a broken rule nothing changes. Parameters that need a restart are ignored. A parameter
  * that is no longer in the file gets its default, if it can be changed.
  *
  * `isDown` returns whether a backend is down, since only then its data directory can change.
@@ -71,7 +70,16 @@ export function reloadConfig(
   }
 
   const settings = new Map(old.settings);
-  for (const line of lines) messages.push(...reloadLine(line, settings, old.config, isDown));
+  const errors: ConfigError[] = [];
+  for (const line of lines) {
+    try {
+      messages.push(...reloadLine(line, settings, old.config, isDown));
+    } catch (error) {
+      if (!(error instanceof ConfigError)) throw error;
+      errors.push(error);
+    }
+  }
+  if (errors[0] !== undefined) return refusedFor(errors[0], errors.slice(1));
   messages.push(...forget(goneKeys(lines, old.settings), settings, old.config, isDown));
   messages.push(...waiting(lines, settings));
   const config = buildConfig(settings, {
@@ -79,9 +87,8 @@ export function reloadConfig(
     pgpoolNodeId: old.config.pgpoolNodeId,
   });
   messages.push(...changedWeights(old.config, config));
-  for (const rule of brokenRules(config)) {
-    messages.push(toMessage("WARNING", placed(rule, settings)));
-  }
+  const [broken, ...alsoBroken] = brokenRules(config).map((rule) => placed(rule, settings));
+  if (broken !== undefined) return refusedFor(broken, alsoBroken);
   const changed = [...new Set([...old.settings.keys(), ...settings.keys()])].filter(
     (key) => settings.get(key)?.text !== old.settings.get(key)?.text,
   );
@@ -102,13 +109,8 @@ function goneKeys(lines: readonly Setting[], before: Settings): readonly string[
 
 /** Undefined for an unknown name, about which there is a warning already. */
 function keyOfName(name: string): string | undefined {
-  try {
-    const target = targetOf(name);
-    return target && keyOf(target);
-  } catch (error) {
-    if (error instanceof ConfigError) return undefined;
-    throw error;
-  }
+  const target = targetOf(name);
+  return target && keyOf(target);
 }
 
 /** Sets parameters to their defaults, where that is allowed, and returns those that have changed. */
@@ -149,20 +151,14 @@ function forget(
   return messages;
 }
 
-/** Applies one line of a reload if that is allowed, and returns the messages about it. */
+/** Applies one line of a reload if that is allowed, and returns the messages about it. @throws ConfigError */
 function reloadLine(
   line: Setting,
   settings: Map<string, Given>,
   old: Config,
   isDown: (id: NodeId) => boolean,
 ): readonly ConfigMessage[] {
-  let assignment: Assignment | "unknown";
-  try {
-    assignment = readSetting(line);
-  } catch (error) {
-    if (error instanceof ConfigError) return [toMessage("WARNING", error)];
-    throw error;
-  }
+  const assignment = readSetting(line);
   if (assignment === "unknown") return [unknownName(line)];
   const { target, given, messages } = assignment;
   if (!takesEffect(target.row.context, "reload")) {
@@ -180,12 +176,8 @@ function reloadLine(
 function waiting(lines: readonly Setting[], settings: Settings): readonly ConfigMessage[] {
   const last = new Map<string, Assignment>();
   for (const line of lines) {
-    try {
-      const assignment = readSetting(line);
-      if (assignment !== "unknown") last.set(keyOf(assignment.target), assignment);
-    } catch {
-      // A wrong value has been reported when the line was applied.
-    }
+    const assignment = readSetting(line);
+    if (assignment !== "unknown") last.set(keyOf(assignment.target), assignment);
   }
   return [...last].flatMap(([key, { target, given }]): readonly ConfigMessage[] => {
     const present = settings.get(key)?.value ?? initialValue(target.name, target.row);

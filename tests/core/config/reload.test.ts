@@ -36,20 +36,20 @@ describe("a reload", () => {
     ]);
   });
 
-  test("passes over a line with a wrong value and takes the others", () => {
-    const { config, messages } = reload("", "client_idle_limit = x\nlog_connections = on");
-    expect(config.log_connections).toBe(true);
-    expect(config.client_idle_limit).toBe(0);
-    expect(messages.map(({ severity, message }) => [severity, message])).toEqual([
-      ["WARNING", 'invalid value for parameter "client_idle_limit": "x"'],
-    ]);
+  test("applies nothing when a value is invalid", () => {
+    const { config, refusal } = reload("", "log_connections = on\nclient_idle_limit = x");
+    expect(config.log_connections).toBe(false);
+    expect(refusal).toMatchObject({
+      message: 'invalid value for parameter "client_idle_limit": "x"',
+      line: 2,
+    });
   });
 
-  test("keeps values whose rule is broken, with a warning", () => {
+  test("applies nothing when parameters conflict", () => {
     const text = "process_management_mode = dynamic max_spare_children = 50";
-    const { config, messages } = reload("", text);
-    expect(config.max_spare_children).toBe(50);
-    expect(messages.map(({ message }) => message)).toContain(
+    const { config, refusal } = reload("", text);
+    expect(config).toEqual(load("").config);
+    expect(refusal?.message).toBe(
       "invalid configuration, max_spare_children:50 can't be greater than num_init_children:32",
     );
   });
