@@ -1,9 +1,10 @@
 /**
  * `pgpool check` reads every file that a start or a reload reads, and reports all mistakes at once. It
- * writes nothing and connects to no server.
+ * writes nothing and connects to no server. check_start.ts covers directories and sockets.
  */
 import { existsSync, readFileSync } from "node:fs";
 import { remarksOnEnd } from "../core/certificate_end.ts";
+import type { Harm } from "../core/cluster/diagnosis.ts";
 import { hasAuthUser } from "../core/config/auth_query.ts";
 import { serverRule } from "../core/config/checks.ts";
 import type { ConfigMessage } from "../core/config/conf_file.ts";
@@ -13,7 +14,6 @@ import type { Config } from "../core/config/schema.ts";
 import { ConfigError } from "../core/errors.ts";
 import { remarksOnPcpConf } from "../core/pcp/conf_remarks.ts";
 import type { Log } from "../core/ports.ts";
-import { workDirectory } from "./default_paths.ts";
 import { fileProblem } from "./file_problem.ts";
 import { readHbaFile } from "./hba_file.ts";
 import { addressesOf } from "./listen_sockets.ts";
@@ -31,9 +31,12 @@ export type ServerFiles = {
   readonly keyFile: string | undefined;
 };
 
+/** `harm` is the category under which `doctor` lists it, if the severity does not imply that. */
+export type Finding = ConfigMessage & { readonly harm?: Harm };
+
 type Checked = {
   /** With an ERROR a start fails, and a reload keeps the configuration that is in force. */
-  readonly findings: readonly ConfigMessage[];
+  readonly findings: readonly Finding[];
   /** What could be read of pgpool.conf. */
   readonly loaded: Pick<Loaded, "config" | "settings"> | undefined;
 };
@@ -62,17 +65,20 @@ export function checkFiles(files: ServerFiles): Checked {
 }
 
 /** Returns warnings, and throws ConfigError for a mistake. */
-type Check = () => readonly ConfigMessage[];
+type Check = () => readonly Finding[];
+
+const asSecurity = (message: ConfigMessage): Finding => ({ ...message, harm: "security" });
 
 /** The checks of what a start needs beside pgpool.conf. */
 function checksOf(config: Config, files: ServerFiles): readonly Check[] {
   const { configFile, hbaFile, pcpFile, keyFile } = files;
   const pathOf = (name: string) => (name === "" ? "" : resolvePath(directoryOf(configFile), name));
   const checks: Check[] = [
-    () => missingDirectories(config, configFile),
     () => {
       const tls = readTlsFiles(config, pathOf);
-      return tls ? [...tls.messages, ...remarksOnEnd(tls.validities, Date.now())] : [];
+      return tls
+        ? [...tls.messages, ...remarksOnEnd(tls.validities, Date.now())].map(asSecurity)
+        : [];
     },
     () => {
       addressesOf(config); // looks for unix_socket_group
@@ -83,7 +89,7 @@ function checksOf(config: Config, files: ServerFiles): readonly Check[] {
     checks.push(() => {
       const log = new MessageList();
       passwordsOf(config, files, log);
-      return log.messages;
+      return log.messages.map(asSecurity);
     });
   }
   if (config.enable_pool_hba && hbaFile !== undefined) {
@@ -99,27 +105,7 @@ function checksOf(config: Config, files: ServerFiles): readonly Check[] {
   return checks;
 }
 
-/**
- * Directories that a start writes to. One that is missing is only a warning, since systemd makes that of
- * RuntimeDirectory just before the start.
- */
-function missingDirectories(config: Config, configFile: string): readonly ConfigMessage[] {
-  const configDir = directoryOf(configFile);
-  const wanted: readonly (readonly [name: string, path: string])[] = [
-    ["pid_file_name", directoryOf(resolvePath(configDir, config.pid_file_name))],
-    ["work_dir", workDirectory(configDir, config.work_dir)],
-    ...config.pcp_socket_dir.map((path) => ["pcp_socket_dir", path] as const),
-    ...config.unix_socket_directories.map((path) => ["unix_socket_directories", path] as const),
-  ];
-  return wanted
-    .filter(([, path]) => !existsSync(path))
-    .map(([name, path]) => ({
-      severity: "WARNING",
-      message: `there is no directory "${path}", which ${name} names`,
-    }));
-}
-
-function messagesOf(check: Check): readonly ConfigMessage[] {
+function messagesOf(check: Check): readonly Finding[] {
   try {
     return check();
   } catch (error) {
@@ -145,8 +131,9 @@ function remarksOnPcpUsers(path: string): readonly ConfigMessage[] {
   try {
     return remarksOnPcpConf(path, readFileSync(path));
   } catch (error) {
-    const { reason, hint } = fileProblem(path, error);
-    const message = `no PCP command can log in, as "${path}" cannot be read: ${reason}`;
+    const { reason, hint = "Create it with a line user:hash, or specify another file with -F." } =
+      fileProblem(path, error);
+    const message = `PCP logins will fail: could not read "${path}": ${reason}`;
     return [{ severity: "WARNING", message, hint }];
   }
 }

@@ -46,20 +46,17 @@ export class HttpService {
    */
   async open(tls: ServerTls | undefined, beside?: "beside another process"): Promise<void> {
     this.#tls = tls;
-    const { http_port: port, http_listen_addresses: hosts } = this.#parts.config();
-    if (port === 0) return;
-    if (typeof Bun === "undefined") throw new ConfigError("http_port is served by Bun only");
-    this.#tokens();
+    const config = this.#parts.config();
+    if (config.http_port === 0) return;
     const servers: Bun.Server<undefined>[] = [];
     try {
-      for (const host of await addressesOf(hosts)) {
-        if (beside === undefined) await requireFree(host, port);
+      await bindHttp(config, this.#parts.tokenFile(), async (host) => {
+        if (beside === undefined) await requireFree(host, config.http_port);
         servers.push(this.#listen(host));
-      }
+      });
     } catch (error) {
       for (const server of servers) void server.stop(true);
-      const detail = error instanceof Error ? error.message : String(error);
-      throw new ConfigError(`could not listen at http_port ${port}`, { detail });
+      throw error;
     }
     this.#servers = servers;
     const where = servers.map(({ url }) => url.origin).join(", ");
@@ -111,21 +108,10 @@ export class HttpService {
       },
       keys: async () => ({
         users: await readPasswords(pcpFile),
-        tokens: this.#tokens(),
+        tokens: readTokens(this.#parts.tokenFile()),
       }),
       pause: pauseForWrongPassword,
     };
-  }
-
-  #tokens(): Uint8Array {
-    const path = this.#parts.tokenFile();
-    if (path === "") return new Uint8Array();
-    try {
-      return readFileSync(path);
-    } catch (error) {
-      const { reason, hint } = fileProblem(path, error);
-      throw new ConfigError(`could not read http_token_file "${path}": ${reason}`, { hint });
-    }
   }
 
   /** Listens anew after a reload when the certificate has changed. */
@@ -155,6 +141,35 @@ export class HttpService {
     const servers = [...this.#servers, ...this.#replaced];
     this.#servers = [];
     await Promise.all(servers.map((server) => server.stop(true)));
+  }
+}
+
+/** Calls `bind` for each HTTP address. Shared by a start and `pgpool check`. @throws ConfigError */
+export async function bindHttp(
+  { http_port: port, http_listen_addresses: hosts }: Config,
+  tokenFile: string,
+  bind: (host: string) => Promise<void>,
+): Promise<void> {
+  if (port === 0) return;
+  if (typeof Bun === "undefined") throw new ConfigError("http_port is served by Bun only");
+  readTokens(tokenFile);
+  try {
+    for (const host of await addressesOf(hosts)) await bind(host);
+  } catch (error) {
+    throw new ConfigError(`could not listen at http_port ${port}`, {
+      detail: error instanceof Error ? error.message : String(error),
+      hint: "Check http_port and http_listen_addresses.",
+    });
+  }
+}
+
+function readTokens(path: string): Uint8Array {
+  if (path === "") return new Uint8Array();
+  try {
+    return readFileSync(path);
+  } catch (error) {
+    const { reason, hint } = fileProblem(path, error);
+    throw new ConfigError(`could not read http_token_file "${path}": ${reason}`, { hint });
   }
 }
 

@@ -121,6 +121,15 @@ class Destination implements LogDestination {
   }
 }
 
+export function logFilePath(
+  settings: DestinationSettings,
+  configDir: string,
+  time: number,
+): string {
+  const directory = resolvePath(configDir, settings.log_directory);
+  return resolvePath(directory, strftime(settings.log_filename, time));
+}
+
 type LogFile = {
   readonly fd: number;
   readonly path: string;
@@ -219,9 +228,7 @@ class LogFiles {
   }
 
   #pathAt(time: number): string {
-    const { log_directory, log_filename } = this.#settings;
-    const directory = resolvePath(this.#options.directory, log_directory);
-    return resolvePath(directory, strftime(log_filename, time));
+    return logFilePath(this.#settings, this.#options.directory, time);
   }
 
   #open(path: string, flags: "a" | "w"): LogFile {

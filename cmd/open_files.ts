@@ -28,7 +28,7 @@ export function remarksOnOpenFiles(
   return [
     {
       severity: "WARNING",
-      message: `pgpool may open ${limit} files, and needs ${wanted} when all places are in use`,
+      message: `the open file limit is ${limit}, but pgpool needs ${wanted} at full load`,
       hint: "Raise the limit (LimitNOFILE of a systemd unit, or ulimit -n), or lower num_init_children, max_pool or max_client_conn.",
     },
   ];

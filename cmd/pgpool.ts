@@ -130,10 +130,10 @@ export const pgpoolCommand: Command<typeof pgpoolFlags> = defineCommand({
   flags: pgpoolFlags,
   version: versionLine,
   notes: `Commands:
-  check      tell every mistake in the files, as a start or a reload would find it
+  check      report the errors that would make a start or a reload fail
   serve      run the server in the foreground, from connection URLs or from files
   init       write a configuration for connection URLs
-  doctor     look at files and servers as an expert would, and say what to change
+  doctor     diagnose the configuration, the servers and the running pgpool
   upgrade    put this program in the place of the running one, without a client that notices
   import     make pgpool's configuration of PgBouncer's files
   md5, enc   pg_md5 and pg_enc: passwords for pcp.conf and pool_passwd
@@ -364,7 +364,7 @@ function repeat(pid: number, signal: StopSignal): void {
   }
 }
 
-/** Makes the server read its files again, unless they have mistakes. */
+/** Makes the server read its files again, unless they have mistakes, and waits for the result. */
 async function reload(values: PgpoolValues, call: Invocation): Promise<number> {
   const reloadText = (of: number) => `could not reload configuration file pid: ${of}`;
   const { configFile, input } = locateConfig(values);
@@ -374,11 +374,14 @@ async function reload(values: PgpoolValues, call: Invocation): Promise<number> {
   const found = readPidFile(pidFile);
   // The files are checked first, as half a file may have lost its pid_file_name.
   if (!(await filesAreGood(values, found.kind === "running" ? found.pid : undefined, call))) {
-    call.err("The server was not told to reload, and goes on as it is.\n");
+    call.err("Reload failed; the previous configuration is still in effect.\n");
     return 1;
   }
   const pid = serverPid(pidFile, reloadText, 1);
+  const { confirmReload, readRuntimeState } = await import("./runtime_state.ts");
+  const before = readRuntimeState(pidFile, pid);
   send(pid, "SIGHUP", reloadText(pid), 1);
+  if (before !== undefined) await confirmReload(pidFile, before);
   return 0;
 }
 
@@ -425,9 +428,13 @@ async function check(values: PgpoolValues, call: Invocation): Promise<number> {
   const files = filesOf(values, locateConfig(values));
   const { findings: inFiles, loaded } = checkFiles(files);
   const findings = [...inFiles];
-  if (values.connect && loaded !== undefined && !findings.some(isError)) {
-    const { checkServers } = await import("./check_servers.ts");
-    findings.push(...(await checkServers(loaded, files)));
+  if (loaded !== undefined && !inFiles.some(isError)) {
+    const { checkStart } = await import("./check_start.ts");
+    findings.push(...(await checkStart(loaded.config, files.configFile)));
+    if (values.connect) {
+      const { checkServers } = await import("./check_servers.ts");
+      findings.push(...(await checkServers(loaded, files)));
+    }
   }
   for (const finding of findings) call.out(findingText(finding));
   const errors = findings.filter(isError).length;

@@ -119,6 +119,14 @@ export class PasswordFile {
       : credential;
   }
 
+  get hasUsableEntry(): boolean {
+    return [this.#entries, this.#builtIn].some((entries) =>
+      entries.some((stored) =>
+        ["clear", "md5", "scram"].includes(openStoredPassword(stored, this.key).kind),
+      ),
+    );
+  }
+
   /** Why the file could not be read at the last log-in. */
   get problem(): string | undefined {
     return this.#problem;

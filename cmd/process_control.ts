@@ -2,6 +2,7 @@
  * Stop, reload and log rotation, by a signal or by PCP. After a stop in one mode a stop in a harder mode
  * (smart, fast, immediate) can follow.
  */
+import { ConfigFileError, contextOf } from "../core/config/conf_file.ts";
 import { PgpoolError } from "../core/errors.ts";
 import type { Log, ProcessControl, StopMode } from "../core/ports.ts";
 
@@ -16,6 +17,7 @@ type Server = {
   readonly endClients: () => void;
   /** Throws for a mistake in the files, and the old configuration stays in force. */
   readonly reload: () => void;
+  readonly onReloadResult?: (error: Error | undefined) => void;
   /** False without log files (logging_collector). */
   readonly rotateLog: () => boolean;
 };
@@ -36,6 +38,10 @@ export class ServerControl implements ProcessControl {
       this.#end = resolve;
       this.#fail = reject;
     });
+  }
+
+  get stopMode(): StopMode | undefined {
+    return this.#mode;
   }
 
   /** Whether a stop has been asked for. */
@@ -91,11 +97,13 @@ export class ServerControl implements ProcessControl {
   reload(): Error | undefined {
     try {
       this.#server.reload();
+      this.#server.onReloadResult?.(undefined);
       return undefined;
     } catch (thrown) {
       // A mistake in a file must not end the server.
       const error = thrown instanceof Error ? thrown : new Error(String(thrown));
       this.#server.log.write("WARNING", "reload failed", whatIsWrong(error));
+      this.#server.onReloadResult?.(error);
       return error;
     }
   }
@@ -134,7 +142,9 @@ export function whatIsWrong(error: Error): {
   readonly hint?: string | undefined;
 } {
   const { detail, hint } = error instanceof PgpoolError ? error : {};
-  return { detail: detail === undefined ? error.message : `${error.message}\n${detail}`, hint };
+  const message =
+    error instanceof ConfigFileError ? `${contextOf(error)}: ${error.message}` : error.message;
+  return { detail: detail === undefined ? message : `${message}\n${detail}`, hint };
 }
 
 const hardness = { smart: 0, fast: 1, immediate: 2 } as const;

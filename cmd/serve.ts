@@ -48,11 +48,13 @@ import { openPcpSockets, type PcpParts, pcpServicesOf, servePcp } from "./pcp_se
 import { removePidFile, writePidFile } from "./pid_file.ts";
 import type { Predecessor } from "./predecessor.ts";
 import { deferSignals, ServerControl } from "./process_control.ts";
+import { RuntimeStateFile } from "./runtime_state.ts";
 import { tellServiceManager } from "./service_manager.ts";
 import { sharedResults, warnOfUnusedCache } from "./shared_results.ts";
 import { roomOnStandardError } from "./standard_error.ts";
 import { noStatusStore, readText, statusStore } from "./status_store.ts";
 import { openTransport } from "./transport.ts";
+import { trackUncleanStop } from "./unclean_stop.ts";
 import { UpgradeRequests } from "./upgrade_requests.ts";
 import { Watchdog } from "./watchdog_service.ts";
 import { Worlds, writeMessages } from "./worlds.ts";
@@ -91,6 +93,7 @@ class Server {
   readonly #worlds: Worlds;
   readonly #processSecret = randomBytes(32);
   readonly #workDir: string;
+  readonly #runtimeState: RuntimeStateFile;
   readonly #sendDeferredSignals = deferSignals();
   #loaded: Loaded;
 
@@ -99,6 +102,8 @@ class Server {
     this.#confDir = directoryOf(options.configFile);
     this.#loaded = loadConfig(configSource(options.configFile, options.input));
     this.#workDir = workDirectory(this.#confDir, this.#config.work_dir);
+    const pidFile = this.#path(this.#config.pid_file_name);
+    this.#runtimeState = new RuntimeStateFile(pidFile, options, this.#config);
     this.#worlds = new Worlds({
       config: () => this.#config,
       pathOf: (name) => this.#path(name),
@@ -160,6 +165,7 @@ class Server {
       return FATAL_EXIT;
     } finally {
       this.#worlds.close();
+      this.#runtimeState.remove();
       removePidFile(pidFile);
       await destination.close();
     }
@@ -329,10 +335,13 @@ class Server {
         upgrades.reloaded();
         if (!control.stopping) http.renew(engine.login.tls);
       },
+      onReloadResult: (error) => this.#runtimeState.recordReload(error),
       rotateLog: () => destination.rotate(),
     });
     control.handleSignals(); // the search for the primary, which comes later, may take long
     this.#sendDeferredSignals();
+    this.#runtimeState.recordCluster(cluster.state);
+    cluster.subscribe((state) => this.#runtimeState.recordCluster(state));
     const upgrades: UpgradeRequests = new UpgradeRequests({
       log,
       pidFile: this.#path(config.pid_file_name),
@@ -389,6 +398,7 @@ class Server {
     const services = pcpServicesOf(parts);
     const pcp = servePcp(pcpSockets, services, parts);
     http.services = services;
+    let recordCleanStop: (() => void) | undefined;
     let isGivenUp = false;
     const giveUp = () => {
       isGivenUp = true;
@@ -418,12 +428,14 @@ class Server {
       }
       if (!control.stopping) await clients.start();
       if (!control.stopping) {
+        recordCleanStop = trackUncleanStop(config, this.#workDir, log);
         sockets.clients.serve((client) => clients.accept(client));
         http.phase = "serving";
         if (predecessor === undefined) void tellServiceManager("READY=1", log);
         else {
           await http.open(engine.login.tls, "beside another process");
           writePidFile(this.#path(config.pid_file_name));
+          this.#runtimeState.recordCluster(cluster.state);
           watchdog?.keep();
           predecessor.takeOver();
           predecessor.shareStatus(cluster, decisions);
@@ -438,6 +450,8 @@ class Server {
     }
     try {
       await control.stopped;
+      // An immediate stop does not wait for sessions that are committing.
+      if (control.stopMode !== "immediate" || clients.clientCount === 0) recordCleanStop?.();
     } finally {
       await Promise.all([left, watchdog?.close()]);
       await sockets.close();

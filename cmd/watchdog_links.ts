@@ -54,8 +54,8 @@ export async function askEtcd(settings: EtcdSettings): Promise<readonly ConfigMe
       const client = new EtcdClient({ ...settings, endpoints: [endpoint] });
       const answer = await client.ask({ kind: "write", conditions: [], changes: [] });
       if (answer.kind !== "failed")
-        return { severity: "LOG", message: `etcd answers at ${endpoint}` };
-      const message = `etcd does not answer at ${endpoint}`;
+        return { severity: "LOG", message: `connected to etcd at ${endpoint}` };
+      const message = `could not query etcd at ${endpoint}`;
       return { severity: "ERROR", message, detail: answer.why };
     }),
   );

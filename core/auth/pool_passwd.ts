@@ -50,6 +50,13 @@ export class PasswordEntries {
     return password === undefined ? undefined : parseStoredPassword(password);
   }
 
+  /** Skips lines that are meant as comments. */
+  some(test: (password: StoredPassword) => boolean): boolean {
+    return [...this.#passwords].some(
+      ([user, password]) => !user.startsWith("#") && test(parseStoredPassword(password)),
+    );
+  }
+
   /** The first user with an AES entry; undefined when there is none. */
   get encryptedUser(): string | undefined {
     for (const [user, password] of this.#passwords) {
@@ -85,7 +92,7 @@ const byteOrderMark = "\xef\xbb\xbf";
 type Remark = Omit<PasswordRemark, "line">;
 
 const anotherEntry: Remark = {
-  message: "this user has an entry further up, which counts",
+  message: "duplicate user; the first entry is used",
   hint: "Remove one of the two lines.",
 };
 
@@ -103,33 +110,39 @@ export function remarkOnClearPassword(
   }
   if (line.replace(/\\[\\:]/g, "").includes("\\")) {
     const hint = "Write \\\\ for a backslash in a password.";
-    return { message: "a backslash stands for the character behind it, and is dropped", hint };
+    return {
+      message: "a backslash escapes the next character and is not part of the password",
+      hint,
+    };
   }
   if (!/[ \t]$/.test(line)) return undefined;
-  return { message: "the password ends with a blank", hint: "Remove it if it is none of yours." };
+  return {
+    message: "the password has a trailing space",
+    hint: "Remove the space unless it is intended.",
+  };
 }
 
 function remarkOn(line: string, fields: readonly string[]): Remark | undefined {
   const [user = "", password] = fields;
   if (line.startsWith("#")) return undefined;
   if (password === undefined) {
-    return { message: "there is no colon, so this is no entry", hint: "Write user:password." };
+    return { message: "missing colon; the line is ignored", hint: "Write user:password." };
   }
   if (password === "") {
-    return { message: "there is no password, so this is no entry", hint: "Write user:password." };
+    return { message: "missing password; the line is ignored", hint: "Write user:password." };
   }
   if (/^[ \t]|[ \t]$/.test(user)) {
     return {
-      message: "the user's name begins or ends with a blank",
-      hint: "Remove it if it is none of yours.",
+      message: "the user name has a leading or trailing space",
+      hint: "Remove the space unless it is intended.",
     };
   }
   const stored = parseStoredPassword(password);
   if (stored.kind === "unusable") {
-    return { message: "nobody can log in with this password", hint: makeAnew };
+    return { message: "invalid password format", hint: makeAnew };
   }
   if (stored.kind === "md5" && !/^[0-9a-f]{32}$/.test(stored.hash)) {
-    const message = "an md5 hash has 32 digits, with letters in lower case: this one never fits";
+    const message = "an md5 hash must have 32 lowercase hexadecimal digits";
     return { message, hint: makeAnew };
   }
   if (stored.kind !== "clear") return undefined;
@@ -142,7 +155,7 @@ function remarkOn(line: string, fields: readonly string[]): Remark | undefined {
   return undefined;
 }
 
-const makeAnew = "Make the entry anew with pg_enc -m or pg_md5 -m.";
+const makeAnew = "Recreate the entry with pg_enc -m or pg_md5 -m.";
 
 /**
  * Returns the file with the entry of `user` set to `value`, which has its stored form (`md5…`, `AES…`). The

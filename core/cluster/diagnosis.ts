@@ -4,9 +4,19 @@
  */
 
 import { type Config, isUsed } from "../config/schema.ts";
+import { replicates } from "./state.ts";
 
 /** In descending order of severity. */
-const harms = ["outage", "data", "failover", "load", "blindness", "note"] as const;
+const harms = [
+  "outage",
+  "data",
+  "failover",
+  "security",
+  "configuration",
+  "load",
+  "blindness",
+  "note",
+] as const;
 export type Harm = (typeof harms)[number];
 
 export type Advice = {
@@ -28,14 +38,16 @@ export type ServerFacts = {
   readonly reservedConnections: number;
   /** Whether the user can read all columns of pg_stat_replication. */
   readonly readsStatistics: boolean;
-  /** The system identifier, which is the same for a primary and its standbys. */
-  readonly systemId: string;
+  /** The system identifier, which is the same for a primary and its standbys. Undefined if unreadable. */
+  readonly systemId: string | undefined;
+  /** The postmaster start time, which identifies a server that has several addresses. */
+  readonly startedAt: string;
   /** How far its clock is ahead of that of this machine, in milliseconds. */
   readonly clockAheadMs: number;
   /** Milliseconds; 0 is none. */
   readonly idleSessionTimeout: number;
   readonly walLevel: string;
-  /** For a standby: whether its walreceiver runs. */
+  /** For a standby: false if its WAL receiver is known not to run. */
   readonly receives: boolean;
   /** For a standby: how many seconds it lags in replaying the received WAL. */
   readonly delaySeconds: number;
@@ -49,6 +61,7 @@ export function diagnose(config: Config, servers: readonly ServerFacts[]): reado
     ...failoverAdvice(config),
     ...sharesAdvice(config),
     ...watchdogAdvice(config),
+    ...partitionAdvice(config),
   ];
   return inOrder(advice);
 }
@@ -59,6 +72,9 @@ export const inOrder = (advice: readonly Advice[]): readonly Advice[] =>
 const streams = ({ backend_clustering_mode: mode }: Config): boolean =>
   mode === "streaming_replication";
 
+const hasStandbys = (config: Config): boolean =>
+  streams(config) && config.backends.filter(isUsed).length > 1;
+
 function rolesAdvice(config: Config, servers: readonly ServerFacts[]): readonly Advice[] {
   if (!streams(config) || servers.length === 0) return [];
   const advice: Advice[] = [];
@@ -67,22 +83,22 @@ function rolesAdvice(config: Config, servers: readonly ServerFacts[]): readonly 
   if (primaries.length === 0) {
     advice.push({
       harm: "outage",
-      message: "none of the servers that answer is a primary, so nothing can be written",
-      cure: "Make sure that the primary is gone, and not only full or out of reach. Then promote one, or let pgpool do it: failover_method = promote.",
+      message: "no reachable server is a primary, so writes fail",
+      cure: "Make sure that the primary is down, not just overloaded or unreachable. Then promote a standby, or set failover_method = promote.",
     });
   }
-  if (primaries.length > 1) {
+  if (new Set(primaries.map(({ startedAt }) => startedAt)).size > 1) {
     advice.push({
       harm: "data",
-      message: `${names} both take writes, so their data drift apart`,
-      cure: "Find out which one has the right data, stop the other, and make it a standby (pcp_recovery_node).",
+      message: `split brain: ${names} are primaries`,
+      cure: "Keep the one with the correct data. Stop the others, and rebuild them with pcp_recovery_node.",
     });
   }
-  if (new Set(servers.map(({ systemId }) => systemId)).size > 1) {
+  if (new Set(servers.flatMap(({ systemId }) => systemId ?? [])).size > 1) {
     advice.push({
       harm: "data",
-      message: "the servers were not made of one another: they hold different clusters",
-      cure: "A standby is a copy of its primary: make it by pg_basebackup, or by pcp_recovery_node.",
+      message: "the servers have different system identifiers, so they are not one cluster",
+      cure: "Check the backend addresses, or rebuild the standbys with pg_basebackup or pcp_recovery_node.",
     });
   }
   return advice;
@@ -106,37 +122,37 @@ function serverAdvice(config: Config, server: ServerFacts): readonly Advice[] {
   if (config.pool_mode === "session" && places > room) {
     advice.push({
       harm: "outage",
-      message: `${name} has room for ${room} connections, and pgpool lets in ${places} clients`,
-      cure: `Raise max_connections there above ${places + reservedConnections}, lower num_init_children, or let clients share connections: pool_mode = transaction.`,
+      message: `${name} allows ${room} connections, but pgpool accepts ${places} clients`,
+      cure: `Raise max_connections above ${places + reservedConnections}, lower num_init_children, or set pool_mode = transaction.`,
     });
   } else if (wanted > room) {
     const sum =
       config.pool_mode === "session" ? ` (num_init_children × max_pool = ${places} × ${kept})` : "";
     advice.push({
       harm: "load",
-      message: `${name} has room for ${room} connections, and pgpool may open ${wanted}${sum}`,
-      cure: `Raise max_connections there above ${wanted + reservedConnections}, or lower these.`,
+      message: `${name} allows ${room} connections, but pgpool may open ${wanted}${sum}`,
+      cure: `Raise max_connections above ${wanted + reservedConnections}, or lower ${config.pool_mode === "session" ? "num_init_children or max_pool" : "default_pool_size"}.`,
     });
   }
-  if (streams(config) && !server.readsStatistics) {
+  if (hasStandbys(config) && !server.inRecovery && !server.readsStatistics) {
     advice.push({
       harm: "blindness",
-      message: `${name} does not tell "${config.sr_check_user}" how far standbys are behind`,
-      cure: `GRANT pg_monitor TO "${config.sr_check_user}";`,
+      message: `user "${config.sr_check_user}" cannot read pg_stat_replication on ${name}`,
+      cure: `To see replication state and time-based lag, run: GRANT pg_monitor TO "${config.sr_check_user}";`,
     });
   }
   if (streams(config) && server.inRecovery) {
     if (!server.receives) {
       advice.push({
         harm: "failover",
-        message: `${name} is a standby to which nobody sends WAL, so its data grow old`,
-        cure: "Its log says why: look at primary_conninfo, and at pg_hba.conf of the primary.",
+        message: `${name} is a standby that is not streaming WAL`,
+        cure: "Check its log, its primary_conninfo, and the primary's pg_hba.conf.",
       });
     } else if (server.delaySeconds > DELAY_TOLERANCE_SECONDS) {
       advice.push({
         harm: "load",
-        message: `${name} is ${Math.round(server.delaySeconds)} s behind with what it has received`,
-        cure: "Look for long queries there that hold up the replay (max_standby_streaming_delay), or slow disks.",
+        message: `${name} has a replay lag of ${Math.round(server.delaySeconds)} s`,
+        cure: "Look for long queries that block WAL replay (max_standby_streaming_delay), or slow disks.",
       });
     }
   }
@@ -145,21 +161,21 @@ function serverAdvice(config: Config, server: ServerFacts): readonly Advice[] {
     advice.push({
       harm: "blindness",
       message: `the clock of ${name} is ${seconds} s ${clockAheadMs > 0 ? "ahead" : "behind"}`,
-      cure: "Run chrony or another NTP client on all machines: logs and delays cannot be compared.",
+      cure: "Run chrony or another NTP client on all hosts, so that timestamps are comparable.",
     });
   }
   if (server.idleSessionTimeout > 0) {
     advice.push({
       harm: "load",
-      message: `${name} closes connections that are idle for ${server.idleSessionTimeout / 1000} s, and pgpool keeps idle ones`,
+      message: `${name} closes pooled connections after ${server.idleSessionTimeout / 1000} s (idle_session_timeout)`,
       cure: "Set idle_session_timeout = 0 for the users of pgpool; client_idle_limit does the same for clients.",
     });
   }
-  if (streams(config) && server.walLevel === "minimal") {
+  if (hasStandbys(config) && server.walLevel === "minimal") {
     advice.push({
       harm: "failover",
       message: `${name} cannot have standbys, as its wal_level is minimal`,
-      cure: "Set wal_level = replica there, and start it anew.",
+      cure: "Set wal_level = replica, and restart the server.",
     });
   }
   return advice;
@@ -173,7 +189,7 @@ function versionAdvice(servers: readonly ServerFacts[]): readonly Advice[] {
     {
       harm: "note",
       message: `the servers have different versions: ${told.join(", ")}`,
-      cure: "Bring them to the same minor release, standbys first.",
+      cure: "Upgrade them to the same minor release, standbys first.",
     },
   ];
 }
@@ -186,8 +202,8 @@ function failoverAdvice(config: Config): readonly Advice[] {
   if (isOurs && config.failover_method === "command" && config.failover_command === "") {
     advice.push({
       harm: "failover",
-      message: "when the primary is lost, nothing makes another one: failover_command is empty",
-      cure: "Set failover_method = promote, or a failover_command.",
+      message: "no standby is promoted when the primary fails: failover_command is empty",
+      cure: "Set failover_method = promote, or a failover_command. If a managed service or another tool promotes, set failover_method = external.",
     });
   }
   const unwatched = used.filter(({ health_check_period }) => health_check_period === 0);
@@ -195,20 +211,25 @@ function failoverAdvice(config: Config): readonly Advice[] {
     const ids = unwatched.map(({ id }) => id).join(", ");
     advice.push({
       harm: "failover",
-      message: `nobody looks whether these backends live, before a client meets a dead one: ${ids}`,
+      message: `health checks are disabled for backends ${ids}`,
       cure: "Set health_check_period = 10 and health_check_user.",
     });
   }
   if (config.sr_check_period === 0) {
     advice.push({
       harm: "blindness",
-      message: "how far standbys are behind is not measured, as sr_check_period is 0",
+      message: "replication lag is not measured: sr_check_period is 0",
       cure: "Set sr_check_period = 10.",
     });
-  } else if (config.delay_threshold === 0 && config.delay_threshold_by_time === 0) {
+  } else if (
+    config.load_balance_mode &&
+    config.read_consistency === "eventual" &&
+    config.delay_threshold === 0 &&
+    config.delay_threshold_by_time === 0
+  ) {
     advice.push({
       harm: "note",
-      message: "reads go to standbys however far they are behind",
+      message: "reads go to standbys regardless of replication lag",
       cure: "Set delay_threshold_by_time, or delay_threshold.",
     });
   }
@@ -221,8 +242,23 @@ function sharesAdvice({ load_balance_mode, backends }: Config): readonly Advice[
   return [
     {
       harm: "load",
-      message: "reads are not shared among the servers, as no backend_weight is set",
+      message: "reads are not load balanced: no backend_weight is set",
       cure: "Set backend_weight0 = 1, backend_weight1 = 1 and so on.",
+    },
+  ];
+}
+
+/** Only a note, because doctor cannot see whether other pgpools use the same servers. */
+function partitionAdvice(config: Config): readonly Advice[] {
+  if (config.use_watchdog || config.backends.filter(isUsed).length < 2) return [];
+  const promotes =
+    streams(config) && (config.failover_method === "promote" || config.failover_command !== "");
+  if (!promotes && !replicates({ mode: config.backend_clustering_mode })) return [];
+  return [
+    {
+      harm: "note",
+      message: "several pgpools need the watchdog or etcd to be safe in a network partition",
+      cure: "Without a quorum each one fails over independently, which can cause split brain. If another pgpool uses these servers, set use_watchdog = on, optionally with wd_store = etcd.",
     },
   ];
 }
@@ -234,14 +270,14 @@ function watchdogAdvice(config: Config): readonly Advice[] {
   if (isInEtcd && config.wd_etcd_endpoints.length === 1) {
     advice.push({
       harm: "failover",
-      message: "only one member of etcd is known: without it no pgpool has the virtual address",
-      cure: "Name all members in wd_etcd_endpoints.",
+      message: "only one etcd endpoint is configured: if it fails, no pgpool holds the virtual IP",
+      cure: "List all etcd members in wd_etcd_endpoints.",
     });
   }
   if (!isInEtcd && config.wd_authkey === "" && !config.wd_ssl) {
     advice.push({
       harm: "failover",
-      message: "whoever reaches the watchdog's port may join the cluster: wd_authkey is empty",
+      message: "the watchdog port accepts unauthenticated nodes: wd_authkey is empty",
       cure: "Set the same wd_authkey on all pgpools.",
     });
   }
@@ -249,8 +285,8 @@ function watchdogAdvice(config: Config): readonly Advice[] {
   if (members % 2 === 0) {
     advice.push({
       harm: "failover",
-      message: `a cluster of ${members} pgpools has no majority when half of it is cut off`,
-      cure: "Add another pgpool: an odd number of them can always decide.",
+      message: `a cluster of ${members} pgpools has no quorum in an even network partition`,
+      cure: "Run an odd number of pgpools.",
     });
   }
   return advice;

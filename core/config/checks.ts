@@ -1,6 +1,5 @@
 /**
- * Rules between several parameters. A broken rule prevents a start. In a reload it causes a warning, and
- * the old values stay.
+ * Rules between several parameters. A broken rule prevents a start or a reload.
  */
 
 import { ConfigError } from "../errors.ts";
@@ -97,14 +96,15 @@ function etcdRule(config: Config): BrokenRule | undefined {
   const wrong = endpoints.find((endpoint) => !/^https?:\/\/[^/\s]+$/.test(endpoint));
   if (endpoints.length === 0 || wrong !== undefined) {
     const detail = "Each is http://host:port or https://host:port, such as http://etcd1:2379.";
-    const what = wrong === undefined ? "wd_etcd_endpoints is empty" : `"${wrong}" is no endpoint`;
+    const what =
+      wrong === undefined ? "wd_etcd_endpoints is empty" : `"${wrong}" is not a valid endpoint`;
     return broken("wd_etcd_endpoints", what, detail);
   }
   if (!/.\/$/.test(prefix)) {
-    return broken("wd_etcd_prefix", `"${prefix}" does not end with a slash, or is nothing else`);
+    return broken("wd_etcd_prefix", `"${prefix}" must be a name followed by a slash`);
   }
   if ((config.wd_etcd_cert === "") === (config.wd_etcd_key === "")) return undefined;
-  return broken("wd_etcd_cert", "wd_etcd_cert and wd_etcd_key go together");
+  return broken("wd_etcd_cert", "wd_etcd_cert and wd_etcd_key must be set together");
 }
 
 /** The receivers of heartbeats must be configured, even when the watchdog is off. */
@@ -168,7 +168,7 @@ function httpRule(config: Config): BrokenRule | undefined {
   return broken(
     "http_listen_addresses",
     `http_listen_addresses opens the HTTP port at "${open}" without TLS`,
-    "Others than this machine are served with TLS only: set ssl = on, ssl_cert and ssl_key, or listen at localhost.",
+    "Remote access requires TLS: set ssl = on, ssl_cert and ssl_key, or listen on localhost.",
   );
 }
 
@@ -202,15 +202,19 @@ function sourceRule(config: Config): BrokenRule | undefined {
   }
   if (config.use_watchdog) {
     const detail =
-      "The pgpools of a watchdog speak of backends by their numbers, which a source gives in each of them anew.";
-    return broken("cluster_source", `${said} is not for a watchdog: name the backends`, detail);
+      "All watchdog nodes need the same backend ids, but discovery assigns them per pgpool.";
+    return broken(
+      "cluster_source",
+      `${said} cannot be used with the watchdog: name the backends`,
+      detail,
+    );
   }
   const parameter = source === "dns" ? "dns_name" : "patroni_endpoints";
   const places = source === "dns" ? [config.dns_name] : config.patroni_endpoints;
   if (places.every((each) => each === "")) return broken(parameter, `${said} needs ${parameter}`);
   const wrong = source === "patroni" && places.find((each) => !/^https?:\/\/[^/]/i.test(each));
   if (typeof wrong !== "string") return undefined;
-  return broken(parameter, `"${wrong}" in ${parameter} is no address such as https://db1:8008`);
+  return broken(parameter, `"${wrong}" in ${parameter} is not a URL such as https://db1:8008`);
 }
 
 function externalFailoverRule(config: Config): BrokenRule | undefined {
@@ -239,7 +243,7 @@ function promoterRule(config: Config): BrokenRule | undefined {
           ? "failover_method"
           : undefined;
   if (parameter === undefined) return undefined;
-  const message = `invalid configuration, cluster_source = ${source} leaves promotions to others, and ${parameter} is set`;
+  const message = `invalid configuration, cluster_source = ${source} does not allow promotion by pgpool, but ${parameter} is set`;
   return broken(parameter, message);
 }
 

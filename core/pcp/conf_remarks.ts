@@ -23,9 +23,9 @@ export function remarksOnPcpConf(path: string, file: Uint8Array): readonly Confi
 function remarkOn(line: string): string | undefined {
   if (line === "" || line.startsWith("#")) return undefined;
   const colon = line.indexOf(":");
-  if (colon < 1) return "this line of pcp.conf names no user";
+  if (colon < 1) return "missing user name in pcp.conf";
   const hash = line.slice(colon + 1).trimEnd();
   if (/^[0-9a-f]{32}$/.test(hash)) return undefined;
-  if (/^md5[0-9a-f]{32}$/.test(hash)) return "the hash in pcp.conf is one of pool_passwd";
-  return "what follows the user in pcp.conf is no hash of a password";
+  if (/^md5[0-9a-f]{32}$/.test(hash)) return "the hash in pcp.conf has the pool_passwd format";
+  return "invalid password hash in pcp.conf";
 }

@@ -171,21 +171,21 @@ export function plainAddress(address: string): string {
 }
 
 /**
- * Removes the socket file of a process that has ended. Rejects with EADDRINUSE when a process still listens
+ * Whether a dead process has left its socket file. Rejects with EADDRINUSE when a process still listens
  * there, or the path is not a socket.
  */
-async function clearStaleSocket(path: string): Promise<void> {
+export async function hasStaleSocket(path: string): Promise<boolean> {
   let isSocket: boolean;
   try {
     isSocket = (await lstat(path)).isSocket();
   } catch (error) {
-    if (codeOf(error) === "ENOENT") return;
+    if (codeOf(error) === "ENOENT") return false;
     throw error;
   }
   if (!isSocket || (await answers(path))) {
     throw systemError("EADDRINUSE", `address already in use ${path}`);
   }
-  await unlink(path);
+  return true;
 }
 
 /** Whether a process may be listening there. Only a refused connection proves that none is. */
@@ -213,7 +213,7 @@ export async function listenUnix(
   bind: () => Promise<Listener>,
   isTheirs?: () => boolean,
 ): Promise<Listener> {
-  if (isTheirs === undefined) await clearStaleSocket(address.path);
+  if (isTheirs === undefined && (await hasStaleSocket(address.path))) await unlink(address.path);
   const listener = await bind();
   const inode = await admitTo(address);
   return {

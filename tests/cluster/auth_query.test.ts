@@ -170,7 +170,7 @@ test("a check before the start tells whether the role may look", async () => {
   };
   const good = await check("postgres");
   expect(good).toMatchObject({ code: 0 });
-  expect(good.said).toContain('tells auth_user "checker" passwords');
+  expect(good.said).toContain("auth_query succeeded on backend 0");
   const bad = await check("test");
   expect(bad.code).not.toBe(0);
   expect(bad.said).toContain('In database "test": GRANT SELECT (rolname, rolpassword');

@@ -64,7 +64,7 @@ daemonTest(
     });
     await mustRun([...argv, "reload"]);
     const checked = await mustRun([...argv, "--connect", "check"]);
-    expect(checked).toContain('is a primary, and lets sr_check_user "postgres" in\n');
+    expect(checked).toContain('is a primary; login of sr_check_user "postgres" succeeded\n');
     expect(checked).toEndWith(": no errors, no warnings\n");
 
     const stopped = await runCommand([...argv, "-m", "fast", "stop"]);

@@ -109,8 +109,8 @@ clusterTest(
       };
       const { stdout, stderr } = await check();
       const [dead = "", ...living] = settings.wd_etcd_endpoints;
-      expect(stdout + stderr).toContain(`etcd does not answer at ${dead}`);
-      for (const each of living) expect(stdout + stderr).toContain(`etcd answers at ${each}`);
+      expect(stdout + stderr).toContain(`could not query etcd at ${dead}`);
+      for (const each of living) expect(stdout + stderr).toContain(`connected to etcd at ${each}`);
     });
   },
   180_000,

@@ -4,6 +4,7 @@ import { mkdtempSync, readdirSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { main } from "../../cmd/main.ts";
+import { freePort } from "../cluster/harness.ts";
 import { makeCertificates } from "../runtime/certificates.ts";
 
 let dir = "";
@@ -11,11 +12,17 @@ beforeEach(() => {
   dir = mkdtempSync(join(tmpdir(), "pgpool-check-"));
   put("pool_hba.conf", "local all all trust\n");
   put("pcp.conf", "# none\n");
+  put(
+    "local.conf",
+    `pid_file_name = 'pid' port = ${port} pcp_port = ${pcpPort} wd_listen_address = '127.0.0.1'
+     unix_socket_directories = '${dir}' pcp_socket_dir = '${dir}' wd_ipc_socket_dir = '${dir}'\n`,
+  );
 });
 afterEach(() => rmSync(dir, { recursive: true, force: true }));
 
 const put = (name: string, text: string | Uint8Array) => writeFileSync(join(dir, name), text);
-const server = "backend_hostname0 = 'localhost'\nbackend_port0 = 5432\npid_file_name = 'pid'\n";
+const [port, pcpPort, sparePort] = [await freePort(), await freePort(), await freePort()];
+const server = "backend_hostname0 = 'localhost'\nbackend_port0 = 5432\ninclude 'local.conf'\n";
 
 async function check(...words: readonly string[]) {
   let said = "";
@@ -61,7 +68,7 @@ test("every mistake of every file is told with its line", async () => {
     'CONTEXT:  line 9 of configuration file "pgpool.conf"',
     "ERROR:  could not initialise TLS, which ssl = on asks for",
     'ERROR:  line 2 of configuration file "pool_hba.conf": invalid connection type "hosst"',
-    "WARNING:  what follows the user in pcp.conf is no hash of a password",
+    "WARNING:  invalid password hash in pcp.conf",
     'CONTEXT:  line 1 of configuration file "pcp.conf"',
   ]);
   expect(said).not.toContain("secret");
@@ -72,6 +79,19 @@ describe("what keeps a server from starting is an error:", () => {
   test.each([
     ["no server", "port = 5000\n", "no PostgreSQL server is named"],
     ["no such group", `${server}unix_socket_group = 'no such group'\n`, "does not exist"],
+    ["no pid directory", `${server}pid_file_name = 'none/pid'`, '"none" of pid_file_name'],
+    ["no socket directory", `${server}unix_socket_directories = '/no/such'`, "No such file"],
+    ["no PCP socket directory", `${server}pcp_socket_dir = '/no/such'`, "pcp_socket_dir"],
+    ["a long socket path", `${server}unix_socket_directories = '/${"x".repeat(120)}'`, "too long"],
+    ["no address", `${server}listen_addresses = '' unix_socket_directories = ''`, "any socket"],
+    ["PCP on the SQL port", `${server}pcp_port = ${port}`, "Address already in use"],
+    ["HTTP on the SQL port", `${server}http_port = ${port}`, "could not listen at http_port"],
+    ["no token file", `${server}http_port = ${sparePort} http_token_file = 'x'`, "http_token_file"],
+    [
+      "a file as log_directory",
+      `${server}logging_collector = on log_directory = 'pcp.conf'`,
+      "Not a directory",
+    ],
     ["a watchdog alone", `${server}use_watchdog = on\nwd_port0 = 9000\n`, "other pgpools setting"],
   ])("%s", async (_, text, said) => {
     put("pgpool_node_id", "0");
@@ -85,10 +105,10 @@ describe("what keeps a server from starting is an error:", () => {
     put("pgpool_node_id", "0");
     const nodes = [0, 1].map(
       (id) =>
-        `hostname${id} = 'localhost'\nwd_port${id} = ${9000 + id}\npgpool_port${id} = ${9010 + id}\n` +
-        `heartbeat_hostname${id} = 'localhost'\nheartbeat_port${id} = ${9020 + id}\n`,
+        `hostname${id} = 'localhost'\nwd_port${id} = ${sparePort + id}\npgpool_port${id} = ${9010 + id}\n` +
+        `heartbeat_hostname${id} = 'localhost'\nheartbeat_port${id} = ${sparePort + id}\n`,
     );
-    put("pgpool.conf", `use_watchdog = on\npid_file_name = 'pid'\n${nodes.join("")}`);
+    put("pgpool.conf", `use_watchdog = on\ninclude 'local.conf'\n${nodes.join("")}`);
     const { exitCode, said } = await check("check");
     expect(exitCode).toBe(0);
     expect(said).toStartWith(
@@ -108,12 +128,20 @@ describe("what keeps a server from starting is an error:", () => {
     expect(exitCode).toBe(0);
   });
 
-  test("no directory to write to is a warning, as it may be made just before a start", async () => {
+  test("a missing work_dir is a warning, as it is at a start", async () => {
     put("pgpool.conf", `${server}work_dir = 'log'\n`);
     expect(await check("check")).toMatchObject({
       exitCode: 0,
-      said: expect.stringContaining('WARNING:  there is no directory "log", which work_dir names'),
+      said: expect.stringContaining('WARNING:  cannot write to directory "log" of work_dir'),
     });
+  });
+
+  test.each(["port", "pcp_port", "http_port"])("%s in use", async (name) => {
+    using other = Bun.listen({ hostname: "127.0.0.1", port: 0, socket: { data() {} } });
+    put("pgpool.conf", `${server}${name} = ${other.port}`);
+    const { exitCode, said } = await check("check");
+    expect(said).toContain(`HINT:  Check ${name}`);
+    expect(exitCode).toBe(1);
   });
 
   test("no file", async () => {

@@ -14,7 +14,7 @@ const config = load(
 test("a limit of open files that all places together exceed is warned of", () => {
   expect(openFilesOf(config)).toBe(100 + 800 + 64);
   expect(remarksOnOpenFiles(config, limits("963")).map(({ message }) => message)).toEqual([
-    "pgpool may open 963 files, and needs 964 when all places are in use",
+    "the open file limit is 963, but pgpool needs 964 at full load",
   ]);
   for (const enough of [limits("964"), limits("unlimited"), undefined]) {
     expect(remarksOnOpenFiles(config, enough ?? "")).toEqual([]);

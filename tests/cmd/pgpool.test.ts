@@ -124,7 +124,7 @@ describe("reload", () => {
     expect(err).toContain(`no PostgreSQL server is named in configuration file "${conf}"`);
     expect(err).toContain(`line 2 of configuration file "${hba}"`);
     expect(err).toContain('WARNING:  unrecognized configuration parameter "prot"');
-    expect(err).toEndWith("The server was not told to reload, and goes on as it is.\n");
+    expect(err).toEndWith("Reload failed; the previous configuration is still in effect.\n");
     child.kill("SIGTERM");
     expect(await line()).toBe("TERM"); // and no HUP before it
   });

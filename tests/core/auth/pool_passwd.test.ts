@@ -67,22 +67,22 @@ describe("PasswordEntries remarks on", () => {
   const verifier = "SCRAM-SHA-256$4096:c2FsdA==$short:short";
   const cases: [string, string, string | undefined][] = [
     ["nothing that is in order", `u:TEXTa\\:b\\\\c\nv:md5${"0".repeat(32)}\n\n# said\n`, undefined],
-    ["a blank behind the name", "u :TEXTa\n", "the user's name begins or ends with a blank"],
+    ["a blank behind the name", "u :TEXTa\n", "the user name has a leading or trailing space"],
     ["a colon in a password", "u:TEXTa:b\n", "the password ends at its first colon"],
     [
       "a backslash in a password",
       "u:TEXTa\\b\n",
-      "a backslash stands for the character behind it, and is dropped",
+      "a backslash escapes the next character and is not part of the password",
     ],
     [
       "a backslash at the end",
       "u:a\\\n",
-      "a backslash stands for the character behind it, and is dropped",
+      "a backslash escapes the next character and is not part of the password",
     ],
-    ["a blank at the end", "u:TEXTa \r\n", "the password ends with a blank"],
-    ["a line without colon", "u\n", "there is no colon, so this is no entry"],
-    ["an empty password", "u:\n", "there is no password, so this is no entry"],
-    ["a verifier that was cut", `u:${verifier}\n`, "nobody can log in with this password"],
+    ["a blank at the end", "u:TEXTa \r\n", "the password has a trailing space"],
+    ["a line without colon", "u\n", "missing colon; the line is ignored"],
+    ["an empty password", "u:\n", "missing password; the line is ignored"],
+    ["a verifier that was cut", `u:${verifier}\n`, "invalid password format"],
     [
       "an md5 hash that was cut",
       `u:md5${"0".repeat(31)}\n`,
@@ -91,7 +91,7 @@ describe("PasswordEntries remarks on", () => {
     [
       "an md5 hash in capitals",
       `u:md5${"A".repeat(32)}\n`,
-      "an md5 hash has 32 digits, with letters in lower case: this one never fits",
+      "an md5 hash must have 32 lowercase hexadecimal digits",
     ],
   ];
   test.each(cases)("%s", (_, file, message) => {
@@ -106,7 +106,7 @@ describe("PasswordEntries remarks on", () => {
     const { remarks } = new PasswordEntries(encodeText(file));
     expect(remarks[0]).toMatchObject({
       line: 2,
-      message: "this user has an entry further up, which counts",
+      message: "duplicate user; the first entry is used",
     });
     expect(remarks.length).toBe(20);
   });

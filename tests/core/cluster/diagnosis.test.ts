@@ -10,6 +10,7 @@ const server = (change: Partial<ServerFacts> = {}): ServerFacts => ({
   reservedConnections: 3,
   readsStatistics: true,
   systemId: "1",
+  startedAt: "1",
   clockAheadMs: 10,
   idleSessionTimeout: 0,
   walLevel: "replica",
@@ -18,11 +19,11 @@ const server = (change: Partial<ServerFacts> = {}): ServerFacts => ({
   ...change,
 });
 const standby = (change: Partial<ServerFacts> = {}) =>
-  server({ name: "backend 1 (b:5432)", inRecovery: true, ...change });
+  server({ name: "backend 1 (b:5432)", inRecovery: true, startedAt: "2", ...change });
 
 const healthy = `
   backend_hostname0 = 'a' backend_port0 = 5432 backend_hostname1 = 'b' backend_port1 = 5432
-  num_init_children = 32 max_pool = 4 sr_check_user = 'pgpool' failover_method = promote
+  num_init_children = 32 max_pool = 4 sr_check_user = 'pgpool' failover_method = external
   health_check_period = 10 health_check_user = 'pgpool' delay_threshold_by_time = 10
   backend_weight0 = 1 backend_weight1 = 1
 `;
@@ -33,6 +34,20 @@ test("a healthy set-up has nothing to be told", () => {
   expect(said(healthy, server(), standby())).toEqual([]);
 });
 
+test.each([
+  "failover_method = promote",
+  "failover_method = command failover_command = 'x'",
+  "failover_method = command backend_clustering_mode = native_replication",
+])("%s without a watchdog gets a note about partitions", (setting) => {
+  expect(said(`${healthy} ${setting}`)).toEqual([
+    "note: several pgpools need the watchdog or etcd to be safe in a network partition",
+  ]);
+});
+
+test("a reader endpoint that leads to the primary is not a split brain", () => {
+  expect(said(healthy, server(), server({ name: "reader", systemId: undefined }))).toEqual([]);
+});
+
 test("the worst comes first", () => {
   const found = said(
     `${healthy} num_init_children = 500 health_check_period = 0`,
@@ -40,12 +55,12 @@ test("the worst comes first", () => {
     standby({ inRecovery: false, readsStatistics: false }),
   );
   expect(found).toEqual([
-    "outage: backend 0 (a:5432) has room for 397 connections, and pgpool lets in 500 clients",
-    "outage: backend 1 (b:5432) has room for 397 connections, and pgpool lets in 500 clients",
-    "data: backend 0 (a:5432) and backend 1 (b:5432) both take writes, so their data drift apart",
-    "failover: nobody looks whether these backends live, before a client meets a dead one: 0, 1",
+    "outage: backend 0 (a:5432) allows 397 connections, but pgpool accepts 500 clients",
+    "outage: backend 1 (b:5432) allows 397 connections, but pgpool accepts 500 clients",
+    "data: split brain: backend 0 (a:5432) and backend 1 (b:5432) are primaries",
+    "failover: health checks are disabled for backends 0, 1",
     "blindness: the clock of backend 0 (a:5432) is 9 s behind",
-    'blindness: backend 1 (b:5432) does not tell "pgpool" how far standbys are behind',
+    'blindness: user "pgpool" cannot read pg_stat_replication on backend 1 (b:5432)',
     "note: the servers have different versions: 15.2, 15.4",
   ]);
 });
@@ -53,7 +68,7 @@ test("the worst comes first", () => {
 test("whose business promotions are, is known", () => {
   const alone = `${healthy} failover_method = command`;
   const advice =
-    "failover: when the primary is lost, nothing makes another one: failover_command is empty";
+    "failover: no standby is promoted when the primary fails: failover_command is empty";
   expect(said(alone, server(), standby())).toEqual([advice]);
   const patroni = `${alone} cluster_source = patroni patroni_endpoints = 'http://db1:8008'`;
   expect(said(patroni, server(), standby())).toEqual([]);
@@ -61,22 +76,22 @@ test("whose business promotions are, is known", () => {
 
 test("a set-up in which nobody has a share of the reads", () => {
   const without = `${healthy} backend_weight0 = 0 backend_weight1 = 0`;
-  const advice = "load: reads are not shared among the servers, as no backend_weight is set";
+  const advice = "load: reads are not load balanced: no backend_weight is set";
   expect(said(without, server(), standby())).toEqual([advice]);
   expect(said(`${without} load_balance_mode = off`, server(), standby())).toEqual([]);
 });
 
 test("a standby that gets nothing, or is far behind, is told of", () => {
   expect(said(healthy, server({ receives: false }), standby({ receives: false }))).toEqual([
-    "failover: backend 1 (b:5432) is a standby to which nobody sends WAL, so its data grow old",
+    "failover: backend 1 (b:5432) is a standby that is not streaming WAL",
   ]);
   expect(said(healthy, server(), standby({ delaySeconds: 95.4 }))).toEqual([
-    "load: backend 1 (b:5432) is 95 s behind with what it has received",
+    "load: backend 1 (b:5432) has a replay lag of 95 s",
   ]);
 });
 
 test("servers that are no copies of one another are told apart", () => {
   expect(said(healthy, server(), standby({ systemId: "2" }))).toEqual([
-    "data: the servers were not made of one another: they hold different clusters",
+    "data: the servers have different system identifiers, so they are not one cluster",
   ]);
 });

@@ -304,19 +304,19 @@ describe("what must hold between parameters", () => {
     [
       "use_watchdog = on wd_port0 = 9000 wd_store = etcd wd_etcd_endpoints = 'http://a:2379,b:2379'",
       { [NODE_ID]: "0\n" },
-      '"b:2379" is no endpoint',
+      '"b:2379" is not a valid endpoint',
       "Each is http://host:port or https://host:port, such as http://etcd1:2379.",
     ],
     [
       "use_watchdog = on wd_port0 = 9000 wd_store = etcd wd_etcd_prefix = '/pgpool'",
       { [NODE_ID]: "0\n" },
-      '"/pgpool" does not end with a slash, or is nothing else',
+      '"/pgpool" must be a name followed by a slash',
       undefined,
     ],
     [
       "use_watchdog = on wd_port0 = 9000 wd_store = etcd wd_etcd_cert = 'a.pem'",
       { [NODE_ID]: "0\n" },
-      "wd_etcd_cert and wd_etcd_key go together",
+      "wd_etcd_cert and wd_etcd_key must be set together",
       undefined,
     ],
     [

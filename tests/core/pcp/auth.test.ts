@@ -86,7 +86,7 @@ describe(".pcppass", () => {
   const odd: [string, string, RegExp | undefined][] = [
     ["a colon that ends the password", "# x\n*:*:*:sec:ret", /^line 2: .* first colon\. Write \\:/],
     ["a backslash that is dropped", "*:*:*:sec\\ret", /^line 1: a backslash .* Write \\\\/],
-    ["a blank at the end", "*:*:*:secret ", /^line 1: the password ends with a blank\./],
+    ["a blank at the end", "*:*:*:secret ", /^line 1: the password has a trailing space\./],
     ["nothing else", "*:*:*:sec\\:r\\\\et", undefined],
   ];
   test.each(odd)("%s is remarked upon", (_, file, remark) => {

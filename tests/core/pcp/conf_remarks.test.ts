@@ -19,12 +19,12 @@ test("the others are named, and never quoted", () => {
     "secret",
     `:${hash}`,
   ];
-  const no = "what follows the user in pcp.conf is no hash of a password";
+  const no = "invalid password hash in pcp.conf";
   expect(remarks(lines.join("\n"))).toEqual([
     `1 ${no}`,
-    "2 the hash in pcp.conf is one of pool_passwd",
+    "2 the hash in pcp.conf has the pool_passwd format",
     `3 ${no}`,
-    "4 this line of pcp.conf names no user",
-    "5 this line of pcp.conf names no user",
+    "4 missing user name in pcp.conf",
+    "5 missing user name in pcp.conf",
   ]);
 });

@@ -127,8 +127,8 @@ test("pgpool check --connect tells of each member whether it answers", async () 
   const refusing = member(() => Response.json({ error, code: 7 }, { status: 403 }));
   const settings = { prefix: "/p/", user: "", password: "", tls: undefined };
   expect(await askEtcd({ ...settings, endpoints: [there, refusing] })).toEqual([
-    { severity: "LOG", message: `etcd answers at ${there}` },
-    { severity: "ERROR", message: `etcd does not answer at ${refusing}`, detail: error },
+    { severity: "LOG", message: `connected to etcd at ${there}` },
+    { severity: "ERROR", message: `could not query etcd at ${refusing}`, detail: error },
   ]);
 });
 
