@@ -495,8 +495,11 @@ class Server {
           parameter: "wd_lifecheck_user",
         };
         const limit = { limitMs, signal: new AbortController().signal };
+        // The peer is a pgpool, so backend_ssl* does not apply.
+        const toServers = world.backendWorld();
+        const toPeer = { ...world, backendWorld: () => ({ ...toServers, tls: toServers.peerTls }) };
         try {
-          await withServer(world, address, asker, limit, (server) =>
+          await withServer(toPeer, address, asker, limit, (server) =>
             queryRows(server, wd_lifecheck_query),
           );
           return true;
