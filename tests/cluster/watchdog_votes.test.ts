@@ -7,7 +7,15 @@ import { rmSync, writeFileSync } from "node:fs";
 import { connect, createServer, type Server, type Socket } from "node:net";
 import { join } from "node:path";
 import { script, statuses } from "./failover_stage.ts";
-import { eventually, freePort, Postgres, Scope, superuser, testNeeding } from "./harness.ts";
+import {
+  eventually,
+  freePort,
+  Postgres,
+  Scope,
+  serverCertificate,
+  superuser,
+  testNeeding,
+} from "./harness.ts";
 import { WatchdogCluster } from "./watchdog_cluster.ts";
 
 const pgTest = await testNeeding("postgres", "dist/pgpool");
@@ -65,14 +73,17 @@ let failback: ReturnType<typeof script>;
 
 beforeAll(async () => {
   scope = new Scope();
-  primary = await Postgres.create(scope);
-  standby = await primary.createStandby();
+  const { cert, key } = await serverCertificate(scope);
+  const settings = { ssl: "on", ssl_cert_file: cert, ssl_key_file: key };
+  primary = await Postgres.create(scope, { settings });
+  standby = await primary.createStandby(settings);
   way = await Way.open(scope, standby.port);
   failover = script(scope, "failover");
   failback = script(scope, "failback");
   cluster = await WatchdogCluster.create(scope, {
     backends: [primary, standby],
     config: {
+      backend_sslmode: "require", // must not apply to the life check
       wd_lifecheck_method: "query",
       wd_lifecheck_user: superuser,
       wd_interval: 2,
