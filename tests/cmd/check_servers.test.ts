@@ -41,7 +41,7 @@ test("a Patroni that does not answer is a mistake", async () => {
   expect(found).toMatchObject([
     {
       severity: "ERROR",
-      message: "nobody tells which servers there are (cluster_source = patroni)",
+      message: "could not discover the servers (cluster_source = patroni)",
     },
   ]);
 });
