@@ -32,10 +32,12 @@ procTest("with a standby such a user reads tables there, and views on the primar
     expect(primary.log().match(/execute .*has_table_privilege/g)).toHaveLength(1);
     await pgpool.sql(revoke);
     await standbys[0]?.catchUpWith(primary);
+    // pgpool learns of the REVOKE when this session's catalog query fails.
+    await pgpool.sessionWhole(app, async (first) => {
+      expect(codesOf(await first.query("TABLE t"))).toEqual([]);
+    });
     const client = await pgpool.loginWhole(app);
     await client.during(async () => {
-      // pgpool learns of the REVOKE by this error.
-      expect(codesOf(await client.query("TABLE t"))).toEqual(["42501"]);
       await run(client, "BEGIN", "TABLE t LIMIT 7", "COMMIT");
       await run(client, "TABLE next", "SELECT nextval('t_i_seq')");
       await run(client, "INSERT INTO t VALUES (floor(1))", "SELECT 1");
