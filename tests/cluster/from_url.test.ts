@@ -106,9 +106,8 @@ test("with several URLs, the primary is detected and restarted servers return", 
 
   for (const stopped of [standby, primary]) {
     await stopped.stop();
-    await eventually(async () =>
-      (await sql(url, "SHOW pool_nodes")).includes(`${stopped.port}|down`),
-    );
+    // Not SHOW pool_nodes: logins wait while there is no primary.
+    await eventually(() => server.log().includes(`done. shutdown host localhost(${stopped.port})`));
     await stopped.start();
     await eventually(() => sql(url, "INSERT INTO t VALUES (2)"));
     await readsFrom(standby);
