@@ -3,8 +3,8 @@
  * for all of them.
  */
 import type { DatabaseAction } from "../core/admin/console_command.ts";
+import type { NodeId } from "../core/base/state.ts";
 import type { Drained } from "../core/cluster/control.ts";
-import type { NodeId } from "../core/cluster/state.ts";
 import type { ClientService } from "../proxy/client_service.ts";
 import { requirePaused } from "../proxy/database_actions.ts";
 import { inTimeOr } from "../proxy/in_time.ts";

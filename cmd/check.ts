@@ -3,17 +3,17 @@
  * writes nothing and connects to no server. check_start.ts covers directories and sockets.
  */
 import { existsSync, readFileSync } from "node:fs";
-import { remarksOnEnd } from "../core/certificate_end.ts";
+import { ConfigError } from "../core/base/errors.ts";
+import type { Log } from "../core/base/ports.ts";
 import type { Harm } from "../core/cluster/diagnosis.ts";
 import { hasAuthUser } from "../core/config/auth_query.ts";
+import { remarksOnEnd } from "../core/config/certificate_end.ts";
 import { serverRule } from "../core/config/checks.ts";
 import type { ConfigMessage } from "../core/config/conf_file.ts";
 import { examineConfig, type Loaded, toMessage } from "../core/config/load.ts";
 import { directoryOf, resolvePath } from "../core/config/path.ts";
 import type { Config } from "../core/config/schema.ts";
-import { ConfigError } from "../core/errors.ts";
 import { remarksOnPcpConf } from "../core/pcp/conf_remarks.ts";
-import type { Log } from "../core/ports.ts";
 import { fileProblem } from "./file_problem.ts";
 import { readHbaFile } from "./hba_file.ts";
 import { addressesOf } from "./listen_sockets.ts";

@@ -2,12 +2,12 @@
 import { randomBytes } from "node:crypto";
 import { ScramKeyCache } from "../core/auth/key_cache.ts";
 import { loginObstacle } from "../core/auth/login_obstacle.ts";
+import { PgpoolError } from "../core/base/errors.ts";
 import { type AuthQuestion, authQuestionOf, hasAuthUser } from "../core/config/auth_query.ts";
 import type { ConfigMessage } from "../core/config/conf_file.ts";
 import type { Loaded } from "../core/config/load.ts";
 import { directoryOf, resolvePath } from "../core/config/path.ts";
 import { type BackendConfig, type Config, isUsed } from "../core/config/schema.ts";
-import { PgpoolError } from "../core/errors.ts";
 import { hintFor } from "../proxy/auth_query.ts";
 import type { BackendWorld, SetDemand } from "../proxy/backend.ts";
 import { queryRows } from "../proxy/backend_query.ts";

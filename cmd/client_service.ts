@@ -2,10 +2,10 @@
 
 import { availableParallelism } from "node:os";
 import type { PoolKey } from "../core/auth/pool_key.ts";
+import { PgpoolError } from "../core/base/errors.ts";
+import type { Log } from "../core/base/ports.ts";
 import { workerCountOf } from "../core/config/workers.ts";
-import { PgpoolError } from "../core/errors.ts";
-import type { Log } from "../core/ports.ts";
-import type { KeptConnectionFacts } from "../core/sql/kept_connections.ts";
+import type { KeptConnectionFacts } from "../core/sql/analysis/kept_connections.ts";
 import { toErrorResponse } from "../core/wire/backend.ts";
 import type { CancelKey } from "../proxy/cancel_keys.ts";
 import { type ClientService, serviceOf } from "../proxy/client_service.ts";

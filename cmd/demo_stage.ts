@@ -2,7 +2,7 @@
 import { spawn } from "node:child_process";
 import { setTimeout as delay } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
-import type { ClusteringMode } from "../core/cluster/state.ts";
+import type { ClusteringMode } from "../core/base/state.ts";
 import { SqlClient, type SqlLogin, type SqlResult } from "./sql_client.ts";
 import { tableText } from "./table.ts";
 

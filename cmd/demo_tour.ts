@@ -1,6 +1,6 @@
 /** The tour of `npm run demo`: what a client of pgpool sees. */
 import { setTimeout as delay } from "node:timers/promises";
-import { replicates } from "../core/cluster/state.ts";
+import { replicates } from "../core/base/state.ts";
 import { tourReplication } from "./demo_replication.ts";
 import {
   ask,

@@ -1,8 +1,8 @@
 /** `pgpool doctor` inspects the files, the servers and the running pgpool, and says what to fix. */
 import { accessSync, constants, rmSync, statSync } from "node:fs";
 import { dirname, join } from "node:path";
+import { replicates } from "../core/base/state.ts";
 import { type Advice, diagnose, type Harm, inOrder } from "../core/cluster/diagnosis.ts";
-import { replicates } from "../core/cluster/state.ts";
 import { type BackendConfig, type Config, isUsed } from "../core/config/schema.ts";
 import { type Asker, type ProbeWorld, withBackend } from "../proxy/cluster/connection.ts";
 import { checkFiles, type Finding, type ServerFiles } from "./check.ts";

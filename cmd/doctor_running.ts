@@ -1,8 +1,8 @@
 /** The part of `pgpool doctor` that inspects the running pgpool and logs in through it. */
 import { BackendRefused } from "../core/auth/client.ts";
+import { AuthenticationFailed } from "../core/base/errors.ts";
+import { nodeId } from "../core/base/state.ts";
 import type { Advice } from "../core/cluster/diagnosis.ts";
-import { nodeId } from "../core/cluster/state.ts";
-import { AuthenticationFailed } from "../core/errors.ts";
 import { decodeBackend, errorField } from "../core/wire/backend.ts";
 import { frameOf } from "../core/wire/frame.ts";
 import { queryRows } from "../proxy/backend_query.ts";

@@ -1,6 +1,7 @@
 /** Failures of commands: the text on stderr and the exit code. */
+
+import { type ErrorOptions, PgpoolError } from "../core/base/errors.ts";
 import { ConfigFileError, contextOf } from "../core/config/conf_file.ts";
-import { type ErrorOptions, PgpoolError } from "../core/errors.ts";
 
 /** Ends a command. The exit codes are those of Pgpool-II's programs, as scripts rely on them. */
 export class CommandFailure extends PgpoolError {

@@ -3,11 +3,11 @@
 import { X509Certificate } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { createServer } from "node:net";
+import { ConfigError } from "../core/base/errors.ts";
+import type { Log } from "../core/base/ports.ts";
 import type { Serving } from "../core/cluster/serving.ts";
 import { isLoopback } from "../core/config/checks.ts";
 import type { Config } from "../core/config/schema.ts";
-import { ConfigError } from "../core/errors.ts";
-import type { Log } from "../core/ports.ts";
 import { type HttpWorld, handle } from "../pcp/http/handler.ts";
 import type { PcpServices } from "../pcp/services.ts";
 import { resolveHost } from "../proxy/transport/address.ts";

@@ -1,14 +1,14 @@
 /** `pgpool import pgbouncer.ini`: PgBouncer's files as pgpool.conf, pool_hba.conf and pool_passwd. */
 import { existsSync, mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import { dirname, join, resolve } from "node:path";
-import { decodeConfText } from "../core/config/conf_text.ts";
+import { ConfigError } from "../core/base/errors.ts";
 import {
   fromPgbouncer,
   parseIni,
   passwordFileOf,
   type Sections,
 } from "../core/config/from_pgbouncer.ts";
-import { ConfigError } from "../core/errors.ts";
+import { decodeConfText } from "../core/wire/conf_text.ts";
 import { encodeText } from "../core/wire/text.ts";
 import { fileProblem } from "./file_problem.ts";
 import { defineCommand } from "./options.ts";

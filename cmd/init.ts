@@ -1,10 +1,10 @@
 /** `pgpool init URL...` saves the configuration that `pgpool serve URL...` would run. */
 import { lstatSync, mkdirSync, rmSync, writeFileSync } from "node:fs";
 import { join, resolve } from "node:path";
+import { ConfigError } from "../core/base/errors.ts";
 import { formatSetting, type Setting } from "../core/config/conf_file.ts";
 import { clientUrl, type Section } from "../core/config/from_urls.ts";
 import { parseOverrides, resolveOverrides } from "../core/config/overrides.ts";
-import { ConfigError } from "../core/errors.ts";
 import { fileProblem } from "./file_problem.ts";
 import { filelessInput, setFlag, startingConfig } from "./load_config.ts";
 import { type Command, defineCommand, refuse } from "./options.ts";

@@ -16,7 +16,7 @@ import {
   writeFileSync,
 } from "node:fs";
 import { join, resolve } from "node:path";
-import { versionLine } from "../core/version.ts";
+import { versionLine } from "../core/base/version.ts";
 import { classicNames } from "./classic_names.ts";
 import { CommandFailure } from "./failure.ts";
 import { type Command, defineCommand, refuse } from "./options.ts";
@@ -85,7 +85,7 @@ export function layOut(
   replaceText(join(share, "insert_lock.sql"), insertLockSql);
 }
 
-/** For psql, in each database whose INSERTs take turns by rows (core/sql/insert_lock.ts). May be run again. */
+/** For psql, in each database whose INSERTs take turns by rows (core/sql/rewrite/insert_lock.ts). May be run again. */
 const insertLockSql = `-- The rows of this table stand for tables with serial columns. With insert_lock = on, in native
 -- replication and snapshot isolation, INSERTs into one of them take turns by its row. Without this
 -- table they lock their whole table.

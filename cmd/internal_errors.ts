@@ -1,5 +1,5 @@
 /** Logs exceptions that nothing has caught, instead of ending the server and all of its clients. */
-import type { Log } from "../core/ports.ts";
+import type { Log } from "../core/base/ports.ts";
 
 export function surviveInternalErrors(log: Log): void {
   const tell = (error: unknown) => {

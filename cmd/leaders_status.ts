@@ -1,7 +1,7 @@
 /** Gets the status of the PostgreSQL servers from the leader of the watchdog's cluster, and takes it over. */
 import { setTimeout as delay } from "node:timers/promises";
-import { type ClusterState, STATUS_NUMBERS } from "../core/cluster/state.ts";
-import type { Log } from "../core/ports.ts";
+import type { Log } from "../core/base/ports.ts";
+import { type ClusterState, STATUS_NUMBERS } from "../core/base/state.ts";
 import type { ControlPlane } from "../proxy/cluster/control_plane.ts";
 import { type BackendStatus, type DetachedPrimary, NO_SECRETS } from "../watchdog/bodies.ts";
 import type { ClusterService } from "../watchdog/host_side.ts";

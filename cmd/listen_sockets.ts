@@ -1,7 +1,8 @@
 /** The sockets at which the server listens, and the clients that connect before it can serve them. */
+
+import { ConfigError } from "../core/base/errors.ts";
+import type { Log } from "../core/base/ports.ts";
 import type { Config } from "../core/config/schema.ts";
-import { ConfigError } from "../core/errors.ts";
-import type { Log } from "../core/ports.ts";
 import { listenAddresses, openListeners } from "../proxy/listener.ts";
 import type {
   AcceptedSocket,

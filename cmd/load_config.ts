@@ -2,15 +2,15 @@
 import { lstatSync, readFileSync } from "node:fs";
 import { hostname } from "node:os";
 import { resolve } from "node:path";
+import { ConfigError } from "../core/base/errors.ts";
 import { serverRule } from "../core/config/checks.ts";
 import { ConfigFileError, type ConfigMessage, type Setting } from "../core/config/conf_file.ts";
-import { decodeConfText } from "../core/config/conf_text.ts";
 import { type Section, settingsOf, type UrlSetup } from "../core/config/from_urls.ts";
 import { type ConfigSource, examineConfig, loadConfig, toMessage } from "../core/config/load.ts";
 import { parseOverrides } from "../core/config/overrides.ts";
 import { directoryOf, resolvePath } from "../core/config/path.ts";
 import type { Config } from "../core/config/schema.ts";
-import { ConfigError } from "../core/errors.ts";
+import { decodeConfText } from "../core/wire/conf_text.ts";
 import { defaultConfigDir } from "./default_paths.ts";
 import { fileProblem } from "./file_problem.ts";
 

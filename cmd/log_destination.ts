@@ -13,13 +13,13 @@ import {
   readSync,
   writeSync,
 } from "node:fs";
+import { ConfigError } from "../core/base/errors.ts";
+import type { Clock, Log, LogSeverity } from "../core/base/ports.ts";
 import { lackOf } from "../core/cluster/lack.ts";
 import { directoryOf, resolvePath } from "../core/config/path.ts";
 import type { Config } from "../core/config/schema.ts";
-import { ConfigError } from "../core/errors.ts";
-import { lastRotationTime, rotationDue, rotationTime, strftime } from "../core/log_file.ts";
-import type { Clock, Log, LogSeverity } from "../core/ports.ts";
-import { syslogLines, syslogPriority } from "../core/syslog.ts";
+import { lastRotationTime, rotationDue, rotationTime, strftime } from "../core/log/log_file.ts";
+import { syslogLines, syslogPriority } from "../core/log/syslog.ts";
 import { LogWriter } from "./log_writer.ts";
 import { QUEUE_MAX, READER_EXIT_MS, StandardError } from "./standard_error.ts";
 

@@ -2,7 +2,7 @@
  * Writes log lines to standard error or to a file. Messages that cannot be written, as on a full disk, are
  * lost and counted. The next message that can be written follows a warning with their number.
  */
-import type { Log } from "../core/ports.ts";
+import type { Log } from "../core/base/ports.ts";
 
 /** Writes some of the bytes, at least one, and returns how many. Throws when it cannot. */
 type Put = (bytes: Uint8Array) => number;

@@ -4,8 +4,8 @@
  * server. Only the code of the chosen program is loaded, so that `--version` is quick.
  */
 import { basename } from "node:path";
-import { nearest } from "../core/nearest.ts";
-import { versionLine } from "../core/version.ts";
+import { nearest } from "../core/base/nearest.ts";
+import { versionLine } from "../core/base/version.ts";
 import { type ClassicName, consoleNames, pcpNames } from "./classic_names.ts";
 import { describeFailure } from "./failure.ts";
 import { completionCommand, type Described, type DescribedCommand } from "./option_texts.ts";

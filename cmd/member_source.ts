@@ -1,10 +1,10 @@
 /** Finds the PostgreSQL servers by DNS or in Patroni, as the parameter `cluster_source` says. */
 import { readFileSync } from "node:fs";
-import { type Places, placesAfter, withoutAllLeft } from "../core/cluster/members.ts";
+import { type Places, placesAfter, withoutAllLeft } from "../core/base/members.ts";
+import type { Log } from "../core/base/ports.ts";
 import { withPlaces } from "../core/config/build.ts";
 import type { Loaded } from "../core/config/load.ts";
 import { type Config, isUsed } from "../core/config/schema.ts";
-import type { Log } from "../core/ports.ts";
 import { Members } from "../proxy/cluster/members.ts";
 import { dnsSource, patroniSource, type Source } from "../proxy/cluster/sources.ts";
 import { fileProblem } from "./file_problem.ts";

@@ -4,7 +4,7 @@
  * table of its options, from which parsing, error messages and `--help` are made.
  */
 import { parseArgs } from "node:util";
-import { nearest } from "../core/nearest.ts";
+import { nearest } from "../core/base/nearest.ts";
 
 type Flag = {
   /** One character. Only an option named `help` prints help, and `-h` may be another one. */

@@ -10,7 +10,7 @@ import {
   keyArgumentSizeMax,
   type PoolKey,
 } from "../core/auth/pool_key.ts";
-import { PgpoolError } from "../core/errors.ts";
+import { PgpoolError } from "../core/base/errors.ts";
 import { decodeText, encodeText } from "../core/wire/text.ts";
 import { type Account, ownAccount } from "./account.ts";
 import { defaultConfigDir } from "./default_paths.ts";

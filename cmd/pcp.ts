@@ -3,6 +3,7 @@
  * Pgpool-II, which has no `--json`.
  */
 
+import { compatibleVersion } from "../core/base/version.ts";
 import type { OutputOptions } from "../core/pcp/facts.ts";
 import {
   healthCheckJson,
@@ -16,7 +17,6 @@ import {
 } from "../core/pcp/json.ts";
 import type { PcpReply } from "../core/pcp/reply.ts";
 import { integerOf, type PcpRequest, type PcpScope } from "../core/pcp/request.ts";
-import { compatibleVersion } from "../core/version.ts";
 import { PcpFailure } from "../pcp/client.ts";
 import type { consoleNames } from "./classic_names.ts";
 import { type Command, defineCommand, type Flags, type Invocation, refuse } from "./options.ts";

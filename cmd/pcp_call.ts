@@ -1,9 +1,9 @@
 /** How a pcp program finds its server and its password: options, environment, password file, prompt. */
 import { existsSync, readFileSync, statSync } from "node:fs";
 import { join } from "node:path";
+import { clampDelay } from "../core/base/timer.ts";
 import { pcpPassEntry } from "../core/pcp/auth.ts";
 import { integerOf } from "../core/pcp/request.ts";
-import { clampDelay } from "../core/timer.ts";
 import { encodeText } from "../core/wire/text.ts";
 import { PcpClient, PcpFailure, type PcpTarget, timeoutFailure } from "../pcp/client.ts";
 import { ownAccount } from "./account.ts";

@@ -1,5 +1,7 @@
 /** `pgpool pcp status` shows nodes, sessions, pool and last events of a running server on one screen. */
 
+import { formatTime } from "../core/base/time.ts";
+import { clampDelay } from "../core/base/timer.ts";
 import { nodesOf } from "../core/pcp/facts.ts";
 import { snakeCased } from "../core/pcp/json.ts";
 import {
@@ -9,8 +11,6 @@ import {
   overviewOf,
 } from "../core/pcp/overview.ts";
 import { decodeProcessRecord } from "../core/pcp/records.ts";
-import { formatTime } from "../core/time.ts";
-import { clampDelay } from "../core/timer.ts";
 import { type PcpClient, PcpFailure } from "../pcp/client.ts";
 import { type Command, defineCommand, type Invocation, refuse, type Values } from "./options.ts";
 import { tellFailure } from "./pcp.ts";

@@ -1,5 +1,6 @@
 /** The output of the pcp_* programs. Scripts read it, so it has the form that it has in Pgpool-II. */
 
+import { formatTime } from "../core/base/time.ts";
 import { nodesOf, type OutputOptions, shownProcesses, watchdogOf } from "../core/pcp/facts.ts";
 import {
   healthColumns,
@@ -11,7 +12,6 @@ import {
 } from "../core/pcp/records.ts";
 import type { PcpReply } from "../core/pcp/reply.ts";
 import type { WatchdogInfo } from "../core/pcp/watchdog_info.ts";
-import { formatTime } from "../core/time.ts";
 
 /** With --verbose the title and the value are printed, else the value. */
 type Field = readonly [title: string, value: string];

@@ -4,11 +4,11 @@
  */
 import { resolve } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
+import { ConfigError } from "../core/base/errors.ts";
+import { versionLine } from "../core/base/version.ts";
 import type { ConfigMessage } from "../core/config/conf_file.ts";
 import { looksLikeUrl } from "../core/config/connection_url.ts";
 import { parseOverrides } from "../core/config/overrides.ts";
-import { ConfigError } from "../core/errors.ts";
-import { versionLine } from "../core/version.ts";
 import type { ServerFiles } from "./check.ts";
 import { isDaemon, reportStarted, startDaemon } from "./daemon.ts";
 import { defaultConfigDir, defaultKeyFile } from "./default_paths.ts";

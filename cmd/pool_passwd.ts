@@ -9,10 +9,10 @@ import {
   type PoolKey,
 } from "../core/auth/pool_key.ts";
 import { PasswordEntries } from "../core/auth/pool_passwd.ts";
+import { ConfigError } from "../core/base/errors.ts";
+import type { Log } from "../core/base/ports.ts";
 import { lackOf } from "../core/cluster/lack.ts";
 import type { ConfigMessage } from "../core/config/conf_file.ts";
-import { ConfigError } from "../core/errors.ts";
-import type { Log } from "../core/ports.ts";
 import { fileProblem } from "./file_problem.ts";
 
 /** @throws ConfigError when the file cannot be read */

@@ -3,9 +3,9 @@
  * has started, and then serves the clients that it has to their end.
  */
 import { closeSync, rmSync } from "node:fs";
-import { type ClusterState, hasPrimary, type NodeId } from "../core/cluster/state.ts";
+import { PgpoolError } from "../core/base/errors.ts";
+import { type ClusterState, hasPrimary, type NodeId } from "../core/base/state.ts";
 import type { Config } from "../core/config/schema.ts";
-import { PgpoolError } from "../core/errors.ts";
 import { CANCEL_TIMEOUT_MS, type CancelKey } from "../proxy/cancel_keys.ts";
 import type { ControlPlane } from "../proxy/cluster/control_plane.ts";
 import type { InheritedSockets, SharedSocket } from "../proxy/transport/conn.ts";

@@ -2,9 +2,10 @@
  * Stop, reload and log rotation, by a signal or by PCP. After a stop in one mode a stop in a harder mode
  * (smart, fast, immediate) can follow.
  */
+
+import { PgpoolError } from "../core/base/errors.ts";
+import type { Log, ProcessControl, StopMode } from "../core/base/ports.ts";
 import { ConfigFileError, contextOf } from "../core/config/conf_file.ts";
-import { PgpoolError } from "../core/errors.ts";
-import type { Log, ProcessControl, StopMode } from "../core/ports.ts";
 
 /** What is stopped, reloaded and rotated. */
 type Server = {

@@ -5,7 +5,7 @@
 import { readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
 import { z } from "zod";
-import { type ClusterState, isLive, settledPrimaryOrMain } from "../core/cluster/state.ts";
+import { type ClusterState, isLive, settledPrimaryOrMain } from "../core/base/state.ts";
 import type { Config } from "../core/config/schema.ts";
 import { CommandFailure } from "./failure.ts";
 import { isAlive, readPidFile } from "./pid_file.ts";

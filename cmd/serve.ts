@@ -3,20 +3,20 @@
  * order of a start.
  */
 import { randomBytes } from "node:crypto";
+import { PgpoolError } from "../core/base/errors.ts";
+import type { Places } from "../core/base/members.ts";
+import type { Log, LogSeverity } from "../core/base/ports.ts";
+import { type ClusterState, isLive, nodeId, primaryOrMain } from "../core/base/state.ts";
+import { compatibleVersion } from "../core/base/version.ts";
 import { lackOf } from "../core/cluster/lack.ts";
-import type { Places } from "../core/cluster/members.ts";
-import { type ClusterState, isLive, nodeId, primaryOrMain } from "../core/cluster/state.ts";
 import { withPlaces } from "../core/config/build.ts";
 import { clientUrl } from "../core/config/from_urls.ts";
 import { type Loaded, loadConfig } from "../core/config/load.ts";
 import { directoryOf, resolvePath } from "../core/config/path.ts";
 import { reloadConfig } from "../core/config/reload.ts";
 import type { Config } from "../core/config/schema.ts";
-import { PgpoolError } from "../core/errors.ts";
-import { createLog, type LogSettings, logSettingsOf } from "../core/log.ts";
-import type { Log, LogSeverity } from "../core/ports.ts";
-import { redactPasswords } from "../core/redact.ts";
-import { compatibleVersion } from "../core/version.ts";
+import { createLog, type LogSettings, logSettingsOf } from "../core/log/log.ts";
+import { redactPasswords } from "../core/log/redact.ts";
 import { consoleAnswer } from "../pcp/console.ts";
 import { adminAnswer, adminView } from "../proxy/admin.ts";
 import { AuthQuery } from "../proxy/auth_query.ts";

@@ -1,5 +1,5 @@
 /** Messages to systemd, for a service with Type=notify (sd_notify(3)). */
-import type { Log } from "../core/ports.ts";
+import type { Log } from "../core/base/ports.ts";
 
 /** Sends `READY=1`, `STOPPING=1` or `MAINPID=…`. Does nothing when systemd has not started this process. */
 export async function tellServiceManager(state: string, log: Log): Promise<void> {

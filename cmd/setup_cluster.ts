@@ -17,8 +17,8 @@ import {
 } from "node:fs";
 import { dirname, join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
+import { replicates } from "../core/base/state.ts";
 import { recoveryFunctionsSql } from "../core/cluster/recovery_functions.ts";
-import { replicates } from "../core/cluster/state.ts";
 import { classicNames } from "./classic_names.ts";
 import { CommandFailure } from "./failure.ts";
 import { type Owner, runAs } from "./owner.ts";

@@ -3,7 +3,7 @@
  * for Pgpool-II's pgpool_setup search and edit these files, so some lines must keep their form.
  */
 import { md5Hash, pcpMd5 } from "../core/auth/password.ts";
-import { type ClusteringMode, replicates } from "../core/cluster/state.ts";
+import { type ClusteringMode, replicates } from "../core/base/state.ts";
 
 /** The letters of -m. */
 export const setupModes: { readonly [letter: string]: ClusteringMode } = {

@@ -1,7 +1,7 @@
 /** The query cache in memcached, which several pgpools share (`memqcache_method`). */
 import { randomBytes } from "node:crypto";
+import type { Log } from "../core/base/ports.ts";
 import type { Config } from "../core/config/schema.ts";
-import type { Log } from "../core/ports.ts";
 import { Memcached } from "../proxy/cache/memcached.ts";
 import { SharedResults } from "../proxy/cache/shared_results.ts";
 import type { EngineOptions } from "../proxy/engine.ts";

@@ -5,7 +5,7 @@ import { once } from "node:events";
 import { connect, type Socket } from "node:net";
 import postgres from "postgres";
 import { saslprep } from "../core/auth/saslprep.ts";
-import { BackendUnavailable, PgpoolError } from "../core/errors.ts";
+import { BackendUnavailable, PgpoolError } from "../core/base/errors.ts";
 import { decodeText, encodeText } from "../core/wire/text.ts";
 import { negotiateTls, type SqlTls, TlsUnsupported } from "./sql_tls.ts";
 

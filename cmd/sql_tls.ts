@@ -5,7 +5,7 @@ import { isIP, type Socket } from "node:net";
 import { homedir } from "node:os";
 import { join } from "node:path";
 import tls from "node:tls";
-import { PgpoolError } from "../core/errors.ts";
+import { PgpoolError } from "../core/base/errors.ts";
 import { encodeFrontend } from "../core/wire/frontend.ts";
 import { CommandFailure } from "./failure.ts";
 

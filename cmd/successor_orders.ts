@@ -1,7 +1,7 @@
 /** `pgpool upgrade` in the old process: does for its clients what the new process has done for its own. */
 import { once } from "node:events";
-import { type ClusterState, nodeId, replicates } from "../core/cluster/state.ts";
-import type { ProcessControl } from "../core/ports.ts";
+import type { ProcessControl } from "../core/base/ports.ts";
+import { type ClusterState, nodeId, replicates } from "../core/base/state.ts";
 import type { ControlPlane } from "../proxy/cluster/control_plane.ts";
 import { adoptionOf, viewOf } from "../watchdog/requests.ts";
 import type { AllClients } from "./all_clients.ts";

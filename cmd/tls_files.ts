@@ -3,10 +3,10 @@ import { execFileSync } from "node:child_process";
 import { createPrivateKey } from "node:crypto";
 import { readdirSync, readFileSync, statSync } from "node:fs";
 import { getCACertificates } from "node:tls";
-import type { Validity } from "../core/certificate_end.ts";
+import { ConfigError } from "../core/base/errors.ts";
+import type { Validity } from "../core/config/certificate_end.ts";
 import type { ConfigMessage } from "../core/config/conf_file.ts";
 import type { Config } from "../core/config/schema.ts";
-import { ConfigError } from "../core/errors.ts";
 import type { BackendTls } from "../proxy/backend_tls.ts";
 import {
   backendTlsOf,

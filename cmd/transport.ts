@@ -1,6 +1,7 @@
 /** Chooses the implementation of sockets by the parameter `transport` and what the machine supports. */
+
+import type { Log } from "../core/base/ports.ts";
 import type { Config } from "../core/config/schema.ts";
-import type { Log } from "../core/ports.ts";
 import type { InheritedSockets, Transport } from "../proxy/transport/conn.ts";
 import { withTcpOptions } from "../proxy/transport/tcp_options.ts";
 

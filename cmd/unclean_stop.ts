@@ -5,10 +5,10 @@
  */
 import { closeSync, fsyncSync, openSync, readdirSync, renameSync, rmSync } from "node:fs";
 import { join } from "node:path";
-import { replicates } from "../core/cluster/state.ts";
+import type { Log } from "../core/base/ports.ts";
+import { replicates } from "../core/base/state.ts";
 import type { ConfigMessage } from "../core/config/conf_file.ts";
 import { type Config, isUsed } from "../core/config/schema.ts";
-import type { Log } from "../core/ports.ts";
 import { fileProblem } from "./file_problem.ts";
 import { readPidFile } from "./pid_file.ts";
 import { replaceFile } from "./status_store.ts";

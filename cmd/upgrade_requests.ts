@@ -9,7 +9,7 @@ import { lstatSync, readFileSync, writeFileSync } from "node:fs";
 import { getuid } from "node:process";
 import { z } from "zod";
 import { ConsoleError } from "../core/admin/console_command.ts";
-import type { Log } from "../core/ports.ts";
+import type { Log } from "../core/base/ports.ts";
 import type { SharedSocket } from "../proxy/transport/conn.ts";
 import type { MovedPlace } from "../watchdog/host_side.ts";
 import { type Inheritance, inheritanceVariable, openChannel } from "./handover.ts";

@@ -2,9 +2,9 @@
 import { readFileSync, statSync } from "node:fs";
 import { join } from "node:path";
 import { BackendRefused } from "../core/auth/client.ts";
+import { AuthenticationFailed, ConfigError, PgpoolError } from "../core/base/errors.ts";
 import { setupFromUrls, type UrlSetup } from "../core/config/from_urls.ts";
 import { type Config, isUsed } from "../core/config/schema.ts";
-import { AuthenticationFailed, ConfigError, PgpoolError } from "../core/errors.ts";
 import { failingOf, reasonOf, TooSlow, withBackend } from "../proxy/cluster/connection.ts";
 import { srChecker } from "../proxy/cluster/probes.ts";
 import { ownAccount } from "./account.ts";

@@ -4,15 +4,15 @@
  * inform DEAD|ALIVE` are its two operations. Pgpool-II's wd_cli has no `--json`.
  */
 
+import { PgpoolError } from "../core/base/errors.ts";
+import { compatibleVersion } from "../core/base/version.ts";
 import { loadConfig } from "../core/config/load.ts";
-import { PgpoolError } from "../core/errors.ts";
 import { snakeCased } from "../core/pcp/json.ts";
 import {
   decodeWatchdogInfo,
   type WatchdogInfo,
   type WatchdogNode,
 } from "../core/pcp/watchdog_info.ts";
-import { compatibleVersion } from "../core/version.ts";
 import { encodeIpcRequest, ipcSocketPath, jsonText, messageOf } from "../watchdog/ipc.ts";
 import { askOverIpc, type IpcAnswer } from "../watchdog/ipc_client.ts";
 import { CommandFailure } from "./failure.ts";

@@ -1,10 +1,10 @@
 /** Starts the life check of the watchdog with the settings of pgpool.conf. */
 
 import { execFile } from "node:child_process";
+import { ConfigError } from "../core/base/errors.ts";
+import type { Log } from "../core/base/ports.ts";
 import { lackOf } from "../core/cluster/lack.ts";
 import type { Config } from "../core/config/schema.ts";
-import { ConfigError } from "../core/errors.ts";
-import type { Log } from "../core/ports.ts";
 import { resolveHost } from "../proxy/transport/address.ts";
 import { KnownNames } from "../proxy/transport/names.ts";
 import { Heartbeats } from "../watchdog/heartbeats.ts";

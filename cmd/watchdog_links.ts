@@ -1,9 +1,9 @@
 /** The certificates of the watchdog and the connection to etcd. */
 
 import { readFileSync } from "node:fs";
+import { ConfigError } from "../core/base/errors.ts";
 import type { ConfigMessage } from "../core/config/conf_file.ts";
 import type { Config } from "../core/config/schema.ts";
-import { ConfigError } from "../core/errors.ts";
 import { codeOf, trueFailure } from "../proxy/transport/refusal.ts";
 import { EtcdClient, type EtcdSettings } from "../watchdog/etcd/client.ts";
 import type { WatchdogTls } from "../watchdog/links.ts";

@@ -1,10 +1,10 @@
 /** Holds clients during an online recovery in a watchdog cluster, whether this pgpool recovers or another one. */
 
 import { randomInt } from "node:crypto";
+import type { Log } from "../core/base/ports.ts";
 import type { Quiesced } from "../core/cluster/control.ts";
 import { RecoveryFailed } from "../core/cluster/recovery.ts";
 import type { Config } from "../core/config/schema.ts";
-import type { Log } from "../core/ports.ts";
 import type { ClientService } from "../proxy/client_service.ts";
 import { NO_SECRETS } from "../watchdog/bodies.ts";
 import type { ClusterService } from "../watchdog/host_side.ts";

@@ -5,13 +5,13 @@
 
 import { randomInt } from "node:crypto";
 import { hostname, type as systemName } from "node:os";
+import { ConfigError } from "../core/base/errors.ts";
+import type { Log, ProcessControl } from "../core/base/ports.ts";
+import { type ClusterState, type NodeId, nodeId } from "../core/base/state.ts";
+import { clampDelay } from "../core/base/timer.ts";
 import type { OtherPgpools, Quiesced, RequestDetails, Verdict } from "../core/cluster/control.ts";
 import type { FailoverRequest } from "../core/cluster/failover_request.ts";
-import { type ClusterState, type NodeId, nodeId } from "../core/cluster/state.ts";
 import type { Config } from "../core/config/schema.ts";
-import { ConfigError } from "../core/errors.ts";
-import type { Log, ProcessControl } from "../core/ports.ts";
-import { clampDelay } from "../core/timer.ts";
 import type { ClientService } from "../proxy/client_service.ts";
 import type { ControlPlane } from "../proxy/cluster/control_plane.ts";
 import { attachAfterQuorum } from "../watchdog/backends.ts";

@@ -3,13 +3,13 @@
  * pgpool.conf, knows the status of the PostgreSQL servers, and writes the log.
  */
 import { joinedView } from "../core/admin/joined_view.ts";
-import { primaryOrMain } from "../core/cluster/state.ts";
+import type { Log, LogSeverity } from "../core/base/ports.ts";
+import { primaryOrMain } from "../core/base/state.ts";
 import { directoryOf, resolvePath } from "../core/config/path.ts";
 import type { Config } from "../core/config/schema.ts";
-import { createLog, logSettingsOf } from "../core/log.ts";
-import type { Log, LogSeverity } from "../core/ports.ts";
-import { redactPasswords } from "../core/redact.ts";
-import type { StatementFacts } from "../core/sql/facts.ts";
+import { createLog, logSettingsOf } from "../core/log/log.ts";
+import { redactPasswords } from "../core/log/redact.ts";
+import type { StatementFacts } from "../core/sql/analysis/facts.ts";
 import { adminAnswer, adminView } from "../proxy/admin.ts";
 import { AuthQuery } from "../proxy/auth_query.ts";
 import { actOnDatabase } from "../proxy/database_actions.ts";

@@ -5,12 +5,12 @@
 import { randomBytes } from "node:crypto";
 import type { HbaRules } from "../core/auth/hba_index.ts";
 import { ScramKeyCache } from "../core/auth/key_cache.ts";
-import { remarksOnEnd } from "../core/certificate_end.ts";
+import { ConfigError } from "../core/base/errors.ts";
+import type { Log } from "../core/base/ports.ts";
 import { hasAuthUser } from "../core/config/auth_query.ts";
+import { remarksOnEnd } from "../core/config/certificate_end.ts";
 import type { ConfigMessage } from "../core/config/conf_file.ts";
 import type { Config } from "../core/config/schema.ts";
-import { ConfigError } from "../core/errors.ts";
-import type { Log } from "../core/ports.ts";
 import type { AuthQuery } from "../proxy/auth_query.ts";
 import type { BackendWorld } from "../proxy/backend.ts";
 import { keyDerivation } from "../proxy/key_derivation.ts";

@@ -5,13 +5,13 @@ import { showPoolPools } from "../core/admin/show_processes.ts";
 import { showPoolStatus } from "../core/admin/show_status.ts";
 import type { Table } from "../core/admin/table.ts";
 import type { AdminView } from "../core/admin/view.ts";
-import { type BackendNode, roleOf, STATUS_NUMBERS } from "../core/cluster/state.ts";
+import { type BackendNode, roleOf, STATUS_NUMBERS } from "../core/base/state.ts";
+import { productVersion } from "../core/base/version.ts";
 import { PcpError } from "../core/pcp/frame.ts";
 import { CACHE_MARK, type OverviewShared, SHARED_MARK } from "../core/pcp/overview.ts";
 import { encodeNodeRecord, type NodeRecord, roleNames } from "../core/pcp/records.ts";
 import { encodeArray, encodeTexts } from "../core/pcp/reply.ts";
 import { numberIn } from "../core/pcp/request.ts";
-import { productVersion } from "../core/version.ts";
 import type { NodeProbe, PcpServices } from "./services.ts";
 
 /** The frames of a reply. */

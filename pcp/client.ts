@@ -5,7 +5,7 @@
 
 import { connect as connectSocket, type Socket } from "node:net";
 import { pcpMd5 } from "../core/auth/password.ts";
-import { PgpoolError } from "../core/errors.ts";
+import { PgpoolError } from "../core/base/errors.ts";
 import { PCP_NAME_SIZE_MAX, pcpResponse } from "../core/pcp/auth.ts";
 import { frameOf, type PcpFrame, replyCutter } from "../core/pcp/frame.ts";
 import { decodeReport, type PcpReply, type PcpReport, ReplyReader } from "../core/pcp/reply.ts";

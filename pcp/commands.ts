@@ -5,11 +5,11 @@
 
 import { consoleCommandOf } from "../core/admin/console_command.ts";
 import type { AdminView } from "../core/admin/view.ts";
-import { type BackendNode, type NodeId, nodeId, STATUS_NUMBERS } from "../core/cluster/state.ts";
+import type { StopMode } from "../core/base/ports.ts";
+import { type BackendNode, type NodeId, nodeId, STATUS_NUMBERS } from "../core/base/state.ts";
 import { PcpError } from "../core/pcp/frame.ts";
 import { encodeTexts } from "../core/pcp/reply.ts";
 import { numberIn, type PcpRequest, replyLetter } from "../core/pcp/request.ts";
-import type { StopMode } from "../core/ports.ts";
 import {
   type Frames,
   healthCheckStats,

@@ -3,8 +3,8 @@
  * log-in is closed, so that nobody can lock operators out.
  */
 
+import type { Log } from "../core/base/ports.ts";
 import type { Config } from "../core/config/schema.ts";
-import type { Log } from "../core/ports.ts";
 import type { PcpConn } from "./services.ts";
 import { PcpSession, type PcpWorld } from "./session.ts";
 

@@ -4,9 +4,9 @@ import type { DatabaseAction } from "../core/admin/console_command.ts";
 import type { ConsoleFacts } from "../core/admin/console_show.ts";
 import type { ClusterChanges, ClusterEvent } from "../core/admin/events.ts";
 import type { AdminView } from "../core/admin/view.ts";
-import type { NodeId } from "../core/cluster/state.ts";
+import type { StopMode } from "../core/base/ports.ts";
+import type { NodeId } from "../core/base/state.ts";
 import type { PcpScope } from "../core/pcp/request.ts";
-import type { StopMode } from "../core/ports.ts";
 
 /** The present answer of a PostgreSQL server. */
 export type NodeProbe = {

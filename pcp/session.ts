@@ -3,8 +3,9 @@
  * client cannot make it buffer more than one request and two chunks.
  */
 
-import { ConfigError, PgpoolError } from "../core/errors.ts";
-import { isToldToClient, LEVEL_NUMBER, type MessageLevel } from "../core/log.ts";
+import { ConfigError, PgpoolError } from "../core/base/errors.ts";
+import type { Log, LogSeverity } from "../core/base/ports.ts";
+import { isToldToClient, LEVEL_NUMBER, type MessageLevel } from "../core/log/log.ts";
 import { PCP_NAME_SIZE_MAX, provesPassword } from "../core/pcp/auth.ts";
 import { frameOf, PcpError, type PcpFrame, requestCutter } from "../core/pcp/frame.ts";
 import {
@@ -15,7 +16,6 @@ import {
   encodeTexts,
 } from "../core/pcp/reply.ts";
 import { decodeRequest, type PcpRequest } from "../core/pcp/request.ts";
-import type { Log, LogSeverity } from "../core/ports.ts";
 import { encodeText } from "../core/wire/text.ts";
 import { type PcpCommand, perform } from "./commands.ts";
 import type { PcpConn, PcpConnHandler, PcpServices } from "./services.ts";

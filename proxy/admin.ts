@@ -17,9 +17,9 @@ import type {
   SharingClientView,
   WaitingView,
 } from "../core/admin/view.ts";
-import type { NodeId } from "../core/cluster/state.ts";
-import type { StatementFacts } from "../core/sql/facts.ts";
-import { compatibleVersion } from "../core/version.ts";
+import type { NodeId } from "../core/base/state.ts";
+import { compatibleVersion } from "../core/base/version.ts";
+import type { StatementFacts } from "../core/sql/analysis/facts.ts";
 import { Client } from "./client.ts";
 import type { ClientLogin } from "./client_login.ts";
 import type { Engine } from "./engine.ts";

@@ -1,10 +1,10 @@
 /** A connection to a PostgreSQL server after its log-in: use by sessions, idle time, cancel requests, end. */
 import type { BackendDemand, BackendSecret } from "../core/auth/dialogue.ts";
 import type { ScramKeyCache } from "../core/auth/key_cache.ts";
+import type { Log } from "../core/base/ports.ts";
+import type { NodeId } from "../core/base/state.ts";
+import { clampDelay } from "../core/base/timer.ts";
 import type { EndpointServer } from "../core/cluster/endpoint.ts";
-import type { NodeId } from "../core/cluster/state.ts";
-import type { Log } from "../core/ports.ts";
-import { clampDelay } from "../core/timer.ts";
 import { encodeBackend } from "../core/wire/backend.ts";
 import { BACKEND } from "../core/wire/codes.ts";
 import { backendBodySizeMax } from "../core/wire/frame.ts";

@@ -2,10 +2,10 @@
 import { BackendRefused, loginToBackend } from "../core/auth/client.ts";
 import { runDialogue } from "../core/auth/dialogue.ts";
 import { OtherVerifier } from "../core/auth/scram.ts";
+import { AuthenticationFailed, BackendUnavailable, PgpoolError } from "../core/base/errors.ts";
+import type { NodeId } from "../core/base/state.ts";
+import { clampDelay } from "../core/base/timer.ts";
 import { lackOf } from "../core/cluster/lack.ts";
-import type { NodeId } from "../core/cluster/state.ts";
-import { AuthenticationFailed, BackendUnavailable, PgpoolError } from "../core/errors.ts";
-import { clampDelay } from "../core/timer.ts";
 import { decodeBackend, errorField } from "../core/wire/backend.ts";
 import { BACKEND } from "../core/wire/codes.ts";
 import { backendBodySizeMax, type Frame } from "../core/wire/frame.ts";

@@ -1,6 +1,6 @@
 /** Runs statements of pgpool itself on a server connection without a session. */
 import type { BackendRefused } from "../core/auth/client.ts";
-import { clampDelay } from "../core/timer.ts";
+import { clampDelay } from "../core/base/timer.ts";
 import { decodeBackend } from "../core/wire/backend.ts";
 import { BACKEND } from "../core/wire/codes.ts";
 import { backendBodySizeMax, type Frame, FrameDecoder } from "../core/wire/frame.ts";

@@ -1,9 +1,9 @@
 /** Negotiates TLS on a new connection to a server, following libpq's sslmode. */
 import { isIP } from "node:net";
-import type { NodeId } from "../core/cluster/state.ts";
+import { AuthenticationFailed, BackendUnavailable } from "../core/base/errors.ts";
+import type { Log } from "../core/base/ports.ts";
+import type { NodeId } from "../core/base/state.ts";
 import type { Config } from "../core/config/schema.ts";
-import { AuthenticationFailed, BackendUnavailable } from "../core/errors.ts";
-import type { Log } from "../core/ports.ts";
 import { encodeFrontend } from "../core/wire/frontend.ts";
 import { type Channel, ChannelClosed, HandshakeFailed } from "./channel.ts";
 import type { ClientTls } from "./transport/conn.ts";

@@ -4,7 +4,7 @@
  * which is invalid after the session, unless that has left a statement running.
  */
 import { timingSafeEqual } from "node:crypto";
-import type { Log } from "../core/ports.ts";
+import type { Log } from "../core/base/ports.ts";
 import type { Backend, BackendWorld } from "./backend.ts";
 
 /** The key in BackendKeyData and CancelRequest. */

@@ -2,7 +2,7 @@
  * A connection during a log-in. Its messages are read one by one. Afterwards the session takes over the
  * connection and the bytes that were not read.
  */
-import type { PgpoolError } from "../core/errors.ts";
+import type { PgpoolError } from "../core/base/errors.ts";
 import {
   type BodySizeMax,
   type Frame,

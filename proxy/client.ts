@@ -4,13 +4,13 @@
  */
 
 import type { AdminAnswer } from "../core/admin/answer.ts";
-import { type BackendNode, isLive, type NodeId } from "../core/cluster/state.ts";
+import { CanceledWhileWaiting, type PgpoolError } from "../core/base/errors.ts";
+import type { Log } from "../core/base/ports.ts";
+import { type BackendNode, isLive, type NodeId } from "../core/base/state.ts";
+import { clampDelay } from "../core/base/timer.ts";
 import type { Config } from "../core/config/schema.ts";
 import { rebase } from "../core/config/session.ts";
-import { CanceledWhileWaiting, type PgpoolError } from "../core/errors.ts";
-import type { Log } from "../core/ports.ts";
-import type { StatementFacts } from "../core/sql/facts.ts";
-import { clampDelay } from "../core/timer.ts";
+import type { StatementFacts } from "../core/sql/analysis/facts.ts";
 import { toErrorResponse } from "../core/wire/backend.ts";
 import { asPromoted, type Backend, changedParameters } from "./backend.ts";
 import {

@@ -1,6 +1,7 @@
 /** The clients that have stayed idle for too long, by pgpool.conf, and the errors that they get. */
+
+import { PgpoolError } from "../core/base/errors.ts";
 import type { Config } from "../core/config/schema.ts";
-import { PgpoolError } from "../core/errors.ts";
 
 type Limits = Pick<
   Config,

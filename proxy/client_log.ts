@@ -1,7 +1,7 @@
 /** What the log says of one client: how it came and left, and its errors. */
-import { PgpoolError } from "../core/errors.ts";
-import { sessionId } from "../core/log_prefix.ts";
-import type { Log, LogOwner, LogSettings, LogSource } from "../core/ports.ts";
+import { PgpoolError } from "../core/base/errors.ts";
+import type { Log, LogOwner, LogSettings, LogSource } from "../core/base/ports.ts";
+import { sessionId } from "../core/log/log_prefix.ts";
 import { decodeText } from "../core/wire/text.ts";
 import type { PeerAddress } from "./transport/conn.ts";
 

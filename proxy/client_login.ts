@@ -3,11 +3,11 @@
  * it is, and gets connections to the servers.
  */
 import type { LoginAttempt } from "../core/auth/failed_logins.ts";
-import { mainNode, primaryOrMain } from "../core/cluster/state.ts";
+import { NotAccepting, TooManyClients } from "../core/base/errors.ts";
+import type { Log } from "../core/base/ports.ts";
+import { mainNode, primaryOrMain } from "../core/base/state.ts";
 import { sharesConnections } from "../core/config/pool_modes.ts";
 import { poolModeOf } from "../core/config/schema.ts";
-import { NotAccepting, TooManyClients } from "../core/errors.ts";
-import type { Log } from "../core/ports.ts";
 import { loginBodySizeMax } from "../core/wire/frame.ts";
 import { Channel, ChannelClosed } from "./channel.ts";
 import { Client, type ClientServices } from "./client.ts";

@@ -5,10 +5,10 @@
 
 import type { DatabaseAction } from "../core/admin/console_command.ts";
 import type { AdminView } from "../core/admin/view.ts";
+import type { ClusterState, NodeId } from "../core/base/state.ts";
 import type { Drained, Quiesced } from "../core/cluster/control.ts";
-import type { ClusterState, NodeId } from "../core/cluster/state.ts";
 import type { Config } from "../core/config/schema.ts";
-import type { KeptConnectionFacts } from "../core/sql/kept_connections.ts";
+import type { KeptConnectionFacts } from "../core/sql/analysis/kept_connections.ts";
 import { adminView } from "./admin.ts";
 import type { BackendWorld } from "./backend.ts";
 import type { QueryCache } from "./cache/query_cache.ts";

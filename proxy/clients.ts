@@ -3,8 +3,8 @@
  * in vain or stay idle for too long are sent away.
  */
 import type { WaitingView } from "../core/admin/view.ts";
-import { isLive } from "../core/cluster/state.ts";
-import { type PgpoolError, ShuttingDown, TooManyClients } from "../core/errors.ts";
+import { type PgpoolError, ShuttingDown, TooManyClients } from "../core/base/errors.ts";
+import { isLive } from "../core/base/state.ts";
 import { ChangingSet } from "./changing_set.ts";
 import { Client } from "./client.ts";
 import { ClientGrowth } from "./client_growth.ts";

@@ -2,8 +2,9 @@
  * The console for operators: a database name behind which PgBouncer's commands are answered.
  * Operators take no client place, so that they can connect when all places are taken.
  */
+
+import { CanceledWhileWaiting, PgpoolError } from "../core/base/errors.ts";
 import type { Config } from "../core/config/schema.ts";
-import { CanceledWhileWaiting, PgpoolError } from "../core/errors.ts";
 import {
   authenticationOk,
   backendKeyData,

@@ -1,8 +1,8 @@
 /** The counters of each node, for SHOW pool_backend_stats and SHOW pool_nodes. */
 import type { NodeCountersView } from "../core/admin/view.ts";
-import type { NodeId } from "../core/cluster/state.ts";
+import type { NodeId } from "../core/base/state.ts";
 import { REASON_INDEX, type RouteReason } from "../core/routing/reasons.ts";
-import type { StatementCounter } from "../core/sql/facts.ts";
+import type { StatementCounter } from "../core/sql/analysis/facts.ts";
 import { add, namedSums, newSums, TRAFFIC } from "./sums.ts";
 
 /** The index of each kind of statement and of error in the array of a node. */

@@ -3,8 +3,9 @@
  * been waiting for different nodes, it asks those for their lock waits, and cancels a statement of each cycle.
  * In snapshot isolation it also finds sessions that wait in their turn for one that waits for the next turn.
  */
-import { type ClusterState, type NodeId, replicates } from "../core/cluster/state.ts";
-import type { Log } from "../core/ports.ts";
+
+import type { Log } from "../core/base/ports.ts";
+import { type ClusterState, type NodeId, replicates } from "../core/base/state.ts";
 import {
   commitDeadlocksOf,
   confirmedBy,

@@ -2,7 +2,7 @@
  * Lets clients finish before nodes are taken away from them. Sessions see a node as detached at once, so no
  * new transaction begins there, but running statements and transactions can end.
  */
-import type { Drained, Quiesced } from "../core/cluster/control.ts";
+
 import {
   type ClusterState,
   hasPrimary,
@@ -10,7 +10,8 @@ import {
   type NodeId,
   primaryOrMain,
   replicates,
-} from "../core/cluster/state.ts";
+} from "../core/base/state.ts";
+import type { Drained, Quiesced } from "../core/cluster/control.ts";
 
 /** The state of the cluster for sessions while these nodes are drained. */
 export function drainedView(state: ClusterState, draining: ReadonlySet<NodeId>): ClusterState {

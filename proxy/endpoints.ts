@@ -4,16 +4,16 @@
  * periodically, and a change is verified with a probe connection.
  */
 import type { BackendSecret } from "../core/auth/dialogue.ts";
-import { Endpoint, type EndpointServer, type ServerIdentity } from "../core/cluster/endpoint.ts";
+import { BackendUnavailable } from "../core/base/errors.ts";
 import {
   type ClusterState,
   isLive,
   type NodeId,
   primaryOrMain,
   replicates,
-} from "../core/cluster/state.ts";
+} from "../core/base/state.ts";
+import { Endpoint, type EndpointServer, type ServerIdentity } from "../core/cluster/endpoint.ts";
 import type { Config } from "../core/config/schema.ts";
-import { BackendUnavailable } from "../core/errors.ts";
 import type { Backend, BackendAddress, BackendLogin, BackendWorld } from "./backend.ts";
 import { openBackend } from "./backend_login.ts";
 import { isDenied, noPassword } from "./pooling/login_refused.ts";

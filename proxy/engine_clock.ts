@@ -1,5 +1,5 @@
 /** The clock by which an engine measures idle times, life times and waits. */
-import type { Clock } from "../core/ports.ts";
+import type { Clock } from "../core/base/ports.ts";
 
 /**
  * Begins at the time of day, and goes on steadily when the machine's clock is set. A worker passes how far the time of

@@ -1,8 +1,8 @@
 /** What sessions tell the control plane about the servers, and ask of it. */
 
+import type { NodeId } from "../core/base/state.ts";
 import type { OrderResult } from "../core/cluster/control.ts";
 import type { NodeHealth } from "../core/cluster/health.ts";
-import type { NodeId } from "../core/cluster/state.ts";
 
 /** Implemented by the control plane (proxy/cluster/control_plane.ts). */
 export interface EngineControl {

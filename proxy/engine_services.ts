@@ -1,8 +1,8 @@
 /** What the engine does for clients: in a session, and before it. */
 
+import type { Log } from "../core/base/ports.ts";
 import type { Config } from "../core/config/schema.ts";
-import type { Log } from "../core/ports.ts";
-import type { KeptConnectionFacts } from "../core/sql/kept_connections.ts";
+import type { KeptConnectionFacts } from "../core/sql/analysis/kept_connections.ts";
 import type { QueryCache } from "./cache/query_cache.ts";
 import type { CancelKey } from "./cancel_keys.ts";
 import type { ConsoleAnswer } from "./console.ts";

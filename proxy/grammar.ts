@@ -9,8 +9,8 @@ import createModule, {
   type InstantiateWasm,
   type PgQueryModule,
 } from "libpg-query/wasm/libpg-query.js";
-import { withNames, withPlaceholders } from "../core/sql/escaped_names.ts";
-import type { ParseOutcome } from "../core/sql/facts.ts";
+import type { ParseOutcome } from "../core/sql/analysis/facts.ts";
+import { withNames, withPlaceholders } from "../core/sql/syntax/escaped_names.ts";
 import { withLessMemory } from "./wasm_memory.ts";
 
 /** `wasmPath`: where libpg-query.wasm is; by default in the installed package. */

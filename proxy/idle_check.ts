@@ -1,6 +1,7 @@
 /** Checks a pooled connection before reuse: a NAT gateway or load balancer may have dropped it silently. */
+
+import type { Log } from "../core/base/ports.ts";
 import type { Config } from "../core/config/schema.ts";
-import type { Log } from "../core/ports.ts";
 import type { Backend } from "./backend.ts";
 import { queryRows } from "./backend_query.ts";
 import { reasonOf } from "./cluster/connection.ts";

@@ -1,5 +1,5 @@
 /** A time limit for work that cannot be aborted. */
-import { clampDelay } from "../core/timer.ts";
+import { clampDelay } from "../core/base/timer.ts";
 
 /** Resolves to the result of `work`, or to `late` after `limitMs`. */
 export async function inTimeOr<T>(work: Promise<T>, limitMs: number, late: T): Promise<T> {

@@ -10,8 +10,8 @@
  * once more before the connection serves another client.
  */
 import { BackendRefused } from "../core/auth/client.ts";
-import type { NodeId } from "../core/cluster/state.ts";
-import type { Clock } from "../core/ports.ts";
+import type { Clock } from "../core/base/ports.ts";
+import type { NodeId } from "../core/base/state.ts";
 import type { Backend, SetDemand } from "./backend.ts";
 import { queryRows } from "./backend_query.ts";
 import { EQUALS } from "./cache/catalog_names.ts";

@@ -1,7 +1,8 @@
 /** The listening sockets for clients: the TCP addresses and Unix sockets of pgpool.conf. */
+
+import { ConfigError } from "../core/base/errors.ts";
+import type { Log } from "../core/base/ports.ts";
 import type { Config } from "../core/config/schema.ts";
-import { ConfigError } from "../core/errors.ts";
-import type { Log } from "../core/ports.ts";
 import { distinct } from "./overlap.ts";
 import type { ListenAddress, Listener } from "./transport/conn.ts";
 

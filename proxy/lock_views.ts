@@ -1,5 +1,5 @@
 /** Asks the nodes which of their processes wait, on connections of its own, since those of the sessions are busy. */
-import type { NodeId } from "../core/cluster/state.ts";
+import type { NodeId } from "../core/base/state.ts";
 import type { LockWait } from "../core/routing/deadlocks.ts";
 import type { Backend, BackendAddress, BackendLogin, BackendWorld } from "./backend.ts";
 import { openBackend } from "./backend_login.ts";

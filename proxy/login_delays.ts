@@ -11,9 +11,9 @@ import {
   type LoginOrigin,
   loginDelayMs,
 } from "../core/auth/failed_logins.ts";
+import type { Clock, Log } from "../core/base/ports.ts";
+import { clampDelay } from "../core/base/timer.ts";
 import type { Config } from "../core/config/schema.ts";
-import type { Clock, Log } from "../core/ports.ts";
-import { clampDelay } from "../core/timer.ts";
 import type { OtherEngines } from "./other_engines.ts";
 import type { PeerAddress } from "./transport/conn.ts";
 

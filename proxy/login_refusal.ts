@@ -1,7 +1,7 @@
 /** Ends the connection of a client whose log-in has failed, and logs the reason. */
 import { BackendRefused } from "../core/auth/client.ts";
-import { PgpoolError } from "../core/errors.ts";
-import type { Log } from "../core/ports.ts";
+import { PgpoolError } from "../core/base/errors.ts";
+import type { Log } from "../core/base/ports.ts";
 import { asFatal, toErrorResponse } from "../core/wire/backend.ts";
 import { ForeignPacket } from "../core/wire/frame.ts";
 import { ChannelClosed, HandshakeFailed } from "./channel.ts";

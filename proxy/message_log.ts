@@ -2,15 +2,16 @@
  * Logs the messages of a session: log_client_messages, log_backend_messages, and the lines of
  * log_per_node_statement for pgpool's own queries. A session has this only while such a parameter is on.
  */
-import type { NodeId } from "../core/cluster/state.ts";
+
+import type { Log } from "../core/base/ports.ts";
+import type { NodeId } from "../core/base/state.ts";
 import type { Config } from "../core/config/schema.ts";
 import {
   BackendMessageLines,
   clientMessageLine,
   copyDataLine,
   type MessageLine,
-} from "../core/message_lines.ts";
-import type { Log } from "../core/ports.ts";
+} from "../core/log/message_lines.ts";
 import { FRONTEND } from "../core/wire/codes.ts";
 import type { Observer } from "./session/ports.ts";
 

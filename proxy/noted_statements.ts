@@ -1,14 +1,14 @@
 /** What the log, SHOW and the counters learn of one client's statements. */
 
-import type { NodeId } from "../core/cluster/state.ts";
+import type { Log } from "../core/base/ports.ts";
+import type { NodeId } from "../core/base/state.ts";
 import type { Config } from "../core/config/schema.ts";
-import { isToldToClient } from "../core/log.ts";
-import type { Log } from "../core/ports.ts";
-import { redactAnswer } from "../core/redact.ts";
+import { isToldToClient } from "../core/log/log.ts";
+import { redactAnswer } from "../core/log/redact.ts";
 import type { RouteReason } from "../core/routing/reasons.ts";
-import type { StatementFacts } from "../core/sql/facts.ts";
-import { nothingKept } from "../core/sql/kept_connections.ts";
-import { lastingAmong } from "../core/sql/own_functions.ts";
+import type { StatementFacts } from "../core/sql/analysis/facts.ts";
+import { nothingKept } from "../core/sql/analysis/kept_connections.ts";
+import { lastingAmong } from "../core/sql/analysis/own_functions.ts";
 import { decodeBackend, errorField, noticeResponse } from "../core/wire/backend.ts";
 import { asShown } from "../core/wire/encodings.ts";
 import { frameOf } from "../core/wire/frame.ts";

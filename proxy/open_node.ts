@@ -1,11 +1,11 @@
 /** Opens a connection to a node. A node that does not answer is reported to the control plane. */
 
 import type { BackendSecret } from "../core/auth/dialogue.ts";
+import { BackendUnavailable, NotAccepting } from "../core/base/errors.ts";
+import type { Log } from "../core/base/ports.ts";
+import type { NodeId } from "../core/base/state.ts";
 import { lackOf } from "../core/cluster/lack.ts";
-import type { NodeId } from "../core/cluster/state.ts";
 import type { Config } from "../core/config/schema.ts";
-import { BackendUnavailable, NotAccepting } from "../core/errors.ts";
-import type { Log } from "../core/ports.ts";
 import type { Backend, BackendAddress, BackendLogin, BackendWorld } from "./backend.ts";
 import type { Draining } from "./draining.ts";
 import type { Endpoints } from "./endpoints.ts";

@@ -1,6 +1,7 @@
 /** The connections of a log-in, one for each node, which are opened at the same time. */
-import { isLive, type NodeId } from "../core/cluster/state.ts";
-import { BackendUnavailable } from "../core/errors.ts";
+
+import { BackendUnavailable } from "../core/base/errors.ts";
+import { isLive, type NodeId } from "../core/base/state.ts";
 import type { Backend } from "./backend.ts";
 import type { ClusterWatch } from "./primary_search.ts";
 

@@ -1,6 +1,6 @@
 /** The messages of an engine to those in other worker processes. */
 import type { LoginOrigin } from "../core/auth/failed_logins.ts";
-import type { NodeId } from "../core/cluster/state.ts";
+import type { NodeId } from "../core/base/state.ts";
 
 export interface OtherEngines {
   /** The node with the server process of this id, if it serves one of their connections. */

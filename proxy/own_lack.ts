@@ -3,8 +3,8 @@
  * server is detached.
  */
 import { closeSync, openSync } from "node:fs";
+import { BackendUnavailable } from "../core/base/errors.ts";
 import { lackOf } from "../core/cluster/lack.ts";
-import { BackendUnavailable } from "../core/errors.ts";
 
 /** The error for the client. `lack` is the result of `lackOf`. */
 export const ownLack = (lack: string): BackendUnavailable =>

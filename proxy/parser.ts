@@ -1,22 +1,22 @@
 /**
  * Finds the facts about SQL statements. PostgreSQL's own parser runs as WebAssembly and needs at least 10
  * µs for a statement, so it is called once for each shape. Results are cached by the text without its
- * numbers (core/sql/text_pattern.ts), by the exact text, and by the text with equal constants
- * (core/sql/shape.ts). The same is done for rewritings in native replication. The caches compare whole
+ * numbers (core/sql/syntax/text_pattern.ts), by the exact text, and by the text with equal constants
+ * (core/sql/syntax/shape.ts). The same is done for rewritings in native replication. The caches compare whole
  * texts and not hashes, since a client could make two texts with the same hash.
  */
 
-import { bytePatternOf, matchesBytes } from "../core/sql/byte_pattern.ts";
-import { factsOf, type ParseOutcome, type StatementFacts } from "../core/sql/facts.ts";
-import { statementsOf } from "../core/sql/parse_tree.ts";
-import type { RewriteContext, Rewriting } from "../core/sql/rewrite.ts";
-import { editsAlike, RewritingPattern } from "../core/sql/rewrite_pattern.ts";
-import { planRewriting } from "../core/sql/rewrite_plan.ts";
-import { condensedShapeOf, type Shape, shapeOf } from "../core/sql/shape.ts";
-import { lexesSlowly } from "../core/sql/slow_lexing.ts";
-import type { TableColumns } from "../core/sql/table_columns.ts";
-import { PatternMemory } from "../core/sql/text_pattern.ts";
-import { TokenText, tokensOf } from "../core/sql/tokens.ts";
+import { factsOf, type ParseOutcome, type StatementFacts } from "../core/sql/analysis/facts.ts";
+import type { RewriteContext, Rewriting } from "../core/sql/rewrite/rewrite.ts";
+import { editsAlike, RewritingPattern } from "../core/sql/rewrite/rewrite_pattern.ts";
+import { planRewriting } from "../core/sql/rewrite/rewrite_plan.ts";
+import type { TableColumns } from "../core/sql/rewrite/table_columns.ts";
+import { bytePatternOf, matchesBytes } from "../core/sql/syntax/byte_pattern.ts";
+import { statementsOf } from "../core/sql/syntax/parse_tree.ts";
+import { condensedShapeOf, type Shape, shapeOf } from "../core/sql/syntax/shape.ts";
+import { lexesSlowly } from "../core/sql/syntax/slow_lexing.ts";
+import { PatternMemory } from "../core/sql/syntax/text_pattern.ts";
+import { TokenText, tokensOf } from "../core/sql/syntax/tokens.ts";
 import { isLongerThan } from "../core/wire/encodings.ts";
 import { TwoGenerations } from "./cache/two_generations.ts";
 import { compileGrammar, Grammar } from "./grammar.ts";
@@ -196,7 +196,7 @@ export class StatementParser {
   }
 
   /**
-   * The edits for native replication (core/sql/rewrite.ts); undefined for none. They need positions in the
+   * The edits for native replication (core/sql/rewrite/rewrite.ts); undefined for none. They need positions in the
    * text, so it is parsed if no other text of its shape was. `context` must return the same object for a
    * table as long as the table has not changed.
    */

@@ -7,7 +7,7 @@
  * slot that has used it last.
  */
 import type { BackendSecret } from "../core/auth/dialogue.ts";
-import { type ClusterState, isLive, type NodeId, primaryOrMain } from "../core/cluster/state.ts";
+import { type ClusterState, isLive, type NodeId, primaryOrMain } from "../core/base/state.ts";
 import type { Backend, SetDemand } from "./backend.ts";
 import type { OpenedAs } from "./kept_access.ts";
 

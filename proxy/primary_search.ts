@@ -5,10 +5,10 @@
  * when the old one held nothing but committed data, and settings that pgpool can make again.
  */
 import { BackendRefused } from "../core/auth/client.ts";
-import type { ClusterState, NodeId } from "../core/cluster/state.ts";
-import { settledPrimaryOrMain } from "../core/cluster/state.ts";
-import { BackendUnavailable, PgpoolError } from "../core/errors.ts";
-import type { Clock } from "../core/ports.ts";
+import { BackendUnavailable, PgpoolError } from "../core/base/errors.ts";
+import type { Clock } from "../core/base/ports.ts";
+import type { ClusterState, NodeId } from "../core/base/state.ts";
+import { settledPrimaryOrMain } from "../core/base/state.ts";
 import type { Backend } from "./backend.ts";
 import { isDraining } from "./draining.ts";
 import { SettingsLost } from "./repeated_settings.ts";

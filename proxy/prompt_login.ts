@@ -3,7 +3,7 @@
  * are open for clients with this packet, and nobody must be asked for a proof. That is the usual log-in
  * without a password. All other log-ins take several steps (`ClientLogin`), with the same result.
  */
-import { mainNode, settledPrimaryOrMain } from "../core/cluster/state.ts";
+import { mainNode, settledPrimaryOrMain } from "../core/base/state.ts";
 import { poolModeOf } from "../core/config/schema.ts";
 import { isForConsole } from "./console.ts";
 import type { LoginServices } from "./engine_services.ts";

@@ -3,7 +3,7 @@
  * the replay position of a standby, or for the primary to show what a standby has shown.
  */
 
-import type { Clock } from "../core/ports.ts";
+import type { Clock } from "../core/base/ports.ts";
 
 export class QuestionWaits {
   readonly #clock: Clock;

@@ -3,9 +3,9 @@
  * connection to the next primary.
  */
 
-import { type NodeId, replicates } from "../core/cluster/state.ts";
-import type { PgpoolError } from "../core/errors.ts";
-import type { Log } from "../core/ports.ts";
+import type { PgpoolError } from "../core/base/errors.ts";
+import type { Log } from "../core/base/ports.ts";
+import { type NodeId, replicates } from "../core/base/state.ts";
 import { type Backend, changedParameters } from "./backend.ts";
 import { openBackend } from "./backend_login.ts";
 import { queryRows } from "./backend_query.ts";

@@ -1,6 +1,6 @@
 /** Gives a session's new connection the settings that its lost one had. */
 import { BackendRefused } from "../core/auth/client.ts";
-import { BackendUnavailable } from "../core/errors.ts";
+import { BackendUnavailable } from "../core/base/errors.ts";
 import type { Backend } from "./backend.ts";
 import { queryRows } from "./backend_query.ts";
 import { functionAnswer, functionSql } from "./cache/function_question.ts";

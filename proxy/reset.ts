@@ -1,5 +1,5 @@
 /** Resets the server connections of a client that has left, so that they are fit for the next one. */
-import type { NodeId } from "../core/cluster/state.ts";
+import type { NodeId } from "../core/base/state.ts";
 import { BACKEND } from "../core/wire/codes.ts";
 import { backendBodySizeMax, type Frame, FrameDecoder } from "../core/wire/frame.ts";
 import type { Backend } from "./backend.ts";

@@ -1,7 +1,8 @@
 /** Logs a client in to the servers: opens a new connection to each of them. */
-import { isLive, type NodeId, primaryOrMain, replicates } from "../core/cluster/state.ts";
-import { NotAccepting } from "../core/errors.ts";
-import type { Log } from "../core/ports.ts";
+
+import { NotAccepting } from "../core/base/errors.ts";
+import type { Log } from "../core/base/ports.ts";
+import { isLive, type NodeId, primaryOrMain, replicates } from "../core/base/state.ts";
 import { PasswordUnchecked } from "./auth_query.ts";
 import type { Backend } from "./backend.ts";
 import type { Channel } from "./channel.ts";

@@ -5,8 +5,8 @@
  * A server says the same when it shuts down as when an administrator terminates one session. If it takes
  * connections again before pgpool asks, only its start tells which it was.
  */
-import type { NodeId } from "../core/cluster/state.ts";
-import { clampDelay } from "../core/timer.ts";
+import type { NodeId } from "../core/base/state.ts";
+import { clampDelay } from "../core/base/timer.ts";
 import { encodeFrontend } from "../core/wire/frontend.ts";
 import type { Backend, BackendAddress, BackendWorld } from "./backend.ts";
 import { takesConnections } from "./backend_login.ts";

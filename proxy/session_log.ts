@@ -2,7 +2,7 @@
  * The log of a session. Messages of level LOG and below are also sent to the client if its
  * `client_min_messages` allows that. Higher ones are sent by the code that raises them.
  */
-import { isToldToClient } from "../core/log.ts";
+
 import type {
   Log,
   LogFields,
@@ -10,7 +10,8 @@ import type {
   LogSeverity,
   LogSource,
   MessageLevel,
-} from "../core/ports.ts";
+} from "../core/base/ports.ts";
+import { isToldToClient } from "../core/log/log.ts";
 import { noticeResponse } from "../core/wire/backend.ts";
 
 export interface NoticedClient {

@@ -1,8 +1,9 @@
 /** Makes a client's session on its connections to the servers, with its routing and caches. */
-import { type ClusterState, isLive, primaryOrMain, replicates } from "../core/cluster/state.ts";
+
+import { BackendUnavailable, NotAccepting } from "../core/base/errors.ts";
+import type { Log } from "../core/base/ports.ts";
+import { type ClusterState, isLive, primaryOrMain, replicates } from "../core/base/state.ts";
 import type { Config } from "../core/config/schema.ts";
-import { BackendUnavailable, NotAccepting } from "../core/errors.ts";
-import type { Log } from "../core/ports.ts";
 import type { Backend } from "./backend.ts";
 import { openBackend } from "./backend_login.ts";
 import { queryRows } from "./backend_query.ts";

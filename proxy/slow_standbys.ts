@@ -4,7 +4,7 @@
  * that notices waits a moment and then goes on without it, and later ones do not wait at all, until
  * the standby answers again.
  */
-import type { NodeId } from "../core/cluster/state.ts";
+import type { NodeId } from "../core/base/state.ts";
 import type { Backend } from "./backend.ts";
 import type { Opening } from "./opening.ts";
 

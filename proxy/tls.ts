@@ -4,9 +4,9 @@
  */
 import { createPrivateKey, type KeyObject, X509Certificate } from "node:crypto";
 import { createSecureContext } from "node:tls";
-import type { Validity } from "../core/certificate_end.ts";
+import { ConfigError } from "../core/base/errors.ts";
+import type { Validity } from "../core/config/certificate_end.ts";
 import type { Config } from "../core/config/schema.ts";
-import { ConfigError } from "../core/errors.ts";
 import { errorResponse } from "../core/wire/backend.ts";
 import { type BackendTls, isTlsOptional } from "./backend_tls.ts";
 import { serverEndPoint } from "./transport/certificate.ts";

@@ -6,10 +6,10 @@
 import { type ChildProcess, spawn, spawnSync } from "node:child_process";
 import { existsSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
+import { ConfigError } from "../core/base/errors.ts";
+import type { Log } from "../core/base/ports.ts";
+import { clampDelay } from "../core/base/timer.ts";
 import type { Config } from "../core/config/schema.ts";
-import { ConfigError } from "../core/errors.ts";
-import type { Log } from "../core/ports.ts";
-import { clampDelay } from "../core/timer.ts";
 import { viewNetworkIfPossible } from "./interfaces.ts";
 import { STRICT_LEASE } from "./node.ts";
 import { type Program, runProgram } from "./programs.ts";

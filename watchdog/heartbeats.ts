@@ -3,7 +3,7 @@
 import { createSocket, type Socket } from "node:dgram";
 import { isIPv4 } from "node:net";
 import { networkInterfaces } from "node:os";
-import { clampDelay } from "../core/timer.ts";
+import { clampDelay } from "../core/base/timer.ts";
 import { decodeHeartbeat, encodeHeartbeat, type Heartbeat, timeOf } from "./heartbeat.ts";
 import type { HeartbeatTarget } from "./settings.ts";
 

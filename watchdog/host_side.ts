@@ -3,7 +3,7 @@
  * local programs, and calls to this pgpool.
  */
 
-import type { Log } from "../core/ports.ts";
+import type { Log } from "../core/base/ports.ts";
 import { DelegateIp, type EscalationSettings } from "./delegate_ip.ts";
 import type { IpcCommand } from "./ipc.ts";
 import { IpcServer } from "./ipc_server.ts";

@@ -4,7 +4,7 @@
 
 import { readFileSync } from "node:fs";
 import { networkInterfaces } from "node:os";
-import { ConfigError } from "../core/errors.ts";
+import { ConfigError } from "../core/base/errors.ts";
 
 export type NetworkView = {
   /**

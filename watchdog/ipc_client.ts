@@ -4,7 +4,7 @@
  */
 
 import { connect } from "node:net";
-import { clampDelay } from "../core/timer.ts";
+import { clampDelay } from "../core/base/timer.ts";
 import { type IpcFrame, ipcCutter, ipcFrameOf } from "./ipc.ts";
 
 /** The time limit for a reply in milliseconds, as in Pgpool-II's programs. */

@@ -1,7 +1,7 @@
 /** Decides what a pgpool does when the leader falls silent during the failover of the primary. */
 
+import { nodeId } from "../core/base/state.ts";
 import type { FailoverRequest } from "../core/cluster/failover_request.ts";
-import { nodeId } from "../core/cluster/state.ts";
 import type { DetachedPrimary } from "./bodies.ts";
 
 /** A failover that another pgpool has begun. */

@@ -3,8 +3,8 @@
  * reports changes to the watchdog.
  */
 
-import type { Log } from "../core/ports.ts";
-import { clampDelay } from "../core/timer.ts";
+import type { Log } from "../core/base/ports.ts";
+import { clampDelay } from "../core/base/timer.ts";
 import type { Heartbeat } from "./heartbeat.ts";
 import {
   allHeard,

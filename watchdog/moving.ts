@@ -3,7 +3,7 @@
  * node, with the same age and state, which has connected again.
  */
 
-import { ConfigError } from "../core/errors.ts";
+import { ConfigError } from "../core/base/errors.ts";
 import { initialWatchdog, type NodeSettings, type Watchdog, type WatchdogRules } from "./node.ts";
 import { isInRecovery } from "./recovery.ts";
 

@@ -3,8 +3,8 @@
  * the leader's status of the backends, but has no vote and does not count for the quorum.
  */
 
+import type { ClusterState } from "../core/base/state.ts";
 import type { FailoverRequest } from "../core/cluster/failover_request.ts";
-import type { ClusterState } from "../core/cluster/state.ts";
 import type { BackendStatus, Beacon } from "./bodies.ts";
 import { adoptionOf } from "./requests.ts";
 

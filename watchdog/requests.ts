@@ -3,8 +3,6 @@
  * status.
  */
 
-import { ORDER_WAIT_MS, type RequestDetails } from "../core/cluster/control.ts";
-import type { FailoverRequest } from "../core/cluster/failover_request.ts";
 import {
   type BackendNode,
   type ClusterState,
@@ -15,7 +13,9 @@ import {
   nodeId,
   STATUS_NUMBERS,
   unreplacedPrimary,
-} from "../core/cluster/state.ts";
+} from "../core/base/state.ts";
+import { ORDER_WAIT_MS, type RequestDetails } from "../core/cluster/control.ts";
+import type { FailoverRequest } from "../core/cluster/failover_request.ts";
 import { syncBackends } from "./backends.ts";
 import {
   type DetachedPrimary,

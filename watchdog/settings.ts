@@ -3,8 +3,8 @@
  * configuration that is sent to the leader, and the addresses for heartbeats.
  */
 
+import { compatibleVersion } from "../core/base/version.ts";
 import type { Config } from "../core/config/schema.ts";
-import { compatibleVersion } from "../core/version.ts";
 import { type NodeSettings, STRICT_LEASE, type WatchdogRules } from "./node.ts";
 import type { PoolConfig } from "./pool_config.ts";
 

@@ -4,7 +4,7 @@
  */
 
 import { setTimeout as delay } from "node:timers/promises";
-import { clampDelay } from "../core/timer.ts";
+import { clampDelay } from "../core/base/timer.ts";
 import { uninformedNodes } from "./detachment.ts";
 import { stepWatchdog } from "./election.ts";
 import {

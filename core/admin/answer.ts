@@ -1,10 +1,10 @@
 /** SHOW commands that pgpool answers itself, such as SHOW pool_nodes, and PGPOOL SHOW, SET and RESET. */
 
+import { PgpoolError } from "../base/errors.ts";
 import type { Config } from "../config/schema.ts";
 import { resetParameter, setParameter } from "../config/session.ts";
-import { PgpoolError } from "../errors.ts";
-import { isToldToClient } from "../log.ts";
-import type { PgpoolCommand } from "../sql/pgpool_command.ts";
+import { isToldToClient } from "../log/log.ts";
+import type { PgpoolCommand } from "../sql/syntax/pgpool_command.ts";
 import { commandComplete, noticeResponse, toErrorResponse } from "../wire/backend.ts";
 import { pgpoolShow, pgpoolShowAll } from "./pgpool_show.ts";
 import { showPoolLoginDelays } from "./show_login_delays.ts";

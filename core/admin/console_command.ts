@@ -1,6 +1,6 @@
 /** The commands of the console, which are those of PgBouncer. */
 
-import { PgpoolError } from "../errors.ts";
+import { PgpoolError } from "../base/errors.ts";
 
 export const consoleShows = [
   ...["clients", "servers", "pools", "stats", "stats_totals", "stats_averages", "totals"],

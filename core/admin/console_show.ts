@@ -1,11 +1,11 @@
 /** PgBouncer's SHOW commands: its columns and types, filled with what there is here. */
 
-import { primaryOrMain } from "../cluster/state.ts";
-import { rowOf } from "../config/params.ts";
+import { primaryOrMain } from "../base/state.ts";
+import { formatTime } from "../base/time.ts";
+import { productVersion } from "../base/version.ts";
+import { rowOf } from "../config/parameters/params.ts";
 import { defaultText } from "../config/sample.ts";
 import { poolModeOf } from "../config/schema.ts";
-import { formatTime } from "../time.ts";
-import { productVersion } from "../version.ts";
 import { clientsOf, connectionsOf, WAITS_FOR_SERVER, waitersOf } from "./clients.ts";
 import type { ConsoleShow } from "./console_command.ts";
 import { pgpoolShowAll } from "./pgpool_show.ts";

@@ -1,6 +1,6 @@
 /** The last events of the cluster, found by comparing each snapshot with the one before. */
 
-import { type BackendNode, type ClusterState, changeOf, type NodeId } from "../cluster/state.ts";
+import { type BackendNode, type ClusterState, changeOf, type NodeId } from "../base/state.ts";
 
 export type ClusterEvent = {
   /** Milliseconds since the epoch. */

@@ -5,10 +5,10 @@
  * and all statements run in one transaction.
  */
 
-import type { StatementFacts } from "../sql/facts.ts";
-import { statementRanges } from "../sql/query_string.ts";
-import { literal, quoteName } from "../sql/quoting.ts";
-import { isPoolShow } from "../sql/statement.ts";
+import type { StatementFacts } from "../sql/analysis/facts.ts";
+import { statementRanges } from "../sql/syntax/query_string.ts";
+import { literal, quoteName } from "../sql/syntax/quoting.ts";
+import { isPoolShow } from "../sql/syntax/statement.ts";
 import { isLongerThan } from "../wire/encodings.ts";
 import { type AdminAnswer, encodeAnswer } from "./answer.ts";
 import type { Table } from "./table.ts";

@@ -1,5 +1,5 @@
 /** Joins the views of several worker processes, each of which serves some of the clients, into one. */
-import type { NodeId } from "../cluster/state.ts";
+import type { NodeId } from "../base/state.ts";
 import type {
   AdminView,
   DatabaseTraffic,

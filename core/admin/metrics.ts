@@ -1,6 +1,6 @@
 /** The metrics for Prometheus, made from one view of the server. */
 
-import { isLive, roleOf } from "../cluster/state.ts";
+import { isLive, roleOf } from "../base/state.ts";
 import { routeReasons } from "../routing/reasons.ts";
 import { connectionsOf, WAITS_FOR_SERVER, waitersOf } from "./clients.ts";
 import type { ClusterChanges } from "./events.ts";

@@ -3,8 +3,8 @@
  */
 
 import { formatBackendFlag } from "../config/flag.ts";
-import { INDEX_MAX, type IndexKind, type Row, type Value } from "../config/param.ts";
-import { type PerNodeName, params, rowOf, type ScalarName } from "../config/params.ts";
+import { INDEX_MAX, type IndexKind, type Row, type Value } from "../config/parameters/param.ts";
+import { type PerNodeName, params, rowOf, type ScalarName } from "../config/parameters/params.ts";
 import {
   type BackendConfig,
   type Config,

@@ -1,13 +1,13 @@
 /** PGPOOL SHOW name, group or ALL. */
 
+import { PgpoolError } from "../base/errors.ts";
 import { RENAMED } from "../config/legacy.ts";
-import type { Row } from "../config/param.ts";
-import { paramNames, params, rowOf } from "../config/params.ts";
+import type { Row } from "../config/parameters/param.ts";
+import { paramNames, params, rowOf } from "../config/parameters/params.ts";
 import type { Config } from "../config/schema.ts";
 import { refusing } from "../config/session.ts";
 import { targetOf } from "../config/settings.ts";
 import { formatValue } from "../config/value.ts";
-import { PgpoolError } from "../errors.ts";
 import {
   indexMax,
   isNodeParam,

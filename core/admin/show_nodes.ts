@@ -3,9 +3,9 @@
  * pool_route_stats, which Pgpool-II does not have, with one row for each node and reason.
  */
 
-import { type BackendNode, isLive, roleOf } from "../cluster/state.ts";
+import { type BackendNode, isLive, roleOf } from "../base/state.ts";
+import { formatTime } from "../base/time.ts";
 import { routeReasons } from "../routing/reasons.ts";
-import { formatTime } from "../time.ts";
 import { type Column, type Table, tableOf } from "./table.ts";
 import type { AdminView, HealthCheckView, NodeCountersView } from "./view.ts";
 

@@ -1,10 +1,10 @@
 /** SHOW pool_processes and pool_pools: client places and the connections cached in them. */
 
-import type { NodeId } from "../cluster/state.ts";
-import { nodeId } from "../cluster/state.ts";
-import { cutBytes } from "../cut.ts";
-import { redactPasswords } from "../redact.ts";
-import { formatTime } from "../time.ts";
+import { cutBytes } from "../base/cut.ts";
+import type { NodeId } from "../base/state.ts";
+import { nodeId } from "../base/state.ts";
+import { formatTime } from "../base/time.ts";
+import { redactPasswords } from "../log/redact.ts";
 import { type Column, type Table, tableOf } from "./table.ts";
 import type {
   AdminView,

@@ -2,7 +2,7 @@
  * SHOW pool_clients and pool_server_pools: clients that share their server connections (`pool_mode`), and
  * those connections.
  */
-import { formatTime } from "../time.ts";
+import { formatTime } from "../base/time.ts";
 import { type Column, type Table, tableOf } from "./table.ts";
 import type { AdminView, ServerPoolView, SharingClientView } from "./view.ts";
 

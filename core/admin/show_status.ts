@@ -1,13 +1,13 @@
 /** SHOW pool_status: the configuration in force. Enumerations are shown by Pgpool-II's internal numbers. */
 
+import { cutBytes } from "../base/cut.ts";
 import { formatBackendFlag } from "../config/flag.ts";
-import type { Row } from "../config/param.ts";
-import { rowOf } from "../config/params.ts";
+import type { Row } from "../config/parameters/param.ts";
+import { rowOf } from "../config/parameters/params.ts";
 import type { BackendConfig, Config } from "../config/schema.ts";
 import { formatValue } from "../config/value.ts";
-import { cutBytes } from "../cut.ts";
-import { LEVEL_NUMBER } from "../log.ts";
-import { strftime } from "../log_file.ts";
+import { LEVEL_NUMBER } from "../log/log.ts";
+import { strftime } from "../log/log_file.ts";
 import { scalarValue, usedIndexes } from "./node_values.ts";
 import { STATUS_ORDER } from "./order.ts";
 import type { Table } from "./table.ts";

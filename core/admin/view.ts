@@ -3,7 +3,7 @@
  * functions, because only one command needs each of them.
  */
 
-import type { ClusterState, NodeId } from "../cluster/state.ts";
+import type { ClusterState, NodeId } from "../base/state.ts";
 import type { Config } from "../config/schema.ts";
 
 export type AdminView = {

@@ -9,7 +9,7 @@
  * connection that was opened with one client's password is given to the next client only for the same
  * password, even if pool_hba.conf has `trust` for it.
  */
-import { AuthenticationFailed } from "../errors.ts";
+import { AuthenticationFailed } from "../base/errors.ts";
 import { equalSecrets, sha256 } from "./bytes.ts";
 import { noValidPassword, otherKindOfPassword } from "./client.ts";
 import type {

@@ -2,7 +2,7 @@
  * Logs pgpool in to a PostgreSQL server, from after the start-up packet to AuthenticationOk. The server
  * chooses the method. The caller finds the answer, and may have to authenticate its own client first.
  */
-import { AuthenticationFailed, ProtocolViolation } from "../errors.ts";
+import { AuthenticationFailed, ProtocolViolation } from "../base/errors.ts";
 import { type BackendMessage, decodeBackend, encodeBackend, errorField } from "../wire/backend.ts";
 import { int32At } from "../wire/bytes.ts";
 import { AUTHENTICATION, BACKEND } from "../wire/codes.ts";

@@ -3,7 +3,7 @@
  * are reported at once. hba_match.ts finds the rule for a client.
  */
 
-import { searchPattern } from "../posix_regex.ts";
+import { searchPattern } from "../base/posix_regex.ts";
 import { isSameRole } from "./hba_names.ts";
 import {
   certificateProblem,

@@ -3,7 +3,7 @@
  * all match. This is a generator, because host names and roles must be looked up: each `yield` is a
  * question to the caller. Answers are remembered for this client.
  */
-import { AuthenticationFailed } from "../errors.ts";
+import { AuthenticationFailed } from "../base/errors.ts";
 import type { HbaAddress, HbaRule } from "./hba.ts";
 import type { HbaRules } from "./hba_index.ts";
 import { isNamed, type Membership } from "./hba_names.ts";

@@ -2,7 +2,7 @@
  * The databases or users that a field of pool_hba.conf names: `all`, `+group`, `/pattern`, and plain names.
  */
 
-import { searchPattern } from "../posix_regex.ts";
+import { searchPattern } from "../base/posix_regex.ts";
 import type { HbaToken } from "./hba_tokens.ts";
 
 /** The meaning of a field of databases or users. */

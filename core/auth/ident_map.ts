@@ -2,7 +2,7 @@
  * pool_ident.conf, which has the format of PostgreSQL's pg_ident.conf: it maps users of the operating
  * system, or names in certificates, to database users.
  */
-import { searchPattern } from "../posix_regex.ts";
+import { searchPattern } from "../base/posix_regex.ts";
 import type { HbaSource } from "./hba.ts";
 import { isNamed, type Membership, userTest } from "./hba_names.ts";
 import {

@@ -3,7 +3,7 @@
  * so it may be in any encoding. Fields may be longer than the 128 characters of Pgpool-II, so AES entries
  * of long passwords work.
  */
-import { decodeConfText } from "../config/conf_text.ts";
+import { decodeConfText } from "../wire/conf_text.ts";
 import { decodeText, encodeText } from "../wire/text.ts";
 import { fromLatin1, latin1 } from "./bytes.ts";
 import { parseStoredPassword, type StoredPassword } from "./password.ts";

@@ -6,7 +6,7 @@
  * Channel binding (RFC 5929, `tls-server-end-point`) makes a proof valid only for the server whose
  * certificate the client has seen.
  */
-import { AuthenticationFailed, ProtocolViolation } from "../errors.ts";
+import { AuthenticationFailed, ProtocolViolation } from "../base/errors.ts";
 import { encodeText } from "../wire/text.ts";
 import {
   concatBytes,

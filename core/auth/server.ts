@@ -5,7 +5,7 @@
  * Any other message from the client ends the session (CVE-2026-107350: a second start-up packet during
  * SCRAM). For an unknown user the dialogue is the same as for a wrong password.
  */
-import { AuthenticationFailed, ProtocolViolation } from "../errors.ts";
+import { AuthenticationFailed, ProtocolViolation } from "../base/errors.ts";
 import { encodeBackend } from "../wire/backend.ts";
 import { FRONTEND } from "../wire/codes.ts";
 import type { Frame } from "../wire/frame.ts";

@@ -1,7 +1,8 @@
 /** Fills in the placeholders of failover_command and the other commands of pgpool.conf. */
+
+import type { NodeId } from "../base/state.ts";
 import type { Config } from "../config/schema.ts";
 import { type CommandNode, commandLine } from "./placeholders.ts";
-import type { NodeId } from "./state.ts";
 
 export type Roles = {
   readonly newMain: NodeId | undefined;

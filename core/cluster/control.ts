@@ -4,9 +4,9 @@
  * the way in which the control plane asks the other pgpools of a watchdog cluster; cmd/ implements it.
  */
 
+import type { ClusterState, NodeId } from "../base/state.ts";
 import type { FailoverRequest } from "./failover_request.ts";
 import type { NodeHealth } from "./health.ts";
-import type { ClusterState, NodeId } from "./state.ts";
 
 /** The outcome of an order. `why` is for the operator. */
 export type OrderResult =

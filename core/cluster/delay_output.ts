@@ -3,8 +3,8 @@
  * that is not the primary.
  */
 
-import type { LogSeverity } from "../ports.ts";
-import type { NodeId } from "./state.ts";
+import type { LogSeverity } from "../base/ports.ts";
+import type { NodeId } from "../base/state.ts";
 
 export type DelayTarget = {
   readonly id: NodeId;

@@ -3,8 +3,8 @@
  * doctor`. The most serious one comes first.
  */
 
+import { replicates } from "../base/state.ts";
 import { type Config, isUsed } from "../config/schema.ts";
-import { replicates } from "./state.ts";
 
 /** In descending order of severity. */
 const harms = [

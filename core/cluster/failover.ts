@@ -5,12 +5,7 @@
  * carries out the effects, and a simulation does so with a virtual clock.
  */
 
-import { isFailoverExternal } from "../config/external_failover.ts";
-import type { Config } from "../config/schema.ts";
-import type { LogSeverity } from "../ports.ts";
-import { type Roles, textOf } from "./command_text.ts";
-import type { FailoverRequest } from "./failover_request.ts";
-import { REFUSALS } from "./outcome.ts";
+import type { LogSeverity } from "../base/ports.ts";
 import {
   type BackendNode,
   type ClusterState,
@@ -24,7 +19,12 @@ import {
   primaryOrMain,
   replicates,
   withNode,
-} from "./state.ts";
+} from "../base/state.ts";
+import { isFailoverExternal } from "../config/external_failover.ts";
+import type { Config } from "../config/schema.ts";
+import { type Roles, textOf } from "./command_text.ts";
+import type { FailoverRequest } from "./failover_request.ts";
+import { REFUSALS } from "./outcome.ts";
 import type { Succession } from "./succession.ts";
 
 /** The parameters for transitions. A Config has them. */

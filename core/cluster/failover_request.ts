@@ -1,6 +1,6 @@
 /** The requests for transitions of the cluster. failover.ts has the steps of each. */
 
-import type { NodeId, Ongoing } from "./state.ts";
+import type { NodeId, Ongoing } from "../base/state.ts";
 import type { Succession } from "./succession.ts";
 
 export type FailoverRequest =

@@ -6,9 +6,9 @@
 
 import { NEVER_CHECKED } from "../admin/show_nodes.ts";
 import type { HealthCheckView } from "../admin/view.ts";
+import type { LogSeverity } from "../base/ports.ts";
+import type { NodeId, NodeStatus } from "../base/state.ts";
 import type { BackendConfig } from "../config/schema.ts";
-import type { LogSeverity } from "../ports.ts";
-import type { NodeId, NodeStatus } from "./state.ts";
 
 /**
  * The parameters of one node, which a BackendConfig has. They are read at each step, so a reload takes

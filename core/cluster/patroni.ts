@@ -1,6 +1,6 @@
 /** Reads the answer of Patroni's REST API to `GET /cluster`. */
 import { z } from "zod";
-import type { Member } from "./members.ts";
+import type { Member } from "../base/members.ts";
 
 const answer = z.object({
   members: z.array(

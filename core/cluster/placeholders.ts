@@ -4,7 +4,7 @@
  * one in some places, which breaks `"%d"`.
  */
 
-import type { NodeId } from "./state.ts";
+import type { NodeId } from "../base/state.ts";
 
 /** The values for the placeholders of one node. */
 export type CommandNode = {

@@ -1,6 +1,6 @@
 /** Finds the primary from the servers' answers to pg_is_in_recovery(). */
 
-import type { NodeId } from "./state.ts";
+import type { NodeId } from "../base/state.ts";
 
 /** The answer of one server about its role. */
 export type RoleAnswer = {

@@ -4,6 +4,7 @@
  * none. docs/failover.md describes the limits.
  */
 
+import type { NodeId } from "../base/state.ts";
 import { lsnText } from "./lsn.ts";
 import type { Lineage } from "./primary.ts";
 import type {
@@ -13,7 +14,6 @@ import type {
   PromotionFacts,
   StandbyReport,
 } from "./promotion_facts.ts";
-import type { NodeId } from "./state.ts";
 import { uncovered } from "./synchronous.ts";
 
 type PromotionDecision =

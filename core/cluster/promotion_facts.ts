@@ -1,5 +1,5 @@
 /** What pgpool knows of the servers when it decides on a promotion. */
-import type { NodeId } from "./state.ts";
+import type { NodeId } from "../base/state.ts";
 
 /** The state of the server at the address of the lost primary. */
 export type OldPrimary =

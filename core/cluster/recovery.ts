@@ -2,9 +2,8 @@
  * Decides on online recovery: whether a node can be recovered, from which other node, and with which SQL.
  * proxy/cluster/recovery.ts carries it out.
  */
-import type { Config } from "../config/schema.ts";
-import { PgpoolError } from "../errors.ts";
-import { lsnOf } from "./lsn.ts";
+
+import { PgpoolError } from "../base/errors.ts";
 import {
   type ClusterState,
   isLive,
@@ -12,7 +11,9 @@ import {
   type NodeId,
   replicates,
   settledPrimaryOrMain,
-} from "./state.ts";
+} from "../base/state.ts";
+import type { Config } from "../config/schema.ts";
+import { lsnOf } from "./lsn.ts";
 
 /** A recovery is not possible or has failed. PCP returns this error. */
 export class RecoveryFailed extends PgpoolError {

@@ -1,8 +1,9 @@
 /** Refuses requests for transitions that cannot be carried out or are already in the queue. */
+
+import { type ClusterState, isDetachable, type NodeId, STATUS_NUMBERS } from "../base/state.ts";
 import { isFailoverExternal } from "../config/external_failover.ts";
 import type { FailoverRules } from "./failover.ts";
 import type { FailoverRequest } from "./failover_request.ts";
-import { type ClusterState, isDetachable, type NodeId, STATUS_NUMBERS } from "./state.ts";
 
 /** Why the request is refused, in Pgpool-II's words; undefined when it is accepted. */
 export function refusalOf(

@@ -5,7 +5,6 @@
  * detached stay detached.
  */
 
-import { type Lineage, succeeds } from "./primary.ts";
 import {
   type BackendNode,
   type ClusterState,
@@ -13,7 +12,8 @@ import {
   hasPrimary,
   isLive,
   type NodeId,
-} from "./state.ts";
+} from "../base/state.ts";
+import { type Lineage, succeeds } from "./primary.ts";
 
 /** A node that was lost. Times are milliseconds since the epoch. */
 type Loss = { readonly node: NodeId; readonly at: number; readonly wasUsed: boolean };

@@ -1,6 +1,6 @@
 /** Health checks for load balancers and orchestrators: whether pgpool can serve clients, and which ones. */
 
-import { type ClusterState, isLive, settledPrimaryOrMain } from "./state.ts";
+import { type ClusterState, isLive, settledPrimaryOrMain } from "../base/state.ts";
 
 /**
  * `live`: the process answers. `ready`: it accepts clients. `write` and `read`: it also has a server for

@@ -2,9 +2,10 @@
  * Notices when others have changed the roles of the servers: Patroni, repmgr or an operator. The servers'
  * own answers decide. Of two primaries the one that was promoted last counts.
  */
+
+import { type BackendNode, type ClusterState, isLive, type NodeId } from "../base/state.ts";
 import type { BackendConfig } from "../config/schema.ts";
 import { type Lineage, type RoleAnswer, succeeds } from "./primary.ts";
-import { type BackendNode, type ClusterState, isLive, type NodeId } from "./state.ts";
 
 export type Succession = {
   /** Undefined: the primary has become a standby, and there is no other primary yet. */

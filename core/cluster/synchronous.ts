@@ -1,6 +1,7 @@
 /** Decides whether a standby has all commits that a lost primary has acknowledged under `synchronous_standby_names`. */
+
+import type { NodeId } from "../base/state.ts";
 import type { PrimaryMemory, PromotionFacts, StandbyReport } from "./promotion_facts.ts";
-import type { NodeId } from "./state.ts";
 
 const FORMER_MAX = 100;
 

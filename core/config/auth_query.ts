@@ -1,6 +1,6 @@
 /** The query for passwords on a server: `auth_user`, `auth_query` and related parameters. */
 
-import { ConfigError } from "../errors.ts";
+import { ConfigError } from "../base/errors.ts";
 import type { Config } from "./schema.ts";
 
 /**

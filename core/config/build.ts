@@ -1,11 +1,17 @@
 /** Makes the Config from the settings. The indexed parameters of each node are put together. */
 
-import type { Places } from "../cluster/members.ts";
-import { type NodeId, nodeId } from "../cluster/state.ts";
+import type { Places } from "../base/members.ts";
+import { type NodeId, nodeId } from "../base/state.ts";
 import { type DatabaseAuthList, parseDatabaseAuth } from "./auth_query.ts";
 import { parseBackendFlag } from "./flag.ts";
-import type { IndexKind, Row, Value } from "./param.ts";
-import { type ParamName, type ParamValue, type PerNodeName, paramNames, params } from "./params.ts";
+import type { IndexKind, Row, Value } from "./parameters/param.ts";
+import {
+  type ParamName,
+  type ParamValue,
+  type PerNodeName,
+  paramNames,
+  params,
+} from "./parameters/params.ts";
 import { type PoolModeList, parsePoolModes } from "./pool_modes.ts";
 import { parseRedirects, type RedirectListName } from "./redirect.ts";
 import type { BackendConfig, Config, HeartbeatConfig, WatchdogNodeConfig } from "./schema.ts";

@@ -2,9 +2,9 @@
  * Rules between several parameters. A broken rule prevents a start or a reload.
  */
 
-import { ConfigError } from "../errors.ts";
-import { INDEX_MAX } from "./param.ts";
-import type { ParamName } from "./params.ts";
+import { ConfigError } from "../base/errors.ts";
+import { INDEX_MAX } from "./parameters/param.ts";
+import type { ParamName } from "./parameters/params.ts";
 import { type Config, isUsed } from "./schema.ts";
 
 /** `parameter` is one of the parameters in the rule, with its index, whose line is shown. */

@@ -4,8 +4,8 @@
  * PostgreSQL, or refused with its line.
  */
 
-import { ConfigError, type ErrorOptions } from "../errors.ts";
-import type { LogFields, LogSeverity } from "../ports.ts";
+import { ConfigError, type ErrorOptions } from "../base/errors.ts";
+import type { LogFields, LogSeverity } from "../base/ports.ts";
 import { directoryOf, resolvePath } from "./path.ts";
 
 /** A file and a line number from 1. With line 0, `file` describes another origin, such as an option. */

@@ -1,6 +1,6 @@
 /** Parses libpq connection URLs. Errors never quote the URL, because it may contain a password. */
 
-import { ConfigError } from "../errors.ts";
+import { ConfigError } from "../base/errors.ts";
 
 export type ConnectionUrl = {
   /** Comma-separated lists, as in libpq. Empty when omitted. */

@@ -1,6 +1,6 @@
 /** `backend_flagN`: names joined by `|`, in exactly this spelling. */
 
-import { ConfigError } from "../errors.ts";
+import { ConfigError } from "../base/errors.ts";
 import type { BackendFlag } from "./schema.ts";
 
 /** By default failover is allowed. @throws ConfigError naming `name`. */

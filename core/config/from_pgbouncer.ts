@@ -4,9 +4,9 @@
  */
 
 import { escapeField } from "../auth/pool_passwd.ts";
-import { PgpoolError } from "../errors.ts";
+import { PgpoolError } from "../base/errors.ts";
 import { encodeText } from "../wire/text.ts";
-import { rowOf } from "./params.ts";
+import { rowOf } from "./parameters/params.ts";
 
 type Imported = {
   /** pgpool.conf */

@@ -3,10 +3,10 @@
  * anything else is read. Those of the watchdog are in legacy_watchdog.ts.
  */
 
-import type { ClusteringMode } from "../cluster/state.ts";
-import { ConfigError } from "../errors.ts";
+import { ConfigError } from "../base/errors.ts";
+import type { ClusteringMode } from "../base/state.ts";
 import { ConfigFileError, type ConfigMessage, type Setting } from "./conf_file.ts";
-import type { EnumRow } from "./param.ts";
+import type { EnumRow } from "./parameters/param.ts";
 import { meaningOf, parseBool, parseValue } from "./value.ts";
 
 /** `since` is the first release with the new name. */

@@ -3,8 +3,8 @@
  * and logs the returned messages.
  */
 
-import { ConfigError } from "../errors.ts";
-import type { LogSeverity } from "../ports.ts";
+import { ConfigError } from "../base/errors.ts";
+import type { LogSeverity } from "../base/ports.ts";
 import { buildConfig } from "./build.ts";
 import { type BrokenRule, brokenRules, parseNodeId, serverWarning } from "./checks.ts";
 import {

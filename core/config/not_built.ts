@@ -3,7 +3,7 @@
  * another value than its default causes a warning. Remove the line when the feature is built.
  */
 
-import { chapters, type Feature, type ParamName } from "./params.ts";
+import { chapters, type Feature, type ParamName } from "./parameters/params.ts";
 
 const NOT_BUILT_YET: {
   readonly features: readonly Feature[];

@@ -1,6 +1,6 @@
 /** Numbers in pgpool.conf: C notation with an optional unit, and their output for SHOW. */
 
-import { INT_MAX, type NumberRow, type Unit } from "./param.ts";
+import { INT_MAX, type NumberRow, type Unit } from "./parameters/param.ts";
 
 type ParsedNumber =
   /** `isRounded`: the text has a fraction, which was rounded. */

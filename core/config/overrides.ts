@@ -1,9 +1,9 @@
 /** Settings from PGPOOL_PARAMS_* variables and -c options, which take precedence over pgpool.conf. */
 
-import { ConfigError } from "../errors.ts";
+import { ConfigError } from "../base/errors.ts";
 import { ConfigFileError, type Setting } from "./conf_file.ts";
 import { RENAMED } from "./legacy.ts";
-import { rowOf } from "./params.ts";
+import { rowOf } from "./parameters/params.ts";
 import { nearestName } from "./settings.ts";
 
 export type Environment = Readonly<Record<string, string | undefined>>;

@@ -3,7 +3,7 @@
  * `pool_mode` for single databases and users.
  */
 
-import { ConfigError } from "../errors.ts";
+import { ConfigError } from "../base/errors.ts";
 
 export const POOL_MODES = ["session", "transaction", "statement"] as const;
 export type PoolMode = (typeof POOL_MODES)[number];

@@ -3,10 +3,10 @@
  * database or application name matches.
  */
 
-import { nodeId } from "../cluster/state.ts";
-import { ConfigError } from "../errors.ts";
-import { anchoredPattern } from "../posix_regex.ts";
-import { INDEX_MAX } from "./param.ts";
+import { ConfigError } from "../base/errors.ts";
+import { anchoredPattern } from "../base/posix_regex.ts";
+import { nodeId } from "../base/state.ts";
+import { INDEX_MAX } from "./parameters/param.ts";
 import type { Redirect } from "./schema.ts";
 
 /** The names of the patterns in error messages. */

@@ -2,8 +2,8 @@
  * Reads the configuration again while the server runs. A reload takes effect as a whole or not at all.
  */
 
-import { type NodeId, nodeId } from "../cluster/state.ts";
-import { ConfigError } from "../errors.ts";
+import { ConfigError } from "../base/errors.ts";
+import { type NodeId, nodeId } from "../base/state.ts";
 import { buildConfig } from "./build.ts";
 import { brokenRules } from "./checks.ts";
 import type { ConfigMessage, Setting } from "./conf_file.ts";

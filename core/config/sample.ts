@@ -1,8 +1,8 @@
 /** Makes pgpool.conf.sample, with each parameter and its default, from the tables of parameters. */
 
 import { formatWithUnit } from "./number.ts";
-import type { NumberRow, Row } from "./param.ts";
-import { chapters } from "./params.ts";
+import type { NumberRow, Row } from "./parameters/param.ts";
+import { chapters } from "./parameters/params.ts";
 
 /** Example values for parameters whose default is empty. */
 const EXAMPLES: { readonly [name: string]: string } = {

@@ -3,8 +3,8 @@
  * parameters.
  */
 
-import type { NodeId } from "../cluster/state.ts";
-import type { ParamValue, ScalarName } from "./params.ts";
+import type { NodeId } from "../base/state.ts";
+import type { ParamValue, ScalarName } from "./parameters/params.ts";
 import type { PoolMode } from "./pool_modes.ts";
 
 /** `backend_flagN`. */

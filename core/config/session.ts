@@ -1,8 +1,8 @@
 /** PGPOOL SET and RESET change parameters for one session. Each change makes a new Config for it. */
 
-import { ConfigError, PgpoolError } from "../errors.ts";
-import type { Row, Value } from "./param.ts";
-import { type ParamName, paramNames, params } from "./params.ts";
+import { ConfigError, PgpoolError } from "../base/errors.ts";
+import type { Row, Value } from "./parameters/param.ts";
+import { type ParamName, paramNames, params } from "./parameters/params.ts";
 import type { Config } from "./schema.ts";
 import { targetOf } from "./settings.ts";
 import { parseValue } from "./value.ts";

@@ -1,7 +1,7 @@
 /** The values of all lines by parameter name. Config is made of them, and a reload begins with them. */
 
-import { ConfigError } from "../errors.ts";
-import { nearest } from "../nearest.ts";
+import { ConfigError } from "../base/errors.ts";
+import { nearest } from "../base/nearest.ts";
 import { isDatabaseAuthList, parseDatabaseAuth } from "./auth_query.ts";
 import {
   ConfigFileError,
@@ -11,8 +11,8 @@ import {
   type Setting,
 } from "./conf_file.ts";
 import { parseBackendFlag } from "./flag.ts";
-import { type Context, INDEX_MAX, type Row, type Value } from "./param.ts";
-import { type ParamName, paramNames, params, rowOf } from "./params.ts";
+import { type Context, INDEX_MAX, type Row, type Value } from "./parameters/param.ts";
+import { type ParamName, paramNames, params, rowOf } from "./parameters/params.ts";
 import { isPoolModeList, parsePoolModes } from "./pool_modes.ts";
 import { isRedirectList, parseRedirects } from "./redirect.ts";
 import { initialValue, parseValue, type ValueWarning } from "./value.ts";

@@ -1,7 +1,7 @@
 /** Converts the text of a parameter to a value of its type, and a value to the text for SHOW. */
 
-import { ConfigError } from "../errors.ts";
-import { anchoredPattern } from "../posix_regex.ts";
+import { ConfigError } from "../base/errors.ts";
+import { anchoredPattern } from "../base/posix_regex.ts";
 import {
   doubtfulNumber,
   formatRange,
@@ -10,7 +10,7 @@ import {
   parseReal,
   unitHint,
 } from "./number.ts";
-import type { EnumRow, ListRow, NumberRow, Row, Value } from "./param.ts";
+import type { EnumRow, ListRow, NumberRow, Row, Value } from "./parameters/param.ts";
 
 /** An accepted value, with warnings. */
 type ParsedValue = { readonly value: Value; readonly warnings: readonly ValueWarning[] };

@@ -1,5 +1,5 @@
 /** The number of worker processes (`workers`), and how limits are divided among them. */
-import { replicates } from "../cluster/state.ts";
+import { replicates } from "../base/state.ts";
 import { sharesConnections } from "./pool_modes.ts";
 import { consistencyOf } from "./read_consistency.ts";
 import type { Config } from "./schema.ts";

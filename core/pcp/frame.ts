@@ -3,7 +3,7 @@
  * received bytes into frames, and checks each length.
  */
 
-import { type ErrorOptions, type ErrorSeverity, PgpoolError } from "../errors.ts";
+import { type ErrorOptions, type ErrorSeverity, PgpoolError } from "../base/errors.ts";
 import { ByteWriter, int32At } from "../wire/bytes.ts";
 import { type SizeOf, StreamCutter } from "../wire/cutter.ts";
 

@@ -1,5 +1,5 @@
 /** Compares the answers of servers in native replication, and finds the servers that differ. */
-import type { NodeId } from "../cluster/state.ts";
+import type { NodeId } from "../base/state.ts";
 
 /** The answer of one server. */
 type Answer = {

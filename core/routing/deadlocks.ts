@@ -2,7 +2,7 @@
  * Finds deadlocks that span several nodes in native replication. A server sees only its own part of such a cycle,
  * as it does not know which of its processes belong to the same session as those of another server.
  */
-import type { NodeId } from "../cluster/state.ts";
+import type { NodeId } from "../base/state.ts";
 
 /** On this node the process `pid` waits for a lock, and pg_blocking_pids() names `blocker`. */
 export type LockWait = { readonly node: NodeId; readonly pid: number; readonly blocker: number };

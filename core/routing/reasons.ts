@@ -3,7 +3,7 @@
  * ROUTE`, each with a sentence for operators.
  */
 
-import type { KindReason } from "../sql/facts.ts";
+import type { KindReason } from "../sql/analysis/facts.ts";
 
 /** Why a statement goes to a node. With one of `KindReason` the kind of statement alone decided. */
 export type RouteReason =

@@ -1,6 +1,6 @@
 /**
  * Changes the messages of the extended protocol for a statement to which pgpool has added parameters, after
- * those of the client (core/sql/rewrite.ts). The client does not see them.
+ * those of the client (core/sql/rewrite/rewrite.ts). The client does not see them.
  */
 
 import type { BackendMessage } from "./backend.ts";

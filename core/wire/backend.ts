@@ -3,7 +3,7 @@
  * manual, protocols 3.0 and 3.2. Byte fields are views into the frame they were decoded from.
  */
 
-import { type PgpoolError, ProtocolViolation } from "../errors.ts";
+import { type PgpoolError, ProtocolViolation } from "../base/errors.ts";
 import { ByteReader, ByteWriter } from "./bytes.ts";
 import { AUTHENTICATION, BACKEND } from "./codes.ts";
 import { CANCEL_KEY_SIZE_MAX, CANCEL_KEY_SIZE_MIN, type Frame, frameOf } from "./frame.ts";

@@ -3,7 +3,7 @@
  * checks each length.
  */
 
-import { ProtocolViolation } from "../errors.ts";
+import { ProtocolViolation } from "../base/errors.ts";
 import { decodeText, encodeText } from "./text.ts";
 
 const EMPTY = new Uint8Array(0);

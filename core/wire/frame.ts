@@ -4,7 +4,7 @@
  * against a limit at once.
  */
 
-import { ProtocolViolation } from "../errors.ts";
+import { ProtocolViolation } from "../base/errors.ts";
 import { ByteReader, int32At } from "./bytes.ts";
 import { BACKEND, FRONTEND, REQUEST } from "./codes.ts";
 import { StreamCutter } from "./cutter.ts";

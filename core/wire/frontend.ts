@@ -3,7 +3,7 @@
  * manual, protocols 3.0 and 3.2. Byte fields are views into the frame they were decoded from.
  */
 
-import { ProtocolViolation } from "../errors.ts";
+import { ProtocolViolation } from "../base/errors.ts";
 import { ByteReader, ByteWriter } from "./bytes.ts";
 import { FRONTEND, REQUEST } from "./codes.ts";
 import type { Frame } from "./frame.ts";

@@ -4,7 +4,7 @@
  */
 
 import { z } from "zod";
-import { PgpoolError } from "../../core/errors.ts";
+import { PgpoolError } from "../../core/base/errors.ts";
 import { frameOf, replyCutter } from "../../core/pcp/frame.ts";
 import {
   healthCheckJson,

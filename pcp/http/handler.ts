@@ -3,13 +3,13 @@
 import type { ProcessFacts } from "../../core/admin/metrics.ts";
 import { metricsOf } from "../../core/admin/metrics.ts";
 import { metricsText, metricsType } from "../../core/admin/metrics_text.ts";
+import { PgpoolError } from "../../core/base/errors.ts";
 import {
   complaint,
   type HealthQuestion,
   healthQuestions,
   type Serving,
 } from "../../core/cluster/serving.ts";
-import { PgpoolError } from "../../core/errors.ts";
 import { type HttpKeys, visitorOf } from "../../core/pcp/http_access.ts";
 import { decodeWatchdogInfo } from "../../core/pcp/watchdog_info.ts";
 import type { PcpServices } from "../services.ts";

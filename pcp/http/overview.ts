@@ -8,11 +8,11 @@ import {
   waitersOf,
 } from "../../core/admin/clients.ts";
 import type { AdminView, DatabaseTraffic, Histogram } from "../../core/admin/view.ts";
-import { roleOf } from "../../core/cluster/state.ts";
-import { cutBytes } from "../../core/cut.ts";
+import { cutBytes } from "../../core/base/cut.ts";
+import { roleOf } from "../../core/base/state.ts";
+import { productVersion } from "../../core/base/version.ts";
+import { redactPasswords } from "../../core/log/redact.ts";
 import { decodeWatchdogInfo } from "../../core/pcp/watchdog_info.ts";
-import { redactPasswords } from "../../core/redact.ts";
-import { productVersion } from "../../core/version.ts";
 import type { PcpServices } from "../services.ts";
 import type { Overview, OverviewNode, SessionRow, Sessions } from "./schema.ts";
 

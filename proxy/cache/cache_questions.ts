@@ -5,13 +5,13 @@
  */
 
 import { primaryTimelineSql, standbyTimelineSql } from "../../core/cluster/timeline.ts";
-import { fromHex, inHexIf, withNamesFor } from "../../core/sql/any_encoding.ts";
-import { looksAtArgumentsAlone, ofArgumentsAlone } from "../../core/sql/cache_facts.ts";
-import type { FunctionName, RelationName, StatementFacts } from "../../core/sql/facts.ts";
-import { writingFunctions } from "../../core/sql/own_functions.ts";
-import { isReadable } from "../../core/sql/parse_tree.ts";
-import { tablesWrittenBy } from "../../core/sql/trigger_code.ts";
-import { selectWithoutJit } from "../../core/sql/without_jit.ts";
+import { looksAtArgumentsAlone, ofArgumentsAlone } from "../../core/sql/analysis/cache_facts.ts";
+import type { FunctionName, RelationName, StatementFacts } from "../../core/sql/analysis/facts.ts";
+import { writingFunctions } from "../../core/sql/analysis/own_functions.ts";
+import { tablesWrittenBy } from "../../core/sql/analysis/trigger_code.ts";
+import { fromHex, inHexIf, withNamesFor } from "../../core/sql/syntax/any_encoding.ts";
+import { isReadable } from "../../core/sql/syntax/parse_tree.ts";
+import { selectWithoutJit } from "../../core/sql/syntax/without_jit.ts";
 import { UTF8 } from "../../core/wire/encodings.ts";
 import { catalogAccessSql } from "./catalog_access.ts";
 import {

@@ -1,7 +1,7 @@
 /** The facts about one database for the query cache: its catalogs, and the versions of its tables. */
 
-import type { CacheFacts, CacheHint } from "../../core/sql/cache_facts.ts";
-import type { StatementFacts } from "../../core/sql/facts.ts";
+import type { CacheFacts, CacheHint } from "../../core/sql/analysis/cache_facts.ts";
+import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
 import type { DatabaseAnswer, FunctionNature, RelationNature } from "./cache_questions.ts";
 import { Dependency, type ResultSpace } from "./result_store.ts";
 import { TwoGenerations } from "./two_generations.ts";

@@ -3,8 +3,8 @@
  * whichever branch it takes, and so does the client's transaction. So the privileges are asked first, once for a database in which
  * all users have them.
  */
-import { mayBeRole } from "../../core/sql/setting_changes.ts";
-import type { SettingChange } from "../../core/sql/tree_findings.ts";
+import { mayBeRole } from "../../core/sql/analysis/setting_changes.ts";
+import type { SettingChange } from "../../core/sql/analysis/tree_findings.ts";
 import type { DatabaseFacts } from "./database_facts.ts";
 
 /** All users have the privileges; the present role has them; it lacks only pg_proc or pg_get_functiondef(); it lacks one of `relationCatalogs`. */

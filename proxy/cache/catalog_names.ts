@@ -2,8 +2,8 @@
  * Parts of SQL queries that find relations and functions by name. All names and operators have their
  * schema, so that users' objects cannot replace them.
  */
-import type { FunctionName } from "../../core/sql/parse_tree.ts";
-import { nameLiteral } from "../../core/sql/quoting.ts";
+import type { FunctionName } from "../../core/sql/syntax/parse_tree.ts";
+import { nameLiteral } from "../../core/sql/syntax/quoting.ts";
 
 export const EQUALS = "OPERATOR(pg_catalog.=)";
 

@@ -1,10 +1,10 @@
-import { withNamesFor } from "../../core/sql/any_encoding.ts";
-import { primaryFunctions } from "../../core/sql/own_functions.ts";
-import type { RelationName } from "../../core/sql/parse_tree.ts";
-import { nameLiteral } from "../../core/sql/quoting.ts";
-import { columnsSql } from "../../core/sql/table_columns.ts";
-import { versionSql } from "../../core/sql/table_version.ts";
-import { selectWithoutJit } from "../../core/sql/without_jit.ts";
+import { primaryFunctions } from "../../core/sql/analysis/own_functions.ts";
+import { columnsSql } from "../../core/sql/rewrite/table_columns.ts";
+import { versionSql } from "../../core/sql/rewrite/table_version.ts";
+import { withNamesFor } from "../../core/sql/syntax/any_encoding.ts";
+import type { RelationName } from "../../core/sql/syntax/parse_tree.ts";
+import { nameLiteral } from "../../core/sql/syntax/quoting.ts";
+import { selectWithoutJit } from "../../core/sql/syntax/without_jit.ts";
 import { UTF8 } from "../../core/wire/encodings.ts";
 import type { CatalogQuestion, RelationAnswer } from "../routing/catalog_lookups.ts";
 import { catalogAccessSql } from "./catalog_access.ts";

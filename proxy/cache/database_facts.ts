@@ -1,6 +1,6 @@
 /** What the relation cache holds about one database. */
 
-import type { ColumnsAnswer, TableColumns } from "../../core/sql/table_columns.ts";
+import type { ColumnsAnswer, TableColumns } from "../../core/sql/rewrite/table_columns.ts";
 import type { FunctionAnswer, RelationAnswer } from "../routing/catalog_lookups.ts";
 import { TwoGenerations } from "./two_generations.ts";
 
@@ -15,7 +15,7 @@ export class DatabaseFacts {
   readonly functions: TwoGenerations<Entry<FunctionAnswer>>;
   readonly columns: TwoGenerations<Entry<TableColumns>>;
   /**
-   * Columns that are valid only while a server confirms their version (core/sql/table_version.ts), by the table's key with
+   * Columns that are valid only while a server confirms their version (core/sql/rewrite/table_version.ts), by the table's key with
    * that version. An entry under the key without a version shows that some version of the table is known.
    */
   readonly versions: TwoGenerations<Entry<ColumnsAnswer>>;

@@ -1,5 +1,5 @@
 /** Finds functions that run DDL, such as those that add an audit trigger, a partition or a tenant. */
-import { literal } from "../../core/sql/quoting.ts";
+import { literal } from "../../core/sql/syntax/quoting.ts";
 import { catalogOid, EQUALS } from "./catalog_names.ts";
 
 /** Temporary objects, indexes and DROP are omitted: they are common in functions, and leave cached entries safe. */

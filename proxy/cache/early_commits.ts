@@ -5,7 +5,7 @@
  * answers.
  */
 
-import type { Clock } from "../../core/ports.ts";
+import type { Clock } from "../../core/base/ports.ts";
 import type { Reads } from "./cached_database.ts";
 import type { Flux, TableVersions } from "./table_versions.ts";
 

@@ -4,9 +4,9 @@
  * WAL positions (standby_progress.ts). If something is unknown, the read goes to the primary.
  */
 
-import type { NodeId } from "../../core/cluster/state.ts";
-import type { Changes, FunctionName, StatementFacts } from "../../core/sql/facts.ts";
-import { isReadable } from "../../core/sql/parse_tree.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import type { Changes, FunctionName, StatementFacts } from "../../core/sql/analysis/facts.ts";
+import { isReadable } from "../../core/sql/syntax/parse_tree.ts";
 import type { Freshness, FreshnessQuestions } from "../routing/freshness.ts";
 import type { CacheQuestion } from "./cache_questions.ts";
 import type { CachedDatabase, DatabaseCatalog, Reads } from "./cached_database.ts";

@@ -4,16 +4,16 @@
  * settings. So the code of users' functions is searched for the names that it calls, and so is theirs.
  * A text that the code puts together for EXECUTE is seen only in its parts.
  */
-import { LOCKING_WORDS } from "../../core/sql/exclusive_locks.ts";
+import { LOCKING_WORDS } from "../../core/sql/analysis/exclusive_locks.ts";
 import {
   aimlessFunctions,
   keepingFunctions,
   primaryFunctions,
-} from "../../core/sql/own_functions.ts";
-import type { FunctionName } from "../../core/sql/parse_tree.ts";
-import { literal } from "../../core/sql/quoting.ts";
-import { ENDING_WORDS } from "../../core/sql/transaction_block.ts";
-import { LOCAL_SET, SET_CLAUSE } from "../../core/sql/unparsed_texts.ts";
+} from "../../core/sql/analysis/own_functions.ts";
+import { ENDING_WORDS } from "../../core/sql/analysis/transaction_block.ts";
+import { LOCAL_SET, SET_CLAUSE } from "../../core/sql/analysis/unparsed_texts.ts";
+import type { FunctionName } from "../../core/sql/syntax/parse_tree.ts";
+import { literal } from "../../core/sql/syntax/quoting.ts";
 import type { FunctionAnswer, FunctionLeaves } from "../routing/catalog_lookups.ts";
 import { catalogOid, EQUALS, functionFrom, indexLookup } from "./catalog_names.ts";
 import { runsDdlSql } from "./ddl_functions.ts";

@@ -3,7 +3,7 @@
  * and names, and one look-up. A result may be found in this way by several requests, such as by two names of
  * the same statement. Requests for which there is no room here are answered by the text of their statement.
  */
-import type { StatementFacts } from "../../core/sql/facts.ts";
+import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
 import { areEqual } from "../../core/wire/compare.ts";
 import type { KeptResult } from "./result_store.ts";
 

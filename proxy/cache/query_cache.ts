@@ -4,10 +4,10 @@
  */
 
 import type { CacheView } from "../../core/admin/view.ts";
+import type { Clock } from "../../core/base/ports.ts";
+import { anchoredPattern } from "../../core/base/posix_regex.ts";
 import type { Config } from "../../core/config/schema.ts";
-import type { Clock } from "../../core/ports.ts";
-import { anchoredPattern } from "../../core/posix_regex.ts";
-import type { Changes, RelationName } from "../../core/sql/facts.ts";
+import type { Changes, RelationName } from "../../core/sql/analysis/facts.ts";
 import type { DatabaseAnswer, RelationNature } from "./cache_questions.ts";
 import { type CachedDatabase, DatabaseCatalog, type Versioned } from "./cached_database.ts";
 import { KeptRequests } from "./kept_requests.ts";

@@ -7,7 +7,7 @@
  * primary.
  */
 
-import type { Clock } from "../../core/ports.ts";
+import type { Clock } from "../../core/base/ports.ts";
 import type { RecentlyWritten } from "../routing/recently_written.ts";
 
 /** Property names are parameter names. */

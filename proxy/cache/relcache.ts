@@ -9,7 +9,7 @@
  * confirm their version.
  */
 
-import type { Clock } from "../../core/ports.ts";
+import type { Clock } from "../../core/base/ports.ts";
 import { UTF8 } from "../../core/wire/encodings.ts";
 import { DatabaseFacts } from "./database_facts.ts";
 import { type Client, SessionCatalog } from "./session_catalog.ts";

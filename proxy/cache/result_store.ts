@@ -6,7 +6,7 @@
  * stays. So many results that are used only once replace only each other.
  */
 
-import type { Clock } from "../../core/ports.ts";
+import type { Clock } from "../../core/base/ports.ts";
 
 /** The results for one database and one set of settings and privileges, by the text of the statement. */
 export class ResultSpace {

@@ -1,18 +1,18 @@
 /** One session's view of the relation cache (relcache.ts): its own facts, and which answers it may share. */
 
-import type { Clock } from "../../core/ports.ts";
-import { emptyMap, ownMap } from "../../core/shared_empty.ts";
-import type { StatementFacts } from "../../core/sql/facts.ts";
-import type { FunctionName, RelationName } from "../../core/sql/parse_tree.ts";
-import { discardsAll } from "../../core/sql/statement.ts";
+import type { Clock } from "../../core/base/ports.ts";
+import { emptyMap, ownMap } from "../../core/base/shared_empty.ts";
+import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
+import { undoesPart } from "../../core/sql/analysis/transaction_end.ts";
 import {
   type ColumnsAnswer,
   noTable,
   readColumns,
   type TableColumns,
-} from "../../core/sql/table_columns.ts";
-import { splitVersion } from "../../core/sql/table_version.ts";
-import { undoesPart } from "../../core/sql/transaction_end.ts";
+} from "../../core/sql/rewrite/table_columns.ts";
+import { splitVersion } from "../../core/sql/rewrite/table_version.ts";
+import type { FunctionName, RelationName } from "../../core/sql/syntax/parse_tree.ts";
+import { discardsAll } from "../../core/sql/syntax/statement.ts";
 import { UTF8 } from "../../core/wire/encodings.ts";
 import type {
   CatalogLookups,

@@ -14,7 +14,7 @@
  * right.
  */
 import { createHash, createHmac } from "node:crypto";
-import type { Clock } from "../../core/ports.ts";
+import type { Clock } from "../../core/base/ports.ts";
 import type { Versioned } from "./cached_database.ts";
 import type { SharedMemory } from "./shared_memory.ts";
 import { RENEW_MS, SharedWriters } from "./shared_writers.ts";

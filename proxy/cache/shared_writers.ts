@@ -4,7 +4,7 @@
  * period of time, and pgpools that go on writing increment the one for the next period. The count of a
  * killed pgpool ends with its period.
  */
-import type { Clock } from "../../core/ports.ts";
+import type { Clock } from "../../core/base/ports.ts";
 import type { Versioned } from "./cached_database.ts";
 import type { SharedMemory } from "./shared_memory.ts";
 

@@ -7,8 +7,8 @@
  * same timeline. Progress is tracked per server, because the address of a node can lead to several.
  */
 
+import type { Clock } from "../../core/base/ports.ts";
 import { TimelineCheck, type WalPosition } from "../../core/cluster/timeline.ts";
-import type { Clock } from "../../core/ports.ts";
 
 /** `Backend.serverId`, or a serial number while a pool has no connection. */
 export type ServerKey = string | number;

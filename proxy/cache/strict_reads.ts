@@ -4,8 +4,8 @@
  * their positions. Reads at the same time share the answers.
  */
 
-import type { NodeId } from "../../core/cluster/state.ts";
-import type { Changes, StatementFacts } from "../../core/sql/facts.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import type { Changes, StatementFacts } from "../../core/sql/analysis/facts.ts";
 import type { Freshness, FreshnessQuestions } from "../routing/freshness.ts";
 import type { QueryCache } from "./query_cache.ts";
 import type { ServerKey } from "./standby_progress.ts";

@@ -9,7 +9,7 @@
  * gone.
  */
 
-import type { Changes } from "../../core/sql/cache_facts.ts";
+import type { Changes } from "../../core/sql/analysis/cache_facts.ts";
 import { ChangingSet, type Member } from "../changing_set.ts";
 import { CachedDatabase, type DatabaseCatalog, type Reads, Versioned } from "./cached_database.ts";
 import type { ResultStore } from "./result_store.ts";

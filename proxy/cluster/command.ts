@@ -5,8 +5,8 @@
 import { type ChildProcessByStdio, spawn } from "node:child_process";
 import { once } from "node:events";
 import type { Readable } from "node:stream";
+import type { Log } from "../../core/base/ports.ts";
 import { lackOf } from "../../core/cluster/lack.ts";
-import type { Log } from "../../core/ports.ts";
 import { pause } from "./connection.ts";
 
 /** The most bytes of one command's output that are logged. The rest is ignored. */

@@ -11,12 +11,12 @@ import {
   parseConfiguredPassword,
 } from "../../core/auth/password.ts";
 import type { PoolKey } from "../../core/auth/pool_key.ts";
+import { AuthenticationFailed } from "../../core/base/errors.ts";
+import type { Log } from "../../core/base/ports.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import { clampDelay } from "../../core/base/timer.ts";
 import { lackOf } from "../../core/cluster/lack.ts";
-import type { NodeId } from "../../core/cluster/state.ts";
 import type { Config } from "../../core/config/schema.ts";
-import { AuthenticationFailed } from "../../core/errors.ts";
-import type { Log } from "../../core/ports.ts";
-import { clampDelay } from "../../core/timer.ts";
 import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { frameOf } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";

@@ -4,6 +4,18 @@
  * give it orders (`ClusterControl`).
  */
 
+import type { Clock, Log } from "../../core/base/ports.ts";
+import {
+  type BackendNode,
+  type ClusterState,
+  changeOf,
+  detachedPrimary,
+  isLive,
+  type NodeId,
+  primaryOrMain,
+  replicates,
+} from "../../core/base/state.ts";
+import { clampDelay } from "../../core/base/timer.ts";
 import { fenceText } from "../../core/cluster/command_text.ts";
 import type {
   ClusterControl,
@@ -16,19 +28,7 @@ import type {
 import type { FailoverRequest } from "../../core/cluster/failover_request.ts";
 import type { HealthFacts, NodeHealth } from "../../core/cluster/health.ts";
 import { whyOutdated } from "../../core/cluster/refusals.ts";
-import {
-  type BackendNode,
-  type ClusterState,
-  changeOf,
-  detachedPrimary,
-  isLive,
-  type NodeId,
-  primaryOrMain,
-  replicates,
-} from "../../core/cluster/state.ts";
 import { isFailoverExternal } from "../../core/config/external_failover.ts";
-import type { Clock, Log } from "../../core/ports.ts";
-import { clampDelay } from "../../core/timer.ts";
 import type { EngineControl, LossSign } from "../engine_control.ts";
 import { runCommand } from "./command.ts";
 import { failingOf, type ProbeWorld, pause, reasonOf, TooSlow, withBackend } from "./connection.ts";

@@ -3,7 +3,7 @@
  * new snapshot to its subscribers, and writes pgpool_status.
  */
 
-import type { FailoverEffect } from "../../core/cluster/failover.ts";
+import type { Clock, Log } from "../../core/base/ports.ts";
 import {
   type BackendNode,
   type ClusteringMode,
@@ -14,14 +14,14 @@ import {
   nodeId,
   withNode,
   withPrimary,
-} from "../../core/cluster/state.ts";
+} from "../../core/base/state.ts";
+import type { FailoverEffect } from "../../core/cluster/failover.ts";
 import {
   formatStatusFile,
   parseStatusFile,
   type RecordedStatus,
 } from "../../core/cluster/status_file.ts";
 import type { BackendConfig } from "../../core/config/schema.ts";
-import type { Clock, Log } from "../../core/ports.ts";
 
 /** The storage of pgpool_status. `read` returns undefined when there is no file. */
 export interface StatusStore {

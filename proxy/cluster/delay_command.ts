@@ -4,15 +4,15 @@
  */
 
 import { spawn } from "node:child_process";
+import type { Log } from "../../core/base/ports.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import { clampDelay } from "../../core/base/timer.ts";
 import {
   type DelayTarget,
   delayCommandLine,
   parseDelays,
 } from "../../core/cluster/delay_output.ts";
-import type { NodeId } from "../../core/cluster/state.ts";
 import type { Config } from "../../core/config/schema.ts";
-import type { Log } from "../../core/ports.ts";
-import { clampDelay } from "../../core/timer.ts";
 
 /** The most bytes of the output, which is enough for all nodes. */
 const OUTPUT_MAX = 4095;

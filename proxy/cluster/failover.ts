@@ -3,6 +3,15 @@
  * that core/cluster/failover.ts yields. The caller passes all functions for that, so a simulation uses the
  * same code.
  */
+
+import type { Log } from "../../core/base/ports.ts";
+import {
+  type ClusterState,
+  hasPrimary,
+  isLive,
+  mainNode,
+  type NodeId,
+} from "../../core/base/state.ts";
 import type { OrderResult, RequestDetails, Verdict } from "../../core/cluster/control.ts";
 import {
   carryOut,
@@ -15,14 +24,6 @@ import {
 import type { FailoverRequest } from "../../core/cluster/failover_request.ts";
 import { REFUSALS } from "../../core/cluster/outcome.ts";
 import { isSameRequest, mayUndo, nodesOf, refusalOf } from "../../core/cluster/refusals.ts";
-import {
-  type ClusterState,
-  hasPrimary,
-  isLive,
-  mainNode,
-  type NodeId,
-} from "../../core/cluster/state.ts";
-import type { Log } from "../../core/ports.ts";
 import type { Controller } from "./controller.ts";
 
 export type FailoverPorts = {

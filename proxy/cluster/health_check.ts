@@ -3,6 +3,8 @@
  * timer and at most one connection, so a node that hangs delays only its own next check.
  */
 import type { HealthCheckView } from "../../core/admin/view.ts";
+import type { Log } from "../../core/base/ports.ts";
+import type { NodeId } from "../../core/base/state.ts";
 import {
   type HealthEffect,
   type HealthEvent,
@@ -14,8 +16,6 @@ import {
   stepHealth,
   wakeAt,
 } from "../../core/cluster/health.ts";
-import type { NodeId } from "../../core/cluster/state.ts";
-import type { Log } from "../../core/ports.ts";
 
 /** How one try ended. */
 export type TryResult =

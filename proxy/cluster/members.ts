@@ -11,10 +11,10 @@ import {
   withoutAllLeft,
   withoutLeft,
   withPresent,
-} from "../../core/cluster/members.ts";
+} from "../../core/base/members.ts";
+import type { Clock, Log } from "../../core/base/ports.ts";
+import { type NodeId, nodeId } from "../../core/base/state.ts";
 import type { Told } from "../../core/cluster/patroni.ts";
-import { type NodeId, nodeId } from "../../core/cluster/state.ts";
-import type { Clock, Log } from "../../core/ports.ts";
 import { pause } from "./connection.ts";
 import type { StatusStore } from "./controller.ts";
 import type { Source } from "./sources.ts";

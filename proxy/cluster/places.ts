@@ -3,8 +3,8 @@
  * may have another name for the same machine.
  */
 import { networkInterfaces } from "node:os";
+import type { NodeId } from "../../core/base/state.ts";
 import { isOwnMachine, isSamePlace, type Place } from "../../core/cluster/place.ts";
-import type { NodeId } from "../../core/cluster/state.ts";
 import { resolveHost } from "../transport/address.ts";
 
 export type Address = { readonly host: string; readonly port: number };

@@ -3,6 +3,15 @@
  * Each query uses a short connection as `sr_check_user`.
  */
 import { BackendRefused } from "../../core/auth/client.ts";
+import {
+  type BackendNode,
+  type ClusterState,
+  changeOf,
+  hasPrimary,
+  isLive,
+  type NodeId,
+} from "../../core/base/state.ts";
+import { clampDelay } from "../../core/base/timer.ts";
 import { parseConninfo, serversOf } from "../../core/cluster/conninfo.ts";
 import type { ServerIdentity } from "../../core/cluster/endpoint.ts";
 import { lsnOf, lsnText } from "../../core/cluster/lsn.ts";
@@ -14,14 +23,6 @@ import {
   succeeds,
 } from "../../core/cluster/primary.ts";
 import type { ServerAnswer } from "../../core/cluster/returns.ts";
-import {
-  type BackendNode,
-  type ClusterState,
-  changeOf,
-  hasPrimary,
-  isLive,
-  type NodeId,
-} from "../../core/cluster/state.ts";
 import { type Succession, successionOf } from "../../core/cluster/succession.ts";
 import {
   primaryTimelineSql,
@@ -30,7 +31,6 @@ import {
   TimelineCheck,
 } from "../../core/cluster/timeline.ts";
 import type { Config } from "../../core/config/schema.ts";
-import { clampDelay } from "../../core/timer.ts";
 import type { Backend } from "../backend.ts";
 import { queryRows } from "../backend_query.ts";
 import { identifyServer } from "../server_identity.ts";

@@ -5,6 +5,8 @@
  */
 
 import { BackendRefused } from "../../core/auth/client.ts";
+import type { Log } from "../../core/base/ports.ts";
+import { type BackendNode, type ClusterState, isLive, type NodeId } from "../../core/base/state.ts";
 import {
   type Conninfo,
   formatConninfo,
@@ -21,15 +23,8 @@ import type {
   PrimaryMemory,
   StandbyReport,
 } from "../../core/cluster/promotion_facts.ts";
-import {
-  type BackendNode,
-  type ClusterState,
-  isLive,
-  type NodeId,
-} from "../../core/cluster/state.ts";
 import { withFormerStandbys } from "../../core/cluster/synchronous.ts";
 import { type Config, isUsed } from "../../core/config/schema.ts";
-import type { Log } from "../../core/ports.ts";
 import type { Backend } from "../backend.ts";
 import { queryRows } from "../backend_query.ts";
 import { takesWrites } from "../server_questions.ts";

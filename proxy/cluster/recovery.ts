@@ -4,6 +4,8 @@
  */
 import type { ClusterEvent } from "../../core/admin/events.ts";
 import { BackendRefused } from "../../core/auth/client.ts";
+import type { Clock, Log } from "../../core/base/ports.ts";
+import { type BackendNode, isLive, type NodeId } from "../../core/base/state.ts";
 import type { ClusterControl, Hold, Quiesced } from "../../core/cluster/control.ts";
 import { lsnOf } from "../../core/cluster/lsn.ts";
 import {
@@ -20,8 +22,6 @@ import {
   stageCommand,
 } from "../../core/cluster/recovery.ts";
 import { progressText, type RecoveryProgress } from "../../core/cluster/recovery_progress.ts";
-import { type BackendNode, isLive, type NodeId } from "../../core/cluster/state.ts";
-import type { Clock, Log } from "../../core/ports.ts";
 import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { frameOf } from "../../core/wire/frame.ts";
 import type { Backend } from "../backend.ts";

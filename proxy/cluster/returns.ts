@@ -2,6 +2,9 @@
  * Asks lost servers whether they are back, and attaches them. core/cluster/returns.ts decides which. No
  * server is asked while none may return.
  */
+
+import type { Log } from "../../core/base/ports.ts";
+import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import type { OrderResult } from "../../core/cluster/control.ts";
 import type { Lineage } from "../../core/cluster/primary.ts";
 import {
@@ -13,8 +16,6 @@ import {
   type ReturnFacts,
   type ServerAnswer,
 } from "../../core/cluster/returns.ts";
-import type { ClusterState, NodeId } from "../../core/cluster/state.ts";
-import type { Log } from "../../core/ports.ts";
 
 export type ReturnPorts = {
   readonly state: () => ClusterState;

@@ -3,7 +3,7 @@
  * includes pg_monitor. The streaming replication check reads them. In modes without it they are read when
  * they are needed.
  */
-import type { NodeId } from "../../core/cluster/state.ts";
+import type { NodeId } from "../../core/base/state.ts";
 import type { Backend } from "../backend.ts";
 import { queryRows } from "../backend_query.ts";
 

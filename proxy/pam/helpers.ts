@@ -5,7 +5,7 @@
 import { type ChildProcess, spawn } from "node:child_process";
 import { setTimeout as delay } from "node:timers/promises";
 import type { PamAnswer, PamQuestion } from "../../core/auth/pam.ts";
-import { clampDelay } from "../../core/timer.ts";
+import { clampDelay } from "../../core/base/timer.ts";
 import { ANSWER_DESCRIPTOR } from "./helper.ts";
 
 /** The program to run, which calls helper.ts. */

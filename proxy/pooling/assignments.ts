@@ -3,8 +3,9 @@
  * `app.tenant` was reset, or was set to the value that it has after a reset. Only a reset returns to the client's start-up
  * parameter, so the text must decide.
  */
-import { tokensOf } from "../../core/sql/tokens.ts";
-import type { SettingChange } from "../../core/sql/tree_findings.ts";
+
+import type { SettingChange } from "../../core/sql/analysis/tree_findings.ts";
+import { tokensOf } from "../../core/sql/syntax/tokens.ts";
 import { AUTHORIZATION, isAboutRole, ROLE } from "./session_settings.ts";
 
 export class Assignments {

@@ -5,12 +5,12 @@
  */
 
 import { BackendRefused } from "../../core/auth/client.ts";
+import { PgpoolError } from "../../core/base/errors.ts";
+import type { Log } from "../../core/base/ports.ts";
+import { isLive, type NodeId, primaryOrMain } from "../../core/base/state.ts";
 import { lackOf } from "../../core/cluster/lack.ts";
-import { isLive, type NodeId, primaryOrMain } from "../../core/cluster/state.ts";
-import { PgpoolError } from "../../core/errors.ts";
-import type { Log } from "../../core/ports.ts";
-import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
-import { isBegin } from "../../core/sql/transaction_end.ts";
+import type { Leaves, StatementFacts } from "../../core/sql/analysis/facts.ts";
+import { isBegin } from "../../core/sql/analysis/transaction_end.ts";
 import { type Backend, changedParameters } from "../backend.ts";
 import { reasonOf } from "../cluster/connection.ts";
 import { BackendSet } from "../pool.ts";

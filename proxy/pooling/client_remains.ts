@@ -3,10 +3,11 @@
  * something. Unless they name all of it, the server then tells the settings, which follow the client, and whether
  * something ties the client to its connection.
  */
-import type { NodeId } from "../../core/cluster/state.ts";
-import type { PgpoolError } from "../../core/errors.ts";
-import type { Log } from "../../core/ports.ts";
-import type { StatementFacts } from "../../core/sql/facts.ts";
+
+import type { PgpoolError } from "../../core/base/errors.ts";
+import type { Log } from "../../core/base/ports.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
 import { maySet } from "../session/effects.ts";
 import type { NodeStatementLabel, Restoration } from "../session/ports.ts";
 import { Assignments } from "./assignments.ts";

@@ -1,5 +1,5 @@
 /** The prepared statements of one client, on connections that it shares with others. */
-import type { NodeId } from "../../core/cluster/state.ts";
+import type { NodeId } from "../../core/base/state.ts";
 import type { NodeLink } from "../session/due_response.ts";
 import type { Columns } from "../session/statements/columns.ts";
 import type {

@@ -2,7 +2,7 @@
  * What the summaries of all nodes tell about the code of one database. Reading one may take seconds, or fail. So they
  * only add to the quick question of `HiddenCode`.
  */
-import type { Log } from "../../core/ports.ts";
+import type { Log } from "../../core/base/ports.ts";
 import type { KnownFunctions } from "./known_functions.ts";
 
 export class CodeSummaries {

@@ -6,7 +6,7 @@
  * arrival, give or take a turn: a pool keeps a connection until a client of another pool has waited for a turn
  * longer than its own next client.
  */
-import type { NodeId } from "../../core/cluster/state.ts";
+import type { NodeId } from "../../core/base/state.ts";
 import type { Limits } from "../../core/config/workers.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import type { PoolCaps, ServerPool } from "./server_pool.ts";

@@ -1,9 +1,9 @@
 /** Opens the shared connections of one user in one database. */
 import { isDeepStrictEqual } from "node:util";
 import type { BackendSecret } from "../../core/auth/dialogue.ts";
-import { type ClusterState, type NodeId, primaryOrMain } from "../../core/cluster/state.ts";
-import { BackendUnavailable } from "../../core/errors.ts";
-import type { Clock, Log } from "../../core/ports.ts";
+import { BackendUnavailable } from "../../core/base/errors.ts";
+import type { Clock, Log } from "../../core/base/ports.ts";
+import { type ClusterState, type NodeId, primaryOrMain } from "../../core/base/state.ts";
 import type { Backend, BackendLogin } from "../backend.ts";
 import type { KeptAccess } from "../kept_access.ts";
 import { type NodeOpener, openNode } from "../open_node.ts";

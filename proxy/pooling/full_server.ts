@@ -2,7 +2,7 @@
  * Opens the connection of a log-in that no shared connection can serve. The pool may have taken all the room that the
  * server has for its user, so a log-in that is refused for that reason takes the place of a shared connection.
  */
-import { clampDelay } from "../../core/timer.ts";
+import { clampDelay } from "../../core/base/timer.ts";
 import { inTimeOr } from "../in_time.ts";
 import { isFull } from "./login_refused.ts";
 import type { ServerConnection } from "./server_connection.ts";

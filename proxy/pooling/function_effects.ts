@@ -2,7 +2,7 @@
  * Finds out whether functions may leave something in the session. It follows the calls in the source of SQL and
  * PL/pgSQL functions, by names in any schema. Other languages count as leaving something, and so does volatile code in C.
  */
-import { lastingFunctions, writingFunctions } from "../../core/sql/own_functions.ts";
+import { lastingFunctions, writingFunctions } from "../../core/sql/analysis/own_functions.ts";
 import { literal } from "./session_settings.ts";
 import {
   isUsersFunction,

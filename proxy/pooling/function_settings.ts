@@ -2,7 +2,7 @@
  * A function may set a name of the application's own, such as `app.tenant`. No server lists such settings, and the
  * client's text does not show them. So the names are read from the source of the database's functions.
  */
-import { settingName } from "../../core/sql/tree_findings.ts";
+import { settingName } from "../../core/sql/analysis/tree_findings.ts";
 import { EQUALS } from "../cache/catalog_names.ts";
 import { literal } from "./session_settings.ts";
 import { isUsersFunction } from "./source_patterns.ts";

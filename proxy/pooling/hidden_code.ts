@@ -4,8 +4,8 @@
  * asked from time to time whether the database has such code.
  */
 
-import type { NodeId } from "../../core/cluster/state.ts";
-import type { StatementFacts } from "../../core/sql/facts.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
 import { catalogOid, EQUALS } from "../cache/catalog_names.ts";
 import type { CodeSummaries } from "./code_summaries.ts";
 import { KnownFunctions } from "./known_functions.ts";

@@ -4,7 +4,7 @@
  * and given back when no statement and no transaction is left on it.
  */
 import { BackendRefused } from "../../core/auth/client.ts";
-import type { NodeId } from "../../core/cluster/state.ts";
+import type { NodeId } from "../../core/base/state.ts";
 import { cancelled } from "../session/messages.ts";
 import { type Conn, type ConnHandler, deaf } from "../transport/conn.ts";
 import { type LeadingStatements, withFirstRequestEnded } from "./leading_statements.ts";

@@ -2,9 +2,10 @@
  * Gives a shared connection back to its pool when nothing is under way on it. If the client may have left something
  * there, the connection is examined first. Then it is cleaned, or the client keeps it.
  */
-import type { NodeId } from "../../core/cluster/state.ts";
-import type { PgpoolError } from "../../core/errors.ts";
-import type { Log } from "../../core/ports.ts";
+
+import type { PgpoolError } from "../../core/base/errors.ts";
+import type { Log } from "../../core/base/ports.ts";
+import type { NodeId } from "../../core/base/state.ts";
 import { reasonOf } from "../cluster/connection.ts";
 import type { NodeLink } from "../session/due_response.ts";
 import type { Session } from "../session/session.ts";

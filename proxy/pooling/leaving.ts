@@ -1,8 +1,8 @@
 /** Decides how much a statement may leave in the session of a shared connection. */
-import type { NodeId } from "../../core/cluster/state.ts";
-import type { StatementFacts } from "../../core/sql/facts.ts";
-import { isBesideMeaning } from "../../core/sql/set_values.ts";
-import { isTransactionMode } from "../../core/sql/tree_findings.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
+import { isBesideMeaning } from "../../core/sql/analysis/set_values.ts";
+import { isTransactionMode } from "../../core/sql/analysis/tree_findings.ts";
 import type { NodeStatementLabel } from "../session/ports.ts";
 import { mayLeave, mayLeaveOnlyByCalls } from "./remains.ts";
 import type { UserPools } from "./user_pools.ts";

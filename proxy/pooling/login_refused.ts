@@ -1,6 +1,6 @@
 /** The errors of a server that works, but does not let pgpool open a shared connection. */
 import { BackendRefused } from "../../core/auth/client.ts";
-import { AuthenticationFailed } from "../../core/errors.ts";
+import { AuthenticationFailed } from "../../core/base/errors.ts";
 import { BackendTlsFailed } from "../backend_tls.ts";
 
 const TOO_MANY_CONNECTIONS = "53300";

@@ -3,9 +3,10 @@
  * advisory locks. It decides which settings the connection has afterwards, and which short question that needs. So the
  * server need not list all its settings, which takes it as long as thirty short queries. In any doubt it decides nothing.
  */
-import { inHex } from "../../core/sql/any_encoding.ts";
-import { isPlainText } from "../../core/sql/set_values.ts";
-import { isTransactionMode, type SettingChange } from "../../core/sql/tree_findings.ts";
+
+import { isPlainText } from "../../core/sql/analysis/set_values.ts";
+import { isTransactionMode, type SettingChange } from "../../core/sql/analysis/tree_findings.ts";
+import { inHex } from "../../core/sql/syntax/any_encoding.ts";
 import { OutcomeReader } from "./outcome_reader.ts";
 import { fromHex, hasLocksSql } from "./remains.ts";
 import { changedBetween, type Reported, reportedValue } from "./reported.ts";

@@ -2,7 +2,7 @@
  * Lets a client that shares connections use a node that has returned or is new, and follow changed weights. Such clients
  * stay for weeks, so after a restart of each standby all of them would otherwise read on the primary.
  */
-import { isLive, type NodeId, primaryOrMain } from "../../core/cluster/state.ts";
+import { isLive, type NodeId, primaryOrMain } from "../../core/base/state.ts";
 import { nodeOfLot } from "../routing/balance.ts";
 import type { SessionRouter } from "../session/routing/router.ts";
 import type { Session } from "../session/session.ts";

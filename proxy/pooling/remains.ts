@@ -4,15 +4,15 @@
  * connection, and for objects of this server process, which cannot be moved.
  */
 
-import type { NodeId } from "../../core/cluster/state.ts";
-import { PgpoolError } from "../../core/errors.ts";
-import { inHex } from "../../core/sql/any_encoding.ts";
-import type { StatementFacts } from "../../core/sql/facts.ts";
-import { lastingAmong } from "../../core/sql/own_functions.ts";
-import { discardsAll } from "../../core/sql/statement.ts";
-import { isTransactionMode, settingName } from "../../core/sql/tree_findings.ts";
-import { STATEMENT_STRING } from "../../core/sql/unparsed_texts.ts";
-import { selectWithoutJit } from "../../core/sql/without_jit.ts";
+import { PgpoolError } from "../../core/base/errors.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
+import { lastingAmong } from "../../core/sql/analysis/own_functions.ts";
+import { isTransactionMode, settingName } from "../../core/sql/analysis/tree_findings.ts";
+import { STATEMENT_STRING } from "../../core/sql/analysis/unparsed_texts.ts";
+import { inHex } from "../../core/sql/syntax/any_encoding.ts";
+import { discardsAll } from "../../core/sql/syntax/statement.ts";
+import { selectWithoutJit } from "../../core/sql/syntax/without_jit.ts";
 import { isAscii } from "../../core/wire/encodings.ts";
 import { decodeText } from "../../core/wire/text.ts";
 import { catalogOid, EQUALS } from "../cache/catalog_names.ts";

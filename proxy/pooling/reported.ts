@@ -1,5 +1,5 @@
 /** The parameters that a server reports by ParameterStatus messages. */
-import { settingName } from "../../core/sql/tree_findings.ts";
+import { settingName } from "../../core/sql/analysis/tree_findings.ts";
 import { areEqual, hasAt } from "../../core/wire/compare.ts";
 import { hasStandardStrings } from "../backend.ts";
 import { byteText } from "../session/messages.ts";

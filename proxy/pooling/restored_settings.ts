@@ -4,10 +4,10 @@
  * would take the snapshot of a transaction.
  */
 
-import type { StatementFacts } from "../../core/sql/facts.ts";
-import { quoteName } from "../../core/sql/quoting.ts";
-import { listOfNames, listsOfNames } from "../../core/sql/set_values.ts";
-import { type SettingChange, settingName } from "../../core/sql/tree_findings.ts";
+import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
+import { listOfNames, listsOfNames } from "../../core/sql/analysis/set_values.ts";
+import { type SettingChange, settingName } from "../../core/sql/analysis/tree_findings.ts";
+import { quoteName } from "../../core/sql/syntax/quoting.ts";
 import type { Restoration } from "../session/ports.ts";
 import { AUTHORIZATION, ISOLATION, isAboutRole, literal, ROLE } from "./session_settings.ts";
 import type { LoginResult } from "./user_pools.ts";

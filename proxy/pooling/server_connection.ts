@@ -1,6 +1,6 @@
 /** One connection of a shared pool, with the settings that it has at present. */
 import { BackendRefused } from "../../core/auth/client.ts";
-import { isBesideMeaning } from "../../core/sql/set_values.ts";
+import { isBesideMeaning } from "../../core/sql/analysis/set_values.ts";
 import type { Backend } from "../backend.ts";
 import { queryRows, skipUntilSync } from "../backend_query.ts";
 import type { OpenedAs } from "../kept_access.ts";

@@ -4,7 +4,7 @@
  * the connections.
  */
 
-import { AuthenticationFailed, PgpoolError } from "../../core/errors.ts";
+import { AuthenticationFailed, PgpoolError } from "../../core/base/errors.ts";
 import { isDenied, isFull } from "./login_refused.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import type { SessionSettings } from "./session_settings.ts";

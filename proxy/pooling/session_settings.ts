@@ -2,7 +2,7 @@
  * The settings of a client's session. A shared server connection gets them by one SQL text, which contains
  * only the differences from the settings of the last client.
  */
-import { isBesideMeaning, listOfNames } from "../../core/sql/set_values.ts";
+import { isBesideMeaning, listOfNames } from "../../core/sql/analysis/set_values.ts";
 import { encodeText } from "../../core/wire/text.ts";
 
 /** Names in small letters, with the values that differ from those of a fresh connection. */

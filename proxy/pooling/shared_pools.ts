@@ -4,9 +4,9 @@
  */
 
 import type { ServerPoolView } from "../../core/admin/view.ts";
-import { type ClusterState, isLive, type NodeId } from "../../core/cluster/state.ts";
+import type { Log } from "../../core/base/ports.ts";
+import { type ClusterState, isLive, type NodeId } from "../../core/base/state.ts";
 import type { Config } from "../../core/config/schema.ts";
-import type { Log } from "../../core/ports.ts";
 import type { Backend } from "../backend.ts";
 import { cancelOn } from "../cancel_keys.ts";
 import { inTimeOr } from "../in_time.ts";

@@ -2,7 +2,7 @@
  * Splits a client's start-up packet into two parts: the properties that a server connection must have from
  * its beginning, and settings that can be applied later.
  */
-import { settingName } from "../../core/sql/tree_findings.ts";
+import { settingName } from "../../core/sql/analysis/tree_findings.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { type SessionSettings, settingsOf } from "./session_settings.ts";
 

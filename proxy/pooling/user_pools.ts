@@ -5,10 +5,10 @@
 
 import { BackendRefused } from "../../core/auth/client.ts";
 import type { BackendSecret } from "../../core/auth/dialogue.ts";
-import { type NodeId, primaryOrMain } from "../../core/cluster/state.ts";
+import { BackendUnavailable, type PgpoolError } from "../../core/base/errors.ts";
+import type { Clock, Log } from "../../core/base/ports.ts";
+import { type NodeId, primaryOrMain } from "../../core/base/state.ts";
 import type { Limits } from "../../core/config/workers.ts";
-import { BackendUnavailable, type PgpoolError } from "../../core/errors.ts";
-import type { Clock, Log } from "../../core/ports.ts";
 import type { Backend, Greeting, SetDemand } from "../backend.ts";
 import type { Gate } from "../gate.ts";
 import { checkIdle } from "../idle_check.ts";

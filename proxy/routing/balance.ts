@@ -3,6 +3,7 @@
  * delay of the standbys. The random number is an argument.
  */
 
+import type { Random } from "../../core/base/ports.ts";
 import {
   type BackendNode,
   type ClusterState,
@@ -11,9 +12,8 @@ import {
   type NodeId,
   nodeId,
   primaryOrMain,
-} from "../../core/cluster/state.ts";
+} from "../../core/base/state.ts";
 import type { Redirect } from "../../core/config/schema.ts";
-import type { Random } from "../../core/ports.ts";
 import type { RoutingRules } from "./rules.ts";
 
 /** The session: its names for the redirect lists, and the nodes that it can use. */

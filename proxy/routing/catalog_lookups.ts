@@ -3,9 +3,9 @@
  * on the session's own connection, since the object may not be committed yet.
  */
 
-import type { FunctionName, RelationName } from "../../core/sql/facts.ts";
-import type { TableColumns } from "../../core/sql/table_columns.ts";
-import type { WrittenTable } from "../../core/sql/written_table.ts";
+import type { FunctionName, RelationName } from "../../core/sql/analysis/facts.ts";
+import type { TableColumns } from "../../core/sql/rewrite/table_columns.ts";
+import type { WrittenTable } from "../../core/sql/rewrite/written_table.ts";
 
 export type RelationAnswer = {
   /** Whether a relation of that name exists in pg_catalog, whatever schema the statement names, or a view of that name reads a system view. */

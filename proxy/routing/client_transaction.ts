@@ -4,9 +4,9 @@
  * a request is under way. `told` changes first when the primary answers before other nodes, and last when BEGIN,
  * COMMIT or ROLLBACK is executed without a Sync.
  */
-import type { NodeId } from "../../core/cluster/state.ts";
-import type { StatementFacts, TransactionControl } from "../../core/sql/facts.ts";
-import { endOf, isBegin, isChained } from "../../core/sql/transaction_end.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import type { StatementFacts, TransactionControl } from "../../core/sql/analysis/facts.ts";
+import { endOf, isBegin, isChained } from "../../core/sql/analysis/transaction_end.ts";
 import type { TransactionStatus } from "../../core/wire/backend.ts";
 import { Serializable } from "./serializable.ts";
 

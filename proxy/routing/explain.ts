@@ -4,13 +4,13 @@
  */
 
 import type { RouteExplanation } from "../../core/admin/show_route.ts";
-import { rowOf } from "../../core/config/params.ts";
+import { anchoredPattern } from "../../core/base/posix_regex.ts";
+import { rowOf } from "../../core/config/parameters/params.ts";
 import { formatValue } from "../../core/config/value.ts";
-import { anchoredPattern } from "../../core/posix_regex.ts";
 import type { ProxyReason, RouteReason } from "../../core/routing/reasons.ts";
-import type { FunctionName, RelationName, StatementFacts } from "../../core/sql/facts.ts";
-import { READ_TRIMMED } from "../../core/sql/read_bits.ts";
-import type { TableColumns } from "../../core/sql/table_columns.ts";
+import type { FunctionName, RelationName, StatementFacts } from "../../core/sql/analysis/facts.ts";
+import { READ_TRIMMED } from "../../core/sql/analysis/read_bits.ts";
+import type { TableColumns } from "../../core/sql/rewrite/table_columns.ts";
 import { redirectOf } from "./balance.ts";
 import type {
   CatalogLookups,

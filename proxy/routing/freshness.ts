@@ -1,5 +1,5 @@
-import type { NodeId } from "../../core/cluster/state.ts";
-import type { StatementFacts } from "../../core/sql/facts.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
 import type { CacheQuestion } from "../cache/cache_questions.ts";
 
 /** Queries that must be answered first, and the node for them: a standby, or by default the primary. */

@@ -1,6 +1,6 @@
 /** Decides which functions may write, or must run on the primary for what they leave in its session. */
-import type { FunctionName } from "../../core/sql/facts.ts";
-import { isReadable } from "../../core/sql/parse_tree.ts";
+import type { FunctionName } from "../../core/sql/analysis/facts.ts";
+import { isReadable } from "../../core/sql/syntax/parse_tree.ts";
 import type { CatalogLookups } from "./catalog_lookups.ts";
 import { onlyLooks } from "./looking_functions.ts";
 import type { RoutingRules } from "./rules.ts";

@@ -3,7 +3,7 @@
  * replication they run on one node. Transaction ids must come from the main node. Object ids differ between
  * the servers, but functions that take names do not need them.
  */
-import type { FunctionName } from "../../core/sql/facts.ts";
+import type { FunctionName } from "../../core/sql/analysis/facts.ts";
 
 /** Functions about transaction ids, which each server counts by itself. */
 const transactionFunctions: ReadonlySet<string> = new Set([

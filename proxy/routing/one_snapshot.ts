@@ -5,9 +5,9 @@
  * node lacks, such as unlogged ones on a standby, cannot be read then.
  */
 
-import type { ClusterState, NodeId } from "../../core/cluster/state.ts";
-import type { StatementFacts } from "../../core/sql/facts.ts";
-import { type SnapshotPlace, snapshotPlace } from "../../core/sql/snapshot_place.ts";
+import type { ClusterState, NodeId } from "../../core/base/state.ts";
+import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
+import { type SnapshotPlace, snapshotPlace } from "../../core/sql/analysis/snapshot_place.ts";
 import { primaryOf } from "./balance.ts";
 import type { CatalogLookups, CatalogQuestion } from "./catalog_lookups.ts";
 import type { NodesRoute } from "./routes.ts";

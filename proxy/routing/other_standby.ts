@@ -3,7 +3,7 @@
  * a standby that is known to have them is used, and no query is sent for that.
  */
 
-import type { BackendNode, ClusterState, NodeId } from "../../core/cluster/state.ts";
+import type { BackendNode, ClusterState, NodeId } from "../../core/base/state.ts";
 import { isTooLate, isUsable, primaryOf, redirectOf } from "./balance.ts";
 import type { RoutingSession } from "./session_routing.ts";
 import type { RoutingView } from "./view.ts";

@@ -1,7 +1,7 @@
 /** Decides where SQL's EXECUTE and DEALLOCATE go when the servers replicate. */
 
-import { isLive, type NodeId } from "../../core/cluster/state.ts";
-import type { StatementFacts } from "../../core/sql/facts.ts";
+import { isLive, type NodeId } from "../../core/base/state.ts";
+import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
 import { isTooLate, primaryOf } from "./balance.ts";
 import { callsWriter } from "./functions.ts";
 import { questionsOfSnapshot, readsOnPrimary } from "./one_snapshot.ts";

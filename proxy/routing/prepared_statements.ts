@@ -1,7 +1,12 @@
 /** What routing knows of the prepared statements of a session. It only reads them. */
-import type { NodeId } from "../../core/cluster/state.ts";
-import type { Changes, FunctionName, RelationName, StatementFacts } from "../../core/sql/facts.ts";
-import type { SnapshotPlace } from "../../core/sql/snapshot_place.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import type {
+  Changes,
+  FunctionName,
+  RelationName,
+  StatementFacts,
+} from "../../core/sql/analysis/facts.ts";
+import type { SnapshotPlace } from "../../core/sql/analysis/snapshot_place.ts";
 
 /** A prepared statement. A read on several nodes is executed on one of them. */
 export type KnownStatement = {
@@ -23,7 +28,7 @@ export type KnownStatement = {
   /** The tables into which each execution inserts. */
   readonly inserts: readonly RelationName[];
   /**
-   * For native replication: the values that each execution must add to the arguments (core/sql/rewrite.ts).
+   * For native replication: the values that each execution must add to the arguments (core/sql/rewrite/rewrite.ts).
    */
   readonly added: readonly string[];
   /** The same for the query cache. */

@@ -1,6 +1,6 @@
 /** Decides on a statement for PGPOOL EXPLAIN ROUTE, and leaves the session as it was. */
 import type { RouteExplanation } from "../../core/admin/show_route.ts";
-import type { StatementFacts } from "../../core/sql/facts.ts";
+import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
 import { explainRoute, RecordedLookups } from "./explain.ts";
 import { decideRoute, type Protocol } from "./route.ts";
 import type { AskRoute, Route } from "./routes.ts";

@@ -2,9 +2,9 @@
  * The functions and DO blocks that a session has run, and that may have left a setting, a lock or a temporary table on the primary. The code of
  * a function is looked up only when a read could go to a standby, or when the session moves to another connection.
  */
-import { ownMap } from "../../core/shared_empty.ts";
-import type { FunctionName, SetsHere } from "../../core/sql/facts.ts";
-import { qualifiedName } from "../../core/sql/parse_tree.ts";
+import { ownMap } from "../../core/base/shared_empty.ts";
+import type { FunctionName, SetsHere } from "../../core/sql/analysis/facts.ts";
+import { qualifiedName } from "../../core/sql/syntax/parse_tree.ts";
 import type { CatalogLookups, CatalogQuestion, FunctionAnswer } from "./catalog_lookups.ts";
 
 /**

@@ -3,9 +3,9 @@
  * reason for the primary decides, in Pgpool-II's order (docs/routing.md).
  */
 
-import type { NodeId } from "../../core/cluster/state.ts";
-import type { FunctionName, RelationName, StatementFacts } from "../../core/sql/facts.ts";
-import { showsPrepared, showsTransaction } from "../../core/sql/session_objects.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import type { FunctionName, RelationName, StatementFacts } from "../../core/sql/analysis/facts.ts";
+import { showsPrepared, showsTransaction } from "../../core/sql/analysis/session_objects.ts";
 import { isTooLate, primaryOf } from "./balance.ts";
 import type { CatalogLookups, CatalogQuestion } from "./catalog_lookups.ts";
 import { callsWriter, isWriter } from "./functions.ts";

@@ -3,10 +3,10 @@
  * delays and patterns do not matter; only functions that write do.
  */
 
-import { isLive } from "../../core/cluster/state.ts";
-import type { RelationName, StatementFacts } from "../../core/sql/facts.ts";
-import { keepingFunctions } from "../../core/sql/own_functions.ts";
-import { undoesPart } from "../../core/sql/transaction_end.ts";
+import { isLive } from "../../core/base/state.ts";
+import type { RelationName, StatementFacts } from "../../core/sql/analysis/facts.ts";
+import { keepingFunctions } from "../../core/sql/analysis/own_functions.ts";
+import { undoesPart } from "../../core/sql/analysis/transaction_end.ts";
 import { chooseLoadBalanceNode, primaryOf } from "./balance.ts";
 import type { CatalogQuestion } from "./catalog_lookups.ts";
 import { callsWriter, isWriter } from "./functions.ts";

@@ -4,9 +4,9 @@
  * One decision uses one snapshot of the cluster.
  */
 
-import type { StatementFacts } from "../../core/sql/facts.ts";
-import { isPoolShow } from "../../core/sql/statement.ts";
-import { endOf, endsFailure } from "../../core/sql/transaction_end.ts";
+import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
+import { endOf, endsFailure } from "../../core/sql/analysis/transaction_end.ts";
+import { isPoolShow } from "../../core/sql/syntax/statement.ts";
 import { primaryOf } from "./balance.ts";
 import { mayHaveSnapshotElsewhere, mayTakeSnapshot, routeToSnapshot } from "./one_snapshot.ts";
 import { decideExecuting, decidePrepared } from "./prepared_routes.ts";

@@ -3,7 +3,7 @@
  * allocates no memory. They must not be changed.
  */
 
-import { type ClusterState, isLive, type NodeId, nodeId } from "../../core/cluster/state.ts";
+import { type ClusterState, isLive, type NodeId, nodeId } from "../../core/base/state.ts";
 import type { ProxyReason, RouteReason } from "../../core/routing/reasons.ts";
 import type { CatalogQuestion } from "./catalog_lookups.ts";
 import type { FreshnessQuestions } from "./freshness.ts";

@@ -3,10 +3,14 @@
  * one with PGPOOL SET.
  */
 
-import { replicates } from "../../core/cluster/state.ts";
+import { anchoredPattern } from "../../core/base/posix_regex.ts";
+import { replicates } from "../../core/base/state.ts";
 import type { Config, Redirect } from "../../core/config/schema.ts";
-import { anchoredPattern } from "../../core/posix_regex.ts";
-import { READ_AS_WRITTEN, READ_TRIMMED, READ_WITH_COMMENTS } from "../../core/sql/read_bits.ts";
+import {
+  READ_AS_WRITTEN,
+  READ_TRIMMED,
+  READ_WITH_COMMENTS,
+} from "../../core/sql/analysis/read_bits.ts";
 import { RouteTable } from "./routes.ts";
 
 /** Property names are parameter names. */

@@ -1,6 +1,6 @@
 /** Whether the client's transaction may be SERIALIZABLE. Where pgpool replicates, that decides which node commits first. */
-import type { StatementFacts } from "../../core/sql/facts.ts";
-import { defaultLevelSet } from "../../core/sql/statement.ts";
+import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
+import { defaultLevelSet } from "../../core/sql/syntax/statement.ts";
 
 export class Serializable {
   /** A statement or a server has named the level for the present transaction. */

@@ -1,6 +1,6 @@
 /** The nodes of a session where the servers replicate: the one for its reads, and those that get its settings. */
 
-import type { NodeId } from "../../core/cluster/state.ts";
+import type { NodeId } from "../../core/base/state.ts";
 import { chooseLoadBalanceNode, isUsable, primaryOf } from "./balance.ts";
 import { nodesWithSettings } from "./other_standby.ts";
 import type { NodesRoute, RouteReason } from "./routes.ts";

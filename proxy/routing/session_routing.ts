@@ -3,12 +3,16 @@
  * sockets and send no queries.
  */
 
-import type { NodeId } from "../../core/cluster/state.ts";
-import { emptyMap, emptySet, ownMap } from "../../core/shared_empty.ts";
-import type { SetsHere, StatementFacts, TransactionControl } from "../../core/sql/facts.ts";
-import { areOnlyJit, mayBeRole } from "../../core/sql/setting_changes.ts";
-import { discardsAll } from "../../core/sql/statement.ts";
-import { endOf } from "../../core/sql/transaction_end.ts";
+import { emptyMap, emptySet, ownMap } from "../../core/base/shared_empty.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import type {
+  SetsHere,
+  StatementFacts,
+  TransactionControl,
+} from "../../core/sql/analysis/facts.ts";
+import { areOnlyJit, mayBeRole } from "../../core/sql/analysis/setting_changes.ts";
+import { endOf } from "../../core/sql/analysis/transaction_end.ts";
+import { discardsAll } from "../../core/sql/syntax/statement.ts";
 import type { CatalogLookups } from "./catalog_lookups.ts";
 import { ClientTransaction } from "./client_transaction.ts";
 import { callsWriter } from "./functions.ts";

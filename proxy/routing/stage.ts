@@ -2,7 +2,7 @@
  * How far a transaction of plain statements has come. The route of a statement and its reason depend on that, so a
  * route is remembered only for one stage.
  */
-import type { NodeId } from "../../core/cluster/state.ts";
+import type { NodeId } from "../../core/base/state.ts";
 import type { RoutingSession } from "./session_routing.ts";
 
 export type Stage = number;

@@ -2,8 +2,8 @@
  * Decides whether a statement may change default_transaction_isolation and its like, or the level of its own transaction.
  * The first read of the next transaction then waits for a question about its level.
  */
-import type { StatementFacts } from "../../core/sql/facts.ts";
-import { isTransactionMode, type SettingChange } from "../../core/sql/tree_findings.ts";
+import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
+import { isTransactionMode, type SettingChange } from "../../core/sql/analysis/tree_findings.ts";
 import type { CatalogLookups, FunctionAnswer } from "./catalog_lookups.ts";
 
 /** `resets`: the defaults are those of the session's beginning again. */

@@ -1,5 +1,5 @@
-import type { ClusterState } from "../../core/cluster/state.ts";
-import type { Random } from "../../core/ports.ts";
+import type { Random } from "../../core/base/ports.ts";
+import type { ClusterState } from "../../core/base/state.ts";
 import type { CatalogLookups } from "./catalog_lookups.ts";
 import type { Freshness } from "./freshness.ts";
 import type { RecentlyWritten } from "./recently_written.ts";

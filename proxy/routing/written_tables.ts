@@ -2,9 +2,9 @@
  * The tables that a session has written: those of its transaction for dml_adaptive, and those that are
  * committed for dml_adaptive_global.
  */
-import { emptySet, ownSet } from "../../core/shared_empty.ts";
-import type { StatementFacts } from "../../core/sql/facts.ts";
-import { endOf } from "../../core/sql/transaction_end.ts";
+import { emptySet, ownSet } from "../../core/base/shared_empty.ts";
+import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
+import { endOf } from "../../core/sql/analysis/transaction_end.ts";
 import type { RoutingRules } from "./rules.ts";
 import { isRead, type RoutingSession } from "./session_routing.ts";
 

@@ -3,7 +3,7 @@
  * wait, this class stores it with all bytes behind it, and reads it again later. Long messages and the data
  * of COPY are sent on in pieces.
  */
-import { withItem } from "../../core/shared_empty.ts";
+import { withItem } from "../../core/base/shared_empty.ts";
 import { copyOfChunk } from "../transport/garbage.ts";
 import type { WaitingBegin } from "./forwarding/waiting_begin.ts";
 import { BEGINNING_SIZE, WHOLE_SIZE_MAX } from "./messages.ts";

@@ -2,7 +2,7 @@
  * The answers that the client still waits for, and the nodes that will send them. `Replies` keeps their
  * order.
  */
-import type { NodeId } from "../../core/cluster/state.ts";
+import type { NodeId } from "../../core/base/state.ts";
 import type { TransactionStatus } from "../../core/wire/backend.ts";
 import { BACKEND } from "../../core/wire/codes.ts";
 import type { PartialFrame } from "./partial_frame.ts";

@@ -1,11 +1,11 @@
 /** The effects of a statement on the session's transactions, names and portals. */
 
-import type { StatementFacts } from "../../core/sql/facts.ts";
-import { type Holdings, holding } from "../../core/sql/holdings.ts";
-import { nothingKept } from "../../core/sql/kept_connections.ts";
-import { isBesideMeaning } from "../../core/sql/set_values.ts";
-import { discardsAll } from "../../core/sql/statement.ts";
-import { isBegin, undoesPart } from "../../core/sql/transaction_end.ts";
+import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
+import { type Holdings, holding } from "../../core/sql/analysis/holdings.ts";
+import { nothingKept } from "../../core/sql/analysis/kept_connections.ts";
+import { isBesideMeaning } from "../../core/sql/analysis/set_values.ts";
+import { isBegin, undoesPart } from "../../core/sql/analysis/transaction_end.ts";
+import { discardsAll } from "../../core/sql/syntax/statement.ts";
 import { mayEnd } from "./transaction_ends.ts";
 
 /**

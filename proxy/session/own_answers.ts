@@ -14,9 +14,9 @@ import {
 } from "../../core/admin/in_text.ts";
 import { ROUTE_TYPE, routeTable } from "../../core/admin/show_route.ts";
 import { encodeTable, type Table } from "../../core/admin/table.ts";
-import type { NodeId } from "../../core/cluster/state.ts";
+import type { NodeId } from "../../core/base/state.ts";
 import type { ProxyReason, RouteReason } from "../../core/routing/reasons.ts";
-import type { StatementFacts } from "../../core/sql/facts.ts";
+import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
 import { commandComplete } from "../../core/wire/backend.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
 import type { Frame } from "../../core/wire/frame.ts";

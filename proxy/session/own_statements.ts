@@ -7,8 +7,8 @@
 import { type AdminAnswer, encodeAnswer } from "../../core/admin/answer.ts";
 import { ROUTE_COLUMNS, ROUTE_TYPE } from "../../core/admin/show_route.ts";
 import { type Table, type TextType, writeColumns, writeRows } from "../../core/admin/table.ts";
-import { PgpoolError } from "../../core/errors.ts";
-import type { StatementFacts } from "../../core/sql/facts.ts";
+import { PgpoolError } from "../../core/base/errors.ts";
+import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
 import { commandComplete, errorResponse, writeBackend } from "../../core/wire/backend.ts";
 import { ByteWriter } from "../../core/wire/bytes.ts";
 import type { Frame } from "../../core/wire/frame.ts";

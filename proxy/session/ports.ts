@@ -1,10 +1,10 @@
 /** The interfaces between the parts of a session, and between a session and the program around it. */
 import type { AdminAnswer } from "../../core/admin/answer.ts";
-import type { NodeId } from "../../core/cluster/state.ts";
+import type { NodeId } from "../../core/base/state.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { RouteReason } from "../../core/routing/reasons.ts";
-import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
-import type { SettingChange } from "../../core/sql/tree_findings.ts";
+import type { Leaves, StatementFacts } from "../../core/sql/analysis/facts.ts";
+import type { SettingChange } from "../../core/sql/analysis/tree_findings.ts";
 import type { QuestionWaits } from "../question_waits.ts";
 import type { ClientTransaction } from "../routing/client_transaction.ts";
 import type { GateUse, Turn } from "../snapshots.ts";

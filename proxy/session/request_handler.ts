@@ -4,9 +4,9 @@
  * native replication and snapshot isolation: it gathers messages, and sends them to one node after the other.
  */
 
-import type { NodeId } from "../../core/cluster/state.ts";
-import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
-import type { Holdings } from "../../core/sql/holdings.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import type { Leaves, StatementFacts } from "../../core/sql/analysis/facts.ts";
+import type { Holdings } from "../../core/sql/analysis/holdings.ts";
 import type { CacheWorld } from "./cache/session_cache.ts";
 import type { ClientStream, MessageReader } from "./client_stream.ts";
 import type { ByteSink, NodeLink } from "./due_response.ts";

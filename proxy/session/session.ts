@@ -5,11 +5,12 @@
  *
  * An exception in a session ends only this session, and its client gets an "internal error".
  */
-import type { NodeId } from "../../core/cluster/state.ts";
-import { CanceledWhileWaiting, type PgpoolError } from "../../core/errors.ts";
-import type { Leaves, StatementFacts } from "../../core/sql/facts.ts";
-import { type Holdings, holding, onAllNodes } from "../../core/sql/holdings.ts";
-import { leavesOfHoldings } from "../../core/sql/left_in_session.ts";
+
+import { CanceledWhileWaiting, type PgpoolError } from "../../core/base/errors.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import type { Leaves, StatementFacts } from "../../core/sql/analysis/facts.ts";
+import { type Holdings, holding, onAllNodes } from "../../core/sql/analysis/holdings.ts";
+import { leavesOfHoldings } from "../../core/sql/analysis/left_in_session.ts";
 import { errorResponse, toErrorResponse } from "../../core/wire/backend.ts";
 import { ClientStream } from "./client_stream.ts";
 import type { ByteSink, NodeLink } from "./due_response.ts";

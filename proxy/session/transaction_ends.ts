@@ -1,10 +1,15 @@
 /**
  * How statements end a transaction, as the parts of a session ask. Which statements do so says
- * core/sql/transaction_end.ts.
+ * core/sql/analysis/transaction_end.ts.
  */
-import type { StatementFacts } from "../../core/sql/facts.ts";
-import { literal } from "../../core/sql/quoting.ts";
-import { endOf, endsFailure, isChained, undoesPart } from "../../core/sql/transaction_end.ts";
+import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
+import {
+  endOf,
+  endsFailure,
+  isChained,
+  undoesPart,
+} from "../../core/sql/analysis/transaction_end.ts";
+import { literal } from "../../core/sql/syntax/quoting.ts";
 import type { DueResponse } from "./due_response.ts";
 
 /** COMMIT, ROLLBACK, END and ABORT. */

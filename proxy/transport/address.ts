@@ -6,7 +6,7 @@ import { lookup } from "node:dns/promises";
 import { lstatSync, unlinkSync } from "node:fs";
 import { chmod, chown, lstat, unlink } from "node:fs/promises";
 import { connect, isIP } from "node:net";
-import { clampDelay } from "../../core/timer.ts";
+import { clampDelay } from "../../core/base/timer.ts";
 import type { ConnectTarget, Listener, UnixListenAddress } from "./conn.ts";
 import { codeOf, type DialAddress, isForeignFamily, systemError } from "./refusal.ts";
 

@@ -4,8 +4,8 @@
  * network of containers the name disappears with the container, and so does the server.)
  */
 import { isIP } from "node:net";
-import type { Log } from "../../core/ports.ts";
-import { clampDelay } from "../../core/timer.ts";
+import type { Log } from "../../core/base/ports.ts";
+import { clampDelay } from "../../core/base/timer.ts";
 import { resolveHost } from "./address.ts";
 import type { Transport } from "./conn.ts";
 

@@ -2,7 +2,7 @@
  * Distributes the slots among the workers. There are num_init_children in all. A worker with waiting
  * clients gets free slots of others, or the next that becomes free when its clients wait longer than theirs.
  */
-import type { Clock } from "../../core/ports.ts";
+import type { Clock } from "../../core/base/ports.ts";
 import type { Slot, SlotRecord } from "../slots.ts";
 import type { WorkerProcess } from "./worker_process.ts";
 

@@ -1,6 +1,6 @@
 /** A whole data plane whose connections are functions: what clients cost the proxy without sockets. */
 
-import { createLog } from "../../core/log.ts";
+import { createLog } from "../../core/log/log.ts";
 import {
   authenticationOk,
   backendKeyData,

@@ -8,8 +8,8 @@
  */
 
 import { Buffer } from "node:buffer";
-import { nodeId } from "../../core/cluster/state.ts";
-import { shapeOf } from "../../core/sql/shape.ts";
+import { nodeId } from "../../core/base/state.ts";
+import { shapeOf } from "../../core/sql/syntax/shape.ts";
 import { RelationCache } from "../../proxy/cache/relcache.ts";
 import { StatementParser } from "../../proxy/parser.ts";
 import { text } from "../../proxy/session/messages.ts";

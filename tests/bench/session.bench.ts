@@ -4,7 +4,7 @@
  */
 
 import { bench, group, run } from "mitata";
-import { nodeId } from "../../core/cluster/state.ts";
+import { nodeId } from "../../core/base/state.ts";
 import { commandComplete, encodeBackend, readyForQuery } from "../../core/wire/backend.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { accessAnswers } from "../../proxy/cache/catalog_access.ts";

@@ -3,7 +3,7 @@
  * clock that hardly moves, so that its log-ins follow each other closely however busy the machine is.
  */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
-import { createLog } from "../../core/log.ts";
+import { createLog } from "../../core/log/log.ts";
 import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { type Frame, FrameDecoder } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";

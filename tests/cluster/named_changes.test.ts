@@ -3,7 +3,7 @@
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import fc from "fast-check";
-import { listOfNames } from "../../core/sql/set_values.ts";
+import { listOfNames } from "../../core/sql/analysis/set_values.ts";
 import {
   cString,
   everyPostgres,

@@ -4,7 +4,7 @@
  * lead, and a server is failed over once.
  */
 import { afterAll, beforeAll, expect } from "bun:test";
-import { watchdogParams } from "../../core/config/params_watchdog.ts";
+import { watchdogParams } from "../../core/config/parameters/params_watchdog.ts";
 import { addressed, EtcdMembers, manualOf, settingsIn } from "./etcd.ts";
 import { script, statuses } from "./failover_stage.ts";
 import {

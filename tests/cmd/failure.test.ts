@@ -1,7 +1,7 @@
 import { describe, expect, test } from "bun:test";
 import { readFileSync } from "node:fs";
 import { CommandFailure, describeFailure } from "../../cmd/failure.ts";
-import { ConfigError } from "../../core/errors.ts";
+import { ConfigError } from "../../core/base/errors.ts";
 
 const view = {
   program: "pg_md5",

@@ -3,7 +3,7 @@ import { mkdtempSync, readdirSync, readFileSync, rmSync, statSync, writeFileSync
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { type DestinationSettings, openLogDestination } from "../../cmd/log_destination.ts";
-import { createLog } from "../../core/log.ts";
+import { createLog } from "../../core/log/log.ts";
 import { eventually } from "../cluster/machine.ts";
 import { runWithFewDescriptors } from "../without_descriptors.ts";
 

@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
 import { LogWriter } from "../../cmd/log_writer.ts";
-import { createLog } from "../../core/log.ts";
+import { createLog } from "../../core/log/log.ts";
 
 /** A file on a disk with room for `free` bytes, and the log of a program that writes to it. */
 function opened({ text = "", isTorn = false, free = 0 } = {}) {

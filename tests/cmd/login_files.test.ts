@@ -11,8 +11,8 @@ import { keepHba, readHbaFile, recallHba } from "../../cmd/hba_file.ts";
 import { PasswordFile, readPoolKey } from "../../cmd/pool_passwd.ts";
 import { readTlsFiles, type TlsOnDisk, type TlsParameters } from "../../cmd/tls_files.ts";
 import { derivePoolKey, encryptPassword } from "../../core/auth/pool_key.ts";
-import type { PgpoolError } from "../../core/errors.ts";
-import type { Log } from "../../core/ports.ts";
+import type { PgpoolError } from "../../core/base/errors.ts";
+import type { Log } from "../../core/base/ports.ts";
 import { encodeText } from "../../core/wire/text.ts";
 import { type Certificates, makeCertificates } from "../runtime/certificates.ts";
 

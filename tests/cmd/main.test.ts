@@ -3,7 +3,7 @@ import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { classicNames } from "../../cmd/classic_names.ts";
 import { choose, main } from "../../cmd/main.ts";
-import { versionLine } from "../../core/version.ts";
+import { versionLine } from "../../core/base/version.ts";
 
 /** Everything a call says, and its exit code. */
 async function say(argv0: string, ...args: readonly string[]) {

@@ -5,6 +5,7 @@ import { runCommand } from "../../cmd/options.ts";
 import { pcpCommand } from "../../cmd/pcp.ts";
 import type { PcpMachine } from "../../cmd/pcp_call.ts";
 import { nodeInfoText, poolStatusText, processInfoText, watchdogText } from "../../cmd/pcp_text.ts";
+import { formatTime } from "../../core/base/time.ts";
 import type { OutputOptions } from "../../core/pcp/facts.ts";
 import {
   healthCheckJson,
@@ -13,7 +14,6 @@ import {
   watchdogJson,
 } from "../../core/pcp/json.ts";
 import type { PcpReply } from "../../core/pcp/reply.ts";
-import { formatTime } from "../../core/time.ts";
 
 /** Where no server is, and nobody answers. */
 const nowhere: PcpMachine = {

@@ -1,8 +1,8 @@
 import { describe, expect, test } from "bun:test";
 import { bytes, duration, screenText } from "../../cmd/pcp_status.ts";
+import { formatTime } from "../../core/base/time.ts";
 import { overviewOf } from "../../core/pcp/overview.ts";
 import { decodeProcessRecord, type NodeRecord } from "../../core/pcp/records.ts";
-import { formatTime } from "../../core/time.ts";
 
 const at = 1_795_367_283;
 const node = (change: Partial<NodeRecord>): NodeRecord => ({

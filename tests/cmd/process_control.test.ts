@@ -1,7 +1,7 @@
 /** Stops in harder and harder modes, and a reload that fails. */
 import { describe, expect, test } from "bun:test";
 import { ServerControl } from "../../cmd/process_control.ts";
-import type { Log, StopMode } from "../../core/ports.ts";
+import type { Log, StopMode } from "../../core/base/ports.ts";
 
 function stage() {
   const said: string[] = [];

@@ -7,8 +7,8 @@ import { choose } from "../../cmd/main.ts";
 import { isPoolShowName } from "../../core/admin/answer.ts";
 import { parseHba } from "../../core/auth/hba.ts";
 import { loadConfig } from "../../core/config/load.ts";
-import { rowOf } from "../../core/config/params.ts";
-import { pgpoolCommandOf } from "../../core/sql/pgpool_command.ts";
+import { rowOf } from "../../core/config/parameters/params.ts";
+import { pgpoolCommandOf } from "../../core/sql/syntax/pgpool_command.ts";
 import { type Found, pages, placeOf, root } from "./manual.ts";
 
 const examples = pages.flatMap((page) => page.examples);

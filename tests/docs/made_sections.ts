@@ -8,8 +8,8 @@ import { join } from "node:path";
 import { z } from "zod";
 import { MODE_SWITCHES, RENAMED } from "../../core/config/legacy.ts";
 import { isNotBuilt } from "../../core/config/not_built.ts";
-import type { NumberRow, Row, Unit } from "../../core/config/param.ts";
-import { chapters, type ParamName } from "../../core/config/params.ts";
+import type { NumberRow, Row, Unit } from "../../core/config/parameters/param.ts";
+import { chapters, type ParamName } from "../../core/config/parameters/params.ts";
 import { defaultText } from "../../core/config/sample.ts";
 import { REASON_TEXTS } from "../../core/routing/reasons.ts";
 

@@ -6,14 +6,14 @@
 import { ok, strictEqual } from "node:assert";
 import fc from "fast-check";
 import { pgpoolShow } from "../../core/admin/pgpool_show.ts";
+import { ConfigError, PgpoolError } from "../../core/base/errors.ts";
 import { parseConfFile } from "../../core/config/conf_file.ts";
 import { loadConfig } from "../../core/config/load.ts";
-import { paramNames } from "../../core/config/params.ts";
+import { paramNames } from "../../core/config/parameters/params.ts";
 import { reloadConfig } from "../../core/config/reload.ts";
 import { sampleText } from "../../core/config/sample.ts";
 import { setParameter } from "../../core/config/session.ts";
-import { ConfigError, PgpoolError } from "../../core/errors.ts";
-import { redactPasswords } from "../../core/redact.ts";
+import { redactPasswords } from "../../core/log/redact.ts";
 import { source } from "../core/config/files.ts";
 import { knownNames } from "../core/config/known_names.ts";
 import { type Fuzzer, fuzzer, mutatedText } from "./fuzzer.ts";

@@ -2,7 +2,7 @@
 
 import { deepStrictEqual, ok } from "node:assert";
 import fc from "fast-check";
-import { PgpoolError } from "../../core/errors.ts";
+import { PgpoolError } from "../../core/base/errors.ts";
 import { frameOf, replyCutter } from "../../core/pcp/frame.ts";
 import { decodeNodeRecord, decodeProcessRecord } from "../../core/pcp/records.ts";
 import {

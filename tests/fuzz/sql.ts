@@ -1,7 +1,7 @@
 /** Fuzzers of statement analysis: every text must give facts, and the right ones. */
 
 import fc from "fast-check";
-import { shapeOf } from "../../core/sql/shape.ts";
+import { shapeOf } from "../../core/sql/syntax/shape.ts";
 import { StatementParser } from "../../proxy/parser.ts";
 import { loadAfresh } from "../core/sql/afresh.ts";
 import { sqlFromTokens, sqlWithConstants } from "../core/sql/texts.ts";

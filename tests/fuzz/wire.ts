@@ -2,7 +2,7 @@
 
 import { deepStrictEqual, ok } from "node:assert";
 import fc from "fast-check";
-import { ProtocolViolation } from "../../core/errors.ts";
+import { ProtocolViolation } from "../../core/base/errors.ts";
 import { decodeBackend, encodeBackend } from "../../core/wire/backend.ts";
 import { ByteReader } from "../../core/wire/bytes.ts";
 import { FrameDecoder, frameOf, StartupDecoder } from "../../core/wire/frame.ts";

@@ -4,7 +4,7 @@
  * exchange where there is one server and nothing between.
  */
 import { describe, expect, test } from "bun:test";
-import type { ClusteringMode } from "../../core/cluster/state.ts";
+import type { ClusteringMode } from "../../core/base/state.ts";
 import { KeptStatements } from "../../proxy/session/statements/shared_statements.ts";
 import { messageOf } from "./conversation.ts";
 import { sharingOn } from "./lending.ts";

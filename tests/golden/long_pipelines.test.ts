@@ -3,7 +3,7 @@
  * over its record of it: work that grows with the square of the length would hold up every client.
  */
 import { expect, test } from "bun:test";
-import type { ClusteringMode } from "../../core/cluster/state.ts";
+import type { ClusteringMode } from "../../core/base/state.ts";
 import { messageOf } from "./conversation.ts";
 import { concat, Stage } from "./stage.ts";
 

@@ -3,7 +3,7 @@
  * once, and has a prepared statement exactly when it was told so.
  */
 import { describe, expect, test } from "bun:test";
-import type { ClusteringMode } from "../../core/cluster/state.ts";
+import type { ClusteringMode } from "../../core/base/state.ts";
 import { encodeBackend, errorResponse } from "../../core/wire/backend.ts";
 import { FrameDecoder } from "../../core/wire/frame.ts";
 import { fieldOf } from "../../proxy/session/server_frames.ts";

@@ -4,7 +4,7 @@
  */
 
 import fc from "fast-check";
-import { replicates } from "../../core/cluster/state.ts";
+import { replicates } from "../../core/base/state.ts";
 import { FrameDecoder, frameOf } from "../../core/wire/frame.ts";
 import { KeptStatements } from "../../proxy/session/statements/shared_statements.ts";
 import { traceBackend, traceFrontend } from "../core/wire/trace.ts";

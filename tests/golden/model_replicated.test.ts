@@ -4,7 +4,7 @@
  */
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
-import { nodeId } from "../../core/cluster/state.ts";
+import { nodeId } from "../../core/base/state.ts";
 import { encodeBackend, errorResponse } from "../../core/wire/backend.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
 import { FrameDecoder } from "../../core/wire/frame.ts";

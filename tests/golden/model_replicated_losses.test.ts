@@ -5,7 +5,7 @@
  */
 import { describe, test } from "bun:test";
 import fc from "fast-check";
-import type { ClusteringMode } from "../../core/cluster/state.ts";
+import type { ClusteringMode } from "../../core/base/state.ts";
 import { FrameDecoder, frameOf } from "../../core/wire/frame.ts";
 import { decodeFrontend } from "../../core/wire/frontend.ts";
 import { traceFrontend } from "../core/wire/trace.ts";

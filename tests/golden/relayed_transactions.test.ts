@@ -4,7 +4,7 @@
  */
 import { expect, test } from "bun:test";
 import fc from "fast-check";
-import { nodeId } from "../../core/cluster/state.ts";
+import { nodeId } from "../../core/base/state.ts";
 import { numRuns, seed, timeoutMs } from "./model_play.ts";
 import { bind, describeOf, execute, parse, query, sync } from "./model_scripts.ts";
 import { allEvents, anyEvent, type PlayOptions, play, type Step } from "./relay_play.ts";

@@ -1,6 +1,6 @@
 /** What another node is asked, and is not, when a standby shuts down before it has answered. */
 import { expect, test } from "bun:test";
-import { nodeId } from "../../core/cluster/state.ts";
+import { nodeId } from "../../core/base/state.ts";
 import { encodeBackend } from "../../core/wire/backend.ts";
 import { messageOf } from "./conversation.ts";
 import { concat, Stage, type StageNode } from "./stage.ts";

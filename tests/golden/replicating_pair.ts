@@ -1,5 +1,5 @@
 /** A session in front of two model servers where pgpool replicates, and what the tests say to it. */
-import type { ClusteringMode } from "../../core/cluster/state.ts";
+import type { ClusteringMode } from "../../core/base/state.ts";
 import { errorResponse } from "../../core/wire/backend.ts";
 import { FrameDecoder } from "../../core/wire/frame.ts";
 import type { ReplicatedRequests } from "../../proxy/session/replication/replicated_requests.ts";

@@ -3,6 +3,7 @@
  * Whoever directs says which server works when, and in which pieces what it said arrives.
  */
 
+import type { Random } from "../../core/base/ports.ts";
 import {
   type ClusteringMode,
   type ClusterState,
@@ -10,8 +11,7 @@ import {
   type NodeStatus,
   nodeId,
   replicates,
-} from "../../core/cluster/state.ts";
-import type { Random } from "../../core/ports.ts";
+} from "../../core/base/state.ts";
 import { accessAnswers } from "../../proxy/cache/catalog_access.ts";
 import type { QueryCache } from "../../proxy/cache/query_cache.ts";
 import type { RecentWrites } from "../../proxy/cache/recent_writes.ts";

@@ -20,7 +20,7 @@ import {
   type ScramVerifier,
 } from "../../core/auth/scram_keys.ts";
 import { authenticateClient, type ClientLogin, type ClientProof } from "../../core/auth/server.ts";
-import { PgpoolError } from "../../core/errors.ts";
+import { PgpoolError } from "../../core/base/errors.ts";
 import {
   authenticationOk,
   backendKeyData,

@@ -7,11 +7,11 @@ import { writeFileSync } from "node:fs";
 import { join } from "node:path";
 import fc from "fast-check";
 import { configSource } from "../../cmd/load_config.ts";
+import { ConfigError } from "../../core/base/errors.ts";
 import { loadConfig } from "../../core/config/load.ts";
-import type { Row } from "../../core/config/param.ts";
-import { paramNames, params } from "../../core/config/params.ts";
+import type { Row } from "../../core/config/parameters/param.ts";
+import { paramNames, params } from "../../core/config/parameters/params.ts";
 import { meaningOf } from "../../core/config/value.ts";
-import { ConfigError } from "../../core/errors.ts";
 import { findProgram, runCommand, Scope, testNeeding } from "../cluster/harness.ts";
 
 const pgpoolTest = await testNeeding("pgpool2");

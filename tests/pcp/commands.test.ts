@@ -1,14 +1,14 @@
 /** What each request comes to: the deed, the answer, or the refusal in Pgpool's words. */
 
 import { describe, expect, test } from "bun:test";
+import { ConfigError } from "../../core/base/errors.ts";
+import { type ClusteringMode, type NodeStatus, nodeId } from "../../core/base/state.ts";
+import { productVersion } from "../../core/base/version.ts";
 import { RecoveryFailed } from "../../core/cluster/recovery.ts";
-import { type ClusteringMode, type NodeStatus, nodeId } from "../../core/cluster/state.ts";
-import { ConfigError } from "../../core/errors.ts";
 import { PcpError } from "../../core/pcp/frame.ts";
 import { decodeNodeRecord } from "../../core/pcp/records.ts";
 import { type PcpReply, ReplyReader } from "../../core/pcp/reply.ts";
 import type { PcpRequest } from "../../core/pcp/request.ts";
-import { productVersion } from "../../core/version.ts";
 import { AT, cluster } from "../core/admin/views.ts";
 import { type Deed, type Peer, Stage } from "./stage.ts";
 

@@ -1,12 +1,12 @@
 /** A PCP server without sockets. Tests send it messages and read its answers. */
 
 import type { AdminView } from "../../core/admin/view.ts";
+import type { Log, LogFields, LogSeverity } from "../../core/base/ports.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { pcpResponse } from "../../core/pcp/auth.ts";
 import { frameOf, type PcpFrame, replyCutter } from "../../core/pcp/frame.ts";
 import { decodeReport, type PcpReport } from "../../core/pcp/reply.ts";
 import { encodeRequest, type PcpRequest } from "../../core/pcp/request.ts";
-import type { Log, LogFields, LogSeverity } from "../../core/ports.ts";
 import { encodeText } from "../../core/wire/text.ts";
 import { PcpServer } from "../../pcp/server.ts";
 import type { PcpConn, PcpConnHandler, PcpServices } from "../../pcp/services.ts";

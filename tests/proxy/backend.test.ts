@@ -1,6 +1,6 @@
 /** A server's connection between its owners. */
 import { describe, expect, test } from "bun:test";
-import { nodeId } from "../../core/cluster/state.ts";
+import { nodeId } from "../../core/base/state.ts";
 import {
   authenticationOk,
   encodeBackend,

@@ -7,7 +7,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { createServer as createTlsServer } from "node:tls";
 import { ScramKeyCache } from "../../core/auth/key_cache.ts";
-import { nodeId } from "../../core/cluster/state.ts";
+import { nodeId } from "../../core/base/state.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { openBackend, takesConnections } from "../../proxy/backend_login.ts";
 import type { BackendTls } from "../../proxy/backend_tls.ts";

@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import { nodeId } from "../../core/cluster/state.ts";
+import { nodeId } from "../../core/base/state.ts";
 import { REASON_INDEX, REASON_TEXTS, routeReasons } from "../../core/routing/reasons.ts";
 import { Counters } from "../../proxy/counters.ts";
 

@@ -1,7 +1,7 @@
 /**
  * Runs a complete data plane in memory. Clients log in and have sessions, with lists in place of sockets.
  */
-import { createLog } from "../../core/log.ts";
+import { createLog } from "../../core/log/log.ts";
 import { authenticationOk, backendKeyData, readyForQuery } from "../../core/wire/backend.ts";
 import { type Frame, FrameDecoder } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";

@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import { nodeId } from "../../core/cluster/state.ts";
+import { nodeId } from "../../core/base/state.ts";
 import { encodeBackend, errorResponse, readyForQuery } from "../../core/wire/backend.ts";
 import type { SetDemand } from "../../proxy/backend.ts";
 import { KeptAccess, type OpenedAs } from "../../proxy/kept_access.ts";

@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import type { Log } from "../../core/ports.ts";
+import type { Log } from "../../core/base/ports.ts";
 import { listenAddresses, openListeners } from "../../proxy/listener.ts";
 import type { Transport } from "../../proxy/transport/conn.ts";
 

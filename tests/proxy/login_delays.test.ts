@@ -1,6 +1,6 @@
 import { expect, test } from "bun:test";
 import type { LoginAttempt } from "../../core/auth/failed_logins.ts";
-import type { Log } from "../../core/ports.ts";
+import type { Log } from "../../core/base/ports.ts";
 import { LoginDelays } from "../../proxy/login_delays.ts";
 import { eventually } from "../cluster/machine.ts";
 

@@ -1,6 +1,6 @@
 /** A standby that shuts down during a client's log-in, and closes its connection only when the session has begun. */
 import { expect, test } from "bun:test";
-import { createLog } from "../../core/log.ts";
+import { createLog } from "../../core/log/log.ts";
 import { errorResponse } from "../../core/wire/backend.ts";
 import { ModelStore } from "../golden/model_sql.ts";
 import { SharedServer } from "../golden/shared_server.ts";

@@ -1,7 +1,7 @@
 /** An engine whose connections are functions. Nobody watches the cluster. */
 import { ScramKeyCache } from "../../core/auth/key_cache.ts";
+import type { Clock, Log } from "../../core/base/ports.ts";
 import type { Config } from "../../core/config/schema.ts";
-import type { Clock, Log } from "../../core/ports.ts";
 import { adminAnswer, adminView } from "../../proxy/admin.ts";
 import { Engine, type EngineOptions } from "../../proxy/engine.ts";
 import type { StatementParser } from "../../proxy/parser.ts";

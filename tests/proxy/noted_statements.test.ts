@@ -1,6 +1,6 @@
 /** What a client's statements mean for connections that are kept. */
 import { expect, test } from "bun:test";
-import { nodeId } from "../../core/cluster/state.ts";
+import { nodeId } from "../../core/base/state.ts";
 import { Counters } from "../../proxy/counters.ts";
 import { NotedStatements } from "../../proxy/noted_statements.ts";
 import type { NodeLink } from "../../proxy/session/due_response.ts";

@@ -1,8 +1,8 @@
 /** Where pgpool replicates, a session has a connection to every live node or does not begin. */
 import { describe, expect, test } from "bun:test";
 import { BackendRefused } from "../../core/auth/client.ts";
-import type { ClusterState, NodeId } from "../../core/cluster/state.ts";
-import { BackendUnavailable } from "../../core/errors.ts";
+import { BackendUnavailable } from "../../core/base/errors.ts";
+import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import type { Backend } from "../../proxy/backend.ts";
 import { Opening, openEverywhere } from "../../proxy/opening.ts";
 import { clusterOf } from "./routing/rules.ts";

@@ -1,7 +1,7 @@
 /** The pool as one may reason about it: any order of takes, releases and removals keeps its books right. */
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
-import type { NodeStatus } from "../../core/cluster/state.ts";
+import type { NodeStatus } from "../../core/base/state.ts";
 import { BackendSet, isComplete, Pool } from "../../proxy/pool.ts";
 import { clusterOf } from "./routing/rules.ts";
 

@@ -1,8 +1,8 @@
 /** How long, and for what, a session without a node for its writes waits; the clock is the test's. */
 import { expect, test } from "bun:test";
 import { BackendRefused } from "../../core/auth/client.ts";
-import { type ClusterState, type NodeId, nodeId } from "../../core/cluster/state.ts";
-import { BackendUnavailable } from "../../core/errors.ts";
+import { BackendUnavailable } from "../../core/base/errors.ts";
+import { type ClusterState, type NodeId, nodeId } from "../../core/base/state.ts";
 import { errorResponse } from "../../core/wire/backend.ts";
 import type { Backend } from "../../proxy/backend.ts";
 import { awaitPrimary, findPrimary, PRIMARY_WAIT_MS } from "../../proxy/primary_search.ts";

@@ -1,6 +1,6 @@
 /** Server connections with a list in place of a socket. */
 import { ScramKeyCache } from "../../core/auth/key_cache.ts";
-import { nodeId } from "../../core/cluster/state.ts";
+import { nodeId } from "../../core/base/state.ts";
 import { authenticationOk, readyForQuery } from "../../core/wire/backend.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import type { Backend, BackendWorld } from "../../proxy/backend.ts";

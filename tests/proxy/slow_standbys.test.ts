@@ -1,7 +1,7 @@
 import { expect, test } from "bun:test";
 import { once } from "node:events";
 import { type AddressInfo, connect, createServer, type Socket } from "node:net";
-import { type NodeId, nodeId } from "../../core/cluster/state.ts";
+import { type NodeId, nodeId } from "../../core/base/state.ts";
 import type { Opening } from "../../proxy/opening.ts";
 import { SlowStandbys } from "../../proxy/slow_standbys.ts";
 

@@ -3,7 +3,7 @@ import { expect, test } from "bun:test";
 import { existsSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import type { Log } from "../../core/ports.ts";
+import type { Log } from "../../core/base/ports.ts";
 import {
   DelegateIp,
   type EscalationSettings,

@@ -1,6 +1,6 @@
 /** How the other pgpools learn of a detached primary before the leader's failover has ended. */
 import { expect, test } from "bun:test";
-import { nodeId } from "../../core/cluster/state.ts";
+import { nodeId } from "../../core/base/state.ts";
 import { decodeBackendStatus, encodeBackendStatus } from "../../watchdog/bodies.ts";
 import { uninformedNodes } from "../../watchdog/detachment.ts";
 import { type LeadersFailover, requestAfterSilence } from "../../watchdog/leaders_failover.ts";

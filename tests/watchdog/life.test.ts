@@ -1,6 +1,6 @@
 /** The rounds of the life check by queries, on fake timers. */
 import { afterEach, expect, jest, test } from "bun:test";
-import type { Log } from "../../core/ports.ts";
+import type { Log } from "../../core/base/ports.ts";
 import { LifeCheck } from "../../watchdog/life.ts";
 
 afterEach(() => jest.useRealTimers());

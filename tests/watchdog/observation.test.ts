@@ -1,6 +1,6 @@
 /** Whose status of the backends a pgpool in a smart stop takes over, and for which of them the leader waits. */
 import { expect, test } from "bun:test";
-import { nodeId } from "../../core/cluster/state.ts";
+import { nodeId } from "../../core/base/state.ts";
 import type { Beacon } from "../../watchdog/bodies.ts";
 import { type Observed, observeStore, uninformedMembers } from "../../watchdog/etcd/detachment.ts";
 import { initialMember } from "../../watchdog/etcd/member.ts";

@@ -1,7 +1,7 @@
 import { describe, expect, test } from "bun:test";
+import { type ClusterState, type NodeStatus, nodeId } from "../../core/base/state.ts";
 import type { RequestDetails } from "../../core/cluster/control.ts";
 import type { FailoverRequest } from "../../core/cluster/failover_request.ts";
-import { type ClusterState, type NodeStatus, nodeId } from "../../core/cluster/state.ts";
 import {
   adoptionOf,
   type Call,

@@ -6,7 +6,7 @@
 import { once } from "node:events";
 import { connect } from "node:net";
 import { setTimeout as delay } from "node:timers/promises";
-import { clampDelay } from "../../core/timer.ts";
+import { clampDelay } from "../../core/base/timer.ts";
 import { hasAddress } from "../delegate_ip.ts";
 import {
   type ClusterService,

@@ -4,8 +4,8 @@
  * session reads the statement again when the answer has come.
  */
 import { walPositionOf } from "../../../core/cluster/timeline.ts";
-import type { CacheHint } from "../../../core/sql/cache_facts.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { CacheHint } from "../../../core/sql/analysis/cache_facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import {
   type CacheQuestion,
   cacheSql,

@@ -6,8 +6,8 @@
  * writers are looked for here too, because a pgpool whose clients only write has no read that would do so.
  */
 import { walPositionOf } from "../../../core/cluster/timeline.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { endOf, isChained } from "../../../core/sql/transaction_end.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { endOf, isChained } from "../../../core/sql/analysis/transaction_end.ts";
 import { cacheSql, endedProcesses } from "../../cache/cache_questions.ts";
 import type { QueryCache } from "../../cache/query_cache.ts";
 import type { NodeLink } from "../due_response.ts";

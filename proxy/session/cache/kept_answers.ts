@@ -2,7 +2,7 @@
  * Answers requests from the query cache: a simple query, or all messages of one statement in the extended
  * protocol, from Parse or Bind to Sync.
  */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { readyForQuery } from "../../../core/wire/backend.ts";
 import { KeptResult } from "../../cache/result_store.ts";
 import type { NodeLink } from "../due_response.ts";

@@ -3,7 +3,7 @@
  * answer the session is as it was before. So the next request needs no check of the session's state, as long
  * as nothing else happens to it (`Replies.isSteady`). The general way (`KeptAnswers`) reads the messages.
  */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import type { KeptResult } from "../../cache/result_store.ts";
 import type { Extended } from "../forwarding/extended.ts";
 import type { SessionContext } from "../ports.ts";

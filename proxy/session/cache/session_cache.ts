@@ -9,7 +9,7 @@
  * stored.
  */
 
-import type { NodeId } from "../../../core/cluster/state.ts";
+import type { NodeId } from "../../../core/base/state.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import {
   type CacheHint,
@@ -18,10 +18,10 @@ import {
   isSteadyText,
   isSteadyValue,
   mayHaveStrings,
-} from "../../../core/sql/cache_facts.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { isReadable } from "../../../core/sql/parse_tree.ts";
-import { undoesPart } from "../../../core/sql/transaction_end.ts";
+} from "../../../core/sql/analysis/cache_facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { undoesPart } from "../../../core/sql/analysis/transaction_end.ts";
+import { isReadable } from "../../../core/sql/syntax/parse_tree.ts";
 import type { CachedDatabase, Reads } from "../../cache/cached_database.ts";
 import { FreshReads } from "../../cache/fresh_reads.ts";
 import type { KeptRequest, KeptRequests } from "../../cache/kept_requests.ts";

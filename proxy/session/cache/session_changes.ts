@@ -4,9 +4,9 @@
  * session is first registered as a writer.
  */
 
-import { mergedChanges, noChanges, unknownWrite } from "../../../core/sql/cache_facts.ts";
-import type { Changes, StatementFacts } from "../../../core/sql/facts.ts";
-import { isHarmless } from "../../../core/sql/session_objects.ts";
+import { mergedChanges, noChanges, unknownWrite } from "../../../core/sql/analysis/cache_facts.ts";
+import type { Changes, StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { isHarmless } from "../../../core/sql/analysis/session_objects.ts";
 import type { CachedDatabase, Versioned } from "../../cache/cached_database.ts";
 import type { QueryCache } from "../../cache/query_cache.ts";
 import type { SharedResults } from "../../cache/shared_results.ts";

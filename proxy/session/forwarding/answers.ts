@@ -2,8 +2,8 @@
  * Updates the session when a node has answered a message: prepared statements and portals, the facts that
  * routing needs, and the state of the segment and the transaction.
  */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { holding } from "../../../core/sql/holdings.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { holding } from "../../../core/sql/analysis/holdings.ts";
 import {
   isForSession,
   noteResetUndone,

@@ -4,7 +4,7 @@
  */
 
 import { isAnsweredByPgpool } from "../../../core/admin/in_text.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { otherNodesSql } from "../../routing/route.ts";
 import type { NodeLink } from "../due_response.ts";
 import { fetches, mayPrepare, mayUseNames } from "../effects.ts";

@@ -3,7 +3,7 @@
  * messages are passed on before it is certain that a COPY reads them, since PostgreSQL ignores them
  * otherwise. Other messages must wait until it is certain.
  */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { type DueResponse, type NodeLink, noLinks } from "../due_response.ts";
 import { mayHoldSeveral, mayReadCopyData } from "../effects.ts";
 import { queryMessage } from "../messages.ts";

@@ -2,8 +2,8 @@
  * A query string of several statements usually goes to one node. When a standby has the transaction's snapshot or one of
  * its portals, the statements may need different nodes. They then run one after the other, each as a Query of its own.
  */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { partsInBlock, type QueryPart } from "../../../core/sql/query_parts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { partsInBlock, type QueryPart } from "../../../core/sql/analysis/query_parts.ts";
 import type { DueResponse } from "../due_response.ts";
 import type { SessionContext } from "../ports.ts";
 import type { ClientNames } from "../statements/client_names.ts";

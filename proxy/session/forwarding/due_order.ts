@@ -3,8 +3,8 @@
  * in the queue of every node that was asked.
  */
 
-import type { NodeId } from "../../../core/cluster/state.ts";
-import { withItem } from "../../../core/shared_empty.ts";
+import { withItem } from "../../../core/base/shared_empty.ts";
+import type { NodeId } from "../../../core/base/state.ts";
 import {
   type ByteSink,
   DueResponse,

@@ -1,5 +1,5 @@
 /** Tells to which statements the expected answers belong. */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import type { DueResponse, NodeLink } from "../due_response.ts";
 import { Portal, Prepared } from "../statements/statements.ts";
 import { endsPlainly } from "../transaction_ends.ts";

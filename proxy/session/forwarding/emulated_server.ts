@@ -1,6 +1,6 @@
 /** Answers messages of the session in the place of a server. */
 
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { commandComplete } from "../../../core/wire/backend.ts";
 import type { ByteSink, DueResponse, NodeLink } from "../due_response.ts";
 import { bareStatement, bindComplete, closeComplete, noData, parseComplete } from "../messages.ts";

@@ -4,7 +4,7 @@
  * Parse is repeated there first. The client sees of its answer only an error.
  */
 
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { IDLE, type NodeLink } from "../due_response.ts";
 import { anyWriteSql, begins, forgets, looksLate, mindsReads, readsCopyData } from "../effects.ts";

@@ -7,8 +7,8 @@
  * order. Messages follow each other without waiting only while they go to one node. And when a segment
  * (messages up to a Sync, one implicit transaction) has reached the primary, the rest of it stays there.
  */
-import type { Leaves, StatementFacts } from "../../../core/sql/facts.ts";
-import type { Holdings } from "../../../core/sql/holdings.ts";
+import type { Leaves, StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { Holdings } from "../../../core/sql/analysis/holdings.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import { KeptAnswers } from "../cache/kept_answers.ts";
 import { type CacheWorld, SessionCache } from "../cache/session_cache.ts";

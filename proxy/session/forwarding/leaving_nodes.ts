@@ -1,5 +1,5 @@
 /** Closes connections that the session no longer needs, as soon as no answer is due on them. */
-import { isLive } from "../../../core/cluster/state.ts";
+import { isLive } from "../../../core/base/state.ts";
 import { type DueResponse, IDLE, type NodeLink } from "../due_response.ts";
 import type { SessionContext } from "../ports.ts";
 import { Prepared } from "../statements/statements.ts";

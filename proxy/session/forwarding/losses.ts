@@ -5,8 +5,8 @@
  * running statements and the rest of the transaction. The session then continues on the next primary,
  * unless more was lost than the transaction.
  */
-import { emptyMap, ownMap } from "../../../core/shared_empty.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { emptyMap, ownMap } from "../../../core/base/shared_empty.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { IDLE, IN_TRANSACTION, type NodeLink, nobody } from "../due_response.ts";
 import type { SessionContext, SessionEnd } from "../ports.ts";
 import { fieldOf, isFarewell, isIdleTimeout, isTransactionTimeout } from "../server_frames.ts";

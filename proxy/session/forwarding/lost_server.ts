@@ -3,8 +3,8 @@
  * transaction like PostgreSQL in a failed transaction. So the client learns what was lost. The session then
  * continues on another server, when nothing else was lost with the old one.
  */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { undoesPart } from "../../../core/sql/transaction_end.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { undoesPart } from "../../../core/sql/analysis/transaction_end.ts";
 import { errorResponse, readyForQuery } from "../../../core/wire/backend.ts";
 import { type DueResponse, endsRequest, IDLE, type NodeLink } from "../due_response.ts";
 import { begins, isSavepoint } from "../effects.ts";

@@ -1,5 +1,5 @@
 /** Moves a session to another primary or to a new connection. Both happen between transactions only. */
-import type { NodeId } from "../../../core/cluster/state.ts";
+import type { NodeId } from "../../../core/base/state.ts";
 import type { ByteSink, NodeLink } from "../due_response.ts";
 import type { SessionContext } from "../ports.ts";
 import type { NodeSettings } from "./node_settings.ts";

@@ -3,10 +3,10 @@
  * session reads at that time. So another node must not be chosen for its reads later, and needs a new connection before it
  * takes the writes. Shared connections get the settings from their leases.
  */
-import type { NodeId } from "../../../core/cluster/state.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { type Holdings, holding, onAllNodes } from "../../../core/sql/holdings.ts";
-import { discardsAll } from "../../../core/sql/statement.ts";
+import type { NodeId } from "../../../core/base/state.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { type Holdings, holding, onAllNodes } from "../../../core/sql/analysis/holdings.ts";
+import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import { isForSession } from "../../routing/session_routing.ts";
 import type { DueResponse, NodeLink } from "../due_response.ts";
 import { holdingsAfter } from "../effects.ts";

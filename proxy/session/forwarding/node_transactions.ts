@@ -2,11 +2,11 @@
  * Keeps the client's transaction in the same state on all of its nodes: when it has failed or ended on one
  * node, it fails or ends on the others.
  */
-import type { NodeId } from "../../../core/cluster/state.ts";
+import type { NodeId } from "../../../core/base/state.ts";
 import type { RouteReason } from "../../../core/routing/reasons.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { discardsAll } from "../../../core/sql/statement.ts";
-import { endOf, isChained, undoesPart } from "../../../core/sql/transaction_end.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { endOf, isChained, undoesPart } from "../../../core/sql/analysis/transaction_end.ts";
+import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import type { ClientTransaction, FailurePlace } from "../../routing/client_transaction.ts";
 import type { Protocol } from "../../routing/route.ts";
 import { isForSession, noteSavepointsOnPrimary } from "../../routing/session_routing.ts";

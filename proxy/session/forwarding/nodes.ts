@@ -2,7 +2,7 @@
  * Says which nodes get a message, whose answer the client sees, and whether the message may be sent while
  * earlier answers are still due.
  */
-import type { NodeId } from "../../../core/cluster/state.ts";
+import type { NodeId } from "../../../core/base/state.ts";
 import { FAILED, IDLE, type NodeLink } from "../due_response.ts";
 import type { Need } from "./emulated_server.ts";
 import type { Replies } from "./replies.ts";

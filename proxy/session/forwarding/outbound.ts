@@ -2,7 +2,7 @@
  * Sends client messages to the servers. Messages that follow each other in one received chunk and go to the
  * same node are sent in one write, without a copy.
  */
-import { withItem } from "../../../core/shared_empty.ts";
+import { withItem } from "../../../core/base/shared_empty.ts";
 import { type NodeLink, noLinks } from "../due_response.ts";
 
 interface Client {

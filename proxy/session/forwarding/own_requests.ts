@@ -3,7 +3,7 @@
  * answer is due, so that the order is right.
  */
 
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { frameOf } from "../../../core/wire/frame.ts";
 import { parseComplete } from "../messages.ts";
 import type { OwnAnswers } from "../own_answers.ts";

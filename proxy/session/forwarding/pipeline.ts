@@ -3,7 +3,7 @@
  * only until any node answers, so any statement under way may still fail. docs/developing/session.md has the reasons for
  * the waits that remain.
  */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { isForSession } from "../../routing/session_routing.ts";
 import type { NodeLink } from "../due_response.ts";
 import {

@@ -1,6 +1,6 @@
 /** Begins a `Pipeline` when the session's state allows one, and tells it what is sent. */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { discardsAll } from "../../../core/sql/statement.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import { IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
 import { begins, isSavepoint } from "../effects.ts";
 import type { SessionContext } from "../ports.ts";

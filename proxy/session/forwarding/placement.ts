@@ -3,8 +3,8 @@
  * cursor, an open segment or a transaction can require other nodes.
  */
 import type { RouteReason } from "../../../core/routing/reasons.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { literal } from "../../../core/sql/quoting.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { literal } from "../../../core/sql/syntax/quoting.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { NodesRoute } from "../../routing/routes.ts";
 import { IDLE, type NodeLink } from "../due_response.ts";

@@ -3,8 +3,8 @@
  * session recovers and takes a safe route. Where that is impossible, the client's statement gets the error.
  */
 
-import type { NodeId } from "../../../core/cluster/state.ts";
-import { emptySet, ownSet } from "../../../core/shared_empty.ts";
+import { emptySet, ownSet } from "../../../core/base/shared_empty.ts";
+import type { NodeId } from "../../../core/base/state.ts";
 import type { CatalogQuestion } from "../../routing/catalog_lookups.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { AskRoute } from "../../routing/routes.ts";

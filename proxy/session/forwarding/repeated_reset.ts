@@ -2,8 +2,8 @@
  * The pools of drivers reset a session each time that a program returns it. A client that shares connections mostly has
  * nothing to reset, and any server would answer the same as the last time. So pgpool repeats that answer.
  */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { discardsAll } from "../../../core/sql/statement.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { isUsualAnswer, READY_SIZE } from "../plain/usual_answer.ts";
 import type { SessionContext } from "../ports.ts";

@@ -10,8 +10,8 @@
  * Flow").
  */
 
-import type { NodeId } from "../../../core/cluster/state.ts";
-import { withItem } from "../../../core/shared_empty.ts";
+import { withItem } from "../../../core/base/shared_empty.ts";
+import type { NodeId } from "../../../core/base/state.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import { copyOfChunk, countGarbage } from "../../transport/garbage.ts";
 import {

@@ -2,8 +2,8 @@
  * Sets the client's start-up parameters again behind a statement that resets them on shared connections. Nobody waits
  * for that, and the client is not told the values that these parameters have in between.
  */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { discardsAll } from "../../../core/sql/statement.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import { areEqual } from "../../../core/wire/compare.ts";
 import type { NodeLink } from "../due_response.ts";
 import { queryMessage } from "../messages.ts";

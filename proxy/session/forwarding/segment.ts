@@ -3,7 +3,7 @@
  * This class knows which nodes have run a part of it, and ends it on all of them: with a Sync, a simple
  * query or an error.
  */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import { IDLE, type NodeLink, noLinks } from "../due_response.ts";
 import { concernsAll, mayLockTables, mindsQueries, takesSnapshot } from "../effects.ts";

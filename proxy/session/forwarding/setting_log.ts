@@ -2,10 +2,13 @@
  * Keeps the SET and RESET statements of a session whose effects still last, so that a new connection can get the same
  * settings. When it cannot tell whether one was committed, that setting is unknown until it is set again.
  */
-import type { StatementFacts, TransactionControl } from "../../../core/sql/facts.ts";
-import { ALL_SETTINGS, type SettingStatement } from "../../../core/sql/setting_statements.ts";
-import { discardsAll } from "../../../core/sql/statement.ts";
-import { endsFailure } from "../../../core/sql/transaction_end.ts";
+import type { StatementFacts, TransactionControl } from "../../../core/sql/analysis/facts.ts";
+import {
+  ALL_SETTINGS,
+  type SettingStatement,
+} from "../../../core/sql/analysis/setting_statements.ts";
+import { endsFailure } from "../../../core/sql/analysis/transaction_end.ts";
+import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import { UTF8 } from "../../../core/wire/encodings.ts";
 import { isForSession } from "../../routing/session_routing.ts";
 import { commitOf, mayCommitByItself } from "../transaction_ends.ts";

@@ -4,9 +4,9 @@
  */
 import { mayHoldOwn, type TextPart } from "../../../core/admin/in_text.ts";
 import type { ProxyReason } from "../../../core/routing/reasons.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { withEqualSet } from "../../../core/sql/setting_statements.ts";
-import { discardsAll } from "../../../core/sql/statement.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { withEqualSet } from "../../../core/sql/analysis/setting_statements.ts";
+import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import type { KeptAnswers } from "../cache/kept_answers.ts";
 import { FAILED, type NodeLink } from "../due_response.ts";
 import { begins, forgets, isPlainByText, takesSnapshot } from "../effects.ts";

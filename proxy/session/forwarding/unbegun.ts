@@ -4,7 +4,7 @@
  * node receives that when a statement of the transaction needs it.
  */
 
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { commandComplete } from "../../../core/wire/backend.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { isForSession } from "../../routing/session_routing.ts";

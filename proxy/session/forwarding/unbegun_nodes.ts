@@ -4,8 +4,8 @@
  * the primary. This is done only where clients share connections.
  */
 
-import type { NodeId } from "../../../core/cluster/state.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { NodeId } from "../../../core/base/state.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import { type DueResponse, IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
 import { begins, isSavepoint } from "../effects.ts";

@@ -2,7 +2,7 @@
  * A shared connection gets the client's settings when it is taken. But pgpool knows a new setting only when it has examined
  * the primary, which a pipeline may delay. Until then reads must not move to a node that has missed the SET.
  */
-import type { NodeId } from "../../../core/cluster/state.ts";
+import type { NodeId } from "../../../core/base/state.ts";
 import type { NodeLink } from "../due_response.ts";
 import type { SessionRouter } from "../routing/router.ts";
 

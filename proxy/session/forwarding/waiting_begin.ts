@@ -2,7 +2,7 @@
  * A BEGIN that waits for a connection may be refused, and a lost server's error may skip one. Drivers do not expect that, and
  * send the next requests behind it, which would then be committed one by one.
  */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { begins, isSavepoint } from "../effects.ts";
 import { endOfText, text } from "../messages.ts";

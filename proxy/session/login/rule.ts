@@ -12,7 +12,7 @@ import {
   type ClientLogin,
   type ClientProof,
 } from "../../../core/auth/server.ts";
-import { AuthenticationFailed } from "../../../core/errors.ts";
+import { AuthenticationFailed } from "../../../core/base/errors.ts";
 import type { Conn } from "../../transport/conn.ts";
 
 /** Checks by other programs. They reject with a reason for the log. */

@@ -36,7 +36,7 @@ import {
   type ClientLogin,
   type ClientProof,
 } from "../../../core/auth/server.ts";
-import { AuthenticationFailed, ProtocolViolation } from "../../../core/errors.ts";
+import { AuthenticationFailed, ProtocolViolation } from "../../../core/base/errors.ts";
 import { areEqual } from "../../../core/wire/compare.ts";
 import type { StartupPacket } from "../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";

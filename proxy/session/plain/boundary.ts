@@ -2,7 +2,7 @@
  * A relayed request with BEGIN, COMMIT or ROLLBACK for two nodes. It has the messages that pgpool sends in place of
  * the request, to a node or to the client.
  */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { areEqual } from "../../../core/wire/compare.ts";
 import { otherNodesSql } from "../../routing/route.ts";
 import type { Role } from "../../routing/stage.ts";

@@ -1,5 +1,5 @@
 /** Decides which servers get a relayed request. BEGIN and COMMIT concern two nodes, and one may lack the transaction. */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import {
   isOnBoth,
   isOnNeither,

@@ -3,8 +3,8 @@
  * is the same statement for each client, so an engine has one table of these. The name in a Bind means another
  * statement for each client, so each has a table of its own for those.
  */
-import { emptyMap, ownMap } from "../../../core/shared_empty.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { emptyMap, ownMap } from "../../../core/base/shared_empty.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { isAscii } from "../../../core/wire/encodings.ts";
 import type { NodeLink } from "../due_response.ts";
 import type { Prepared } from "../statements/statements.ts";

@@ -1,5 +1,5 @@
 /** A request that is sent as a whole, and who sends it. */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import type { RouteReason } from "../../routing/routes.ts";
 import type { Stage } from "../../routing/stage.ts";
 import type { NodeLink } from "../due_response.ts";

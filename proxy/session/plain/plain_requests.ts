@@ -4,7 +4,7 @@
  * sent in one piece, and one `DueResponse` stands for all its messages. `Replies` passes on the usual answer
  * as a whole. After any other answer each message of the request is handled alone, as usual.
  */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { otherNodesSql, type Protocol } from "../../routing/route.ts";
 import type { RouteReason } from "../../routing/routes.ts";
 import { OUTSIDE, type Presence, type Stage, stageOf } from "../../routing/stage.ts";

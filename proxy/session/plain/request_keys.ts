@@ -1,6 +1,6 @@
 /** Hashes by which known requests are found. Whoever finds a request by its key compares the bytes too. */
-import { isWord } from "../../../core/sql/characters.ts";
-import { DIGITS_MAX, isDigit } from "../../../core/sql/text_pattern.ts";
+import { isWord } from "../../../core/sql/syntax/characters.ts";
+import { DIGITS_MAX, isDigit } from "../../../core/sql/syntax/text_pattern.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { int32 } from "../server_frames.ts";
 

@@ -1,5 +1,5 @@
 /** Recognizes a request that differs from an earlier one only in its constants, or in the values of its Bind. */
-import { fixedLength, matchesBytes } from "../../../core/sql/byte_pattern.ts";
+import { fixedLength, matchesBytes } from "../../../core/sql/syntax/byte_pattern.ts";
 import { areEqualAt } from "../../../core/wire/compare.ts";
 import { int32 } from "../server_frames.ts";
 import { renamed } from "../statements/shared_statements.ts";

@@ -5,7 +5,7 @@
  * following messages at once, and is undone when the message is not executed.
  */
 
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { isSavepoint, mindsReads } from "../effects.ts";
 import { flushMessage } from "../own_messages.ts";
 import { Closing } from "../statements/client_names.ts";

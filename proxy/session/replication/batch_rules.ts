@@ -1,6 +1,6 @@
 /** In native replication, which statements may be sent to a node before the one in front of them is answered. */
 
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { IN_TRANSACTION } from "../due_response.ts";
 import { isSavepoint, mayUseNames, mindsReads } from "../effects.ts";
 import type { StatementText } from "../statements/statement_ahead.ts";

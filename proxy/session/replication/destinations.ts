@@ -2,11 +2,11 @@
  * In native replication, decides to which nodes a statement goes, and how its text is changed for several
  * nodes.
  */
-import type { NodeId } from "../../../core/cluster/state.ts";
+import type { NodeId } from "../../../core/base/state.ts";
 import type { ProxyReason, RouteReason } from "../../../core/routing/reasons.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import type { InsertLock } from "../../../core/sql/insert_lock.ts";
-import type { Rewriting } from "../../../core/sql/rewrite.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { InsertLock } from "../../../core/sql/rewrite/insert_lock.ts";
+import type { Rewriting } from "../../../core/sql/rewrite/rewrite.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { AskRoute, Route } from "../../routing/routes.ts";
 import { cancelled } from "../messages.ts";

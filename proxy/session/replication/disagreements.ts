@@ -2,7 +2,7 @@
  * Handles different answers of nodes to the same statement: reports them, and detaches nodes or ends the
  * session.
  */
-import type { NodeId } from "../../../core/cluster/state.ts";
+import type { NodeId } from "../../../core/base/state.ts";
 import { type Agreement, agreementOf } from "../../../core/routing/agreement.ts";
 import { errorResponse, noticeResponse } from "../../../core/wire/backend.ts";
 import { isUndoneByRollback } from "../effects.ts";

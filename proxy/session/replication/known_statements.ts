@@ -2,9 +2,9 @@
  * Recognizes the Queries of a client's plain transactions by their bytes. One that has been routed before needs no
  * decoding, no facts and no decision, as long as the session has done nothing else (`PlainNotes.period`).
  */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import type { Rewriting } from "../../../core/sql/rewrite.ts";
-import { RewritingTemplate } from "../../../core/sql/rewrite_template.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { Rewriting } from "../../../core/sql/rewrite/rewrite.ts";
+import { RewritingTemplate } from "../../../core/sql/rewrite/rewrite_template.ts";
 import { text } from "../messages.ts";
 import { KNOWN_SIZE_MAX } from "../plain/known_requests.ts";
 import type { RepetitionCounter } from "../plain/relayed_routes.ts";

@@ -8,7 +8,7 @@ import {
   functionIdsSql,
   lockSql,
   nextNumberSql,
-} from "../../../core/sql/large_objects.ts";
+} from "../../../core/sql/rewrite/large_objects.ts";
 import { frameOf } from "../../../core/wire/frame.ts";
 import { decodeFrontend } from "../../../core/wire/frontend.ts";
 import type { Replica } from "./replica.ts";

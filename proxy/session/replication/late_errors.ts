@@ -2,9 +2,9 @@
  * A cancel request that arrives while a server logs the duration of a statement causes an error behind the
  * CommandComplete. Outside of a transaction block the statement may be committed by then, so all nodes must run it.
  */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { statementRanges } from "../../../core/sql/query_string.ts";
-import { isChained, undoesPart } from "../../../core/sql/transaction_end.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { isChained, undoesPart } from "../../../core/sql/analysis/transaction_end.ts";
+import { statementRanges } from "../../../core/sql/syntax/query_string.ts";
 import { FAILED, IDLE } from "../due_response.ts";
 import { WHOLE_SIZE_MAX } from "../messages.ts";
 import { sqlOfQuery, type TextParameters } from "../routing/client_texts.ts";

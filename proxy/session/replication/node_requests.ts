@@ -4,9 +4,9 @@
  */
 
 import { ABORTING } from "../../../core/routing/agreement.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { discardsAll } from "../../../core/sql/statement.ts";
-import { precedesSnapshot } from "../../../core/sql/transaction_block.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { precedesSnapshot } from "../../../core/sql/analysis/transaction_block.ts";
+import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import { takesSnapshot } from "../effects.ts";
 import { fieldOf } from "../server_frames.ts";
 import { commitOf, endsPlainly } from "../transaction_ends.ts";

@@ -1,5 +1,5 @@
 /** A session's wait for its nodes, as the search for deadlocks sees it (proxy/deadlock_search.ts). */
-import type { NodeId } from "../../../core/cluster/state.ts";
+import type { NodeId } from "../../../core/base/state.ts";
 import type { Replica } from "./replica.ts";
 
 export type TurnPhase = "awaits_snapshot" | "takes_snapshot" | "commits";

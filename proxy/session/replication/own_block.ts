@@ -2,8 +2,9 @@
  * In native replication, the transaction block in which pgpool runs the client's implicit transaction. It keeps the
  * locks on the main node until all nodes have run the statements, and undoes these when one node refuses.
  */
-import { withNamesFor } from "../../../core/sql/any_encoding.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { withNamesFor } from "../../../core/sql/syntax/any_encoding.ts";
 import { catalogAccessSql } from "../../cache/catalog_access.ts";
 import { isAtomicSql } from "../../cache/function_question.ts";
 import { IDLE } from "../due_response.ts";

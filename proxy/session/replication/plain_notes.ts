@@ -2,7 +2,7 @@
  * Records plain statements in the session's state. A transaction of them leaves that state as it was, so nothing is
  * recorded of it unless something else happens before its COMMIT. Then `catchUp` records what has run.
  */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import type { Destination } from "./destinations.ts";
 import type { NodeQuery } from "./replicated_queries.ts";
 import type { SegmentsHost } from "./segments_host.ts";

@@ -5,8 +5,8 @@
  * rows, a lost node) a script takes over, which finds all that was sent and answered as if it had done so
  * itself. Scripts call many more functions, which are slow when the processor has to load their code.
  */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { type Rewriting, withLiterals } from "../../../core/sql/rewrite.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { type Rewriting, withLiterals } from "../../../core/sql/rewrite/rewrite.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { areEqual } from "../../../core/wire/compare.ts";
 import { FAILED, IDLE, IN_TRANSACTION } from "../due_response.ts";

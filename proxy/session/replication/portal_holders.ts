@@ -2,8 +2,8 @@
  * Finds the nodes for a FETCH, MOVE, CLOSE or DECLARE that names the portal of a read. Only the node of its Bind has such a portal,
  * whereas all nodes have the cursors of DECLARE and of functions. Code may have given the portal's name to a cursor, so a node is asked.
  */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { literal } from "../../../core/sql/quoting.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { literal } from "../../../core/sql/syntax/quoting.ts";
 import { declares } from "../effects.ts";
 import type { Names, Portal, Prepared } from "../statements/statements.ts";
 import type { Replica } from "./replica.ts";

@@ -1,9 +1,9 @@
 /**
  * Prepares a statement for several nodes, in its own transaction: takes the locks of insert_lock, and asks
- * the main node for values that are put into the statement (core/sql/insert_lock.ts, rewrite.ts).
+ * the main node for values that are put into the statement (core/sql/rewrite/insert_lock.ts, rewrite.ts).
  */
-import { type InsertLock, takeInsertLock } from "../../../core/sql/insert_lock.ts";
-import { askedSql } from "../../../core/sql/rewrite.ts";
+import { type InsertLock, takeInsertLock } from "../../../core/sql/rewrite/insert_lock.ts";
+import { askedSql } from "../../../core/sql/rewrite/rewrite.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";

@@ -2,12 +2,16 @@
  * Above READ COMMITTED a query finds the catalogs as of its transaction's snapshot, but a write uses the present
  * definitions. So the columns of a table that has changed since the snapshot are read on another connection.
  */
-import { inHex, withNamesFor } from "../../../core/sql/any_encoding.ts";
-import { literal } from "../../../core/sql/quoting.ts";
-import { columnsSql } from "../../../core/sql/table_columns.ts";
-import { changedSinceSnapshotSql, isLockedHereSql } from "../../../core/sql/table_version.ts";
-import { selectWithoutJit } from "../../../core/sql/without_jit.ts";
-import type { WrittenTable } from "../../../core/sql/written_table.ts";
+
+import { columnsSql } from "../../../core/sql/rewrite/table_columns.ts";
+import {
+  changedSinceSnapshotSql,
+  isLockedHereSql,
+} from "../../../core/sql/rewrite/table_version.ts";
+import type { WrittenTable } from "../../../core/sql/rewrite/written_table.ts";
+import { inHex, withNamesFor } from "../../../core/sql/syntax/any_encoding.ts";
+import { literal } from "../../../core/sql/syntax/quoting.ts";
+import { selectWithoutJit } from "../../../core/sql/syntax/without_jit.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import type { CatalogQuestion } from "../../routing/catalog_lookups.ts";
 import type { Replica } from "./replica.ts";

@@ -3,7 +3,7 @@
  * transaction, so the session can continue with them. But the lost node must leave the cluster, as it would
  * miss later writes.
  */
-import { isLive } from "../../../core/cluster/state.ts";
+import { isLive } from "../../../core/base/state.ts";
 import { connectionLost } from "../forwarding/lost_server.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";

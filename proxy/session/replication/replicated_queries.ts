@@ -2,8 +2,7 @@
 
 import type { TextPart } from "../../../core/admin/in_text.ts";
 import type { ProxyReason, RouteReason } from "../../../core/routing/reasons.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import type { InsertLock } from "../../../core/sql/insert_lock.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import {
   leavesBlockOpen,
   mayPrecedeSnapshot,
@@ -12,9 +11,15 @@ import {
   partsBehindDefinitions,
   type QueryPart,
   queryParts,
-} from "../../../core/sql/query_parts.ts";
-import { mayUseDefaults } from "../../../core/sql/replicated_facts.ts";
-import { literals, placeBefore, type Rewriting, withLiterals } from "../../../core/sql/rewrite.ts";
+} from "../../../core/sql/analysis/query_parts.ts";
+import { mayUseDefaults } from "../../../core/sql/analysis/replicated_facts.ts";
+import type { InsertLock } from "../../../core/sql/rewrite/insert_lock.ts";
+import {
+  literals,
+  placeBefore,
+  type Rewriting,
+  withLiterals,
+} from "../../../core/sql/rewrite/rewrite.ts";
 import type { Protocol } from "../../routing/route.ts";
 import { anyWriteSql, mayReadCopyData } from "../effects.ts";
 import {

@@ -4,9 +4,9 @@
  * that has ended. So all nodes run the statements in the same order.
  */
 
-import type { NodeId } from "../../../core/cluster/state.ts";
-import { ProtocolViolation } from "../../../core/errors.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { ProtocolViolation } from "../../../core/base/errors.ts";
+import type { NodeId } from "../../../core/base/state.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { copyOfChunk } from "../../transport/garbage.ts";
 import type { Expected } from "../client_stream.ts";
 import type { ByteSink } from "../due_response.ts";

@@ -1,5 +1,5 @@
 /** Runs one script of a session at a time, and continues it as soon as it need not wait. */
-import { ProtocolViolation } from "../../../core/errors.ts";
+import { ProtocolViolation } from "../../../core/base/errors.ts";
 import { type StatementText, statementAhead } from "../statements/statement_ahead.ts";
 import type { Destinations } from "./destinations.ts";
 import type { ReplicaGroup } from "./replica_group.ts";

@@ -3,8 +3,8 @@
  * generator that handles messages of the client step by step, and yields what it waits for.
  */
 
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import type { InsertLock } from "../../../core/sql/insert_lock.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { InsertLock } from "../../../core/sql/rewrite/insert_lock.ts";
 import type { Protocol } from "../../routing/route.ts";
 import { syncMessage } from "../own_messages.ts";
 import type { ReplicationPorts, SessionPorts } from "../ports.ts";

@@ -1,12 +1,12 @@
 import type { RouteReason } from "../../../core/routing/reasons.ts";
-import type { InsertLock } from "../../../core/sql/insert_lock.ts";
+import type { InsertLock } from "../../../core/sql/rewrite/insert_lock.ts";
 import {
   literals,
   placeBefore,
   type Rewriting,
   withLiterals,
   withParameters,
-} from "../../../core/sql/rewrite.ts";
+} from "../../../core/sql/rewrite/rewrite.ts";
 import {
   bindWithValues,
   describedWithout,

@@ -6,7 +6,7 @@
  */
 import { isAnsweredByPgpool } from "../../../core/admin/in_text.ts";
 import type { RouteReason } from "../../../core/routing/reasons.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { frameOf } from "../../../core/wire/frame.ts";
 import { readsCopyData } from "../effects.ts";
 import {

@@ -1,6 +1,6 @@
 /** The functions of a session in native replication that `Segments` uses. */
 
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import type { OwnAnswers } from "../own_answers.ts";
 import type { ClientNames } from "../statements/client_names.ts";
 import type { StatementText } from "../statements/statement_ahead.ts";

@@ -4,9 +4,13 @@
  * one node has used numbers there, but must not run on the others. The transaction still holds the lock, so
  * no other session uses the sequences meanwhile.
  */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { quoteName } from "../../../core/sql/quoting.ts";
-import { catchUpSql, readSequenceLevels, sequenceLevelsSql } from "../../../core/sql/sequences.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import {
+  catchUpSql,
+  readSequenceLevels,
+  sequenceLevelsSql,
+} from "../../../core/sql/rewrite/sequences.ts";
+import { quoteName } from "../../../core/sql/syntax/quoting.ts";
 import { FAILED, IDLE } from "../due_response.ts";
 import { mayHoldSeveral } from "../effects.ts";
 import { fieldOf } from "../server_frames.ts";

@@ -3,12 +3,12 @@
  * statement is prepared again when its tables have changed since its Parse.
  */
 
-import type { NodeId } from "../../../core/cluster/state.ts";
-import { areSameSql } from "../../../core/sql/any_encoding.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { statementRanges } from "../../../core/sql/query_string.ts";
-import { quoteName } from "../../../core/sql/quoting.ts";
-import { mayUseDefaults } from "../../../core/sql/replicated_facts.ts";
+import type { NodeId } from "../../../core/base/state.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { mayUseDefaults } from "../../../core/sql/analysis/replicated_facts.ts";
+import { areSameSql } from "../../../core/sql/syntax/any_encoding.ts";
+import { statementRanges } from "../../../core/sql/syntax/query_string.ts";
+import { quoteName } from "../../../core/sql/syntax/quoting.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { FAILED } from "../due_response.ts";
 import { anyWriteSql, mayUseNames } from "../effects.ts";

@@ -3,8 +3,8 @@
  * with its own COMMIT, the other nodes must commit what the main node has committed, and nothing behind it. They must
  * also get the savepoints that it has set.
  */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { statementRanges } from "../../../core/sql/query_string.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { statementRanges } from "../../../core/sql/syntax/query_string.ts";
 import { IDLE } from "../due_response.ts";
 import { isSavepoint, mayHoldSeveral, runsCode } from "../effects.ts";
 import { queryMessage } from "../messages.ts";

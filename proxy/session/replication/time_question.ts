@@ -2,7 +2,7 @@
  * Asks the main node when its transaction began, in front of a write that tells this time. The question is a
  * FunctionCall, which the server neither parses nor plans.
  */
-import { momentText } from "../../../core/sql/time_of_day.ts";
+import { momentText } from "../../../core/sql/syntax/time_of_day.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";

@@ -4,7 +4,7 @@
  */
 
 import type { Agreement } from "../../../core/routing/agreement.ts";
-import { endOf, isChained } from "../../../core/sql/transaction_end.ts";
+import { endOf, isChained } from "../../../core/sql/analysis/transaction_end.ts";
 import { IDLE, IN_TRANSACTION } from "../due_response.ts";
 import { begins } from "../effects.ts";
 import { connectionLost } from "../forwarding/lost_server.ts";

@@ -3,9 +3,9 @@
  * answer tells the session, and how long that is valid.
  */
 
-import { type NodeId, replicates } from "../../../core/cluster/state.ts";
-import type { Log } from "../../../core/ports.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { Log } from "../../../core/base/ports.ts";
+import { type NodeId, replicates } from "../../../core/base/state.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import type { SessionCatalog } from "../../cache/session_catalog.ts";
 import type { CatalogQuestion } from "../../routing/catalog_lookups.ts";
 import type { PreparedStatements } from "../../routing/prepared_statements.ts";

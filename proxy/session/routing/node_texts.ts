@@ -3,13 +3,17 @@
  * must be locked first.
  */
 
-import { areSameSql } from "../../../core/sql/any_encoding.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { type InsertLock, insertLockOf } from "../../../core/sql/insert_lock.ts";
-import { READ_AS_WRITTEN } from "../../../core/sql/read_bits.ts";
-import { needsRewriting } from "../../../core/sql/replicated_facts.ts";
-import { type RewriteContext, type Rewriting, withLiterals } from "../../../core/sql/rewrite.ts";
-import { noTable } from "../../../core/sql/table_columns.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { READ_AS_WRITTEN } from "../../../core/sql/analysis/read_bits.ts";
+import { needsRewriting } from "../../../core/sql/analysis/replicated_facts.ts";
+import { type InsertLock, insertLockOf } from "../../../core/sql/rewrite/insert_lock.ts";
+import {
+  type RewriteContext,
+  type Rewriting,
+  withLiterals,
+} from "../../../core/sql/rewrite/rewrite.ts";
+import { noTable } from "../../../core/sql/rewrite/table_columns.ts";
+import { areSameSql } from "../../../core/sql/syntax/any_encoding.ts";
 import { isLongerThan } from "../../../core/wire/encodings.ts";
 import type { SessionCatalog } from "../../cache/session_catalog.ts";
 import { type StatementParser, TEXT_LENGTH_MAX } from "../../parser.ts";
@@ -42,7 +46,7 @@ export class NodeTexts {
   }
 
   /**
-   * The changes of the statement's text for several nodes (core/sql/rewrite.ts); undefined when there are
+   * The changes of the statement's text for several nodes (core/sql/rewrite/rewrite.ts); undefined when there are
    * none. Must be called after the decision on its route, and before the next decision.
    */
   rewriting(facts: StatementFacts, sql: string): Rewriting | undefined {
@@ -106,7 +110,7 @@ export class NodeTexts {
 
   /**
    * The locks that the statement needs before it goes to several nodes, in the order in which all sessions
-   * take them (core/sql/insert_lock.ts). Must be called like `rewriting`.
+   * take them (core/sql/rewrite/insert_lock.ts). Must be called like `rewriting`.
    */
   insertLocks(facts: StatementFacts, sql: string): readonly InsertLock[] {
     const { executed, prepares } = facts;

@@ -1,8 +1,9 @@
 /** Routes the plain statements of one session, by remembered routes where that is possible. */
-import type { NodeId } from "../../../core/cluster/state.ts";
-import type { Clock } from "../../../core/ports.ts";
-import type { FunctionName, StatementFacts } from "../../../core/sql/facts.ts";
-import { showsPrepared } from "../../../core/sql/session_objects.ts";
+
+import type { Clock } from "../../../core/base/ports.ts";
+import type { NodeId } from "../../../core/base/state.ts";
+import type { FunctionName, StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { showsPrepared } from "../../../core/sql/analysis/session_objects.ts";
 import type { SessionCatalog } from "../../cache/session_catalog.ts";
 import type { FunctionAnswer } from "../../routing/catalog_lookups.ts";
 import type { Freshness } from "../../routing/freshness.ts";

@@ -3,8 +3,8 @@
  * has changed on which the decision depends. All routes end when the first of their facts from the catalogs
  * expires.
  */
-import type { ClusterState, NodeId } from "../../../core/cluster/state.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { ClusterState, NodeId } from "../../../core/base/state.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import type { NodesRoute } from "../../routing/routes.ts";
 import type { RoutingRules } from "../../routing/rules.ts";
 

@@ -1,7 +1,8 @@
 /** Pgpool-II's lines about load balancing, which the log has at the level DEBUG1. */
-import type { NodeId } from "../../../core/cluster/state.ts";
-import type { Log } from "../../../core/ports.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+
+import type { Log } from "../../../core/base/ports.ts";
+import type { NodeId } from "../../../core/base/state.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import type { RecentlyWritten } from "../../routing/recently_written.ts";
 import type { NodesRoute } from "../../routing/routes.ts";
 

@@ -2,12 +2,13 @@
  * Routing for one session. It combines the decisions of proxy/routing with the state of the session, the
  * current cluster and rules, and the known catalog entries.
  */
-import { type ClusterState, type NodeId, roleOf } from "../../../core/cluster/state.ts";
-import type { Log, Random } from "../../../core/ports.ts";
-import { ownSet } from "../../../core/shared_empty.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { discardsAll } from "../../../core/sql/statement.ts";
-import { isChained } from "../../../core/sql/transaction_end.ts";
+
+import type { Log, Random } from "../../../core/base/ports.ts";
+import { ownSet } from "../../../core/base/shared_empty.ts";
+import { type ClusterState, type NodeId, roleOf } from "../../../core/base/state.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { isChained } from "../../../core/sql/analysis/transaction_end.ts";
+import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import type { TransactionStatus } from "../../../core/wire/backend.ts";
 import type { RecentWrites } from "../../cache/recent_writes.ts";
 import type { RelationCache } from "../../cache/relcache.ts";

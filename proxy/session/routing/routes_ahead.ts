@@ -1,6 +1,6 @@
 /** The routes of statements about an object that exists on certain nodes only. They come before all rules. */
-import { type ClusterState, type NodeId, primaryOrMain } from "../../../core/cluster/state.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { type ClusterState, type NodeId, primaryOrMain } from "../../../core/base/state.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { Route, RouteTable } from "../../routing/routes.ts";
 import type { StatementRegistry } from "../statements/statement_registry.ts";

@@ -7,7 +7,7 @@ import {
   type NodeId,
   primaryOrMain,
   settledPrimaryOrMain,
-} from "../../../core/cluster/state.ts";
+} from "../../../core/base/state.ts";
 
 interface RoutedClient {
   /** Whether the client is in a transaction, or a running message may begin one. */

@@ -3,9 +3,9 @@
  * them. This class knows which names a simple query replaces and which portals SQL closes. When a message turns
  * out to be discarded, it restores the earlier meaning of the name.
  */
-import { emptySet, ownSet } from "../../../core/shared_empty.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { discardsAll } from "../../../core/sql/statement.ts";
+import { emptySet, ownSet } from "../../../core/base/shared_empty.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import type { NameTarget } from "../../../core/wire/frontend.ts";
 import type { NodeLink, Outcome } from "../due_response.ts";
 import { declares, portalsClosed } from "../effects.ts";

@@ -1,5 +1,5 @@
 /** The columns of a statement's result, and whether they are those that the client was told. */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { decodeBackend, encodeBackend, type RowField } from "../../../core/wire/backend.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { frameOf } from "../../../core/wire/frame.ts";

@@ -4,7 +4,7 @@
  * PostgreSQL refuses another isolation level.
  */
 
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { areEqual } from "../../../core/wire/compare.ts";
 import type { NodeLink } from "../due_response.ts";
 import { fetches, mayReturnRows } from "../effects.ts";

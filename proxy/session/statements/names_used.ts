@@ -4,8 +4,8 @@
  * read only once, however many statements the session has prepared.
  */
 
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { namesIn } from "../../../core/sql/prepared_facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { namesIn } from "../../../core/sql/analysis/prepared_facts.ts";
 import { mayHoldSeveral, mayUseNames } from "../effects.ts";
 import type { StatementText } from "./statement_ahead.ts";
 

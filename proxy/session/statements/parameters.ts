@@ -1,5 +1,5 @@
 /** The parameters of a prepared statement. Their types are fixed by its first Parse. */
-import { TokenText } from "../../../core/sql/tokens.ts";
+import { TokenText } from "../../../core/sql/syntax/tokens.ts";
 import { encodeBackend, errorResponse } from "../../../core/wire/backend.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";

@@ -4,7 +4,7 @@
  * must not change result type"). So pgpool compares. It asks for the columns of those that SQL's PREPARE has made.
  */
 
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import type { Protocol } from "../../routing/route.ts";
 import { type DueResponse, IDLE, type NodeLink } from "../due_response.ts";
 import { AWAITED, askingFor } from "../forwarding/questions.ts";

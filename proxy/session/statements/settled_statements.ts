@@ -2,15 +2,15 @@
  * The prepared statements that take their names only when they exist for certain: those of SQL's PREPARE, and
  * those that pgpool answers itself. Unlike a Parse that was sent to a server, they are never undone.
  */
-import type { NodeId } from "../../../core/cluster/state.ts";
+import type { NodeId } from "../../../core/base/state.ts";
 import type {
   Changes,
   FunctionName,
   RelationName,
   StatementFacts,
-} from "../../../core/sql/facts.ts";
-import { type SnapshotPlace, snapshotPlace } from "../../../core/sql/snapshot_place.ts";
-import type { TableColumns } from "../../../core/sql/table_columns.ts";
+} from "../../../core/sql/analysis/facts.ts";
+import { type SnapshotPlace, snapshotPlace } from "../../../core/sql/analysis/snapshot_place.ts";
+import type { TableColumns } from "../../../core/sql/rewrite/table_columns.ts";
 import type { KnownStatement } from "../../routing/prepared_statements.ts";
 import type { NodeLink } from "../due_response.ts";
 import { bareStatement } from "../messages.ts";

@@ -1,5 +1,5 @@
 /** Finds the statement of a message that has arrived, but that the session has not handled yet. */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import { endOfText, text, WHOLE_SIZE_MAX } from "../messages.ts";

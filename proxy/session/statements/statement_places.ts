@@ -2,9 +2,9 @@
  * Tracks which nodes have which prepared statement, made by Parse or by SQL's PREPARE. Prepares a statement
  * on the primary before that executes it, and removes one from the other nodes when it was removed on one.
  */
-import type { NodeId } from "../../../core/cluster/state.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { leftPrepared } from "../../../core/sql/prepared_facts.ts";
+import type { NodeId } from "../../../core/base/state.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { leftPrepared } from "../../../core/sql/analysis/prepared_facts.ts";
 import type { Protocol } from "../../routing/route.ts";
 import { type DueResponse, type NodeLink, noLinks } from "../due_response.ts";
 import { mayUseNames } from "../effects.ts";

@@ -6,12 +6,12 @@
  * `previous` keeps what the name stood for.
  */
 
-import type { NodeId } from "../../../core/cluster/state.ts";
-import { changesByCallsToo } from "../../../core/sql/cache_facts.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
-import { leftPrepared } from "../../../core/sql/prepared_facts.ts";
-import { snapshotPlace } from "../../../core/sql/snapshot_place.ts";
-import { discardsAll } from "../../../core/sql/statement.ts";
+import type { NodeId } from "../../../core/base/state.ts";
+import { changesByCallsToo } from "../../../core/sql/analysis/cache_facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { leftPrepared } from "../../../core/sql/analysis/prepared_facts.ts";
+import { snapshotPlace } from "../../../core/sql/analysis/snapshot_place.ts";
+import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import type { CatalogLookups } from "../../routing/catalog_lookups.ts";
 import type { KnownStatement, PreparedStatements } from "../../routing/prepared_statements.ts";
 import { type NodeLink, nowhere } from "../due_response.ts";

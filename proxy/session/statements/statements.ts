@@ -3,7 +3,7 @@
  * prepared on the node of its Parse. For a Bind on another node it is first prepared there.
  */
 import type { RouteReason } from "../../../core/routing/reasons.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import type { RowField } from "../../../core/wire/backend.ts";
 import { type NodeLink, nowhere } from "../due_response.ts";
 import { mayReturnRows } from "../effects.ts";

@@ -1,6 +1,6 @@
 import { expect, test } from "bun:test";
 import { consoleTable } from "../../../core/admin/console_show.ts";
-import { nodeId } from "../../../core/cluster/state.ts";
+import { nodeId } from "../../../core/base/state.ts";
 import { AT, view } from "./views.ts";
 
 test("shared connections take none of the places that SHOW LISTS counts as free", () => {

@@ -1,6 +1,6 @@
 import { expect, test } from "bun:test";
 import { EventHistory, eventsBetween } from "../../../core/admin/events.ts";
-import { nodeId, withNode, withPrimary } from "../../../core/cluster/state.ts";
+import { nodeId, withNode, withPrimary } from "../../../core/base/state.ts";
 import { AT, cluster } from "./views.ts";
 
 const one = nodeId(1);

@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
 import { partsToAnswer, textForServers } from "../../../core/admin/in_text.ts";
-import { PgpoolError } from "../../../core/errors.ts";
+import { PgpoolError } from "../../../core/base/errors.ts";
 import { parser } from "../../golden/stage.ts";
 
 const readerOf = (standardStrings: boolean) => ({

@@ -1,7 +1,7 @@
 import { expect, test } from "bun:test";
 import { formerReport, joinedView, type WorkerReport } from "../../../core/admin/joined_view.ts";
 import type { ServerPoolView } from "../../../core/admin/view.ts";
-import { nodeId } from "../../../core/cluster/state.ts";
+import { nodeId } from "../../../core/base/state.ts";
 import { busy, view, waiting } from "./views.ts";
 
 const traffic = {

@@ -2,7 +2,7 @@ import { expect, test } from "bun:test";
 import type { Metric } from "../../../core/admin/metric.ts";
 import { metricsOf } from "../../../core/admin/metrics.ts";
 import type { AdminView } from "../../../core/admin/view.ts";
-import { nodeId } from "../../../core/cluster/state.ts";
+import { nodeId } from "../../../core/base/state.ts";
 import { AT, busy, view } from "./views.ts";
 
 const facts = {

@@ -1,6 +1,6 @@
 /** A view of two streaming nodes and two client slots, which tests can change. */
 import type { AdminView, PoolView, ProcessView } from "../../../core/admin/view.ts";
-import { type BackendNode, type ClusterState, nodeId } from "../../../core/cluster/state.ts";
+import { type BackendNode, type ClusterState, nodeId } from "../../../core/base/state.ts";
 import { REASON_INDEX } from "../../../core/routing/reasons.ts";
 import { load } from "../config/files.ts";
 

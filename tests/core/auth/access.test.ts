@@ -24,7 +24,7 @@ import {
   type ClientLogin,
   type ClientProof,
 } from "../../../core/auth/server.ts";
-import { AuthenticationFailed } from "../../../core/errors.ts";
+import { AuthenticationFailed } from "../../../core/base/errors.ts";
 import { authenticationOk } from "../../../core/wire/backend.ts";
 import { encodeText } from "../../../core/wire/text.ts";
 import { deriveScramKeys } from "./passwords.ts";

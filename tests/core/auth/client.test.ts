@@ -5,7 +5,7 @@ import { type BackendSecret, type ClientVoice, runDialogue } from "../../../core
 import type { HbaMethod } from "../../../core/auth/hba_options.ts";
 import type { Derivation } from "../../../core/auth/scram_keys.ts";
 import { authenticateClient, type ClientLogin } from "../../../core/auth/server.ts";
-import { AuthenticationFailed, PgpoolError, ProtocolViolation } from "../../../core/errors.ts";
+import { AuthenticationFailed, PgpoolError, ProtocolViolation } from "../../../core/base/errors.ts";
 import {
   type BackendMessage,
   encodeBackend,

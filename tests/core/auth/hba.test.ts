@@ -12,7 +12,7 @@ import {
   placeOf,
 } from "../../../core/auth/hba_match.ts";
 import { isInRange, maskOfBits, parseIp } from "../../../core/auth/ip.ts";
-import type { PgpoolError } from "../../../core/errors.ts";
+import type { PgpoolError } from "../../../core/base/errors.ts";
 
 const path = "/etc/pgpool/pool_hba.conf";
 

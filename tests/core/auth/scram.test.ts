@@ -12,7 +12,7 @@ import {
   scramServer,
 } from "../../../core/auth/scram.ts";
 import { parseVerifier, type ScramVerifier } from "../../../core/auth/scram_keys.ts";
-import { AuthenticationFailed, ProtocolViolation } from "../../../core/errors.ts";
+import { AuthenticationFailed, ProtocolViolation } from "../../../core/base/errors.ts";
 import { encodeText } from "../../../core/wire/text.ts";
 import { deriveScramKeys, formatVerifier } from "./passwords.ts";
 

@@ -13,7 +13,7 @@ import {
   type ClientLogin,
   type ClientProof,
 } from "../../../core/auth/server.ts";
-import { AuthenticationFailed, ProtocolViolation } from "../../../core/errors.ts";
+import { AuthenticationFailed, ProtocolViolation } from "../../../core/base/errors.ts";
 import { authenticationOk } from "../../../core/wire/backend.ts";
 import { ByteWriter } from "../../../core/wire/bytes.ts";
 import { frameOf } from "../../../core/wire/frame.ts";

@@ -3,7 +3,7 @@
  * clocks.
  */
 import type { AuthDialogue, AuthReply, BackendSecret } from "../../../core/auth/dialogue.ts";
-import { PgpoolError } from "../../../core/errors.ts";
+import { PgpoolError } from "../../../core/base/errors.ts";
 import { toErrorResponse } from "../../../core/wire/backend.ts";
 import { type Frame, FrameDecoder } from "../../../core/wire/frame.ts";
 import { deriveScramKeys } from "./passwords.ts";

@@ -1,7 +1,7 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
+import { nodeId } from "../../../core/base/state.ts";
 import { delayCommandLine, parseDelays } from "../../../core/cluster/delay_output.ts";
-import { nodeId } from "../../../core/cluster/state.ts";
 
 const one = { id: nodeId(1), hostname: "a.example", port: 5433 };
 const two = { id: nodeId(2), hostname: "/var/run", port: 5434 };

@@ -1,19 +1,19 @@
 import { describe, expect, test } from "bun:test";
 import {
-  carryOut,
-  type FailoverEffect,
-  type FailoverRules,
-} from "../../../core/cluster/failover.ts";
-import type { FailoverRequest } from "../../../core/cluster/failover_request.ts";
-import { isSameRequest, refusalOf } from "../../../core/cluster/refusals.ts";
-import {
   type ClusteringMode,
   type ClusterState,
   type NodeId,
   type NodeStatus,
   nodeId,
   withNode,
-} from "../../../core/cluster/state.ts";
+} from "../../../core/base/state.ts";
+import {
+  carryOut,
+  type FailoverEffect,
+  type FailoverRules,
+} from "../../../core/cluster/failover.ts";
+import type { FailoverRequest } from "../../../core/cluster/failover_request.ts";
+import { isSameRequest, refusalOf } from "../../../core/cluster/refusals.ts";
 import { loadConfig } from "../../../core/config/load.ts";
 
 const command = "d=%d h=%h m=%m H=%H M=%M P=%P N=%N";

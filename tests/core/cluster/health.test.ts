@@ -1,5 +1,6 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
+import { type NodeStatus, nodeId } from "../../../core/base/state.ts";
 import {
   type HealthEffect,
   type HealthEvent,
@@ -11,7 +12,6 @@ import {
   stepHealth,
   wakeAt,
 } from "../../../core/cluster/health.ts";
-import { type NodeStatus, nodeId } from "../../../core/cluster/state.ts";
 
 type Settings = Partial<HealthFacts["settings"]> &
   Partial<Pick<HealthFacts, "status" | "allowToFailover" | "streamsAgain" | "mayRestore">>;

@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
+import { BackendUnavailable } from "../../../core/base/errors.ts";
 import { lackOf } from "../../../core/cluster/lack.ts";
-import { BackendUnavailable } from "../../../core/errors.ts";
 
 const failed = (code: string, syscall?: string) =>
   Object.assign(new Error(code), { code, syscall });

@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
+import { nodeId } from "../../../core/base/state.ts";
 import { type CommandValues, commandLine } from "../../../core/cluster/placeholders.ts";
-import { nodeId } from "../../../core/cluster/state.ts";
 
 const node = (id: number) => ({
   id: nodeId(id),

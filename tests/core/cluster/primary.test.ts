@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
+import { nodeId } from "../../../core/base/state.ts";
 import { judgePrimary, type RoleAnswer } from "../../../core/cluster/primary.ts";
-import { nodeId } from "../../../core/cluster/state.ts";
 
 /** `p` a primary, `p3` one on timeline 3, `s` a standby, `s2` one that streams from node 2, `-` no answer. */
 function answersOf(text: string): readonly RoleAnswer[] {

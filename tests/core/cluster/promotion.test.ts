@@ -1,5 +1,6 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
+import { nodeId } from "../../../core/base/state.ts";
 import { lsnText } from "../../../core/cluster/lsn.ts";
 import { decidePromotion } from "../../../core/cluster/promotion.ts";
 import type {
@@ -8,7 +9,6 @@ import type {
   PromotionFacts,
   StandbyReport,
 } from "../../../core/cluster/promotion_facts.ts";
-import { nodeId } from "../../../core/cluster/state.ts";
 import { parseSyncNames, withFormerStandbys } from "../../../core/cluster/synchronous.ts";
 
 const standby = (node: number, changes: Partial<StandbyReport> = {}): StandbyReport => ({

@@ -1,5 +1,6 @@
 /** Whether a node may be recovered, and the words that do it. */
 import { describe, expect, test } from "bun:test";
+import { type ClusterState, nodeId } from "../../../core/base/state.ts";
 import {
   bytesLacking,
   callSql,
@@ -9,7 +10,6 @@ import {
   remoteStartCommand,
   stageCommand,
 } from "../../../core/cluster/recovery.ts";
-import { type ClusterState, nodeId } from "../../../core/cluster/state.ts";
 import { loadConfig } from "../../../core/config/load.ts";
 import { clusterOf } from "../../proxy/routing/rules.ts";
 

@@ -1,4 +1,13 @@
 import { describe, expect, test } from "bun:test";
+import {
+  type ClusteringMode,
+  type ClusterState,
+  type NodeId,
+  type NodeStatus,
+  nodeId,
+  withNode,
+  withPrimary,
+} from "../../../core/base/state.ts";
 import type { Lineage } from "../../../core/cluster/primary.ts";
 import {
   askedNodes,
@@ -9,15 +18,6 @@ import {
   type ReturnFacts,
   type ServerAnswer,
 } from "../../../core/cluster/returns.ts";
-import {
-  type ClusteringMode,
-  type ClusterState,
-  type NodeId,
-  type NodeStatus,
-  nodeId,
-  withNode,
-  withPrimary,
-} from "../../../core/cluster/state.ts";
 
 /** `u` up, `w` waiting, `d` down, `r` down by order, `a` down and awaited; and the primary: "uu 0". */
 function clusterOf(text: string, mode: ClusteringMode, at: number): ClusterState {

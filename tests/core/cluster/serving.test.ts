@@ -1,6 +1,6 @@
 import { expect, test } from "bun:test";
+import { nodeId, withNode, withPrimary } from "../../../core/base/state.ts";
 import { complaint, type HealthQuestion } from "../../../core/cluster/serving.ts";
-import { nodeId, withNode, withPrimary } from "../../../core/cluster/state.ts";
 import { cluster } from "../admin/views.ts";
 
 const ask = (

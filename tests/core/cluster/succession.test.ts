@@ -1,6 +1,6 @@
 import { expect, test } from "bun:test";
+import { nodeId } from "../../../core/base/state.ts";
 import type { Lineage, RoleAnswer } from "../../../core/cluster/primary.ts";
-import { nodeId } from "../../../core/cluster/state.ts";
 import { deposedNodes, successionOf } from "../../../core/cluster/succession.ts";
 import { clusterOf, configOf } from "../../proxy/routing/rules.ts";
 

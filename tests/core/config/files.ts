@@ -1,6 +1,7 @@
 /** Loads configurations from texts: `/etc/pgpool.conf` and other files that a test adds. */
+
+import { ConfigError } from "../../../core/base/errors.ts";
 import { type Loaded, loadConfig } from "../../../core/config/load.ts";
-import { ConfigError } from "../../../core/errors.ts";
 
 export const FILE = "/etc/pgpool.conf";
 

@@ -3,7 +3,7 @@ import { parseConfiguredPassword } from "../../../core/auth/password.ts";
 import { PasswordEntries } from "../../../core/auth/pool_passwd.ts";
 import { authQuestionOf } from "../../../core/config/auth_query.ts";
 import { fromPgbouncer, parseIni, passwordFileOf } from "../../../core/config/from_pgbouncer.ts";
-import { DEFAULT_AUTH_QUERY } from "../../../core/config/params_session.ts";
+import { DEFAULT_AUTH_QUERY } from "../../../core/config/parameters/params_session.ts";
 import { load } from "./files.ts";
 
 const imported = (text: string, others: Record<string, string> = {}) =>

@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
 import { RENAMED } from "../../../core/config/legacy.ts";
-import { paramNames } from "../../../core/config/params.ts";
+import { paramNames } from "../../../core/config/parameters/params.ts";
 import { errorOf, load } from "./files.ts";
 
 const config = (text: string) => load(text).config;

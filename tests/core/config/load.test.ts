@@ -1,10 +1,10 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
-import { decodeConfText } from "../../../core/config/conf_text.ts";
+import { ConfigError } from "../../../core/base/errors.ts";
 import { examineConfig, loadConfig } from "../../../core/config/load.ts";
-import { chapters, paramNames, params } from "../../../core/config/params.ts";
+import { chapters, paramNames, params } from "../../../core/config/parameters/params.ts";
 import { sampleText } from "../../../core/config/sample.ts";
-import { ConfigError } from "../../../core/errors.ts";
+import { decodeConfText } from "../../../core/wire/conf_text.ts";
 import { encodeText } from "../../../core/wire/text.ts";
 import { errorOf, FILE, load, source } from "./files.ts";
 import { knownNames } from "./known_names.ts";

@@ -1,8 +1,8 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import { formatWithUnit, parseInteger } from "../../../core/config/number.ts";
-import type { NumberRow, Unit } from "../../../core/config/param.ts";
-import { rowOf } from "../../../core/config/params.ts";
+import type { NumberRow, Unit } from "../../../core/config/parameters/param.ts";
+import { rowOf } from "../../../core/config/parameters/params.ts";
 import { formatValue, parseValue } from "../../../core/config/value.ts";
 import { errorOf } from "./files.ts";
 

@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import { connectionParams } from "../../../core/config/params_session.ts";
+import { connectionParams } from "../../../core/config/parameters/params_session.ts";
 import { formatValue, parseValue } from "../../../core/config/value.ts";
 import { limitsOf, reloadedFor, workerCountOf } from "../../../core/config/workers.ts";
 import { load } from "./files.ts";

@@ -1,10 +1,10 @@
 /** Computes facts and rewritings without the parser's memory. The remembered ones must equal them. */
 
-import { factsOf, type StatementFacts } from "../../../core/sql/facts.ts";
-import { statementsOf } from "../../../core/sql/parse_tree.ts";
-import type { RewriteContext, Rewriting } from "../../../core/sql/rewrite.ts";
-import { planRewriting } from "../../../core/sql/rewrite_plan.ts";
-import { TokenText } from "../../../core/sql/tokens.ts";
+import { factsOf, type StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { RewriteContext, Rewriting } from "../../../core/sql/rewrite/rewrite.ts";
+import { planRewriting } from "../../../core/sql/rewrite/rewrite_plan.ts";
+import { statementsOf } from "../../../core/sql/syntax/parse_tree.ts";
+import { TokenText } from "../../../core/sql/syntax/tokens.ts";
 import { compileGrammar, Grammar } from "../../../proxy/grammar.ts";
 
 export type Afresh = {

@@ -37,8 +37,13 @@ const texts: readonly [string, string][] = [
 /** In a process of its own, as nothing else can end a search by a regular expression. */
 const script = `
   const names = ${JSON.stringify([
-    ...["proxy/parser.ts", "proxy/pooling/remains.ts", "core/sql/tokens.ts", "core/redact.ts"],
-    ...["core/sql/cache_facts.ts", "core/admin/console_command.ts"],
+    ...[
+      "proxy/parser.ts",
+      "proxy/pooling/remains.ts",
+      "core/sql/syntax/tokens.ts",
+      "core/log/redact.ts",
+    ],
+    ...["core/sql/analysis/cache_facts.ts", "core/admin/console_command.ts"],
   ])};
   const modules = await Promise.all(names.map((name) => import(process.argv[1] + name)));
   const all = Object.assign({}, ...modules);

@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
-import { ProtocolViolation } from "../../../core/errors.ts";
+import { ProtocolViolation } from "../../../core/base/errors.ts";
 import { ByteReader, ByteWriter } from "../../../core/wire/bytes.ts";
 
 /** One step of writing, and the reading that must give the same value back. */

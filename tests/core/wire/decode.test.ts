@@ -2,7 +2,7 @@
 
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
-import { AuthenticationFailed, ProtocolViolation } from "../../../core/errors.ts";
+import { AuthenticationFailed, ProtocolViolation } from "../../../core/base/errors.ts";
 import {
   type BackendMessage,
   commandComplete,

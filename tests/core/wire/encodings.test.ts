@@ -1,6 +1,6 @@
 import { expect, test } from "bun:test";
 import fc from "fast-check";
-import { literal } from "../../../core/sql/quoting.ts";
+import { literal } from "../../../core/sql/syntax/quoting.ts";
 import {
   asShown,
   characterCount,

@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
-import { ProtocolViolation } from "../../../core/errors.ts";
+import { ProtocolViolation } from "../../../core/base/errors.ts";
 import { encodeBackend, readyForQuery } from "../../../core/wire/backend.ts";
 import { BACKEND, FRONTEND } from "../../../core/wire/codes.ts";
 import {

@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
-import { ProtocolViolation } from "../../../core/errors.ts";
+import { ProtocolViolation } from "../../../core/base/errors.ts";
 import { encodeBackend, toErrorResponse } from "../../../core/wire/backend.ts";
 import { frameOf } from "../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";

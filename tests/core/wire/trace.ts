@@ -5,7 +5,7 @@
  * never printed: passwords, what SASL and GSS exchange, cancel keys.
  */
 
-import { PgpoolError } from "../../../core/errors.ts";
+import { PgpoolError } from "../../../core/base/errors.ts";
 import {
   type BackendMessage,
   decodeBackend,

@@ -1,6 +1,6 @@
 import { beforeAll, describe, expect, test } from "bun:test";
-import { nodeId } from "../../../core/cluster/state.ts";
-import type { Changes } from "../../../core/sql/facts.ts";
+import { nodeId } from "../../../core/base/state.ts";
+import type { Changes } from "../../../core/sql/analysis/facts.ts";
 import type { FunctionNature, RelationNature } from "../../../proxy/cache/cache_questions.ts";
 import { DatabaseCatalog } from "../../../proxy/cache/cached_database.ts";
 import { FreshReads } from "../../../proxy/cache/fresh_reads.ts";

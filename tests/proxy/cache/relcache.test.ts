@@ -1,6 +1,6 @@
 import { beforeEach, describe, expect, test } from "bun:test";
-import { factsOf, type Redefines, type StatementFacts } from "../../../core/sql/facts.ts";
-import { qualifiedName } from "../../../core/sql/parse_tree.ts";
+import { factsOf, type Redefines, type StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { qualifiedName } from "../../../core/sql/syntax/parse_tree.ts";
 import { catalogSql } from "../../../proxy/cache/catalog_sql.ts";
 import { RelationCache } from "../../../proxy/cache/relcache.ts";
 import type { SessionCatalog } from "../../../proxy/cache/session_catalog.ts";

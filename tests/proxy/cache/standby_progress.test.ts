@@ -1,6 +1,6 @@
 import { expect, test } from "bun:test";
+import { nodeId } from "../../../core/base/state.ts";
 import { lsnOf } from "../../../core/cluster/lsn.ts";
-import { nodeId } from "../../../core/cluster/state.ts";
 import { StandbyProgress } from "../../../proxy/cache/standby_progress.ts";
 
 const standby = nodeId(1);

@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import { nodeId } from "../../../core/cluster/state.ts";
+import { nodeId } from "../../../core/base/state.ts";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";
 import { StrictReads } from "../../../proxy/cache/strict_reads.ts";
 import { StatementParser } from "../../../proxy/parser.ts";

@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import { type Changes, factsOf } from "../../../core/sql/facts.ts";
+import { type Changes, factsOf } from "../../../core/sql/analysis/facts.ts";
 import type { DatabaseAnswer } from "../../../proxy/cache/cache_questions.ts";
 import { DatabaseCatalog } from "../../../proxy/cache/cached_database.ts";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";

@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
 import { BackendRefused } from "../../../core/auth/client.ts";
-import { AuthenticationFailed, BackendUnavailable } from "../../../core/errors.ts";
+import { AuthenticationFailed, BackendUnavailable } from "../../../core/base/errors.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import { failingOf, pause, reasonOf, TooSlow } from "../../../proxy/cluster/connection.ts";
 

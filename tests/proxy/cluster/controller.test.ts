@@ -1,8 +1,8 @@
 import { describe, expect, test } from "bun:test";
-import { type ClusterState, nodeId } from "../../../core/cluster/state.ts";
+import type { Log } from "../../../core/base/ports.ts";
+import { type ClusterState, nodeId } from "../../../core/base/state.ts";
 import { loadConfig } from "../../../core/config/load.ts";
 import type { BackendConfig } from "../../../core/config/schema.ts";
-import type { Log } from "../../../core/ports.ts";
 import { Controller } from "../../../proxy/cluster/controller.ts";
 import { eventually } from "../../cluster/machine.ts";
 

@@ -1,8 +1,8 @@
 import { describe, expect, test } from "bun:test";
-import { nodeId } from "../../../core/cluster/state.ts";
+import type { Log } from "../../../core/base/ports.ts";
+import { nodeId } from "../../../core/base/state.ts";
 import { loadConfig } from "../../../core/config/load.ts";
 import type { Config } from "../../../core/config/schema.ts";
-import type { Log } from "../../../core/ports.ts";
 import { delaysByCommand } from "../../../proxy/cluster/delay_command.ts";
 
 function configOf(command: string, nodes = 3): Config {

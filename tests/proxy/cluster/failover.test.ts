@@ -1,9 +1,9 @@
 import { describe, expect, test } from "bun:test";
+import type { Log } from "../../../core/base/ports.ts";
+import { type NodeId, nodeId } from "../../../core/base/state.ts";
 import type { OrderResult, RequestDetails, Verdict } from "../../../core/cluster/control.ts";
 import type { FailoverRequest } from "../../../core/cluster/failover_request.ts";
-import { type NodeId, nodeId } from "../../../core/cluster/state.ts";
 import { loadConfig } from "../../../core/config/load.ts";
-import type { Log } from "../../../core/ports.ts";
 import { Controller } from "../../../proxy/cluster/controller.ts";
 import { Failover } from "../../../proxy/cluster/failover.ts";
 

@@ -1,7 +1,7 @@
 import { expect, test } from "bun:test";
+import type { Log } from "../../../core/base/ports.ts";
+import { type NodeId, nodeId } from "../../../core/base/state.ts";
 import type { Told } from "../../../core/cluster/patroni.ts";
-import { type NodeId, nodeId } from "../../../core/cluster/state.ts";
-import type { Log } from "../../../core/ports.ts";
 import { Members } from "../../../proxy/cluster/members.ts";
 import { eventually } from "../../cluster/machine.ts";
 

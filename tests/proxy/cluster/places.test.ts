@@ -1,6 +1,6 @@
 import { expect, test } from "bun:test";
 import { networkInterfaces } from "node:os";
-import { nodeId } from "../../../core/cluster/state.ts";
+import { nodeId } from "../../../core/base/state.ts";
 import { backendAt } from "../../../proxy/cluster/places.ts";
 
 const backend = (id: number, hostname: string, port: number) => ({

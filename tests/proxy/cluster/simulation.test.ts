@@ -4,6 +4,14 @@
  * health checks and the promotion's decision are the real ones.
  */
 import { describe, expect, test } from "bun:test";
+import type { Log } from "../../../core/base/ports.ts";
+import {
+  type ClusterState,
+  changeOf,
+  isLive,
+  type NodeId,
+  nodeId,
+} from "../../../core/base/state.ts";
 import type { LostPrimary } from "../../../core/cluster/failover.ts";
 import {
   judgePrimary,
@@ -13,16 +21,8 @@ import {
 } from "../../../core/cluster/primary.ts";
 import { decidePromotion } from "../../../core/cluster/promotion.ts";
 import type { Fence } from "../../../core/cluster/promotion_facts.ts";
-import {
-  type ClusterState,
-  changeOf,
-  isLive,
-  type NodeId,
-  nodeId,
-} from "../../../core/cluster/state.ts";
 import { successionOf } from "../../../core/cluster/succession.ts";
 import { loadConfig } from "../../../core/config/load.ts";
-import type { Log } from "../../../core/ports.ts";
 import { Controller } from "../../../proxy/cluster/controller.ts";
 import { Failover } from "../../../proxy/cluster/failover.ts";
 import { HealthChecks } from "../../../proxy/cluster/health_check.ts";

@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import { nodeId } from "../../../core/cluster/state.ts";
+import { nodeId } from "../../../core/base/state.ts";
 import { StatsReaders } from "../../../proxy/cluster/stats_readers.ts";
 
 test("who reads all statistics is asked again when the answer is old, and kept while nobody answers", async () => {

@@ -1,8 +1,8 @@
 /** What becomes of a client whose connection to a server is refused. */
 import { expect, test } from "bun:test";
 import { BackendRefused } from "../../../core/auth/client.ts";
-import { type NodeId, nodeId } from "../../../core/cluster/state.ts";
-import type { PgpoolError } from "../../../core/errors.ts";
+import type { PgpoolError } from "../../../core/base/errors.ts";
+import { type NodeId, nodeId } from "../../../core/base/state.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import { ClientLeases, type LeaseHost } from "../../../proxy/pooling/client_leases.ts";
 import { CodeSummaries } from "../../../proxy/pooling/code_summaries.ts";

@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import { nodeId } from "../../../core/cluster/state.ts";
+import { nodeId } from "../../../core/base/state.ts";
 import { CodeSummaries } from "../../../proxy/pooling/code_summaries.ts";
 import { HiddenCode } from "../../../proxy/pooling/hidden_code.ts";
 import { parser } from "../../golden/stage.ts";

@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import type { NodeId } from "../../../core/cluster/state.ts";
+import type { NodeId } from "../../../core/base/state.ts";
 import { ClientRemains } from "../../../proxy/pooling/client_remains.ts";
 import { CodeSummaries } from "../../../proxy/pooling/code_summaries.ts";
 import { HiddenCode } from "../../../proxy/pooling/hidden_code.ts";

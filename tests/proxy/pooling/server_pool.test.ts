@@ -1,7 +1,7 @@
 /** Who gets which connection, and when another is opened. */
 import { expect, test } from "bun:test";
 import { BackendRefused } from "../../../core/auth/client.ts";
-import { nodeId } from "../../../core/cluster/state.ts";
+import { nodeId } from "../../../core/base/state.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import type { Backend } from "../../../proxy/backend.ts";
 import { Lease, type Tenant } from "../../../proxy/pooling/lease.ts";

@@ -1,7 +1,7 @@
 /** Pools under one max_db_connections or max_user_connections. Time is played, a millisecond at a step. */
 
 import { afterEach, beforeEach, describe, expect, jest, spyOn, test } from "bun:test";
-import { nodeId } from "../../../core/cluster/state.ts";
+import { nodeId } from "../../../core/base/state.ts";
 import { encodeBackend, errorResponse, readyForQuery } from "../../../core/wire/backend.ts";
 import { encodeText } from "../../../core/wire/text.ts";
 import { Endpoints } from "../../../proxy/endpoints.ts";

@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
-import { nodeId } from "../../../core/cluster/state.ts";
+import { nodeId } from "../../../core/base/state.ts";
 import { chooseLoadBalanceNode, isTooLate, type Reader } from "../../../proxy/routing/balance.ts";
 import { clusterOf, rulesOf, type Settings } from "./rules.ts";
 

@@ -3,7 +3,7 @@
  * tests use it: one of the decision alone, and one with real servers.
  */
 
-import type { ClusteringMode } from "../../../core/cluster/state.ts";
+import type { ClusteringMode } from "../../../core/base/state.ts";
 import groups from "./routing_cases.json";
 import type { Settings } from "./rules.ts";
 

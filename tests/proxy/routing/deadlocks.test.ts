@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import { nodeId } from "../../../core/cluster/state.ts";
+import { nodeId } from "../../../core/base/state.ts";
 import { commitDeadlocksOf, confirmedBy, deadlocksOf } from "../../../core/routing/deadlocks.ts";
 
 /** A letter names a session, whose process has the same number on each node. Capital letters are of no session. */

@@ -5,7 +5,7 @@
 
 import { beforeAll, describe, expect, test } from "bun:test";
 import { routeTable } from "../../../core/admin/show_route.ts";
-import { nodeId } from "../../../core/cluster/state.ts";
+import { nodeId } from "../../../core/base/state.ts";
 import { RelationCache } from "../../../proxy/cache/relcache.ts";
 import { StatementParser } from "../../../proxy/parser.ts";
 import type { CatalogQuestion } from "../../../proxy/routing/catalog_lookups.ts";

@@ -4,7 +4,7 @@
  */
 
 import { beforeAll, beforeEach, expect, test } from "bun:test";
-import { nodeId } from "../../../core/cluster/state.ts";
+import { nodeId } from "../../../core/base/state.ts";
 import type { TransactionStatus } from "../../../core/wire/backend.ts";
 import type { RecentWrites } from "../../../proxy/cache/recent_writes.ts";
 import { StatementParser } from "../../../proxy/parser.ts";

@@ -1,6 +1,6 @@
 /** The list of the functions that a session has run has a limit. */
 import { expect, test } from "bun:test";
-import { qualifiedName } from "../../../core/sql/parse_tree.ts";
+import { qualifiedName } from "../../../core/sql/syntax/parse_tree.ts";
 import type { CatalogLookups, FunctionAnswer } from "../../../proxy/routing/catalog_lookups.ts";
 import {
   dateRan,

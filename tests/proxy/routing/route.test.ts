@@ -1,7 +1,7 @@
 /** Reasons, questions and the session's memory: what the table of destinations does not show. */
 
 import { beforeAll, beforeEach, describe, expect, test } from "bun:test";
-import { type BackendNode, type ClusterState, nodeId } from "../../../core/cluster/state.ts";
+import { type BackendNode, type ClusterState, nodeId } from "../../../core/base/state.ts";
 import type { TransactionStatus } from "../../../core/wire/backend.ts";
 import { StatementParser } from "../../../proxy/parser.ts";
 import type { CatalogLookups } from "../../../proxy/routing/catalog_lookups.ts";

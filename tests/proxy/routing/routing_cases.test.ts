@@ -4,7 +4,7 @@
  */
 
 import { beforeAll, describe, expect, test } from "bun:test";
-import { type ClusterState, type NodeId, nodeId } from "../../../core/cluster/state.ts";
+import { type ClusterState, type NodeId, nodeId } from "../../../core/base/state.ts";
 import type { TransactionStatus } from "../../../core/wire/backend.ts";
 import { StatementParser } from "../../../proxy/parser.ts";
 import { decideRoute } from "../../../proxy/routing/route.ts";

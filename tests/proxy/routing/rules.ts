@@ -1,8 +1,8 @@
 /** Makes rules, clusters and catalogs for tests of routing, from the few values that a test needs. */
 
-import { type BackendNode, type ClusterState, nodeId } from "../../../core/cluster/state.ts";
+import { type BackendNode, type ClusterState, nodeId } from "../../../core/base/state.ts";
 import { loadConfig } from "../../../core/config/load.ts";
-import { noTable } from "../../../core/sql/table_columns.ts";
+import { noTable } from "../../../core/sql/rewrite/table_columns.ts";
 import { RecentWrites } from "../../../proxy/cache/recent_writes.ts";
 import type { CatalogLookups, FunctionLeaves } from "../../../proxy/routing/catalog_lookups.ts";
 import type { RecentlyWritten } from "../../../proxy/routing/recently_written.ts";

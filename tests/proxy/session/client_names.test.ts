@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import { nodeId } from "../../../core/cluster/state.ts";
+import { nodeId } from "../../../core/base/state.ts";
 import { NodeLink } from "../../../proxy/session/due_response.ts";
 import { ClientNames } from "../../../proxy/session/statements/client_names.ts";
 import { StatementRegistry } from "../../../proxy/session/statements/statement_registry.ts";

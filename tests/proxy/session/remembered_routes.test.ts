@@ -1,6 +1,6 @@
 import { expect, test } from "bun:test";
-import { nodeId } from "../../../core/cluster/state.ts";
-import { factsOf } from "../../../core/sql/facts.ts";
+import { nodeId } from "../../../core/base/state.ts";
+import { factsOf } from "../../../core/sql/analysis/facts.ts";
 import { areCurrent, RememberedRoutes } from "../../../proxy/session/routing/remembered_routes.ts";
 import { clusterOf, rulesOf } from "../routing/rules.ts";
 

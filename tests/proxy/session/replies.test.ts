@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import { nodeId } from "../../../core/cluster/state.ts";
+import { nodeId } from "../../../core/base/state.ts";
 import { noticeResponse } from "../../../core/wire/backend.ts";
 import { ClientTransaction } from "../../../proxy/routing/client_transaction.ts";
 import type { ReplyEvents } from "../../../proxy/session/forwarding/due_order.ts";

@@ -1,6 +1,6 @@
 /** Known requests are found by a key, so that a search compares only the one that is likely to match. */
 import { expect, test } from "bun:test";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { RecentParses } from "../../../proxy/session/plain/recent_parses.ts";
 import { requestKey } from "../../../proxy/session/plain/request_keys.ts";

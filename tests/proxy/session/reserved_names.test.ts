@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import { nodeId } from "../../../core/cluster/state.ts";
+import { nodeId } from "../../../core/base/state.ts";
 import { frameOf } from "../../../core/wire/frame.ts";
 import { DueResponse, NodeLink } from "../../../proxy/session/due_response.ts";
 import { ReservedNames } from "../../../proxy/session/statements/reserved_names.ts";

@@ -1,5 +1,5 @@
 /** Routes statements for a session, with a catalog that answers at once. */
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import type { CatalogQuestion } from "../../../proxy/routing/catalog_lookups.ts";
 import type { Route } from "../../../proxy/routing/routes.ts";
 import type { SessionRouter } from "../../../proxy/session/routing/router.ts";

@@ -1,8 +1,8 @@
 /** Routing as sessions use it: what it costs in questions to the catalogs. */
 
 import { expect, test } from "bun:test";
-import { nodeId } from "../../../core/cluster/state.ts";
-import type { Log } from "../../../core/ports.ts";
+import type { Log } from "../../../core/base/ports.ts";
+import { nodeId } from "../../../core/base/state.ts";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";
 import { RelationCache } from "../../../proxy/cache/relcache.ts";
 import { StrictReads } from "../../../proxy/cache/strict_reads.ts";

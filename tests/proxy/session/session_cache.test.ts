@@ -1,6 +1,6 @@
 /** What a session makes of `read_consistency`, message by message. */
 import { expect, test } from "bun:test";
-import { nodeId } from "../../../core/cluster/state.ts";
+import { nodeId } from "../../../core/base/state.ts";
 import { encodeBackend } from "../../../core/wire/backend.ts";
 import { encodeFrontend, type FrontendMessage } from "../../../core/wire/frontend.ts";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";

@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import type { RelationName } from "../../../core/sql/facts.ts";
+import type { RelationName } from "../../../core/sql/analysis/facts.ts";
 import { DatabaseCatalog, type Versioned } from "../../../proxy/cache/cached_database.ts";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";
 import type { SharedResults } from "../../../proxy/cache/shared_results.ts";

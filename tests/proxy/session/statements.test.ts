@@ -1,6 +1,6 @@
 import { expect, test } from "bun:test";
-import { nodeId } from "../../../core/cluster/state.ts";
-import type { StatementFacts } from "../../../core/sql/facts.ts";
+import { nodeId } from "../../../core/base/state.ts";
+import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { NodeLink } from "../../../proxy/session/due_response.ts";
 import { StatementRegistry } from "../../../proxy/session/statements/statement_registry.ts";
 import { Prepared } from "../../../proxy/session/statements/statements.ts";

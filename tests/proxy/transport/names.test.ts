@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import type { Log } from "../../../core/ports.ts";
+import type { Log } from "../../../core/base/ports.ts";
 import { KnownNames } from "../../../proxy/transport/names.ts";
 
 function resolver() {

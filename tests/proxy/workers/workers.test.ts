@@ -1,5 +1,5 @@
 import { expect, mock, test } from "bun:test";
-import type { Log } from "../../../core/ports.ts";
+import type { Log } from "../../../core/base/ports.ts";
 import type { MainDuties } from "../../../proxy/workers/duties.ts";
 import { Reports } from "../../../proxy/workers/reports.ts";
 import { Workers } from "../../../proxy/workers/workers.ts";

@@ -1,0 +1,102 @@
+/**
+ * Removes passwords from statements before they are logged or shown. This also works for text with syntax
+ * errors, which is logged too.
+ */
+import { tokensOf } from "../sql/syntax/tokens.ts";
+
+const HIDDEN = "*****";
+
+/** What ends so is the name of a secret: a column, an option of a role, of a server or of a connection. */
+const SECRET_NAME = "passw(?:or)?d|scram_(?:client|server)_key|oauth_client_secret";
+const NAMES_SECRET = new RegExp(`(?:${SECRET_NAME})"?$`, "i");
+
+/** As PostgreSQL stores it: whoever has it can try passwords, or log in by md5. */
+const VERIFIER = /(SCRAM-SHA-256\$|\bmd5)(?:(?<=\$)[^\s'"]+|[0-9a-f]{32}\b)/g;
+
+/** Whether there can be anything to hide: most statements are done with that. */
+const MAY_TELL = new RegExp(`${SECRET_NAME}|://|SCRAM-SHA-256\\$|md5[0-9a-f]{32}`, "i");
+
+/**
+ * `PASSWORD '…'` wherever it stands, as in a text whose quotes do not match; one without end runs to the end.
+ * Only short comments are skipped, as each word may have one that runs to the end.
+ */
+const PASSWORD_CLAUSE =
+  /(\bpassword(?:\s|\/\*[^*]*\*\/|--[^\n]{0,99}\n)+)(?!'+\*{5}')(?:(?:[eE]|[uU]&)?'(?:[^'\\]|\\.|'')*(?:'|\\?$)|(\$[A-Za-z_0-9]*\$)[\s\S]*?(?:\2|$))/gi;
+
+const IN_CONNECTION_STRING = new RegExp(
+  `((?:${SECRET_NAME})\\s*=\\s*)(?:'(?:[^'\\\\]|\\\\.)*'?|(?:[^\\s'\\\\]|\\\\.)+)`,
+  "gis",
+);
+const IN_URL = /(\b[a-z]+:\/\/[^\s:/@']*:)[^\s/']+(?=@)/gi;
+
+/** The same text with every password replaced by asterisks. */
+export function redactPasswords(sql: string): string {
+  if (!MAY_TELL.test(sql)) return sql;
+  return redactStatements(sql, 0)
+    .replace(PASSWORD_CLAUSE, `$1'${HIDDEN}'`)
+    .replace(IN_URL, `$1${HIDDEN}`)
+    .replace(VERIFIER, `$1${HIDDEN}`);
+}
+
+/** What a server says of a statement. It may quote a password that was written without quotes. */
+export function redactAnswer(message: string, sql: string): string {
+  const shown = redactPasswords(sql);
+  return shown === sql ? message.replace(VERIFIER, `$1${HIDDEN}`) : quotesOnly(message, shown);
+}
+
+/** The message without what stands in quotes, unless it is a part of `known`. */
+export function quotesOnly(message: string, known: string): string {
+  return message.replace(/"(.*)"/s, (quoted, words: string) =>
+    known.includes(words) ? quoted : `"${HIDDEN}"`,
+  );
+}
+
+/** Strings behind the name of a secret are hidden, and the other strings are looked through. */
+function redactStatements(sql: string, depth: number): string {
+  let redacted = "";
+  let at = 0;
+  const put = (text: string, from: number, to: number) => {
+    redacted += sql.slice(at, from) + text;
+    at = to;
+  };
+  /** The words of the statement so far, as many as tell whether it is about a role. */
+  let beginning = "";
+  let isNamed = false;
+  for (const { kind, from, to } of tokensOf(sql)) {
+    if (kind === "string") {
+      put(isNamed ? `'${HIDDEN}'` : redactString(sql.slice(from, to), depth), from, to);
+      isNamed = false;
+      continue;
+    }
+    const token = sql.slice(from, Math.min(to, from + 100));
+    if (isNamed && /^[=:>]+$/.test(token)) continue;
+    // A password without quotes. Nobody knows where it ends.
+    if (isNamed && ABOUT_ROLE.test(beginning) && !/^null$/i.test(token)) {
+      put(`'${HIDDEN}'`, from, sql.length);
+      break;
+    }
+    isNamed = kind !== "sign" && NAMES_SECRET.test(token);
+    if (token === ";") beginning = "";
+    else if (beginning.length < 20) beginning += `${token} `;
+  }
+  return redacted + sql.slice(at);
+}
+
+const ABOUT_ROLE = /^(?:create|alter) (?:role|user|group) /i;
+
+/** Strings within strings within strings are hidden as a whole. */
+const DEPTH_MAX = 3;
+
+/** A string may hold a connection string, an URL, or statements. */
+function redactString(literal: string, depth: number): string {
+  if (!MAY_TELL.test(literal)) return literal;
+  const [tag] = /^\$\w*\$/.exec(literal) ?? [];
+  const from = tag?.length ?? literal.indexOf("'") + 1;
+  const end = literal.endsWith(tag ?? "'") ? literal.length - (tag?.length ?? 1) : literal.length;
+  const written = literal.slice(from, Math.max(from, end));
+  const text = tag === undefined ? written.replace(/''|\\'/g, "'") : written;
+  const inner = depth === DEPTH_MAX ? HIDDEN : redactStatements(text, depth + 1);
+  const redacted = inner.replace(IN_CONNECTION_STRING, `$1${HIDDEN}`);
+  if (redacted === text) return literal;
+  return `${literal.slice(0, from)}${tag === undefined ? redacted.replaceAll("'", "''") : redacted}${tag ?? "'"}`;
+}

@@ -1,0 +1,367 @@
+/**
+ * The facts about a statement for the query cache: whether its result may be cached, and which cached
+ * results it makes invalid. Names are as in the statement; the catalogs tell which objects they mean. In
+ * doubt a result is not cached, and more results than necessary are removed.
+ */
+
+import {
+  anyField,
+  childNode,
+  type FunctionName,
+  flagField,
+  isReadable,
+  isTemporary,
+  numberField,
+  type RelationName,
+  type TaggedNode,
+  type TreeNode,
+  tagged,
+  textField,
+} from "../syntax/parse_tree.ts";
+import { analyzedBy, readsOnly } from "../syntax/statement.ts";
+import { changedTables } from "./changed_tables.ts";
+import { concernsOwnFunctions } from "./redefines.ts";
+import { isHarmless } from "./session_objects.ts";
+import { findInTree, type TreeFindings, writingTags } from "./tree_findings.ts";
+
+/** The cached results that a statement makes invalid. Each kind includes those before it. */
+export type Changes =
+  | { readonly kind: "nothing" }
+  /** Results that read tables of these names, in any schema. */
+  | { readonly kind: "tables"; readonly names: readonly string[] }
+  /**
+   * All results of this database. With `definitions` the cached facts about its catalogs are invalid too.
+   */
+  | { readonly kind: "database"; readonly definitions: boolean }
+  /** All results: roles, rights and databases are shared by all databases. */
+  | { readonly kind: "all" };
+
+export type CacheFacts = {
+  /**
+   * Whether this is a single SELECT whose result depends only on tables, settings and privileges, as far as
+   * its text shows.
+   */
+  readonly mayKeep: boolean;
+  /** Whether this is a single SELECT that can be cached with FORCE QUERY CACHE. */
+  readonly mayForce: boolean;
+  /** The tables of such a SELECT, including the names of WITH queries. */
+  readonly reads: readonly RelationName[];
+  /** The functions that it calls, except those known to use only their arguments. */
+  readonly functions: readonly FunctionName[];
+  /** The names behind a dot in such a SELECT, which may be functions that take a row. */
+  readonly fieldNames: readonly string[];
+  /** What the statement changes, without the functions that a SELECT calls. */
+  readonly changes: Changes;
+  /** Whether the statement may change a setting, the role or the meaning of names in this session. */
+  readonly unsettles: boolean;
+  /** For DECLARE: the changes by each FETCH from the cursor. */
+  readonly declared: Changes;
+  /** For FETCH and MOVE, which run the query of a cursor. */
+  readonly fetches: boolean;
+};
+
+export const noChanges: Changes = { kind: "nothing" };
+const wholeDatabase: Changes = { kind: "database", definitions: false };
+const redefinition: Changes = { kind: "database", definitions: true };
+const everything: Changes = { kind: "all" };
+
+const none: readonly never[] = [];
+
+/** The facts about an empty statement. */
+export const blankCacheFacts: CacheFacts = {
+  mayKeep: false,
+  mayForce: false,
+  reads: none,
+  functions: none,
+  fieldNames: none,
+  changes: noChanges,
+  unsettles: false,
+  declared: noChanges,
+  fetches: false,
+};
+
+/** The facts about a text that cannot be parsed, and so may change anything. */
+export const unknownCacheFacts: CacheFacts = {
+  ...blankCacheFacts,
+  changes: everything,
+  unsettles: true,
+};
+
+/** `below` has the findings in the tree of the first statement. */
+export function cacheFactsOf(statements: readonly TaggedNode[], below: TreeFindings): CacheFacts {
+  const [first] = statements;
+  if (first === undefined) return blankCacheFacts;
+  const isOneSelect = statements.length === 1 && first.tag === "SelectStmt";
+  const isPlain = isOneSelect && readsOnly(first.node) && below.targets.length === 0;
+  const mayForce = isPlain && !below.locksRows && !below.selectsInto;
+  const functions = isOneSelect ? below.functions.filter(isNoted) : none;
+  return {
+    mayKeep: mayForce && below.plainTypesOnly && !below.unsteady && !callsUnsteady(functions),
+    mayForce,
+    reads: mayForce ? below.tables : none,
+    functions,
+    fieldNames: mayForce ? below.fieldNames : none,
+    changes: isOneSelect ? changesBySelect(first, below) : changesOfAll(statements, below),
+    unsettles: !isOneSelect && statements.some(unsettles),
+    declared: statements.reduce<Changes>(
+      (all, { tag, node }) =>
+        tag === "DeclareCursorStmt"
+          ? mergedChanges(all, changesWhenRun(anyField(node, "query")))
+          : all,
+      noChanges,
+    ),
+    fetches: statements.some(({ tag }) => tag === "FetchStmt"),
+  };
+}
+
+function changesOfAll(statements: readonly TaggedNode[], below: TreeFindings): Changes {
+  let changes = noChanges;
+  for (const [index, each] of statements.entries()) {
+    changes = mergedChanges(changes, changesOf(each, index === 0 ? below : findInTree(each.node)));
+    // Within several statements the prepared statement of this name is not looked up.
+    if (statements.length > 1 && each.tag === "ExecuteStmt")
+      changes = mergedChanges(changes, wholeDatabase);
+  }
+  return changes;
+}
+
+/** The changes by two statements. */
+export function mergedChanges(a: Changes, b: Changes): Changes {
+  if (a.kind === "nothing") return b;
+  if (b.kind === "nothing") return a;
+  if (a.kind === "all" || b.kind === "all") return everything;
+  if (a.kind === "database" || b.kind === "database") {
+    const definitions =
+      (a.kind === "database" && a.definitions) || (b.kind === "database" && b.definitions);
+    return definitions ? redefinition : wholeDatabase;
+  }
+  const names = [...new Set([...a.names, ...b.names])];
+  return names.length > MERGED_TABLES_MAX ? wholeDatabase : { kind: "tables", names };
+}
+
+/** Each merge copies the names, so changes of more tables count as a change of the whole database. */
+const MERGED_TABLES_MAX = 1000;
+
+/**
+ * The changes by a SELECT if each function that it calls may write. For modes in which pgpool does not read
+ * the catalogs.
+ */
+export const changesByCallsToo = ({ changes, functions }: CacheFacts): Changes =>
+  functions.length === 0 ? changes : mergedChanges(changes, unknownWrite);
+
+/** The changes by an unknown function. */
+export const unknownWrite: Changes = wholeDatabase;
+
+/** `below` has the findings in the tree of the statement. */
+function changesOf(statement: TaggedNode, below: TreeFindings): Changes {
+  const { tag, node } = statement;
+  if (harmless.has(tag)) return noChanges;
+  if (tag === "SelectStmt")
+    return mergedChanges(changesBySelect(statement, below), changesByCalls(below));
+  if (writingTags.has(tag))
+    return mergedChanges(changesByRows(statement, below), changesByCalls(below));
+  switch (tag) {
+    case "ExecuteStmt": // these are the calls in its arguments
+      return changesByCalls(below);
+    case "CopyStmt": {
+      const writes = flagField(node, "is_from") || below.targets.length > 0;
+      const calls = changesByCalls(below);
+      return writes ? mergedChanges(changesByRows(statement, below), calls) : calls;
+    }
+    case "TruncateStmt":
+      // TRUNCATE … CASCADE also empties the tables with foreign keys to these.
+      if (textField(node, "behavior") === "DROP_CASCADE") return wholeDatabase;
+      return changesByRows(statement, below);
+    case "ExplainStmt": {
+      const inner = analyzedBy(node);
+      return inner === undefined ? noChanges : changesWhenRun(anyField(node, "query"));
+    }
+    case "TransactionStmt":
+      return textField(node, "kind") === "TRANS_STMT_COMMIT_PREPARED" ? redefinition : noChanges;
+    case "CreateStmt":
+    case "CreateTableAsStmt": {
+      if (!createsTemporary(tag, node)) return redefinition;
+      const query = anyField(node, "query");
+      return query === undefined ? changesByCalls(below) : changesWhenRun(query);
+    }
+    case "GrantStmt":
+      if (!flagField(node, "is_grant")) return everything;
+      // With a new privilege for a schema, names may refer to other objects in the search path.
+      return textField(node, "objtype") === "OBJECT_SCHEMA" ? redefinition : wholeDatabase;
+    case "CommentStmt":
+      return wholeDatabase;
+    case "DeclareCursorStmt":
+      // COMMIT runs the rest of the query of a cursor WITH HOLD.
+      if ((numberField(node, "options") & CURSOR_HOLD) === 0) return noChanges;
+      return changesWhenRun(anyField(node, "query"));
+    default:
+      if (concernsOwnFunctions(statement)) return noChanges;
+      return shared.has(tag) || concernsDatabase(node) ? everything : redefinition;
+  }
+}
+
+/** Without the changes by functions. */
+function changesBySelect(select: TaggedNode, below: TreeFindings): Changes {
+  if (below.selectsInto) return redefinition;
+  return below.targets.length === 0 ? noChanges : changesByRows(select, below);
+}
+
+/** The changes by each FETCH from a cursor, or by each EXECUTE of a prepared statement. */
+export function changesWhenRun(query: unknown): Changes {
+  const statement = tagged(query);
+  if (statement === undefined || statement.tag === "ExecuteStmt") return wholeDatabase;
+  return changesOf(statement, findInTree(statement.node));
+}
+
+function changesByRows(statement: TaggedNode, below: TreeFindings): Changes {
+  const names = changedTables([statement], below.targets);
+  if (names.length === 0 || !names.every(isReadable)) return wholeDatabase;
+  // A direct write to a catalog may change anything.
+  if (names.some((name) => name.startsWith("pg_"))) return everything;
+  return { kind: "tables", names };
+}
+
+function changesByCalls({ functions }: TreeFindings): Changes {
+  return functions.some((called) => isNoted(called) && !isHarmless(called))
+    ? wholeDatabase
+    : noChanges;
+}
+
+/**
+ * Statements that change neither rows nor definitions nor privileges. Some run other statements, which are
+ * examined elsewhere.
+ */
+const harmless: ReadonlySet<string> = new Set([
+  ...["VariableSetStmt", "VariableShowStmt", "DeallocateStmt", "DiscardStmt", "FetchStmt"],
+  ...["ListenStmt", "UnlistenStmt", "NotifyStmt", "LockStmt", "ConstraintsSetStmt"],
+  ...["PrepareStmt", "CheckPointStmt", "ClosePortalStmt", "VacuumStmt", "ReindexStmt"],
+  ...["LoadStmt", "IndexStmt", "CreateStatsStmt", "ClusterStmt"],
+]);
+
+/** PostgreSQL's CURSOR_OPT_HOLD (parsenodes.h). */
+const CURSOR_HOLD = 0x20;
+
+/** Statements about roles, privileges and databases, which concern all databases. */
+const shared: ReadonlySet<string> = new Set([
+  ...["GrantRoleStmt", "CreateRoleStmt", "AlterRoleStmt", "AlterRoleSetStmt"],
+  ...["DropRoleStmt", "DropOwnedStmt", "ReassignOwnedStmt", "AlterSystemStmt"],
+  ...["CreatedbStmt", "DropdbStmt", "AlterDatabaseStmt", "AlterDatabaseSetStmt"],
+  ...["AlterDatabaseRefreshCollStmt", "DropTableSpaceStmt", "AlterTableSpaceOptionsStmt"],
+]);
+
+/** ALTER … RENAME and OWNER TO of roles and databases. */
+function concernsDatabase(node: TreeNode): boolean {
+  for (const field of ["renameType", "objectType"]) {
+    const type = textField(node, field);
+    if (type === "OBJECT_DATABASE" || type === "OBJECT_ROLE") return true;
+  }
+  return false;
+}
+
+function createsTemporary(tag: string, node: TreeNode): boolean {
+  const holder = tag === "CreateStmt" ? node : (childNode(node, "into") ?? node);
+  const relation = childNode(holder, tag === "CreateStmt" ? "relation" : "rel");
+  return relation !== undefined && isTemporary(relation);
+}
+
+/** Whether the statement may change the role, settings or temporary objects of the session. */
+function unsettles({ tag, node }: TaggedNode): boolean {
+  switch (tag) {
+    case "VariableSetStmt":
+    case "DiscardStmt":
+    case "LoadStmt":
+    case "CallStmt":
+    case "DoStmt":
+    case "ExecuteStmt":
+    case "FetchStmt":
+    case "CreateExtensionStmt":
+    case "AlterSystemStmt":
+      return true;
+    case "TransactionStmt":
+    case "VariableShowStmt":
+      return false;
+    default:
+      return findInTree(node).functions.some(isNoted);
+  }
+}
+
+/** Whether the body of a function uses only its arguments, so that the result depends only on these. */
+export const looksAtArgumentsAlone = (body: string, { mayKeep, reads, functions }: CacheFacts) =>
+  mayKeep && reads.length === 0 && functions.length === 0 && isSteadyText(body);
+
+const isNoted = ({ schema, name }: FunctionName): boolean =>
+  (schema !== undefined && schema !== "pg_catalog") || !ofArgumentsAlone.has(name);
+
+/**
+ * PostgreSQL's functions whose result depends only on their arguments, or also on settings, which are part
+ * of a result's key. (The catalog tells whether a user has made a function of the same name.)
+ */
+export const ofArgumentsAlone: ReadonlySet<string> = new Set([
+  ...["count", "sum", "avg", "min", "max", "array_agg", "string_agg", "bool_and", "bool_or"],
+  ...["every", "stddev", "variance", "stddev_pop", "stddev_samp", "var_pop", "var_samp"],
+  ...["row_number", "rank", "dense_rank", "percent_rank", "cume_dist", "ntile", "lag", "lead"],
+  ...["first_value", "last_value", "nth_value", "percentile_cont", "percentile_disc", "mode"],
+  ...["lower", "upper", "initcap", "length", "char_length", "character_length", "octet_length"],
+  ...["substring", "substr", "left", "right", "btrim", "ltrim", "rtrim", "replace", "translate"],
+  ...["position", "strpos", "split_part", "lpad", "rpad", "repeat", "reverse", "overlay"],
+  ...["starts_with", "ascii", "chr", "md5", "concat", "concat_ws", "format", "quote_ident"],
+  ...["regexp_replace", "regexp_match", "regexp_matches", "regexp_split_to_array", "like_escape"],
+  ...["abs", "round", "ceil", "ceiling", "floor", "trunc", "mod", "power", "sqrt", "sign", "exp"],
+  ...["ln", "log", "div", "gcd", "lcm", "width_bucket", "degrees", "radians", "pi"],
+  ...["date_part", "extract", "date_trunc", "to_char", "make_date", "make_time", "make_interval"],
+  ...["justify_days", "justify_hours", "isfinite", "overlaps"],
+  ...["generate_series", "unnest", "array_length", "array_upper", "array_lower", "cardinality"],
+  ...["array_append", "array_prepend", "array_cat", "array_position", "array_remove"],
+  ...["array_to_string", "string_to_array", "array_ndims", "array_dims"],
+  ...["json_build_object", "jsonb_build_object", "json_build_array", "jsonb_build_array"],
+  ...["json_agg", "jsonb_agg", "json_object_agg", "jsonb_object_agg", "to_json", "to_jsonb"],
+  ...["row_to_json", "array_to_json", "jsonb_array_length", "json_array_length", "jsonb_typeof"],
+  ...["jsonb_array_elements", "jsonb_array_elements_text", "json_array_elements", "jsonb_each"],
+  ...["jsonb_each_text", "jsonb_object_keys", "jsonb_extract_path", "jsonb_extract_path_text"],
+  ...["jsonb_set", "jsonb_strip_nulls", "jsonb_pretty", "encode", "decode", "sha256", "hashtext"],
+  ...["to_tsvector", "to_tsquery", "plainto_tsquery", "websearch_to_tsquery", "ts_rank"],
+  ...["bit_count", "lower_inc", "upper_inc", "isempty"],
+]);
+
+/** Conversions that are written as a function call, in which a text such as `today` would become a date. */
+const conversions: ReadonlySet<string> = new Set([
+  ...["date", "time", "timestamp", "timestamptz", "timetz", "daterange", "tsrange", "tstzrange"],
+  ...["datemultirange", "tsmultirange", "tstzmultirange", "abstime"],
+]);
+const callsUnsteady = (functions: readonly FunctionName[]): boolean =>
+  functions.some(({ name }) => conversions.has(name));
+
+/** Words in a constant that PostgreSQL may read as the current time or date. */
+const clockWords = /(?<![a-z])(?:now|today|tomorrow|yesterday)(?![a-z])/i;
+/**
+ * Spellings in which such a word is not recognised: escapes, and constants that continue on the next line. A
+ * long comment behind a quote counts as one, since each quote may have one that runs to the end.
+ */
+const hidden = /\\|u&['"]|'(?:\s|--[^\n]{0,99}\n)*(?:(?<!')'|--[^\n]{100})/i;
+
+/** A text without these characters has only numeric constants. */
+const quotes = /'|\$\D/;
+
+/** Whether no constant in this statement may mean the current time or date, as 'today' does. */
+export const isSteadyText = (sql: string): boolean =>
+  !quotes.test(sql) || !(clockWords.test(sql) || hidden.test(sql));
+
+/** The same for values of parameters. */
+export const isSteadyValue = (text: string): boolean => !clockWords.test(text);
+
+/** Whether the statement may have a constant that is a string. */
+export const mayHaveStrings = (sql: string): boolean => quotes.test(sql);
+
+/** Whether this is a reported parameter by which PostgreSQL reads strings when it parses a statement. */
+export const concernsConstants = (parameter: string): boolean =>
+  /^(?:TimeZone|DateStyle|IntervalStyle|standard_conforming_strings)$/.test(parameter);
+
+export type CacheHint = "force" | "no" | "none";
+
+/** Reads the comment for the query cache at the beginning of the text. */
+export function cacheHintOf(sql: string): CacheHint {
+  if (sql.charCodeAt(0) !== 0x2f) return "none"; // a slash
+  const head = sql.slice(0, 21).toLowerCase();
+  if (head.startsWith("/*force query cache*/")) return "force";
+  return head.startsWith("/*no query cache*/") ? "no" : "none";
+}

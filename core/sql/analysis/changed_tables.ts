@@ -1,0 +1,116 @@
+/**
+ * Finds the tables that a statement changes, for dml_adaptive and dml_adaptive_global: a
+ * standby that lags still has their old content. Only the name without the schema counts. Unlike in
+ * Pgpool-II new tables are included, since a standby may not have them yet.
+ */
+
+import {
+  anyField,
+  childList,
+  childNode,
+  nameParts,
+  type RelationName,
+  relationOf,
+  type TaggedNode,
+  type TreeNode,
+  textField,
+  unwrap,
+} from "../syntax/parse_tree.ts";
+import { analyzedBy } from "../syntax/statement.ts";
+import { findInTree, writingTags } from "./tree_findings.ts";
+
+export const noTables: readonly string[] = [];
+
+/** `below` has the targets in the tree of the first statement, if they are already known. */
+export function changedTables(
+  statements: readonly TaggedNode[],
+  below?: readonly RelationName[],
+): readonly string[] {
+  let names: Set<string> | undefined;
+  for (const [index, { tag, node }] of statements.entries()) {
+    const targets = index === 0 && below !== undefined ? below : undefined;
+    for (const name of changedBy(tag, node, targets)) {
+      names ??= new Set();
+      names.add(name);
+    }
+  }
+  return names === undefined ? noTables : [...names];
+}
+
+function changedBy(
+  tag: string,
+  node: TreeNode,
+  below: readonly RelationName[] | undefined,
+): readonly string[] {
+  if (writingTags.has(tag)) return [...nameOf(node, "relation"), ...targetsBelow(node, below)];
+  switch (tag) {
+    case "SelectStmt": {
+      const into = childNode(node, "intoClause");
+      return [...(into ? nameOf(into, "rel") : noTables), ...targetsBelow(node, below)];
+    }
+    case "CreateTableAsStmt": {
+      const into = childNode(node, "into");
+      return into ? nameOf(into, "rel") : noTables;
+    }
+    case "CopyStmt":
+      return anyField(node, "is_from") === true
+        ? nameOf(node, "relation")
+        : targetsBelow(node, below);
+    case "TruncateStmt":
+      return childList(node, "relations").flatMap(namesOfRangeVar);
+    case "DropStmt":
+      return droppedNames(node);
+    case "ExplainStmt": {
+      const inner = analyzedBy(node);
+      return inner === undefined ? noTables : changedBy(inner.tag, inner.node, below);
+    }
+    case "RenameStmt":
+      return [...nameOf(node, "relation"), ...renamed(node)];
+    case "ViewStmt":
+      return nameOf(node, "view");
+    case "CreateStmt":
+    case "AlterTableStmt":
+    case "RefreshMatViewStmt":
+      return nameOf(node, "relation");
+    default:
+      return noTables;
+  }
+}
+
+function targetsBelow(
+  node: TreeNode,
+  below: readonly RelationName[] | undefined,
+): readonly string[] {
+  const targets = below ?? findInTree(node).targets;
+  return targets.length === 0 ? noTables : targets.map(({ name }) => name);
+}
+
+function nameOf(node: TreeNode, field: string): readonly string[] {
+  const relation = relationOf(anyField(node, field));
+  return relation === undefined ? noTables : [relation.name];
+}
+
+function namesOfRangeVar(item: unknown): readonly string[] {
+  const relation = relationOf(unwrap(item, "RangeVar"));
+  return relation === undefined ? noTables : [relation.name];
+}
+
+const relationKinds: ReadonlySet<string> = new Set([
+  "OBJECT_TABLE",
+  "OBJECT_VIEW",
+  "OBJECT_MATVIEW",
+  "OBJECT_FOREIGN_TABLE",
+]);
+
+function droppedNames(node: TreeNode): readonly string[] {
+  if (!relationKinds.has(textField(node, "removeType"))) return noTables;
+  return childList(node, "objects").flatMap((object) => {
+    const list = unwrap(object, "List");
+    return list === undefined ? [] : nameParts(childList(list, "items")).slice(-1);
+  });
+}
+
+function renamed(node: TreeNode): readonly string[] {
+  const newName = textField(node, "newname");
+  return newName !== "" && relationKinds.has(textField(node, "renameType")) ? [newName] : noTables;
+}

@@ -1,0 +1,29 @@
+/**
+ * Finds the statements that may take an ACCESS EXCLUSIVE lock. Standbys replay that lock and no other, so a read of
+ * the same transaction would wait there for good.
+ */
+import { anyField, childNode, codeOf, flagField, type TaggedNode } from "../syntax/parse_tree.ts";
+
+const ACCESS_EXCLUSIVE = 8;
+
+const lockingTag = /^(?:Alter|Drop|Rename|Truncate|Cluster|Reindex|Refresh|Rule|CreatePolicy)/;
+
+/** The first words of such statements in code, as a pattern for JavaScript and for PostgreSQL. */
+export const LOCKING_WORDS = "(?:lock|truncate|alter|drop|create|cluster|reindex|refresh)";
+const lockingCode = new RegExp(String.raw`\b(?:${LOCKING_WORDS}|execute)\b`, "i");
+
+export function locksExclusively({ tag, node }: TaggedNode): boolean {
+  switch (tag) {
+    case "LockStmt":
+      return anyField(node, "mode") === ACCESS_EXCLUSIVE;
+    case "CreateStmt":
+    case "CreateForeignTableStmt":
+      return anyField(childNode(node, "base") ?? node, "partbound") !== undefined;
+    case "ViewStmt":
+      return flagField(node, "replace");
+    case "DoStmt":
+      return codeOf(node).some((code) => lockingCode.test(code));
+    default:
+      return lockingTag.test(tag);
+  }
+}

@@ -1,0 +1,167 @@
+/** The prepared statements that a text makes, executes and removes. */
+import { asDecoded } from "../../wire/encodings.ts";
+import { decodeText } from "../../wire/text.ts";
+import {
+  anyField,
+  codeOf,
+  type RawStatement,
+  type RelationName,
+  type TaggedNode,
+  tagged,
+  textField,
+} from "../syntax/parse_tree.ts";
+import { type Changes, changesWhenRun } from "./cache_facts.ts";
+import { changedTables, noTables } from "./changed_tables.ts";
+import { functionsRunBy } from "./left_in_session.ts";
+import { writtenBy } from "./replicated_facts.ts";
+
+const none: readonly never[] = [];
+
+/** A PREPARE in the text. `sql` is the statement, with which it can be prepared on another node. */
+export type PreparedFacts = {
+  readonly name: string;
+  readonly sql: string;
+  /** As `StatementFacts.changedTables`, of each EXECUTE. */
+  readonly changedTables: readonly string[];
+  /** Both as in `StatementFacts`, for each EXECUTE. */
+  readonly fills: readonly RelationName[];
+  readonly inserts: readonly RelationName[];
+  /** As `CacheFacts.changes`, of each EXECUTE. */
+  readonly changes: Changes;
+  /** The number of statements that have been answered when it has run. */
+  readonly after: number;
+};
+
+/** The prepared statement that EXPLAIN or CREATE TABLE AS executes; `creates` in the latter. */
+export type Executed = { readonly name: string; readonly creates: boolean };
+
+export function executedBy({ tag, node }: TaggedNode): Executed | undefined {
+  if (tag !== "ExplainStmt" && tag !== "CreateTableAsStmt") return undefined;
+  const inner = tagged(anyField(node, "query"));
+  if (inner?.tag === "CreateTableAsStmt") return executedBy(inner);
+  if (inner?.tag !== "ExecuteStmt") return undefined;
+  return { name: textField(inner.node, "name"), creates: tag === "CreateTableAsStmt" };
+}
+
+const noNames = {
+  deallocates: none,
+  deallocatesAfter: none,
+  executesFirst: none,
+  changesFirst: none,
+};
+
+const changesNames = ({ tag }: RawStatement): boolean =>
+  tag === "DeallocateStmt" || tag === "PrepareStmt";
+
+/** The names of prepared statements that several statements use, if one of them is DEALLOCATE or PREPARE. */
+export function namesOf(all: readonly RawStatement[]) {
+  if (all.length === 1 || !all.some(changesNames)) return noNames;
+  const deallocates: string[] = [];
+  const deallocatesAfter: number[] = [];
+  const executesFirst: string[] = [];
+  const changed = new Set<string>();
+  for (const [index, each] of all.entries()) {
+    if (changesNames(each)) changed.add(textField(each.node, "name"));
+    if (each.tag === "DeallocateStmt") {
+      deallocates.push(textField(each.node, "name"));
+      deallocatesAfter.push(Math.min(index + 1, all.length - 1));
+    } else if (each.tag !== "PrepareStmt" && !changed.has("")) {
+      for (const name of namesExecutedBy(each)) if (!changed.has(name)) executesFirst.push(name);
+    }
+  }
+  return { deallocates, deallocatesAfter, executesFirst, changesFirst: changedFirst(all) };
+}
+
+function changedFirst(all: readonly RawStatement[]): readonly string[] {
+  const names: string[] = [];
+  for (const each of all) {
+    if (changesNames(each)) names.push(textField(each.node, "name"));
+    // The functions of a PREPARE count, as a later statement may execute it.
+    if (functionsRunBy(each).length > 0) break;
+  }
+  return names;
+}
+
+/** A DO block that has the word EXECUTE may execute a statement, so each of its words may be a name. */
+function namesExecutedBy(raw: RawStatement): Iterable<string> {
+  if (raw.tag === "ExecuteStmt") return [textField(raw.node, "name")];
+  const executed = executedBy(raw);
+  if (executed !== undefined) return [executed.name];
+  const code = raw.tag === "DoStmt" ? codeOf(raw.node).join(" ") : "";
+  return /\bexecute\b/i.test(code) ? namesIn(code) : none;
+}
+
+export function preparesOf(sql: string, all: readonly RawStatement[]): readonly PreparedFacts[] {
+  if (!all.some((raw) => raw.tag === "PrepareStmt")) return none;
+  // Offsets of the parser count bytes of UTF-8, not characters.
+  const bytes = new TextEncoder().encode(sql);
+  let [byte, index] = [0, 0];
+  const advanceTo = (offset: number): number => {
+    index += decodeText(bytes.subarray(byte, offset)).length;
+    byte = offset;
+    return index;
+  };
+  return all.flatMap((raw, place) => {
+    if (raw.tag !== "PrepareStmt") return [];
+    const end = raw.length === 0 ? bytes.length : raw.offset + raw.length;
+    // The text itself is cut, as `bytes` has U+FFFD for what is not UTF-8.
+    const text = sql.slice(advanceTo(raw.offset), advanceTo(end));
+    const query = tagged(anyField(raw.node, "query"));
+    const changed = query === undefined ? noTables : changedTables([query]);
+    const changes = changesWhenRun(anyField(raw.node, "query"));
+    const name = textField(raw.node, "name");
+    return {
+      name,
+      sql: text,
+      changedTables: changed,
+      ...writtenBy(query),
+      changes,
+      after: place + 1,
+    };
+  });
+}
+
+type NameChanges = {
+  readonly prepares: readonly PreparedFacts[];
+  readonly deallocates: readonly string[];
+  readonly deallocatesAfter: readonly number[];
+};
+
+/** What a text has prepared and not deallocated again, when `completed` of its statements were answered. */
+export function leftPrepared(
+  { prepares, deallocates, deallocatesAfter }: NameChanges,
+  completed = Number.POSITIVE_INFINITY,
+): readonly PreparedFacts[] {
+  if (prepares.length === 0) return prepares;
+  const isRemoved = ({ name, after }: PreparedFacts) =>
+    deallocatesAfter.some(
+      (later, i) =>
+        later >= after && later <= completed && [name, ""].includes(deallocates[i] ?? ""),
+    );
+  return prepares.filter((each) => each.after <= completed && !isRemoved(each));
+}
+
+/** A word, or an escape sequence in a string, which is not part of the next word. */
+const wordPattern = /\\.|[\w$\x80-\uffff]+/gs;
+/** A longer word, in characters, is not a name. PostgreSQL's names have at most 63 bytes. */
+const NAME_LENGTH_MAX = 64;
+
+/** An unquoted name matches in any case. A quoted name can have any characters. */
+export function namesIn(sql: string): ReadonlySet<string> {
+  const names = new Set<string>();
+  const add = (written: string) => {
+    const name = asDecoded(written);
+    if (name !== "" && name.length <= NAME_LENGTH_MAX) names.add(name);
+  };
+  for (const [word] of sql.matchAll(wordPattern)) {
+    add(word);
+    add(word.toLowerCase());
+  }
+  // Takes every text between two quotes, as pgpool does not know which quotes begin a name.
+  for (const quote of ['"', "'"]) {
+    for (const piece of sql.replaceAll(quote + quote, "\0").split(quote)) {
+      add(piece.replaceAll("\0", quote));
+    }
+  }
+  return names;
+}

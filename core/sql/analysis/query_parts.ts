@@ -1,0 +1,218 @@
+/**
+ * Cuts a query string into parts that PostgreSQL runs in the same way when each is a Query of its own, up to the first
+ * error.
+ */
+
+import { statementRanges } from "../syntax/query_string.ts";
+import { TokenText } from "../syntax/tokens.ts";
+import type { StatementFacts } from "./facts.ts";
+import { mayUseDefaults } from "./replicated_facts.ts";
+import { snapshotPlace } from "./snapshot_place.ts";
+import { precedesSnapshot } from "./transaction_block.ts";
+import { endOf, isBegin, isChained } from "./transaction_end.ts";
+
+export type QueryPart = {
+  /** Indexes in the query string. */
+  readonly from: number;
+  readonly to: number;
+  /** PostgreSQL runs the part in a block with others, where a statement such as LOCK does not run as it would alone. */
+  readonly isInBlock?: boolean;
+};
+
+export type PartsContext = {
+  /** The transaction status before the string. */
+  readonly status: "I" | "T" | "E";
+  factsOf(sql: string): StatementFacts;
+};
+
+/** PostgreSQL parses a whole string first, so these settings must not change how its later statements are read. */
+const lexerSettings =
+  /client_encoding|standard_conforming_strings|backslash_quote|\b(?:(?:set|local|session)\s+names\b(?!\s*=)|reset\s+all\b)/i;
+
+/**
+ * Whether the string may commit writes, or has writes that need locks or values of the main node in a transaction that
+ * it opens or repairs itself. In native replication the main node would otherwise commit the string and release its
+ * locks before the other nodes run it, and another client's write could overtake it there.
+ */
+export function needsParts(
+  facts: StatementFacts,
+  sql: string,
+  status: PartsContext["status"],
+): boolean {
+  if (!facts.multiStatement || facts.onlySettings || facts.inBlock !== "refused") return false;
+  if (lexerSettings.test(sql)) return false;
+  if (facts.endsWithin)
+    return status !== "I" || facts.laterWrites || facts.statement.kind !== "transaction";
+  if (mayOutdateColumns(facts)) return true;
+  const { tellsTime, fills, inserts, executed } = facts;
+  return status !== "T" && (tellsTime || fills.length + inserts.length + executed.length > 0);
+}
+
+/**
+ * Whether the string leaves a transaction open that it has begun or repaired itself. In snapshot isolation each node
+ * would otherwise take the snapshot of that transaction when it runs the string, and not in the session's turn.
+ */
+export function leavesBlockOpen(
+  { multiStatement, controls }: StatementFacts,
+  sql: string,
+  status: PartsContext["status"],
+): boolean {
+  const last = controls.findLast(({ kind }) => kind !== "savepoint" && kind !== "release");
+  if (!multiStatement || last === undefined || status === "T" || lexerSettings.test(sql))
+    return false;
+  return last.kind === "begin" || last.kind === "rollback_to" || ("chain" in last && last.chain);
+}
+
+/**
+ * In a transaction block each transaction statement is a part. So are SET, LOCK and their like, which must run before a query of
+ * pgpool takes the snapshot. Outside of a block a part includes the next statement that begins or ends a transaction,
+ * as the statements before that belong to this transaction.
+ */
+export function queryParts(sql: string, context: PartsContext): readonly QueryPart[] {
+  // Without standard_conforming_strings a text with a backslash is not parsed, and so is not cut.
+  const statements = statementRanges(sql, true);
+  const parts: { from: number; to: number }[] = [];
+  let isInBlock = context.status !== "I";
+  let isPartOpen = false;
+  for (const statement of statements) {
+    const { from, to, word } = statement;
+    const text = sql.slice(from, to);
+    const role = controlWords.has(word) ? roleOf(context.factsOf(text)) : "work";
+    const isLeftAlone = !isInBlock && statement === statements.at(-1) && role !== "begin";
+    const joins: boolean = isPartOpen
+      ? !isInBlock || role === "work"
+      : isLeftAlone && noticesBlock(text, context.factsOf(text));
+    const previous = parts.at(-1);
+    if (joins && previous !== undefined) previous.to = to;
+    else parts.push({ from, to });
+    isPartOpen = role === "work" || (role === "control" && !isInBlock);
+    if (role === "begin" || role === "end") isInBlock = role === "begin";
+  }
+  return parts;
+}
+
+/** Whether a statement may change the defaults of a table, or which table a name means. */
+const changesTables = ({ statement, redefines, setsHere }: StatementFacts): boolean =>
+  redefines !== "nothing" || setsHere !== "nothing" || statement.kind === "set";
+
+const mayOutdateColumns = (facts: StatementFacts): boolean =>
+  facts.multiStatement && mayUseDefaults(facts) && changesTables(facts);
+
+/**
+ * pgpool reads the defaults of a table before it sends a text that inserts into it. So a text without transaction
+ * statements is cut where an INSERT or EXECUTE follows a definition or a setting. Its parts must run in one block.
+ */
+export function partsBehindDefinitions(
+  sql: string,
+  whole: QueryPart,
+  factsOf: PartsContext["factsOf"],
+): readonly QueryPart[] {
+  const text = sql.slice(whole.from, whole.to);
+  const facts = factsOf(text);
+  if (!mayOutdateColumns(facts) || facts.inBlock !== "undone" || lexerSettings.test(text))
+    return [whole];
+  const starts = [whole.from];
+  let isOutdated = false;
+  for (const { from, to } of statementRanges(text, true)) {
+    const statement = factsOf(text.slice(from, to));
+    if (isOutdated && mayUseDefaults(statement)) {
+      starts.push(whole.from + from);
+      isOutdated = false;
+    }
+    isOutdated ||= changesTables(statement);
+  }
+  return starts.map((from, i) => ({ from, to: starts[i + 1] ?? whole.to, isInBlock: true }));
+}
+
+/** Whether the first statements of a query string may have to run before its transaction has a snapshot. */
+export const mayPrecedeSnapshot = (
+  { statement, inBlock }: StatementFacts,
+  status: PartsContext["status"],
+): boolean =>
+  (statement.kind === "set" || precedesSnapshot(statement)) &&
+  (status === "T" || (status === "I" && inBlock === "undone"));
+
+/**
+ * A query of pgpool in front of a query string takes the transaction's snapshot. A SET TRANSACTION at the string's
+ * beginning would then fail, and a LOCK would wait with an old snapshot. So each statement up to the last of these is a
+ * part, and so is the rest.
+ */
+export function partsBeforeSnapshot(sql: string, context: PartsContext): readonly QueryPart[] {
+  const statements = statementRanges(sql, true);
+  let count = 0;
+  for (const [index, { from, to, word }] of statements.entries()) {
+    const text = sql.slice(from, to);
+    if ((word !== "set" && word !== "lock") || lexerSettings.test(text)) break;
+    const { statement, reason } = context.factsOf(text);
+    if (reason === "snapshot_setting") break; // only the main node knows that snapshot
+    const setsTransaction = statement.kind === "set" && statement.name.startsWith("transaction");
+    if (setsTransaction || word === "lock") count = index + 1;
+  }
+  const parts = statements.slice(0, count + 1);
+  return parts.map(({ from, to }, index) => ({ from, to: index < count ? to : sql.length }));
+}
+
+/**
+ * The parts of a query string in a transaction block, so that each can go to other nodes. Reads that follow each other
+ * are one part. So is the rest from the end of the block on, or from a COPY whose data the client sends next.
+ * `hasSnapshot`: a standby has the transaction's snapshot. Then there are no parts when a statement would leave something
+ * on that standby which the primary must have.
+ */
+export function partsInBlock(
+  sql: string,
+  factsOf: PartsContext["factsOf"],
+  hasSnapshot: boolean,
+): readonly QueryPart[] {
+  if (lexerSettings.test(sql)) return [];
+  const parts: { from: number; to: number }[] = [];
+  let followsRead = false;
+  for (const { from, to } of statementRanges(sql, true)) {
+    const facts = factsOf(sql.slice(from, to));
+    const { statement } = facts;
+    if (endOf(statement) !== "none" || (statement.kind === "copy" && statement.fromClient))
+      return [...parts, { from, to: sql.length }];
+    if (hasSnapshot && needsWholeText(facts)) return [];
+    const isRead = statement.kind === "select" && snapshotPlace(facts) === "standby";
+    const previous = parts.at(-1);
+    if (isRead && followsRead && previous !== undefined) previous.to = to;
+    else parts.push({ from, to });
+    followsRead = isRead;
+  }
+  return parts;
+}
+
+function needsWholeText(facts: StatementFacts): boolean {
+  const { statement, calledFunctions, leaves, setsHere } = facts;
+  if (statement.kind === "prepare") return false;
+  if (statement.kind === "select" && snapshotPlace(facts) !== "standby") return false;
+  const notifies = calledFunctions.some(({ name }) => name === "pg_notify");
+  return notifies || leaves === "state" || setsHere !== "nothing";
+}
+
+const controlWords: ReadonlySet<string> = new Set([
+  ...["begin", "start", "commit", "end", "rollback", "abort"],
+  ...["prepare", "savepoint", "release", "set", "lock"],
+  ...["show", "listen", "unlisten", "notify"],
+]);
+
+/** `control`: a statement that is a part of its own in a block, and leaves the block open. */
+function roleOf({ statement }: StatementFacts): "begin" | "end" | "control" | "work" {
+  if (statement.kind === "set" || precedesSnapshot(statement)) return "control";
+  if (statement.kind !== "transaction") return "work";
+  if (isBegin(statement)) return "begin";
+  const { control } = statement;
+  if (control.kind === "two_phase") return control.step === "prepare" ? "end" : "work";
+  return endOf(statement) === "none" || isChained(statement) ? "control" : "end";
+}
+
+/**
+ * Whether the statement may have another answer as a Query of its own than in the implicit block of a query string.
+ * VACUUM fails only in that block, and LOCK only outside of it, where SET LOCAL warns.
+ */
+function noticesBlock(text: string, { inBlock }: StatementFacts): boolean {
+  if (inBlock === "refused") return true;
+  const tokens = new TokenText(text);
+  const second = tokens.word(tokens.is(1, "session") ? 2 : 1);
+  if (tokens.is(0, "reset")) return second === "transaction" || second === "transaction_isolation";
+  return tokens.is(0, "set") && ["local", "transaction", "constraints"].includes(second);
+}

@@ -1,0 +1,91 @@
+/** Finds which cached facts about the catalogs a statement makes invalid. */
+
+import {
+  childList,
+  childNode,
+  isTemporary,
+  nameParts,
+  type TaggedNode,
+  textField,
+  unwrap,
+} from "../syntax/parse_tree.ts";
+import { analyzedBy } from "../syntax/statement.ts";
+
+/** The cached facts that are invalid after the statement. */
+export type Redefines = "nothing" | "temporary" | "catalog" | "databases";
+
+const redefinesOrder: readonly Redefines[] = ["nothing", "temporary", "catalog", "databases"];
+
+export function worseOf(a: Redefines, b: Redefines): Redefines {
+  return redefinesOrder.indexOf(a) >= redefinesOrder.indexOf(b) ? a : b;
+}
+
+/**
+ * Definitions that cannot change a volatility, a persistence, the code that a write runs or what pg_catalog
+ * holds. Anything else that begins with CREATE, ALTER, DROP or RENAME may, and so may a DO block.
+ */
+const harmlessDefinitions: ReadonlySet<string> = new Set([
+  "CreateRoleStmt",
+  "AlterRoleStmt",
+  "AlterRoleSetStmt",
+  "DropRoleStmt",
+  "CreateTableSpaceStmt",
+  "DropTableSpaceStmt",
+  "CreatePublicationStmt",
+  "AlterPublicationStmt",
+  "CreateSubscriptionStmt",
+  "AlterSubscriptionStmt",
+  "DropSubscriptionStmt",
+  "CreateStatsStmt",
+  "CreatePolicyStmt",
+  "AlterPolicyStmt",
+  "CreateEventTrigStmt",
+  "AlterSystemStmt",
+  "AlterDatabaseStmt",
+  "AlterDatabaseSetStmt",
+  "AlterDefaultPrivilegesStmt",
+]);
+
+/** After these a name may refer to another database. */
+const databaseTags: ReadonlySet<string> = new Set(["CreatedbStmt", "DropdbStmt"]);
+
+const definingTag = /^(?:Create|Alter|Drop|Rename|Define|Import|Do|Composite|View|Refresh|Rule)/;
+
+export function redefinedBy(raw: TaggedNode): Redefines {
+  if (raw.tag === "CreateStmt" || raw.tag === "CreateTableAsStmt" || raw.tag === "ViewStmt") {
+    const owner = raw.tag === "CreateTableAsStmt" ? childNode(raw.node, "into") : raw.node;
+    const relation = childNode(owner ?? raw.node, owner === raw.node ? "relation" : "rel");
+    const view = childNode(raw.node, "view");
+    return isTemporary(view ?? relation ?? raw.node) ? "temporary" : "catalog";
+  }
+  if (raw.tag === "SelectStmt") {
+    return childNode(raw.node, "intoClause") === undefined ? "nothing" : "catalog";
+  }
+  if (raw.tag === "ExplainStmt") {
+    const inner = analyzedBy(raw.node);
+    return inner === undefined ? "nothing" : redefinedBy(inner);
+  }
+  // These run code of a user, which usually creates only temporary tables.
+  if (raw.tag === "CallStmt" || raw.tag === "DiscardStmt") return "temporary";
+  if (harmlessDefinitions.has(raw.tag)) return "nothing";
+  if (concernsOwnFunctions(raw)) return "temporary";
+  if (databaseTags.has(raw.tag) || textField(raw.node, "renameType") === "OBJECT_DATABASE") {
+    return "databases";
+  }
+  return definingTag.test(raw.tag) ? "catalog" : "nothing";
+}
+
+/**
+ * It makes or drops functions in pg_temp, which only this session can call. What DROP … CASCADE takes along
+ * may be everybody's.
+ */
+export function concernsOwnFunctions({ tag, node }: TaggedNode): boolean {
+  if (tag === "CreateFunctionStmt") return isOwn(childList(node, "funcname"));
+  if (tag !== "DropStmt" || textField(node, "behavior") === "DROP_CASCADE") return false;
+  return childList(node, "objects").every((object) => {
+    const called = unwrap(object, "ObjectWithArgs");
+    return called !== undefined && isOwn(childList(called, "objname"));
+  });
+}
+
+const isOwn = (name: readonly unknown[]): boolean => nameParts(name).at(-2) === "pg_temp";

@@ -1,0 +1,83 @@
+/** Finds the settings that a text names in SET, RESET, DISCARD ALL and set_config(), and what it does to them. */
+import {
+  absent,
+  childList,
+  constantOf,
+  flagField,
+  type TaggedNode,
+  type TreeNode,
+  textField,
+  unwrap,
+} from "../syntax/parse_tree.ts";
+import { statementOf } from "../syntax/statement.ts";
+import { valueSet } from "./set_values.ts";
+import {
+  findInTree,
+  isTransactionMode,
+  type SettingChange,
+  settingName,
+  type TreeFindings,
+} from "./tree_findings.ts";
+
+const none: readonly never[] = [];
+
+/** The changes of all statements, in their order. `below` are the findings in the first one. */
+export function settingChangesOf(
+  all: readonly TaggedNode[],
+  below: TreeFindings,
+): readonly SettingChange[] {
+  const changes = all.flatMap((raw, index) => {
+    if (raw.tag === "VariableSetStmt") return changesOfSet(raw);
+    // PostgreSQL refuses DISCARD ALL beside other statements.
+    if (raw.tag === "DiscardStmt") return all.length === 1 ? changesOfDiscard(raw) : none;
+    return (index === 0 ? below : findInTree(raw.node)).configured;
+  });
+  return changes.length === 0 ? none : changes;
+}
+
+/** Whether a SET or RESET lasts only until the end of its transaction. */
+export const isLocalSet = (set: TreeNode): boolean =>
+  flagField(set, "is_local") || isTransactionMode(settingName(textField(set, "name")));
+
+/** Undefined stands for a name that is computed. */
+const lastingNames: ReadonlySet<string | undefined> = new Set([
+  ...["role", "session_authorization", "seed", undefined],
+]);
+
+export const survivesResetAll = ({ name }: SettingChange): boolean => lastingNames.has(name);
+
+/** A computed name may be that of the role. */
+export const mayBeRole = ({ name }: SettingChange): boolean =>
+  name === undefined || name === "role" || name === "session_authorization";
+
+/** asyncpg turns `jit` off and on again by set_config() when it looks up a type. That setting changes no other result. */
+export const areOnlyJit = (changes: readonly SettingChange[]): boolean =>
+  changes.length > 0 && changes.every(({ name }) => name === "jit");
+
+export function changesOfSet(raw: TaggedNode): readonly SettingChange[] {
+  const statement = statementOf(raw);
+  if (statement.kind !== "set") return none;
+  const { form } = statement;
+  const isLocal = isLocalSet(raw.node);
+  const name = settingName(textField(raw.node, "name"));
+  const isReset = form === "reset" || form === "reset_all" || form === "default";
+  const to = isReset ? "reset" : "value";
+  const args = childList(raw.node, "args");
+  const value = valueSet(name, args.map(constantOf));
+  return settingsBehind(name, args).map((each) => ({ name: each, to, isLocal, value }));
+}
+
+function changesOfDiscard(raw: TaggedNode): readonly SettingChange[] {
+  const statement = statementOf(raw);
+  if (statement.kind !== "discard" || statement.target !== "all") return none;
+  return [...identity, ""].map((name) => ({ name, to: "reset", isLocal: false }));
+}
+
+const identity = ["session_authorization", "role"];
+
+/** The settings that a SET of this name changes. */
+function settingsBehind(name: string, args: readonly unknown[]): readonly string[] {
+  if (name === "session_authorization") return identity;
+  if (name !== "session characteristics") return [name];
+  return args.map((mode) => `default_${textField(unwrap(mode, "DefElem") ?? absent, "defname")}`);
+}

@@ -1,0 +1,74 @@
+/** Finds the statements of a text that change settings beyond the transaction, so that a new connection can run them again. */
+import { decodeText, encodeText } from "../../wire/text.ts";
+import { type RawStatement, textField } from "../syntax/parse_tree.ts";
+import { changesOfSet, survivesResetAll } from "./setting_changes.ts";
+import { findInTree } from "./tree_findings.ts";
+
+export type SettingStatement = {
+  /** A later statement with the same key replaces the effect of this one. */
+  readonly key: string;
+  /** Whether RESET ALL leaves its effect. */
+  readonly survivesResetAll: boolean;
+  /** Undefined when the statement may have another effect on a new connection. */
+  readonly sql: string | undefined;
+};
+
+/** The key of RESET ALL. */
+export const ALL_SETTINGS = "";
+
+const none: readonly never[] = [];
+
+/**
+ * `onlySettings`: all statements of the text change only the session. Among other statements a SET is not listed, as
+ * it makes the session depend on its server.
+ */
+export function settingStatementsOf(
+  sql: string,
+  all: readonly RawStatement[],
+  onlySettings: boolean,
+): readonly SettingStatement[] {
+  if (!onlySettings && (all.length > 1 || all[0]?.tag !== "VariableSetStmt")) return none;
+  // Offsets of the parser count bytes of UTF-8.
+  const bytes = sql.isWellFormed() ? encodeText(sql) : undefined;
+  return all.flatMap((raw) => {
+    if (raw.tag !== "VariableSetStmt") return callsIn(raw);
+    const end = raw.length === 0 ? undefined : raw.offset + raw.length;
+    return setIn(raw, bytes && decodeText(bytes.subarray(raw.offset, end)));
+  });
+}
+
+const timeZoneCall = /^SELECT set_config\('TimeZone', ('[\w+\-/]+'), false\)$/;
+
+/**
+ * Django sets the time zone of each connection by set_config(), which only the primary would run. Returns that call with an equal
+ * SET behind it: its facts send the call to all nodes, and let a new connection get the zone. No server gets this text.
+ * Undefined for any other query.
+ */
+export function withEqualSet(sql: string): string | undefined {
+  const [, zone] = timeZoneCall.exec(sql) ?? [];
+  return zone && `${sql}; SET TimeZone = ${zone}`;
+}
+
+function setIn(set: RawStatement, text: string | undefined): readonly SettingStatement[] {
+  const changes = changesOfSet(set).filter(({ isLocal }) => !isLocal);
+  if (changes.length === 0) return none;
+  const names = changes.map(({ name }) => name).join();
+  // The same seed would give the same random numbers again, and FROM CURRENT may take the value of a SET LOCAL.
+  const isRepeatable = names !== "seed" && textField(set.node, "kind") !== "VAR_SET_CURRENT";
+  // With this search_path each new table is a temporary one, which the new connection would lack.
+  const makesTemporaries = names === "search_path" && /^pg_temp\b/.test(changes[0]?.value ?? "");
+  // A value of DateStyle may name only the format or only the order, and keeps the other.
+  const key = names === "datestyle" ? `${names} ${text}` : names;
+  const sql = isRepeatable && !makesTemporaries ? text : undefined;
+  return [{ key, survivesResetAll: changes.some(survivesResetAll), sql }];
+}
+
+/** The arguments of set_config() may be computed, and its statement may not come to the call. */
+const callsIn = ({ node }: RawStatement): readonly SettingStatement[] =>
+  findInTree(node)
+    .configured.filter(({ isLocal }) => !isLocal)
+    .map((change) => ({
+      key: change.name || "a computed name",
+      survivesResetAll: survivesResetAll(change),
+      sql: undefined,
+    }));

@@ -1,0 +1,116 @@
+/**
+ * Whether pgpool can run a text in a transaction block of its own, so that it can be undone on all nodes
+ * until each has run it. PostgreSQL accepts all statements in a block that are not in these lists.
+ */
+
+import {
+  anyField,
+  childList,
+  codeOf,
+  flagField,
+  isNode,
+  type TaggedNode,
+  textField,
+  unwrap,
+} from "../syntax/parse_tree.ts";
+import type { Statement } from "../syntax/statement.ts";
+import { isHeld } from "./holdings.ts";
+import { concernsSession } from "./left_in_session.ts";
+
+/**
+ * PostgreSQL refuses these in a block (PreventInTransactionBlock), or may refuse them: procedures
+ * that commit, partitioned tables of REINDEX and CLUSTER. The list also has the statements that
+ * begin or end a block.
+ */
+const refused: ReadonlySet<string> = new Set([
+  "TransactionStmt",
+  "VacuumStmt",
+  "CreatedbStmt",
+  "DropdbStmt",
+  "AlterDatabaseStmt",
+  "CreateTableSpaceStmt",
+  "DropTableSpaceStmt",
+  "AlterSystemStmt",
+  "ClusterStmt",
+  "ReindexStmt",
+  "CreateSubscriptionStmt",
+  "AlterSubscriptionStmt",
+  "DropSubscriptionStmt",
+  "CallStmt",
+]);
+
+/**
+ * Statements with nothing to undo, or with a warning outside of a block that the client must get. If the
+ * text has only such statements, it is run without a block.
+ */
+const pointless: ReadonlySet<string> = new Set([
+  "CheckPointStmt",
+  "ClosePortalStmt",
+  "ConstraintsSetStmt",
+  "DeallocateStmt",
+  "DeclareCursorStmt",
+  "DiscardStmt",
+  "FetchStmt",
+  "ListenStmt",
+  "LoadStmt",
+  "LockStmt",
+  "PrepareStmt",
+  "UnlistenStmt",
+  "VariableSetStmt",
+  "VariableShowStmt",
+]);
+
+/**
+ * The effect of a transaction block around a text: `refused`, PostgreSQL refuses the text there, or has an
+ * error only outside of a block; `idle`, it makes no difference; `undone`, all changes can be undone.
+ */
+export type InBlock = "refused" | "idle" | "undone";
+
+/** These alone are an error outside of a block, which the client must get. */
+const needsBlock = ({ tag, node }: TaggedNode): boolean =>
+  tag === "LockStmt" || (tag === "DeclareCursorStmt" && !isHeld(node));
+
+/** `statements` has all statements of the text. */
+export function inBlock(statements: readonly TaggedNode[]): InBlock {
+  const [first] = statements;
+  const isAlone = statements.length === 1 && first !== undefined;
+  if (isAlone ? isRefused(first) || needsBlock(first) : areRefused(statements)) return "refused";
+  return statements.some(({ tag }) => !pointless.has(tag)) ? "undone" : "idle";
+}
+
+/**
+ * PostgreSQL runs several statements in an implicit block, where no procedure commits and VACUUM fails as in any other
+ * block. The reset of a driver's connection by DISCARD has nothing to undo, and is spared the round trips of a block.
+ */
+function areRefused(statements: readonly TaggedNode[]): boolean {
+  if (statements.some(({ tag }) => tag === "TransactionStmt")) return true;
+  return statements.some(({ tag }) => tag === "DiscardStmt") && statements.every(concernsSession);
+}
+
+/** Code ends its transaction only by these words, in each procedural language of PostgreSQL. */
+export const ENDING_WORDS = "(?:spi_)?(?:commit|rollback|call)";
+const endingWords = new RegExp(`\\b${ENDING_WORDS}\\b`, "i");
+
+function isRefused({ tag, node }: TaggedNode): boolean {
+  if (refused.has(tag)) return true;
+  if (tag === "DiscardStmt") return textField(node, "target") === "DISCARD_ALL";
+  if (tag === "DoStmt") return codeOf(node).some((code) => endingWords.test(code));
+  if (tag === "IndexStmt" || tag === "DropStmt") return flagField(node, "concurrent");
+  if (tag !== "AlterTableStmt") return false;
+  return childList(node, "cmds").some((each) => {
+    const command = unwrap(each, "AlterTableCmd");
+    const partition = command && unwrap(anyField(command, "def"), "PartitionCmd");
+    return isNode(partition) && flagField(partition, "concurrent");
+  });
+}
+
+const tagsWithoutSnapshot: readonly string[] = ["LockStmt", "ConstraintsSetStmt", "NotifyStmt"];
+
+/**
+ * These take no snapshot. So SET TRANSACTION may follow them, and a transaction sees what others commit while its LOCK
+ * waits.
+ */
+export const precedesSnapshot = (statement: Statement): boolean =>
+  statement.kind === "show" ||
+  statement.kind === "listen" ||
+  (statement.kind === "other" && tagsWithoutSnapshot.includes(statement.tag));

@@ -1,0 +1,43 @@
+/** Defines which statements end a transaction, for all other modules. */
+import type { Statement } from "../syntax/statement.ts";
+
+/** `two_phase`: PREPARE TRANSACTION, COMMIT PREPARED and ROLLBACK PREPARED. */
+type TransactionEnd = "none" | "commit" | "rollback" | "two_phase";
+
+/**
+ * How a statement ends the transaction when it is the only one in its text. With AND CHAIN a COMMIT
+ * or ROLLBACK also begins the next one: see `isChained`.
+ */
+export function endOf(statement: Statement): TransactionEnd {
+  if (statement.kind !== "transaction") return "none";
+  const { kind } = statement.control;
+  switch (kind) {
+    case "commit":
+    case "rollback":
+    case "two_phase":
+      return kind;
+    case "begin":
+    case "savepoint":
+    case "release":
+    case "rollback_to":
+      return "none";
+  }
+}
+
+/** AND CHAIN. */
+export const isChained = (statement: Statement): boolean =>
+  statement.kind === "transaction" && "chain" in statement.control && statement.control.chain;
+
+/** Whether this is ROLLBACK TO, which undoes a part of the transaction and does not end it. */
+export const undoesPart = (statement: Statement): boolean =>
+  statement.kind === "transaction" && statement.control.kind === "rollback_to";
+
+/** BEGIN, START TRANSACTION. */
+export const isBegin = (statement: Statement): boolean =>
+  statement.kind === "transaction" && statement.control.kind === "begin";
+
+/** Whether PostgreSQL runs the statement in a failed transaction. */
+export function endsFailure(statement: Statement): boolean {
+  const end = endOf(statement);
+  return end === "commit" || end === "rollback" || undoesPart(statement);
+}

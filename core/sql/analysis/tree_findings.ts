@@ -1,0 +1,331 @@
+/**
+ * Searches a parse tree for what routing and the query cache need: tables, functions, locks and settings.
+ */
+
+import { withItem } from "../../base/shared_empty.ts";
+import {
+  absent,
+  anyField,
+  type Constant,
+  childList,
+  childNode,
+  constantOf,
+  type FunctionName,
+  flagField,
+  functionOf,
+  isNode,
+  nameParts,
+  numberField,
+  type RelationName,
+  relationOf,
+  type TreeNode,
+  tagged,
+  unwrap,
+} from "../syntax/parse_tree.ts";
+
+/** How long a setting lasts that only the server that runs the statement has. */
+export type SetsHere = "nothing" | "transaction" | "session";
+
+/** What a statement, or a call of set_config(), does to a setting. */
+export type SettingChange = {
+  /** In lower case. "" stands for all settings that RESET ALL resets; undefined for a name that is computed. */
+  readonly name: string | undefined;
+  /** `maybe_reset`: set_config() gets NULL, but the statement may not come to that call. */
+  readonly to: "value" | "reset" | "maybe_reset";
+  readonly isLocal: boolean;
+  /** Whether set_config() makes the change. The statement may succeed without coming to that call. */
+  readonly isCall?: boolean;
+  /** The new value of a SET, if its text tells that. */
+  readonly value?: string | undefined;
+};
+
+/** PostgreSQL compares the names of settings without the case of the letters of ASCII. */
+export const settingName = (name: string): string =>
+  name.replace(/[A-Z]+/g, (letters) => letters.toLowerCase());
+
+const transactionModes: ReadonlySet<string> = new Set([
+  ...["transaction", "transaction snapshot"],
+  ...["transaction_isolation", "transaction_read_only", "transaction_deferrable"],
+]);
+
+/** Whether a SET of this name ends with its transaction even without LOCAL. transaction_timeout does not. */
+export const isTransactionMode = (name: string): boolean => transactionModes.has(name);
+
+/** The findings in the tree below a node. */
+export type TreeFindings = {
+  /** Every table reference, in no particular order and without repetition. */
+  readonly tables: readonly RelationName[];
+  readonly functions: readonly FunctionName[];
+  /** The names behind a dot, as in `t.a`. Such a name may also be a function that takes the row. */
+  readonly fieldNames: readonly string[];
+  /** The targets of INSERT, UPDATE, DELETE and MERGE in the tree, such as in a WITH. */
+  readonly targets: readonly RelationName[];
+  /** FOR UPDATE, NO KEY UPDATE, SHARE or KEY SHARE at any depth. */
+  readonly locksRows: boolean;
+  /** SELECT … INTO at any depth. */
+  readonly selectsInto: boolean;
+  /** The constant first argument of a pg_terminate_backend(pid[, timeout]) or pg_cancel_backend(pid). */
+  readonly signalledPid: number | undefined;
+  /** The calls of set_config(), and their longest effect. */
+  readonly configured: readonly SettingChange[];
+  readonly sets: SetsHere;
+  /** Whether current_setting() is called for a name that is not a constant. */
+  readonly asksAnySetting: boolean;
+  /** Whether it is called for a setting that distinguishes a primary from a standby. */
+  readonly asksRole: boolean;
+  /** The highest `$n`; 0 without parameters. */
+  readonly lastParameter: number;
+  /** Whether all named types are PostgreSQL's own, and not the row types of tables. */
+  readonly plainTypesOnly: boolean;
+  /**
+   * Whether the result may change although no table has: CURRENT_DATE and the like, TABLESAMPLE, system
+   * columns (ctid, xmin, …), and texts that are converted to dates, as they may be 'today'.
+   */
+  readonly unsteady: boolean;
+};
+
+/** A list of distinct names. It makes an index only when there are many. */
+export class NameList {
+  readonly names: RelationName[] = [];
+  #keys: Set<string> | undefined;
+
+  add(name: RelationName): void {
+    if (this.#has(name.key)) return;
+    this.names.push(name);
+    this.#keys?.add(name.key);
+    if (this.names.length === 16) this.#keys = new Set(this.names.map(({ key }) => key));
+  }
+
+  #has(key: string): boolean {
+    if (this.#keys !== undefined) return this.#keys.has(key);
+    for (const name of this.names) if (name.key === key) return true;
+    return false;
+  }
+}
+
+const noNames: readonly RelationName[] = [];
+const noFields: readonly string[] = [];
+
+const withName = (names: Set<string> | undefined, name: string): Set<string> =>
+  (names ?? new Set<string>()).add(name);
+
+/** Statements that change the rows of the table they name. */
+export const writingTags: ReadonlySet<string> = new Set([
+  "InsertStmt",
+  "UpdateStmt",
+  "DeleteStmt",
+  "MergeStmt",
+]);
+
+function withTarget(targets: readonly RelationName[], statement: unknown): readonly RelationName[] {
+  const target = isNode(statement) ? relationOf(anyField(statement, "relation")) : undefined;
+  return target === undefined ? targets : [...targets, target];
+}
+
+/** Fields with a RangeVar without its tag, which is a table that the statement uses. */
+const bareRelationFields: ReadonlySet<string> = new Set(["relation"]);
+
+/**
+ * Visits all nodes below `root`. Pgpool-II skips some (XMLTABLE, SQL/JSON, some kinds of statements), so
+ * this can only send more statements to the primary. It has its own stack, so that a deep expression cannot
+ * exhaust that of the engine.
+ */
+export function findInTree(root: TreeNode): TreeFindings {
+  const tables = new NameList();
+  const functions = new NameList();
+  let fieldNames: Set<string> | undefined;
+  let targets = noNames;
+  let locksRows = false;
+  let selectsInto = false;
+  let signalledPid: number | undefined;
+  let lastParameter = 0;
+  let plainTypesOnly = true;
+  let unsteady = false;
+  let configured: SettingChange[] | undefined;
+  let asksAnySetting = false;
+  let asksRole = false;
+  // `walkTree` would take three times as long, as it calls a function for each field.
+  const pending: unknown[] = [root];
+  while (pending.length > 0) {
+    const value = pending.pop();
+    if (Array.isArray(value)) {
+      for (const item of value) if (typeof item === "object") pending.push(item);
+      continue;
+    }
+    if (!isNode(value)) continue;
+    for (const field in value) {
+      const child = value[field];
+      if (typeof child !== "object" || child === null) continue;
+      if (field === "LockingClause") locksRows = true;
+      else if (field === "intoClause") selectsInto = true;
+      else if (field === "RangeVar") addRelation(tables, child);
+      else if (field === "FuncCall") {
+        addFunction(functions, child);
+        signalledPid ??= pidSignalledBy(child);
+        const change = changeBy(child);
+        if (change !== undefined) configured = withItem(configured, change);
+        const setting = settingAsked(child);
+        asksAnySetting ||= setting?.kind === "other";
+        asksRole ||= setting?.kind === "string" && tellsRole(setting.value);
+      } else if (field === "typeName") {
+        plainTypesOnly &&= isPlainType(typeNameOf(child));
+        unsteady ||= readsClock(value, child);
+      } else if (field === "ColumnRef" && isNode(child)) {
+        const parts = nameParts(childList(child, "fields"));
+        const name = parts.at(-1) ?? "";
+        unsteady ||= systemColumns.has(name);
+        if (parts.length > 1) fieldNames = withName(fieldNames, name);
+      } else if (field === "A_Indirection" && isNode(child)) {
+        for (const name of nameParts(childList(child, "indirection")))
+          fieldNames = withName(fieldNames, name);
+      } else if (field === "ParamRef") lastParameter = Math.max(lastParameter, parameterOf(child));
+      else if (unsteadyTags.has(field)) unsteady = true;
+      else if (bareRelationFields.has(field)) addRelation(tables, child);
+      else if (writingTags.has(field)) targets = withTarget(targets, child);
+      pending.push(child);
+    }
+  }
+  return {
+    tables: tables.names,
+    functions: functions.names,
+    fieldNames: fieldNames === undefined ? noFields : [...fieldNames],
+    targets,
+    locksRows,
+    selectsInto,
+    signalledPid,
+    configured: configured ?? noChanges,
+    sets: longestOf(configured),
+    asksAnySetting,
+    asksRole,
+    lastParameter,
+    plainTypesOnly,
+    unsteady,
+  };
+}
+
+const parameterOf = (child: object): number => (isNode(child) ? numberField(child, "number") : 0);
+
+const unsteadyTags: ReadonlySet<string> = new Set([
+  "SQLValueFunction",
+  "RangeTableSample",
+  "CurrentOfExpr",
+]);
+
+/** VACUUM, CLUSTER and row locks change these columns without a change of the row. */
+const systemColumns: ReadonlySet<string> = new Set(["ctid", "xmin", "xmax", "cmin", "cmax"]);
+
+const clockTypes: ReadonlySet<string> = new Set([
+  ...["date", "time", "timestamp"],
+  ...["daterange", "tsrange", "tstzrange"],
+]);
+const zonedTypes: ReadonlySet<string> = new Set(["timetz", "timestamptz"]);
+
+/**
+ * Whether a cast to this type may use the current time, as 'now'::timestamp does. The text of constants is
+ * checked elsewhere (`isSteadyText`).
+ */
+function readsClock(holder: TreeNode, type: object): boolean {
+  const name = typeNameOf(type).at(-1) ?? "";
+  if (zonedTypes.has(name)) return true;
+  if (!clockTypes.has(name)) return false;
+  const what = tagged(anyField(holder, "arg"))?.tag;
+  return what !== "A_Const" && what !== "ParamRef";
+}
+
+const typeNameOf = (value: unknown): string[] =>
+  isNode(value) ? nameParts(childList(value, "names")) : [];
+
+function addRelation(into: NameList, value: unknown): void {
+  const relation = relationOf(value);
+  if (relation !== undefined) into.add(relation);
+}
+
+function addFunction(into: NameList, value: unknown): void {
+  const called = functionOf(value);
+  if (called !== undefined) into.add(called);
+}
+
+const noChanges: readonly SettingChange[] = [];
+
+/** Undefined unless this is a call of set_config(). */
+function changeBy(call: unknown): SettingChange | undefined {
+  if (!isNode(call) || nameParts(childList(call, "funcname")).at(-1) !== "set_config")
+    return undefined;
+  const [first, value, last] = childList(call, "args");
+  const name = constantOf(first);
+  const isLocal = childNode(bareConstant(last), "boolval");
+  return {
+    name: name.kind === "string" && name.value !== "" ? settingName(name.value) : undefined,
+    to: flagField(bareConstant(value), "isnull") ? "maybe_reset" : "value",
+    isLocal: isLocal !== undefined && flagField(isLocal, "boolval"),
+    isCall: true,
+  };
+}
+
+/** The constant, also below a cast. */
+function bareConstant(value: unknown): TreeNode {
+  const cast = unwrap(value, "TypeCast");
+  return unwrap(cast === undefined ? value : anyField(cast, "arg"), "A_Const") ?? absent;
+}
+
+function longestOf(changes: readonly SettingChange[] | undefined): SetsHere {
+  if (changes === undefined) return "nothing";
+  return changes.every(({ isLocal }) => isLocal) ? "transaction" : "session";
+}
+
+/** The name of the setting in a call of current_setting(). */
+function settingAsked(call: unknown): Constant | undefined {
+  if (!isNode(call)) return undefined;
+  if (nameParts(childList(call, "funcname")).at(-1) !== "current_setting") return undefined;
+  return constantOf(childList(call, "args")[0]);
+}
+
+/**
+ * The pid whose node runs the SELECT; undefined when it may write. As in Pgpool-II, pg_terminate_backend() decides
+ * beside any other function.
+ */
+export function pidToFollow(found: TreeFindings): number | undefined {
+  const { functions, targets, locksRows, selectsInto } = found;
+  if (targets.length > 0 || locksRows || selectsInto) return undefined;
+  const terminates = functions.some(({ name }) => name === "pg_terminate_backend");
+  return terminates || functions.length === 1 ? found.signalledPid : undefined;
+}
+
+/** The pid in a call of pg_terminate_backend() or pg_cancel_backend() whose first argument is an integer. */
+function pidSignalledBy(call: unknown): number | undefined {
+  if (!isNode(call)) return undefined;
+  const name = nameParts(childList(call, "funcname")).at(-1);
+  if (name !== "pg_terminate_backend" && name !== "pg_cancel_backend") return undefined;
+  const args = childList(call, "args");
+  const pid = unwrap(args[0], "A_Const");
+  const integer = pid && childNode(pid, "ival");
+  if (integer === undefined || args.length > 2) return undefined;
+  return numberField(integer, "ival");
+}
+
+/** PostgreSQL's own types. Any other name may be the row type of a table. */
+const plainTypes: ReadonlySet<string> = new Set([
+  ...["bool", "bytea", "char", "name", "text", "varchar", "bpchar", "bit", "varbit", "uuid"],
+  ...["int2", "int4", "int8", "float4", "float8", "numeric", "money", "oid", "xid", "cid", "tid"],
+  ...["date", "time", "timetz", "timestamp", "timestamptz", "interval", "inet", "cidr", "macaddr"],
+  ...["json", "jsonb", "jsonpath", "xml", "tsvector", "tsquery", "pg_lsn", "xid8", "macaddr8"],
+  ...["point", "line", "lseg", "box", "path", "polygon", "circle", "int4range", "int8range"],
+  ...["numrange", "daterange", "tsrange", "tstzrange", "record", "unknown", "void"],
+]);
+
+/** Parts of a type's name as the parse tree has them: `int` is pg_catalog.int4 there. */
+function isPlainType(parts: readonly string[]): boolean {
+  const name = parts.at(-1) ?? "";
+  const schema = parts.at(-2);
+  return (schema === undefined || schema === "pg_catalog") && plainTypes.has(name);
+}
+
+/**
+ * Settings by which drivers distinguish a primary from a standby, in lower case. SHOW ALL includes them.
+ */
+const roleSettings: ReadonlySet<string> = new Set([
+  "all",
+  ...["transaction_read_only", "default_transaction_read_only", "in_hot_standby"],
+]);
+
+export const tellsRole = (setting: string): boolean => roleSettings.has(setting.toLowerCase());

@@ -1,0 +1,149 @@
+/**
+ * The rows that an INSERT takes, from VALUES or from queries, and where a text has room for more values in
+ * them.
+ */
+
+import {
+  anyField,
+  childList,
+  childNode,
+  isNode,
+  numberField,
+  type TreeNode,
+  tagged,
+  unwrap,
+} from "../syntax/parse_tree.ts";
+import type { TokenText } from "../syntax/tokens.ts";
+
+/** The tokens from index `from` up to `to`, which is not included. */
+export type Span = { readonly from: number; readonly to: number };
+
+/** A source of rows. A UNION has several. */
+export type Leaf =
+  | { readonly kind: "values"; readonly rows: readonly (readonly unknown[])[] }
+  | { readonly kind: "select"; readonly targets: readonly unknown[] };
+
+/**
+ * `rows` has the tokens within the parentheses of each row. `end` is the token after the last column. `query` becomes
+ * the subquery of a SELECT with the further columns.
+ */
+export type Place =
+  | { readonly kind: "around"; readonly query: Span }
+  | { readonly kind: "values"; readonly rows: readonly Span[] }
+  | { readonly kind: "select"; readonly end: number };
+
+export function leavesOf(select: TreeNode): readonly Leaf[] {
+  const leaves: Leaf[] = [];
+  const pending: TreeNode[] = [select];
+  while (pending.length > 0) {
+    const node = pending.pop() ?? {};
+    const left = childNode(node, "larg");
+    const right = childNode(node, "rarg");
+    if (left !== undefined && right !== undefined) pending.push(left, right);
+    else if (childList(node, "valuesLists").length > 0) {
+      const lists = childList(node, "valuesLists").map((list) => unwrap(list, "List") ?? {});
+      leaves.push({ kind: "values", rows: lists.map((list) => childList(list, "items")) });
+    } else leaves.push({ kind: "select", targets: childList(node, "targetList") });
+  }
+  return leaves;
+}
+
+/** Whether PostgreSQL gives the values the types of the table's columns. It does not where VALUES is part of a query. */
+export const isBareValues = (select: TreeNode): boolean =>
+  childList(select, "valuesLists").length > 0 &&
+  ["sortClause", "limitCount", "limitOffset", "withClause"].every(
+    (clause) => anyField(select, clause) === undefined,
+  );
+
+/** Whether the query has DISTINCT or joins several. A further column in it may need an operator for equality, which json lacks. */
+export const mayCompareRows = (select: TreeNode): boolean =>
+  childNode(select, "larg") !== undefined ||
+  childList(select, "distinctClause").some((item) => tagged(item) === undefined);
+
+/** The tokens of the INSERT's query. `at` is the token behind the table's name and its list of columns. */
+export function queryAt(text: TokenText, at: number, insert: TreeNode): Span {
+  const from = text.is(at, "overriding") ? at + 3 : at;
+  const conflict = childNode(insert, "onConflictClause");
+  const to = conflict && text.tokenAtByte(numberField(conflict, "location"));
+  return { from, to: to ?? endAt(text, from, returning) };
+}
+
+/** The number of columns; undefined with a `*`, as only the catalogs tell it then. */
+export function widthOf(leaves: readonly Leaf[]): number | undefined {
+  const widths = leaves.map((leaf) => {
+    if (leaf.kind === "values") return leaf.rows[0]?.length;
+    const stars = leaf.targets.some((target) => {
+      const column = unwrap(anyField(unwrap(target, "ResTarget") ?? {}, "val"), "ColumnRef");
+      const last = column && childList(column, "fields").at(-1);
+      return unwrap(last, "A_Star") !== undefined;
+    });
+    return stars ? undefined : leaf.targets.length;
+  });
+  const [first] = widths;
+  return widths.every((width) => width === first) ? first : undefined;
+}
+
+/** Undefined when the text has another form than the tree. */
+export function placeOf(text: TokenText, leaf: Leaf): Place | undefined {
+  if (leaf.kind === "select") {
+    const [first] = leaf.targets;
+    const target = unwrap(first, "ResTarget");
+    const from = target && text.tokenAtByte(numberField(target, "location"));
+    return from === undefined ? undefined : { kind: "select", end: endAt(text, from, clauseWords) };
+  }
+  const byte = firstLocation(leaf.rows[0]);
+  let at = byte === undefined ? undefined : text.tokenAtByte(byte);
+  while (at !== undefined && at > 0 && !text.is(at, "values")) at--;
+  if (at === undefined || !text.is(at, "values")) return undefined;
+  const rows: Span[] = [];
+  for (at++; text.is(at, "("); at++) {
+    const close = text.close(at);
+    rows.push({ from: at + 1, to: close });
+    at = close + 1;
+    if (!text.is(at, ",")) break;
+  }
+  return rows.length === leaf.rows.length ? { kind: "values", rows } : undefined;
+}
+
+/** The first location in a row, in bytes. */
+function firstLocation(row: unknown): number | undefined {
+  let first: number | undefined;
+  const pending: unknown[] = [row];
+  while (pending.length > 0) {
+    const value = pending.pop();
+    if (Array.isArray(value)) pending.push(...value);
+    if (!isNode(value)) continue;
+    for (const field in value) {
+      const child = value[field];
+      if (field === "location" && typeof child === "number" && child >= 0) {
+        if (first === undefined || child < first) first = child;
+      } else if (typeof child === "object") pending.push(child);
+    }
+  }
+  return first;
+}
+
+/** Reserved words that end a list of columns, outside of parentheses. */
+const clauseWords: ReadonlySet<string> = new Set([
+  ...["from", "where", "group", "having", "window", "union", "intersect", "except", "order"],
+  ...["limit", "offset", "fetch", "for", "into", "on", "returning"],
+]);
+
+const returning: ReadonlySet<string> = new Set(["returning"]);
+
+/** The first of these words outside of parentheses, or the end of the statement. */
+function endAt(text: TokenText, from: number, words: ReadonlySet<string>): number {
+  let at = from;
+  for (; at < text.tokens.length; at++) {
+    if (text.is(at, "(") || text.is(at, "[")) at = text.close(at);
+    else if (text.is(at, ")") || text.is(at, ";")) break;
+    // After these two any word is a name.
+    else if ((text.is(at, ".") || text.is(at, "as")) && !text.is(at + 1, "(")) at++;
+    else if (text.is(at, "distinct") && text.is(at + 1, "from")) at++;
+    else if (text.is(at, "within") && text.is(at + 1, "group")) at++;
+    else if (text.is(at, "for") && text.is(at + 1, "("))
+      continue; // COLLATION FOR (x)
+    else if (words.has(text.word(at))) break;
+  }
+  return Math.min(at, text.tokens.length);
+}

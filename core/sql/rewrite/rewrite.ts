@@ -1,0 +1,158 @@
+/**
+ * Rewrites statements for native replication. Values that each node would compute differently, above all
+ * the time, are computed by the main node and inserted into the statement for all nodes. This only reads
+ * the text and its parse tree, and returns edits.
+ *
+ * How a session uses it, for a statement that goes to several nodes:
+ *
+ *     if (needsRewriting(facts, context)) {
+ *       const rewriting = parser.rewriting(sql, facts, context); // undefined: nothing to change
+ *       // Ask the main node in the statement's transaction, for one row with a column for each value.
+ *       // (If it is `steady`, the main node is only asked for now(), and runs the original text.)
+ *       const row = rewriting.asked.length > 0 ? await ask(askedSql(rewriting.asked)) : [];
+ *       send(withLiterals(sql, rewriting, row));
+ *     }
+ *
+ * `context.columnsOf` reads the relation cache, for which routing has read the columns of all tables in
+ * `facts.fills` before (a CatalogQuestion of kind "columns"). A PREPARE gets parameters instead of values,
+ * and `rewriting.prepares` has the values that each EXECUTE must add. The session keeps these by name, and
+ * `context.addedTo` returns them. An EXECUTE is rewritten on any node.
+ *
+ * In the extended protocol `withParameters` rewrites the text in Parse, and adds parameters after those of
+ * the client. `parseWithText` and `bindWithValues` (core/wire/added_parameters.ts) make the messages, the
+ * main node computes the values before each Bind, and `describedWithout` hides the added parameters from
+ * the client. Where the grammar allows no parameters (`rewriting.literalsOnly`) the main node computes the
+ * values before the Parse, which is repeated for each later Bind, and `withLiterals` makes its text.
+ */
+
+import { characterCount } from "../../wire/encodings.ts";
+import type { RelationName } from "../syntax/parse_tree.ts";
+import { literal } from "../syntax/quoting.ts";
+import type { TableColumns } from "./table_columns.ts";
+
+export type RewriteContext = {
+  /** Undefined, or without columns, when the table is unknown. */
+  columnsOf(table: RelationName): TableColumns | undefined;
+  /** The values that pgpool has added to the prepared statement, as expressions for the main node. */
+  addedTo(statement: string): readonly string[];
+};
+
+/** Text, the value with this index in `asked`, or a parameter of a PREPARE. */
+export type Piece = string | { readonly value: number } | { readonly parameter: number };
+
+/** The range in the text that is replaced. It is empty for an insertion. */
+export type Edit = {
+  readonly from: number;
+  readonly to: number;
+  readonly pieces: readonly Piece[];
+};
+
+/** `first` is the number of the first added parameter. */
+export type PrepareMore = {
+  readonly name: string;
+  readonly asked: readonly string[];
+  readonly first: number;
+};
+
+export type Rewriting = {
+  /** Expressions of type text. */
+  readonly asked: readonly string[];
+  /** In the order of the text. They do not overlap. */
+  readonly edits: readonly Edit[];
+  /**
+   * The PREPAREs in the text to which parameters were added. Their values are computed before each EXECUTE.
+   */
+  readonly prepares: readonly PrepareMore[];
+  readonly literalsOnly: boolean;
+  /**
+   * Whether all values are the start time of the transaction, in a single statement. Then the main node may
+   * run the original text, after it has returned the time for the other nodes.
+   */
+  readonly steady: boolean;
+  /** Whether the edits are the same for all texts that differ only in constants. */
+  readonly general: boolean;
+  /** The highest parameter number in the original text. */
+  readonly parametersMax: number;
+};
+
+/** The query for the main node. */
+export const askedSql = (asked: readonly string[]): string => `SELECT ${asked.join(", ")}`;
+
+/** Returns the text for the value with this index. */
+type Filling = (index: number) => string;
+
+/** `row` is the result of `askedSql`. */
+export const literals =
+  (row: readonly (string | null)[]): Filling =>
+  (index) => {
+    const value = row[index] ?? null;
+    return value === null ? "NULL" : literal(value);
+  };
+
+const parametersFrom =
+  (first: number): Filling =>
+  (index) =>
+    `$${first + index}`;
+
+/** The text with the values as literals. */
+export const withLiterals = (
+  sql: string,
+  { edits }: Rewriting,
+  row: readonly (string | null)[],
+): string => edited(sql, edits, literals(row));
+
+type Parameterised = {
+  readonly sql: string;
+  readonly filling: Filling;
+  /** The number of the first added parameter. */
+  readonly first: number;
+};
+
+/** The text with parameters for the values. `declared` is the number of types in the Parse message. */
+export function withParameters(sql: string, rewriting: Rewriting, declared: number): Parameterised {
+  const first = Math.max(declared, rewriting.parametersMax) + 1;
+  const filling = parametersFrom(first);
+  return { sql: edited(sql, rewriting.edits, filling), filling, first };
+}
+
+function edited(sql: string, edits: readonly Edit[], filling: Filling): string {
+  const parts: string[] = [];
+  let at = 0;
+  for (const { from, to, pieces } of edits) {
+    parts.push(sql.slice(at, from), filled(pieces, filling));
+    at = to;
+  }
+  parts.push(sql.slice(at));
+  return parts.join("");
+}
+
+function filled(pieces: readonly Piece[], filling: Filling): string {
+  const texts = pieces.map((piece) => {
+    if (typeof piece === "string") return piece;
+    return "value" in piece ? filling(piece.value) : `$${piece.parameter}`;
+  });
+  return texts.join("");
+}
+
+/**
+ * Converts the position in an error (field P, in characters from 1) from the rewritten text to the client's
+ * text. A position within inserted text becomes that of the insertion.
+ */
+export function placeBefore(
+  sql: string,
+  { edits }: Rewriting,
+  filling: Filling,
+  place: number,
+): number {
+  let left = place - 1;
+  let at = 0;
+  for (const { from, to, pieces } of edits) {
+    const kept = characterCount(sql.slice(at, from));
+    if (left < kept) break;
+    const put = characterCount(filled(pieces, filling));
+    if (left < kept + put) return characterCount(sql.slice(0, from)) + 1;
+    left -= kept + put;
+    at = to;
+  }
+  return characterCount(sql.slice(0, at)) + left + 1;
+}

@@ -1,0 +1,84 @@
+/**
+ * The edits for all texts that differ only in constants. They are found once from the parse tree, and then
+ * applied at the same tokens of each text.
+ */
+
+import { isDigit } from "../syntax/text_pattern.ts";
+import type { TokenText } from "../syntax/tokens.ts";
+import type { Rewriting } from "./rewrite.ts";
+
+/** The beginning or the end of a token, which is given by its index. */
+type Edge = { readonly token: number; readonly end: boolean };
+
+export class RewritingPattern {
+  readonly tokenCount: number;
+  readonly #rewriting: Rewriting | undefined;
+  /** The place of each edit. */
+  readonly #edges: readonly { readonly from: Edge; readonly to: Edge }[];
+
+  /** `rewriting` belongs to `text`; undefined when nothing is changed. */
+  constructor(text: TokenText, rewriting: Rewriting | undefined) {
+    this.tokenCount = text.tokens.length;
+    this.#rewriting = rewriting;
+    this.#edges = (rewriting?.edits ?? []).map(({ from, to }) => {
+      const first = beginning(text, from);
+      return { from: first, to: from === to ? first : ending(text, to) };
+    });
+  }
+
+  get editCount(): number {
+    return this.#edges.length;
+  }
+
+  /** The edits for another text with the same number and kinds of tokens. */
+  appliedTo(text: TokenText): Rewriting | undefined {
+    const rewriting = this.#rewriting;
+    if (rewriting === undefined) return undefined;
+    const placeOf = ({ token, end }: Edge) => (end ? text.toOf(token) : text.fromOf(token));
+    const edits = rewriting.edits.map(({ pieces }, i) => {
+      const { from, to } = this.#edges[i] as { from: Edge; to: Edge };
+      return { from: placeOf(from), to: placeOf(to), pieces };
+    });
+    return { ...rewriting, edits };
+  }
+}
+
+/**
+ * The edits for `text`, from those for `like`, which has the same TextPattern. This is much quicker than
+ * finding the tokens.
+ */
+export function editsAlike(rewriting: Rewriting, like: string, text: string): Rewriting {
+  let before = 0;
+  let at = 0;
+  /** The index in `text` for this one in `like`, which is behind the one before. */
+  const placeOf = (place: number): number => {
+    while (before < place) {
+      const isNumber = isDigit(like.charCodeAt(before)) && isDigit(text.charCodeAt(at));
+      before++;
+      at++;
+      if (!isNumber) continue;
+      while (isDigit(like.charCodeAt(before))) before++;
+      while (isDigit(text.charCodeAt(at))) at++;
+    }
+    return at;
+  };
+  const edits = rewriting.edits.map(({ from, to, pieces }) => ({
+    from: placeOf(from),
+    to: placeOf(to),
+    pieces,
+  }));
+  return { ...rewriting, edits };
+}
+
+/** Between two adjacent tokens this is the second one. */
+function beginning(text: TokenText, at: number): Edge {
+  const token = text.tokenAt(at);
+  return token === undefined ? ending(text, at) : { token, end: false };
+}
+
+function ending(text: TokenText, at: number): Edge {
+  const token = text.tokensBefore(at) - 1;
+  return text.tokens[token]?.to === at
+    ? { token, end: true }
+    : { token: text.tokens.length, end: false };
+}

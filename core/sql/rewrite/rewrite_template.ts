@@ -1,0 +1,93 @@
+/**
+ * Rewrites the bytes of each Query that matches a pattern (byte_pattern.ts) without decoding them. The only value
+ * that it puts in is the start time of the transaction.
+ */
+import { FRONTEND } from "../../wire/codes.ts";
+import { HEADER_SIZE } from "../../wire/frame.ts";
+import { endOfConstant, isPlaceholder } from "../syntax/byte_pattern.ts";
+import { type Edit, type Rewriting, withLiterals } from "./rewrite.ts";
+
+/** This byte stands for the time. No pattern has it. */
+const TIME = 0;
+
+export class RewritingTemplate {
+  readonly #pattern: Uint8Array;
+  /** Its edits have indexes in the pattern. */
+  readonly #rewriting: Rewriting;
+  /** The pattern after the edits. */
+  readonly #template: Uint8Array;
+  /** How often the time stands in it. */
+  readonly #times: number;
+
+  private constructor(pattern: Uint8Array, rewriting: Rewriting, template: string) {
+    this.#pattern = pattern;
+    this.#rewriting = rewriting;
+    this.#template = Uint8Array.from(template, (character) => character.charCodeAt(0));
+    this.#times = this.#template.filter((byte) => byte === TIME).length;
+  }
+
+  /** `rewriting` belongs to `sql`, which matches the pattern. Undefined when other texts may need other edits. */
+  static of(pattern: Uint8Array, sql: string, rewriting: Rewriting): RewritingTemplate | undefined {
+    if (!rewriting.steady || !rewriting.general || rewriting.asked.length !== 1) return undefined;
+    const places = placesOf(pattern, sql);
+    const edits = moved(rewriting.edits, (place) => places.indexOf(place));
+    const isFixed = ({ from, to, pieces }: Edit) =>
+      from >= 0 &&
+      to >= 0 &&
+      !pattern.subarray(from, to).some(isPlaceholder) &&
+      pieces.every((piece) => typeof piece !== "string" || /^[ -~]*$/.test(piece));
+    if (!edits.every(isFixed)) return undefined;
+    const ofPattern = { ...rewriting, edits };
+    const time = String.fromCharCode(TIME);
+    const template = withLiterals(String.fromCharCode(...pattern), ofPattern, [time]);
+    return new RewritingTemplate(pattern, ofPattern, template);
+  }
+
+  /** The edits for a text that matches the pattern. */
+  rewritingOf(sql: string): Rewriting {
+    const places = placesOf(this.#pattern, sql);
+    const edits = moved(this.#rewriting.edits, (index) => places[index] as number);
+    return { ...this.#rewriting, edits };
+  }
+
+  /** The Query for the other nodes. `time` is a `momentText`, which needs no escaping. */
+  queryOf(query: Uint8Array, time: string): Uint8Array {
+    const pattern = this.#pattern;
+    const template = this.#template;
+    const growth = template.length - pattern.length + this.#times * (time.length - 1);
+    const made = new Uint8Array(query.length + growth);
+    made[0] = FRONTEND.Query;
+    for (let at = 1; at < HEADER_SIZE; at++) made[at] = (made.length - 1) >>> (32 - 8 * at);
+    let size = HEADER_SIZE;
+    // `query` has been read up to `read`, which is `index` in the pattern.
+    let read = HEADER_SIZE;
+    let index = 0;
+    for (let next = 0; next < template.length; next++) {
+      const byte = template[next] as number;
+      if (byte === TIME)
+        for (let at = 0; at < time.length; at++) made[size++] = time.charCodeAt(at);
+      else if (!isPlaceholder(byte)) made[size++] = byte;
+      else {
+        while (pattern[index++] !== byte) read++;
+        const end = endOfConstant(byte, query, read, query.length - 1);
+        while (read < end) made[size++] = query[read++] as number;
+      }
+    }
+    return made;
+  }
+}
+
+const moved = (edits: readonly Edit[], move: (place: number) => number): Edit[] =>
+  edits.map(({ from, to, pieces }) => ({ from: move(from), to: move(to), pieces }));
+
+/** For each index in the pattern, and for its end, the index in a text that matches it. */
+function placesOf(pattern: Uint8Array, sql: string): number[] {
+  const codes = new Uint8Array(sql.length).map((_, at) => Math.min(sql.charCodeAt(at), 0x80));
+  const places = [0];
+  let at = 0;
+  for (const byte of pattern) {
+    at = isPlaceholder(byte) ? endOfConstant(byte, codes, at, codes.length) : at + 1;
+    places.push(at);
+  }
+  return places;
+}

@@ -1,0 +1,72 @@
+/**
+ * The version of a table tells whether an earlier answer about its columns (table_columns.ts) is still valid. A server finds the
+ * version faster than the columns. It stays the same when a schema, or a function or type in a default, gets another name.
+ */
+import { inHex } from "../syntax/any_encoding.ts";
+import type { RelationName } from "../syntax/parse_tree.ts";
+import { nameLiteral } from "../syntax/quoting.ts";
+import { tablesNamed } from "./table_columns.ts";
+
+/** A server prints defaults and types by these settings. */
+const settings = inHex(
+  "pg_catalog.concat(pg_catalog.current_schemas(false), pg_catalog.current_setting('DateStyle'), " +
+    "pg_catalog.current_setting('IntervalStyle'))",
+);
+
+/** Each change of a column, also of its default, makes a new row in pg_attribute. The default of a domain is in pg_type. */
+const columnRows =
+  "ARRAY(SELECT ROW(a.xmin, a.ctid, (SELECT t.xmin FROM pg_catalog.pg_type AS t " +
+  "WHERE t.oid OPERATOR(pg_catalog.=) a.atttypid)) FROM pg_catalog.pg_attribute AS a " +
+  "WHERE a.attrelid OPERATOR(pg_catalog.=) c.oid AND a.attnum OPERATOR(pg_catalog.>) 0)";
+
+/** An SQL expression for the version in angle brackets. It is null when the session finds no such table. */
+export function versionSql(table: RelationName): string {
+  const isMeant = table.schema === undefined ? "pg_catalog.pg_table_is_visible(c.oid)" : "true";
+  const meant = `pg_catalog.max(pg_catalog.concat(c.oid, ${columnRows})) FILTER (WHERE ${isMeant})`;
+  return (
+    `(SELECT pg_catalog.concat('<', pg_catalog.count(*), ' ', ${meant}, ${settings}, '>') ` +
+    `${tablesNamed(table)} HAVING pg_catalog.bool_or(${isMeant}))`
+  );
+}
+
+/** currtid2() follows the updates of a row with the latest snapshot, whatever the isolation level is. */
+const isUpdated = (catalog: string, row: string): string =>
+  `pg_catalog.currtid2('pg_catalog.${catalog}', ${row}.ctid) OPERATOR(pg_catalog.<>) ${row}.ctid`;
+
+/** to_regclass() finds the table that the name means now, whatever the isolation level is. */
+function presentOid({ schema, name }: RelationName): string {
+  const parts = schema === undefined ? [name] : [schema, name];
+  const quoted = parts.map((part) => `pg_catalog.quote_ident(${nameLiteral(part)})`);
+  return `pg_catalog.to_regclass(pg_catalog.concat_ws('.', ${quoted.join(", ")}))::pg_catalog.oid`;
+}
+
+/** An SQL condition: this transaction has the lock that it takes when it creates the table or alters its columns. */
+export const isLockedHereSql = (table: RelationName): string =>
+  "EXISTS (SELECT 1 FROM pg_catalog.pg_locks AS l WHERE l.pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid() " +
+  `AND l.mode OPERATOR(pg_catalog.=) 'AccessExclusiveLock' AND l.relation OPERATOR(pg_catalog.=) ${presentOid(table)})`;
+
+/**
+ * An SQL condition: another transaction has created or changed the table, or a domain of it, since this one's snapshot.
+ * It is false for a temporary table.
+ */
+export function changedSinceSnapshotSql(table: RelationName): string {
+  const present = presentOid(table);
+  const updates = [
+    isUpdated("pg_class", "c"),
+    isUpdated("pg_attribute", "a"),
+    isUpdated("pg_type", "t"),
+  ];
+  const isChanged = `c.relpersistence OPERATOR(pg_catalog.<>) 't' AND (${updates.join(" OR ")})`;
+  return (
+    `COALESCE((SELECT pg_catalog.bool_or(${isChanged}) FROM pg_catalog.pg_class AS c ` +
+    "JOIN pg_catalog.pg_attribute AS a ON a.attrelid OPERATOR(pg_catalog.=) c.oid " +
+    "JOIN pg_catalog.pg_type AS t ON t.oid OPERATOR(pg_catalog.=) a.atttypid " +
+    `WHERE c.oid OPERATOR(pg_catalog.=) ${present}), ${present} IS NOT NULL)`
+  );
+}
+
+/** Separates a version, which may be missing, from the text behind it. */
+export function splitVersion(value: string): [version: string, rest: string] {
+  const end = value.startsWith("<") ? value.indexOf(">") + 1 : 0;
+  return [value.slice(0, end), value.slice(end)];
+}

@@ -1,0 +1,99 @@
+import { describe, expect, test } from "bun:test";
+import {
+  formatPlaces,
+  isSameUse,
+  type Member,
+  type Places,
+  parsePlaces,
+  placesAfter,
+  withoutLeft,
+} from "../../../core/base/members.ts";
+
+const member = (name: string, host = `h-${name}`): Member => ({ name, host, port: 5432 });
+
+/** The names by node id: `(a)` is leaving, `-a` is gone, `.` was never used. */
+const shown = (places: Places): string =>
+  places
+    .map((place) => {
+      if (place === undefined) return ".";
+      const { name, state } = place;
+      return state === "member" ? name : state === "leaving" ? `(${name})` : `-${name}`;
+    })
+    .join(" ");
+
+/** The places after the source has told of these names one after the other, and whoever left has left. */
+function after(...steps: readonly string[]): Places {
+  let places: Places = [];
+  for (const [now, names] of steps.entries()) {
+    places = placesAfter(
+      places,
+      names.split(" ").map((name) => member(name)),
+      now,
+    );
+    for (const id of places.keys()) places = withoutLeft(places, id);
+  }
+  return places;
+}
+
+describe("a node id", () => {
+  test("is the lowest that nobody has had, in the order in which servers are told of", () => {
+    expect(shown(after("a b"))).toBe("a b");
+    expect(shown(after("a b", "a b c"))).toBe("a b c");
+    expect(shown(after("a b", "b c"))).toBe("-a b c");
+  });
+
+  test("stays a server's own while it is away", () => {
+    expect(shown(after("a b c", "b c", "b c d", "a b c d"))).toBe("a b c d");
+  });
+
+  test("is given away by whoever has been gone longest, when there are sixteen", () => {
+    const first = Array.from({ length: 16 }, (_, i) => `m${i}`);
+    const steps = [first, first.filter((name) => name !== "m7"), first.slice(0, 7), ["x"]];
+    const places = after(...steps.map((names) => names.join(" ")));
+    expect(places).toHaveLength(16);
+    expect(places[7]?.name).toBe("x");
+    expect(after([...first, "y"].join(" "))).toHaveLength(17);
+  });
+
+  test("is the one under which pgpool.conf names the address", () => {
+    const named: Places = [
+      undefined,
+      { ...member("", "h-a"), state: "member", seenAt: 0 },
+      { ...member("", "other"), state: "member", seenAt: 0 },
+    ];
+    expect(shown(placesAfter(named, [member("b"), member("a")], 1))).toBe("b a ()");
+  });
+
+  test("is not used anew while something runs on the server that has left", () => {
+    const left = placesAfter(after("a b"), [member("b")], 5);
+    expect(shown(left)).toBe("(a) b");
+    expect(shown(placesAfter(left, [member("a"), member("b")], 6))).toBe("(a) b");
+    expect(shown(withoutLeft(left, 0))).toBe("-a b");
+  });
+});
+
+test("another address of the same server is another use, a later look is not", () => {
+  const places = after("a b");
+  expect(isSameUse(places, placesAfter(places, [member("a"), member("b")], 9))).toBe(true);
+  expect(isSameUse(places, placesAfter(places, [member("a", "new"), member("b")], 9))).toBe(false);
+  expect(isSameUse(places, after("a b c"))).toBe(false);
+});
+
+describe("pgpool_members", () => {
+  test("gives back what was written, and nobody who leaves", () => {
+    const places = [...placesAfter(after("a b", "b"), [member("c")], 7), undefined];
+    expect(shown(places)).toBe("-a (b) c .");
+    const back = parsePlaces(formatPlaces({ sources: ["http://a:8008"], places }));
+    expect(shown(back.places)).toBe("-a -b c .");
+    expect(back.sources).toEqual(["http://a:8008"]);
+  });
+
+  test.each([
+    "",
+    "{}",
+    "[1]",
+    '{"sources":[],"servers":[{"name":"a","host":"","port":1,"gone":false,"seenAt":0}]}',
+  ])("is refused as a whole when it is %p", (text) => {
+    expect(() => parsePlaces(text)).toThrow();
+  });
+});

@@ -1,0 +1,22 @@
+import { expect, test } from "bun:test";
+import { nearest } from "../../../core/base/nearest.ts";
+
+const words = ["port", "ssl", "num_init_children", "max_pool", "stop", "check", "reload"];
+
+test.each([
+  ["num_init_childern", "num_init_children"],
+  ["PORT", "port"],
+  ["chekc", "check"],
+  ["maxpool", "max_pool"],
+  ["realod", "reload"],
+  ["relaods", "reload"],
+  ["zork", undefined],
+  ["x", undefined],
+  ["", undefined],
+])("%j probably means %p", (typed, meant) => {
+  expect(nearest(typed, words)).toBe(meant as never);
+});
+
+test("the first of two that are equally near is meant", () => {
+  expect(nearest("post", ["port", "pose"])).toBe("port");
+});

@@ -1,0 +1,43 @@
+import { expect, test } from "bun:test";
+import { tablesWrittenBy } from "../../../../core/sql/analysis/trigger_code.ts";
+
+test.each([
+  ["NEW.updated_at = now(); RETURN NEW;", []],
+  [`NEW."updatedAt" := clock_timestamp(); RETURN NEW;`, []],
+  ["IF NEW.a IS DISTINCT FROM OLD.a THEN NEW.n := OLD.n + 1; END IF; RETURN NEW;", []],
+  ["IF TG_OP = 'UPDATE' THEN -- don't\n NEW.a := lower(trim(NEW.a)); END IF; RETURN NEW;", []],
+  ["PERFORM pg_notify('changes', row_to_json(NEW)::text); RETURN NULL;", []],
+  ["RAISE EXCEPTION 'no (%)', NEW.a USING HINT = 'update t';", []],
+  ["INSERT INTO Log (a, b) VALUES (NEW.a, now()); RETURN NEW;", ["log"]],
+  [`UPDATE ONLY s."Log" SET a = (NEW.a); DELETE FROM x WHERE a = 1;`, ["Log", "x"]],
+  ["INSERT INTO n VALUES (1) ON CONFLICT (a) DO UPDATE SET a = n.a + 1;", ["n"]],
+  ["/* ' */ INSERT INTO log VALUES (1); /* ' */", ["log"]],
+  ["OPEN c FOR UPDATE log SET a = 1 RETURNING a;", ["log"]],
+])("%s writes %p", (code, tables) => {
+  expect(tablesWrittenBy(`BEGIN ${code} END`)).toEqual(tables);
+});
+
+test.each([
+  "EXECUTE 'DELETE FROM t';",
+  "PERFORM f();",
+  "NEW.a := s.f(1);",
+  `NEW.a := "now"();`,
+  "NEW.a := s.lower('A');",
+  "SELECT max(a) INTO NEW.a FROM v;",
+  "DELETE FROM t USING v WHERE v.a = t.a;",
+  "UPDATE t SET a = v.a FROM v;",
+  "TRUNCATE t;",
+  "SET search_path = s;",
+  "IF NEW.a THEN RESET ROLE; END IF;",
+  "PERFORM pg_catalog.set_config('search_path', 's', false);",
+  "CREATE TABLE t ();",
+  "WITH w AS (SELECT f()) INSERT INTO t SELECT 1;",
+  "INSERT INTO t TABLE v;",
+  "DO 'BEGIN DELETE FROM t; END';",
+  "INSERT INTO Änderungen VALUES (1);",
+  `INSERT INTO u&"\\0061" VALUES (1);`,
+  `INSERT INTO ${"a".repeat(64)} VALUES (1);`,
+  "NEW.a := 'a\\'b'; DELETE FROM t; NEW.b := 'c\\'d';",
+])("%s may write anything", (code) => {
+  expect(tablesWrittenBy(`BEGIN ${code} END`)).toBeUndefined();
+});

@@ -1,0 +1,87 @@
+import { describe, expect, test } from "bun:test";
+import fc from "fast-check";
+import { shapeOf } from "../../../../core/sql/syntax/shape.ts";
+import { PatternMemory, TextPattern } from "../../../../core/sql/syntax/text_pattern.ts";
+import { sqlFromTokens, sqlWithConstants } from "../texts.ts";
+
+/** Whether texts have the same shape as this one. */
+function sameAs(text: string): (other: string) => boolean {
+  const shape = shapeOf(text);
+  return (other) => {
+    const { text, shareable } = shapeOf(other);
+    return shareable && text === shape.text;
+  };
+}
+
+describe("a pattern", () => {
+  const sql = "SELECT a FROM t WHERE id = 42 AND b < 7";
+  const pattern = TextPattern.of(sql, sameAs(sql));
+
+  test.each([
+    "SELECT a FROM t WHERE id = 1 AND b < 123456789",
+    "SELECT a FROM t WHERE id = 0042 AND b < 0",
+  ])("matches %s", (text) => expect(pattern?.matches(text)).toBe(true));
+
+  test.each([
+    "SELECT a FROM t WHERE id = 42",
+    "SELECT a FROM t WHERE id = 42 AND b < 7 AND c",
+    "SELECT a FROM t WHERE id = 42 AND b < ",
+    "SELECT a FROM t WHERE id = 42 AND b < 7.5",
+    "SELECT a FROM t WHERE id = 42 AND b < 1234567890",
+    "SELECT a FROM t WHERE id = -42 AND b < 7",
+    "SELECT a FROM t WHERE id = 42 AND c < 7",
+    "",
+  ])("does not match %j", (text) => expect(pattern?.matches(text)).toBe(false));
+
+  test.each(["SELECT a FROM t", 'SELECT "a 1" FROM t', "SELECT x::float(5)", "SET a TO 1"])(
+    "is not made where no number may differ: %s",
+    (text) => expect(TextPattern.of(text, sameAs(text))).toBeUndefined(),
+  );
+
+  test("matches nothing of another shape, whatever the numbers", () => {
+    let matched = 0;
+    fc.assert(
+      fc.property(
+        fc.oneof(sqlWithConstants, sqlFromTokens),
+        fc.array(fc.nat(2_000_000_000), { minLength: 1, maxLength: 4 }),
+        (text, numbers) => {
+          const isSame = sameAs(text);
+          const made = TextPattern.of(text, isSame);
+          if (made === undefined) return;
+          let next = 0;
+          const other = text.replace(/(?<!\w)\d+/g, () => String(numbers[next++ % numbers.length]));
+          if (!made.matches(other)) return;
+          matched++;
+          expect(isSame(other)).toBe(true);
+        },
+      ),
+      { numRuns: 5000, seed: 20 },
+    );
+    expect(matched).toBeGreaterThan(200);
+  });
+});
+
+test("a memory of patterns knows what it has learned, and learns a newcomer to the same place", () => {
+  const memory = new PatternMemory<string>();
+  const texts = (id: number) => [
+    `SELECT abalance FROM t1 WHERE a = ${id}`,
+    `SELECT abalance FROM t1 x, b = ${id}`,
+  ];
+  const [first = "", second = ""] = texts(1);
+  memory.learn(first, "first", sameAs(first));
+  expect(memory.get(texts(2)[0] ?? "")).toBe("first");
+  expect(memory.get(second)).toBeUndefined();
+  for (let i = 0; i < 16; i++) memory.learn(second, "second", sameAs(second));
+  expect(memory.get(texts(3)[1] ?? "")).toBe("second");
+});
+
+test("a memory of patterns knows a statement with positive and with negative numbers", () => {
+  const memory = new PatternMemory<string>();
+  const text = (id: number) => `UPDATE accounts SET balance = balance + ${id}`;
+  for (let i = 1; i <= 17; i++) {
+    for (const id of [i, -i]) {
+      if (memory.get(text(id)) === undefined) memory.learn(text(id), "known", sameAs(text(id)));
+    }
+  }
+  expect([memory.get(text(100)), memory.get(text(-100))]).toEqual(["known", "known"]);
+});
