@@ -28,7 +28,7 @@ const embeddedParser: Bun.BunPlugin = {
   name: "embedded parser",
   setup(build) {
     build.onLoad({ filter: /\/cmd\/load_parser\.ts$/ }, () => ({
-      contents: `export { loadEmbeddedParser as loadParser } from "../proxy/parser_embedded.ts";`,
+      contents: `export { loadEmbeddedParser as loadParser } from "../proxy/parser/parser_embedded.ts";`,
       loader: "ts",
     }));
   },

@@ -5,9 +5,9 @@
 import type { DatabaseAction } from "../core/admin/console_command.ts";
 import type { NodeId } from "../core/base/state.ts";
 import type { Drained } from "../core/cluster/control.ts";
-import type { ClientService } from "../proxy/client_service.ts";
-import { requirePaused } from "../proxy/database_actions.ts";
-import { inTimeOr } from "../proxy/in_time.ts";
+import type { ClientService } from "../proxy/engine/client_service.ts";
+import { requirePaused } from "../proxy/engine/database_actions.ts";
+import { inTimeOr } from "../proxy/util/in_time.ts";
 import type { Change, Channel } from "./handover.ts";
 import type { Predecessor } from "./predecessor.ts";
 

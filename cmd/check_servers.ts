@@ -8,17 +8,17 @@ import type { ConfigMessage } from "../core/config/conf_file.ts";
 import type { Loaded } from "../core/config/load.ts";
 import { directoryOf, resolvePath } from "../core/config/path.ts";
 import { type BackendConfig, type Config, isUsed } from "../core/config/schema.ts";
-import { hintFor } from "../proxy/auth_query.ts";
-import type { BackendWorld, SetDemand } from "../proxy/backend.ts";
-import { queryRows } from "../proxy/backend_query.ts";
-import { BackendTlsFailed } from "../proxy/backend_tls.ts";
+import { hintFor } from "../proxy/auth/auth_query.ts";
+import type { BackendWorld, SetDemand } from "../proxy/backend/backend.ts";
+import { queryRows } from "../proxy/backend/backend_query.ts";
+import { BackendTlsFailed } from "../proxy/backend/backend_tls.ts";
 import {
   type Asker,
   failingOf,
   type ProbeWorld,
   reasonOf,
   withBackend,
-} from "../proxy/cluster/connection.ts";
+} from "../proxy/backend/connection.ts";
 import { nodeTransport } from "../proxy/transport/node.ts";
 import { type Finding, MessageList, passwordsOf, type ServerFiles } from "./check.ts";
 import { readHbaFile } from "./hba_file.ts";

@@ -4,7 +4,7 @@ import { dirname, join } from "node:path";
 import { replicates } from "../core/base/state.ts";
 import { type Advice, diagnose, type Harm, inOrder } from "../core/cluster/diagnosis.ts";
 import { type BackendConfig, type Config, isUsed } from "../core/config/schema.ts";
-import { type Asker, type ProbeWorld, withBackend } from "../proxy/cluster/connection.ts";
+import { type Asker, type ProbeWorld, withBackend } from "../proxy/backend/connection.ts";
 import { checkFiles, type Finding, type ServerFiles } from "./check.ts";
 import {
   backendName,

@@ -9,9 +9,9 @@ import {
 } from "../core/cluster/comparison.ts";
 import type { Advice } from "../core/cluster/diagnosis.ts";
 import { isUsed } from "../core/config/schema.ts";
-import type { Backend } from "../proxy/backend.ts";
-import { queryRows } from "../proxy/backend_query.ts";
-import { type Asker, type ProbeWorld, reasonOf, withBackend } from "../proxy/cluster/connection.ts";
+import type { Backend } from "../proxy/backend/backend.ts";
+import { queryRows } from "../proxy/backend/backend_query.ts";
+import { type Asker, type ProbeWorld, reasonOf, withBackend } from "../proxy/backend/connection.ts";
 
 /** Equal values must print alike on all nodes, and row security must not hide rows silently. */
 const SETTINGS = `

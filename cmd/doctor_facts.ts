@@ -1,8 +1,8 @@
 /** The queries of `pgpool doctor` about a PostgreSQL server. They need no privileges. */
 import { BackendRefused } from "../core/auth/client.ts";
 import type { ServerFacts } from "../core/cluster/diagnosis.ts";
-import type { Backend } from "../proxy/backend.ts";
-import { queryRows } from "../proxy/backend_query.ts";
+import type { Backend } from "../proxy/backend/backend.ts";
+import { queryRows } from "../proxy/backend/backend_query.ts";
 
 const FACTS_QUERY = `
   SELECT current_setting('server_version_num'),

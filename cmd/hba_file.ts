@@ -13,7 +13,7 @@ import { parseIdentMaps } from "../core/auth/ident_map.ts";
 import { ConfigError } from "../core/base/errors.ts";
 import type { ConfigMessage } from "../core/config/conf_file.ts";
 import { decodeConfText } from "../core/wire/conf_text.ts";
-import { pamProblem } from "../proxy/pam/library.ts";
+import { pamProblem } from "../proxy/auth/pam/library.ts";
 import { fileProblem } from "./file_problem.ts";
 import { replaceFile } from "./status_store.ts";
 

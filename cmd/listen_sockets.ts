@@ -3,7 +3,6 @@
 import { ConfigError } from "../core/base/errors.ts";
 import type { Log } from "../core/base/ports.ts";
 import type { Config } from "../core/config/schema.ts";
-import { listenAddresses, openListeners } from "../proxy/listener.ts";
 import type {
   AcceptedSocket,
   Conn,
@@ -12,6 +11,7 @@ import type {
   SharedSocket,
   Transport,
 } from "../proxy/transport/conn.ts";
+import { listenAddresses, openListeners } from "../proxy/transport/listener.ts";
 import { groupId } from "./account.ts";
 
 /** What can be done with a client that is not served yet. */

@@ -2,10 +2,10 @@
 import { decodeUtf8 } from "../core/auth/bytes.ts";
 import type { HbaOptions } from "../core/auth/hba_options.ts";
 import { defaultPamService, type PamQuestion } from "../core/auth/pam.ts";
-import { askIdent } from "../proxy/ident.ts";
-import { askLdap } from "../proxy/ldap.ts";
-import type { PamHelpers } from "../proxy/pam/helpers.ts";
-import type { LoginChecks, PasswordLogin } from "../proxy/session/login/rule.ts";
+import { askIdent } from "../proxy/auth/ident.ts";
+import { askLdap } from "../proxy/auth/ldap.ts";
+import type { PamHelpers } from "../proxy/auth/pam/helpers.ts";
+import type { LoginChecks, PasswordLogin } from "../proxy/auth/rule.ts";
 import type { PeerAddress, Transport } from "../proxy/transport/conn.ts";
 import { findAccount } from "./account.ts";
 import { resolveHostQuestion } from "./host_questions.ts";

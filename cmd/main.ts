@@ -183,7 +183,7 @@ const help: Program["run"] = async (args, call) => {
 
 /** The server starts this process, which calls PAM. */
 const pamHelper: Program["run"] = async () => {
-  const { answerForPam } = await import("../proxy/pam/helper.ts");
+  const { answerForPam } = await import("../proxy/auth/pam/helper.ts");
   await answerForPam();
   return 0;
 };

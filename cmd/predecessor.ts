@@ -6,7 +6,7 @@ import { closeSync, rmSync } from "node:fs";
 import { PgpoolError } from "../core/base/errors.ts";
 import { type ClusterState, hasPrimary, type NodeId } from "../core/base/state.ts";
 import type { Config } from "../core/config/schema.ts";
-import { CANCEL_TIMEOUT_MS, type CancelKey } from "../proxy/cancel_keys.ts";
+import { CANCEL_TIMEOUT_MS, type CancelKey } from "../proxy/backend/cancel_keys.ts";
 import type { ControlPlane } from "../proxy/cluster/control_plane.ts";
 import type { InheritedSockets, SharedSocket } from "../proxy/transport/conn.ts";
 import type { MovedPlace } from "../watchdog/host_side.ts";

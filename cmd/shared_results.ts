@@ -4,7 +4,7 @@ import type { Log } from "../core/base/ports.ts";
 import type { Config } from "../core/config/schema.ts";
 import { Memcached } from "../proxy/cache/memcached.ts";
 import { SharedResults } from "../proxy/cache/shared_results.ts";
-import type { EngineOptions } from "../proxy/engine.ts";
+import type { EngineOptions } from "../proxy/engine/engine.ts";
 
 /** Logs a warning when the query cache is on and the other settings do not allow its use. */
 export function warnOfUnusedCache(config: Config, log: Log): void {

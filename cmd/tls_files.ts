@@ -7,7 +7,8 @@ import { ConfigError } from "../core/base/errors.ts";
 import type { Validity } from "../core/config/certificate_end.ts";
 import type { ConfigMessage } from "../core/config/conf_file.ts";
 import type { Config } from "../core/config/schema.ts";
-import type { BackendTls } from "../proxy/backend_tls.ts";
+import type { BackendTls } from "../proxy/backend/backend_tls.ts";
+import type { ClientTls, ServerTls } from "../proxy/transport/conn.ts";
 import {
   backendTlsOf,
   backendValiditiesOf,
@@ -20,8 +21,7 @@ import {
   type TlsConfig,
   type TlsExtras,
   validitiesOf,
-} from "../proxy/tls.ts";
-import type { ClientTls, ServerTls } from "../proxy/transport/conn.ts";
+} from "../proxy/transport/tls.ts";
 import { accountName, fileProblem } from "./file_problem.ts";
 
 export type TlsParameters = TlsConfig & Pick<Config, "ssl" | "ssl_passphrase_command">;

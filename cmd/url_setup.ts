@@ -5,7 +5,7 @@ import { BackendRefused } from "../core/auth/client.ts";
 import { AuthenticationFailed, ConfigError, PgpoolError } from "../core/base/errors.ts";
 import { setupFromUrls, type UrlSetup } from "../core/config/from_urls.ts";
 import { type Config, isUsed } from "../core/config/schema.ts";
-import { failingOf, reasonOf, TooSlow, withBackend } from "../proxy/cluster/connection.ts";
+import { failingOf, reasonOf, TooSlow, withBackend } from "../proxy/backend/connection.ts";
 import { srChecker } from "../proxy/cluster/probes.ts";
 import { ownAccount } from "./account.ts";
 import type { ServerFiles } from "./check.ts";

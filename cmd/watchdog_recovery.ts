@@ -5,7 +5,7 @@ import type { Log } from "../core/base/ports.ts";
 import type { Quiesced } from "../core/cluster/control.ts";
 import { RecoveryFailed } from "../core/cluster/recovery.ts";
 import type { Config } from "../core/config/schema.ts";
-import type { ClientService } from "../proxy/client_service.ts";
+import type { ClientService } from "../proxy/engine/client_service.ts";
 import { NO_SECRETS } from "../watchdog/bodies.ts";
 import type { ClusterService } from "../watchdog/host_side.ts";
 import type { LeadersStatus } from "./leaders_status.ts";

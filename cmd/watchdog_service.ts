@@ -12,8 +12,8 @@ import { clampDelay } from "../core/base/timer.ts";
 import type { OtherPgpools, Quiesced, RequestDetails, Verdict } from "../core/cluster/control.ts";
 import type { FailoverRequest } from "../core/cluster/failover_request.ts";
 import type { Config } from "../core/config/schema.ts";
-import type { ClientService } from "../proxy/client_service.ts";
 import type { ControlPlane } from "../proxy/cluster/control_plane.ts";
+import type { ClientService } from "../proxy/engine/client_service.ts";
 import { attachAfterQuorum } from "../watchdog/backends.ts";
 import {
   type DetachedPrimary,

@@ -2,9 +2,9 @@
 
 import type { CacheFacts, CacheHint } from "../../core/sql/analysis/cache_facts.ts";
 import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
+import { TwoGenerations } from "../util/two_generations.ts";
 import type { DatabaseAnswer, FunctionNature, RelationNature } from "./cache_questions.ts";
 import { Dependency, type ResultSpace } from "./result_store.ts";
-import { TwoGenerations } from "./two_generations.ts";
 
 /** The tables on which a statement's result depends, or "never" if it cannot be cached. */
 export type Verdict = Reads | "never";

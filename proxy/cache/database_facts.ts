@@ -2,7 +2,7 @@
 
 import type { ColumnsAnswer, TableColumns } from "../../core/sql/rewrite/table_columns.ts";
 import type { FunctionAnswer, RelationAnswer } from "../routing/catalog_lookups.ts";
-import { TwoGenerations } from "./two_generations.ts";
+import { TwoGenerations } from "../util/two_generations.ts";
 
 /** Limits the names of prepared transactions, which stay when the transactions end on another engine. */
 const HARMLESS_MAX = 4096;

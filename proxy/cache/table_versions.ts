@@ -10,7 +10,7 @@
  */
 
 import type { Changes } from "../../core/sql/analysis/cache_facts.ts";
-import { ChangingSet, type Member } from "../changing_set.ts";
+import { ChangingSet, type Member } from "../util/changing_set.ts";
 import { CachedDatabase, type DatabaseCatalog, type Reads, Versioned } from "./cached_database.ts";
 import type { ResultStore } from "./result_store.ts";
 

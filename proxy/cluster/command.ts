@@ -7,7 +7,7 @@ import { once } from "node:events";
 import type { Readable } from "node:stream";
 import type { Log } from "../../core/base/ports.ts";
 import { lackOf } from "../../core/cluster/lack.ts";
-import { pause } from "./connection.ts";
+import { pause } from "../backend/connection.ts";
 
 /** The most bytes of one command's output that are logged. The rest is ignored. */
 const OUTPUT_MAX = 64 * 1024;

@@ -29,9 +29,16 @@ import type { FailoverRequest } from "../../core/cluster/failover_request.ts";
 import type { HealthFacts, NodeHealth } from "../../core/cluster/health.ts";
 import { whyOutdated } from "../../core/cluster/refusals.ts";
 import { isFailoverExternal } from "../../core/config/external_failover.ts";
-import type { EngineControl, LossSign } from "../engine_control.ts";
+import {
+  failingOf,
+  type ProbeWorld,
+  pause,
+  reasonOf,
+  TooSlow,
+  withBackend,
+} from "../backend/connection.ts";
+import type { EngineControl, LossSign } from "../backend/engine_control.ts";
 import { runCommand } from "./command.ts";
-import { failingOf, type ProbeWorld, pause, reasonOf, TooSlow, withBackend } from "./connection.ts";
 import { Controller, type StatusStore } from "./controller.ts";
 import { Failover } from "./failover.ts";
 import { HealthChecks, type TryResult } from "./health_check.ts";

@@ -15,7 +15,7 @@ import {
 import type { Clock, Log } from "../../core/base/ports.ts";
 import { type NodeId, nodeId } from "../../core/base/state.ts";
 import type { Told } from "../../core/cluster/patroni.ts";
-import { pause } from "./connection.ts";
+import { pause } from "../backend/connection.ts";
 import type { StatusStore } from "./controller.ts";
 import type { Source } from "./sources.ts";
 

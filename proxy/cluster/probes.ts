@@ -31,10 +31,16 @@ import {
   TimelineCheck,
 } from "../../core/cluster/timeline.ts";
 import type { Config } from "../../core/config/schema.ts";
-import type { Backend } from "../backend.ts";
-import { queryRows } from "../backend_query.ts";
-import { identifyServer } from "../server_identity.ts";
-import { type Asker, failingOf, type ProbeWorld, reasonOf, withBackend } from "./connection.ts";
+import type { Backend } from "../backend/backend.ts";
+import { queryRows } from "../backend/backend_query.ts";
+import {
+  type Asker,
+  failingOf,
+  type ProbeWorld,
+  reasonOf,
+  withBackend,
+} from "../backend/connection.ts";
+import { identifyServer } from "../backend/server_identity.ts";
 import type { Controller } from "./controller.ts";
 import { delaysByCommand } from "./delay_command.ts";
 import { type Address, backendAt } from "./places.ts";

@@ -25,9 +25,8 @@ import type {
 } from "../../core/cluster/promotion_facts.ts";
 import { withFormerStandbys } from "../../core/cluster/synchronous.ts";
 import { type Config, isUsed } from "../../core/config/schema.ts";
-import type { Backend } from "../backend.ts";
-import { queryRows } from "../backend_query.ts";
-import { takesWrites } from "../server_questions.ts";
+import type { Backend } from "../backend/backend.ts";
+import { queryRows } from "../backend/backend_query.ts";
 import {
   type Asker,
   failingOf,
@@ -36,7 +35,8 @@ import {
   pause,
   reasonOf,
   withBackend,
-} from "./connection.ts";
+} from "../backend/connection.ts";
+import { takesWrites } from "../backend/server_questions.ts";
 import { type Address, backendAt } from "./places.ts";
 
 export type PromotionPorts = {

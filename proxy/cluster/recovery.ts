@@ -24,8 +24,8 @@ import {
 import { progressText, type RecoveryProgress } from "../../core/cluster/recovery_progress.ts";
 import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { frameOf } from "../../core/wire/frame.ts";
-import type { Backend } from "../backend.ts";
-import { queryRows } from "../backend_query.ts";
+import type { Backend } from "../backend/backend.ts";
+import { queryRows } from "../backend/backend_query.ts";
 import {
   type Asker,
   isSerializableStandby,
@@ -33,7 +33,7 @@ import {
   pause,
   reasonOf,
   withBackend,
-} from "./connection.ts";
+} from "../backend/connection.ts";
 
 export type RecoveryOptions = {
   readonly world: ProbeWorld;

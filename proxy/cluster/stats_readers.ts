@@ -4,8 +4,8 @@
  * they are needed.
  */
 import type { NodeId } from "../../core/base/state.ts";
-import type { Backend } from "../backend.ts";
-import { queryRows } from "../backend_query.ts";
+import type { Backend } from "../backend/backend.ts";
+import { queryRows } from "../backend/backend_query.ts";
 
 /** Includes indirect members. In PostgreSQL 9.6 the role does not exist, and the result is empty. */
 const readersSql = `WITH RECURSIVE reader (id) AS (

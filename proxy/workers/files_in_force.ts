@@ -3,10 +3,10 @@
  * have been changed without a reload.
  */
 import { HbaRules } from "../../core/auth/hba_index.ts";
-import type { BackendWorld } from "../backend.ts";
-import type { LoginWorld } from "../session/login/startup.ts";
-import { farewell } from "../tls.ts";
+import type { LoginWorld } from "../auth/startup.ts";
+import type { BackendWorld } from "../backend/backend.ts";
 import type { ServerTls } from "../transport/conn.ts";
+import { farewell } from "../transport/tls.ts";
 
 /** Plain values, which can be sent to another process. */
 export type FilesInForce = {

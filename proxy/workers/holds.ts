@@ -1,6 +1,6 @@
 /** The drains and quiet periods that hold in all workers, also in those that start meanwhile. */
 import type { Drained } from "../../core/cluster/control.ts";
-import { inTimeOr } from "../in_time.ts";
+import { inTimeOr } from "../util/in_time.ts";
 import type { Held } from "./duties.ts";
 import type { WorkerProcess } from "./worker_process.ts";
 

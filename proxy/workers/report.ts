@@ -1,8 +1,8 @@
 /** The state of one engine for SHOW, PCP and metrics, as values that can be sent to another process. */
 import type { WorkerReport } from "../../core/admin/joined_view.ts";
 import type { Histogram, TimesView } from "../../core/admin/view.ts";
-import { adminView } from "../admin.ts";
-import type { Engine } from "../engine.ts";
+import { adminView } from "../engine/admin.ts";
+import type { Engine } from "../engine/engine.ts";
 
 /** A brief report lists neither places nor clients, of which there may be thousands. */
 export type Detail = "brief" | "full";

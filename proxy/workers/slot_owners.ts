@@ -3,7 +3,7 @@
  * clients gets free slots of others, or the next that becomes free when its clients wait longer than theirs.
  */
 import type { Clock } from "../../core/base/ports.ts";
-import type { Slot, SlotRecord } from "../slots.ts";
+import type { Slot, SlotRecord } from "../pool/slots.ts";
 import type { WorkerProcess } from "./worker_process.ts";
 
 type Worker = Pick<WorkerProcess, "load" | "calls">;

@@ -11,12 +11,12 @@ import {
 import { int32At } from "../../core/wire/bytes.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
 import { accessAnswers, catalogAccessSql } from "../../proxy/cache/catalog_access.ts";
-import type { Engine } from "../../proxy/engine.ts";
-import { StatementParser } from "../../proxy/parser.ts";
+import type { Engine } from "../../proxy/engine/engine.ts";
+import { StatementParser } from "../../proxy/parser/parser.ts";
 import type { Conn, ConnHandler } from "../../proxy/transport/conn.ts";
 import { memoryEngine } from "../proxy/memory_engine.ts";
-import { noCode } from "../proxy/pooling/no_code.ts";
 import { configOf, type Settings } from "../proxy/routing/rules.ts";
+import { noCode } from "../proxy/transaction_pool/no_code.ts";
 
 /** One end of a connection: what pgpool sends is answered, and heard as `bring` decides. */
 export class AnsweringConn implements Conn {

@@ -7,7 +7,7 @@ import { decodeBackend, encodeBackend, readyForQuery } from "../../core/wire/bac
 import { backendBodySizeMax, FrameDecoder, frameOf } from "../../core/wire/frame.ts";
 import { decodeFrontend, encodeFrontend } from "../../core/wire/frontend.ts";
 import { decodeText, encodeText } from "../../core/wire/text.ts";
-import { StatementParser } from "../../proxy/parser.ts";
+import { StatementParser } from "../../proxy/parser/parser.ts";
 import { decideRoute } from "../../proxy/routing/route.ts";
 import { RoutingSession } from "../../proxy/routing/session_routing.ts";
 import { loadAfresh } from "../core/sql/afresh.ts";

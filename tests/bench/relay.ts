@@ -13,13 +13,13 @@
  */
 import { parseArgs } from "node:util";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
-import { type Waiter, WaitQueue } from "../../proxy/pooling/wait_queue.ts";
 import {
   beginsWithTime,
   TIME_ANSWER_SIZE,
   timeIn,
   withTimeQuestion,
 } from "../../proxy/session/replication/time_question.ts";
+import { type Waiter, WaitQueue } from "../../proxy/transaction_pool/wait_queue.ts";
 import type { Conn, ConnHandler } from "../../proxy/transport/conn.ts";
 import { openKernelTransport } from "../../proxy/transport/kernel/transport.ts";
 

@@ -2,7 +2,10 @@
 // No second run: a setting may have reached another client.
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
-import { type FunctionEffect, readEffects } from "../../proxy/pooling/function_effects.ts";
+import {
+  type FunctionEffect,
+  readEffects,
+} from "../../proxy/transaction_pool/code/function_effects.ts";
 import { Pgpool, Postgres, RawClient, Scope } from "./harness.ts";
 
 const login = { user: "postgres", database: "test" };

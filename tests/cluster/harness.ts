@@ -6,7 +6,7 @@ import { test } from "bun:test";
 import { existsSync } from "node:fs";
 import { userInfo } from "node:os";
 import { join } from "node:path";
-import { pamProblem } from "../../proxy/pam/library.ts";
+import { pamProblem } from "../../proxy/auth/pam/library.ts";
 import { browserProgram } from "./browser.ts";
 import { findProgram, isExecutable, patient, runCommand, Scope } from "./machine.ts";
 import { canMakeNetworks } from "./netns.ts";

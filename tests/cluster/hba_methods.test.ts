@@ -4,7 +4,7 @@
  */
 import { afterAll, beforeAll, expect, spyOn } from "bun:test";
 import dns from "node:dns/promises";
-import { askLdap } from "../../proxy/ldap.ts";
+import { askLdap } from "../../proxy/auth/ldap.ts";
 import { Authority } from "./authority.ts";
 import {
   freePort,

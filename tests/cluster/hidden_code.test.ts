@@ -1,7 +1,10 @@
 /** Code that no statement names must not pass the settings of one client to the next. */
 // No second run: a setting may have reached another client.
 import { afterAll, beforeAll, expect, test } from "bun:test";
-import { hiddenInReadsSql, hiddenInWritesSql } from "../../proxy/pooling/hidden_code.ts";
+import {
+  hiddenInReadsSql,
+  hiddenInWritesSql,
+} from "../../proxy/transaction_pool/code/hidden_code.ts";
 import { gatherResult, Pgpool, Postgres, RawClient, Scope } from "./harness.ts";
 import { bind, execute, parse, sync } from "./messages.ts";
 

@@ -7,7 +7,7 @@ import { createLog } from "../../core/log/log.ts";
 import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { type Frame, FrameDecoder } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
-import type { Engine } from "../../proxy/engine.ts";
+import type { Engine } from "../../proxy/engine/engine.ts";
 import { nodeTransport } from "../../proxy/transport/node.ts";
 import { messageOf } from "../golden/conversation.ts";
 import { parser } from "../golden/stage.ts";

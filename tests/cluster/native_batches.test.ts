@@ -2,7 +2,7 @@
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
-import { snapshotInSegment } from "../../proxy/session/replication/segment_messages.ts";
+import { snapshotInSegment } from "../../proxy/session/replication/extended/segment_messages.ts";
 import type { Team } from "./failover_stage.ts";
 import {
   bind,

@@ -2,7 +2,7 @@
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { cacheSql } from "../../proxy/cache/cache_questions.ts";
 import { catalogSql } from "../../proxy/cache/catalog_sql.ts";
-import { remainsSql } from "../../proxy/pooling/remains.ts";
+import { remainsSql } from "../../proxy/transaction_pool/remains.ts";
 import { Pgpool, Postgres, RawClient, Scope, superuser } from "./harness.ts";
 import { run } from "./replicated_stage.ts";
 

@@ -1,6 +1,6 @@
 /** A local setting that the client's text does not show must not reach the prepared statements of other clients. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
-import { readEffects } from "../../proxy/pooling/function_effects.ts";
+import { readEffects } from "../../proxy/transaction_pool/code/function_effects.ts";
 import { Pgpool, Postgres, RawClient, Scope, type Target } from "./harness.ts";
 import { bind, execute, parse, sync } from "./messages.ts";
 

@@ -2,7 +2,7 @@
 
 import fc from "fast-check";
 import { shapeOf } from "../../core/sql/syntax/shape.ts";
-import { StatementParser } from "../../proxy/parser.ts";
+import { StatementParser } from "../../proxy/parser/parser.ts";
 import { loadAfresh } from "../core/sql/afresh.ts";
 import { sqlFromTokens, sqlWithConstants } from "../core/sql/texts.ts";
 import { type Fuzzer, fuzzer } from "./fuzzer.ts";

@@ -8,7 +8,7 @@ import {
   areLeading,
   mayFollow,
   mayFollowLeading,
-} from "../../proxy/session/replication/batch_rules.ts";
+} from "../../proxy/session/replication/extended/batch_rules.ts";
 import { Cluster, cancelled, insert, left, read, run } from "./replicating_pair.ts";
 import type { StageNode } from "./stage.ts";
 

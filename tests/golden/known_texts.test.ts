@@ -1,7 +1,7 @@
 /** What the other node gets of a repeated write that tells the time. The model servers do not know these texts. */
 import { expect, test } from "bun:test";
 import { commandComplete, encodeBackend, readyForQuery } from "../../core/wire/backend.ts";
-import { queryMessage } from "../../proxy/session/messages.ts";
+import { queryMessage } from "../../proxy/session/protocol/messages.ts";
 import { timeQuestion } from "../../proxy/session/replication/time_question.ts";
 import { concat, Stage, type StageNode } from "./stage.ts";
 

@@ -1,7 +1,7 @@
 /** In native replication the main node gets the next request right behind the COMMIT or ROLLBACK before it. */
 import { describe, expect, test } from "bun:test";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
-import { parseOf } from "../../proxy/session/own_messages.ts";
+import { parseOf } from "../../proxy/session/protocol/own_messages.ts";
 import type { Settings } from "../proxy/routing/rules.ts";
 import { messageOf } from "./conversation.ts";
 import { Cluster, cancelled, insert, left, read, run } from "./replicating_pair.ts";

@@ -4,9 +4,9 @@
  * statements with names of pgpool there.
  */
 
-import { IDLE, type NodeLink } from "../../proxy/session/due_response.ts";
 import { Unbegun } from "../../proxy/session/forwarding/unbegun.ts";
-import type { SharedConnections } from "../../proxy/session/ports.ts";
+import type { SharedConnections } from "../../proxy/session/handler/ports.ts";
+import { IDLE, type NodeLink } from "../../proxy/session/protocol/due_response.ts";
 import type { Session } from "../../proxy/session/session.ts";
 import {
   type KeptStatements,

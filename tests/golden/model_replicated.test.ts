@@ -8,7 +8,7 @@ import { nodeId } from "../../core/base/state.ts";
 import { encodeBackend, errorResponse } from "../../core/wire/backend.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
 import { FrameDecoder } from "../../core/wire/frame.ts";
-import type { NodeLink } from "../../proxy/session/due_response.ts";
+import type { NodeLink } from "../../proxy/session/protocol/due_response.ts";
 import { chance, check, seed, timeoutMs, numRuns as usualRuns } from "./model_play.ts";
 import {
   bind,

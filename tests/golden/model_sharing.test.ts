@@ -6,7 +6,7 @@ import { afterEach, beforeEach, expect, jest, test } from "bun:test";
 import fc from "fast-check";
 import { createLog } from "../../core/log/log.ts";
 import { FrameDecoder, frameOf } from "../../core/wire/frame.ts";
-import type { Engine } from "../../proxy/engine.ts";
+import type { Engine } from "../../proxy/engine/engine.ts";
 import { traceBackend, traceFrontend } from "../core/wire/trace.ts";
 import { MemoryConn, startup } from "../proxy/engine_stage.ts";
 import { memoryEngine } from "../proxy/memory_engine.ts";

@@ -5,7 +5,7 @@
 import { describe, expect, spyOn, test } from "bun:test";
 import fc from "fast-check";
 import { encodeBackend } from "../../core/wire/backend.ts";
-import type { Observer } from "../../proxy/session/ports.ts";
+import type { Observer } from "../../proxy/session/handler/ports.ts";
 import { numRuns, seed, timeoutMs } from "./model_play.ts";
 import { MODEL_TIME } from "./model_postgres.ts";
 import { bind, block, describeOf, parse, query, runs, type Script, sync } from "./model_scripts.ts";

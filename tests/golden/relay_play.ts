@@ -3,7 +3,7 @@ import fc from "fast-check";
 import { encodeBackend, errorResponse, noticeResponse } from "../../core/wire/backend.ts";
 import { FrameDecoder } from "../../core/wire/frame.ts";
 import { decodeFrontend, type FrontendMessage } from "../../core/wire/frontend.ts";
-import { executionAt } from "../../proxy/session/plain/statement_request.ts";
+import { executionAt } from "../../proxy/session/protocol/statement_request.ts";
 import {
   KeptStatements,
   type StatementSharing,

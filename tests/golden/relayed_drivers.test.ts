@@ -5,8 +5,8 @@
 import { expect, test } from "bun:test";
 import fc from "fast-check";
 import { commandComplete } from "../../core/wire/backend.ts";
-import { IN_TRANSACTION } from "../../proxy/session/due_response.ts";
-import { readyWith } from "../../proxy/session/messages.ts";
+import { IN_TRANSACTION } from "../../proxy/session/protocol/due_response.ts";
+import { readyWith } from "../../proxy/session/protocol/messages.ts";
 import { numRuns, seed, timeoutMs } from "./model_play.ts";
 import { bind, describeOf, execute, parse, query, sync } from "./model_scripts.ts";
 import { anyEvent, type Event, type PlayOptions, play, type Step } from "./relay_play.ts";

@@ -4,7 +4,7 @@
  */
 import { expect, test } from "bun:test";
 import fc from "fast-check";
-import { CommonRequests } from "../../proxy/session/plain/known_requests.ts";
+import { CommonRequests } from "../../proxy/session/forwarding/fast_path/known_requests.ts";
 import { numRuns, seed, timeoutMs } from "./model_play.ts";
 import { bind, describeOf, execute, parse, query, sync } from "./model_scripts.ts";
 import { anyEvent, play, type Step } from "./relay_play.ts";

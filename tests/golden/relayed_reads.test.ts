@@ -5,7 +5,7 @@
 import { expect, test } from "bun:test";
 import fc from "fast-check";
 import { nodeId } from "../../core/base/state.ts";
-import { CommonRequests } from "../../proxy/session/plain/known_requests.ts";
+import { CommonRequests } from "../../proxy/session/forwarding/fast_path/known_requests.ts";
 import { numRuns, seed, timeoutMs } from "./model_play.ts";
 import { bind, execute, parse, query, sync } from "./model_scripts.ts";
 import { allEvents, anyEvent, type Event, play as playRequests, type Way } from "./relay_play.ts";

@@ -3,7 +3,7 @@ import { expect, test } from "bun:test";
 import { encodeBackend } from "../../core/wire/backend.ts";
 import { QueryCache } from "../../proxy/cache/query_cache.ts";
 import { OUTSIDE } from "../../proxy/routing/stage.ts";
-import { CommonRequests } from "../../proxy/session/plain/known_requests.ts";
+import { CommonRequests } from "../../proxy/session/forwarding/fast_path/known_requests.ts";
 import { cacheParams } from "../proxy/cache/cache_params.ts";
 import { bind, closeOf, describeOf, execute, parse, query, sync } from "./model_scripts.ts";
 import { concat, Stage } from "./stage.ts";

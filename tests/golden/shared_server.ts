@@ -7,8 +7,8 @@ import { authenticationOk, backendKeyData, encodeBackend } from "../../core/wire
 import { type Frame, FrameDecoder } from "../../core/wire/frame.ts";
 import { decodeFrontend } from "../../core/wire/frontend.ts";
 import { encodeText } from "../../core/wire/text.ts";
-import { parseOf } from "../../proxy/session/own_messages.ts";
-import { noCode } from "../proxy/pooling/no_code.ts";
+import { parseOf } from "../../proxy/session/protocol/own_messages.ts";
+import { noCode } from "../proxy/transaction_pool/no_code.ts";
 import { ModelPostgres } from "./model_postgres.ts";
 import { query } from "./model_scripts.ts";
 import { ModelStore } from "./model_sql.ts";

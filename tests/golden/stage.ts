@@ -16,15 +16,19 @@ import { accessAnswers } from "../../proxy/cache/catalog_access.ts";
 import type { QueryCache } from "../../proxy/cache/query_cache.ts";
 import type { RecentWrites } from "../../proxy/cache/recent_writes.ts";
 import { RelationCache } from "../../proxy/cache/relcache.ts";
-import { StatementParser } from "../../proxy/parser.ts";
-import { QuestionWaits } from "../../proxy/question_waits.ts";
+import { StatementParser } from "../../proxy/parser/parser.ts";
 import type { CacheWorld } from "../../proxy/session/cache/session_cache.ts";
-import type { ByteSink, NodeLink } from "../../proxy/session/due_response.ts";
-import { CommonRequests } from "../../proxy/session/plain/known_requests.ts";
-import type { ReplicationPorts, SessionEnd, SessionPorts } from "../../proxy/session/ports.ts";
+import { CommonRequests } from "../../proxy/session/forwarding/fast_path/known_requests.ts";
+import type {
+  ReplicationPorts,
+  SessionEnd,
+  SessionPorts,
+} from "../../proxy/session/handler/ports.ts";
+import { SnapshotGate } from "../../proxy/session/handler/snapshots.ts";
+import type { ByteSink, NodeLink } from "../../proxy/session/protocol/due_response.ts";
 import { SessionRouter } from "../../proxy/session/routing/router.ts";
 import { Session } from "../../proxy/session/session.ts";
-import { SnapshotGate } from "../../proxy/snapshots.ts";
+import { QuestionWaits } from "../../proxy/stats/question_waits.ts";
 import { parameterStatus } from "../core/wire/messages.ts";
 import { clusterOf, configOf, rulesOf, type Settings, trackingOf } from "../proxy/routing/rules.ts";
 import { Lending } from "./lending.ts";

@@ -1,7 +1,7 @@
 /** Where pgpool replicates, one node stops in a text that commits by itself. */
 import { describe, expect, test } from "bun:test";
 import { errorResponse } from "../../core/wire/backend.ts";
-import { WHOLE_SIZE_MAX } from "../../proxy/session/messages.ts";
+import { WHOLE_SIZE_MAX } from "../../proxy/session/protocol/messages.ts";
 import { endOfStatements } from "../../proxy/session/replication/stopped_queries.ts";
 import { Cluster, insert, run } from "./replicating_pair.ts";
 

@@ -5,7 +5,7 @@ import { createLog } from "../../core/log/log.ts";
 import { authenticationOk, backendKeyData, readyForQuery } from "../../core/wire/backend.ts";
 import { type Frame, FrameDecoder } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
-import type { Engine, EngineOptions } from "../../proxy/engine.ts";
+import type { Engine, EngineOptions } from "../../proxy/engine/engine.ts";
 import type { Conn, ConnHandler } from "../../proxy/transport/conn.ts";
 import { ModelStore } from "../golden/model_sql.ts";
 import { SharedServer } from "../golden/shared_server.ts";

@@ -2,9 +2,9 @@
 import { ScramKeyCache } from "../../core/auth/key_cache.ts";
 import type { Clock, Log } from "../../core/base/ports.ts";
 import type { Config } from "../../core/config/schema.ts";
-import { adminAnswer, adminView } from "../../proxy/admin.ts";
-import { Engine, type EngineOptions } from "../../proxy/engine.ts";
-import type { StatementParser } from "../../proxy/parser.ts";
+import { adminAnswer, adminView } from "../../proxy/engine/admin.ts";
+import { Engine, type EngineOptions } from "../../proxy/engine/engine.ts";
+import type { StatementParser } from "../../proxy/parser/parser.ts";
 import type { Conn, ConnectTarget } from "../../proxy/transport/conn.ts";
 import { clusterOf } from "./routing/rules.ts";
 

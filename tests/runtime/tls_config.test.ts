@@ -3,8 +3,13 @@ import { execFileSync } from "node:child_process";
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { clientTlsOf, serverTlsOf, type TlsConfig, type TlsExtras } from "../../proxy/tls.ts";
 import { subjectCommonName } from "../../proxy/transport/certificate.ts";
+import {
+  clientTlsOf,
+  serverTlsOf,
+  type TlsConfig,
+  type TlsExtras,
+} from "../../proxy/transport/tls.ts";
 import { type Certificates, makeCertificates } from "./certificates.ts";
 
 let directory = "";

@@ -1,4 +1,4 @@
-/** Recognises the most frequent statements for native replication (proxy/session/replication/plain_statements.ts). */
+/** Recognises the most frequent statements for native replication (proxy/session/replication/fast_path/plain_statements.ts). */
 import type { Statement } from "../syntax/statement.ts";
 import { endOf, isBegin, isChained } from "./transaction_end.ts";
 

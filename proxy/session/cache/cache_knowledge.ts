@@ -23,7 +23,7 @@ import type { ResultSpace } from "../../cache/result_store.ts";
 import type { ServerKey } from "../../cache/standby_progress.ts";
 import type { CatalogQuestion } from "../../routing/catalog_lookups.ts";
 import type { Protocol } from "../../routing/route.ts";
-import type { NodeLink } from "../due_response.ts";
+import type { NodeLink } from "../protocol/due_response.ts";
 import { RETRY_AFTER_MS } from "../routing/catalog_questions.ts";
 import type { BackgroundQuestions } from "./commit_questions.ts";
 import type { CachedSession } from "./session_changes.ts";

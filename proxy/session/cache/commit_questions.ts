@@ -10,8 +10,8 @@ import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { endOf, isChained } from "../../../core/sql/analysis/transaction_end.ts";
 import { cacheSql, endedProcesses } from "../../cache/cache_questions.ts";
 import type { QueryCache } from "../../cache/query_cache.ts";
-import type { NodeLink } from "../due_response.ts";
-import { begins, mayHoldSeveral } from "../effects.ts";
+import type { NodeLink } from "../protocol/due_response.ts";
+import { begins, mayHoldSeveral } from "../protocol/effects.ts";
 import type { CachedSession, SessionChanges } from "./session_changes.ts";
 
 const positionSql = cacheSql([{ kind: "position" }]);

@@ -3,7 +3,7 @@
 import type { QueryCache } from "../../cache/query_cache.ts";
 import type { ResultSpace } from "../../cache/result_store.ts";
 import type { ReadMark } from "../../cache/table_versions.ts";
-import type { DueResponse, NodeLink } from "../due_response.ts";
+import type { DueResponse, NodeLink } from "../protocol/due_response.ts";
 import { keepable } from "./answer_frames.ts";
 
 /** A read whose result may be stored. */

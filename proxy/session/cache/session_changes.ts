@@ -11,12 +11,12 @@ import type { CachedDatabase, Versioned } from "../../cache/cached_database.ts";
 import type { QueryCache } from "../../cache/query_cache.ts";
 import type { SharedResults } from "../../cache/shared_results.ts";
 import type { Flux } from "../../cache/table_versions.ts";
-import type { QuestionWaits } from "../../question_waits.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
-import type { NodeLink } from "../due_response.ts";
+import type { QuestionWaits } from "../../stats/question_waits.ts";
 import type { Replies } from "../forwarding/replies.ts";
+import type { NodeLink } from "../protocol/due_response.ts";
+import { commitOf } from "../protocol/transaction_ends.ts";
 import type { SessionRouter } from "../routing/router.ts";
-import { commitOf } from "../transaction_ends.ts";
 
 /** The session as the query cache sees it. */
 export interface CachedSession {

@@ -9,6 +9,7 @@ import {
   noteResetUndone,
   noteSavepointsOnPrimary,
 } from "../../routing/session_routing.ts";
+import type { SessionContext } from "../handler/ports.ts";
 import {
   type DueResponse,
   endsRequest,
@@ -16,24 +17,23 @@ import {
   IDLE,
   IN_TRANSACTION,
   type NodeLink,
-} from "../due_response.ts";
-import { anyWriteSql, mayHoldSeveral, mayLastInPart } from "../effects.ts";
-import { placeBehind, withPlace } from "../messages.ts";
-import { BEFORE_QUERY } from "../own_messages.ts";
-import type { SessionContext } from "../ports.ts";
-import { fieldOf, isBeforePortal, isFatal } from "../server_frames.ts";
+} from "../protocol/due_response.ts";
+import { anyWriteSql, mayHoldSeveral, mayLastInPart } from "../protocol/effects.ts";
+import { placeBehind, withPlace } from "../protocol/messages.ts";
+import { BEFORE_QUERY } from "../protocol/own_messages.ts";
+import { fieldOf, isBeforePortal, isFatal } from "../protocol/server_frames.ts";
+import { endsTransaction, hasUndone } from "../protocol/transaction_ends.ts";
 import { isChange } from "../statements/client_names.ts";
-import { DescribedParse } from "../statements/descriptions.ts";
-import { OwnName } from "../statements/repeated_parses.ts";
 import { inWordsOf } from "../statements/shared_statements.ts";
 import { Portal, Prepared, UNKNOWN } from "../statements/statements.ts";
-import { endsTransaction, hasUndone } from "../transaction_ends.ts";
 import type { AnswerEvents } from "./due_order.ts";
 import { factsOf } from "./due_statements.ts";
 import type { Extended } from "./extended.ts";
-import { leavesNothing } from "./leaving_nodes.ts";
-import type { Losses } from "./losses.ts";
+import { leavesNothing } from "./failover/leaving_nodes.ts";
+import type { Losses } from "./failover/losses.ts";
 import { NodeSettings, type SettingSession } from "./node_settings.ts";
+import { DescribedParse } from "./prepared/descriptions.ts";
+import { OwnName } from "./prepared/repeated_parses.ts";
 import { AWAITED, isAsking } from "./questions.ts";
 import { handleReport } from "./restoring.ts";
 import { Joining } from "./unbegun.ts";

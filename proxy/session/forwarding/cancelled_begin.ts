@@ -13,12 +13,18 @@ import {
   FAILING,
   IDLE,
   type NodeLink,
-} from "../due_response.ts";
-import { queryMessage, readyWith, rolledBack, text, transactionFailed } from "../messages.ts";
-import { closeOf, OWN_NAME, parseOf, runAnew, syncMessage } from "../own_messages.ts";
+} from "../protocol/due_response.ts";
+import {
+  queryMessage,
+  readyWith,
+  rolledBack,
+  text,
+  transactionFailed,
+} from "../protocol/messages.ts";
+import { closeOf, OWN_NAME, parseOf, runAnew, syncMessage } from "../protocol/own_messages.ts";
+import { endsPlainly } from "../protocol/transaction_ends.ts";
 import { Closing } from "../statements/client_names.ts";
 import { Prepared } from "../statements/statements.ts";
-import { endsPlainly } from "../transaction_ends.ts";
 import { factsOf } from "./due_statements.ts";
 import { acceptanceOf } from "./emulated_server.ts";
 import { type Joining, messagesIn } from "./unbegun.ts";

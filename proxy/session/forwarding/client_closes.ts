@@ -1,13 +1,13 @@
 /** The client's Close messages: each goes to all nodes that have a statement or a portal of that name. */
 
-import type { NodeLink } from "../due_response.ts";
-import { closeComplete, endOfText, noEndOfText } from "../messages.ts";
-import type { SessionContext } from "../ports.ts";
+import type { SessionContext } from "../handler/ports.ts";
+import type { NodeLink } from "../protocol/due_response.ts";
+import { closeComplete, endOfText, noEndOfText } from "../protocol/messages.ts";
 import type { ClientNames, Named } from "../statements/client_names.ts";
-import type { ReservedNames } from "../statements/reserved_names.ts";
-import type { StatementPlaces } from "../statements/statement_places.ts";
 import type { OwnRequests } from "./own_requests.ts";
 import { pipelineBehindClose } from "./pipeline_starts.ts";
+import type { ReservedNames } from "./prepared/reserved_names.ts";
+import type { StatementPlaces } from "./prepared/statement_places.ts";
 import { observe } from "./sync.ts";
 
 /** The parts of the extended protocol that a Close needs. */

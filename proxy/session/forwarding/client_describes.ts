@@ -1,9 +1,9 @@
 /** The client's Describe messages: each goes to one node, unless pgpool knows the answer. */
 
-import { IDLE, type NodeLink } from "../due_response.ts";
-import { mayReturnRows } from "../effects.ts";
-import { noEndOfText, transactionFailed } from "../messages.ts";
-import type { SessionContext } from "../ports.ts";
+import type { SessionContext } from "../handler/ports.ts";
+import { IDLE, type NodeLink } from "../protocol/due_response.ts";
+import { mayReturnRows } from "../protocol/effects.ts";
+import { noEndOfText, transactionFailed } from "../protocol/messages.ts";
 import type { Named } from "../statements/client_names.ts";
 import { parametersByName } from "../statements/parameters.ts";
 import { renamed } from "../statements/shared_statements.ts";

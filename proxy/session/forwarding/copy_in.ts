@@ -4,9 +4,9 @@
  * otherwise. Other messages must wait until it is certain.
  */
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
-import { type DueResponse, type NodeLink, noLinks } from "../due_response.ts";
-import { mayHoldSeveral, mayReadCopyData } from "../effects.ts";
-import { queryMessage } from "../messages.ts";
+import { type DueResponse, type NodeLink, noLinks } from "../protocol/due_response.ts";
+import { mayHoldSeveral, mayReadCopyData } from "../protocol/effects.ts";
+import { queryMessage } from "../protocol/messages.ts";
 import type { SessionNodes } from "./nodes.ts";
 import type { Outbound } from "./outbound.ts";
 import type { Replies } from "./replies.ts";

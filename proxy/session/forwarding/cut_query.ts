@@ -4,8 +4,8 @@
  */
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { partsInBlock, type QueryPart } from "../../../core/sql/analysis/query_parts.ts";
-import type { DueResponse } from "../due_response.ts";
-import type { SessionContext } from "../ports.ts";
+import type { SessionContext } from "../handler/ports.ts";
+import type { DueResponse } from "../protocol/due_response.ts";
 import type { ClientNames } from "../statements/client_names.ts";
 
 export class CutQuery {

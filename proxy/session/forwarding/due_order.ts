@@ -12,8 +12,8 @@ import {
   NodeLink,
   noLinks,
   type ResponseKind,
-} from "../due_response.ts";
-import { Ring } from "../ring.ts";
+} from "../protocol/due_response.ts";
+import { Ring } from "../protocol/ring.ts";
 import type { Pipeline } from "./pipeline.ts";
 
 /** What the messages of a node mean for the session's state. */

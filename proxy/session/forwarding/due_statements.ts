@@ -1,8 +1,8 @@
 /** Tells to which statements the expected answers belong. */
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
-import type { DueResponse, NodeLink } from "../due_response.ts";
+import type { DueResponse, NodeLink } from "../protocol/due_response.ts";
+import { endsPlainly } from "../protocol/transaction_ends.ts";
 import { Portal, Prepared } from "../statements/statements.ts";
-import { endsPlainly } from "../transaction_ends.ts";
 import type { DueOrder } from "./due_order.ts";
 
 /** The facts about the statement that the message concerns. */

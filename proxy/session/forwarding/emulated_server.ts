@@ -2,8 +2,14 @@
 
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { commandComplete } from "../../../core/wire/backend.ts";
-import type { ByteSink, DueResponse, NodeLink } from "../due_response.ts";
-import { bareStatement, bindComplete, closeComplete, noData, parseComplete } from "../messages.ts";
+import type { ByteSink, DueResponse, NodeLink } from "../protocol/due_response.ts";
+import {
+  bareStatement,
+  bindComplete,
+  closeComplete,
+  noData,
+  parseComplete,
+} from "../protocol/messages.ts";
 import { Prepared } from "../statements/statements.ts";
 
 const begun = commandComplete("BEGIN");

@@ -6,30 +6,37 @@
 
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
-import { IDLE, type NodeLink } from "../due_response.ts";
-import { anyWriteSql, begins, forgets, looksLate, mindsReads, readsCopyData } from "../effects.ts";
-import { endOfText, noEndOfText, text } from "../messages.ts";
-import { OwnAnswers } from "../own_answers.ts";
-import { closeOf, syncMessage } from "../own_messages.ts";
-import { alreadyOpen } from "../own_statements.ts";
-import { PlainRequests } from "../plain/plain_requests.ts";
-import { isStatementAt } from "../plain/statement_request.ts";
-import type { SessionContext } from "../ports.ts";
+import { OwnAnswers } from "../handler/own_answers.ts";
+import type { SessionContext } from "../handler/ports.ts";
+import { IDLE, type NodeLink } from "../protocol/due_response.ts";
+import {
+  anyWriteSql,
+  begins,
+  forgets,
+  looksLate,
+  mindsReads,
+  readsCopyData,
+} from "../protocol/effects.ts";
+import { endOfText, noEndOfText, text } from "../protocol/messages.ts";
+import { closeOf, syncMessage } from "../protocol/own_messages.ts";
+import { isStatementAt } from "../protocol/statement_request.ts";
+import { mayCommitByItself, mayFollowFailure } from "../protocol/transaction_ends.ts";
 import { ClientNames } from "../statements/client_names.ts";
-import { ColumnCheck } from "../statements/column_check.ts";
-import { Descriptions } from "../statements/descriptions.ts";
+import { alreadyOpen } from "../statements/own_statements.ts";
 import { miscountError } from "../statements/parameters.ts";
-import { RepeatedParses } from "../statements/repeated_parses.ts";
-import { ReservedNames } from "../statements/reserved_names.ts";
 import { renamed } from "../statements/shared_statements.ts";
-import { StatementPlaces } from "../statements/statement_places.ts";
 import { Portal, Prepared } from "../statements/statements.ts";
-import { mayCommitByItself, mayFollowFailure } from "../transaction_ends.ts";
 import { ClientParses } from "./client_parses.ts";
 import { needOf } from "./emulated_server.ts";
+import { PlainRequests } from "./fast_path/plain_requests.ts";
 import { OwnRequests } from "./own_requests.ts";
 import { noteWhole, pipelineBehind } from "./pipeline_starts.ts";
 import { Placement } from "./placement.ts";
+import { ColumnCheck } from "./prepared/column_check.ts";
+import { Descriptions } from "./prepared/descriptions.ts";
+import { RepeatedParses } from "./prepared/repeated_parses.ts";
+import { ReservedNames } from "./prepared/reserved_names.ts";
+import { StatementPlaces } from "./prepared/statement_places.ts";
 import { Questions } from "./questions.ts";
 import { restoreBehind } from "./restoring.ts";
 import { beginLate } from "./unbegun_nodes.ts";

@@ -1,5 +1,5 @@
 /** Follows a server through the messages that it was sent: which one it answers next, and which ones never. */
-import type { DueResponse, NodeLink, ResponseKind } from "../due_response.ts";
+import type { DueResponse, NodeLink, ResponseKind } from "../protocol/due_response.ts";
 
 /** The answer that this node is giving. A Sync that COPY has ignored is skipped, as it is never answered. */
 export function headOf(link: NodeLink): DueResponse | undefined {

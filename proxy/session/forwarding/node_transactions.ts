@@ -18,9 +18,9 @@ import {
   IDLE,
   IN_TRANSACTION,
   type NodeLink,
-} from "../due_response.ts";
-import { begins, isSavepoint, mayHoldSeveral, maySet, mindsReads } from "../effects.ts";
-import { queryMessage } from "../messages.ts";
+} from "../protocol/due_response.ts";
+import { begins, isSavepoint, mayHoldSeveral, maySet, mindsReads } from "../protocol/effects.ts";
+import { queryMessage } from "../protocol/messages.ts";
 import {
   BEFORE_QUERY,
   OWN_NAME,
@@ -28,9 +28,9 @@ import {
   runAnew,
   runAnewKinds,
   sendSync,
-} from "../own_messages.ts";
+} from "../protocol/own_messages.ts";
+import { commitOf, endsTransaction, isTwoPhase, mayEnd } from "../protocol/transaction_ends.ts";
 import type { SessionRouter } from "../routing/router.ts";
-import { commitOf, endsTransaction, isTwoPhase, mayEnd } from "../transaction_ends.ts";
 import { factsRunBy, isEndDue } from "./due_statements.ts";
 import type { SessionNodes } from "./nodes.ts";
 import type { Outbound } from "./outbound.ts";

@@ -3,7 +3,7 @@
  * earlier answers are still due.
  */
 import type { NodeId } from "../../../core/base/state.ts";
-import { FAILED, IDLE, type NodeLink } from "../due_response.ts";
+import { FAILED, IDLE, type NodeLink } from "../protocol/due_response.ts";
 import type { Need } from "./emulated_server.ts";
 import type { Replies } from "./replies.ts";
 import type { UnbegunNodes } from "./unbegun_nodes.ts";

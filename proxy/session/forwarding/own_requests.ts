@@ -5,9 +5,9 @@
 
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { frameOf } from "../../../core/wire/frame.ts";
-import { parseComplete } from "../messages.ts";
-import type { OwnAnswers } from "../own_answers.ts";
-import type { SessionContext } from "../ports.ts";
+import type { OwnAnswers } from "../handler/own_answers.ts";
+import type { SessionContext } from "../handler/ports.ts";
+import { parseComplete } from "../protocol/messages.ts";
 import type { Questions } from "./questions.ts";
 
 export class OwnRequests {

@@ -5,7 +5,7 @@
  */
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { isForSession } from "../../routing/session_routing.ts";
-import type { NodeLink } from "../due_response.ts";
+import type { NodeLink } from "../protocol/due_response.ts";
 import {
   begins,
   forgets,
@@ -14,8 +14,8 @@ import {
   mayHoldSeveral,
   mayReadCopyData,
   mindsReads,
-} from "../effects.ts";
-import { endsPlainly } from "../transaction_ends.ts";
+} from "../protocol/effects.ts";
+import { endsPlainly } from "../protocol/transaction_ends.ts";
 
 /**
  * Where the session is when all that was sent has succeeded. `block`: in a transaction block on all nodes of the

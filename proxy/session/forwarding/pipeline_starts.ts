@@ -1,10 +1,10 @@
 /** Begins a `Pipeline` when the session's state allows one, and tells it what is sent. */
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
-import { IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
-import { begins, isSavepoint } from "../effects.ts";
-import type { SessionContext } from "../ports.ts";
-import { endsPlainly, mayFollowFailure } from "../transaction_ends.ts";
+import type { SessionContext } from "../handler/ports.ts";
+import { IDLE, IN_TRANSACTION, type NodeLink } from "../protocol/due_response.ts";
+import { begins, isSavepoint } from "../protocol/effects.ts";
+import { endsPlainly, mayFollowFailure } from "../protocol/transaction_ends.ts";
 import { isOpaque, isSetting, Pipeline, type PipelineStage } from "./pipeline.ts";
 
 /** Must be called before a statement is sent to be executed. `isFollowed`: more has been received behind it. */

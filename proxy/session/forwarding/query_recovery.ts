@@ -5,10 +5,15 @@
 import { encodeBackend } from "../../../core/wire/backend.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { backendBodySizeMax, FrameDecoder } from "../../../core/wire/frame.ts";
-import { IDLE, IN_TRANSACTION, type NodeLink, type ResponseKind } from "../due_response.ts";
-import { forgetOwn, OWN_NAME, runOwn, syncMessage } from "../own_messages.ts";
-import type { SessionContext } from "../ports.ts";
-import { isFatal } from "../server_frames.ts";
+import type { SessionContext } from "../handler/ports.ts";
+import {
+  IDLE,
+  IN_TRANSACTION,
+  type NodeLink,
+  type ResponseKind,
+} from "../protocol/due_response.ts";
+import { forgetOwn, OWN_NAME, runOwn, syncMessage } from "../protocol/own_messages.ts";
+import { isFatal } from "../protocol/server_frames.ts";
 
 export const savepointSql = `SAVEPOINT ${OWN_NAME}`;
 export const releaseSql = `RELEASE ${OWN_NAME}`;

@@ -8,11 +8,17 @@ import type { NodeId } from "../../../core/base/state.ts";
 import type { CatalogQuestion } from "../../routing/catalog_lookups.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { AskRoute } from "../../routing/routes.ts";
-import { type DueResponse, FAILED, type NodeLink } from "../due_response.ts";
-import { flushMessage, forgetOwn, runKinds, runOwn, syncMessage } from "../own_messages.ts";
-import type { SessionContext } from "../ports.ts";
+import type { SessionContext } from "../handler/ports.ts";
+import { type DueResponse, FAILED, type NodeLink } from "../protocol/due_response.ts";
+import {
+  flushMessage,
+  forgetOwn,
+  runKinds,
+  runOwn,
+  syncMessage,
+} from "../protocol/own_messages.ts";
+import { fieldOf } from "../protocol/server_frames.ts";
 import type { SessionRouter } from "../routing/router.ts";
-import { fieldOf } from "../server_frames.ts";
 import {
   QueryRecovery,
   type RecoveryMethod,

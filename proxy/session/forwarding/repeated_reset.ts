@@ -5,9 +5,9 @@
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
-import { isUsualAnswer, READY_SIZE } from "../plain/usual_answer.ts";
-import type { SessionContext } from "../ports.ts";
-import { endOfFrame } from "../server_frames.ts";
+import type { SessionContext } from "../handler/ports.ts";
+import { endOfFrame } from "../protocol/server_frames.ts";
+import { isUsualAnswer, READY_SIZE } from "../protocol/usual_answer.ts";
 
 const unlocking = /\bselect\s+(?:pg_catalog\.)?pg_advisory_unlock_all\(\)\s*(?:;|$)/gi;
 

@@ -22,10 +22,9 @@ import {
   IDLE,
   type NodeLink,
   nowhere,
-} from "../due_response.ts";
-import { readyWith } from "../messages.ts";
-import { PartialFrame } from "../partial_frame.ts";
-import { isUsualAnswer } from "../plain/usual_answer.ts";
+} from "../protocol/due_response.ts";
+import { readyWith } from "../protocol/messages.ts";
+import { PartialFrame } from "../protocol/partial_frame.ts";
 import {
   endOfSeries,
   int32,
@@ -34,7 +33,8 @@ import {
   isPlausible,
   passesInPieces,
   withoutBegunAnswer,
-} from "../server_frames.ts";
+} from "../protocol/server_frames.ts";
+import { isUsualAnswer } from "../protocol/usual_answer.ts";
 import { DueOrder, type ReplyEvents } from "./due_order.ts";
 import { followAnswer, headOf, ignoreSyncs, noteAnswered, skipToSync } from "./node_queue.ts";
 

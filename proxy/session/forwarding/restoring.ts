@@ -5,10 +5,10 @@
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import { areEqual } from "../../../core/wire/compare.ts";
-import type { NodeLink } from "../due_response.ts";
-import { queryMessage } from "../messages.ts";
-import { runAnew, runAnewKinds } from "../own_messages.ts";
-import type { SessionContext } from "../ports.ts";
+import type { SessionContext } from "../handler/ports.ts";
+import type { NodeLink } from "../protocol/due_response.ts";
+import { queryMessage } from "../protocol/messages.ts";
+import { runAnew, runAnewKinds } from "../protocol/own_messages.ts";
 
 /** Marks the answers to pgpool's SETs. */
 class Restoring {

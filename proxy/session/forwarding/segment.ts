@@ -5,8 +5,8 @@
  */
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
-import { IDLE, type NodeLink, noLinks } from "../due_response.ts";
-import { concernsAll, mayLockTables, mindsQueries, takesSnapshot } from "../effects.ts";
+import { IDLE, type NodeLink, noLinks } from "../protocol/due_response.ts";
+import { concernsAll, mayLockTables, mindsQueries, takesSnapshot } from "../protocol/effects.ts";
 import {
   BEFORE_QUERY,
   closeOf,
@@ -18,9 +18,9 @@ import {
   runAnewKinds,
   sendSync,
   syncMessage,
-} from "../own_messages.ts";
+} from "../protocol/own_messages.ts";
+import { endsPlainly, isTwoPhase } from "../protocol/transaction_ends.ts";
 import type { SessionRouter } from "../routing/router.ts";
-import { endsPlainly, isTwoPhase } from "../transaction_ends.ts";
 import type { NodeTransactions } from "./node_transactions.ts";
 import type { SessionNodes } from "./nodes.ts";
 import type { Outbound } from "./outbound.ts";

@@ -11,7 +11,7 @@ import { endsFailure } from "../../../core/sql/analysis/transaction_end.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import { UTF8 } from "../../../core/wire/encodings.ts";
 import { isForSession } from "../../routing/session_routing.ts";
-import { commitOf, mayCommitByItself } from "../transaction_ends.ts";
+import { commitOf, mayCommitByItself } from "../protocol/transaction_ends.ts";
 
 /** `needsPrimary`: a standby refuses the statement, or would refuse the reads behind it. */
 type Entry = SettingStatement & { readonly needsPrimary?: boolean };

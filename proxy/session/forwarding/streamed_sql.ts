@@ -4,7 +4,7 @@
  */
 import { factsOf, type StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { hasDoBlock } from "../../../core/sql/analysis/unparsed_texts.ts";
-import { byteText } from "../messages.ts";
+import { byteText } from "../protocol/messages.ts";
 
 const WINDOW_SIZE = 64 * 1024;
 /** Windows overlap, so that a statement that crosses a boundary is found. */

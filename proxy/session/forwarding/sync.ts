@@ -1,6 +1,7 @@
 /** The client's Sync and Flush: chooses the nodes that get them. */
-import type { NodeLink } from "../due_response.ts";
-import type { SessionContext } from "../ports.ts";
+
+import type { SessionContext } from "../handler/ports.ts";
+import type { NodeLink } from "../protocol/due_response.ts";
 
 /** Tells the log that pgpool has sent this to the nodes, apart from those in whose place it answers. */
 export function observe(

@@ -18,12 +18,12 @@ import {
   IN_TRANSACTION,
   type NodeLink,
   type ResponseKind,
-} from "../due_response.ts";
-import { begins } from "../effects.ts";
-import { readyWith, rolledBack, transactionFailed } from "../messages.ts";
-import { flushMessage, runMessagesOf, syncMessage } from "../own_messages.ts";
-import { endOfFrame } from "../server_frames.ts";
-import { endsPlainly } from "../transaction_ends.ts";
+} from "../protocol/due_response.ts";
+import { begins } from "../protocol/effects.ts";
+import { readyWith, rolledBack, transactionFailed } from "../protocol/messages.ts";
+import { flushMessage, runMessagesOf, syncMessage } from "../protocol/own_messages.ts";
+import { endOfFrame } from "../protocol/server_frames.ts";
+import { endsPlainly } from "../protocol/transaction_ends.ts";
 import { factsOf } from "./due_statements.ts";
 import {
   acceptanceOf,

@@ -7,12 +7,12 @@
 import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
-import { type DueResponse, IDLE, IN_TRANSACTION, type NodeLink } from "../due_response.ts";
-import { begins, isSavepoint } from "../effects.ts";
-import { flushMessage } from "../own_messages.ts";
+import { type DueResponse, IDLE, IN_TRANSACTION, type NodeLink } from "../protocol/due_response.ts";
+import { begins, isSavepoint } from "../protocol/effects.ts";
+import { flushMessage } from "../protocol/own_messages.ts";
+import { fieldOf } from "../protocol/server_frames.ts";
+import { endsPlainly } from "../protocol/transaction_ends.ts";
 import type { SessionRouter } from "../routing/router.ts";
-import { fieldOf } from "../server_frames.ts";
-import { endsPlainly } from "../transaction_ends.ts";
 import { CancelledBegin } from "./cancelled_begin.ts";
 import type { Need } from "./emulated_server.ts";
 import type { Outbound } from "./outbound.ts";

@@ -3,7 +3,7 @@
  * the primary, which a pipeline may delay. Until then reads must not move to a node that has missed the SET.
  */
 import type { NodeId } from "../../../core/base/state.ts";
-import type { NodeLink } from "../due_response.ts";
+import type { NodeLink } from "../protocol/due_response.ts";
 import type { SessionRouter } from "../routing/router.ts";
 
 export class UnexaminedSettings {

@@ -1,9 +1,9 @@
 /** The client's messages about a name for which pgpool knows no Parse or Bind. SQL may have made it, so a server answers. */
 
 import type { NameTarget } from "../../../core/wire/frontend.ts";
-import type { NodeLink } from "../due_response.ts";
-import { closeOf } from "../own_messages.ts";
-import type { SessionContext } from "../ports.ts";
+import type { SessionContext } from "../handler/ports.ts";
+import type { NodeLink } from "../protocol/due_response.ts";
+import { closeOf } from "../protocol/own_messages.ts";
 import { UNKNOWN } from "../statements/statements.ts";
 import { observe } from "./sync.ts";
 

@@ -4,8 +4,8 @@
  */
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
-import { begins, isSavepoint } from "../effects.ts";
-import { endOfText, text } from "../messages.ts";
+import { begins, isSavepoint } from "../protocol/effects.ts";
+import { endOfText, text } from "../protocol/messages.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import type { ClientNames } from "../statements/client_names.ts";
 import { endOfMessage, statementAhead } from "../statements/statement_ahead.ts";

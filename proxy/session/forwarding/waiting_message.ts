@@ -1,8 +1,8 @@
 /** Fails the client's message that waits and was sent to no server: after a cancel request, or when it gets no connection. */
 
 import { FRONTEND } from "../../../core/wire/codes.ts";
-import { cancelled } from "../messages.ts";
-import type { SessionContext } from "../ports.ts";
+import type { SessionContext } from "../handler/ports.ts";
+import { cancelled } from "../protocol/messages.ts";
 import type { Extended } from "./extended.ts";
 import type { SimpleQueries } from "./simple_queries.ts";
 

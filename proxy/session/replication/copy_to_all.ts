@@ -4,8 +4,8 @@
  */
 import { errorResponse } from "../../../core/wire/backend.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
-import { syncMessage } from "../own_messages.ts";
-import { fieldOf } from "../server_frames.ts";
+import { syncMessage } from "../protocol/own_messages.ts";
+import { fieldOf } from "../protocol/server_frames.ts";
 import type { Exchange } from "./exchange.ts";
 import type { Asked, NodeRequest, ReplicaGroupHost, Script } from "./scripts.ts";
 

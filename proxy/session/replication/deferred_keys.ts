@@ -1,5 +1,5 @@
 /** Lets the main node check deferred keys in front of a commit, and finds out whether the database has any. */
-import { runAnew } from "../own_messages.ts";
+import { runAnew } from "../protocol/own_messages.ts";
 import { Exchange } from "./exchange.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup, Row } from "./replica_group.ts";

@@ -5,8 +5,8 @@
 import type { NodeId } from "../../../core/base/state.ts";
 import { type Agreement, agreementOf } from "../../../core/routing/agreement.ts";
 import { errorResponse, noticeResponse } from "../../../core/wire/backend.ts";
-import { isUndoneByRollback } from "../effects.ts";
-import { fieldOf } from "../server_frames.ts";
+import { isUndoneByRollback } from "../protocol/effects.ts";
+import { fieldOf } from "../protocol/server_frames.ts";
 import type { Exchange } from "./exchange.ts";
 import type { Replica } from "./replica.ts";
 import {

@@ -4,11 +4,11 @@
  */
 
 import { encodeBackend } from "../../../core/wire/backend.ts";
-import { IN_TRANSACTION } from "../due_response.ts";
-import { isSavepoint } from "../effects.ts";
+import { IN_TRANSACTION } from "../protocol/due_response.ts";
+import { isSavepoint } from "../protocol/effects.ts";
 import type { StatementText } from "../statements/statement_ahead.ts";
-import { kindOf, opens } from "./batch_rules.ts";
-import type { SegmentsHost } from "./segments_host.ts";
+import { kindOf, opens } from "./extended/batch_rules.ts";
+import type { SegmentsHost } from "./extended/segments_host.ts";
 
 /** Such a text is valid in each encoding, and too short for a notice about a long name. It begins with its command tag. */
 const plainText = /^(begin|start transaction|savepoint|release)\b[ -~]{0,53}$/i;

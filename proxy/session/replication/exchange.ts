@@ -4,7 +4,7 @@
  */
 import { BACKEND, FRONTEND } from "../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
-import { fieldOf, int32 } from "../server_frames.ts";
+import { fieldOf, int32 } from "../protocol/server_frames.ts";
 
 /**
  * The part of an answer that the client receives. `all`: everything, from the only node that is asked.

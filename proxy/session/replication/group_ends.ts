@@ -1,7 +1,7 @@
 /** Ends a transaction on several nodes so that either all of them commit it or none does. */
 import type { Agreement } from "../../../core/routing/agreement.ts";
 import type { Protocol } from "../../routing/route.ts";
-import { FAILED, IDLE, IN_TRANSACTION } from "../due_response.ts";
+import { FAILED, IDLE, IN_TRANSACTION } from "../protocol/due_response.ts";
 import { checkDeferredKeys } from "./deferred_keys.ts";
 import { Exchange } from "./exchange.ts";
 import type { LastCommit } from "./last_commit.ts";

@@ -3,8 +3,8 @@
  * has sent its next request. The session goes on as if the main node had succeeded too. Until its answer the session
  * sends the client nothing else, and begins only what the main node runs first (`Batch.behindOthers`).
  */
-import { IDLE } from "../due_response.ts";
-import { readyWith, text } from "../messages.ts";
+import { IDLE } from "../protocol/due_response.ts";
+import { readyWith, text } from "../protocol/messages.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
 import type { Asked, ReplicaGroupHost, Script } from "./scripts.ts";
 

@@ -5,10 +5,10 @@
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { isChained, undoesPart } from "../../../core/sql/analysis/transaction_end.ts";
 import { statementRanges } from "../../../core/sql/syntax/query_string.ts";
-import { FAILED, IDLE } from "../due_response.ts";
-import { WHOLE_SIZE_MAX } from "../messages.ts";
+import { FAILED, IDLE } from "../protocol/due_response.ts";
+import { WHOLE_SIZE_MAX } from "../protocol/messages.ts";
+import { fieldOf } from "../protocol/server_frames.ts";
 import { sqlOfQuery, type TextParameters } from "../routing/client_texts.ts";
-import { fieldOf } from "../server_frames.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
 import type { Asked, NodeRequest, Script } from "./scripts.ts";
 

@@ -1,4 +1,4 @@
-/** A session's wait for its nodes, as the search for deadlocks sees it (proxy/deadlock_search.ts). */
+/** A session's wait for its nodes, as the search for deadlocks sees it (proxy/engine/deadlock_search.ts). */
 import type { NodeId } from "../../../core/base/state.ts";
 import type { Replica } from "./replica.ts";
 

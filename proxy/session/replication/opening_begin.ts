@@ -5,8 +5,8 @@
  * RELEASE and SET may follow the BEGIN in the same way, or have its place within a block.
  */
 import { BACKEND } from "../../../core/wire/codes.ts";
-import { IDLE } from "../due_response.ts";
-import { begins } from "../effects.ts";
+import { IDLE } from "../protocol/due_response.ts";
+import { begins } from "../protocol/effects.ts";
 import { type Audience, Exchange, isNotice } from "./exchange.ts";
 import { isAborted } from "./node_requests.ts";
 import type { Replica } from "./replica.ts";

@@ -11,11 +11,11 @@ import {
   frameSize,
   HEADER_SIZE,
 } from "../../../core/wire/frame.ts";
-import { IDLE, IN_TRANSACTION, NodeLink } from "../due_response.ts";
-import { readyWith } from "../messages.ts";
-import { syncMessage } from "../own_messages.ts";
-import { Ring } from "../ring.ts";
-import { fieldOf, isFatal, isLastWarning } from "../server_frames.ts";
+import { IDLE, IN_TRANSACTION, NodeLink } from "../protocol/due_response.ts";
+import { readyWith } from "../protocol/messages.ts";
+import { syncMessage } from "../protocol/own_messages.ts";
+import { Ring } from "../protocol/ring.ts";
+import { fieldOf, isFatal, isLastWarning } from "../protocol/server_frames.ts";
 import { Exchange, endOf } from "./exchange.ts";
 
 /** The events of a replica. They are called while received bytes are being read, and must not call back. */

@@ -3,9 +3,9 @@ import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import type { Protocol } from "../../routing/route.ts";
-import { FAILED, IDLE, IN_TRANSACTION } from "../due_response.ts";
-import { mindsReads } from "../effects.ts";
-import { queryMessage } from "../messages.ts";
+import { FAILED, IDLE, IN_TRANSACTION } from "../protocol/due_response.ts";
+import { mindsReads } from "../protocol/effects.ts";
+import { queryMessage } from "../protocol/messages.ts";
 import {
   closeOf,
   flushMessage,
@@ -14,7 +14,7 @@ import {
   runAnew,
   runOwnSync,
   syncMessage,
-} from "../own_messages.ts";
+} from "../protocol/own_messages.ts";
 import { Disagreements } from "./disagreements.ts";
 import { Exchange } from "./exchange.ts";
 import { looksAtData } from "./node_requests.ts";

@@ -21,7 +21,7 @@ import {
   withLiterals,
 } from "../../../core/sql/rewrite/rewrite.ts";
 import type { Protocol } from "../../routing/route.ts";
-import { anyWriteSql, mayReadCopyData } from "../effects.ts";
+import { anyWriteSql, mayReadCopyData } from "../protocol/effects.ts";
 import {
   cancelled,
   noEndOfText,
@@ -30,18 +30,18 @@ import {
   queryMessage,
   WHOLE_SIZE_MAX,
   withPlace,
-} from "../messages.ts";
+} from "../protocol/messages.ts";
 import type { StatementText } from "../statements/statement_ahead.ts";
-import { leadsInBlock, needsNoOrder, opens } from "./batch_rules.ts";
 import type { AskingFailed, Destination } from "./destinations.ts";
 import { answerEarly } from "./early_answers.ts";
+import { leadsInBlock, needsNoOrder, opens } from "./extended/batch_rules.ts";
+import type { Segments } from "./extended/segments.ts";
+import type { SegmentsHost } from "./extended/segments_host.ts";
 import { LargeObjects } from "./large_objects.ts";
 import { looksAtData } from "./node_requests.ts";
 import { preludeOf } from "./prelude.ts";
 import type { Replica } from "./replica.ts";
 import type { Asked, Outcome, Script, Values } from "./scripts.ts";
-import type { Segments } from "./segments.ts";
-import type { SegmentsHost } from "./segments_host.ts";
 
 const none: readonly never[] = [];
 const simpleUnit = {

@@ -8,33 +8,37 @@ import { ProtocolViolation } from "../../../core/base/errors.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { copyOfChunk } from "../../transport/garbage.ts";
-import type { Expected } from "../client_stream.ts";
-import type { ByteSink } from "../due_response.ts";
-import { mayLastInPart } from "../effects.ts";
-import { runInOwnGuard } from "../guarded.ts";
-import { OwnAnswers } from "../own_answers.ts";
-import type { Observer, ReplicationPorts, SessionPorts } from "../ports.ts";
-import type { HandledSession, RequestHandler, SessionOptions } from "../request_handler.ts";
+import type { Expected } from "../handler/client_stream.ts";
+import { runInOwnGuard } from "../handler/guarded.ts";
+import { OtherSessions } from "../handler/other_sessions.ts";
+import { OwnAnswers } from "../handler/own_answers.ts";
+import type { Observer, ReplicationPorts, SessionPorts } from "../handler/ports.ts";
+import type { HandledSession, RequestHandler, SessionOptions } from "../handler/request_handler.ts";
+import type { ByteSink } from "../protocol/due_response.ts";
+import { mayLastInPart } from "../protocol/effects.ts";
+import { fieldOf } from "../protocol/server_frames.ts";
 import type { SessionRouter } from "../routing/router.ts";
-import { fieldOf } from "../server_frames.ts";
 import { ClientNames } from "../statements/client_names.ts";
 import type { StatementText } from "../statements/statement_ahead.ts";
 import type { StatementRegistry } from "../statements/statement_registry.ts";
 import { Destinations } from "./destinations.ts";
+import {
+  hasRequestAt,
+  hasSegmentAt,
+  type ReplicatedStatement,
+} from "./extended/segment_messages.ts";
+import { Segments } from "./extended/segments.ts";
+import type { SegmentsHost } from "./extended/segments_host.ts";
+import { PlainStatements } from "./fast_path/plain_statements.ts";
 import { GroupEnds } from "./group_ends.ts";
 import { LastCommit } from "./last_commit.ts";
 import { NodeWait } from "./node_wait.ts";
-import { OtherSessions } from "./other_sessions.ts";
-import { PlainStatements } from "./plain_statements.ts";
 import { Replica } from "./replica.ts";
 import { ReplicaGroup } from "./replica_group.ts";
 import { ReplicaLosses } from "./replica_losses.ts";
 import { type NodeQuery, ReplicatedQueries } from "./replicated_queries.ts";
 import { ScriptRunner } from "./script_runner.ts";
 import { type Script, syncAll } from "./scripts.ts";
-import { hasRequestAt, hasSegmentAt, type ReplicatedStatement } from "./segment_messages.ts";
-import { Segments } from "./segments.ts";
-import type { SegmentsHost } from "./segments_host.ts";
 import { ToldClient } from "./told_client.ts";
 import { UnitRuns } from "./unit_runs.ts";
 

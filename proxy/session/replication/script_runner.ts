@@ -2,10 +2,10 @@
 import { ProtocolViolation } from "../../../core/base/errors.ts";
 import { type StatementText, statementAhead } from "../statements/statement_ahead.ts";
 import type { Destinations } from "./destinations.ts";
+import { hasRequestAt } from "./extended/segment_messages.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
 import type { ReplicaLosses } from "./replica_losses.ts";
 import type { Pause, ReplicaGroupHost, Script } from "./scripts.ts";
-import { hasRequestAt } from "./segment_messages.ts";
 
 interface Session extends ReplicaGroupHost {
   readonly group: ReplicaGroup;

@@ -6,12 +6,12 @@
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import type { InsertLock } from "../../../core/sql/rewrite/insert_lock.ts";
 import type { Protocol } from "../../routing/route.ts";
-import { syncMessage } from "../own_messages.ts";
-import type { ReplicationPorts, SessionPorts } from "../ports.ts";
-import type { HandledSession } from "../request_handler.ts";
+import type { OtherSessions } from "../handler/other_sessions.ts";
+import type { ReplicationPorts, SessionPorts } from "../handler/ports.ts";
+import type { HandledSession } from "../handler/request_handler.ts";
+import { syncMessage } from "../protocol/own_messages.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import { Exchange } from "./exchange.ts";
-import type { OtherSessions } from "./other_sessions.ts";
 import type { Replica } from "./replica.ts";
 
 /**

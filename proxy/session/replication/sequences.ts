@@ -11,9 +11,9 @@ import {
   sequenceLevelsSql,
 } from "../../../core/sql/rewrite/sequences.ts";
 import { quoteName } from "../../../core/sql/syntax/quoting.ts";
-import { FAILED, IDLE } from "../due_response.ts";
-import { mayHoldSeveral } from "../effects.ts";
-import { fieldOf } from "../server_frames.ts";
+import { FAILED, IDLE } from "../protocol/due_response.ts";
+import { mayHoldSeveral } from "../protocol/effects.ts";
+import { fieldOf } from "../protocol/server_frames.ts";
 import type { AbandonedWork } from "./abandoned_work.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";

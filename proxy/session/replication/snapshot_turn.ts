@@ -1,9 +1,9 @@
 /**
  * In snapshot isolation, lets transactions take their snapshots and commit one after the other. So a
- * transaction sees the same commits on all nodes (proxy/snapshots.ts).
+ * transaction sees the same commits on all nodes (proxy/session/handler/snapshots.ts).
  */
-import type { GateUse, Turn } from "../../snapshots.ts";
-import { valuesOf } from "../messages.ts";
+import type { GateUse, Turn } from "../handler/snapshots.ts";
+import { valuesOf } from "../protocol/messages.ts";
 import type { TurnPhase } from "./node_wait.ts";
 import type { Replica } from "./replica.ts";
 import type { Asked, ReplicaGroupHost, Script } from "./scripts.ts";

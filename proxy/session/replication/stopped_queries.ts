@@ -5,9 +5,9 @@
  */
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { statementRanges } from "../../../core/sql/syntax/query_string.ts";
-import { IDLE } from "../due_response.ts";
-import { isSavepoint, mayHoldSeveral, runsCode } from "../effects.ts";
-import { queryMessage } from "../messages.ts";
+import { IDLE } from "../protocol/due_response.ts";
+import { isSavepoint, mayHoldSeveral, runsCode } from "../protocol/effects.ts";
+import { queryMessage } from "../protocol/messages.ts";
 import { sqlOfQuery, type TextParameters } from "../routing/client_texts.ts";
 import { isAborted, isGivenUp } from "./node_requests.ts";
 import type { Replica } from "./replica.ts";

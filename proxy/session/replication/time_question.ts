@@ -6,8 +6,8 @@ import { momentText } from "../../../core/sql/syntax/time_of_day.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
-import { IN_TRANSACTION } from "../due_response.ts";
-import { int32 } from "../server_frames.ts";
+import { IN_TRANSACTION } from "../protocol/due_response.ts";
+import { int32 } from "../protocol/server_frames.ts";
 
 /** The OID of pg_catalog.now(), which is the same in all versions of PostgreSQL. */
 const NOW_OID = 1299;

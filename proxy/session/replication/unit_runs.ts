@@ -5,11 +5,11 @@
 
 import type { Agreement } from "../../../core/routing/agreement.ts";
 import { endOf, isChained } from "../../../core/sql/analysis/transaction_end.ts";
-import { IDLE, IN_TRANSACTION } from "../due_response.ts";
-import { begins } from "../effects.ts";
-import { connectionLost } from "../forwarding/lost_server.ts";
-import { cancelled } from "../messages.ts";
-import { endOfLocks, undoingSql } from "../transaction_ends.ts";
+import { connectionLost } from "../forwarding/failover/lost_server.ts";
+import { IDLE, IN_TRANSACTION } from "../protocol/due_response.ts";
+import { begins } from "../protocol/effects.ts";
+import { cancelled } from "../protocol/messages.ts";
+import { endOfLocks, undoingSql } from "../protocol/transaction_ends.ts";
 import { AbandonedWork } from "./abandoned_work.ts";
 import { CopyToAll } from "./copy_to_all.ts";
 import { type Audience, Exchange } from "./exchange.ts";

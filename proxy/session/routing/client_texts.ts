@@ -1,7 +1,7 @@
 /** Reads the texts of one session, by the parameters that its primary has reported last. */
 import { escapeFor, UTF8 } from "../../../core/wire/encodings.ts";
-import { beginningOf, byteText, text, valuesOf } from "../messages.ts";
-import { int32 } from "../server_frames.ts";
+import { beginningOf, byteText, text, valuesOf } from "../protocol/messages.ts";
+import { int32 } from "../protocol/server_frames.ts";
 
 export type TextParameters = Readonly<Pick<ClientTexts, "standardStrings" | "encoding">>;
 

@@ -16,7 +16,7 @@ import { noTable } from "../../../core/sql/rewrite/table_columns.ts";
 import { areSameSql } from "../../../core/sql/syntax/any_encoding.ts";
 import { isLongerThan } from "../../../core/wire/encodings.ts";
 import type { SessionCatalog } from "../../cache/session_catalog.ts";
-import { type StatementParser, TEXT_LENGTH_MAX } from "../../parser.ts";
+import { type StatementParser, TEXT_LENGTH_MAX } from "../../parser/parser.ts";
 import { withExecuted } from "../../routing/prepared_statements.ts";
 import type { RoutingRules } from "../../routing/rules.ts";
 import type { NodeText } from "../statements/settled_statements.ts";

@@ -12,7 +12,7 @@ import type { NodesRoute, Route } from "../../routing/routes.ts";
 import type { RoutingRules } from "../../routing/rules.ts";
 import type { RoutingSession } from "../../routing/session_routing.ts";
 import { isolationIn, type Stage } from "../../routing/stage.ts";
-import { takesDefaultIsolation } from "../effects.ts";
+import { takesDefaultIsolation } from "../protocol/effects.ts";
 import type { CatalogQuestions } from "./catalog_questions.ts";
 import {
   areCurrent,

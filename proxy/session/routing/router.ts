@@ -13,7 +13,7 @@ import type { TransactionStatus } from "../../../core/wire/backend.ts";
 import type { RecentWrites } from "../../cache/recent_writes.ts";
 import type { RelationCache } from "../../cache/relcache.ts";
 import type { SessionCatalog } from "../../cache/session_catalog.ts";
-import type { StatementParser } from "../../parser.ts";
+import type { StatementParser } from "../../parser/parser.ts";
 import { chooseLoadBalanceNode, drawsOf, primaryOf } from "../../routing/balance.ts";
 import type { ClientTransaction, FailurePlace } from "../../routing/client_transaction.ts";
 import type { Freshness } from "../../routing/freshness.ts";
@@ -38,10 +38,10 @@ import {
   takeChanged,
   takeCommitted,
 } from "../../routing/written_tables.ts";
-import { endsWithTransaction, isPlainByText, mayCreateTemporary } from "../effects.ts";
-import type { CommonRequests } from "../plain/known_requests.ts";
+import type { CommonRequests } from "../forwarding/fast_path/known_requests.ts";
+import { endsWithTransaction, isPlainByText, mayCreateTemporary } from "../protocol/effects.ts";
+import { mayFollowFailure } from "../protocol/transaction_ends.ts";
 import { StatementRegistry } from "../statements/statement_registry.ts";
-import { mayFollowFailure } from "../transaction_ends.ts";
 import { CatalogQuestions } from "./catalog_questions.ts";
 import { ClientTexts } from "./client_texts.ts";
 import { NodeTexts } from "./node_texts.ts";

@@ -7,10 +7,10 @@ import { emptySet, ownSet } from "../../../core/base/shared_empty.ts";
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import type { NameTarget } from "../../../core/wire/frontend.ts";
-import type { NodeLink, Outcome } from "../due_response.ts";
-import { declares, portalsClosed } from "../effects.ts";
-import { endOfText, text } from "../messages.ts";
-import type { OwnStatements } from "../own_statements.ts";
+import type { NodeLink, Outcome } from "../protocol/due_response.ts";
+import { declares, portalsClosed } from "../protocol/effects.ts";
+import { endOfText, text } from "../protocol/messages.ts";
+import type { OwnStatements } from "./own_statements.ts";
 import type { StatementRegistry } from "./statement_registry.ts";
 import { type NamedStatement, Portal, PortalNames, Prepared } from "./statements.ts";
 

@@ -3,7 +3,7 @@ import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { decodeBackend, encodeBackend, type RowField } from "../../../core/wire/backend.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { frameOf } from "../../../core/wire/frame.ts";
-import { endOfFrame } from "../server_frames.ts";
+import { endOfFrame } from "../protocol/server_frames.ts";
 
 /** Has PostgreSQL's text, and the name of its function, which some drivers check. */
 export const columnsChanged = encodeBackend({

@@ -6,7 +6,7 @@
 
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { namesIn } from "../../../core/sql/analysis/prepared_facts.ts";
-import { mayHoldSeveral, mayUseNames } from "../effects.ts";
+import { mayHoldSeveral, mayUseNames } from "../protocol/effects.ts";
 import type { StatementText } from "./statement_ahead.ts";
 
 const none: readonly never[] = [];

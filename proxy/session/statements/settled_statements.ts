@@ -12,8 +12,8 @@ import type {
 import { type SnapshotPlace, snapshotPlace } from "../../../core/sql/analysis/snapshot_place.ts";
 import type { TableColumns } from "../../../core/sql/rewrite/table_columns.ts";
 import type { KnownStatement } from "../../routing/prepared_statements.ts";
-import type { NodeLink } from "../due_response.ts";
-import { bareStatement } from "../messages.ts";
+import type { NodeLink } from "../protocol/due_response.ts";
+import { bareStatement } from "../protocol/messages.ts";
 import { type Columns, hasColumns, parametersIn } from "./columns.ts";
 
 /** The form in which nodes get a PREPARE. Native replication may rewrite it. */

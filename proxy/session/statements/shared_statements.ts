@@ -5,9 +5,9 @@
  */
 
 import { encodeText } from "../../../core/wire/text.ts";
-import type { NodeLink } from "../due_response.ts";
-import { byteText } from "../messages.ts";
-import { closeOf } from "../own_messages.ts";
+import type { NodeLink } from "../protocol/due_response.ts";
+import { byteText } from "../protocol/messages.ts";
+import { closeOf } from "../protocol/own_messages.ts";
 import type { Columns, Description } from "./columns.ts";
 
 export class SharedStatement {

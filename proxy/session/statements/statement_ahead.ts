@@ -2,9 +2,9 @@
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
-import { endOfText, text, WHOLE_SIZE_MAX } from "../messages.ts";
+import { endOfText, text, WHOLE_SIZE_MAX } from "../protocol/messages.ts";
+import { int32 } from "../protocol/server_frames.ts";
 import type { SessionRouter } from "../routing/router.ts";
-import { int32 } from "../server_frames.ts";
 
 export type StatementText = { readonly facts: StatementFacts; readonly sql: string };
 

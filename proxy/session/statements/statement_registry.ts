@@ -14,8 +14,8 @@ import { snapshotPlace } from "../../../core/sql/analysis/snapshot_place.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import type { CatalogLookups } from "../../routing/catalog_lookups.ts";
 import type { KnownStatement, PreparedStatements } from "../../routing/prepared_statements.ts";
-import { type NodeLink, nowhere } from "../due_response.ts";
-import { mayUseNames } from "../effects.ts";
+import { type NodeLink, nowhere } from "../protocol/due_response.ts";
+import { mayUseNames } from "../protocol/effects.ts";
 import { type NodeText, OwnStatement, SqlStatement } from "./settled_statements.ts";
 import { type NamedStatement, Prepared, TrustedNames } from "./statements.ts";
 

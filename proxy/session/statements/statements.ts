@@ -5,9 +5,9 @@
 import type { RouteReason } from "../../../core/routing/reasons.ts";
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import type { RowField } from "../../../core/wire/backend.ts";
-import { type NodeLink, nowhere } from "../due_response.ts";
-import { mayReturnRows } from "../effects.ts";
-import { byteText } from "../messages.ts";
+import { type NodeLink, nowhere } from "../protocol/due_response.ts";
+import { mayReturnRows } from "../protocol/effects.ts";
+import { byteText } from "../protocol/messages.ts";
 import type { Description } from "./columns.ts";
 import type { OwnStatement, SqlStatement } from "./settled_statements.ts";
 import type { SharedStatement } from "./shared_statements.ts";

@@ -5,7 +5,7 @@ import type { RewriteContext, Rewriting } from "../../../core/sql/rewrite/rewrit
 import { planRewriting } from "../../../core/sql/rewrite/rewrite_plan.ts";
 import { statementsOf } from "../../../core/sql/syntax/parse_tree.ts";
 import { TokenText } from "../../../core/sql/syntax/tokens.ts";
-import { compileGrammar, Grammar } from "../../../proxy/grammar.ts";
+import { compileGrammar, Grammar } from "../../../proxy/parser/grammar.ts";
 
 export type Afresh = {
   readonly facts: (sql: string) => StatementFacts;

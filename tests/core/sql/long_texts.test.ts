@@ -1,7 +1,7 @@
 /** Whatever a client writes is read in a time that grows with its length: everybody else waits meanwhile. */
 import { expect, test } from "bun:test";
 import { join } from "node:path";
-import { StatementParser } from "../../../proxy/parser.ts";
+import { StatementParser } from "../../../proxy/parser/parser.ts";
 
 const many = (part: (i: number) => string, length = 50_000) =>
   Array.from({ length }, (_, i) => part(i));
@@ -38,8 +38,8 @@ const texts: readonly [string, string][] = [
 const script = `
   const names = ${JSON.stringify([
     ...[
-      "proxy/parser.ts",
-      "proxy/pooling/remains.ts",
+      "proxy/parser/parser.ts",
+      "proxy/transaction_pool/remains.ts",
       "core/sql/syntax/tokens.ts",
       "core/log/redact.ts",
     ],

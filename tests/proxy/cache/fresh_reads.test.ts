@@ -5,7 +5,7 @@ import type { FunctionNature, RelationNature } from "../../../proxy/cache/cache_
 import { DatabaseCatalog } from "../../../proxy/cache/cached_database.ts";
 import { FreshReads } from "../../../proxy/cache/fresh_reads.ts";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";
-import { StatementParser } from "../../../proxy/parser.ts";
+import { StatementParser } from "../../../proxy/parser/parser.ts";
 import { cacheParams } from "./cache_params.ts";
 
 const [first, second] = [nodeId(1), nodeId(2)];

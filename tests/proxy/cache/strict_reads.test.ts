@@ -2,7 +2,7 @@ import { expect, test } from "bun:test";
 import { nodeId } from "../../../core/base/state.ts";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";
 import { StrictReads } from "../../../proxy/cache/strict_reads.ts";
-import { StatementParser } from "../../../proxy/parser.ts";
+import { StatementParser } from "../../../proxy/parser/parser.ts";
 import type { FreshnessQuestions } from "../../../proxy/routing/freshness.ts";
 import { cacheParams } from "./cache_params.ts";
 

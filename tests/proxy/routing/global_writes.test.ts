@@ -7,7 +7,7 @@ import { beforeAll, beforeEach, expect, test } from "bun:test";
 import { nodeId } from "../../../core/base/state.ts";
 import type { TransactionStatus } from "../../../core/wire/backend.ts";
 import type { RecentWrites } from "../../../proxy/cache/recent_writes.ts";
-import { StatementParser } from "../../../proxy/parser.ts";
+import { StatementParser } from "../../../proxy/parser/parser.ts";
 import { decideRoute } from "../../../proxy/routing/route.ts";
 import { noteSuccess, RoutingSession } from "../../../proxy/routing/session_routing.ts";
 import type { RoutingView } from "../../../proxy/routing/view.ts";

@@ -3,7 +3,7 @@
 import { beforeAll, beforeEach, describe, expect, test } from "bun:test";
 import { type BackendNode, type ClusterState, nodeId } from "../../../core/base/state.ts";
 import type { TransactionStatus } from "../../../core/wire/backend.ts";
-import { StatementParser } from "../../../proxy/parser.ts";
+import { StatementParser } from "../../../proxy/parser/parser.ts";
 import type { CatalogLookups } from "../../../proxy/routing/catalog_lookups.ts";
 import type { Freshness } from "../../../proxy/routing/freshness.ts";
 import type { RecentlyWritten } from "../../../proxy/routing/recently_written.ts";

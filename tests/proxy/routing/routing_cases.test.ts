@@ -6,7 +6,7 @@
 import { beforeAll, describe, expect, test } from "bun:test";
 import { type ClusterState, type NodeId, nodeId } from "../../../core/base/state.ts";
 import type { TransactionStatus } from "../../../core/wire/backend.ts";
-import { StatementParser } from "../../../proxy/parser.ts";
+import { StatementParser } from "../../../proxy/parser/parser.ts";
 import { decideRoute } from "../../../proxy/routing/route.ts";
 import type { Route } from "../../../proxy/routing/routes.ts";
 import {

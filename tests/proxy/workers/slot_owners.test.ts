@@ -1,6 +1,6 @@
 /** Which worker gets the slots of others. */
 import { expect, test } from "bun:test";
-import type { Slot, SlotRecord } from "../../../proxy/slots.ts";
+import type { Slot, SlotRecord } from "../../../proxy/pool/slots.ts";
 import type { WorkerLoad } from "../../../proxy/workers/duties.ts";
 import { SlotOwners } from "../../../proxy/workers/slot_owners.ts";
 

@@ -7,7 +7,7 @@ import {
   mergedChanges,
   noChanges,
 } from "../../../../core/sql/analysis/cache_facts.ts";
-import { StatementParser } from "../../../../proxy/parser.ts";
+import { StatementParser } from "../../../../proxy/parser/parser.ts";
 
 const parser = await StatementParser.load();
 const of = (sql: string) => parser.facts(sql).cache;

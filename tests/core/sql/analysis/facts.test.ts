@@ -9,7 +9,7 @@ import type {
   StatementFacts,
 } from "../../../../core/sql/analysis/facts.ts";
 import { isPoolShow, type Statement } from "../../../../core/sql/syntax/statement.ts";
-import { StatementParser } from "../../../../proxy/parser.ts";
+import { StatementParser } from "../../../../proxy/parser/parser.ts";
 
 let parser: StatementParser;
 beforeAll(async () => {

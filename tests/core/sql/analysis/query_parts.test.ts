@@ -5,7 +5,7 @@ import {
   partsBeforeSnapshot,
   queryParts,
 } from "../../../../core/sql/analysis/query_parts.ts";
-import { StatementParser } from "../../../../proxy/parser.ts";
+import { StatementParser } from "../../../../proxy/parser/parser.ts";
 
 let parser: StatementParser;
 beforeAll(async () => {

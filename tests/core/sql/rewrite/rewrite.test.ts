@@ -22,7 +22,7 @@ import {
   type TableColumns,
 } from "../../../../core/sql/rewrite/table_columns.ts";
 import { qualifiedName, type RelationName } from "../../../../core/sql/syntax/parse_tree.ts";
-import { StatementParser } from "../../../../proxy/parser.ts";
+import { StatementParser } from "../../../../proxy/parser/parser.ts";
 import { type Afresh, loadAfresh } from "../afresh.ts";
 import { sqlFromTokens, sqlWithConstants } from "../texts.ts";
 

@@ -11,7 +11,7 @@ import { noTable, type TableColumns } from "../../../../core/sql/rewrite/table_c
 import { matchesBytes } from "../../../../core/sql/syntax/byte_pattern.ts";
 import { momentText } from "../../../../core/sql/syntax/time_of_day.ts";
 import { encodeFrontend } from "../../../../core/wire/frontend.ts";
-import { StatementParser } from "../../../../proxy/parser.ts";
+import { StatementParser } from "../../../../proxy/parser/parser.ts";
 
 const parser = await StatementParser.load();
 

@@ -1,0 +1,61 @@
+/**
+ * Asks a client's machine which user has opened the connection (RFC 1413), for rules `ident` of
+ * pool_hba.conf.
+ */
+import type { Conn, Transport } from "../transport/conn.ts";
+
+const IDENT_PORT = 113;
+const WITHIN_MS = 5000;
+const ANSWER_SIZE_MAX = 1000;
+
+/** Rejects with the reason when there is no answer. */
+export async function askIdent(
+  transport: Transport,
+  peer: { readonly host: string; readonly port: number },
+  ownPort: number,
+): Promise<string> {
+  const target = { kind: "tcp", host: peer.host, port: IDENT_PORT } as const;
+  const where = `ident server at ${peer.host}`;
+  let conn: Conn;
+  try {
+    conn = await transport.connect(target, { timeoutMs: WITHIN_MS });
+  } catch (error) {
+    const reason = error instanceof Error ? error.message : String(error);
+    throw new Error(`the ${where} cannot be reached: ${reason}`);
+  }
+  try {
+    conn.send(Buffer.from(`${peer.port},${ownPort}\r\n`));
+    const answer = await lineFrom(conn);
+    const user = userIn(answer);
+    if (user === undefined) throw new Error(`the ${where} names nobody: ${answer.trim()}`);
+    return user;
+  } finally {
+    conn.destroy();
+  }
+}
+
+function lineFrom(conn: Conn): Promise<string> {
+  return new Promise((resolve, reject) => {
+    let text = "";
+    const timer = setTimeout(
+      () => reject(new Error("the ident server does not answer")),
+      WITHIN_MS,
+    );
+    const done = () => {
+      clearTimeout(timer);
+      resolve(text);
+    };
+    conn.handler = {
+      onData(chunk) {
+        text += Buffer.from(chunk).toString("latin1");
+        if (text.includes("\n") || text.length > ANSWER_SIZE_MAX) done();
+      },
+      onDrain() {},
+      onClose: done,
+    };
+  });
+}
+
+/** The user's name in `ports : USERID : system : name`, read as in PostgreSQL. */
+export const userIn = (answer: string): string | undefined =>
+  /^[\d\s,]+:[ \t]*USERID[ \t]*:[^:\r\n]*:[ \t]*([^\r\n]+)\r\n/.exec(answer)?.[1];

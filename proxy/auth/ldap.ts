@@ -1,0 +1,163 @@
+/** Asks an LDAP server whether a user knows a password, for rules `ldap` of pool_hba.conf. */
+import dns from "node:dns/promises";
+import { readFile } from "node:fs/promises";
+import type { Client } from "ldapts";
+import { type HbaOptions, ldapUrlProblem } from "../../core/auth/hba_options.ts";
+import {
+  type LdapLookup,
+  type LdapSettings,
+  ldapFilter,
+  ldapName,
+  ldapSettings,
+} from "../../core/auth/ldap.ts";
+import { inTimeOr } from "../util/in_time.ts";
+
+type LdapQuestion = {
+  readonly options: HbaOptions;
+  readonly user: string;
+  readonly password: string;
+  /** CA certificates as PEM, used unless LDAPTLS_CACERT is set; undefined for the system's. */
+  readonly ca: string | undefined;
+};
+
+const CONNECT_WITHIN_MS = 5000;
+const ANSWER_WITHIN_MS = 10_000;
+
+/** Rejects with the reason, which is for the log, when the user is not let in. */
+export async function askLdap({ options, user, password, ca }: LdapQuestion): Promise<void> {
+  // A bind without a password always succeeds (RFC 4513).
+  if (password === "") throw new Error("the client gave an empty password");
+  const problem = ldapUrlProblem(options);
+  if (problem !== undefined) throw new Error(problem);
+  const settings = ldapSettings(options);
+  const { startTls, lookup } = settings;
+  const unreachable: string[] = [];
+  for (const url of await serverUrls(settings)) {
+    const at = (error: unknown) => new Error(`${url}: ${reasonOf(error)}`, { cause: error });
+    const server: Server = { url, startTls, ca };
+    let client: Client;
+    try {
+      client = await reach(server);
+    } catch (error) {
+      unreachable.push(at(error).message);
+      continue;
+    }
+    try {
+      const name =
+        lookup.kind === "bind" ? ldapName(lookup, user) : await search(client, lookup, user);
+      await client.bind(name, password);
+      return;
+    } catch (error) {
+      throw at(error);
+    } finally {
+      await leave(client);
+    }
+  }
+  throw new Error(`no LDAP server answers: ${unreachable.join("; ")}`);
+}
+
+/** Looks up SRV records as PostgreSQL does. Without any, the default server (localhost) remains. */
+async function serverUrls({ urls, discovery }: LdapSettings): Promise<readonly string[]> {
+  if (discovery === undefined) return urls;
+  const lookup = dns.resolveSrv(discovery.name).catch(() => []);
+  const records = await inTimeOr(lookup, CONNECT_WITHIN_MS, []);
+  if (records.length === 0) return urls;
+  return records
+    .toSorted((a, b) => a.priority - b.priority || b.weight - a.weight)
+    .map(({ name, port }) => `${discovery.scheme}://${name}:${port}`);
+}
+
+/** OpenLDAP's variable. Unlike ssl_ca_cert, this CA is trusted for LDAP servers only. */
+async function caFromEnvironment(): Promise<string | undefined> {
+  const { LDAPTLS_CACERT: path } = process.env;
+  if (!path) return undefined;
+  const pem = await readFile(path, "utf8").catch((cause: unknown) => {
+    throw new Error(`could not read LDAPTLS_CACERT: ${reasonOf(cause)}`, { cause });
+  });
+  if (pem.includes("CERTIFICATE-----")) return pem;
+  throw new Error(`LDAPTLS_CACERT file "${path}" contains no PEM certificate`);
+}
+
+type Server = { readonly url: string; readonly startTls: boolean; readonly ca: string | undefined };
+
+/** Connects, and starts TLS if required. */
+async function reach({ url, startTls, ca: defaultCa }: Server): Promise<Client> {
+  const isLdaps = url.startsWith("ldaps:");
+  const ca = isLdaps || startTls ? ((await caFromEnvironment()) ?? defaultCa) : undefined;
+  // The library is loaded when it is first needed.
+  const { Client } = await import("ldapts");
+  const host = new URL(url).hostname.replace(/^\[|\]$/g, "");
+  const tlsOptions = { host, servername: /^[\d.]+$|:/.test(host) ? "" : host, ...(ca && { ca }) };
+  const client = new Client({
+    url,
+    connectTimeout: CONNECT_WITHIN_MS,
+    timeout: ANSWER_WITHIN_MS,
+    ...(isLdaps && { tlsOptions }),
+  });
+  try {
+    if (startTls) {
+      // The library has no time limit for the handshake.
+      const secured = client.startTLS(tlsOptions).then(() => true);
+      if (!(await inTimeOr(secured, ANSWER_WITHIN_MS, false)))
+        throw new Error("StartTLS timed out");
+    } else {
+      // This search needs no rights, and shows whether the server answers.
+      await client.search("", { scope: "base", attributes: ["1.1"] }).catch(ignoreRefusal);
+    }
+    return client;
+  } catch (error) {
+    await leave(client);
+    throw error;
+  }
+}
+
+/** Ignores a refusal, which is an answer. */
+function ignoreRefusal(error: unknown): void {
+  if (!isAnswer(error)) throw error;
+}
+
+const isAnswer = (error: unknown): boolean =>
+  typeof error === "object" && error !== null && "code" in error && typeof error.code === "number";
+
+async function search(
+  client: Client,
+  lookup: Extract<LdapLookup, { kind: "search" }>,
+  user: string,
+): Promise<string> {
+  const filter = ldapFilter(lookup, user);
+  if (filter === undefined) throw new Error("the user's name has a character that no search takes");
+  const { base, scope, bindName, bindPassword } = lookup;
+  if (bindName !== "") {
+    try {
+      await client.bind(bindName, bindPassword);
+    } catch (error) {
+      throw new Error(`ldapbinddn "${bindName}" is not let in: ${reasonOf(error)}`, {
+        cause: error,
+      });
+    }
+  }
+  const { searchEntries } = await client.search(base, { scope, filter, attributes: ["1.1"] });
+  const [found, another] = searchEntries;
+  if (found === undefined) throw new Error(`the search for ${filter} in "${base}" finds nobody`);
+  if (another !== undefined) throw new Error(`the search for ${filter} in "${base}" finds several`);
+  return found.dn;
+}
+
+async function leave(client: Client): Promise<void> {
+  try {
+    await client.unbind();
+  } catch {
+    // It is gone already.
+  }
+}
+
+/** The library names a server's refusal by its class, such as InvalidCredentialsError. */
+function reasonOf(error: unknown): string {
+  if (!(error instanceof Error)) return String(error);
+  const words = error.name
+    .replace(/Error$/, "")
+    .replace(/\B[A-Z]/g, " $&")
+    .toLowerCase();
+  const text = error.message.replace(/\s*Code: 0x[0-9a-f]+$/i, "").trim();
+  return isAnswer(error) ? [words, text].filter((part) => part !== "").join(": ") : text || words;
+}

@@ -1,0 +1,160 @@
+/** Authenticates a client by its rule in pool_hba.conf. */
+
+import type { AuthDialogue } from "../../core/auth/dialogue.ts";
+import type { HbaRule } from "../../core/auth/hba.ts";
+import type { HbaRules } from "../../core/auth/hba_index.ts";
+import { type HbaAnswer, placeOf } from "../../core/auth/hba_match.ts";
+import { mayBe } from "../../core/auth/ident_map.ts";
+import { commonNameMatches } from "../../core/auth/password.ts";
+import {
+  authenticateClear,
+  authenticateClient,
+  type ClientLogin,
+  type ClientProof,
+} from "../../core/auth/server.ts";
+import { AuthenticationFailed } from "../../core/base/errors.ts";
+import type { Conn } from "../transport/conn.ts";
+
+/** Checks by other programs. They reject with a reason for the log. */
+export interface LoginChecks {
+  /**
+   * The system user at the other end of a Unix socket (`peer`), or the answer of the client's machine
+   * (`ident`).
+   */
+  systemUserOf(conn: Conn): Promise<string>;
+  /** Resolves when the password is right by the rule's method, `ldap` or `pam`. */
+  checkPassword(rule: HbaRule, conn: Conn, login: PasswordLogin): Promise<void>;
+}
+
+export type PasswordLogin = { readonly user: string; readonly password: Uint8Array };
+
+export type RuleMeeting = {
+  readonly rule: HbaRule;
+  readonly rules: HbaRules;
+  readonly login: ClientLogin;
+  readonly conn: Conn;
+  readonly loginChecks: LoginChecks | undefined;
+  /** All roles of which the client's user is a member. */
+  readonly rolesOf: () => Promise<HbaAnswer>;
+  readonly converse: <Result>(dialogue: AuthDialogue<Result>) => Promise<Result>;
+};
+
+/** Throws a general refusal for the client. The log has the rule and the reason. */
+export async function meetRule(meeting: RuleMeeting): Promise<ClientProof> {
+  const { rule } = meeting;
+  try {
+    checkCertificate(meeting);
+    return await proofFor(meeting);
+  } catch (error) {
+    if (!(error instanceof AuthenticationFailed)) throw error;
+    throw withRule(error, rule);
+  }
+}
+
+async function proofFor(meeting: RuleMeeting): Promise<ClientProof> {
+  const { rule, login, conn, converse } = meeting;
+  switch (rule.method) {
+    case "peer":
+    case "ident":
+      await checkMap(meeting, await vouched(meeting, (by) => by.systemUserOf(conn)));
+      return { kind: "trusted" };
+    case "cert":
+      if (!rule.options.has("map") && !wantsWholeName(rule)) break;
+      await checkMap(meeting, certificateName(meeting) ?? "");
+      return { kind: "trusted" };
+    case "ldap":
+    case "pam":
+      return await proofByPassword(meeting);
+    default:
+      break;
+  }
+  return await converse(authenticateClient(rule.method, login, conn.tls?.peerCommonName));
+}
+
+async function proofByPassword(meeting: RuleMeeting): Promise<ClientProof> {
+  const { rule, login, conn, converse } = meeting;
+  const { user } = login;
+  const claimed = await converse(authenticateClear({ user, credential: undefined }));
+  const password = claimed.kind === "claimed" ? claimed.password : new Uint8Array(0);
+  await vouched(meeting, (by) => by.checkPassword(rule, conn, { user, password }));
+  // The servers may need another password, unless the rule says that it is the same.
+  const isSame = rule.options.get("backend_use_passwd") === "1";
+  return isSame ? { kind: "verified", password } : { kind: "trusted" };
+}
+
+/** Checks the option `clientcert`, which every method may have. */
+function checkCertificate(meeting: RuleMeeting): void {
+  const { rule, login, conn } = meeting;
+  const wanted = rule.options.get("clientcert");
+  if (wanted === undefined) return;
+  if (conn.tls?.hasPeerCertificate !== true) {
+    throw refusal(meeting, "the client showed no certificate of an authority in ssl_ca_cert");
+  }
+  if (wanted === "verify-ca" || rule.method === "cert") return;
+  const name = certificateName(meeting) ?? "";
+  if (wantsWholeName(rule) ? name === login.user : commonNameMatches(name, login.user)) return;
+  const what = wantsWholeName(rule) ? "distinguished" : "common";
+  throw refusal(meeting, `the ${what} name of the client's certificate is "${name}"`);
+}
+
+const wantsWholeName = ({ options }: HbaRule): boolean => options.get("clientname") === "DN";
+
+const certificateName = ({ rule, conn }: RuleMeeting): string | undefined =>
+  wantsWholeName(rule) ? conn.tls?.peerDistinguishedName : conn.tls?.peerCommonName;
+
+async function checkMap(meeting: RuleMeeting, systemUser: string): Promise<void> {
+  const { rule, rules, login } = meeting;
+  const { user } = login;
+  const map = rule.options.get("map") ?? "";
+  const claim = { map, systemUser, user };
+  if (systemUser !== "" && mayBe(rules.identMaps, claim)) return;
+  // A line of the map may contain the name of a group.
+  if (systemUser !== "" && mayBe(rules.identMaps, claim, () => true)) {
+    const roles = await meeting.rolesOf();
+    if ("problem" in roles) {
+      throw refusal(meeting, `map "${map}" asks for the user's roles: ${roles.problem}`);
+    }
+    if (mayBe(rules.identMaps, claim, (role) => roles.includes(role))) return;
+  }
+  throw refusal(
+    meeting,
+    map === ""
+      ? `the client is "${systemUser}"`
+      : `no line of map "${map}" in pool_ident.conf lets "${systemUser}" be "${user}"`,
+  );
+}
+
+async function vouched<T>(meeting: RuleMeeting, ask: (by: LoginChecks) => Promise<T>): Promise<T> {
+  const { loginChecks } = meeting;
+  try {
+    if (loginChecks === undefined) throw new Error("nobody can be asked here");
+    return await ask(loginChecks);
+  } catch (error) {
+    throw refusal(meeting, error instanceof Error ? error.message : String(error));
+  }
+}
+
+/** The client gets the same error for every reason. */
+function refusal({ rule, login }: RuleMeeting, reason: string): AuthenticationFailed {
+  const isPassword = rule.method === "ldap" || rule.method === "pam";
+  const method = isPassword ? rule.method.toUpperCase() : rule.method;
+  return new AuthenticationFailed("client authentication failed", {
+    detail: `${method} authentication with pgpool failed for user "${login.user}"`,
+    hint: "see pgpool log for details",
+    sqlstate: isPassword ? "28P01" : "28000",
+    cause: new AuthenticationFailed(reason),
+  });
+}
+
+/** Returns the same error with the rule added to its cause. */
+function withRule(error: AuthenticationFailed, rule: HbaRule): AuthenticationFailed {
+  const { message, detail, hint, sqlstate, severity, cause } = error;
+  const met = `the client met ${placeOf(rule)}, method ${rule.method}`;
+  const truth =
+    cause instanceof AuthenticationFailed
+      ? new AuthenticationFailed(cause.message, {
+          detail: cause.detail === undefined ? met : `${cause.detail}\n${met}`,
+        })
+      : new AuthenticationFailed(met);
+  return new AuthenticationFailed(message, { detail, hint, sqlstate, severity, cause: truth });
+}

@@ -1,0 +1,358 @@
+/** A connection to a PostgreSQL server after its log-in: use by sessions, idle time, cancel requests, end. */
+import type { BackendDemand, BackendSecret } from "../../core/auth/dialogue.ts";
+import type { ScramKeyCache } from "../../core/auth/key_cache.ts";
+import type { Log } from "../../core/base/ports.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import { clampDelay } from "../../core/base/timer.ts";
+import type { EndpointServer } from "../../core/cluster/endpoint.ts";
+import { encodeBackend } from "../../core/wire/backend.ts";
+import { BACKEND } from "../../core/wire/codes.ts";
+import { backendBodySizeMax } from "../../core/wire/frame.ts";
+import { encodeFrontend } from "../../core/wire/frontend.ts";
+import { Channel } from "../transport/channel.ts";
+import {
+  type ClientTls,
+  type Conn,
+  type ConnectTarget,
+  type ConnHandler,
+  deaf,
+  type Transport,
+} from "../transport/conn.ts";
+import { type BackendTls, negotiateTls } from "./backend_tls.ts";
+
+export const terminateMessage = encodeFrontend({ kind: "Terminate" });
+
+/** The facts for all connections to servers. */
+export type BackendWorld = {
+  readonly transport: Transport;
+  /** Undefined when TLS to servers is disabled. */
+  readonly tls: BackendTls | undefined;
+  /** For LDAP servers and other pgpools. */
+  readonly peerTls?: ClientTls | undefined;
+  readonly scramKeys: ScramKeyCache;
+  /** The socket directory of a server without a host name. */
+  readonly defaultSocketDir: string;
+  readonly log?: Log;
+};
+
+export type BackendAddress = {
+  readonly id: NodeId;
+  readonly hostname: string;
+  readonly port: number;
+  readonly connectTimeoutMs: number;
+};
+
+export type BackendLogin = {
+  /** The whole start-up packet, length included. */
+  readonly startup: Uint8Array;
+  readonly user: string;
+  readonly isReplication?: boolean;
+  /** Called when the server asks for authentication. */
+  secretFor(demand: BackendDemand): Promise<BackendSecret>;
+};
+
+/**
+ * The authentication for which the server asked when the connection was opened. The next client of the
+ * connection must authenticate in the same way.
+ */
+export type SetDemand = BackendDemand | "trust";
+
+/** Called when an idle connection can no longer be used. */
+type IdleListener = (backend: Backend) => void;
+
+const noNotices: readonly Uint8Array[] = [];
+
+export class Backend implements ConnHandler {
+  readonly node: NodeId;
+  /** A `LateReset` takes its place for a while. */
+  conn: Conn;
+  readonly target: ConnectTarget;
+  readonly demand: SetDemand;
+  readonly #processId: number;
+  readonly #openedAt = performance.now();
+  readonly secretKey: Uint8Array;
+  readonly #parameters: Map<string, Uint8Array>;
+  /** The ParameterStatus of the session's user at the log-in. */
+  readonly #firstUser: Uint8Array | undefined;
+  /** How often `rememberParameter` has been called. */
+  parameterChanges = 0;
+  #parameterStatuses: Uint8Array | undefined;
+  /** The server's NegotiateProtocolVersion, which each client of the connection gets. */
+  readonly negotiated: Uint8Array | undefined;
+  /** A standby has refused a query of pgpool, as the default of this connection's transactions is SERIALIZABLE. */
+  refusesReads = false;
+  /** Undefined if the server could not be identified. */
+  server: EndpointServer | undefined;
+  onIdleLost: IdleListener | undefined;
+  /** A query of pgpool's own that waits for its answer. */
+  ownQuery: { abandon(): void } | undefined;
+  /**
+   * While pgpool runs statements of its own on a client's connection: the bytes that answer none of them, such as
+   * notifications. They may end within a message. Undefined at other times.
+   */
+  unasked: Uint8Array[] | undefined;
+  #notices: readonly Uint8Array[];
+  /** `ending`: the server has announced the end with an error that no session has received. The socket is still open. */
+  #phase: "open" | "ending" | "closed" = "open";
+  /** The number of cancel requests that the server may still be processing. */
+  #cancels = 0;
+
+  constructor(options: {
+    readonly node: NodeId;
+    readonly conn: Conn;
+    readonly target: ConnectTarget;
+    readonly demand: SetDemand;
+    readonly greeting: Greeting;
+  }) {
+    this.node = options.node;
+    this.conn = options.conn;
+    this.target = options.target;
+    this.demand = options.demand;
+    this.#processId = options.greeting.processId;
+    this.secretKey = options.greeting.secretKey;
+    this.#parameters = options.greeting.parameters;
+    this.negotiated = options.greeting.negotiated;
+    this.#notices = options.greeting.notices;
+    this.#firstUser = this.#parameters.get(SESSION_USER);
+  }
+
+  /** The process id of the server process at the other end. */
+  get processId(): number {
+    return this.#processId;
+  }
+
+  /** When it was opened, as a time of `performance.now()`. */
+  get openedAt(): number {
+    return this.#openedAt;
+  }
+
+  /**
+   * Identifies the connection. Where connections are shared it is the youngest that the client may
+   * be given, which tells whether the server may have been restarted.
+   */
+  get youngest(): object {
+    return this;
+  }
+
+  /** Equal for connections to the same running server. Unique to this connection until `identify` is called. */
+  get serverId(): string | undefined {
+    this.#serverId ??= crypto.randomUUID();
+    return this.#serverId;
+  }
+  #serverId: string | undefined;
+
+  identify(serverId: string | undefined): void {
+    this.#serverId = serverId;
+  }
+
+  /** ParameterStatus frames as last seen, by name, in the order first seen. */
+  get parameters(): ReadonlyMap<string, Uint8Array> {
+    return this.#parameters;
+  }
+
+  /** All of these frames, joined. */
+  get parameterStatuses(): Uint8Array {
+    this.#parameterStatuses ??= Buffer.concat([...this.parameters.values()]);
+    return this.#parameterStatuses;
+  }
+
+  /** The value of standard_conforming_strings. */
+  get standardStrings(): boolean {
+    this.#standardStrings ??= hasStandardStrings(this.parameters);
+    return this.#standardStrings;
+  }
+  #standardStrings: boolean | undefined;
+
+  /**
+   * Whether the session has another user than at its log-in. An extension can change the user so that no reset
+   * brings the first one back, as set_session_auth() does.
+   */
+  get hasOtherUser(): boolean {
+    const [first, now] = [this.#firstUser, this.#parameters.get(SESSION_USER)];
+    return first !== now && (!first || !now || Buffer.compare(first, now) !== 0);
+  }
+
+  /** The major version of the server; 0 when it has not told it. */
+  get major(): number {
+    this.#major ??= majorIn(this.parameters);
+    return this.#major;
+  }
+  #major: number | undefined;
+
+  /** Whether the node's address no longer leads to this connection's server. */
+  get isRetired(): boolean {
+    return this.server?.retiredAt !== undefined;
+  }
+
+  /** Whether the connection is closed, or its server is closing it. */
+  get closed(): boolean {
+    return this.#phase !== "open";
+  }
+
+  /** The server has sent these bytes although nobody has asked it anything. */
+  noteUnasked(bytes: Uint8Array | undefined): void {
+    if (bytes?.[0] === BACKEND.ErrorResponse && this.#phase === "open") this.#phase = "ending";
+  }
+
+  /** A cancel request may end whatever runs here next. */
+  get mayBeCancelled(): boolean {
+    return this.#cancels > 0;
+  }
+
+  /** Sends a cancel request for this connection. Rejects when the server may not have received it. */
+  async cancel(world: BackendWorld, timeoutMs: number): Promise<void> {
+    this.#cancels++;
+    await sendCancel(world, this, timeoutMs);
+    this.#cancels--;
+  }
+
+  /** The connection is idle from now on. `onLost` is called when it can no longer be used. */
+  watch(onLost: IdleListener): void {
+    this.onIdleLost = onLost;
+    this.conn.handler = this;
+    this.conn.resume();
+  }
+
+  /** Tells the server to end behind what it is running. Its answers are ignored, and `onEnded` is called when it has ended. */
+  leave(onEnded: IdleListener): void {
+    this.onIdleLost = onEnded;
+    this.conn.handler = { ...deaf, onClose: () => this.onClose() };
+    // Before PostgreSQL 14 the first Terminate only makes a COPY FROM STDIN fail.
+    this.conn.send(Buffer.concat([terminateMessage, terminateMessage]));
+    this.conn.resume();
+  }
+
+  /** An idle server sends messages only when it shuts down or a parameter has changed. */
+  onData(chunk: Uint8Array): void {
+    if (this.unasked !== undefined) {
+      this.unasked.push(chunk.slice());
+      return;
+    }
+    if (chunk[0] === BACKEND.ParameterStatus) this.rememberParameter(chunk);
+    this.noteUnasked(chunk);
+    this.#lost();
+  }
+
+  onDrain(): void {}
+
+  onClose(): void {
+    this.#phase = "closed";
+    this.#lost();
+  }
+
+  rememberParameter(frame: Uint8Array): void {
+    const nameEnd = frame.indexOf(0, 5);
+    if (nameEnd < 0) return;
+    this.parameterChanges++;
+    this.#parameterStatuses = undefined;
+    this.#standardStrings = undefined;
+    this.#parameters.set(Buffer.from(frame.subarray(5, nameEnd)).toString(), frame.slice());
+  }
+
+  /** The server has become the primary, which it reports only with its next answer. */
+  notePromoted(): void {
+    if (this.#parameters.has(HOT_STANDBY)) this.rememberParameter(notInHotStandby);
+  }
+
+  close(): void {
+    if (this.#phase === "closed") return;
+    this.#phase = "closed";
+    this.onIdleLost = undefined;
+    this.ownQuery?.abandon();
+    this.conn.handler = deaf;
+    this.conn.send(terminateMessage);
+    this.conn.end();
+  }
+
+  /** Notices that the server sent during the log-in, for the first client of the connection. */
+  takeNotices(): readonly Uint8Array[] {
+    const notices = this.#notices;
+    this.#notices = noNotices;
+    return notices;
+  }
+
+  markClosed(): void {
+    this.#phase = "closed";
+  }
+
+  #lost(): void {
+    const tell = this.onIdleLost;
+    this.onIdleLost = undefined;
+    tell?.(this);
+  }
+}
+
+/** Reads the ParameterStatus of standard_conforming_strings, which is on by default. */
+export function hasStandardStrings(parameters: ReadonlyMap<string, Uint8Array>): boolean {
+  const frame = parameters.get("standard_conforming_strings");
+  return frame === undefined || !Buffer.from(frame).toString("latin1").endsWith("\0off\0");
+}
+
+/** Reads the major version from the ParameterStatus of server_version. */
+function majorIn(parameters: ReadonlyMap<string, Uint8Array>): number {
+  const frame = parameters.get("server_version");
+  if (frame === undefined) return 0;
+  return Number.parseInt(Buffer.from(frame).toString().split("\0").at(-2) ?? "", 10);
+}
+
+/** The messages for a client that goes over to another server, such as in_hot_standby and server_version. */
+export function changedParameters(
+  before: Backend["parameters"] | undefined,
+  now: Backend["parameters"] | undefined,
+): readonly Uint8Array[] {
+  if (before === undefined || now === undefined || before === now) return [];
+  const changed: Uint8Array[] = [];
+  for (const [name, frame] of now) {
+    const old = before.get(name);
+    if (old === undefined || !Buffer.from(old).equals(frame)) changed.push(frame);
+  }
+  return changed;
+}
+
+const SESSION_USER = "session_authorization";
+const HOT_STANDBY = "in_hot_standby";
+const notInHotStandby = encodeBackend({ kind: "ParameterStatus", name: HOT_STANDBY, value: "off" });
+
+/** The parameters of a connection whose server is the primary now. It reports its promotion only with its next answer. */
+export const asPromoted = (reported: Backend["parameters"]): Backend["parameters"] =>
+  reported.has(HOT_STANDBY) ? new Map(reported).set(HOT_STANDBY, notInHotStandby) : reported;
+
+export type Greeting = {
+  readonly processId: number;
+  readonly secretKey: Uint8Array;
+  readonly parameters: Map<string, Uint8Array>;
+  readonly negotiated: Uint8Array | undefined;
+  readonly notices: readonly Uint8Array[];
+};
+
+/** Sends a cancel request on a new connection. The server closes it when it has processed the request. */
+async function sendCancel(world: BackendWorld, backend: Backend, timeoutMs: number): Promise<void> {
+  const { node, target, processId, secretKey } = backend;
+  // As in libpq 17, the key of an encrypted session is sent encrypted.
+  const tls = backend.conn.tls && world.tls;
+  // The host name may resolve to another server by now.
+  const { peer } = backend.conn;
+  const conn = await world.transport.connect(peer.kind === "tcp" ? peer : target, { timeoutMs });
+  const closed = Promise.withResolvers<void>();
+  const timer = setTimeout(() => {
+    closed.reject(new Error(`the server has not closed the connection within ${timeoutMs} ms`));
+  }, clampDelay(timeoutMs));
+  try {
+    if (tls !== undefined && target.kind === "tcp") {
+      const channel = new Channel(conn, { bodySizeMax: backendBodySizeMax });
+      const server = { id: node, hostname: target.host, port: target.port };
+      await Promise.race([negotiateTls(channel, tls, server), closed.promise]);
+    }
+    conn.handler = {
+      ...deaf,
+      onClose: (error) => (error ? closed.reject(error) : closed.resolve()),
+    };
+    conn.send(encodeFrontend({ kind: "CancelRequest", processId, secretKey }));
+    await closed.promise;
+  } catch (error) {
+    conn.destroy();
+    throw error;
+  } finally {
+    clearTimeout(timer);
+  }
+}

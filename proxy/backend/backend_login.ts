@@ -1,0 +1,259 @@
+/** Opens connections to PostgreSQL servers: the socket, TLS, and the log-in. */
+import { BackendRefused, loginToBackend } from "../../core/auth/client.ts";
+import { runDialogue } from "../../core/auth/dialogue.ts";
+import { OtherVerifier } from "../../core/auth/scram.ts";
+import { AuthenticationFailed, BackendUnavailable, PgpoolError } from "../../core/base/errors.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import { clampDelay } from "../../core/base/timer.ts";
+import { lackOf } from "../../core/cluster/lack.ts";
+import { decodeBackend, errorField } from "../../core/wire/backend.ts";
+import { BACKEND } from "../../core/wire/codes.ts";
+import { backendBodySizeMax, type Frame } from "../../core/wire/frame.ts";
+import { Channel, ChannelClosed, HandshakeFailed } from "../transport/channel.ts";
+import type { Conn, ConnectTarget } from "../transport/conn.ts";
+import {
+  Backend,
+  type BackendAddress,
+  type BackendLogin,
+  type BackendWorld,
+  type Greeting,
+} from "./backend.ts";
+import {
+  type BackendTls,
+  BackendTlsFailed,
+  handshakeRejection,
+  isTlsOptional,
+  negotiateTls,
+} from "./backend_tls.ts";
+
+/** The most notices that a server may send during a log-in. */
+const noticeCountMax = 64;
+
+/**
+ * Connects, negotiates TLS, logs in, and reads up to ReadyForQuery. Rejects with `BackendRefused` when the
+ * server refuses the login, `BackendTlsFailed` on a TLS mismatch, and `BackendUnavailable` when it cannot be
+ * reached.
+ */
+export async function openBackend(
+  world: BackendWorld,
+  address: BackendAddress,
+  login: BackendLogin,
+  signal?: AbortSignal,
+): Promise<Backend> {
+  const { tls } = world;
+  const first: Attempt = { tls: tls?.mode === "allow" ? undefined : tls };
+  try {
+    return await attemptLogin(world, address, login, first, signal);
+  } catch (error) {
+    if (!first.mayFallBack || (tls?.mode !== "allow" && tls?.mode !== "prefer")) throw error;
+    const second: Attempt = { tls: tls.mode === "allow" ? tls : undefined };
+    return await attemptLogin(world, address, login, second, signal).catch((fallbackError) => {
+      // If both are rejected, the TLS attempt's error says more than "no encryption".
+      const isFirstBetter =
+        first.tls && second.mayFallBack && error instanceof AuthenticationFailed;
+      throw isFirstBetter ? error : fallbackError;
+    });
+  }
+}
+
+type Attempt = {
+  readonly tls: BackendTls | undefined;
+  /** Set on failure: the server may accept the opposite choice of TLS. */
+  mayFallBack?: boolean;
+};
+
+async function attemptLogin(
+  world: BackendWorld,
+  address: BackendAddress,
+  login: BackendLogin,
+  attempt: Attempt,
+  signal: AbortSignal | undefined,
+): Promise<Backend> {
+  const { tls } = attempt;
+  let isAuthenticating = false;
+  const secretFor: BackendLogin["secretFor"] = (demand) => {
+    isAuthenticating = true;
+    return login.secretFor(demand);
+  };
+  const target = targetOf(address, world.defaultSocketDir);
+  const conn = await connect(world, address, target, signal);
+  const channel = new Channel(conn, { bodySizeMax: backendBodySizeMax });
+  const giveUp = () => channel.giveUp(signal?.reason as Error);
+  signal?.addEventListener("abort", giveUp, { once: true });
+  if (signal?.aborted) giveUp();
+  try {
+    if (tls !== undefined) await negotiateTls(channel, tls, address, world.log);
+    channel.conn.send(login.startup);
+    const { demand, relayed } = await authenticate(world, channel, { ...login, secretFor });
+    const greeting = await readGreeting(channel, address.id, relayed);
+    const backend = new Backend({ node: address.id, conn, target, demand, greeting });
+    backend.noteUnasked(channel.takeRest()[0]);
+    // the log-in at other nodes may take longer, and this connection can be lost meanwhile
+    channel.handOver(backend);
+    return backend;
+  } catch (error) {
+    // A client's password exchange cannot be replayed on a second connection.
+    attempt.mayFallBack = !isAuthenticating && dependsOnTls(error, conn, tls);
+    conn.destroy();
+    if (error instanceof OtherVerifier) {
+      const { hostname, port } = address;
+      const server = `server ${address.id} (${hostname}:${port})`;
+      throw new OtherVerifier({ server, user: login.user });
+    }
+    if (error instanceof PgpoolError) throw error;
+    throw (tls && handshakeRejection(error, channel, tls, address)) ?? unavailable(address, error);
+  } finally {
+    signal?.removeEventListener("abort", giveUp);
+  }
+}
+
+/** A failed handshake or a pg_hba.conf rejection. A bad server certificate never downgrades to plaintext. */
+function dependsOnTls(error: unknown, conn: Conn, requested: BackendTls | undefined): boolean {
+  const isEncrypted = conn.tls !== undefined;
+  if (error instanceof ChannelClosed) return isEncrypted || error instanceof HandshakeFailed;
+  const wasDeclined = requested !== undefined && !isEncrypted;
+  return error instanceof BackendRefused && error.code === INVALID_AUTHORIZATION && !wasDeclined;
+}
+
+function targetOf(address: BackendAddress, defaultSocketDir: string): ConnectTarget {
+  const { hostname, port } = address;
+  if (hostname !== "" && !hostname.startsWith("/")) return { kind: "tcp", host: hostname, port };
+  const dir = hostname === "" ? defaultSocketDir : hostname;
+  return { kind: "unix", path: `${dir}/.s.PGSQL.${port}` };
+}
+
+async function connect(
+  world: BackendWorld,
+  address: BackendAddress,
+  target: ConnectTarget,
+  signal: AbortSignal | undefined,
+  timeoutMs = address.connectTimeoutMs,
+): Promise<Conn> {
+  try {
+    return await world.transport.connect(target, { timeoutMs, signal });
+  } catch (error) {
+    throw unavailable(address, error);
+  }
+}
+
+function unavailable(address: BackendAddress, cause: unknown): BackendUnavailable {
+  const reason = cause instanceof Error ? cause.message : String(cause);
+  return new BackendUnavailable(`failed to create a backend ${address.id} connection`, {
+    detail: `host "${address.hostname}" port ${address.port}: ${reason}`,
+    cause,
+  });
+}
+
+function authenticate(world: BackendWorld, channel: Channel, login: BackendLogin) {
+  const { tls } = channel.conn;
+  const dialogue = loginToBackend({
+    user: login.user,
+    scramNonce: randomNonce(),
+    get endPoint() {
+      return tls?.endPoint;
+    },
+  });
+  return runDialogue(dialogue, {
+    send: (bytes) => void channel.conn.send(bytes),
+    receive: () => channel.frame(),
+    derive: (work) => world.scramKeys.keysOf(work),
+    secretFor: (asked) => login.secretFor(asked),
+  });
+}
+
+function randomNonce(): string {
+  return Buffer.from(crypto.getRandomValues(new Uint8Array(18))).toString("base64");
+}
+
+export function refused(
+  frame: Frame,
+  what = "authentication failed, backend node replied with an error",
+): BackendRefused {
+  const message = decodeBackend(frame);
+  const text = message.kind === "ErrorResponse" ? errorField(message, "M") : undefined;
+  return new BackendRefused(what, text ?? "", frame.raw.slice());
+}
+
+async function readGreeting(
+  channel: Channel,
+  node: NodeId,
+  relayed: readonly Uint8Array[],
+): Promise<Greeting> {
+  const negotiated = relayed.find((frame) => frame[0] === BACKEND.NegotiateProtocolVersion);
+  const notices = relayed.filter((frame) => frame[0] === BACKEND.NoticeResponse);
+  const parameters = new Map<string, Uint8Array>();
+  let processId = 0;
+  let secretKey: Uint8Array = new Uint8Array(0);
+  for (;;) {
+    const frame = await channel.frame();
+    const message = decodeBackend(frame);
+    switch (message.kind) {
+      case "ParameterStatus":
+        parameters.set(message.name, frame.raw.slice());
+        break;
+      case "BackendKeyData":
+        processId = message.processId;
+        secretKey = message.secretKey.slice();
+        break;
+      case "ErrorResponse":
+        throw refused(frame);
+      case "ReadyForQuery":
+        return { processId, secretKey, parameters, negotiated, notices };
+      case "NoticeResponse":
+        if (notices.length >= noticeCountMax) throw unexpectedAtLogin(node, message.kind);
+        notices.push(frame.raw.slice());
+        break;
+      default:
+        throw unexpectedAtLogin(node, message.kind);
+    }
+  }
+}
+
+const unexpectedAtLogin = (node: NodeId, kind: string): BackendUnavailable =>
+  new BackendUnavailable("unexpected message from backend during log-in", {
+    detail: `node ${node} sent ${kind}`,
+  });
+
+/**
+ * Whether a server accepts connections. It does if it asks for a password or refuses the log-in for its own
+ * reasons, and does not if it cannot be reached, starts or shuts down. No log-in is completed.
+ */
+export async function takesConnections(
+  world: BackendWorld,
+  address: BackendAddress,
+  startup: Uint8Array,
+  timeoutMs: number,
+): Promise<boolean> {
+  const target = targetOf(address, world.defaultSocketDir);
+  const limitMs = Math.min(address.connectTimeoutMs, timeoutMs);
+  let timer: ReturnType<typeof setTimeout> | undefined;
+  try {
+    const conn = await connect(world, address, target, undefined, limitMs);
+    timer = setTimeout(() => conn.destroy(), clampDelay(timeoutMs));
+    const channel = new Channel(conn, { bodySizeMax: backendBodySizeMax });
+    const { tls } = world;
+    try {
+      if (tls !== undefined && !isTlsOptional(tls)) await negotiateTls(channel, tls, address);
+      conn.send(startup);
+      let message = decodeBackend(await channel.frame());
+      // These messages may come before the result of the log-in.
+      while (message.kind === "NegotiateProtocolVersion" || message.kind === "NoticeResponse") {
+        message = decodeBackend(await channel.frame());
+      }
+      const code = message.kind === "ErrorResponse" ? errorField(message, "C") : undefined;
+      return code !== CANNOT_CONNECT_NOW;
+    } catch (error) {
+      throw (tls && handshakeRejection(error, channel, tls, address)) ?? error;
+    } finally {
+      conn.destroy();
+    }
+  } catch (error) {
+    if (error instanceof BackendTlsFailed) return true;
+    return lackOf(error) !== undefined; // a lack of resources on this machine says nothing about the server
+  } finally {
+    clearTimeout(timer);
+  }
+}
+
+const INVALID_AUTHORIZATION = "28000";
+const CANNOT_CONNECT_NOW = "57P03";

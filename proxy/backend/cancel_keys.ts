@@ -1,0 +1,117 @@
+/**
+ * The keys with which clients can cancel their statements, and the cancel requests to servers. A server
+ * connection keeps its key while it serves several clients, so pgpool gives each client a key of its own,
+ * which is invalid after the session, unless that has left a statement running.
+ */
+import { timingSafeEqual } from "node:crypto";
+import type { Log } from "../../core/base/ports.ts";
+import type { Backend, BackendWorld } from "./backend.ts";
+
+/** The key in BackendKeyData and CancelRequest. */
+export type CancelKey = { readonly processId: number; readonly secretKey: Uint8Array };
+
+/** The key of a client. Processes of different servers may have the same id, and then form a list. */
+type Issued<Holder> = {
+  readonly key: CancelKey;
+  /** It is unset when the key is revoked, since a Map may keep deleted entries in memory (see changing_set.ts). */
+  holder: Holder | undefined;
+  next: Issued<Holder> | undefined;
+};
+
+/** What a key cancels. */
+export interface Cancellable {
+  cancel(log: Log): Promise<void>;
+}
+
+/** How long a key stays valid for a client that has left during a statement. */
+const OUTLASTS_MS = 10_000;
+
+export class CancelKeys<Holder> {
+  readonly #issued = new Map<number, Issued<Holder>>();
+  readonly #randomBytes: (count: number) => Uint8Array;
+
+  constructor(randomBytes: (count: number) => Uint8Array) {
+    this.#randomBytes = randomBytes;
+  }
+
+  /**
+   * Makes a key with the process id of the server connection, and a random secret of the length for the
+   * client's protocol version.
+   */
+  issue({ processId, secretKey }: Pick<Backend, "processId" | "secretKey">, to: Holder): CancelKey {
+    const next = this.#issued.get(processId);
+    for (;;) {
+      const key = { processId, secretKey: this.#randomBytes(secretKey.length) };
+      if (secretKey.length > 0 && next !== undefined && this.#find(key) !== undefined) continue;
+      this.#issued.set(processId, { key, holder: to, next });
+      return key;
+    }
+  }
+
+  revoke(key: CancelKey): void {
+    const { processId } = key;
+    const first = this.#issued.get(processId);
+    if (first?.key === key) {
+      first.holder = undefined;
+      if (first.next === undefined) this.#issued.delete(processId);
+      else this.#issued.set(processId, first.next);
+      return;
+    }
+    for (let each = first; each !== undefined; each = each.next) {
+      if (each.next?.key !== key) continue;
+      each.next.holder = undefined;
+      each.next = each.next.next;
+    }
+  }
+
+  /** Gives the key to another holder, and revokes it some seconds later. */
+  revokeLater(key: CancelKey, holder: Holder): void {
+    const issued = this.#find(key);
+    if (issued !== undefined) issued.holder = holder;
+    setTimeout(() => this.revoke(key), OUTLASTS_MS).unref();
+  }
+
+  holderOf(key: CancelKey): Holder | undefined {
+    return this.#find(key)?.holder;
+  }
+
+  #find({ processId, secretKey }: CancelKey): Issued<Holder> | undefined {
+    let issued = this.#issued.get(processId);
+    while (issued !== undefined && !areEqual(issued.key.secretKey, secretKey)) issued = issued.next;
+    return issued;
+  }
+}
+
+const areEqual = (left: Uint8Array, right: Uint8Array): boolean =>
+  left.length === right.length && timingSafeEqual(left, right);
+
+export const CANCEL_TIMEOUT_MS = 10_000;
+
+/**
+ * Passes a client's cancel request on to a server that is answering the client. Resolves when the server has
+ * received it, or could not be reached.
+ */
+export async function cancelOn(
+  backend: Backend | undefined,
+  world: BackendWorld,
+  log: Log,
+): Promise<void> {
+  if (backend === undefined) return;
+  const { node, processId, secretKey } = backend;
+  log.write("LOG", `forwarding cancel request to backend ${node}`, {
+    detail: `canceling backend pid: ${processId} keylen: ${secretKey.length}`,
+  });
+  try {
+    await backend.cancel(world, CANCEL_TIMEOUT_MS);
+  } catch (error) {
+    const detail = error instanceof Error ? error.message : String(error);
+    log.write("LOG", `could not send cancel request to backend ${node}`, { detail });
+  }
+}
+
+/** The statements that a client has left running on these connections, which no other client will get. */
+export const leftRunning = (backends: readonly Backend[], world: BackendWorld): Cancellable => ({
+  async cancel(log) {
+    await Promise.all(backends.map((backend) => cancelOn(backend, world, log)));
+  },
+});

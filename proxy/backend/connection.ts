@@ -1,0 +1,223 @@
+/**
+ * pgpool's own connections to a node, for health checks, queries and promotions. Each has one time limit
+ * for everything, in case the server accepts the connection and then does not answer.
+ */
+import { BackendRefused } from "../../core/auth/client.ts";
+import type { BackendSecret } from "../../core/auth/dialogue.ts";
+import {
+  type Credential,
+  md5HashOf,
+  openStoredPassword,
+  parseConfiguredPassword,
+} from "../../core/auth/password.ts";
+import type { PoolKey } from "../../core/auth/pool_key.ts";
+import { AuthenticationFailed } from "../../core/base/errors.ts";
+import type { Log } from "../../core/base/ports.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import { clampDelay } from "../../core/base/timer.ts";
+import { lackOf } from "../../core/cluster/lack.ts";
+import type { Config } from "../../core/config/schema.ts";
+import { decodeBackend, errorField } from "../../core/wire/backend.ts";
+import { frameOf } from "../../core/wire/frame.ts";
+import { encodeFrontend } from "../../core/wire/frontend.ts";
+import type { Backend, BackendAddress, BackendWorld } from "./backend.ts";
+import { openBackend } from "./backend_login.ts";
+import { queryRows } from "./backend_query.ts";
+import { BackendTlsFailed } from "./backend_tls.ts";
+
+export type ProbeWorld = {
+  readonly config: () => Config;
+  readonly backendWorld: () => BackendWorld;
+  readonly addressOf: (node: NodeId) => BackendAddress;
+  /** The user's entry of pool_passwd. */
+  readonly credentialOf: (user: string) => Credential | undefined;
+  /** The key for AES passwords; undefined when there is none. */
+  readonly poolKey: () => PoolKey | undefined;
+  readonly log: Log;
+};
+
+/** The user of such a connection. */
+export type Asker = {
+  readonly user: string;
+  /** The value in pgpool.conf. If it is empty the password is in pool_passwd. */
+  readonly password: string;
+  readonly database: string;
+  readonly applicationName: string;
+  /** The parameter that names the user, for messages. */
+  readonly parameter: string;
+};
+
+type Limit = { readonly limitMs: number; readonly signal: AbortSignal };
+
+/** Opens a connection, has `ask` use it, and closes it, all before `signal` and within `limitMs` (0 is no limit). */
+export async function withBackend<T>(
+  world: ProbeWorld,
+  node: NodeId,
+  asker: Asker,
+  limit: Limit,
+  ask: (backend: Backend) => Promise<T>,
+): Promise<T> {
+  return await withServer(world, world.addressOf(node), asker, limit, async (backend) => {
+    try {
+      return await ask(backend);
+    } catch (error) {
+      if (!isSerializableStandby(error)) throw error;
+      await queryRows(backend, "SET default_transaction_isolation = 'read committed'");
+      return await ask(backend);
+    }
+  });
+}
+
+/** A standby whose default is SERIALIZABLE refuses the first query with this error, before it has any effect. */
+export function isSerializableStandby(error: unknown): boolean {
+  if (!(error instanceof BackendRefused)) return false;
+  const message = decodeBackend(frameOf(error.response));
+  const routine = message.kind === "ErrorResponse" ? errorField(message, "R") : undefined;
+  return routine === "GetSerializableTransactionSnapshot";
+}
+
+/** The same for any server, also for another pgpool. */
+export async function withServer<T>(
+  world: ProbeWorld,
+  address: BackendAddress,
+  asker: Asker,
+  limit: Limit,
+  ask: (backend: Backend) => Promise<T>,
+): Promise<T> {
+  const { limitMs } = limit;
+  const timer = new AbortController();
+  const late =
+    limitMs > 0
+      ? setTimeout(() => timer.abort(new TooSlow(limitMs)), clampDelay(limitMs))
+      : undefined;
+  const signal = AbortSignal.any([limit.signal, timer.signal]);
+  try {
+    const backend = await openAs(world, address, asker, signal);
+    const { promise: timeUp, reject } = Promise.withResolvers<never>();
+    const giveUp = () => {
+      reject(signal.reason);
+      backend.conn.destroy();
+    };
+    signal.addEventListener("abort", giveUp, { once: true });
+    if (signal.aborted) giveUp();
+    try {
+      // The time limit is for all of `ask`, not only for answers of the server.
+      return await Promise.race([ask(backend), timeUp]);
+    } catch (error) {
+      throw signal.aborted ? signal.reason : error;
+    } finally {
+      signal.removeEventListener("abort", giveUp);
+      backend.close();
+    }
+  } catch (error) {
+    throw timer.signal.aborted && lackOf(error) === undefined ? timer.signal.reason : error;
+  } finally {
+    clearTimeout(late);
+  }
+}
+
+/** The node did not answer in time. */
+export class TooSlow extends Error {
+  override name = "TooSlow";
+
+  constructor(limitMs: number) {
+    super(`no answer within ${limitMs} ms`);
+  }
+}
+
+/** `settings` are parameters of the session, by name. */
+export async function openAs(
+  world: ProbeWorld,
+  address: BackendAddress,
+  asker: Asker,
+  signal: AbortSignal,
+  settings: { readonly [name: string]: string } = {},
+): Promise<Backend> {
+  const { user, database, applicationName } = asker;
+  const parameters = new Map([
+    ["application_name", applicationName],
+    ["database", database],
+    ["user", user],
+    ...Object.entries(settings),
+  ]);
+  const startup = encodeFrontend({ kind: "StartupMessage", major: 3, minor: 0, parameters });
+  const secretFor = async () => secretOf(world, asker);
+  return await openBackend(world.backendWorld(), address, { startup, user, secretFor }, signal);
+}
+
+/** The configured password when there is one, else the user's entry of pool_passwd. */
+function secretOf(world: ProbeWorld, { user, password, parameter }: Asker): BackendSecret {
+  const credential =
+    password === ""
+      ? world.credentialOf(user)
+      : openStoredPassword(parseConfiguredPassword(password), world.poolKey());
+  if (credential?.kind === "clear") return credential;
+  const hash = credential && md5HashOf(credential, user);
+  if (hash !== undefined) return { kind: "md5", hash };
+  throw new AuthenticationFailed(`no password for ${parameter}`, {
+    detail:
+      credential?.kind === "undecryptable"
+        ? `the password of user "${user}" cannot be decrypted: ${credential.why ?? "no key fits"}`
+        : `user "${user}" has neither a usable password in pgpool.conf nor one in pool_passwd`,
+  });
+}
+
+/** What a failed connection shows about the server. */
+export type Failing =
+  /** The connection was refused: no server listens there. */
+  | "refused"
+  /** The server works, and has refused the log-in for another reason. */
+  | "alive"
+  /** Nothing, because pgpool lacks a resource for the connection. */
+  | "unseen"
+  /**
+   * The server is starting, stopping or recovering, does not answer in time, cannot be reached, or violates
+   * the protocol.
+   */
+  | "failing";
+
+export function failingOf(error: unknown): Failing {
+  if (error instanceof BackendRefused) return isWellEnough(error) ? "alive" : "failing";
+  // The password is missing in pgpool, the authentication method is not supported, or TLS is misconfigured.
+  if (error instanceof AuthenticationFailed) return "alive";
+  if (lackOf(error) !== undefined) return "unseen";
+  const cause = error instanceof Error ? error.cause : undefined;
+  const { code } = (cause ?? {}) as { readonly code?: unknown };
+  return code === "ECONNREFUSED" || code === "ENOENT" ? "refused" : "failing";
+}
+
+/**
+ * The codes of a server that does not work: a broken connection, a lack of resources other than a configured limit, a
+ * shutdown or start, and errors of the system, of the configuration file and of PostgreSQL itself.
+ */
+const failingCodes = /^(?:08|53[0-2]|57P|58|F0|XX)/;
+
+/** Whether the error comes from a server that works, such as a wrong password or any error of a login trigger's code. */
+const isWellEnough = ({ code }: BackendRefused): boolean =>
+  code !== undefined && !failingCodes.test(code);
+
+/** The reason in one line. */
+export function reasonOf(error: unknown): string {
+  if (error instanceof BackendTlsFailed) return `${error.detail}. ${error.hint}`;
+  const lack = lackOf(error);
+  if (lack !== undefined) return lack;
+  const { message, detail } = (error ?? {}) as {
+    readonly message?: string;
+    readonly detail?: string;
+  };
+  return detail ?? message ?? String(error);
+}
+
+/** Resolves after that time, or when `signal` is aborted. */
+export function pause(ms: number, signal: AbortSignal): Promise<void> {
+  if (signal.aborted) return Promise.resolve();
+  return new Promise((resolve) => {
+    const timer = setTimeout(done, clampDelay(ms));
+    function done() {
+      clearTimeout(timer);
+      signal.removeEventListener("abort", done);
+      resolve();
+    }
+    signal.addEventListener("abort", done, { once: true });
+  });
+}

@@ -1,0 +1,149 @@
+/**
+ * Notices when a node's address leads to another server. The evidence comes from the connections opened for
+ * clients and for the streaming replication check. A full pool opens none, so host names are also resolved
+ * periodically, and a change is verified with a probe connection.
+ */
+import type { BackendSecret } from "../../core/auth/dialogue.ts";
+import { BackendUnavailable } from "../../core/base/errors.ts";
+import {
+  type ClusterState,
+  isLive,
+  type NodeId,
+  primaryOrMain,
+  replicates,
+} from "../../core/base/state.ts";
+import { Endpoint, type EndpointServer, type ServerIdentity } from "../../core/cluster/endpoint.ts";
+import type { Config } from "../../core/config/schema.ts";
+import { isDenied, noPassword } from "../transaction_pool/login_refused.ts";
+import { resolveHost } from "../transport/address.ts";
+import type { Backend, BackendAddress, BackendLogin, BackendWorld } from "./backend.ts";
+import { openBackend } from "./backend_login.ts";
+import { identifyServer } from "./server_identity.ts";
+
+interface EndpointEngine {
+  readonly config: Config;
+  readonly state: ClusterState;
+  readonly backendWorld: BackendWorld;
+  addressOf(node: NodeId): BackendAddress;
+  serverProcesses(): Iterable<{ readonly node: NodeId }>;
+  serverReplaced(node: NodeId): void;
+  closeRetired(): void;
+}
+
+const RESOLVE_EVERY_TICKS = 5;
+const PROBE_TIMEOUT_MS = 10_000;
+/** A connection to a retired server may still belong to a login, and reach a pool or session this much later. */
+const SWEEP_TICKS = 60;
+
+export class Endpoints {
+  readonly #engine: EndpointEngine;
+  readonly #endpoints: Endpoint[] = [];
+  /** The last successful login of each node, for probes: pgpool may have no role of its own. */
+  readonly #logins = new Map<NodeId, BackendLogin>();
+  readonly #probing = new Set<NodeId>();
+  #ticks = 0;
+  #sweepUntil = 0;
+
+  constructor(engine: EndpointEngine) {
+    this.#engine = engine;
+  }
+
+  /** Like `openBackend`, and records which server the connection has reached. */
+  async open(node: NodeId, login: BackendLogin, signal: AbortSignal): Promise<Backend> {
+    const engine = this.#engine;
+    const startedAt = Date.now();
+    let secret: BackendSecret | undefined;
+    const secretFor: BackendLogin["secretFor"] = async (demand) => {
+      secret = await login.secretFor(demand);
+      return secret;
+    };
+    const address = engine.addressOf(node);
+    const backend = await openBackend(
+      engine.backendWorld,
+      address,
+      { ...login, secretFor },
+      signal,
+    );
+    // A WAL sender may not accept SQL. In native replication a replaced server needs online recovery.
+    if (login.isReplication === true || replicates(engine.state)) return backend;
+    if (backend.conn.peer.kind !== "tcp" && !tracksReplay(engine, node)) return backend;
+    const close = () => backend.close();
+    signal.addEventListener("abort", close);
+    const identity = await identifyServer(backend, startedAt);
+    signal.removeEventListener("abort", close);
+    if (signal.aborted && backend.closed)
+      throw new BackendUnavailable(`failed to create a backend ${node} connection`, {
+        cause: signal.reason,
+      });
+    if (identity === undefined) return backend;
+    backend.server = this.#observe(node, identity);
+    if (secret?.kind !== "client") this.#logins.set(node, repeatable(login, secret));
+    return backend;
+  }
+
+  /** Takes the results of the streaming replication check, which reach every worker with the state. */
+  clusterChanged(before: ClusterState): void {
+    for (const { id, identity } of this.#engine.state.nodes) {
+      if (identity !== undefined && identity.startedAt !== before.nodes[id]?.identity?.startedAt)
+        this.#observe(id, identity);
+    }
+  }
+
+  /** Called once a second. */
+  tick(): void {
+    if (++this.#ticks <= this.#sweepUntil) this.#engine.closeRetired();
+    if (this.#ticks % RESOLVE_EVERY_TICKS !== 0) return;
+    for (const { id } of this.#engine.state.nodes.filter(isLive)) void this.#probeIfMoved(id);
+  }
+
+  #observe(node: NodeId, identity: ServerIdentity): EndpointServer {
+    this.#endpoints[node] ??= new Endpoint();
+    const seen = this.#endpoints[node].observe(identity, this.#takesWrites(node), Date.now());
+    if (seen.hasRetired) {
+      this.#sweepUntil = this.#ticks + SWEEP_TICKS;
+      this.#engine.serverReplaced(node);
+    }
+    return seen.server;
+  }
+
+  async #probeIfMoved(node: NodeId): Promise<void> {
+    const login = this.#logins.get(node);
+    if (login === undefined || this.#probing.has(node) || !this.#hasConnections(node)) return;
+    this.#probing.add(node);
+    try {
+      const addresses = await resolveHost(this.#engine.addressOf(node).hostname);
+      if (this.#endpoints[node]?.mayHaveMoved(addresses, this.#takesWrites(node)))
+        (await this.open(node, login, AbortSignal.timeout(PROBE_TIMEOUT_MS))).close();
+    } catch (error) {
+      // Repeating a rejected password could lock the account. Other failures are left to health checks.
+      if (isDenied(error)) this.#logins.delete(node);
+    } finally {
+      this.#probing.delete(node);
+    }
+  }
+
+  #takesWrites(node: NodeId): boolean {
+    return node === primaryOrMain(this.#engine.state);
+  }
+
+  #hasConnections(node: NodeId): boolean {
+    for (const process of this.#engine.serverProcesses()) if (process.node === node) return true;
+    return false;
+  }
+}
+
+/** Connections to the same standby share its replay position, so they need its id on a Unix socket too. */
+const tracksReplay = ({ config, state }: EndpointEngine, node: NodeId): boolean =>
+  (config.read_consistency !== "eventual" || config.memory_cache_enabled) &&
+  state.mode === "streaming_replication" &&
+  node !== primaryOrMain(state);
+
+/** A login that no longer depends on its client. */
+const repeatable = (
+  { startup, user }: BackendLogin,
+  secret: BackendSecret | undefined,
+): BackendLogin => ({
+  startup,
+  user,
+  secretFor: () => (secret ? Promise.resolve(secret) : Promise.reject(noPassword())),
+});

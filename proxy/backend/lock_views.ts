@@ -1,0 +1,66 @@
+/** Asks the nodes which of their processes wait, on connections of its own, since those of the sessions are busy. */
+import type { NodeId } from "../../core/base/state.ts";
+import type { LockWait } from "../../core/routing/deadlocks.ts";
+import type { Backend, BackendAddress, BackendLogin, BackendWorld } from "./backend.ts";
+import { openBackend } from "./backend_login.ts";
+import { queryRows } from "./backend_query.ts";
+import { within } from "./server_questions.ts";
+
+const ANSWER_WITHIN_MS = 5000;
+
+/**
+ * Every user may ask this. All blockers of a queue of 1,000 processes would be half a million rows, so only the first
+ * ones are read. When those are in no deadlock, they finish, and a later search reads the next ones.
+ */
+const lockWaitsSql = `SELECT pid, pg_catalog.unnest((pg_catalog.pg_blocking_pids(pid))[1:16])
+  FROM pg_catalog.pg_locks WHERE NOT granted`;
+
+/** A user sees the waits of its own processes. pg_safe_snapshot_blocking_pids() may overlook them behind an earlier transaction. */
+const safeSnapshotWaitsSql = `SELECT pid FROM pg_catalog.pg_stat_activity
+  WHERE wait_event OPERATOR(pg_catalog.=) 'SafeSnapshot'`;
+
+export interface NodeAccess {
+  readonly backendWorld: BackendWorld;
+  addressOf(node: NodeId): BackendAddress;
+}
+
+export class LockViews {
+  readonly #engine: NodeAccess;
+  readonly #login: BackendLogin;
+  readonly #backends = new Map<NodeId, Backend>();
+
+  constructor(engine: NodeAccess, login: BackendLogin) {
+    this.#engine = engine;
+    this.#login = login;
+  }
+
+  async waitsOn(nodes: readonly NodeId[]): Promise<LockWait[]> {
+    const waits: LockWait[] = [];
+    for (const node of nodes) {
+      const rows = await queryRows(await this.#backendOf(node), lockWaitsSql, ANSWER_WITHIN_MS);
+      for (const [pid, blocker] of rows)
+        waits.push({ node, pid: Number(pid), blocker: Number(blocker) });
+    }
+    return waits;
+  }
+
+  /** The process ids. */
+  async safeSnapshotWaitsOn(node: NodeId): Promise<readonly number[]> {
+    const backend = await this.#backendOf(node);
+    const rows = await queryRows(backend, safeSnapshotWaitsSql, ANSWER_WITHIN_MS);
+    return rows.map(([pid]) => Number(pid));
+  }
+
+  async #backendOf(node: NodeId): Promise<Backend> {
+    const engine = this.#engine;
+    const open = (signal: AbortSignal) =>
+      openBackend(engine.backendWorld, engine.addressOf(node), this.#login, signal);
+    const backend = this.#backends.get(node) ?? (await within(ANSWER_WITHIN_MS, open));
+    this.#backends.set(node, backend);
+    return backend;
+  }
+
+  close(): void {
+    for (const backend of this.#backends.values()) backend.close();
+  }
+}

@@ -1,0 +1,38 @@
+/** The statements of `reset_query_list`, which make a connection fit for its next client. */
+import type { Config } from "../../core/config/schema.ts";
+import { encodeFrontend } from "../../core/wire/frontend.ts";
+
+export const DISCARD_ALL = "DISCARD ALL";
+
+export class ResetQueries {
+  readonly texts: readonly string[];
+  /** One Query for each. */
+  readonly messages: Uint8Array;
+  /** Whether they remove temporary tables. */
+  readonly dropsTemporaries: boolean;
+  /** Whether DISCARD ALL is the only one, as it is by default outside of a transaction. */
+  readonly isDiscardAll: boolean;
+
+  constructor(texts: readonly string[]) {
+    this.texts = texts;
+    this.dropsTemporaries = texts.some((sql) => /^\s*discard\s+(all|temp)/i.test(sql));
+    this.isDiscardAll = texts.length === 1 && texts[0] === DISCARD_ALL;
+    this.messages = Buffer.concat(texts.map((sql) => encodeFrontend({ kind: "Query", sql })));
+  }
+}
+
+type Resets = { readonly idle: ResetQueries; readonly inTransaction: ResetQueries };
+/** By configuration, since nearly every client needs them when it leaves. */
+const known = new WeakMap<Config, Resets>();
+
+/** ABORT is for connections with an open transaction. */
+export function resetQueriesOf(config: Config, inTransaction: boolean): ResetQueries {
+  let resets = known.get(config);
+  if (resets === undefined) {
+    const { reset_query_list: list } = config;
+    const idle = new ResetQueries(list.filter((sql) => sql !== "ABORT"));
+    resets = { idle, inTransaction: new ResetQueries(list) };
+    known.set(config, resets);
+  }
+  return inTransaction ? resets.inTransaction : resets.idle;
+}

@@ -1,0 +1,249 @@
+/**
+ * Answers SHOW pool_nodes and the like, and PGPOOL SHOW, SET and RESET: it gives core/admin the state of
+ * this engine's slots, connections and counters.
+ */
+import {
+  type AdminAnswer,
+  type AdminCommand,
+  answerAdmin,
+  isPoolShowName,
+} from "../../core/admin/answer.ts";
+import { clientSeenBy, loginDelaysSeenBy, seenBy } from "../../core/admin/privacy.ts";
+import type {
+  AdminView,
+  NodeView,
+  PoolView,
+  ProcessView,
+  SharingClientView,
+  WaitingView,
+} from "../../core/admin/view.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import { compatibleVersion } from "../../core/base/version.ts";
+import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
+import { Client } from "../frontend/client.ts";
+import type { ClientLogin } from "../frontend/client_login.ts";
+import type { BackendSet } from "../pool/pool.ts";
+import type { Slot } from "../pool/slots.ts";
+import type { ClientLeases } from "../transaction_pool/client_leases.ts";
+import type { PeerAddress } from "../transport/conn.ts";
+import type { Engine } from "./engine.ts";
+
+/** Answers a command about pgpool itself. The client keeps what PGPOOL SET changes. */
+export function adminAnswer(
+  view: AdminView,
+  client: Client,
+  facts: StatementFacts,
+  readsAllStats: (user: string) => boolean,
+): AdminAnswer {
+  const { user } = client.request;
+  const mayReadAll = () => isSuperuser(client) || readsAllStats(user);
+  const processes = () => {
+    const all = view.processes();
+    return mayReadAll() ? all : all.map((process) => seenBy(user, process));
+  };
+  const sharingClients = () => {
+    const all = view.sharingClients();
+    return mayReadAll() ? all : all.map((client) => clientSeenBy(user, client));
+  };
+  const loginDelays = () => {
+    const all = view.loginDelays();
+    return mayReadAll() ? all : loginDelaysSeenBy(user, all);
+  };
+  const seen = { ...view, processes, sharingClients, loginDelays };
+  const answer = answerAdmin(commandOf(facts), seen);
+  if (answer.kind === "done") client.configure(answer.config);
+  if (answer.kind === "error") client.logFrontendError(answer.error);
+  return answer;
+}
+
+/**
+ * Whether the client is a superuser, by the parameter `is_superuser` that the server reports, also
+ * after SET ROLE.
+ */
+function isSuperuser({ set }: Client): boolean {
+  const backends = set.backends.filter((backend) => backend !== undefined);
+  const frames = backends.map(({ parameters }) => parameters.get("is_superuser") ?? "");
+  return frames.length > 0 && frames.every((frame) => Buffer.from(frame).includes("\0on\0"));
+}
+
+function commandOf({ statement }: StatementFacts): AdminCommand {
+  if (statement.kind === "pgpool" && statement.command.kind !== "explain_route") {
+    return statement.command;
+  }
+  if (statement.kind === "show" && isPoolShowName(statement.name)) {
+    return { kind: "pool_show", name: statement.name };
+  }
+  throw new Error(`routing left a ${statement.kind} statement to pgpool`);
+}
+
+/** The state for SHOW, with the settings of one session or without any. */
+export function adminView(engine: Engine, client?: Client): AdminView {
+  return {
+    config: client?.config ?? engine.config,
+    base: engine.config,
+    cluster: engine.state,
+    loadBalanceNode: client?.session.router.loadBalanceNode,
+    version: compatibleVersion,
+    startedAt: dayTime(engine, engine.startedAt),
+    node: (id) => nodeViewOf(engine, id),
+    processes: () => engine.slots.all.map((slot) => processOf(engine, slot)),
+    sharingClients: () => {
+      const found: SharingClientView[] = [];
+      for (const each of engine.clients.inSession) {
+        if (each.leases !== undefined) found.push(sharingClientOf(engine, each, each.leases));
+      }
+      return found;
+    },
+    serverPools: () => engine.sharedPools.view(),
+    cache: () => engine.queryCache?.view(),
+    waiting: () =>
+      [...engine.clients.waiting, ...heldClients(engine)].map((each) => ({
+        ...each,
+        since: dayTime(engine, each.since),
+      })),
+    times: () => engine.meters,
+    gate: engine.gate,
+    refusals: () => engine.counters.refusals,
+    loginDelays: () => engine.loginDelays.view(),
+    deleteCached: (query) => {
+      const database = client?.request.database;
+      return database !== undefined && engine.queryCache?.deleteText(database, query) === true;
+    },
+  };
+}
+
+/** The clients that wait only for the end of a pause. */
+function heldClients({ gate, clients }: Engine): readonly WaitingView[] {
+  if (!gate.isShut) return [];
+  return [...clients.inSession].flatMap(({ held, session, request: { database, user } }) =>
+    held?.isEmpty === false && !session.busy
+      ? [{ database, user, since: held.since, isLoggedIn: true }]
+      : [],
+  );
+}
+
+function nodeViewOf(engine: Engine, id: NodeId): NodeView {
+  const { stats, answers } = engine.control.healthOf(id);
+  const pgStatus = answers === undefined ? "unknown" : answers ? "up" : "down";
+  const { counters } = engine;
+  return {
+    counters: counters.of(id),
+    reasons: counters.reasonsOf(id),
+    waits: counters.waitsOf(id),
+    pgStatus,
+    healthCheck: stats,
+  };
+}
+
+/** `holder`: the client that has the set, or logs in with it. */
+function poolOf(
+  engine: Engine,
+  set: BackendSet,
+  holder: Client | ClientLogin | undefined,
+): PoolView {
+  const { identity, releasedAt } = set;
+  const client = holder instanceof Client ? holder : undefined;
+  const clientIdleSeconds = client?.session.busy === false ? idleSecondsOf(engine, client) : 0;
+  const limit = client?.config.client_idle_limit ?? 0;
+  return {
+    database: identity.database,
+    user: identity.user,
+    openedAt: dayTime(engine, set.openedAt),
+    clientConnectedAt: dayTime(engine, set.takenAt),
+    clientDisconnectedAt: releasedAt === 0 ? undefined : dayTime(engine, releasedAt),
+    clientIdleSeconds,
+    secondsToDisconnect: limit > 0 ? Math.max(0, limit - clientIdleSeconds) : undefined,
+    majorVersion: identity.major,
+    minorVersion: identity.minor,
+    useCount: set.useCount,
+    connected: holder !== undefined,
+    applicationName: holder?.request?.applicationName ?? "",
+    clientHeardAt: dayTime(engine, client?.lastHeardAt ?? holder?.startedAt ?? 0),
+    tls: holder?.conn.tls?.version ?? "",
+    loadBalanceNode: client?.session.router.loadBalanceNode,
+    clientHost: hostOf(holder?.conn.peer),
+    clientPort: portOf(holder?.conn.peer),
+    /** Computed when it is read, as a caller may only count thousands of sets. */
+    get backends() {
+      return set.backends.map((backend) =>
+        backend?.closed === false
+          ? { pid: backend.processId, statement: client?.notes.lastOn(backend.node) ?? "" }
+          : undefined,
+      );
+    },
+  };
+}
+
+/** A time of the engine's clock as a time of day. 0 means never. */
+const dayTime = ({ clockStepMs }: Engine, at: number): number => (at === 0 ? 0 : at + clockStepMs);
+
+const idleSecondsOf = ({ clock }: Engine, { lastHeardAt }: Client): number =>
+  Math.floor((clock() - lastHeardAt) / 1000);
+
+const hostOf = (peer: PeerAddress | undefined): string =>
+  peer?.kind === "tcp" ? peer.host : peer === undefined ? "" : "[local]";
+
+const portOf = (peer: PeerAddress | undefined): string =>
+  peer?.kind === "tcp" ? String(peer.port) : "";
+
+function processOf(engine: Engine, slot: Slot): ProcessView {
+  const holder = engine.clients.holderOf(slot);
+  const pools: (PoolView | undefined)[] = [];
+  for (let id = 0; id < engine.pool.placesPerSlot; id++) {
+    const set = engine.pool.at(slot.index, id);
+    pools.push(set && poolOf(engine, set, holder?.set === set ? holder : undefined));
+  }
+  return {
+    pid: slot.pid,
+    startedAt: dayTime(engine, slot.startedAt),
+    clientCount: slot.clientCount,
+    status: holder?.activity ?? "Wait for connection",
+    secondsToRestart: holder === undefined ? secondsToRestart(engine, slot) : undefined,
+    pools,
+  };
+}
+
+/**
+ * Costly fields are computed when they are read, because of ten thousand clients only some hundred
+ * are shown.
+ */
+function sharingClientOf(engine: Engine, client: Client, leases: ClientLeases): SharingClientView {
+  const { request, source, conn } = client;
+  const isBusy = client.session.busy;
+  return {
+    pid: source.pid,
+    database: request.database,
+    user: request.user,
+    applicationName: request.applicationName,
+    host: hostOf(conn.peer),
+    port: portOf(conn.peer),
+    connectedAt: dayTime(engine, client.startedAt),
+    mode: leases.mode,
+    status: isBusy && leases.isWaiting ? "Wait for server connection" : client.activity,
+    idleSeconds: isBusy ? 0 : idleSecondsOf(engine, client),
+    get nodes() {
+      return leases.nodesInUse;
+    },
+    get servers() {
+      return leases.nodesInUse.map((node) => ({
+        node,
+        pid: leases.serverOf(node)?.backend.processId ?? 0,
+      }));
+    },
+    heardAt: dayTime(engine, client.lastHeardAt),
+    tls: conn.tls?.version ?? "",
+    get statements() {
+      return engine.state.nodes.flatMap(({ id: node }) => {
+        const text = client.notes.lastOn(node);
+        return text === undefined ? [] : [{ node, text }];
+      });
+    },
+    bond: leases.bond,
+  };
+}
+
+function secondsToRestart(engine: Engine, slot: Slot): number | undefined {
+  const lifeSeconds = engine.config.child_life_time;
+  if (lifeSeconds === 0 || slot.lastUsedAt === 0) return undefined;
+  return Math.max(0, lifeSeconds - Math.floor((engine.clock() - slot.lastUsedAt) / 1000));
+}

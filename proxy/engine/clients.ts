@@ -1,0 +1,361 @@
+/**
+ * The clients of one engine: who is logging in, who is in a session, and who has which slot. Those that wait
+ * in vain or stay idle for too long are sent away.
+ */
+import type { WaitingView } from "../../core/admin/view.ts";
+import { type PgpoolError, ShuttingDown, TooManyClients } from "../../core/base/errors.ts";
+import { isLive } from "../../core/base/state.ts";
+import { Client } from "../frontend/client.ts";
+import { ClientLogin, type LoginEngine } from "../frontend/client_login.ts";
+import { areHeldForGood, type Slot, type SlotRecord } from "../pool/slots.ts";
+import type { Conn } from "../transport/conn.ts";
+import { ChangingSet } from "../util/changing_set.ts";
+import { ClientGrowth } from "./client_growth.ts";
+import { idleTooLong } from "./client_limits.ts";
+
+/**
+ * A client waits this long for a slot when no other client will leave. Drivers give up after ten seconds.
+ */
+const VAIN_WAIT_MS = 7000;
+
+type Members<T> = Iterable<T> & { readonly size: number };
+
+export class Clients {
+  readonly #engine: LoginEngine;
+  readonly #logins = new ChangingSet<ClientLogin>();
+  readonly #inSession = new ChangingSet<Client>();
+  /** How many of both share connections and need no slot. */
+  #sharingCount = 0;
+  /** By the index of the slot. */
+  readonly #holders: (ClientLogin | Client | undefined)[] = [];
+  readonly #growth = new ClientGrowth();
+  /** The last tick at which a pause held up a client with a slot, which might have left otherwise. */
+  #pausedAt = Number.NEGATIVE_INFINITY;
+  #onEmpty: (() => void) | undefined;
+
+  /** Places of max_client_conn that other engines have given, less those given to them. */
+  #sharedPlacesTaken: number;
+  /** The clients that wait while other engines are asked for a slot. */
+  readonly #placeless = new Set<ClientLogin>();
+  /** The answer to that question, while it is under way. */
+  #slotFound: Promise<boolean> | undefined;
+
+  constructor(engine: LoginEngine, sharedPlaces: number) {
+    this.#engine = engine;
+    this.#sharedPlacesTaken = sharedPlaces;
+  }
+
+  get inSession(): Members<Client> {
+    return this.#inSession;
+  }
+
+  get loggingIn(): Members<ClientLogin> {
+    return this.#logins;
+  }
+
+  /** In a session, logging in, or waiting for a slot. */
+  get count(): number {
+    return this.#logins.size + this.#inSession.size;
+  }
+
+  /**
+   * How many more clients may come before only reserved_connections are left; negative when too many have
+   * come.
+   */
+  get unreservedPlaces(): number {
+    const { slots, limits, loginDelays } = this.#engine;
+    const count = this.count - this.#sharingCount - loginDelays.waitingCount;
+    return slots.all.length - limits.reserved_connections - count;
+  }
+
+  /** Clients that share connections count from the time when they have a place, and others when they have a slot. */
+  get busyCount(): number {
+    return this.#engine.slots.busyCount + this.#sharingCount;
+  }
+
+  /** Clients that wait for a slot. */
+  get waiting(): readonly WaitingView[] {
+    const found: WaitingView[] = [];
+    for (const { slotAwaitedSince: since, request } of this.#logins) {
+      if (since === Number.POSITIVE_INFINITY || request === undefined) continue;
+      found.push({ database: request.database, user: request.user, since });
+    }
+    return found;
+  }
+
+  holderOf(slot: Slot): ClientLogin | Client | undefined {
+    return this.#holders[slot.index];
+  }
+
+  /** An exception in the work for one client does not stop the work for the others. */
+  each(work: (client: Client) => void): void {
+    this.#inSession.each((client) => {
+      try {
+        work(client);
+      } catch (error) {
+        client.session.fail(error);
+      }
+    });
+  }
+
+  // ---------------------------------------------------------------- coming and going
+
+  /** `isLate`: pgpool is stopping. The client gets an error, but cancel requests and the console still work. */
+  accept(conn: Conn, isLate: boolean): void {
+    const login = new ClientLogin(this.#engine, conn, isLate);
+    this.#logins.add(login);
+    this.#growth.grown(this.count);
+    login.begin();
+  }
+
+  nextNumber(): number {
+    this.#seen++;
+    return this.#engine.pid + this.#seen;
+  }
+  #seen = 0;
+
+  /**
+   * Other engines are asked for one slot at a time, and only while none is left here. If this engine took more slots
+   * than it needs, another one that has already asked it would refuse clients.
+   */
+  async findPlace(login: ClientLogin): Promise<boolean> {
+    const placeless = this.#placeless.add(login);
+    try {
+      // An answer to an earlier question may be outdated for this client.
+      let questionsLeft = this.#slotFound === undefined ? 1 : 2;
+      while (placeless.has(login) && this.unreservedPlaces + placeless.size <= 0) {
+        if (questionsLeft === 0) return false;
+        this.#slotFound ??= this.#engine.others?.findSlot().finally(() => {
+          this.#slotFound = undefined;
+        });
+        questionsLeft = (await this.#slotFound) ? 1 : questionsLeft - 1;
+      }
+      return true;
+    } finally {
+      placeless.delete(login);
+    }
+  }
+
+  async findSharedPlace(): Promise<void> {
+    const { others, config } = this.#engine;
+    if (await others?.findSharedPlace()) this.#sharedPlacesTaken++;
+    else if (!this.hasSharedPlace) throw tooManyShared(config.max_client_conn);
+  }
+
+  get hasSharedPlace(): boolean {
+    return this.#sharingCount < this.#engine.limits.max_client_conn + this.#sharedPlacesTaken;
+  }
+
+  takeSharedPlace(login: ClientLogin): void {
+    const { slots } = this.#engine;
+    login.sharesConnections = true;
+    this.#sharingCount++;
+    slots.forget(login);
+    login.source.pid = slots.newNumber();
+  }
+
+  /** Lets another engine have one client more, and this one have one less. False when all places are in use. */
+  giveSharedPlace(): boolean {
+    if (!this.hasSharedPlace) return false;
+    this.#sharedPlacesTaken--;
+    return true;
+  }
+
+  slotTaken(slot: Slot, login: ClientLogin): void {
+    this.#holders[slot.index] = login;
+  }
+
+  /** The session of the client begins. */
+  letIn(login: ClientLogin, client: Client): void {
+    this.#logins.delete(login);
+    this.#inSession.add(client);
+    if (client.slot !== undefined) this.#holders[client.slot.index] = client;
+  }
+
+  gone(client: ClientLogin | Client): void {
+    if (client instanceof Client ? !this.#inSession.delete(client) : !this.#logins.delete(client))
+      return;
+    if (!(client instanceof Client)) this.#placeless.delete(client);
+    if (client.sharesConnections) this.#sharingCount--;
+    const { slots, others, clock } = this.#engine;
+    const { slot } = client;
+    if (slot === undefined) slots.forget(client);
+    else {
+      this.#holders[slot.index] = undefined;
+      slots.release(slot, clock());
+      this.#renewWorn(slot);
+    }
+    if (this.#onEmpty !== undefined && this.#isEmpty) this.#onEmpty();
+    others?.loadChanged();
+  }
+
+  /** Whether no client is left, apart from those that came after the stop had begun. */
+  get #isEmpty(): boolean {
+    if (this.#inSession.size > 0) return false;
+    for (const { isLate, isOperator } of this.#logins) if (!isLate && !isOperator) return false;
+    return true;
+  }
+
+  async untilEmpty(): Promise<void> {
+    if (this.#isEmpty) return;
+    this.#emptied ??= new Promise((resolve) => {
+      this.#onEmpty = resolve;
+    });
+    await this.#emptied;
+  }
+  #emptied: Promise<void> | undefined;
+
+  // ---------------------------------------------------------------- slots
+
+  /** Gives free slots to another engine. Their connections stay here as far as there are places. */
+  giveSlots(count: number): readonly SlotRecord[] {
+    const { slots, config } = this.#engine;
+    const isReserving = config.reserved_connections > 0;
+    const most = isReserving ? Math.max(0, Math.min(count, this.unreservedPlaces)) : count;
+    const given = slots.give(most);
+    for (const slot of given) this.#leave(slot);
+    return given;
+  }
+
+  #leave({ index }: SlotRecord): void {
+    const { pool, slots } = this.#engine;
+    for (const set of pool.vacate(index, slots.all)) set.close();
+  }
+
+  /** The same for one slot, when the clients that wait already have theirs. */
+  async giveSlotInTurn(): Promise<SlotRecord> {
+    const given = await this.#engine.slots.giveInTurn();
+    this.#leave(given);
+    return given;
+  }
+
+  /** For child_max_connections: closes the connections of a slot that has served this many clients. */
+  #renewWorn(slot: Slot): void {
+    const { config, log } = this.#engine;
+    const max = config.child_max_connections;
+    if (max === 0 || slot.clientCount < max || this.holderOf(slot) !== undefined) return;
+    const child = { processName: "CHILD", applicationName: "child", pid: slot.pid };
+    log.as(child).write("LOG", `child exiting, ${max} connections reached`);
+    this.#renew(slot);
+  }
+
+  /** For child_life_time. */
+  #renewIdle(seconds: number): void {
+    const before = this.#engine.coarseNow - seconds * 1000;
+    for (const slot of this.#engine.slots.all) {
+      const isIdle = this.holderOf(slot) === undefined;
+      if (isIdle && slot.lastUsedAt > 0 && slot.lastUsedAt < before) this.#renew(slot);
+    }
+  }
+
+  #renew(slot: Slot): void {
+    this.#emptyPlaces(slot.index);
+    this.#engine.slots.renew(slot, this.#engine.clock());
+  }
+
+  #emptyPlaces(slot: number): void {
+    const { pool } = this.#engine;
+    for (const set of pool.removeIdle((each) => pool.slotOf(each) === slot)) set.close();
+  }
+
+  // ---------------------------------------------------------------- sending away
+
+  /** Is called once a second. `mustAllLeave` is true during online recovery. */
+  tick(mustAllLeave: boolean): void {
+    const { config, slots, state, coarseNow: now } = this.#engine;
+    this.#growth.tick(this.count);
+    if (config.authentication_timeout > 0) {
+      const before = now - config.authentication_timeout * 1000;
+      for (const login of this.#logins) {
+        if (login.isLoggingIn && login.since < before) login.timedOut();
+      }
+    }
+    const live = state.mode === "raw" ? [] : state.nodes.filter(isLive).map(({ id }) => id);
+    this.each((client) => {
+      const error = idleTooLong(client, now, mustAllLeave);
+      if (error !== undefined) client.terminate(error);
+      if (client.isHeld && client.slot !== undefined) this.#pausedAt = now;
+      client.tick(live);
+    });
+    if (slots.waitingCount > 0 && !slots.isShut) void this.#endVainWaits();
+    if (config.child_life_time > 0) this.#renewIdle(config.child_life_time);
+  }
+
+  /**
+   * Ends clients that wait for a slot that no client will leave, as an application's pool larger than
+   * num_init_children keeps all its connections. They get an error. They keep waiting while slots change
+   * hands, or while statements run after which that may happen.
+   */
+  async #endVainWaits(): Promise<void> {
+    const { slots, others, config, coarseNow } = this.#engine;
+    const before = coarseNow - VAIN_WAIT_MS;
+    if (!this.areSlotsHeldForGood() || slots.waitingSince >= before) return;
+    if ((await others?.areSlotsHeldForGood()) === false) return;
+    // Other log-ins wait for a drain or a RESUME.
+    const waiters = slots.waitersBefore(before);
+    for (const login of this.#logins) {
+      if (waiters.has(login)) login.terminate(noPlace(config.num_init_children));
+    }
+  }
+
+  /** Is called once a second while clients wait for a slot. */
+  areSlotsHeldForGood(): boolean {
+    const { slots, coarseNow } = this.#engine;
+    for (const client of this.#inSession) {
+      if (!client.session.busy) client.idleSeenAt = coarseNow;
+    }
+    const holders = slots.all.map((slot) => {
+      const holder = this.holderOf(slot);
+      return holder instanceof Client ? holder : undefined;
+    });
+    const before = coarseNow - VAIN_WAIT_MS;
+    return this.#pausedAt < before && areHeldForGood(holders, before);
+  }
+
+  /**
+   * Ends the client with this number in SHOW pool_processes. Returns false when there is none.
+   */
+  kill(pid: number): boolean {
+    const client = [...this.#logins, ...this.#inSession].find(
+      ({ slot, sharesConnections, source }) =>
+        (slot !== undefined || sharesConnections) && source.pid === pid,
+    );
+    client?.terminate(byAdministrator());
+    return client !== undefined;
+  }
+
+  /** Ends the clients that wait for a slot. */
+  turnAway(): void {
+    for (const login of this.#logins) {
+      if (login.slot === undefined) login.terminate(byAdministrator());
+    }
+  }
+
+  terminateAll(): void {
+    for (const login of this.#logins) login.terminate(byAdministrator());
+    this.each((client) => client.terminate(byAdministrator()));
+    const giveUpLogins = () => {
+      for (const login of [...this.#logins]) this.gone(login);
+    };
+    setTimeout(giveUpLogins, LOGINS_END_MS).unref();
+  }
+}
+
+/** How long a stop waits for log-ins, in milliseconds. Their waits for LDAP, PAM or the name server cannot be interrupted. */
+const LOGINS_END_MS = 1000;
+
+/** The error for clients that are ended by a stop of pgpool or an operator. */
+export const byAdministrator = (): PgpoolError =>
+  new ShuttingDown("terminating connection due to administrator command");
+
+const noPlace = (places: number) =>
+  new TooManyClients("sorry, too many clients already", {
+    detail: `All ${places} places for clients are held by connections that stay open.`,
+    hint: "Make the client's connection pool smaller, let idle connections end, or raise num_init_children.",
+  });
+
+const tooManyShared = (limit: number) =>
+  new TooManyClients("sorry, too many clients already", {
+    detail: `${limit} clients share server connections.`,
+    hint: "Raise max_client_conn.",
+  });

@@ -1,0 +1,192 @@
+/**
+ * Ends deadlocks that span several nodes in native replication (core/routing/deadlocks.ts). When sessions have long
+ * been waiting for different nodes, it asks those for their lock waits, and cancels a statement of each cycle.
+ * In snapshot isolation it also finds sessions that wait in their turn for one that waits for the next turn.
+ */
+
+import type { Log } from "../../core/base/ports.ts";
+import { type ClusterState, type NodeId, replicates } from "../../core/base/state.ts";
+import {
+  commitDeadlocksOf,
+  confirmedBy,
+  type Deadlock,
+  deadlocksOf,
+  describeWait,
+  type WaitingSession,
+} from "../../core/routing/deadlocks.ts";
+import { errorResponse } from "../../core/wire/backend.ts";
+import { LockViews, type NodeAccess } from "../backend/lock_views.ts";
+import type { Client } from "../frontend/client.ts";
+import { furtherLogin } from "../pool/open_node.ts";
+import type { NodeWait, TurnPhase } from "../session/replication/node_wait.ts";
+import { asError } from "../transport/delivery.ts";
+
+/** So a client has waited for one to two seconds. PostgreSQL's default of deadlock_timeout is one. */
+const WAITED_TICKS = 2;
+/** The pause after a search in vain. Any slow statements cause searches, and each of these logs in to servers. */
+const PAUSE_TICKS = 5;
+
+interface SearchingEngine extends NodeAccess {
+  readonly state: ClusterState;
+  readonly log: Log;
+  readonly clients: { readonly inSession: Iterable<Client> };
+  readonly snapshots: { readonly isAwaited: boolean };
+}
+
+interface WaitingClient extends WaitingSession {
+  readonly client: Client;
+  readonly wait: NodeWait;
+  /** The value of `wait.ticks` at the beginning of the search. */
+  readonly ticks: number;
+}
+
+export class DeadlockSearch {
+  readonly #engine: SearchingEngine;
+  /** The ticks until the next search may begin; infinite during a search. */
+  #pause = 0;
+  #failures = 0;
+
+  constructor(engine: SearchingEngine) {
+    this.#engine = engine;
+  }
+
+  /** Is called once a second, after the ticks of the sessions. */
+  tick(): void {
+    if (!replicates(this.#engine.state) || --this.#pause > 0) return;
+    const waiting = this.#waitingClients();
+    const isAwaited = this.#engine.snapshots.isAwaited;
+    const inTurn = waiting.filter(({ wait }) => isAwaited && wait.turn.phase !== undefined);
+    if (inTurn.length > 0 || mayBeDeadlocked(waiting)) void this.#endWaits(waiting, inTurn);
+  }
+
+  /** The latest comes first, since it has probably closed the cycle. */
+  #waitingClients(): WaitingClient[] {
+    const waiting: WaitingClient[] = [];
+    for (const client of this.#engine.clients.inSession) {
+      const wait = client.activeSession?.requests.wait;
+      if (wait === undefined || wait.ticks < WAITED_TICKS) continue;
+      const pids = pidsOf(client);
+      waiting.push({ client, wait, ticks: wait.ticks, pids, cancellable: wait.cancellable });
+    }
+    return waiting.sort((a, b) => a.ticks - b.ticks);
+  }
+
+  async #endWaits(
+    waiting: readonly WaitingClient[],
+    inTurn: readonly WaitingClient[],
+  ): Promise<void> {
+    this.#pause = Number.POSITIVE_INFINITY;
+    const users = inTurn.length > 0 ? inTurn : waiting;
+    // After a failure another client's user logs in, as the first one may have reached its limit of connections.
+    const { client } = users[this.#failures % users.length] as WaitingClient;
+    const views = new LockViews(this.#engine, furtherLogin(client));
+    let hasEnded = false;
+    try {
+      hasEnded = await endDeferredTurns(views, inTurn.filter(isIn("takes_snapshot")));
+      for (const deadlock of await this.#searchCommits(views, waiting))
+        hasEnded = cancelVictim(deadlock, BEHIND_COMMIT) || hasEnded;
+      for (const deadlock of mayBeDeadlocked(waiting) ? await search(views, waiting) : [])
+        hasEnded = cancelVictim(deadlock, AMONG_NODES) || hasEnded;
+    } catch (error) {
+      this.#failures++;
+      const detail = asError(error).message;
+      this.#engine.log.write("LOG", "could not ask the nodes for a deadlock among them", {
+        detail,
+      });
+    } finally {
+      this.#pause = hasEnded ? 0 : PAUSE_TICKS;
+      views.close();
+    }
+  }
+
+  /** A session that waits for its snapshot goes on waiting as long as a commit does, unless its client cancels that. */
+  async #searchCommits(
+    views: LockViews,
+    waiting: readonly WaitingClient[],
+  ): Promise<readonly Deadlock<WaitingClient>[]> {
+    const committing = waiting.filter(isIn("commits"));
+    if (committing.length === 0) return [];
+    const nodes = nodesOf(waiting);
+    const withoutSnapshot = [...this.#engine.clients.inSession]
+      .filter((client) => client.activeSession?.requests.wait?.turn.phase === "awaits_snapshot")
+      .map((client) => ({ pids: pidsOf(client), cancellable: [] }));
+    if (withoutSnapshot.length === 0) return [];
+    const sessions = { committing, withoutSnapshot, others: waiting };
+    const found = commitDeadlocksOf(await views.waitsOn(nodes), sessions);
+    return found.length === 0 ? [] : confirmedBy(await views.waitsOn(nodes), found);
+  }
+}
+
+const pidsOf = ({ set }: Client) => set.backends.map((backend) => backend?.processId);
+
+const isIn =
+  (phase: TurnPhase) =>
+  ({ wait }: WaitingClient): boolean =>
+    wait.turn.phase === phase;
+
+/** The nodes whose answers are due, ascending. */
+const nodesOf = (waiting: readonly WaitingClient[]): readonly NodeId[] =>
+  [...new Set(waiting.flatMap(({ wait }) => wait.nodes))].sort((a, b) => a - b);
+
+const mayBeDeadlocked = (waiting: readonly WaitingClient[]): boolean =>
+  waiting.length >= 2 && nodesOf(waiting).length >= 2;
+
+/**
+ * A SERIALIZABLE READ ONLY DEFERRABLE transaction gets its snapshot only when other transactions have ended, which cannot
+ * commit during its turn. It needs no turn, as it writes nothing that could differ between the nodes.
+ */
+async function endDeferredTurns(
+  views: LockViews,
+  inTurn: readonly WaitingClient[],
+): Promise<boolean> {
+  let hasEnded = false;
+  for (const node of nodesOf(inTurn)) {
+    const deferred = await views.safeSnapshotWaitsOn(node);
+    for (const { client, wait, ticks, pids } of inTurn) {
+      // A session that has heard from a node meanwhile may be in its next transaction.
+      if (wait.ticks < ticks || wait.turn.phase !== "takes_snapshot") continue;
+      if (!deferred.some((pid) => pid === pids[node])) continue;
+      client.session.run(() => wait.turn.leave());
+      hasEnded = true;
+    }
+  }
+  return hasEnded;
+}
+
+async function search(
+  views: LockViews,
+  waiting: readonly WaitingClient[],
+): Promise<readonly Deadlock<WaitingClient>[]> {
+  const nodes = nodesOf(waiting);
+  // A cycle needs waits on two nodes. The lowest one is asked last, as it is usually the main node with most waits.
+  const onOthers = await views.waitsOn(nodes.slice(1));
+  if (onOthers.length === 0) return [];
+  const waits = [...onOthers, ...(await views.waitsOn(nodes.slice(0, 1)))];
+  let found = deadlocksOf(waits, waiting);
+  if (found.length === 0) {
+    // The log must also tell of a deadlock in which nothing may be cancelled.
+    const anybody = waiting.map((each) => ({ ...each, cancellable: nodes }));
+    found = deadlocksOf(waits, anybody);
+  }
+  // The nodes have answered at different moments. Waits that are still there have existed at the same time.
+  return found.length === 0 ? [] : confirmedBy(await views.waitsOn(nodes), found);
+}
+
+const AMONG_NODES = "The deadlock spans several nodes";
+const BEHIND_COMMIT = "The last process may take its snapshot only after this commit";
+
+/** Returns false when the statement has gone on meanwhile, or must not be cancelled. */
+function cancelVictim({ victim, node, cycle }: Deadlock<WaitingClient>, cause: string): boolean {
+  const { client, wait, ticks } = victim;
+  if (client.activeSession === undefined || wait.ticks < ticks) return false;
+  const mayCancel = wait.cancellable.includes(node);
+  const message = "deadlock detected";
+  const detail = cycle.map(describeWait).join("\n");
+  const hint = mayCancel
+    ? `${cause}, so pgpool cancels the statement.`
+    : `${cause}. pgpool cancels nothing, as the nodes could then differ.`;
+  client.log.write("WARNING", message, { detail, hint });
+  const error = errorResponse({ severity: "ERROR", code: "40P01", message, detail, hint });
+  if (mayCancel) client.session.run(() => wait.cancel(node, error));
+  return mayCancel;
+}

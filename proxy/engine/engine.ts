@@ -1,0 +1,595 @@
+/**
+ * One data plane: clients, slots, pools, routing rules and caches. It has no global state, so that there
+ * may be several. The control plane gives it each new `ClusterState`, and learns of lost connections and
+ * the like.
+ */
+
+import { setImmediate } from "node:timers/promises";
+import { isDeepStrictEqual } from "node:util";
+import type { AdminAnswer } from "../../core/admin/answer.ts";
+import type { PgpoolError } from "../../core/base/errors.ts";
+import type { Clock, Log, Random } from "../../core/base/ports.ts";
+import type { ClusterState, NodeId } from "../../core/base/state.ts";
+import { isLive, primaryOrMain, replicates } from "../../core/base/state.ts";
+import { clampDelay } from "../../core/base/timer.ts";
+import { deposedNodes } from "../../core/cluster/succession.ts";
+import { isFailoverExternal } from "../../core/config/external_failover.ts";
+import { consistencyOf } from "../../core/config/read_consistency.ts";
+import type { Config } from "../../core/config/schema.ts";
+import { type Limits, limitsOf, type Part } from "../../core/config/workers.ts";
+import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
+import type { KeptConnectionFacts } from "../../core/sql/analysis/kept_connections.ts";
+import type { LoginWorld } from "../auth/startup.ts";
+import type { Backend, BackendAddress, BackendWorld } from "../backend/backend.ts";
+import { type CancelKey, CancelKeys, type Cancellable } from "../backend/cancel_keys.ts";
+import { Draining } from "../backend/draining.ts";
+import { Endpoints } from "../backend/endpoints.ts";
+import type { EngineControl } from "../backend/engine_control.ts";
+import { ServerQuestions } from "../backend/server_questions.ts";
+import type { Versioned } from "../cache/cached_database.ts";
+import { QueryCache } from "../cache/query_cache.ts";
+import { RecentWrites } from "../cache/recent_writes.ts";
+import { RelationCache } from "../cache/relcache.ts";
+import type { SharedResults } from "../cache/shared_results.ts";
+import type { Client } from "../frontend/client.ts";
+import type { LoginEngine } from "../frontend/client_login.ts";
+import type { ConsoleAnswer } from "../frontend/console.ts";
+import { LoginDelays } from "../frontend/login_delays.ts";
+import type { OtherEngines } from "../frontend/other_engines.ts";
+import type { StatementParser } from "../parser/parser.ts";
+import { Gate } from "../pool/gate.ts";
+import { KeptAccess } from "../pool/kept_access.ts";
+import { LateResets } from "../pool/late_resets.ts";
+import { type BackendSet, isComplete, Pool } from "../pool/pool.ts";
+import { type SlotRecord, Slots } from "../pool/slots.ts";
+import { SlowStandbys } from "../pool/slow_standbys.ts";
+import { needsRebalancing } from "../routing/balance.ts";
+import { type RoutingRules, routingRules } from "../routing/rules.ts";
+import { CommonRequests } from "../session/forwarding/fast_path/known_requests.ts";
+import { SnapshotGate } from "../session/handler/snapshots.ts";
+import { FirstRoutes } from "../session/routing/remembered_routes.ts";
+import { Counters } from "../stats/counters.ts";
+import { Meters } from "../stats/meter.ts";
+import { SharedPools } from "../transaction_pool/shared_pools.ts";
+import type { UserPools } from "../transaction_pool/user_pools.ts";
+import type { Conn } from "../transport/conn.ts";
+import { randomBytes } from "../util/random_bytes.ts";
+import { Clients } from "./clients.ts";
+import { CompiledCode } from "./compiled_code.ts";
+import { DeadlockSearch } from "./deadlock_search.ts";
+
+/** Answers SHOW pool_nodes and the like, and PGPOOL commands. */
+export type AnswerAdmin = (client: Client, facts: StatementFacts) => AdminAnswer;
+
+export type EngineOptions = {
+  readonly config: Config;
+  readonly state: ClusterState;
+  readonly parser: StatementParser;
+  readonly login: LoginWorld;
+  readonly backendWorld: BackendWorld;
+  readonly control: EngineControl;
+  readonly answer: AnswerAdmin;
+  readonly log: Log;
+  /** See `engineClock`. */
+  readonly clock: Clock;
+  /** The machine's clock. The default is `clock`. */
+  readonly timeOfDay?: Clock;
+  /** A clock in fractions of milliseconds that begins with the process. */
+  readonly steadyClock: Clock;
+  readonly random: Random;
+  readonly pid: number;
+  readonly console?: ConsoleAnswer;
+  /**
+   * Passes on a cancel request for a client of another process. Resolves to whether that process has the
+   * client.
+   */
+  readonly cancelElsewhere?: (key: CancelKey) => Promise<boolean>;
+  /** Whether another process of this pgpool may still serve clients. */
+  readonly hasClientsElsewhere?: () => boolean;
+  /** A client has changed definitions in a database, or in all. */
+  readonly onRedefined?: (database: string | undefined) => void;
+  /** A statement of a client concerns the connections that other processes keep. */
+  readonly onKeptConcerned?: (facts: KeptConnectionFacts) => void;
+  /** Set when there are several engines. */
+  readonly among?: {
+    readonly part: Part;
+    readonly others: OtherEngines;
+    /** The engine's first slots. Another engine may need some of them later. */
+    readonly slots: readonly SlotRecord[];
+    /** Places of max_client_conn that it has of other engines; negative when they have some of its own. */
+    readonly sharedPlaces: number;
+  };
+  /** Returns the statement for the log, without passwords. */
+  readonly redact: (sql: string) => string;
+  /** The results that several pgpools share. Without it this pgpool stores its own. */
+  readonly sharedResults?: (onChanged: (dependency: Versioned) => void) => SharedResults;
+};
+
+const tickMs = 1000;
+/**
+ * A longer session may have read its role after that was altered, which hides the change from `KeptAccess`.
+ * So its connections are opened again, which costs little in comparison.
+ */
+const LONG_SESSION_MS = 60_000;
+
+export class Engine implements LoginEngine {
+  config: Config;
+  /** The engine's part of the limits. */
+  limits: Limits;
+  readonly #part: Part | undefined;
+  readonly others: OtherEngines | undefined;
+  rules: RoutingRules;
+  login: LoginWorld;
+  backendWorld: BackendWorld;
+  readonly parser: StatementParser;
+  readonly relcache: RelationCache;
+  /** Undefined when each session asks the catalogs itself. */
+  readonly firstRoutes: FirstRoutes | undefined;
+  readonly commonRequests = new CommonRequests();
+  readonly writes: RecentWrites;
+  readonly readConsistency: Config["read_consistency"];
+  /** Records changes and reads for the query cache and read_consistency; undefined without both. */
+  readonly changes: QueryCache | undefined;
+  readonly control: EngineControl;
+  readonly log: Log;
+  readonly clock: Clock;
+  readonly timeOfDay: Clock;
+  /** How far `timeOfDay` is ahead of `clock`. It is rounded to seconds, so that SHOW prints the same times again. */
+  clockStepMs = 0;
+  readonly steadyClock: Clock;
+  readonly keptAccess: KeptAccess;
+  readonly lateResets = new LateResets();
+  readonly loginDelays = new LoginDelays(this);
+  readonly random: Random;
+  readonly pid: number;
+  readonly startedAt: number;
+  readonly pool: Pool;
+  readonly slots: Slots;
+  readonly sharedPools: SharedPools;
+  readonly counters = new Counters();
+  readonly meters: Meters;
+  readonly gate = new Gate();
+  readonly clients: Clients;
+  readonly draining: Draining;
+  /** Answers the commands of the console; undefined when there is no console. */
+  readonly console: ConsoleAnswer | undefined;
+  readonly snapshots = new SnapshotGate();
+  readonly replicaChunks = { value: 0 };
+  readonly endpoints: Endpoints = new Endpoints(this);
+  readonly servers = new ServerQuestions(this);
+  readonly loggedQueryFailures = new Set<string>();
+  readonly slowStandbys = new SlowStandbys(
+    // A detached node is not asked, as the control plane checks it.
+    async (node) => !isLiveIn(this.#state, node) || (await this.servers.takesConnections(node)),
+    (node, isDoubtful) => this.#noteDoubt(node, isDoubtful),
+  );
+  /** The value of `clock()` at the last second, which is cheap to read for each chunk. */
+  coarseNow: number;
+  readonly answer: AnswerAdmin;
+  /** Returns the statement for the log, without passwords. */
+  readonly shown: (sql: string) => string;
+  readonly #cancelElsewhere: EngineOptions["cancelElsewhere"];
+  readonly #onKeptConcerned: EngineOptions["onKeptConcerned"];
+  readonly #hasClientsElsewhere: () => boolean;
+  readonly cancelKeys = new CancelKeys<Cancellable>(randomBytes);
+  #state: ClusterState;
+  isClosing = false;
+  readonly #compiledCode = new CompiledCode();
+  readonly #deadlocks = new DeadlockSearch(this);
+  #ticker: ReturnType<typeof setInterval> | undefined;
+
+  constructor(options: EngineOptions) {
+    const { config, clock } = options;
+    this.config = config;
+    this.#part = options.among?.part;
+    this.others = options.among?.others;
+    this.clients = new Clients(this, options.among?.sharedPlaces ?? 0);
+    this.limits = this.#part === undefined ? config : limitsOf(config, this.#part);
+    this.rules = routingRules(config);
+    this.login = options.login;
+    this.backendWorld = options.backendWorld;
+    this.parser = options.parser;
+    this.relcache = new RelationCache({
+      sizeMax: config.relcache_size,
+      expireMs: config.relcache_expire * 1000,
+      shared: config.enable_shared_relcache,
+      clock,
+      onRedefined: (database) => {
+        this.#doubtHiddenCode(database);
+        options.onRedefined?.(database);
+      },
+    });
+    this.firstRoutes = config.enable_shared_relcache ? new FirstRoutes() : undefined;
+    this.writes = new RecentWrites({
+      clock,
+      sizeMax: config.track_table_mutation_table_size,
+      params: config,
+    });
+    this.readConsistency = consistencyOf(config);
+    this.changes =
+      config.memory_cache_enabled || this.readConsistency !== "eventual"
+        ? new QueryCache({
+            params: { ...config, read_consistency: this.readConsistency },
+            clock: options.steadyClock,
+            ...(options.sharedResults && { shared: options.sharedResults }),
+          })
+        : undefined;
+    this.control = options.control;
+    this.log = options.log;
+    this.clock = clock;
+    this.timeOfDay = options.timeOfDay ?? clock;
+    this.steadyClock = options.steadyClock;
+    this.keptAccess = new KeptAccess(options.steadyClock);
+    this.meters = new Meters(options.steadyClock);
+    this.random = options.random;
+    this.pid = options.pid;
+    this.answer = options.answer;
+    this.console = options.console;
+    this.shown = options.redact;
+    this.#cancelElsewhere = options.cancelElsewhere;
+    this.#onKeptConcerned = options.onKeptConcerned;
+    this.#hasClientsElsewhere = options.hasClientsElsewhere ?? (() => false);
+    this.#state = options.state;
+    this.draining = new Draining(this, options.state);
+    this.startedAt = clock();
+    this.coarseNow = this.startedAt;
+    const count = config.num_init_children;
+    this.pool = new Pool({ slotCount: count, placesPerSlot: config.max_pool });
+    this.slots = new Slots({
+      count,
+      firstPid: options.pid + 1,
+      now: this.coarseNow,
+      given: options.among?.slots,
+      onWait: () => this.others?.loadChanged(),
+    });
+    this.sharedPools = new SharedPools(this, this.log);
+    this.#ticker = setInterval(() => this.#tick(), tickMs);
+  }
+
+  get state(): ClusterState {
+    return this.#state;
+  }
+
+  get othersPromote(): boolean {
+    return isFailoverExternal(this.config);
+  }
+
+  get clientCount(): number {
+    return this.clients.count;
+  }
+
+  /**
+   * This pgpool is the leader from now on. Other pgpools may have written, so it knows of no recent writes.
+   */
+  startCold(): void {
+    this.writes.startCold();
+    this.changes?.othersWrote();
+    const { track_table_mutation_cold_start_duration: duration } = this.config;
+    if (!this.rules.tracksWrites || duration === 0) return;
+    this.log.write("LOG", `track_table_mutation: global cold start for ${duration} ms`);
+  }
+
+  addressOf(node: NodeId): BackendAddress {
+    const backend = this.config.backends[node];
+    return {
+      id: node,
+      hostname: backend?.hostname ?? "",
+      port: backend?.port ?? 0,
+      connectTimeoutMs: backend?.connect_timeout ?? 10_000,
+    };
+  }
+
+  accept(conn: Conn): void {
+    this.clients.accept(conn, this.isClosing);
+  }
+
+  // ---------------------------------------------------------------- backends
+
+  /** Whether a client may use these connections now. */
+  isUsable({ backends, openedAs, isRetired }: BackendSet): boolean {
+    if (isRetired) return false;
+    // Only that server is asked before a log-in, so the parameters of another one may be outdated.
+    if (openedAs !== undefined && openedAs.node !== primaryOrMain(this.#state)) return false;
+    return isComplete(backends, this.#state, (node) => this.slowStandbys.isDoubtful(node));
+  }
+
+  keep(set: BackendSet): void {
+    const now = this.clock();
+    const isLong = now - set.takenAt >= LONG_SESSION_MS;
+    const isOutdated = set.isOutdated || isLong || set.openedAs === undefined || set.hasOtherUser;
+    if (this.isClosing || isOutdated || !this.isUsable(set) || !this.pool.release(set, now)) {
+      this.discard(set);
+      return;
+    }
+    const lost = ({ node }: Backend) => {
+      this.discard(set);
+      this.control.lost(node, "shutdown", "an idle connection was closed by the server");
+    };
+    for (const backend of set.backends) backend?.watch(lost);
+  }
+
+  serverReplaced(node: NodeId): void {
+    const { hostname, port } = this.addressOf(node);
+    this.log.write(
+      "LOG",
+      `a server of DB node ${node} (${hostname}:${port}) was replaced or restarted`,
+      {
+        detail: "Remaining connections to the previous server are closed.",
+      },
+    );
+    if (node === primaryOrMain(this.#state)) {
+      // The new server may lack the last commits, or have other OIDs.
+      this.changes?.clear("failover");
+      this.redefinedElsewhere(undefined);
+      this.sharedPools.forgetGreetings();
+    }
+    this.closeRetired();
+  }
+
+  closeRetired(): void {
+    for (const set of this.pool.removeIdle((each) => each.isRetired)) set.close();
+    for (const { pool } of this.sharedPools.all()) pool.closeRetired();
+    this.clients.each((client) => client.closeRetired());
+  }
+
+  /** A statement concerns connections that are kept for other clients. */
+  keptConcerned(facts: KeptConnectionFacts): void {
+    this.#onKeptConcerned?.(facts);
+    this.adjustKept(facts);
+  }
+
+  /** Gives up what such a statement makes invalid. It may be that of a client of another engine. */
+  adjustKept({ vacates, altersRoles }: KeptConnectionFacts): void {
+    for (const database of vacates) this.vacate(database);
+    if (!altersRoles) return;
+    this.keptAccess.doubt();
+    this.sharedPools.mustProve();
+    this.login.serverPasswords?.forget();
+  }
+
+  /** A client of another engine has changed definitions in a database, or in all. */
+  redefinedElsewhere(database: string | undefined): void {
+    this.relcache.invalidate(database);
+    this.#doubtHiddenCode(database);
+  }
+
+  /** A trigger that one user creates also runs for the others. */
+  #doubtHiddenCode(database: string | undefined): void {
+    for (const { pools } of this.sharedPools.all()) {
+      if (database === undefined || pools.database === database) pools.hiddenCode.doubt();
+    }
+  }
+
+  /**
+   * Closes the idle connections to a database, or all. Those in use are closed when their clients have left.
+   */
+  vacate(database: string | undefined): void {
+    this.closeIdle(database);
+    for (const { set } of this.clients.loggingIn)
+      if (set && isOf(set, database)) set.isOutdated = true;
+    for (const { set, leases } of this.clients.inSession) {
+      if (leases === undefined && isOf(set, database)) set.isOutdated = true;
+    }
+  }
+
+  closeIdle(database: string | undefined): void {
+    this.sharedPools.renew(database);
+    this.#closeSets(database);
+  }
+
+  #closeSets(database: string | undefined): void {
+    for (const set of this.pool.removeIdle((each) => isOf(each, database))) set.close();
+  }
+
+  resume(database: string | undefined): boolean {
+    const isResumed = this.gate.resume(database);
+    this.clients.each((client) => client.held?.goOn());
+    return isResumed;
+  }
+
+  discard(set: BackendSet): void {
+    this.pool.remove(set);
+    set.close();
+  }
+
+  /**
+   * The node whose server process has this id and serves one of pgpool's connections. Servers on different
+   * machines may use the same id. Then the primary's is meant, as clients know the ids of its processes.
+   */
+  nodeOfPid(pid: number): NodeId | undefined {
+    const preferred = primaryOrMain(this.#state);
+    let found: NodeId | undefined;
+    for (const { node, pid: known } of this.serverProcesses()) {
+      if (known !== pid) continue;
+      if (node === preferred) return preferred;
+      found ??= node;
+    }
+    return found ?? this.others?.nodeOfPid(pid);
+  }
+
+  /** The server processes of pgpool's connections. */
+  *serverProcesses(): Generator<{ readonly node: NodeId; readonly pid: number }> {
+    yield* this.sharedPools.processes();
+    for (const { backends } of this.#sets()) {
+      for (const backend of backends) {
+        if (backend === undefined || backend.closed) continue;
+        yield { node: backend.node, pid: backend.processId };
+      }
+    }
+  }
+
+  *#sets(): Generator<BackendSet> {
+    for (const { set } of this.clients.loggingIn) if (set !== undefined) yield set;
+    for (const { set } of this.clients.inSession) yield set;
+    yield* this.pool.idle();
+  }
+
+  // ---------------------------------------------------------------- cancel requests
+
+  async cancel(key: CancelKey, log = this.log): Promise<boolean> {
+    const client = this.cancelKeys.holderOf(key);
+    await client?.cancel(log);
+    if (client !== undefined || (await this.#cancelElsewhere?.(key)) === true) return true;
+    const { processId, secretKey } = key;
+    log.write("LOG", `invalid cancel key: pid:${processId} keylen:${secretKey.length}`);
+    return false;
+  }
+
+  // ---------------------------------------------------------------- changes from outside
+
+  publish(told: ClusterState): void {
+    const before = this.#state;
+    const toldBefore = this.draining.told;
+    const state = this.draining.seen(told);
+    this.#state = state;
+    this.writes.noteDelay(longestDelayMs(state));
+    // A drained node is gone twice: when sessions begin to leave it, and when it really goes down.
+    const hasMoved = movesWrites(before, state) || movesWrites(toldBefore, told);
+    // A standby that has served in place of a primary replays the rest of its WAL at its promotion.
+    const isPromoted = state.primary !== undefined && state.primary !== before.primary;
+    // At the start nothing was read yet, and the results in memcached stay valid.
+    const hasRead = (this.changes?.selects ?? 0) > 0;
+    if (hasMoved || (isPromoted && hasRead)) this.changes?.clear("failover");
+    const drained = goneNodes(before, state).filter(({ isDraining }) => isDraining);
+    const deposed = deposedNodes(toldBefore, told, this.config.backends);
+    const gone = [...drained, ...goneNodes(toldBefore, told), ...deposed];
+    const unusable = this.pool.removeIdle((set) => !this.isUsable(set));
+    for (const set of unusable) set.close();
+    this.sharedPools.publish(state);
+    if (before.primary !== state.primary) this.sharedPools.forgetGreetings();
+    for (const { id } of gone) this.slowStandbys.trust(id);
+    const joined = replicates(state)
+      ? state.nodes.filter((node) => isLive(node) && !isLiveIn(before, node.id))
+      : [];
+    this.clients.each((client) => client.clusterChanged(gone, joined));
+    if (needsRebalancing(before, state))
+      this.clients.each(({ leases }) => leases?.rebalance("cluster"));
+    this.endpoints.clusterChanged(before);
+    for (const tell of this.#stateWaiters) tell();
+  }
+  readonly #stateWaiters = new Set<() => void>();
+
+  /** Resolves at the next change of the cluster, at the latest after `timeoutMs`. */
+  async stateChanged(timeoutMs: number): Promise<void> {
+    const { promise, resolve } = Promise.withResolvers<void>();
+    const timer = setTimeout(resolve, clampDelay(timeoutMs));
+    this.#stateWaiters.add(resolve);
+    await promise;
+    clearTimeout(timer);
+    this.#stateWaiters.delete(resolve);
+  }
+
+  // ---------------------------------------------------------------- servers in doubt
+
+  #noteDoubt(node: NodeId, isDoubtful: boolean): void {
+    if (!isLiveIn(this.#state, node)) return;
+    const { hostname, port } = this.addressOf(node);
+    const text = isDoubtful
+      ? `DB node ${node} (${hostname}:${port}) keeps log-ins waiting: they go on without it until it answers`
+      : `DB node ${node} (${hostname}:${port}) is used by log-ins again`;
+    this.log.write(isDoubtful ? "WARNING" : "LOG", text);
+  }
+
+  reconfigure(config: Config, login: LoginWorld, backendWorld: BackendWorld): void {
+    const previous = this.config;
+    this.config = config;
+    this.limits = this.#part === undefined ? config : limitsOf(config, this.#part);
+    this.rules = routingRules(config);
+    this.writes.configure(config);
+    this.changes?.configure({ ...config, read_consistency: this.readConsistency });
+    this.login = login;
+    const isTlsChanged = !isDeepStrictEqual(this.backendWorld.tls, backendWorld.tls);
+    this.backendWorld = backendWorld;
+    // Pooled connections may not satisfy the new TLS settings.
+    if (isTlsChanged && config.backend_sslmode !== "") this.vacate(undefined);
+    this.clients.each((client) => client.reconfigured(previous));
+  }
+
+  #tick(): void {
+    this.coarseNow = this.clock();
+    this.clockStepMs = Math.round((this.timeOfDay() - this.coarseNow) / 1000) * 1000;
+    this.changes?.tick();
+    this.meters.tick();
+    this.#compiledCode.tick();
+    this.others?.tick();
+    this.snapshots.tick();
+    this.sharedPools.tick();
+    this.clients.tick(this.draining.mustAllLeave);
+    this.#deadlocks.tick();
+    this.endpoints.tick();
+    this.#ageIdleSets();
+  }
+
+  #ageIdleSets(): void {
+    const { connection_life_time: lifeSeconds, server_check_delay: checkSeconds } = this.config;
+    for (const set of this.pool.idle())
+      set.needsCheck = checkSeconds > 0 && this.coarseNow - set.releasedAt >= checkSeconds * 1000;
+    if (lifeSeconds === 0) return;
+    const before = this.coarseNow - lifeSeconds * 1000;
+    for (const set of this.pool.removeIdle((each) => each.releasedAt <= before)) set.close();
+  }
+
+  /** The number of active clients. All clients of another process count as one. */
+  get busyCount(): number {
+    return this.clients.busyCount + (this.#hasClientsElsewhere() ? 1 : 0);
+  }
+
+  // ---------------------------------------------------------------- the end
+
+  /**
+   * Keeps no connections for further clients, and resolves when the last one has left. Those that the present clients share
+   * stay open, as the server may not accept their log-in again.
+   */
+  async untilEmpty(): Promise<void> {
+    this.isClosing = true;
+    this.#closeSets(undefined);
+    await this.clients.untilEmpty();
+    await this.sharedPools.close();
+    // Sockets send the clients' last errors in their next turn, which lies between these two.
+    await setImmediate();
+    await setImmediate();
+    clearInterval(this.#ticker);
+    this.changes?.shared?.close();
+    this.slowStandbys.stop();
+    this.#ticker = undefined;
+  }
+
+  /** Undefined while memory_cache_enabled is off. */
+  get queryCache(): QueryCache | undefined {
+    return this.changes?.keepsResults ? this.changes : undefined;
+  }
+
+  terminateClientsOf(pools: UserPools, error: PgpoolError): void {
+    this.clients.each((client) => client.leases?.pools === pools && client.terminate(error));
+  }
+
+  /** Ends all clients, and stops pooling. */
+  terminateAll(): void {
+    this.isClosing = true;
+    this.closeIdle(undefined);
+    this.clients.terminateAll();
+  }
+}
+
+/** The longest delay of the live standbys whose delay is known as a time. */
+function longestDelayMs(state: ClusterState): number {
+  let longest = 0;
+  for (const node of state.nodes) {
+    if (isLive(node) && node.delayByTime && node.delay > longest) longest = node.delay;
+  }
+  return longest / 1000;
+}
+
+const isLiveIn = (state: ClusterState, id: NodeId): boolean => {
+  const node = state.nodes[id];
+  return node !== undefined && isLive(node);
+};
+
+const goneNodes = (before: ClusterState, after: ClusterState) =>
+  after.nodes.filter((node) => !isLive(node) && isLiveIn(before, node.id));
+
+const movesWrites = (before: ClusterState, after: ClusterState): boolean =>
+  primaryOrMain(before) !== primaryOrMain(after);
+
+const isOf = ({ identity }: BackendSet, database: string | undefined): boolean =>
+  database === undefined || identity.database === database;

@@ -1,0 +1,553 @@
+/**
+ * A client in a session, until its end. It passes on what the client sends, carries out what the session
+ * wants to have done, and gives the connections to the servers back. Its log-in is over (`ClientLogin`).
+ */
+
+import type { AdminAnswer } from "../../core/admin/answer.ts";
+import { CanceledWhileWaiting, type PgpoolError } from "../../core/base/errors.ts";
+import type { Log } from "../../core/base/ports.ts";
+import { type BackendNode, isLive, type NodeId } from "../../core/base/state.ts";
+import { clampDelay } from "../../core/base/timer.ts";
+import type { Config } from "../../core/config/schema.ts";
+import { rebase } from "../../core/config/session.ts";
+import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
+import { toErrorResponse } from "../../core/wire/backend.ts";
+import type { StartupRequest } from "../auth/startup.ts";
+import { asPromoted, type Backend, changedParameters } from "../backend/backend.ts";
+import {
+  type CancelKey,
+  type CancelKeys,
+  type Cancellable,
+  cancelOn,
+  leftRunning,
+} from "../backend/cancel_keys.ts";
+import { isDraining } from "../backend/draining.ts";
+import { greetingOf } from "../backend/greeting.ts";
+import { resetQueriesOf } from "../backend/reset_queries.ts";
+import { type LateResets, mayBeResetLate } from "../pool/late_resets.ts";
+import { BackendSet } from "../pool/pool.ts";
+import { SessionReset, usedIn } from "../pool/reset.ts";
+import type { Holder, Slot, SlotActivity } from "../pool/slots.ts";
+import { routingRules } from "../routing/rules.ts";
+import { UNEXAMINED } from "../session/forwarding/failover/node_changes.ts";
+import type { SessionEnd } from "../session/handler/ports.ts";
+import { IDLE, type NodeLink } from "../session/protocol/due_response.ts";
+import { cancelledWithoutPrimary, type Session } from "../session/session.ts";
+import type { StatementSharing } from "../session/statements/shared_statements.ts";
+import { Meter } from "../stats/meter.ts";
+import {
+  ClientLeases,
+  type LeaseHost,
+  type SharedAccess,
+} from "../transaction_pool/client_leases.ts";
+import { isDenied } from "../transaction_pool/login_refused.ts";
+import { type Channel, ChannelClosed } from "../transport/channel.ts";
+import { type Conn, type ConnHandler, deaf } from "../transport/conn.ts";
+import { type ClientSource, logDisconnection, logError, logMistake } from "./client_log.ts";
+import type { EngineServices } from "./engine_services.ts";
+import { HeldMessages } from "./held_messages.ts";
+import { NotedStatements } from "./noted_statements.ts";
+import { Reconnection } from "./reconnection.ts";
+import { ServerHandler } from "./server_handler.ts";
+import { type NoticedClient, SessionLog } from "./session_log.ts";
+import { attachedMeanwhile, newSession, type SessionOwner } from "./session_start.ts";
+
+/** What the engine does for clients in a session. */
+export interface ClientServices extends EngineServices {
+  readonly cancelKeys: CancelKeys<Cancellable>;
+  readonly lateResets: LateResets;
+  readonly clients: { gone(client: Client): void };
+  /** Answers SHOW pool_nodes and its kin, and PGPOOL commands. */
+  answer(client: Client, facts: StatementFacts): AdminAnswer;
+}
+
+/** What the log-in of a client has found. */
+export type Admission = {
+  readonly conn: Conn;
+  readonly source: ClientSource;
+  readonly log: Log;
+  readonly startedAt: number;
+  readonly request: StartupRequest;
+  /** Undefined for a client that shares connections. */
+  readonly slot: Slot | undefined;
+  readonly access: BackendSet | SharedAccess;
+};
+
+/**
+ * The session, the leases and the client's socket call this class directly. Separate objects with functions
+ * for them would take a quarter of the memory of an idle client.
+ */
+export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandler, Holder {
+  readonly #engine: ClientServices;
+  readonly conn: Conn;
+  readonly source: ClientSource;
+  readonly startedAt: number;
+  readonly request: StartupRequest;
+  readonly slot: Slot | undefined;
+  readonly log: Log;
+  readonly set: BackendSet;
+  readonly session: Session;
+  /** Undefined when the client has connections of its own. */
+  readonly leases: ClientLeases | undefined;
+  readonly meter: Meter;
+  readonly notes: NotedStatements;
+  /** The time of the client's last message in milliseconds, by the engine's coarse clock. */
+  lastHeardAt: number;
+  /** `lastHeardAt` at the last tick. */
+  #heardBeforeTick = 0;
+  /** The last tick at which the client waited for an answer. */
+  busySeenAt = 0;
+  /** The last time when the client was seen idle while others waited for a slot. */
+  idleSeenAt = 0;
+  /** Only the `ChangingSet` of `Clients` uses this. */
+  indexInSet = -1;
+  /** The configuration after the client's own PGPOOL SET commands. */
+  #own: Config | undefined;
+  #cancelKey: CancelKey | undefined;
+  /** The client's messages while its database is paused. */
+  held: HeldMessages | undefined;
+  /** Is created when a server is lost. */
+  #reconnection: Reconnection | undefined;
+  /** Whether a server has reported a new value, which the next client must not be greeted with. */
+  #hasChangedParameters = false;
+  #done = false;
+  /** The clean-up of the server connections after the session. */
+  #reset: SessionReset | undefined;
+
+  /** Throws when the servers have changed since the log-in. Then the connections are still the caller's. */
+  constructor(engine: ClientServices, admission: Admission) {
+    const { access, request } = admission;
+    this.#engine = engine;
+    this.conn = admission.conn;
+    this.source = admission.source;
+    this.startedAt = admission.startedAt;
+    this.request = request;
+    this.slot = admission.slot;
+    this.lastHeardAt = engine.coarseNow;
+    this.notes = new NotedStatements(this, engine);
+    this.log = new SessionLog(admission.log, this);
+    if (access instanceof BackendSet) this.set = access;
+    else {
+      this.leases = new ClientLeases(access, this);
+      this.set = this.leases.openAll(request, engine);
+    }
+    this.session = newSession(this, engine);
+    this.meter = new Meter(this.session, engine.meters, request.database);
+  }
+
+  /** The client is let in. `channel` may have received more than the log-in. */
+  begin(channel: Channel | undefined): void {
+    const { conn, set, session } = this;
+    const main = set.backends[session.primaryLink.id];
+    this.session.observer = this.notes.observer;
+    for (const backend of set.backends) if (backend !== undefined) this.#attach(backend);
+    // The primary may have been lost meanwhile. Then the client has received an error.
+    if (this.#done || main === undefined) return;
+    const { processId, secretKey } = main;
+    // With shared connections the server process changes, so the client gets a number of pgpool.
+    const ownId = this.leases === undefined ? processId : this.source.pid;
+    this.#cancelKey = this.#engine.cancelKeys.issue({ processId: ownId, secretKey }, this);
+    const rest = channel?.takeRest() ?? [];
+    conn.handler = this;
+    conn.resume();
+    conn.send(greetingOf(main, this.#cancelKey));
+    for (const chunk of rest) this.onData(chunk);
+  }
+
+  // ---------------------------------------------------------------- its configuration
+
+  get config(): Config {
+    return this.#own ?? this.#engine.config;
+  }
+
+  /** Applies PGPOOL SET and RESET. */
+  configure(config: Config): void {
+    this.#own = config === this.#engine.config ? undefined : config;
+    this.source.ownLogSettings = this.#own;
+    this.session.router.useRules(this.#own && routingRules(this.#own));
+    this.session.observer = this.notes.observer;
+  }
+
+  /** The configuration was reloaded. The client's own settings stay. */
+  reconfigured(base: Config): void {
+    if (this.#own !== undefined) this.configure(rebase(this.#own, base, this.#engine.config));
+    else this.session.observer = this.notes.observer;
+  }
+
+  // ---------------------------------------------------------------- what SHOW tells of it
+
+  get slotTakenAt(): number {
+    return this.set.takenAt;
+  }
+
+  get activity(): SlotActivity {
+    if (this.session.busy) return "Execute command";
+    if (this.isHeld) return "Wait for server connection";
+    return this.session.inTransaction ? "Idle in transaction" : "Idle";
+  }
+
+  // ---------------------------------------------------------------- its socket
+
+  get client(): Conn {
+    return this.conn;
+  }
+
+  onData(chunk: Uint8Array): void {
+    const engine = this.#engine;
+    this.lastHeardAt = engine.coarseNow;
+    try {
+      if (engine.gate.isShut && this.#hold(chunk)) return;
+      this.meter.fromClient(chunk);
+    } catch (error) {
+      this.session.fail(error);
+    }
+  }
+
+  onDrain(): void {
+    this.session.clientDrained();
+  }
+
+  /** A waiting statement of a client that leaves must not run, nor delay those behind it. */
+  onLeaving(): void {
+    if (this.isHeld || this.leases?.isWaiting)
+      this.session.end({ kind: "broken", why: "the client left while it waited" });
+  }
+
+  onClose(error: Error | undefined): void {
+    logMistake(this.log, error);
+    this.session.end({ kind: "broken", why: "the client closed the connection" });
+  }
+
+  /** Returns whether the bytes must wait for the end of a pause. */
+  #hold(chunk: Uint8Array): boolean {
+    this.held ??= new HeldMessages(this, this.#engine.gate, this.#engine.clock);
+    return this.held.takes(chunk);
+  }
+
+  /** Whether messages of the client wait. */
+  get isHeld(): boolean {
+    return this.held?.isEmpty === false;
+  }
+
+  // ---------------------------------------------------------------- tasks of the session
+
+  /** Is called once a second. `live` are the nodes in use. */
+  tick(live: readonly NodeId[]): void {
+    const { session } = this;
+    if (session.busy || this.isHeld) this.busySeenAt = this.#engine.coarseNow;
+    session.tick();
+    session.adjustIdleTimers(this.lastHeardAt !== this.#heardBeforeTick);
+    this.#heardBeforeTick = this.lastHeardAt;
+    const isLongIdle =
+      this.#engine.coarseNow - this.lastHeardAt >= REQUESTS_KEPT_MS && !session.busy;
+    if (isLongIdle) session.requests.forgetRequests?.();
+    this.leases?.tick(live);
+    this.#reset?.tick(this.#engine.coarseNow);
+  }
+
+  soon(task: () => void): void {
+    queueMicrotask(() => this.session.run(task));
+  }
+
+  later(task: () => void, afterMs: number): void {
+    setTimeout(() => this.session.guard(task), clampDelay(afterMs));
+  }
+
+  // ---------------------------------------------------------------- its servers
+
+  #attach(backend: Backend): void {
+    const link = this.session.links[backend.node];
+    if (link === undefined) return;
+    backend.onIdleLost = undefined;
+    backend.conn.handler = new ServerHandler(this, link, backend);
+    if (backend.closed) this.session.nodeLost(link, lostByEof);
+  }
+
+  joined(backend: Backend): void {
+    this.set.replace(backend);
+    this.session.adopt(backend.node, backend.conn);
+    this.#attach(backend);
+  }
+
+  /** The connection to this node has ended. */
+  serverClosed(link: NodeLink, error: Error | undefined): void {
+    logMistake(this.log, error);
+    const message = error?.message ?? lostByEof;
+    // A link that is lost no longer tells whether the server had announced the end.
+    const sign = link.fatal ? "shutdown" : error === undefined ? "eof" : "error";
+    this.session.nodeLost(link, message);
+    this.#engine.control.lost(link.id, sign, message);
+  }
+
+  dropped(link: NodeLink, why: string): void {
+    const text = `DB node id: ${link.id} is not used by this session any more`;
+    this.log.write("LOG", text, { detail: why });
+    const isDrained = this.#engine.state.nodes[link.id]?.isDraining === true;
+    if (why === UNEXAMINED && this.#reconnect().keep(link)) return;
+    if (!isDrained || !this.#reconnect().spare(link)) this.set.backends[link.id]?.close();
+  }
+
+  parameterStatus(link: NodeLink, frame: Uint8Array): void {
+    this.#hasChangedParameters = true;
+    if (link === this.session.primaryLink) this.source.noteParameter(frame);
+    this.set.backends[link.id]?.rememberParameter(frame);
+  }
+
+  primaryMoved({ id: from }: NodeLink, { id: to }: NodeLink): void {
+    const { backends } = this.set;
+    this.#reconnection?.closeUnused();
+    const reported = backends[to]?.parameters;
+    const now = reported && to === this.#engine.state.primary ? asPromoted(reported) : reported;
+    for (const frame of changedParameters(backends[from]?.parameters, now))
+      this.session.aside(frame);
+  }
+
+  async disagreed(links: readonly NodeLink[], why: string): Promise<boolean> {
+    const ids = links.map(({ id }) => id);
+    return (await this.#engine.control.disagreed(ids, why)).kind === "done";
+  }
+
+  /**
+   * The state of the cluster has changed. `gone`: nodes that were in use until now, or a deposed primary.
+   * `joined`: in native replication, nodes that receive every write from now on. A session without a
+   * connection to them would not write there, so it must end.
+   */
+  clusterChanged(gone: readonly BackendNode[], joined: readonly BackendNode[]): void {
+    const { session } = this;
+    if (this.#done) return;
+    if (joined.some(({ id }) => session.links[id] === undefined)) {
+      this.terminate(attachedMeanwhile());
+      return;
+    }
+    for (const node of gone) {
+      const link = session.links[node.id];
+      if (link === undefined) continue;
+      if (node.isRetired) session.retire(link, node.isDraining);
+      else session.nodeLost(link, `the node was ${isLive(node) ? "deposed" : "detached"}`);
+    }
+    this.#reconnection?.clusterChanged();
+    if (this.#reconnection?.isSearching === true || this.leases !== undefined)
+      session.nodesChanged();
+  }
+
+  /** Gives up connections to servers that their node's address no longer leads to. */
+  closeRetired(): void {
+    const { session, leases, set } = this;
+    for (const link of session.links) {
+      if (this.#done || link === undefined || link.lost) continue;
+      const backend = leases ? leases.serverOf(link.id)?.backend : set.backends[link.id];
+      if (backend?.isRetired !== true) continue;
+      // A commit on a replaced primary would be lost, whereas a read may finish.
+      if (link === session.primaryLink) session.nodeLost(link, "the server was replaced");
+      else if (leases === undefined) session.retire(link, true);
+    }
+  }
+
+  /** Stops using a node as soon as possible. Returns false while the client still has something there. */
+  leave(node: NodeId): boolean {
+    const link = this.session.links[node];
+    if (link === undefined || link.lost || this.#done) return true;
+    this.session.retire(link, true);
+    return link.lost || this.session.links[node] !== link;
+  }
+
+  saidGoodbye(link: NodeLink): void {
+    this.session.follow(this.#reconnect().judge(link));
+  }
+
+  primaryNeeded(): void {
+    this.session.follow(this.#reconnect().findPrimary());
+    const { leases } = this;
+    // The drain may be waiting for a connection that this client holds from now on.
+    if (leases !== undefined && this.awaitsDrain)
+      for (const node of leases.nodesInUse) leases.pools.pool(node).openWanted();
+  }
+
+  #reconnect(): Reconnection {
+    this.#reconnection ??= new Reconnection(this, this.#engine);
+    return this.#reconnection;
+  }
+
+  // ---------------------------------------------------------------- shared connections
+
+  get sharesConnections(): boolean {
+    return this.leases !== undefined;
+  }
+
+  get activeSession(): Session | undefined {
+    return this.#done ? undefined : this.session;
+  }
+
+  get awaitsDrain(): boolean {
+    return this.#reconnection?.isSearching === true && isDraining(this.#engine.state);
+  }
+
+  failed(error: PgpoolError): void {
+    if (isDenied(error) || !this.session.cancelWaiting(error)) this.terminate(error, "FATAL");
+    else logError(this.log, error);
+  }
+
+  get statements(): StatementSharing | undefined {
+    return this.leases?.statements;
+  }
+
+  // ---------------------------------------------------------------- its statements
+
+  answer(_sql: string, facts: StatementFacts): AdminAnswer {
+    return this.#engine.answer(this, facts);
+  }
+
+  notice(notice: Uint8Array): void {
+    this.activeSession?.aside(notice);
+  }
+
+  /** Logs an error that the client's own command has caused. */
+  logFrontendError({ message, detail, hint }: PgpoolError): void {
+    this.log.write("FRONTEND_ERROR", message, { detail, hint });
+  }
+
+  logError(error: unknown): void {
+    logError(this.log, error);
+  }
+
+  // ---------------------------------------------------------------- the end
+
+  /** Cancels the statement that is running, or waits for a server. */
+  async cancel(log: Log): Promise<void> {
+    const { session, set } = this;
+    const error = this.#errorOfWait();
+    if (error !== undefined && session.cancelWaiting(error)) {
+      if (session.ended) return;
+      if (!session.busy) this.#reconnection?.giveUp();
+      if (session.stream.waitingType === undefined) this.leases?.giveUp();
+      return;
+    }
+    const busy = set.backends.filter((each) => each && session.links[each.node]?.isCancellable);
+    const sending = Promise.all(busy.map((each) => cancelOn(each, this.#engine.backendWorld, log)));
+    session.run(() => session.requests.noteCancel?.(busy.length > 0 ? sending : undefined));
+    await sending;
+  }
+
+  /** The error for a cancelled statement that no server has got yet; undefined when the client waits for no server. */
+  #errorOfWait(): PgpoolError | undefined {
+    const { leases, session } = this;
+    if (leases?.isWaiting) return cancelledInQueue;
+    if (this.#reconnection?.isSearching) return cancelledWithoutPrimary;
+    if (leases?.hasOwnWork !== true) return undefined;
+    // This wait is short, so it is not worth the session that a refused BEGIN may cost.
+    const begin = session.run(() => session.stream.waitingBegin);
+    return begin === "followed" || this.isHeld ? undefined : cancelledBehindOwn;
+  }
+
+  /** Ends the session from outside: shutdown, an idle limit, an operator. */
+  terminate(error: PgpoolError, severity = error.severity): void {
+    if (this.#done) return;
+    this.#reconnection?.end(error);
+    this.logError(error);
+    this.session.end({ kind: "broken", why: error.message }, toErrorResponse(error, severity));
+  }
+
+  ended(end: SessionEnd): void {
+    if (this.#done) return;
+    this.#done = true;
+    try {
+      this.#sayGoodbye(end);
+      if (end.kind === "terminate" && this.#clean()) return;
+    } catch (error) {
+      this.session.fail(error);
+    }
+    this.#release(false);
+  }
+
+  /** Ends everything but the connections to the servers. */
+  #sayGoodbye(end: SessionEnd): void {
+    const { conn, request, startedAt } = this;
+    const { config, clock } = this.#engine;
+    this.#reconnection?.end(new ChannelClosed("the session is over"));
+    conn.handler = deaf;
+    conn.end(end.kind === "terminate");
+    if (this.#cancelKey !== undefined) this.#revoke(this.#cancelKey, end);
+    this.notes.end();
+    if (config.log_disconnections)
+      logDisconnection(this.log, request, conn.peer, clock() - startedAt);
+  }
+
+  /** A driver that gives up may close its connection before its cancel request arrives. */
+  #revoke(key: CancelKey, end: SessionEnd): void {
+    const { leases, session, set } = this;
+    const { cancelKeys, backendWorld } = this.#engine;
+    const running = (end.kind === "terminate" ? [] : session.links).flatMap((link) => {
+      if (link?.isCancellable !== true) return [];
+      return (leases === undefined ? set.backends[link.id] : leases.backendAtWork(link.id)) ?? [];
+    });
+    if (running.length === 0) cancelKeys.revoke(key);
+    else cancelKeys.revokeLater(key, leftRunning(running, backendWorld));
+  }
+
+  /**
+   * Resets the connections for the next client, if this session has used them. Returns false when no other
+   * client may have them.
+   */
+  #clean(): boolean {
+    const { set, config, log } = this;
+    const { links } = this.session;
+    const used = usedIn(set, links);
+    if (used === undefined) return false;
+    const isOpen = (link: NodeLink | undefined) => link !== undefined && link.status !== IDLE;
+    const queriesFor = (node: NodeId) => resetQueriesOf(this.#engine.config, isOpen(links[node]));
+    if (config.log_statement) {
+      const { texts } = resetQueriesOf(this.#engine.config, links.some(isOpen));
+      for (const sql of texts) log.write("LOG", `statement: ${sql}`);
+    }
+    for (const { node } of used) this.notes.reset(node, queriesFor(node).texts);
+    if (!links.some(isOpen) && this.#mayResetLate(used)) {
+      for (const backend of used) this.#engine.lateResets.add(backend);
+      this.#passOn();
+      return true;
+    }
+    this.#reset = new SessionReset(used, queriesFor, this.#engine.coarseNow, (isClean) =>
+      this.session.run(() => {
+        // A cancel request that is still on its way could cancel the next client's statement.
+        if (isClean && !set.backends.some((backend) => backend?.mayBeCancelled)) this.#passOn();
+        else this.#release(false);
+      }),
+    );
+    return true;
+  }
+
+  /**
+   * Whether log-ins are frequent, and the reset probably has nothing to undo. Otherwise it could take long or fail,
+   * and the next client must not wait for it.
+   */
+  #mayResetLate(used: readonly Backend[]): boolean {
+    const { config, keptAccess } = this.#engine;
+    const hasOnlyRead = this.notes.areAllPlainReads && !this.session.hasCalledFunction;
+    if (!hasOnlyRead || this.#hasChangedParameters) return false;
+    if (!resetQueriesOf(config, false).isDiscardAll || !used.every(mayBeResetLate)) return false;
+    return keptAccess.areLoginsFrequent(this.set);
+  }
+
+  /** Gives the connections back for the next client, who would otherwise have to wait for a check of its role. */
+  #passOn(): void {
+    const { keptAccess } = this.#engine;
+    if (!keptAccess.needsRenewal(this.set)) this.#release(true);
+    else this.session.follow(keptAccess.ask(this.set).then((isSame) => this.#release(isSame)));
+  }
+
+  /** Gives back everything that the client has used. */
+  #release(isClean: boolean): void {
+    try {
+      this.session.run(() => this.leases?.end());
+      if (isClean) this.#engine.keep(this.set);
+      else this.#engine.discard(this.set);
+    } finally {
+      this.#engine.clients.gone(this);
+    }
+  }
+}
+
+/** How long the requests of an idle client are remembered, in milliseconds. */
+const REQUESTS_KEPT_MS = 5000;
+const cancelledInQueue = new CanceledWhileWaiting("a free server connection");
+const cancelledBehindOwn = new CanceledWhileWaiting("a query of pgpool");
+const lostByEof = "EOF encountered with backend";

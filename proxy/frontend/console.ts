@@ -1,0 +1,163 @@
+/**
+ * The console for operators: a database name behind which PgBouncer's commands are answered.
+ * Operators take no client place, so that they can connect when all places are taken.
+ */
+
+import { CanceledWhileWaiting, PgpoolError } from "../../core/base/errors.ts";
+import type { Config } from "../../core/config/schema.ts";
+import {
+  authenticationOk,
+  backendKeyData,
+  encodeBackend,
+  readyForQuery,
+  toErrorResponse,
+} from "../../core/wire/backend.ts";
+import { FRONTEND } from "../../core/wire/codes.ts";
+import { decodeText } from "../../core/wire/text.ts";
+import { LogIn, type LoginWorld, type StartupRequest } from "../auth/startup.ts";
+import type { CancelKeys, Cancellable } from "../backend/cancel_keys.ts";
+import { Channel } from "../transport/channel.ts";
+
+export type Operator = {
+  readonly user: string;
+  /** The operator may use SHOW only. */
+  readonly looksOnly: boolean;
+  /** Aborted when the operator has disconnected, or has cancelled the command. */
+  readonly signal: AbortSignal;
+};
+
+/** The answer to a command, all but the ReadyForQuery. Rejects with a PgpoolError. */
+export type ConsoleAnswer = (text: string, operator: Operator) => Promise<Uint8Array>;
+
+type ConsoleWorld = {
+  readonly config: Config;
+  readonly login: LoginWorld;
+  readonly console: ConsoleAnswer | undefined;
+};
+
+const names: readonly string[] = ["pgbouncer", "pgpool"];
+
+/**
+ * Whether the client asks for the console and is one of its users. For all other users the name is
+ * an ordinary database.
+ */
+export function isForConsole(request: StartupRequest, { config, console }: ConsoleWorld): boolean {
+  if (console === undefined || !names.includes(request.database)) return false;
+  // A `replication` rule in pool_hba.conf must not grant access to the console.
+  if (request.physicalReplication) return false;
+  return [...config.admin_users, ...config.stats_users].includes(request.user);
+}
+
+/** Parameters that drivers expect before they send a statement. */
+const parameters = {
+  server_version: "1.18.0/pgpool",
+  client_encoding: "UTF8",
+  server_encoding: "UTF8",
+  standard_conforming_strings: "on",
+  DateStyle: "ISO",
+  TimeZone: "GMT",
+  integer_datetimes: "on",
+  is_superuser: "on",
+} as const;
+
+/** No server has this database, so the query for passwords runs in another one. */
+function loginWorldOf({ login }: ConsoleWorld): LoginWorld {
+  const { serverPasswords } = login;
+  if (serverPasswords === undefined) return login;
+  const elsewhere = ({ user }: { readonly user: string }) => ({ user, database: "postgres" });
+  return {
+    ...login,
+    serverPasswords: {
+      find: (client) => serverPasswords.find(elsewhere(client)),
+      rolesOf: (client) => serverPasswords.rolesOf(elsewhere(client)),
+      checkOf: (client, secret) => serverPasswords.checkOf(elsewhere(client), secret),
+      forget: (user) => serverPasswords.forget(user),
+    },
+  };
+}
+
+/**
+ * Serves an operator until the connection ends. `letIn` is called after a successful log-in. Rejects when
+ * that fails, and for a protocol violation.
+ */
+export async function serveConsole(
+  channel: Channel,
+  request: StartupRequest,
+  world: ConsoleWorld & { readonly cancelKeys: CancelKeys<Cancellable> },
+  {
+    letIn,
+    signal,
+    pid,
+  }: { readonly letIn: () => void; readonly signal: AbortSignal; readonly pid: number },
+): Promise<void> {
+  const logIn = await LogIn.begin(loginWorldOf(world), channel, request);
+  await logIn.proveAlone();
+  letIn();
+  const { conn } = channel;
+  const commands = commandsOf(channel, signal);
+  const statuses = Object.entries(parameters).map(([name, value]) =>
+    encodeBackend({ kind: "ParameterStatus", name, value }),
+  );
+  const { user } = request;
+  const looksOnly = !world.config.admin_users.includes(user);
+  let command: AbortController | undefined;
+  signal.addEventListener("abort", () => command?.abort(signal.reason));
+  const key = world.cancelKeys.issue(
+    { processId: pid, secretKey: new Uint8Array(SECRET_SIZE) },
+    { cancel: async () => command?.abort(new CanceledWhileWaiting("clients")) },
+  );
+  try {
+    const keyData = backendKeyData(pid, key.secretKey);
+    conn.send(Buffer.concat([authenticationOk(), ...statuses, keyData, ready()]));
+    for (;;) {
+      const { type, body } = await commands.frame();
+      if (type === FRONTEND.Terminate) return;
+      if (type === FRONTEND.Query) {
+        const text = decodeText(body.subarray(0, -1));
+        command = new AbortController();
+        if (signal.aborted) command.abort(signal.reason);
+        const answer = await answerTo(text, { user, looksOnly, signal: command.signal }, world);
+        await commands.send(Buffer.concat([answer, ready()]));
+      } else if (type === FRONTEND.Sync) {
+        await commands.send(Buffer.concat([toErrorResponse(onlySimple()), ready()]));
+      }
+    }
+  } finally {
+    world.cancelKeys.revoke(key);
+  }
+}
+/** The length of a cancel key that all versions of the protocol allow. */
+const SECRET_SIZE = 4;
+
+/** Reads commands on the connection after the log-in, with a limit on their length. */
+function commandsOf(logIn: Channel, signal: AbortSignal): Channel {
+  const rest = logIn.takeRest();
+  const commands = new Channel(logIn.conn, { bodySizeMax: () => COMMAND_SIZE_MAX });
+  commands.onClosed = logIn.onClosed;
+  signal.addEventListener("abort", () => commands.giveUp(signal.reason as Error));
+  for (const chunk of rest) commands.onData(chunk);
+  return commands;
+}
+const COMMAND_SIZE_MAX = 10_000;
+
+const ready = () => readyForQuery("I");
+
+async function answerTo(
+  text: string,
+  operator: Operator,
+  { console }: ConsoleWorld,
+): Promise<Uint8Array> {
+  try {
+    return (await console?.(text, operator)) ?? new Uint8Array();
+  } catch (thrown) {
+    // The main process does not know why a worker has given the command up.
+    const error: unknown = operator.signal.aborted ? operator.signal.reason : thrown;
+    if (error instanceof PgpoolError) return toErrorResponse(error);
+    throw error;
+  }
+}
+
+const onlySimple = () =>
+  new PgpoolError("the console takes simple queries only", {
+    hint: "Switch off prepared statements in the driver.",
+  });

@@ -1,0 +1,48 @@
+/** Ends the connection of a client whose log-in has failed, and logs the reason. */
+import { BackendRefused } from "../../core/auth/client.ts";
+import { PgpoolError } from "../../core/base/errors.ts";
+import type { Log } from "../../core/base/ports.ts";
+import { asFatal, toErrorResponse } from "../../core/wire/backend.ts";
+import { ForeignPacket } from "../../core/wire/frame.ts";
+import type { StartupRequest } from "../auth/startup.ts";
+import { internalError } from "../session/handler/guarded.ts";
+import { ChannelClosed, HandshakeFailed } from "../transport/channel.ts";
+import { type Conn, deaf } from "../transport/conn.ts";
+import { fromWhom, logError } from "./client_log.ts";
+import type { LoginServices } from "./engine_services.ts";
+
+/** `request` is undefined when the client has not sent its start-up packet. */
+type RefusedClient = { readonly conn: Conn; readonly request: StartupRequest | undefined };
+
+/** The client gets the error, unless it has left or speaks another protocol. */
+export function sendAway(
+  engine: LoginServices,
+  { conn, request }: RefusedClient,
+  error: unknown,
+  log: Log,
+): void {
+  const from = fromWhom(conn.peer, request);
+  if (error instanceof ChannelClosed) {
+    if (error instanceof HandshakeFailed) {
+      log.write("LOG", `could not accept SSL connection${from}`, { detail: error.message });
+    }
+    conn.destroy();
+    return;
+  }
+  logError(log, error, from);
+  engine.login.serverPasswords?.forget(request?.user);
+  engine.counters.refused(sqlstateOf(error));
+  conn.handler = deaf;
+  if (!(error instanceof ForeignPacket)) conn.send(answerTo(error));
+  conn.end();
+}
+
+function answerTo(error: unknown): Uint8Array {
+  if (error instanceof BackendRefused) return asFatal(error.response);
+  return error instanceof PgpoolError ? toErrorResponse(error) : internalError;
+}
+
+export function sqlstateOf(error: unknown): string {
+  if (error instanceof BackendRefused) return error.code ?? "XX000";
+  return error instanceof PgpoolError ? error.sqlstate : "XX000";
+}

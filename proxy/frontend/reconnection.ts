@@ -1,0 +1,226 @@
+/**
+ * What a session needs when it has lost a server: whether that goes down or has only ended this session, and a
+ * connection to the next primary.
+ */
+
+import type { PgpoolError } from "../../core/base/errors.ts";
+import type { Log } from "../../core/base/ports.ts";
+import { type NodeId, replicates } from "../../core/base/state.ts";
+import type { StartupRequest } from "../auth/startup.ts";
+import { type Backend, changedParameters } from "../backend/backend.ts";
+import { openBackend } from "../backend/backend_login.ts";
+import { queryRows } from "../backend/backend_query.ts";
+import { isDraining } from "../backend/draining.ts";
+import { takesWrites, within } from "../backend/server_questions.ts";
+import { furtherLogin, openNode } from "../pool/open_node.ts";
+import type { BackendSet } from "../pool/pool.ts";
+import { findPrimary } from "../pool/primary_search.ts";
+import { repeatSettings } from "../pool/repeated_settings.ts";
+import type { NodeLink } from "../session/protocol/due_response.ts";
+import type { Session } from "../session/session.ts";
+import type { ClientLeases } from "../transaction_pool/client_leases.ts";
+import type { EngineServices } from "./engine_services.ts";
+
+interface ConnectedClient {
+  readonly request: StartupRequest;
+  readonly log: Log;
+  readonly set: BackendSet;
+  readonly leases: ClientLeases | undefined;
+  readonly session: Session;
+  /** Undefined when the session is over. */
+  readonly activeSession: Session | undefined;
+  /** The session uses this connection from now on. */
+  joined(backend: Backend): void;
+  terminate(error: PgpoolError): void;
+}
+
+const DEALLOCATE_WITHIN_MS = 5000;
+
+export class Reconnection {
+  readonly #client: ConnectedClient;
+  readonly #engine: EngineServices;
+  /** Set while a statement waits for a primary. */
+  #search: AbortController | undefined;
+  #isGivenUp = false;
+  /** The idle connection to a primary that is being drained. It has the session's settings, in case the drain is refused. */
+  #spared: Backend | undefined;
+  /** The idle connection to the next primary, until the session's functions are examined there. A new log-in might fail. */
+  #kept: Backend | undefined;
+
+  constructor(client: ConnectedClient, engine: EngineServices) {
+    this.#client = client;
+    this.#engine = engine;
+  }
+
+  /** Tells the session whether a server still runs that has ended its connection. */
+  async judge(link: NodeLink): Promise<void> {
+    const { request, set, session } = this.#client;
+    const { servers } = this.#engine;
+    const { openedAt = Number.POSITIVE_INFINITY } = set.backends[link.id] ?? {};
+    const isAlive =
+      (await servers.takesConnections(link.id, request.packet)) &&
+      !(await servers.isStartedSince(openedAt, link.id, (signal, question) =>
+        this.#ask(link.id, signal, question),
+      ));
+    session.verdict(link, isAlive);
+  }
+
+  /** Asks on a connection that the session does not keep. */
+  async #ask<T>(
+    node: NodeId,
+    signal: AbortSignal,
+    question: (backend: Backend) => Promise<T>,
+  ): Promise<T> {
+    const { leases } = this.#client;
+    if (leases !== undefined) return await leases.pools.ask(node, signal, question);
+    const address = this.#engine.addressOf(node);
+    const login = furtherLogin(this.#client);
+    const backend = await openBackend(this.#engine.backendWorld, address, login, signal);
+    return await question(backend).finally(() => backend.close());
+  }
+
+  /** The session no longer uses this connection. Returns whether it must stay open. */
+  spare(link: NodeLink): boolean {
+    const { session, leases, set } = this.#client;
+    const backend = set.backends[link.id];
+    if (leases !== undefined || replicates(this.#engine.state) || backend?.closed !== false)
+      return false;
+    const isIdle = link.isAtRest && !link.fatal;
+    const holdsNothing = session.leftNothing && session.router.session.ran.size === 0;
+    if (!isIdle || link !== session.primaryLink || holdsNothing) return false;
+    this.#spared = backend;
+    backend.watch(() => this.#close(backend));
+    return true;
+  }
+
+  /** The session may use this connection again when its functions are examined. Returns whether it must stay open. */
+  keep(link: NodeLink): boolean {
+    const backend = this.#client.set.backends[link.id];
+    if (backend?.closed !== false || !link.isAtRest || link.fatal) return false;
+    this.#close(this.#kept);
+    this.#kept = backend;
+    backend.watch(() => this.#close(backend));
+    return true;
+  }
+
+  /** Closes the unused connections to servers that were detached. */
+  clusterChanged(): void {
+    for (const backend of [this.#spared, this.#kept])
+      if (backend && !this.#engine.draining.isStillLive(backend.node)) this.#close(backend);
+  }
+
+  closeUnused(): void {
+    this.#close(this.#spared);
+    this.#close(this.#kept);
+  }
+
+  #close(backend: Backend | undefined): void {
+    backend?.close();
+    this.#forget(backend);
+  }
+
+  #forget(backend: Backend | undefined): void {
+    if (this.#spared === backend) this.#spared = undefined;
+    if (this.#kept === backend) this.#kept = undefined;
+  }
+
+  /** The unused connection to this node, if it has all that SET has made in the session. */
+  #unused(node: NodeId): Backend | undefined {
+    if (this.#spared?.node === node) return this.#spared;
+    const { settings } = this.#client.session.requests;
+    return this.#kept?.node === node && settings?.areOn(node) !== false ? this.#kept : undefined;
+  }
+
+  get isSearching(): boolean {
+    return this.#search !== undefined;
+  }
+
+  /** Connects the session to the next primary, or ends it when there is none in time. */
+  async findPrimary(): Promise<void> {
+    this.#isGivenUp = false;
+    if (this.#search !== undefined) return;
+    const search = new AbortController();
+    this.#search = search;
+    const { session } = this.#client;
+    const failure = await findPrimary(
+      {
+        isOver: () =>
+          this.#client.activeSession === undefined || this.#isGivenUp || !session.primaryLink.lost,
+        mayAdopt: (node) =>
+          session.leftNothing ||
+          this.#unused(node) !== undefined ||
+          session.settingStatements !== undefined,
+        mayFollowLater: (node) => !session.lacks(node) || isDraining(this.#engine.state),
+        hasReturned: async (node, limitMs) => {
+          const ask = (signal: AbortSignal) =>
+            this.#ask(node, signal, (backend) => takesWrites(backend, limitMs));
+          if (node !== session.primaryLink.id) return false;
+          return await within(limitMs, ask, search.signal).catch(() => false);
+        },
+        follow: () => session.nodesChanged(),
+        acceptAnyNode: (limitMs) =>
+          within(limitMs, (signal) => this.#acceptAnyNode(signal), search.signal),
+        open: (node, limitMs) =>
+          within(limitMs, (signal) => this.#open(node, signal), search.signal),
+        adopt: (backend) => this.#adopt(backend),
+      },
+      this.#engine,
+    );
+    this.#search = undefined;
+    if (failure !== undefined) this.#client.terminate(failure);
+  }
+
+  async #acceptAnyNode(signal: AbortSignal): Promise<void> {
+    const { session } = this.#client;
+    session.router.acceptAnyNode();
+    session.nodesChanged();
+    const node = session.router.primary;
+    if (node === undefined || this.#unused(node) === undefined) return;
+    const backend = await this.#open(node, signal);
+    if (this.#client.activeSession === undefined || session.router.primary !== node)
+      return backend.close();
+    this.#adopt(backend);
+    session.nodesChanged();
+  }
+
+  async #open(node: NodeId, signal: AbortSignal): Promise<Backend> {
+    const { leases, log, session } = this.#client;
+    if (leases !== undefined) return await leases.reach(node, signal);
+    const unused = this.#unused(node);
+    if (unused !== undefined) return await this.#reuse(unused, signal);
+    const { settingStatements = [], router } = session;
+    const backend = await openNode(this.#engine, log, node, furtherLogin(this.#client), signal);
+    await repeatSettings(backend, settingStatements, router.session, signal);
+    return backend;
+  }
+
+  /** The session prepares its statements again, as on a new connection. */
+  async #reuse(backend: Backend, signal: AbortSignal): Promise<Backend> {
+    const isKept = backend === this.#kept;
+    await queryRows(backend, "DEALLOCATE ALL", DEALLOCATE_WITHIN_MS).catch((error: unknown) => {
+      this.#close(backend);
+      throw error;
+    });
+    this.#forget(backend);
+    if (isKept) await repeatSettings(backend, [], this.#client.session.router.session, signal);
+    return backend;
+  }
+
+  #adopt(backend: Backend): void {
+    const { set, session } = this.#client;
+    const before = set.backends[backend.node]?.parameters;
+    this.#client.joined(backend);
+    for (const frame of changedParameters(before, backend.parameters)) session.aside(frame);
+  }
+
+  /** The client has cancelled the statement that waits. */
+  giveUp(): void {
+    this.#isGivenUp = true;
+  }
+
+  /** Connections that are still being opened are not needed any more. */
+  end(reason: Error): void {
+    this.#search?.abort(reason);
+    this.closeUnused();
+  }
+}

@@ -1,0 +1,180 @@
+/** Makes a client's session on its connections to the servers, with its routing and caches. */
+
+import { BackendUnavailable, NotAccepting } from "../../core/base/errors.ts";
+import type { Log } from "../../core/base/ports.ts";
+import { type ClusterState, isLive, primaryOrMain, replicates } from "../../core/base/state.ts";
+import type { Config } from "../../core/config/schema.ts";
+import type { StartupRequest } from "../auth/startup.ts";
+import type { Backend } from "../backend/backend.ts";
+import { openBackend } from "../backend/backend_login.ts";
+import { queryRows } from "../backend/backend_query.ts";
+import { cancelOn } from "../backend/cancel_keys.ts";
+import { resetQueriesOf } from "../backend/reset_queries.ts";
+import { within } from "../backend/server_questions.ts";
+import { furtherLogin } from "../pool/open_node.ts";
+import type { BackendSet } from "../pool/pool.ts";
+import type { CacheWorld } from "../session/cache/session_cache.ts";
+import type { ReplicationPorts, SessionPorts } from "../session/handler/ports.ts";
+import type { NodeLink } from "../session/protocol/due_response.ts";
+import { encodingIn } from "../session/routing/client_texts.ts";
+import { SessionRouter } from "../session/routing/router.ts";
+import { Session } from "../session/session.ts";
+import { asError } from "../transport/delivery.ts";
+import type { EngineServices } from "./engine_services.ts";
+
+/** The client that the session is for. */
+export interface SessionOwner extends SessionPorts {
+  readonly request: StartupRequest;
+  readonly set: BackendSet;
+  readonly log: Log;
+  /** Changes with PGPOOL SET and reloads. */
+  readonly config: Config;
+}
+
+/** Throws when the connections are not enough any more, as the cluster has changed during the log-in. */
+export function newSession(owner: SessionOwner, engine: EngineServices): Session {
+  const { request, set } = owner;
+  const { state, config } = engine;
+  const backends = inUse(set, state);
+  const preferred = primaryOrMain(state);
+  const main = backends.find(({ node }) => node === preferred) ?? backends[0];
+  if (main === undefined) throw allNodesDown();
+  const isReplicated = replicates(state);
+  if (isReplicated && backends.length < state.nodes.filter(isLive).length)
+    throw attachedMeanwhile();
+  const router = new SessionRouter({
+    engine,
+    user: request.user,
+    database: request.database,
+    applicationName: request.applicationName,
+    nodes: backends.map(({ node }) => node),
+    reset: set.useCount === 1 || resetQueriesOf(config, false).dropsTemporaries,
+    startsSerializable:
+      owner.leases?.startsSerializable ?? backends.some(({ refusesReads }) => refusesReads),
+    lot: owner.leases && engine.random(),
+    log: owner.log,
+  });
+  router.standardStrings = main.standardStrings;
+  router.encoding = encodingIn(main.parameters.get("client_encoding"));
+  const transparent = request.replication;
+  const session: Session = new Session({
+    ports: owner,
+    router,
+    nodes: backends.map(({ node, conn }) => ({ id: node, sink: conn })),
+    primary: main.node,
+    transparent,
+    cache: transparent || isReplicated ? undefined : cacheWorldOf(owner, engine),
+    replication:
+      isReplicated && !transparent ? replicationPorts(owner, engine, () => session) : undefined,
+    parameters: main.parameters,
+  });
+  return session;
+}
+
+/** The connections, without those to nodes that were detached during the log-in. */
+function inUse({ backends }: BackendSet, { nodes }: ClusterState): readonly Backend[] {
+  const used: Backend[] = [];
+  for (const backend of backends) {
+    if (backend === undefined) continue;
+    const node = nodes[backend.node];
+    if (node !== undefined && isLive(node)) used.push(backend);
+    else backend.close();
+  }
+  return used;
+}
+
+function cacheWorldOf(owner: SessionOwner, engine: EngineServices): CacheWorld | undefined {
+  const { changes: cache, readConsistency } = engine;
+  if (cache === undefined) return undefined;
+  const { backends } = owner.set;
+  return {
+    cache,
+    database: owner.request.database,
+    readConsistency,
+    connectionOf: (link) => backends[link.id]?.youngest ?? link,
+    serverIdOf: ({ id }) => backends[id]?.serverId,
+    pidOf: ({ id }) => backends[id]?.processId ?? 0,
+    majorOf: ({ id }) => backends[id]?.major ?? 0,
+    noteHit: (sql) => {
+      if (!owner.config.log_per_node_statement) return;
+      const detail = `query result fetched from cache. statement: ${engine.shown(sql)}`;
+      owner.log.write("LOG", "fetch from memory cache", { detail });
+    },
+  };
+}
+
+function replicationPorts(
+  owner: SessionOwner,
+  engine: EngineServices,
+  session: () => Session,
+): ReplicationPorts {
+  const { log, set } = owner;
+  return {
+    settings: () => owner.config,
+    majorOf: ({ id }) => set.backends[id]?.major ?? 0,
+    warn: (message, detail) => log.write("WARNING", message, { detail }),
+    cancel: ({ id }) => cancelOn(set.backends[id], engine.backendWorld, engine.log),
+    lost: (link) => session().follow(judge(link, owner.request, session(), engine)),
+    askApart: (link, setUp, query) => askApart(link, owner, engine, setUp, query).catch(asError),
+    enter: (use) => engine.snapshots.enter(use),
+    leave: (turn) => engine.snapshots.leave(turn),
+    chunks: engine.replicaChunks,
+  };
+}
+
+/** The time limit for each step on a session's further connection. */
+const APART_WITHIN_MS = 5000;
+
+async function askApart(
+  { id }: NodeLink,
+  owner: SessionOwner,
+  engine: EngineServices,
+  setUp: string,
+  query: string,
+): Promise<string> {
+  const backend = await within(APART_WITHIN_MS, (signal) =>
+    openBackend(engine.backendWorld, engine.addressOf(id), furtherLogin(owner), signal),
+  );
+  try {
+    // A server does not notice a closed connection while it waits for a lock.
+    await queryRows(backend, `SET lock_timeout = ${APART_WITHIN_MS}; ${setUp}`, APART_WITHIN_MS);
+    const [row] = await queryRows(backend, query, APART_WITHIN_MS);
+    return row?.[0] ?? "";
+  } finally {
+    backend.close();
+  }
+}
+
+/** How long a session waits for the decision on a node that does not answer, in milliseconds. */
+const LEAVES_WITHIN_MS = 30_000;
+
+/**
+ * Handles a lost connection in native replication. When the node is detached, the session continues
+ * without it. Otherwise the session ends.
+ */
+async function judge(
+  link: NodeLink,
+  { packet }: StartupRequest,
+  session: Session,
+  engine: EngineServices,
+): Promise<void> {
+  const until = engine.steadyClock() + LEAVES_WITHIN_MS;
+  const isMember = () => engine.state.nodes.some((node) => node.id === link.id && isLive(node));
+  const isUndecided = () => isMember() && !session.ended && engine.steadyClock() < until;
+  while (isUndecided() && !(await engine.servers.takesConnections(link.id, packet)))
+    await engine.stateChanged(1000);
+  if (isMember()) session.verdict(link, true);
+}
+
+export const allNodesDown = () =>
+  new NotAccepting("pgpool is not accepting any new connections", {
+    detail: "all backend nodes are down, pgpool requires at least one valid node",
+    hint: "repair the backend nodes and restart pgpool",
+  });
+
+export const attachedMeanwhile = () =>
+  new BackendUnavailable("terminating connection because a DB node was attached", {
+    sqlstate: "57P01",
+    detail: "this session began without it, and its writes would not reach it",
+    hint: "connect again",
+  });

@@ -1,9 +1,0 @@
-/** A time limit for work that cannot be aborted. */
-import { clampDelay } from "../core/base/timer.ts";
-
-/** Resolves to the result of `work`, or to `late` after `limitMs`. */
-export async function inTimeOr<T>(work: Promise<T>, limitMs: number, late: T): Promise<T> {
-  const { promise, resolve } = Promise.withResolvers<T>();
-  const timer = setTimeout(() => resolve(late), clampDelay(limitMs));
-  return await Promise.race([work, promise]).finally(() => clearTimeout(timer));
-}

@@ -1,0 +1,82 @@
+/**
+ * Databases that an operator has paused or disabled with the console. New clients of a paused
+ * database wait, and so do new transactions of its sessions. A disabled database refuses new
+ * clients.
+ */
+import type { GateView } from "../../core/admin/view.ts";
+
+export class Gate implements GateView {
+  #isAllPaused = false;
+  readonly #paused = new Set<string>();
+  readonly #disabled = new Set<string>();
+  #waiting: (() => void)[] = [];
+
+  /** Whether any database is paused: cheap enough for each chunk. */
+  get isShut(): boolean {
+    return this.#isAllPaused || this.#paused.size > 0;
+  }
+
+  get named(): readonly string[] {
+    return [...this.#paused, ...this.#disabled];
+  }
+
+  get pausedByName(): readonly string[] {
+    return [...this.#paused];
+  }
+
+  isPaused(database: string | undefined): boolean {
+    return this.#isAllPaused || (database !== undefined && this.#paused.has(database));
+  }
+
+  isDisabled(database: string): boolean {
+    return this.#disabled.has(database);
+  }
+
+  /** False when it is paused already. */
+  pause(database: string | undefined): boolean {
+    if (this.isPaused(database)) return false;
+    if (database === undefined) this.#isAllPaused = true;
+    else this.#paused.add(database);
+    return true;
+  }
+
+  /** Without a name: all that are paused. False when none is. */
+  resume(database: string | undefined): boolean {
+    const wasShut = database === undefined ? this.isShut : this.#paused.has(database);
+    if (!wasShut) return false;
+    if (database === undefined) {
+      this.#isAllPaused = false;
+      this.#paused.clear();
+    } else {
+      this.#paused.delete(database);
+    }
+    for (const tell of this.#waiting.splice(0)) tell();
+    return true;
+  }
+
+  /** Ends the pause of all databases. Those that were paused by name stay so. */
+  withdrawPause(): void {
+    this.#isAllPaused = false;
+    for (const tell of this.#waiting.splice(0)) tell();
+  }
+
+  disable(database: string): void {
+    this.#disabled.add(database);
+  }
+
+  enable(database: string): void {
+    this.#disabled.delete(database);
+  }
+
+  /** Resolves when the database is not paused; rejects with the signal's reason. */
+  async passage(database: string, signal: AbortSignal): Promise<void> {
+    while (this.isPaused(database)) {
+      signal.throwIfAborted();
+      const { promise, resolve } = Promise.withResolvers<void>();
+      this.#waiting.push(resolve);
+      signal.addEventListener("abort", () => resolve(), { once: true });
+      await promise;
+    }
+    signal.throwIfAborted();
+  }
+}

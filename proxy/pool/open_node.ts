@@ -1,0 +1,123 @@
+/** Opens a connection to a node. A node that does not answer is reported to the control plane. */
+
+import type { BackendSecret } from "../../core/auth/dialogue.ts";
+import { BackendUnavailable, NotAccepting } from "../../core/base/errors.ts";
+import type { Log } from "../../core/base/ports.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import { lackOf } from "../../core/cluster/lack.ts";
+import type { Config } from "../../core/config/schema.ts";
+import type { StartupRequest } from "../auth/startup.ts";
+import type { Backend, BackendAddress, BackendLogin, BackendWorld } from "../backend/backend.ts";
+import type { Draining } from "../backend/draining.ts";
+import type { Endpoints } from "../backend/endpoints.ts";
+import type { EngineControl } from "../backend/engine_control.ts";
+import { ownLack } from "../util/own_lack.ts";
+import type { BackendSet } from "./pool.ts";
+
+/** The secret with which connections were opened, for another one. */
+async function secretOf({
+  secret,
+}: {
+  readonly secret: BackendSecret | undefined;
+}): Promise<BackendSecret> {
+  if (secret !== undefined) return secret;
+  throw new BackendUnavailable("failed to authenticate to another backend", {
+    detail: "it asks for a password, and the one before did not",
+  });
+}
+
+/** The log-in for further connections of a client's user. */
+export const furtherLogin = ({
+  request,
+  set,
+}: {
+  readonly request: StartupRequest;
+  readonly set: BackendSet;
+}): BackendLogin => ({
+  startup: request.packet,
+  user: request.user,
+  isReplication: request.replication,
+  secretFor: () => secretOf(set),
+});
+
+export interface NodeOpener {
+  readonly config: Config;
+  readonly draining: Pick<Draining, "isStillLive">;
+  readonly backendWorld: BackendWorld;
+  readonly endpoints: Pick<Endpoints, "open">;
+  readonly control: EngineControl;
+  addressOf(node: NodeId): BackendAddress;
+}
+
+export async function openNode(
+  engine: NodeOpener,
+  log: Log,
+  node: NodeId,
+  login: BackendLogin,
+  outer: AbortSignal,
+): Promise<Backend> {
+  const detached = new AbortController();
+  const timer = abortWhenDetached(detached, engine, node);
+  const signal = AbortSignal.any([outer, detached.signal]);
+  try {
+    const backend = await engine.endpoints.open(node, login, signal);
+    engine.control.connected(node);
+    return backend;
+  } catch (error) {
+    if (error instanceof BackendUnavailable && !signal.aborted) {
+      throw unreachable(engine, log, node, error);
+    }
+    throw error;
+  } finally {
+    clearInterval(timer);
+  }
+}
+
+/** A detached server has at least this time to complete a log-in. */
+const DETACHED_MS = 1000;
+
+function abortWhenDetached(
+  login: AbortController,
+  engine: NodeOpener,
+  node: NodeId,
+): ReturnType<typeof setInterval> {
+  let wasLive = true;
+  return setInterval(() => {
+    const isLiveNow = engine.draining.isStillLive(node);
+    if (!wasLive && !isLiveNow)
+      login.abort(
+        new NotAccepting(`DB node ${node} was detached during the log-in`, {
+          hint: "Connect again.",
+        }),
+      );
+    wasLive = isLiveNow;
+  }, DETACHED_MS);
+}
+
+/**
+ * The error for a node that does not answer. `failover_on_backend_error` says whether the node is
+ * detached. If pgpool itself lacks something, such as a file descriptor, only this client fails.
+ */
+function unreachable(
+  { config, control }: NodeOpener,
+  log: Log,
+  node: NodeId,
+  error: BackendUnavailable,
+): BackendUnavailable {
+  log.write("LOG", error.message, { detail: error.detail });
+  const lack = lackOf(error);
+  if (lack !== undefined) return ownLack(lack);
+  const allowed = config.backends[node]?.flag.allowToFailover ?? true;
+  if (config.failover_on_backend_error && allowed) {
+    control.suspect(node, error.detail ?? error.message);
+    return new NotAccepting("failed to create a backend connection", {
+      detail: "executing failover on backend",
+    });
+  }
+  const why = config.failover_on_backend_error
+    ? `backend_flag${node} has DISALLOW_TO_FAILOVER`
+    : "failover_on_backend_error is off";
+  return new NotAccepting(`failed to create a backend ${node} connection`, {
+    detail: `not executing failover because ${why}`,
+  });
+}

@@ -1,0 +1,69 @@
+/**
+ * Keeps a copy of the client's unanswered requests while only a standby answers them. When that standby
+ * shuts down, they are sent to another node. The bytes must be copied, as the memory of received chunks is
+ * used again.
+ */
+import { endOfFrame } from "../../protocol/server_frames.ts";
+
+/** Longer requests are not kept, and fail when the standby shuts down. */
+const SIZE_MAX = 16_384;
+const SIZE_MIN = 512;
+const nothing = new Uint8Array(0);
+
+export class Unanswered {
+  #bytes = nothing;
+  #size = 0;
+  #isWhole = false;
+
+  /** No answer is expected. `isNew`: the client has not begun a request either. */
+  begin(isNew: boolean): void {
+    this.#size = 0;
+    this.#isWhole = isNew;
+  }
+
+  /** The client has sent a message that must not be repeated on another node. */
+  spoil(): void {
+    this.#isWhole = false;
+  }
+
+  /** The messages at [from, to) were sent. */
+  add(bytes: Uint8Array, from: number, to: number): void {
+    if (!this.#isWhole) return;
+    const size = this.#size + to - from;
+    if (size > SIZE_MAX) {
+      this.#isWhole = false;
+      return;
+    }
+    if (size > this.#bytes.length) this.#grow(size);
+    const isAll = from === 0 && to === bytes.length;
+    this.#bytes.set(isAll ? bytes : bytes.subarray(from, to), this.#size);
+    this.#size = size;
+  }
+
+  #grow(size: number): void {
+    const before = this.#bytes;
+    let length = SIZE_MIN;
+    while (length < size) length *= 2;
+    this.#bytes = new Uint8Array(length);
+    this.#bytes.set(before.subarray(0, this.#size));
+  }
+
+  /**
+   * The last `count` requests. Undefined when they were not all kept, or when the last one is not complete.
+   */
+  last(count: number): Uint8Array | undefined {
+    if (!this.#isWhole) return undefined;
+    const begins = [0];
+    for (let at = 0; at < this.#size; ) {
+      const type = this.#bytes[at] as number;
+      at = endOfFrame(this.#bytes, at);
+      if (endsRequest(type)) begins.push(at);
+    }
+    const isEnded = begins.at(-1) === this.#size;
+    const first = begins.at(-1 - count);
+    return isEnded && first !== undefined ? this.#bytes.slice(first, this.#size) : undefined;
+  }
+}
+
+/** Query, Sync and FunctionCall are answered with ReadyForQuery. */
+const endsRequest = (type: number): boolean => type === 0x51 || type === 0x53 || type === 0x46;

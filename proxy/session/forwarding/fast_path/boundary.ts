@@ -1,0 +1,98 @@
+/**
+ * A relayed request with BEGIN, COMMIT or ROLLBACK for two nodes. It has the messages that pgpool sends in place of
+ * the request, to a node or to the client.
+ */
+import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
+import { areEqual } from "../../../../core/wire/compare.ts";
+import { otherNodesSql } from "../../../routing/route.ts";
+import type { Role } from "../../../routing/stage.ts";
+import { IN_TRANSACTION } from "../../protocol/due_response.ts";
+import {
+  bindComplete,
+  noData,
+  parseComplete,
+  queryMessage,
+  readyWith,
+  text,
+} from "../../protocol/messages.ts";
+import { parseOf, runMessagesOf, syncMessage } from "../../protocol/own_messages.ts";
+import { endOfFrame } from "../../protocol/server_frames.ts";
+import type { StatementRequest } from "../../protocol/statement_request.ts";
+import { int16 } from "../../statements/parameters.ts";
+import { completionOfBegin, needOf } from "../emulated_server.ts";
+
+/** What is known of all requests of one pattern. */
+type Known = {
+  readonly facts: StatementFacts;
+  /** Undefined for a Query. */
+  readonly messages: StatementRequest | undefined;
+  /** Empty for a Query. */
+  readonly sql: string;
+};
+
+const runUnnamed = Buffer.concat(runMessagesOf(""));
+
+export class Boundary {
+  readonly #request: Uint8Array;
+  readonly #isQuery: boolean;
+  readonly sql: string;
+  readonly #standbySql: string;
+  /** False when only a server can tell whether it accepts the request. */
+  readonly isValid: boolean;
+  /** The Query for a standby, without options that it refuses; undefined when it gets the client's request. */
+  readonly forStandby: Uint8Array | undefined;
+  /** For a BEGIN: the answer of a server. */
+  readonly answer: Uint8Array;
+  readonly #lateOnPrimary: Uint8Array;
+  readonly #lateOnStandby: Uint8Array;
+
+  constructor({ facts, messages, sql }: Known, request: Uint8Array) {
+    const otherSql = otherNodesSql(facts);
+    this.#request = new Uint8Array(request);
+    this.#isQuery = messages === undefined;
+    this.sql = messages === undefined ? text(request, 5, request.length - 1) : sql;
+    this.#standbySql = otherSql ?? this.sql;
+    this.isValid =
+      needOf(facts, this.sql) !== undefined && (!messages || hasNoValues(request, messages));
+    this.forStandby = this.#isQuery && otherSql !== undefined ? queryMessage(otherSql) : undefined;
+    this.answer = Buffer.concat([
+      ...acceptances(messages),
+      completionOfBegin(facts),
+      readyWith(IN_TRANSACTION),
+    ]);
+    this.#lateOnPrimary = Buffer.concat([parseOf("", this.sql), runUnnamed]);
+    this.#lateOnStandby = Buffer.concat([parseOf("", this.#standbySql), runUnnamed]);
+  }
+
+  /** Requests of one pattern may differ in their comments, and in the values of their Bind. */
+  isFor(request: Uint8Array): boolean {
+    return areEqual(request, this.#request);
+  }
+
+  /** The BEGIN without a Sync. If it fails, the server skips the statement behind it. */
+  late(role: Role): Uint8Array {
+    return role === "primary" ? this.#lateOnPrimary : this.#lateOnStandby;
+  }
+
+  /** The BEGIN as a request of its own. */
+  whole(role: Role): Uint8Array {
+    if (!this.#isQuery) return Buffer.concat([this.late(role), syncMessage]);
+    return queryMessage(role === "primary" ? this.sql : this.#standbySql);
+  }
+}
+
+/** Whether the Bind has no values, and ends behind the formats of its results. */
+function hasNoValues(request: Uint8Array, { bindAt, valuesAt }: StatementRequest): boolean {
+  const formats = int16(request, valuesAt);
+  const countAt = valuesAt + 2 + 2 * formats;
+  const end = countAt + 4 + 2 * int16(request, countAt + 2);
+  const bindEnd = endOfFrame(request, bindAt);
+  return formats <= 1 && int16(request, countAt) === 0 && end === bindEnd;
+}
+
+/** The answers in front of that to the Execute. */
+function acceptances(messages: StatementRequest | undefined): readonly Uint8Array[] {
+  if (messages === undefined) return [];
+  const bound = messages.describes ? [bindComplete, noData] : [bindComplete];
+  return messages.parse === undefined ? bound : [parseComplete, ...bound];
+}

@@ -1,0 +1,76 @@
+/**
+ * The names of the client's statements that pgpool has reserved on a node. The node lacks the statement itself,
+ * but must refuse the name to another one, or accept a DEALLOCATE of it.
+ */
+import { type NodeLink, noLinks } from "../../protocol/due_response.ts";
+import {
+  bindOf,
+  closeOf,
+  OWN_NAME,
+  parseOf,
+  type Sender,
+  sendClose,
+} from "../../protocol/own_messages.ts";
+
+const nothing: readonly never[] = [];
+
+export class ReservedNames {
+  readonly #session: Sender;
+  #reserved: readonly { readonly name: string; readonly link: NodeLink }[] = nothing;
+
+  constructor(session: Sender) {
+    this.#session = session;
+  }
+
+  /** The nodes where this name may be reserved. */
+  linksOf(name: string): readonly NodeLink[] {
+    if (this.#reserved.length === 0) return noLinks;
+    return this.#reserved.filter((each) => each.name === name).map(({ link }) => link);
+  }
+
+  /**
+   * Prepares an empty statement, so that DEALLOCATE, PREPARE or a Parse finds this name. A change of
+   * search_path cannot make it invalid.
+   */
+  reserve(link: NodeLink, name: string): void {
+    if (!this.free(link, name)) this.#reserved = [...this.#reserved, { name, link }];
+    const { replies, out } = this.#session;
+    replies.expectOwn("Parse", link);
+    out.send(link, parseOf(name, ""));
+  }
+
+  /**
+   * Binds an empty portal, so that the client's next Bind of this name fails on the node. That error ends the
+   * portal with its transaction.
+   */
+  reservePortal(link: NodeLink, portal: string): void {
+    const { replies, out } = this.#session;
+    for (const kind of ["Close", "Parse", "Bind", "Close"] as const)
+      replies.expectOwn(kind, link).shows = "errors";
+    const close = closeOf(OWN_NAME);
+    out.send(link, Buffer.concat([close, parseOf(OWN_NAME, ""), bindOf(portal, OWN_NAME), close]));
+  }
+
+  /**
+   * Must be called before a statement of this name is prepared on the node. Returns whether the name was reserved. The
+   * entry stays until the connection is given back, as the server may discard the Close.
+   */
+  free(link: NodeLink, name: string): boolean {
+    const isReserved = this.linksOf(name).includes(link);
+    if (isReserved) sendClose(this.#session, link, name);
+    return isReserved;
+  }
+
+  /** The node has run a DEALLOCATE of this name, so nothing is left to remove there. */
+  deallocated(link: NodeLink, name: string): void {
+    if (this.#reserved.length === 0) return;
+    this.#reserved = this.#reserved.filter((each) => each.link !== link || each.name !== name);
+  }
+
+  /** The connection to this node is given back. Returns whether names are reserved there. */
+  take(link: NodeLink): boolean {
+    const { length } = this.#reserved;
+    if (length > 0) this.#reserved = this.#reserved.filter((each) => each.link !== link);
+    return this.#reserved.length < length;
+  }
+}

@@ -1,0 +1,408 @@
+/**
+ * Cuts the client's bytes into messages and passes them to the session one by one. When a message has to
+ * wait, this class stores it with all bytes behind it, and reads it again later. Long messages and the data
+ * of COPY are sent on in pieces.
+ */
+import { withItem } from "../../../core/base/shared_empty.ts";
+import { copyOfChunk } from "../../transport/garbage.ts";
+import type { WaitingBegin } from "../forwarding/waiting_begin.ts";
+import { BEGINNING_SIZE, WHOLE_SIZE_MAX } from "../protocol/messages.ts";
+import { PartialFrame } from "../protocol/partial_frame.ts";
+import { clientLengthMax, endOfFrame, int32 } from "../protocol/server_frames.ts";
+import type { Observer } from "./ports.ts";
+
+/**
+ * What the client's next message may be. `request`: any message. `data`: a COPY … FROM STDIN may be reading,
+ * so other messages than its data are out of place. `sync`: the segment has failed, and everything up to its
+ * Sync is ignored. `nothing`: the message must wait for answers.
+ */
+export type Expected = "request" | "data" | "sync" | "nothing";
+
+/** Handles the client's messages. Whoever keeps them needs none of the optional methods. */
+export interface MessageReader {
+  readonly expects: Expected;
+  /** Messages are used after they were handled. They must be whole, and nobody may change them. */
+  readonly keepsMessages: boolean;
+  /** Handles bytes with which a message begins, if they are a request that is known. Returns whether it has. */
+  repeats?(chunk: Uint8Array): boolean;
+  /**
+   * Bytes have arrived while no message waits. Returns true when they were passed on unread, as those of a
+   * replication connection.
+   */
+  received?(chunk: Uint8Array): boolean;
+  /** The messages in these bytes follow. */
+  begin?(bytes: Uint8Array): void;
+  /** The messages at [from, to) were handled, and the session stops reading for now. */
+  flush(bytes: Uint8Array, from: number, to: number): void;
+  /**
+   * Whether a long message, or data for COPY, can be handled before its end has arrived. "wait": it must be
+   * read again later.
+   */
+  knowsByBeginning?(type: number, bytes: Uint8Array, at: number, end: number): boolean | "wait";
+  /**
+   * The rest of the message that was handled last is still to come. It begins at `at`. Returns
+   * whether a node reads the message.
+   */
+  hasRest?(bytes: Uint8Array, at: number): boolean;
+  /** These bytes, with which the chunk begins, belong to that rest. */
+  passRest?(bytes: Uint8Array, isLast: boolean): void;
+  /** This message is ignored, as its segment has failed. */
+  skipped?(bytes: Uint8Array, at: number, end: number): void;
+  /** Whether the first message of these chunks belongs to a BEGIN that waits for a connection. */
+  waitingBegin?(chunks: readonly Uint8Array[]): WaitingBegin;
+}
+
+/** The session, as far as this class needs it. */
+interface Session {
+  readonly ports: {
+    readonly client: { pause(): void; resume(): void; readonly reportsLeaving?: boolean };
+    readonly leases?: { readonly isWaiting?: boolean } | undefined;
+  };
+  readonly requests: MessageReader;
+  /**
+   * Handles a message, of which only the beginning has been received unless `isWhole`. Returns false when it
+   * must wait.
+   */
+  message(type: number, bytes: Uint8Array, at: number, end: number, isWhole: boolean): boolean;
+  violation(message: string): true;
+}
+
+/** Up to these limits a client is read behind a statement that waits for a connection. */
+const WATCHED_BYTES_MAX = 32 * 1024;
+const WATCHED_CHUNKS_MAX = 64;
+
+type State =
+  | "ready"
+  /** The session is reading the messages of a chunk. */
+  | "reading"
+  /** The first message of the backlog must wait. */
+  | "stalled"
+  /** The client has left, and the session waits for outstanding answers. */
+  | "leaving"
+  | "ended";
+
+export class ClientStream {
+  readonly #session: Session;
+  readonly #wholeSizeMax: number;
+  #state: State = "ready";
+  /** Is created when the first message must wait. */
+  #backlog: Uint8Array[] | undefined;
+  /** Whether a node receives bytes more slowly than the client sends them. */
+  #nodesFull = false;
+  /** The beginning of a message whose end has not arrived. */
+  #partial: PartialFrame | undefined;
+  /** The missing bytes of a message that is passed on in pieces, and whether a node receives them. */
+  #bodyLeft = 0;
+  #isPassed = false;
+  /** The bytes behind the current message that were handled together with it. */
+  #dealtWith = 0;
+  #observer: Observer | undefined;
+  /** The number of unread messages that the observer has received already. */
+  #observed = 0;
+  /** How often bytes were received. */
+  chunkCount = 0;
+
+  /** Messages longer than `wholeSizeMax` are sent on in pieces. */
+  constructor(session: Session, wholeSizeMax = WHOLE_SIZE_MAX) {
+    this.#session = session;
+    this.#wholeSizeMax = wholeSizeMax;
+  }
+
+  /** Is called for every message while it is set. */
+  get observer(): Observer | undefined {
+    return this.#observer;
+  }
+  set observer(observer: Observer | undefined) {
+    this.#observer = observer;
+    this.#observed = 0;
+  }
+
+  /** Whether a message of the client is waiting, or a server has received only a part of one. */
+  get isBusy(): boolean {
+    if (this.#state === "stalled" || this.#nodesFull) return true;
+    return this.#bodyLeft > 0 && this.#isPassed;
+  }
+
+  /** Whether the rest of a message is missing whose beginning was handled. */
+  get isMidMessage(): boolean {
+    return this.#bodyLeft > 0;
+  }
+
+  /** Whether the beginning of a message is stored here until its end arrives. */
+  get hasPartialMessage(): boolean {
+    return this.#partial !== undefined;
+  }
+
+  /** Whether a message, or its beginning, has arrived that the session has not handled. */
+  get hasUnhandled(): boolean {
+    return this.#isStalled || this.hasPartialMessage;
+  }
+
+  /** Whether the next bytes may be sent on without being read here. */
+  get isAtRest(): boolean {
+    return this.#isReady && !this.#nodesFull && this.#isBetweenMessages;
+  }
+
+  /** The type of the waiting message, if there is one. */
+  get waitingType(): number | undefined {
+    return this.#state === "stalled" ? this.#backlog?.[0]?.[0] : undefined;
+  }
+
+  get waitingBegin(): WaitingBegin {
+    if (!this.#isStalled || this.#backlog === undefined) return "none";
+    return this.#session.requests.waitingBegin?.(this.#backlog) ?? "none";
+  }
+
+  get isReading(): boolean {
+    return this.#state === "reading";
+  }
+
+  /** Whether no bytes wait behind those that are being read, and the nodes accept more. */
+  get isReadingLast(): boolean {
+    return this.isReading && !this.#nodesFull && (this.#backlog?.length ?? 0) === 0;
+  }
+
+  get hasEnded(): boolean {
+    return this.#state === "ended";
+  }
+
+  leave(): void {
+    this.#state = "leaving";
+  }
+
+  end(): void {
+    this.#state = "ended";
+  }
+
+  // ---------------------------------------------------------------- reading
+
+  receive(chunk: Uint8Array): void {
+    const state = this.#state;
+    if (state === "ended" || state === "leaving") return;
+    this.chunkCount++;
+    if (state !== "ready") {
+      this.#backlog = withItem(this.#backlog, copyOfChunk(chunk));
+      this.#limitBacklog();
+      return;
+    }
+    const { requests } = this.#session;
+    if (this.#repeats(chunk) || requests.received?.(chunk) === true) return;
+    this.#walk(requests.keepsMessages && this.#partial === undefined ? copyOfChunk(chunk) : chunk);
+  }
+
+  #repeats(chunk: Uint8Array): boolean {
+    return this.#isBetweenMessages && this.#session.requests.repeats?.(chunk) === true;
+  }
+
+  /** Whether the next bytes begin a message that no observer must see. */
+  get #isBetweenMessages(): boolean {
+    return this.#observer === undefined && this.#bodyLeft === 0 && this.#partial === undefined;
+  }
+
+  #walk(chunk: Uint8Array): void {
+    const bytes = this.#partial === undefined ? chunk : this.#partial.join(chunk);
+    if (bytes === undefined) return;
+    this.#partial = undefined;
+    const session = this.#session;
+    const { requests } = session;
+    this.#state = "reading";
+    requests.begin?.(bytes);
+    const end = bytes.length;
+    const from = this.#passBody(bytes);
+    let at = from;
+    while (at < end && this.isReading) {
+      const needed = this.#frameSize(bytes, at, end);
+      if (needed === 0) break;
+      if (needed > end - at) {
+        const awaited = this.#passBeginning(bytes, at, needed, end);
+        if (awaited > 0) this.#partial = new PartialFrame(bytes.subarray(at), awaited);
+        break;
+      }
+      if (this.#observer !== undefined) this.#observe(this.#observer, bytes, at, at + needed);
+      if (!session.message(bytes[at] as number, bytes, at, at + needed, true)) {
+        this.#noteObserved();
+        this.#stall(bytes.subarray(at));
+        break;
+      }
+      at += needed;
+      if (this.#dealtWith > 0) {
+        at += this.#dealtWith;
+        this.#dealtWith = 0;
+      }
+    }
+    requests.flush(bytes, from, at);
+    if (this.isReading) this.#state = "ready";
+  }
+
+  /** The session has processed `size` more bytes together with the present message. */
+  skip(size: number): void {
+    this.#dealtWith = size;
+  }
+
+  /**
+   * The size of the message at `at` with its type and length. 5 when even these have not all arrived; 0
+   * when the message was refused.
+   */
+  #frameSize(bytes: Uint8Array, at: number, end: number): number {
+    if (end - at < 5) return 5;
+    const length = int32(bytes, at + 1);
+    if (length < 4 || length > clientLengthMax(bytes[at] as number)) {
+      this.#session.violation("invalid message length");
+      return 0;
+    }
+    return 1 + length;
+  }
+
+  /** Tells the observer of each message once, although the session may read one again. */
+  #observe(observer: Observer, bytes: Uint8Array, at: number, end: number): void {
+    if (this.#observed > 0) this.#observed--;
+    else observer.fromClient(bytes, at, end);
+  }
+
+  /** The session stops before a message that the observer has received. */
+  #noteObserved(): void {
+    if (this.#observer !== undefined) this.#observed++;
+  }
+
+  // ---------------------------------------------------------------- messages in pieces
+
+  /** Passes on the rest of a message that began in an earlier chunk. */
+  #passBody(bytes: Uint8Array): number {
+    if (this.#bodyLeft === 0) return 0;
+    const taken = Math.min(this.#bodyLeft, bytes.length);
+    this.#bodyLeft -= taken;
+    if (this.#isPassed)
+      this.#session.requests.passRest?.(bytes.subarray(0, taken), this.#bodyLeft === 0);
+    return taken;
+  }
+
+  /**
+   * Passes on COPY data and long messages in pieces. The beginning of a message decides on its route, and
+   * the rest is passed on as it arrives. So memory is bounded, and other clients do not wait. Returns the
+   * size that must have arrived before the message is read again; 0 when it was sent or must wait.
+   */
+  #passBeginning(bytes: Uint8Array, at: number, size: number, end: number): number {
+    const here = end - at;
+    if (here < 5) return size;
+    const session = this.#session;
+    const { requests } = session;
+    const type = bytes[at] as number;
+    const isIgnored = requests.expects === "sync";
+    const isData = type === 0x64 && !isIgnored;
+    if (!isData) {
+      if (size <= this.#wholeSizeMax) return size;
+      if (isIgnored) {
+        this.#bodyLeft = size - here;
+        this.#isPassed = false;
+        return 0;
+      }
+      const beginning = Math.min(BEGINNING_SIZE, this.#wholeSizeMax);
+      if (here < beginning) return beginning;
+    }
+    const known = requests.knowsByBeginning?.(type, bytes, at, end) ?? false;
+    if (known === false) return size;
+    if (known !== "wait" && this.#observer !== undefined)
+      this.#observe(this.#observer, bytes, at, end);
+    if (known !== "wait" && session.message(type, bytes, at, end, false)) {
+      this.#bodyLeft = size - here;
+      this.#isPassed = requests.hasRest?.(bytes, at) === true;
+    } else {
+      if (known !== "wait") this.#noteObserved();
+      this.#stall(bytes.subarray(at));
+    }
+    return 0;
+  }
+
+  // ---------------------------------------------------------------- waiting
+
+  #stall(rest: Uint8Array): void {
+    const { requests } = this.#session;
+    this.#state = "stalled";
+    this.#backlog ??= [];
+    if (requests.keepsMessages) {
+      this.#backlog.unshift(rest);
+      return; // the client is paused when it sends more
+    }
+    this.#backlog.unshift(copyOfChunk(rest));
+    this.#limitBacklog();
+  }
+
+  /**
+   * Pauses the client, unless the session must notice its end, or a BEGIN waits. The session must know whether more
+   * follows a BEGIN, in case it refuses that.
+   */
+  #limitBacklog(): void {
+    const { client } = this.#session.ports;
+    if ((this.waitingBegin === "alone" || this.#watchesForEnd) && !this.#nodesFull) client.resume();
+    else client.pause();
+  }
+
+  /** A statement that waits for a connection must not run when its client has left, which a paused socket may not report. */
+  get #watchesForEnd(): boolean {
+    const { client, leases } = this.#session.ports;
+    if (client.reportsLeaving === true || !this.#isStalled || leases?.isWaiting !== true)
+      return false;
+    const backlog = this.#backlog ?? [];
+    if (backlog.length > WATCHED_CHUNKS_MAX) return false;
+    return backlog.slice(1).reduce((sum, { length }) => sum + length, 0) < WATCHED_BYTES_MAX;
+  }
+
+  /** Continues to read where the session has stopped. It may have to stop there again. */
+  goOn(): void {
+    if (this.#state !== "stalled") return;
+    this.#state = "ready";
+    while (this.#isReady) {
+      const chunk = this.#backlog?.shift();
+      if (chunk === undefined) break;
+      if (!this.#repeats(chunk)) this.#walk(chunk);
+    }
+    if (!this.#isStalled && !this.#nodesFull) this.#session.ports.client.resume();
+  }
+
+  get #isReady(): boolean {
+    return this.#state === "ready";
+  }
+
+  get #isStalled(): boolean {
+    return this.#state === "stalled";
+  }
+
+  /** Removes the waiting message, as it has been answered. */
+  dropStalled(): void {
+    if (this.#observed > 0) this.#observed--;
+    const backlog = this.#backlog ?? [];
+    const rest = backlog[0];
+    if (rest === undefined) return;
+    const size = endOfFrame(rest, 0);
+    backlog[0] = rest.subarray(size);
+    if (size <= rest.length) return;
+    this.#bodyLeft = size - rest.length;
+    this.#isPassed = false;
+  }
+
+  pauseForNodes(): void {
+    this.#nodesFull = true;
+    this.#session.ports.client.pause();
+  }
+
+  /** A node that was slow can receive bytes again. */
+  nodeDrained(): void {
+    if (!this.#nodesFull) return;
+    this.#nodesFull = false;
+    if (this.#state !== "stalled") this.#session.ports.client.resume();
+  }
+
+  /** These messages were received before, and must be read before all others. */
+  readAgain(bytes: Uint8Array): void {
+    if (this.#observer !== undefined) this.#observed += messagesIn(bytes);
+    if (this.#partial !== undefined) this.#backlog = withItem(this.#backlog, this.#partial.bytes);
+    this.#partial = undefined;
+    this.#stall(bytes);
+  }
+}
+
+function messagesIn(bytes: Uint8Array): number {
+  let count = 0;
+  for (let at = 0; at < bytes.length; at = endOfFrame(bytes, at)) count++;
+  return count;
+}

@@ -1,0 +1,47 @@
+/**
+ * A transaction is open on several servers, and each statement may run on one of them. The others must not end it by
+ * idle_in_transaction_session_timeout while the client is at work. PostgreSQL stops that timer at any message, and
+ * starts it anew with each ReadyForQuery. So a Flush, which has no answer, stops it, and a Sync starts it.
+ */
+import { IDLE, type NodeLink } from "../protocol/due_response.ts";
+import { flushMessage } from "../protocol/own_messages.ts";
+
+/** What the timers need of a `RequestHandler`. */
+export interface TimedNodes {
+  readonly links: readonly (NodeLink | undefined)[];
+  readonly primaryLink: NodeLink;
+  /** Undefined unless pgpool may answer reads itself. */
+  readonly cache?: object | undefined;
+  /**
+   * Whether the session would end if this node ended the transaction. A standby counts only when no other node has
+   * the transaction, as the client must not wait for a standby that hangs and that it does not need.
+   */
+  dependsOn(link: NodeLink): boolean;
+  /** Sends each of these nodes a Sync while the client waits for nothing. False when the client's segment is open. */
+  syncIdle(links: readonly NodeLink[]): boolean;
+}
+
+function idleInTransaction(nodes: TimedNodes): readonly NodeLink[] {
+  const isIdle = (link: NodeLink) =>
+    link.status !== IDLE && link.connection === "sound" && !link.busy && !link.inSegment;
+  return nodes.links.filter(
+    (link): link is NodeLink => link !== undefined && isIdle(link) && nodes.dependsOn(link),
+  );
+}
+
+/** Returns whether a timer was stopped. `isMidMessage`: the primary may have got a part of a message of a failed COPY. */
+export function stopIdleTimers(nodes: TimedNodes, isMidMessage: boolean): boolean {
+  // A single server runs all statements itself, so its timer is right.
+  if (nodes.links.filter(Boolean).length < 2 && nodes.cache === undefined) return false;
+  const links = idleInTransaction(nodes).filter(
+    (link) => !isMidMessage || link !== nodes.primaryLink,
+  );
+  for (const link of links) link.sink.send(flushMessage);
+  return links.length > 0;
+}
+
+/** Returns false when that must be tried again later. */
+export function startIdleTimers(nodes: TimedNodes): boolean {
+  const links = idleInTransaction(nodes);
+  return links.length === 0 || nodes.syncIdle(links);
+}

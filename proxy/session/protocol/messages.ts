@@ -1,0 +1,114 @@
+/** Functions for both query protocols: reading texts from messages, and making pgpool's own messages. */
+import { Buffer } from "node:buffer";
+import {
+  commandComplete,
+  decodeBackend,
+  encodeBackend,
+  errorResponse,
+} from "../../../core/wire/backend.ts";
+import { characterCount } from "../../../core/wire/encodings.ts";
+import { frameOf } from "../../../core/wire/frame.ts";
+import { encodeFrontend } from "../../../core/wire/frontend.ts";
+import { decodeEscaping, decodeText } from "../../../core/wire/text.ts";
+
+/** Methods of Buffer that work on any bytes. They cost a third of TextDecoder and need no view. */
+const { utf8Slice, latin1Slice } = Buffer.prototype as unknown as {
+  readonly [name in "utf8Slice" | "latin1Slice"]: (
+    this: Uint8Array,
+    from: number,
+    to: number,
+  ) => string;
+};
+
+/** Decodes without loss, as `decodeText` does: pgpool may send the text again, whatever the client's encoding is. */
+export function text(bytes: Uint8Array, from: number, to: number): string {
+  if (from === to) return "";
+  const decoded = utf8Slice.call(bytes, from, to);
+  return decoded.includes("\ufffd") ? decodeEscaping(bytes.subarray(from, to)) : decoded;
+}
+
+/**
+ * The end of a text that begins at `from` and must end with a zero byte before `end`, such as the names in
+ * client messages. Returns -1 when it has no end, or when `from` is -1.
+ */
+export function endOfText(bytes: Uint8Array, from: number, end: number): number {
+  const at = from <= 0 ? -1 : bytes.indexOf(0, from);
+  return at < end ? at : -1;
+}
+
+/** PostgreSQL's error for a text without an end. */
+export const noEndOfText = "invalid string in message";
+
+/** A longer message, in bytes, is not read as a whole: only its beginning is parsed. */
+export const WHOLE_SIZE_MAX = 4 * 1024 * 1024;
+/** The size of that beginning in bytes. It has the names and the kind of the statement. */
+export const BEGINNING_SIZE = 16 * 1024;
+
+/** The beginning of a text that ends behind `to`. */
+export const beginningOf = (bytes: Uint8Array, from: number, to: number): string =>
+  `${text(bytes, from, Math.min(to, from + BEGINNING_SIZE))}…`;
+
+/** Decodes each byte to one character, so that any bytes can be compared. */
+export function byteText(bytes: Uint8Array, from: number, to: number): string {
+  return latin1Slice.call(bytes, from, to);
+}
+
+export const queryMessage = (sql: string): Uint8Array => encodeFrontend({ kind: "Query", sql });
+
+/** Returns new bytes each time, as `Replies` writes the client's status into those of a node. */
+export const readyWith = (status: number): Uint8Array => Uint8Array.of(0x5a, 0, 0, 0, 5, status);
+
+export const parseComplete = encodeBackend({ kind: "ParseComplete" });
+export const bindComplete = encodeBackend({ kind: "BindComplete" });
+export const closeComplete = encodeBackend({ kind: "CloseComplete" });
+export const noData = encodeBackend({ kind: "NoData" });
+export const rolledBack = commandComplete("ROLLBACK");
+
+/** Has PostgreSQL's text and code, so that a client cannot tell who has answered. */
+export const transactionFailed = errorResponse({
+  severity: "ERROR",
+  code: "25P02",
+  message: "current transaction is aborted, commands ignored until end of transaction block",
+});
+
+/** PostgreSQL's error, for a cancelled statement that no server has received. */
+export const cancelled = errorResponse({
+  severity: "ERROR",
+  code: "57014",
+  message: "canceling statement due to user request",
+});
+
+/** Returns the ErrorResponse with a changed position (field P), if it has one. Works in every encoding. */
+export function withPlace(error: Uint8Array, placeOf: PlaceOf): Uint8Array {
+  for (let at = 5; error[at] !== 0 && at < error.length; ) {
+    const end = error.indexOf(0, at);
+    if (end < 0) break;
+    if (error[at] === 0x50) {
+      const place = Buffer.from(String(placeOf(Number(text(error, at + 1, end)))));
+      const moved = Buffer.concat([error.subarray(0, at + 1), place, error.subarray(end)]);
+      moved.writeInt32BE(moved.length - 1, 1);
+      return moved;
+    }
+    at = end + 1;
+  }
+  return error;
+}
+
+/** The columns of a DataRow frame as texts. */
+export function valuesOf(row: Uint8Array | undefined): readonly (string | null)[] | undefined {
+  if (row === undefined) return undefined;
+  const message = decodeBackend(frameOf(row));
+  if (message.kind !== "DataRow") return undefined;
+  return message.values.map((value) => (value === null ? null : decodeText(value)));
+}
+
+/** The answer to a Describe of a statement without parameters and columns: ParameterDescription, NoData. */
+export const bareStatement = Uint8Array.of(0x74, 0, 0, 0, 6, 0, 0, 0x6e, 0, 0, 0, 4);
+
+export type PlaceOf = (place: number) => number;
+
+/** The position of an error in the whole query string, which PostgreSQL counts in characters. */
+export const placeBehind =
+  (before: string, inPart: PlaceOf = (place) => place): PlaceOf =>
+  (place) =>
+    characterCount(before) + inPart(place);

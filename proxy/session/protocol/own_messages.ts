@@ -1,0 +1,104 @@
+/**
+ * Messages for pgpool's own statements in the extended protocol. They use a name that no client uses. A
+ * simple query would remove the client's unnamed statement and portal.
+ */
+import { encodeFrontend, type NameTarget } from "../../../core/wire/frontend.ts";
+import type { Outbound } from "../forwarding/outbound.ts";
+import type { Replies } from "../forwarding/replies.ts";
+import type { DueResponse, NodeLink } from "./due_response.ts";
+
+export const OWN_NAME = "pgpool_ask";
+
+export const syncMessage = encodeFrontend({ kind: "Sync" });
+export const flushMessage = encodeFrontend({ kind: "Flush" });
+
+export const closeOf = (name: string, target: NameTarget = "S"): Uint8Array =>
+  encodeFrontend({ kind: "Close", target, name });
+
+export const describeOf = (name: string): Uint8Array =>
+  encodeFrontend({ kind: "Describe", target: "S", name });
+
+/** The statement has no declared types of parameters. */
+export const parseOf = (statement: string, sql: string): Uint8Array =>
+  encodeFrontend({ kind: "Parse", statement, sql, parameterTypes: [] });
+
+/** The part of a session that sends such messages. */
+export type Sender = {
+  readonly replies: Pick<Replies, "expectOwn">;
+  readonly out: Pick<Outbound, "send">;
+};
+
+/** Ends the node's segment with a Sync by pgpool. */
+export function sendSync({ replies, out }: Sender, link: NodeLink, subject?: unknown): void {
+  replies.expectOwn("Sync", link, subject);
+  out.send(link, syncMessage);
+}
+
+/** Makes the node send its answers: by a Sync, or by a Flush where that would end the client's segment. */
+export function sendFlushOrSync(sender: Sender, link: NodeLink, subject?: unknown): void {
+  if (link.inSegment) sender.out.send(link, flushMessage);
+  else sendSync(sender, link, subject);
+}
+
+/** Asks the node for the description of a prepared statement. `collect` receives its messages. */
+export function sendDescribe(
+  { replies, out }: Sender,
+  link: NodeLink,
+  name: string,
+  collect: DueResponse["collect"],
+  subject?: unknown,
+): DueResponse {
+  const due = replies.expectOwn("Describe", link, subject);
+  due.collect = collect;
+  out.send(link, describeOf(name));
+  return due;
+}
+
+/** Closes a prepared statement on the node. */
+export function sendClose(
+  { replies, out }: Sender,
+  link: NodeLink,
+  name: string,
+  subject?: unknown,
+): void {
+  replies.expectOwn("Close", link, subject);
+  out.send(link, closeOf(name));
+}
+
+/** The kinds of answers to `runOwn`. */
+export const runKinds = ["Parse", "Bind", "Execute", "Close", "Close"] as const;
+
+/** The statement has no parameters. */
+export const bindOf = (portal: string, statement: string): Uint8Array =>
+  encodeFrontend({
+    kind: "Bind",
+    portal,
+    statement,
+    parameterFormats: [],
+    parameters: [],
+    resultFormats: [],
+  });
+
+/** Bind and Execute for such a statement. Its portal has the same name. */
+export const runMessagesOf = (name: string): readonly Uint8Array[] => [
+  bindOf(name, name),
+  encodeFrontend({ kind: "Execute", portal: name, rowsMax: 0 }),
+];
+
+/** Prepares, runs and closes a statement of pgpool: Parse, Bind, Execute, Close, Close. */
+export const runOwn = (sql: string): Uint8Array =>
+  Buffer.concat([parseOf(OWN_NAME, sql), ...runMessagesOf(OWN_NAME), forgetOwn]);
+
+export const forgetOwn = Buffer.concat([closeOf(OWN_NAME, "P"), closeOf(OWN_NAME)]);
+
+/** The kinds of answers to `runAnew`. */
+export const runAnewKinds = ["Close", "Close", ...runKinds] as const;
+
+/** Like `runOwn`, but first removes what an earlier failed statement may have left. */
+export const runAnew = (sql: string): Uint8Array => Buffer.concat([forgetOwn, runOwn(sql)]);
+
+/** The same with a ReadyForQuery at the end. */
+export const runOwnSync = (sql: string): Uint8Array => Buffer.concat([runAnew(sql), syncMessage]);
+
+/** Marks pgpool's messages in an open segment for which the client's Query waits, or the last of them. */
+export const BEFORE_QUERY = "before a query";

@@ -1,0 +1,60 @@
+/** Hashes by which known requests are found. Whoever finds a request by its key compares the bytes too. */
+import { isWord } from "../../../core/sql/syntax/characters.ts";
+import { DIGITS_MAX, isDigit } from "../../../core/sql/syntax/text_pattern.ts";
+import { FRONTEND } from "../../../core/wire/codes.ts";
+import { int32 } from "./server_frames.ts";
+
+const QUOTE = 0x27;
+const POINT = 0x2e;
+const HEADER_SIZE = 5;
+
+/**
+ * A number that is the same for all requests of one `RequestPattern`, and mostly differs for others. It is made of
+ * the name in a Bind, of a whole Parse, or of the text of a Query without its constants.
+ */
+export function requestKey(bytes: Uint8Array): number {
+  const end = Math.min(bytes.length, 1 + int32(bytes, 1));
+  if (bytes[0] === FRONTEND.Query) return keyOfText(bytes, HEADER_SIZE, end);
+  if (bytes[0] === FRONTEND.Parse) return keyOfBytes(bytes, 0, end);
+  let key = 0;
+  for (let at = HEADER_SIZE + 1; at < end && bytes[at] !== 0; at++)
+    key = mixed(key, bytes[at] as number);
+  return key;
+}
+
+export function keyOfBytes(bytes: Uint8Array, from: number, to: number): number {
+  let key = 0;
+  let at = from;
+  for (; at + 4 <= to; at += 4) key = mixed(key, int32(bytes, at));
+  for (; at < to; at++) key = mixed(key, bytes[at] as number);
+  return key;
+}
+
+/** Strings and integers are left out, but not the digits of a name such as `t1`, of a fraction or of a long number. */
+function keyOfText(bytes: Uint8Array, from: number, to: number): number {
+  let key = 0;
+  let previous = 0;
+  for (let at = from; at < to; at++) {
+    const byte = bytes[at] as number;
+    const behind = isDigit(byte) && !joinsDigits(previous) ? behindInteger(bytes, at) : at;
+    if (behind > at) {
+      at = behind - 1;
+      continue;
+    }
+    if (byte === QUOTE) for (at++; at < to && bytes[at] !== QUOTE; ) at++;
+    previous = byte;
+    key = mixed(key, byte);
+  }
+  return key;
+}
+
+/** `at` itself when the digits there are no integer for which a pattern has a placeholder. */
+function behindInteger(bytes: Uint8Array, at: number): number {
+  let end = at;
+  while (isDigit(bytes[end] as number)) end++;
+  return end - at > DIGITS_MAX || joinsDigits(bytes[end] as number) ? at : end;
+}
+
+const joinsDigits = (byte: number): boolean => byte === POINT || isWord(byte);
+
+const mixed = (key: number, value: number): number => (Math.imul(key, 0x0100_0193) + value) | 0;

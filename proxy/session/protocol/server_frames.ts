@@ -1,0 +1,133 @@
+/** Reads the header of a message, and the fields of an error. */
+import { BACKEND, FRONTEND } from "../../../core/wire/codes.ts";
+import {
+  backendBodySizeMax,
+  frontendBodySizeMax,
+  SMALL_BODY_SIZE_MAX,
+} from "../../../core/wire/frame.ts";
+
+/** The greatest length by message type; 0 for types that servers do not send. */
+const lengthMax = new Float64Array(256);
+for (const type of Object.values(BACKEND)) lengthMax[type] = backendBodySizeMax(type) + 4;
+
+/**
+ * The greatest length of each type of message that a client sends. Messages with only names and numbers are
+ * short.
+ */
+const clientLengths = new Float64Array(256).fill(0x3fffffff);
+for (const type of Object.values(FRONTEND)) {
+  if (frontendBodySizeMax(type) === SMALL_BODY_SIZE_MAX) {
+    clientLengths[type] = SMALL_BODY_SIZE_MAX + 4;
+  }
+}
+
+export const clientLengthMax = (type: number): number => clientLengths[type] as number;
+
+/** Whether a server can send a message of this type and length. */
+export function isPlausible(type: number, length: number): boolean {
+  if (type === BACKEND.ReadyForQuery) return length === 5;
+  return length >= 4 && length <= (lengthMax[type] as number);
+}
+
+/**
+ * Whether the message may be large and completes nothing, as DataRow, CopyData and FunctionCallResponse.
+ */
+export function passesInPieces(type: number): boolean {
+  return type === 0x44 || type === 0x64 || type === 0x56;
+}
+
+/** Where the complete messages of this type end that follow each other from `from` on. */
+export function endOfSeries(bytes: Uint8Array, from: number, type: number): number {
+  const end = bytes.length;
+  let at = from;
+  while (end - at >= 5 && bytes[at] === type) {
+    const length = int32(bytes, at + 1);
+    if (length >= end - at || !isPlausible(type, length)) break;
+    at += 1 + length;
+  }
+  return at;
+}
+
+/** The position behind the message that begins at `at`, by its length. */
+export const endOfFrame = (bytes: Uint8Array, at: number): number => at + 1 + int32(bytes, at + 1);
+
+export function int32(bytes: Uint8Array, at: number): number {
+  return (
+    ((bytes[at] as number) << 24) |
+    ((bytes[at + 1] as number) << 16) |
+    ((bytes[at + 2] as number) << 8) |
+    (bytes[at + 3] as number)
+  );
+}
+
+/**
+ * Whether the severity is FATAL or PANIC. The field V is never translated; before PostgreSQL 9.6 there is
+ * only S.
+ */
+export function isFatal(frame: Uint8Array): boolean {
+  const severity = fieldOf(frame, "V") ?? fieldOf(frame, "S");
+  return severity === "FATAL" || severity === "PANIC";
+}
+
+/** Returns one field of an ErrorResponse. */
+export function fieldOf(frame: Uint8Array, code: string): string | undefined {
+  const bytes = Buffer.from(frame.buffer, frame.byteOffset, frame.length);
+  for (let at = 5; at < bytes.length && bytes[at] !== 0; ) {
+    const end = bytes.indexOf(0, at);
+    if (end < 0) return undefined;
+    if (bytes[at] === code.charCodeAt(0)) return bytes.toString("utf8", at + 1, end);
+    at = end + 1;
+  }
+  return undefined;
+}
+
+/** Whether the error announces the end of the connection: by a shutdown, a crash or an administrator. */
+export function isFarewell(frame: Uint8Array): boolean {
+  const code = fieldOf(frame, "C");
+  return code === "57P01" || code === "57P02";
+}
+
+/** Whether idle_in_transaction_session_timeout has caused the error. */
+export const isIdleTimeout = (frame: Uint8Array): boolean => fieldOf(frame, "C") === "25P03";
+
+/** The same for transaction_timeout. */
+export const isTransactionTimeout = (frame: Uint8Array): boolean => fieldOf(frame, "C") === "25P04";
+
+/** Whether the notice announces a crash or an immediate shutdown. A user's RAISE names another routine. */
+export const isLastWarning = (notice: Uint8Array): boolean =>
+  isFarewell(notice) && (fieldOf(notice, "R") ?? "quickdie") === "quickdie";
+
+/**
+ * Whether a Bind has failed before PostgreSQL made its portal: the statement or the transaction did not allow it,
+ * the name was taken, or the number of values was wrong.
+ */
+export function isBeforePortal(error: Uint8Array): boolean {
+  const code = fieldOf(error, "C");
+  if (code === "08P01") return (fieldOf(error, "R") ?? "exec_bind_message") === "exec_bind_message";
+  return code === "26000" || code === "25P02" || code === "42P03";
+}
+
+/** An ErrorResponse ends with two zero bytes: the one of its last field, and its own. */
+const mayEndInError = (bytes: Uint8Array): boolean => bytes.at(-1) === 0 && bytes.at(-2) === 0;
+
+/**
+ * A server that shuts down sends the finished part of an answer together with its last error. Returns the
+ * bytes without that part, so that another server can send the whole answer. `isBegun`: the client has
+ * received an earlier part already.
+ */
+export function withoutBegunAnswer(bytes: Uint8Array, isBegun: boolean): Uint8Array {
+  if (!mayEndInError(bytes)) return bytes;
+  let answerAt = isBegun ? -1 : 0;
+  for (let at = 0; at + 5 <= bytes.length; ) {
+    const end = endOfFrame(bytes, at);
+    if (end <= at || end > bytes.length) return bytes;
+    const type = bytes[at];
+    if (type === BACKEND.ErrorResponse && isFarewell(bytes.subarray(at, end))) {
+      if (answerAt < 0 || answerAt === at) return bytes;
+      return Buffer.concat([bytes.subarray(0, answerAt), bytes.subarray(at)]);
+    }
+    if (type === BACKEND.ReadyForQuery) answerAt = end;
+    at = end;
+  }
+  return bytes;
+}

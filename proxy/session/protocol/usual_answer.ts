@@ -1,0 +1,42 @@
+/**
+ * Recognizes the usual answer to a statement in one received chunk: rows with their description if it has
+ * any, its command tag or PortalSuspended, and ReadyForQuery. It can be passed on without reading each message.
+ */
+import { BACKEND } from "../../../core/wire/codes.ts";
+import { IDLE } from "./due_response.ts";
+import { int32 } from "./server_frames.ts";
+
+const usual = new Uint8Array(256);
+for (const type of [
+  BACKEND.ParseComplete,
+  BACKEND.BindComplete,
+  BACKEND.RowDescription,
+  BACKEND.NoData,
+  BACKEND.DataRow,
+  BACKEND.CommandComplete,
+  BACKEND.PortalSuspended,
+]) {
+  usual[type] = 1;
+}
+export const READY_SIZE = 6;
+
+/** Whether the bytes are a complete answer of this kind. `status` is that of the transaction behind it. */
+export function isUsualAnswer(bytes: Uint8Array, status = IDLE): boolean {
+  const readyAt = bytes.length - READY_SIZE;
+  if (bytes[readyAt] !== BACKEND.ReadyForQuery || bytes[readyAt + 5] !== status) return false;
+  if (int32(bytes, readyAt + 1) !== READY_SIZE - 1) return false;
+  let at = 0;
+  while (at < readyAt) {
+    const length = int32(bytes, at + 1);
+    if (usual[bytes[at] as number] === 0 || length < 4) return false;
+    at += 1 + length;
+  }
+  return at === readyAt;
+}
+
+/** Returns a usual answer without that to the Parse, Bind and Execute of a late BEGIN; undefined when it lacks that. */
+export function withoutLateBegin(answer: Uint8Array): Uint8Array | undefined {
+  const isBound = answer[0] === BACKEND.ParseComplete && answer[5] === BACKEND.BindComplete;
+  if (!isBound || answer[10] !== BACKEND.CommandComplete) return undefined;
+  return answer.subarray(11 + int32(answer, 11));
+}

@@ -1,0 +1,50 @@
+/**
+ * Finds the nodes for a FETCH, MOVE, CLOSE or DECLARE that names the portal of a read. Only the node of its Bind has such a portal,
+ * whereas all nodes have the cursors of DECLARE and of functions. Code may have given the portal's name to a cursor, so a node is asked.
+ */
+import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
+import { literal } from "../../../../core/sql/syntax/quoting.ts";
+import { declares } from "../../protocol/effects.ts";
+import type { Names, Portal, Prepared } from "../../statements/statements.ts";
+import type { Replica } from "../replica.ts";
+import type { ReplicaGroup } from "../replica_group.ts";
+import type { Script } from "../scripts.ts";
+
+export type Portals = Names<Portal<Prepared, Replica>>;
+
+const none: readonly never[] = [];
+
+export class PortalHolders {
+  readonly #group: ReplicaGroup;
+  readonly #portals: Portals;
+
+  constructor(group: ReplicaGroup, portals: Portals) {
+    this.#group = group;
+    this.#portals = portals;
+  }
+
+  /** The nodes that may have a portal of the statement's name; none unless others lack it. */
+  possible({ cursor, multiStatement }: StatementFacts): readonly Replica[] {
+    if (cursor === undefined || multiStatement || this.#group.failed) return none;
+    const portal = this.#portals.getNamed(cursor);
+    if (portal === undefined || portal.isOpen === "no") return none;
+    const holders = this.#group.alive(portal.links);
+    return holders.length < this.#group.members.length ? holders : none;
+  }
+
+  /** The nodes that must run the statement alone; none when all must run it. Returns an error when the question fails. */
+  *find(facts: StatementFacts): Script<readonly Replica[] | Uint8Array> {
+    const group = this.#group;
+    const sql = `SELECT EXISTS (SELECT FROM pg_catalog.pg_cursors WHERE name OPERATOR(pg_catalog.=) ${literal(facts.cursor ?? "")})`;
+    for (;;) {
+      const holders = this.possible(facts);
+      // A DECLARE fails where the name is taken. The other statements concern all nodes if another node has that name too.
+      const isDeclare = declares(facts);
+      const asked = group.members.find((each) => holders.includes(each) === isDeclare);
+      if (holders.length === 0 || asked === undefined) return none;
+      const answer = yield* group.askRow(asked, sql);
+      if (answer === undefined) continue;
+      return answer.error ?? ((answer.values?.[0] === "t") === isDeclare ? holders : none);
+    }
+  }
+}

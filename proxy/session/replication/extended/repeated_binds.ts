@@ -1,0 +1,74 @@
+/**
+ * In native replication, binds a portal again that the nodes have closed too early. pgpool ends each batch of
+ * messages with a Sync, and keeps portals open by a transaction of its own. A statement such as COMMIT, VACUUM or
+ * CALL is not bound in that transaction, so its portal does not outlast the batch. It has no state before its
+ * first Execute, and another portal with the same values can take its place.
+ */
+import { frameOf } from "../../../../core/wire/frame.ts";
+import { decodeFrontend, encodeFrontend } from "../../../../core/wire/frontend.ts";
+import { closeOf, OWN_NAME } from "../../protocol/own_messages.ts";
+import { mayCommitByItself } from "../../protocol/transaction_ends.ts";
+import { Portal } from "../../statements/statements.ts";
+import type { ReplicaGroup } from "../replica_group.ts";
+import { ownPending, type Pending } from "./segment_messages.ts";
+
+type Binds = WeakMap<object, { readonly bind: Pending; readonly commits: number }>;
+
+export class RepeatedBinds {
+  readonly #group: ReplicaGroup;
+  /** The Bind of each such portal that was not executed yet. Few sessions ever have one. */
+  #binds: Binds | undefined;
+  /** The number of batches with a statement that may have committed by itself. */
+  #commits = 0;
+
+  constructor(group: ReplicaGroup) {
+    this.#group = group;
+  }
+
+  /**
+   * Returns the messages of a batch that runs now, with pgpool's own before the first one that needs such a
+   * portal, or binds its name again. Remembers the portals that the batch binds and does not execute.
+   */
+  complete(batch: readonly Pending[]): readonly Pending[] {
+    const all = this.#binds === undefined ? batch : this.#repeat(batch, this.#binds);
+    if (this.#group.inTransaction) return all;
+    for (const each of batch) {
+      const { change, statement } = each;
+      if (statement?.facts.inBlock !== "refused" || !(change instanceof Portal)) continue;
+      if (batch.some(({ label, portal }) => label === "Execute" && portal === change)) continue;
+      this.#binds ??= new WeakMap();
+      this.#binds.set(change, { bind: each, commits: this.#commits });
+    }
+    if (batch.some(({ executes }) => executes && mayCommitByItself(executes.facts)))
+      this.#commits++;
+    return all;
+  }
+
+  #repeat(batch: readonly Pending[], binds: Binds): readonly Pending[] {
+    return batch.flatMap((each, index) => {
+      const { portal, label } = each;
+      const known = portal && binds.get(portal);
+      if (portal === undefined || known === undefined) return [each];
+      // A Bind is refused only when the name is certainly taken.
+      if (label === "Bind" && known.commits !== this.#commits) return [each];
+      if (label === "Execute") binds.delete(portal);
+      const isFirst = batch.findIndex((other) => other.portal === portal) === index;
+      if (!isFirst || portal.isOpen !== "yes" || this.#group.failed) return [each];
+      return [...bindAnew(known.bind).map(ownPending), each];
+    });
+  }
+}
+
+/** The statement is parsed under pgpool's name, as the client may have closed or replaced its own. */
+function bindAnew({ bytes, statement }: Pending): readonly Uint8Array[] {
+  const parse = statement?.parse && decodeFrontend(frameOf(statement.parse));
+  const bind = decodeFrontend(frameOf(bytes));
+  if (parse?.kind !== "Parse" || bind.kind !== "Bind") return [];
+  return [
+    closeOf(bind.portal, "P"),
+    closeOf(OWN_NAME),
+    encodeFrontend({ ...parse, statement: OWN_NAME }),
+    encodeFrontend({ ...bind, statement: OWN_NAME }),
+    closeOf(OWN_NAME),
+  ];
+}

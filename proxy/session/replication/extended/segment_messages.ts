@@ -1,0 +1,210 @@
+import type { RouteReason } from "../../../../core/routing/reasons.ts";
+import type { InsertLock } from "../../../../core/sql/rewrite/insert_lock.ts";
+import {
+  literals,
+  placeBefore,
+  type Rewriting,
+  withLiterals,
+  withParameters,
+} from "../../../../core/sql/rewrite/rewrite.ts";
+import {
+  bindWithValues,
+  describedWithout,
+  parseWithText,
+} from "../../../../core/wire/added_parameters.ts";
+import { decodeBackend, encodeBackend } from "../../../../core/wire/backend.ts";
+import { FRONTEND } from "../../../../core/wire/codes.ts";
+import { frameOf, HEADER_SIZE } from "../../../../core/wire/frame.ts";
+import { decodeFrontend, encodeFrontend, type NameTarget } from "../../../../core/wire/frontend.ts";
+import type { NodeStatementLabel } from "../../handler/ports.ts";
+import {
+  bindOf,
+  closeOf,
+  describeOf,
+  flushMessage,
+  forgetOwn,
+  OWN_NAME,
+  parseOf,
+  syncMessage,
+} from "../../protocol/own_messages.ts";
+import { int32 } from "../../protocol/server_frames.ts";
+import type { NameChange } from "../../statements/client_names.ts";
+import { type Portal, Prepared } from "../../statements/statements.ts";
+import { looksAtData } from "../node_requests.ts";
+import type { Replica } from "../replica.ts";
+import type { Values } from "../scripts.ts";
+
+/** A prepared statement in native replication. Its text may be changed for the nodes. */
+export class ReplicatedStatement extends Prepared {
+  /**
+   * The Parse message for the nodes; undefined for a statement of SQL's PREPARE, of which pgpool has none.
+   */
+  parse: Uint8Array | undefined;
+  /** Makes that Parse where the grammar allows no parameters for the main node's values, as in EXECUTE. */
+  constants: PendingQuestion | undefined;
+  /** The result of `NodeTexts.basisOf` when it was last rewritten. */
+  basis: readonly unknown[] = none;
+  /** The locks that its INSERT needs. */
+  locks: readonly InsertLock[] = none;
+
+  /** Sets `parse`, `added` and `constants`. The result converts positions in errors. */
+  rewrite(rewriting: Rewriting | undefined): Pending["placeOf"] {
+    const { message, sql } = this;
+    this.parse = message;
+    this.added = this.constants = undefined;
+    if (rewriting === undefined) return undefined;
+    const parse = decodeFrontend(frameOf(message));
+    if (parse.kind !== "Parse") return undefined;
+    const { asked } = rewriting;
+    let filling = literals([]);
+    if (rewriting.literalsOnly) {
+      const apply = (values: Values) => {
+        filling = literals(values);
+        this.parse = encodeFrontend(parseWithText(parse, withLiterals(sql, rewriting, values)));
+        return this.parse;
+      };
+      this.constants = { asked, apply };
+    } else {
+      const changed = withParameters(sql, rewriting, parse.parameterTypes.length);
+      filling = changed.filling;
+      this.parse = encodeFrontend(parseWithText(parse, changed.sql));
+      this.added = { asked, first: changed.first };
+    }
+    return (place) => placeBefore(sql, rewriting, filling, place);
+  }
+}
+
+/** Expressions that the main node evaluates. `apply` puts the values into the message. */
+export type PendingQuestion = {
+  readonly asked: readonly string[];
+  apply(values: Values): Uint8Array;
+};
+
+/** A message that waits for others, to be sent together with them. */
+export type Pending = {
+  /** The message for the nodes. It is complete when its questions are answered. */
+  bytes: Uint8Array;
+  readonly question?: PendingQuestion | undefined;
+  /** Converts a position in the changed text, as in an error, to one in the client's text. */
+  readonly placeOf?: ((place: number) => number) | undefined;
+  /** For a Describe of a statement with added parameters: the number of the first one. */
+  readonly hides?: number | undefined;
+  readonly label: NodeStatementLabel | undefined;
+  readonly statement: ReplicatedStatement | undefined;
+  /** The portal in a Describe or an Execute. */
+  readonly portal?: Portal<ReplicatedStatement, Replica> | undefined;
+  /** The statement that the message executes. */
+  readonly executes?: ReplicatedStatement;
+  /** pgpool has added the message, and the client sees only an error of it. */
+  readonly isOwn?: boolean;
+  readonly why: RouteReason;
+  /**
+   * Closes an unnamed statement or portal on the node that the client has replaced on another one. It is
+   * sent first.
+   */
+  readonly forget?: Uint8Array | undefined;
+  /** The change of the client's names, which is known when the message has been added to the batch. */
+  change?: NameChange<ReplicatedStatement, Replica> | undefined;
+};
+
+export function unknown(
+  bytes: Uint8Array,
+  label: "Bind" | "Execute",
+  kind: NameTarget,
+  name: string,
+): Pending {
+  const forget = forgets(kind, name);
+  return { bytes, label, statement: undefined, why: "unknown_statement", forget };
+}
+
+export const ownPending = (bytes: Uint8Array): Pending => ({
+  bytes,
+  label: undefined,
+  statement: undefined,
+  why: "read",
+  isOwn: true,
+});
+
+/** Whether the message makes a server take its snapshot, if the transaction has none. */
+export const needsSnapshot = ({ label, statement }: Pending): boolean =>
+  (label === "Parse" || label === "Bind") &&
+  statement !== undefined &&
+  looksAtData(statement.facts);
+
+/** Makes a server take its snapshot within a segment, as the Parse of a query does, and say so at once. */
+export const snapshotInSegment: readonly Pending[] = [
+  closeOf(OWN_NAME),
+  parseOf(OWN_NAME, "SELECT 1"),
+  Buffer.concat([closeOf(OWN_NAME), flushMessage]),
+].map(ownPending);
+
+/** Parse, Bind and Execute in place of a Query for all nodes. Like it, they replace the unnamed statement. */
+export function extendedForm({ facts, sql }: Pick<Prepared, "facts" | "sql">): readonly Pending[] {
+  const message = parseOf("", sql);
+  const why = "replicated";
+  const statement = new ReplicatedStatement({ name: "", sql, facts, message, links: none, why });
+  const bytes = encodeFrontend({ kind: "Execute", portal: "", rowsMax: 0 });
+  const execute = { bytes, label: "", statement, executes: statement, why } as const;
+  return [
+    { ...ownPending(message), statement },
+    { ...ownPending(bindOf("", "")), statement },
+    execute,
+  ];
+}
+
+/** Asks for the columns of a statement, and leaves nothing on the node. */
+export function describeAnew(parse: Uint8Array): Uint8Array {
+  const message = decodeFrontend(frameOf(parse));
+  if (message.kind !== "Parse") throw new Error(`${message.kind} prepares nothing`);
+  return Buffer.concat([
+    forgetOwn,
+    encodeFrontend({ ...message, statement: OWN_NAME }),
+    describeOf(OWN_NAME),
+    syncMessage,
+  ]);
+}
+
+/** The unnamed statement or portal is known not to exist. */
+export const forgets = (target: NameTarget, name: string): Uint8Array | undefined =>
+  name === "" ? closeOf(name, target) : undefined;
+
+export function boundWith(raw: Uint8Array, first: number, values: Values): Uint8Array {
+  const bind = decodeFrontend(frameOf(raw));
+  return bind.kind === "Bind" ? encodeFrontend(bindWithValues(bind, first, values)) : raw;
+}
+
+export function describedAs(frame: Uint8Array, first: number | undefined): Uint8Array {
+  const description = decodeBackend(frameOf(frame));
+  if (first === undefined || description.kind !== "ParameterDescription") return frame;
+  return encodeBackend(describedWithout(description, first));
+}
+
+/** The type of the first message from `at` on that is none of `types`; undefined when it has not been received whole. */
+function typeBehind(types: readonly number[], bytes: Uint8Array, at: number): number | undefined {
+  for (let next = at; next + HEADER_SIZE <= bytes.length; ) {
+    const type = bytes[next] as number;
+    const length = int32(bytes, next + 1);
+    next += 1 + length;
+    if (length < 4 || next > bytes.length) return undefined;
+    if (!types.includes(type)) return type;
+  }
+  return undefined;
+}
+const { Parse, Bind, Describe, Execute, Close, Flush, Query, Sync } = FRONTEND;
+const executing: readonly number[] = [Parse, Bind, Describe, Execute];
+const gathered: readonly number[] = [...executing, Close];
+
+/** Whether a Sync has been received behind `at`, with only Parse, Bind, Describe and Execute before it. */
+export const hasSegmentAt = (bytes: Uint8Array, at: number): boolean =>
+  bytes[at] !== Sync && typeBehind(executing, bytes, at) === Sync;
+
+/** Whether all messages from `at` on have been received, up to one that makes the session wait for the nodes. */
+export function hasRequestAt(bytes: Uint8Array, at: number): boolean {
+  const type = typeBehind(gathered, bytes, at);
+  return type === Sync || type === Flush || type === Query;
+}
+
+export const sameNodes = (a: readonly Replica[], b: readonly Replica[]): boolean =>
+  a.length === b.length && a.every((each, i) => each === b[i]);
+
+const none: readonly never[] = [];

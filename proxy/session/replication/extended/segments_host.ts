@@ -1,0 +1,46 @@
+/** The functions of a session in native replication that `Segments` uses. */
+
+import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
+import type { OwnAnswers } from "../../handler/own_answers.ts";
+import type { ClientNames } from "../../statements/client_names.ts";
+import type { StatementText } from "../../statements/statement_ahead.ts";
+import type { Destinations } from "../destinations.ts";
+import type { GroupEnds } from "../group_ends.ts";
+import type { LastCommit } from "../last_commit.ts";
+import type { Replica } from "../replica.ts";
+import type { ReplicaGroup } from "../replica_group.ts";
+import type { ReplicaGroupHost } from "../scripts.ts";
+import type { UnitRuns } from "../unit_runs.ts";
+import type { ReplicatedStatement } from "./segment_messages.ts";
+
+export interface SegmentsHost extends ReplicaGroupHost {
+  readonly group: ReplicaGroup;
+  readonly ends: GroupEnds;
+  readonly lastCommit: LastCommit;
+  readonly runs: UnitRuns;
+  readonly names: ClientNames<ReplicatedStatement, Replica>;
+  readonly own: OwnAnswers;
+  readonly destinations: Destinations;
+  /** The segment has failed, so messages are ignored until Sync. */
+  discarding: boolean;
+  /** The client has left, and the session only finishes what some nodes have begun. */
+  readonly isClientGone: boolean;
+  /** Whether the client's next messages have been received, up to a Query, a Sync or a Flush. */
+  readonly isFollowed: boolean;
+  /** The statement with which these messages begin, if they are a Query, a Parse or a Bind. */
+  readonly nextStatement: StatementText | undefined;
+  /** Whether changed parameters or notifications must come before the next ReadyForQuery. */
+  readonly hasNews: boolean;
+  /** Keeps the client's next request from being sent with a commit (`LastCommit`), as other work may come first. */
+  forgetNextRequest(): void;
+  /** `isParsed`: pgpool has tried to parse the text. */
+  noteSent(facts: StatementFacts, sql: string, isParsed?: boolean): void;
+  /** A statement has been answered. */
+  noteDone(facts: StatementFacts, failed: boolean, replicas: readonly Replica[]): void;
+  /** The client has the answer to a Query. */
+  queryDone(facts: StatementFacts, failed: boolean, replicas: readonly Replica[]): void;
+  /** Sends ReadyForQuery to the client. `last` is the message that has completed the statement. */
+  ready(last?: Uint8Array): void;
+  /** The client has broken the protocol. It gets an error, and the session ends. */
+  violation(message: string): void;
+}

@@ -1,0 +1,105 @@
+/** The counters of each node, for SHOW pool_backend_stats and SHOW pool_nodes. */
+import type { NodeCountersView } from "../../core/admin/view.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import { REASON_INDEX, type RouteReason } from "../../core/routing/reasons.ts";
+import type { StatementCounter } from "../../core/sql/analysis/facts.ts";
+import { add, namedSums, newSums, TRAFFIC } from "./sums.ts";
+
+/** The index of each kind of statement and of error in the array of a node. */
+const KIND_INDEX = {
+  select: 0,
+  insert: 1,
+  update: 2,
+  delete: 3,
+  ddl: 4,
+  other: 5,
+  panic: 6,
+  fatal: 7,
+  error: 8,
+} as const satisfies Record<keyof NodeCountersView, number>;
+
+type NodeSums = {
+  readonly kinds: Float64Array;
+  readonly reasons: Float64Array;
+  readonly waits: Float64Array;
+};
+
+export class Counters {
+  readonly #nodes: (NodeSums | undefined)[] = [];
+  /** Log-ins that failed, by SQLSTATE. */
+  readonly refusals = new Map<string, number>();
+
+  #sumsOf(node: NodeId): NodeSums {
+    this.#nodes[node] ??= {
+      kinds: newSums(KIND_INDEX),
+      reasons: newSums(REASON_INDEX),
+      waits: newSums(REASON_INDEX),
+    };
+    return this.#nodes[node];
+  }
+
+  of(node: NodeId): NodeCountersView {
+    return namedSums(this.#sumsOf(node).kinds, KIND_INDEX);
+  }
+
+  /** How many statements went to this node, by the index of their reason in `routeReasons`. */
+  reasonsOf(node: NodeId): Float64Array {
+    return this.#sumsOf(node).reasons;
+  }
+
+  /** How many milliseconds they waited for queries of pgpool's own, by the same index. */
+  waitsOf(node: NodeId): Float64Array {
+    return this.#sumsOf(node).waits;
+  }
+
+  statement(node: NodeId, kind: StatementCounter): void {
+    add(this.#sumsOf(node).kinds, KIND_INDEX[kind], 1);
+  }
+
+  failure(node: NodeId, severity: "panic" | "fatal" | "error"): void {
+    add(this.#sumsOf(node).kinds, KIND_INDEX[severity], 1);
+  }
+
+  routed(node: NodeId, why: RouteReason): void {
+    add(this.reasonsOf(node), REASON_INDEX[why], 1);
+  }
+
+  waited(node: NodeId, why: RouteReason, ms: number): void {
+    add(this.waitsOf(node), REASON_INDEX[why], ms);
+  }
+
+  /** Returns what counts such statements for this node and reason, also in the `traffic` of their database. */
+  repetitionsOf(
+    node: NodeId,
+    kind: StatementCounter,
+    why: RouteReason,
+    traffic: Float64Array | undefined,
+  ): Repetitions {
+    return new Repetitions(this.#sumsOf(node), KIND_INDEX[kind], REASON_INDEX[why], traffic);
+  }
+
+  refused(sqlstate: string): void {
+    this.refusals.set(sqlstate, (this.refusals.get(sqlstate) ?? 0) + 1);
+  }
+}
+
+/** Has looked up its counters once, so that counting a statement takes three additions. */
+class Repetitions {
+  readonly #node: NodeSums;
+  readonly #kind: number;
+  readonly #reason: number;
+  readonly #traffic: Float64Array | undefined;
+
+  constructor(node: NodeSums, kind: number, reason: number, traffic: Float64Array | undefined) {
+    this.#node = node;
+    this.#kind = kind;
+    this.#reason = reason;
+    this.#traffic = traffic;
+  }
+
+  add(): void {
+    add(this.#node.kinds, this.#kind, 1);
+    add(this.#node.reasons, this.#reason, 1);
+    if (this.#traffic !== undefined) add(this.#traffic, TRAFFIC.queries, 1);
+  }
+}

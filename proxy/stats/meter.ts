@@ -1,0 +1,213 @@
+/**
+ * Measures the duration of requests and the amount of data, at almost no cost: bytes and requests are
+ * counted for each database, but only some 500 requests per second are timed. Each of these represents
+ * the others before it.
+ */
+import type { DatabaseTraffic, Histogram, TimesView } from "../../core/admin/view.ts";
+import { FRONTEND } from "../../core/wire/codes.ts";
+import type { NodeLink } from "../session/protocol/due_response.ts";
+import { RequestSample } from "./request_sample.ts";
+import { add, namedSums, newSums, TRAFFIC } from "./sums.ts";
+
+/** The bounds in seconds. Longer times count only in the last class. */
+const BOUNDS: readonly number[] = [
+  0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10,
+  30, 60,
+];
+
+class Distribution implements Histogram {
+  readonly bounds = BOUNDS;
+  /** How many values are in each class. The last class is for values above all bounds. */
+  readonly counts = new Float64Array(BOUNDS.length + 1);
+  sum = 0;
+
+  add(seconds: number, weight = 1): void {
+    let at = 0;
+    while (at < BOUNDS.length && seconds > (BOUNDS[at] as number)) at++;
+    this.counts[at] = (this.counts[at] as number) + weight;
+    this.sum += seconds * weight;
+  }
+}
+
+/** The measurements of one engine. Times are milliseconds of the steady clock. */
+export class Meters implements TimesView {
+  readonly now: () => number;
+  readonly requests = new Distribution();
+  readonly own = new Distribution();
+  readonly waits = new Distribution();
+  readonly #databases = new Map<string, Float64Array>();
+  perSecond: ReadonlyMap<string, DatabaseTraffic> = new Map();
+  #seconds = 0;
+  #before: ReadonlyMap<string, Float64Array> = new Map();
+  readonly #sample = new RequestSample();
+
+  constructor(steadyClock: () => number) {
+    this.now = steadyClock;
+  }
+
+  get databases(): ReadonlyMap<string, DatabaseTraffic> {
+    return new Map([...this.#databases].map(([name, sums]) => [name, namedSums(sums, TRAFFIC)]));
+  }
+
+  /** A number that grows with each query and each byte. */
+  get activity(): number {
+    let total = 0;
+    for (const sums of this.#databases.values()) for (const sum of sums) total += sum;
+    return total;
+  }
+
+  /** The sums of a database, by the indexes of `TRAFFIC`. */
+  of(database: string): Float64Array {
+    let traffic = this.#databases.get(database);
+    if (traffic === undefined) {
+      traffic = newSums(TRAFFIC);
+      this.#databases.set(database, traffic);
+    }
+    return traffic;
+  }
+
+  /** How many requests the next measurement stands for; 0 when the next request is not measured. */
+  weigh(): number {
+    return this.#sample.weigh();
+  }
+
+  /** Called once a second. */
+  tick(): void {
+    this.#sample.tick();
+    this.#seconds++;
+    const isFirst = this.#before.size === 0;
+    if (isFirst) this.perSecond = this.#rates();
+    if (this.#seconds < 60) return;
+    if (!isFirst) this.perSecond = this.#rates();
+    this.#before = new Map([...this.#databases].map(([name, traffic]) => [name, traffic.slice()]));
+    this.#seconds = 0;
+  }
+
+  /** By how much the sums have grown in each second since `#before`. */
+  #rates(): ReadonlyMap<string, DatabaseTraffic> {
+    return new Map(
+      [...this.#databases].map(([name, now]) => {
+        const before = this.#before.get(name);
+        const rates = now.map((sum, index) => (sum - (before?.[index] ?? 0)) / this.#seconds);
+        return [name, namedSums(rates, TRAFFIC)];
+      }),
+    );
+  }
+}
+
+/** The size of a message without a body. */
+const BARE_SIZE = 5;
+
+/** Terminate, the client's last message, is no request. */
+const isTerminate = (chunk: Uint8Array): boolean =>
+  chunk.length === BARE_SIZE && chunk[0] === FRONTEND.Terminate;
+
+const endsAt = (chunk: Uint8Array, end: number, type: number): boolean =>
+  end >= BARE_SIZE && chunk[end - 1] === 4 && chunk[end - BARE_SIZE] === type;
+
+/** Whether the chunk ends with a Flush that follows neither a Sync nor a Query. */
+const lacksSync = (chunk: Uint8Array): boolean =>
+  endsAt(chunk, chunk.length, FRONTEND.Flush) &&
+  !endsAt(chunk, chunk.length - BARE_SIZE, FRONTEND.Sync) &&
+  chunk[0] !== FRONTEND.Query;
+
+/** The parts of a session that are measured. */
+type Measured = {
+  readonly busy: boolean;
+  readonly inTransaction: boolean;
+  readonly stream: { readonly hasPartialMessage: boolean };
+  fromClient(chunk: Uint8Array): void;
+  fromNode(link: NodeLink, chunk: Uint8Array): void;
+};
+
+/** Passes messages on to one session, and measures how long they take. */
+export class Meter {
+  readonly #session: Measured;
+  readonly #all: Meters;
+  readonly #traffic: Float64Array;
+  /** The weight of the present request; 0 when it is not timed. */
+  #weight = 0;
+  #since = 0;
+  #ownMs = 0;
+  /** The weight of the present transaction. */
+  #transactionWeight = 0;
+  #transactionSince = 0;
+  /** Whether the client waited for an answer after the last message. */
+  #wasBusy = false;
+  /** Whether the last message was a Flush. Its implicit transaction lasts until a Sync. */
+  #awaitsSync = false;
+
+  constructor(session: Measured, all: Meters, database: string) {
+    this.#session = session;
+    this.#all = all;
+    this.#traffic = all.of(database);
+  }
+
+  /** The sums of the session's database. */
+  get traffic(): Float64Array {
+    return this.#traffic;
+  }
+
+  noteQuery(): void {
+    add(this.#traffic, TRAFFIC.queries, 1);
+  }
+
+  fromClient(chunk: Uint8Array): void {
+    const session = this.#session;
+    add(this.#traffic, TRAFFIC.received, chunk.length);
+    const followsFlush = this.#awaitsSync;
+    this.#awaitsSync = lacksSync(chunk);
+    if ((this.#wasBusy && session.busy) || isTerminate(chunk)) {
+      session.fromClient(chunk);
+      this.#wasBusy = session.busy;
+      return;
+    }
+    const weight = this.#all.weigh();
+    this.#weight = weight;
+    if (weight > 0) this.#begin(weight, followsFlush);
+    session.fromClient(chunk);
+    if (weight > 0) this.#ownMs = this.#all.now() - this.#since;
+    this.#wasBusy = session.busy;
+    if (!this.#wasBusy && !session.stream.hasPartialMessage) this.#end();
+  }
+
+  #begin(weight: number, followsFlush: boolean): void {
+    this.#since = this.#all.now();
+    if (followsFlush || this.#session.inTransaction) return;
+    this.#transactionWeight = weight;
+    this.#transactionSince = this.#since;
+  }
+
+  fromNode(link: NodeLink, chunk: Uint8Array): void {
+    const session = this.#session;
+    add(this.#traffic, TRAFFIC.sent, chunk.length);
+    const startedAt = this.#weight > 0 ? this.#all.now() : 0;
+    session.fromNode(link, chunk);
+    if (startedAt > 0) this.#ownMs += this.#all.now() - startedAt;
+    if (!this.#wasBusy || session.busy) return;
+    this.#wasBusy = false;
+    this.#end();
+  }
+
+  /** The client has the answers to all its requests. */
+  #end(): void {
+    const traffic = this.#traffic;
+    const weight = this.#weight;
+    const isOver = !this.#awaitsSync && !this.#session.inTransaction;
+    if (isOver) add(traffic, TRAFFIC.transactions, 1);
+    const isTimed = isOver && this.#transactionWeight > 0;
+    if (weight === 0 && !isTimed) return;
+    const now = this.#all.now();
+    if (weight > 0) {
+      const tookMs = now - this.#since;
+      add(traffic, TRAFFIC.queryMs, tookMs * weight);
+      this.#all.requests.add(tookMs / 1000, weight);
+      this.#all.own.add(this.#ownMs / 1000, weight);
+      this.#weight = 0;
+    }
+    if (isTimed) {
+      add(traffic, TRAFFIC.transactionMs, (now - this.#transactionSince) * this.#transactionWeight);
+      this.#transactionWeight = 0;
+    }
+  }
+}

@@ -1,0 +1,29 @@
+/** Statistics are sums in typed arrays, which get names only when SHOW or the metrics read them. */
+import type { DatabaseTraffic } from "../../core/admin/view.ts";
+
+/** The index of each sum in the array of a database. */
+export const TRAFFIC = {
+  queries: 0,
+  transactions: 1,
+  received: 2,
+  sent: 3,
+  queryMs: 4,
+  transactionMs: 5,
+  waitMs: 6,
+} as const satisfies Record<keyof DatabaseTraffic, number>;
+
+export const newSums = (indexes: object): Float64Array =>
+  new Float64Array(Object.keys(indexes).length);
+
+export function add(sums: Float64Array, index: number, amount: number): void {
+  sums[index] = (sums[index] as number) + amount;
+}
+
+/** The present sums by their names. `indexes` has the index of each name. */
+export function namedSums<Name extends string>(
+  sums: Float64Array,
+  indexes: Readonly<Record<Name, number>>,
+): Record<Name, number> {
+  const entries = Object.entries<number>(indexes).map(([name, index]) => [name, sums[index]]);
+  return Object.fromEntries(entries);
+}

@@ -1,0 +1,63 @@
+/** The prepared statements of one client, on connections that it shares with others. */
+import type { NodeId } from "../../core/base/state.ts";
+import type { NodeLink } from "../session/protocol/due_response.ts";
+import type { Columns } from "../session/statements/columns.ts";
+import type {
+  SharedStatement,
+  SharedStatements,
+  StatementSharing,
+} from "../session/statements/shared_statements.ts";
+import type { ServerConnection } from "./server_connection.ts";
+import { meaningOf, type SessionSettings } from "./session_settings.ts";
+
+/** The functions of the client that its statements need. */
+export interface StatementUser {
+  readonly settings: SessionSettings;
+  serverOf(node: NodeId): ServerConnection | undefined;
+  /** Whether the client may have changed settings there that decide what a text means, since the last check. */
+  mayMeanOtherwise(node: NodeId): boolean;
+  /** Whether a text that is parsed there now has the same meaning for other clients. */
+  isSettled(node: NodeId): boolean;
+}
+
+export class ClientStatements implements StatementSharing {
+  readonly #shared: SharedStatements;
+  readonly #user: StatementUser;
+
+  constructor(shared: SharedStatements, user: StatementUser) {
+    this.#shared = shared;
+    this.#user = user;
+  }
+
+  of(parse: Uint8Array): SharedStatement {
+    return this.#shared.of(parse, meaningOf(this.#user.settings));
+  }
+
+  find({ id }: NodeLink, statement: SharedStatement): { readonly columns: Columns } | undefined {
+    if (!this.#isMeant(id, statement)) return undefined;
+    return this.#user.serverOf(id)?.statements.find(statement);
+  }
+
+  renew({ id }: NodeLink, statement: SharedStatement): SharedStatement | undefined {
+    return this.#user.serverOf(id)?.statements.renew(statement);
+  }
+
+  parsed({ id }: NodeLink, statement: SharedStatement, hasFailed: boolean): boolean {
+    const isKept = !hasFailed && this.#user.isSettled(id) && this.#isMeant(id, statement);
+    this.#user.serverOf(id)?.statements.parsed(statement, isKept);
+    return isKept;
+  }
+
+  describe({ id }: NodeLink, statement: SharedStatement, columns: Columns): void {
+    this.#user.serverOf(id)?.statements.describe(statement, columns);
+  }
+
+  doubt({ id }: NodeLink, statement: SharedStatement): void {
+    this.#user.serverOf(id)?.statements.doubt(statement);
+  }
+
+  /** Whether the text has the same meaning with the client's present settings as for other clients. */
+  #isMeant(node: NodeId, { settings }: SharedStatement): boolean {
+    return !this.#user.mayMeanOtherwise(node) && settings === meaningOf(this.#user.settings);
+  }
+}

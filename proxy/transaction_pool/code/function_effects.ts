@@ -1,0 +1,127 @@
+/**
+ * Finds out whether functions may leave something in the session. It follows the calls in the source of SQL and
+ * PL/pgSQL functions, by names in any schema. Other languages count as leaving something, and so does volatile code in C.
+ */
+import { lastingFunctions, writingFunctions } from "../../../core/sql/analysis/own_functions.ts";
+import { literal } from "../session_settings.ts";
+import {
+  isUsersFunction,
+  settingPattern,
+  sourceWithoutComments,
+  statementStart,
+} from "./source_patterns.ts";
+
+/**
+ * `reads`: it leaves nothing itself, but may reach code that it does not name, as that of a view or an operator. `writes`: it may
+ * also fire triggers.
+ */
+const effects = ["nothing", "reads", "writes", "leaves"] as const;
+export type FunctionEffect = (typeof effects)[number];
+
+export const worseOf = (a: FunctionEffect, b: FunctionEffect): FunctionEffect =>
+  effects.indexOf(a) >= effects.indexOf(b) ? a : b;
+
+/** A prepared statement keeps the meaning that these settings gave to its text. For search_path and the role PostgreSQL parses it anew. */
+const parserSettings = [
+  String.raw`time\s*zone|timezone_abbreviations|datestyle|intervalstyle|lc_monetary|xml\s*option`,
+  "array_nulls|transform_null_equals|standard_conforming_strings|client_encoding|names",
+].join("|");
+
+/** Code that may change the session. A local setting of the parser counts, as it stays in what the transaction prepares. */
+const leaving = [
+  settingPattern,
+  String.raw`(\mset\s+local\s+"?|set_config\s*\(\s*(e?'|\$\w*\$))(${parserSettings})\M`,
+  String.raw`"set_config"|\mexecute\M|pg_temp|pg_settings|with\s+hold|\mdo\s+(language|\$|')`,
+  String.raw`\minto\s+(local\s+|global\s+)?temp(orary)?\M`,
+  String.raw`${statementStart}(create|listen|load|prepare|deallocate|discard|reset)\M`,
+].join("|");
+
+/** Beside one of these, `sourceWithoutComments` may take code for a comment, or a comment for a string. */
+const misread = String.raw`\\'|\$\w*\$|/\*(?:[^*]|\*+[^*/])*/\*`;
+
+/** The group is the name. */
+const plainCall = String.raw`((?:[\w$]|[^\x01-\x7f])+)\s*\(`;
+const quotedCall = String.raw`"([^"]+)"\s*\(`;
+
+/** Volatile functions in C that only compute a value: those of uuid-ossp and pgcrypto. */
+const computing = "^(uuid_generate_v|gen_random_|gen_salt$|pgp_)";
+
+/** An SQL expression: `proname`, or an empty text when that would have to be converted to the client's encoding. */
+export const asciiName = "CASE WHEN proname ~ '^[ -~]+$' THEN proname::pg_catalog.text ELSE '' END";
+
+export const array = (names: readonly string[]): string =>
+  `ARRAY[${names.map(literal).join(", ")}]::pg_catalog.name[]`;
+
+/** A query: each `name` that `code` seems to call. */
+export const calledNamesSql = `
+  SELECT pg_catalog.lower(found[1] COLLATE pg_catalog."C") AS name FROM pg_catalog.regexp_matches(code, ${literal(plainCall)}, 'g') AS found
+  UNION SELECT found[1] FROM pg_catalog.regexp_matches(code, ${literal(quotedCall)}, 'g') AS found`;
+
+/** An item for FROM: the `code` of the row `function` of pg_proc. It is null unless it is a user's SQL or PL/pgSQL. */
+export const codeOfFunction = `LATERAL (
+  SELECT ${sourceWithoutComments} AS code FROM (
+    SELECT CASE WHEN function.oid < 16384 OR lanname NOT IN ('sql', 'plpgsql') THEN NULL
+      WHEN prosrc = '' THEN pg_catalog.ltrim(pg_catalog.pg_get_functiondef(function.oid), 'CREATE')
+      ELSE pg_catalog.concat_ws(';', pg_catalog.pg_get_expr(proargdefaults, 0), prosrc) END AS prosrc
+    FROM pg_catalog.pg_language WHERE oid = prolang) AS source OFFSET 0) AS stripped`;
+
+/**
+ * Returns a row for each function with one of these names: the name, the effect of its own code, and the names of the
+ * functions that it calls, as JSON. An extension's IMMUTABLE function counts as calling none, as it does for routing.
+ */
+const describedSql = (names: readonly string[]): string => `
+  SELECT proname, CASE
+    WHEN function.oid < 16384 THEN CASE WHEN proname = ANY (${array([...writingFunctions, ...lastingFunctions])}) THEN 'leaves' END
+    WHEN code ~* ${literal(leaving)} THEN 'leaves'
+    WHEN code IS NOT NULL AND prosrc ~ ${literal(String.raw`--|/\*`)} AND prosrc ~ ${literal(misread)} THEN 'leaves'
+    WHEN code IS NOT NULL THEN CASE WHEN provolatile = 'v' THEN 'writes' ELSE 'reads' END
+    WHEN prosrc = 'aggregate_dummy' THEN 'reads'
+    WHEN prolang NOT IN (12, 13) THEN 'leaves'
+    WHEN provolatile = 'v' AND proname !~ ${literal(computing)}
+      AND prorettype <> 'pg_catalog.trigger'::pg_catalog.regtype THEN 'leaves' END,
+    (SELECT pg_catalog.json_agg(${asciiName}) FROM (${calledNamesSql}) AS names,
+      LATERAL (SELECT proname FROM pg_catalog.pg_proc WHERE proname = name::pg_catalog.name LIMIT 1) AS called
+      WHERE provolatile <> 'i' OR ${isUsersFunction})
+  FROM pg_catalog.pg_proc AS function, ${codeOfFunction}
+  WHERE proname = ANY (${array(names)})`;
+
+type Rows = readonly (readonly (string | undefined)[])[];
+/** All functions of one name. */
+type Described = { effect: FunctionEffect; readonly calls: Set<string> };
+
+/** The effects of the functions with these names. `query` resolves to undefined when it fails, and then so does this. */
+export async function readEffects(
+  names: readonly string[],
+  query: (sql: string) => Promise<Rows | undefined>,
+): Promise<ReadonlyMap<string, FunctionEffect> | undefined> {
+  const described = new Map<string, Described>();
+  const seen = new Set(names);
+  for (let next = names; next.length > 0; ) {
+    const rows = await query(describedSql(next));
+    if (rows === undefined) return undefined;
+    const count = seen.size;
+    for (const [name = "", word, calls = "[]"] of rows) {
+      const each = described.get(name) ?? { effect: "nothing", calls: new Set() };
+      described.set(name, each);
+      if (word !== undefined) each.effect = worseOf(each.effect, word as FunctionEffect);
+      for (const called of JSON.parse(calls) as string[]) {
+        each.calls.add(called);
+        seen.add(called);
+      }
+    }
+    next = [...seen].slice(count);
+  }
+  return new Map(names.map((name) => [name, effectWithCalls(name, described)]));
+}
+
+/** A name without a function counts as leaving something, as the function may be made at any time. */
+function effectWithCalls(name: string, described: ReadonlyMap<string, Described>): FunctionEffect {
+  let worst: FunctionEffect = "nothing";
+  const reached = new Set([name]);
+  for (const each of reached) {
+    const { effect = "leaves", calls = [] } = described.get(each) ?? {};
+    worst = worseOf(worst, effect);
+    for (const called of calls) reached.add(called);
+  }
+  return worst;
+}

@@ -1,0 +1,38 @@
+/**
+ * Expressions with which a server searches the source of functions. Those that `remainsSql` uses run with the client's
+ * search_path, so their operators have a schema.
+ */
+import { catalogOid, EQUALS } from "../../cache/catalog_names.ts";
+
+/** Whether the object was created after initdb, whose OIDs end below 16384. */
+export const isUserOid = (oid: string): string => `${oid} OPERATOR(pg_catalog.>=) '16384'`;
+
+/** Whether the row `function` of pg_proc belongs neither to PostgreSQL nor to an extension. */
+export const isUsersFunction = `function.oid >= 16384 AND NOT EXISTS (SELECT FROM pg_catalog.pg_depend
+  WHERE classid = function.tableoid AND objid = function.oid AND deptype = 'e')`;
+
+export const isLasting = (schema: string): string =>
+  `NOT ${schema} ${EQUALS} ANY (SELECT oid FROM pg_catalog.pg_namespace WHERE nspname OPERATOR(pg_catalog.~) '^pg_temp_')`;
+
+/** Whether a row of pg_rewrite is a user's and is not temporary, and whether reads run it. */
+export const isLastingRule = `${isUserOid("oid")} AND (SELECT ${isLasting("relnamespace")} FROM pg_catalog.pg_class WHERE oid ${EQUALS} ev_class)`;
+export const isViewRule = "ev_type = '1'";
+
+/** Whether the dependent object in a row of pg_depend is in one of these catalogs. */
+export const isOf = (catalogs: readonly string[]): string =>
+  `classid ${EQUALS} ANY (ARRAY[${catalogs.map(catalogOid).join(", ")}])`;
+
+/** An SQL expression: `prosrc` without its comments. The first group is a string, which stays. */
+export const sourceWithoutComments = String.raw`pg_catalog.regexp_replace(prosrc,
+  $pgpool$('[^']*')|--[^\n]*|/\*(?:[^*]|\*+[^*/])*\*+/$pgpool$, $pgpool$\1 $pgpool$, 'g')`;
+
+/** What comes before a statement in SQL or PL/pgSQL. */
+export const statementStart = String.raw`(^|;|\m(begin|then|else|loop)\M)\s*`;
+
+/** The arguments of a call, with parentheses up to three levels deep. */
+const anyArguments = [1, 2, 3].reduce((inner) => String.raw`(?:[^()]|\(${inner}\))*`, "[^()]*");
+
+/** Code that most probably changes the session when it runs. A `set_config` counts unless its last argument is plainly `true`. */
+export const settingPattern =
+  String.raw`set_config"?\s*\((?!${anyArguments},\s*true\s*(?:::\s*\w+\s*)?\))|setseed|advisory_lock` +
+  String.raw`|${statementStart}set\s+(?!\s|local\s)`;

@@ -1,0 +1,64 @@
+/**
+ * Finds the calls that change the session in the stored parse trees of views, rules and functions. pg_depend lacks the uses
+ * of PostgreSQL's own functions, whose OIDs are the same in all versions.
+ */
+import { literal } from "../session_settings.ts";
+import { isLastingRule, isUsersFunction, isViewRule } from "./source_patterns.ts";
+
+const SET_CONFIG = ":funcid 2078 ";
+const SETSEED = ":funcid 1599 ";
+/** The OIDs from 2880 to 2889 are those of the session's advisory locks. 2884 and 2885 release one. */
+const ADVISORY = ":funcid 288";
+const lastingCall = `${SETSEED}|${ADVISORY}[0-36-9] `;
+
+/** This search is much quicker than a regular expression. */
+const mayCall = [SET_CONFIG, SETSEED, ADVISORY]
+  .map((call) => `pg_catalog.strpos(tree, '${call}') > 0`)
+  .join(" OR ");
+
+/**
+ * An SQL expression: the trees with such a call, in ASCII. That of a rule for writes is empty. `concat` makes the server
+ * decompress each tree only once.
+ */
+export const changingTreesSql = `ARRAY(
+  SELECT CASE WHEN ${isViewRule} THEN pg_catalog.regexp_replace(tree, '[^ -~]', '?', 'g') ELSE '' END FROM (
+    SELECT ev_type, pg_catalog.concat(ev_action) AS tree FROM pg_catalog.pg_rewrite WHERE ${isLastingRule} OFFSET 0) AS trees
+  WHERE CASE WHEN ${mayCall} THEN tree ~ '${SET_CONFIG}|${lastingCall}' END)`;
+
+/** Whether a call in the tree has an effect beyond its transaction. */
+export function outlastsTransaction(tree: string): boolean {
+  if (new RegExp(lastingCall).test(tree)) return true;
+  for (const { index } of tree.matchAll(new RegExp(SET_CONFIG, "g")))
+    if (!constantTrue.test(lastArgument(tree.slice(index)))) return true;
+  return false;
+}
+
+/** A call whose first argument is a constant. The group has its bytes, without the four that tell its length. */
+const namedCall = String.raw`${SET_CONFIG}[^{]*\{CONST [^}]*:constvalue \d+ \[(?: -?\d+){4} ([\d ]+) \]`;
+
+/**
+ * An SQL expression: such calls in the functions with a body in SQL-standard form. It searches the whole row, as servers
+ * before PostgreSQL 14 lack the column. pg_get_functiondef() would wait for the locks on the tables of a body.
+ */
+export const callsInBodiesSql = `ARRAY(SELECT DISTINCT found[1] FROM (
+    SELECT pg_catalog.concat(function) AS tree FROM pg_catalog.pg_proc AS function
+    WHERE prosrc = '' AND ${isUsersFunction} OFFSET 0) AS trees,
+  pg_catalog.regexp_matches(tree, ${literal(`(${namedCall})`)}, 'g') AS found)`;
+
+/** The names that these trees, or parts of trees, give to set_config() as constants. */
+export const namesInTrees = (trees: readonly string[]): readonly string[] =>
+  trees
+    .flatMap((tree) => [...tree.matchAll(new RegExp(namedCall, "g"))])
+    .map(([, bytes = ""]) => Buffer.from(bytes.split(" ").map(Number)).toString());
+
+const constantTrue = /^\{CONST .*:constvalue 1 \[[0 ]* 1 /;
+
+/** `call` begins within the node of a call. Each node stands in braces, and a backslash escapes a character of a name. */
+function lastArgument(call: string): string {
+  let [depth, from] = [0, 0];
+  for (const { 0: found, index } of call.matchAll(/\\.|[{}]/g)) {
+    if (found === "{" && depth++ === 0) from = index;
+    else if (found === "}" && depth-- === 0) return call.slice(from, index);
+  }
+  return "";
+}

@@ -1,0 +1,46 @@
+/** The errors of a server that works, but does not let pgpool open a shared connection. */
+import { BackendRefused } from "../../core/auth/client.ts";
+import { AuthenticationFailed } from "../../core/base/errors.ts";
+import { BackendTlsFailed } from "../backend/backend_tls.ts";
+
+const TOO_MANY_CONNECTIONS = "53300";
+const INVALID_AUTHORIZATION = "28000";
+const INVALID_PASSWORD = "28P01";
+
+export const isFull = (error: unknown): boolean =>
+  error instanceof BackendRefused && error.code === TOO_MANY_CONNECTIONS;
+
+/** Whether only an administrator can mend the cause: a password, pg_hba.conf, a missing role or database. */
+export const isDenied = (error: unknown): error is AuthenticationFailed =>
+  error instanceof BackendRefused ? !error.isTemporary : error instanceof AuthenticationFailed;
+
+/** The error for a client whose session cannot go on, since its primary denies each new connection. */
+export function sessionDenied(error: AuthenticationFailed): AuthenticationFailed {
+  if (error instanceof BackendTlsFailed) return error;
+  const isServers = error instanceof BackendRefused;
+  return new AuthenticationFailed("the server no longer accepts the log-in of this session", {
+    sqlstate: (isServers ? error.code : undefined) ?? INVALID_PASSWORD,
+    detail: isServers ? error.detail : "It asks for another password than at the last log-in.",
+    hint: "Connect again.",
+  });
+}
+
+/** The error for a client whose settings a connection to the primary refuses, as when its role was dropped. */
+export const settingsDenied = (error: BackendRefused): AuthenticationFailed =>
+  new AuthenticationFailed("the server no longer accepts a setting of this session", {
+    sqlstate: error.code ?? INVALID_AUTHORIZATION,
+    detail: error.detail,
+    hint: "Connect again.",
+  });
+
+export const noPassword = (): AuthenticationFailed =>
+  new AuthenticationFailed("failed to authenticate with backend", {
+    detail: "It asks for a password, and the last log-in needed none.",
+  });
+
+export const roleReplaced = (user: string): AuthenticationFailed =>
+  new AuthenticationFailed(`terminating connection because role "${user}" was replaced`, {
+    sqlstate: INVALID_AUTHORIZATION,
+    detail: "The role of this session was dropped or renamed, and another one has its name.",
+    hint: "Connect again.",
+  });

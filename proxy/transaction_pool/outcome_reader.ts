@@ -1,0 +1,76 @@
+/**
+ * Reads a server's answers on their way to the session, and finds whether their statements were committed or rolled back.
+ * It reads only the beginning of each message.
+ */
+import { BACKEND } from "../../core/wire/codes.ts";
+import { IDLE } from "../session/protocol/due_response.ts";
+import { int32 } from "../session/protocol/server_frames.ts";
+
+/** `unknown`: a statement has failed, or only some of them may have been rolled back. */
+export type Outcome = "committed" | "rolled_back" | "unknown";
+
+const HEADER_SIZE = 5;
+/** The header, and enough of a command tag to tell ROLLBACK from ROLLBACK PREPARED. */
+const KEPT_SIZE = HEADER_SIZE + "ROLLBACK ".length;
+
+/** The tags of frequent statements that never commit. CALL, VACUUM, DISCARD ALL and others may. */
+const neverCommits =
+  /^(?:SET|RESET|SHOW|SELECT|INSERT|UPDATE|DELETE|MERGE|COPY|FETCH|BEGIN|START|SAVEPOINT|RELEASE)\b/;
+
+export class OutcomeReader {
+  /** Whether the server has sent a warning or another notice. */
+  hasNotice = false;
+  #outcome: Outcome = "committed";
+  #mayHaveCommitted = false;
+  #isIdle = false;
+  /** The beginning of the present message. */
+  readonly #kept = new Uint8Array(KEPT_SIZE);
+  /** How many of its bytes have come. */
+  #received = 0;
+
+  /** It is unknown until the server has said that no transaction is open. */
+  get outcome(): Outcome {
+    return this.#isIdle && this.#received === 0 ? this.#outcome : "unknown";
+  }
+
+  /** The first chunk must begin with a message. */
+  read(chunk: Uint8Array): void {
+    const kept = this.#kept;
+    for (let at = 0; at < chunk.length && this.#outcome !== "unknown"; ) {
+      if (this.#received < KEPT_SIZE) kept[this.#received++] = chunk[at++] as number;
+      else {
+        const skipped = Math.min(chunk.length - at, 1 + int32(kept, 1) - this.#received);
+        at += skipped;
+        this.#received += skipped;
+      }
+      if (this.#received < HEADER_SIZE || this.#received <= int32(kept, 1)) continue;
+      this.#noteMessage();
+      this.#received = 0;
+    }
+  }
+
+  #noteMessage(): void {
+    const kept = this.#kept;
+    const type = kept[0];
+    this.#isIdle = type === BACKEND.ReadyForQuery && kept[HEADER_SIZE] === IDLE;
+    if (this.#isIdle) this.#mayHaveCommitted = true;
+    else if (type === BACKEND.ErrorResponse) this.#outcome = "unknown";
+    else if (type === BACKEND.NoticeResponse) this.hasNotice = true;
+    else if (type === BACKEND.PortalSuspended) this.#noteStatement("SELECT");
+    else if (type === BACKEND.CommandComplete) this.#noteStatement(this.#tag());
+  }
+
+  #tag(): string {
+    let tag = "";
+    for (let at = HEADER_SIZE; this.#kept[at]; at++)
+      tag += String.fromCharCode(this.#kept[at] as number);
+    return tag;
+  }
+
+  /** ROLLBACK TO has the tag of ROLLBACK, but another statement follows it before the transaction is over. */
+  #noteStatement(tag: string): void {
+    if (tag === "ROLLBACK") this.#outcome = this.#mayHaveCommitted ? "unknown" : "rolled_back";
+    else if (this.#outcome === "rolled_back") this.#outcome = "unknown";
+    else if (!neverCommits.test(tag)) this.#mayHaveCommitted = true;
+  }
+}

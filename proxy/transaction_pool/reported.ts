@@ -1,0 +1,66 @@
+/** The parameters that a server reports by ParameterStatus messages. */
+import { settingName } from "../../core/sql/analysis/tree_findings.ts";
+import { areEqual, hasAt } from "../../core/wire/compare.ts";
+import { hasStandardStrings } from "../backend/backend.ts";
+import { byteText } from "../session/protocol/messages.ts";
+
+/** The last ParameterStatus values of the server. */
+export type Reported = {
+  readonly text: string;
+  readonly frames: ReadonlyMap<string, Uint8Array>;
+  /** All frames, joined. */
+  readonly bytes: Uint8Array;
+  readonly standardStrings: boolean;
+};
+
+const KNOWN_MAX = 1000;
+/** Most connections report the same parameters, which are stored only once. */
+const known = new Map<string, Reported>();
+
+export function reportedOf(parameters: ReadonlyMap<string, Uint8Array>): Reported {
+  const bytes = Buffer.concat([...parameters.values()]);
+  const text = bytes.toString("latin1");
+  let reported = known.get(text);
+  if (reported === undefined) {
+    reported = {
+      text,
+      frames: new Map(parameters),
+      bytes,
+      standardStrings: hasStandardStrings(parameters),
+    };
+    if (known.size >= KNOWN_MAX) known.clear();
+    known.set(text, reported);
+  }
+  return reported;
+}
+
+/** Whether `reportedOf` would give the same. This is several times quicker. */
+export function isReported(
+  { bytes }: Reported,
+  parameters: ReadonlyMap<string, Uint8Array>,
+): boolean {
+  let at = 0;
+  for (const frame of parameters.values()) {
+    if (!hasAt(bytes, at, frame)) return false;
+    at += frame.length;
+  }
+  return at === bytes.length;
+}
+
+/** The reported value of a setting, with a character for each byte; undefined when the server does not report it. */
+export function reportedValue({ frames }: Reported, setting: string): string | undefined {
+  for (const [name, frame] of frames) {
+    if (name.length === setting.length && settingName(name) === setting)
+      return byteText(frame, frame.indexOf(0, 5) + 1, frame.length - 1);
+  }
+  return undefined;
+}
+
+/** The settings whose reported values differ. */
+export function changedBetween(before: Reported, now: Reported): readonly string[] {
+  if (before.text === now.text) return [];
+  return [...now.frames].flatMap(([name, frame]) => {
+    const earlier = before.frames.get(name);
+    return earlier !== undefined && areEqual(earlier, frame) ? [] : [settingName(name)];
+  });
+}

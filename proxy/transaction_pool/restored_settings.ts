@@ -1,0 +1,82 @@
+/**
+ * Decides what must follow a RESET on a shared connection. PostgreSQL resets a setting to its value in the start-up
+ * packet. A shared connection was opened without these values, so pgpool sets them again. It uses SET, as set_config()
+ * would take the snapshot of a transaction.
+ */
+
+import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
+import { listOfNames, listsOfNames } from "../../core/sql/analysis/set_values.ts";
+import { type SettingChange, settingName } from "../../core/sql/analysis/tree_findings.ts";
+import { quoteName } from "../../core/sql/syntax/quoting.ts";
+import type { Restoration } from "../session/handler/ports.ts";
+import { AUTHORIZATION, ISOLATION, isAboutRole, literal, ROLE } from "./session_settings.ts";
+import type { LoginResult } from "./user_pools.ts";
+
+type Login = Pick<LoginResult, "settings" | "privileged" | "reported">;
+
+/** The pools of drivers send the same reset for each request, and their clients have the same log-in. */
+const lastDecided = new WeakMap<
+  Login,
+  { facts: StatementFacts; restoration: Restoration | undefined }
+>();
+
+/** Undefined when the statement resets none of the client's start-up parameters. */
+export function restorationAfter(facts: StatementFacts, login: Login): Restoration | undefined {
+  if (!facts.settingChanges.some(({ to }) => to === "reset")) return undefined;
+  const last = lastDecided.get(login);
+  if (last?.facts === facts) return last.restoration;
+  const restoration = decideRestoration(facts, login);
+  lastDecided.set(login, { facts, restoration });
+  return restoration;
+}
+
+function decideRestoration(
+  { multiStatement, onlySettings, settingChanges }: StatementFacts,
+  { settings, privileged, reported }: Login,
+): Restoration | undefined {
+  // Another text may undo its RESET by a ROLLBACK, or wait for the data of a COPY.
+  if (multiStatement && !onlySettings) return undefined;
+  const ordinary = [...settings.values.keys()].filter((name) => !isAboutRole(name));
+  const last = new Map<string | undefined, SettingChange>();
+  for (const change of settingChanges) {
+    for (const name of change.name === "" ? ordinary : [change.name]) last.set(name, change);
+  }
+  if (last.has(undefined)) return undefined;
+  // The session's role may lack the right to set some of them, which would fail its transaction.
+  const isUser = last.get(AUTHORIZATION)?.to === "reset";
+  const allowed = ordinary.filter((name) => isUser || !privileged.includes(name));
+  // The role comes last, since its rights decide what else may be set.
+  const restored = [...allowed, ROLE].flatMap((name) => {
+    const [change, value] = [last.get(name), settings.values.get(name)];
+    if (change?.to !== "reset" || value === undefined) return [];
+    const { isLocal } = change;
+    return [{ name, value, isLocal, head: `SET ${isLocal ? "LOCAL " : ""}${quoteName(name)} TO` }];
+  });
+  if (restored.length === 0) return undefined;
+  const isRestored = ([reportedName]: [string, Uint8Array]) =>
+    restored.some(({ name }) => name === reportedName.toLowerCase());
+  return {
+    onPrimary: restored.map(({ name, value, head }) => `${head} ${argumentsOf(name, value)}`),
+    // A standby runs no statement while `serializable` is the default.
+    onStandbys: restored.map(({ name, value, head }) => {
+      const isRefused = name === ISOLATION && value === "serializable";
+      return `${head} ${isRefused ? "DEFAULT" : argumentsOf(name, value)}`;
+    }),
+    changes: restored.map(({ name, value, isLocal }) => {
+      const spelled = listsOfNames.has(name) ? listOfNames(namesIn(value)) : value;
+      return { name, to: "value", isLocal, value: spelled };
+    }),
+    reports: new Map([...reported.frames].filter(isRestored)),
+  };
+}
+
+/** A list must be taken apart, as SET would quote it as one name. */
+function argumentsOf(name: string, value: string): string {
+  const names = listsOfNames.has(name) ? namesIn(value) : [];
+  return names.length === 0 ? literal(value) : names.map(literal).join(", ");
+}
+
+const namesIn = (list: string): readonly string[] =>
+  (list.match(/"(?:[^"]|"")*"|[^\s,]+/g) ?? []).map((name) =>
+    name.startsWith('"') ? name.slice(1, -1).replaceAll('""', '"') : settingName(name),
+  );

@@ -1,0 +1,218 @@
+/**
+ * The connections that clients share with `pool_mode` transaction or statement: which clients share them,
+ * and how many there may be.
+ */
+
+import type { ServerPoolView } from "../../core/admin/view.ts";
+import type { Log } from "../../core/base/ports.ts";
+import { type ClusterState, isLive, type NodeId } from "../../core/base/state.ts";
+import type { Config } from "../../core/config/schema.ts";
+import type { Backend } from "../backend/backend.ts";
+import { cancelOn } from "../backend/cancel_keys.ts";
+import { add, TRAFFIC } from "../stats/sums.ts";
+import { inTimeOr } from "../util/in_time.ts";
+import { CodeSummaries } from "./code/code_summaries.ts";
+import { HiddenCode } from "./code/hidden_code.ts";
+import { ConnectionCaps } from "./connection_caps.ts";
+import type { PoolLimits, ServerPool } from "./server_pool.ts";
+import type { SharedStartup } from "./startup_settings.ts";
+import { type PoolingEngine, UserPools } from "./user_pools.ts";
+
+export type PoolTold = {
+  readonly node: NodeId;
+  readonly pools: UserPools;
+  readonly pool: ServerPool;
+};
+
+const CANCELS_WITHIN_MS = 1000;
+
+/**
+ * CREATE DATABASE waits five seconds for other connections to its template to end. Clients keep one connection, as
+ * the server may not accept their password again.
+ */
+const ofTemplate = (limits: PoolLimits, clientCount: number): PoolLimits => ({
+  ...limits,
+  min: Math.min(clientCount, 1),
+  idleMs: 1,
+});
+
+export class SharedPools {
+  readonly #engine: PoolingEngine;
+  readonly #log: Log;
+  readonly #all = new Map<string, UserPools>();
+  readonly #caps: ConnectionCaps;
+  /** The cancel requests that are on their way. */
+  readonly #cancels = new Set<Promise<void>>();
+
+  constructor(engine: PoolingEngine, log: Log) {
+    this.#engine = engine;
+    this.#log = log;
+    this.#caps = new ConnectionCaps(engine);
+  }
+
+  find({ key }: SharedStartup): UserPools | undefined {
+    return this.#all.get(key);
+  }
+
+  of(startup: SharedStartup, client: { user: string; database: string }): UserPools {
+    let pools = this.#all.get(startup.key);
+    if (pools === undefined) {
+      const isTemplate = client.database === "template1";
+      pools = new UserPools({
+        ...client,
+        startup,
+        hiddenCode: this.#hiddenCodeOf(client.database),
+        world: {
+          engine: this.#engine,
+          log: this.#log,
+          limits: () =>
+            isTemplate ? ofTemplate(this.#limits, pools?.clientCount ?? 0) : this.#limits,
+          caps: this.#caps,
+          isServing: (node) => this.#isServing(node, client.database),
+          cancel: (backend) => this.#cancel(backend),
+        },
+      });
+      this.#all.set(startup.key, pools);
+    }
+    return pools;
+  }
+
+  #cancel(backend: Backend): void {
+    const sent = cancelOn(backend, this.#engine.backendWorld, this.#log);
+    this.#cancels.add(sent);
+    void sent.then(() => this.#cancels.delete(sent));
+  }
+
+  /** The last client has left. Resolves when servers have the cancel requests for statements that still run. */
+  async close(): Promise<void> {
+    this.renew(undefined);
+    await inTimeOr(Promise.all(this.#cancels), CANCELS_WITHIN_MS, []);
+  }
+
+  #hiddenCodeOf(database: string): HiddenCode {
+    for (const pools of this.#all.values())
+      if (pools.database === database) return pools.hiddenCode;
+    return new HiddenCode(() => this.#engine.steadyClock(), new CodeSummaries(this.#log, database));
+  }
+
+  /** Pools read them for each transaction, so they are computed only when the configuration has changed. */
+  get #limits(): PoolLimits {
+    const { config } = this.#engine;
+    if (this.#known?.config !== config) this.#known = { config, limits: poolLimits(this.#engine) };
+    return this.#known.limits;
+  }
+  #known: { readonly config: Config; readonly limits: PoolLimits } | undefined;
+
+  *all(): Generator<PoolTold> {
+    for (const pools of this.#all.values()) {
+      for (const [node, pool] of pools.pools.entries()) {
+        if (pool !== undefined) yield { node: node as NodeId, pools, pool };
+      }
+    }
+  }
+
+  /** For SHOW pool_server_pools. */
+  view(): readonly ServerPoolView[] {
+    const now = this.#engine.steadyClock();
+    const startedAt = this.#engine.timeOfDay() - now;
+    return [...this.all()].map(({ node, pools, pool }) => ({
+      node,
+      database: pools.database,
+      user: pools.user,
+      clients: pools.clientCount,
+      inUse: pool.leasedCount,
+      idle: pool.idleCount,
+      waiting: pool.waitingCount,
+      longestWaitSeconds: Math.floor(now - (pool.waitingSince ?? now)) / 1000,
+      timeouts: pool.timeouts,
+      connections: [...pool.connections()].map(({ backend, openedAt }, at) => {
+        return {
+          pid: backend.processId,
+          openedAt: startedAt + openedAt,
+          isIdle: at < pool.idleCount,
+        };
+      }),
+    }));
+  }
+
+  #isServing(node: NodeId, database: string): boolean {
+    const now = this.#engine.state.nodes[node];
+    return now !== undefined && isLive(now) && !this.#engine.gate.isPaused(database);
+  }
+
+  tick(): void {
+    for (const { pools, pool } of this.all()) {
+      if (this.#engine.isClosing) closeSpare(pool, pools.clientCount);
+      pool.tick();
+      if (pool.waitedMs > 0)
+        add(this.#engine.meters.of(pools.database), TRAFFIC.waitMs, pool.waitedMs);
+      pool.waitedMs = 0;
+    }
+    for (const [key, pools] of this.#all) {
+      if (!pools.isEmpty) continue;
+      this.#all.delete(key);
+      for (const pool of pools.pools) if (pool !== undefined) this.#caps.remove(pool);
+    }
+    this.#caps.tick();
+  }
+
+  /** Closes connections to nodes that are not in use. */
+  publish(state: ClusterState): void {
+    for (const { node, pool } of this.all()) {
+      const now = state.nodes[node];
+      if (now === undefined || !isLive(now)) pool.renew();
+    }
+  }
+
+  /** The primary has changed, and a promoted server reports other parameters than before. */
+  forgetGreetings(): void {
+    for (const pools of this.#all.values()) pools.forgetGreetings();
+  }
+
+  /** Closes the connections to a database, or all: those in use when their clients are done with them. */
+  renew(database: string | undefined): void {
+    for (const { pools, pool } of this.all()) {
+      if (database === undefined || pools.database === database) pool.renew();
+    }
+  }
+
+  /** Roles have changed, so the next client of each role must log in to a server. */
+  mustProve(): void {
+    for (const pools of this.#all.values()) pools.doubtAccess();
+  }
+
+  /** Whether clients still use connections that `renew` is to close. */
+  hasOutdated(database: string | undefined): boolean {
+    for (const { pools, pool } of this.all()) {
+      if (database !== undefined && pools.database !== database) continue;
+      for (const { isOutdated } of pool.connections()) if (isOutdated) return true;
+    }
+    return false;
+  }
+
+  /** The server processes of these connections. */
+  *processes(): Generator<{ readonly node: NodeId; readonly pid: number }> {
+    for (const { node, pool } of this.all()) {
+      for (const { backend } of pool.connections()) yield { node, pid: backend.processId };
+    }
+  }
+}
+
+/** No further clients come, and the new process of an upgrade may need the room on the server. */
+function closeSpare(pool: ServerPool, clientCount: number): void {
+  if (clientCount === 0) pool.renew();
+  while (pool.idleCount > clientCount) pool.closeOneIdle();
+}
+
+function poolLimits({ config, limits }: Pick<PoolingEngine, "config" | "limits">): PoolLimits {
+  return {
+    size: limits.default_pool_size,
+    min: limits.min_pool_size,
+    reserve: limits.reserve_pool_size,
+    reserveAfterMs: config.reserve_pool_timeout * 1000,
+    waitMs: config.query_wait_timeout * 1000,
+    idleMs: config.server_idle_timeout * 1000,
+    checkMs: config.server_check_delay * 1000,
+    lifeMs: config.server_lifetime * 1000,
+  };
+}

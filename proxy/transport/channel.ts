@@ -1,0 +1,180 @@
+/**
+ * A connection during a log-in. Its messages are read one by one. Afterwards the session takes over the
+ * connection and the bytes that were not read.
+ */
+import type { PgpoolError } from "../../core/base/errors.ts";
+import {
+  type BodySizeMax,
+  type Frame,
+  FrameDecoder,
+  StartupDecoder,
+  type StartupPacket,
+} from "../../core/wire/frame.ts";
+import type { Conn, ConnHandler } from "./conn.ts";
+
+/** The most unread bytes before reading is paused. */
+const UNREAD_BYTES_MAX = 64 * 1024;
+
+/** The connection was closed or given up while a message was awaited. */
+export class ChannelClosed extends Error {
+  override name = "ChannelClosed";
+}
+
+/** The TLS handshake has failed, or the peer has disconnected during it. The connection is closed. */
+export class HandshakeFailed extends ChannelClosed {
+  override name = "HandshakeFailed";
+}
+
+export class Channel implements ConnHandler {
+  readonly conn: Conn;
+  readonly #decoder: FrameDecoder;
+  readonly #frames: Frame[] = [];
+  #chunks: Uint8Array[] = [];
+  #unread = 0;
+  #closed: Error | undefined;
+  #securing = false;
+  /** Whether the peer has sent a message after its start-up packet. */
+  hasAnswered = false;
+  #gone = false;
+  /** Whether much of what was sent is still buffered. */
+  #isBehind = false;
+  #wake: (() => void) | undefined;
+  /** Called when the peer closes the connection, also while nothing is awaited. */
+  onClosed: (() => void) | undefined;
+
+  constructor(conn: Conn, options: { readonly bodySizeMax: BodySizeMax }) {
+    this.conn = conn;
+    this.#decoder = new FrameDecoder(options);
+    conn.handler = this;
+  }
+
+  /** The next packet without a type byte: StartupMessage, SSLRequest, CancelRequest, … */
+  async startupPacket(): Promise<StartupPacket> {
+    const decoder = new StartupDecoder({ encrypted: this.conn.tls !== undefined });
+    for (;;) {
+      const chunk = await this.#chunk();
+      for (const packet of decoder.push(chunk)) {
+        const rest = decoder.rest();
+        if (rest.length > 0) {
+          this.#chunks.unshift(rest);
+          this.#unread += rest.length;
+        }
+        return packet;
+      }
+    }
+  }
+
+  /** Reads one byte, which is the answer to an SSLRequest. */
+  async byte(): Promise<number> {
+    const chunk = await this.#chunk();
+    if (chunk.length > 1) {
+      this.#chunks.unshift(chunk.subarray(1));
+      this.#unread += chunk.length - 1;
+    }
+    return chunk[0] as number;
+  }
+
+  async frame(): Promise<Frame> {
+    for (;;) {
+      const frame = this.#frames.shift();
+      if (frame !== undefined) {
+        this.hasAnswered = true;
+        return frame;
+      }
+      for (const next of this.#decoder.push(await this.#chunk())) this.#frames.push(next);
+    }
+  }
+
+  /** Bytes received and not yet asked for. */
+  get hasUnread(): boolean {
+    return this.#chunks.length > 0 || this.#frames.length > 0;
+  }
+
+  /** Removes and returns the unread bytes, for the next owner of the connection. */
+  takeRest(): Uint8Array[] {
+    const rest = this.#frames.splice(0).map((frame) => frame.raw);
+    const half = this.#decoder.rest();
+    if (half.length > 0) rest.push(half);
+    rest.push(...this.#chunks.splice(0));
+    this.#unread = 0;
+    return rest;
+  }
+
+  /**
+   * Ends the dialogue. The next owner is told of the connection's end, even if that has already happened.
+   */
+  handOver(owner: ConnHandler): void {
+    this.conn.handler = owner;
+    if (this.#gone) owner.onClose();
+  }
+
+  /** Runs a TLS handshake. It can only be interrupted by closing the connection. */
+  async secure(handshake: Promise<void>): Promise<void> {
+    this.#securing = true;
+    try {
+      await handshake;
+    } catch (error) {
+      if (this.#closed !== undefined && !(this.#closed instanceof ChannelClosed))
+        throw this.#closed;
+      throw new HandshakeFailed(error instanceof Error ? error.message : String(error), {
+        cause: error,
+      });
+    } finally {
+      this.#securing = false;
+    }
+    this.conn.handler = this;
+  }
+
+  /** Rejects what is being awaited. The connection stays open. */
+  giveUp(reason: Error | PgpoolError): void {
+    this.#closed ??= reason;
+    if (this.#securing) this.conn.destroy();
+    this.#wake?.();
+  }
+
+  onData(chunk: Uint8Array): void {
+    this.#chunks.push(chunk.slice());
+    this.#unread += chunk.length;
+    if (this.#unread > UNREAD_BYTES_MAX) this.conn.pause();
+    this.#wake?.();
+  }
+
+  /** Resolves when the peer has read enough for more to be sent. Rejects when the connection ends first. */
+  async send(bytes: Uint8Array): Promise<void> {
+    this.#isBehind = !this.conn.send(bytes);
+    while (this.#isBehind) await this.#event();
+  }
+
+  onDrain(): void {
+    this.#isBehind = false;
+    this.#wake?.();
+  }
+
+  onClose(error?: Error): void {
+    this.#gone = true;
+    this.giveUp(new ChannelClosed(error?.message ?? "connection closed", { cause: error }));
+    this.onClosed?.();
+  }
+
+  async #chunk(): Promise<Uint8Array> {
+    for (;;) {
+      const chunk = this.#chunks.shift();
+      if (chunk !== undefined) {
+        const wasFull = this.#unread > UNREAD_BYTES_MAX;
+        this.#unread -= chunk.length;
+        if (wasFull && this.#unread <= UNREAD_BYTES_MAX) this.conn.resume();
+        return chunk;
+      }
+      await this.#event();
+    }
+  }
+
+  /** Waits until something happens to the connection. Rejects when it has ended or was given up. */
+  async #event(): Promise<void> {
+    if (this.#closed !== undefined) throw this.#closed;
+    await new Promise<void>((resolve) => {
+      this.#wake = resolve;
+    });
+    this.#wake = undefined;
+  }
+}

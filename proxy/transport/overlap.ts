@@ -1,0 +1,77 @@
+/**
+ * Finds listen addresses that mean the same socket, such as `localhost, 127.0.0.1` or two paths of one
+ * directory. The system would refuse the second one as if another program used it.
+ */
+import { lookup } from "node:dns/promises";
+import { realpathSync } from "node:fs";
+import { isIP, isIPv4 } from "node:net";
+import { basename, dirname } from "node:path";
+import type { ListenAddress } from "./conn.ts";
+
+/** Every address that a host name stands for. */
+type Resolve = (host: string) => Promise<readonly string[]>;
+
+type Distinct = {
+  readonly addresses: readonly ListenAddress[];
+  /** The repeated addresses, as in pgpool.conf. */
+  readonly repeated: readonly string[];
+};
+
+/**
+ * Removes repeated addresses. A name that cannot be resolved stays, and causes an error when it is opened.
+ */
+export async function distinct(
+  addresses: readonly ListenAddress[],
+  resolve: Resolve = resolveHost,
+): Promise<Distinct> {
+  const hosts = addresses.flatMap((address) => (address.kind === "tcp" ? [address.host] : []));
+  const taken = new Set<string>();
+  const kept: ListenAddress[] = [];
+  const repeated: string[] = [];
+  for (const address of addresses) {
+    if (address.kind === "unix") {
+      const place = realSocketPath(address.path);
+      if (taken.has(place)) repeated.push(address.path);
+      else kept.push(address);
+      taken.add(place);
+      continue;
+    }
+    const places = await placesOf(address.host, hosts, resolve);
+    const free = places.filter((place) => !taken.has(place));
+    for (const place of free) taken.add(place);
+    if (free.length === 0) repeated.push(address.host);
+    else if (free.length === places.length && !free.some(isWildcard)) kept.push(address);
+    else kept.push(...free.map((host) => ({ ...address, host })));
+  }
+  return { addresses: kept, repeated };
+}
+
+const isWildcard = (host: string): boolean => host === "*" || host === "0.0.0.0";
+
+/** The addresses of a host. `*` and `::` mean all addresses of both families. */
+async function placesOf(
+  host: string,
+  hosts: readonly string[],
+  resolve: Resolve,
+): Promise<readonly string[]> {
+  if (hosts.length === 1) return [host];
+  if (hosts.includes("*") || hosts.includes("::")) return ["*"];
+  const found = await resolve(host).catch(() => [host]);
+  if (!hosts.includes("0.0.0.0")) return found;
+  return [...new Set(found.map((address) => (isIPv4(address) ? "0.0.0.0" : address)))];
+}
+
+async function resolveHost(host: string): Promise<readonly string[]> {
+  if (isIP(host) !== 0) return [host];
+  const found = await lookup(host, { all: true });
+  return [...new Set(found.map(({ address }) => address))];
+}
+
+/** On Debian /var/run is another name of /run. */
+function realSocketPath(path: string): string {
+  try {
+    return `${realpathSync(dirname(path))}/${basename(path)}`;
+  } catch {
+    return path; // there is no such directory, which causes an error when the socket is opened
+  }
+}

@@ -1,0 +1,28 @@
+/**
+ * Errors because this machine has no resources for another client. The client gets the reason, and no
+ * server is detached.
+ */
+import { closeSync, openSync } from "node:fs";
+import { BackendUnavailable } from "../../core/base/errors.ts";
+import { lackOf } from "../../core/cluster/lack.ts";
+
+/** The error for the client. `lack` is the result of `lackOf`. */
+export const ownLack = (lack: string): BackendUnavailable =>
+  new BackendUnavailable("pgpool cannot open another connection now", {
+    detail: lack,
+    hint: "The servers may be well. Try again when others have left.",
+    sqlstate: "53000",
+  });
+
+/**
+ * Throws when no file descriptor is left. One must stay free, so that the next client can get an error
+ * message.
+ */
+export function leaveDescriptor(open = () => openSync("/dev/null", "r")): void {
+  try {
+    closeSync(open());
+  } catch (error) {
+    const lack = lackOf(error);
+    if (lack !== undefined) throw ownLack(lack);
+  }
+}

@@ -1,0 +1,47 @@
+/** The processes that speak to PAM, with a shell in their place. */
+import { expect, test } from "bun:test";
+import type { PamQuestion } from "../../../../core/auth/pam.ts";
+import { PamHelpers } from "../../../../proxy/auth/pam/helpers.ts";
+
+const questionOf = (user: string): PamQuestion => ({
+  ...{ service: "pgpool", user, password: "", host: undefined },
+});
+
+/** Answers with its process number, by which one is told from another. */
+const helpers = (then: string) =>
+  new PamHelpers({
+    file: "/bin/sh",
+    args: ["-c", `while read -r question; do ${then}; done`],
+  });
+
+const tellPid = `echo "{\\"ok\\":false,\\"reason\\":\\"$$\\",\\"delayMs\\":0}" >&3`;
+
+const reasonOf = (asking: Promise<void>): Promise<string> =>
+  asking.then(
+    () => "let in",
+    (error: Error) => error.message,
+  );
+
+test("a process serves one client after the other, and several have one each", async () => {
+  const pam = helpers(tellPid);
+  const first = await reasonOf(pam.ask(questionOf("alice"), 10_000));
+  expect(await reasonOf(pam.ask(questionOf("bob"), 10_000))).toBe(first);
+  const many = Array.from({ length: 40 }, () => reasonOf(pam.ask(questionOf("alice"), 10_000)));
+  expect(new Set(await Promise.all(many)).size).toBe(16);
+  pam.close();
+});
+
+test("who is let in, who takes too long, and what ends by itself", async () => {
+  const pam = helpers(
+    `case "$question" in *alice*) echo '{"ok":true}' >&3;; *bob*) exit 7;; *) read -r never;; esac`,
+  );
+  expect(await reasonOf(pam.ask(questionOf("alice"), 10_000))).toBe("let in");
+  expect(await reasonOf(pam.ask(questionOf("bob"), 10_000))).toBe(
+    "the process that speaks to PAM has ended with 7",
+  );
+  expect(await reasonOf(pam.ask(questionOf("carol"), 50))).toBe("PAM does not answer in time");
+  expect(await reasonOf(pam.ask(questionOf("alice"), 10_000))).toBe("let in");
+  pam.close();
+  const none = new PamHelpers({ file: "/nowhere/pgpool", args: [] });
+  expect(await reasonOf(none.ask(questionOf("alice"), 10_000))).toMatch(/does not start: .+/);
+});

@@ -1,0 +1,92 @@
+/** A server's connection between its owners. */
+import { describe, expect, test } from "bun:test";
+import { nodeId } from "../../../core/base/state.ts";
+import {
+  authenticationOk,
+  encodeBackend,
+  errorResponse,
+  noticeResponse,
+} from "../../../core/wire/backend.ts";
+import { takesConnections } from "../../../proxy/backend/backend_login.ts";
+import { queryRows } from "../../../proxy/backend/backend_query.ts";
+import { letIn, open, ServerConn, says, saysAndLeaves, worldOf } from "../server_conn.ts";
+
+describe("a backend", () => {
+  test("that leaves right behind its log-in is known to be closed", async () => {
+    expect((await open(new ServerConn([saysAndLeaves(letIn)]))).closed).toBe(true);
+  });
+
+  test("that leaves before a session has taken it is known to be closed", async () => {
+    const conn = new ServerConn([says(letIn)]);
+    const backend = await open(conn);
+    expect(backend.closed).toBe(false);
+    conn.handler.onClose();
+    expect(backend.closed).toBe(true);
+  });
+
+  test("that has left answers no question", async () => {
+    const conn = new ServerConn([says(letIn)]);
+    const backend = await open(conn);
+    conn.handler.onClose();
+    await expect(queryRows(backend, "SELECT 1")).rejects.toThrow("connection closed");
+  }, 2000);
+
+  test("that pgpool closes keeps no question waiting", async () => {
+    const backend = await open(new ServerConn([says(letIn)]));
+    const answer = queryRows(backend, "SELECT 1");
+    backend.close();
+    await expect(answer).rejects.toThrow("connection closed");
+  }, 2000);
+
+  test("may be cancelled until the server has dealt with the request", async () => {
+    const backend = await open(new ServerConn([says(letIn)]));
+    const request = new ServerConn([]);
+    const cancelled = backend.cancel(worldOf(request), 1000);
+    expect(backend.mayBeCancelled).toBe(true);
+    await Promise.resolve(); // connected: the request is sent
+    expect(backend.mayBeCancelled).toBe(true);
+    request.handler.onClose();
+    await cancelled;
+    expect(backend.mayBeCancelled).toBe(false);
+  });
+
+  test("may be cancelled for good when nobody knows what became of the request", async () => {
+    const backend = await open(new ServerConn([says(letIn)]));
+    const cancelled = backend.cancel(worldOf(new ServerConn([])), 1);
+    await expect(cancelled).rejects.toThrow("has not closed the connection within 1 ms");
+    expect(backend.mayBeCancelled).toBe(true);
+  });
+
+  test("is not waited for when the client has gone while it was connected to", async () => {
+    const conn = new ServerConn([]);
+    const gone = new AbortController();
+    gone.abort(new Error("the client is gone"));
+    await expect(open(conn, gone.signal)).rejects.toThrow(
+      "failed to create a backend 0 connection",
+    );
+  });
+});
+
+describe("takesConnections", () => {
+  const refusal = (code: string) => errorResponse({ severity: "FATAL", code, message: "no" });
+  const version = encodeBackend({
+    kind: "NegotiateProtocolVersion",
+    major: 3,
+    minor: 0,
+    unrecognizedOptions: [],
+  });
+  const notice = noticeResponse({ severity: "NOTICE", code: "00000", message: "be patient" });
+  const rows: readonly [string, Uint8Array, boolean][] = [
+    ["lets us in", authenticationOk(), true],
+    ["refuses this user", refusal("28000"), true],
+    ["is starting", refusal("57P03"), false],
+    ["is starting, and speaks another protocol", Buffer.concat([version, refusal("57P03")]), false],
+    ["is starting, and has more to say", Buffer.concat([version, notice, refusal("57P03")]), false],
+    ["lets us in by another protocol", Buffer.concat([version, authenticationOk()]), true],
+  ];
+  test.each(rows)("a server that %s", async (_, bytes, expected) => {
+    const address = { id: nodeId(0), hostname: "", port: 5432, connectTimeoutMs: 1000 };
+    const world = worldOf(new ServerConn([says(bytes)]));
+    expect(await takesConnections(world, address, new Uint8Array(8), 1000)).toBe(expected);
+  });
+});

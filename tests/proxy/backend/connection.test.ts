@@ -1,0 +1,59 @@
+import { describe, expect, test } from "bun:test";
+import { BackendRefused } from "../../../core/auth/client.ts";
+import { AuthenticationFailed, BackendUnavailable } from "../../../core/base/errors.ts";
+import { errorResponse } from "../../../core/wire/backend.ts";
+import { failingOf, pause, reasonOf, TooSlow } from "../../../proxy/backend/connection.ts";
+
+const refusedWith = (code: string) =>
+  new BackendRefused("refused", "why", errorResponse({ severity: "FATAL", code, message: "why" }));
+const unreachable = (code: string) =>
+  new BackendUnavailable("failed to create a backend 0 connection", {
+    cause: Object.assign(new Error("connect"), { code }),
+  });
+
+describe("what a failed connection says of the server", () => {
+  const rows: readonly [string, unknown, ReturnType<typeof failingOf>][] = [
+    ["nobody listens", unreachable("ECONNREFUSED"), "refused"],
+    ["no socket file", unreachable("ENOENT"), "refused"],
+    ["no route", unreachable("EHOSTUNREACH"), "failing"],
+    ["no such name", unreachable("ENOTFOUND"), "unseen"],
+    ["no descriptor for the connection", unreachable("EMFILE"), "unseen"],
+    ["too slow", new TooSlow(100), "failing"],
+    ["wrong password", refusedWith("28P01"), "alive"],
+    ["no line in pg_hba.conf", refusedWith("28000"), "alive"],
+    ["no such database", refusedWith("3D000"), "alive"],
+    ["no place left", refusedWith("53300"), "alive"],
+    ["a login trigger", refusedWith("P0001"), "alive"],
+    ["its commit", refusedWith("23503"), "alive"],
+    ["its temp_file_limit", refusedWith("53400"), "alive"],
+    ["one on a serializable standby", refusedWith("0A000"), "alive"],
+    ["a shutdown during one", refusedWith("57P01"), "failing"],
+    ["no password of ours", new AuthenticationFailed("none"), "alive"],
+    ["starting, stopping or recovering", refusedWith("57P03"), "failing"],
+    ["out of memory", refusedWith("53200"), "failing"],
+    ["nonsense", new Error("nonsense"), "failing"],
+    ["not even an error", undefined, "failing"],
+  ];
+  test.each(rows)("%s", (_, error, failing) => expect(failingOf(error)).toBe(failing));
+
+  test("is told in one line", () => {
+    expect(reasonOf(new TooSlow(100))).toBe("no answer within 100 ms");
+    expect(reasonOf(refusedWith("28P01"))).toBe("why");
+    expect(reasonOf(undefined)).toBe("undefined");
+  });
+});
+
+describe("pause", () => {
+  const race = (paused: Promise<void>) =>
+    Promise.race([paused.then(() => "resolved"), Bun.sleep(20).then(() => "pending")]);
+
+  test("resolves at once if the signal is already aborted", async () => {
+    expect(await race(pause(60_000, AbortSignal.abort()))).toBe("resolved");
+  });
+
+  test("does not overflow the timer", async () => {
+    const stop = new AbortController();
+    expect(await race(pause(2 ** 31, stop.signal))).toBe("pending");
+    stop.abort();
+  });
+});

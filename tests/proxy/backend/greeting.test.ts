@@ -1,0 +1,43 @@
+/** What a client is told at the end of its log-in. */
+import { expect, test } from "bun:test";
+import {
+  authenticationOk,
+  backendKeyData,
+  encodeBackend,
+  noticeResponse,
+  readyForQuery,
+} from "../../../core/wire/backend.ts";
+import { greetingOf } from "../../../proxy/backend/greeting.ts";
+import { open, ServerConn, says } from "../server_conn.ts";
+
+const version = encodeBackend({
+  kind: "NegotiateProtocolVersion",
+  major: 3,
+  minor: 0,
+  unrecognizedOptions: [],
+});
+const notice = noticeResponse({ severity: "NOTICE", code: "00000", message: "welcome" });
+const statuses = Buffer.concat([
+  encodeBackend({ kind: "ParameterStatus", name: "TimeZone", value: "Etc/UTC" }),
+  encodeBackend({ kind: "ParameterStatus", name: "server_version", value: "15.4" }),
+]);
+const ok = authenticationOk();
+const ready = readyForQuery("I");
+const processId = 0x81020304;
+
+test.each([4, 32])("the usual messages, with a key of %d bytes", async (length) => {
+  const theirs = backendKeyData(1, new Uint8Array(length));
+  const backend = await open(new ServerConn([says(Buffer.concat([ok, statuses, theirs, ready]))]));
+  const secretKey = new Uint8Array(length).fill(7);
+  const expected = Buffer.concat([ok, statuses, backendKeyData(processId, secretKey), ready]);
+  expect(Buffer.from(greetingOf(backend, { processId, secretKey }))).toEqual(expected);
+});
+
+test("notices and the protocol's version are in PostgreSQL's order, and notices come once", async () => {
+  const said = Buffer.concat([version, ok, notice, statuses, ready]);
+  const backend = await open(new ServerConn([says(said)]));
+  const noKey = { processId, secretKey: new Uint8Array(0) };
+  expect(Buffer.from(greetingOf(backend, noKey))).toEqual(said);
+  const second = Buffer.concat([version, ok, statuses, ready]);
+  expect(Buffer.from(greetingOf(backend, noKey))).toEqual(second);
+});

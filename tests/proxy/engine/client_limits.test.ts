@@ -1,0 +1,53 @@
+/** Which clients have to leave. All limits are 10 seconds here. */
+import { expect, test } from "bun:test";
+import { type IdleClient, idleTooLong } from "../../../proxy/engine/client_limits.ts";
+
+const config = {
+  client_idle_limit: 10,
+  client_idle_limit_in_recovery: 10,
+  kept_connection_timeout: 10,
+};
+const none = { ...config, client_idle_limit: 0 };
+const idle: IdleClient = {
+  config,
+  session: { busy: false },
+  lastHeardAt: 0,
+  busySeenAt: 0,
+  isHeld: false,
+  leases: undefined,
+};
+const keeping = { ...idle, config: none, leases: { bond: "LISTEN" } };
+const rushed = { ...idle, config: { ...none, client_idle_limit_in_recovery: -1 } };
+
+const cases: readonly [string, IdleClient, number, boolean, string | undefined][] = [
+  ["at its limit a client may stay", idle, 10_000, false, undefined],
+  ["above it not", idle, 10_001, false, "client_idle_limit:10"],
+  ["a busy one may", { ...idle, session: { busy: true } }, 99_000, true, undefined],
+  [
+    "a client whose messages are held back may",
+    { ...idle, isHeld: true },
+    99_000,
+    false,
+    undefined,
+  ],
+  ["without a limit it may", { ...idle, config: none }, 99_000, false, undefined],
+  ["but not in recovery", { ...idle, config: none }, 99_000, true, "in_recovery:10"],
+  ["a negative limit ends everybody in recovery", rushed, 0, true, "online recovery"],
+  ["and nobody else", rushed, 99_000, false, undefined],
+  ["nobody keeps a shared connection for long", keeping, 10_001, false, "LISTEN"],
+  ["unless it waits for RESUME", { ...keeping, isHeld: true }, 99_000, false, undefined],
+  [
+    "the time of a statement does not count",
+    { ...idle, busySeenAt: 90_000 },
+    99_000,
+    true,
+    undefined,
+  ],
+  ["but for a while", keeping, 10_000, false, undefined],
+];
+
+test.each(cases)("%s", (_, client, now, mustAllLeave, expected) => {
+  const error = idleTooLong(client, now, mustAllLeave);
+  if (expected === undefined) expect(error).toBeUndefined();
+  else expect(`${error?.message} ${error?.detail}`).toContain(expected);
+});

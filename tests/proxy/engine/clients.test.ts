@@ -1,0 +1,104 @@
+/** Clients that leave or are sent away. */
+import { edenGC, fullGC } from "bun:jsc";
+import { expect, test } from "bun:test";
+import { setImmediate as nextTurn } from "node:timers/promises";
+import { encodeFrontend } from "../../../core/wire/frontend.ts";
+import { EngineClient, engineStage } from "../engine_stage.ts";
+import { ServerConn } from "../server_conn.ts";
+
+test("a client that has left is not ended again while its connection is cleaned", async () => {
+  const { engine, logged, enter } = engineStage();
+  const client = await enter();
+  await client.query("SELECT 1");
+  const [left] = engine.clients.inSession;
+  left?.onData(encodeFrontend({ kind: "Terminate" }));
+  expect(engine.clientCount).toBe(1);
+  engine.terminateAll();
+  await engine.untilEmpty();
+  expect(logged.join("")).not.toContain("terminating connection");
+});
+
+test("a log-in that takes too long is logged once, however long its end takes", async () => {
+  const { engine, logged } = engineStage();
+  const { promise, resolve } = Promise.withResolvers<boolean>();
+  engine.cancel = () => promise;
+  const conn = new ServerConn([]);
+  engine.accept(conn);
+  const secretKey = new Uint8Array(4);
+  conn.handler.onData(encodeFrontend({ kind: "CancelRequest", processId: 1, secretKey }));
+  engine.coarseNow = 1_000_000;
+  for (let second = 0; second < 3; second++) engine.clients.tick(false);
+  resolve(true);
+  await engine.untilEmpty();
+  expect(logged.filter((lines) => lines.includes("authentication timeout"))).toHaveLength(1);
+});
+
+test("a client does not wait for a slot in vain while a PAUSE holds up the holder", async () => {
+  const { engine, enter } = engineStage({ num_init_children: "1" });
+  const holder = await enter();
+  const waiter = new EngineClient(engine);
+  await nextTurn();
+  expect(engine.slots.waitingCount).toBe(1);
+  const isRefusedAt = async (now: number) => {
+    engine.coarseNow = now;
+    engine.clients.tick(false);
+    await nextTurn();
+    return waiter.closed;
+  };
+  engine.gate.pause(undefined);
+  const answer = holder.query("SELECT 1");
+  await nextTurn();
+  expect(await isRefusedAt(60_000)).toBe(false);
+  engine.resume(undefined);
+  await answer;
+  expect(await isRefusedAt(61_000)).toBe(false);
+  expect(await isRefusedAt(70_000)).toBe(true);
+  engine.terminateAll();
+  await engine.untilEmpty();
+});
+
+test("clients that have left are freed without a full collection", async () => {
+  const { engine, enter } = engineStage();
+  const present: EngineClient[] = [];
+  const seen: WeakRef<object>[] = [];
+  for (let count = 0; count < 600; count++) {
+    if (count === 100) fullGC(); // from now on the engine's own objects are old
+    const entering = enter();
+    const [login] = engine.clients.loggingIn;
+    present.push(await entering);
+    const client = [...engine.clients.inSession].at(-1);
+    if (count >= 100) seen.push(new WeakRef(login as object), new WeakRef(client as object));
+    if (present.length > 8) present.shift()?.say(encodeFrontend({ kind: "Terminate" }));
+  }
+  await new Promise((resolve) => setImmediate(resolve));
+  edenGC();
+  expect(seen.filter((each) => each.deref() !== undefined).length).toBeLessThan(seen.length / 5);
+});
+
+test("a client that has long been idle keeps nothing for its reads, and learns them again", async () => {
+  const { engine, enter } = engineStage();
+  const client = await enter();
+  const relayedAfterReads = async () => {
+    for (let value = 0; value < 4; value++) await client.query(`SELECT ${value}`);
+    return [...engine.clients.inSession][0]?.session.relayed;
+  };
+  const first = await relayedAfterReads();
+  engine.clients.tick(false);
+  expect(await relayedAfterReads()).toBe(first);
+  engine.coarseNow += 10_000;
+  engine.clients.tick(false);
+  const second = await relayedAfterReads();
+  expect([second === first, second?.bypassesSession]).toEqual([false, true]);
+});
+
+test("an exception in the work for one client ends only its session", async () => {
+  const { engine, enter } = engineStage();
+  await enter();
+  await enter();
+  const clients = [...engine.clients.inSession];
+  let visits = 0;
+  engine.clients.each(() => {
+    if (visits++ === 0) throw new Error("a mistake");
+  });
+  expect([visits, clients.map(({ session }) => session.ended)]).toEqual([2, [true, false]]);
+});

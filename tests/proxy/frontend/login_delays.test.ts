@@ -1,0 +1,124 @@
+import { expect, test } from "bun:test";
+import type { LoginAttempt } from "../../../core/auth/failed_logins.ts";
+import type { Log } from "../../../core/base/ports.ts";
+import { LoginDelays } from "../../../proxy/frontend/login_delays.ts";
+import { eventually } from "../../cluster/machine.ts";
+
+const ann = { user: "ann", address: "10.0.0.7" };
+const wrong = { hasAnswered: true, sqlstate: "28P01" };
+const right = { hasAnswered: true, sqlstate: undefined };
+
+/** The clock stands: whoever waits does so until somebody lets him go on. */
+function stage(login_delay_max = 60_000) {
+  const lines: string[] = [];
+  const log: Log = {
+    enabled: () => true,
+    write: (severity, message) => lines.push(`${severity} ${message}`),
+    as: () => log,
+  };
+  const config = { login_delay_after: 2, login_delay_max };
+  const delays = new LoginDelays({ config, steadyClock: () => 0 });
+  const begin = (signal = new AbortController().signal) => delays.begin(ann, signal);
+  const fail = async (times: number) => {
+    for (let i = 0; i < times; i++) delays.end(await begin(), wrong, log);
+  };
+  return { delays, begin, fail, log, lines, config };
+}
+
+/** Twelve failures in a row, at once: the next one waits for a minute. */
+async function delayed(): Promise<ReturnType<typeof stage>> {
+  const staged = stage();
+  const attempts = await Promise.all(Array.from({ length: 12 }, () => staged.begin()));
+  for (const attempt of attempts) staged.delays.end(attempt, wrong, staged.log);
+  return staged;
+}
+
+test("one who is let in lets the others go on, and the log says so", async () => {
+  const { delays, begin, log, lines } = await delayed();
+  const signal = new AbortController().signal;
+  const other = await delays.begin({ ...ann, address: "10.0.0.8" }, signal);
+  const waiting = [begin(), begin()];
+  expect(delays.view()).toEqual({
+    delayedCount: 2,
+    waitingCount: 2,
+    origins: [{ ...ann, count: 12, sinceMs: 0, delayMs: 60_000, waiting: 2 }],
+  });
+  delays.end(other, right, log);
+  expect(delays.waitingCount).toBe(2);
+  // It began before the others had failed.
+  delays.end({ origin: ann, failures: undefined, waitMs: 0, isOneTooMany: false }, right, log);
+  for (const attempt of await Promise.all(waiting)) delays.end(attempt, right, log);
+  expect(delays.view()).toEqual({ delayedCount: 2, waitingCount: 0, origins: [] });
+  expect(lines).toEqual([
+    'WARNING log-ins of user "ann" from 10.0.0.7 are delayed from now on',
+    'LOG user "ann" from 10.0.0.7 has logged in after 12 failures',
+  ]);
+});
+
+test("one who leaves while he waits is forgotten", async () => {
+  const { delays, begin } = await delayed();
+  const client = new AbortController();
+  const waiting = begin(client.signal);
+  client.abort(new Error("gone"));
+  expect(waiting).rejects.toThrow("gone");
+  expect(begin(client.signal)).rejects.toThrow("gone");
+  await Promise.allSettled([waiting]);
+  await new Promise((resolve) => setImmediate(resolve));
+  expect(delays.view()).toMatchObject({ waitingCount: 0, origins: [{ waiting: 0 }] });
+});
+
+test("of many who come at once twenty may try, and the others when those have", async () => {
+  const { delays, begin, fail, log } = stage(1);
+  await fail(2);
+  const came: LoginAttempt[] = [];
+  const all = Array.from({ length: 70 }, async () => came.push(await begin()));
+  for (const waiting of [50, 30, 10]) {
+    await eventually(() => came.length >= 20);
+    expect([came.length, delays.waitingCount]).toEqual([20, waiting]);
+    for (const attempt of came.splice(0)) delays.end(attempt, wrong, log);
+  }
+  await Promise.all(all);
+  expect([came.length, delays.waitingCount]).toEqual([10, 0]);
+});
+
+test("only a wrong secret counts", async () => {
+  const { delays, begin, log } = stage();
+  const outcomes = [
+    { hasAnswered: false, sqlstate: "28P01" },
+    { hasAnswered: true, sqlstate: "53300" },
+    { hasAnswered: true, sqlstate: "3D000" },
+    { hasAnswered: false, sqlstate: undefined },
+  ];
+  for (const outcome of [...outcomes, ...outcomes]) delays.end(await begin(), outcome, log);
+  expect(delays.view().origins).toEqual([]);
+});
+
+test("login_delay_max = 0 lets everybody try", async () => {
+  const { delays, fail, lines } = stage(0);
+  await fail(100);
+  expect(delays.view()).toEqual({ delayedCount: 0, waitingCount: 0, origins: [] });
+  expect(lines).toEqual([]);
+});
+
+test("what fails at another engine counts here, and who is let in there lets others go on here", async () => {
+  const staged = stage();
+  const told: unknown[] = [];
+  const elsewhere = new LoginDelays({
+    config: staged.config,
+    steadyClock: () => 0,
+    others: {
+      loginEnded(origin, isRight) {
+        told.push(isRight);
+        staged.delays.note(origin, isRight);
+      },
+    },
+  });
+  const signal = new AbortController().signal;
+  const first = await Promise.all([1, 2, 3].map(() => elsewhere.begin(ann, signal)));
+  for (const attempt of first.slice(1)) elsewhere.end(attempt, wrong, staged.log);
+  expect(staged.delays.view().origins).toMatchObject([{ user: "ann", count: 2 }]);
+  const waiting = staged.begin();
+  for (const attempt of first.slice(0, 1)) elsewhere.end(attempt, right, staged.log);
+  await waiting;
+  expect(told).toEqual([false, false, true]);
+});

@@ -1,0 +1,148 @@
+/** Clients of an engine that shares the places for clients with others. */
+import { expect, test } from "bun:test";
+import { encodeFrontend } from "../../../core/wire/frontend.ts";
+import type { OtherEngines } from "../../../proxy/frontend/other_engines.ts";
+import { engineStage } from "../engine_stage.ts";
+import type { Settings } from "../routing/rules.ts";
+import { ServerConn } from "../server_conn.ts";
+
+const startup = encodeFrontend({
+  kind: "StartupMessage",
+  major: 3,
+  minor: 0,
+  parameters: new Map([["user", "alice"]]),
+});
+
+async function until(isSo: () => boolean): Promise<void> {
+  for (let turn = 0; !isSo(); turn++) {
+    if (turn > 1000) throw new Error("it does not happen");
+    await new Promise((resolve) => setImmediate(resolve));
+  }
+}
+
+const allReserved = { num_init_children: "1", reserved_connections: "1" };
+
+/** An engine with one slot. The others answer as they are told. */
+function full(hasPlace: boolean | Promise<boolean>, settings: Settings = allReserved) {
+  let asked = 0;
+  const find = async () => {
+    asked++;
+    return await hasPlace;
+  };
+  const others: OtherEngines = {
+    async findSlot() {
+      const isFound = await find();
+      const index = engine.slots.all.length;
+      if (isFound) engine.slots.take([{ index, pid: 2 + index, startedAt: 0 }]);
+      return isFound;
+    },
+    findSharedPlace: find,
+    areSlotsHeldForGood: find,
+    nodeOfPid: () => undefined,
+    loginEnded() {},
+    loadChanged() {},
+    tick() {},
+  };
+  const { engine } = engineStage(settings, false, {
+    part: { index: 0, count: 1 },
+    others,
+    slots: [{ index: 0, pid: 2, startedAt: 0 }],
+    sharedPlaces: 0,
+  });
+  const said: Uint8Array[] = [];
+  const conn = new ServerConn([]);
+  conn.send = (bytes = new Uint8Array(0)) => said.push(bytes.slice()) > 0;
+  const end = async () => {
+    engine.terminateAll();
+    await engine.untilEmpty();
+  };
+  return {
+    engine,
+    conn,
+    said: () => Buffer.concat(said).toString("latin1"),
+    asked: () => asked,
+    end,
+  };
+}
+
+test("a client is let in when another engine gives a place", async () => {
+  const { engine, conn, said, asked, end } = full(true);
+  engine.accept(conn);
+  await until(() => asked() === 1);
+  conn.handler.onData(startup);
+  await until(() => said().endsWith("Z\0\0\0\x05I"));
+  expect(engine.clients.inSession.size).toBe(1);
+  await end();
+});
+
+test("and refused when none does", async () => {
+  const { engine, conn, said, end } = full(false);
+  engine.accept(conn);
+  await until(() => engine.clientCount === 0);
+  expect(said()).toContain("Sorry, too many clients already");
+  await end();
+});
+
+test("no slot is taken from others for a client that can have the place of one that has left", async () => {
+  const answer = Promise.withResolvers<boolean>();
+  const { engine, end } = full(answer.promise);
+  engine.slots.take([{ index: 1, pid: 3, startedAt: 0 }]);
+  const conns = [0, 1, 2].map(() => new ServerConn([]));
+  for (const conn of conns) engine.accept(conn);
+  conns[0]?.destroy();
+  await until(() => engine.clientCount === 2);
+  answer.resolve(true);
+  await new Promise((resolve) => setImmediate(resolve));
+  expect([engine.clientCount, engine.slots.all.length]).toEqual([2, 3]);
+  await end();
+});
+
+test("a client that waits for the others does not keep the next one from a free place", async () => {
+  const { engine, conn, said, asked, end } = full(new Promise(() => {}));
+  engine.slots.take([{ index: 1, pid: 3, startedAt: 0 }]);
+  const [leaving, waiting] = [new ServerConn([]), new ServerConn([])];
+  for (const each of [leaving, waiting]) engine.accept(each);
+  leaving.destroy();
+  await until(() => engine.clientCount === 1);
+  engine.accept(conn);
+  expect(asked()).toBe(1);
+  conn.handler.onData(startup);
+  await until(() => said().endsWith("Z\0\0\0\x05I"));
+  await end();
+});
+
+test.each([
+  ["a slot", allReserved],
+  ["a place of max_client_conn", { pool_mode: "transaction", max_client_conn: "1" }],
+])("a client gets %s that has become free while the others were asked", async (_, settings) => {
+  const answer = Promise.withResolvers<boolean>();
+  const { engine, conn, said, asked, end } = full(answer.promise, settings);
+  const shares = settings !== allReserved;
+  if (shares) engine.clients.giveSharedPlace();
+  engine.accept(conn);
+  if (shares) conn.handler.onData(startup);
+  await until(() => asked() === 1);
+  engine.limits = { ...engine.limits, reserved_connections: 0, max_client_conn: 2 };
+  answer.resolve(false);
+  await new Promise((resolve) => setImmediate(resolve));
+  expect(said()).not.toContain("too many clients");
+  await end();
+});
+
+test("a client that gets a place of max_client_conn from the others waits for a drain that has begun meanwhile", async () => {
+  const answer = Promise.withResolvers<boolean>();
+  const settings = { pool_mode: "transaction", max_client_conn: "1" };
+  const { engine, conn, said, asked, end } = full(answer.promise, settings);
+  engine.clients.giveSharedPlace();
+  engine.accept(conn);
+  conn.handler.onData(startup);
+  await until(() => asked() === 1);
+  const { empty, release } = await engine.draining.quiesce(0);
+  answer.resolve(true);
+  await until(() => engine.busyCount + engine.clients.waiting.length > 0);
+  expect([empty, engine.busyCount, said()]).toEqual([true, 0, ""]);
+  release();
+  engine.publish(engine.state); // wakes the client
+  await until(() => said().endsWith("Z\0\0\0\x05I"));
+  await end();
+});

@@ -1,0 +1,57 @@
+/** What a client is told of its own session's log. */
+import { expect, test } from "bun:test";
+import { decodeBackend, errorField } from "../../../core/wire/backend.ts";
+import { type EngineClient, engineStage } from "../engine_stage.ts";
+
+const told = async (client: EngineClient, sql: string) =>
+  (await client.query(sql)).map((frame) => {
+    const message = decodeBackend(frame);
+    if (message.kind !== "NoticeResponse") return message.kind;
+    return `${errorField(message, "S")} ${errorField(message, "M")}`;
+  });
+
+test("client_min_messages = log: LOG lines come before what they are about", async () => {
+  const stage = engineStage({ client_min_messages: "log", log_per_node_statement: "on" });
+  const client = await stage.enter();
+  expect(await told(client, "SELECT 1")).toEqual([
+    "LOG DB node id: 0 backend pid: 1 statement: SELECT 1",
+    "RowDescription",
+    "DataRow",
+    "CommandComplete",
+    "ReadyForQuery",
+  ]);
+  expect(await told(client, "SELECT 1; SELECT 1/0")).toEqual([
+    "LOG DB node id: 0 backend pid: 1 statement: SELECT 1; SELECT 1/0",
+    "RowDescription",
+    "DataRow",
+    "CommandComplete",
+    expect.stringContaining("LOG pool_send_and_wait: Error or notice message from backend: "),
+    "ErrorResponse",
+    "ReadyForQuery",
+  ]);
+  expect(await told(client, "PGPOOL SET client_min_messages = notice")).toEqual([
+    "CommandComplete",
+    "ReadyForQuery",
+  ]);
+  expect(await told(client, "SELECT 1")).toHaveLength(4);
+  stage.engine.terminateAll();
+  await stage.engine.untilEmpty();
+});
+
+test("debug1 tells of a pg_terminate_backend that goes to the node of its process", async () => {
+  const stage = engineStage({ client_min_messages: "debug1", log_min_messages: "debug1" });
+  const client = await stage.enter();
+  const line = "found the pg_terminate_backend request for backend pid:1 on backend node:0";
+  expect(await told(client, "SELECT pg_terminate_backend(1)")).toContain(`DEBUG ${line}`);
+  expect(stage.logged.filter((each) => each.includes(`DEBUG:  ${line}`))).toHaveLength(1);
+  stage.engine.terminateAll();
+  await stage.engine.untilEmpty();
+});
+
+test("debug1 tells what the server has answered to SSLRequest", async () => {
+  const stage = engineStage({ log_min_messages: "debug1" }, true);
+  await stage.enter();
+  expect(stage.logged.join("")).toContain("DEBUG:  client->server SSL response: S\n");
+  stage.engine.terminateAll();
+  await stage.engine.untilEmpty();
+});

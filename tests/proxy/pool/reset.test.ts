@@ -1,0 +1,77 @@
+/** What becomes of a server's connection between two clients. */
+import { describe, expect, test } from "bun:test";
+import {
+  commandComplete,
+  encodeBackend,
+  errorResponse,
+  readyForQuery,
+} from "../../../core/wire/backend.ts";
+import type { Backend } from "../../../proxy/backend/backend.ts";
+import { ResetQueries } from "../../../proxy/backend/reset_queries.ts";
+import { Reset } from "../../../proxy/pool/reset.ts";
+import { letIn, open, ServerConn, says, saysAndLeaves } from "../server_conn.ts";
+
+const reset = (backend: Backend, queries: readonly string[]) =>
+  new Promise<boolean>((resolve) => new Reset(backend, new ResetQueries(queries), resolve).begin());
+
+const done = Buffer.concat([commandComplete("DISCARD ALL"), readyForQuery("I")]);
+const changed = encodeBackend({ kind: "ParameterStatus", name: "TimeZone", value: "Etc/UTC" });
+const refusal = errorResponse({ severity: "ERROR", code: "42501", message: "no" });
+
+describe("a connection is fit for its next client", () => {
+  const answers: readonly [string, readonly string[], readonly Uint8Array[], boolean][] = [
+    ["after its reset", ["DISCARD ALL"], [done], true],
+    ["after two queries", ["RESET ALL", "SELECT 1"], [Buffer.concat([done, done])], true],
+    ["after an answer in pieces", ["DISCARD ALL"], [done.subarray(0, 3), done.subarray(3)], true],
+    ["after a change of a parameter", ["DISCARD ALL"], [Buffer.concat([changed, done])], true],
+    ["not in a transaction", ["SELECT 1"], [readyForQuery("T")], false],
+    ["not after an error", ["SELECT 1"], [Buffer.concat([refusal, readyForQuery("I")])], false],
+    ["not after other bytes", ["SELECT 1"], [new Uint8Array(12)], false],
+  ];
+  test.each(answers)("%s", async (_, queries, chunks, expected) => {
+    const conn = new ServerConn([
+      says(letIn),
+      ({ handler }) => {
+        for (const chunk of chunks) handler.onData(chunk);
+      },
+    ]);
+    const backend = await open(conn);
+    expect(await reset(backend, queries)).toBe(expected);
+    expect(conn.handler).toBe(backend);
+  });
+
+  test("not when it takes too long", async () => {
+    const backend = await open(new ServerConn([says(letIn)]));
+    const { promise, resolve } = Promise.withResolvers<boolean>();
+    const late = new Reset(backend, new ResetQueries(["DISCARD ALL"]), resolve);
+    late.begin();
+    late.giveUp();
+    expect(await promise).toBe(false);
+  });
+
+  test("not when the server has left before", async () => {
+    const backend = await open(new ServerConn([saysAndLeaves(letIn)]));
+    expect(await reset(backend, ["DISCARD ALL"])).toBe(false);
+  });
+
+  test("not when the server leaves without an answer", async () => {
+    const backend = await open(new ServerConn([says(letIn), saysAndLeaves(new Uint8Array(0))]));
+    expect(await reset(backend, ["DISCARD ALL"])).toBe(false);
+    expect(backend.closed).toBe(true);
+  });
+});
+
+test("a parameter that the reset has changed is told to the next client", async () => {
+  const backend = await open(new ServerConn([says(letIn), says(Buffer.concat([changed, done]))]));
+  await reset(backend, ["DISCARD ALL"]);
+  expect(backend.parameters.get("TimeZone")).toEqual(new Uint8Array(changed));
+});
+
+test("a server that leaves after its reset, while other nodes are still at theirs, is known to be closed", async () => {
+  const conn = new ServerConn([says(letIn), says(done)]);
+  const backend = await open(conn);
+  expect(await reset(backend, ["DISCARD ALL"])).toBe(true);
+  expect(backend.closed).toBe(false);
+  conn.handler.onClose();
+  expect(backend.closed).toBe(true);
+});

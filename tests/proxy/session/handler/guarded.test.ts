@@ -1,0 +1,125 @@
+/** What a mistake of pgpool's own does: here something throws that should not. */
+import { expect, jest, spyOn, test } from "bun:test";
+import { decodeBackend, errorResponse } from "../../../../core/wire/backend.ts";
+import type { Frame } from "../../../../core/wire/frame.ts";
+import { encodeFrontend } from "../../../../core/wire/frontend.ts";
+import type { Client } from "../../../../proxy/frontend/client.ts";
+import { runInOwnGuard } from "../../../../proxy/session/handler/guarded.ts";
+import { type EngineStage, engineStage } from "../../engine_stage.ts";
+
+const wordsOf = (frames: readonly Frame[]) =>
+  frames.map((frame) => {
+    const message = decodeBackend(frame);
+    if (message.kind !== "ErrorResponse") return message.kind;
+    return message.fields.map(({ value }) => value).join(" ");
+  });
+
+const mistake = () => {
+  throw new TypeError("a mistake of ours");
+};
+
+type Unlucky = { readonly stage: EngineStage; readonly client: Client };
+
+/** Where it happens, and who calls us there. */
+const callbacks: readonly (readonly [where: string, make: (unlucky: Unlucky) => void])[] = [
+  [
+    "a statement of the client's",
+    ({ client }) => spyOn(client.session.router, "decide").mockImplementation(mistake),
+  ],
+  [
+    "an answer of the server's",
+    ({ client }) => spyOn(client.session.router, "noteReady").mockImplementation(mistake),
+  ],
+  [
+    "what receives from the client, before its session",
+    ({ stage }) => spyOn(stage.engine.meters, "weigh").mockImplementationOnce(mistake),
+  ],
+  [
+    "what receives from the server, before the session",
+    ({ client }) => spyOn(client.session, "fromNode").mockImplementation(mistake),
+  ],
+  [
+    "what is done every second",
+    ({ client }) => spyOn(client.session, "tick").mockImplementation(mistake),
+  ],
+  [
+    "what follows from a change of the cluster",
+    ({ stage, client }) => {
+      spyOn(client, "clusterChanged").mockImplementation(mistake);
+      stage.engine.publish(stage.engine.state);
+    },
+  ],
+  [
+    "what is awaited",
+    ({ stage, client }) => {
+      spyOn(stage.engine.servers, "takesConnections").mockRejectedValue(
+        new TypeError("a mistake of ours"),
+      );
+      const server = client.set.backends[0]?.conn.handler;
+      server?.onData(errorResponse({ severity: "FATAL", code: "57P01", message: "good-bye" }));
+      server?.onClose();
+    },
+  ],
+];
+
+test.each(callbacks)(
+  "a mistake in %s ends that client with XX000, and nobody else",
+  async (_, make) => {
+    const stage = engineStage();
+    const [unlucky, other] = [await stage.enter(), await stage.enter()];
+    const [client] = stage.engine.clients.inSession;
+    if (client === undefined) throw new Error("nobody is served");
+    make({ stage, client });
+
+    if (!unlucky.closed) unlucky.say(encodeFrontend({ kind: "Query", sql: "SELECT 1" }));
+    const words = wordsOf(await unlucky.end());
+    expect(words.at(-1)).toContain("FATAL");
+    expect(words.at(-1)).toContain("XX000 internal error");
+    const lines = stage.logged.filter((line) => line.includes("a mistake of ours"));
+    expect(lines).toHaveLength(1);
+    expect(lines[0]).toContain("ERROR:  internal error");
+
+    const answer = ["RowDescription", "DataRow", "CommandComplete", "ReadyForQuery"];
+    expect(wordsOf(await other.query("SELECT 1"))).toEqual(answer);
+    expect(wordsOf(await (await stage.enter()).query("SELECT 2"))).toContain("ReadyForQuery");
+    stage.engine.terminateAll();
+    await stage.engine.untilEmpty();
+  },
+);
+
+test.each([
+  ["what is done every second", "tick", () => jest.advanceTimersByTime(1000)],
+  [
+    "what follows from a change of the cluster",
+    "clusterChanged",
+    ({ engine }: EngineStage) => engine.publish(engine.state),
+  ],
+] as const)("a mistake in %s does not cut the round short", async (_, method, round) => {
+  jest.useFakeTimers();
+  try {
+    const stage = engineStage();
+    const [unlucky, other] = [await stage.enter(), await stage.enter()];
+    const [first, second] = stage.engine.clients.inSession;
+    if (first === undefined || second === undefined) throw new Error("nobody is served");
+    const [failed, went] = [first, second].map((client) =>
+      method === "tick" ? spyOn(client.session, method) : spyOn(client, method),
+    );
+    failed?.mockImplementation(mistake);
+    round(stage);
+    expect(failed).toHaveBeenCalledTimes(1);
+    expect(went).toHaveBeenCalledTimes(1);
+    expect([unlucky.closed, other.closed]).toEqual([true, false]);
+    stage.engine.terminateAll();
+    await stage.engine.untilEmpty();
+  } finally {
+    jest.useRealTimers();
+  }
+});
+
+test("an exception in the work of one session does not reach another that has caused it", () => {
+  const tasks: (() => void)[] = [];
+  const work = () => runInOwnGuard({ soon: (task) => tasks.push(task) }, mistake);
+  expect(work).not.toThrow();
+  expect(tasks).toHaveLength(1);
+  expect(tasks[0]).toThrow("a mistake of ours");
+});

@@ -1,0 +1,38 @@
+import { expect, test } from "bun:test";
+import { nodeId } from "../../../../core/base/state.ts";
+import { factsOf } from "../../../../core/sql/analysis/facts.ts";
+import {
+  areCurrent,
+  RememberedRoutes,
+} from "../../../../proxy/session/routing/remembered_routes.ts";
+import { clusterOf, rulesOf } from "../../routing/rules.ts";
+
+const facts = factsOf("", { kind: "error", message: "empty" });
+const rules = rulesOf({});
+const cluster = clusterOf([{}, {}]);
+const engine = { state: cluster, coarseNow: 999 };
+const grounds = { cluster, rules, generation: 0, engine, database: { generation: 0 } };
+const route = rules.routes.one(nodeId(1), "load_balanced");
+
+test.each([
+  ["the cluster", { ...grounds, cluster: clusterOf([{}, {}]) }, 0],
+  ["the configuration", { ...grounds, rules: rulesOf({}) }, 0],
+  ["the definitions of tables", { ...grounds, generation: 1 }, 0],
+  ["the hour", grounds, 1000],
+])("a route is remembered until %s has changed", (_, changed, now) => {
+  const routes = new RememberedRoutes();
+  expect(routes.find(facts, grounds, 0)).toBeUndefined();
+  routes.keep(facts, route, grounds, 1000);
+  expect(routes.find(facts, grounds, 999)).toBe(route);
+  expect(routes.find(facts, changed, now)).toBeUndefined();
+  expect(routes.find(facts, grounds, 0)).toBeUndefined();
+});
+
+test.each([
+  ["nothing", {}, true],
+  ["the cluster", { engine: { ...engine, state: clusterOf([{}, {}]) } }, false],
+  ["the definitions of tables", { database: { generation: 1 } }, false],
+  ["the hour", { engine: { ...engine, coarseNow: 1000 } }, false],
+])("when %s has changed, a relayed read knows it without the session", (_, changed, isCurrent) => {
+  expect(areCurrent({ ...grounds, ...changed, until: 1000 })).toBe(isCurrent);
+});

@@ -1,0 +1,210 @@
+/** Routing as sessions use it: what it costs in questions to the catalogs. */
+
+import { expect, test } from "bun:test";
+import type { Log } from "../../../../core/base/ports.ts";
+import { nodeId } from "../../../../core/base/state.ts";
+import { QueryCache } from "../../../../proxy/cache/query_cache.ts";
+import { RelationCache } from "../../../../proxy/cache/relcache.ts";
+import { StrictReads } from "../../../../proxy/cache/strict_reads.ts";
+import { CommonRequests } from "../../../../proxy/session/forwarding/fast_path/known_requests.ts";
+import { FirstRoutes } from "../../../../proxy/session/routing/remembered_routes.ts";
+import { SessionRouter } from "../../../../proxy/session/routing/router.ts";
+import { parser } from "../../../golden/stage.ts";
+import { cacheParams } from "../../cache/cache_params.ts";
+import { clusterOf, rulesOf, trackingOf } from "../../routing/rules.ts";
+import { routed } from "../routed.ts";
+
+const nodes = [nodeId(0), nodeId(1)];
+
+/** Sessions of one engine, with a count of what they ask. */
+class Asking {
+  asked = 0;
+  readonly #firstRoutes: FirstRoutes | undefined;
+  readonly #engine = {
+    coarseNow: 0,
+    parser,
+    state: clusterOf([{ weight: 0 }, { weight: 1 }]),
+    rules: rulesOf({}, 2),
+    relcache: new RelationCache({ sizeMax: 256, expireMs: 0, clock: () => 0 }),
+    random: () => 0.5,
+    writes: trackingOf(() => 0),
+    commonRequests: new CommonRequests(),
+    nodeOfPid: () => undefined,
+  };
+
+  constructor(firstRoutes?: FirstRoutes, relcache?: RelationCache) {
+    if (relcache !== undefined) this.#engine.relcache = relcache;
+    this.#firstRoutes = firstRoutes;
+  }
+
+  session(log?: Log): SessionRouter {
+    return new SessionRouter({
+      ...(log && { log }),
+      engine: { ...this.#engine, firstRoutes: this.#firstRoutes },
+      user: "u",
+      database: "d",
+      applicationName: "",
+      nodes,
+      reset: true,
+    });
+  }
+
+  run(router: SessionRouter, sql: string): void {
+    routed(router, sql, router.facts(sql), () => {
+      this.asked++;
+    });
+  }
+}
+
+test("a table or function is asked for once, whichever session reads it and how often", () => {
+  const asking = new Asking();
+  for (let client = 0; client < 20; client++) {
+    const router = asking.session();
+    for (let i = 0; i < 500; i++) {
+      asking.run(router, `SELECT a.x FROM a JOIN b USING (id) WHERE a.id = ${i}`);
+      asking.run(router, `SELECT * FROM c WHERE id = ${i} AND name <> '${client}'`);
+      asking.run(router, "SELECT 1");
+    }
+  }
+  expect(asking.asked).toBe(2);
+});
+
+test("what a function may have created for its session alone, each session asks for once", () => {
+  const asking = new Asking();
+  for (let client = 0; client < 20; client++) {
+    const router = asking.session();
+    for (let i = 0; i < 500; i++) {
+      asking.run(router, `SELECT f(a.x) FROM a JOIN b USING (id) WHERE a.id = ${i}`);
+      asking.run(router, `SELECT * FROM c WHERE id = ${i} AND g(${client}) > 0`);
+    }
+  }
+  // a and b with f, c with g, all with the first session; then the temporary ones, once a session.
+  expect(asking.asked).toBe(2 + 1 + 19 * 2);
+});
+
+test("new sessions share the routes of simple reads until their state changes", () => {
+  const asking = new Asking(new FirstRoutes());
+  const sql = "SELECT * FROM a";
+  const [first, second, third] = [asking.session(), asking.session(), asking.session()];
+  const route = (router: SessionRouter) => router.plain.decide(router.facts(sql), sql, "simple");
+  expect(route(first).kind).toBe("ask");
+  asking.run(first, sql);
+  const known = route(first);
+  expect(known).toMatchObject({ kind: "nodes", nodes: [1] });
+  expect(route(second)).toBe(known);
+  // A driver's first Parse of a read is handled message by message.
+  second.noteSent(second.facts(sql));
+  second.noteDone(second.facts(sql), [nodeId(1)]);
+  expect(second.plain.knownNode(second.facts(sql))).toBe(nodeId(1));
+  const setting = "SET work_mem = '1MB'; SELECT nextval('s')";
+  second.noteSent(second.facts(setting));
+  second.noteDone(second.facts(setting), [nodeId(0)]);
+  expect(route(second)).not.toBe(known);
+  expect(route(third)).toBe(known);
+});
+
+test("one question serves a statement, whatever it reads", () => {
+  const asking = new Asking();
+  const tables = Array.from({ length: 100 }, (_, i) => `t${i}`).join(", ");
+  asking.run(asking.session(), `SELECT f(1), g(2), h(3) FROM ${tables}`);
+  expect(asking.asked).toBe(1);
+});
+
+test("at debug1 it says which node was chosen, what others know from now on, and why a read is not balanced", () => {
+  const said: string[] = [];
+  const log: Log = {
+    enabled: (severity) => severity === "DEBUG1",
+    write: (severity, message, { detail } = {}) => {
+      if (severity === "DEBUG1") said.push(`${message}: ${detail?.replace(/".*"/s, '"…"')}`);
+    },
+    as: () => log,
+  };
+  const asking = new Asking();
+  const sql = "SELECT * FROM information_schema.tables";
+  const chosen = "selecting load balance node: selected backend id is 1";
+  const kept = 'committing relation cache to cache storage: Query="…"';
+  const why = "could not load balance because systems catalogs are used";
+  const refused = `${why}: destination = PRIMARY for query= "…"`;
+  asking.run(asking.session(log), sql);
+  expect(said.splice(0)).toEqual([chosen, kept, refused]);
+  asking.run(asking.session(log), sql);
+  expect(said).toEqual([chosen, refused]);
+});
+
+test("behind a view whose function may have created a table, a remembered read is decided anew", () => {
+  const router = new Asking().session();
+  const decided = (sql: string, answer: string): string => {
+    const facts = router.facts(sql);
+    let route = router.plain.decide(facts, sql, "simple");
+    while (route.kind === "ask") {
+      const { questions } = route;
+      router.questions.sqlOf(questions);
+      router.questions.answered(
+        questions,
+        questions.map(() => answer),
+      );
+      route = router.decide(facts, sql, "simple");
+    }
+    return route.kind === "nodes" ? route.why : route.kind;
+  };
+  for (let i = 0; i < 3; i++) expect(decided("SELECT * FROM t", "-")).toBe("load_balanced");
+  expect(decided("SELECT * FROM v", "v")).toBe("writing_function");
+  expect(decided("SELECT * FROM t", "e")).toBe("temporary_table");
+});
+
+test("strict: a read that the standby lacks goes to the primary, though the last one was served there", () => {
+  const router = new Asking().session();
+  const cache = new QueryCache({ params: cacheParams, clock: () => 0 });
+  const connection = {};
+  router.freshness = new StrictReads(cache, {
+    serverOf: (id) => id,
+    openSince: () => cache.standbys.since(connection),
+    tellsPosition: () => true,
+    mayAsk: () => true,
+    mayReadCatalogs: () => true,
+    uncommitted: () => ({ kind: "nothing" }),
+    keepsSnapshot: () => false,
+  });
+  const sql = "SELECT * FROM t";
+  const facts = router.facts(sql);
+  let lsn = 0n;
+  /** `lag` is what the standby has not replayed. */
+  const decided = (lag: bigint): string => {
+    for (let questions = 0; questions < 20; questions++) {
+      const route = router.plain.decide(facts, sql, "simple");
+      if (route.kind !== "ask") return route.kind === "nodes" ? route.why : route.kind;
+      const { freshness } = route;
+      if (freshness === undefined) {
+        router.questions.sqlOf(route.questions);
+        router.questions.answered(
+          route.questions,
+          route.questions.map(() => "e"),
+        );
+      } else if (freshness === "ahead") return freshness;
+      else if (freshness.node === undefined) {
+        lsn += 100n;
+        cache.standbys.notePosition(cache.versions.now, { lsn, timeline: 1 });
+      } else cache.standbys.noteReplayed(freshness.node, { lsn: lsn - lag, timeline: 1 });
+    }
+    return "asks without end";
+  };
+  const found = [0n, 0n, 0n, 50n, 0n].map(decided);
+  const shown = "load_balanced";
+  expect(found).toEqual([shown, shown, shown, "not_replayed", shown]);
+});
+
+test("a route ends when a fact from the catalogs expires on which it was decided", () => {
+  let now = 0;
+  const relcache = new RelationCache({ sizeMax: 256, expireMs: 2000, clock: () => now });
+  const asking = new Asking(undefined, relcache);
+  const router = asking.session();
+  const sql = "SELECT * FROM a";
+  const decided = () => router.plain.decide(router.facts(sql), sql, "simple").kind;
+  asking.run(router, sql);
+  now = 1500;
+  expect(decided()).toBe("nodes");
+  now = 1999;
+  expect(router.plain.knownNode(router.facts(sql))).toBe(nodeId(1));
+  now = 2000;
+  expect(decided()).toBe("ask");
+});

@@ -1,0 +1,22 @@
+/** A statement is known by its whole text: no client can make one that is taken for another's. */
+import { expect, test } from "bun:test";
+import { SharedStatements } from "../../../../proxy/session/statements/shared_statements.ts";
+import { parse } from "../../../cluster/messages.ts";
+import { collisions } from "../../../collisions.ts";
+
+test.each(collisions)("texts of the same %s are two statements", (_, one, other) => {
+  const statements = new SharedStatements();
+  const named = (sql: string) => statements.of(parse("s", sql), "").name;
+  expect(named(one)).not.toBe(named(other));
+  expect(named(one)).toBe(named(one));
+});
+
+test("a text under other settings, or with other types of parameters, is another statement", () => {
+  const statements = new SharedStatements();
+  const typed = Buffer.from(parse("s", "SELECT $1"));
+  const untyped = statements.of(typed, "").name;
+  expect(statements.of(typed, "search_path=other").name).not.toBe(untyped);
+  const withType = Buffer.concat([typed.subarray(0, -2), Buffer.from([0, 1, 0, 0, 0, 23])]);
+  withType.writeInt32BE(withType.length - 1, 1);
+  expect(statements.of(withType, "").name).not.toBe(untyped);
+});

@@ -1,0 +1,111 @@
+import { expect, test } from "bun:test";
+import { nodeId } from "../../../../core/base/state.ts";
+import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
+import { NodeLink } from "../../../../proxy/session/protocol/due_response.ts";
+import { StatementRegistry } from "../../../../proxy/session/statements/statement_registry.ts";
+import { Prepared } from "../../../../proxy/session/statements/statements.ts";
+
+const linkTo = (id: number) =>
+  new NodeLink(nodeId(id), { send: () => true, pause() {}, resume() {} });
+
+/** An unnamed statement that no node knows. */
+function statement(serial: number): Prepared {
+  return new Prepared({
+    name: "",
+    sql: "SELECT 1",
+    facts: {} as StatementFacts,
+    message: new Uint8Array(),
+    otherMessage: undefined,
+    serial,
+    segment: 0,
+    links: [],
+    why: "read",
+  });
+}
+
+test("a Close that was discarded leaves what was answered from memory", () => {
+  const names = new StatementRegistry();
+  const kept = statement(1);
+  kept.origin = "cache";
+  names.set("", kept);
+  names.delete("");
+  names.notClosed(kept);
+  expect(names.get("")).toBe(kept);
+});
+
+test("so does a Parse that was to take it to a node", () => {
+  const names = new StatementRegistry();
+  const kept = statement(1);
+  kept.origin = "cache";
+  names.set("", kept);
+  names.notParsed(kept, [], true);
+  expect(names.get("")).toBe(kept);
+});
+
+test("a Close that was discarded brings back nothing whose Parse had failed", () => {
+  const names = new StatementRegistry();
+  const failed = statement(1);
+  names.set("", failed);
+  names.delete("");
+  names.notClosed(failed);
+  expect(names.get("")).toBeUndefined();
+});
+
+test("a Parse that is sent again after it had failed is what a discarded one leaves", () => {
+  const names = new StatementRegistry();
+  const again = statement(1);
+  names.set("", again);
+  names.notParsed(again, [], false);
+  again.parsedAnew([linkTo(1)], "read");
+  names.set("", again);
+  const discarded = statement(2);
+  discarded.previous = again;
+  names.set("", discarded);
+  names.notParsed(discarded, [], true);
+  expect(names.get("")).toBe(again);
+});
+
+function named(name: string, link: NodeLink): Prepared {
+  const { sql, facts, message, why } = statement(0);
+  return new Prepared({ name, sql, facts, message, why, links: [link] });
+}
+
+test("a connection that is given back concerns only the statements that were used on it", () => {
+  const names = new StatementRegistry();
+  const link = linkTo(0);
+  const all = Array.from({ length: 100 }, (_, at) => named(`s${at}`, link));
+  for (const each of all) names.set(each.name, each);
+  names.moveAway(link);
+  const asked: string[] = [];
+  for (const each of all) {
+    each.loseOn = (from) => {
+      asked.push(each.name);
+      return Prepared.prototype.loseOn.call(each, from);
+    };
+  }
+  all[7]?.addLink(link);
+  expect(names.moveAway(link)).toBe(true);
+  expect(names.moveAway(link)).toBe(false);
+  names.loseShared(link, undefined);
+  expect(asked).toEqual(["s7"]);
+  expect(all.filter((each) => each.isOn(link))).toEqual([]);
+});
+
+test("a statement leaves a second connection after it has left the first one", () => {
+  const names = new StatementRegistry();
+  const [first, second] = [linkTo(0), linkTo(1)];
+  const both = named("s", first);
+  names.set("s", both);
+  both.addLink(second);
+  expect([first, second, second].map((link) => names.moveAway(link))).toEqual([true, true, false]);
+});
+
+test("a statement leaves its connection when its Close was discarded", () => {
+  const names = new StatementRegistry();
+  const link = linkTo(0);
+  const kept = named("s", link);
+  names.set("s", kept);
+  names.delete("s");
+  names.notClosed(kept);
+  expect(names.moveAway(link)).toBe(true);
+});

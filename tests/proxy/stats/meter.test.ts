@@ -1,0 +1,118 @@
+import { expect, test } from "bun:test";
+import type { NodeLink } from "../../../proxy/session/protocol/due_response.ts";
+import { Meter, Meters } from "../../../proxy/stats/meter.ts";
+import { execute, flush, parse, sync } from "../../cluster/messages.ts";
+
+const link = {} as NodeLink;
+const query = new TextEncoder().encode("Q....");
+
+/** A session that is told when it is busy. */
+function stage() {
+  let now = 0;
+  const meters = new Meters(() => now);
+  const session = {
+    busy: false,
+    inTransaction: false,
+    stream: { hasPartialMessage: false },
+    fromClient: () => {
+      session.busy = true;
+      now += 1;
+    },
+    fromNode: () => {
+      now += 2;
+    },
+  };
+  const meter = new Meter(session, meters, "app");
+  const answer = (waitMs: number, inTransaction = false) => {
+    now += waitMs;
+    session.fromNode = () => {
+      now += 2;
+      session.busy = false;
+      session.inTransaction = inTransaction;
+    };
+    meter.fromNode(link, new Uint8Array(10));
+  };
+  return { meters, meter, session, answer, traffic: () => meters.databases.get("app") };
+}
+
+test("a request lasts until its answer, and pgpool's part is told apart", () => {
+  const { meters, meter, answer, traffic } = stage();
+  meter.fromClient(query);
+  answer(97);
+  expect(traffic()).toMatchObject({ received: 5, sent: 10, transactions: 1, queryMs: 100 });
+  expect(meters.requests.sum).toBeCloseTo(0.1);
+  expect(meters.own.sum).toBeCloseTo(0.003);
+});
+
+test("a transaction lasts from its first request to its last answer", () => {
+  const { meter, answer, traffic } = stage();
+  for (const inTransaction of [true, true, false]) {
+    meter.fromClient(query);
+    answer(7, inTransaction);
+  }
+  expect(traffic()).toMatchObject({ transactions: 1, queryMs: 30, transactionMs: 30 });
+});
+
+test("of very many requests few are timed, and each stands for several", () => {
+  const { meters } = stage();
+  const second = (length: number) => {
+    const timed = Array.from({ length }, () => meters.weigh()).filter((weight) => weight > 0);
+    meters.tick();
+    expect(timed.reduce((sum, weight) => sum + weight) / length).toBeCloseTo(1, 2);
+    return timed.length;
+  };
+  expect(second(500)).toBe(500);
+  expect(second(32_000)).toBeLessThan(3000); // the load has risen within this second
+  expect(second(32_000) / 500).toBeCloseTo(1, 1);
+  meters.tick();
+  expect(second(3)).toBe(3);
+});
+
+test.each([2, 4, 7, 8])("transactions of %d statements are timed under load", (statements) => {
+  const { meters, meter, answer, traffic } = stage();
+  for (let transaction = 1; transaction <= 5000; transaction++) {
+    for (let left = statements - 1; left >= 0; left--) {
+      meter.fromClient(query);
+      answer(7, left > 0);
+    }
+    if (transaction % 1000 === 0) meters.tick();
+  }
+  const { transactionMs = 0 } = traffic() ?? {};
+  expect(Math.abs(transactionMs / (5000 * statements * 10) - 1)).toBeLessThan(0.1);
+});
+
+test("a goodbye is no transaction", () => {
+  const { meter, traffic } = stage();
+  meter.fromClient(new TextEncoder().encode("X...."));
+  expect(traffic()?.transactions).toBe(0);
+});
+
+test("a transaction goes on behind a Flush, until its Sync is answered", () => {
+  const { meter, answer, traffic } = stage();
+  for (const messages of [[parse("", "SELECT 1"), flush], [execute(), flush], [sync]]) {
+    meter.fromClient(Buffer.concat(messages));
+    answer(7);
+  }
+  expect(traffic()).toMatchObject({ transactions: 1, queryMs: 30, transactionMs: 30 });
+});
+
+test("a Flush behind the Sync does not keep the transaction open", () => {
+  const { meter, answer, traffic } = stage();
+  meter.fromClient(Buffer.concat([execute(), sync, flush]));
+  answer(7);
+  expect(traffic()?.transactions).toBe(1);
+});
+
+test.each(["..", "X."])("a message whose rest %p comes later is one request", (rest) => {
+  const { meters, meter, session, answer, traffic } = stage();
+  const { fromClient } = session;
+  session.fromClient = () => {};
+  session.stream.hasPartialMessage = true;
+  meter.fromClient(query);
+  session.fromClient = fromClient;
+  session.stream.hasPartialMessage = false;
+  meter.fromClient(Buffer.from(rest));
+  answer(7);
+  expect(traffic()).toMatchObject({ transactions: 1, queryMs: 10 });
+  expect(meters.requests.counts.reduce((sum, count) => sum + count)).toBe(1);
+});

@@ -1,0 +1,484 @@
+/** What becomes of a client whose connection to a server is refused. */
+import { expect, test } from "bun:test";
+import { BackendRefused } from "../../../core/auth/client.ts";
+import type { PgpoolError } from "../../../core/base/errors.ts";
+import { type NodeId, nodeId } from "../../../core/base/state.ts";
+import { errorResponse } from "../../../core/wire/backend.ts";
+import { NodeLink } from "../../../proxy/session/protocol/due_response.ts";
+import { ClientLeases, type LeaseHost } from "../../../proxy/transaction_pool/client_leases.ts";
+import { CodeSummaries } from "../../../proxy/transaction_pool/code/code_summaries.ts";
+import { HiddenCode } from "../../../proxy/transaction_pool/code/hidden_code.ts";
+import type { Lease } from "../../../proxy/transaction_pool/lease.ts";
+import type { ServerConnection } from "../../../proxy/transaction_pool/server_connection.ts";
+import { ServerPool } from "../../../proxy/transaction_pool/server_pool.ts";
+import { noSettings, settingsOf } from "../../../proxy/transaction_pool/session_settings.ts";
+import type { UserPools } from "../../../proxy/transaction_pool/user_pools.ts";
+import { parser } from "../../golden/stage.ts";
+
+/** A database without triggers. */
+function knownCode(): HiddenCode {
+  const hiddenCode = new HiddenCode(() => 0, new CodeSummaries({ write() {} }, "d"));
+  hiddenCode.learn(false, hiddenCode.generation);
+  return hiddenCode;
+}
+
+const [primary, standby] = [nodeId(0), nodeId(1)];
+const greeting = { processId: 0, secretKey: new Uint8Array(), parameters: new Map(), notices: [] };
+
+/** "fails": the client's statement does; "goes on": the session does without the server. */
+function outcome(node: NodeId, code: string): string {
+  const told: string[] = [];
+  const links = [{ id: primary }, { id: standby }];
+  const goOn = () => told.push("goes on");
+  const run = (work: () => void) => work();
+  const session = { links, primaryLink: links[0], nodesChanged: goOn, nodeLost: goOn, run };
+  const host = { activeSession: session, session, failed: () => told.push("fails") };
+  const leases = new ClientLeases(
+    {
+      mode: "transaction",
+      pools: { pool: () => ({}) } as unknown as UserPools,
+      login: { greeting } as never,
+    },
+    host as unknown as LeaseHost,
+  );
+  const { lease } = leases.open(node);
+  const response = errorResponse({ severity: "FATAL", code, message: "no" });
+  leases.refused(lease, new BackendRefused("refused", "", response));
+  return told.join();
+}
+
+test("a server that starts or stops fails no statement, which goes elsewhere or waits", () => {
+  expect(outcome(standby, "57P03")).toBe("goes on");
+  expect(outcome(standby, "57P01")).toBe("goes on");
+  expect(outcome(primary, "57P03")).toBe("goes on");
+  expect(outcome(primary, "28P01")).toBe("fails");
+  expect(outcome(standby, "28P01")).toBe("goes on");
+});
+
+/** What a server is told by a client whose connection to it is being cleaned at this step. */
+async function sentDuring(step: "examine" | "resetSettings"): Promise<readonly string[]> {
+  const sent: string[] = [];
+  const conn = {
+    send: (bytes: Uint8Array) => sent.push(Buffer.from(bytes).toString()) > 0,
+    pause() {},
+    resume() {},
+  };
+  const lent: { lease?: Lease } = {};
+  const during = (present: typeof step) => {
+    if (present === step) lent.lease?.send(Buffer.from("asked meanwhile"));
+  };
+  const server = {
+    backend: { conn, closed: false },
+    settings: noSettings,
+    reported: { text: "", frames: new Map() },
+    examine: async () => {
+      during("examine");
+      return { settings: noSettings, bond: undefined, statements: 0, hidden: undefined };
+    },
+    mayBecome: () => true,
+    resetSettings: async () => during("resetSettings"),
+    forgetNames: async () => {},
+  };
+  const limits = {
+    size: 1,
+    min: 0,
+    reserve: 0,
+    reserveAfterMs: 0,
+    waitMs: 0,
+    idleMs: 0,
+    lifeMs: 0,
+    checkMs: 0,
+  };
+  const pool = new ServerPool({
+    check: async () => true,
+    limits: () => limits,
+    clock: () => 0,
+    isServing: () => true,
+    keepsMin: () => true,
+    isStandby: () => false,
+    open: () => Promise.reject(new Error("there is only one connection")),
+    watch() {},
+    cancel() {},
+  });
+  pool.add(server as unknown as ServerConnection);
+  const link = new NodeLink(standby, conn);
+  const cleaning: Promise<void>[] = [];
+  const host = {
+    activeSession: {
+      follow: (work: Promise<void>) => cleaning.push(work),
+      busy: false,
+      primaryLink: { id: primary },
+      links: [undefined, link],
+      nodesChanged() {},
+      queried() {},
+      router: { noteSettingsFollow() {}, noteSettingsStay() {} },
+      released: () => true,
+    },
+    session: { run: (work: () => void) => work() },
+  };
+  const leases = new ClientLeases(
+    {
+      mode: "transaction",
+      pools: { pool: () => pool, hiddenCode: knownCode(), user: "u" } as unknown as UserPools,
+      login: { settings: noSettings, reported: server.reported, greeting } as never,
+    },
+    host as unknown as LeaseHost,
+  );
+  lent.lease = leases.open(standby).lease;
+  expect(lent.lease.hold()).toBe(true);
+  leases.ranUnknown(standby);
+  leases.heard();
+  await Promise.all(cleaning);
+  return sent;
+}
+
+test("what a session sends while pgpool cleans its connection reaches a server", async () => {
+  expect(await sentDuring("examine")).toEqual(["asked meanwhile"]);
+  expect(await sentDuring("resetSettings")).toEqual(["asked meanwhile"]);
+});
+
+test.each([false, true])(
+  "a connection whose server has reported a new value (%p) is examined before another client gets it",
+  async (mayHaveOthers) => {
+    let examined = 0;
+    const conn = { send: () => true, pause() {}, resume() {} };
+    const server = {
+      backend: { conn, closed: false },
+      settings: noSettings,
+      reported: { text: "", frames: new Map() },
+      mayHaveOthers,
+      examine: async () => {
+        examined++;
+        return { settings: noSettings, bond: undefined, statements: 0, hidden: undefined };
+      },
+      resetSettings: async () => {},
+      beginChanges: () => undefined,
+      forgetNames: async () => {},
+    };
+    const link = new NodeLink(primary, conn);
+    const cleaning: Promise<void>[] = [];
+    const host = {
+      activeSession: {
+        follow: (work: Promise<void>) => cleaning.push(work),
+        busy: false,
+        primaryLink: link,
+        links: [link],
+        nodesChanged() {},
+        queried() {},
+        router: { noteSettingsFollow() {}, noteSettingsStay() {} },
+        released: () => false,
+      },
+      session: { run: (work: () => void) => work() },
+    };
+    const pool = { take: () => server, give() {} };
+    const leases = new ClientLeases(
+      {
+        mode: "transaction",
+        pools: {
+          pool: () => pool,
+          hiddenCode: knownCode(),
+          user: "u",
+        } as unknown as UserPools,
+        login: { settings: noSettings, reported: server.reported, greeting } as never,
+      },
+      host as unknown as LeaseHost,
+    );
+    leases.open(primary).lease.hold();
+    leases.heard();
+    await Promise.all(cleaning);
+    expect(examined).toBe(mayHaveOthers ? 1 : 0);
+  },
+);
+
+const changed = settingsOf(new Map([["work_mem", "8MB"]]));
+
+/**
+ * The client's settings after a statement that only one node has kept, by the node that is examined first.
+ * `applied` receives those with which the client gets its next connection to that node. `before` is called when
+ * both nodes have run the statement.
+ */
+async function learned(
+  changedOn: NodeId,
+  run: (leases: ClientLeases, node: NodeId) => void,
+  applied: unknown[] = [],
+  before?: (leases: ClientLeases, links: readonly NodeLink[], held: readonly Lease[]) => void,
+): Promise<readonly unknown[]> {
+  const found: unknown[] = [];
+  for (const first of [primary, standby]) {
+    const answers = [Promise.withResolvers<void>(), Promise.withResolvers<void>()] as const;
+    const cleaning: Promise<void>[] = [];
+    const conn = { send: () => true, pause() {}, resume() {} };
+    const poolOf = (node: NodeId) => {
+      const server = {
+        backend: { conn, closed: false },
+        settings: noSettings,
+        reported: { text: "", frames: new Map() },
+        examine: async () => {
+          await answers[node as 0 | 1].promise;
+          const settings = node === changedOn ? changed : noSettings;
+          return { settings, bond: undefined, statements: 0, hidden: undefined };
+        },
+        leaveShortTimeout: async () => {},
+        become: async (settings: unknown) => applied.push(settings),
+        resetSettings: async () => {},
+        beginChanges: () => undefined,
+        forgetNames: async () => {},
+      };
+      return { take: () => server, give() {} };
+    };
+    const pools = [poolOf(primary), poolOf(standby)];
+    const links = [new NodeLink(primary, conn), new NodeLink(standby, conn)];
+    const host = {
+      activeSession: {
+        follow: (work: Promise<void>) => cleaning.push(work),
+        busy: false,
+        primaryLink: links[0],
+        links,
+        linkTo: (node: number) => links[node],
+        nodesChanged() {},
+        queried() {},
+        router: { noteSettingsFollow() {}, noteSettingsStay() {} },
+        released: () => true,
+      },
+      session: { run: (work: () => void) => work() },
+    };
+    const leases = new ClientLeases(
+      {
+        mode: "transaction",
+        pools: {
+          pool: (node: NodeId) => pools[node],
+          hiddenCode: knownCode(),
+          user: "u",
+        } as unknown as UserPools,
+        login: {
+          settings: noSettings,
+          reported: { text: "", frames: new Map() },
+          greeting,
+        } as never,
+      },
+      host as unknown as LeaseHost,
+    );
+    const held = [primary, standby].map((node) => {
+      const { lease } = leases.open(node);
+      lease.hold();
+      run(leases, node);
+      return lease;
+    });
+    before?.(leases, links, held);
+    leases.heard();
+    answers[first as 0 | 1].resolve();
+    await cleaning[first];
+    held[first]?.hold();
+    for (const each of answers) each.resolve();
+    await Promise.all(cleaning);
+    await leases.learning;
+    found.push(leases.settings);
+  }
+  return found;
+}
+
+test("a setting that a text has changed on the primary alone is not undone by a standby", async () => {
+  const settings = await learned(primary, (leases, node) => leases.ranUnknown(node));
+  expect(settings).toEqual([changed, changed]);
+});
+
+test("the next connection has the settings that another one of the client has yet to tell", async () => {
+  const applied: unknown[] = [];
+  await learned(primary, (leases, node) => leases.ranUnknown(node), applied);
+  expect(applied).toEqual([changed, changed]);
+});
+
+test("a client keeps all connections with a new setting until the primary can tell it", async () => {
+  const settings = await learned(
+    primary,
+    (leases, node) => leases.ranUnknown(node),
+    [],
+    (leases, [link], held) => {
+      if (link === undefined) throw new Error("there is a primary");
+      link.inSegment = true;
+      leases.heard();
+      expect(held.map(({ ownWork }) => ownWork === "examining")).toEqual([false, false]);
+      link.inSegment = false;
+    },
+  );
+  expect(settings).toEqual([changed, changed]);
+});
+
+test("a setting that the primary has rolled back does not come back from a standby", async () => {
+  const sql = "SET work_mem = '8MB'";
+  const facts = parser.facts(sql);
+  const settings = await learned(standby, (leases, node) => leases.note(node, "", sql, facts));
+  expect(settings).toEqual([noSettings, noSettings]);
+});
+
+test("no other client gets a connection that its server is ending", () => {
+  const server = {
+    backend: { conn: { send: () => true, pause() {}, resume() {} }, closed: false },
+    settings: noSettings,
+    reported: { text: "", frames: new Map() },
+    isOutdated: false,
+  };
+  const given: boolean[] = [];
+  const pool = { take: () => server, give: () => given.push(server.isOutdated) };
+  const link = new NodeLink(standby, server.backend.conn);
+  const session = { busy: false, links: [undefined, link], released: () => false };
+  const leases = new ClientLeases(
+    {
+      mode: "transaction",
+      pools: { pool: () => pool, hiddenCode: knownCode() } as unknown as UserPools,
+      login: { settings: noSettings, reported: server.reported, greeting } as never,
+    },
+    { activeSession: session } as unknown as LeaseHost,
+  );
+  const { lease } = leases.open(standby);
+  for (const connection of ["sound", "ending"] as const) {
+    link.connection = connection;
+    lease.hold();
+    leases.heard();
+  }
+  expect(given).toEqual([false, true]);
+});
+
+test("a transaction that found no free connection is reminded once a second to begin", () => {
+  for (const [inTransaction, times] of [
+    [true, 1],
+    [false, 0],
+  ] as const) {
+    let reminded = 0;
+    const links = [new NodeLink(primary, { send: () => true, pause() {}, resume() {} })];
+    const host = {
+      activeSession: {
+        busy: false,
+        inTransaction,
+        links,
+        lacks: () => false,
+        nodesChanged: () => reminded++,
+      },
+      session: { run: (work: () => void) => work() },
+    };
+    const leases = new ClientLeases(
+      {
+        mode: "transaction",
+        pools: { pool: () => ({}) } as unknown as UserPools,
+        login: { greeting } as never,
+      },
+      host as unknown as LeaseHost,
+    );
+    leases.tick([primary]);
+    expect(reminded).toBe(times);
+  }
+});
+
+type Examination = {
+  /** The nodes that have run the statement. */
+  readonly ranOn?: readonly NodeId[];
+  /** The node whose connection breaks while it is asked. */
+  readonly breaksOn?: NodeId;
+  /** The servers have reported a new value of a parameter. */
+  readonly mayHaveOthers?: boolean;
+  readonly bond?: string;
+  readonly meanwhile?: (session: { primaryLink: NodeLink | undefined }, held: Lease[]) => void;
+};
+
+/** What becomes of a client whose connections are examined behind this statement. */
+async function examined(sql: string, examination: Examination) {
+  const { ranOn = [primary], breaksOn, mayHaveOthers = false, bond, meanwhile } = examination;
+  const conn = { send: () => true, pause() {}, resume() {} };
+  const reported = { text: "", frames: new Map() };
+  const poolOf = (node: NodeId) => {
+    const server = {
+      backend: { conn, closed: false },
+      settings: noSettings,
+      reported,
+      mayHaveOthers,
+      statements: new Set(),
+      examine: async () => {
+        if (node === breaksOn) throw new Error("connection reset");
+        return { settings: changed, bond, statements: 0, hidden: undefined };
+      },
+      resetSettings: async () => {},
+      beginChanges: () => undefined,
+      forgetNames: async () => {},
+    };
+    return { take: () => server, give() {} };
+  };
+  const links = [new NodeLink(primary, conn), new NodeLink(standby, conn)];
+  const cleaning: Promise<void>[] = [];
+  const errors: string[] = [];
+  const session = {
+    follow: (work: Promise<void>) => cleaning.push(work),
+    busy: false,
+    primaryLink: links[0],
+    links,
+    linkTo: (node: number) => links[node],
+    nodesChanged() {},
+    queried() {},
+    router: { noteSettingsFollow() {}, noteSettingsStay() {} },
+    released: () => false,
+  };
+  const host = {
+    activeSession: session,
+    log: { write() {} },
+    terminate: ({ severity, sqlstate }: PgpoolError) => errors.push(`${severity} ${sqlstate}`),
+  };
+  const hiddenCode = new HiddenCode(() => 0, new CodeSummaries({ write() {} }, "d"));
+  const leases = new ClientLeases(
+    {
+      mode: "transaction",
+      pools: { pool: poolOf, hiddenCode, user: "u" } as unknown as UserPools,
+      login: { settings: noSettings, reported, greeting } as never,
+    },
+    host as unknown as LeaseHost,
+  );
+  const held = ranOn.map((node) => {
+    const { lease } = leases.open(node);
+    lease.hold();
+    leases.note(node, "", sql, parser.facts(sql));
+    return lease;
+  });
+  leases.heard();
+  meanwhile?.(session, held);
+  expect(cleaning).toHaveLength(ranOn.length);
+  await Promise.all(cleaning);
+  return { errors, settings: leases.settings };
+}
+
+const both = [primary, standby];
+
+test.each<[string, Examination]>([
+  ["SET work_mem = '8MB'", { breaksOn: primary }],
+  ["SET work_mem = '8MB'", { ranOn: both, breaksOn: primary }],
+  ["RESET ROLE", { breaksOn: primary }],
+  ["DISCARD ALL", { breaksOn: primary }],
+  ["CREATE TEMP TABLE own (n int)", { breaksOn: primary }],
+  ["INSERT INTO t VALUES (1)", { breaksOn: primary, mayHaveOthers: true }],
+])("a session ends when no server can tell what %s has left (%j)", async (sql, examination) => {
+  expect((await examined(sql, examination)).errors).toEqual(["FATAL 57P01"]);
+});
+
+test.each(["INSERT INTO t VALUES (1)", "CREATE TABLE made (n int)", "SELECT price_of(1)"])(
+  "a client notices nothing when its connection breaks behind %s",
+  async (sql) => expect((await examined(sql, { breaksOn: primary })).errors).toEqual([]),
+);
+
+test("the primary tells a setting that a standby cannot tell any more", async () => {
+  const outcome = await examined("SET work_mem = '8MB'", { ranOn: both, breaksOn: standby });
+  expect(outcome).toEqual({ errors: [], settings: changed });
+});
+
+test("a setting counts though another node becomes the primary before it is told", async () => {
+  const outcome = await examined("SET work_mem = '8MB'", {
+    meanwhile: (session) => {
+      session.primaryLink = { id: standby } as NodeLink;
+    },
+  });
+  expect(outcome).toEqual({ errors: [], settings: changed });
+});
+
+test("a session ends whose node is detached before it tells of a temporary table", async () => {
+  const { errors } = await examined("CREATE TEMP TABLE own (n int)", {
+    bond: "temporary table",
+    meanwhile: (_, [lease]) => lease?.end(),
+  });
+  expect(errors).toEqual(["FATAL 57P01"]);
+});

@@ -1,0 +1,60 @@
+import { expect, test } from "bun:test";
+import { nodeId } from "../../../../core/base/state.ts";
+import { CodeSummaries } from "../../../../proxy/transaction_pool/code/code_summaries.ts";
+import { HiddenCode } from "../../../../proxy/transaction_pool/code/hidden_code.ts";
+import { parser } from "../../../golden/stage.ts";
+import { noCode } from "../no_code.ts";
+
+const [primary, standby] = [nodeId(0), nodeId(1)];
+const withView = { ...noCode, lastsInViews: true };
+
+function database() {
+  const time = { now: 0 };
+  const code = new HiddenCode(() => time.now, new CodeSummaries({ write() {} }, "d"));
+  const read = parser.facts("TABLE t");
+  const asks = (node = primary) => code.mayLeave(node, read) || code.takeRenewal(node, read);
+  let version = 0;
+  const learn = async (summary: typeof noCode | Promise<typeof noCode>, node = primary) => {
+    const known = code.functionsOn(node);
+    const reader = {
+      summary: async () => summary,
+      effectsOf: async () => new Map(),
+      settersAmong: async () => undefined,
+    };
+    await known.learnVersion(`${++version}`, known.generation, reader);
+    code.summaries.learn(known, node === primary);
+  };
+  return { time, asks, learn };
+}
+
+test("any node tells of a view that sets something, and only the primary that it is gone", async () => {
+  const { asks, learn } = database();
+  await learn(noCode);
+  await learn(withView, standby);
+  await learn(noCode, standby);
+  expect(asks()).toBe(true);
+  await learn(noCode);
+  expect(asks()).toBe(false);
+});
+
+test("a reading that a newer version has replaced tells nothing", async () => {
+  const { asks, learn } = database();
+  await learn(withView, standby);
+  const older = learn(withView);
+  void learn(new Promise(() => {}));
+  await older;
+  expect(asks()).toBe(true);
+});
+
+test("one read on each node causes the question, and none while the summary is read or believed", async () => {
+  const { time, asks, learn } = database();
+  expect([asks(), asks()]).toEqual([true, false]);
+  const reading = learn(noCode);
+  time.now = 5000;
+  expect(asks()).toBe(false);
+  await reading;
+  time.now += 59_000;
+  expect([asks(), asks(standby)]).toEqual([false, true]);
+  time.now += 1000;
+  expect([asks(), asks()]).toEqual([true, false]);
+});

@@ -1,0 +1,84 @@
+import { expect, test } from "bun:test";
+import type { FunctionEffect } from "../../../../proxy/transaction_pool/code/function_effects.ts";
+import {
+  type FunctionReader,
+  KnownFunctions,
+} from "../../../../proxy/transaction_pool/code/known_functions.ts";
+import { noCode } from "../no_code.ts";
+
+const telling = (
+  settings?: string[] | Promise<string[]>,
+  effect?: FunctionEffect,
+): FunctionReader => ({
+  summary: async () => settings && { ...noCode, settings: await settings },
+  settersAmong: async () => undefined,
+  effectsOf: async (names) =>
+    names.length === 0 ? new Map() : effect && new Map(names.map((name) => [name, effect])),
+});
+
+test("clients that see a new version at the same time share one reading of the functions", async () => {
+  const known = new KnownFunctions(() => 0);
+  const { promise, resolve } = Promise.withResolvers<string[]>();
+  const readers = [telling(promise), telling(["app.second"]), telling(["app.third"])];
+  const learned = readers.map((each) =>
+    known.learnVersion("a", 0, each).then(() => known.settings),
+  );
+  expect(known.needsVersion).toBe(true);
+  resolve(["app.tenant"]);
+  expect(await Promise.all(learned)).toEqual(Array(3).fill(["app.tenant"]));
+  expect(known.needsVersion).toBe(false);
+});
+
+test("a reading that fails keeps the old settings, and is tried again", async () => {
+  const known = new KnownFunctions(() => 0);
+  await known.learnVersion("a", 0, telling(["app.old"]));
+  await known.learnVersion("b", 0, telling());
+  expect(known.settings).toEqual(["app.old"]);
+  await known.learnVersion("b", 0, telling(["app.new"]));
+  known.effectOf(["f"]);
+  await known.learnEffects(telling());
+  expect([known.settings, known.effectOf(["f"])]).toEqual([["app.new"], "leaves"]);
+  await known.learnVersion("b", 0, telling([]));
+  known.effectOf(["f"]);
+  await known.learnEffects(telling([], "nothing"));
+  expect(known.effectOf(["f"])).toBe("nothing");
+});
+
+test("a version from before a definition is not believed, and its settings do not replace newer ones", async () => {
+  const known = new KnownFunctions(() => 0);
+  const { promise, resolve } = Promise.withResolvers<string[]>();
+  const old = known.learnVersion("a", 0, telling(promise));
+  known.doubt();
+  await known.learnVersion("b", 0, telling(["app.new"]));
+  resolve(["app.old"]);
+  await old;
+  expect([known.settings, known.needsVersion]).toEqual([["app.new"], true]);
+});
+
+test("a function is trusted until a definition, another version, or a minute without a version", async () => {
+  let now = 0;
+  const known = new KnownFunctions(() => now);
+  const reader = telling([], "nothing");
+  const effect = () => known.effectOf(["f"]);
+  const learn = async (version?: string) => {
+    await known.learnVersion(version, known.generation, reader);
+    return effect();
+  };
+  expect(await learn("a")).toBe("leaves");
+  await known.learnEffects(reader);
+  expect([effect(), known.effectOf(["f", "g"]), known.takeRenewal()]).toEqual([
+    "nothing",
+    "leaves",
+    false,
+  ]);
+  known.doubt();
+  expect([effect(), await learn("a")]).toEqual(["leaves", "nothing"]);
+  now = 10_000;
+  expect([known.takeRenewal(), known.takeRenewal(), await learn()]).toEqual([
+    true,
+    false,
+    "nothing",
+  ]);
+  now = 60_000;
+  expect([effect(), await learn("a"), await learn("b")]).toEqual(["leaves", "nothing", "leaves"]);
+});

@@ -1,0 +1,23 @@
+import { expect, test } from "bun:test";
+import type { Backend } from "../../../proxy/backend/backend.ts";
+import { ServerConnection } from "../../../proxy/transaction_pool/server_connection.ts";
+import { noSettings } from "../../../proxy/transaction_pool/session_settings.ts";
+import { parameterStatus } from "../../core/wire/messages.ts";
+
+test("a value that the server reports is new until the connection gets its settings, or has the old one", async () => {
+  const backend = { parameterChanges: 0, parameters: new Map<string, Uint8Array>() };
+  const report = (value: string) => {
+    backend.parameters.set("TimeZone", parameterStatus("TimeZone", value));
+    backend.parameterChanges++;
+  };
+  report("UTC");
+  const server = new ServerConnection(backend as unknown as Backend, undefined, 0);
+  expect(server.mayHaveOthers).toBe(false);
+  report("CET");
+  expect(server.mayHaveOthers).toBe(true);
+  report("UTC"); // the end of a transaction undoes SET LOCAL
+  expect(server.mayHaveOthers).toBe(false);
+  report("CET");
+  await server.become(noSettings);
+  expect(server.mayHaveOthers).toBe(false);
+});

@@ -1,0 +1,364 @@
+/** Pools under one max_db_connections or max_user_connections. Time is played, a millisecond at a step. */
+
+import { afterEach, beforeEach, describe, expect, jest, spyOn, test } from "bun:test";
+import { nodeId } from "../../../core/base/state.ts";
+import { encodeBackend, errorResponse, readyForQuery } from "../../../core/wire/backend.ts";
+import { encodeText } from "../../../core/wire/text.ts";
+import { Endpoints } from "../../../proxy/backend/endpoints.ts";
+import { Meters } from "../../../proxy/stats/meter.ts";
+import type { ServerConnection } from "../../../proxy/transaction_pool/server_connection.ts";
+import {
+  type Lessee,
+  type ServerPool,
+  WaitedTooLong,
+} from "../../../proxy/transaction_pool/server_pool.ts";
+import { noSettings } from "../../../proxy/transaction_pool/session_settings.ts";
+import { SharedPools } from "../../../proxy/transaction_pool/shared_pools.ts";
+import { sharedStartup } from "../../../proxy/transaction_pool/startup_settings.ts";
+import type { PoolingEngine } from "../../../proxy/transaction_pool/user_pools.ts";
+import { clusterOf, configOf, type Settings } from "../routing/rules.ts";
+import { letIn, ServerConn, says, worldOf } from "../server_conn.ts";
+
+beforeEach(() => void jest.useFakeTimers());
+afterEach(() => void jest.useRealTimers());
+
+const nothingLeft = Buffer.from('{"role":"none","own":{}}').toString("hex");
+const examined = Buffer.concat([
+  encodeBackend({ kind: "DataRow", values: [encodeText(nothingLeft)] }),
+  readyForQuery("I"),
+]);
+
+const tooMany = errorResponse({
+  severity: "FATAL",
+  code: "53300",
+  message: "too many connections",
+});
+
+class Stage {
+  now = 0;
+  /** By how much the machine's clock has been set. */
+  clockStepMs = 0;
+  opened = 0;
+  /** The servers have no room for this user. */
+  refusedUser: string | undefined;
+  readonly shared: SharedPools;
+  readonly #clients: Client[] = [];
+  readonly #engine;
+
+  constructor(settings: Settings) {
+    const { config } = configOf(settings, 2);
+    const world = worldOf(new ServerConn([]));
+    const connect = async () => {
+      this.opened++;
+      const conn = new ServerConn([says(letIn), says(examined)]);
+      const { refusedUser: user } = this;
+      if (user === undefined) return conn;
+      spyOn(conn, "send").mockImplementationOnce((startup = new Uint8Array()) => {
+        if (!Buffer.from(startup).includes(user)) return conn.send(startup);
+        conn.handler.onData(tooMany);
+        return true;
+      });
+      return conn;
+    };
+    this.#engine = {
+      config,
+      limits: config,
+      state: clusterOf([{}, {}]),
+      meters: new Meters(() => this.now),
+      slowStandbys: { isDoubtful: () => false },
+      gate: { isPaused: () => false },
+      keptAccess: { note: async () => undefined },
+      login: {},
+      control: { connected() {}, lost() {} },
+      backendWorld: { ...world, transport: { ...world.transport, connect } },
+      addressOf: (id: number) => ({ id, hostname: "", port: 5432, connectTimeoutMs: 0 }),
+      clock: () => this.now,
+      timeOfDay: () => this.now + this.clockStepMs,
+      steadyClock: () => this.now,
+    };
+    Object.assign(this.#engine, { endpoints: new Endpoints(this.#engine as never) });
+    this.shared = new SharedPools(this.#engine as unknown as PoolingEngine, undefined as never);
+  }
+
+  reload(settings: Settings): void {
+    const { config } = configOf(settings, 2);
+    Object.assign(this.#engine, { config, limits: config });
+  }
+
+  /** Logs in as `user@database`, and returns the pools for both servers. */
+  async enter(name: string): Promise<readonly [ServerPool, ServerPool]> {
+    const [user = "", database = ""] = name.split("@");
+    const startup = sharedStartup({ user, database, major: 3, minor: 0, parameters: new Map() });
+    const pools = this.shared.of(startup, { user, database });
+    pools.clientCount++;
+    const logIn = { secretFor() {}, conclude() {}, secretGiven() {}, toldOf: (e: Error) => e };
+    await pools.enter(logIn as never, startup.settings, nodeId(0), new AbortController().signal);
+    return [pools.pool(nodeId(0)), pools.pool(nodeId(1))];
+  }
+
+  /** A client that runs statements of `workMs` without end, with a millisecond between them. */
+  client(pool: ServerPool, workMs: number): Client {
+    const client = new Client(pool, workMs);
+    this.#clients.push(client);
+    return client;
+  }
+
+  /** Lets time pass, and returns the most connections that the first server has had meanwhile. */
+  async run(ms: number): Promise<number> {
+    let most = 0;
+    for (const end = this.now + ms; this.now < end; ) {
+      this.now++;
+      for (const client of this.#clients) client.step();
+      jest.advanceTimersByTime(1);
+      if (this.now % 1000 === 0) this.shared.tick();
+      const pools = [...this.shared.all()];
+      const sizes = pools.map(({ node, pool }) => (node === 0 ? pool.size : 0));
+      most = Math.max(
+        most,
+        sizes.reduce((sum, size) => sum + size),
+      );
+      while (pools.some(({ pool }) => pool.size > pool.idleCount + pool.leasedCount)) await null;
+    }
+    return most;
+  }
+}
+
+class Client implements Lessee {
+  readonly settings = noSettings;
+  readonly #pool: ServerPool;
+  readonly #workMs: number;
+  /** The lease of the same session for the other server. */
+  other: Client | undefined;
+  #state: "idle" | "waiting" | "working" = "idle";
+  #ms = 0;
+  server: ServerConnection | undefined;
+  error: Error | undefined;
+  served = 0;
+  longestWaitMs = 0;
+
+  constructor(pool: ServerPool, workMs: number) {
+    this.#pool = pool;
+    this.#workMs = workMs;
+  }
+
+  get awaits(): ServerPool | undefined {
+    const waiting = [this, this.other].find((each) => each && each.#state === "waiting");
+    return waiting === undefined ? undefined : waiting.#pool;
+  }
+  get holdsOther(): boolean {
+    return this.other?.server !== undefined;
+  }
+
+  step(): void {
+    this.#ms++;
+    if (this.#state === "waiting") this.longestWaitMs = Math.max(this.longestWaitMs, this.#ms);
+    else if (this.#state === "idle" && this.error === undefined) this.#ask();
+    else if (this.#ms >= this.#workMs) this.finish();
+  }
+  #ask(): void {
+    [this.#state, this.#ms] = ["waiting", 0];
+    const server = this.#pool.take(this);
+    if (server === undefined) this.#pool.wait(this);
+    else this.granted(server);
+  }
+  finish(): void {
+    const { server } = this;
+    [this.#state, this.server] = ["idle", undefined];
+    if (server !== undefined) this.#pool.give(server);
+  }
+  granted(server: ServerConnection): void {
+    [this.#state, this.#ms, this.server] = ["working", 0, server];
+    this.served++;
+  }
+  refused(error: Error): void {
+    [this.#state, this.error] = ["idle", error];
+  }
+}
+
+const FOR_GOOD = Number.POSITIVE_INFINITY;
+
+describe.each([
+  ["max_db_connections", ["ann@app", "bob@app", "cat@app"]],
+  ["max_user_connections", ["ann@app", "ann@shop", "ann@wiki"]],
+] as const)("%s", (cap, names) => {
+  const [first, second] = names;
+
+  test.each([
+    ["a busy pool and a single client", 1, [5, 1]],
+    ["two single clients", 1, [1, 1]],
+    ["three busy pools", 1, [3, 3, 3]],
+    ["three busy pools with four connections", 4, [10, 6, 2]],
+  ])("%s take turns, each for many statements", async (_, limit, counts) => {
+    const stage = new Stage({ [cap]: `${limit}` });
+    const clients: Client[] = [];
+    for (const [at, count] of counts.entries()) {
+      const [pool] = await stage.enter(names[at] ?? "");
+      for (let i = 0; i < count; i++) clients.push(stage.client(pool, 2));
+    }
+    expect(await stage.run(3000)).toBe(limit);
+    expect(Math.max(...clients.map(({ longestWaitMs }) => longestWaitMs))).toBeLessThan(350);
+    const served = clients.reduce((sum, client) => sum + client.served, 0);
+    expect(served).toBeGreaterThan(900 * limit);
+    expect(served / stage.opened).toBeGreaterThan(25);
+  });
+
+  test("a pool whose connections are closed after each use does not keep their room", async () => {
+    const stage = new Stage({ [cap]: "1" });
+    const [[busy], [other]] = [await stage.enter(first), await stage.enter(second)];
+    for (let i = 0; i < 3; i++) stage.client(busy, 2);
+    const client = stage.client(other, FOR_GOOD);
+    for (let i = 0; i < 150; i++) {
+      busy.renew();
+      await stage.run(1);
+    }
+    expect(client.served).toBe(1);
+  });
+
+  test("an idle connection makes room after a moment", async () => {
+    const stage = new Stage({ [cap]: "1" });
+    await stage.enter(first);
+    const client = stage.client((await stage.enter(second))[0], FOR_GOOD);
+    expect(await stage.run(20)).toBe(1);
+    expect(client.served).toBe(1);
+  });
+
+  test("min_pool_size takes no connection from another pool", async () => {
+    const stage = new Stage({ [cap]: "2", min_pool_size: "2" });
+    for (const name of [first, second]) await stage.enter(name);
+    await stage.run(1000);
+    const { opened } = stage;
+    expect(await stage.run(2000)).toBe(2);
+    expect(stage.opened).toBe(opened);
+  });
+
+  test("a reload that sets or lowers it closes connections, also busy ones", async () => {
+    const stage = new Stage({});
+    const [pool] = await stage.enter(first);
+    for (let i = 0; i < 8; i++) stage.client(pool, 2);
+    expect(await stage.run(900)).toBe(8);
+    stage.reload({ [cap]: "2" });
+    await stage.run(110);
+    expect(await stage.run(100)).toBe(2);
+  });
+
+  test("a client that waits in vain is told which limit it was", async () => {
+    const stage = new Stage({ [cap]: "1", query_wait_timeout: "1" });
+    stage.client((await stage.enter(first))[0], FOR_GOOD);
+    const client = stage.client((await stage.enter(second))[0], 1);
+    await stage.run(2000);
+    expect((client.error as WaitedTooLong).detail).toContain(cap);
+  });
+
+  test.each([
+    ["one pool", first],
+    ["two pools", second],
+  ])("a deadlock in %s does not exceed it: one client is refused", async (_, name) => {
+    const stage = new Stage({ [cap]: "1" });
+    const { held, wanted } = await crossed(stage, first, name);
+    expect(await stage.run(1000)).toBe(1);
+    const refused = wanted.filter(({ error }) => error instanceof WaitedTooLong);
+    expect(refused).toHaveLength(1);
+    const [loser] = held.filter(({ other }) => other === refused[0]);
+    if (loser !== undefined) loser.error = new Error("it has rolled back");
+    loser?.finish();
+    await stage.run(20);
+    expect(wanted.filter(({ served }) => served === 1)).toHaveLength(1);
+  });
+
+  test("a deadlock gets a connection beyond default_pool_size where it has room", async () => {
+    const stage = new Stage({ [cap]: "2", default_pool_size: "1" });
+    const { wanted } = await crossed(stage, first, first);
+    await stage.run(1000);
+    expect(wanted.map(({ error }) => error)).toEqual([undefined, undefined]);
+    expect(wanted.filter(({ served }) => served === 1)).toHaveLength(1);
+  });
+});
+
+/** Two sessions, each of which has a connection to one server and asks for one to the other. */
+async function crossed(stage: Stage, one: string, other: string) {
+  const ones = await stage.enter(one);
+  const others = other === one ? ones : await stage.enter(other);
+  const held = [stage.client(ones[0], FOR_GOOD), stage.client(others[1], FOR_GOOD)];
+  await stage.run(20);
+  const wanted = [stage.client(ones[1], FOR_GOOD), stage.client(others[0], FOR_GOOD)];
+  for (const [at, client] of wanted.entries()) {
+    client.other = held[at];
+    if (client.other !== undefined) client.other.other = client;
+  }
+  return { held, wanted };
+}
+
+test("a pool gets its turn when busy pools fill both of its caps", async () => {
+  const stage = new Stage({ max_db_connections: "1", max_user_connections: "1" });
+  const clients: Client[] = [];
+  for (const name of ["ann@shop", "bob@app", "ann@app"]) {
+    const [pool] = await stage.enter(name);
+    clients.push(stage.client(pool, 3), stage.client(pool, 7));
+  }
+  await stage.run(2000);
+  expect(Math.max(...clients.map(({ longestWaitMs }) => longestWaitMs))).toBeLessThan(350);
+});
+
+test("a pool that cannot have room under one cap takes none under the other", async () => {
+  const stage = new Stage({ max_db_connections: "1", max_user_connections: "1" });
+  stage.client((await stage.enter("ann@shop"))[0], FOR_GOOD);
+  const busy = stage.client((await stage.enter("bob@app"))[0], 2);
+  stage.client((await stage.enter("ann@app"))[0], 2);
+  const { opened } = stage;
+  await stage.run(2000);
+  expect([busy.longestWaitMs, stage.opened]).toEqual([0, opened]);
+});
+
+test("the room that is kept for a pool under two caps is free again after a second", async () => {
+  const stage = new Stage({ max_db_connections: "1", max_user_connections: "1" });
+  const [shop] = await stage.enter("ann@shop");
+  const busy = stage.client((await stage.enter("bob@app"))[0], 2);
+  const [app] = await stage.enter("ann@app");
+  stage.client(shop, 2);
+  stage.client(shop, FOR_GOOD);
+  await stage.run(50);
+  stage.client(app, 2);
+  await stage.run(3000);
+  expect(busy.longestWaitMs).toBeLessThan(1100);
+});
+
+test("deadlocks in several databases end in the same second", async () => {
+  const stage = new Stage({ max_db_connections: "1" });
+  const wanted: Client[] = [];
+  for (const name of ["ann@app", "ann@shop", "ann@wiki"])
+    wanted.push(...(await crossed(stage, name, name)).wanted);
+  await stage.run(1000);
+  expect(wanted.filter(({ error }) => error instanceof WaitedTooLong)).toHaveLength(3);
+});
+
+test("a pool that its server refuses tries once a second, and leaves the room to others", async () => {
+  const stage = new Stage({ max_db_connections: "1" });
+  const [refused] = await stage.enter("ann@app");
+  const [healthy] = await stage.enter("bob@app");
+  refused.renew();
+  const busy = stage.client(healthy, 2);
+  await stage.run(50);
+  stage.refusedUser = "ann";
+  for (let i = 0; i < 10; i++) stage.client(refused, 2);
+  await stage.run(3000);
+  expect(stage.opened).toBeLessThan(20);
+  expect(busy.served).toBeGreaterThan(800);
+});
+
+test("a step of the machine's clock ends no wait and no connection", async () => {
+  const stage = new Stage({
+    default_pool_size: "1",
+    query_wait_timeout: "10",
+    server_lifetime: "60",
+  });
+  const [pool] = await stage.enter("app@shop");
+  const clients = [stage.client(pool, 1500), stage.client(pool, 1500)];
+  await stage.run(500);
+  stage.clockStepMs = 3_600_000;
+  await stage.run(3000);
+  expect(clients.map(({ error }) => error)).toEqual([undefined, undefined]);
+  expect(stage.opened).toBe(1);
+  const [view] = stage.shared.view();
+  expect(view).toMatchObject({ connections: [{ openedAt: 3_600_000 }] });
+  expect(view?.longestWaitSeconds).toBeCloseTo(0.5, 1);
+});
