@@ -17,7 +17,7 @@ import type { ListenAddress, Listener, UnixListenAddress } from "../proxy/transp
 import { openListeners } from "../proxy/transport/listener.ts";
 import { nodeTransport } from "../proxy/transport/node.ts";
 import { codeOf, systemError } from "../proxy/transport/refusal.ts";
-import { heartbeatPlaces } from "../watchdog/settings.ts";
+import { heartbeatPlaces } from "../watchdog/election/settings.ts";
 import { MessageList } from "./check.ts";
 import { workDirectory } from "./default_paths.ts";
 import { accountName, fileProblem } from "./file_problem.ts";

@@ -9,8 +9,8 @@ import type { NodeId } from "../core/base/state.ts";
 import type { KeptConnectionFacts } from "../core/sql/analysis/kept_connections.ts";
 import type { CancelKey } from "../proxy/backend/cancel_keys.ts";
 import type { SharedSocket } from "../proxy/transport/conn.ts";
-import type { MovedPlace } from "../watchdog/host_side.ts";
-import type { BackendView } from "../watchdog/node.ts";
+import type { BackendView } from "../watchdog/election/node.ts";
+import type { MovedPlace } from "../watchdog/host/host_side.ts";
 
 /** What an operator or a client asks of the new process, and the old one must do too. */
 export type Order =

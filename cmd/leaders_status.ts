@@ -3,11 +3,18 @@ import { setTimeout as delay } from "node:timers/promises";
 import type { Log } from "../core/base/ports.ts";
 import { type ClusterState, STATUS_NUMBERS } from "../core/base/state.ts";
 import type { ControlPlane } from "../proxy/cluster/control_plane.ts";
-import { type BackendStatus, type DetachedPrimary, NO_SECRETS } from "../watchdog/bodies.ts";
-import type { ClusterService } from "../watchdog/host_side.ts";
-import { type LeadersFailover, requestAfterSilence } from "../watchdog/leaders_failover.ts";
-import { observedAdoptionOf } from "../watchdog/observation.ts";
-import { adoptionOf } from "../watchdog/requests.ts";
+import {
+  type LeadersFailover,
+  requestAfterSilence,
+} from "../watchdog/election/leaders_failover.ts";
+import { observedAdoptionOf } from "../watchdog/election/observation.ts";
+import { adoptionOf } from "../watchdog/election/requests.ts";
+import type { ClusterService } from "../watchdog/host/host_side.ts";
+import {
+  type BackendStatus,
+  type DetachedPrimary,
+  NO_SECRETS,
+} from "../watchdog/protocol/bodies.ts";
 
 /** There may be no leader yet, so it is asked again after this time. */
 const RETRY_MS = 1000;

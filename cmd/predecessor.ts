@@ -9,8 +9,8 @@ import type { Config } from "../core/config/schema.ts";
 import { CANCEL_TIMEOUT_MS, type CancelKey } from "../proxy/backend/cancel_keys.ts";
 import type { ControlPlane } from "../proxy/cluster/control_plane.ts";
 import type { InheritedSockets, SharedSocket } from "../proxy/transport/conn.ts";
-import type { MovedPlace } from "../watchdog/host_side.ts";
-import { summaryOf, viewOf } from "../watchdog/requests.ts";
+import { summaryOf, viewOf } from "../watchdog/election/requests.ts";
+import type { MovedPlace } from "../watchdog/host/host_side.ts";
 import {
   type Change,
   type Channel,

@@ -3,7 +3,7 @@ import { once } from "node:events";
 import type { ProcessControl } from "../core/base/ports.ts";
 import { type ClusterState, nodeId, replicates } from "../core/base/state.ts";
 import type { ControlPlane } from "../proxy/cluster/control_plane.ts";
-import { adoptionOf, viewOf } from "../watchdog/requests.ts";
+import { adoptionOf, viewOf } from "../watchdog/election/requests.ts";
 import type { AllClients } from "./all_clients.ts";
 import { keyOf, type Note, type Order } from "./handover.ts";
 

@@ -11,7 +11,7 @@ import { z } from "zod";
 import { ConsoleError } from "../core/admin/console_command.ts";
 import type { Log } from "../core/base/ports.ts";
 import type { SharedSocket } from "../proxy/transport/conn.ts";
-import type { MovedPlace } from "../watchdog/host_side.ts";
+import type { MovedPlace } from "../watchdog/host/host_side.ts";
 import { type Inheritance, inheritanceVariable, openChannel } from "./handover.ts";
 import type { Self } from "./self.ts";
 import { knownOrders, type OrderedServer, SuccessorOrders } from "./successor_orders.ts";

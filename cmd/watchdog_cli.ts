@@ -13,8 +13,8 @@ import {
   type WatchdogInfo,
   type WatchdogNode,
 } from "../core/pcp/watchdog_info.ts";
-import { encodeIpcRequest, ipcSocketPath, jsonText, messageOf } from "../watchdog/ipc.ts";
-import { askOverIpc, type IpcAnswer } from "../watchdog/ipc_client.ts";
+import { askOverIpc, type IpcAnswer } from "../watchdog/host/ipc_client.ts";
+import { encodeIpcRequest, ipcSocketPath, jsonText, messageOf } from "../watchdog/protocol/ipc.ts";
 import { CommandFailure } from "./failure.ts";
 import { configSource } from "./load_config.ts";
 import { type Command, defineCommand, type Invocation, refuse, type Values } from "./options.ts";

@@ -7,13 +7,13 @@ import { lackOf } from "../core/cluster/lack.ts";
 import type { Config } from "../core/config/schema.ts";
 import { resolveHost } from "../proxy/transport/address.ts";
 import { KnownNames } from "../proxy/transport/names.ts";
-import { Heartbeats } from "../watchdog/heartbeats.ts";
-import { LifeCheck } from "../watchdog/life.ts";
-import type { LifecheckNode } from "../watchdog/lifecheck.ts";
-import type { WatchdogRules } from "../watchdog/node.ts";
-import { isInRecovery } from "../watchdog/recovery.ts";
-import { heartbeatPlaces, heartbeatTargets, listOf } from "../watchdog/settings.ts";
-import { hasPlace } from "../watchdog/states.ts";
+import type { WatchdogRules } from "../watchdog/election/node.ts";
+import { isInRecovery } from "../watchdog/election/recovery.ts";
+import { heartbeatPlaces, heartbeatTargets, listOf } from "../watchdog/election/settings.ts";
+import { Heartbeats } from "../watchdog/lifecheck/heartbeats.ts";
+import { LifeCheck } from "../watchdog/lifecheck/life.ts";
+import type { LifecheckNode } from "../watchdog/lifecheck/lifecheck.ts";
+import { hasPlace } from "../watchdog/protocol/states.ts";
 import type { WatchdogService } from "../watchdog/watchdog.ts";
 
 export type LifeCheckOptions = {

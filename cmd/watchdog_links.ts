@@ -6,7 +6,7 @@ import type { ConfigMessage } from "../core/config/conf_file.ts";
 import type { Config } from "../core/config/schema.ts";
 import { codeOf, trueFailure } from "../proxy/transport/refusal.ts";
 import { EtcdClient, type EtcdSettings } from "../watchdog/etcd/client.ts";
-import type { WatchdogTls } from "../watchdog/links.ts";
+import type { WatchdogTls } from "../watchdog/network/links.ts";
 
 type FileParam = `wd_ssl_${"cert" | "key" | "ca_cert"}` | `wd_etcd_${"cert" | "key" | "ca_cert"}`;
 

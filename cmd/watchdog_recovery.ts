@@ -6,8 +6,8 @@ import type { Quiesced } from "../core/cluster/control.ts";
 import { RecoveryFailed } from "../core/cluster/recovery.ts";
 import type { Config } from "../core/config/schema.ts";
 import type { ClientService } from "../proxy/engine/client_service.ts";
-import { NO_SECRETS } from "../watchdog/bodies.ts";
-import type { ClusterService } from "../watchdog/host_side.ts";
+import type { ClusterService } from "../watchdog/host/host_side.ts";
+import { NO_SECRETS } from "../watchdog/protocol/bodies.ts";
 import type { LeadersStatus } from "./leaders_status.ts";
 
 type Host = {

@@ -14,20 +14,9 @@ import type { FailoverRequest } from "../core/cluster/failover_request.ts";
 import type { Config } from "../core/config/schema.ts";
 import type { ControlPlane } from "../proxy/cluster/control_plane.ts";
 import type { ClientService } from "../proxy/engine/client_service.ts";
-import { attachAfterQuorum } from "../watchdog/backends.ts";
-import {
-  type DetachedPrimary,
-  type FailoverFunction,
-  type FailoverResult,
-  NO_SECRETS,
-} from "../watchdog/bodies.ts";
-import { requesterAction } from "../watchdog/consensus.ts";
-import { checkInterfaceCommands } from "../watchdog/delegate_ip.ts";
-import { EtcdService } from "../watchdog/etcd/service.ts";
-import type { ClusterService, LocalPgpool, MovedPlace } from "../watchdog/host_side.ts";
-import { checkMonitored } from "../watchdog/interfaces.ts";
-import { type IpcCommand, ipcSocketPath, jsonText, nodeListBody } from "../watchdog/ipc.ts";
-import type { Notice, WatchdogRules } from "../watchdog/node.ts";
+import { attachAfterQuorum } from "../watchdog/election/backends.ts";
+import { requesterAction } from "../watchdog/election/consensus.ts";
+import type { Notice, WatchdogRules } from "../watchdog/election/node.ts";
 import {
   type Call,
   callOf,
@@ -39,8 +28,24 @@ import {
   summaryOf,
   verdictText,
   viewOf,
-} from "../watchdog/requests.ts";
-import { heartbeatTargets, rulesOf } from "../watchdog/settings.ts";
+} from "../watchdog/election/requests.ts";
+import { heartbeatTargets, rulesOf } from "../watchdog/election/settings.ts";
+import { EtcdService } from "../watchdog/etcd/service.ts";
+import { checkInterfaceCommands } from "../watchdog/host/delegate_ip.ts";
+import type { ClusterService, LocalPgpool, MovedPlace } from "../watchdog/host/host_side.ts";
+import { checkMonitored } from "../watchdog/host/interfaces.ts";
+import {
+  type DetachedPrimary,
+  type FailoverFunction,
+  type FailoverResult,
+  NO_SECRETS,
+} from "../watchdog/protocol/bodies.ts";
+import {
+  type IpcCommand,
+  ipcSocketPath,
+  jsonText,
+  nodeListBody,
+} from "../watchdog/protocol/ipc.ts";
 import { WatchdogService } from "../watchdog/watchdog.ts";
 import { resolveHostQuestion } from "./host_questions.ts";
 import { awaitInformed, LeadersStatus } from "./leaders_status.ts";

@@ -5,18 +5,8 @@
 
 import { setTimeout as delay } from "node:timers/promises";
 import { clampDelay } from "../core/base/timer.ts";
-import { uninformedNodes } from "./detachment.ts";
-import { stepWatchdog } from "./election.ts";
-import {
-  type ClusterService,
-  type ClusterView,
-  HostSide,
-  type HostSideOptions,
-  type MovedPlace,
-} from "./host_side.ts";
-import { type NetworkView, viewNetwork, viewNetworkIfPossible } from "./interfaces.ts";
-import type { IpcCommand } from "./ipc.ts";
-import { Links, type LinksOptions, type WatchdogTls } from "./links.ts";
+import { uninformedNodes } from "./election/detachment.ts";
+import { stepWatchdog } from "./election/election.ts";
 import {
   checkIdentity,
   clockShiftMs,
@@ -24,7 +14,7 @@ import {
   type MovedNode,
   movedIn,
   reasonToStay,
-} from "./moving.ts";
+} from "./election/moving.ts";
 import {
   type Answer,
   type BackendView,
@@ -33,14 +23,24 @@ import {
   type WatchdogEffect,
   type WatchdogEvent,
   type WatchdogRules,
-} from "./node.ts";
-import type { Adopt } from "./observation.ts";
-import { observeNodes } from "./observer.ts";
-import { Observers, type Report } from "./observers.ts";
-import { memberOf } from "./peers.ts";
-import { recoveryDoubt } from "./recovery.ts";
-import { beaconOf } from "./service.ts";
-import { Turn } from "./turn.ts";
+} from "./election/node.ts";
+import type { Adopt } from "./election/observation.ts";
+import { memberOf } from "./election/peers.ts";
+import { recoveryDoubt } from "./election/recovery.ts";
+import { beaconOf } from "./election/service.ts";
+import { Turn } from "./election/turn.ts";
+import {
+  type ClusterService,
+  type ClusterView,
+  HostSide,
+  type HostSideOptions,
+  type MovedPlace,
+} from "./host/host_side.ts";
+import { type NetworkView, viewNetwork, viewNetworkIfPossible } from "./host/interfaces.ts";
+import { Links, type LinksOptions, type WatchdogTls } from "./network/links.ts";
+import { observeNodes } from "./network/observer.ts";
+import { Observers, type Report } from "./network/observers.ts";
+import type { IpcCommand } from "./protocol/ipc.ts";
 
 export type WatchdogOptions = Omit<HostSideOptions, "authKey"> & {
   readonly rules: () => WatchdogRules;

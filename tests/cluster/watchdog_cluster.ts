@@ -6,8 +6,8 @@ import type { Socket } from "node:net";
 import { join } from "node:path";
 import { readPidFile } from "../../cmd/pid_file.ts";
 import { decodeWatchdogInfo, type WatchdogInfo } from "../../core/pcp/watchdog_info.ts";
-import { encodeIpcRequest, ipcSocketPath, jsonText } from "../../watchdog/ipc.ts";
-import { askOverIpc } from "../../watchdog/ipc_client.ts";
+import { askOverIpc } from "../../watchdog/host/ipc_client.ts";
+import { encodeIpcRequest, ipcSocketPath, jsonText } from "../../watchdog/protocol/ipc.ts";
 import { type Config, checked, telling } from "./failover_stage.ts";
 import {
   type Backend,

@@ -7,7 +7,7 @@ import { readFileSync } from "node:fs";
 import { connect } from "node:net";
 import { networkInterfaces, userInfo } from "node:os";
 import { connect as connectTls } from "node:tls";
-import { decodePacket } from "../../watchdog/wire.ts";
+import { decodePacket } from "../../watchdog/protocol/wire.ts";
 import { Authority } from "./authority.ts";
 import { script } from "./failover_stage.ts";
 import {

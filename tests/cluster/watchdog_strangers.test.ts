@@ -5,7 +5,7 @@
  */
 import { afterAll, beforeAll, expect } from "bun:test";
 import { connect } from "node:net";
-import { encodePacket } from "../../watchdog/wire.ts";
+import { encodePacket } from "../../watchdog/protocol/wire.ts";
 import { infoOf } from "../watchdog/node.ts";
 import { Postgres, Scope, testNeeding } from "./harness.ts";
 import { exchange, WatchdogCluster } from "./watchdog_cluster.ts";

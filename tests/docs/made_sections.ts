@@ -14,10 +14,10 @@ import { defaultText } from "../../core/config/sample.ts";
 import { REASON_TEXTS } from "../../core/routing/reasons.ts";
 
 import { actions, readings, sessionsQuery } from "../../pcp/http/schema.ts";
+import { TRANSITIONS, type Row as TransitionRow } from "../../watchdog/election/transitions.ts";
+import { ENTRIES } from "../../watchdog/election/turn.ts";
 import { MEMBER_TRANSITIONS } from "../../watchdog/etcd/step.ts";
-import type { StateName } from "../../watchdog/states.ts";
-import { TRANSITIONS, type Row as TransitionRow } from "../../watchdog/transitions.ts";
-import { ENTRIES } from "../../watchdog/turn.ts";
+import type { StateName } from "../../watchdog/protocol/states.ts";
 
 const root = join(import.meta.dirname, "../..");
 

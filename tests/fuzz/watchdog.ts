@@ -2,15 +2,20 @@
 
 import { deepStrictEqual, ok } from "node:assert";
 import fc from "fast-check";
-import { decodeHeartbeat, encodeHeartbeat } from "../../watchdog/heartbeat.ts";
-import { decodeIpcCommand, encodeIpcFrame, ipcCutter, ipcFrameOf } from "../../watchdog/ipc.ts";
+import { decodeHeartbeat, encodeHeartbeat } from "../../watchdog/protocol/heartbeat.ts";
+import {
+  decodeIpcCommand,
+  encodeIpcFrame,
+  ipcCutter,
+  ipcFrameOf,
+} from "../../watchdog/protocol/ipc.ts";
 import {
   decodePacket,
   encodePacket,
   OversizedMessage,
   type Packet,
   packetCutter,
-} from "../../watchdog/wire.ts";
+} from "../../watchdog/protocol/wire.ts";
 import { ipcFrames } from "../watchdog/captures.ts";
 import { message } from "../watchdog/messages.ts";
 import { type Fuzzer, fuzzer, mutated } from "./fuzzer.ts";

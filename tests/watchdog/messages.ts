@@ -1,10 +1,10 @@
 /** Generates random watchdog messages for the tests of the codecs and the fuzzers. */
 
 import fc from "fast-check";
-import { FAILOVER_RESULTS, type NodeInfo } from "../../watchdog/bodies.ts";
-import type { PoolConfig } from "../../watchdog/pool_config.ts";
-import { STATE_NAMES } from "../../watchdog/states.ts";
-import { SERVICE_BYTES, type WatchdogMessage } from "../../watchdog/wire.ts";
+import { FAILOVER_RESULTS, type NodeInfo } from "../../watchdog/protocol/bodies.ts";
+import type { PoolConfig } from "../../watchdog/protocol/pool_config.ts";
+import { STATE_NAMES } from "../../watchdog/protocol/states.ts";
+import { SERVICE_BYTES, type WatchdogMessage } from "../../watchdog/protocol/wire.ts";
 
 const text = fc.string({ unit: "binary", maxLength: 20 });
 /** A body may end with a NUL, but a text in it ends with a quote. */

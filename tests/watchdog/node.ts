@@ -1,7 +1,6 @@
 /** Puts one of three watchdog nodes into a state, and describes its actions in words. */
 
-import type { NodeInfo } from "../../watchdog/bodies.ts";
-import { stepWatchdog } from "../../watchdog/election.ts";
+import { stepWatchdog } from "../../watchdog/election/election.ts";
 import {
   initialWatchdog,
   type Remote,
@@ -9,9 +8,10 @@ import {
   type WatchdogEffect,
   type WatchdogEvent,
   type WatchdogRules,
-} from "../../watchdog/node.ts";
-import type { StateName } from "../../watchdog/states.ts";
-import type { ReceivedMessage } from "../../watchdog/wire.ts";
+} from "../../watchdog/election/node.ts";
+import type { NodeInfo } from "../../watchdog/protocol/bodies.ts";
+import type { StateName } from "../../watchdog/protocol/states.ts";
+import type { ReceivedMessage } from "../../watchdog/protocol/wire.ts";
 import { initialRules, poolConfigOf } from "./simulation/config.ts";
 
 export const START = 1_000_000;

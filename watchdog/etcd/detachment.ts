@@ -3,7 +3,7 @@
  * writes a record when its pgpool has stopped using that backend.
  */
 
-import { type BackendStatus, isDown } from "../bodies.ts";
+import { type BackendStatus, isDown } from "../protocol/bodies.ts";
 import type { Member } from "./member.ts";
 import type { Step } from "./step.ts";
 import { type InformedRecord, KEYS, type Store } from "./store.ts";

@@ -3,10 +3,10 @@
  * transitions are in steps.ts. Times are milliseconds of this host's monotonic clock.
  */
 
-import type { FunctionCall } from "../bodies.ts";
-import type { IpcCommand } from "../ipc.ts";
-import type { BackendView, HostEffect, WatchdogRules } from "../node.ts";
-import type { QuorumStatus, StateName } from "../states.ts";
+import type { BackendView, HostEffect, WatchdogRules } from "../election/node.ts";
+import type { FunctionCall } from "../protocol/bodies.ts";
+import type { IpcCommand } from "../protocol/ipc.ts";
+import type { QuorumStatus, StateName } from "../protocol/states.ts";
 import type { Kept, NodeRecord, OrderRecord, Store, StoreAnswer, StoreRequest } from "./store.ts";
 
 export type MemberRules = Pick<

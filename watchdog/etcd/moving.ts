@@ -1,6 +1,6 @@
 /** A pgpool that goes on in another process of its host: it keeps its lease, and with it its place in etcd. */
 
-import { leaving, type Moved } from "../moving.ts";
+import { leaving, type Moved } from "../election/moving.ts";
 import type { Member, MemberRules, Purpose } from "./member.ts";
 
 export type MovedMember = Moved<Member>;

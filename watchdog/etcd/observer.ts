@@ -1,10 +1,10 @@
 /**
- * An observer (../observation.ts) of a cluster in etcd. It takes over each new record of the backends. Its own record, under
+ * An observer (../election/observation.ts) of a cluster in etcd. It takes over each new record of the backends. Its own record, under
  * a lease of its own, says which one that was, so that the leader can wait for it.
  */
 
 import { setTimeout as delay } from "node:timers/promises";
-import type { Adopt } from "../observation.ts";
+import type { Adopt } from "../election/observation.ts";
 import type { EtcdClient } from "./client.ts";
 import { type Observed, observeStore } from "./detachment.ts";
 import type { MemberRules } from "./member.ts";

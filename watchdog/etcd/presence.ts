@@ -5,7 +5,7 @@
  */
 
 import { connect, createServer, type Server, type Socket } from "node:net";
-import { BEFORE_DIAL_MS } from "../links.ts";
+import { BEFORE_DIAL_MS } from "../network/links.ts";
 
 export type Watched = {
   readonly host: string;

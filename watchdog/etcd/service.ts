@@ -7,18 +7,18 @@ import { once } from "node:events";
 import { connect } from "node:net";
 import { setTimeout as delay } from "node:timers/promises";
 import { clampDelay } from "../../core/base/timer.ts";
-import { hasAddress } from "../delegate_ip.ts";
+import { checkIdentity, clockShiftMs } from "../election/moving.ts";
+import type { Answer, BackendView } from "../election/node.ts";
+import type { Adopt } from "../election/observation.ts";
+import { hasAddress } from "../host/delegate_ip.ts";
 import {
   type ClusterService,
   type ClusterView,
   HostSide,
   type HostSideOptions,
   type MovedPlace,
-} from "../host_side.ts";
-import type { IpcCommand } from "../ipc.ts";
-import { checkIdentity, clockShiftMs } from "../moving.ts";
-import type { Answer, BackendView } from "../node.ts";
-import type { Adopt } from "../observation.ts";
+} from "../host/host_side.ts";
+import type { IpcCommand } from "../protocol/ipc.ts";
 import { EtcdClient, type EtcdSettings } from "./client.ts";
 import { uninformedMembers } from "./detachment.ts";
 import {

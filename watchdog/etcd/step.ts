@@ -1,9 +1,9 @@
 /** The state during one event: the new member, and the effects in order. */
 
-import type { Answer, Notice } from "../node.ts";
-import { type QuorumFacts, quorumStatus, votesNeeded } from "../quorum.ts";
-import type { QuorumStatus } from "../states.ts";
-import { finderIn, type Row } from "../transitions.ts";
+import type { Answer, Notice } from "../election/node.ts";
+import { type QuorumFacts, quorumStatus, votesNeeded } from "../election/quorum.ts";
+import { finderIn, type Row } from "../election/transitions.ts";
+import type { QuorumStatus } from "../protocol/states.ts";
 import type {
   HeldLease,
   Member,

@@ -3,12 +3,12 @@
  * out come the member as it is then and what is to be done. Its states are in `MEMBER_TRANSITIONS` (step.ts).
  */
 
-import { isNewDetachment } from "../backends.ts";
-import { isDown, NO_SECRETS } from "../bodies.ts";
-import type { IpcCommand, ListedNode, NodeList } from "../ipc.ts";
-import { argumentOf, CLUSTER_COMMANDS, effectOf, FOLLOW_LOCK } from "../ipc_requests.ts";
-import type { BackendView } from "../node.ts";
-import { stateNumber } from "../states.ts";
+import { isNewDetachment } from "../election/backends.ts";
+import { argumentOf, CLUSTER_COMMANDS, effectOf, FOLLOW_LOCK } from "../election/ipc_requests.ts";
+import type { BackendView } from "../election/node.ts";
+import { isDown, NO_SECRETS } from "../protocol/bodies.ts";
+import type { IpcCommand, ListedNode, NodeList } from "../protocol/ipc.ts";
+import { stateNumber } from "../protocol/states.ts";
 import { confirmDetachment } from "./detachment.ts";
 import {
   confirmRecovery,

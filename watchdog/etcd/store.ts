@@ -3,8 +3,8 @@
  * all records, so that a member always sees the state of one moment.
  */
 
-import type { BackendStatus, FailoverFunction } from "../bodies.ts";
-import type { VoteObject } from "../consensus.ts";
+import type { VoteObject } from "../election/consensus.ts";
+import type { BackendStatus, FailoverFunction } from "../protocol/bodies.ts";
 
 export type Entry = {
   /** The key without the prefix. */

@@ -4,10 +4,10 @@
  * order for the leader, who removes it before carrying it out.
  */
 
-import { type FailoverResult, type FunctionCall, REQUEST_FLAGS } from "../bodies.ts";
-import { judge } from "../consensus.ts";
-import { isFailoverFunction } from "../ipc_requests.ts";
-import { consensusTimeoutS } from "../pool_config.ts";
+import { judge } from "../election/consensus.ts";
+import { isFailoverFunction } from "../election/ipc_requests.ts";
+import { type FailoverResult, type FunctionCall, REQUEST_FLAGS } from "../protocol/bodies.ts";
+import { consensusTimeoutS } from "../protocol/pool_config.ts";
 import type { Purpose, TakenOrder } from "./member.ts";
 import { isMine, READ_MS, resign } from "./place.ts";
 import type { Step } from "./step.ts";

@@ -1,6 +1,5 @@
 /** What a pgpool that keeps its cluster's state in etcd makes of an etcd that fails in unusual ways. */
 import { describe, expect, test } from "bun:test";
-import { NO_SECRETS, REQUEST_FLAGS } from "../../../watchdog/bodies.ts";
 import {
   initialMember,
   type Member,
@@ -10,7 +9,8 @@ import {
 import { leavingMember, reasonToStay } from "../../../watchdog/etcd/moving.ts";
 import { stepMember } from "../../../watchdog/etcd/steps.ts";
 import { KEYS, type StoreAnswer, type StoreRequest } from "../../../watchdog/etcd/store.ts";
-import type { IpcCommand } from "../../../watchdog/ipc.ts";
+import { NO_SECRETS, REQUEST_FLAGS } from "../../../watchdog/protocol/bodies.ts";
+import type { IpcCommand } from "../../../watchdog/protocol/ipc.ts";
 import { VirtualTime } from "../simulation/time.ts";
 import { PlayedEtcd } from "./played_etcd.ts";
 import { EtcdWorld, rulesOf } from "./world.ts";

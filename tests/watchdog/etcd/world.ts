@@ -4,9 +4,9 @@
  * time from one seed.
  */
 
-import { attachAfterQuorum, syncBackends } from "../../../watchdog/backends.ts";
-import { NO_SECRETS, REQUEST_FLAGS } from "../../../watchdog/bodies.ts";
-import { requesterAction } from "../../../watchdog/consensus.ts";
+import { attachAfterQuorum, syncBackends } from "../../../watchdog/election/backends.ts";
+import { requesterAction } from "../../../watchdog/election/consensus.ts";
+import type { Answer, Notice } from "../../../watchdog/election/node.ts";
 import {
   initialMember,
   type Member,
@@ -17,8 +17,8 @@ import {
 import { leavingMember, reasonToStay } from "../../../watchdog/etcd/moving.ts";
 import { stepMember } from "../../../watchdog/etcd/steps.ts";
 import { type StoreAnswer, type StoreRequest, storeOf } from "../../../watchdog/etcd/store.ts";
-import type { IpcCommand } from "../../../watchdog/ipc.ts";
-import type { Answer, Notice } from "../../../watchdog/node.ts";
+import { NO_SECRETS, REQUEST_FLAGS } from "../../../watchdog/protocol/bodies.ts";
+import type { IpcCommand } from "../../../watchdog/protocol/ipc.ts";
 import { randomOf } from "../../random.ts";
 import { initialRules, poolConfigOf } from "../simulation/config.ts";
 import { VirtualTime } from "../simulation/time.ts";

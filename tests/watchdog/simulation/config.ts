@@ -1,7 +1,7 @@
 /** The configuration of simulated nodes. */
 
-import type { WatchdogRules } from "../../../watchdog/node.ts";
-import type { PoolConfig } from "../../../watchdog/pool_config.ts";
+import type { WatchdogRules } from "../../../watchdog/election/node.ts";
+import type { PoolConfig } from "../../../watchdog/protocol/pool_config.ts";
 
 /** The defaults of the other parameters. */
 export const initialRules = {

@@ -5,7 +5,7 @@
 import { expect, test } from "bun:test";
 import { readdirSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { STRICT_LEASE } from "../../../watchdog/node.ts";
+import { STRICT_LEASE } from "../../../watchdog/election/node.ts";
 import { disagreement, Invariants } from "./invariants.ts";
 import { World } from "./world.ts";
 

@@ -5,7 +5,7 @@
  * `SIM_SEED=n SIM_RUNS=1000` plays others; a failure prints its seed and the story that led to it.
  */
 import { describe, expect, test } from "bun:test";
-import { type Lease, STRICT_LEASE } from "../../../watchdog/node.ts";
+import { type Lease, STRICT_LEASE } from "../../../watchdog/election/node.ts";
 import { play } from "./trouble.ts";
 
 const { SIM_SEED, SIM_RUNS } = process.env;

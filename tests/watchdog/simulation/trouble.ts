@@ -1,6 +1,6 @@
 /** Causes failures in a simulated cluster: first many from a seed, then none. */
 
-import type { Lease } from "../../../watchdog/node.ts";
+import type { Lease } from "../../../watchdog/election/node.ts";
 import { randomOf } from "../../random.ts";
 import { disagreement, Invariants } from "./invariants.ts";
 import { CALM, type Weather } from "./network.ts";

@@ -4,11 +4,10 @@
  * Nothing but the status of the backends is saved by a node that crashes.
  */
 
-import { attachAfterQuorum, syncBackends } from "../../../watchdog/backends.ts";
-import { NO_SECRETS, REQUEST_FLAGS } from "../../../watchdog/bodies.ts";
-import { requesterAction } from "../../../watchdog/consensus.ts";
-import { stepWatchdog } from "../../../watchdog/election.ts";
-import { leaving, movedIn, reasonToStay } from "../../../watchdog/moving.ts";
+import { attachAfterQuorum, syncBackends } from "../../../watchdog/election/backends.ts";
+import { requesterAction } from "../../../watchdog/election/consensus.ts";
+import { stepWatchdog } from "../../../watchdog/election/election.ts";
+import { leaving, movedIn, reasonToStay } from "../../../watchdog/election/moving.ts";
 import {
   type Answer,
   initialWatchdog,
@@ -19,9 +18,10 @@ import {
   type WatchdogEffect,
   type WatchdogEvent,
   type WatchdogRules,
-} from "../../../watchdog/node.ts";
-import { isInRecovery } from "../../../watchdog/recovery.ts";
-import { decodePacket, encodePacket, type Packet } from "../../../watchdog/wire.ts";
+} from "../../../watchdog/election/node.ts";
+import { isInRecovery } from "../../../watchdog/election/recovery.ts";
+import { NO_SECRETS, REQUEST_FLAGS } from "../../../watchdog/protocol/bodies.ts";
+import { decodePacket, encodePacket, type Packet } from "../../../watchdog/protocol/wire.ts";
 import { randomOf } from "../../random.ts";
 import { initialRules, poolConfigOf } from "./config.ts";
 import { type Connection, Network } from "./network.ts";

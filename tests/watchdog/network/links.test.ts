@@ -1,0 +1,112 @@
+/** With `wd_ssl` a node is known by its certificate, whatever it says and whichever side has dialled. */
+import { afterAll, beforeAll, expect, test } from "bun:test";
+import { mkdtempSync, rmSync } from "node:fs";
+import { createServer } from "node:net";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { connect } from "node:tls";
+import type { WatchdogEvent } from "../../../watchdog/election/node.ts";
+import { Links, type WatchdogTls } from "../../../watchdog/network/links.ts";
+import { encodePacket } from "../../../watchdog/protocol/wire.ts";
+import { freePort } from "../../cluster/machine.ts";
+import { type Certificates, makeCertificates, type Pair } from "../../runtime/certificates.ts";
+import { infoOf } from "../node.ts";
+
+const directory = mkdtempSync(join(tmpdir(), "links-"));
+let certificates: Certificates;
+beforeAll(() => {
+  certificates = makeCertificates(directory);
+});
+const opened: Links[] = [];
+afterAll(async () => {
+  await Promise.all(opened.map((links) => links.close()));
+  rmSync(directory, { recursive: true, force: true });
+});
+
+const tlsOf = (pair: Pair): WatchdogTls => ({ ...pair, ca: certificates.ca });
+
+/** Of a node that knows one other, which is node 0 on localhost at `port`. */
+function linksOf(pair: Pair, port: number, happen: (event: WatchdogEvent) => void): Links {
+  const links = new Links({
+    host: "localhost",
+    port,
+    remotes: [{ id: 0, hostname: "localhost", wdPort: port, pgpoolPort: 9999 }],
+    tls: tlsOf(pair),
+    happen,
+    observedBy: (socket) => socket.destroy(),
+    provesAbsence: async () => false,
+    addressesOf: async () => [],
+    complain: () => {},
+  });
+  opened.push(links);
+  return links;
+}
+
+test("what a node has said is of no use to who has another host's certificate", async () => {
+  const port = await freePort();
+  const heard: string[] = [];
+  const links = linksOf(certificates.server, port, (event) => {
+    heard.push(event.kind);
+    if (event.kind === "stranger") links.perform({ ...event, kind: "hang_up" });
+  });
+  await links.listen();
+  const recorded = encodePacket({
+    id: 1,
+    message: { kind: "add_node", info: infoOf(0, "LOADING") },
+  });
+  const say = (pair: Pair) =>
+    new Promise<void>((resolve) => {
+      const socket = connect({ host: "localhost", port, ...tlsOf(pair) });
+      socket.on("error", () => {}); // its end is told by "close"
+      socket.once("close", () => resolve());
+      socket.resume();
+      socket.write(recorded);
+    });
+  await say(certificates.client);
+  expect(heard).toEqual([]);
+  await say(certificates.server);
+  expect(heard).toEqual(["stranger"]);
+});
+
+test("who answers in a node's place with another host's certificate is not that node", async () => {
+  const dial = async (pair: Pair) => {
+    const port = await freePort();
+    await linksOf(pair, port, () => {}).listen();
+    return await new Promise<string>((resolve) => {
+      const dialling = linksOf(certificates.server, port, ({ kind }) => resolve(kind));
+      dialling.perform({ kind: "dial", node: 0 });
+    });
+  };
+  expect(await dial(certificates.client)).toBe("outbound_failed");
+  expect(await dial(certificates.server)).toBe("outbound_opened");
+});
+
+test("a node is gone that closes its connections just before it stops listening", async () => {
+  const port = await freePort();
+  const server = createServer((socket) => {
+    socket.destroy();
+    setTimeout(() => server.close(), 10);
+  });
+  await new Promise<void>((resolve) => server.listen(port, "127.0.0.1", resolve));
+  const heard: WatchdogEvent["kind"][] = [];
+  await new Promise<void>((resolve) => {
+    const links = new Links({
+      host: "127.0.0.1",
+      port: 0,
+      remotes: [{ id: 0, hostname: "127.0.0.1", wdPort: port, pgpoolPort: 9999 }],
+      tls: undefined,
+      happen: ({ kind }) => {
+        heard.push(kind);
+        if (kind === "outbound_closed") links.perform({ kind: "dial", node: 0 });
+        if (heard.length === 3) resolve();
+      },
+      observedBy: (socket) => socket.destroy(),
+      provesAbsence: async () => true,
+      addressesOf: async () => [],
+      complain: () => {},
+    });
+    opened.push(links);
+    links.perform({ kind: "dial", node: 0 });
+  });
+  expect(heard).toEqual(["outbound_opened", "outbound_closed", "outbound_failed"]);
+});

@@ -1,0 +1,111 @@
+/** Who comes as a node is one when he comes from its host, or when the node itself says so. */
+import { expect, test } from "bun:test";
+import { UnverifiedPeers } from "../../../watchdog/network/unverified_peers.ts";
+import type { Packet, ReceivedMessage } from "../../../watchdog/protocol/wire.ts";
+import { infoOf } from "../node.ts";
+
+const hello: Packet = { id: 1, message: { kind: "add_node", info: infoOf(0, "LEADER") } };
+const info = (id: number): Packet => ({
+  id,
+  message: { kind: "node_info", info: infoOf(0, "LEADER") },
+});
+const packet = (kind: "request_info" | "declare_coordinator"): Packet => ({
+  id: 9,
+  message: { kind },
+});
+
+/** Node 0 is "h0", whose addresses these are; connection 5 comes from `address`. */
+function gate(address: string, addresses: readonly string[] = ["10.0.0.1", "10.0.0.2"]) {
+  const events: string[] = [];
+  const questions: (readonly number[])[] = [];
+  const newcomers = new UnverifiedPeers({
+    remotes: [{ id: 0, hostname: "h0", wdPort: 9000, pgpoolPort: 9999 }],
+    addressesOf: async () => addresses,
+    admit: ({ number }, packets) =>
+      void events.push(`admit ${number}: ${packets.map(({ message }) => wordOf(message)).join()}`),
+    sendAway: ({ number }) => void events.push(`send ${number} away`),
+    question: (_, ids) => void questions.push(ids),
+    doubt: (node, ids) => void events.push(`doubt ${node}: ${ids.join()}`),
+  });
+  const hear = async (...packets: readonly Packet[]) => {
+    for (const each of packets) newcomers.hear({ number: 5, address }, each);
+    await Promise.resolve();
+  };
+  return { newcomers, hear, events, questions };
+}
+
+const wordOf = ({ kind }: ReceivedMessage) => kind;
+
+test("who comes from an address of the node's host is let in, with all that he has said", async () => {
+  const { hear, events, questions } = gate("10.0.0.2");
+  await hear(hello, packet("request_info"));
+  expect(events).toEqual(["admit 5: add_node,request_info"]);
+  expect(questions).toEqual([]);
+});
+
+test("where our own connection with the node has led, it comes from, though no name resolves", async () => {
+  const { newcomers, hear, events } = gate("10.0.0.9", []);
+  newcomers.opened(0, "10.0.0.9");
+  await hear(hello);
+  expect(events).toEqual(["admit 5: add_node"]);
+});
+
+test("who comes from elsewhere is let in when he has answered what the node was asked", async () => {
+  const { newcomers, hear, events, questions } = gate("10.9.9.9");
+  await hear(hello);
+  expect(events.splice(0)).toEqual(["doubt 0: "]);
+  const [asked = []] = questions;
+  newcomers.opened(0, "10.0.0.1"); // what was sent before may be lost
+  expect(questions).toEqual([asked, asked]);
+  expect(events.splice(0)).toEqual(["doubt 0: "]);
+
+  const [one = -1, other = -1] = asked;
+  await hear(info(3), packet("declare_coordinator"), info(one), info(one));
+  expect(events).toEqual([]);
+  await hear(info(other));
+  const said = "add_node,node_info,declare_coordinator,node_info,node_info,node_info";
+  expect(events).toEqual([`admit 5: ${said}`]);
+});
+
+test("an observer is let in from the node's host, or from where the node has answered before", async () => {
+  const observe: Packet = { id: 0, message: { kind: "observe", info: infoOf(0, "STANDBY") } };
+  const atHome = gate("10.0.0.2");
+  await atHome.hear(observe);
+  expect(atHome.events).toEqual(["admit 5: observe"]);
+
+  const { hear, events, questions } = gate("10.9.9.9");
+  await hear(observe);
+  expect([events, questions]).toEqual([["send 5 away"], []]);
+  await hear(hello);
+  await hear(...questions.flat().map(info), observe);
+  expect(events.at(-1)).toBe("admit 5: observe");
+});
+
+test("who cannot answer is never let in, whatever he says", async () => {
+  const { newcomers, hear, events } = gate("10.9.9.9");
+  await hear(hello, info(1), packet("declare_coordinator"));
+  await hear(info(2), info(3), hello);
+  expect(events).toEqual(["doubt 0: "]);
+  expect(newcomers.giveUp(5)?.message).toBe('"10.9.9.9" is not watchdog node 0, as which it comes');
+  expect(newcomers.giveUp(5)).toBeUndefined();
+
+  await hear(hello);
+  events.length = 0;
+  for (let id = 0; events.length === 0 && id < 100; id++) await hear(info(id));
+  expect(events).toEqual(["send 5 away"]);
+});
+
+test("two nodes that doubt each other both hear who the other is", async () => {
+  const { newcomers, hear, events } = gate("10.9.9.9");
+  await hear(hello);
+  await hear(packet("request_info"));
+  newcomers.opened(0, "10.0.0.1");
+  expect(events).toEqual(["doubt 0: ", "doubt 0: 9", "doubt 0: 9"]);
+});
+
+test("who names no node that there is, or says something else first, is the machine's to refuse", async () => {
+  const { hear, events } = gate("10.9.9.9");
+  await hear({ id: 1, message: { kind: "add_node", info: infoOf(7, "LEADER") } });
+  await hear(packet("declare_coordinator"));
+  expect(events).toEqual(["admit 5: add_node", "admit 5: declare_coordinator"]);
+});

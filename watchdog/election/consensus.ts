@@ -1,0 +1,130 @@
+/**
+ * Votes on failovers. The leader has a record for each question with the votes on it. A node votes by
+ * sending the same request.
+ */
+
+import { type FailoverFunction, type FailoverResult, REQUEST_FLAGS } from "../protocol/bodies.ts";
+import type { QuorumStatus } from "../protocol/states.ts";
+
+export type Question = {
+  readonly name: FailoverFunction;
+  readonly nodes: readonly number[];
+  readonly flags: number;
+};
+
+export type VoteObject = Question & {
+  /**
+   * pgpool node ids in the order of their votes. An id is repeated only with
+   * allow_multiple_failover_requests_from_node.
+   */
+  readonly voters: readonly number[];
+  readonly since: number;
+};
+
+export type ConsensusRules = {
+  readonly failoverWhenQuorumExists: boolean;
+  readonly failoverRequireConsensus: boolean;
+  /** allow_multiple_failover_requests_from_node. */
+  readonly allowMultipleRequests: boolean;
+  readonly votesNeeded: number;
+  readonly quorum: QuorumStatus;
+};
+
+/** Three questions for each possible backend. With more the oldest one is removed. */
+const QUESTIONS_MAX = 3 * 128;
+
+export type Verdict = {
+  readonly result: Extract<
+    FailoverResult,
+    "PROCEED" | "NO_QUORUM" | "BUILDING_CONSENSUS" | "CONSENSUS_MAY_FAIL"
+  >;
+  /** The flags of the first vote, when there is a consensus. */
+  readonly flags: number;
+  readonly votes: readonly VoteObject[];
+};
+
+/** The leader's decision on a node's request, and the remaining votes. */
+export function judge(
+  rules: ConsensusRules,
+  votes: readonly VoteObject[],
+  question: Question,
+  voter: number,
+  now: number,
+): Verdict {
+  const { flags } = question;
+  if (!rules.failoverWhenQuorumExists) return { result: "PROCEED", flags, votes };
+  if ((flags & REQUEST_FLAGS.confirmed) !== 0) return { result: "PROCEED", flags, votes };
+  if (rules.quorum < 0) return { result: "NO_QUORUM", flags, votes };
+  if (!rules.failoverRequireConsensus) return { result: "PROCEED", flags, votes };
+
+  const before = votes.find((vote) => isSameQuestion(vote, question));
+  const others = votes.filter((vote) => vote !== before);
+  const voters = before?.voters ?? [];
+  const isRepeated = voters.includes(voter);
+  const counted = isRepeated && !rules.allowMultipleRequests ? voters : [...voters, voter];
+  const object: VoteObject = before
+    ? { ...before, voters: counted }
+    : { ...question, voters: counted, since: now };
+  if (counted.length >= rules.votesNeeded) {
+    return { result: "PROCEED", flags: object.flags, votes: others };
+  }
+  return {
+    result:
+      isRepeated && !rules.allowMultipleRequests ? "CONSENSUS_MAY_FAIL" : "BUILDING_CONSENSUS",
+    flags,
+    votes: [...others, object].slice(-QUESTIONS_MAX),
+  };
+}
+
+function isSameQuestion(a: Question, b: Question): boolean {
+  const sorted = ({ nodes }: Question) => [...new Set(nodes)].sort((x, y) => x - y).join();
+  return a.name === b.name && sorted(a) === sorted(b);
+}
+
+/** Separates the votes that have expired from the others. */
+export function expireVotes(
+  votes: readonly VoteObject[],
+  timeoutMs: number,
+  now: number,
+): { readonly open: readonly VoteObject[]; readonly expired: readonly VoteObject[] } {
+  const isOpen = ({ since }: VoteObject) => now - since < timeoutMs;
+  return { open: votes.filter(isOpen), expired: votes.filter((vote) => !isOpen(vote)) };
+}
+
+/** What the pgpool that has sent the request does with the answer. */
+export type RequesterAction =
+  | "do_it"
+  /** It does not use the backend until there is a quorum or the backend answers again. */
+  | "quarantine"
+  /** Another pgpool does it, or may still agree. The result comes with the leader's status. */
+  | "wait"
+  /** It asks again after a second, at most ten times. */
+  | "retry"
+  | "cancelled"
+  /** The operator gets an error. */
+  | "refused";
+
+export function requesterAction(name: FailoverFunction, result: FailoverResult): RequesterAction {
+  const isFailback = name === "FAILBACK_REQUEST";
+  switch (result) {
+    case "PROCEED":
+      return "do_it";
+    case "NO_QUORUM":
+    case "CONSENSUS_MAY_FAIL":
+      if (name === "DEGENERATE_BACKEND_REQUEST") return "quarantine";
+      return isFailback ? "refused" : "cancelled";
+    case "BUILDING_CONSENSUS":
+      return isFailback ? "refused" : "wait";
+    case "WILL_BE_DONE":
+      return "wait";
+    case "TRANSITION":
+      return "retry";
+    case "ERROR":
+    case "SUCCESS":
+    case "NOT_ALLOWED":
+    case "INVALID_FUNCTION":
+    case "LEADER_REJECTED":
+    case "TIMEOUT":
+      return isFailback ? "refused" : "cancelled";
+  }
+}

@@ -1,0 +1,31 @@
+/** Decides what a pgpool does when the leader falls silent during the failover of the primary. */
+
+import { nodeId } from "../../core/base/state.ts";
+import type { FailoverRequest } from "../../core/cluster/failover_request.ts";
+import type { DetachedPrimary } from "../protocol/bodies.ts";
+
+/** A failover that another pgpool has begun. */
+export type LeadersFailover = {
+  readonly detached: DetachedPrimary;
+  /** The leader's last status as a text, and when it came, in milliseconds. */
+  readonly told: string;
+  readonly heardAt: number;
+  /** What this pgpool has begun since. */
+  readonly begun?: FailoverRequest["kind"];
+};
+
+/** An election takes less time than this. */
+const SILENCE_MS = 10_000;
+
+/** The next leader resumes the failover. A pgpool without a leader or a quorum only searches for the primary. */
+export function requestAfterSilence(
+  { detached, heardAt, begun }: LeadersFailover,
+  isLeader: boolean,
+  now: number,
+): FailoverRequest | undefined {
+  if (begun === "resume") return undefined;
+  const { node, byOperator } = detached;
+  if (isLeader) return { kind: "resume", node: nodeId(node), byOperator };
+  const isDue = begun === undefined && now - heardAt >= SILENCE_MS;
+  return isDue ? { kind: "find", lost: undefined } : undefined;
+}

@@ -1,0 +1,59 @@
+/** Computes the quorum, the number of votes for a failover, and which of two leaders stays. */
+
+import type { QuorumStatus, StateName } from "../protocol/states.ts";
+
+/** The facts on which the quorum depends. */
+export type QuorumFacts = {
+  /** The number of other nodes that are members. */
+  readonly remotes: number;
+  /** enable_consensus_with_half_votes. */
+  readonly halfVotes: boolean;
+};
+
+/** The number of standbys with which the leader has exactly half of the nodes, or the smallest majority. */
+const standbysWanted = ({ remotes }: QuorumFacts): number => Math.trunc(remotes / 2);
+
+/** `standbys` is the number of this leader's standbys. */
+export function quorumStatus(quorumFacts: QuorumFacts, standbys: number): QuorumStatus {
+  const wanted = standbysWanted(quorumFacts);
+  if (standbys !== wanted) return standbys > wanted ? 1 : -1;
+  // With an even number of other nodes, half of these and the leader are a majority.
+  if (quorumFacts.remotes % 2 === 0) return 1;
+  return quorumFacts.halfVotes ? 0 : -1;
+}
+
+/** The number of nodes that must agree on a failover, including the leader. */
+export function votesNeeded(quorumFacts: QuorumFacts): number {
+  const isEvenCluster = quorumFacts.remotes % 2 === 1;
+  return standbysWanted(quorumFacts) + 1 + (isEvenCluster && !quorumFacts.halfVotes ? 1 : 0);
+}
+
+/** The properties of a leader that are compared when there are two. */
+export type LeaderClaim = {
+  readonly state: StateName;
+  readonly escalated: boolean;
+  readonly quorumStatus: QuorumStatus;
+  readonly standbys: number;
+  /** When it became the leader, by this node's clock; undefined when it is unknown. */
+  readonly since: number | undefined;
+};
+
+/**
+ * Compares two leaders. The first difference decides, and the local node stays if there is none. In
+ * Pgpool-II 4.3.5 both give up while it is unknown how long the other one has been the leader, and then a
+ * node without standbys may win. Here that time counts only when everything else is equal.
+ */
+export function compareLeaders(local: LeaderClaim, other: LeaderClaim): "local" | "other" | "open" {
+  if (other.state !== "LEADER") return "open";
+  const differences = [
+    Number(local.escalated) - Number(other.escalated),
+    local.quorumStatus - other.quorumStatus,
+    local.standbys - other.standbys,
+  ];
+  let decisive = differences.find((difference) => difference !== 0);
+  if (decisive === undefined) {
+    if (other.since === undefined || local.since === undefined) return "open";
+    decisive = other.since - local.since;
+  }
+  return decisive < 0 ? "other" : "local";
+}

@@ -1,0 +1,46 @@
+/** Converts answers of the state machine to replies on the watchdog's Unix socket. */
+
+import type { Answer } from "../election/node.ts";
+import { encodeBackendStatus, encodeFailoverResult } from "../protocol/bodies.ts";
+import {
+  BAD,
+  IN_TRANSITION,
+  type IpcReply,
+  nodeListBody,
+  okReply,
+  unknownClusterCommand,
+  variableBody,
+} from "../protocol/ipc.ts";
+
+/**
+ * Undefined when nothing is sent and the connection stays open: Pgpool-II 4.3.5 promises later messages
+ * there, and never sends any. The status of the backends is passed on as it was received, without the NUL
+ * at the end of other bodies.
+ */
+export function replyOf(answer: Answer): IpcReply | undefined {
+  switch (answer.kind) {
+    case "ok":
+      return okReply();
+    case "bad":
+      return BAD;
+    case "in_transition":
+      return IN_TRANSITION;
+    case "silence":
+      return { kind: "silence" };
+    case "unknown_command":
+      return unknownClusterCommand;
+    case "kept_open":
+      return undefined;
+    case "failover_result":
+      return okReply(encodeFailoverResult(answer.result));
+    case "backend_status":
+      return okReply(encodeBackendStatus(answer.status));
+    case "variable":
+      return okReply(variableBody(answer.value));
+    case "node_list":
+      return okReply(nodeListBody(answer.list));
+    case "follow_lock":
+      // Only this pgpool asks for the lock. On the socket this is APPLY_LOCK_ON_STANDBY.
+      return answer.granted ? okReply() : IN_TRANSITION;
+  }
+}

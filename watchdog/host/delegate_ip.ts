@@ -1,0 +1,406 @@
+/**
+ * The delegate IP (virtual address). Escalation brings it up on this host, and de-escalation takes it down.
+ * Their commands run in the background, one after the other, and the last request decides the final state.
+ */
+
+import { type ChildProcess, spawn, spawnSync } from "node:child_process";
+import { existsSync } from "node:fs";
+import { setTimeout as delay } from "node:timers/promises";
+import { ConfigError } from "../../core/base/errors.ts";
+import type { Log } from "../../core/base/ports.ts";
+import { clampDelay } from "../../core/base/timer.ts";
+import type { Config } from "../../core/config/schema.ts";
+import { STRICT_LEASE } from "../election/node.ts";
+import { viewNetworkIfPossible } from "./interfaces.ts";
+import { type Program, runProgram } from "./programs.ts";
+
+export type EscalationSettings = Pick<
+  Config,
+  | "delegate_ip"
+  | "if_cmd_path"
+  | "if_up_cmd"
+  | "if_down_cmd"
+  | "arping_path"
+  | "arping_cmd"
+  | "ping_path"
+  | "wd_escalation_command"
+  | "wd_de_escalation_command"
+> &
+  Partial<Pick<Config, "wd_leader_lease" | "wd_store" | "wd_etcd_lease">>;
+
+/** The most words of a command in 4.x. */
+const WORDS_MAX = 23;
+/** How long an escalation waits for the end of a de-escalation, and vice versa. */
+const TURN_LIMIT_MS = 5000;
+const PING_ROUNDS = 3;
+/** The pause between two announcements of the address. Neighbours ignore those in the second after a change. */
+const ANNOUNCEMENT_MS = 1000;
+
+/** The program and arguments of a command. It is split at blanks, and runs without a shell. */
+export function interfaceCommand(
+  text: string,
+  directory: string,
+  address: string,
+  exists: (path: string) => boolean = existsSync,
+): Program {
+  const [first = "", ...args] = text
+    .replaceAll("$_IP_$", address)
+    .split(" ")
+    .filter((word) => word !== "")
+    .slice(0, WORDS_MAX);
+  const file = first.startsWith("/") ? first : `${directory}/${first}`;
+  return { file: whereItIs(file, exists), args: args.map((word) => whereItIs(word, exists)) };
+}
+
+const SYSTEM_DIRECTORIES = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"];
+
+/**
+ * Replaces the path of a system program by the one on this machine: `arping` is in /usr/bin in Debian, and
+ * in /usr/sbin in Red Hat. It may follow `sudo`, so all words are examined.
+ */
+function whereItIs(word: string, exists: (path: string) => boolean): string {
+  const name = /^(?:\/usr)?\/s?bin\/([^/]+)$/.exec(word)?.[1];
+  if (name === undefined || exists(word)) return word;
+  const paths = SYSTEM_DIRECTORIES.map((directory) => `${directory}/${name}`);
+  return paths.find(exists) ?? word;
+}
+
+/** @throws ConfigError when delegate_ip is set and a program for it is missing */
+export function checkInterfaceCommands(settings: EscalationSettings): void {
+  const { delegate_ip: address, if_up_cmd, if_down_cmd, arping_cmd } = settings;
+  if (address === "" || if_up_cmd.startsWith("/")) return;
+  const commands = [
+    ["if_up_cmd", if_up_cmd, settings.if_cmd_path],
+    ["if_down_cmd", if_down_cmd, settings.if_cmd_path],
+    ["arping_cmd", arping_cmd, settings.arping_path],
+  ] as const;
+  for (const [name, text, directory] of commands) {
+    const { file } = interfaceCommand(text, directory, address);
+    if (existsSync(file)) continue;
+    throw new ConfigError(`invalid configuration for ${name} parameter`, {
+      detail: `"${file}" does not exist`,
+    });
+  }
+}
+
+/** Whether an interface of this host has the address. True also when there is no file descriptor to find out. */
+export function hasAddress(address: string): boolean {
+  return viewNetworkIfPossible([])?.addresses.includes(address) ?? true;
+}
+
+/**
+ * Half of the time after which the next leader may bring the address up, in milliseconds. Undefined without a lease, as
+ * the next leader does not wait then.
+ */
+function graceMs({
+  wd_store,
+  wd_etcd_lease = 0,
+  wd_leader_lease,
+}: EscalationSettings): number | undefined {
+  if (wd_store === "etcd") return (wd_etcd_lease * 1000) / 6;
+  return wd_leader_lease ? (STRICT_LEASE.promiseMs - STRICT_LEASE.leaseMs) / 2 : undefined;
+}
+
+export class DelegateIp {
+  readonly #settings: () => EscalationSettings;
+  readonly #log: Log;
+  readonly #turnLimitMs: number;
+  #wanted: "up" | "down" = "down";
+  /** Is aborted when the address is not wanted any more. */
+  #wish = new AbortController();
+  /** Whether the commands have brought the address up and not taken it down since. */
+  #isUp = false;
+  #job: Promise<void> = Promise.resolve();
+  #working = 0;
+  #guard: ChildProcess | undefined;
+
+  constructor(settings: () => EscalationSettings, log: Log, turnLimitMs = TURN_LIMIT_MS) {
+    this.#settings = settings;
+    this.#log = log;
+    this.#turnLimitMs = turnLimitMs;
+  }
+
+  /**
+   * Whether the address should be up and no command is running. If it is missing then, something else has
+   * removed it.
+   */
+  get isSettledUp(): boolean {
+    return this.#wanted === "up" && this.#working === 0;
+  }
+
+  /** Removes an address that an earlier process has left when it was killed. */
+  async releaseStale(): Promise<void> {
+    const { delegate_ip: address } = this.#settings();
+    if (address === "" || !hasAddress(address)) return;
+    const message = `the delegate IP "${address}" is still here from before: releasing it`;
+    this.#log.write("LOG", message);
+    await this.#takeDown();
+  }
+
+  escalate(): void {
+    this.#want("up");
+    this.#enqueue("de-escalation", "escalation", async () => {
+      this.#log.write("LOG", "watchdog: escalation started");
+      await this.#runShell("wd_escalation_command");
+      await this.#bringUp();
+    });
+  }
+
+  deEscalate(): void {
+    this.#want("down");
+    let early: Promise<void> | undefined;
+    const hurry = () => {
+      if (this.#wanted === "up" || !this.#isUp) return;
+      this.#log.write(
+        "WARNING",
+        "the delegate IP is released before the other commands have ended",
+        {
+          detail: "the next leader may take it soon",
+        },
+      );
+      early = this.#takeDown();
+    };
+    const limitMs = graceMs(this.#settings());
+    const late = limitMs === undefined ? undefined : setTimeout(hurry, clampDelay(limitMs));
+    this.#enqueue("escalation", "de-escalation", async () => {
+      this.#log.write("LOG", "watchdog: de-escalation started");
+      await this.#runShell("wd_de_escalation_command");
+      clearTimeout(late);
+      await (early ?? this.#takeDown());
+    });
+  }
+
+  /** Nobody waits for the end of an escalation that has only to announce and check the address. */
+  #want(wanted: "up" | "down"): void {
+    this.#wanted = wanted;
+    if (wanted === "down") this.#wish.abort();
+    else if (this.#wish.signal.aborted) this.#wish = new AbortController();
+  }
+
+  /** Whether no command is running. */
+  get isSettled(): boolean {
+    return this.#working === 0;
+  }
+
+  /** Takes the address over from another process of this host. */
+  adopt(): void {
+    if (this.#settings().delegate_ip === "") return;
+    this.#want("up");
+    this.#isUp = true;
+    this.#postGuard();
+  }
+
+  /** Leaves the address to another process of this host. */
+  leave(): void {
+    this.#want("down");
+    this.#isUp = false;
+    this.#dismissGuard();
+  }
+
+  /** Brings the address up again after something else has removed it. */
+  restore(): void {
+    this.#enqueue("escalation", "escalation", () => this.#bringUp());
+  }
+
+  /** Resolves when the last request is done. */
+  async settled(): Promise<void> {
+    await this.#job;
+  }
+
+  /** For the end of the process, when asynchronous work is no longer possible. */
+  releaseNow(): void {
+    if (!this.#isUp) return;
+    this.#isUp = false;
+    const { file, args } = this.#downCommand();
+    const ended = spawnSync(file, args, { encoding: "utf8", timeout: TURN_LIMIT_MS });
+    // When the command cannot be started, as without file descriptors, the guard runs it after the exit.
+    if (!ended.pid && this.#guard !== undefined) return;
+    if (ended.status !== 0 && hasAddress(this.#settings().delegate_ip)) {
+      const why = ended.error?.message ?? `${ended.stdout}${ended.stderr}`.trim();
+      this.#log.write(
+        "WARNING",
+        `failed to release the delegate IP:"${this.#settings().delegate_ip}"`,
+        {
+          detail: `'if_down_cmd' failed: ${why}`,
+        },
+      );
+    }
+    this.#dismissGuard();
+  }
+
+  #enqueue(other: string, own: string, work: () => Promise<void>): void {
+    const before = this.#job;
+    const isFree = this.#working === 0;
+    this.#working++;
+    const job = async () => {
+      if (!isFree) {
+        const message = `waiting for ${other} process to exit before starting ${own}`;
+        this.#log.write("LOG", message);
+        if (!(await within(before, this.#turnLimitMs))) {
+          this.#log.write("WARNING", `starting the ${own} anyway`, {
+            detail: `${other} process does not exited in time`,
+          });
+        }
+      }
+      await work();
+    };
+    const done = job()
+      .catch((error: unknown) => {
+        const detail = error instanceof Error ? error.message : String(error);
+        this.#log.write("WARNING", `the ${own} failed`, { detail });
+      })
+      .then(() => {
+        this.#working--;
+      });
+    this.#job = Promise.all([before, done]).then(() => {});
+  }
+
+  async #runShell(name: "wd_escalation_command" | "wd_de_escalation_command"): Promise<void> {
+    const text = this.#settings()[name];
+    if (text === "") return;
+    const { code, output, why } = await runProgram({ file: "/bin/sh", args: ["-c", text] });
+    for (const line of output === "" ? [] : output.split("\n")) {
+      this.#log.write("LOG", `command output: ${line}`);
+    }
+    if (code === 0) {
+      this.#log.write("LOG", `watchdog: ${name} succeeded`);
+      return;
+    }
+    this.#log.write("WARNING", `watchdog: ${name} failed with exit status: ${code}`, {
+      detail: output === "" ? why : undefined,
+    });
+  }
+
+  async #bringUp(): Promise<void> {
+    const settings = this.#settings();
+    const { delegate_ip: address } = settings;
+    if (address === "" || this.#wanted !== "up") return;
+    this.#postGuard();
+    const up = interfaceCommand(settings.if_up_cmd, settings.if_cmd_path, address);
+    // This is set before the command runs, so that an exit in between takes the address down.
+    this.#isUp = true;
+    const raised = await runProgram(up);
+    // With a lease if_down_cmd may have run already, before the address was up.
+    this.#isUp = true;
+    if (this.#wanted !== "up") return await this.#takeDown();
+    if (raised.code !== 0 && !hasAddress(address)) {
+      this.#log.write("WARNING", "failed to acquire the delegate IP address", {
+        detail: `'if_up_cmd' failed: ${raised.why}`,
+      });
+      return;
+    }
+    const arping = interfaceCommand(settings.arping_cmd, settings.arping_path, address);
+    const told = await runProgram(arping);
+    const again = told.code === 0 ? this.#announceAgain(arping) : undefined;
+    const silence = told.code === 0 ? await this.#silence(address, settings.ping_path) : undefined;
+    if (told.code !== 0) {
+      this.#log.write("WARNING", "failed to acquire the delegate IP address", {
+        detail: `'arping_cmd' failed: ${told.why}`,
+      });
+    } else if (silence === undefined) {
+      this.#log.write("LOG", `successfully acquired the delegate IP:"${address}"`, {
+        detail: "'if_up_cmd' returned with success",
+      });
+    } else {
+      this.#log.write("WARNING", "failed to acquire the delegate IP address", {
+        detail: `the address does not answer: ${silence}`,
+      });
+    }
+    await again;
+    // De-escalation was requested meanwhile.
+    if (this.#wanted !== "up") await this.#takeDown();
+  }
+
+  /**
+   * A neighbour that has just heard from the last host of the address ignores the first announcement
+   * (locktime in arp(7)), and would go on writing to that host for seconds.
+   */
+  async #announceAgain(arping: Program): Promise<void> {
+    const { signal } = this.#wish;
+    await delay(ANNOUNCEMENT_MS, undefined, { signal }).catch(() => {}); // it is not wanted any more
+    if (!signal.aborted) await runProgram(arping, signal);
+  }
+
+  /** Undefined when the address answers, else the output of ping. */
+  async #silence(address: string, directory: string): Promise<string | undefined> {
+    let why = "";
+    for (let round = 0; round < PING_ROUNDS && this.#wanted === "up"; round++) {
+      const ping = { file: `${directory}/ping`, args: ["-q", "-c3", address] };
+      const answered = await runProgram(ping, this.#wish.signal);
+      if (answered.code === 0) return undefined;
+      why = answered.why;
+    }
+    return this.#wanted === "up" ? why : "it is not wanted any more";
+  }
+
+  async #takeDown(): Promise<void> {
+    const { delegate_ip: address } = this.#settings();
+    if (address === "" || !(this.#isUp || hasAddress(address))) return;
+    const { code, why, wasStarted } = await runProgram(this.#downCommand());
+    if (!wasStarted && this.#guard !== undefined) {
+      // The guard runs the command when its pipe is closed, for which this process needs no file descriptor.
+      this.#log.write(
+        "WARNING",
+        `the delegate IP:"${address}" is left to the waiting shell to release`,
+        {
+          detail: `'if_down_cmd' could not be started: ${why}`,
+        },
+      );
+      const guard = this.#guard;
+      this.#guard = undefined;
+      const ended = new Promise<void>((resolve) => guard.once("exit", () => resolve()));
+      guard.stdin?.end();
+      await within(ended, this.#turnLimitMs);
+    } else if (code === 0 || !hasAddress(address)) {
+      this.#log.write("LOG", `successfully released the delegate IP:"${address}"`, {
+        detail: "'if_down_cmd' returned with success",
+      });
+    } else {
+      this.#log.write("WARNING", `failed to release the delegate IP:"${address}"`, {
+        detail: `'if_down_cmd' failed: ${why}`,
+      });
+    }
+    this.#isUp = false;
+    this.#dismissGuard();
+  }
+
+  #downCommand(): Program {
+    const { if_down_cmd, if_cmd_path, delegate_ip } = this.#settings();
+    return interfaceCommand(if_down_cmd, if_cmd_path, delegate_ip);
+  }
+
+  /**
+   * Starts a shell that reads from a pipe of this process. If the pipe closes without a word, this process
+   * was killed, and the shell takes the address down.
+   */
+  #postGuard(): void {
+    if (this.#guard !== undefined) return;
+    const { file, args } = this.#downCommand();
+    const script = 'read word || exec "$@"';
+    const guard = spawn("/bin/sh", ["-c", script, "sh", file, ...args], {
+      stdio: ["pipe", "ignore", "inherit"], // the output of the command then goes to the log
+      detached: true, // signals to this process group must not reach it
+    });
+    guard.on("error", () => {}); // without this guard pgpool works as Pgpool-II does
+    if (guard.pid === undefined) return;
+    guard.stdin.on("error", () => {}); // it may have been killed
+    guard.once("exit", () => {
+      if (this.#guard === guard) this.#guard = undefined;
+    });
+    guard.unref();
+    this.#guard = guard;
+  }
+
+  #dismissGuard(): void {
+    this.#guard?.stdin?.end("released\n");
+    this.#guard = undefined;
+  }
+}
+
+async function within(work: Promise<void>, limitMs: number): Promise<boolean> {
+  const { promise: waited, resolve } = Promise.withResolvers<boolean>();
+  const timer = setTimeout(() => resolve(false), clampDelay(limitMs));
+  const isDone = await Promise.race([work.then(() => true), waited]);
+  clearTimeout(timer);
+  return isDone;
+}

@@ -1,0 +1,61 @@
+/**
+ * The client's side of the watchdog's Unix socket: one command, one answer, and the connection is
+ * over.
+ */
+
+import { connect } from "node:net";
+import { clampDelay } from "../../core/base/timer.ts";
+import { type IpcFrame, ipcCutter, ipcFrameOf } from "../protocol/ipc.ts";
+
+/** The time limit for a reply in milliseconds, as in Pgpool-II's programs. */
+const IPC_TIMEOUT_MS = 8000;
+
+export type IpcAnswer =
+  | { readonly kind: "frame"; readonly frame: IpcFrame }
+  /** The connection was closed without a reply, which is the answer to a report of a node's status. */
+  | { readonly kind: "silence" }
+  /** No watchdog listens, or the reply is invalid. */
+  | { readonly kind: "unreachable"; readonly reason: string };
+
+/**
+ * Sends the command in one write, because the watchdog of Pgpool-II stops while it waits for the rest of
+ * one.
+ */
+export function askOverIpc(
+  path: string,
+  request: Uint8Array,
+  timeoutMs: number = IPC_TIMEOUT_MS,
+): Promise<IpcAnswer> {
+  return new Promise((resolve) => {
+    const cutter = ipcCutter();
+    const socket = connect(path);
+    let heard = false;
+    const timer = setTimeout(() => {
+      finish({ kind: "unreachable", reason: `no answer within ${timeoutMs / 1000} s` });
+    }, clampDelay(timeoutMs));
+    const finish = (answer: IpcAnswer) => {
+      clearTimeout(timer);
+      socket.destroy();
+      resolve(answer);
+    };
+    socket.on("connect", () => socket.write(request));
+    socket.on("data", (chunk: Buffer) => {
+      heard = true;
+      try {
+        cutter.push(chunk);
+        const piece = cutter.next();
+        if (piece !== undefined) finish({ kind: "frame", frame: ipcFrameOf(piece) });
+      } catch (error) {
+        finish({ kind: "unreachable", reason: reasonOf(error) });
+      }
+    });
+    socket.on("error", (error) => finish({ kind: "unreachable", reason: reasonOf(error) }));
+    socket.on("close", () => {
+      const cut = { kind: "unreachable", reason: "the answer ends in its middle" } as const;
+      finish(heard ? cut : { kind: "silence" });
+    });
+  });
+}
+
+const reasonOf = (error: unknown): string =>
+  error instanceof Error ? error.message : String(error);

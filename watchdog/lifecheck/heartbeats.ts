@@ -1,0 +1,123 @@
+/** Sends and receives the heartbeats of the life check. */
+
+import { createSocket, type Socket } from "node:dgram";
+import { isIPv4 } from "node:net";
+import { networkInterfaces } from "node:os";
+import { clampDelay } from "../../core/base/timer.ts";
+import type { HeartbeatTarget } from "../election/settings.ts";
+import { decodeHeartbeat, encodeHeartbeat, type Heartbeat, timeOf } from "../protocol/heartbeat.ts";
+
+export type HeartbeatOptions = {
+  readonly places: {
+    readonly hosts: readonly (string | undefined)[];
+    readonly port: number;
+  };
+  readonly targets: readonly HeartbeatTarget[];
+  /** This node by its host name and port in the configuration. */
+  readonly from: { readonly host: string; readonly pgpoolPort: number };
+  readonly everyMs: number;
+  readonly key: () => string;
+  readonly hear: (beat: Heartbeat, address: string) => void;
+  /**
+   * Milliseconds since the epoch, by a clock that never goes back, because heartbeats with an earlier time
+   * are ignored.
+   */
+  readonly now: () => number;
+  /** The addresses of a host name, or its last ones while the name server does not answer. */
+  readonly resolve: (host: string) => Promise<readonly string[]>;
+  readonly complain: (message: string, detail: string) => void;
+};
+
+export class Heartbeats {
+  readonly #options: HeartbeatOptions;
+  readonly #sockets: Socket[] = [];
+  readonly #complaints = new Set<string>();
+  #timer: ReturnType<typeof setInterval> | undefined;
+
+  constructor(options: HeartbeatOptions) {
+    this.#options = options;
+  }
+
+  /** Rejects with the system's error when the port cannot be had. */
+  async start(): Promise<void> {
+    const { places, targets, everyMs } = this.#options;
+    for (const host of places.hosts) await this.#receive(host, places.port);
+    const senders = targets.map((target) => ({ target, socket: this.#sender(target) }));
+    const beat = () => {
+      for (const { target, socket } of senders) void this.#send(socket, target);
+    };
+    beat();
+    this.#timer = setInterval(beat, clampDelay(everyMs));
+  }
+
+  stop(): void {
+    clearInterval(this.#timer);
+    for (const socket of this.#sockets.splice(0)) {
+      try {
+        socket.close();
+      } catch {
+        // An error has closed it already.
+      }
+    }
+  }
+
+  async #receive(host: string | undefined, port: number): Promise<void> {
+    const socket = this.#open(host?.includes(":") === true);
+    socket.on("message", (bytes, { address }) => {
+      // Invalid datagrams are ignored.
+      const beat = decodeHeartbeat(new Uint8Array(bytes), this.#options.key());
+      if (beat !== undefined) this.#options.hear(beat, address);
+    });
+    await new Promise<void>((resolve, reject) => {
+      socket.once("error", reject);
+      socket.bind({ port, ...(host === undefined ? {} : { address: host }) }, resolve);
+    });
+  }
+
+  #open(isV6: boolean): Socket {
+    const socket = createSocket({ type: isV6 ? "udp6" : "udp4", reuseAddr: true });
+    socket.on("error", (error) => this.#complainOnce("heartbeat socket", error.message));
+    this.#sockets.push(socket);
+    return socket;
+  }
+
+  /**
+   * Binds the socket to the address of the device, since the runtimes cannot bind to a device, which would
+   * also need a privilege.
+   */
+  #sender({ host, device }: HeartbeatTarget): Socket {
+    const isV6 = host.includes(":");
+    const socket = this.#open(isV6);
+    if (device === "") return socket;
+    const family = isV6 ? "IPv6" : "IPv4";
+    const own = networkInterfaces()[device]?.find((each) => each.family === family);
+    if (own === undefined) this.#complainOnce(`heartbeat_device "${device}"`, "it has no address");
+    else socket.bind({ port: 0, address: own.address });
+    return socket;
+  }
+
+  async #send(socket: Socket, { host, port }: HeartbeatTarget): Promise<void> {
+    const { from, key, now, resolve } = this.#options;
+    const failed = (error: Error | null) => {
+      const to = `heartbeat to ${host}:${port}`;
+      if (error === null || error === undefined) this.#complaints.delete(to);
+      else this.#complainOnce(to, error.message);
+    };
+    try {
+      // The socket for a host name is one of IPv4.
+      const address = (await resolve(host)).find(isIPv4) ?? host;
+      if (!this.#sockets.includes(socket)) return;
+      const beat: Heartbeat = { ...from, ...timeOf(now()) };
+      socket.send(encodeHeartbeat(beat, key()), port, address, failed);
+    } catch (error) {
+      failed(error instanceof Error ? error : new Error(String(error)));
+    }
+  }
+
+  /** A missing network fails each heartbeat, but is logged only once until it is back. */
+  #complainOnce(what: string, reason: string): void {
+    if (this.#complaints.has(what)) return;
+    this.#complaints.add(what);
+    this.#options.complain(`${what} failed`, reason);
+  }
+}

@@ -1,0 +1,458 @@
+/**
+ * The TCP connections between watchdogs. Each node connects to all others, so a pair of nodes has two
+ * connections, and messages can use either. This module converts received bytes to events of the state
+ * machine, and its effects to bytes. The state machine decides which nodes are accepted.
+ */
+
+import { connect, createServer, type Server, type Socket } from "node:net";
+import {
+  checkServerIdentity,
+  connect as connectTls,
+  createServer as createTlsServer,
+  type PeerCertificate,
+  TLSSocket,
+} from "node:tls";
+import type { NodeSettings, WatchdogEffect, WatchdogEvent } from "../election/node.ts";
+import type { NodeInfo } from "../protocol/bodies.ts";
+import {
+  BODY_SIZE_MAX,
+  claimOf,
+  decodePacket,
+  encodePacket,
+  type Packet,
+  packetCutter,
+  type ReceivedMessage,
+} from "../protocol/wire.ts";
+import { type Caller, type Refusal, UnverifiedPeers } from "./unverified_peers.ts";
+
+/** PEM texts. With them all connections use TLS, and both ends show a certificate. */
+export type WatchdogTls = { readonly cert: string; readonly key: string; readonly ca: string };
+
+export type LinksOptions = {
+  /** Undefined for all addresses. */
+  readonly host: string | undefined;
+  readonly port: number;
+  readonly remotes: readonly NodeSettings[];
+  readonly tls: WatchdogTls | undefined;
+  /** Receives the events. It can be called at any time, also while an effect is carried out. */
+  readonly happen: (event: WatchdogEvent) => void;
+  /** Takes over the connection of an observer, or closes it. */
+  readonly observedBy: (socket: Socket, info: NodeInfo, address: string) => void;
+  /** Whether a failed connection proves that no watchdog listens there. Never rejects. */
+  readonly provesAbsence: (error: Error) => Promise<boolean>;
+  /** The addresses of a host name; empty when it cannot be resolved. Never rejects. */
+  readonly addressesOf: (hostname: string) => Promise<readonly string[]>;
+  /** Logs why a connection is refused. */
+  readonly complain: (message: string, detail: string) => void;
+};
+
+/** The effects that this module carries out. */
+export type LinkEffect = Extract<
+  WatchdogEffect,
+  {
+    readonly kind: "send" | "dial" | "close" | "close_outbound" | "attach" | "refuse" | "hang_up";
+  }
+>;
+
+const DIAL_LIMIT_MS = 10_000;
+/**
+ * The pause before a connection is opened. A process that was killed closes its connections some milliseconds
+ * before it stops listening, and whoever calls at once does not hear that it is gone.
+ */
+export const BEFORE_DIAL_MS = 50;
+/** The time limit for the first message of a connection. Pgpool-II has none. */
+const STRANGER_LIMIT_MS = 10_000;
+/** The largest first message. A NodeInfo has some 600 bytes and its names. */
+const STRANGER_BODY_MAX = 16 * 1024;
+const STRANGERS_MAX = 64;
+/** A node counts as lost when it does not read and more bytes than this are waiting for it. */
+export const UNSENT_MAX = 1024 * 1024;
+const LINGER_MS = 2000;
+
+type Link = {
+  readonly socket: Socket;
+  /** The node at the other end; undefined before it is accepted. */
+  node: number | undefined;
+  readonly number: number;
+  readonly address: string;
+  /** This side has closed the connection, so there is no event about its end. */
+  isOver: boolean;
+};
+
+export class Links {
+  readonly #options: LinksOptions;
+  readonly #outbound = new Map<number, Link>();
+  readonly #inbound = new Map<number, Link>();
+  readonly #strangers = new Map<number, Link>();
+  /** All open sockets. */
+  readonly #sockets = new Set<Socket>();
+  readonly #refusals = new Map<number, string>();
+  readonly #unverified: UnverifiedPeers;
+  #server: Server | undefined;
+  #count = 0;
+
+  /** By node: the connection will be opened soon. */
+  readonly #dialling = new Map<number, ReturnType<typeof setTimeout>>();
+
+  constructor(options: LinksOptions) {
+    this.#options = options;
+    const { remotes, addressesOf, happen } = options;
+    this.#unverified = new UnverifiedPeers({
+      remotes,
+      addressesOf,
+      admit: (caller, packets) => this.#admit(caller, packets),
+      sendAway: ({ number }, refusal) => this.#sendAway(number, refusal),
+      question: (node, ids) => this.#question(node, ids),
+      doubt: (node, ids) => happen({ kind: "doubted", node, ids }),
+    });
+  }
+
+  /** Rejects with the system's error. */
+  async listen(): Promise<void> {
+    const { host, port, tls } = this.#options;
+    const server =
+      tls === undefined
+        ? createServer((socket) => this.#welcome(socket))
+        : createTlsServer(
+            {
+              ...tls,
+              requestCert: true,
+              rejectUnauthorized: true,
+              minVersion: "TLSv1.2",
+              handshakeTimeout: STRANGER_LIMIT_MS,
+            },
+            (socket) => this.#welcome(socket),
+          );
+    this.#server = server;
+    if (tls !== undefined) {
+      server.on("tlsClientError", (error: Error) =>
+        this.#options.complain("a watchdog connection is refused", error.message),
+      );
+    }
+    await new Promise<void>((resolve, reject) => {
+      server.once("error", reject);
+      server.listen({ port, ...(host === undefined ? {} : { host }), backlog: 256 }, resolve);
+    });
+    server.on("error", () => {}); // a failed accept concerns only one connection
+  }
+
+  perform(effect: LinkEffect): void {
+    switch (effect.kind) {
+      case "send":
+        this.#send(effect);
+        return;
+      case "dial":
+        this.#dialSoon(effect.node);
+        return;
+      case "close":
+        for (const links of [this.#outbound, this.#inbound]) this.#part(links, effect.node);
+        return;
+      case "close_outbound":
+        this.#part(this.#outbound, effect.node);
+        return;
+      case "attach":
+        this.#attach(effect.connection, effect.node);
+        return;
+      case "refuse": {
+        const link = this.#takeStranger(effect.connection);
+        link?.socket.write(encodePacket({ id: effect.id, message: { kind: "reject" } }));
+        if (link !== undefined) end(link);
+        return;
+      }
+      case "hang_up": {
+        const link = this.#takeStranger(effect.connection);
+        if (link !== undefined) end(link);
+      }
+    }
+  }
+
+  /** Closes all incoming connections, and accepts no more. Outgoing ones stay open. */
+  shut(): void {
+    this.#server?.close();
+    for (const links of [this.#inbound, this.#strangers]) {
+      for (const link of links.values()) end(link);
+      links.clear();
+    }
+  }
+
+  /** Whether a connection is open. */
+  get areOpen(): boolean {
+    return this.#sockets.size > 0;
+  }
+
+  /** Closes all connections after their data have been sent. */
+  async close(): Promise<void> {
+    this.#server?.close();
+    for (const timer of this.#dialling.values()) clearTimeout(timer);
+    for (const links of [this.#outbound, this.#inbound, this.#strangers]) {
+      for (const link of links.values()) end(link);
+      links.clear();
+    }
+    const closed = [...this.#sockets].map(
+      (socket) => new Promise<void>((resolve) => socket.once("close", () => resolve())),
+    );
+    await Promise.all(closed);
+  }
+
+  // ---------------------------------------------------------------- who dials, and who is dialled
+
+  #dialSoon(node: number): void {
+    const remote = this.#options.remotes.find(({ id }) => id === node);
+    if (remote === undefined) return;
+    this.#part(this.#outbound, node);
+    const timer = setTimeout(() => {
+      this.#dialling.delete(node);
+      this.#dial(remote);
+    }, BEFORE_DIAL_MS);
+    this.#dialling.set(node, timer);
+  }
+
+  #dial(remote: NodeSettings): void {
+    const { tls, happen } = this.#options;
+    const { id: node } = remote;
+    const socket = connectTo(remote, tls);
+    const link = this.#newLink(socket, remote.hostname, node);
+    this.#outbound.set(node, link);
+    let isOpen = false;
+    const late = setTimeout(() => socket.destroy(), DIAL_LIMIT_MS);
+    socket.once(tls === undefined ? "connect" : "secureConnect", () => {
+      clearTimeout(late);
+      if (link.isOver) return;
+      isOpen = true;
+      happen({ kind: "outbound_opened", node });
+      this.#unverified.opened(node, plainAddress(socket.remoteAddress ?? ""));
+    });
+    let reason = "";
+    let refused = Promise.resolve(false);
+    socket.once("error", (error) => {
+      reason = error.message;
+      refused = this.#options.provesAbsence(error);
+    });
+    socket.once("close", () => {
+      clearTimeout(late);
+      if (this.#outbound.get(node) !== link) return;
+      this.#outbound.delete(node);
+      if (!isOpen && tls !== undefined) this.#noteRefusal(node, reason);
+      if (isOpen) happen({ kind: "outbound_closed", node });
+      else void refused.then((is) => happen({ kind: "outbound_failed", node, refused: is }));
+    });
+  }
+
+  /** Logs once that a node has a wrong certificate. A refused connection is not logged. */
+  #noteRefusal(node: number, reason: string): void {
+    const isOfTls = reason !== "" && !/ECONN|EHOSTUNREACH|ENETUNREACH|ETIMEDOUT/.test(reason);
+    const said = isOfTls ? reason : "";
+    if (said !== "" && this.#refusals.get(node) !== said) {
+      this.#options.complain(`could not connect to watchdog node ${node}`, reason);
+    }
+    this.#refusals.set(node, said);
+  }
+
+  #welcome(socket: Socket): void {
+    const link = this.#newLink(socket, plainAddress(socket.remoteAddress ?? ""), undefined);
+    const { number } = link;
+    // The oldest connection without a message gives way.
+    for (const older of this.#strangers.values()) {
+      if (this.#strangers.size < STRANGERS_MAX) break;
+      this.#strangers.delete(older.number);
+      older.socket.destroy();
+    }
+    this.#strangers.set(number, link);
+    const late = setTimeout(
+      () => this.#sendAway(number, this.#unverified.giveUp(number)),
+      STRANGER_LIMIT_MS,
+    );
+    socket.once("close", () => {
+      clearTimeout(late);
+      this.#strangers.delete(number);
+      this.#unverified.forget(number);
+      const { node } = link;
+      if (node === undefined || this.#inbound.get(node) !== link) return;
+      this.#inbound.delete(node);
+      this.#options.happen({ kind: "inbound_closed", node });
+    });
+  }
+
+  #newLink(socket: Socket, address: string, node: number | undefined): Link {
+    const link: Link = { socket, node, number: ++this.#count, address, isOver: false };
+    this.#sockets.add(socket);
+    socket.setNoDelay(true);
+    socket.setKeepAlive(true);
+    socket.on("error", () => {}); // "close" follows
+    socket.once("close", () => this.#sockets.delete(socket));
+    const cutter = packetCutter(() =>
+      link.node === undefined ? STRANGER_BODY_MAX : BODY_SIZE_MAX,
+    );
+    socket.on("data", (chunk: Buffer) => {
+      // the bytes are read and ignored, because closing a socket with unread bytes resets the connection
+      if (link.isOver) return;
+      try {
+        cutter.push(new Uint8Array(chunk)); // a copy, because invalid messages are kept as views
+        for (let piece = this.#next(link, cutter); piece; piece = this.#next(link, cutter)) {
+          const { id, message } = decodePacket(piece);
+          this.#receive(link, id, message);
+        }
+      } catch (error) {
+        const reason = error instanceof Error ? error.message : String(error);
+        this.#options.complain(`"${address}" sends what is no watchdog packet`, reason);
+        socket.destroy();
+      }
+    });
+    return link;
+  }
+
+  #next(link: Link, cutter: ReturnType<typeof packetCutter>): Uint8Array | undefined {
+    return link.isOver || link.socket.destroyed ? undefined : cutter.next();
+  }
+
+  #receive(link: Link, id: number, message: ReceivedMessage): void {
+    const { happen } = this.#options;
+    if (link.node !== undefined) {
+      happen({ kind: "packet", from: link.node, id, message });
+      return;
+    }
+    if (!this.#strangers.has(link.number)) return;
+    if (!this.#isWhoItSays(link, message)) {
+      this.#takeStranger(link.number);
+      link.socket.destroy();
+      return;
+    }
+    // The certificate has proved which node it is.
+    if (link.socket instanceof TLSSocket) this.#admit(link, [{ id, message }]);
+    else this.#unverified.hear(link, { id, message });
+  }
+
+  /** The state machine decides by the first packet. The others have arrived since. */
+  #admit({ number, address }: Caller, [first, ...others]: readonly Packet[]): void {
+    const { happen } = this.#options;
+    const link = this.#strangers.get(number);
+    if (link === undefined || first === undefined) return;
+    if (first.message.kind === "observe") {
+      this.#takeStranger(number);
+      link.isOver = true;
+      if (!link.socket.destroyed)
+        this.#options.observedBy(link.socket, first.message.info, address);
+      return;
+    }
+    happen({ kind: "stranger", connection: number, address, ...first });
+    for (const packet of others) {
+      if (link.node !== undefined && !link.isOver) {
+        happen({ kind: "packet", from: link.node, ...packet });
+      }
+    }
+  }
+
+  #sendAway(number: number, refusal: Refusal | undefined): void {
+    if (refusal !== undefined) this.#options.complain(refusal.message, refusal.detail);
+    this.#takeStranger(number)?.socket.destroy();
+  }
+
+  #question(node: number, ids: readonly number[]): void {
+    const link = this.#outbound.get(node);
+    if (link === undefined || !canSend(link)) return;
+    for (const id of ids)
+      link.socket.write(encodePacket({ id, message: { kind: "request_info" } }));
+  }
+
+  /** With TLS a node must have a certificate for its host name. */
+  #isWhoItSays({ socket, address }: Link, message: ReceivedMessage): boolean {
+    if (!(socket instanceof TLSSocket)) return true;
+    const remote = this.#options.remotes.find(({ id }) => id === claimOf(message)?.nodeId);
+    if (remote === undefined) return true; // the state machine refuses it
+    const certificate: PeerCertificate | undefined = socket.getPeerCertificate();
+    const mismatch =
+      certificate?.raw === undefined
+        ? new Error("no certificate")
+        : checkServerIdentity(remote.hostname, certificate);
+    if (mismatch === undefined) return true;
+    const message_ = `"${address}" is not watchdog node ${remote.id}, as which it comes`;
+    this.#options.complain(message_, mismatch.message);
+    return false;
+  }
+
+  #takeStranger(number: number): Link | undefined {
+    const link = this.#strangers.get(number);
+    this.#strangers.delete(number);
+    return link;
+  }
+
+  #attach(number: number, node: number): void {
+    const link = this.#takeStranger(number);
+    if (link === undefined) return;
+    this.#part(this.#inbound, node);
+    link.node = node;
+    this.#inbound.set(node, link);
+    // The connection has closed meanwhile, and there was no event about that.
+    if (link.socket.destroyed) {
+      this.#inbound.delete(node);
+      this.#options.happen({ kind: "inbound_closed", node });
+    }
+  }
+
+  #part(links: Map<number, Link>, node: number): void {
+    if (links === this.#outbound) clearTimeout(this.#dialling.get(node));
+    const link = links.get(node);
+    links.delete(node);
+    if (link !== undefined) end(link);
+  }
+
+  // ---------------------------------------------------------------- sending
+
+  #send({ to, id, message }: Extract<LinkEffect, { readonly kind: "send" }>): void {
+    const link = [this.#outbound.get(to), this.#inbound.get(to)].find(
+      (each) => each !== undefined && canSend(each),
+    );
+    if (link === undefined) {
+      this.#options.happen({ kind: "send_failed", node: to });
+      return;
+    }
+    link.socket.write(encodePacket({ id, message }));
+    if (link.socket.writableLength > UNSENT_MAX) link.socket.destroy();
+  }
+}
+
+export function connectTo(remote: NodeSettings, tls: WatchdogTls | undefined): Socket {
+  const place = { host: remote.hostname, port: remote.wdPort };
+  if (tls === undefined) return connect(place);
+  return connectTls({ ...place, ...tls, minVersion: "TLSv1.2", servername: nameOf(remote) });
+}
+
+/** For the connection of an observer, which ends with a message above the limit. */
+export function readPackets(socket: Socket, hear: (packet: Packet) => void): void {
+  const cutter = packetCutter();
+  socket.on("data", (chunk: Buffer) => {
+    try {
+      cutter.push(new Uint8Array(chunk));
+      for (let piece = cutter.next(); piece; piece = cutter.next()) hear(decodePacket(piece));
+    } catch (error) {
+      socket.destroy(error instanceof Error ? error : undefined);
+    }
+  });
+}
+
+const canSend = ({ socket }: Link): boolean =>
+  !socket.connecting && socket.writable && !socket.destroyed && isSecured(socket);
+
+/** Whether the TLS handshake is done. Before that the socket would accept data for an unknown peer. */
+const isSecured = (socket: Socket): boolean => !(socket instanceof TLSSocket) || socket.authorized;
+
+/** Sends the remaining data, and waits a short time until the other end closes too. */
+function end(link: Link): void {
+  link.isOver = true;
+  const { socket } = link;
+  if (socket.connecting) {
+    socket.destroy();
+    return;
+  }
+  const linger = setTimeout(() => socket.destroy(), LINGER_MS);
+  socket.once("close", () => clearTimeout(linger));
+  socket.resume();
+  socket.end();
+}
+
+/** The name for SNI, which must not be an address. */
+const nameOf = ({ hostname }: NodeSettings): string =>
+  /^[0-9.]+$|:/.test(hostname) ? "" : hostname;
+
+/** Converts an IPv4-mapped IPv6 address to the IPv4 address. */
+const plainAddress = (address: string): string => address.replace(/^::ffff:(?=[0-9.]+$)/i, "");

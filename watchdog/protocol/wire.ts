@@ -1,0 +1,221 @@
+/**
+ * The messages between watchdogs over TCP: a letter, an id, a length, and a body. A reply has the id of the
+ * request, and may come on either of the two connections between two nodes.
+ */
+
+import { StreamCutter } from "../../core/wire/cutter.ts";
+import {
+  type BackendStatus,
+  type Beacon,
+  type ClusterCommand,
+  type DataRequest,
+  decodeBackendStatus,
+  decodeBeacon,
+  decodeClusterCommand,
+  decodeDataRequest,
+  decodeFailoverResult,
+  decodeFunctionCall,
+  decodeNodeInfo,
+  encodeBackendStatus,
+  encodeBeacon,
+  encodeClusterCommand,
+  encodeDataRequest,
+  encodeFailoverResult,
+  encodeFunctionCall,
+  encodeNodeInfo,
+  type FailoverResult,
+  type FunctionCall,
+  type NodeInfo,
+} from "./bodies.ts";
+import { decodePoolConfig, encodePoolConfig, type PoolConfig } from "./pool_config.ts";
+
+const HEADER_SIZE = 9;
+/**
+ * The largest body. With 128 backends and the longest names it has half this size. Pgpool-II has no limit.
+ */
+export const BODY_SIZE_MAX = 256 * 1024;
+const EMPTY = new Uint8Array(0);
+
+/** The letters of messages whose body is empty or not used. */
+const BARE = {
+  B: "request_info",
+  C: "declare_coordinator",
+  E: "error",
+  F: "failover_start",
+  G: "accept",
+  H: "failover_end",
+  J: "join_coordinator",
+  K: "waiting_for_consensus",
+  N: "in_network_trouble",
+  Q: "quorum_lost",
+  R: "reject",
+  S: "stand_for_coordinator",
+  X: "going_down",
+  Y: "ask_config",
+} as const;
+export type BareKind = (typeof BARE)[keyof typeof BARE];
+
+/** The one byte of a CLUSTER SERVICE MESSAGE. */
+export const SERVICE_BYTES = {
+  L: "quorum_lost",
+  F: "quorum_found",
+  B: "split_brain",
+  E: "needs_election",
+  M: "true_leader",
+  X: "not_true_leader",
+  R: "resigning",
+  V: "invalid_version",
+  I: "reload_state",
+  Y: "appears_lost",
+  Z: "appears_found",
+} as const;
+export type Service = (typeof SERVICE_BYTES)[keyof typeof SERVICE_BYTES];
+
+export type WatchdogMessage =
+  | { readonly kind: BareKind }
+  | { readonly kind: "add_node" | "node_info"; readonly info: NodeInfo }
+  /** The first message of an observer, in place of ADD NODE. Pgpool-II and earlier releases hang up. */
+  | { readonly kind: "observe"; readonly info: NodeInfo }
+  | { readonly kind: "beacon"; readonly beacon: Beacon }
+  | { readonly kind: "backend_status"; readonly status: BackendStatus }
+  | { readonly kind: "config"; readonly config: PoolConfig }
+  | { readonly kind: "failover_result"; readonly result: FailoverResult }
+  | { readonly kind: "service"; readonly service: Service }
+  | { readonly kind: "cluster_command"; readonly command: ClusterCommand }
+  | { readonly kind: "data_request"; readonly request: DataRequest }
+  | { readonly kind: "failover_function" | "online_recovery"; readonly call: FunctionCall };
+
+/** A received message, or the letter and the body of an unknown or invalid one. */
+export type ReceivedMessage =
+  | WatchdogMessage
+  | { readonly kind: "unreadable"; readonly letter: string; readonly body: Uint8Array };
+
+export type Packet<M = ReceivedMessage> = { readonly id: number; readonly message: M };
+
+/** The node as which a new connection comes with this message. */
+export const claimOf = (message: ReceivedMessage): NodeInfo | undefined =>
+  message.kind === "add_node" || message.kind === "observe" ? message.info : undefined;
+
+/** A message announces a body above the limit. Its connection is closed. */
+export class OversizedMessage extends Error {}
+
+/**
+ * Splits the received bytes into messages. At most about twice the received bytes are allocated. `sizeMax`
+ * returns the present limit for a body, which is lower before the node is accepted. `next()` throws
+ * OversizedMessage.
+ */
+export const packetCutter = (sizeMax: () => number = () => BODY_SIZE_MAX): StreamCutter =>
+  new StreamCutter(HEADER_SIZE, (bytes, at) => {
+    const length = uint32At(bytes, at + 5);
+    if (length > sizeMax()) throw new OversizedMessage(`a body of ${length} bytes`);
+    return HEADER_SIZE + length;
+  });
+
+const uint32At = (bytes: Uint8Array, at: number): number =>
+  new DataView(bytes.buffer, bytes.byteOffset).getUint32(at);
+
+/** Decodes a message. The result has no views of `piece`, except for an unreadable body. */
+export function decodePacket(piece: Uint8Array): Packet {
+  const letter = String.fromCharCode(piece[0] ?? 0);
+  const body = piece.subarray(HEADER_SIZE);
+  const message = decodeBody(letter, body) ?? { kind: "unreadable", letter, body };
+  return { id: uint32At(piece, 1), message };
+}
+
+const isBare = (letter: string): letter is keyof typeof BARE => Object.hasOwn(BARE, letter);
+const isService = (letter: string): letter is keyof typeof SERVICE_BYTES =>
+  Object.hasOwn(SERVICE_BYTES, letter);
+
+function decodeBody(letter: string, body: Uint8Array): WatchdogMessage | undefined {
+  if (isBare(letter)) return { kind: BARE[letter] };
+  switch (letter) {
+    case "A":
+      return made(decodeNodeInfo(body), (info) => ({ kind: "add_node", info }));
+    case "I":
+      return made(decodeNodeInfo(body), (info) => ({ kind: "node_info", info }));
+    case "o":
+      return made(decodeNodeInfo(body), (info) => ({ kind: "observe", info }));
+    case "M":
+      return made(decodeBeacon(body), (beacon) => ({ kind: "beacon", beacon }));
+    case "D":
+      return made(decodeBackendStatus(body), (status) => ({ kind: "backend_status", status }));
+    case "Z":
+      return made(decodePoolConfig(body), (config) => ({ kind: "config", config }));
+    case "-":
+      return made(decodeFailoverResult(body), (result) => ({ kind: "failover_result", result }));
+    case "!":
+      return made(decodeClusterCommand(body), (command) => ({ kind: "cluster_command", command }));
+    case "d":
+      return made(decodeDataRequest(body), (request) => ({ kind: "data_request", request }));
+    case "f":
+      return made(decodeFunctionCall(body), (call) => ({ kind: "failover_function", call }));
+    case "r":
+      return made(decodeFunctionCall(body), (call) => ({ kind: "online_recovery", call }));
+    case "#":
+      return decodeService(body);
+    default:
+      return undefined;
+  }
+}
+
+const made = <T, R>(value: T | undefined, make: (value: T) => R): R | undefined =>
+  value === undefined ? undefined : make(value);
+
+function decodeService(body: Uint8Array): WatchdogMessage | undefined {
+  const letter = String.fromCharCode(body[0] ?? 0);
+  if (body.length !== 1 || !isService(letter)) return undefined;
+  return { kind: "service", service: SERVICE_BYTES[letter] };
+}
+
+/** Encodes a message. It must be sent in one write, because Pgpool-II waits a second for the rest. */
+export function encodePacket({ id, message }: Packet<WatchdogMessage>): Uint8Array {
+  const [letter, body] = encodeBody(message);
+  const bytes = new Uint8Array(HEADER_SIZE + body.length);
+  const view = new DataView(bytes.buffer);
+  bytes[0] = letter.charCodeAt(0);
+  view.setUint32(1, id);
+  view.setUint32(5, body.length);
+  bytes.set(body, HEADER_SIZE);
+  return bytes;
+}
+
+function encodeBody(message: WatchdogMessage): readonly [letter: string, body: Uint8Array] {
+  switch (message.kind) {
+    case "add_node":
+      return ["A", encodeNodeInfo(message.info)];
+    case "node_info":
+      return ["I", encodeNodeInfo(message.info)];
+    case "observe":
+      return ["o", encodeNodeInfo(message.info)];
+    case "beacon":
+      return ["M", encodeBeacon(message.beacon)];
+    case "backend_status":
+      return ["D", encodeBackendStatus(message.status)];
+    case "config":
+      return ["Z", encodePoolConfig(message.config)];
+    case "failover_result":
+      return ["-", encodeFailoverResult(message.result)];
+    case "cluster_command":
+      return ["!", encodeClusterCommand(message.command)];
+    case "data_request":
+      return ["d", encodeDataRequest(message.request)];
+    case "failover_function":
+      return ["f", encodeFunctionCall(message.call)];
+    case "online_recovery":
+      return ["r", encodeFunctionCall(message.call)];
+    case "service":
+      return ["#", Uint8Array.of(serviceByte(message.service))];
+    default:
+      return [bareLetter(message.kind), EMPTY];
+  }
+}
+
+const bareLetters = new Map<string, string>(
+  Object.entries(BARE).map(([letter, kind]) => [kind, letter]),
+);
+const serviceLetters = new Map<string, string>(
+  Object.entries(SERVICE_BYTES).map(([letter, service]) => [service, letter]),
+);
+const bareLetter = (kind: BareKind): string => bareLetters.get(kind) ?? "E";
+const serviceByte = (service: Service): number =>
+  (serviceLetters.get(service) ?? "V").charCodeAt(0);
