@@ -8,8 +8,8 @@
 import { mkdirSync, renameSync, statSync } from "node:fs";
 import { dirname, join } from "node:path";
 import { parseArgs } from "node:util";
-import { dashboard } from "./cmd/dashboard.ts";
-import { sampleScripts } from "./cmd/sample_scripts.ts";
+import { dashboard } from "./cmd/server/dashboard.ts";
+import { sampleScripts } from "./cmd/setup/sample_scripts.ts";
 
 const { values } = parseArgs({
   options: {
@@ -27,8 +27,8 @@ if (values.target !== undefined && !isTarget(values.target)) {
 const embeddedParser: Bun.BunPlugin = {
   name: "embedded parser",
   setup(build) {
-    build.onLoad({ filter: /\/cmd\/load_parser\.ts$/ }, () => ({
-      contents: `export { loadEmbeddedParser as loadParser } from "../proxy/parser/parser_embedded.ts";`,
+    build.onLoad({ filter: /\/cmd\/server\/load_parser\.ts$/ }, () => ({
+      contents: `export { loadEmbeddedParser as loadParser } from "../../proxy/parser/parser_embedded.ts";`,
       loader: "ts",
     }));
   },
@@ -38,7 +38,7 @@ const embeddedParser: Bun.BunPlugin = {
 const embeddedScripts: Bun.BunPlugin = {
   name: "embedded scripts",
   setup(build) {
-    build.onLoad({ filter: /\/cmd\/sample_scripts\.ts$/ }, () => ({
+    build.onLoad({ filter: /\/cmd\/setup\/sample_scripts\.ts$/ }, () => ({
       contents: `export const sampleScripts = ${JSON.stringify(sampleScripts)};`,
       loader: "ts",
     }));
@@ -50,7 +50,7 @@ const page = JSON.stringify(await dashboard());
 const embeddedDashboard: Bun.BunPlugin = {
   name: "embedded dashboard",
   setup(build) {
-    build.onLoad({ filter: /\/cmd\/dashboard\.ts$/ }, () => ({
+    build.onLoad({ filter: /\/cmd\/server\/dashboard\.ts$/ }, () => ({
       contents: `const page = ${page}; export const dashboard = async () => page;`,
       loader: "ts",
     }));

@@ -6,9 +6,9 @@
 import { basename } from "node:path";
 import { nearest } from "../core/base/nearest.ts";
 import { versionLine } from "../core/base/version.ts";
-import { type ClassicName, consoleNames, pcpNames } from "./classic_names.ts";
-import { describeFailure } from "./failure.ts";
-import { completionCommand, type Described, type DescribedCommand } from "./option_texts.ts";
+import { type ClassicName, consoleNames, pcpNames } from "./cli/classic_names.ts";
+import { describeFailure } from "./cli/failure.ts";
+import { completionCommand, type Described, type DescribedCommand } from "./cli/option_texts.ts";
 import {
   type Command,
   type Flags,
@@ -16,9 +16,9 @@ import {
   type Invocation,
   runCommand,
   unknownCommand,
-} from "./options.ts";
-import { isCompiled, pamHelperWord, workerWord } from "./self.ts";
-import type { WorkerFiles } from "./worker.ts";
+} from "./cli/options.ts";
+import { isCompiled, pamHelperWord, workerWord } from "./cli/self.ts";
+import type { WorkerFiles } from "./server/worker.ts";
 
 /** One call of the binary. */
 type Call = Omit<Invocation, "program"> & {
@@ -48,79 +48,79 @@ const runs = <F extends Flags>(
 const pcpPrograms: readonly Program[] = pcpNames.map((name) => ({
   classic: `pcp_${name}`,
   words: ["pcp", name],
-  ...runs(async () => (await import("./pcp.ts")).pcpCommand(name)),
+  ...runs(async () => (await import("./pcp/pcp.ts")).pcpCommand(name)),
 }));
 
 const programs: readonly Program[] = [
   {
     classic: "pg_md5",
     words: ["md5"],
-    ...runs(async () => (await import("./password.ts")).md5Command),
+    ...runs(async () => (await import("./commands/password.ts")).md5Command),
   },
   {
     classic: "pg_enc",
     words: ["enc"],
-    ...runs(async () => (await import("./password.ts")).encCommand),
+    ...runs(async () => (await import("./commands/password.ts")).encCommand),
   },
   {
     classic: "pgpool_setup",
     words: ["setup"],
-    ...runs(async () => (await import("./setup.ts")).setupCommand),
+    ...runs(async () => (await import("./setup/setup.ts")).setupCommand),
   },
   {
     classic: "wd_cli",
     words: ["watchdog", "cli"],
-    ...runs(async () => (await import("./watchdog_cli.ts")).wdCliCommand),
+    ...runs(async () => (await import("./commands/watchdog_cli.ts")).wdCliCommand),
   },
   {
     words: ["watchdog", "info"],
-    ...runs(async () => (await import("./watchdog_cli.ts")).infoCommand),
+    ...runs(async () => (await import("./commands/watchdog_cli.ts")).infoCommand),
   },
   {
     words: ["watchdog", "inform"],
-    ...runs(async () => (await import("./watchdog_cli.ts")).informCommand),
+    ...runs(async () => (await import("./commands/watchdog_cli.ts")).informCommand),
   },
   {
     classic: "watchdog_setup",
     words: ["watchdog", "setup"],
     run: async (args, call) => {
-      const { watchdogSetupCommand, withDelegateIp } = await import("./watchdog_setup.ts");
+      const { watchdogSetupCommand, withDelegateIp } = await import("./setup/watchdog_setup.ts");
       return await runCommand(watchdogSetupCommand, withDelegateIp(args), call);
     },
   },
   {
     words: ["upgrade"],
-    ...runs(async () => (await import("./upgrade.ts")).upgradeCommand),
+    ...runs(async () => (await import("./commands/upgrade.ts")).upgradeCommand),
   },
   {
     words: ["doctor"],
-    ...runs(async () => (await import("./doctor.ts")).doctorCommand),
+    ...runs(async () => (await import("./commands/doctor.ts")).doctorCommand),
   },
   {
     words: ["import"],
-    ...runs(async () => (await import("./import.ts")).importCommand),
+    ...runs(async () => (await import("./commands/import.ts")).importCommand),
   },
   {
     words: ["init"],
-    ...runs(async () => (await import("./init.ts")).initCommand),
+    ...runs(async () => (await import("./commands/init.ts")).initCommand),
   },
   ...pcpPrograms,
   ...consoleNames.map((name) => ({
     words: ["pcp", name],
-    ...runs(async () => (await import("./pcp.ts")).pcpCommand(name)),
+    ...runs(async () => (await import("./pcp/pcp.ts")).pcpCommand(name)),
   })),
   {
     words: ["pcp", "status"],
-    ...runs(async () => (await import("./pcp_status.ts")).statusCommand),
+    ...runs(async () => (await import("./pcp/pcp_status.ts")).statusCommand),
   },
 ];
 
-const serveProgram = runs(async () => (await import("./pgpool.ts")).serveCommand);
-const installProgram = runs(async () => (await import("./install.ts")).installCommand);
+const serveProgram = runs(async () => (await import("./commands/pgpool.ts")).serveCommand);
+const installProgram = runs(async () => (await import("./setup/install.ts")).installCommand);
 const installFunctionsProgram = runs(
-  async () => (await import("./install_functions.ts")).installFunctionsCommand,
+  async () => (await import("./setup/install_functions.ts")).installFunctionsCommand,
 );
-const pgpoolProgram = runs(async () => (await import("./pgpool.ts")).pgpoolCommand);
+const pgpoolProgram = runs(async () => (await import("./commands/pgpool.ts")).pgpoolCommand);
 
 /** Every command with its options, for completions and the manual page. */
 const described = async (): Promise<readonly DescribedCommand[]> => {
@@ -176,7 +176,7 @@ const version: Program["run"] = async (_, call) => {
 
 const help: Program["run"] = async (args, call) => {
   if (args.length > 0) return await main({ ...call, argv0: "pgpool", args: [...args, "--help"] });
-  const { pgpoolCommand } = await import("./pgpool.ts");
+  const { pgpoolCommand } = await import("./commands/pgpool.ts");
   call.out(helpText(pgpoolCommand, "pgpool"));
   return 0;
 };
@@ -190,7 +190,7 @@ const pamHelper: Program["run"] = async () => {
 
 /** The server starts these processes, which serve clients (`workers`). */
 const worker: Program["run"] = async ([files = ""]) => {
-  const { work } = await import("./worker.ts");
+  const { work } = await import("./server/worker.ts");
   await work(JSON.parse(files) as WorkerFiles);
   return 0;
 };

@@ -7,7 +7,7 @@ import { Calls, Pieces, packed } from "./calls.ts";
 import type { AllReports, MainDuties, Question, WorkerDuties, WorkerLoad } from "./duties.ts";
 import { passClient, receiveClient } from "./passed_clients.ts";
 
-/** The program to run, which calls cmd/worker.ts. */
+/** The program to run, which calls cmd/server/worker.ts. */
 export type WorkerProgram = { readonly file: string; readonly args: readonly string[] };
 
 type WorkerEvents = {

@@ -5,7 +5,7 @@
 import { describe, expect, test } from "bun:test";
 import { copyFileSync, mkdirSync, readdirSync, readlinkSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { classicNames } from "../../cmd/classic_names.ts";
+import { classicNames } from "../../cmd/cli/classic_names.ts";
 import { versionLine } from "../../core/base/version.ts";
 import {
   missing,

@@ -14,7 +14,7 @@ import {
 } from "node:fs";
 import { createServer } from "node:net";
 import { join } from "node:path";
-import { parsePid } from "../../cmd/pid_file.ts";
+import { parsePid } from "../../cmd/cli/pid_file.ts";
 import {
   eventually,
   isAlive,

@@ -18,7 +18,7 @@ const anyTest = await testNeeding("postgres");
 const systemTest = await testNeeding("postgres (system)");
 const demoTest = (title: string, body: () => Promise<void>) => anyTest(title, body, 120_000);
 
-const demo = [process.execPath, join(repositoryRoot, "cmd/demo.ts")] as const;
+const demo = [process.execPath, join(repositoryRoot, "cmd/demo/demo.ts")] as const;
 
 /** Only the first test builds the binary, and works in the usual temporary directory. */
 const runDemo = (words: readonly string[], options: CommandOptions = {}) =>

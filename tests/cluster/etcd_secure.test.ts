@@ -4,7 +4,7 @@
  */
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { join } from "node:path";
-import { etcdOf } from "../../cmd/watchdog_links.ts";
+import { etcdOf } from "../../cmd/server/watchdog/watchdog_links.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { EtcdClient } from "../../watchdog/etcd/client.ts";
 import { Authority } from "./authority.ts";

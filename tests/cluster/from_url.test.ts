@@ -2,7 +2,7 @@
 import { expect } from "bun:test";
 import { existsSync, readdirSync, readFileSync, rmSync, statSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { parsePid } from "../../cmd/pid_file.ts";
+import { parsePid } from "../../cmd/cli/pid_file.ts";
 import { Authority } from "./authority.ts";
 import {
   eventually,

@@ -1,9 +1,15 @@
 /**
- * Hosts in network namespaces (cmd/demo_network.ts) whose network can fail: links can be cut, lose packets
+ * Hosts in network namespaces (cmd/demo/demo_network.ts) whose network can fail: links can be cut, lose packets
  * or work in one direction only. The network is removed in every case, and the next test removes that of a
  * killed one.
  */
-import { freeSubnet, HostNetwork, INTERFACE, ip, whyNoNetworks } from "../../cmd/demo_network.ts";
+import {
+  freeSubnet,
+  HostNetwork,
+  INTERFACE,
+  ip,
+  whyNoNetworks,
+} from "../../cmd/demo/demo_network.ts";
 import { findProgram, mustRun, runCommand, type Scope } from "./machine.ts";
 
 export class TestNetwork extends HostNetwork {

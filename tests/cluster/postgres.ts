@@ -4,7 +4,7 @@
  */
 import { copyFileSync, existsSync, readdirSync, readFileSync, writeFileSync } from "node:fs";
 import { basename, dirname, join } from "node:path";
-import { condaFolder, findInstaller, makeCondaPostgres } from "../../cmd/postgres_conda.ts";
+import { condaFolder, findInstaller, makeCondaPostgres } from "../../cmd/setup/postgres_conda.ts";
 import { containerImage, ServerContainer } from "./container.ts";
 import { makeDataDir } from "./data_templates.ts";
 import {

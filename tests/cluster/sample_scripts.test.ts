@@ -15,7 +15,7 @@ import {
 } from "node:fs";
 import { hostname } from "node:os";
 import { join } from "node:path";
-import { sampleScriptNames as scripts } from "../../cmd/sample_script_names.ts";
+import { sampleScriptNames as scripts } from "../../cmd/setup/sample_script_names.ts";
 import { recoveryFunctionsSql } from "../../core/cluster/recovery_functions.ts";
 import { loadConfig } from "../../core/config/load.ts";
 import {

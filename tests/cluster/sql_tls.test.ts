@@ -2,8 +2,8 @@
 import { afterAll, beforeAll, expect } from "bun:test";
 import { chmodSync, copyFileSync, writeFileSync } from "node:fs";
 import { dirname, join } from "node:path";
-import { ownAccount } from "../../cmd/account.ts";
-import { SqlClient } from "../../cmd/sql_client.ts";
+import { ownAccount } from "../../cmd/cli/account.ts";
+import { SqlClient } from "../../cmd/cli/sql_client.ts";
 import { Authority } from "./authority.ts";
 import { mustRun, ourBinary, Postgres, runCommand, Scope, testNeeding } from "./harness.ts";
 

@@ -1,6 +1,6 @@
 import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
-import { parsePid } from "../../cmd/pid_file.ts";
+import { parsePid } from "../../cmd/cli/pid_file.ts";
 import {
   type ConfigValue,
   mustRun,

@@ -4,7 +4,7 @@
  */
 import type { Socket } from "node:net";
 import { join } from "node:path";
-import { readPidFile } from "../../cmd/pid_file.ts";
+import { readPidFile } from "../../cmd/cli/pid_file.ts";
 import { decodeWatchdogInfo, type WatchdogInfo } from "../../core/pcp/watchdog_info.ts";
 import { askOverIpc } from "../../watchdog/host/ipc_client.ts";
 import { encodeIpcRequest, ipcSocketPath, jsonText } from "../../watchdog/protocol/ipc.ts";

@@ -1,7 +1,7 @@
 import { describe, expect, test } from "bun:test";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
-import { classicNames } from "../../cmd/classic_names.ts";
+import { classicNames } from "../../cmd/cli/classic_names.ts";
 import { choose, main } from "../../cmd/main.ts";
 import { versionLine } from "../../core/base/version.ts";
 

@@ -32,7 +32,7 @@ export const elsewhere: readonly (readonly [RegExp, string])[] = [
   [/^podman build|^debootstrap|^tar --create/, "tests/cluster/container_image.test.ts"],
   [/^tests\/cluster\/postgres_image /, "tests/cluster/containers.test.ts"],
   [/^docker run --security-opt|^jq '\.syscalls/, "they change what the machine allows containers"],
-  [/pg_enc .*-p$|pgpool md5 -p/, "tests/cmd/password.test.ts"], // they need a terminal
+  [/pg_enc .*-p$|pgpool md5 -p/, "tests/cmd/commands/password.test.ts"], // they need a terminal
   [/^pcp_recovery_node /, "tests/cluster/recovery.test.ts"],
   [/^bin\/pgpool upgrade$/, "tests/cluster/upgrade.test.ts"],
   [/^pcp_watchdog_info |^pgpool watchdog info/, "tests/cluster/watchdog.test.ts"],

@@ -2,7 +2,7 @@
 import { describe, expect, test } from "bun:test";
 import { readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
-import { classicNames } from "../../cmd/classic_names.ts";
+import { classicNames } from "../../cmd/cli/classic_names.ts";
 import { choose } from "../../cmd/main.ts";
 import { isPoolShowName } from "../../core/admin/answer.ts";
 import { parseHba } from "../../core/auth/hba.ts";

@@ -6,7 +6,7 @@ import { afterAll, beforeAll, describe, expect } from "bun:test";
 import { writeFileSync } from "node:fs";
 import { join } from "node:path";
 import fc from "fast-check";
-import { configSource } from "../../cmd/load_config.ts";
+import { configSource } from "../../cmd/cli/load_config.ts";
 import { ConfigError } from "../../core/base/errors.ts";
 import { loadConfig } from "../../core/config/load.ts";
 import type { Row } from "../../core/config/parameters/param.ts";

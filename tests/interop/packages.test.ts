@@ -121,7 +121,7 @@ debianTest(
   "the Debian package and the release tarball hold a whole installation",
   async () => {
     await using scope = new Scope();
-    const made = await mustRun([process.execPath, join(repositoryRoot, "cmd/package.ts")], {
+    const made = await mustRun([process.execPath, join(repositoryRoot, "cmd/setup/package.ts")], {
       // The fastest level of compression takes a fraction of the time, and makes the same format.
       env: { DPKG_DEB_COMPRESSOR_LEVEL: "1", GZIP: "-1" },
       deadlineMs: 60_000,

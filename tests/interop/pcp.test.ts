@@ -5,7 +5,7 @@
 import { afterAll, beforeAll, describe, expect } from "bun:test";
 import { symlinkSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { classicNames } from "../../cmd/classic_names.ts";
+import { classicNames } from "../../cmd/cli/classic_names.ts";
 import {
   type CommandResult,
   eventually,

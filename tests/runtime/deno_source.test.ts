@@ -10,7 +10,7 @@ test.skipIf(!existsSync(deno))(
   "the server's modules load under Deno",
   { timeout: 120_000 },
   async () => {
-    const code = `await import(${JSON.stringify(at("cmd/serve.ts"))}); console.log("loaded");`;
+    const code = `await import(${JSON.stringify(at("cmd/server/serve.ts"))}); console.log("loaded");`;
     const child = Bun.spawn([deno, "eval", "--config", at("deno.json"), code], { stderr: "pipe" });
     const [said, complaint] = await Promise.all([
       new Response(child.stdout).text(),

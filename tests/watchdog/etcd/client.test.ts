@@ -1,6 +1,6 @@
 /** The client of etcd, with members that are played. */
 import { afterEach, expect, test } from "bun:test";
-import { askEtcd } from "../../../cmd/watchdog_links.ts";
+import { askEtcd } from "../../../cmd/server/watchdog/watchdog_links.ts";
 import { EtcdClient, type EtcdSettings } from "../../../watchdog/etcd/client.ts";
 
 type Call = { readonly path: string; readonly token: string | null; readonly body: unknown };

@@ -1,0 +1,67 @@
+/** Failures of commands: the text on stderr and the exit code. */
+
+import { type ErrorOptions, PgpoolError } from "../../core/base/errors.ts";
+import { ConfigFileError, contextOf } from "../../core/config/conf_file.ts";
+
+/** Ends a command. The exit codes are those of Pgpool-II's programs, as scripts rely on them. */
+export class CommandFailure extends PgpoolError {
+  override readonly severity = "FATAL";
+  readonly exitCode: number;
+
+  constructor(message: string, options: ErrorOptions & { readonly exitCode: number }) {
+    super(message, options);
+    this.exitCode = options.exitCode;
+  }
+}
+
+type FailureView = {
+  /** `log` has the form of the server's log lines, `plain` that of `program: message`. */
+  readonly style: "log" | "plain";
+  readonly program: string;
+  /** Whether to add the stack trace. */
+  readonly debug: boolean;
+  readonly now: Date;
+  readonly pid: number;
+};
+
+/** The text on stderr and the exit code for an error that ends a program. */
+export function describeFailure(
+  error: unknown,
+  view: FailureView,
+): { readonly text: string; readonly exitCode: number } {
+  const message = error instanceof Error ? error.message : String(error);
+  const ours = error instanceof PgpoolError;
+  const lines = [ours || isSystemError(error) ? message : `internal error: ${message}`];
+  if (ours && error.detail !== undefined) lines.push(`DETAIL:  ${error.detail}`);
+  if (ours && error.hint !== undefined) lines.push(`HINT:  ${error.hint}`);
+  if (error instanceof ConfigFileError) lines.push(`CONTEXT:  ${contextOf(error)}`);
+  const [first = "", ...rest] = lines.map((line) => line.replaceAll("\n", " "));
+  const said =
+    view.style === "log"
+      ? [`FATAL:  ${first}`, ...rest].map((line) => logLine(line, view))
+      : [`${view.program}: ${first}`, ...rest];
+  if (view.debug && error instanceof Error && error.stack !== undefined) said.push(error.stack);
+  const fallback = view.style === "log" ? 3 : 1;
+  return {
+    text: `${said.join("\n")}\n`,
+    exitCode: error instanceof CommandFailure ? error.exitCode : fallback,
+  };
+}
+
+/** An error of the operating system, such as a missing file, which is no fault of this program. */
+function isSystemError(error: unknown): boolean {
+  return error instanceof Error && "code" in error && "syscall" in error;
+}
+
+/** A line with the default log_line_prefix, for messages before the server has opened its log. */
+export function logLine(line: string, view: Pick<FailureView, "now" | "pid">): string {
+  return `${logTime(view.now)}: main pid ${view.pid}: ${line}`;
+}
+
+/** `%m` of log_line_prefix, in local time. */
+function logTime(now: Date): string {
+  const two = (n: number): string => String(n).padStart(2, "0");
+  const date = `${now.getFullYear()}-${two(now.getMonth() + 1)}-${two(now.getDate())}`;
+  const time = `${two(now.getHours())}:${two(now.getMinutes())}:${two(now.getSeconds())}`;
+  return `${date} ${time}.${String(now.getMilliseconds()).padStart(3, "0")}`;
+}

@@ -1,0 +1,150 @@
+/** Reads pgpool.conf for the commands that need a parameter of it. */
+import { lstatSync, readFileSync } from "node:fs";
+import { hostname } from "node:os";
+import { resolve } from "node:path";
+import { ConfigError } from "../../core/base/errors.ts";
+import { serverRule } from "../../core/config/checks.ts";
+import { ConfigFileError, type ConfigMessage, type Setting } from "../../core/config/conf_file.ts";
+import { type Section, settingsOf, type UrlSetup } from "../../core/config/from_urls.ts";
+import { type ConfigSource, examineConfig, loadConfig, toMessage } from "../../core/config/load.ts";
+import { parseOverrides } from "../../core/config/overrides.ts";
+import { directoryOf, resolvePath } from "../../core/config/path.ts";
+import type { Config } from "../../core/config/schema.ts";
+import { decodeConfText } from "../../core/wire/conf_text.ts";
+import { defaultConfigDir } from "./default_paths.ts";
+import { fileProblem } from "./file_problem.ts";
+
+export const setFlag = {
+  short: "c",
+  arg: "NAME=VALUE",
+  multiple: true,
+  brief: "set a parameter; overrides $PGPOOL_PARAMS_NAME, which overrides pgpool.conf",
+} as const;
+
+/** The part of the configuration that comes from the command line and the environment. */
+export type ConfigInput = {
+  readonly overrides: readonly Setting[];
+  /** Replaces pgpool.conf. */
+  readonly builtIn?: readonly Setting[];
+  readonly urlSetup?: UrlSetup | undefined;
+};
+
+export type ConfigOptions = { readonly "config-file"?: string; readonly set?: readonly string[] };
+
+/** Without a file, `configFile` only serves to resolve relative paths. */
+export type ConfigLocation = { readonly configFile: string; readonly input: ConfigInput };
+
+/** The default pgpool.conf may be missing if parameters are set in another way. */
+export function locateConfig(options: ConfigOptions, urlSetup?: UrlSetup): ConfigLocation {
+  const { "config-file": named, set = [] } = options;
+  const overrides = parseOverrides(process.env, set);
+  const configFile = resolve(named ?? `${defaultConfigDir()}/pgpool.conf`);
+  const usesFile = named !== undefined || overrides.length === 0 || !isMissing(configFile);
+  if (urlSetup === undefined && usesFile) return { configFile, input: { overrides } };
+  return { configFile: resolve("pgpool.conf"), input: filelessInput(overrides, urlSetup) };
+}
+
+/** An inaccessible file is not missing: ignoring it would drop its access rules. */
+const isMissing = (path: string): boolean => !lstatSync(path, { throwIfNoEntry: false });
+
+const FILELESS: Section = {
+  comment: "Nothing is written to disk, and only the client port is opened.",
+  values: {
+    pid_file_name: "",
+    pool_passwd: "",
+    unix_socket_directories: "",
+    pcp_listen_addresses: "",
+    pcp_socket_dir: "",
+  },
+};
+
+export const filelessInput = (overrides: readonly Setting[], urlSetup?: UrlSetup): ConfigInput => ({
+  overrides,
+  builtIn: [
+    ...settingsOf([FILELESS], "built-in configuration"),
+    ...settingsOf(urlSetup?.sections ?? [], "configuration derived from the connection URL"),
+  ],
+  urlSetup,
+});
+
+/** The file as `loadConfig` and `reloadConfig` take it. */
+export const configSource = (file: string, input?: ConfigInput): ConfigSource => ({
+  file,
+  readFile: readIfPossible,
+  osHostname: hostname(),
+  builtIn: input?.builtIn,
+  overrides: input?.overrides ?? parseOverrides(process.env, []),
+});
+
+/** The path that the parameter hba_file names, if it is set. */
+export function configuredHbaFile({ configFile, input }: ConfigLocation): string | undefined {
+  const { hba_file } = examineConfig(configSource(configFile, input)).config;
+  return hba_file === "" ? undefined : resolvePath(directoryOf(configFile), hba_file);
+}
+
+function readIfPossible(path: string): string | undefined {
+  try {
+    return decodeConfText(readFileSync(path));
+  } catch {
+    return undefined; // `examineConfig` reports a file that cannot be read
+  }
+}
+
+/**
+ * The pid file of a running server. Other mistakes of the configuration are returned as `messages` and
+ * are no errors, because `pgpool stop` must work while somebody edits the file.
+ *
+ * @throws ConfigError for a wrong pid_file_name, which ends a program with exit code 3
+ */
+export function pidFileOf(
+  file: string,
+  input?: ConfigInput,
+): {
+  readonly pidFile: string;
+  readonly messages: readonly ConfigMessage[];
+} {
+  const { config, messages, mistakes } = examineConfig(configSource(file, input));
+  for (const error of mistakes) {
+    if (error instanceof ConfigFileError && error.parameter === "pid_file_name") throw error;
+  }
+  return {
+    pidFile: pidFilePath(file, config),
+    messages: [
+      ...messages.filter(({ message }) => message.startsWith("could not open configuration")),
+      ...mistakes.map((error) => toMessage("WARNING", error)),
+    ],
+  };
+}
+
+/**
+ * The configuration for a start, which must have no mistakes.
+ *
+ * @throws ConfigError also when the file cannot be read or names no PostgreSQL server
+ */
+export function startingConfig(file: string, input: ConfigInput): Config {
+  const unreadable = unreadableFile(file, input);
+  if (unreadable !== undefined) throw unreadable;
+  const { config } = loadConfig(configSource(file, input));
+  const idle = serverRule(config, file);
+  if (idle === undefined) return config;
+  if (input.builtIn === undefined) throw idle;
+  throw new ConfigError("no PostgreSQL server is configured", {
+    hint: 'Run "pgpool serve URL", set backend_hostname0, or name a configuration file with -f.',
+  });
+}
+
+/** Undefined when the file can be read. */
+export function unreadableFile(file: string, input?: ConfigInput): ConfigError | undefined {
+  if (input?.builtIn !== undefined) return undefined;
+  try {
+    readFileSync(file);
+    return undefined;
+  } catch (error) {
+    const { reason, hint = "The option -f names another file." } = fileProblem(file, error);
+    return new ConfigError(`could not open configuration file "${file}": ${reason}`, { hint });
+  }
+}
+
+/** Empty when there is no pid file. */
+export const pidFilePath = (file: string, config: Config): string =>
+  config.pid_file_name && resolvePath(directoryOf(file), config.pid_file_name);

@@ -1,0 +1,32 @@
+/** Hides passwords in the command line that ps shows. */
+import { closeSync, openSync, readFileSync, writeSync } from "node:fs";
+import { looksLikeUrl, maskUrlPassword } from "../../core/config/connection_url.ts";
+
+/** The index of arg_start among the fields after the command name; see proc_pid_stat(5). */
+const ARG_START = 45;
+
+/** Overwrites the arguments in place, as setproctitle does. `process.argv` keeps the originals. */
+export function maskProcessTitle(): void {
+  try {
+    const title = readFileSync("/proc/self/cmdline", "latin1");
+    const masked = title.split("\0").map(maskArgument).join("\0");
+    if (masked === title) return;
+    const stat = readFileSync("/proc/self/stat", "latin1");
+    const address = Number(stat.slice(stat.lastIndexOf(")") + 2).split(" ")[ARG_START]);
+    const memory = openSync("/proc/self/mem", "r+");
+    try {
+      writeSync(memory, Buffer.from(masked, "latin1"), 0, masked.length, address);
+    } finally {
+      closeSync(memory);
+    }
+  } catch {
+    // Without Linux's /proc the title stays as it is.
+  }
+}
+
+function maskArgument(argument: string): string {
+  if (looksLikeUrl(argument)) return maskUrlPassword(argument);
+  // Paths and commands stay, because `pgpool reload` reads them back from the title.
+  const [name] = /^(?:--set=)?[\w-]+(?:password\d*|authkey)=/i.exec(argument) ?? [];
+  return name?.padEnd(argument.length, "*") ?? argument;
+}

@@ -1,0 +1,172 @@
+/**
+ * `pgpool check` reads every file that a start or a reload reads, and reports all mistakes at once. It
+ * writes nothing and connects to no server. check_start.ts covers directories and sockets.
+ */
+import { existsSync, readFileSync } from "node:fs";
+import { ConfigError } from "../../core/base/errors.ts";
+import type { Log } from "../../core/base/ports.ts";
+import type { Harm } from "../../core/cluster/diagnosis.ts";
+import { hasAuthUser } from "../../core/config/auth_query.ts";
+import { remarksOnEnd } from "../../core/config/certificate_end.ts";
+import { serverRule } from "../../core/config/checks.ts";
+import type { ConfigMessage } from "../../core/config/conf_file.ts";
+import { examineConfig, type Loaded, toMessage } from "../../core/config/load.ts";
+import { directoryOf, resolvePath } from "../../core/config/path.ts";
+import type { Config } from "../../core/config/schema.ts";
+import { remarksOnPcpConf } from "../../core/pcp/conf_remarks.ts";
+import { fileProblem } from "../cli/file_problem.ts";
+import { type ConfigInput, configSource, unreadableFile } from "../cli/load_config.ts";
+import { readHbaFile } from "../server/auth/hba_file.ts";
+import { PasswordFile } from "../server/auth/pool_passwd.ts";
+import { readTlsFiles } from "../server/auth/tls_files.ts";
+import { addressesOf } from "../server/process/listen_sockets.ts";
+import { Watchdog } from "../server/watchdog/watchdog_service.ts";
+
+/** The files of one server; those that are undefined are not looked at. */
+export type ServerFiles = {
+  readonly configFile: string;
+  readonly input?: ConfigInput;
+  readonly hbaFile: string | undefined;
+  readonly pcpFile: string | undefined;
+  readonly keyFile: string | undefined;
+};
+
+/** `harm` is the category under which `doctor` lists it, if the severity does not imply that. */
+export type Finding = ConfigMessage & { readonly harm?: Harm };
+
+type Checked = {
+  /** With an ERROR a start fails, and a reload keeps the configuration that is in force. */
+  readonly findings: readonly Finding[];
+  /** What could be read of pgpool.conf. */
+  readonly loaded: Pick<Loaded, "config" | "settings"> | undefined;
+};
+
+export function checkFiles(files: ServerFiles): Checked {
+  const { configFile } = files;
+  const unreadable = unreadableFile(configFile, files.input);
+  if (unreadable !== undefined) {
+    return { findings: [toMessage("ERROR", unreadable)], loaded: undefined };
+  }
+  const { config, settings, mistakes, messages } = examineConfig(
+    configSource(configFile, files.input),
+  );
+  const errors: ConfigError[] = [...mistakes];
+  const idle = serverRule(config, configFile);
+  // With a mistake in the file, the line that names a server may be the one that was not understood.
+  if (idle !== undefined && mistakes.length === 0) errors.push(idle);
+  return {
+    findings: [
+      ...errors.map((error) => toMessage("ERROR", error)),
+      ...messages,
+      ...checksOf(config, files).flatMap(messagesOf),
+    ],
+    loaded: { config, settings },
+  };
+}
+
+/** Returns warnings, and throws ConfigError for a mistake. */
+type Check = () => readonly Finding[];
+
+const asSecurity = (message: ConfigMessage): Finding => ({ ...message, harm: "security" });
+
+/** The checks of what a start needs beside pgpool.conf. */
+function checksOf(config: Config, files: ServerFiles): readonly Check[] {
+  const { configFile, hbaFile, pcpFile, keyFile } = files;
+  const pathOf = (name: string) => (name === "" ? "" : resolvePath(directoryOf(configFile), name));
+  const checks: Check[] = [
+    () => {
+      const tls = readTlsFiles(config, pathOf);
+      return tls
+        ? [...tls.messages, ...remarksOnEnd(tls.validities, Date.now())].map(asSecurity)
+        : [];
+    },
+    () => {
+      addressesOf(config); // looks for unix_socket_group
+      return [];
+    },
+  ];
+  if (keyFile !== undefined) {
+    checks.push(() => {
+      const log = new MessageList();
+      passwordsOf(config, files, log);
+      return log.messages.map(asSecurity);
+    });
+  }
+  if (config.enable_pool_hba && hbaFile !== undefined) {
+    const machine = { tlsEnabled: config.ssl, knowsRoles: hasAuthUser(config) };
+    checks.push(() => readHbaFile(hbaFile, machine).messages);
+  }
+  const usesPcpFile =
+    config.pcp_listen_addresses.length + config.pcp_socket_dir.length > 0 || config.http_port !== 0;
+  if (pcpFile !== undefined && usesPcpFile) checks.push(() => remarksOnPcpUsers(pcpFile));
+  if (config.use_watchdog && config.pgpoolNodeId !== undefined) {
+    checks.push(() => remarksOnWatchdog(config, pathOf));
+  }
+  return checks;
+}
+
+function messagesOf(check: Check): readonly Finding[] {
+  try {
+    return check();
+  } catch (error) {
+    if (error instanceof ConfigError) return [toMessage("ERROR", error)];
+    throw error;
+  }
+}
+
+/** pool_passwd and its key. A missing pool_passwd counts as empty; a start would create it. */
+export function passwordsOf(config: Config, files: ServerFiles, log: Log): PasswordFile {
+  const { configFile, keyFile } = files;
+  const path = resolvePath(directoryOf(configFile), config.pool_passwd);
+  const isThere = config.pool_passwd !== "" && existsSync(path);
+  const passwords = new PasswordFile(
+    () => (isThere ? path : ""),
+    files.input?.urlSetup?.poolPasswd,
+  );
+  passwords.open(log, keyFile);
+  return passwords;
+}
+
+function remarksOnPcpUsers(path: string): readonly ConfigMessage[] {
+  try {
+    return remarksOnPcpConf(path, readFileSync(path));
+  } catch (error) {
+    const { reason, hint = "Create it with a line user:hash, or specify another file with -F." } =
+      fileProblem(path, error);
+    const message = `PCP logins will fail: could not read "${path}": ${reason}`;
+    return [{ severity: "WARNING", message, hint }];
+  }
+}
+
+/** The watchdog checks its settings in its constructor, and does nothing else before `open`. */
+function remarksOnWatchdog(
+  config: Config,
+  pathOf: (name: string) => string,
+): readonly ConfigMessage[] {
+  const log = new MessageList();
+  new Watchdog({
+    config: () => config,
+    discardsStatus: false,
+    pathOf,
+    log,
+    query: async () => false,
+  });
+  return log.messages;
+}
+
+/** A log that keeps its messages in a list. */
+export class MessageList implements Log {
+  readonly messages: ConfigMessage[] = [];
+
+  enabled(): boolean {
+    return true;
+  }
+
+  write(...[severity, message, fields]: Parameters<Log["write"]>): void {
+    this.messages.push({ severity, message, ...fields });
+  }
+
+  as(): Log {
+    return this;
+  }
+}

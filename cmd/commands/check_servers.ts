@@ -1,0 +1,251 @@
+/** `pgpool check --connect` logs in to every server as the running pgpool's own checks do. */
+import { randomBytes } from "node:crypto";
+import { ScramKeyCache } from "../../core/auth/key_cache.ts";
+import { loginObstacle } from "../../core/auth/login_obstacle.ts";
+import { PgpoolError } from "../../core/base/errors.ts";
+import { type AuthQuestion, authQuestionOf, hasAuthUser } from "../../core/config/auth_query.ts";
+import type { ConfigMessage } from "../../core/config/conf_file.ts";
+import type { Loaded } from "../../core/config/load.ts";
+import { directoryOf, resolvePath } from "../../core/config/path.ts";
+import { type BackendConfig, type Config, isUsed } from "../../core/config/schema.ts";
+import { hintFor } from "../../proxy/auth/auth_query.ts";
+import type { BackendWorld, SetDemand } from "../../proxy/backend/backend.ts";
+import { queryRows } from "../../proxy/backend/backend_query.ts";
+import { BackendTlsFailed } from "../../proxy/backend/backend_tls.ts";
+import {
+  type Asker,
+  failingOf,
+  type ProbeWorld,
+  reasonOf,
+  withBackend,
+} from "../../proxy/backend/connection.ts";
+import { nodeTransport } from "../../proxy/transport/node.ts";
+import { readHbaFile } from "../server/auth/hba_file.ts";
+import { readTlsFiles } from "../server/auth/tls_files.ts";
+import { withServersNow } from "../server/member_source.ts";
+import { askEtcd, etcdOf } from "../server/watchdog/watchdog_links.ts";
+import { type Finding, MessageList, passwordsOf, type ServerFiles } from "./check.ts";
+
+/** The time limit of a login, even where connect_timeout is longer or 0. */
+const LOGIN_MS_MAX = 10_000;
+
+/** For each server: whether pgpool can log in, and whether it is a primary. A failed login is an ERROR. */
+export async function checkServers(
+  loaded: Pick<Loaded, "config" | "settings">,
+  files: ServerFiles,
+): Promise<readonly ConfigMessage[]> {
+  const { config, mistake } = await withServers(loaded, files);
+  if (mistake !== undefined) return [mistake];
+  return await checkLogins(worldOf(config, files), files);
+}
+
+/** Tries every login that pgpool itself makes, and checks that clients can authenticate. */
+export async function checkLogins(
+  world: ProbeWorld,
+  files: ServerFiles,
+): Promise<readonly Finding[]> {
+  const config = world.config();
+  const backends = config.backends.filter(isUsed);
+  const serverMethods: SetDemand[] = [];
+  const checks = backends.flatMap((backend) => [
+    ...askersOf(config, backend).map((asker) => checkLogin(world, backend, asker, serverMethods)),
+    ...authQuestionsOf(config).map((question) => checkAuthQuery(world, backend, question)),
+  ]);
+  const found = [...(await Promise.all(checks)), ...checkClientLogin(config, files, serverMethods)];
+  if (!config.use_watchdog || config.wd_store !== "etcd") return found;
+  const pathOf = (name: string) => resolvePath(directoryOf(files.configFile), name);
+  const etcd = await askEtcd(etcdOf(config, pathOf));
+  return [...found, ...etcd.map((message): Finding => ({ ...message, harm: "failover" }))];
+}
+
+function checkClientLogin(
+  config: Config,
+  files: ServerFiles,
+  serverMethods: readonly SetDemand[],
+): readonly ConfigMessage[] {
+  const machine = { tlsEnabled: config.ssl, knowsRoles: hasAuthUser(config) };
+  const hbaFile = config.enable_pool_hba ? files.hbaFile : undefined;
+  const obstacle = loginObstacle(config, {
+    rules: hbaFile === undefined ? undefined : readHbaFile(hbaFile, machine).rules.rules,
+    hasPasswords: passwordsOf(config, files, new MessageList()).hasUsableEntry,
+    serverMethods,
+  });
+  return obstacle === undefined ? [] : [obstacle];
+}
+
+export const backendName = (backend: {
+  readonly id: number;
+  readonly hostname: string;
+  readonly port: number;
+}): string => `backend ${backend.id} (${backend.hostname}:${backend.port})`;
+
+/** The configuration with the servers that others name; or without, and why. */
+export async function withServers(
+  loaded: Pick<Loaded, "config" | "settings">,
+  { configFile }: ServerFiles,
+): Promise<{ readonly config: Config; readonly mistake?: ConfigMessage }> {
+  const { config } = loaded;
+  const pathOf = (name: string) => resolvePath(directoryOf(configFile), name);
+  try {
+    return { config: await withServersNow(loaded, pathOf) };
+  } catch (error) {
+    const message = `could not discover the servers (cluster_source = ${config.cluster_source})`;
+    const hint = `Check ${config.cluster_source === "dns" ? "dns_name" : "patroni_endpoints"}.`;
+    return { config, mistake: { severity: "ERROR", message, detail: reasonOf(error), hint } };
+  }
+}
+
+/** The different queries for passwords: that of `auth_query`, and those of single databases. */
+function authQuestionsOf(config: Config): readonly AuthQuestion[] {
+  const { user, query, dbname } = config.databaseAuth;
+  // sr_check_database stands for all databases that have no settings of their own.
+  const databases = new Set([
+    config.sr_check_database || "postgres",
+    ...user.keys(),
+    ...query.keys(),
+    ...dbname.keys(),
+  ]);
+  const all = [...databases].flatMap((database) => authQuestionOf(config, database) ?? []);
+  return [...new Map(all.map((question) => [JSON.stringify(question), question])).values()];
+}
+
+/** Runs auth_query for the password of auth_user itself, which every server must return. */
+async function checkAuthQuery(
+  world: ProbeWorld,
+  backend: BackendConfig,
+  question: AuthQuestion,
+): Promise<Finding> {
+  const { user, sql, database } = question;
+  const where = `${backendName(backend)} for auth_user "${user}" in database "${database}"`;
+  const asker: Asker = {
+    ...{ user, database, applicationName: "pgpool", parameter: "auth_user" },
+    password: world.config().auth_password,
+  };
+  try {
+    const rows = await withBackend(world, backend.id, asker, limitOf(backend), (open) =>
+      queryRows(open, sql, undefined, [user]),
+    );
+    if (rows[0]?.[0] === user && rows[0].length > 1)
+      return { severity: "LOG", message: `auth_query succeeded on ${where}` };
+    // A lookup function may exclude privileged roles on purpose, so this proves no outage.
+    return {
+      severity: "ERROR",
+      harm: "configuration",
+      message: `auth_query returned no password on ${where}`,
+      hint: "The query must return the name and the password of the user in $1.",
+    };
+  } catch (error) {
+    if (isConnectionFailure(error)) return loginFailure(backend, asker, error);
+    const fix =
+      hintFor(error, question) ?? "Check auth_user, auth_password, auth_dbname and auth_query";
+    return {
+      severity: "ERROR",
+      message: `auth_query failed on ${where}`,
+      detail: reasonOf(error),
+      hint: `${fix}. On a managed service that hides pg_authid, use pool_passwd instead of auth_user.`,
+    };
+  }
+}
+
+const limitOf = ({ connect_timeout }: BackendConfig) => ({
+  limitMs: Math.min(connect_timeout || LOGIN_MS_MAX, LOGIN_MS_MAX),
+  signal: new AbortController().signal,
+});
+
+export function worldOf(config: Config, files: ServerFiles): ProbeWorld {
+  const pathOf = (name: string) =>
+    name === "" ? "" : resolvePath(directoryOf(files.configFile), name);
+  const log = new MessageList(); // `checkFiles` has reported these messages
+  const passwords = passwordsOf(config, files, log);
+  const backendWorld: BackendWorld = {
+    transport: nodeTransport,
+    tls: readTlsFiles(config, pathOf)?.withServers,
+    scramKeys: new ScramKeyCache({ blindingKey: randomBytes(32) }),
+    defaultSocketDir: "/tmp",
+  };
+  return {
+    config: () => config,
+    backendWorld: () => backendWorld,
+    addressOf: (id) => {
+      const { hostname = "", port = 0, connect_timeout = 0 } = config.backends[id] ?? {};
+      return { id, hostname, port, connectTimeoutMs: connect_timeout };
+    },
+    credentialOf: (user) => passwords.credentialOf(user),
+    poolKey: () => passwords.key,
+    log,
+  };
+}
+
+export const replicationAsker = (config: Config): Asker => ({
+  user: config.sr_check_user,
+  password: config.sr_check_password,
+  database: config.sr_check_database,
+  applicationName: "pgpool",
+  parameter: "sr_check_user",
+});
+
+/** The users of the streaming replication check and of the health check, as far as they are set. */
+function askersOf(config: Config, backend: BackendConfig): readonly Asker[] {
+  const replication = replicationAsker(config);
+  const health: Asker = {
+    user: backend.health_check_user,
+    password: backend.health_check_password,
+    database: backend.health_check_database,
+    applicationName: "pgpool",
+    parameter: "health_check_user",
+  };
+  const askers = [replication, health].filter(({ user }) => user !== "");
+  return askers.length === 0 ? [replication] : askers;
+}
+
+/** Appends the authentication method that the server required to `serverMethods`. */
+async function checkLogin(
+  world: ProbeWorld,
+  backend: BackendConfig,
+  asker: Asker,
+  serverMethods: SetDemand[],
+): Promise<Finding> {
+  try {
+    const [row] = await withBackend(world, backend.id, asker, limitOf(backend), (open) => {
+      serverMethods.push(open.demand);
+      return queryRows(open, "SELECT pg_catalog.pg_is_in_recovery()");
+    });
+    const role = row?.[0] === "t" ? "standby" : "primary";
+    const message = `${backendName(backend)} is a ${role}; login of ${asker.parameter} "${asker.user}" succeeded`;
+    return { severity: "LOG", message };
+  } catch (error) {
+    const failure = loginFailure(backend, asker, error);
+    if (asker.parameter !== "health_check_user") return failure;
+    return { ...failure, harm: backend.health_check_period > 0 ? "failover" : "configuration" };
+  }
+}
+
+const isConnectionFailure = (error: unknown): boolean =>
+  failingOf(error) !== "alive" || error instanceof BackendTlsFailed;
+
+export function loginFailure(backend: BackendConfig, asker: Asker, error: unknown): ConfigMessage {
+  const server = backendName(backend);
+  if (isConnectionFailure(error)) {
+    return {
+      severity: "ERROR",
+      message: `could not connect to ${server}`,
+      detail: reasonOf(error),
+      hint:
+        (error instanceof PgpoolError ? error.hint : undefined) ??
+        "Check that the server is running, and check its host name and port.",
+    };
+  }
+  if (asker.user === "") {
+    return {
+      severity: "WARNING",
+      message: `${server} is reachable, but sr_check_user is not set`,
+      hint: "Set it to a role that can log in. pgpool needs it to detect the primary.",
+    };
+  }
+  return {
+    severity: "ERROR",
+    message: `login of ${asker.parameter} "${asker.user}" failed on ${server}`,
+    detail: reasonOf(error),
+    hint: `Check the password, the server's pg_hba.conf, and access to database "${asker.database}".`,
+  };
+}

@@ -1,0 +1,228 @@
+/** `pgpool doctor` inspects the files, the servers and the running pgpool, and says what to fix. */
+import { accessSync, constants, rmSync, statSync } from "node:fs";
+import { dirname, join } from "node:path";
+import { replicates } from "../../core/base/state.ts";
+import { type Advice, diagnose, type Harm, inOrder } from "../../core/cluster/diagnosis.ts";
+import { type BackendConfig, type Config, isUsed } from "../../core/config/schema.ts";
+import { type Asker, type ProbeWorld, withBackend } from "../../proxy/backend/connection.ts";
+import { defaultKeyFile, workDirectory } from "../cli/default_paths.ts";
+import { CommandFailure } from "../cli/failure.ts";
+import { configuredHbaFile, locateConfig, setFlag } from "../cli/load_config.ts";
+import { defineCommand, type Values } from "../cli/options.ts";
+import { remarksOnOpenFiles } from "../server/process/open_files.ts";
+import { staleMarkers, uncleanStopWarning } from "../server/process/unclean_stop.ts";
+import { checkFiles, type Finding, type ServerFiles } from "./check.ts";
+import {
+  backendName,
+  checkLogins,
+  loginFailure,
+  replicationAsker,
+  withServers,
+  worldOf,
+} from "./check_servers.ts";
+import { checkStart } from "./check_start.ts";
+import { compareNodes } from "./doctor_compare.ts";
+import { readServerFacts } from "./doctor_facts.ts";
+import { findInstance, type Instance, instanceAdvice, testLogin } from "./doctor_running.ts";
+
+const flags = {
+  "config-file": { short: "f", arg: "FILE", brief: "pgpool.conf" },
+  set: setFlag,
+  username: {
+    short: "U",
+    arg: "USER",
+    brief: "user for the test login, or for --compare (default: sr_check_user)",
+  },
+  dbname: { short: "d", arg: "NAME", brief: "database to log in to (default: sr_check_database)" },
+  compare: { brief: "native replication: find tables and sequences that differ between nodes" },
+  json: { brief: "print one JSON document" },
+  help: { short: "?", brief: "print this help" },
+} as const;
+type Options = Values<typeof flags>;
+
+export const doctorCommand = defineCommand({
+  name: "pgpool doctor",
+  brief: "diagnose the configuration, the servers and the running pgpool",
+  usage: ["[-f FILE] [-c NAME=VALUE]... [-U USER] [-d NAME] [--compare] [--json]"],
+  flags,
+  notes: `Uses the pool_hba.conf and pcp.conf of the running pgpool, or else those beside pgpool.conf. The
+password for -U comes from PGPASSWORD or pool_passwd. --compare reads every table in full, and clears
+the warning about an unclean stop if the nodes match. The exit code is 1 after a finding under Outage,
+Data integrity or Failover.
+`,
+  help: { to: "stdout", exitCode: 0 },
+  misuse: { show: "hint", to: "stderr", exitCode: 2 },
+  async run(values, _operands, call) {
+    const location = locateConfig(values);
+    const beside = (name: string) => join(dirname(location.configFile), name);
+    const instance = findInstance(location);
+    const running = instance.kind === "running" ? instance.state?.files : undefined;
+    const files = {
+      ...location,
+      hbaFile: running?.hbaFile ?? configuredHbaFile(location) ?? beside("pool_hba.conf"),
+      pcpFile: running?.pcpFile ?? beside("pcp.conf"),
+      keyFile: running?.keyFile ?? defaultKeyFile(),
+    };
+    const found = [...(await examine(files, instance, values)), ...instanceAdvice(instance)];
+    // Several checks report an unreachable server.
+    const advice = inOrder([...new Map(found.map((each) => [each.message, each])).values()]);
+    if (values.json) call.out(`${JSON.stringify(advice)}\n`);
+    else call.out(textOf(advice));
+    return advice.some(({ harm }) => isSerious(harm)) ? 1 : 0;
+  },
+});
+
+const isSerious = (harm: Harm): boolean => ["outage", "data", "failover"].includes(harm);
+
+const titles: { readonly [H in Harm]: string } = {
+  outage: "Outage",
+  data: "Data integrity",
+  failover: "Failover",
+  security: "Security",
+  configuration: "Configuration",
+  load: "Capacity",
+  blindness: "Monitoring gaps",
+  note: "Notes",
+};
+
+function textOf(advice: readonly Advice[]): string {
+  if (advice.length === 0) return "No problems found.\n";
+  return advice
+    .map(({ harm, message, cure }, at) => {
+      const isFirst = advice[at - 1]?.harm !== harm;
+      const title = isFirst ? `${at === 0 ? "" : "\n"}${titles[harm]}\n` : "";
+      const text = `${message}\n${cure}`.trimEnd().replaceAll("\n", "\n    ");
+      return `${title}  * ${text}\n`;
+    })
+    .join("");
+}
+
+async function examine(
+  files: ServerFiles,
+  instance: Instance,
+  options: Options,
+): Promise<readonly Advice[]> {
+  const { findings, loaded } = checkFiles(files);
+  const advice = findings.flatMap(adviceOf);
+  if (loaded === undefined || findings.some(({ severity }) => severity === "ERROR")) return advice;
+  const isReplicated = replicates({ mode: loaded.config.backend_clustering_mode });
+  if (options.compare && !isReplicated) {
+    const modes = "native_replication or snapshot_isolation";
+    throw new CommandFailure(`--compare requires backend_clustering_mode = ${modes}`, {
+      exitCode: 2,
+    });
+  }
+  // Otherwise the ports and files of a running pgpool would look like obstacles.
+  if (instance.kind !== "unknown")
+    advice.push(...(await checkStart(loaded.config, files.configFile)).flatMap(adviceOf));
+  const { config, mistake } = await withServers(loaded, files);
+  if (mistake !== undefined) return [...advice, ...adviceOf(mistake)];
+  const world = worldOf(config, files);
+  const [logins, servers] = await Promise.all([checkLogins(world, files), serverAdvice(world)]);
+  advice.push(...logins.flatMap(adviceOf), ...servers, ...missingScripts(config));
+  advice.push(...remarksOnOpenFiles(config).flatMap((each) => adviceOf({ ...each, harm: "load" })));
+  if (instance.kind === "running") {
+    const client: Options = options.compare ? {} : options;
+    const mustAuthenticate = client.username !== undefined;
+    const listen = instance.state?.listen ?? config;
+    advice.push(...(await testLogin(world, listen, loginOf(config, client), { mustAuthenticate })));
+  }
+  if (isReplicated) advice.push(...(await consistencyAdvice(world, files, options)));
+  return advice;
+}
+
+function loginOf(config: Config, { username, dbname }: Options): Asker {
+  const login = { ...replicationAsker(config), database: dbname ?? config.sr_check_database };
+  if (username === undefined) return login;
+  const { PGPASSWORD } = process.env;
+  const password = PGPASSWORD ? `TEXT${PGPASSWORD}` : "";
+  return { ...login, user: username, password, parameter: "--username" };
+}
+
+const QUERY_TIMEOUT_MS = 10_000;
+
+async function serverAdvice(world: ProbeWorld): Promise<readonly Advice[]> {
+  const config = world.config();
+  const limit = { limitMs: QUERY_TIMEOUT_MS, signal: new AbortController().signal };
+  const failures: Advice[] = [];
+  const facts = config.backends.filter(isUsed).map((backend) =>
+    withBackend(world, backend.id, replicationAsker(config), limit, (server) =>
+      readServerFacts(server, backendName(backend)),
+    ).catch((error: unknown) => {
+      failures.push(...failureAdvice(config, backend, error));
+      return [];
+    }),
+  );
+  const servers = (await Promise.all(facts)).flat();
+  return [...failures, ...diagnose(config, servers)];
+}
+
+function failureAdvice(config: Config, backend: BackendConfig, error: unknown): readonly Advice[] {
+  const failure = loginFailure(backend, replicationAsker(config), error);
+  const needsPrimary =
+    config.backend_clustering_mode === "streaming_replication" &&
+    config.backends.filter(isUsed).length > 1;
+  const isOptional = failure.severity === "WARNING" && !needsPrimary;
+  return adviceOf({ ...failure, harm: isOptional ? "blindness" : "outage" });
+}
+
+async function consistencyAdvice(
+  world: ProbeWorld,
+  { configFile }: ServerFiles,
+  options: Options,
+): Promise<readonly Advice[]> {
+  const config = world.config();
+  let markers: readonly string[] = [];
+  try {
+    markers = staleMarkers(workDirectory(dirname(configFile), config.work_dir));
+  } catch {
+    // An inaccessible work_dir has been reported already.
+  }
+  const warning = uncleanStopWarning(config, markers);
+  const unresolved = warning === undefined ? [] : adviceOf({ ...warning, harm: "data" });
+  if (!options.compare) return unresolved;
+  const differences = await compareNodes(world, loginOf(config, options));
+  if (differences.length > 0) return [...differences, ...unresolved];
+  for (const marker of markers) rmSync(marker, { force: true });
+  const cure = warning === undefined ? "" : "The warning about the unclean stop is cleared.";
+  return [{ harm: "note", message: "all tables and sequences match on all nodes", cure }];
+}
+
+function adviceOf({ severity, message, detail, hint, context, harm }: Finding): readonly Advice[] {
+  if (severity !== "ERROR" && severity !== "WARNING") return [];
+  return [
+    {
+      harm: harm ?? (severity === "ERROR" ? "outage" : "configuration"),
+      message: context ? `${message} (${context})` : message,
+      cure: [detail, hint].filter((text) => text !== undefined).join("\n"),
+    },
+  ];
+}
+
+const scripts = [
+  ...(["failover_command", "failback_command", "follow_primary_command", "fence_command"] as const),
+  ...(["wd_escalation_command", "wd_de_escalation_command"] as const),
+] as const;
+
+/** Commands that begin with a path where no executable file is. */
+function missingScripts(config: Config): readonly Advice[] {
+  return scripts.flatMap((name): readonly Advice[] => {
+    const [program = ""] = config[name].trim().split(/\s+/);
+    if (!program.startsWith("/")) return [];
+    const wrong = problemOf(program);
+    if (wrong === undefined) return [];
+    const message = `${name} cannot run: ${program} ${wrong}`;
+    return [{ harm: "failover", message, cure: `Fix the path, or run chmod +x ${program}.` }];
+  });
+}
+
+function problemOf(program: string): string | undefined {
+  try {
+    if (!statSync(program).isFile()) return "is not a regular file";
+    accessSync(program, constants.X_OK);
+    return undefined;
+  } catch (error) {
+    const { code } = error as { readonly code?: string };
+    return code === "ENOENT" ? "does not exist" : "is not executable";
+  }
+}

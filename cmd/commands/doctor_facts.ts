@@ -1,0 +1,56 @@
+/** The queries of `pgpool doctor` about a PostgreSQL server. They need no privileges. */
+import { BackendRefused } from "../../core/auth/client.ts";
+import type { ServerFacts } from "../../core/cluster/diagnosis.ts";
+import type { Backend } from "../../proxy/backend/backend.ts";
+import { queryRows } from "../../proxy/backend/backend_query.ts";
+
+const FACTS_QUERY = `
+  SELECT current_setting('server_version_num'),
+         pg_is_in_recovery(),
+         current_setting('max_connections'),
+         current_setting('superuser_reserved_connections')::int
+           + coalesce(current_setting('reserved_connections', true)::int, 0),
+         pg_has_role(current_user, 'pg_read_all_stats', 'MEMBER'),
+         extract(epoch FROM pg_postmaster_start_time()),
+         extract(epoch FROM clock_timestamp()) * 1000,
+         coalesce((SELECT setting FROM pg_settings WHERE name = 'idle_session_timeout'), '0'),
+         current_setting('wal_level')`;
+
+const SYSTEM_ID_QUERY = "SELECT system_identifier FROM pg_control_system()";
+const WAL_RECEIVER_QUERY = "SELECT EXISTS (SELECT FROM pg_stat_wal_receiver)";
+const REPLAY_LAG_QUERY = `
+  SELECT extract(epoch FROM now() - pg_last_xact_replay_timestamp())
+  WHERE pg_last_wal_receive_lsn() <> pg_last_wal_replay_lsn()`;
+
+export async function readServerFacts(server: Backend, name: string): Promise<ServerFacts> {
+  const sentAt = Date.now();
+  const [row = []] = await queryRows(server, FACTS_QUERY);
+  const now = (sentAt + Date.now()) / 2;
+  const number = (at: number) => Number(row[at] ?? 0);
+  const inRecovery = row[1] === "t";
+  return {
+    name,
+    version: number(0),
+    inRecovery,
+    maxConnections: number(2),
+    reservedConnections: number(3),
+    readsStatistics: row[4] === "t",
+    startedAt: row[5] ?? "",
+    clockAheadMs: number(6) - now,
+    idleSessionTimeout: number(7),
+    walLevel: row[8] ?? "",
+    systemId: await optionalValue(server, SYSTEM_ID_QUERY),
+    receives: inRecovery && (await optionalValue(server, WAL_RECEIVER_QUERY)) !== "f",
+    delaySeconds: inRecovery ? Number((await optionalValue(server, REPLAY_LAG_QUERY)) ?? 0) : 0,
+  };
+}
+
+/** Managed services revoke or omit some WAL and control functions. */
+async function optionalValue(server: Backend, sql: string): Promise<string | undefined> {
+  try {
+    return (await queryRows(server, sql))[0]?.[0];
+  } catch (error) {
+    if (error instanceof BackendRefused) return undefined;
+    throw error;
+  }
+}

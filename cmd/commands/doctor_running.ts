@@ -1,0 +1,150 @@
+/** The part of `pgpool doctor` that inspects the running pgpool and logs in through it. */
+import { BackendRefused } from "../../core/auth/client.ts";
+import { AuthenticationFailed } from "../../core/base/errors.ts";
+import { nodeId } from "../../core/base/state.ts";
+import type { Advice } from "../../core/cluster/diagnosis.ts";
+import { decodeBackend, errorField } from "../../core/wire/backend.ts";
+import { frameOf } from "../../core/wire/frame.ts";
+import { queryRows } from "../../proxy/backend/backend_query.ts";
+import {
+  type Asker,
+  type ProbeWorld,
+  reasonOf,
+  withServer,
+} from "../../proxy/backend/connection.ts";
+import { type ConfigLocation, pidFileOf } from "../cli/load_config.ts";
+import { readPidFile } from "../cli/pid_file.ts";
+import { type RuntimeState, readRuntimeState } from "../server/process/runtime_state.ts";
+import { backendName } from "./check_servers.ts";
+
+export type Instance =
+  | { readonly kind: "running"; readonly state: RuntimeState | undefined }
+  | { readonly kind: "missing" | "stale"; readonly pidFile: string }
+  | { readonly kind: "unknown"; readonly reason: string };
+
+export function findInstance({ configFile, input }: ConfigLocation): Instance {
+  try {
+    const { pidFile } = pidFileOf(configFile, input);
+    if (pidFile === "") return { kind: "unknown", reason: "pid_file_name is empty" };
+    const found = readPidFile(pidFile);
+    if (found.kind !== "running") return { kind: found.kind, pidFile };
+    return { kind: "running", state: readRuntimeState(pidFile, found.pid) };
+  } catch (error) {
+    return { kind: "unknown", reason: reasonOf(error) };
+  }
+}
+
+export function instanceAdvice(instance: Instance): readonly Advice[] {
+  switch (instance.kind) {
+    case "running":
+      return instance.state === undefined ? [] : stateAdvice(instance.state);
+    case "missing":
+      return [
+        {
+          harm: "note",
+          message: `pgpool is not running: pid file "${instance.pidFile}" does not exist`,
+          cure: "Start it, and run doctor again to test a login through it.",
+        },
+      ];
+    case "stale":
+      return [
+        {
+          harm: "outage",
+          message: `pgpool has crashed or was killed: pid file "${instance.pidFile}" is stale`,
+          cure: "See the pgpool log for the cause, and start it again.",
+        },
+      ];
+    case "unknown":
+      return [
+        {
+          harm: "blindness",
+          message: `could not determine whether pgpool is running: ${instance.reason}`,
+          cure: "Set pid_file_name, and run doctor as the operating system user that runs pgpool.",
+        },
+      ];
+  }
+}
+
+function stateAdvice({ detached, acceptsWrites, reloadError }: RuntimeState): readonly Advice[] {
+  const advice = detached.map(
+    (node): Advice => ({
+      harm: "failover",
+      message: `${backendName(node)} is detached in the running pgpool`,
+      cure: `See the pgpool log for the cause. Run "pcp_attach_node -n ${node.id}" if its data is current, or else "pcp_recovery_node -n ${node.id}".`,
+    }),
+  );
+  if (!acceptsWrites) {
+    advice.push({
+      harm: "outage",
+      message: "the running pgpool has no backend that accepts writes",
+      cure: "Start and attach the primary, or promote a standby.",
+    });
+  }
+  if (reloadError !== undefined) {
+    advice.push({
+      harm: "configuration",
+      message: `the last reload failed: ${reloadError.detail}`,
+      cure: 'The previous configuration is still in effect. Fix the error, and run "pgpool reload".',
+    });
+  }
+  return advice;
+}
+
+const LOGIN_TIMEOUT_MS = 10_000;
+const LOOPBACK: Readonly<Record<string, string>> = {
+  "*": "127.0.0.1",
+  "0.0.0.0": "127.0.0.1",
+  "::": "::1",
+};
+
+/**
+ * Logs in as a client and runs a query. Without `mustAuthenticate` a rejection is only a note, because
+ * sr_check_user need not be allowed as a client.
+ */
+export async function testLogin(
+  world: ProbeWorld,
+  listen: RuntimeState["listen"],
+  login: Asker,
+  { mustAuthenticate }: { readonly mustAuthenticate: boolean },
+): Promise<readonly Advice[]> {
+  const untested = (reason: string): Advice => ({
+    harm: "note",
+    message: `could not test a login through pgpool: ${reason}`,
+    cure: "Specify an application's user and database with -U and -d.",
+  });
+  if (login.user === "") return [untested("sr_check_user is not set")];
+  const { port } = listen;
+  const [host = ""] = [...listen.listen_addresses, ...listen.unix_socket_directories];
+  const hostname = LOOPBACK[host] ?? host;
+  const address = { id: nodeId(0), hostname, port, connectTimeoutMs: LOGIN_TIMEOUT_MS };
+  const limit = { limitMs: LOGIN_TIMEOUT_MS, signal: new AbortController().signal };
+  // The TLS settings for PostgreSQL do not apply to pgpool's own certificate.
+  const asClient = { ...world, backendWorld: () => ({ ...world.backendWorld(), tls: {} }) };
+  try {
+    await withServer(asClient, address, login, limit, (pgpool) => queryRows(pgpool, "SELECT 1"));
+    return [];
+  } catch (error) {
+    const reason = reasonWithDetail(error);
+    if (!mustAuthenticate && isAuthenticationError(error)) return [untested(reason)];
+    return [
+      {
+        harm: "outage",
+        message: `login of user "${login.user}" through pgpool (${hostname}:${port}) failed: ${reason}`,
+        cure: "See the pgpool log for the cause. After a timeout, check whether all client slots are in use or the database is paused.",
+      },
+    ];
+  }
+}
+
+function isAuthenticationError(error: unknown): boolean {
+  if (!(error instanceof BackendRefused)) return error instanceof AuthenticationFailed;
+  // Like Pgpool-II, pgpool reports some of them with SQLSTATE XX000.
+  return error.code?.startsWith("28") === true || /authenticat/.test(reasonOf(error));
+}
+
+function reasonWithDetail(error: unknown): string {
+  if (!(error instanceof BackendRefused)) return reasonOf(error);
+  const response = decodeBackend(frameOf(error.response));
+  if (response.kind !== "ErrorResponse") return reasonOf(error);
+  return [errorField(response, "M"), errorField(response, "D")].filter(Boolean).join(": ");
+}

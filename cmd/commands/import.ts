@@ -1,0 +1,83 @@
+/** `pgpool import pgbouncer.ini`: PgBouncer's files as pgpool.conf, pool_hba.conf and pool_passwd. */
+import { existsSync, mkdirSync, readFileSync, writeFileSync } from "node:fs";
+import { dirname, join, resolve } from "node:path";
+import { ConfigError } from "../../core/base/errors.ts";
+import {
+  fromPgbouncer,
+  parseIni,
+  passwordFileOf,
+  type Sections,
+} from "../../core/config/from_pgbouncer.ts";
+import { decodeConfText } from "../../core/wire/conf_text.ts";
+import { encodeText } from "../../core/wire/text.ts";
+import { fileProblem } from "../cli/file_problem.ts";
+import { defineCommand } from "../cli/options.ts";
+
+export const importCommand = defineCommand({
+  name: "pgpool import",
+  brief: "make pgpool.conf, pool_hba.conf and pool_passwd of PgBouncer's files",
+  usage: ["[-d DIRECTORY] PGBOUNCER_INI"],
+  flags: {
+    directory: { short: "d", arg: "DIRECTORY", brief: "where to write (default: here)" },
+    help: { short: "?", brief: "print this help" },
+  },
+  notes: "Existing files are not overwritten. Unsupported settings are listed.\n",
+  help: { to: "stdout", exitCode: 0 },
+  misuse: { show: "hint", to: "stderr", exitCode: 2 },
+  async run(values, operands, call) {
+    const [ini, ...more] = operands;
+    if (ini === undefined || more.length > 0) {
+      call.err(`${call.program}: one pgbouncer.ini is wanted\n`);
+      return 2;
+    }
+    const readNamed = (name: string) => read(resolve(dirname(ini), name));
+    const sections = parseIni(read(ini), readNamed);
+    const { conf, hba, remarks } = fromPgbouncer(sections);
+    const directory = resolve(values.directory ?? ".");
+    const [confFile, hbaFile] = [join(directory, "pgpool.conf"), join(directory, "pool_hba.conf")];
+    const userlist = authFileOf(sections);
+    const files: File[] = [
+      { path: confFile, content: encodeText(conf) },
+      { path: hbaFile, content: encodeText(hba) },
+    ];
+    if (userlist !== "") {
+      const content = passwordFileOf(readNamed(userlist));
+      files.push({ path: join(directory, "pool_passwd"), content, mode: 0o600 });
+    }
+    const taken = files.find(({ path }) => existsSync(path));
+    if (taken !== undefined) throw new ConfigError(`${taken.path} exists already`);
+    for (const file of files) {
+      write(file);
+      call.out(`${file.path} written\n`);
+    }
+    for (const remark of remarks) call.out(`  * ${remark}\n`);
+    call.out(`Look at them, and run: pgpool -f ${confFile} -a ${hbaFile} check --connect\n`);
+    return 0;
+  },
+});
+
+type File = { readonly path: string; readonly content: Uint8Array; readonly mode?: number };
+
+/** Empty when there is none. */
+const authFileOf = (sections: Sections): string =>
+  sections.get("pgbouncer")?.findLast(([key]) => key === "auth_file")?.[1] ?? "";
+
+function write({ path, content, mode = 0o666 }: File): void {
+  try {
+    mkdirSync(dirname(path), { recursive: true });
+    writeFileSync(path, content, { mode });
+  } catch (error) {
+    throw new ConfigError(`could not write "${path}": ${fileProblem(path, error).reason}`, {
+      hint: "Specify a writable directory with -d.",
+    });
+  }
+}
+
+function read(path: string): string {
+  try {
+    return decodeConfText(readFileSync(path));
+  } catch (error) {
+    const { reason, hint } = fileProblem(path, error);
+    throw new ConfigError(`could not read "${path}": ${reason}`, { hint });
+  }
+}

@@ -1,0 +1,484 @@
+/**
+ * The program `pgpool` with the options of Pgpool-II: start, `stop`, `reload` and `check`. `pgpool serve`
+ * starts the server in the foreground.
+ */
+import { resolve } from "node:path";
+import { setTimeout as delay } from "node:timers/promises";
+import { ConfigError } from "../../core/base/errors.ts";
+import { versionLine } from "../../core/base/version.ts";
+import type { ConfigMessage } from "../../core/config/conf_file.ts";
+import { looksLikeUrl } from "../../core/config/connection_url.ts";
+import { parseOverrides } from "../../core/config/overrides.ts";
+import { defaultConfigDir, defaultKeyFile } from "../cli/default_paths.ts";
+import { CommandFailure, logLine } from "../cli/failure.ts";
+import {
+  type ConfigLocation,
+  configuredHbaFile,
+  locateConfig,
+  pidFileOf,
+  pidFilePath,
+  setFlag,
+  startingConfig,
+  unreadableFile,
+} from "../cli/load_config.ts";
+import {
+  type Command,
+  defineCommand,
+  type Invocation,
+  parseOptions,
+  refuse,
+  unknownCommand,
+  type Values,
+} from "../cli/options.ts";
+import {
+  commandLineOf,
+  isAlive,
+  readPidFile,
+  refuseSecondStart,
+  removePidFile,
+} from "../cli/pid_file.ts";
+import { maskProcessTitle } from "../cli/process_title.ts";
+import { isDaemon, reportStarted, startDaemon } from "../server/process/daemon.ts";
+import { isSuccessor, Predecessor } from "../server/upgrade/predecessor.ts";
+import type { ServerFiles } from "./check.ts";
+
+const configDir = defaultConfigDir();
+const defaultHbaFile = `${configDir}/pool_hba.conf`;
+
+export const serverFlags = {
+  "hba-file": {
+    short: "a",
+    arg: "FILE",
+    brief: `pool_hba.conf (default: hba_file, else ${configDir}/pool_hba.conf)`,
+    group: "Files",
+  },
+  "config-file": {
+    short: "f",
+    arg: "FILE",
+    brief: `pgpool.conf (default: ${configDir}/pgpool.conf)`,
+    group: "Files",
+  },
+  "pcp-file": {
+    short: "F",
+    arg: "FILE",
+    brief: `pcp.conf (default: ${configDir}/pcp.conf)`,
+    group: "Files",
+  },
+  "key-file": {
+    short: "k",
+    arg: "FILE",
+    brief: "key of AES entries in pool_passwd (default: $PGPOOLKEYFILE, else ~/.pgpoolkey)",
+    group: "Files",
+  },
+  set: { ...setFlag, group: "Start" },
+  "clear-oidmaps": {
+    short: "C",
+    brief: "clear the query cache's oid maps in memcached (those in memory are always new)",
+    group: "Start",
+  },
+  "discard-status": {
+    short: "D",
+    brief: "start with every node up instead of reading pgpool_status",
+    group: "Start",
+  },
+  debug: { short: "d", brief: "log at debug1 at least; show stack traces", group: "Start" },
+  "debug-assertions": { short: "x", brief: "accepted for compatibility", group: "Start" },
+  "dont-detach": { short: "n", brief: "stay in the foreground", group: "Start" },
+} as const;
+
+const checkFlags = {
+  check: { short: "t", brief: "the same as the command check", group: "Check" },
+  connect: { brief: "try to log in to the servers too", group: "Check" },
+} as const;
+
+const commonFlags = {
+  help: { short: "h", brief: "print this help", group: "Common" },
+  version: { short: "v", brief: "print the version", group: "Common" },
+} as const;
+
+const pgpoolFlags = {
+  ...serverFlags,
+  mode: {
+    short: "m",
+    arg: "MODE",
+    brief: "smart (wait for clients to leave), fast or immediate (do not wait)",
+    group: "Stop",
+  },
+  ...checkFlags,
+  ...commonFlags,
+} as const;
+
+type ServerValues = Values<typeof serverFlags>;
+type PgpoolValues = Values<typeof pgpoolFlags>;
+
+const placesNote = `Files are looked for in PREFIX/etc when this program is PREFIX/bin/pgpool and that directory
+exists, else in /etc/pgpool2 when that exists, else in /usr/local/etc. Relative names inside
+pgpool.conf are relative to its directory.
+`;
+
+export const pgpoolCommand: Command<typeof pgpoolFlags> = defineCommand({
+  name: "pgpool",
+  brief: "connection pooling, load balancing and failover for PostgreSQL",
+  usage: [
+    "[-f FILE] [-F FILE] [-a FILE] [-k FILE] [-n] [-D] [-C] [-d] [-x] [-c NAME=VALUE]...",
+    "[-f FILE] [-F FILE] [-a FILE] [-m MODE] stop",
+    "[-f FILE] [-F FILE] [-a FILE] reload",
+    "[-f FILE] [-F FILE] [-a FILE] [-k FILE] [--connect] check",
+    "serve|md5|enc|setup|install|install-functions|upgrade|pcp|watchdog|doctor|import|init|version [OPTION]...",
+    "help [COMMAND]",
+  ],
+  flags: pgpoolFlags,
+  version: versionLine,
+  notes: `Commands:
+  check      report the errors that would make a start or a reload fail
+  serve      run the server in the foreground, from connection URLs or from files
+  init       write a configuration for connection URLs
+  doctor     diagnose the configuration, the servers and the running pgpool
+  upgrade    put this program in the place of the running one, without a client that notices
+  import     make pgpool's configuration of PgBouncer's files
+  md5, enc   pg_md5 and pg_enc: passwords for pcp.conf and pool_passwd
+  setup      pgpool_setup: a test cluster in the current directory
+  install    lay out a directory with this program under all its names
+  install-functions
+             make online recovery's functions in a database, without a C library
+  pcp NAME   pcp_NAME, such as node_info
+  watchdog   info and inform (both are wd_cli), and setup (watchdog_setup)
+  version    this program's version and the Pgpool-II that it follows
+
+${placesNote}`,
+  help: { to: "stderr", exitCode: 0 },
+  misuse: { show: "usage", to: "stderr", exitCode: 1 },
+  wording: "bsd",
+  async run(values, operands, call) {
+    maskProcessTitle();
+    const mode = values.mode ?? "smart";
+    const signal = stopSignal(mode);
+    if (signal === undefined) return refuse(pgpoolCommand, call, `unknown mode "${mode}"`);
+    const [verb = values.check ? "check" : "start"] = operands;
+    const wrong = wrongWord(call.program, operands);
+    if (wrong !== undefined) {
+      call.err(wrong);
+      return 1;
+    }
+    const location = locateConfig(values);
+    const { configFile, input } = location;
+    switch (verb) {
+      case "check":
+        return await check(values, call);
+      case "stop": {
+        const { pidFile, messages } = pidFileOf(configFile, input);
+        tellWarnings(messages, call);
+        return await stop(pidFile, signal, call);
+      }
+      case "reload":
+        return await reload(values, call);
+      default: {
+        const pidFile = pidFilePath(configFile, startingConfig(configFile, input));
+        return values["dont-detach"] || isDaemon() || isSuccessor()
+          ? await start(values, location, pidFile, call)
+          : await detach(values, pidFile, call);
+      }
+    }
+  },
+});
+
+const verbs = ["stop", "reload", "check"];
+const firstWords = ["serve", "upgrade", "md5", "enc", "setup", "install", "install-functions"];
+const commands = [
+  ...verbs,
+  ...firstWords,
+  "pcp",
+  "watchdog",
+  "doctor",
+  "import",
+  "init",
+  "version",
+  "help",
+];
+
+/** The message about a wrong command; undefined when it is right. */
+function wrongWord(program: string, [verb, extra]: readonly string[]): string | undefined {
+  if (verb === undefined) return undefined;
+  if ([verb, extra ?? ""].some(looksLikeUrl)) {
+    return `${program}: only "${program} serve" and "${program} init" accept a connection URL\n`;
+  }
+  if (verbs.includes(verb)) {
+    return extra === undefined
+      ? undefined
+      : `${program}: "${extra}" after "${verb}" means nothing\n`;
+  }
+  return commands.includes(verb)
+    ? `${program}: the command "${verb}" stands before all options\n`
+    : unknownCommand(program, verb, commands);
+}
+
+/** `pgpool serve`. */
+export const serveCommand: Command<typeof serverFlags & typeof commonFlags> = defineCommand({
+  name: "serve",
+  brief: "run the server in the foreground",
+  usage: ["[OPTION]...", "[OPTION]... postgres://USER:PASSWORD@HOST:PORT/DATABASE [URL]..."],
+  flags: { ...serverFlags, ...commonFlags },
+  version: versionLine,
+  notes: `With a URL, no file is needed: pgpool listens on localhost:9999 in transaction mode and admits that
+user. Further URLs add standbys. PGPASSWORD, ~/.pgpass and PGSSLMODE work as in libpq.
+
+${placesNote}`,
+  help: { to: "stdout", exitCode: 0 },
+  misuse: { show: "hint", to: "stderr", exitCode: 1 },
+  async run(values, operands, call) {
+    maskProcessTitle();
+    if (operands.length > 0) return await serveUrls(values, operands, call);
+    const location = locateConfig(values);
+    const config = startingConfig(location.configFile, location.input);
+    return await start(values, location, pidFilePath(location.configFile, config), call);
+  },
+});
+
+async function serveUrls(
+  values: ServerValues,
+  urls: readonly string[],
+  call: Invocation,
+): Promise<number> {
+  if (!urls.every(looksLikeUrl)) {
+    // The argument is not quoted, because it may contain a password.
+    return refuse(serveCommand, call, "expected a URL such as postgres://user@host/database");
+  }
+  if (values["config-file"] !== undefined) {
+    return refuse(serveCommand, call, "a URL cannot be combined with -f; set parameters with -c");
+  }
+  const { readUrlSetup, testLogins } = await import("./url_setup.ts");
+  const location = locateConfig(values, readUrlSetup(urls, call));
+  const config = startingConfig(location.configFile, location.input);
+  await testLogins(config, filesOf(values, location), call);
+  return await start(values, location, pidFilePath(location.configFile, config), call);
+}
+
+/** Prints warnings and errors, for commands that have no log. */
+function tellWarnings(messages: readonly ConfigMessage[], call: Invocation): void {
+  const view = { now: new Date(), pid: process.pid };
+  for (const message of messages) {
+    if (message.severity !== "WARNING" && !isError(message)) continue;
+    const lines = findingText(message).trimEnd().split("\n");
+    for (const line of lines) call.err(`${logLine(line, view)}\n`);
+  }
+}
+
+function filesOf(values: ServerValues, location: ConfigLocation) {
+  const hbaFile = values["hba-file"] ?? configuredHbaFile(location);
+  return {
+    ...location,
+    hbaFile: resolve(hbaFile ?? defaultHbaFile),
+    builtInHba: hbaFile === undefined ? location.input.urlSetup?.hba : undefined,
+    pcpFile: resolve(values["pcp-file"] ?? `${configDir}/pcp.conf`),
+    keyFile: resolve(values["key-file"] ?? defaultKeyFile()),
+  };
+}
+
+async function start(
+  values: ServerValues,
+  location: ConfigLocation,
+  pidFile: string,
+  call: Invocation,
+): Promise<number> {
+  const predecessor = await Predecessor.connect();
+  const refusal = predecessor === undefined ? refuseSecondStart(pidFile, call.err) : undefined;
+  if (refusal !== undefined) {
+    call.err(refusal.text);
+    return refusal.exitCode;
+  }
+  const isFirst = predecessor === undefined; // an upgrade keeps the status and the cache
+  const { serve } = await import("../server/serve.ts");
+  return await serve({
+    ...filesOf(values, location),
+    discardStatus: isFirst && values["discard-status"] === true,
+    clearOidmaps: isFirst && values["clear-oidmaps"] === true,
+    debug: values.debug === true,
+    foreground: !isDaemon(),
+    ...(isDaemon() ? { onStarted: () => reportStarted(location.input.builtIn !== undefined) } : {}),
+    predecessor,
+  });
+}
+
+/** Starts the server in the background, and prints the errors of the start. */
+async function detach(values: ServerValues, pidFile: string, call: Invocation): Promise<number> {
+  if (pidFile === "") {
+    throw new ConfigError("running in the background requires a pid file", {
+      hint: 'Set pid_file_name, or use "pgpool serve" to run in the foreground.',
+    });
+  }
+  const found = readPidFile(pidFile);
+  if (found.kind === "running") {
+    const refusal = refuseSecondStart(pidFile, call.err);
+    call.err(refusal?.text ?? "");
+    return refusal?.exitCode ?? 1;
+  }
+  return await startDaemon(daemonArgs(values), call.err);
+}
+
+/** The given options with absolute paths, since the detached process leaves the current directory. */
+export function daemonArgs(values: ServerValues): readonly string[] {
+  return Object.entries(values)
+    .filter(([name]) => Object.hasOwn(serverFlags, name)) // `-m` is for `stop` only
+    .flatMap(([name, value]) => {
+      if (value === true) return `--${name}`;
+      if (typeof value === "string") return `--${name}=${resolve(value)}`;
+      return value.map((item) => `--${name}=${item}`);
+    });
+}
+
+type StopSignal = "SIGTERM" | "SIGINT" | "SIGQUIT";
+
+/** As in Pgpool-II, only the first letter of the mode counts. */
+export function stopSignal(mode: string): StopSignal | undefined {
+  if (mode.startsWith("s")) return "SIGTERM";
+  if (mode.startsWith("f")) return "SIGINT";
+  return mode.startsWith("i") ? "SIGQUIT" : undefined;
+}
+
+const stopPollMs = 50;
+const dotEveryMs = 1000;
+const repeatEveryMs = 5000;
+
+/** Waits without a time limit, as Pgpool-II does: a smart stop lasts until all clients have left. */
+async function stop(pidFile: string, signal: StopSignal, call: Invocation): Promise<number> {
+  const stopText = (of: number) => `could not stop process with pid: ${of}`;
+  const pid = serverPid(pidFile, stopText, 3);
+  send(pid, signal, stopText(pid), 3);
+  const text = `LOG:  stop request sent to pgpool (pid: ${pid}). waiting for termination...`;
+  call.err(`${logLine(text, { now: new Date(), pid: process.pid })}\n.`);
+  for (let waitedMs = stopPollMs; isAlive(pid); waitedMs += stopPollMs) {
+    await delay(stopPollMs);
+    if (waitedMs % dotEveryMs === 0) call.err(".");
+    if (waitedMs % repeatEveryMs === 0) repeat(pid, signal);
+  }
+  call.err("done.\n");
+  removePidFile(pidFile, pid);
+  return 0;
+}
+
+function repeat(pid: number, signal: StopSignal): void {
+  try {
+    process.kill(pid, signal);
+  } catch {
+    // The server has ended.
+  }
+}
+
+/** Makes the server read its files again, unless they have mistakes, and waits for the result. */
+async function reload(values: PgpoolValues, call: Invocation): Promise<number> {
+  const reloadText = (of: number) => `could not reload configuration file pid: ${of}`;
+  const { configFile, input } = locateConfig(values);
+  const unreadable = unreadableFile(configFile, input);
+  if (unreadable !== undefined) throw unreadable;
+  const { pidFile } = pidFileOf(configFile, input);
+  const found = readPidFile(pidFile);
+  // The files are checked first, as half a file may have lost its pid_file_name.
+  if (!(await filesAreGood(values, found.kind === "running" ? found.pid : undefined, call))) {
+    call.err("Reload failed; the previous configuration is still in effect.\n");
+    return 1;
+  }
+  const pid = serverPid(pidFile, reloadText, 1);
+  const { confirmReload, readRuntimeState } = await import("../server/process/runtime_state.ts");
+  const before = readRuntimeState(pidFile, pid);
+  send(pid, "SIGHUP", reloadText(pid), 1);
+  if (before !== undefined) await confirmReload(pidFile, before);
+  return 0;
+}
+
+/** Prints the mistakes in the files that a reload of this server reads. Resolves to false for an error. */
+export async function filesAreGood(
+  values: Pick<PgpoolValues, "config-file" | "hba-file" | "set">,
+  pid: number | undefined,
+  call: Invocation,
+): Promise<boolean> {
+  const { checkFiles } = await import("./check.ts");
+  const files = reloadedFiles(values, pid);
+  if (files === undefined) return true;
+  const { findings } = checkFiles(files);
+  tellWarnings(findings, call);
+  return !findings.some(isError);
+}
+
+/**
+ * The files that a reload reads; pcp.conf and pool_passwd are read at logins. The overrides and the path of
+ * pool_hba.conf are the running server's, as `pgpool reload` may be called without them. Undefined for a
+ * server that was started from URLs.
+ */
+function reloadedFiles(
+  values: Pick<PgpoolValues, "config-file" | "hba-file" | "set">,
+  pid: number | undefined,
+): ServerFiles | undefined {
+  const own = { ...locateConfig(values), pcpFile: undefined, keyFile: undefined };
+  const running = pid === undefined ? undefined : commandLineOf(pid);
+  const parsed = running && parseOptions(pgpoolCommand, running.args);
+  if (running === undefined || parsed?.kind !== "run") {
+    const hbaFile = values["hba-file"] ?? configuredHbaFile(own);
+    return { ...own, hbaFile: hbaFile && resolve(hbaFile) };
+  }
+  if (parsed.operands.some(looksLikeUrl)) return undefined;
+  const overrides = parseOverrides(running.env, parsed.values.set ?? []);
+  const files = { ...own, input: { ...own.input, overrides } };
+  const hbaFile = parsed.values["hba-file"] ?? configuredHbaFile(files) ?? defaultHbaFile;
+  return { ...files, hbaFile: resolve(running.directory, hbaFile) };
+}
+
+/** Prints all findings. The exit code is 1 when a start or a reload would fail. */
+async function check(values: PgpoolValues, call: Invocation): Promise<number> {
+  const { checkFiles } = await import("./check.ts");
+  const files = filesOf(values, locateConfig(values));
+  const { findings: inFiles, loaded } = checkFiles(files);
+  const findings = [...inFiles];
+  if (loaded !== undefined && !inFiles.some(isError)) {
+    const { checkStart } = await import("./check_start.ts");
+    findings.push(...(await checkStart(loaded.config, files.configFile)));
+    if (values.connect) {
+      const { checkServers } = await import("./check_servers.ts");
+      findings.push(...(await checkServers(loaded, files)));
+    }
+  }
+  for (const finding of findings) call.out(findingText(finding));
+  const errors = findings.filter(isError).length;
+  const warnings = findings.filter(({ severity }) => severity === "WARNING").length;
+  const subject = files.input.builtIn === undefined ? files.configFile : "configuration";
+  call.out(`${subject}: ${count(errors, "error")}, ${count(warnings, "warning")}\n`);
+  return errors === 0 ? 0 : 1;
+}
+
+const count = (number: number, noun: string): string =>
+  `${number === 0 ? "no" : number} ${noun}${number === 1 ? "" : "s"}`;
+
+const isError = ({ severity }: ConfigMessage): boolean => severity === "ERROR";
+
+function findingText({ severity, message, detail, hint, context }: ConfigMessage): string {
+  const lines = [
+    [severity, message],
+    ["DETAIL", detail],
+    ["HINT", hint],
+    ["CONTEXT", context],
+  ].filter(([, text]) => text !== undefined);
+  return lines.map(([word, text]) => `${word}:  ${text?.replaceAll("\n", "\n\t")}\n`).join("");
+}
+
+/** The pid of the server. Throws when that pid belongs to another program now. */
+function serverPid(pidFile: string, failure: (pid: number) => string, exitCode: number): number {
+  const found = readPidFile(pidFile);
+  const pid = found.kind === "missing" ? undefined : found.pid;
+  if (pid === undefined) throw new CommandFailure("could not read pid file", { exitCode });
+  if (found.kind === "stale" && isAlive(pid)) {
+    throw new CommandFailure(failure(pid), {
+      detail: "another program has this pid now",
+      exitCode,
+    });
+  }
+  return pid;
+}
+
+function send(pid: number, signal: NodeJS.Signals, failure: string, exitCode: number): void {
+  try {
+    process.kill(pid, signal);
+  } catch (error) {
+    const denied = error instanceof Error && "code" in error && error.code === "EPERM";
+    const detail = denied ? "Operation not permitted" : "No such process";
+    throw new CommandFailure(failure, { detail, exitCode, cause: error });
+  }
+}

@@ -1,0 +1,110 @@
+/**
+ * `pgpool upgrade` replaces the running server by this program, at the same addresses. The old process
+ * serves its clients to their end. Its part is in upgrade_requests.ts, that of the new one in
+ * predecessor.ts.
+ */
+import { chownSync, lstatSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { setTimeout as delay } from "node:timers/promises";
+import { CommandFailure } from "../cli/failure.ts";
+import { locateConfig, pidFileOf, setFlag, unreadableFile } from "../cli/load_config.ts";
+import { type Command, defineCommand, refuse } from "../cli/options.ts";
+import { isAlive, readPidFile } from "../cli/pid_file.ts";
+import { selfCommand } from "../cli/self.ts";
+import {
+  requestPath,
+  type UpgradeAnswer,
+  type UpgradeRequest,
+  upgradeRequest,
+} from "../server/upgrade/upgrade_requests.ts";
+import { filesAreGood, serverFlags } from "./pgpool.ts";
+
+const flags = {
+  "config-file": serverFlags["config-file"],
+  set: { ...setFlag, brief: "set pid_file_name, if the server was started with it" },
+  help: { short: "h", brief: "print this help", group: "Common" },
+} as const;
+
+export const upgradeCommand: Command<typeof flags> = defineCommand({
+  name: "upgrade",
+  brief: "put this program in the place of the running one, without a client that notices",
+  usage: ["[-f FILE]"],
+  flags,
+  notes: `A new process reads the files and takes over the addresses, the pid file and the port for HTTP. The old
+one serves its clients to their end, and goes. If the new one cannot start, the old one goes on.
+`,
+  help: { to: "stdout", exitCode: 0 },
+  misuse: { show: "hint", to: "stderr", exitCode: 1 },
+  async run(values, operands, call) {
+    const [extra] = operands;
+    if (extra !== undefined) return refuse(upgradeCommand, call, `unexpected word "${extra}"`);
+    const { configFile, input } = locateConfig(values);
+    const unreadable = unreadableFile(configFile, input);
+    if (unreadable !== undefined) throw unreadable;
+    const { pidFile } = pidFileOf(configFile, input);
+    const found = readPidFile(pidFile);
+    if (found.kind !== "running") {
+      const detail = `no process that lives is named in ${pidFile}`;
+      throw new CommandFailure("pgpool is not running", { detail, exitCode: 1 });
+    }
+    const { pid } = found;
+    if (!(await filesAreGood(values, pid, call))) {
+      call.err("The running pgpool was not replaced, and goes on as it is.\n");
+      return 1;
+    }
+    const answer = await ask(pidFile, pid);
+    if (answer.kind === "failed") {
+      throw new CommandFailure("the new process did not start, and the old one goes on", {
+        detail: answer.why,
+        hint: "The log of pgpool says more.",
+        exitCode: 1,
+      });
+    }
+    const { clients } = answer;
+    const rest = clients === 1 ? "its client" : `its ${clients} clients`;
+    const end = clients === 0 ? "ends" : `serves ${rest} to the end`;
+    call.out(`process ${answer.pid} has taken over from ${pid}, which ${end}\n`);
+    return 0;
+  },
+});
+
+/** A server answers within this time that it starts the new process, unless it is older than this command. */
+const FIRST_ANSWER_MS = 10_000;
+const POLL_MS = 50;
+
+async function ask(
+  pidFile: string,
+  pid: number,
+): Promise<Exclude<UpgradeAnswer, { readonly kind: "starting" }>> {
+  const path = requestPath(pidFile);
+  const request: UpgradeRequest = { program: selfCommand() };
+  rmSync(path, { force: true });
+  try {
+    writeFileSync(path, JSON.stringify(request), { flag: "wx", mode: 0o600 });
+    const { uid, gid } = lstatSync(pidFile);
+    chownSync(path, uid, gid);
+    process.kill(pid, "SIGUSR2");
+    const deadline = performance.now() + FIRST_ANSWER_MS;
+    for (;;) {
+      await delay(POLL_MS);
+      // A process without clients ends right after its answer, so the file is read second.
+      const hasEnded = !isAlive(pid);
+      const answer = answerIn(path);
+      if (answer !== undefined && answer.kind !== "starting") return answer;
+      if (hasEnded) return { kind: "failed", why: `process ${pid} has ended` };
+      if (answer === undefined && performance.now() > deadline) {
+        return { kind: "failed", why: "the running pgpool is too old to hand over: restart it" };
+      }
+    }
+  } finally {
+    rmSync(path, { force: true });
+  }
+}
+
+/** Undefined before the answer, and while the server writes it. */
+function answerIn(path: string): UpgradeAnswer | undefined {
+  try {
+    return upgradeRequest.parse(JSON.parse(readFileSync(path, "utf8"))).answer;
+  } catch {
+    return undefined;
+  }
+}

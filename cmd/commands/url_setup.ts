@@ -1,0 +1,97 @@
+/** The effects behind `pgpool serve URL` and `pgpool init URL`: reading .pgpass, and a test login. */
+import { readFileSync, statSync } from "node:fs";
+import { join } from "node:path";
+import { BackendRefused } from "../../core/auth/client.ts";
+import { AuthenticationFailed, ConfigError, PgpoolError } from "../../core/base/errors.ts";
+import { setupFromUrls, type UrlSetup } from "../../core/config/from_urls.ts";
+import { type Config, isUsed } from "../../core/config/schema.ts";
+import { failingOf, reasonOf, TooSlow, withBackend } from "../../proxy/backend/connection.ts";
+import { srChecker } from "../../proxy/cluster/probes.ts";
+import { ownAccount } from "../cli/account.ts";
+import { fileProblem } from "../cli/file_problem.ts";
+import type { Invocation } from "../cli/options.ts";
+import type { ServerFiles } from "./check.ts";
+import { worldOf } from "./check_servers.ts";
+
+export function readUrlSetup(urls: readonly string[], call: Invocation): UrlSetup {
+  const account = ownAccount();
+  const { HOME: home = account?.home } = process.env;
+  return setupFromUrls(urls, {
+    env: process.env,
+    osUser: account?.name,
+    directory: process.cwd(),
+    readPgpass: (path = home && join(home, ".pgpass")) => (path ? readPgpass(path, call) : ""),
+  });
+}
+
+/** As in libpq, an unusable file is ignored. */
+function readPgpass(path: string, call: Invocation): string {
+  const ignore = (reason: string) => {
+    call.err(`WARNING:  ignoring password file "${path}": ${reason}\n`);
+    return "";
+  };
+  try {
+    const stat = statSync(path, { throwIfNoEntry: false });
+    if (!stat?.isFile()) return "";
+    if ((stat.mode & 0o077) !== 0) return ignore("it has group or world access; run chmod 0600");
+    return readFileSync(path, "utf8");
+  } catch (error) {
+    return ignore(fileProblem(path, error).reason);
+  }
+}
+
+/**
+ * Logs in to every server, so that a wrong URL fails now rather than at the first client. A server that is
+ * merely down is tolerated if another one works.
+ *
+ * @throws ConfigError
+ */
+export async function testLogins(
+  config: Config,
+  files: ServerFiles,
+  call: Invocation,
+): Promise<void> {
+  const world = worldOf(config, files);
+  const backends = config.backends.filter(isUsed);
+  const attempts = backends.map(async ({ id, hostname, port, connect_timeout }) => {
+    const limit = { limitMs: connect_timeout, signal: new AbortController().signal };
+    try {
+      return await withBackend(world, id, srChecker(config), limit, async () => []);
+    } catch (error) {
+      const { reason, hint } = explain(error);
+      const message = `connection to server at "${hostname}", port ${port} failed: ${reason}`;
+      return [new ConfigError(message, { hint, cause: error })];
+    }
+  });
+  const failures = (await Promise.all(attempts)).flat();
+  const fatal =
+    failures.find(({ cause }) => !isOutage(cause)) ??
+    (failures.length === backends.length ? failures[0] : undefined);
+  if (fatal !== undefined) throw fatal;
+  for (const { message } of failures) call.err(`WARNING:  ${message}\n`);
+}
+
+function isOutage(error: unknown): boolean {
+  // Class 53 is insufficient resources; class 57 includes startup and shutdown.
+  if (error instanceof BackendRefused) return /^5[37]/.test(error.code ?? "");
+  if (error instanceof TooSlow || failingOf(error) === "refused") return true;
+  const { cause } = error as { readonly cause?: { readonly code?: string } };
+  return ["EHOSTUNREACH", "ENETUNREACH", "ETIMEDOUT", "ECONNRESET"].includes(cause?.code ?? "");
+}
+
+function explain(error: unknown): { readonly reason: string; readonly hint: string } {
+  // The caller's message already names the address.
+  const reason =
+    failingOf(error) === "refused"
+      ? "connection refused"
+      : reasonOf(error).replace(/^host ".*?" port \d+: /, "");
+  if (error instanceof BackendRefused && !isOutage(error)) {
+    return { reason, hint: "Check the user name, password, database and sslmode in the URL." };
+  }
+  if (error instanceof AuthenticationFailed && error.message.startsWith("no password")) {
+    const hint = "Put it in the URL, in PGPASSWORD or in ~/.pgpass.";
+    return { reason: "the server requires a password", hint };
+  }
+  const hint = error instanceof PgpoolError ? error.hint : undefined;
+  return { reason, hint: hint ?? "Check the host and port in the URL, and that the server is up." };
+}

@@ -1,0 +1,35 @@
+/** Removes the processes of the demonstration, and what they leave when they are killed. */
+import { spawnSync } from "node:child_process";
+import { existsSync, readFileSync, rmSync } from "node:fs";
+import { join } from "node:path";
+import { isAlive, parsePid } from "../cli/pid_file.ts";
+import { nodeCount } from "./demo_stage.ts";
+
+export function killAll(dir: string): void {
+  for (const { pid } of pidFiles(dir)) if (isRunning(pid)) process.kill(pid, "SIGKILL");
+}
+
+/**
+ * Removes what killed servers have left: the pid file, because pg_ctl would wait for it, and a small
+ * segment of System V shared memory, whose key and id are in the seventh line of postmaster.pid. Without
+ * the program ipcrm that segment stays.
+ */
+export function forgetDead(dir: string): void {
+  for (const { path, lines } of pidFiles(dir).filter(({ pid }) => !isRunning(pid))) {
+    const id = /^\s*\d+\s+(\d+)/.exec(lines[6] ?? "")?.[1];
+    if (id !== undefined) spawnSync("ipcrm", ["-m", id], { stdio: "ignore" });
+    rmSync(path, { force: true });
+  }
+}
+
+const isRunning = (pid: number): boolean => pid > 0 && isAlive(pid);
+
+/** The pid files of pgpool and PostgreSQL. Servers that were stopped in order have removed theirs. */
+function pidFiles(dir: string) {
+  const clusters = Array.from({ length: nodeCount }, (_, node) => `data${node}/postmaster.pid`);
+  const paths = ["run/pgpool.pid", ...clusters].map((name) => join(dir, name));
+  return paths.filter(existsSync).map((path) => {
+    const lines = readFileSync(path, "latin1").split("\n");
+    return { path, lines, pid: parsePid(lines[0] ?? "") ?? 0 };
+  });
+}

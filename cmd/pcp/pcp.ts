@@ -1,0 +1,471 @@
+/**
+ * The programs pcp_*, or `pgpool pcp NAME`, in a table. Their options and exit codes are those of
+ * Pgpool-II, which has no `--json`.
+ */
+
+import { compatibleVersion } from "../../core/base/version.ts";
+import type { OutputOptions } from "../../core/pcp/facts.ts";
+import {
+  healthCheckJson,
+  type Json,
+  nodeCountJson,
+  nodeInfoJson,
+  poolStatusJson,
+  processCountJson,
+  processInfoJson,
+  watchdogJson,
+} from "../../core/pcp/json.ts";
+import type { PcpReply } from "../../core/pcp/reply.ts";
+import { integerOf, type PcpRequest, type PcpScope } from "../../core/pcp/request.ts";
+import { PcpFailure } from "../../pcp/client.ts";
+import type { consoleNames } from "../cli/classic_names.ts";
+import {
+  type Command,
+  defineCommand,
+  type Flags,
+  type Invocation,
+  refuse,
+} from "../cli/options.ts";
+import { Progress } from "../cli/progress.ts";
+import {
+  type CallValues,
+  callFlags,
+  openCall,
+  type PcpMachine,
+  portOf,
+  reportFlags,
+  thisMachine,
+} from "./pcp_call.ts";
+import {
+  healthCheckText,
+  nodeCountText,
+  nodeInfoText,
+  poolStatusText,
+  processCountText,
+  processInfoText,
+  watchdogText,
+} from "./pcp_text.ts";
+import { watchRecovery } from "./recovery_watch.ts";
+
+/** The given options, of all that any of the programs has. */
+type Given = CallValues & {
+  readonly [name in Subject | "mode" | "scope"]?: string;
+} & { readonly [name in Switch]?: true };
+
+type Switch = "all" | "gracefully" | "switchover" | keyof typeof reportFlags;
+
+type Program = {
+  /** What follows `pcp_`. */
+  readonly name: string;
+  readonly brief: string;
+  readonly flags: Flags;
+  /** The option whose value may stand without its name (`pcp_node_info 0`), and whether it is required. */
+  readonly subject?: { readonly option: Subject; readonly required: boolean };
+  readonly request: (given: Given) => PcpRequest;
+  /** Prints the answer. Programs without it print that the command was successful. */
+  readonly text?: (reply: PcpReply, options: OutputOptions) => string;
+  /** The command may take minutes, so its progress is shown. */
+  readonly isLong?: true;
+  readonly json?: (reply: PcpReply, options: OutputOptions, given: Given) => Json;
+};
+
+type Subject = "node-id" | "process-id" | "watchdog-id" | "database" | "client";
+
+const nodeFlag = { "node-id": { short: "n", arg: "NODEID", brief: "number of the node" } } as const;
+const allFlag = (brief: string) => ({ all: { short: "a", brief } });
+const gracefullyFlag = {
+  gracefully: { short: "g", brief: "let the transactions on the node end first" },
+} as const;
+const scopeFlag = {
+  scope: {
+    short: "s",
+    arg: "SCOPE",
+    brief: "local, or cluster: every pgpool of the watchdog cluster (default: local)",
+  },
+} as const;
+
+const needsNode = { option: "node-id", required: true } as const;
+const nodeOf = (given: Given): string => argument(given["node-id"], "-1");
+/** A number without needless blanks, sign and zeros. */
+const argument = (value: string | undefined, otherwise: string): string =>
+  value === undefined ? otherwise : String(integerOf(value) ?? value);
+
+const scopes: { readonly [word: string]: PcpScope } = {
+  c: "cluster",
+  cluster: "cluster",
+  l: "local",
+  local: "local",
+};
+const scopeOf = ({ scope }: Given): PcpScope => scopes[String(scope)] ?? "local";
+
+const modes: readonly string[] = ["s", "smart", "f", "fast", "i", "immediate"];
+
+/** A command of PgBouncer's console, sent by PCP. */
+function ofConsole(
+  name: (typeof consoleNames)[number],
+  brief: string,
+  subject: NonNullable<Program["subject"]> = { option: "database", required: false },
+): Program {
+  const { option } = subject;
+  const flags: Flags =
+    option === "client"
+      ? { client: { short: "P", arg: "PID", brief: "its pool_pid in the results of SHOW" } }
+      : { database: { short: "D", arg: "NAME", brief: "only this database" } };
+  const request = (given: Given): PcpRequest => {
+    const what = given[option];
+    const argument = what === undefined ? "" : ` "${what.replaceAll('"', '""')}"`;
+    return { kind: "console", argument: `${name.toUpperCase()}${argument}` };
+  };
+  return { name, brief, flags, subject, request };
+}
+
+const oneDatabase = { option: "database", required: true } as const;
+
+const programs: readonly Program[] = [
+  ofConsole("pause", "let clients wait, once what they are running has ended"),
+  ofConsole("resume", "let them go on"),
+  ofConsole("disable", "take no new clients for a database", oneDatabase),
+  ofConsole("enable", "take them again", oneDatabase),
+  ofConsole("kill", "end the clients of a database, and pause it", oneDatabase),
+  ofConsole("kill_client", "end one client", { option: "client", required: true }),
+  ofConsole("reconnect", "open the connections to the servers anew, as clients leave them"),
+  ofConsole("wait_close", "wait until all that reconnect found in use are closed"),
+  {
+    name: "attach_node",
+    brief: "give a node back to the cluster",
+    flags: nodeFlag,
+    subject: needsNode,
+    request: (given) => ({ kind: "attach_node", argument: nodeOf(given) }),
+  },
+  {
+    name: "detach_node",
+    brief: "take a node out of the cluster",
+    flags: { ...nodeFlag, ...gracefullyFlag },
+    subject: needsNode,
+    request: (given) => ({
+      kind: "detach_node",
+      argument: nodeOf(given),
+      gracefully: given.gracefully === true,
+    }),
+  },
+  {
+    name: "health_check_stats",
+    brief: "what the health check of a node has counted",
+    flags: nodeFlag,
+    subject: needsNode,
+    request: (given) => ({ kind: "health_check_stats", argument: nodeOf(given) }),
+    text: healthCheckText,
+    json: healthCheckJson,
+  },
+  {
+    name: "invalidate_query_cache",
+    brief: "forget all cached results",
+    flags: {},
+    request: () => ({ kind: "invalidate_cache" }),
+  },
+  {
+    name: "log_rotate",
+    brief: "begin a new log file",
+    flags: scopeFlag,
+    request: (given) => ({ kind: "rotate_log", scope: scopeOf(given) }),
+  },
+  {
+    name: "node_count",
+    brief: "how many nodes there are",
+    flags: {},
+    request: () => ({ kind: "node_count" }),
+    text: nodeCountText,
+    json: nodeCountJson,
+  },
+  {
+    name: "node_info",
+    brief: "the state of one node, or of all",
+    flags: { ...nodeFlag, ...allFlag("also nodes without a host name") },
+    subject: { option: "node-id", required: false },
+    request: (given) => ({ kind: "node_info", argument: nodeOf(given) }),
+    text: nodeInfoText,
+    json: (reply, options, given) =>
+      nodeInfoJson(reply, options, Math.max(0, Number.parseInt(nodeOf(given), 10))),
+  },
+  {
+    name: "pool_status",
+    brief: "the configuration in force",
+    flags: {},
+    request: () => ({ kind: "pool_status" }),
+    text: poolStatusText,
+    json: poolStatusJson,
+  },
+  {
+    name: "proc_count",
+    brief: "the numbers of the processes that serve clients",
+    flags: {},
+    request: () => ({ kind: "process_list" }),
+    text: processCountText,
+    json: processCountJson,
+  },
+  {
+    name: "proc_info",
+    brief: "what the processes that serve clients are doing",
+    flags: {
+      "process-id": { short: "P", arg: "PID", brief: "only of this process" },
+      ...allFlag("also places that hold no connection"),
+    },
+    subject: { option: "process-id", required: false },
+    request: (given) => ({ kind: "process_info", argument: argument(given["process-id"], "0") }),
+    text: processInfoText,
+    json: processInfoJson,
+  },
+  {
+    name: "promote_node",
+    brief: "make a node the primary",
+    flags: {
+      ...nodeFlag,
+      ...gracefullyFlag,
+      switchover: { short: "s", brief: "detach the present primary for it" },
+    },
+    subject: needsNode,
+    request: (given) => ({
+      kind: "promote_node",
+      argument: nodeOf(given),
+      gracefully: given.gracefully === true,
+      switchover: given.switchover === true,
+    }),
+  },
+  {
+    name: "recovery_node",
+    brief: "build a node anew by online recovery, and attach it",
+    isLong: true,
+    flags: nodeFlag,
+    subject: needsNode,
+    request: (given) => ({ kind: "recovery_node", argument: nodeOf(given) }),
+  },
+  {
+    name: "reload_config",
+    brief: "read the configuration files again",
+    flags: scopeFlag,
+    request: (given) => ({ kind: "reload", scope: scopeOf(given) }),
+  },
+  {
+    name: "stop_pgpool",
+    brief: "stop the server",
+    flags: {
+      mode: { short: "m", arg: "MODE", brief: "smart, fast or immediate (default: smart)" },
+      ...scopeFlag,
+      ...allFlag("does nothing"),
+    },
+    request: (given) => ({
+      kind: "stop",
+      scope: scopeOf(given),
+      mode: String(given.mode ?? "s").charAt(0),
+    }),
+  },
+  {
+    name: "watchdog_info",
+    brief: "the state of the watchdog cluster",
+    flags: {
+      "watchdog-id": {
+        short: "n",
+        arg: "ID",
+        brief: "only of this node, by its pgpool_node_id (default: all)",
+      },
+    },
+    subject: { option: "watchdog-id", required: false },
+    request: (given) => ({ kind: "watchdog_info", argument: argument(given["watchdog-id"], "-1") }),
+    text: watchdogText,
+    json: watchdogJson,
+  },
+];
+
+/** `name` is what follows `pcp_`. Tests replace `machine`. */
+export function pcpCommand(name: string, machine: PcpMachine = thisMachine): Command<Flags> {
+  const program = programs.find((row) => row.name === name);
+  if (program === undefined) throw new Error(`no pcp program ${name}`);
+  const flags = { ...callFlags, ...program.flags, ...reportFlags };
+  const { subject } = program;
+  const operand = subject === undefined ? "" : ` [${subject.option}]`;
+  const command: Command<Flags> = defineCommand<Flags>({
+    name: `pcp_${name}`,
+    brief: program.brief,
+    usage: [`[OPTION]...${operand}`],
+    flags,
+    notes: NOTES,
+    version: `pcp_${name} (pgpool-II) ${compatibleVersion.split(" ")[0]}`,
+    help: { to: "stderr", exitCode: 0 },
+    misuse: { show: "hint and a line", to: "stderr", exitCode: 1 },
+    async run(values, operands, call) {
+      const given = withOperand(program, values as Given, operands, call);
+      const wrong = faultOf(program, given);
+      if (wrong !== undefined && wrong.exitCode === 1 && wrong.hint) {
+        return refuse(command, call, wrong.message);
+      }
+      if (wrong !== undefined) {
+        call.err(`${call.program}: ${wrong.message}\n`);
+        return wrong.exitCode;
+      }
+      return await perform(program, given, call, machine);
+    },
+  });
+  return command;
+}
+
+const NOTES = `The password is looked for in the file that PCPPASSFILE names, or ~/.pcppass, in lines
+host:port:user:password. The exit code is 1 when the server cannot be reached or does not let the
+user in, and 0 when it refuses the command: what it said is on stderr.
+`;
+
+/** Takes the first operand as the `subject`, unless its option is given. Other operands are ignored. */
+function withOperand(
+  { subject }: Program,
+  values: Given,
+  operands: readonly string[],
+  call: Invocation,
+): Given {
+  const words = [...operands];
+  const takes = subject !== undefined && values[subject.option] === undefined;
+  const word = takes ? words.shift() : undefined;
+  for (const extra of words) {
+    call.err(`${call.program}: Warning: extra command-line argument "${extra}" ignored\n`);
+  }
+  return word === undefined || subject === undefined
+    ? values
+    : { ...values, [subject.option]: word };
+}
+
+type Fault = { readonly message: string; readonly exitCode: number; readonly hint?: boolean };
+
+/** The exit code for a number out of range is 0, as in Pgpool-II. */
+function faultOf({ subject }: Program, given: Given): Fault | undefined {
+  const { port, mode, scope } = given;
+  if (portOf(given) === undefined) {
+    const message = `Invalid port number "${port}", must be between 1024 and 65535`;
+    return { message, exitCode: 0 };
+  }
+  if (mode !== undefined && !modes.includes(mode)) {
+    const message = `Invalid shutdown mode "${mode}", must be either "smart" "immediate" or "fast" `;
+    return { message, exitCode: 1 };
+  }
+  if (scope !== undefined && !Object.hasOwn(scopes, scope)) {
+    const message = `Invalid command scope "${scope}", must be either "cluster" or "local" `;
+    return { message, exitCode: 1 };
+  }
+  if (subject === undefined) return undefined;
+  const text = given[subject.option];
+  if (text !== undefined) return subjectFault(subject.option, text);
+  return subject.required
+    ? { message: `missing ${subject.option}`, exitCode: 1, hint: true }
+    : undefined;
+}
+
+const NODE_ID_MAX = 128;
+
+const ranges: {
+  readonly [S in Exclude<Subject, "database">]: {
+    readonly isRight: (id: number) => boolean;
+    readonly must: string;
+  };
+} = {
+  "node-id": {
+    isRight: (id) => id >= 0 && id <= NODE_ID_MAX,
+    must: `between 0 and ${NODE_ID_MAX}`,
+  },
+  client: { isRight: (id) => id > 0, must: "greater than 0" },
+  "process-id": { isRight: (id) => id > 0, must: "greater than 0" },
+  "watchdog-id": {
+    isRight: (id) => id >= 0,
+    must: "a positive number or zero for a local watchdog node",
+  },
+};
+
+function subjectFault(option: Subject, text: string): Fault | undefined {
+  if (option === "database") return undefined;
+  const number = integerOf(text);
+  const { isRight, must } = ranges[option];
+  if (number !== undefined && isRight(number)) return undefined;
+  const message = `Invalid ${option} "${text}", must be ${must}`;
+  return { message, exitCode: number === undefined ? 1 : 0 };
+}
+
+async function perform(
+  program: Program,
+  given: Given,
+  call: Invocation,
+  own: PcpMachine,
+): Promise<number> {
+  const machine = askingOnce(own);
+  const trace = given.debug && !given.json ? (line: string) => call.out(`${line}\n`) : undefined;
+  const warn = (line: string) => call.err(`${line}\n`);
+  let loggedIn = false;
+  try {
+    const client = await openCall(given, machine, { warn, trace });
+    loggedIn = true;
+    try {
+      const asked = client.ask(program.request(given));
+      const reply =
+        program.isLong && !given.json ? await watched(asked, given, machine, call) : await asked;
+      call.out(answerText(program, given, call, reply));
+    } finally {
+      client.close();
+    }
+    return 0;
+  } catch (error) {
+    if (!(error instanceof PcpFailure)) throw error;
+    return tellFailure(error, given, call, loggedIn ? 0 : 1);
+  }
+}
+
+/** Asks for the password once, also when a command opens two connections. */
+function askingOnce(machine: PcpMachine): PcpMachine {
+  let answer: Promise<string> | undefined;
+  const ask = (question: string) => {
+    answer ??= machine.prompt.ask(question);
+    return answer;
+  };
+  return { ...machine, prompt: { ask } };
+}
+
+/** Waits for the reply, and shows the progress on standard error meanwhile. */
+async function watched(
+  asked: Promise<PcpReply>,
+  given: Given,
+  machine: PcpMachine,
+  call: Invocation,
+): Promise<PcpReply> {
+  const { isTTY, columns } = process.stderr;
+  const progress = new Progress({ write: call.err, isTerminal: isTTY === true, width: columns });
+  const over = new AbortController();
+  const open = () => openCall(given, machine, { warn() {} });
+  const shown = watchRecovery(open, Number(nodeOf(given)), progress, over.signal);
+  try {
+    return await asked;
+  } finally {
+    over.abort();
+    await shown;
+    progress.end();
+  }
+}
+
+function answerText(program: Program, given: Given, call: Invocation, reply: PcpReply): string {
+  const options: OutputOptions = { verbose: given.verbose === true, all: given.all === true };
+  if (given.json) {
+    const { name, json } = program;
+    const document: Json = json?.(reply, options, given) ?? { command: name, successful: true };
+    return `${JSON.stringify(document)}\n`;
+  }
+  return program.text?.(reply, options) ?? `${call.program} -- Command Successful\n`;
+}
+
+/** Reports a failure. With `--json` the exit code is always 1; else the caller gives that of Pgpool-II. */
+export function tellFailure(
+  failure: PcpFailure,
+  given: { readonly json?: true },
+  call: Invocation,
+  exitCode: number,
+): number {
+  if (given.json !== true) {
+    call.err(failure.text);
+    return exitCode;
+  }
+  const { severity = "ERROR", message = failure.message, detail = null } = failure.report ?? {};
+  call.out(`${JSON.stringify({ error: { severity, message, detail } })}\n`);
+  return 1;
+}

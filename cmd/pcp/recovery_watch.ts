@@ -1,0 +1,38 @@
+/** Shows the progress of online recovery while pcp_recovery_node waits for its end. */
+import { progressIn } from "../../core/cluster/recovery_progress.ts";
+import { overviewOf } from "../../core/pcp/overview.ts";
+import type { PcpClient } from "../../pcp/client.ts";
+import { PcpFailure } from "../../pcp/client.ts";
+import type { Progress } from "../cli/progress.ts";
+
+const ASK_EVERY_MS = 500;
+
+/** Asks the server until `signal` is aborted. Pgpool-II does not know the question, and nothing is shown. */
+export async function watchRecovery(
+  open: () => Promise<PcpClient>,
+  node: number,
+  progress: Progress,
+  signal: AbortSignal,
+): Promise<void> {
+  let client: PcpClient | undefined;
+  try {
+    client = await open();
+    while (!signal.aborted) {
+      const { texts } = await client.ask({ kind: "status" });
+      const last = overviewOf([], [], texts).events.findLast((event) => event.node === node);
+      const found = last && progressIn(last.text);
+      if (found !== undefined && !signal.aborted) progress.show(found.step, found.share);
+      await new Promise<void>((resolve) => {
+        const timer = setTimeout(resolve, ASK_EVERY_MS);
+        signal.addEventListener("abort", () => {
+          clearTimeout(timer);
+          resolve();
+        });
+      });
+    }
+  } catch (error) {
+    if (!(error instanceof PcpFailure)) throw error;
+  } finally {
+    client?.close();
+  }
+}

@@ -1,0 +1,154 @@
+/**
+ * Reads pool_hba.conf, and pool_ident.conf where a rule names a map. A copy of the last file without a
+ * mistake lies beside pgpool_status. A start with a broken file uses the copy, as a reload keeps the rules
+ * that are in force.
+ */
+import { closeSync, constants, fstatSync, openSync, readdirSync, readFileSync } from "node:fs";
+import { basename, dirname } from "node:path";
+import { z } from "zod";
+import { type HbaMachine, type HbaSource, parseHba } from "../../../core/auth/hba.ts";
+import { HbaRules } from "../../../core/auth/hba_index.ts";
+import { type FileText, type HbaMessage, hbaContext } from "../../../core/auth/hba_tokens.ts";
+import { parseIdentMaps } from "../../../core/auth/ident_map.ts";
+import { ConfigError } from "../../../core/base/errors.ts";
+import type { ConfigMessage } from "../../../core/config/conf_file.ts";
+import { decodeConfText } from "../../../core/wire/conf_text.ts";
+import { pamProblem } from "../../../proxy/auth/pam/library.ts";
+import { fileProblem } from "../../cli/file_problem.ts";
+import { replaceFile } from "../process/status_store.ts";
+
+type HbaOnDisk = {
+  readonly rules: HbaRules;
+  /** Warnings about a file without mistakes. */
+  readonly messages: readonly ConfigMessage[];
+  /** The texts of the file and of those that it includes, by their paths. */
+  readonly texts: Readonly<Record<string, string>>;
+};
+
+/** @throws ConfigError that names every mistake of the file, each with its line */
+export function readHbaFile(
+  path: string,
+  machine: Pick<HbaMachine, "tlsEnabled" | "knowsRoles">,
+): HbaOnDisk {
+  const texts: Record<string, string> = {};
+  const readFile = (name: string): FileText => {
+    try {
+      const text = decodeConfText(readFileSync(name));
+      texts[name] = text;
+      return { text };
+    } catch (error) {
+      return fileProblem(name, error);
+    }
+  };
+  const listFiles = (name: string) => {
+    try {
+      return readdirSync(name);
+    } catch (error) {
+      return fileProblem(name, error);
+    }
+  };
+  const main = readFile(path);
+  if ("reason" in main) {
+    const { reason, hint } = main;
+    throw new ConfigError(`could not open configuration file "${path}": ${reason}`, { hint });
+  }
+  const read = rulesIn(main.text, { path, readFile, listFiles, pamProblem, ...machine });
+  if (read.rules === undefined) throw refusalOf(read.messages);
+  return { rules: read.rules, messages: read.messages.map(remark), texts };
+}
+
+/** Parses generated rules, which include no files. */
+export function builtInHbaRules(text: string): HbaRules {
+  const readFile = () => ({ reason: "No such file or directory" });
+  const read = rulesIn(text, { path: "(built-in)", readFile, tlsEnabled: false });
+  if (read.rules === undefined) throw refusalOf(read.messages);
+  return read.rules;
+}
+
+type Read = { readonly rules: HbaRules | undefined; readonly messages: readonly HbaMessage[] };
+
+function rulesIn(text: string, source: HbaSource & HbaMachine): Read {
+  const file = parseHba(text, source);
+  if (!file.ok) return { rules: undefined, messages: file.messages };
+  const mapped = file.rules.find(({ options }) => options.has("map"));
+  if (mapped === undefined) return { rules: new HbaRules(file.rules), messages: file.messages };
+  const path = `${source.path.slice(0, source.path.lastIndexOf("/") + 1)}pool_ident.conf`;
+  const maps = source.readFile(path);
+  if ("reason" in maps) {
+    const message = `could not open "${path}", which has the map of this line: ${maps.reason}`;
+    const context = hbaContext(mapped.path, mapped.line);
+    return { rules: undefined, messages: [{ message, hint: maps.hint, context, fatal: true }] };
+  }
+  const ident = parseIdentMaps(maps.text, { ...source, path });
+  const messages = [...file.messages, ...ident.messages];
+  return { rules: ident.ok ? new HbaRules(file.rules, ident.lines) : undefined, messages };
+}
+
+/** The first mistake is the message, so that it is seen wherever only that is shown. */
+function refusalOf(messages: readonly HbaMessage[]): ConfigError {
+  const mistakes = messages.filter(({ fatal }) => fatal);
+  const told = mistakes.map(({ message, context }) =>
+    context === "" ? message : `${context}: ${message}`,
+  );
+  const [first = "", ...others] = told;
+  return new ConfigError(first, {
+    detail: others.length === 0 ? undefined : others.join("\n"),
+    hint: mistakes.find(({ hint }) => hint !== undefined)?.hint,
+  });
+}
+
+const remark = ({ message, hint, context }: HbaMessage): ConfigMessage => ({
+  severity: "LOG",
+  message,
+  hint,
+  context,
+});
+
+/** The copy of pool_hba.conf and of the files that it includes, by their paths. */
+const keptHba = z.object({ path: z.string(), texts: z.record(z.string(), z.string()) });
+
+/** Writes the copy. An error is ignored: without a copy, a start with a broken file lets nobody in. */
+export function keepHba(copy: string, path: string, { texts }: HbaOnDisk): void {
+  try {
+    replaceFile(copy, JSON.stringify({ path, texts }), 0o600);
+  } catch {
+    // pgpool_status in the same directory fails too, and that is logged.
+  }
+}
+
+/** The rules that `keepHba` kept for this path; undefined when there are none that can be trusted. */
+export function recallHba(
+  copy: string,
+  path: string,
+  options: { readonly tlsEnabled: boolean },
+): HbaRules | undefined {
+  try {
+    const kept = keptHba.parse(JSON.parse(readOwnFile(copy)));
+    if (kept.path !== path) return undefined;
+    const readFile = (name: string): FileText => {
+      const text = kept.texts[name];
+      return text === undefined ? { reason: "No such file or directory" } : { text };
+    };
+    const listFiles = (directory: string) =>
+      Object.keys(kept.texts)
+        .filter((name) => dirname(name) === directory)
+        .map((name) => basename(name));
+    const source = { path, readFile, listFiles, ...options };
+    return rulesIn(kept.texts[path] ?? "", source).rules;
+  } catch {
+    return undefined; // no copy, or one that was damaged
+  }
+}
+
+/** Empty unless only this user can have written the file: others could put rules of theirs into /tmp. */
+function readOwnFile(path: string): string {
+  const file = openSync(path, constants.O_RDONLY | constants.O_NOFOLLOW);
+  try {
+    const stat = fstatSync(file);
+    const isOwn =
+      stat.isFile() && (stat.mode & 0o777) === 0o600 && stat.uid === process.geteuid?.();
+    return isOwn ? readFileSync(file, "utf8") : "";
+  } finally {
+    closeSync(file);
+  }
+}

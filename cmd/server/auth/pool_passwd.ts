@@ -1,0 +1,205 @@
+/** pool_passwd and its key for the server, which reads the file again when it has changed. */
+import { existsSync, readFileSync, statSync, writeFileSync } from "node:fs";
+import { type Credential, openStoredPassword } from "../../../core/auth/password.ts";
+import {
+  derivePoolKey,
+  keyFileWarning,
+  keyTextOfFile,
+  oddityOfKey,
+  type PoolKey,
+} from "../../../core/auth/pool_key.ts";
+import { PasswordEntries } from "../../../core/auth/pool_passwd.ts";
+import { ConfigError } from "../../../core/base/errors.ts";
+import type { Log } from "../../../core/base/ports.ts";
+import { lackOf } from "../../../core/cluster/lack.ts";
+import type { ConfigMessage } from "../../../core/config/conf_file.ts";
+import { fileProblem } from "../../cli/file_problem.ts";
+
+/** @throws ConfigError when the file cannot be read */
+function readPasswordEntries(path: string): PasswordEntries {
+  try {
+    return new PasswordEntries(readFileSync(path));
+  } catch (error) {
+    const { reason, hint } = fileProblem(path, error);
+    throw new ConfigError(`could not read pool_passwd "${path}": ${reason}`, {
+      hint,
+      cause: error,
+    });
+  }
+}
+
+/** Warnings about lines that are probably mistakes. */
+const remarksOnEntries = (path: string, entries: PasswordEntries): ConfigMessage[] =>
+  entries.remarks.map(({ line, message, hint }) => ({
+    severity: "WARNING",
+    message: `line ${line} of pool_passwd "${path}": ${message}`,
+    hint,
+  }));
+
+type KeyOnDisk = {
+  readonly key: PoolKey | undefined;
+  /** Why there is no key. */
+  readonly missing: string | undefined;
+  /** What is unusual in its text, and may be why it does not decrypt the passwords. */
+  readonly oddity?: string | undefined;
+  readonly messages: readonly ConfigMessage[];
+};
+
+export function readPoolKey(path: string): KeyOnDisk {
+  const without = (missing: string, hint?: string): KeyOnDisk => ({
+    key: undefined,
+    missing,
+    messages: hint === undefined ? [] : [{ severity: "WARNING", message: missing, hint }],
+  });
+  try {
+    const stat = statSync(path);
+    const warning = keyFileWarning(path, { isPlainFile: stat.isFile(), mode: stat.mode });
+    const messages: ConfigMessage[] =
+      warning === undefined ? [] : [{ severity: "WARNING", message: warning.message }];
+    if (warning?.usable === false) return { key: undefined, missing: warning.message, messages };
+    const text = keyTextOfFile(readFileSync(path));
+    if (text === undefined) return without(`pool key file "${path}" is empty`);
+    return { key: derivePoolKey(text), missing: undefined, oddity: oddityOfKey(text), messages };
+  } catch (error) {
+    const { reason, hint } = fileProblem(path, error);
+    return without(`could not read pool key file "${path}": ${reason}`, hint);
+  }
+}
+
+export class PasswordFile {
+  readonly #pathOf: () => string;
+  readonly #builtIn: PasswordEntries;
+  #log: Log | undefined;
+  #key: KeyOnDisk = { key: undefined, missing: "there is no pool key file", messages: [] };
+  #keyFile: string | undefined;
+  #entries = noEntries;
+  /** Why the file cannot be read. */
+  #problem: string | undefined;
+  /** Of the file that was read last; undefined before that. */
+  #version: string | undefined;
+
+  /** `builtIn` has further entries, for users that the file lacks. */
+  constructor(pathOf: () => string, builtIn = "") {
+    this.#builtIn = new PasswordEntries(Buffer.from(builtIn));
+    this.#pathOf = pathOf;
+  }
+
+  /**
+   * Reads both files and logs warnings about them. A missing pool_passwd is created, empty. Warnings
+   * about pool_passwd after later changes go to `later`.
+   */
+  open(log: Log, keyFile: string | undefined, later = log): void {
+    this.#log = log;
+    this.#keyFile = keyFile;
+    if (keyFile !== undefined) this.#key = readPoolKey(keyFile);
+    tell(log, this.#key.messages);
+    const path = this.#pathOf();
+    if (path !== "" && !existsSync(path)) create(path, log);
+    this.#version = undefined;
+    this.#refresh();
+    this.#log = later;
+  }
+
+  /** Replaces the key until the next `open`. */
+  useKey(key: PoolKey): void {
+    this.#key = { key, missing: undefined, messages: [] };
+  }
+
+  /** Undefined when there is no key file. */
+  get key(): PoolKey | undefined {
+    return this.#key.key;
+  }
+
+  credentialOf(user: string): Credential | undefined {
+    this.#refresh();
+    const stored = this.#entries.find(user) ?? this.#builtIn.find(user);
+    const credential = stored && openStoredPassword(stored, this.key);
+    return credential?.kind === "undecryptable"
+      ? { kind: "undecryptable", why: this.#whyUndecryptable() }
+      : credential;
+  }
+
+  get hasUsableEntry(): boolean {
+    return [this.#entries, this.#builtIn].some((entries) =>
+      entries.some((stored) =>
+        ["clear", "md5", "scram"].includes(openStoredPassword(stored, this.key).kind),
+      ),
+    );
+  }
+
+  /** Why the file could not be read at the last log-in. */
+  get problem(): string | undefined {
+    return this.#problem;
+  }
+
+  #whyUndecryptable(): string {
+    const { missing, oddity } = this.#key;
+    if (missing !== undefined) return missing;
+    const cause = oddity === undefined ? "" : `: it ${oddity}`;
+    return `the key in "${this.#keyFile}" is not the one it was made with${cause}`;
+  }
+
+  #refresh(): void {
+    const path = this.#pathOf();
+    const version = versionOf(path);
+    if (version === this.#version) return;
+    this.#version = version;
+    this.#entries = noEntries;
+    this.#problem = undefined;
+    if (path === "" || version === "") return;
+    try {
+      this.#entries = readPasswordEntries(path);
+      const messages = [...remarksOnEntries(path, this.#entries), ...this.#remarksOnKey(path)];
+      if (this.#log !== undefined) tell(this.#log, messages);
+    } catch (error) {
+      if (!(error instanceof ConfigError)) throw error;
+      if (lackOf(error) !== undefined) this.#version = undefined; // the next log-in tries again
+      this.#problem = error.message;
+      this.#log?.write("WARNING", error.message, { hint: error.hint });
+    }
+  }
+
+  /** Decrypts one entry as a test, since all are encrypted with the same key. */
+  #remarksOnKey(path: string): readonly ConfigMessage[] {
+    const user = this.#entries.encryptedUser;
+    const stored = user === undefined ? undefined : this.#entries.find(user);
+    if (stored === undefined) return [];
+    if (openStoredPassword(stored, this.key).kind !== "undecryptable") return [];
+    return [
+      {
+        severity: "WARNING",
+        message: `pool_passwd "${path}" has AES entries that cannot be opened`,
+        detail: this.#whyUndecryptable(),
+        hint: "Name the key file by -k or in the environment variable PGPOOLKEYFILE.",
+      },
+    ];
+  }
+}
+
+const noEntries = new PasswordEntries(new Uint8Array(0));
+
+/** A text that differs when the file has changed; empty when there is no file. */
+function versionOf(path: string): string {
+  if (path === "") return "";
+  try {
+    const { mtimeMs, ctimeMs, size, ino } = statSync(path);
+    return `${path} ${mtimeMs} ${ctimeMs} ${size} ${ino}`;
+  } catch (error) {
+    const code = error instanceof Error && "code" in error ? String(error.code) : "";
+    // Without permission for a directory the file counts as changed, and reading it reports the error.
+    return code === "ENOENT" ? "" : `${path} ${code}`;
+  }
+}
+
+function create(path: string, log: Log): void {
+  try {
+    writeFileSync(path, "", { flag: "wx", mode: 0o600 });
+  } catch (error) {
+    const { reason, hint } = fileProblem(path, error);
+    log.write("WARNING", `could not create pool_passwd "${path}"`, { detail: reason, hint });
+  }
+}
+
+function tell(log: Log, messages: readonly ConfigMessage[]): void {
+  for (const { severity, message, ...fields } of messages) log.write(severity, message, fields);
+}

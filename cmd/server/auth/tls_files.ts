@@ -1,0 +1,268 @@
+/** Reads and checks the files that the `ssl_*` and `backend_ssl*` parameters name. */
+import { execFileSync } from "node:child_process";
+import { createPrivateKey } from "node:crypto";
+import { readdirSync, readFileSync, statSync } from "node:fs";
+import { getCACertificates } from "node:tls";
+import { ConfigError } from "../../../core/base/errors.ts";
+import type { Validity } from "../../../core/config/certificate_end.ts";
+import type { ConfigMessage } from "../../../core/config/conf_file.ts";
+import type { Config } from "../../../core/config/schema.ts";
+import type { BackendTls } from "../../../proxy/backend/backend_tls.ts";
+import type { ClientTls, ServerTls } from "../../../proxy/transport/conn.ts";
+import {
+  backendTlsOf,
+  backendValiditiesOf,
+  clientTlsOf,
+  hasCertificate,
+  hasCutOffCertificate,
+  indentationIn,
+  misplacedIn,
+  serverTlsOf,
+  type TlsConfig,
+  type TlsExtras,
+  validitiesOf,
+} from "../../../proxy/transport/tls.ts";
+import { accountName, fileProblem } from "../../cli/file_problem.ts";
+
+export type TlsParameters = TlsConfig & Pick<Config, "ssl" | "ssl_passphrase_command">;
+
+export type TlsOnDisk = {
+  /** Undefined when neither `ssl_cert` nor `ssl_key` is set: then only connections to servers use TLS. */
+  readonly withClients: ServerTls | undefined;
+  readonly withServers: BackendTls | undefined;
+  /** For LDAP servers and other pgpools, to which `backend_ssl*` does not apply. */
+  readonly withPeers: ClientTls | undefined;
+  readonly validities: readonly Validity[];
+  readonly messages: readonly ConfigMessage[];
+};
+
+/**
+ * Undefined without any TLS. `pathOf` returns the path of a file that pgpool.conf names. `inForce` is what a
+ * running server has read before.
+ *
+ * @throws ConfigError that names the parameter, the file and the cause
+ */
+export function readTlsFiles(
+  config: TlsParameters,
+  pathOf: (name: string) => string,
+  inForce?: TlsOnDisk,
+): TlsOnDisk | undefined {
+  const frontend = config.ssl ? readSslFiles(config, pathOf, inForce) : undefined;
+  const backend = readBackendFiles(config, pathOf);
+  if (frontend === undefined && backend === undefined) return undefined;
+  return {
+    withClients: frontend?.withClients,
+    withServers: config.backend_sslmode ? backend?.withServers : frontend?.withPeers,
+    withPeers: frontend?.withPeers,
+    validities: [frontend, backend].flatMap((side) => side?.validities ?? []),
+    messages: [frontend, backend].flatMap((side) => side?.messages ?? []),
+  };
+}
+
+function readBackendFiles(
+  config: TlsParameters,
+  pathOf: (name: string) => string,
+): Omit<TlsOnDisk, "withClients" | "withPeers"> | undefined {
+  try {
+    const withServers = backendTlsOf(config, (name) => readOrExplain(pathOf(name)), systemCas);
+    if (withServers === undefined) return undefined;
+    const messages = config.backend_sslkey ? remarksOnKey(pathOf(config.backend_sslkey)) : [];
+    return { withServers, validities: backendValiditiesOf(config, withServers), messages };
+  } catch (error) {
+    if (error instanceof ConfigError) throw error;
+    throw setupError("could not initialise TLS to servers", error);
+  }
+}
+
+/** SSL_CERT_FILE overrides the store, as in OpenSSL. Minimal containers have none and get the runtime's CAs. */
+function systemCas(): string {
+  const { SSL_CERT_FILE: file } = process.env;
+  if (!file) return getCACertificates("system").join("\n") || getCACertificates().join("\n");
+  const text = readOrExplain(file);
+  if (!hasCertificate(text)) throw new Error(`SSL_CERT_FILE "${file}" contains no certificate`);
+  return text;
+}
+
+function readSslFiles(
+  config: TlsParameters,
+  pathOf: (name: string) => string,
+  inForce: TlsOnDisk | undefined,
+): Omit<TlsOnDisk, "withServers"> {
+  // Each file is read once, so that all checks see the same text even while it is being replaced.
+  const texts = new Map<string, string>();
+  const read = (name: string) => {
+    const text = texts.get(name) ?? readOrExplain(pathOf(name));
+    texts.set(name, text);
+    return text;
+  };
+  const messages: ConfigMessage[] = [];
+  try {
+    const extras: TlsExtras = {
+      caDirectory: certificateFiles(pathOf(config.ssl_ca_cert_dir), messages),
+      passphrase: passphraseOf(config, () => read(config.ssl_key), inForce),
+    };
+    const withPeers = clientTlsOf(config, read, extras);
+    if (config.ssl_ca_cert !== "")
+      messages.push(...remarksOnAuthorities(read(config.ssl_ca_cert), config.ssl_ca_cert));
+    if (config.ssl_cert === "" && config.ssl_key === "") {
+      const validities = validitiesOf(config, read, extras);
+      messages.push(onlyServers);
+      return { withClients: undefined, withPeers, validities, messages };
+    }
+    const withClients = serverTlsOf(config, read, extras);
+    return {
+      withClients,
+      withPeers,
+      validities: validitiesOf(config, read, extras),
+      messages: [
+        ...messages,
+        ...remarksOnChain(read(config.ssl_cert), config.ssl_cert),
+        ...remarksOnKey(pathOf(config.ssl_key)),
+      ],
+    };
+  } catch (error) {
+    throw setupError("could not initialise TLS, which ssl = on asks for", error);
+  }
+}
+
+function setupError(message: string, error: unknown): ConfigError {
+  const cause = error instanceof Error ? error.cause : undefined;
+  return new ConfigError(message, {
+    detail: error instanceof Error ? error.message : String(error),
+    hint: cause instanceof ConfigError ? cause.hint : undefined,
+    cause: error,
+  });
+}
+
+const onlyServers: ConfigMessage = {
+  severity: "WARNING",
+  message: "clients are served without TLS, as ssl_cert and ssl_key are not set",
+  hint: "ssl = on without them encrypts only the connections to PostgreSQL.",
+};
+
+/** Warns of a certificate in the text of ssl_cert that clients do not get. */
+function remarksOnChain(text: string, name: string): readonly ConfigMessage[] {
+  const indentation = indentationIn(text);
+  if (indentation === undefined) return [];
+  const message = `a certificate in ssl_cert "${name}" is passed over: ${indentation}`;
+  return [{ severity: "WARNING", message }];
+}
+
+/** Warns of what is passed over in the text of ssl_ca_cert. */
+function remarksOnAuthorities(text: string, name: string): readonly ConfigMessage[] {
+  const file = `ssl_ca_cert "${name}"`;
+  if (!hasCertificate(text)) {
+    const message = `${file} has no whole certificate, so only the authorities in ssl_ca_cert_dir count`;
+    return [{ severity: "WARNING", message, detail: indentationIn(text) }];
+  }
+  const misplaced = remarksOnMisplaced(text, file);
+  if (!hasCutOffCertificate(text)) return misplaced;
+  const message = `a certificate in ${file} is cut off, and is passed over`;
+  return [{ severity: "WARNING", message }, ...misplaced];
+}
+
+const remarksOnMisplaced = (text: string, file: string): readonly ConfigMessage[] =>
+  misplacedIn(text).map(({ line }) => ({
+    severity: "WARNING",
+    message: `the certificate in line ${line} of ${file} is passed over, as -----BEGIN does not begin the line`,
+    hint: "No client and no server is verified by this authority until you remove what stands in front of it, such as a blank.",
+  }));
+
+function readOrExplain(path: string): string {
+  try {
+    return readFileSync(path, "utf8");
+  } catch (error) {
+    const { reason, hint } = fileProblem(path, error);
+    throw new ConfigError(`could not read "${path}": ${reason}`, { hint });
+  }
+}
+
+/** Warns of a key that others can read. PostgreSQL refuses such a key, and Pgpool-II only warns. */
+function remarksOnKey(path: string): readonly ConfigMessage[] {
+  const { mode, uid } = statSync(path);
+  const forbidden = uid === 0 ? 0o037 : 0o077;
+  if ((mode & forbidden) === 0) return [];
+  return [
+    {
+      severity: "WARNING",
+      message: `private key file "${path}" has group or world access`,
+      detail: `It belongs to ${accountName(uid)} and has mode 0${(mode & 0o777).toString(8)}.`,
+      hint: `Whoever reads the key can pass for this server: chmod 600 ${path}`,
+    },
+  ];
+}
+
+/** The certificates in ssl_ca_cert_dir. As with OpenSSL, files that cannot be read are left out. */
+function certificateFiles(
+  directory: string,
+  messages: ConfigMessage[],
+): readonly string[] | undefined {
+  if (directory === "") return undefined;
+  const texts: string[] = [];
+  for (const name of namesIn(directory)) {
+    const path = `${directory}/${name}`;
+    try {
+      if (!statSync(path).isFile()) continue;
+      const text = readFileSync(path, "utf8");
+      texts.push(text);
+      messages.push(...remarksOnMisplaced(text, `"${path}" in ssl_ca_cert_dir`));
+    } catch (error) {
+      const { reason, hint } = fileProblem(path, error);
+      const message = `"${path}" in ssl_ca_cert_dir is passed over: ${reason}`;
+      messages.push({ severity: "WARNING", message, hint });
+    }
+  }
+  return texts;
+}
+
+function namesIn(directory: string): readonly string[] {
+  try {
+    return readdirSync(directory);
+  } catch (error) {
+    const { reason, hint } = fileProblem(directory, error);
+    throw new ConfigError(`could not read ssl_ca_cert_dir "${directory}": ${reason}`, { hint });
+  }
+}
+
+/** How long ssl_passphrase_command may take at a reload, in milliseconds. */
+const RELOAD_COMMAND_MS = 5000;
+
+/**
+ * The output of ssl_passphrase_command, in which `%p` is the prompt and `%%` a percent sign. The process stands
+ * still while the command runs, so a reload runs it only for a key with another passphrase.
+ */
+function passphraseOf(
+  { ssl_passphrase_command }: TlsParameters,
+  readKey: () => string,
+  inForce: TlsOnDisk | undefined,
+): string | undefined {
+  if (ssl_passphrase_command === "") return undefined;
+  const known = inForce?.withClients?.passphrase;
+  if (known !== undefined && opens(known, readKey)) return known;
+  const prompt = "Enter PEM pass phrase:";
+  const command = ssl_passphrase_command.replace(/%(.)/g, (whole, letter) =>
+    letter === "p" ? prompt : letter === "%" ? "%" : whole,
+  );
+  const limit = inForce && ({ timeout: RELOAD_COMMAND_MS, killSignal: "SIGKILL" } as const);
+  try {
+    const output = execFileSync("/bin/sh", ["-c", command], { encoding: "utf8", ...limit });
+    return output.replace(/\r?\n$/, "");
+  } catch (error) {
+    // The message of the error quotes the command, which may contain the passphrase.
+    const { code, status, signal } = error as { code?: string; status?: number; signal?: string };
+    throw new Error(
+      code === "ETIMEDOUT"
+        ? `ssl_passphrase_command took more than ${RELOAD_COMMAND_MS / 1000} seconds`
+        : `ssl_passphrase_command has failed: ${code ?? signal ?? `exit code ${status}`}`,
+    );
+  }
+}
+
+function opens(passphrase: string, readKey: () => string): boolean {
+  try {
+    createPrivateKey({ key: readKey(), passphrase });
+    return true;
+  } catch {
+    return false;
+  }
+}

@@ -1,0 +1,178 @@
+/**
+ * Reads the files that decide who can log in: certificates, pool_hba.conf and passwords. `LoginWorld` is
+ * made of them for log-ins of clients, and `BackendWorld` for connections to PostgreSQL.
+ */
+import { randomBytes } from "node:crypto";
+import type { HbaRules } from "../../../core/auth/hba_index.ts";
+import { ScramKeyCache } from "../../../core/auth/key_cache.ts";
+import { ConfigError } from "../../../core/base/errors.ts";
+import type { Log } from "../../../core/base/ports.ts";
+import { hasAuthUser } from "../../../core/config/auth_query.ts";
+import { remarksOnEnd } from "../../../core/config/certificate_end.ts";
+import type { ConfigMessage } from "../../../core/config/conf_file.ts";
+import type { Config } from "../../../core/config/schema.ts";
+import type { AuthQuery } from "../../../proxy/auth/auth_query.ts";
+import { keyDerivation } from "../../../proxy/auth/key_derivation.ts";
+import { PamHelpers } from "../../../proxy/auth/pam/helpers.ts";
+import type { LoginWorld } from "../../../proxy/auth/startup.ts";
+import type { BackendWorld } from "../../../proxy/backend/backend.ts";
+import type { Transport } from "../../../proxy/transport/conn.ts";
+import { pamHelperProgram } from "../../cli/self.ts";
+import { localInterfaces, resolveHostQuestion } from "../process/host_questions.ts";
+import { builtInHbaRules, keepHba, readHbaFile, recallHba } from "./hba_file.ts";
+import { loginChecksOf } from "./login_checks.ts";
+import { PasswordFile } from "./pool_passwd.ts";
+import { readTlsFiles, type TlsOnDisk } from "./tls_files.ts";
+
+const DAY_MS = 86_400_000;
+const defaultSocketDir = "/tmp";
+
+type Tls = Pick<TlsOnDisk, "withClients" | "withServers" | "withPeers">;
+
+export type WorldsOptions = {
+  readonly config: () => Config;
+  /** The path of a file that pgpool.conf names. */
+  readonly pathOf: (name: string) => string;
+  readonly hbaFile: string;
+  /** Replaces the contents of `hbaFile`. */
+  readonly builtInHba?: string | undefined;
+  /** pool_passwd entries from a connection URL. */
+  readonly builtInPasswords?: string | undefined;
+  /** The key of AES entries in pool_passwd; the file may be missing. */
+  readonly keyFile: string | undefined;
+  readonly workDir: string;
+  readonly processSecret: Uint8Array;
+};
+
+export class Worlds {
+  readonly passwords: PasswordFile;
+  /** Asks PostgreSQL for passwords that pool_passwd does not have. */
+  serverPasswords: AuthQuery | undefined;
+  readonly #options: WorldsOptions;
+  readonly #pam = new PamHelpers(pamHelperProgram());
+  readonly #scramKeys = new ScramKeyCache({
+    blindingKey: randomBytes(32),
+    derive: keyDerivation(),
+  });
+  readonly #lastVerifier = {};
+  #tls: TlsOnDisk | undefined;
+  #nextLook: ReturnType<typeof setTimeout> | undefined;
+
+  constructor(options: WorldsOptions) {
+    this.#options = options;
+    this.passwords = new PasswordFile(
+      () => options.pathOf(options.config().pool_passwd),
+      options.builtInPasswords,
+    );
+  }
+
+  get #config(): Config {
+    return this.#options.config();
+  }
+
+  /** `later` gets the warnings about pool_passwd when it has changed. */
+  openPasswords(log: Log, later = log): void {
+    this.passwords.open(log, this.#options.keyFile, later);
+  }
+
+  /** For a reload: forgets all that was computed from the old passwords. */
+  renewSecrets(log: Log, later = log): void {
+    this.openPasswords(log, later);
+    this.#scramKeys.clear();
+    this.serverPasswords?.forget();
+  }
+
+  close(): void {
+    this.#pam.close();
+  }
+
+  login(transport: Transport, tls: Tls | undefined, hba: LoginWorld["hba"]): LoginWorld {
+    const config = this.#config;
+    return {
+      tls: tls?.withClients,
+      hba,
+      allowClearText: config.allow_clear_text_frontend_auth,
+      interfaces: localInterfaces(),
+      resolve: resolveHostQuestion,
+      credentialOf: (user) => this.passwords.credentialOf(user),
+      passwordProblem: () => this.passwords.problem,
+      serverPasswords: this.serverPasswords,
+      loginChecks: loginChecksOf(transport, {
+        port: config.port,
+        ca: tls?.withPeers?.ca,
+        pam: this.#pam,
+        loginLimitMs: config.authentication_timeout * 1000,
+      }),
+      scramKeys: this.#scramKeys,
+      processSecret: this.#options.processSecret,
+      lastVerifier: this.#lastVerifier,
+    };
+  }
+
+  /** @throws ConfigError for invalid TLS settings or files */
+  tlsFiles(log: Log): TlsOnDisk | undefined {
+    const tls = readTlsFiles(this.#config, (name) => this.#options.pathOf(name), this.#tls);
+    writeMessages(log, tls?.messages ?? []);
+    this.#tls = tls;
+    this.#warnOfExpiry(log);
+    return tls;
+  }
+
+  /** Warns of certificates that expire soon, now and then once a day. */
+  #warnOfExpiry(log: Log): void {
+    writeMessages(log, remarksOnEnd(this.#tls?.validities ?? [], Date.now()));
+    clearTimeout(this.#nextLook);
+    this.#nextLook = setTimeout(() => this.#warnOfExpiry(log), DAY_MS);
+    this.#nextLook.unref();
+  }
+
+  /** @throws ConfigError for a file with a mistake */
+  hbaRules(log: Log): HbaRules | undefined {
+    const { enable_pool_hba, ssl } = this.#config;
+    if (!enable_pool_hba) return undefined;
+    if (this.#options.builtInHba !== undefined) return builtInHbaRules(this.#options.builtInHba);
+    const file = readHbaFile(this.#options.hbaFile, {
+      tlsEnabled: ssl,
+      knowsRoles: hasAuthUser(this.#config),
+    });
+    writeMessages(log, file.messages);
+    keepHba(this.#hbaCopy, this.#options.hbaFile, file);
+    return file.rules;
+  }
+
+  /** With a mistake in the file, a start uses the rules of the last good one. Without these nobody can log in. */
+  hbaRulesAtStart(log: Log): LoginWorld["hba"] {
+    try {
+      return this.hbaRules(log);
+    } catch (error) {
+      if (!(error instanceof ConfigError)) throw error;
+      log.write("WARNING", error.message, { detail: error.detail, hint: error.hint });
+      const options = { tlsEnabled: this.#config.ssl };
+      const rules = recallHba(this.#hbaCopy, this.#options.hbaFile, options);
+      log.write("WARNING", rules === undefined ? nobodyMayLogIn : oldRulesGoOn);
+      return rules ?? "broken";
+    }
+  }
+
+  get #hbaCopy(): string {
+    return `${this.#options.workDir}/pool_hba.accepted`;
+  }
+
+  backend(transport: Transport, tls: Tls | undefined, log: Log): BackendWorld {
+    return {
+      transport,
+      tls: tls?.withServers,
+      peerTls: tls?.withPeers,
+      scramKeys: this.#scramKeys,
+      defaultSocketDir,
+      log,
+    };
+  }
+}
+
+const oldRulesGoOn = "the rules of pool_hba.conf that were in force before go on";
+const nobodyMayLogIn = "nobody can log in until pool_hba.conf is mended and read again";
+
+export function writeMessages(log: Log, messages: readonly ConfigMessage[]): void {
+  for (const { severity, message, ...fields } of messages) log.write(severity, message, fields);
+}

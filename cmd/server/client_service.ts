@@ -1,0 +1,78 @@
+/** Clients are served by this process or by several workers, as the parameter `workers` says. */
+
+import { availableParallelism } from "node:os";
+import type { PoolKey } from "../../core/auth/pool_key.ts";
+import { PgpoolError } from "../../core/base/errors.ts";
+import type { Log } from "../../core/base/ports.ts";
+import { workerCountOf } from "../../core/config/workers.ts";
+import type { KeptConnectionFacts } from "../../core/sql/analysis/kept_connections.ts";
+import { toErrorResponse } from "../../core/wire/backend.ts";
+import type { CancelKey } from "../../proxy/backend/cancel_keys.ts";
+import type { ControlPlane } from "../../proxy/cluster/control_plane.ts";
+import { type ClientService, serviceOf } from "../../proxy/engine/client_service.ts";
+import type { Engine } from "../../proxy/engine/engine.ts";
+import type { ConsoleAnswer } from "../../proxy/frontend/console.ts";
+import type { Transport } from "../../proxy/transport/conn.ts";
+import { workerProgram } from "../cli/self.ts";
+import type { LogDestination } from "./process/log_destination.ts";
+import type { WorkerFiles } from "./worker.ts";
+
+export type ServiceParts = {
+  readonly engine: Engine;
+  readonly cluster: ControlPlane;
+  readonly transport: Transport;
+  readonly console: ConsoleAnswer;
+  readonly cancelElsewhere: (key: CancelKey) => Promise<boolean>;
+  readonly onKeptConcerned: (facts: KeptConnectionFacts) => void;
+  readonly onRedefined: (database: string | undefined) => void;
+  readonly processSecret: Uint8Array;
+  readonly poolKey: () => PoolKey | undefined;
+  /** pool_passwd entries from a connection URL. */
+  readonly builtInPasswords?: string | undefined;
+  readonly files: WorkerFiles;
+  readonly destination: LogDestination;
+  readonly log: Log;
+};
+
+export async function clientServiceOf(parts: ServiceParts): Promise<ClientService> {
+  const { engine, cluster, transport, console, destination, log } = parts;
+  const { config } = engine;
+  const hasDescriptors = transport.raw !== undefined;
+  const { count, why } = workerCountOf(config, { cores: availableParallelism(), hasDescriptors });
+  if (why !== undefined) {
+    const wanted = config.workers === 0 ? "auto" : config.workers;
+    const served =
+      count === 1 ? "one process serves all clients" : `${count} workers serve clients`;
+    log.write("WARNING", `workers = ${wanted} is not possible: ${served}`, { detail: why });
+  }
+  if (count === 1) return serviceOf(engine, transport.raw);
+  const { Workers } = await import("../../proxy/workers/workers.ts"); // needs Linux and Bun
+  return new Workers({
+    count,
+    program: workerProgram(parts.files),
+    engine,
+    processSecret: parts.processSecret,
+    poolKey: parts.poolKey,
+    builtInPasswords: parts.builtInPasswords,
+    duties: {
+      connected: (node) => cluster.connected(node),
+      suspect: (node, reason) => cluster.suspect(node, reason),
+      lost: (node, sign, reason) => cluster.lost(node, sign, reason),
+      disagreed: (nodes, reason) => cluster.disagreed(nodes, reason),
+      log: (lines, severity) => destination.write(lines, severity),
+      async console(text, operator, signal) {
+        try {
+          return await console(text, { ...operator, signal });
+        } catch (error) {
+          if (error instanceof PgpoolError) return toErrorResponse(error);
+          throw error;
+        }
+      },
+    },
+    readsAllStats: (user) => cluster.readsAllStats(user),
+    cancelElsewhere: parts.cancelElsewhere,
+    onKeptConcerned: parts.onKeptConcerned,
+    onRedefined: parts.onRedefined,
+    log,
+  });
+}

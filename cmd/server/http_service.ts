@@ -1,0 +1,206 @@
+/** The port for HTTP, with the dashboard, metrics and health of this process. */
+
+import { X509Certificate } from "node:crypto";
+import { readFileSync } from "node:fs";
+import { createServer } from "node:net";
+import { ConfigError } from "../../core/base/errors.ts";
+import type { Log } from "../../core/base/ports.ts";
+import type { Serving } from "../../core/cluster/serving.ts";
+import { isLoopback } from "../../core/config/checks.ts";
+import type { Config } from "../../core/config/schema.ts";
+import { type HttpWorld, handle } from "../../pcp/http/handler.ts";
+import type { PcpServices } from "../../pcp/services.ts";
+import { resolveHost } from "../../proxy/transport/address.ts";
+import type { ServerTls } from "../../proxy/transport/conn.ts";
+import { fileProblem } from "../cli/file_problem.ts";
+import { dashboard } from "./dashboard.ts";
+import { pauseForWrongPassword, readPasswords } from "./pcp_service.ts";
+
+type HttpParts = {
+  readonly config: () => Config;
+  readonly pcpFile: string;
+  /** http_token_file as a path; "" without one. */
+  readonly tokenFile: () => string;
+  readonly log: Log;
+};
+
+/** Listens from the start, so that a port in use is an error at once, until the process ends. */
+export class HttpService {
+  phase: Serving["phase"] = "starting";
+  services: PcpServices | undefined;
+  readonly #parts: HttpParts;
+  #tls: ServerTls | undefined;
+  #servers: readonly Bun.Server<undefined>[] = [];
+  /** Those with an earlier certificate, which still answer the requests that they have. */
+  readonly #replaced = new Set<Bun.Server<undefined>>();
+
+  constructor(parts: HttpParts) {
+    this.#parts = parts;
+  }
+
+  /**
+   * `tls` is that of clients, whose certificate is used here too. `beside` is for an upgrade, in which the
+   * old process still listens on the port.
+   *
+   * @throws ConfigError when a port is in use, or http_token_file cannot be read
+   */
+  async open(tls: ServerTls | undefined, beside?: "beside another process"): Promise<void> {
+    this.#tls = tls;
+    const config = this.#parts.config();
+    if (config.http_port === 0) return;
+    const servers: Bun.Server<undefined>[] = [];
+    try {
+      await bindHttp(config, this.#parts.tokenFile(), async (host) => {
+        if (beside === undefined) await requireFree(host, config.http_port);
+        servers.push(this.#listen(host));
+      });
+    } catch (error) {
+      for (const server of servers) void server.stop(true);
+      throw error;
+    }
+    this.#servers = servers;
+    const where = servers.map(({ url }) => url.origin).join(", ");
+    this.#parts.log.write("LOG", `the dashboard, metrics and health are at ${where}`);
+  }
+
+  /** Whether other machines can reach the port. */
+  get #isOpen(): boolean {
+    return this.#parts.config().http_listen_addresses.some((host) => !isLoopback(host));
+  }
+
+  #listen(hostname: string): Bun.Server<undefined> {
+    const { log, config } = this.#parts;
+    const isOpen = this.#isOpen;
+    const world = this.#world(isOpen);
+    return Bun.serve({
+      hostname,
+      port: config().http_port,
+      reusePort: true, // for a new certificate, and for the next process after `pgpool upgrade`
+      maxRequestBodySize: BODY_SIZE_MAX,
+      ...(isOpen && this.#tls !== undefined && { tls: tlsOf(this.#tls) }),
+      fetch: (request, server) => {
+        server.timeout(request, 0); // a recovery takes as long as it takes
+        return handle(request, world).finally(() => server.timeout(request, IDLE_SECONDS));
+      },
+      error: (error) => {
+        log.write("ERROR", "internal error", { detail: error.stack ?? error.message });
+        return new Response("internal error: see the log of pgpool\n", { status: 500 });
+      },
+    });
+  }
+
+  #world(isOpen: boolean): HttpWorld {
+    const { pcpFile } = this.#parts;
+    return {
+      isOpen,
+      page: dashboard,
+      phase: () => this.phase,
+      services: () => this.services,
+      facts: () => {
+        const { user, system } = process.cpuUsage();
+        const certificateEnds = this.#tls && endOf(this.#tls.cert);
+        return {
+          now: Date.now(),
+          cpuSeconds: (user + system) / 1_000_000,
+          residentBytes: process.memoryUsage.rss(),
+          certificateEnds,
+        };
+      },
+      keys: async () => ({
+        users: await readPasswords(pcpFile),
+        tokens: readTokens(this.#parts.tokenFile()),
+      }),
+      pause: pauseForWrongPassword,
+    };
+  }
+
+  /** Listens anew after a reload when the certificate has changed. */
+  renew(tls: ServerTls | undefined): void {
+    if (tls?.cert === this.#tls?.cert && tls?.key === this.#tls?.key) return;
+    this.#tls = tls;
+    if (this.#isOpen && tls !== undefined) {
+      this.#servers = this.#servers.map((server) => this.#replace(server));
+    }
+  }
+
+  /** Returns the old server when no new one can listen. */
+  #replace(old: Bun.Server<undefined>): Bun.Server<undefined> {
+    try {
+      const next = this.#listen(old.hostname ?? "");
+      this.#replaced.add(old);
+      void old.stop().then(() => this.#replaced.delete(old));
+      return next;
+    } catch (error) {
+      const detail = error instanceof Error ? error.message : String(error);
+      this.#parts.log.write("WARNING", "http_port keeps its old certificate", { detail });
+      return old;
+    }
+  }
+
+  async close(): Promise<void> {
+    const servers = [...this.#servers, ...this.#replaced];
+    this.#servers = [];
+    await Promise.all(servers.map((server) => server.stop(true)));
+  }
+}
+
+/** Calls `bind` for each HTTP address. Shared by a start and `pgpool check`. @throws ConfigError */
+export async function bindHttp(
+  { http_port: port, http_listen_addresses: hosts }: Config,
+  tokenFile: string,
+  bind: (host: string) => Promise<void>,
+): Promise<void> {
+  if (port === 0) return;
+  if (typeof Bun === "undefined") throw new ConfigError("http_port is served by Bun only");
+  readTokens(tokenFile);
+  try {
+    for (const host of await addressesOf(hosts)) await bind(host);
+  } catch (error) {
+    throw new ConfigError(`could not listen at http_port ${port}`, {
+      detail: error instanceof Error ? error.message : String(error),
+      hint: "Check http_port and http_listen_addresses.",
+    });
+  }
+}
+
+function readTokens(path: string): Uint8Array {
+  if (path === "") return new Uint8Array();
+  try {
+    return readFileSync(path);
+  } catch (error) {
+    const { reason, hint } = fileProblem(path, error);
+    throw new ConfigError(`could not read http_token_file "${path}": ${reason}`, { hint });
+  }
+}
+
+/** Rejects when the port is in use. `reusePort` would share it with a program of the same user. */
+function requireFree(host: string, port: number): Promise<void> {
+  return new Promise((resolve, reject) => {
+    const probe = createServer();
+    probe.once("error", reject);
+    probe.listen({ host, port, exclusive: true }, () => probe.close(() => resolve()));
+  });
+}
+
+/** A connection is closed when its client neither reads nor asks for so long. */
+const IDLE_SECONDS = 120;
+
+/** Requests to this port have bodies of a few words. */
+const BODY_SIZE_MAX = 64 * 1024;
+
+const endOf = (certificate: string): number =>
+  new X509Certificate(certificate).validToDate.getTime();
+
+/** `*` becomes `::`, which takes IPv4 too. */
+async function addressesOf(hosts: readonly string[]): Promise<readonly string[]> {
+  if (hosts.includes("*")) return ["::"];
+  const found = await Promise.all(hosts.map(resolveHost));
+  return [...new Set(found.flat())];
+}
+
+const tlsOf = ({ key, cert, passphrase, ciphers }: ServerTls): Bun.TLSOptions => ({
+  key,
+  cert,
+  ...(passphrase !== undefined && { passphrase }),
+  ...(ciphers !== undefined && { ciphers }),
+});

@@ -1,0 +1,109 @@
+/** Finds the PostgreSQL servers by DNS or in Patroni, as the parameter `cluster_source` says. */
+import { readFileSync } from "node:fs";
+import { type Places, placesAfter, withoutAllLeft } from "../../core/base/members.ts";
+import type { Log } from "../../core/base/ports.ts";
+import { withPlaces } from "../../core/config/build.ts";
+import type { Loaded } from "../../core/config/load.ts";
+import { type Config, isUsed } from "../../core/config/schema.ts";
+import { Members } from "../../proxy/cluster/members.ts";
+import { dnsSource, patroniSource, type Source } from "../../proxy/cluster/sources.ts";
+import { fileProblem } from "../cli/file_problem.ts";
+import { whatIsWrong } from "./process/process_control.ts";
+import { statusStore } from "./process/status_store.ts";
+
+export type MemberFacts = {
+  readonly config: () => Config;
+  /** Makes a name of pgpool.conf a path. */
+  readonly pathOf: (name: string) => string;
+  readonly workDir: string;
+  readonly log: Log;
+};
+
+/** Undefined when pgpool.conf names the servers. */
+export function membersOf({ config, pathOf, workDir, log }: MemberFacts): Members | undefined {
+  const { cluster_source, backends } = config();
+  if (cluster_source === "static") return undefined;
+  return new Members({
+    source: sourceOf({ config, pathOf }),
+    sources: () => {
+      const { dns_name, patroni_endpoints } = config();
+      return cluster_source === "dns" ? [dns_name] : patroni_endpoints;
+    },
+    store: statusStore(`${workDir}/pgpool_members`),
+    named: namedIn(backends),
+    log,
+    clock: Date.now,
+  });
+}
+
+function sourceOf({ config, pathOf }: Pick<MemberFacts, "config" | "pathOf">): Source {
+  const read = (name: string) => (name === "" ? undefined : readOrExplain(pathOf(name)));
+  // Read each time, since certificates are renewed.
+  const tls = () => {
+    const { patroni_ca_cert, patroni_cert, patroni_key } = config();
+    return { ca: read(patroni_ca_cert), cert: read(patroni_cert), key: read(patroni_key) };
+  };
+  return config().cluster_source === "dns" ? dnsSource(config) : patroniSource(config, tls);
+}
+
+/** With the servers that the source names now. Rejects when it does not answer. */
+export async function withServersNow(
+  { config, settings }: Pick<Loaded, "config" | "settings">,
+  pathOf: MemberFacts["pathOf"],
+): Promise<Config> {
+  if (config.cluster_source === "static") return config;
+  const { signal } = new AbortController();
+  const { members } = await sourceOf({ config: () => config, pathOf })(signal);
+  if (members.length === 0) throw new Error("it names no server");
+  const places = placesAfter(namedIn(config.backends), members, 0);
+  return withPlaces(config, settings, withoutAllLeft(places));
+}
+
+const stops = ["SIGTERM", "SIGINT", "SIGQUIT"] as const;
+
+/** Waits until a server is known. False when the process is told to end before. */
+export async function findServers(
+  members: Members | undefined,
+  reread: () => void,
+  log: Log,
+): Promise<boolean> {
+  if (members === undefined) return true;
+  let isWanted = true;
+  const stop = () => {
+    isWanted = false;
+    members.stop();
+  };
+  const reload = () => {
+    try {
+      reread();
+    } catch (error) {
+      log.write(
+        "WARNING",
+        "reload failed",
+        whatIsWrong(error instanceof Error ? error : new Error(String(error))),
+      );
+    }
+  };
+  for (const signal of stops) process.on(signal, stop);
+  process.on("SIGHUP", reload);
+  await members.find();
+  for (const signal of stops) process.off(signal, stop);
+  process.off("SIGHUP", reload);
+  return isWanted;
+}
+
+const namedIn = (backends: Config["backends"]): Places =>
+  backends.map((backend) => {
+    const { hostname: host, port } = backend;
+    return isUsed(backend) ? { name: "", host, port, state: "member", seenAt: 0 } : undefined;
+  });
+
+function readOrExplain(path: string): string {
+  try {
+    return readFileSync(path, "utf8");
+  } catch (error) {
+    throw new Error(`could not read "${path}": ${fileProblem(path, error).reason}`, {
+      cause: error,
+    });
+  }
+}

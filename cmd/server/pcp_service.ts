@@ -1,0 +1,238 @@
+/** The sockets of PCP, and what its commands do in this server. */
+
+import { randomBytes } from "node:crypto";
+import { readFileSync } from "node:fs";
+import { isIP } from "node:net";
+import { ConsoleError } from "../../core/admin/console_command.ts";
+import type { ConsoleFacts } from "../../core/admin/console_show.ts";
+import { EventHistory } from "../../core/admin/events.ts";
+import type { Log, ProcessControl } from "../../core/base/ports.ts";
+import type { ClusterState, NodeId } from "../../core/base/state.ts";
+import { clampDelay } from "../../core/base/timer.ts";
+import { ORDER_WAIT_MS, type OrderResult } from "../../core/cluster/control.ts";
+import type { Config } from "../../core/config/schema.ts";
+import { SALT_SIZE } from "../../core/pcp/auth.ts";
+import { PcpError } from "../../core/pcp/frame.ts";
+import type { PcpScope } from "../../core/pcp/request.ts";
+import { PcpServer, pcpAddresses } from "../../pcp/server.ts";
+import type { NodeProbe, PcpServices } from "../../pcp/services.ts";
+import { failingOf, type ProbeWorld } from "../../proxy/backend/connection.ts";
+import type { ControlPlane } from "../../proxy/cluster/control_plane.ts";
+import { askNode } from "../../proxy/cluster/probes.ts";
+import type { OnlineRecovery } from "../../proxy/cluster/recovery.ts";
+import type { ClientService } from "../../proxy/engine/client_service.ts";
+import { resolveHost } from "../../proxy/transport/address.ts";
+import type { Transport } from "../../proxy/transport/conn.ts";
+import { openListeners } from "../../proxy/transport/listener.ts";
+import { holdingConns, ListenSockets } from "./process/listen_sockets.ts";
+import { whatIsWrong } from "./process/process_control.ts";
+import type { Watchdog } from "./watchdog/watchdog_service.ts";
+
+/** PCP listens as early as the port for clients does, so that a port in use ends the start at once. */
+export async function openPcpSockets(
+  transport: Transport,
+  config: Config,
+  log: Log,
+): Promise<ListenSockets> {
+  const addresses = pcpAddresses(config);
+  const sockets = new ListenSockets(
+    (add) => openListeners(transport, addresses, add, log),
+    holdingConns,
+  );
+  if (addresses.length > 0) await sockets.open();
+  return sockets;
+}
+
+export type PcpParts = {
+  readonly config: () => Config;
+  readonly pcpFile: string;
+  readonly clients: ClientService;
+  /** Also acts on the clients of older processes. */
+  readonly act: ClientService["act"];
+  /** Carries out an order for a node, unless `pgpool upgrade` replaces this process. */
+  readonly order: <T>(carryOut: () => Promise<T>) => Promise<T>;
+  /** Throws in the old process of an upgrade. */
+  readonly requireReloadable: () => void;
+  readonly cluster: ControlPlane;
+  readonly recovery: OnlineRecovery;
+  readonly process: ProcessControl & { readonly stopping: boolean };
+  /** Undefined without a watchdog. A command for the whole cluster is for this pgpool then. */
+  readonly watchdog: Watchdog | undefined;
+  /** For questions to the PostgreSQL servers. */
+  readonly world: ProbeWorld;
+  readonly log: Log;
+};
+
+/** Serves the clients of PCP. */
+export function servePcp(
+  sockets: ListenSockets,
+  services: PcpServices,
+  parts: PcpParts,
+): PcpServer {
+  const log = parts.log.as({
+    processName: "PCP CHILD",
+    applicationName: "pcp_main",
+    pid: process.pid,
+  });
+  const server = new PcpServer(
+    {
+      services,
+      passwords: () => readPasswords(parts.pcpFile),
+      pause: pauseForWrongPassword,
+      salt: () => randomBytes(SALT_SIZE),
+      after: (delayMs, callback) => {
+        const timer = setTimeout(callback, clampDelay(delayMs));
+        return () => clearTimeout(timer);
+      },
+      loginLimitMs: () => parts.config().authentication_timeout * 1000,
+    },
+    { log, logsSessions: () => parts.config().log_pcp_processes },
+  );
+  sockets.clients.serve((conn) => server.accept(conn));
+  return server;
+}
+
+/** The answer to a wrong password comes after this time. */
+const WRONG_PASSWORD_MS = 1000;
+export const pauseForWrongPassword = (): Promise<void> =>
+  new Promise((resolve) => setTimeout(resolve, WRONG_PASSWORD_MS));
+
+/**
+ * Reads pcp.conf for each log-in, so that an edit takes effect at once. An asynchronous read would need a
+ * thread of the runtime, and look-ups of host names take them all while the name server is silent.
+ */
+export async function readPasswords(path: string): Promise<Uint8Array> {
+  try {
+    return readFileSync(path);
+  } catch (error) {
+    const { code } = error as { readonly code?: string };
+    const reason = code === "ENOENT" ? "No such file or directory" : String(code ?? error);
+    throw new PcpError("failed to authenticate PCP user", {
+      severity: "FATAL",
+      detail: `could not open ${path}. reason: ${reason}`,
+    });
+  }
+}
+
+/** What operators can see and do by PCP, HTTP and the console. */
+export function pcpServicesOf(parts: PcpParts): PcpServices {
+  const { clients, order, cluster, recovery, process: own, watchdog, world, log } = parts;
+  const history = new EventHistory(cluster.state);
+  cluster.subscribe((state) => history.note(state, Date.now()));
+  return {
+    refresh: () => clients.refresh(),
+    view: () => clients.view(),
+    events: () => {
+      const { event } = recovery;
+      return event === undefined
+        ? history.events
+        : [...history.events, { at: Date.now(), ...event }];
+    },
+    changes: () => history.changes,
+    probe: (node) => probe(world, node),
+    busyWith: () => {
+      // In a smart stop the end of the leader's failover may never be heard, and must not hinder a harder stop.
+      const ongoing = own.stopping ? undefined : cluster.state.ongoing;
+      return ongoing && `${ongoing} is in progress`;
+    },
+    attachNode: (node) => carriedOut(order(() => cluster.attachNode(node))),
+    detachNode: (node, options) =>
+      carriedOut(
+        order(() => cluster.detachNode(node, options)),
+        options,
+      ),
+    promoteNode: (node, options) =>
+      carriedOut(
+        order(() => cluster.promoteNode(node, options)),
+        options,
+      ),
+    recoverNode: (node) => order(() => recovery.recover(node)),
+    stop: (mode, scope) => {
+      const told =
+        isForAll(scope) && watchdog?.command("SHUTDOWN_CLUSTER", { mode: mode.charAt(0) });
+      void Promise.resolve(told).then(() => own.stop(mode));
+    },
+    reload: async (scope) => {
+      parts.requireReloadable();
+      if (isForAll(scope) && (await watchdog?.command("RELOAD_CONFIG_CLUSTER")) === false) {
+        const detail = "failed to propagate reload config command through watchdog";
+        throw new PcpError("PCP: error while processing reload config request", { detail });
+      }
+      const error = own.reload();
+      if (error !== undefined) throw new PcpError("reload failed", whatIsWrong(error));
+    },
+    rotateLog: async (scope) => {
+      if (isForAll(scope)) await watchdog?.command("LOGROTATE_CLUSTER");
+      if (own.rotateLog()) return;
+      const detail = "logging_collector is disabled";
+      throw new PcpError("process log rotation request failed", { detail });
+    },
+    invalidateCache: async () => {
+      if (clients.queryCache === undefined) throw new PcpError("query cache is not enabled");
+      clients.queryCache.clear("command");
+      log.write("LOG", "all query cache in shared memory deleted");
+    },
+    onDatabase: (action, database, signal) => {
+      const what = database === undefined ? "all databases" : `database "${database}"`;
+      log.write("LOG", `${action.toUpperCase()} of ${what}`);
+      return parts.act(action, database, signal);
+    },
+    killClient: async (pid) => {
+      if (!(await clients.killClient(pid))) throw new ConsoleError(`client ${pid} is not there`);
+    },
+    consoleFacts: ({ withHosts }) => consoleFacts(withHosts ? cluster.state.nodes : []),
+    watchdogInfo: async (id) => {
+      const detail = "watchdog is not enabled";
+      if (watchdog === undefined) {
+        throw new PcpError("PCP: informing watchdog info failed", { detail });
+      }
+      return await watchdog.info(id);
+    },
+  };
+}
+
+async function consoleFacts(nodes: ClusterState["nodes"]): Promise<ConsoleFacts> {
+  const { heapUsed, heapTotal, rss, external } = process.memoryUsage();
+  const names = [...new Set(nodes.map(({ hostname }) => hostname))].filter(isName);
+  const hosts = names.map(async (name) => {
+    return { name, addresses: await resolveHost(name).catch(() => []) };
+  });
+  return {
+    now: Date.now(),
+    memory: [
+      { name: "process", used: rss, total: rss },
+      { name: "heap", used: heapUsed, total: heapTotal },
+      { name: "buffers", used: external, total: external },
+    ],
+    hosts: await Promise.all(hosts),
+  };
+}
+
+/** False for addresses and for directories of Unix sockets. */
+const isName = (host: string): boolean => isIP(host) === 0 && !host.startsWith("/") && host !== "";
+
+const isForAll = (scope: PcpScope): boolean => scope === "cluster";
+
+export async function carriedOut(
+  ordered: Promise<OrderResult>,
+  { gracefully }: { readonly gracefully: boolean } = { gracefully: false },
+): Promise<void> {
+  const { promise: waited, resolve } = Promise.withResolvers<undefined>();
+  const timer = gracefully ? undefined : setTimeout(resolve, ORDER_WAIT_MS);
+  const result = await Promise.race([ordered, waited]);
+  clearTimeout(timer);
+  if (result?.kind === "refused") throw new PcpError(result.why, { detail: result.detail });
+}
+
+/** A PostgreSQL server that does not answer within this time is shown as down. */
+const PROBE_LIMIT_MS = 3_000;
+async function probe(world: ProbeWorld, node: NodeId): Promise<NodeProbe> {
+  try {
+    const { inRecovery } = await askNode(world, node, AbortSignal.timeout(PROBE_LIMIT_MS));
+    return { pgStatus: "up", serverRole: inRecovery ? "standby" : "primary" };
+  } catch (error) {
+    // A server that refuses the log-in runs.
+    const pgStatus = failingOf(error) === "alive" ? "up" : "down";
+    return { pgStatus, serverRole: "unknown" };
+  }
+}

@@ -1,0 +1,23 @@
+/** The networks of this machine and the names of hosts, for rules of pool_hba.conf. */
+import { lookup, lookupService } from "node:dns/promises";
+import { networkInterfaces } from "node:os";
+import type { HostQuestion, LocalInterface } from "../../../core/auth/hba_match.ts";
+
+export function localInterfaces(): readonly LocalInterface[] {
+  return Object.values(networkInterfaces()).flatMap((list) =>
+    (list ?? []).map(({ address, netmask }) => ({ address, netmask })),
+  );
+}
+
+/** Empty when the look-up fails, so that the rule does not match. */
+export async function resolveHostQuestion(question: HostQuestion): Promise<readonly string[]> {
+  try {
+    // Both functions also read /etc/hosts, as PostgreSQL does.
+    if (question.kind === "reverse_lookup") {
+      return [(await lookupService(question.address, 0)).hostname];
+    }
+    return (await lookup(question.name, { all: true })).map(({ address }) => address);
+  } catch {
+    return [];
+  }
+}

@@ -1,0 +1,11 @@
+/** Logs exceptions that nothing has caught, instead of ending the server and all of its clients. */
+import type { Log } from "../../../core/base/ports.ts";
+
+export function surviveInternalErrors(log: Log): void {
+  const tell = (error: unknown) => {
+    const stack = error instanceof Error ? (error.stack ?? error.message) : String(error);
+    log.write("ERROR", "internal error", { detail: stack });
+  };
+  process.on("uncaughtException", tell);
+  process.on("unhandledRejection", tell);
+}

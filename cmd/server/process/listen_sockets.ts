@@ -1,0 +1,133 @@
+/** The sockets at which the server listens, and the clients that connect before it can serve them. */
+
+import { ConfigError } from "../../../core/base/errors.ts";
+import type { Log } from "../../../core/base/ports.ts";
+import type { Config } from "../../../core/config/schema.ts";
+import type {
+  AcceptedSocket,
+  Conn,
+  ListenAddress,
+  Listener,
+  SharedSocket,
+  Transport,
+} from "../../../proxy/transport/conn.ts";
+import { listenAddresses, openListeners } from "../../../proxy/transport/listener.ts";
+import { groupId } from "../../cli/account.ts";
+
+/** What can be done with a client that is not served yet. */
+type Holding<Client> = {
+  readonly [action in "pause" | "resume" | "destroy"]: (client: Client) => void;
+};
+
+export const holdingConns: Holding<Conn> = {
+  pause: (conn) => conn.pause(),
+  resume: (conn) => conn.resume(),
+  destroy: (conn) => conn.destroy(),
+};
+
+/** New clients, who wait here until the server can serve them. */
+class NewClients<Client> {
+  readonly #holding: Holding<Client>;
+  #waiting: Client[] = [];
+  #accept: ((client: Client) => void) | undefined;
+  #closed = false;
+
+  constructor(holding: Holding<Client>) {
+    this.#holding = holding;
+  }
+
+  readonly add = (client: Client): void => {
+    if (this.#accept !== undefined) this.#accept(client);
+    else if (this.#closed) this.#holding.destroy(client);
+    else {
+      this.#holding.pause(client);
+      this.#waiting.push(client);
+    }
+  };
+
+  /** `accept` gets those who wait, and from now on every new client. */
+  serve(accept: (client: Client) => void): void {
+    this.#accept = accept;
+    for (const client of this.#waiting.splice(0)) {
+      accept(client);
+      this.#holding.resume(client);
+    }
+  }
+
+  /** Disconnects those who wait. After `serve` new clients still go to `accept`, which refuses them. */
+  close(): void {
+    this.#closed = true;
+    for (const client of this.#waiting.splice(0)) this.#holding.destroy(client);
+  }
+}
+
+type Listen<Client> = (add: (client: Client) => void) => Promise<readonly Listener[]>;
+
+/** The listening sockets for SQL or for PCP. */
+export class ListenSockets<Client = Conn> {
+  readonly clients: NewClients<Client>;
+  readonly #listen: Listen<Client>;
+  readonly #holding: Holding<Client>;
+  #listeners: readonly Listener[] = [];
+
+  constructor(listen: Listen<Client>, holding: Holding<Client>) {
+    this.clients = new NewClients(holding);
+    this.#listen = listen;
+    this.#holding = holding;
+  }
+
+  async open(): Promise<void> {
+    if (this.#listeners.length === 0) this.#listeners = await this.#listen(this.clients.add);
+  }
+
+  /** Opens the sockets and closes them again. A client that connects in that moment is disconnected. */
+  async checkAddresses(): Promise<void> {
+    await closeAll(await this.#listen(this.#holding.destroy));
+  }
+
+  async close(): Promise<void> {
+    this.clients.close();
+    const listeners = this.#listeners;
+    this.#listeners = [];
+    await closeAll(listeners);
+  }
+
+  /** The sockets for another process that listens too; undefined when one of them cannot be shared. */
+  get shared(): readonly SharedSocket[] | undefined {
+    const all = this.#listeners.map(({ sockets }) => sockets);
+    return all.includes(undefined) ? undefined : all.flatMap((sockets) => sockets ?? []);
+  }
+
+  /** Accepts no more clients here. The sockets stay open for the process that shares them. */
+  async leave(): Promise<void> {
+    const listeners = this.#listeners;
+    this.#listeners = [];
+    await Promise.all(listeners.map((listener) => listener.leave?.()));
+  }
+}
+
+async function closeAll(listeners: readonly Listener[]): Promise<void> {
+  await Promise.all(listeners.map((listener) => listener.close()));
+}
+
+export type SqlSockets = ListenSockets<Conn> | ListenSockets<AcceptedSocket>;
+
+/** @throws ConfigError when the group in unix_socket_group does not exist */
+export function sqlSocketsOf(transport: Transport, config: Config, log: Log): SqlSockets {
+  const addresses = addressesOf(config);
+  const { raw } = transport;
+  if (raw === undefined)
+    return new ListenSockets((add) => openListeners(transport, addresses, add, log), holdingConns);
+  // Nothing is read from a socket before it is opened.
+  const holding = { pause() {}, resume() {}, destroy: raw.close };
+  return new ListenSockets((add) => openListeners(raw, addresses, add, log), holding);
+}
+
+/** The addresses for SQL. @throws ConfigError when the group in unix_socket_group does not exist */
+export function addressesOf(config: Config): readonly ListenAddress[] {
+  const name = config.unix_socket_group;
+  if (name === "") return listenAddresses(config);
+  const group = groupId(name);
+  if (group === undefined) throw new ConfigError(`unix_socket_group "${name}" does not exist`);
+  return listenAddresses(config, group);
+}

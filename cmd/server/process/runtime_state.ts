@@ -1,0 +1,121 @@
+/**
+ * The server publishes its state in a file beside the pid file. `reload`, `check` and `doctor` read it, so
+ * they need no PCP password.
+ */
+import { readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
+import { setTimeout as delay } from "node:timers/promises";
+import { z } from "zod";
+import { type ClusterState, isLive, settledPrimaryOrMain } from "../../../core/base/state.ts";
+import type { Config } from "../../../core/config/schema.ts";
+import { CommandFailure } from "../../cli/failure.ts";
+import { isAlive, readPidFile } from "../../cli/pid_file.ts";
+import { whatIsWrong } from "./process_control.ts";
+
+const runtimeState = z.object({
+  pid: z.int(),
+  files: z.object({ hbaFile: z.string(), pcpFile: z.string(), keyFile: z.string().optional() }),
+  /** In effect since the start; pgpool.conf may have changed. */
+  listen: z.object({
+    listen_addresses: z.array(z.string()).readonly(),
+    unix_socket_directories: z.array(z.string()).readonly(),
+    port: z.int(),
+    pcp_port: z.int(),
+    http_port: z.int(),
+  }),
+  detached: z.array(z.object({ id: z.int(), hostname: z.string(), port: z.int() })),
+  acceptsWrites: z.boolean(),
+  reloadCount: z.int(),
+  reloadError: z.object({ detail: z.string(), hint: z.string().optional() }).optional(),
+});
+export type RuntimeState = z.infer<typeof runtimeState>;
+
+const statePath = (pidFile: string): string => `${pidFile}.state`;
+
+export class RuntimeStateFile {
+  readonly #pidFile: string;
+  #state: RuntimeState;
+  #written = "";
+
+  constructor(pidFile: string, files: RuntimeState["files"], config: Config) {
+    this.#pidFile = pidFile;
+    // The schema drops all other options and parameters, which may contain passwords.
+    this.#state = runtimeState.parse({
+      pid: process.pid,
+      files,
+      listen: config,
+      detached: [],
+      acceptsWrites: false,
+      reloadCount: 0,
+    });
+  }
+
+  recordCluster(cluster: ClusterState): void {
+    const detached = cluster.nodes
+      .filter((node) => node.status !== "unused" && !isLive(node))
+      .map(({ id, hostname, port }) => ({ id, hostname, port }));
+    this.#update({ detached, acceptsWrites: settledPrimaryOrMain(cluster) !== undefined });
+  }
+
+  recordReload(error: Error | undefined): void {
+    const reloadCount = this.#state.reloadCount + 1;
+    this.#update({ reloadCount, reloadError: error && whatIsWrong(error) });
+  }
+
+  remove(): void {
+    try {
+      if (readRuntimeState(this.#pidFile, process.pid)) rmSync(statePath(this.#pidFile));
+    } catch {
+      // Readers ignore the file of a process that has exited.
+    }
+  }
+
+  #update(changes: Partial<RuntimeState>): void {
+    this.#state = { ...this.#state, ...changes };
+    const text = JSON.stringify(this.#state);
+    if (this.#pidFile === "" || text === this.#written) return;
+    const path = statePath(this.#pidFile);
+    try {
+      // Two processes run during an upgrade. The one in the pid file owns the state file.
+      const owner = readPidFile(this.#pidFile);
+      if (owner.kind !== "running" || owner.pid !== process.pid) return;
+      // No fsync: it would delay a failover, and the file is useless after a crash.
+      rmSync(`${path}.new`, { force: true });
+      writeFileSync(`${path}.new`, text, { flag: "wx", mode: 0o600 });
+      renameSync(`${path}.new`, path);
+      this.#written = text;
+    } catch {
+      this.#written = "";
+      this.remove(); // no state is better than a stale one
+    }
+  }
+}
+
+/** Undefined while the server is starting, and for releases that publish no state. */
+export function readRuntimeState(pidFile: string, pid: number): RuntimeState | undefined {
+  try {
+    const state = runtimeState.parse(JSON.parse(readFileSync(statePath(pidFile), "utf8")));
+    return state.pid === pid ? state : undefined;
+  } catch {
+    return undefined;
+  }
+}
+
+const RELOAD_TIMEOUT_MS = 30_000;
+const POLL_MS = 20;
+
+/** Waits for the first reload after `before`. @throws CommandFailure unless it succeeds */
+export async function confirmReload(pidFile: string, before: RuntimeState): Promise<void> {
+  const deadline = performance.now() + RELOAD_TIMEOUT_MS;
+  while (isAlive(before.pid) && performance.now() < deadline) {
+    await delay(POLL_MS);
+    const state = readRuntimeState(pidFile, before.pid);
+    if (state === undefined) break;
+    if (state.reloadCount === before.reloadCount) continue;
+    if (state.reloadError === undefined) return;
+    throw new CommandFailure("reload failed", { ...state.reloadError, exitCode: 1 });
+  }
+  throw new CommandFailure(`pgpool (pid ${before.pid}) did not confirm the reload`, {
+    hint: "See the pgpool log for the result.",
+    exitCode: 1,
+  });
+}

@@ -1,0 +1,60 @@
+/** Reads and writes pgpool_status and similar files. */
+
+import {
+  chmodSync,
+  closeSync,
+  existsSync,
+  fsyncSync,
+  openSync,
+  readFileSync,
+  renameSync,
+  rmSync,
+  writeFileSync,
+} from "node:fs";
+import type { StatusStore } from "../../../proxy/cluster/controller.ts";
+
+export function statusStore(path: string): StatusStore {
+  return {
+    path,
+    read: () => (existsSync(path) ? readFileSync(path) : undefined),
+    write: (text) => replaceFile(path, text),
+    remove: () => rmSync(path, { force: true }),
+  };
+}
+
+export const noStatusStore: StatusStore = {
+  path: "(none)",
+  read: () => new Uint8Array(),
+  write() {},
+  remove() {},
+};
+
+/** Undefined where there is no such file. */
+export function readText(path: string): string | undefined {
+  try {
+    return readFileSync(path, "utf8");
+  } catch {
+    return undefined; // the file is missing
+  }
+}
+
+/** Replaces a file as a whole: after a full disk or a crash it still has the old text. */
+export function replaceFile(path: string, text: string, mode = 0o644): void {
+  const draft = `${path}.new`;
+  try {
+    // Removed first, as in a directory like /tmp it could be a link that another user has made.
+    rmSync(draft, { force: true });
+    const file = openSync(draft, "wx", mode);
+    try {
+      writeFileSync(file, text);
+      fsyncSync(file);
+    } finally {
+      closeSync(file);
+    }
+    chmodSync(draft, mode);
+    renameSync(draft, path);
+  } catch (error) {
+    rmSync(draft, { force: true });
+    throw error;
+  }
+}

@@ -1,0 +1,559 @@
+/**
+ * The server: reads the configuration, makes all parts, and serves until it is stopped. The code is in the
+ * order of a start.
+ */
+import { randomBytes } from "node:crypto";
+import { PgpoolError } from "../../core/base/errors.ts";
+import type { Places } from "../../core/base/members.ts";
+import type { Log, LogSeverity } from "../../core/base/ports.ts";
+import { type ClusterState, isLive, nodeId, primaryOrMain } from "../../core/base/state.ts";
+import { compatibleVersion } from "../../core/base/version.ts";
+import { lackOf } from "../../core/cluster/lack.ts";
+import { withPlaces } from "../../core/config/build.ts";
+import { clientUrl } from "../../core/config/from_urls.ts";
+import { type Loaded, loadConfig } from "../../core/config/load.ts";
+import { directoryOf, resolvePath } from "../../core/config/path.ts";
+import { reloadConfig } from "../../core/config/reload.ts";
+import type { Config } from "../../core/config/schema.ts";
+import { createLog, type LogSettings, logSettingsOf } from "../../core/log/log.ts";
+import { redactPasswords } from "../../core/log/redact.ts";
+import { consoleAnswer } from "../../pcp/console.ts";
+import { AuthQuery } from "../../proxy/auth/auth_query.ts";
+import type { LoginWorld } from "../../proxy/auth/startup.ts";
+import type { BackendWorld } from "../../proxy/backend/backend.ts";
+import { queryRows } from "../../proxy/backend/backend_query.ts";
+import { type ProbeWorld, withServer } from "../../proxy/backend/connection.ts";
+import { ControlPlane } from "../../proxy/cluster/control_plane.ts";
+import type { Members } from "../../proxy/cluster/members.ts";
+import { OnlineRecovery } from "../../proxy/cluster/recovery.ts";
+import { adminAnswer, adminView } from "../../proxy/engine/admin.ts";
+import type { ClientService } from "../../proxy/engine/client_service.ts";
+import { Engine } from "../../proxy/engine/engine.ts";
+import { engineClock } from "../../proxy/engine/engine_clock.ts";
+import type { SharedSocket, Transport } from "../../proxy/transport/conn.ts";
+import { withKnownNames } from "../../proxy/transport/names.ts";
+import { workDirectory } from "../cli/default_paths.ts";
+import { type ConfigInput, configSource } from "../cli/load_config.ts";
+import { removePidFile, writePidFile } from "../cli/pid_file.ts";
+import { Worlds, writeMessages } from "./auth/worlds.ts";
+import { clientServiceOf, type ServiceParts } from "./client_service.ts";
+import { HttpService } from "./http_service.ts";
+import { loadParser } from "./load_parser.ts";
+import { findServers, membersOf } from "./member_source.ts";
+import { openPcpSockets, type PcpParts, pcpServicesOf, servePcp } from "./pcp_service.ts";
+import { surviveInternalErrors } from "./process/internal_errors.ts";
+import { type ListenSockets, type SqlSockets, sqlSocketsOf } from "./process/listen_sockets.ts";
+import { type LogDestination, openLogDestination } from "./process/log_destination.ts";
+import { remarksOnOpenFiles } from "./process/open_files.ts";
+import { deferSignals, ServerControl } from "./process/process_control.ts";
+import { RuntimeStateFile } from "./process/runtime_state.ts";
+import { tellServiceManager } from "./process/service_manager.ts";
+import { roomOnStandardError } from "./process/standard_error.ts";
+import { noStatusStore, readText, statusStore } from "./process/status_store.ts";
+import { trackUncleanStop } from "./process/unclean_stop.ts";
+import { sharedResults, warnOfUnusedCache } from "./shared_results.ts";
+import { openTransport } from "./transport.ts";
+import { AllClients } from "./upgrade/all_clients.ts";
+import type { Predecessor } from "./upgrade/predecessor.ts";
+import { UpgradeRequests } from "./upgrade/upgrade_requests.ts";
+import { FailoverDecisions } from "./watchdog/failover_decisions.ts";
+import { Watchdog } from "./watchdog/watchdog_service.ts";
+
+type ServeOptions = {
+  readonly configFile: string;
+  readonly input: ConfigInput;
+  readonly hbaFile: string;
+  /** Replaces the contents of `hbaFile`. */
+  readonly builtInHba: string | undefined;
+  readonly pcpFile: string;
+  /** The key of AES entries in pool_passwd; the file may be missing. */
+  readonly keyFile: string | undefined;
+  readonly discardStatus: boolean;
+  readonly clearOidmaps: boolean;
+  readonly debug: boolean;
+  readonly foreground: boolean;
+  /** Called when the server has started. With a watchdog it may not serve clients yet. */
+  readonly onStarted?: () => void;
+  /** The old process, when `pgpool upgrade` has started this one. */
+  readonly predecessor?: Predecessor | undefined;
+};
+
+/** The exit code of Pgpool-II's processes after a FATAL error. */
+const FATAL_EXIT = 3;
+
+/** Serves until the server is stopped. Resolves to the exit code, and rejects when it cannot start. */
+export async function serve(options: ServeOptions): Promise<number> {
+  const server = new Server(options);
+  return await server.run();
+}
+
+class Server {
+  readonly #options: ServeOptions;
+  readonly #confDir: string;
+  readonly #worlds: Worlds;
+  readonly #processSecret = randomBytes(32);
+  readonly #workDir: string;
+  readonly #runtimeState: RuntimeStateFile;
+  readonly #sendDeferredSignals = deferSignals();
+  #loaded: Loaded;
+
+  constructor(options: ServeOptions) {
+    this.#options = options;
+    this.#confDir = directoryOf(options.configFile);
+    this.#loaded = loadConfig(configSource(options.configFile, options.input));
+    this.#workDir = workDirectory(this.#confDir, this.#config.work_dir);
+    const pidFile = this.#path(this.#config.pid_file_name);
+    this.#runtimeState = new RuntimeStateFile(pidFile, options, this.#config);
+    this.#worlds = new Worlds({
+      config: () => this.#config,
+      pathOf: (name) => this.#path(name),
+      hbaFile: options.hbaFile,
+      builtInHba: options.builtInHba,
+      builtInPasswords: options.input.urlSetup?.poolPasswd,
+      keyFile: options.keyFile,
+      workDir: this.#workDir,
+      processSecret: this.#processSecret,
+    });
+  }
+
+  /** The configuration in force, with the servers that `cluster_source` has found. */
+  get #config(): Config {
+    const loaded = this.#loaded;
+    const places = this.#members?.places;
+    if (places === undefined) return loaded.config;
+    if (this.#merged?.loaded !== loaded || this.#merged.places !== places) {
+      const config = withPlaces(loaded.config, loaded.settings, places);
+      this.#merged = { loaded, places, config };
+    }
+    return this.#merged.config;
+  }
+  #members: Members | undefined;
+  #merged:
+    | { readonly loaded: Loaded; readonly places: Places; readonly config: Config }
+    | undefined;
+
+  #path(name: string): string {
+    return name === "" ? "" : resolvePath(this.#confDir, name);
+  }
+
+  async run(): Promise<number> {
+    const config = this.#config;
+    const destination = openLogDestination({
+      settings: () => this.#config,
+      directory: this.#confDir,
+      clock: Date.now,
+      stderrHasRoom: await roomOnStandardError(),
+    });
+    const logOptions = {
+      settings: () => this.#logSettings(),
+      write: (lines: string, severity: LogSeverity) => destination.write(lines, severity),
+      clock: Date.now,
+    };
+    const source = { processName: "MAIN", applicationName: "main", pid: process.pid };
+    const log = createLog(logOptions, source);
+    destination.announce(log);
+    writeMessages(log, [...this.#loaded.messages, ...remarksOnOpenFiles(config)]);
+    surviveInternalErrors(log);
+    const pidFile = this.#path(config.pid_file_name);
+    if (this.#options.predecessor === undefined) writePidFile(pidFile);
+    try {
+      return await this.#serve(log, destination);
+    } catch (error) {
+      if (!(error instanceof PgpoolError)) throw error;
+      this.#options.predecessor?.failed(error.message);
+      log.write("FATAL", error.message, { detail: error.detail, hint: error.hint });
+      return FATAL_EXIT;
+    } finally {
+      this.#worlds.close();
+      this.#runtimeState.remove();
+      removePidFile(pidFile);
+      await destination.close();
+    }
+  }
+
+  #logSettings(): LogSettings {
+    return logSettingsOf(this.#config, this.#options.debug);
+  }
+
+  async #serve(log: Log, destination: LogDestination): Promise<number> {
+    const config = this.#config;
+    warnOfUnusedCache(config, log);
+    this.#worlds.openPasswords(log);
+    const transport = await openTransport(config, log, this.#options.predecessor?.sockets);
+    // This comes first, so that a start beside a running server fails before it changes any file.
+    const sockets = sqlSocketsOf(transport, config, log);
+    // With a watchdog clients are refused until this pgpool has joined the cluster, so that they try another
+    // one. In an upgrade the old process still serves them.
+    const joinsFirst = config.use_watchdog && this.#options.predecessor === undefined;
+    await (joinsFirst ? sockets.checkAddresses() : sockets.open());
+    try {
+      const pcpSockets = await openPcpSockets(transport, config, log);
+      const http = new HttpService({
+        config: () => this.#config,
+        pcpFile: this.#options.pcpFile,
+        tokenFile: () => this.#path(this.#config.http_token_file),
+        log,
+      });
+      try {
+        const opened = { transport, sockets, pcpSockets, http, destination };
+        return await this.#serveWith(log, opened);
+      } finally {
+        await http.close();
+        await pcpSockets.close(); // last, since PCP can ask for a harder stop
+      }
+    } catch (error) {
+      await sockets.close();
+      throw error;
+    }
+  }
+
+  /** Makes all parts and serves until a stop. */
+  async #serveWith(log: Log, opened: Opened): Promise<number> {
+    const { sockets, pcpSockets, http, destination } = opened;
+    const { predecessor } = this.#options;
+    const transport = withKnownNames(opened.transport, log);
+    const tls = this.#worlds.tlsFiles(log);
+    if (predecessor === undefined) await http.open(tls?.withClients);
+    this.#members = membersOf({
+      config: () => this.#loaded.config,
+      pathOf: (name) => this.#path(name),
+      workDir: this.#workDir,
+      log,
+    });
+    if (!(await findServers(this.#members, () => this.#reread(log), log))) {
+      await sockets.close();
+      return 0;
+    }
+    const config = this.#config;
+    const hba = this.#worlds.hbaRulesAtStart(log);
+    const backendWorld = this.#worlds.backend(transport, tls, log);
+    const parser = await loadParser();
+
+    const world: ProbeWorld = {
+      config: () => this.#config,
+      backendWorld: () => engine.backendWorld,
+      addressOf: (node) => engine.addressOf(node),
+      credentialOf: (user) => this.#worlds.passwords.credentialOf(user),
+      poolKey: () => this.#worlds.passwords.key,
+      log,
+    };
+    this.#worlds.serverPasswords = new AuthQuery({
+      ...world,
+      primary: () => primaryOrMain(engine.state),
+      steadyClock: () => performance.now(),
+    });
+    const watchdog = config.use_watchdog ? this.#watchdog(world, log) : undefined;
+    const decisions = new FailoverDecisions(watchdog);
+    const cluster = new ControlPlane({
+      world,
+      otherPgpools: decisions,
+      store: decisions.writtenInCharge(this.#statusStore()),
+      log,
+      clock: Date.now,
+      steadyClock: () => performance.now(),
+      pid: process.pid,
+      downRequests: () => readText(`${this.#workDir}/backend_down_request`),
+      drain: (nodes, timeoutMs) => allClients.drain(nodes, timeoutMs),
+    });
+    await predecessor?.takeCharge(config);
+    cluster.recall(this.#options.discardStatus);
+    const otherProcesses: Pick<
+      ServiceParts,
+      "cancelElsewhere" | "onRedefined" | "onKeptConcerned"
+    > = {
+      cancelElsewhere: async (key) => (await predecessor?.cancel(key)) === true,
+      onRedefined: (database) => allClients.changed({ kind: "redefined", database }, "here"),
+      onKeptConcerned: (facts) => allClients.changed({ kind: "kept", facts }, "here"),
+    };
+    const engine: Engine = new Engine({
+      config,
+      state: cluster.state,
+      parser,
+      login: this.#worlds.login(transport, tls, hba),
+      backendWorld,
+      control: cluster,
+      answer: (client, facts) =>
+        adminAnswer(adminView(engine, client), client, facts, (user) =>
+          cluster.readsAllStats(user),
+        ),
+      ...otherProcesses,
+      hasClientsElsewhere: () => predecessor?.isThere === true,
+      console: (text, operator) => consoleAnswer(text, operator, services),
+      log,
+      clock: engineClock(),
+      timeOfDay: Date.now,
+      steadyClock: () => performance.now(),
+      ...sharedResults(config, this.#options.clearOidmaps, log),
+      random: Math.random,
+      pid: process.pid,
+      redact: redactPasswords,
+    });
+    const { configFile, hbaFile, keyFile, debug } = this.#options;
+    const clients = await clientServiceOf({
+      engine,
+      cluster,
+      transport,
+      console: (text, operator) => consoleAnswer(text, operator, services),
+      ...otherProcesses,
+      poolKey: () => this.#worlds.passwords.key,
+      processSecret: this.#processSecret,
+      builtInPasswords: this.#options.input.urlSetup?.poolPasswd,
+      files: { configFile, hbaFile, keyFile, debug },
+      destination,
+      log,
+    });
+    const allClients: AllClients = new AllClients(clients, predecessor);
+    cluster.subscribe((state) => clients.publish(state));
+
+    const recovery = new OnlineRecovery({
+      world,
+      control: cluster,
+      log,
+      clock: () => performance.now(),
+      quiesce: (timeoutMs) => watchdog?.quiesce(timeoutMs) ?? clients.quiesce(timeoutMs),
+    });
+    let left: Promise<void> | undefined;
+    const control = new ServerControl({
+      log,
+      refuseClients: async (mode) => {
+        const isServing = http.phase === "serving";
+        http.phase = "stopping";
+        await upgrades.abandon();
+        void tellServiceManager("STOPPING=1", log);
+        left ??= watchdog?.stop();
+        if (mode === "smart" && isServing) watchdog?.observe();
+        recovery.stop();
+        this.#members?.stop();
+        cluster.stop();
+        sockets.clients.close();
+      },
+      untilEmpty: () => allClients.untilEmpty(),
+      endClients: () => allClients.terminateAll(),
+      reload: () => {
+        this.#reload(log, transport, clients, cluster);
+        predecessor?.send({ kind: "reload" });
+        upgrades.reloaded();
+        if (!control.stopping) http.renew(engine.login.tls);
+      },
+      onReloadResult: (error) => this.#runtimeState.recordReload(error),
+      rotateLog: () => destination.rotate(),
+    });
+    control.handleSignals(); // the search for the primary, which comes later, may take long
+    this.#sendDeferredSignals();
+    this.#runtimeState.recordCluster(cluster.state);
+    cluster.subscribe((state) => this.#runtimeState.recordCluster(state));
+    const upgrades: UpgradeRequests = new UpgradeRequests({
+      log,
+      pidFile: this.#path(config.pid_file_name),
+      clients: allClients,
+      cluster,
+      process: control,
+      sockets: () => sharedSockets([sockets, pcpSockets]),
+      refusal: () =>
+        control.stopping || http.phase !== "serving"
+          ? "it starts or stops itself"
+          : watchdog?.reasonToStay,
+      recovery,
+      hasWatchdog: watchdog !== undefined,
+      giveUpCharge: () => {
+        decisions.isInCharge = false;
+      },
+      handOverNode: () => watchdog?.handOver(),
+      takeBack: async () => {
+        if (decisions.isInCharge) return;
+        decisions.isInCharge = true;
+        if (watchdog === undefined) void cluster.voteAgain();
+        await watchdog?.takeBack().catch((error: unknown) => {
+          log.write("FATAL", "the watchdog could not go on", { detail: String(error) });
+          giveUp();
+        });
+      },
+      retire: (pid) => {
+        void tellServiceManager(`MAINPID=${pid}`, log);
+        decisions.isInCharge = false;
+        left ??= watchdog?.stop();
+        recovery.stop();
+        const acceptsNoMore = Promise.all([sockets.leave(), pcpSockets.leave()]);
+        control.retire(pid, Promise.all([acceptsNoMore, http.close()]));
+        return acceptsNoMore;
+      },
+    });
+    const parts: PcpParts = {
+      config: () => this.#config,
+      pcpFile: this.#options.pcpFile,
+      clients,
+      act: async (action, database, signal) => {
+        upgrades.requireNewest();
+        await allClients.act(action, database, signal);
+      },
+      requireReloadable: () => upgrades.requireReloadable(),
+      order: (carryOut) => upgrades.order(carryOut),
+      cluster,
+      recovery,
+      process: control,
+      watchdog,
+      world,
+      log,
+    };
+    const services = pcpServicesOf(parts);
+    const pcp = servePcp(pcpSockets, services, parts);
+    http.services = services;
+    let recordCleanStop: (() => void) | undefined;
+    let isGivenUp = false;
+    const giveUp = () => {
+      isGivenUp = true;
+      control.stop("fast");
+    };
+    const moved = watchdog && (await predecessor?.takeNode());
+    try {
+      await watchdog?.open({ clients, cluster, process: control, giveUp }, moved, (why) =>
+        predecessor?.failed(why),
+      );
+      if (watchdog !== undefined) this.#options.onStarted?.();
+      await watchdog?.joined();
+      if (!control.stopping) {
+        await sockets.open();
+        await cluster.start();
+        predecessor?.requirePrimary(cluster);
+        this.#members?.follow({
+          changed: () => {
+            cluster.reconfigured();
+            clients.reconfigure(this.#config, engine.login, engine.backendWorld);
+          },
+          leave: (node) => cluster.leave(node),
+          heard: (leader, lags) => cluster.heard(leader, lags),
+          exclude: (node, isExcluded) => cluster.excludeFromLoadBalancing(node, isExcluded),
+        });
+        watchdog?.searched();
+      }
+      if (!control.stopping) await clients.start();
+      if (!control.stopping) {
+        recordCleanStop = trackUncleanStop(config, this.#workDir, log);
+        sockets.clients.serve((client) => clients.accept(client));
+        http.phase = "serving";
+        if (predecessor === undefined) void tellServiceManager("READY=1", log);
+        else {
+          await http.open(engine.login.tls, "beside another process");
+          writePidFile(this.#path(config.pid_file_name));
+          this.#runtimeState.recordCluster(cluster.state);
+          watchdog?.keep();
+          predecessor.takeOver();
+          predecessor.shareStatus(cluster, decisions);
+        }
+        log.write("LOG", `pgpool-II successfully started. version ${compatibleVersion}`);
+        this.#announceUrl(log);
+        if (watchdog === undefined) this.#options.onStarted?.();
+      }
+    } catch (error) {
+      await watchdog?.stop(error instanceof Error ? error.message : String(error));
+      throw error;
+    }
+    try {
+      await control.stopped;
+      // An immediate stop does not wait for sessions that are committing.
+      if (control.stopMode !== "immediate" || clients.clientCount === 0) recordCleanStop?.();
+    } finally {
+      await Promise.all([left, watchdog?.close()]);
+      await sockets.close();
+      await clients.close();
+    }
+    pcp.close();
+    log.write("LOG", "Pgpool-II system is shutdown");
+    return isGivenUp ? FATAL_EXIT : 0;
+  }
+
+  /** Without a configuration file, node status is saved only if work_dir is set. */
+  #statusStore() {
+    const isSaved =
+      this.#options.input.builtIn === undefined || this.#loaded.settings.has("work_dir");
+    return isSaved ? statusStore(`${this.#workDir}/pgpool_status`) : noStatusStore;
+  }
+
+  #announceUrl(log: Log): void {
+    const { urlSetup } = this.#options.input;
+    if (urlSetup === undefined) return;
+    for (const warning of urlSetup.warnings) log.write("WARNING", warning);
+    process.stdout.write(`pgpool is ready at ${clientUrl(urlSetup, this.#config)}\n`);
+  }
+
+  #watchdog(world: ProbeWorld, log: Log): Watchdog {
+    return new Watchdog({
+      discardsStatus: this.#options.discardStatus,
+      config: () => this.#config,
+      pathOf: (name) => this.#path(name),
+      log,
+      query: async ({ hostname, pgpoolPort }) => {
+        const { wd_interval, wd_lifecheck_query, ...config } = this.#config;
+        const limitMs = (Math.floor(wd_interval / 2) + 1) * 1000;
+        const port = pgpoolPort || config.port;
+        const address = { id: nodeId(0), hostname, port, connectTimeoutMs: limitMs };
+        const asker = {
+          user: config.wd_lifecheck_user || "nobody",
+          password: config.wd_lifecheck_password,
+          database: config.wd_lifecheck_dbname,
+          applicationName: "lifecheck_ping",
+          parameter: "wd_lifecheck_user",
+        };
+        const limit = { limitMs, signal: new AbortController().signal };
+        // The peer is a pgpool, so backend_ssl* does not apply.
+        const toServers = world.backendWorld();
+        const toPeer = { ...world, backendWorld: () => ({ ...toServers, tls: toServers.peerTls }) };
+        try {
+          await withServer(toPeer, address, asker, limit, (server) =>
+            queryRows(server, wd_lifecheck_query),
+          );
+          return true;
+        } catch (error) {
+          // A lack of resources on this machine, such as descriptors, says nothing about that pgpool.
+          return lackOf(error) !== undefined;
+        }
+      },
+    });
+  }
+
+  /** Without a state no server is in use yet. */
+  #reread(log: Log, state?: ClusterState): void {
+    log.write("LOG", "reload config files.");
+    const isDown = (id: number) => !state?.nodes.some((node) => node.id === id && isLive(node));
+    const source = configSource(this.#options.configFile, this.#options.input);
+    const reloaded = reloadConfig(this.#loaded, source, isDown);
+    writeMessages(log, reloaded.messages);
+    if (reloaded.refusal !== undefined) throw reloaded.refusal;
+    this.#loaded = reloaded;
+  }
+
+  #reload(log: Log, transport: Transport, clients: ClientService, cluster: ControlPlane): void {
+    const before = this.#loaded;
+    this.#reread(log, cluster.state);
+    let login: LoginWorld;
+    let backendWorld: BackendWorld;
+    try {
+      const tls = this.#worlds.tlsFiles(log);
+      login = this.#worlds.login(transport, tls, this.#worlds.hbaRules(log));
+      backendWorld = this.#worlds.backend(transport, tls, log);
+    } catch (error) {
+      this.#loaded = before; // a reload takes effect as a whole or not at all
+      throw error;
+    }
+    this.#worlds.renewSecrets(log);
+    cluster.reconfigured();
+    clients.reconfigure(this.#config, login, backendWorld);
+  }
+}
+
+/** What is opened before the other parts are made. */
+type Opened = {
+  readonly transport: Transport;
+  readonly sockets: SqlSockets;
+  readonly pcpSockets: ListenSockets;
+  readonly http: HttpService;
+  readonly destination: LogDestination;
+};
+
+/** Undefined when one of them cannot be shared. */
+function sharedSockets(
+  all: readonly Pick<ListenSockets, "shared">[],
+): readonly SharedSocket[] | undefined {
+  const found = all.map(({ shared }) => shared);
+  return found.includes(undefined) ? undefined : found.flatMap((sockets) => sockets ?? []);
+}

@@ -1,0 +1,51 @@
+/** The query cache in memcached, which several pgpools share (`memqcache_method`). */
+import { randomBytes } from "node:crypto";
+import type { Log } from "../../core/base/ports.ts";
+import type { Config } from "../../core/config/schema.ts";
+import { Memcached } from "../../proxy/cache/memcached.ts";
+import { SharedResults } from "../../proxy/cache/shared_results.ts";
+import type { EngineOptions } from "../../proxy/engine/engine.ts";
+
+/** Logs a warning when the query cache is on and the other settings do not allow its use. */
+export function warnOfUnusedCache(config: Config, log: Log): void {
+  const { memory_cache_enabled, backend_clustering_mode: mode, read_consistency } = config;
+  if (!memory_cache_enabled) return;
+  if (mode === "native_replication" || mode === "snapshot_isolation")
+    log.write("WARNING", `the query cache is not used with backend_clustering_mode "${mode}"`);
+  else if (mode === "streaming_replication" && read_consistency === "strict")
+    log.write("WARNING", 'the query cache is not used with read_consistency "strict"');
+}
+
+/** With `renew` (--clear-oidmaps) the results in memcached are not used. */
+export function sharedResults(
+  config: Config,
+  renew: boolean,
+  log: Log,
+): Pick<EngineOptions, "sharedResults"> {
+  if (!config.memory_cache_enabled || config.memqcache_method !== "memcached") return {};
+  const { memqcache_memcached_host: host, memqcache_memcached_port: port } = config;
+  const memory = new Memcached(host, port);
+  return {
+    sharedResults: (onChanged) => {
+      const shared = new SharedResults({
+        memory,
+        // The pgpools of a watchdog cluster have the same key. It is empty without a watchdog.
+        secret: config.wd_authkey,
+        randomBytes,
+        expireSeconds: config.memqcache_expire,
+        onChanged,
+        onLost: (why) => {
+          const detail = `memcached at ${host}:${port}: ${why}`;
+          log.write("LOG", "query cache is not used until memcached answers again", { detail });
+        },
+        onFound: () => log.write("LOG", `query cache uses memcached at ${host}:${port}`),
+        clock: Date.now,
+        after: (ms, task) => {
+          setTimeout(task, ms).unref();
+        },
+      });
+      void shared.begin(renew);
+      return shared;
+    },
+  };
+}

@@ -1,0 +1,236 @@
+/**
+ * `pgpool upgrade` in the new process: the connection to the old process. The old one serves until this one
+ * has started, and then serves the clients that it has to their end.
+ */
+import { closeSync, rmSync } from "node:fs";
+import { PgpoolError } from "../../../core/base/errors.ts";
+import { type ClusterState, hasPrimary, type NodeId } from "../../../core/base/state.ts";
+import type { Config } from "../../../core/config/schema.ts";
+import { CANCEL_TIMEOUT_MS, type CancelKey } from "../../../proxy/backend/cancel_keys.ts";
+import type { ControlPlane } from "../../../proxy/cluster/control_plane.ts";
+import type { InheritedSockets, SharedSocket } from "../../../proxy/transport/conn.ts";
+import { summaryOf, viewOf } from "../../../watchdog/election/requests.ts";
+import type { MovedPlace } from "../../../watchdog/host/host_side.ts";
+import {
+  type Change,
+  type Channel,
+  cancelOrder,
+  type Inheritance,
+  inheritanceVariable,
+  type Note,
+  type Order,
+  openChannel,
+} from "./handover.ts";
+
+/** Whether `pgpool upgrade` has started this process. */
+export const isSuccessor = (env: NodeJS.ProcessEnv = process.env): boolean =>
+  env[inheritanceVariable] !== undefined;
+
+export class Predecessor {
+  /** The listening sockets of the old process. */
+  readonly sockets: InheritedSockets;
+  /** The databases that an operator has disabled there. */
+  readonly disabled: readonly string[];
+  onChange: ((change: Change) => void) | undefined;
+  /** Undefined when the old process has ended. */
+  #channel: Channel | undefined;
+  readonly #accept: () => void;
+  readonly #ended = Promise.withResolvers<void>();
+  readonly #toldOfNode = Promise.withResolvers<Note>();
+  readonly #knownOrders: readonly Order["kind"][];
+  /** The orders without an answer, by id. */
+  readonly #unanswered = new Map<number, (isComplete: boolean) => void>();
+  #lastId = 0;
+  #hadPrimary = false;
+  readonly #givesUpCharge: boolean;
+  #onLost: ((nodes: readonly NodeId[]) => void) | undefined;
+
+  /** Whether the old process may still serve clients. */
+  get isThere(): boolean {
+    return this.#channel !== undefined;
+  }
+
+  /** Resolves when the old process has ended. */
+  get gone(): Promise<void> {
+    return this.#ended.promise;
+  }
+
+  private constructor({ sockets, disabled = [], orders = [], givesUpCharge = false }: Inheritance) {
+    this.#givesUpCharge = givesUpCharge;
+    this.disabled = disabled;
+    this.#knownOrders = orders;
+    const left = new Map(sockets.map(({ name, descriptor }) => [name, descriptor]));
+    const { promise: mayAccept, resolve } = Promise.withResolvers<void>();
+    let areTheirs = true;
+    this.#accept = () => {
+      areTheirs = false;
+      for (const [name, descriptor] of left) closeUnused({ name, descriptor });
+      left.clear();
+      resolve();
+    };
+    this.sockets = {
+      mayAccept,
+      get areTheirs() {
+        return areTheirs;
+      },
+      has: (name) => left.has(name),
+      take(name) {
+        const descriptor = left.get(name);
+        left.delete(name);
+        return descriptor;
+      },
+    };
+  }
+
+  /** Undefined when this process was not started by `pgpool upgrade`. */
+  static async connect(env: NodeJS.ProcessEnv = process.env): Promise<Predecessor | undefined> {
+    const text = env[inheritanceVariable];
+    if (text === undefined) return undefined;
+    delete env[inheritanceVariable]; // the server's commands must not inherit it
+    const inheritance = JSON.parse(text) as Inheritance;
+    const old = new Predecessor(inheritance);
+    old.#channel = await openChannel(inheritance.channel, {
+      onNote: (note) => old.#hear(note),
+      onClose: () => old.#hasEnded(),
+    });
+    return old;
+  }
+
+  #hear(note: Note): void {
+    if (note.kind === "node" || note.kind === "node_stays") this.#toldOfNode.resolve(note);
+    else if (note.kind === "done") this.#unanswered.get(note.id)?.(note.isComplete);
+    else if (note.kind === "redefined" || note.kind === "kept") this.onChange?.(note);
+    else if (note.kind === "lost") this.#onLost?.(note.nodes);
+  }
+
+  #hasEnded(): void {
+    this.#channel = undefined;
+    for (const answer of this.#unanswered.values()) answer(true);
+    this.#ended.resolve();
+  }
+
+  send(note: Note): void {
+    this.#channel?.send(note);
+  }
+
+  /** Resolves to whether the old process has completed the order. The order holds until `signal` aborts, which also ends the wait. */
+  async order(order: Order, signal: AbortSignal): Promise<boolean> {
+    if (!this.isThere || !this.#knownOrders.includes(order.kind)) return true;
+    const id = ++this.#lastId;
+    const { promise, resolve } = Promise.withResolvers<boolean>();
+    const release = () => {
+      this.send({ kind: "release", id });
+      resolve(false);
+    };
+    this.#unanswered.set(id, resolve);
+    this.send({ ...order, id });
+    if (signal.aborted) release();
+    else signal.addEventListener("abort", release, { once: true });
+    return await promise.finally(() => this.#unanswered.delete(id));
+  }
+
+  /**
+   * Takes over the place of the old process in the watchdog cluster; undefined when it had none.
+   *
+   * @throws PgpoolError when the old process cannot hand it over now
+   */
+  async takeNode(): Promise<MovedPlace | undefined> {
+    this.send({ kind: "node_wanted" });
+    const note = await Promise.race([this.#toldOfNode.promise, this.gone]);
+    if (note?.kind === "node_stays") throw new PgpoolError(note.why);
+    if (note?.kind !== "node") return undefined;
+    this.#hadPrimary = note.hasPrimary === true;
+    return note.node;
+  }
+
+  /**
+   * Without a watchdog: the old process begins no failover from now on, and no longer writes pgpool_status.
+   *
+   * @throws PgpoolError when this process cannot take over now
+   */
+  async takeCharge({ backend_clustering_mode: mode, use_watchdog }: Config): Promise<void> {
+    if (mode === "snapshot_isolation") throw new PgpoolError(needsOneProcess);
+    if (this.#givesUpCharge && !use_watchdog) await this.takeNode();
+  }
+
+  /**
+   * Only a process that has seen the primary gives it a successor.
+   *
+   * @throws PgpoolError when the old process has a primary, and the first search here has found none
+   */
+  requirePrimary(cluster: Pick<ControlPlane, "state" | "stop">): void {
+    const { state } = cluster;
+    if (!this.isThere || !this.#hadPrimary || !hasPrimary(state) || state.primary !== undefined)
+      return;
+    cluster.stop();
+    throw new PgpoolError("the new process does not find the primary");
+  }
+
+  /** From now on this process accepts clients, and the old one does not. */
+  takeOver(): void {
+    this.#accept();
+    this.send({ kind: "started" });
+    this.send({ kind: "reload" }); // the files may name servers that it does not know
+  }
+
+  /** This process could not start, and the old one goes on. */
+  failed(why: string): void {
+    this.send({ kind: "failed", why });
+  }
+
+  /**
+   * Sends the status of the PostgreSQL servers to the old process, now and after each change while this one is in charge.
+   * Detaches the nodes that the old one reports as lost.
+   */
+  shareStatus(
+    cluster: Pick<ControlPlane, "state" | "subscribe" | "disagreed">,
+    decisions: { readonly isInCharge: boolean },
+  ): void {
+    const why = "clients of the process before the upgrade write without it";
+    this.#onLost = (nodes) => {
+      for (const node of nodes) void cluster.disagreed([node], why);
+    };
+    let sent = "";
+    const send = (state: ClusterState) => {
+      const kind = statusKind(state);
+      const summary = `${kind} ${summaryOf(state)}`;
+      if (!decisions.isInCharge || kind === undefined || summary === sent) return;
+      sent = summary;
+      // Without a primary the old process would send writes to a standby.
+      if (state.quarantinedPrimary !== undefined) return;
+      this.send({ kind, status: viewOf(state, true).status });
+    };
+    send(cluster.state);
+    cluster.subscribe(send);
+  }
+
+  /**
+   * Passes on a cancel request, and resolves to whether the old process has the client. The sender must wait for that, or
+   * the request could hit its next statement.
+   */
+  async cancel(key: CancelKey): Promise<boolean> {
+    const order = cancelOrder(key);
+    if (this.isThere && this.#knownOrders.includes("cancel"))
+      return await this.order(order, AbortSignal.timeout(CANCEL_TIMEOUT_MS));
+    this.send({ ...order, id: 0 }); // an earlier version does not answer
+    return false;
+  }
+}
+
+/**
+ * The note for this state; undefined when it can wait for the end of the transition. Writes must leave a detached
+ * node at once, since failover_command may promote another one long before it ends.
+ */
+function statusKind(state: ClusterState): "servers" | "primary_lost" | undefined {
+  if (state.ongoing === undefined || !hasPrimary(state)) return "servers";
+  return state.lostPrimary === undefined ? undefined : "primary_lost";
+}
+
+const needsOneProcess =
+  "snapshot isolation holds only among the clients of one process: restart pgpool";
+
+/** The new configuration lacks this address. Clients would wait there for ever while the socket is open. */
+function closeUnused({ name, descriptor }: SharedSocket): void {
+  closeSync(descriptor);
+  if (name.includes("/")) rmSync(name, { force: true });
+}

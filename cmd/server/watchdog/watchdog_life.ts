@@ -1,0 +1,134 @@
+/** Starts the life check of the watchdog with the settings of pgpool.conf. */
+
+import { execFile } from "node:child_process";
+import { ConfigError } from "../../../core/base/errors.ts";
+import type { Log } from "../../../core/base/ports.ts";
+import { lackOf } from "../../../core/cluster/lack.ts";
+import type { Config } from "../../../core/config/schema.ts";
+import { resolveHost } from "../../../proxy/transport/address.ts";
+import { KnownNames } from "../../../proxy/transport/names.ts";
+import type { WatchdogRules } from "../../../watchdog/election/node.ts";
+import { isInRecovery } from "../../../watchdog/election/recovery.ts";
+import { heartbeatPlaces, heartbeatTargets, listOf } from "../../../watchdog/election/settings.ts";
+import { Heartbeats } from "../../../watchdog/lifecheck/heartbeats.ts";
+import { LifeCheck } from "../../../watchdog/lifecheck/life.ts";
+import type { LifecheckNode } from "../../../watchdog/lifecheck/lifecheck.ts";
+import { hasPlace } from "../../../watchdog/protocol/states.ts";
+import type { WatchdogService } from "../../../watchdog/watchdog.ts";
+
+export type LifeCheckOptions = {
+  readonly config: () => Config;
+  /** Whether the pgpool of that node answers wd_lifecheck_query. Never rejects. */
+  readonly query: (node: LifecheckNode) => Promise<boolean>;
+  readonly log: Log;
+};
+
+/** Resolves to a function that stops it. Rejects with ConfigError when a port is in use. */
+export async function startLifeCheck(
+  options: LifeCheckOptions,
+  service: WatchdogService,
+  { self, remotes }: WatchdogRules,
+): Promise<() => void> {
+  const { config, query, log } = options;
+  const settings = config();
+  const lifeLog = log.as({
+    processName: "LIFECHECK",
+    applicationName: "lifecheck",
+    pid: process.pid,
+  });
+  const life = new LifeCheck({
+    method: settings.wd_lifecheck_method,
+    intervalMs: Math.max(1, settings.wd_interval) * 1000,
+    deadMs: settings.wd_heartbeat_deadtime * 1000,
+    lifePoints: settings.wd_life_point,
+    nodes: remotes,
+    query,
+    trustedServers: listOf(settings.trusted_servers, ","),
+    reach: (server) => reach(config(), server),
+    inRecovery: () => isInRecovery(service.node),
+    isFailingOver: () => service.node.backends.status.detached !== undefined,
+    isSigned: () => config().wd_authkey !== "",
+    isPlaced: (id) => {
+      const { state } = service.node.remotes.find((remote) => remote.id === id) ?? {};
+      return state !== undefined && hasPlace(state);
+    },
+    report: ({ node, alive, text }) => {
+      lifeLog.write("LOG", `informing the node status change to watchdog`, {
+        detail: `node id :${node} status = "NODE ${alive ? "ALIVE" : "DEAD"}" message:"${text}"`,
+      });
+      service.happen({ kind: "lifecheck", node, alive });
+    },
+    started: () => {
+      const command = { kind: "node_status", node: self.id, text: "" } as const;
+      void service.ask({ ...command, status: "LIFECHECK STARTED" });
+    },
+    cutOff: () => service.happen({ kind: "lifecheck", node: self.id, alive: false }),
+    now: () => performance.now(),
+    log: lifeLog,
+  });
+  const places = heartbeatPlaces(settings);
+  const names = new KnownNames(resolveHost, lifeLog);
+  const heartbeats = new Heartbeats({
+    places,
+    targets: heartbeatTargets(settings),
+    from: { host: self.hostname, pgpoolPort: settings.port },
+    everyMs: settings.wd_heartbeat_keepalive * 1000,
+    key: () => config().wd_authkey,
+    hear: (beat, address) => life.hear(beat, address),
+    now: () => service.heartbeatTime,
+    resolve: (host) => names.resolve(host),
+    complain: (message, detail) => lifeLog.write("WARNING", message, { detail }),
+  });
+  const stop = () => {
+    life.stop();
+    heartbeats.stop();
+  };
+  try {
+    if (settings.wd_lifecheck_method === "heartbeat") {
+      await listening(places.port, "heartbeat_port", () => heartbeats.start());
+    }
+    life.start();
+    return stop;
+  } catch (error) {
+    stop();
+    throw error;
+  }
+}
+
+/** @throws ConfigError that names the parameter with the port */
+export async function listening(
+  port: number,
+  name: string,
+  open: () => Promise<void>,
+): Promise<void> {
+  try {
+    await open();
+  } catch (error) {
+    if (error instanceof ConfigError) throw error;
+    const detail = error instanceof Error ? error.message : String(error);
+    throw new ConfigError(`failed to open the socket of ${name} (${port})`, { detail });
+  }
+}
+
+const REACH_LIMIT_MS = 10_000;
+
+/** Runs trusted_server_command with ping_path first in PATH. Resolves to the error, or to undefined. */
+function reach(config: Config, server: string): Promise<string | undefined> {
+  const command = config.trusted_server_command.replace(/%(.)/g, (whole, letter) =>
+    letter === "h" ? server : letter === "%" ? "%" : whole,
+  );
+  const { PATH = "/usr/bin:/bin" } = process.env;
+  const path = `${config.ping_path}:${PATH}`;
+  return new Promise((resolve) => {
+    execFile(
+      "/bin/sh",
+      ["-c", command],
+      { env: { ...process.env, PATH: path }, timeout: REACH_LIMIT_MS },
+      (error, stdout, stderr) => {
+        // A command that could not be run says nothing of the server.
+        const isReached = error === null || lackOf(error) !== undefined;
+        resolve(isReached ? undefined : `${stdout}${stderr}`.trim() || error.message);
+      },
+    );
+  });
+}

@@ -1,0 +1,89 @@
+/**
+ * `pgpool install-functions` makes the functions that online recovery calls in databases of the primary,
+ * without the C library of the extension pgpool_recovery.
+ */
+import {
+  recoveryExtensionSql,
+  recoveryFunctionsSql,
+} from "../../core/cluster/recovery_functions.ts";
+import { ownAccount } from "../cli/account.ts";
+import { CommandFailure } from "../cli/failure.ts";
+import { type Command, defineCommand } from "../cli/options.ts";
+import { SqlClient, type SqlLogin, type SqlTarget } from "../cli/sql_client.ts";
+import { tlsFromEnvironment } from "../cli/sql_tls.ts";
+
+const flags = {
+  host: { short: "h", arg: "HOST", brief: "host of the primary, or directory of its Unix socket" },
+  port: { short: "p", arg: "PORT", brief: "its port (5432)" },
+  username: { short: "U", arg: "NAME", brief: "a superuser (default: who runs this program)" },
+  print: { brief: "connect to nobody; print the statements, for psql or a migration" },
+  help: { short: "?", brief: "print this help" },
+} as const;
+
+export const installFunctionsCommand: Command<typeof flags> = defineCommand({
+  name: "install-functions",
+  brief: "make the functions of online recovery, without a C library",
+  usage: ["[-h HOST] [-p PORT] [-U NAME] [DATABASE]...", "--print"],
+  flags,
+  notes: `Makes pgpool_recovery, pgpool_remote_start, pgpool_pgctl and pgpool_switch_xlog in the schema
+public of each DATABASE (postgres and template1 when none is named: the databases that pgpool and
+Pgpool-II before 4.7 call them in). Run it again after an update; a database that has the extension
+pgpool_recovery is left as it is. Once is enough: standbys have what the primary has.
+Environment, as in libpq: PGHOST, PGPORT, PGUSER, PGPASSWORD, PGSSLMODE, PGSSLROOTCERT, PGSSLCRL,
+PGSSLCERT, PGSSLKEY.
+`,
+  help: { to: "stdout", exitCode: 0 },
+  misuse: { show: "hint", to: "stderr", exitCode: 1 },
+  async run(values, databases, call) {
+    if (values.print) {
+      call.out(recoveryFunctionsSql);
+      return 0;
+    }
+    const { PGHOST, PGPORT, PGUSER, PGPASSWORD } = process.env;
+    const port = portOf(values.port ?? PGPORT ?? "5432");
+    const target = targetOf(values.host ?? PGHOST ?? "localhost", port);
+    const user = values.username || PGUSER || ownAccount()?.name;
+    if (user === undefined) {
+      throw new CommandFailure("could not look up the name of the operating system user", {
+        hint: "Specify a user with -U or PGUSER.",
+        exitCode: 1,
+      });
+    }
+    for (const database of databases.length > 0 ? databases : ["postgres", "template1"]) {
+      const done = await installFunctions(target, { user, database, password: PGPASSWORD });
+      call.out(`${database}: ${texts[done]}\n`);
+    }
+    return 0;
+  },
+});
+
+const texts = {
+  installed: "functions installed",
+  extension: "has the extension pgpool_recovery, left as it is",
+} as const;
+
+/** Makes the functions in one database, all of them or none. */
+async function installFunctions(
+  target: SqlTarget,
+  login: SqlLogin,
+): Promise<"installed" | "extension"> {
+  const sql = await SqlClient.connect(target, { applicationName: "pgpool", ...login });
+  try {
+    if ((await sql.query(recoveryExtensionSql)).rows.length > 0) return "extension";
+    await sql.query(`BEGIN;\n${recoveryFunctionsSql}\nCOMMIT`);
+    return "installed";
+  } finally {
+    sql.close();
+  }
+}
+
+function portOf(text: string): number {
+  const port = Number(text);
+  if (Number.isInteger(port) && port > 0 && port < 65536) return port;
+  throw new CommandFailure(`"${text}" is no port`, { exitCode: 1 });
+}
+
+const targetOf = (host: string, port: number): SqlTarget =>
+  host.startsWith("/")
+    ? { path: `${host}/.s.PGSQL.${port}` }
+    : { host, port, tls: tlsFromEnvironment(process.env) };

@@ -1,0 +1,136 @@
+/**
+ * The user who runs the servers of a test installation, and programs run as that user. PostgreSQL refuses
+ * to run as root, so root runs them as an unprivileged user.
+ */
+import { execFileSync, spawn } from "node:child_process";
+import { accessSync, constants, readFileSync } from "node:fs";
+import { userInfo } from "node:os";
+import { ownAccount } from "../cli/account.ts";
+import { CommandFailure } from "../cli/failure.ts";
+
+/** `switching` is true for root, who runs the programs as another user. */
+export type Owner = {
+  readonly name: string;
+  readonly uid: number;
+  readonly gid: number;
+  readonly switching: boolean;
+};
+
+/**
+ * The invoking user; for root the one of `asUser`, else `postgres` where it exists, else `nobody`.
+ *
+ * @throws CommandFailure when there is no such user, or when only root could become that user
+ */
+export function serverOwner(asUser: string | undefined): Owner {
+  const { uid, gid } = userInfo();
+  if (uid !== 0) {
+    const name = ownName();
+    if (asUser === undefined || asUser === name) return { name, uid, gid, switching: false };
+    throw new CommandFailure(`only root can run the servers as user "${asUser}"`, { exitCode: 1 });
+  }
+  const passwd = readFileSync("/etc/passwd", "utf8");
+  const wanted = asUser === undefined ? ["postgres", "nobody"] : [asUser];
+  const entry = wanted.map((user) => findUser(passwd, user)).find((found) => found !== undefined);
+  if (entry === undefined || entry.uid === 0) {
+    const who = wanted.map((user) => `"${user}"`).join(" or ");
+    throw new CommandFailure(
+      `PostgreSQL refuses to run as root, and no user ${who} can take over`,
+      {
+        hint: "Name an unprivileged user: --as-user NAME",
+        exitCode: 1,
+      },
+    );
+  }
+  return { ...entry, switching: true };
+}
+
+/** Bun's `userInfo` returns $USER, which is wrong after `su` and in services. */
+const ownName = (): string => execFileSync("id", ["-un"], { encoding: "utf8" }).trim();
+
+/** A user's entry in the text of /etc/passwd. */
+export function findUser(
+  passwd: string,
+  name: string,
+): { readonly name: string; readonly uid: number; readonly gid: number } | undefined {
+  const line = passwd.split("\n").find((entry) => entry.startsWith(`${name}:`));
+  const [, , uid, gid] = line?.split(":") ?? [];
+  return uid === undefined || gid === undefined
+    ? undefined
+    : { name, uid: Number(uid), gid: Number(gid) };
+}
+
+/** Whether the current user can run a program. For another user, run it as that user. */
+export function canRun(path: string): boolean {
+  try {
+    accessSync(path, constants.X_OK);
+    return true;
+  } catch {
+    return false; // missing or forbidden
+  }
+}
+
+type Ran = { readonly exitCode: number; readonly output: string };
+
+type RunOptions = {
+  readonly cwd: string;
+  readonly env?: Readonly<Record<string, string>>;
+  readonly signal?: AbortSignal | undefined;
+};
+
+/**
+ * Runs a program as the owner and waits for its end. Output is stdout and stderr together. The program
+ * has a process group of its own, which Ctrl-C at the terminal does not end. When `signal` is aborted the
+ * group gets SIGTERM, and this rejects when the program has ended.
+ */
+export function runAs(
+  owner: Owner,
+  argv: readonly [string, ...string[]],
+  options: RunOptions,
+): Promise<Ran> {
+  const [program, ...args] = argv;
+  const child = spawn(program, args, {
+    cwd: options.cwd,
+    env: { ...cleanEnv(), ...homeOf(owner), ...options.env },
+    detached: true,
+    stdio: ["ignore", "pipe", "pipe"],
+    ...(owner.switching ? { uid: owner.uid, gid: owner.gid } : {}),
+  });
+  let output = "";
+  const take = (chunk: Buffer) => {
+    output += chunk.toString();
+  };
+  child.stdout.on("data", take);
+  child.stderr.on("data", take);
+  const { signal } = options;
+  const stop = () => killGroup(child.pid, "SIGTERM");
+  signal?.addEventListener("abort", stop);
+  return new Promise<Ran>((resolve, reject) => {
+    child.once("error", reject);
+    // `exit`, not `close`: a server that the program left running holds the pipes open
+    child.once("exit", (code) => {
+      if (signal?.aborted) reject(signal.reason);
+      else setImmediate(() => resolve({ exitCode: code ?? 1, output }));
+    });
+  }).finally(() => signal?.removeEventListener("abort", stop));
+}
+
+function killGroup(pid: number | undefined, signal: NodeJS.Signals): void {
+  if (pid === undefined) return;
+  try {
+    process.kill(-pid, signal);
+  } catch {
+    // it has ended
+  }
+}
+
+/** A server looks for key files in $HOME, and another user may not enter the home directory of root. */
+const homeOf = (owner: Owner): Record<string, string> =>
+  owner.switching ? { HOME: ownAccount(owner.uid)?.home ?? "/" } : {};
+
+/** The environment without variables that change what PostgreSQL's programs do: PG* and the locale. */
+function cleanEnv(): Record<string, string> {
+  const kept = Object.entries(process.env).filter(
+    ([name, value]) => value !== undefined && !/^(PG|LC_|LANG)/.test(name),
+  );
+  return { ...(Object.fromEntries(kept) as Record<string, string>), LC_ALL: "C" };
+}

@@ -1,0 +1,85 @@
+/**
+ * Installs PostgreSQL from conda-forge into a cache folder of the user, for a machine that has no
+ * PostgreSQL.
+ */
+import {
+  chmodSync,
+  existsSync,
+  mkdirSync,
+  mkdtempSync,
+  readlinkSync,
+  rmSync,
+  symlinkSync,
+} from "node:fs";
+import { homedir, userInfo } from "node:os";
+import { delimiter, dirname, join } from "node:path";
+import { CommandFailure } from "../cli/failure.ts";
+import { canRun, runAs } from "./owner.ts";
+
+/** Programs that install packages from conda-forge, the quickest first. */
+const installers = ["micromamba", "mamba", "conda"];
+
+/**
+ * The path of that PostgreSQL. For root it is outside of root's home directory, which the user who runs the
+ * servers may not enter.
+ */
+export function condaFolder(env: NodeJS.ProcessEnv = process.env): string {
+  const { HOME = homedir(), XDG_CACHE_HOME } = env;
+  if (userInfo().uid === 0) return "/var/cache/pgpool/postgresql";
+  const caches = XDG_CACHE_HOME?.startsWith("/") === true ? XDG_CACHE_HOME : join(HOME, ".cache");
+  return join(caches, "pgpool", "postgresql");
+}
+
+export function findInstaller({ PATH = "" }: NodeJS.ProcessEnv = process.env): string | undefined {
+  const folders = PATH.split(delimiter).filter((folder) => folder !== "");
+  return installers.flatMap((name) => folders.map((folder) => join(folder, name))).find(canRun);
+}
+
+/**
+ * Installs PostgreSQL and makes `folder` a link to it when it is complete. Two processes may do this at
+ * the same time. Without `major` it is the newest version.
+ *
+ * @throws CommandFailure with the last output of the installer
+ */
+export async function makeCondaPostgres(
+  installer: string,
+  folder: string,
+  {
+    signal,
+    major,
+  }: { readonly signal?: AbortSignal | undefined; readonly major?: number | undefined },
+): Promise<void> {
+  mkdirSync(dirname(folder), { recursive: true, mode: 0o755 });
+  const made = mkdtempSync(`${folder}-`);
+  try {
+    chmodSync(made, 0o755);
+    const channel = ["--override-channels", "-c", "conda-forge"];
+    const wanted = major === undefined ? "postgresql" : `postgresql=${major}`;
+    const argv = [installer, "create", "-y", "-p", made, ...channel, wanted] as const;
+    const { uid, gid, username: name } = userInfo();
+    const self = { name, uid, gid, switching: false };
+    const { exitCode, output } = await runAs(self, argv, { cwd: "/", signal });
+    if (exitCode !== 0 || !canRun(join(made, "bin", "initdb"))) {
+      throw new CommandFailure(`${installer} could not install PostgreSQL from conda-forge`, {
+        detail: output.trim().split("\n").slice(-5).join(" "),
+        hint: "Install PostgreSQL yourself, or set PGBIN to the directory of initdb.",
+        exitCode: 1,
+      });
+    }
+    link(folder, made);
+  } catch (error) {
+    rmSync(made, { recursive: true, force: true });
+    throw error;
+  }
+}
+
+/** Makes the link, unless another process was first: then what this one has installed is removed. */
+function link(folder: string, made: string): void {
+  if (!existsSync(folder)) rmSync(folder, { force: true }); // a link whose target was removed
+  try {
+    symlinkSync(made, folder);
+  } catch (error) {
+    if ((error as NodeJS.ErrnoException).code !== "EEXIST") throw error;
+    if (readlinkSync(folder) !== made) rmSync(made, { recursive: true, force: true });
+  }
+}

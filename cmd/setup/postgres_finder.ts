@@ -1,0 +1,102 @@
+/**
+ * Finds the PostgreSQL for a test installation: that of `$PGBIN`, of pg_config, the newest of Debian's
+ * packages, else one from conda-forge, which is installed when it is first needed.
+ */
+import { execFileSync } from "node:child_process";
+import { existsSync, readdirSync } from "node:fs";
+import { basename, delimiter, join } from "node:path";
+import { CommandFailure } from "../cli/failure.ts";
+import { canRun } from "./owner.ts";
+import { condaFolder, findInstaller, makeCondaPostgres } from "./postgres_conda.ts";
+
+export type PostgresInstall = {
+  /** Where initdb, pg_ctl and postgres are. */
+  readonly bin: string;
+  readonly major: number;
+};
+
+/** Folders to look in; tests replace them. */
+type PostgresPlaces = {
+  /** Holds a directory for each major, as Debian's packages make it. */
+  readonly debianRoot: string;
+  /** The link to the PostgreSQL from conda-forge. */
+  readonly condaFolder: string;
+};
+
+type PostgresSearch = {
+  readonly env?: NodeJS.ProcessEnv;
+  readonly places?: PostgresPlaces;
+  /** Called with a line of text before an installation, which takes some time. */
+  readonly say?: (line: string) => void;
+  readonly signal?: AbortSignal;
+};
+
+/**
+ * An installed PostgreSQL, else one from conda-forge.
+ *
+ * @throws CommandFailure, exit 1, when there is none and nothing to install it with
+ */
+export async function findPostgres(search: PostgresSearch = {}): Promise<PostgresInstall> {
+  const { env = process.env, places = ownPlaces(env), say = () => {}, signal } = search;
+  const found = installedPostgres(env, places);
+  if (found !== undefined) return found;
+  const installer = findInstaller(env);
+  if (installer === undefined)
+    throw new CommandFailure("PostgreSQL is not installed", howToInstall);
+  say(
+    `PostgreSQL is not installed: ${basename(installer)} gets it from conda-forge, once, into ${places.condaFolder}`,
+  );
+  await makeCondaPostgres(installer, places.condaFolder, { signal });
+  return describe(join(places.condaFolder, "bin"));
+}
+
+const howToInstall = {
+  detail:
+    "looked in $PGBIN, pg_config --bindir and /usr/lib/postgresql, and for micromamba, mamba and conda on the PATH",
+  hint: "Debian and Ubuntu: apt install postgresql. macOS: brew install postgresql. Elsewhere: install micromamba, with which pgpool gets PostgreSQL by itself, or set PGBIN to the directory of initdb.",
+  exitCode: 1,
+} as const;
+
+function installedPostgres(
+  env: NodeJS.ProcessEnv,
+  places: PostgresPlaces,
+): PostgresInstall | undefined {
+  const folders = [
+    ...systemFolders(env),
+    ...debianFolders(places.debianRoot),
+    join(places.condaFolder, "bin"),
+  ];
+  const bin = folders.find((folder) => canRun(join(folder, "initdb")));
+  return bin === undefined ? undefined : describe(bin);
+}
+
+const describe = (bin: string): PostgresInstall => ({ bin, major: majorOf(bin) });
+
+function systemFolders(env: NodeJS.ProcessEnv): readonly string[] {
+  const { PGBIN, PATH = "" } = env;
+  const folders = PGBIN === undefined || PGBIN === "" ? [] : [PGBIN];
+  const pgConfig = PATH.split(delimiter)
+    .map((folder) => join(folder, "pg_config"))
+    .find(canRun);
+  if (pgConfig !== undefined) {
+    folders.push(execFileSync(pgConfig, ["--bindir"], { encoding: "utf8" }).trim());
+  }
+  return folders;
+}
+
+/** Newest major first. */
+function debianFolders(root: string): readonly string[] {
+  if (!existsSync(root)) return [];
+  const majors = readdirSync(root).filter((name) => /^\d+$/.test(name));
+  return majors.sort((a, b) => Number(b) - Number(a)).map((major) => join(root, major, "bin"));
+}
+
+const ownPlaces = (env: NodeJS.ProcessEnv): PostgresPlaces => ({
+  debianRoot: "/usr/lib/postgresql",
+  condaFolder: condaFolder(env),
+});
+
+function majorOf(bin: string): number {
+  const version = execFileSync(join(bin, "postgres"), ["--version"], { encoding: "utf8" });
+  return Number(/\(PostgreSQL\) (\d+)/.exec(version)?.[1] ?? 0);
+}

@@ -1,0 +1,82 @@
+/** The SQL client of our commands with servers that fail. */
+import { expect, spyOn, test } from "bun:test";
+import { SqlClient } from "../../../cmd/cli/sql_client.ts";
+import { tlsFromEnvironment } from "../../../cmd/cli/sql_tls.ts";
+import { Scope } from "../../cluster/machine.ts";
+import { MockPostgres, type MockScript } from "../../cluster/mock_postgres.ts";
+import { frame, int32s } from "../../cluster/raw_peer.ts";
+
+const login = { user: "app", database: "appdb" };
+
+async function withServer(script: MockScript, use: (server: MockPostgres) => Promise<void>) {
+  await using scope = new Scope();
+  await use(await MockPostgres.create(scope, script));
+}
+
+test("a server that closes the connection at the log-in is an error at once", async () => {
+  await withServer({ onConnect: async () => {} }, async (server) => {
+    const attempt = SqlClient.connect(server, login);
+    await expect(attempt).rejects.toThrow("the server closed the connection");
+    expect(server.sessions).toHaveLength(1);
+  });
+});
+
+test("a server that does not answer the log-in is given up", async () => {
+  const { setTimeout: start } = globalThis;
+  const hurried = ((task: () => void, ms?: number) =>
+    start(task, ms === 10_000 ? 20 : ms)) as typeof setTimeout;
+  using _clock = spyOn(globalThis, "setTimeout").mockImplementation(hurried);
+  const { promise: closed, resolve } = Promise.withResolvers<void>();
+  const onConnect: MockScript["onConnect"] = async (session) => {
+    await session.startup();
+    await session.next().finally(resolve); // ends when the client has closed the connection
+  };
+  await withServer({ onConnect }, async (server) => {
+    await expect(SqlClient.connect(server, login)).rejects.toThrow("the server did not answer");
+    await closed;
+  });
+});
+
+test("a server that asks for a password is refused when there is none", async () => {
+  const onLogin: MockScript["onLogin"] = async (session) => {
+    session.send(frame("R", int32s(3)));
+    await session.next();
+  };
+  await withServer({ onLogin }, async (server) => {
+    const attempt = SqlClient.connect(server, login);
+    await expect(attempt).rejects.toMatchObject({ sqlstate: "28000" });
+  });
+});
+
+test("a session that is terminated is not opened again", async () => {
+  const onQuery: MockScript["onQuery"] = async (session, sql) => {
+    if (sql === "") return "as usual";
+    session.error("FATAL", "57P01", "terminating connection due to administrator command");
+    session.end();
+    return "done";
+  };
+  await withServer({ onQuery }, async (server) => {
+    const client = await SqlClient.connect(server, login);
+    await expect(client.query("SELECT 1")).rejects.toThrow("the server closed the connection");
+    await expect(client.query("SELECT 1")).rejects.toThrow("the server closed the connection");
+    expect(server.sessions).toHaveLength(1);
+  });
+});
+
+test("a server without TLS is accepted by prefer, but not by require", async () => {
+  await withServer({}, async ({ host, port }) => {
+    const connect = (mode: string) =>
+      SqlClient.connect({ host, port, tls: tlsFromEnvironment({ PGSSLMODE: mode }) }, login);
+    await expect(connect("require")).rejects.toThrow("the server does not support TLS");
+    const client = await connect("prefer");
+    expect(await client.value("SELECT 1")).toBe("1");
+    client.close();
+  });
+});
+
+test("queryOnce sends only its query", async () => {
+  await withServer({}, async (server) => {
+    expect((await SqlClient.queryOnce(server, login, "SELECT 1")).rows).toEqual([["1"]]);
+    expect(server.sessions.map(({ queries }) => queries)).toEqual([["SELECT 1"]]);
+  });
+});

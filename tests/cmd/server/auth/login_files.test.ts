@@ -1,0 +1,391 @@
+/** The files that decide who gets in, as the server and the check of them read them from the disk. */
+import { afterAll, beforeAll, beforeEach, describe, expect, test } from "bun:test";
+import { execFileSync } from "node:child_process";
+import { createPrivateKey } from "node:crypto";
+import { chmodSync, mkdirSync, mkdtempSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { fileProblem } from "../../../../cmd/cli/file_problem.ts";
+import { checkFiles } from "../../../../cmd/commands/check.ts";
+import { keepHba, readHbaFile, recallHba } from "../../../../cmd/server/auth/hba_file.ts";
+import { PasswordFile, readPoolKey } from "../../../../cmd/server/auth/pool_passwd.ts";
+import {
+  readTlsFiles,
+  type TlsOnDisk,
+  type TlsParameters,
+} from "../../../../cmd/server/auth/tls_files.ts";
+import { derivePoolKey, encryptPassword } from "../../../../core/auth/pool_key.ts";
+import type { PgpoolError } from "../../../../core/base/errors.ts";
+import type { Log } from "../../../../core/base/ports.ts";
+import { encodeText } from "../../../../core/wire/text.ts";
+import { type Certificates, makeCertificates } from "../../../runtime/certificates.ts";
+
+let root = "";
+let dir = "";
+let said: string[] = [];
+let count = 0;
+beforeAll(() => {
+  root = mkdtempSync(join(tmpdir(), "pgpool-login-"));
+});
+afterAll(() => rmSync(root, { recursive: true }));
+beforeEach(() => {
+  dir = join(root, String(count++));
+  mkdirSync(dir);
+  said = [];
+});
+
+const log: Log = {
+  enabled: () => true,
+  write: (severity, message, fields) =>
+    void said.push([severity, message, fields?.detail, fields?.hint].join("|")),
+  as: () => log,
+};
+
+function put(name: string, text: string, mode = 0o600): string {
+  const path = join(dir, name);
+  writeFileSync(path, text);
+  chmodSync(path, mode);
+  return path;
+}
+
+function refusalOf(act: () => unknown): Pick<PgpoolError, "message" | "detail" | "hint"> {
+  try {
+    act();
+  } catch (error) {
+    const { message, detail, hint } = error as PgpoolError;
+    return { message, detail, hint };
+  }
+  throw new Error("it was not refused");
+}
+
+describe("pool_hba.conf", () => {
+  const options = { tlsEnabled: true };
+  const client = { user: "u", database: "d", address: undefined };
+
+  test("is refused with every mistake and its line", () => {
+    const path = put("hba", "local all all trust\nlocal all all md6\nfoo\nhost all all 0/0 md5\n");
+    const context = (line: number) => `line ${line} of configuration file "${path}"`;
+    expect(refusalOf(() => readHbaFile(path, options))).toEqual({
+      message: `${context(2)}: invalid authentication method "md6"`,
+      detail: `${context(3)}: invalid connection type "foo"`,
+      hint: undefined,
+    });
+    expect(refusalOf(() => readHbaFile(join(dir, "none"), options)).message).toBe(
+      `could not open configuration file "${join(dir, "none")}": No such file or directory`,
+    );
+  });
+
+  test("is read whatever marks an editor on Windows leaves in it and in what it includes", () => {
+    put("users", "\ufeffu\r\n");
+    const text = "\ufeff# mine\r\nlocal all @users trust\r\n";
+    const wide = new Uint16Array(Array.from(text, (character) => character.charCodeAt(0)));
+    for (const bytes of [encodeText(text), new Uint8Array(wide.buffer)]) {
+      writeFileSync(join(dir, "hba"), bytes);
+      const [found] = readHbaFile(join(dir, "hba"), options).rules.candidates(client);
+      expect(found?.rule.line).toBe(2);
+    }
+  });
+
+  test("of the last good reading is recalled with what it included, for its own path alone", () => {
+    const copy = join(dir, "copy");
+    put("users", "u v\n");
+    const path = put("hba", "local all @users trust\n");
+    keepHba(copy, path, readHbaFile(path, options));
+    rmSync(join(dir, "users"));
+    const lines = recallHba(copy, path, options)?.candidates(client);
+    expect(lines?.map(({ rule }) => rule.method)).toEqual(["trust"]);
+    expect(recallHba(copy, join(dir, "other"), options)).toBeUndefined();
+  });
+
+  test("is not recalled from a copy that others could have laid there", () => {
+    const path = put("hba", "local all all trust\n");
+    const copy = join(dir, "copy");
+    keepHba(copy, path, readHbaFile(path, options));
+    symlinkSync(copy, join(dir, "link"));
+    expect(recallHba(join(dir, "link"), path, options)).toBeUndefined();
+    chmodSync(copy, 0o666);
+    expect(recallHba(copy, path, options)).toBeUndefined();
+    put("copy", "{", 0o600);
+    expect(recallHba(copy, path, options)).toBeUndefined();
+  });
+});
+
+describe("pool_passwd", () => {
+  const clear = (password: string) => ({ kind: "clear", password: encodeText(password) }) as const;
+
+  test("is read again when it has changed, and its odd lines are told once", () => {
+    const path = put("pool_passwd", "u:TEXTa:b\n");
+    const file = new PasswordFile(() => path);
+    file.open(log, undefined);
+    expect([file.credentialOf("u"), file.credentialOf("u")]).toEqual([clear("a"), clear("a")]);
+    expect(said).toEqual([
+      `WARNING|line 1 of pool_passwd "${path}": the password ends at its first colon||Write \\: for a colon in a password.`,
+    ]);
+    put("pool_passwd", "u:TEXTlonger\n");
+    expect(file.credentialOf("u")).toEqual(clear("longer"));
+    rmSync(path);
+    expect(file.credentialOf("u")).toBeUndefined();
+  });
+
+  test("that was read by another process too is told of when it has changed", () => {
+    const path = put("pool_passwd", "u:TEXTa:b\n");
+    const file = new PasswordFile(() => path);
+    const silent: Log = { enabled: () => false, write() {}, as: () => silent };
+    file.open(silent, undefined, log);
+    expect([file.credentialOf("u"), said]).toEqual([clear("a"), []]);
+    put("pool_passwd", "u:TEXTlonger:b\n");
+    file.credentialOf("u");
+    expect(said).toHaveLength(1);
+  });
+
+  test("that cannot be read is told, and so is every refusal for it", () => {
+    const path = join(dir, "pool_passwd");
+    mkdirSync(path);
+    const file = new PasswordFile(() => path);
+    file.open(log, undefined);
+    const problem = `could not read pool_passwd "${path}": Is a directory`;
+    expect([file.credentialOf("u"), file.problem]).toEqual([undefined, problem]);
+    expect(said).toEqual([`WARNING|${problem}||`]);
+  });
+
+  test("with AES entries names the key file that is missing, or does not fit", () => {
+    const aes = encryptPassword(encodeText("secret"), derivePoolKey(encodeText("right")));
+    const path = put("pool_passwd", `u:AES${aes}\n`);
+    const cases: [string, string | undefined][] = [
+      ["none", `could not read pool key file "${join(dir, "none")}": No such file or directory`],
+      [
+        put("wrong", "wrong\n"),
+        `the key in "${join(dir, "wrong")}" is not the one it was made with`,
+      ],
+      [
+        put("dos", "right\r\n"),
+        `the key in "${join(dir, "dos")}" is not the one it was made with: it ends with a carriage return, as Windows writes lines`,
+      ],
+      [put("right", "right\n"), undefined],
+    ];
+    for (const [name, why] of cases) {
+      said = [];
+      const file = new PasswordFile(() => path);
+      file.open(log, join(dir, name.replace(dir, "")));
+      const credential = why === undefined ? clear("secret") : { kind: "undecryptable", why };
+      expect(file.credentialOf("u")).toEqual(credential as ReturnType<typeof clear>);
+      expect(said.join()).toContain(why ?? "");
+      expect(said.length).toBe(why === undefined ? 0 : 1);
+    }
+  });
+
+  test("a key file that is empty is no key", () => {
+    const path = put("key", "");
+    expect(readPoolKey(path)).toMatchObject({ missing: `pool key file "${path}" is empty` });
+  });
+});
+
+test("a file without permission names its owner, the reader and the cure", () => {
+  const path = put("secret", "x", 0o600);
+  const denied = Object.assign(new Error("EACCES: permission denied"), { code: "EACCES" });
+  const { reason, hint } = fileProblem(path, denied);
+  expect(reason).toBe("Permission denied");
+  expect(hint).toMatch(/^It belongs to \S+ and has mode 0600, and pgpool runs as (\S+): chown \1 /);
+});
+
+describe("TLS", () => {
+  let certificates: Certificates;
+  beforeAll(() => {
+    certificates = makeCertificates(root);
+  });
+
+  const initial: TlsParameters = {
+    ssl: true,
+    ssl_cert: "cert",
+    ssl_key: "key",
+    ssl_ca_cert: "",
+    ssl_ca_cert_dir: "",
+    ssl_crl_file: "",
+    ssl_ciphers: "HIGH",
+    ssl_prefer_server_ciphers: false,
+    ssl_ecdh_curve: "prime256v1",
+    ssl_passphrase_command: "",
+  };
+  const read = (changes: Partial<TlsParameters>, inForce?: TlsOnDisk) =>
+    readTlsFiles(
+      { ...initial, ...changes },
+      (name) => (name === "" ? "" : join(dir, name)),
+      inForce,
+    );
+  const putPair = (keyMode = 0o600) => {
+    put("cert", certificates.server.cert);
+    put("key", certificates.server.key, keyMode);
+  };
+
+  test.each<[Partial<TlsParameters>, string]>([
+    [{ backend_sslmode: "", backend_sslrootcert: "cert" }, "but backend_sslmode is not"],
+    [{ backend_sslmode: "verify-ca" }, "cannot use the system's CAs"],
+    [{ backend_sslrootcert: "system" }, "cannot use the system's CAs"],
+    [{ backend_sslmode: "prefer", backend_sslnegotiation: "direct" }, "conflicts with"],
+    [{ backend_sslrootcert: "missing" }, 'backend_sslrootcert "missing": could not read'],
+    [{ backend_sslrootcert: "key" }, "there is no certificate in it"],
+    [{ backend_sslcrl: "cert" }, "requires backend_sslrootcert"],
+    [{ backend_sslrootcert: "cert", backend_sslcrl: "key" }, 'backend_sslcrl "key"'],
+    [{ backend_sslcert: "cert" }, "backend_sslkey is not set"],
+    [{ backend_sslcert: "cert", backend_sslkey: "other" }, "does not match backend_sslcert"],
+  ])("to servers with %j is refused", (changes, expected) => {
+    putPair();
+    put("other", certificates.client.key);
+    const { message, detail } = refusalOf(() => read({ backend_sslmode: "require", ...changes }));
+    expect(detail ?? message).toContain(expected);
+  });
+
+  test("to servers is independent of ssl_*", () => {
+    putPair();
+    put("ca", certificates.ca);
+    const tls = read({ ssl_ca_cert: "ca", backend_sslmode: "require" });
+    expect([tls?.withServers?.ca, tls?.withPeers?.ca]).toEqual([undefined, certificates.ca]);
+    expect(read({ backend_sslmode: "disable" })).toMatchObject({ withServers: undefined });
+  });
+
+  test("that is not possible is refused with parameter, file and cause", () => {
+    put("cert", certificates.server.cert);
+    const missing = `ssl_key "key": could not read "${join(dir, "key")}": No such file or directory`;
+    expect(refusalOf(() => read({})).detail).toBe(missing);
+    put("key", certificates.client.key);
+    expect(refusalOf(() => read({})).detail).toMatch(/^ssl_key "key": it does not belong to/);
+    expect(refusalOf(() => read({ ssl_cert: "" })).detail).toBe("ssl_cert is not set");
+  });
+
+  test("with a key that others can read works, with a warning", () => {
+    putPair();
+    expect(read({})?.messages).toEqual([]);
+    putPair(0o644);
+    expect(read({})?.messages).toMatchObject([
+      { severity: "WARNING", message: expect.stringContaining("has group or world access") },
+    ]);
+  });
+
+  test("runs ssl_passphrase_command at a reload only when the passphrase does not fit", () => {
+    const { server, encryptedKey, passphrase } = certificates;
+    put("cert", server.cert);
+    put("key", encryptedKey);
+    const inForce = read({ ssl_passphrase_command: `echo ${passphrase}` });
+    const reload = () => read({ ssl_passphrase_command: "echo another" }, inForce)?.withClients;
+    expect(reload()?.passphrase).toBe(passphrase);
+    const form = { type: "pkcs8", format: "pem", cipher: "aes-128-cbc" } as const;
+    put("key", String(createPrivateKey(server.key).export({ ...form, passphrase: "another" })));
+    expect(reload()?.passphrase).toBe("another");
+  });
+
+  test("tells of a passphrase that is wrong, and of a failed command without quoting it", () => {
+    put("cert", certificates.server.cert);
+    put("key", certificates.encryptedKey);
+    const detailOf = (ssl_passphrase_command: string) =>
+      refusalOf(() => read({ ssl_passphrase_command })).detail;
+    expect(detailOf("echo secret; exit 7")).toBe("ssl_passphrase_command has failed: exit code 7");
+    expect(detailOf("echo secret")).toBe(
+      'ssl_key "key": the output of ssl_passphrase_command does not open it',
+    );
+  });
+
+  test("uses the whole authorities of a file that is cut off, and warns", () => {
+    put("ca", certificates.ca + certificates.otherCa.slice(0, 200));
+    const tls = read({ ssl_cert: "", ssl_key: "", ssl_ca_cert: "ca" });
+    expect(tls?.withServers?.ca).toBe(certificates.ca);
+    expect(tls?.messages).toContainEqual({
+      severity: "WARNING",
+      message: 'a certificate in ssl_ca_cert "ca" is cut off, and is passed over',
+    });
+  });
+
+  test("uses the directory of authorities when the file has none, and warns", () => {
+    putPair();
+    mkdirSync(join(dir, "authorities"));
+    put("authorities/ca", certificates.ca);
+    put("ca", "# none yet\n");
+    const message =
+      'ssl_ca_cert "ca" has no whole certificate, so only the authorities in ssl_ca_cert_dir count';
+    expect(read({ ssl_ca_cert: "ca", ssl_ca_cert_dir: "authorities" })).toMatchObject({
+      withServers: { ca: certificates.ca },
+      withClients: { ca: certificates.ca },
+      validities: [{ parameter: "ssl_cert" }, { parameter: "ssl_ca_cert_dir" }],
+      messages: [{ severity: "WARNING", message }],
+    });
+  });
+
+  test("names the line of an indented certificate", () => {
+    putPair();
+    const { server, ca } = certificates;
+    const blankIn = (line: number) => `line ${line} has a blank in front of -----BEGIN`;
+    put("cert", ` ${server.cert}${ca}`);
+    expect(refusalOf(() => read({})).detail).toBe(
+      `ssl_key "key": it does not belong to the certificate in ssl_cert "cert", whose ${blankIn(1)}`,
+    );
+    put("cert", `${server.cert} ${ca}`);
+    const line = server.cert.split("\n").length;
+    const message = `a certificate in ssl_cert "cert" is passed over: ${blankIn(line)}`;
+    expect(read({})?.messages).toEqual([{ severity: "WARNING", message }]);
+    put("ca", `# ours\n${ca.replace(/^/gm, "  ")}`);
+    const { detail } = refusalOf(() => read({ ssl_ca_cert: "ca" }));
+    expect(detail).toBe(`ssl_ca_cert "ca": ${blankIn(2)}`);
+  });
+
+  test("passes over an authority that does not begin its line, also the only one, and warns", () => {
+    putPair();
+    mkdirSync(join(dir, "authorities"));
+    const inDirectory = put("authorities/ca", `\t${certificates.ca}`);
+    put("ca", `# ours\n ${certificates.ca}`);
+    const { ca, otherCa } = certificates;
+    const warning = (line: number, where: string) => ({
+      severity: "WARNING",
+      message: `the certificate in line ${line} of ${where} is passed over, as -----BEGIN does not begin the line`,
+      hint: expect.any(String),
+    });
+    const inFile = warning(2, 'ssl_ca_cert "ca"');
+    for (const [changes, message] of [
+      [{ ssl_ca_cert: "ca" }, inFile],
+      [{ ssl_ca_cert_dir: "authorities" }, warning(1, `"${inDirectory}" in ssl_ca_cert_dir`)],
+    ] as const) {
+      const tls = read(changes);
+      expect([tls?.withServers?.ca, tls?.withClients?.ca]).toEqual([` ${ca}`, ` ${ca}`]);
+      expect<unknown>(tls?.messages).toEqual([message]);
+    }
+    put("ca", `# ours\n ${ca}${otherCa}`);
+    expect(read({ ssl_ca_cert: "ca" })).toMatchObject({
+      withServers: { ca: otherCa },
+      messages: [inFile],
+    });
+    put("ca", ca.replace(/^/gm, "#"));
+    expect(refusalOf(() => read({ ssl_ca_cert: "ca" })).detail).toEndWith("no certificate in it");
+  });
+
+  test("warns of the end of a certificate without a subject, also in a check", () => {
+    const request = ["req", "-new", "-key", put("key", certificates.server.key), "-subj", "/"];
+    const signing = ["x509", "-req", "-signkey", "key", "-days", "-1", "-out", "cert"];
+    const options = { cwd: dir, stdio: "pipe" } as const;
+    execFileSync("openssl", signing, { ...options, input: execFileSync("openssl", request) });
+    const configFile = put("pgpool.conf", "ssl = on\nssl_cert = 'cert'\nssl_key = 'key'");
+    const others = { hbaFile: undefined, pcpFile: undefined, keyFile: undefined };
+    expect(checkFiles({ configFile, ...others }).findings).toContainEqual(
+      expect.objectContaining({
+        message: 'a certificate in ssl_cert "cert" has expired',
+        detail: expect.stringMatching(/^no subject: valid until/),
+      }),
+    );
+  });
+
+  test("is for the servers alone when there is neither key nor certificate", () => {
+    const tls = read({ ssl_cert: "", ssl_key: "" });
+    expect(tls).toMatchObject({ withClients: undefined, withServers: {} });
+    expect(tls?.messages.length).toBe(1);
+    expect(read({ ssl: false })).toBeUndefined();
+  });
+
+  test("reads authorities from a directory that has other files and broken links too", () => {
+    putPair();
+    mkdirSync(join(dir, "ca", "old"), { recursive: true });
+    writeFileSync(join(dir, "ca", "root.crt"), certificates.ca);
+    symlinkSync("nowhere", join(dir, "ca", "12345678.0"));
+    const tls = read({ ssl_ca_cert_dir: "ca" });
+    expect(tls?.withServers?.ca).toBe(certificates.ca);
+    expect(tls?.messages).toMatchObject([
+      { message: expect.stringContaining('12345678.0" in ssl_ca_cert_dir is passed over') },
+    ]);
+  });
+});

@@ -1,0 +1,22 @@
+import { expect, test } from "bun:test";
+import { openFilesOf, remarksOnOpenFiles } from "../../../../cmd/server/process/open_files.ts";
+import { load } from "../../../core/config/files.ts";
+
+const limits = (soft: string) =>
+  `Limit                     Soft Limit           Hard Limit           Units
+Max processes             7                    7                    processes
+Max open files            ${soft.padEnd(20)} 1048576              files
+`;
+const config = load(
+  "num_init_children = 100 max_pool = 4 backend_port0 = 5432 backend_port1 = 5433",
+).config;
+
+test("a limit of open files that all places together exceed is warned of", () => {
+  expect(openFilesOf(config)).toBe(100 + 800 + 64);
+  expect(remarksOnOpenFiles(config, limits("963")).map(({ message }) => message)).toEqual([
+    "the open file limit is 963, but pgpool needs 964 at full load",
+  ]);
+  for (const enough of [limits("964"), limits("unlimited"), undefined]) {
+    expect(remarksOnOpenFiles(config, enough ?? "")).toEqual([]);
+  }
+});
